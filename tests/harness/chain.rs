@@ -9,7 +9,7 @@ use lunkeep_target::image::{
     ParentFiles, ParentRecord, ParentSource, chain::own_ancestor,
 };
 
-/// Files by name. Every file may be the parent of every other.
+/// An in-memory directory of image files. Any file in it can serve as the parent of any other.
 #[derive(Clone, Debug, Default)]
 pub struct Folder {
     files: Arc<Mutex<BTreeMap<String, Arc<dyn BlockFile>>>>,
@@ -34,7 +34,8 @@ impl Folder {
         self.find(name).map(|(_, file)| file)
     }
 
-    /// The lineage of the file `name`. An unknown name gets a file key that no other file has.
+    /// Returns the `Lineage` through which the image `name` finds its parents in this directory. If `name`
+    /// does not exist, it gets a `FileKey` that matches no existing file.
     #[must_use]
     pub fn lineage(&self, name: &str) -> Lineage {
         let inode = self.find(name).map_or(u64::MAX, |(place, _)| place);
@@ -53,7 +54,7 @@ impl Folder {
         block_size: Option<u64>,
         env: &Arc<dyn Environment>,
     ) -> MemoryFile {
-        let (_, file) = self.find(parent).expect("the parent is there");
+        let (_, file) = self.find(parent).expect("the parent image is missing");
         let disk: Arc<dyn Disk> = format
             .open_in(Arc::clone(&file), lunkeep_target::image::Access::ReadOnly, env, &self.lineage(parent))
             .expect("the parent opens");

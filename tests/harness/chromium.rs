@@ -188,7 +188,7 @@ impl Browser {
                 short => short.into(),
             };
             let from = message.len();
-            message.resize(from + usize::try_from(length).expect("a frame that fits"), 0);
+            message.resize(from + usize::try_from(length).expect("the frame is too large"), 0);
             self.stream
                 .read_exact(&mut message[from..])
                 .unwrap_or_else(|error| panic!("{error}: {}", self.process));

@@ -39,8 +39,8 @@ pub enum Step {
     Flush,
     /// [`Disk::close`] and open again.
     Reopen,
-    /// Open again without closing, as after the process was killed: the host's cache survives, the disk's
-    /// memory does not.
+    /// Reopens the image without closing it, as after SIGKILL: the host's page cache survives, but the format
+    /// driver's in-memory state is lost.
     Kill,
 }
 

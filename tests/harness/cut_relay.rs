@@ -40,7 +40,7 @@ impl CutRelay {
     #[must_use]
     pub fn to(target: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let portal = listener.local_addr().expect("it is bound");
+        let portal = listener.local_addr().expect("no local address");
         let shared = Arc::new(Shared {
             network: Mutex::new(Network::Up),
             changed: Condvar::new(),

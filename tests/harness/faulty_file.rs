@@ -50,7 +50,7 @@ impl FaultyFile {
         *self.rule.lock().unwrap_or_else(PoisonError::into_inner) = Box::new(rule);
     }
 
-    /// Removes the rule.
+    /// Stops injecting errors.
     pub fn heal(&self) {
         self.fail(|_| None);
     }

@@ -95,7 +95,7 @@ impl FaultyRelay {
     #[must_use]
     pub fn to(target: SocketAddr, faults: Faults, without: Without, seed: u64) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let portal = listener.local_addr().expect("it is bound");
+        let portal = listener.local_addr().expect("no local address");
         let shared = Arc::new(Shared {
             faults,
             without,

@@ -118,7 +118,7 @@ impl GatedDisk {
         counts.waiting -= 1;
         counts.passed += 1;
         drop(counts);
-        assert!(!self.defective.load(Ordering::SeqCst), "a defect that a test asked for");
+        assert!(!self.defective.load(Ordering::SeqCst), "panic injected by the test");
         if self.broken.load(Ordering::SeqCst) {
             Err(DiskError::Write(std::io::ErrorKind::Other.into()))
         } else {

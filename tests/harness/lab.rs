@@ -168,7 +168,7 @@ impl Lab {
         run(self.command("ip").args(arguments), PATIENCE).expect_success();
     }
 
-    /// The version of a package of the guests, for reports.
+    /// The version of `package` in the guest image, for test reports.
     pub fn version(&self, package: &str) -> String {
         let versions = std::fs::read_to_string(self.image.join("versions")).expect("versions of the image");
         let mut words = versions.lines().map(|line| line.split_whitespace());

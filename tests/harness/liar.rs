@@ -16,7 +16,7 @@ pub struct Lie {
     pub header: [u8; 48],
     /// The data segment, without padding.
     pub data: Vec<u8>,
-    /// For a response to a command, and for the command itself: its CDB.
+    /// The CDB of the SCSI command that this PDU carries or responds to.
     pub cdb: Option<[u8; 16]>,
 }
 
@@ -64,7 +64,7 @@ impl Liar {
     #[must_use]
     pub fn to(target: SocketAddr, requests: Twist, responses: Twist) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let portal = listener.local_addr().expect("it is bound");
+        let portal = listener.local_addr().expect("no local address");
         let (requests, responses) = (Arc::new(Mutex::new(requests)), Arc::new(Mutex::new(responses)));
         thread::spawn(move || {
             for initiator in listener.incoming().flatten() {
@@ -99,7 +99,7 @@ impl Liar {
             }
         };
         let responses = |pdu: &mut Lie| {
-            // MODE SENSE(6): DPOFUA.
+            // Clear DPOFUA in the MODE SENSE(6) data.
             if let (Some([0x1a, ..]), Some(specific)) = (pdu.cdb, pdu.data.get_mut(2)) {
                 *specific &= !0x10;
             }

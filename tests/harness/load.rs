@@ -101,7 +101,7 @@ impl Load {
         let mut all = Vec::new();
         for worker in self.workers {
             all.extend(
-                tokio::time::timeout(PATIENCE, worker).await.expect("it stops").expect("it is verified"),
+                tokio::time::timeout(PATIENCE, worker).await.expect("worker hung").expect("worker failed"),
             );
         }
         all
@@ -193,7 +193,7 @@ pub async fn verify(device: &dyn BlockDevice, expected: &[u8]) {
     for (number, piece) in expected.chunks(1 << 20).enumerate() {
         let io = Io::Read { offset: (number as u64) << 20, len: piece.len() as u64 };
         let read = device.submit(io).await.expect("a read");
-        assert!(read[..] == *piece, "MiB {number} is not as it was written");
+        assert!(read[..] == *piece, "MiB {number} differs from the written data");
     }
 }
 

@@ -59,8 +59,8 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("PREEMPT AND ABORT", |peer| Box::pin(reservations::preempt_and_abort(peer))),
 ];
 
-/// Runs all scenarios on the LUN `iscsi://ADDRESS:PORT/TARGET/LUN`, and compares the results with a column of
-/// the table.
+/// Runs all scenarios on the LUN `iscsi://ADDRESS:PORT/TARGET/LUN`, and compares the results with `column` of
+/// the scenario table in docs/interoperability.md.
 ///
 /// # Panics
 /// If a scenario fails or contradicts the table.
@@ -86,7 +86,7 @@ pub fn judge(programs: Programs, column: &str, url: &str) {
 }
 
 fn documentation() -> String {
-    std::fs::read_to_string(foreign::root().join("docs/interoperability.md")).expect("the page is there")
+    std::fs::read_to_string(foreign::root().join("docs/interoperability.md")).expect("cannot read docs")
 }
 
 /// Returns each scenario in the table, with its cell in the column whose heading begins with `column`.
@@ -95,8 +95,8 @@ fn column_of(page: &str, column: &str) -> Vec<(String, String)> {
         line.trim().trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect()
     };
     let mut lines = page.lines().skip_while(|line| !line.starts_with("| Scenario |"));
-    let heads = cells(lines.next().expect("the page has the table"));
-    let at = heads.iter().position(|head| head.starts_with(column)).expect("the table has the column");
+    let heads = cells(lines.next().expect("the scenario table is missing"));
+    let at = heads.iter().position(|head| head.starts_with(column)).expect("no such table column");
     let rows = lines.skip(1).take_while(|line| line.starts_with('|')).map(cells);
     rows.map(|row| (row[0].clone(), row[at].clone())).collect()
 }
@@ -104,7 +104,7 @@ fn column_of(page: &str, column: &str) -> Vec<(String, String)> {
 impl Peer {
     fn of(programs: Programs, url: &str) -> Self {
         let parts: Vec<&str> = url.strip_prefix("iscsi://").expect("an iSCSI URL").split('/').collect();
-        let [portal, target, lun] = parts[..] else { panic!("{url}: not portal, target and LUN") };
+        let [portal, target, lun] = parts[..] else { panic!("{url}: expected portal, target and LUN") };
         let portal = if portal.contains(':') { portal.to_owned() } else { format!("{portal}:3260") };
         Self {
             programs,
@@ -116,7 +116,8 @@ impl Peer {
         }
     }
 
-    /// The configuration for opening the LUN through `portal`, as the initiator port of path slot `slot`.
+    /// The configuration for opening the LUN through `portal`. `slot` selects the ISID, and thus the
+    /// initiator port.
     fn config(&self, slot: u16, portal: SocketAddr) -> LunConfig {
         let state = StateFolder::open(&self.folder.file("state")).expect("a state folder");
         let slot = state.take_slot(Some(slot)).expect("a free slot");

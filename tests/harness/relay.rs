@@ -34,7 +34,7 @@ impl Relay {
     #[must_use]
     pub fn to(target: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let portal = listener.local_addr().expect("it is bound");
+        let portal = listener.local_addr().expect("no local address");
         let passed = Arc::new(Mutex::new(Vec::new()));
         let notes = passed.clone();
         thread::spawn(move || {

@@ -55,7 +55,7 @@ struct Host {
 }
 
 impl Host {
-    /// The time that the clock has missed in the last pause.
+    /// How long the host's clock has been stopped during the latest pause, as of `now`.
     fn stood_still(&self, now: u64) -> u64 {
         if self.clock_stops { now.min(self.paused.end) - self.paused.start } else { 0 }
     }
@@ -79,7 +79,7 @@ pub struct Simulation<E> {
     /// The results so far.
     pub found: Findings,
     hosts: Vec<Host>,
-    /// By time, and then in the order of scheduling.
+    /// The pending events, ordered by due time and then by the order in which they were scheduled.
     due: BTreeMap<(u64, u64), Due<E>>,
     serial: u64,
 }

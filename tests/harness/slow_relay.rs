@@ -27,7 +27,7 @@ impl SlowRelay {
     #[must_use]
     pub fn to(target: SocketAddr, megabits: u64) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let relay = Self { portal: listener.local_addr().expect("it is bound"), connections: Arc::default() };
+        let relay = Self { portal: listener.local_addr().expect("not bound"), connections: Arc::default() };
         let connections = relay.connections.clone();
         thread::spawn(move || {
             for initiator in listener.incoming().flatten() {

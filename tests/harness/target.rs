@@ -51,7 +51,7 @@ impl Programs {
     }
 }
 
-/// A running `lunkeep-target serve`. When the test ends it must still run, and must not have panicked.
+/// A running `lunkeep-target serve`. The test fails if this process exits unexpectedly or panics.
 pub struct Target {
     daemon: Daemon,
     document: Value,
@@ -145,12 +145,12 @@ impl Target {
         assert_eq!(
             status.and_then(|status| status.code()),
             Some(0),
-            "{signal:?} did not end it cleanly: {}",
+            "the target did not exit cleanly on {signal:?}: {}",
             self.daemon
         );
         assert!(
             !self.daemon.log().contains("panicked at"),
-            "the target panicked at its end: {}",
+            "the target panicked during shutdown: {}",
             self.daemon
         );
     }

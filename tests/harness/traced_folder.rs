@@ -73,7 +73,8 @@ impl Recording {
             if path.is_file() {
                 let name = path.file_name().and_then(|name| name.to_str()).expect("a UTF-8 name").to_owned();
                 let copy = MemoryFile::default();
-                let bytes = if content { std::fs::read(&path).expect("its content") } else { Vec::new() };
+                let bytes =
+                    if content { std::fs::read(&path).expect("cannot read the file") } else { Vec::new() };
                 for (at, page) in (0..).step_by(4096).zip(bytes.chunks(4096)) {
                     if !is_zero(page) {
                         copy.write_all_at(page, at).expect("memory");
@@ -355,7 +356,8 @@ impl Change {
         }
     }
 
-    /// Applies the surviving part of the change. Files are copy-on-write, so other cuts are unaffected.
+    /// Applies the part of the change that survives the power cut. `files` are copy-on-write, so other
+    /// simulated power cuts are unaffected.
     fn make(&self, kept: &Kept, files: &mut [MemoryFile], names: &mut BTreeMap<String, usize>) {
         match self {
             _ if *kept == Kept::Nothing => {}
@@ -460,7 +462,7 @@ impl Follower<'_> {
                     assert_eq!(
                         bytes.len() as i64,
                         result,
-                        "strace left bytes out of {name}, or not all were written"
+                        "strace truncated the data of {name}, or the write was short"
                     );
                     self.ends.insert(file, offset + bytes.len() as u64);
                     let write = Change::File(file, FileChange::Write { offset, bytes });

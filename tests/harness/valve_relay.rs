@@ -40,7 +40,7 @@ impl ValveRelay {
     #[must_use]
     pub fn to(target: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let portal = listener.local_addr().expect("it is bound");
+        let portal = listener.local_addr().expect("no local address");
         let state = State { valve: Valve::Open, target, streams: Vec::new(), connections: 0 };
         let relay = Self { portal, shared: Arc::new((Mutex::new(state), Condvar::new())) };
         let accepts = relay.clone();

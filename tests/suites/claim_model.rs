@@ -39,7 +39,8 @@ const fn cold(kind: Kind) -> Config {
     Config::base(kind, true, BOUNDS)
 }
 
-/// Disables target restarts in the default run, because they give this variant millions of states.
+/// Disables target restarts unless `--full` is given. For model variants that would otherwise have millions
+/// of states.
 fn wide(mut config: Config) -> Config {
     if !full() {
         config.bounds.restarts = 0;

@@ -99,9 +99,9 @@ fn shared_claims_fence_safely() {
 }
 
 #[test]
-fn target_fences_a_node_that_writes_without_io_permits() {
-    // Without permits a node may overwrite its own acknowledged write with an older one (property P2), which
-    // the target cannot prevent. All other properties must still hold.
+fn target_fences_node_that_keeps_writing_after_losing_claim() {
+    // A node that ignores the revocation of its write permits may overwrite its own acknowledged write with
+    // an older write. The target cannot prevent that, so tolerate violations of P2, but of no other property.
     let plan = Plan { sabotage: NO_PERMITS, ..EXCLUSIVE };
     hold("claims: permits are ignored", "3 nodes", [8, 5_000], |seed| {
         let found = run(plan, seed);
@@ -112,7 +112,8 @@ fn target_fences_a_node_that_writes_without_io_permits() {
 
 const NO_PERMITS: Sabotage = Sabotage { ignores_permits: true, ..NONE };
 
-/// Negative controls: the disabled safeguard (two, where one masks the other) and the violated property.
+/// Negative controls, as (description, safeguards to disable, property that must fail). If a second safeguard
+/// would hide the failure, it is disabled too.
 const SABOTAGES: [(&str, Sabotage, &str); 9] = [
     ("fences do not wait for the medium", Sabotage { no_drain: true, ..NONE }, "P1"),
     ("no reset after the win", Sabotage { no_reset: true, ..NONE }, "P1"),

@@ -33,7 +33,7 @@ fn stored_seeds_match_generated_ones() {
                 fs::write(&path, &bytes).unwrap();
             }
             let stored = fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}; {HOW}", path.display()));
-            assert!(stored == bytes, "{} is not what the code makes; {HOW}", path.display());
+            assert!(stored == bytes, "{} differs from the generated seed; {HOW}", path.display());
         }
     }
 }

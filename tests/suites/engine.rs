@@ -220,7 +220,7 @@ fn lun_reset_drains_and_notifies_all_sessions() {
         let answer = peer.command_in(0, &[0; 6], 0);
         assert_eq!((answer.status, answer.sense_code()), (CHECK_CONDITION, Some((6, 0x29, 3))));
         assert_eq!(peer.command_in(0, &[0; 6], 0).status, GOOD);
-        assert_eq!(peer.command_in(1, &[0; 6], 0).status, GOOD, "the other unit was not reset");
+        assert_eq!(peer.command_in(1, &[0; 6], 0).status, GOOD, "the reset also affected LUN 1");
     }
 }
 
@@ -263,7 +263,7 @@ fn initiator_reports_timeout_only_after_abort_completes() {
         while !asked(relay.passed()) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        assert!(!write.is_finished(), "its fate is not known");
+        assert!(!write.is_finished(), "the write completed before the abort did");
         bench.disks[0].open();
         let failure = write.await.unwrap().unwrap_err();
         assert_eq!(bench.disks[0].passed(), 1);

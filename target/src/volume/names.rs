@@ -14,8 +14,8 @@ use crate::backend::file::{HostFile, ParentFolders};
 use crate::image::Format;
 use crate::image::qemu::extent_names;
 
-/// The first path of the LUN's image, backing files or extents that no longer refers to the open file.
-/// Blocks.
+/// Checks that the paths of the LUN's image, backing files and extents still refer to the open files. Returns
+/// the first path that does not. Blocks.
 pub(crate) fn stale_name(lun: &PreparedLun, parents: &ParentFolders) -> Option<PathBuf> {
     let (files, path, format) = {
         let files = lun.files(parents);

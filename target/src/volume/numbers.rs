@@ -24,7 +24,7 @@ use crate::settings::paths::is_rbd;
 /// A number under which an initiator sees a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Mapping {
-    /// An entry of the access rules, or `None` for all other initiators.
+    /// The name of the access entry that the initiator matches, or `None` for initiators that match no entry.
     initiator: Option<String>,
     number: u16,
     lun: u16,
@@ -33,7 +33,7 @@ struct Mapping {
 /// The LUN numbers under which each initiator of a target sees a set of LUNs.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
-    /// The names of all access entries, including those that see none of the LUNs.
+    /// The names of all access entries, including entries whose initiators see none of the LUNs.
     named: BTreeSet<String>,
     mappings: BTreeSet<Mapping>,
 }
@@ -67,8 +67,8 @@ impl View {
         !self.mappings.is_subset(&old.mappings) || old.named.difference(&self.named).any(falls_back)
     }
 
-    /// Finds the bindings in `known` whose LUN number this view uses for the same initiator. Returns the
-    /// index of each, with the mapping that replaces it.
+    /// Finds the history entries in `known` for which `self` has a mapping with the same LUN number and
+    /// possibly the same initiator. Returns the index of each entry, paired with that mapping.
     fn successors(&self, known: &[Binding]) -> Vec<(usize, &Mapping)> {
         let mut by_number = BTreeMap::<_, Vec<_>>::new();
         for (index, old) in known.iter().enumerate() {
@@ -77,8 +77,9 @@ impl View {
         let mut pairs = Vec::new();
         for new in &self.mappings {
             let (own, Some(seen)) = (new.initiator.as_ref(), by_number.get(&new.number)) else { continue };
-            // An initiator may have matched a different access entry before, if this entry is new or the old
-            // entry was removed.
+            // If this access entry is new, or an old access entry was removed, an initiator may now match a
+            // different entry than before. In that case, also compare with the history of overlapping
+            // entries.
             let is_new = own.is_some() && seen.iter().all(|(old, _)| *old != own);
             let moves = |old: Option<&String>| is_new || old.is_some_and(|old| !self.named.contains(old));
             let earlier = seen.iter().filter(|(old, _)| *old == own || moves(*old) && may_overlap(*old, own));
@@ -99,8 +100,9 @@ impl View {
         by_lun
     }
 
-    /// Reads `history`. With `single_path`, all pools must respond if a LUN number is not recorded yet,
-    /// unless a gateway group keeps the whole history in the group's pool. Blocks.
+    /// Reads the LUN number history from Ceph. With `single_path` configured, a LUN number that is not
+    /// recorded yet requires a response from every pool, unless a gateway group keeps the whole history in
+    /// the group's pool. Blocks.
     pub(crate) fn read(&self, config: &ServeSpec, history: History) -> Result<Vec<Binding>, GatewayError> {
         let mut needed = self.mappings.clone();
         needed.retain(|_| !config.single_path.is_empty() && !config.ceph.has_changed);
@@ -110,9 +112,11 @@ impl View {
         })
     }
 
-    /// Removes the bindings that this view replaces from `known`, unless they are in `current`.
+    /// Removes the history entries in `known` that the mappings of `self` supersede, except for those in
+    /// `current`.
     fn retire(&self, known: &mut Vec<Binding>, current: &HashSet<Binding>) {
-        // Keep the bindings for "all other initiators" when one of those initiators gets its own entry.
+        // An access entry does not supersede the history of initiators without an entry, since that history
+        // still applies to the remaining initiators.
         let pairs = self.successors(known).into_iter();
         let replaced =
             pairs.filter(|(index, new)| new.initiator.is_none() || known[*index].initiator.is_some());
@@ -121,8 +125,8 @@ impl View {
     }
 }
 
-/// The LUN number history of `target`, whose current or new images are `paths`. `None` unless this server is
-/// a gateway that belongs to a group or has an RBD image among `paths`.
+/// Returns a handle to the LUN number history of `target`, whose current or new images are `paths`. Returns
+/// `None` if this server is not a gateway, or has neither a gateway group nor an RBD image in `paths`.
 pub(crate) fn history<P: AsRef<Path>>(
     ceph: &CephSpec,
     target: &IscsiName,
@@ -138,15 +142,17 @@ pub(crate) fn history<P: AsRef<Path>>(
 pub(crate) enum Recording {
     /// The LUNs are about to be exported, and replace the disks that had their numbers.
     Export,
-    /// The LUNs are already exported, and those in `removed` are about to be removed. Numbers that the history
-    /// gives to other disks are skipped, since they may have been reused while this gateway was paused.
+    /// The LUNs are already exported, and those in `removed` are about to be removed. A LUN number that the
+    /// history assigns to a different disk is left unchanged, because the number may have been reused while
+    /// this gateway was paused.
     Refresh { removed: Vec<u16> },
 }
 
-/// Records in the history that the initiators of `target` see `luns`. Blocks.
+/// Records in the LUN number history that the initiators of `target` see `luns`. Blocks.
 ///
-/// Without redirection, an initiator changes gateways only if an IP address moves. A gateway that never
-/// redirects therefore adds only removed LUNs, and only if some gateway has an initiator for them.
+/// Without login redirection, an initiator changes gateways only if an IP address moves. A gateway that never
+/// redirects therefore records a LUN only when the LUN is removed, and only if an initiator is logged in to
+/// one of the LUN's gateways (or was when that gateway went down).
 pub(crate) fn record(
     config: &ServeSpec,
     (target, access): (&IscsiName, &AccessRules),
@@ -194,7 +200,8 @@ pub(crate) fn may_redirect(config: &ServeSpec) -> bool {
     config.ceph.group.is_some() || !config.single_path.is_empty()
 }
 
-/// For each LUN of `target` on a starting gateway, the disks that had its LUN numbers before. Blocks.
+/// Looks up, at gateway startup, which disks were previously exported under the numbers of each LUN of
+/// `target`. Blocks.
 pub(crate) fn predecessors(
     config: &ServeSpec,
     target: &TargetSpec,
@@ -253,8 +260,9 @@ mod tests {
         assert!(is_swap(&shown(&masked(1)), &masked(0)));
     }
 
+    /// One initiator can match both an entry for its name and an entry for its address.
     #[test]
-    fn lun_number_reuse_is_detected_across_name_and_address_rules() {
+    fn lun_number_reuse_is_detected_if_access_entries_overlap() {
         let mut by_address = masked(1);
         let (_, entry) = by_address.entries.pop_first().unwrap();
         by_address.entries.insert(Selector { name: None, from: ["::1".parse().unwrap()].into() }, entry);

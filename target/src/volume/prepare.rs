@@ -117,8 +117,8 @@ impl Opening {
                         history.as_mut().ok().and_then(|it| it.remove(&number)).unwrap_or_default();
                     let refusal = match (is_rbd(&lun.path), &target.name) {
                         (true, _) => history.as_ref().err().map(ToString::to_string),
-                        // Refuse a file LUN if its number was used before. The history lists only RBD images,
-                        // so the earlier disk must have been a different one.
+                        // Refuse a file-backed LUN whose number appears in the LUN number history. The
+                        // history lists only RBD images, so initiators know that number as a different disk.
                         (false, name) => predecessors
                             .first()
                             .zip(name.as_ref())
@@ -183,8 +183,8 @@ impl Opening {
         let mut luns = vec![BTreeMap::new(); spec.targets.len()];
         for (at, number, lun) in begun {
             let (Some(luns), Some(target)) = (luns.get_mut(at), spec.targets.get(at)) else { continue };
-            // Read the stored port numbers now, so that a damaged record counts as a failure of this LUN, not
-            // of the whole startup.
+            // Read the stored relative port identifiers now, so that damage to their file counts as a failure
+            // of this LUN, not of the whole startup.
             let readable = |lun: PreparedLun| match lun.folder.port_numbers() {
                 Ok(_) => Ok(lun),
                 Err(error) => {
@@ -271,9 +271,9 @@ impl Opening {
             .map_err(images::ImageError::from)?;
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
-        // State beside the image disappears with it on an unmount or a move. Record the image's existence
-        // elsewhere too, so that it is not created again. A separate state directory is already such a
-        // record.
+        // A state directory beside the image disappears with the image on an unmount or a move. Record
+        // elsewhere that the image exists, so that the next start does not create a new image in its place. A
+        // separate state directory already serves that purpose.
         let needs_traces =
             *state == StateLocation::BesideImage && (settings.size.is_some() || golden.is_some());
         let state = LunFolder::settle(state, given, access, random)?;
@@ -336,8 +336,8 @@ fn tolerate(target: &TargetSpec, number: u16, error: PrepareError) -> Result<Fai
     }
 }
 
-/// A LUN whose disk and state are open, but whose start is not committed yet. Older copies of its state may
-/// still be valid.
+/// A LUN whose disk and state directory are open, but for which `begin` has not run yet. Until then, older
+/// copies of the state directory may still be valid.
 struct OpenedLun<'a> {
     spec: LunSpec,
     path: PathBuf,
@@ -419,7 +419,7 @@ pub(crate) enum OpenLun {
 }
 
 impl OpenLun {
-    /// Opens an image and its state in `state`, to be served as `place`.
+    /// Opens an image and its state directory. `place` names the LUN in error messages.
     ///
     /// # Errors
     /// Fails if either cannot be opened, or the LUN duplicates one in `served`. Everything is closed again,

@@ -53,8 +53,8 @@ fn is_ready(image: &Path) -> bool {
         && Catalog::load(&real_name(image)).ok().flatten().is_none_or(|catalog| catalog.pending.is_none())
 }
 
-/// Fails if the probe of `lun` hangs. A running server can call this repeatedly, since retries of a hung
-/// probe take no more threads.
+/// Probes the file system of `lun`, and fails if the probe hangs. A running server can call this repeatedly,
+/// because retrying a hung probe does not tie up another thread.
 pub(crate) fn check(lun: &LunSettings, state: &StateLocation) -> io::Result<()> {
     let probe = Probe::of(lun, state);
     let (Probe::Write(path) | Probe::Read(path)) = probe.clone();

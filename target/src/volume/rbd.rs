@@ -36,7 +36,7 @@ const PREFIX: &str = ImageName::PREFIX;
 /// The time limit for probing an RBD image, needed because calls to OSDs have no timeout of their own.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Where a LUN is served.
+/// The target, LUN number and settings with which an RBD image is exported.
 #[derive(Clone)]
 pub(crate) struct Export {
     pub(crate) target: Option<IscsiName>,
@@ -46,8 +46,8 @@ pub(crate) struct Export {
     pub(crate) golden: Option<PathBuf>,
     pub(crate) identity: ChosenIdentity,
     pub(crate) physical_block: Option<u32>,
-    /// See [`LunConfig::predecessors`]. Empty for a LUN that is added online, which the manager checks
-    /// itself.
+    /// The disks that previously had this LUN's numbers; see [`LunConfig::predecessors`]. Empty for a LUN
+    /// added at runtime, because the manager then checks for LUN number reuse itself.
     pub(crate) predecessors: Vec<Binding>,
 }
 
@@ -92,8 +92,8 @@ impl Logins {
         self.settings == other.settings
     }
 
-    /// A digest of the numbers under which each initiator sees a LUN. Gateways compare it, so the function
-    /// must never change.
+    /// Hashes the LUN masking of `lun`: the numbers under which each initiator sees the LUN. Gateways compare
+    /// this digest, so its computation must never change.
     pub(crate) fn masks(&self, lun: u16) -> String {
         let mut digest = Sha256::new();
         for (selector, grant) in &self.grants {
@@ -162,8 +162,9 @@ pub(crate) async fn hand_over(mut luns: Vec<Arc<PreparedLun>>) {
     }
 }
 
-/// Opens the RBD LUNs at startup, and returns each result with the caller's `T` for that LUN. LUNs that need
-/// a new image or new state are created last, and are skipped if a non-optional LUN failed to open. Blocks.
+/// Opens the RBD LUNs at startup. `T` is a caller-defined tag that is returned with each LUN's result. LUNs
+/// that need a new image or new state are created last, and are skipped if a non-optional LUN failed to open.
+/// Blocks.
 pub(crate) fn open_all<T: Send>(
     luns: Vec<(T, &LunSettings, Export)>,
     ceph: &CephSpec,
@@ -182,7 +183,7 @@ pub(crate) fn open_all<T: Send>(
     opened.into_iter().flatten().collect()
 }
 
-/// Joins the LUN's group. Blocks.
+/// Opens an RBD LUN by joining the group of gateways that serve it. Blocks.
 pub(crate) fn open(
     spec: &LunSpec,
     export: Export,

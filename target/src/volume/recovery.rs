@@ -23,8 +23,8 @@ type Idle<'a> = (&'a Arc<HostFile>, &'a Arc<ParentFolders>);
 pub(crate) fn recover(path: &Path, parents: &Arc<ParentFolders>) -> Result<(), PrepareError> {
     let image = real_name(path);
     let Some(pending) = Catalog::load(&image)?.and_then(|catalog| catalog.pending) else { return Ok(()) };
-    // Lock the image first, because another server may be in the middle of the transaction. Try its backup
-    // name too: without hard links, the image briefly has only that name.
+    // Lock the image first, because another server may be in the middle of the transaction. Fall back to the
+    // image's backup path: on a file system without hard links, the file briefly exists only there.
     let locked = [image.clone(), pending.backup(&image)].into_iter().find(|path| path.exists());
     let Some(locked) = locked else { return Ok(()) };
     let file = Arc::new(HostFile::open(&locked, Access::ReadWrite).map_err(ImageError::from)?);
@@ -69,7 +69,8 @@ fn is_committed(image: &Path, pending: &Pending) -> io::Result<bool> {
             }
         },
     };
-    // Make the outcome durable, so that a power cut cannot change it after one image has acted on it.
+    // Sync the coordinator's directory, so that a power cut cannot change the commit decision after an image
+    // has been recovered according to it.
     HostFile::sync_folder_of(&coordinator).map(|()| outcome)
 }
 

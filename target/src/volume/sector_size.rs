@@ -16,8 +16,9 @@ use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
 
-/// Returns `lun` with its sector size filled in, unless the size is configured or the format records it. A
-/// LUN with a stored identity counts as previously served, even without a record of its image (`before`).
+/// Returns `lun` with its sector size filled in, unless the size is configured or the format records it. Only
+/// a new LUN adopts its block device's sector size. A LUN with a stored identity is not new, even if `before`
+/// (the image as it was last served) is `None`.
 ///
 /// # Errors
 /// Fails if the LUN's state cannot be read.
@@ -47,8 +48,8 @@ pub(crate) fn resolve(
     Ok(LunSpec { logical_block: Some(size), ..lun.clone() })
 }
 
-/// How to create and open `lun`. A new clone of a raw image takes the sector size recorded for its golden
-/// image.
+/// Returns the `LunSpec` for creating or opening `lun`. A new clone of a raw image inherits the sector size
+/// recorded for its golden image.
 pub(crate) fn of_new(lun: &LunSettings, state: &StateLocation) -> LunSpec {
     let golden = lun.from.as_ref().filter(|_| lun.block_size.is_none() && !lun.path.exists());
     // Ignore errors, because the golden image's state may be unreadable or belong to another server.

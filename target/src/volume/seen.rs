@@ -12,7 +12,8 @@ use crate::device::{ChosenIdentity, Properties};
 use crate::settings::paths::real_name;
 use crate::store::Naa;
 
-/// Checks the newly opened `lun` against `served`, which may have changed since the open.
+/// Checks that the newly opened `lun` shares no image or identifier with the `served` LUNs, which may have
+/// changed since `lun` was opened.
 ///
 /// # Errors
 /// [`PrepareError::SameImage`] or [`PrepareError::SameIdentity`] for a duplicate.
@@ -35,7 +36,7 @@ pub(crate) struct Seen {
     images: BTreeMap<(u64, u64), String>,
     /// Images that do not exist yet, by canonical path.
     new_images: BTreeMap<PathBuf, String>,
-    /// Keyed by each identifier's description, which includes its value.
+    /// Maps each designator or serial number, as described in error messages, to the name of its LUN.
     identifiers: BTreeMap<String, String>,
     pub(super) dependents: Dependents,
 }
@@ -98,7 +99,7 @@ impl Seen {
 
     fn identifier(&mut self, place: &str, what: String) -> Result<(), PrepareError> {
         match self.identifiers.insert(what.clone(), place.into()) {
-            // A LUN's chosen designator may equal its own stored one, which is no conflict.
+            // Allow a duplicate within one LUN, whose configured designator may equal its stored designator.
             Some(first) if first != place => {
                 Err(PrepareError::SameIdentity { first, second: place.into(), what })
             }

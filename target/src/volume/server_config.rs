@@ -26,7 +26,8 @@ use crate::settings::spec::{self, Access, Authentication, Credential, LunView, P
 use crate::store::known_disks::KnownDisks;
 use crate::store::{AlwaysOwner, LunFolder, Naa};
 
-/// The parameters that a LUN with `write_through` has until an initiator saves others.
+/// The initial mode parameters of a `write_through` LUN. They apply until an initiator saves different
+/// values.
 pub(super) const WRITE_THROUGH: SavedParameters = SavedParameters::new(ModeParameters {
     write_cache: false,
     descriptor_sense: false,
@@ -64,7 +65,7 @@ pub(crate) fn server_setup(
     })
 }
 
-/// The part of `server_setup`'s result that the public API can express.
+/// Builds the public `ServerConfig`, which is a subset of the setup that `server_setup` returns.
 pub(crate) fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
     ServerConfig {
         port_numbers: prepared.port_numbers.clone(),

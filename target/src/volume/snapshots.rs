@@ -68,7 +68,7 @@ impl Volume {
         self.chain.iter().find(|file| !is_backup_of(&self.image, file))
     }
 
-    /// The snapshot that a revert without a name returns to.
+    /// The snapshot to revert to if the user does not name one.
     pub(crate) fn chosen(&self) -> Option<String> {
         name_of(&self.image, self.chosen_parent()?)
     }
@@ -100,7 +100,7 @@ impl Progress {
         (0..2).try_for_each(|_| disk.flush_parent()).map_err(VolumeError::from)
     }
 
-    /// From 0 to 1.
+    /// The completed fraction of the work, from 0 to 1.
     pub(crate) fn fraction(&self) -> f64 {
         self.done.load(Relaxed) as f64 / self.total.load(Relaxed).max(1) as f64
     }

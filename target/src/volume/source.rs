@@ -49,7 +49,8 @@ pub(crate) type Report<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 pub(crate) struct Source {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) format: DiskFormat,
-    /// The image's own file. If it was unpacked, it has no name, and its path is that of the outermost container.
+    /// The image file. For an unpacked image, this is an anonymous temporary file that reports the path of
+    /// the outermost container.
     pub(crate) file: Arc<HostFile>,
     pub(crate) lineage: Lineage,
     /// The containers that were unpacked, outermost first.
@@ -74,7 +75,7 @@ impl Source {
     }
 
     /// Returns the free-space check for a copy into `folder`. The check is active only if the source may be
-    /// compressed, because its length then does not bound the size of the copy.
+    /// compressed, because the copy can then be larger than the source file.
     pub(crate) fn space(&self, folder: &Path) -> Space {
         let may_expand = !self.containers.is_empty()
             || !matches!(self.format, DiskFormat::Builtin(Format::Raw | Format::Vhd | Format::Vhdx));
@@ -127,7 +128,8 @@ enum UnpackError {
     Interrupted,
 }
 
-/// Whether the file at `path` is a container, or an image that has no [`Format`].
+/// Whether the file at `path` is a container (a compressed file or an OVA), or an image that needs QEMU
+/// because it has no built-in [`Format`].
 #[cfg(feature = "cli")]
 pub(crate) fn is_foreign(path: &Path, format: Option<DiskFormat>) -> Result<bool, VolumeError> {
     let outer = Named { file: HostFile::open(path, Access::ReadOnly)?, name: path.into() };
@@ -171,8 +173,8 @@ impl Request<'_> {
             qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
         }
         if format.known() == Some(Format::Qcow2) {
-            // The built-in reader registers the parents of an unpacked image under the key of the outermost
-            // container, so look there too.
+            // Also look up the parent by the `FileKey` of the outermost container, because the built-in
+            // reader registers the parents of an unpacked image under that key.
             let files = &self.parents.files;
             let parent = files.of(file.key().map_err(at(path))?).or_else(|| files.of(outermost));
             let below = parent.map(|parent| files.chain(&parent, disk.chain_depth().saturating_sub(1)));

@@ -26,7 +26,7 @@ use crate::store::{LunFolder, LunIdentity, Naa};
 /// Creating a link is retried, because another request may remove the link's directory meanwhile.
 const LINK_ATTEMPTS_MAX: u32 = 3;
 
-/// What the index is keyed by: a name by which initiators know a disk, or a byte range of a file or device.
+/// A key of the index: either a name by which initiators know a disk, or a byte range of a file or device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
     /// The subdirectory of the index that holds the entries for this name.
@@ -54,7 +54,8 @@ pub(crate) struct Holder {
     pub(crate) naa: Naa,
     /// The LUN's state directory at the time it was served.
     pub(crate) folder: PathBuf,
-    /// The state's current directory and the identity in it. `None` if the state was moved away or deleted.
+    /// The current path of the LUN's state directory, and the identity stored there. `None` if the directory
+    /// was moved away or deleted.
     pub(crate) state: Option<(PathBuf, LunIdentity)>,
     pub(crate) mark: PathBuf,
 }
@@ -88,7 +89,7 @@ impl Index<'_> {
         self.folder().join(format!("{stem}-{:x}-{:x}", self.name.bytes.start, self.name.bytes.end))
     }
 
-    /// The LUNs that were served under this name with an overlapping byte range.
+    /// Lists the LUNs recorded under `self.name` whose byte range overlaps the range of `self.name`.
     pub(crate) fn holders(&self) -> io::Result<Vec<Holder>> {
         let entries = match self.folder().read_dir() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -174,7 +175,7 @@ pub(crate) struct Disk {
     pub(crate) key: String,
     /// False for a device that the kernel does not identify.
     pub(crate) is_identified: bool,
-    /// Its byte range in the underlying file or device.
+    /// The index name for the disk's byte range in the underlying file or device.
     pub(crate) extent: Name,
     /// The underlying file, if there is one.
     pub(crate) file: Option<PathBuf>,

@@ -51,8 +51,8 @@ pub(crate) fn may_write(
 
 /// Whether `path` is an ancestor of the LUN's image.
 fn descends_from(lun: &PreparedLun, parents: &Arc<ParentFolders>, path: &Path) -> bool {
-    // Use the open files, since reading from disk would block on a hung LUN. The list is incomplete only
-    // during a merge.
+    // Prefer the LUN's list of open files, because reading parent links from disk would block on a hung LUN.
+    // That list covers the whole chain, except during a merge.
     let open = lun.files(parents);
     if open.len() == lun.disk.chain_depth() {
         return open.iter().skip(1).any(|ancestor| ancestor.path() == path);

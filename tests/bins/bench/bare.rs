@@ -78,10 +78,10 @@ pub(crate) fn measure(disk: &Path, load: Load, time: f64) -> Value {
                 answer(&stream, &File::options().read(true).write(true).open(disk).expect("the disk"), load);
             processor_time()
         });
-        let stream = TcpStream::connect(address).expect("it listens");
-        let blocks = std::fs::metadata(disk).expect("the disk is there").len() / load.block as u64;
-        let asked = ask(stream, blocks, load, Duration::from_secs_f64(time)).expect("it answers");
-        asked.in_words(load, answering.join().expect("it ends"))
+        let stream = TcpStream::connect(address).expect("cannot connect to the server thread");
+        let blocks = std::fs::metadata(disk).expect("cannot stat the disk").len() / load.block as u64;
+        let asked = ask(stream, blocks, load, Duration::from_secs_f64(time)).expect("client I/O failed");
+        asked.in_words(load, answering.join().expect("the server thread panicked"))
     })
 }
 

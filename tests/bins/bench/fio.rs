@@ -12,7 +12,7 @@ use crate::loads::Load;
 /// One round, in the format of `lunkeep-initiator bench --json`. Fails if the file system refuses the load,
 /// as one on a disk with 4 KiB sectors does for 512-byte direct writes.
 pub(crate) fn measure(image: &Path, load: &Load, seconds: f64, limit: Duration) -> Result<Value, String> {
-    let flag = |name| load.flag(name).expect("every load has this flag");
+    let flag = |name| load.flag(name).expect("the workload lacks a required flag");
     let (mode, sync) = match flag("--pattern") {
         "fuawrite" => ("randwrite", "dsync"),
         pattern => (pattern.trim_start_matches("seq"), "none"),

@@ -96,8 +96,8 @@ impl Images {
         sync(&self.dir)
     }
 
-    /// Creates both formats. The VHDX comes from fresh data, because a load may write zeroes, which a
-    /// conversion leaves unallocated.
+    /// Creates the raw and VHDX images together. An existing raw image is not used as the VHDX's source,
+    /// because a workload may have written zeroes to it, which the conversion would leave unallocated.
     fn create(&mut self, stem: &Path, size: u64) -> io::Result<()> {
         eprintln!("tests/bench: creating {}.raw and .vhdx", stem.display());
         let partial = stem.with_extension("partial.raw");

@@ -10,7 +10,7 @@ use crate::subjects::{Kind, Subject};
 /// A subject and its result in each round.
 pub(crate) type Measured = (Subject, Vec<Value>);
 
-/// One document per subject: medians of the rounds, and the rounds.
+/// Builds a JSON document for each measured `Subject`, with its per-round results and their medians.
 pub(crate) fn summary(load: &Load, measured: &[Measured]) -> Vec<Value> {
     let baseline =
         measured.iter().find(|(subject, _)| matches!(subject.kind, Kind::Tgt)).unwrap_or(&measured[0]);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn clone_workload_skips_raw_format_for_lunkeep() {
+    fn clone_workload_runs_lunkeep_only_on_vhdx() {
         let flags = "--only clone-fua-randwrite-4k-qd32 --no-fio --program old=x";
         let results = results(flags, &[80.0, 40.0, 100.0], 9.0);
         let names: Vec<_> = results.iter().map(|result| text(&result["target"])).collect();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn required_iops_ratios_ignore_variant_builds() {
+    fn iops_requirement_check_ignores_variant_builds() {
         let iops = [100.0, 200.0, 400.0, 150.0, 900.0, 900.0, 100.0];
         let text = requirements(&results("--only 512 --no-fio --variant x=--no-control", &iops, 9.0));
         let [_, _, raw, vhdx] = text.lines().collect::<Vec<_>>()[..] else { panic!("{text}") };

@@ -207,7 +207,7 @@ mod tests {
     fn call(words: &[&str]) -> Result<Box<Settings>, String> {
         match parse(words.iter().map(|&word| word.to_owned()))? {
             Call::Run(settings) => Ok(settings),
-            Call::Help | Call::List => panic!("{words:?} runs nothing"),
+            Call::Help | Call::List => panic!("{words:?} was parsed as a help or list request"),
         }
     }
 

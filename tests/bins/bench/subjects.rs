@@ -51,13 +51,13 @@ pub(crate) struct Build {
 
 #[derive(Debug)]
 pub(crate) enum Kind {
-    /// `lunkeep-target` with default settings, or with `cache=none` where the load allows it. `--required`
-    /// checks only these subjects.
+    /// `lunkeep-target` with default settings, or with `cache=none` where the workload allows it.
+    /// `--required` checks the minimum IOPS ratios only for this kind.
     Judged(Build),
-    /// From `--program` or `--variant`.
+    /// An additional build or configuration of `lunkeep-target`, given by `--program` or `--variant`.
     Other(Build),
     Tgt,
-    /// From `--target`.
+    /// An already running target, given by `--target`.
     Running {
         url: String,
         pid: Option<u32>,
@@ -73,7 +73,7 @@ pub(crate) struct Subject {
     pub(crate) kind: Kind,
 }
 
-/// The subjects of a load, `lunkeep-target` first.
+/// The targets and baselines to measure under `load`, starting with `lunkeep-target`.
 pub(crate) fn of(settings: &Settings, load: &Load) -> Vec<Subject> {
     let ours = |name: &str, disk_options: Option<&str>| Build {
         name: name.into(),
@@ -154,8 +154,8 @@ impl Subject {
         Err(format!("{}{}", daemon.log(), daemon.output()))
     }
 
-    /// One round, in the format of `lunkeep-initiator bench --json`. Only fio returns an error; a target that
-    /// fails ends the benchmark.
+    /// Measures one round, and returns the result in the format of `lunkeep-initiator bench --json`. Only fio
+    /// failures are returned as errors; a target failure aborts the benchmark.
     pub(crate) fn measure(
         &self,
         settings: &Settings,

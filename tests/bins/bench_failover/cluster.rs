@@ -111,7 +111,8 @@ impl Cluster {
     /// resource group had already failed over for another reason.
     pub(crate) fn fail(&mut self, fault: Fault) -> Option<Steps> {
         let (owner, epoch) = self.settle();
-        // Wait out the pause during which a node that has just lost a claim does not claim again.
+        // Wait for `CLAIM_PAUSE`, because a node that has just lost a claim does not claim again during that
+        // time.
         sleep(CLAIM_PAUSE + Duration::from_micros(self.random.below(HEARTBEAT)));
         let begun = now();
         match fault {
@@ -147,7 +148,7 @@ impl Cluster {
             Fault::Move => {}
         }
         if fault != Fault::Kill {
-            self.wait("the old owner learns that it is none", |cluster| {
+            self.wait("the old owner releases the group", |cluster| {
                 cluster.check();
                 let released = |record: &Record| record.event == Kind::Released && record.time * 1000 > begun;
                 cluster.events(owner).iter().any(released).then_some(())
@@ -162,7 +163,7 @@ impl Cluster {
         let told = self.random.index(NAMES.len());
         let order = Question::Order(Order::Move { group: "data".into(), node: NAMES[to].into() });
         // Retry, because the move is refused while the destination is still cleaning up after its last claim.
-        self.wait("the order is taken", |cluster| {
+        self.wait("the move command is accepted", |cluster| {
             let reply: Reply = serde_json::from_str(&cluster.ask(told, &order)?).ok()?;
             (reply == Reply::Done).then_some(())
         });
@@ -171,7 +172,7 @@ impl Cluster {
     /// Waits until one node has written enough records, and all nodes agree that it is the owner and that all
     /// are eligible. Returns its index and epoch.
     fn settle(&mut self) -> (usize, u32) {
-        self.wait("all nodes are well", |cluster| {
+        self.wait("all nodes are healthy and agree on the owner", |cluster| {
             cluster.check();
             sleep(Duration::from_millis(20));
             let owners = (0..NAMES.len()).map(|node| cluster.owner(node)).collect::<Option<Vec<_>>>()?;
@@ -225,7 +226,7 @@ impl Cluster {
             if let Some(found) = find(self) {
                 return found;
             }
-            assert!(Instant::now() < end, "not in time: {what}\n{}", self.story());
+            assert!(Instant::now() < end, "timed out waiting for: {what}\n{}", self.story());
             sleep(Duration::from_millis(2));
         }
     }

@@ -10,7 +10,7 @@ pub(crate) enum Fault {
     Kill,
     /// SIGSTOP, and SIGCONT when another node writes.
     Freeze,
-    /// Its network link is disconnected, and reconnected when another node writes.
+    /// The owner's network link is disconnected until another node writes.
     Cut,
     /// No fault: an operator moves the group.
     Move,
@@ -71,8 +71,8 @@ pub(crate) fn split(
     let (new, (claimed, _)) = others.iter().find_map(|new| Some((new, find(new, Kind::Claimed, &claim)?)))?;
     let (claiming, _) = find(new, Kind::Claiming, "")?;
     let (_, took) = find(new, Kind::ClaimTook, "")?;
-    // Use the earliest detection on any node: it informs the others, so the successor may not have detected
-    // the failure itself. A move has no detection step, and a failure has no release step.
+    // Use the earliest failure detection on any node, because the new owner may have learned of the failure
+    // from a peer. A planned move has no detection step, and a failure has no release step.
     let silent = others.iter().filter_map(|other| find(other, Kind::Silent, name)).map(|(at, _)| at).min();
     let silent = silent.unwrap_or(outage.from);
     let released = find(old, Kind::Released, "").map_or(silent, |(at, _)| at).min(claiming);
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(
             steps[..3],
             [989_500, 0, 13_000],
-            "it was told by another node, and has not noticed itself yet"
+            "wrong steps when only a peer of the new owner detected the failure"
         );
 
         let old = [told(1004, Kind::Released, "")];

@@ -26,8 +26,8 @@ pub(crate) fn count(
     load: &Load,
     mut prepare: impl FnMut(u64) -> Result<Command, String>,
 ) -> Result<Costs, String> {
-    // Use few requests, because strace stops the process twice per call, and a multiple of the flush
-    // interval.
+    // Keep the request count low, because strace stops the process twice per call. Make the count a multiple
+    // of the flush interval.
     let requests = 192.min(load.count / 2 / 16 * 16).max(16);
     let mut counted = |requests| traced(&prepare(requests)?);
     let (less, more) = (counted(requests)?, counted(2 * requests)?);

@@ -120,7 +120,7 @@ fn serve(folder: &Folder) -> Target {
         random.fill(&mut chunk);
         file.write_all(&chunk).expect("room for the disk");
     }
-    file.sync_all().expect("the disk is there");
+    file.sync_all().expect("cannot sync the disk");
     let program = Box::leak(beside("lunkeep-target").into_boxed_str());
     let programs = Programs { target: program, initiator: "" };
     Target::serve(programs, ["--disk", disk.to_str().expect("a UTF-8 path"), "--log", "warn"])
@@ -212,7 +212,7 @@ fn iscsi_perf(url: &str, load: (&str, u32, u32, bool), time: u32) -> Round {
     std::thread::sleep(Duration::from_secs(time.into()) + Duration::from_millis(1200));
     let (cpu, seconds) = (processor_seconds(&child), begun.elapsed().as_secs_f64());
     let pid = Pid::from_child(&child);
-    kill_process(pid, Signal::INT).expect("it runs");
+    kill_process(pid, Signal::INT).expect("the child process is gone");
     let mut text = String::new();
     if let Some(mut output) = child.stdout.take() {
         drop(std::io::Read::read_to_string(&mut output, &mut text));
@@ -226,7 +226,8 @@ fn iscsi_perf(url: &str, load: (&str, u32, u32, bool), time: u32) -> Round {
 
 /// User and system time so far (proc(5), fields 14 and 15 of `stat`).
 fn processor_seconds(child: &Child) -> f64 {
-    let text = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).expect("it runs");
+    let text =
+        std::fs::read_to_string(format!("/proc/{}/stat", child.id())).expect("the child process is gone");
     let fields: Vec<&str> = text.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     let ticks: f64 = fields[11..13].iter().map(|field| field.parse::<f64>().expect("a number")).sum();
     ticks / 100.0
@@ -255,7 +256,7 @@ fn drive(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let config = device(part(), part(), part().parse().expect("a number"), 9);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let lun = Lun::open(config).await.expect("the target is there");
+        let lun = Lun::open(config).await.expect("cannot open the LUN");
         let blocks = lun.geometry().size / size;
         let done = Arc::new(AtomicU64::new(0));
         let workers: Vec<_> = (0..depth)
@@ -309,7 +310,7 @@ async fn one_cut(target: &Target, valve: Valve) -> f64 {
     let relay = ValveRelay::to(target.portal());
     let mut config = device(&relay.portal().to_string(), &target.iqn(), 0, 10);
     config.engine.timing = Timing::tight();
-    let lun = Lun::open(config).await.expect("the target is there");
+    let lun = Lun::open(config).await.expect("cannot open the LUN");
     let done = Arc::new(AtomicU64::new(0));
     let workers: Vec<_> = (0..8_u64)
         .map(|worker| {
@@ -318,7 +319,7 @@ async fn one_cut(target: &Target, valve: Valve) -> f64 {
                 loop {
                     let data = vec![1; 4096].into();
                     let io = Io::Write { offset: worker << 20, data, force_unit_access: false };
-                    lun.submit(io).await.expect("it gets through");
+                    lun.submit(io).await.expect("the write failed");
                     done.fetch_add(1, Ordering::Relaxed);
                 }
             })

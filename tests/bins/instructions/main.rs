@@ -155,7 +155,7 @@ impl Target {
                     let task = TaskId(task.0);
                     (task, self.unit.data_out(task, data))
                 }
-                other => unreachable!("the load has no {other:?}"),
+                other => unreachable!("unexpected in this workload: {other:?}"),
             };
             self.carry_out(task, step);
         }
@@ -178,7 +178,7 @@ impl Target {
                 };
                 self.session.complete(TaskHandle(task.0), result);
             }
-            other => unreachable!("the load has no {other:?}"),
+            other => unreachable!("unexpected in this workload: {other:?}"),
         }
     }
 }
@@ -195,7 +195,7 @@ fn run(disk: &dyn Disk, op: MediaOp) -> MediaReply {
             disk.write_at(&slices, offset).expect("memory can be written");
             MediaReply::Done
         }
-        other => unreachable!("the load has no {other:?}"),
+        other => unreachable!("unexpected in this workload: {other:?}"),
     }
 }
 
@@ -213,7 +213,7 @@ fn disk(medium: Medium) -> Arc<dyn Disk> {
             vhdx::open(file, access, &env, &Lineage::default())
         }
     };
-    let disk = disk.expect("a disk that was just made");
+    let disk = disk.expect("cannot open the new disk");
     let data = vec![7; 1 << 20];
     for offset in (0..SIZE).step_by(data.len()) {
         disk.write_at(&[IoSlice::new(&data)], offset).expect("memory can be written");
@@ -321,7 +321,7 @@ fn exchange(target: &mut Target, initiator: &mut FullFeature, requests: Vec<Requ
             answer.slices().iter().for_each(|part| framer.push(part));
             while let Some(pdu) = framer.next_pdu().expect("sound PDUs") {
                 let pdu = TargetPdu::decode(pdu).expect("a PDU of a target");
-                initiator.handle_pdu(CID, pdu, now).expect("a target that follows the rules");
+                initiator.handle_pdu(CID, pdu, now).expect("the target violated the protocol");
             }
         }
         while let Some(outcome) = initiator.poll_event() {

@@ -1,4 +1,5 @@
-//! Ceph: monitors, and three OSDs that learn of blocklist entries late. Requests are delayed but never lost.
+//! A model of Ceph: monitors, and three OSDs that receive blocklist updates with a delay. Requests are
+//! delayed but never lost.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,7 +20,8 @@ const STATE_OSD: usize = 0;
 pub(crate) const HEADER_OSD: usize = 1;
 const MONITOR_TIMEOUT: u64 = 5 * SECOND;
 
-/// A model of the reservation record. It allows a write if the write's key is at least `sequence`.
+/// A model of the LUN's persistent reservation state. Each write carries a sequence number as its reservation
+/// key, and is allowed if that number is at least `sequence`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Record {
     pub(crate) sequence: u64,
@@ -38,7 +40,8 @@ pub(crate) type State = protocol::State<Record>;
 #[derive(Default)]
 pub(crate) struct Osd {
     epoch: Cell<u64>,
-    /// How long the OSD takes to get a new OSD map if no client's request brings it.
+    /// The delay before the OSD gets a new OSD map, unless a request from a client with that map arrives
+    /// first.
     pub(crate) lag: Cell<u64>,
     pub(crate) stalled_until: Cell<u64>,
     /// The maximum time after `stalled_until` that a client's request takes to resume.
@@ -115,7 +118,7 @@ pub(crate) struct Client {
     pub(crate) id: Cell<u64>,
     pub(crate) lost: Cell<bool>,
     enforced: AtomicU64,
-    /// The key of the write in flight to each block.
+    /// For each block, the reservation key of the write in flight, if any.
     pub(crate) writes: [Cell<Option<u64>>; OSDS],
 }
 

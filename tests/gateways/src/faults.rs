@@ -31,7 +31,7 @@ enum Fault {
     Drain,
     /// One request fails with an error that ends the gateway instance, while other requests wait for an OSD.
     FailProbe,
-    /// A move is requested while requests wait for an OSD.
+    /// A move of the LUN is requested while I/O is waiting for a stalled OSD.
     SlowMove,
     /// An administrator blocklists a gateway that is cut off, and the entry expires before the gateway is
     /// reachable again.

@@ -55,7 +55,7 @@ pub(crate) struct Server {
     former_clients: RefCell<Vec<Rc<Client>>>,
     pub(crate) image: RefCell<Option<Rc<Image>>>,
     pub(crate) unit: Unit,
-    /// The running check of whether this gateway could take over the LUN.
+    /// The pending result of this standby's check that it could take over the LUN.
     check: RefCell<Option<Pending>>,
     /// Whether the gateway has opened the image, to test it or to serve it.
     has_opened: Cell<bool>,
@@ -186,8 +186,8 @@ impl Server {
         self.process.killed.set(true);
     }
 
-    /// Waits for the writes with keys below `key`. Stops waiting if the gateway's Ceph client is marked as
-    /// lost, since its writes then count as failed.
+    /// Waits for the in-flight writes whose reservation key is less than `key`. Stops waiting if the
+    /// gateway's Ceph client is marked as lost, since its writes then count as failed.
     pub(crate) async fn drain(&self, key: u64) {
         let Some(link) = self.link.borrow().clone() else { return };
         let is_fenced = |write: &Cell<Option<u64>>| write.get().is_some_and(|own| own < key);
@@ -265,8 +265,9 @@ impl Host for Rc<Server> {
         self.former_clients.borrow_mut().push(link);
     }
 
-    /// Returns `None` while the former Ceph client at `address` is in use. As in the real server, pending
-    /// requests keep their client alive.
+    /// How much longer writes from the former Ceph client at `address` can reach the OSDs: `None` while the
+    /// client is in use, and zero afterwards. As in the real server, pending requests keep their client
+    /// alive.
     fn linger(&self, address: &str) -> Option<Duration> {
         let is_in_use = |client: &Rc<Client>| client.address() == address && Rc::strong_count(client) > 1;
         let is_open =
@@ -332,8 +333,8 @@ impl Host for Rc<Server> {
         }
     }
 
-    /// Only increments the counter of planned moves. The real server delays requests during a move and
-    /// eventually fails them, whereas the model fails them at once.
+    /// Counts a planned move, but does not hold back requests. The real server delays requests during a move
+    /// and eventually fails them, whereas the model fails them at once.
     fn hold(&self, _: &Rc<Client>) {
         self.world.count("planned moves");
     }

@@ -50,7 +50,8 @@ async fn send<F: Future<Output = bool> + 'static>(
 
 /// Runs an initiator that writes only `own_block` and reads every block.
 pub(crate) async fn use_disk(world: Rc<World>, own_block: usize, machines: usize) {
-    // Include long intervals, so that some OSDs do not get the new OSD map through the next owner's I/O.
+    // Sometimes issue I/O only rarely, so that some OSDs keep an old OSD map after a takeover. The new
+    // owner's requests would otherwise update them.
     let (mut path, interval) = (0, [300 * MS, 600 * MS, 4 * SECOND][world.index(3)]);
     for version in 1.. {
         world.executor.sleep(world.below(interval)).await;
@@ -59,7 +60,7 @@ pub(crate) async fn use_disk(world: Rc<World>, own_block: usize, machines: usize
         } else {
             let (value, key) =
                 (if world.one_in(3) { 0 } else { version }, world.ceph.state.borrow().sequence);
-            // A fenced node keeps using its old key.
+            // Sometimes use the previous reservation key, to simulate a fenced node that keeps writing.
             (own_block, Command::Write { version, value, key: key.saturating_sub(world.one_in(4).into()) })
         };
         let machine = if world.one_in(3) { world.index(machines) } else { path };
@@ -144,11 +145,10 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
         let read = |server: Rc<Server>| async move {
             let Some(link) = available(&server) else { return false };
             let (world, record) = (&server.world, server.unit.record.get());
-            // The real logical unit reports a record only after it has drained the writes that the record
-            // fences.
+            // Like the real logical unit, drain the fenced writes before reporting the new reservation state.
             server.drain(record).await;
-            // Count a fence as completed once the other gateways are known to enforce its record. From then
-            // on, the gateway's status output shows the record without a membership check.
+            // Count a fence as completed once the other gateways are known to enforce it, because the real
+            // gateway then shows the new reservations in its status output without a membership check.
             if world.has(Safeguard::Confirmation) && !link.is_lost() {
                 world
                     .fenced_below
@@ -161,8 +161,8 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
                     }
                     confirmed => confirmed.is_ok(),
                 };
-            // An initiator that has read the reservation record assumes that it is enforced, so count the
-            // record's fence as completed.
+            // Count the fence as completed, because an initiator that has read the new reservations assumes
+            // that they are enforced.
             if is_good && world.has(Safeguard::Confirmation) {
                 world.fenced_below.set(world.fenced_below.get().max(record));
             }

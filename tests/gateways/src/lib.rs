@@ -25,8 +25,8 @@ pub enum Safeguard {
     Blocklist,
     /// Blocklist entries last longer than any pause of a gateway process.
     LongEntries,
-    /// A former owner counts as fenced only if its blocklist entry lasts long enough, whichever program made
-    /// the entry.
+    /// A former owner counts as fenced only if its blocklist entry is long-lived. The expiry is checked even
+    /// if another program added the entry.
     EntryCheck,
     /// A blocklist entry is removed only after its client has shut down.
     Shutdown,
@@ -43,18 +43,18 @@ pub enum Safeguard {
     FenceDrain,
     /// An owner drains its writes before it hands the LUN over.
     MoveDrain,
-    /// A gateway instance that has stopped waiting for its in-flight writes sends no more acknowledgements.
+    /// A gateway instance that has abandoned its in-flight writes no longer acknowledges state changes.
     LostInstance,
-    /// A gateway confirms that it is still a member before it sends a response based on the reservation
-    /// record.
+    /// A gateway confirms that it is still in the gateway group before it sends a response based on the
+    /// reservation record.
     Confirmation,
     /// A response based on the reservation record is delayed until the other gateways enforce that record.
     Enforcement,
-    /// A gateway that rejoins is unavailable until it has the current record.
+    /// A gateway that rejoins is unavailable until it has loaded the current reservation record.
     CatchUp,
     /// A standby may become the LUN's owner only after it has checked that it could take over.
     StandbyCheck,
-    /// A gateway whose heartbeats are stuck asks the monitors whether it is fenced.
+    /// A gateway whose heartbeat writes hang asks the Ceph monitors whether it is blocklisted.
     AskMonitors,
     /// An evicted gateway joins again.
     Rejoin,

@@ -25,8 +25,8 @@ pub(crate) struct World {
     pub(crate) executor: Executor,
     pub(crate) ceph: Ceph,
     pub(crate) machines: [Machine; 3],
-    /// The sequence number of the last reservation change that completed with GOOD. Writes with lower keys
-    /// are fenced.
+    /// The sequence number of the last reservation change that completed with GOOD. The model uses these
+    /// sequence numbers as reservation keys, so a write whose key is less than this value is fenced.
     pub(crate) fenced_below: Cell<u64>,
     /// When the last successful write and the last successful fence were sent.
     pub(crate) served_at: [Cell<u64>; 2],

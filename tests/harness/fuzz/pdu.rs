@@ -66,7 +66,8 @@ fn frame(
     answers
 }
 
-/// Decodes one PDU as either side's, and checks that a valid one survives a round trip.
+/// Decodes the input both as an initiator PDU and as a target PDU, and checks that a valid PDU survives a
+/// round trip.
 ///
 /// The input is a basic header segment, then as many additional header segments as it states, then data.
 pub fn decode(input: &[u8]) {
@@ -92,7 +93,7 @@ fn through_the_wire<H: Header>(pdu: &Pdu<H>) -> RawPdu {
     framer.next_pdu().unwrap().unwrap()
 }
 
-/// One header per opcode with every field set, and some streams.
+/// Builds one header per opcode, with every field set.
 fn headers() -> Vec<Bhs> {
     // Each opcode, with a value for byte 1 that makes its header valid.
     let opcodes: [(u8, u8); 18] = [

@@ -120,7 +120,7 @@ pub fn login(input: &[u8]) {
                 break;
             }
         }
-        assert!(sent <= TEXT_LEN_MAX, "more text was taken than a login may have");
+        assert!(sent <= TEXT_LEN_MAX, "the login accepted more text than the limit");
         // The response to an unknown key is at most 14 bytes longer than the request.
         assert!(answered <= sent + TEXT_PAIRS_MAX * 64 + 1024, "{sent} bytes were answered with {answered}");
     }

@@ -35,7 +35,7 @@ pub struct Patch {
     pub structure: usize,
     /// Offset within the structure.
     pub offset: u64,
-    /// The new bytes, as many as the width.
+    /// The new value, of which `width` bytes are written.
     pub value: u64,
     /// How many bytes: 1 to 8.
     pub width: usize,
@@ -51,7 +51,7 @@ pub fn base(closed: bool) -> MemoryFile {
         let env = TestEnvironment::shared();
         let options = CreateOptions { block_size: Some(MIB), ..CreateOptions::dynamic(8 * MIB + MIB / 2) };
         Format::Vhdx.create(&*file, &options, &*env).expect("a valid image");
-        let disk = Format::Vhdx.open(Arc::clone(&file) as _, Access::ReadWrite, &env).expect("it opens");
+        let disk = Format::Vhdx.open(Arc::clone(&file) as _, Access::ReadWrite, &env).expect("open failed");
         for block in [0, 3] {
             disk.write_at(&[IoSlice::new(&stamp(block, 1, 4096))], block * MIB).expect("memory");
         }
@@ -113,7 +113,7 @@ pub fn exercise(file: &MemoryFile) {
     let shared: Arc<dyn BlockFile> = Arc::new(file.clone());
     let inspected = Format::Vhdx.inspect(&shared);
     let sound = Format::Vhdx.check(&shared, false, &env).is_ok_and(|report| report.is_sound());
-    assert!(inspected.is_ok() || !sound, "{inspected:?}, but sound");
+    assert!(inspected.is_ok() || !sound, "the check passed, but inspect failed: {inspected:?}");
     if let Ok(disk) = Format::Vhdx.open(Arc::clone(&shared), Access::ReadOnly, &env) {
         look(&*disk, sound);
     }
@@ -127,13 +127,13 @@ pub fn exercise(file: &MemoryFile) {
         return;
     }
     assert!(closed.is_ok(), "{closed:?}");
-    let report = Format::Vhdx.check(&shared, false, &env).expect("it was sound");
+    let report = Format::Vhdx.check(&shared, false, &env).expect("a valid image became unreadable");
     assert!(report.is_sound(), "{report:?}");
-    let disk = Format::Vhdx.open(shared, Access::ReadWrite, &env).expect("it was sound");
+    let disk = Format::Vhdx.open(shared, Access::ReadWrite, &env).expect("a valid image became unreadable");
     for (offset, bytes) in written {
         let mut buf = vec![0; bytes.len()];
-        disk.read_at(&mut buf, offset).expect("it was sound");
-        assert!(buf == bytes, "what was written at {offset} is gone");
+        disk.read_at(&mut buf, offset).expect("a valid image became unreadable");
+        assert!(buf == bytes, "the data written at {offset} was lost");
     }
 }
 
@@ -155,7 +155,7 @@ fn look(disk: &dyn Disk, sound: bool) {
         }
         let _ = disk.read_cached_at(&mut buf, at);
     }
-    // Access a range across the start of each of the first blocks.
+    // Read across each of the first few 1 MiB block boundaries.
     let mut buf = vec![0; 8192];
     for at in (MIB - 4096..geometry.size.min(9 * MIB).saturating_sub(8192)).step_by(1 << 20) {
         let _ = disk.read_at(&mut buf, at);
@@ -173,7 +173,7 @@ fn change(disk: &dyn Disk) -> Vec<(u64, Vec<u8>)> {
         let bytes = stamp(at, 2, geometry.logical_block as usize);
         if disk.write_at(&[IoSlice::new(&bytes)], at).is_ok() {
             let mut buf = vec![0; bytes.len()];
-            disk.read_at(&mut buf, at).expect("it was just written");
+            disk.read_at(&mut buf, at).expect("cannot read back the write");
             assert!(buf == bytes, "a write at {at} does not read back");
             written.push((at, bytes));
         }
@@ -182,8 +182,9 @@ fn change(disk: &dyn Disk) -> Vec<(u64, Vec<u8>)> {
     written
 }
 
-/// Byte 0: whether the file was closed, and whether its length changes. Then patches of eleven bytes:
-/// structure, offset, value.
+/// Corrupts a VHDX file as `input` specifies, and exercises it. Byte 0 selects whether the file was closed
+/// cleanly, is truncated, and gets valid checksums. Each further 11 bytes are a patch: structure, offset and
+/// value.
 pub fn open(input: &[u8]) {
     let Some((how, rest)) = input.split_first() else { return };
     let file = base(how & 1 != 0);

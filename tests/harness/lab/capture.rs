@@ -10,7 +10,7 @@ use super::Lab;
 use crate::process::{Daemon, PATIENCE, run};
 use crate::{foreign, report};
 
-/// Packets captured per network: the beginning of a test, at most 64 KiB each.
+/// The capture of each network stops after this many packets, of at most 64 KiB each.
 const PACKETS: &str = "10000";
 
 /// The fields that tshark prints for each iSCSI packet.
@@ -76,7 +76,7 @@ impl Capture {
 
 /// A line with [`FIELDS`] for each packet with PDUs.
 fn decoded(file: &Path) -> String {
-    let mut command = Command::new(foreign::find("tshark").expect("tshark was there before"));
+    let mut command = Command::new(foreign::find("tshark").expect("tshark not found"));
     command.args(["-n", "-d", "tcp.port==3260,iscsi", "-o", "tcp.check_checksum:false", "-Y", "iscsi"]);
     command.args(["-T", "fields"]).args(FIELDS.iter().flat_map(|field| ["-e", field])).arg("-r").arg(file);
     run(&mut command, PATIENCE * 4).expect_success()

@@ -15,8 +15,9 @@ const MONITOR: &str = "until { exec 3<>/dev/tcp/127.0.0.1/$0; } 2>/dev/null; do 
     echo \"$1\" >&3
     read -r -d ')' <&3 || [[ $1 == quit ]]";
 
-/// The command that runs under a claim: QEMU, which dies with the claim's process. The geometry is given
-/// because QEMU would otherwise read the disk to guess it, even while waiting for an incoming guest.
+/// The QEMU command line that `claim` runs. QEMU is killed when the `claim` process dies. The CHS geometry is
+/// explicit because QEMU would otherwise read the disk to guess it, even while waiting for an incoming
+/// migration.
 const CLAIMED: &str = "exec setpriv --pdeathsig KILL \"$0\" \"$1\" /sbin/init -m 128M $2 \\
     -drive \"if=none,id=disk,driver=raw,file.driver=nbd,file.server.type=unix,file.server.path=$NBD_SOCKET\" \\
     -device virtio-blk-pci,drive=disk,cyls=130,heads=16,secs=63";

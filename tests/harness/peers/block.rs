@@ -83,11 +83,11 @@ pub(super) async fn durable(peer: &Peer) -> Verdict {
 /// between.
 async fn emptied(lun: &Lun, io: Io) -> Bytes {
     lun.submit(write(0, vec![0xee; 1 << 20].into())).await.expect("a write");
-    lun.submit(io).await.expect("it is done");
+    lun.submit(io).await.expect("the request failed");
     let data = read(lun, 0, 1 << 20).await;
     let (first, rest) = data.split_at(4096);
     let (middle, last) = rest.split_at(rest.len() - 4096);
-    assert!(first.iter().chain(last).all(|byte| *byte == 0xee), "more than the range was changed");
+    assert!(first.iter().chain(last).all(|byte| *byte == 0xee), "data outside the range changed");
     Bytes::copy_from_slice(middle)
 }
 
@@ -131,7 +131,8 @@ pub(super) async fn compare(peer: &Peer) -> Verdict {
     Ok(())
 }
 
-/// A write that is dropped while the network is silent does not land on top of a newer one.
+/// Cancels a write by dropping its future while the network is stalled. That write must not overwrite a newer
+/// write.
 pub(super) async fn dropped(peer: &Peer) -> Verdict {
     let relay = ValveRelay::to(peer.portal);
     let lun = Lun::open(peer.config(0, relay.portal())).await.expect("the LUN can be opened");
@@ -190,7 +191,7 @@ pub(super) async fn paths(peer: &Peer) -> Verdict {
     let device: Arc<dyn BlockDevice> = Arc::new(several.clone());
     let load = Load::start(&device, SIZE, seed(&test_name()), true);
     load.progress(40).await;
-    // This path stays down.
+    // Fail the first path permanently. I/O must continue on the second path.
     relays[0].set(Valve::Closed);
     load.progress(80).await;
     verify(&*device, &load.end().await).await;
@@ -202,7 +203,7 @@ pub(super) async fn attach(peer: &Peer) -> Verdict {
     if !foreign::available_for("attach", &["qemu-io"]) {
         return Ok(());
     }
-    let qemu_io = foreign::find("qemu-io").expect("it was there");
+    let qemu_io = foreign::find("qemu-io").expect("qemu-io not found");
     let commands = "-c 'write -P 0x5a 1M 3M' -c flush -c 'read -P 0x5a 1M 3M'";
     let script = format!("{} -f raw {commands} \"$NBD_URI\"", qemu_io.display());
     let state = peer.folder.name("state");

@@ -142,7 +142,7 @@ pub fn missed(title: &str, safeguard: &str, promise: &str, run: impl Fn(u64) -> 
     let mut counts = counts.into_inner().unwrap();
     counts.sort_unstable();
     let all = u64::try_from(counts.len()) == Ok(finds);
-    assert!(all, "{title}: {safeguard}: nobody misses it in {most} runs, after {counts:?}");
+    assert!(all, "{title}: {safeguard}: expected violation not found in {most} runs; others took {counts:?}");
     let (median, last) = (counts[counts.len() / 2], counts[counts.len() - 1]);
     table(title, &format!("{safeguard}\tmedian {median}, most {last} runs in {finds} finds"));
 }

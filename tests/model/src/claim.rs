@@ -58,7 +58,7 @@ pub enum Reset {
 /// How a node handles an acquisition whose outcome is unknown after a disconnect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unknown {
-    /// The node continues as the winner if it holds the reservation.
+    /// Check who holds the reservation, and continue the claim if this node does.
     Adopt,
     /// Unregister the key without finding out whether the command succeeded.
     Unregister,
@@ -118,9 +118,9 @@ pub struct Config {
     pub epoch_keys: bool,
     /// A node registers again after a disconnect, without checking that it is still registered.
     pub blind_register: bool,
-    /// How an unknown outcome is handled.
+    /// How a node handles a claim attempt whose response was lost in a disconnect.
     pub unknown: Unknown,
-    /// Planned moves.
+    /// How the LUN is handed over in a planned move.
     pub moves: Move,
     /// The LUN has a claim record.
     pub record: bool,

@@ -28,8 +28,8 @@ pub struct Race {
     pub needed: u8,
     /// PREEMPT AND ABORT from an unregistered nexus fails with RESERVATION CONFLICT.
     pub stranger_conflicts: bool,
-    /// After a lost response, the node checks that its own key remains, not only that the others' keys are
-    /// gone.
+    /// After a lost response, the node checks that its own key is still registered, not only that the
+    /// suspected nodes' keys are gone.
     pub looks_for_itself: bool,
     /// A node that finds itself unregistered registers again and continues.
     pub registers_again: bool,

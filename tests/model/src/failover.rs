@@ -31,10 +31,11 @@ pub const WITHDRAWN: &str = "a fenced owner withdraws its registration";
 pub struct Failover {
     /// Type 7, where every registration grants access; otherwise type 3.
     pub shared: bool,
-    /// When checking that the claim is still held, count only registrations that have been verified.
+    /// Only a verified registration proves that the claim is still held. A registration on a new path becomes
+    /// verified when the owner reads it back together with an already verified registration.
     pub verified_only: bool,
-    /// The owner accepts any of its verified registrations, not just the latest, as proof that it still holds
-    /// the claim.
+    /// Registrations on old paths stay verified (see `verified_only`) when the owner verifies its
+    /// registration on a new path.
     pub keeps_verified: bool,
     /// The registrations are read again after REGISTER.
     pub rereads: bool,
@@ -97,7 +98,7 @@ enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     keys: [Option<Key>; PORTS],
-    /// The port that holds a type 3 reservation; `None` for the rival.
+    /// The port through which the owner holds its type 3 reservation, or `None` if the rival is the holder.
     holder: Option<usize>,
     /// Commands in the network, and the session that sent each.
     network: [Queue<(u8, Request), 3>; PORTS],
@@ -146,7 +147,7 @@ impl State {
         self.network[self.port?].push((self.session, request)).then_some(())
     }
 
-    /// Removes the live key from every port but `except`.
+    /// Removes the owner's active (not parked) reservation key from every port other than `except`.
     fn preempt(&mut self, except: Option<usize>, aborts: bool) {
         for port in (0..PORTS).filter(|&port| Some(port) != except) {
             if self.keys[port].take_if(|key| *key == Key::Live).is_some() && aborts {

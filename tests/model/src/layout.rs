@@ -11,7 +11,8 @@ use stateright::{Model, Property};
 pub const VOLUME_INTACT: &str = "the volume is intact";
 /// Each claim by a node of the current release has a higher epoch than the previous claim.
 pub const EPOCHS_INCREASE: &str = "epochs increase";
-/// While the LUN is reserved with keys of the last-MiB layout, a claim keeps that layout unless it migrates.
+/// If the LUN's reservation keys indicate the last-MiB layout, a new claim uses that layout too, unless it
+/// explicitly migrates the LUN.
 pub const SIZE_KEPT: &str = "an existing LUN keeps its size";
 
 const RELEASED: usize = 0;
@@ -25,8 +26,8 @@ const EPOCH_MAX: u8 = 4;
 pub struct Layouts {
     /// A claim rereads the capacity instead of using the one from its login.
     pub rereads_capacity: bool,
-    /// Ignore a claim record in the last MiB if no reservation key confirms that layout and the last MiB may
-    /// be part of the user's volume.
+    /// Ignore a claim record found in the last MiB if that MiB may hold user data and no reservation key
+    /// indicates the last-MiB layout.
     pub distrusts_leftovers: bool,
     /// The target stores the claim's epoch in a metadata area outside the LUN's data.
     pub metadata_area: bool,
@@ -90,7 +91,7 @@ impl Layouts {
 struct Holder {
     epoch: u8,
     whole_disk: bool,
-    /// The MiB that a last-MiB claim hides.
+    /// The index of the MiB that is hidden from the user under the last-MiB layout.
     last: usize,
 }
 

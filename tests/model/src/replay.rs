@@ -56,7 +56,8 @@ enum Request {
         block: usize,
         floor: u8,
     },
-    /// `promises` holds each block's last acknowledged value at submission.
+    /// `promises` holds the values that the flush must make durable: each block's last acknowledged value
+    /// when the flush was submitted.
     Flush {
         promises: [u8; BLOCKS],
     },
@@ -95,12 +96,13 @@ enum Claim {
     Lost,
 }
 
-/// Slots of [`State::commands`].
+/// Indices into [`State::commands`].
 const WRITER: usize = 0;
 const READER: usize = 1;
 const REPLAYER: usize = 2;
 
-/// The target, the owner, and the guarantees given to the owner's user.
+/// The global state: the target, the LUN's owner, and the guarantees that the owner has given to its
+/// application.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
     cache: [u8; BLOCKS],

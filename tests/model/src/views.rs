@@ -25,7 +25,7 @@ pub const ONE_EPOCH: &str = "one epoch, one view";
 pub const ONE_VIEW: &str = "one view at a time";
 /// If nodes die, the surviving members of a view can win the tiebreak with exactly half of all votes.
 pub const GOES_ON: &str = "who has a view can go on";
-/// Reachability: two disjoint halves have a view, one after the other.
+/// Reachability: one half of the nodes forms a view, and later the other half does.
 pub const HALVES: &str = "one half after the other";
 /// Reachability: a restarted node is in a view.
 pub const BACK: &str = "a node is back";
@@ -57,8 +57,8 @@ pub struct Agreement {
     pub in_common: bool,
     /// Coordinator records list only nodes that have votes.
     pub only_voters: bool,
-    /// Check the overlap against the proposer's last membership view instead, if that view is newer than the
-    /// coordinator's record and shares a node with it.
+    /// For the `in_common` check, use the proposer's last membership view in place of the coordinator's
+    /// record, if that view is newer than the record and shares a node with it.
     pub last_view_counts: bool,
 }
 
@@ -238,9 +238,9 @@ struct Node {
     newest: u8,
     /// Bitmap of the nodes seen to support the same ballot.
     seen: u8,
-    /// Bitmap of the nodes whose support this node currently relies on.
+    /// Bitmap of the nodes that this node currently counts as supporters of its ballot.
     counts: u8,
-    /// Its last view.
+    /// The ballot of this node's last membership view.
     view: Option<u8>,
 }
 
@@ -252,7 +252,7 @@ pub struct State {
     ballots: [Ballot; BALLOTS],
     /// The ballot in each coordinator's record.
     records: [Option<u8>; COORDINATORS],
-    /// An unconditional coordinator write that is still in flight.
+    /// A delayed plain write (not COMPARE AND WRITE) of a coordinator's record, as (ballot, coordinator).
     late: Option<(u8, usize)>,
 }
 

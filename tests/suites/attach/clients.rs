@@ -109,7 +109,7 @@ fn nbdcopy_round_trips_with_multi_conn() {
     tool("nbdcopy", &["--connections=4", &uri, &back]).expect_success();
     assert_same(source.as_ref(), back.as_ref());
     let wrong = uri.replace("/shared?", "/other?");
-    assert!(!tool("nbdinfo", &[&wrong]).success(), "there is no such export");
+    assert!(!tool("nbdinfo", &[&wrong]).success(), "an unknown export name was accepted");
     attached.stop();
     target.stop();
 }

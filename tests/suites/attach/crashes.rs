@@ -54,7 +54,7 @@ fn write_file(root: &Path, name: &str) -> io::Result<()> {
 fn wait_until(what: &str, holds: impl Fn() -> bool) {
     let end = Instant::now() + PATIENCE;
     while !holds() {
-        assert!(Instant::now() < end, "not in time: {what}");
+        assert!(Instant::now() < end, "timed out waiting for: {what}");
         thread::sleep(Duration::from_millis(5));
     }
 }
@@ -196,7 +196,7 @@ fn target_host_crash_causes_no_io_errors_or_data_loss() {
 }
 
 #[test]
-fn unflushed_write_seen_by_new_owner_survives_target_host_crash() {
+fn previous_owners_unflushed_write_is_durable_after_takeover() {
     let Some(mut cluster) = Cluster::new(&[]) else { return };
     let url = cluster.host.target().url(0);
     let node = |node: u16| Options::new(&url).state_dir(cluster.folder.file(&node.to_string())).node(node);
@@ -214,11 +214,11 @@ fn unflushed_write_seen_by_new_owner_survives_target_host_crash() {
 }
 
 #[test]
-fn claim_exits_if_target_crash_loses_writes_and_replay_is_off() {
+fn lost_writes_end_claim_if_replay_buffer_is_disabled() {
     let Some(mut cluster) = Cluster::new(&["--replay-buffer", "0"]) else { return };
     let (mut round, mut ended) = (0, 0);
-    // Retry until enough crashes have ended the claim. On a slow machine, ext4's periodic commit can flush
-    // first, so that the crash loses nothing.
+    // Repeat until enough target crashes have made `claim` exit. Not every crash loses writes: on a slow
+    // machine, ext4's periodic commit can flush them first.
     while ended < if report::full() { 20 } else { 1 } {
         assert!(round < ended + 10, "no crash ends the claim");
         let mut owner = cluster.take_over(round);

@@ -57,12 +57,12 @@ fn failback_reads_no_stale_data() {
 }
 
 #[test]
-fn unmount_works_after_claim_dies() {
+fn unmount_works_after_claim_process_is_killed() {
     check("signals");
 }
 
 #[test]
-fn existing_device_path_is_replaced_only_if_stale_link() {
+fn device_option_overwrites_only_stale_symlinks() {
     check("paths");
 }
 

@@ -88,7 +88,8 @@ fn one_of_two_is_lost(policy: &str, lose: impl Fn(&CutRelay)) {
     let mut client = load(&attached.uri(), 12);
     wait_for(&setup.relays[0], 30, &mut client);
     lose(&setup.relays[0]);
-    // The path never recovers, so its in-flight requests must be retried on the other one.
+    // The failed path never recovers, so the client succeeds only if its requests are retried on the other
+    // path.
     ends_well(client);
     attached.stop();
     setup.target.stop();
@@ -134,8 +135,9 @@ fn measure_path_failover_time() {
     lunkeep_tests::report::table("attach-gap", &table);
 }
 
+/// Writes in flight on the failed portal group wait until it is reachable again.
 #[test]
-fn reads_continue_while_writes_wait_for_lost_portal_group() {
+fn reads_continue_while_one_portal_group_is_down() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

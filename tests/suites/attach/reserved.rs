@@ -19,7 +19,7 @@ impl Nodes {
         Self { folder, target }
     }
 
-    /// Runs `pr` as `node`, on path slot 0.
+    /// Runs `lunkeep-initiator pr` from the first initiator port (`--slot 0`) of `node`.
     fn pr(&self, node: &str, arguments: &[&str]) -> Outcome {
         let (action, rest) = arguments.split_first().unwrap();
         let (url, state) = (self.target.url(0), self.folder.name(node));
@@ -27,7 +27,7 @@ impl Nodes {
         programs!().initiator([&head[..], rest].concat())
     }
 
-    /// Registers this node's first port and takes a reservation of type `kind`.
+    /// Registers the first initiator port of the node under test, and takes a reservation of type `kind`.
     fn reserve(&self, kind: &str) {
         self.pr("initiator", &["register", "--key", "abc1"]).expect_success();
         self.pr("initiator", &["reserve", "--key", "abc1", "--type", kind]).expect_success();
@@ -49,7 +49,7 @@ impl Nodes {
 const LOAD: [&str; 4] = ["write -P 1 0 1M", "write -P 2 1M 1M", "read -P 1 0 1M", "read -P 2 1M 1M"];
 
 #[test]
-fn second_path_stays_down_without_reservation_key() {
+fn second_path_to_reserved_lun_requires_reservation_key_option() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -110,7 +110,7 @@ fn fenced_node_does_not_reregister() {
 }
 
 #[test]
-fn attach_exits_cleanly_if_lun_is_reserved_after_last_flush() {
+fn attach_exits_cleanly_if_another_node_reserves_flushed_lun() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -124,7 +124,7 @@ fn attach_exits_cleanly_if_lun_is_reserved_after_last_flush() {
 }
 
 #[test]
-fn idle_attach_returns_child_exit_code_despite_foreign_reservation() {
+fn attach_without_io_ignores_another_nodes_reservation() {
     let nodes = Nodes::new();
     nodes.reserve("write-exclusive");
     let (url, state) = (nodes.target.url(0), nodes.folder.name("other"));

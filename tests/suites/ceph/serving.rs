@@ -100,7 +100,7 @@ fn assert_refused(outcome: Outcome, reason: &str) {
 }
 
 #[test]
-fn rbd_lun_added_at_runtime_keeps_data_and_snapshots_after_removal() {
+fn rbd_lun_can_be_added_snapshotted_grown_and_removed_online() {
     let Some(pool) = Pool::shared() else { return };
     let (site, image) = (Site::new(&pool, ""), pool.image("a"));
     let target = site.serve(FILE_LUN);
@@ -275,7 +275,8 @@ fn lun_masks_must_match_in_group() {
     assert_refused(b.run(&["serve", "serve.toml"]), "conflicts with gateway a");
     a.configure(&tables("luns = [0, 1]"));
     assert_refused(a.ctl(&["reload"]), "must be equal on all gateways");
-    // Check the stored masks against a fixture, because gateways of other releases compare this attribute.
+    // Check the stored LUN masking attribute against a fixture. Its format must not change, because gateways
+    // of other releases compare it with their own.
     let object = format!("lunkeep.lun.{}", pool.rbd_json(&["info", &pool.spec("d")])["id"].as_str().unwrap());
     let stored = pool.run("rados", &["-p", pool.name(), "getxattr", &object, "masks.a"]).expect_success();
     assert_eq!(stored.trim(), include_str!("../../../fixtures/gateway-masks-1.json").trim());

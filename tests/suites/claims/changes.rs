@@ -50,9 +50,10 @@ impl World {
         self.nodes[node].machine.key().is_some_and(|key| KeyFlags::of(key).whole_disk)
     }
 
-    /// Whether `node` runs release 0.1.0, has no claim, and is rejected by the target because the LUN is
-    /// marked whole-disk. The node may still hold the reservation, if the whole-disk claim record was written
-    /// late, after a CLEAR. It then cannot park its key, so another node has to take over by force.
+    /// Whether the target rejects `node` because it is a 0.1.0 node without a claim and the LUN has the
+    /// whole-disk layout. Such a node can still hold the reservation, if a delayed write of a whole-disk
+    /// claim record arrived after a CLEAR. The node then cannot park the LUN, so another node has to take
+    /// over by force.
     pub(super) fn is_locked_out(&self, node: usize) -> bool {
         let idle = matches!(self.nodes[node].machine.phase(), Phase::Idle | Phase::Lost);
         self.is_released(node) && idle && is_whole_disk(&self.san.target.block(AREA))
@@ -61,8 +62,8 @@ impl World {
     pub(super) fn start_layouts(&mut self) {
         if self.variant.layouts.is_some() {
             self.san.target.support_claims(!self.lacks(Safeguard::Area), !self.lacks(Safeguard::Guard));
-            // Write to the end of the LUN in only half of the runs, to also cover encrypted volumes, which
-            // may leave it blank for a long time.
+            // Write to the end of the LUN in only half of the runs. The other runs model encrypted volumes,
+            // which may leave the end of the LUN blank for a long time.
             self.writes_tail = self.sim.random.one_in(2);
         }
     }
@@ -222,7 +223,8 @@ impl World {
         verifies && checks && self.has_old_content(node)
     }
 
-    /// Checks the invariants when a claim is granted.
+    /// Checks a newly granted claim: an exclusive claim must increase the epoch, and a whole-disk LUN must
+    /// not return to the last-MiB layout.
     pub(super) fn judge_grant(&mut self, node: usize, epoch: u32) {
         let this = &self.nodes[node];
         if !self.plan.shared && epoch <= this.floor {
@@ -242,14 +244,15 @@ impl World {
         }
     }
 
-    /// Checks the invariants when a claim is revalidated.
+    /// Checks that a suspended claim does not resume after the LUN's content was replaced.
     pub(super) fn judge_resumption(&mut self, node: usize) {
         if self.has_old_content(node) {
             self.sim.wrong(format!("M4: the claim of node {node} resumes on other content"));
         }
     }
 
-    /// Checks the invariants when a claim record reaches the medium.
+    /// Checks that a claim record written to `block` neither overwrites user data nor lowers the epoch stored
+    /// there.
     pub(super) fn judge_record(&mut self, block: u64, record: ClaimRecord) {
         if block != AREA && KeyFlags::of(record.key).whole_disk {
             self.sim.wrong(format!("M1: a whole-disk claim writes its record into block {block}"));

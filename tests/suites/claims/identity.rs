@@ -64,17 +64,22 @@ fn killed_node_can_reclaim_its_two_luns_in_a_different_order() {
     let other = rig.folder.name("other-host");
     let namesake =
         PROGRAMS.initiator(["claim", &rig.target.url(0), "--node", "1", "--state", &other, "--", "true"]);
-    assert_eq!(namesake.code(), Some(7), "the number alone proves nothing: {namesake}");
+    assert_eq!(
+        namesake.code(),
+        Some(7),
+        "another host with the same node number was not refused: {namesake}"
+    );
     for claim in [1, 0].map(|lun| hold(&rig, lun, &[])) {
         assert_eq!(wait_for(&claim, "claimed")["epoch"], 2);
     }
 }
 
+/// Recovery must work even while another process uses the initiator port that made the old claim.
 #[test]
-fn node_recovers_old_version_claim_despite_busy_initiator_port() {
+fn node_recovers_claim_made_from_legacy_initiator_port() {
     let rig = two_luns();
     let mut old = hold(&rig, 0, &LEGACY);
-    assert_eq!(rig.run(1, &["--", "true"]).code(), Some(7), "it is still running");
+    assert_eq!(rig.run(1, &["--", "true"]).code(), Some(7), "expected a conflict with the running holder");
     old.kill();
     let _attach = attach(&rig, 1);
     assert!(run(&rig, &["info", &rig.target.url(1)], &LEGACY).stderr.contains("slot 0"));
@@ -95,13 +100,14 @@ fn processes_on_same_host_do_not_inherit_claim_of_killed_process() {
         assert_eq!(beside.code(), Some(7), "{beside}");
         let other = run(&rig, &["claim", &rig.target.url(0), "--node", "2"], &["--", "true"]);
         assert_eq!(other.code(), Some(7), "{other}");
-        // Control: a write from slot 0 succeeds if the claim used that same initiator port.
+        // Control case: a write with `--slot 0` succeeds if the claim also used `--slot 0`, and thus the same
+        // initiator port.
         assert_eq!(write(&rig, &LEGACY), Some(if slot.is_empty() { 7 } else { 0 }));
     }
 }
 
 #[test]
-fn write_uses_same_default_initiator_port_as_pr_reserve() {
+fn write_and_pr_commands_use_same_initiator_port_by_default() {
     let rig = Rig::new();
     let (url, key) = (rig.target.url(0), "1234000100000001");
     run(&rig, &["pr", "register", &url, "--key", key, "--aptpl"], &[]).expect_success();

@@ -34,7 +34,7 @@ impl Tag {
 /// State of a write.
 #[derive(Clone, Debug)]
 pub(super) enum Sending {
-    /// Has a permit but has not been sent.
+    /// The claim has permitted the write, but the node has not sent it yet.
     Permitted(Option<Permit>),
     Sent {
         session: u64,
@@ -55,7 +55,7 @@ pub(super) struct Write {
 #[derive(Clone, Debug)]
 pub(super) enum What {
     Claim(CommandId, Command),
-    /// One copy of the claim record.
+    /// A read or write of one copy of the claim record.
     Record {
         id: CommandId,
         command: Command,
@@ -89,7 +89,7 @@ pub(super) struct Node {
     pub(super) parking: bool,
     /// The block number and data of each copy of the claim record that the node has read.
     pub(super) copies: Vec<(u64, Vec<u8>)>,
-    /// The content identifier when the record was read.
+    /// The LUN's content identifier at the time the node read the claim record.
     pub(super) content: u64,
     /// The highest epoch granted (`floor`) and whether a whole-disk claim had been granted (`was_exposed`),
     /// both as of the start of this node's claim attempt.
@@ -142,7 +142,7 @@ pub(super) fn completion(of: lunkeep_target::device::Completion) -> Completion {
     }
 }
 
-/// How the claim user classifies a write's completion.
+/// The outcome of a write, as the simulated application sees it.
 pub(super) enum Written {
     Done,
     Conflict,

@@ -59,7 +59,7 @@ impl Newest {
         for (block, tag) in &self.0 {
             let word = |at: usize| u32::from_be_bytes(image[block * 512 + at..][..4].try_into().unwrap());
             let there = (word(0), word(4));
-            assert!(there >= *tag, "block {block} has {there:?}, and {tag:?} was acknowledged");
+            assert!(there >= *tag, "block {block} has {there:?}, but {tag:?} was acknowledged");
         }
     }
 }
@@ -92,7 +92,7 @@ fn takeovers_lose_no_acknowledged_write() {
             let ended = owner.process.wait(PATIENCE).expect("the fenced owner exits");
             assert_eq!(ended.code(), Some(10), "{}", owner.process);
         } else {
-            owner.process.wait(PATIENCE).expect("it was killed");
+            owner.process.wait(PATIENCE).expect("the killed owner did not exit");
         }
         newest.take(&owner);
         newest.take(&next);
@@ -100,7 +100,7 @@ fn takeovers_lose_no_acknowledged_write() {
         owner = next;
     }
     owner.process.signal(Signal::KILL);
-    owner.process.wait(PATIENCE).expect("it was killed");
+    owner.process.wait(PATIENCE).expect("the killed owner did not exit");
     newest.take(&owner);
     target.stop();
     newest.check(&std::fs::read(&disk).unwrap());

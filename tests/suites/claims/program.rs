@@ -98,7 +98,7 @@ fn claim_parks_lun_after_child_process_exits() {
 }
 
 #[test]
-fn claiming_a_held_lun_fails_or_blocks_with_wait_flag() {
+fn claim_of_held_lun_fails_unless_it_waits_for_release() {
     let bench = Bench::new();
     let mut first = bench.start(1, &["--", "sh", "-c", "echo ready; exec sleep 60"]);
     let refused = bench.run(2, &["--", "echo", "never"]);
@@ -140,7 +140,7 @@ fn lost_claim_kills_process_tree() {
     assert!(second.success(), "{second}");
     assert_eq!(first.wait(PATIENCE).and_then(|status| status.code()), Some(10), "{first}");
     assert!(first.log().contains("the claim was lost, and the command was stopped"), "{first}");
-    assert!(!runs(), "its child is gone too");
+    assert!(!runs(), "the command's child is still running");
     bench.target.stop();
 }
 
@@ -163,7 +163,7 @@ fn repeated_sigint_terminates_initiator_while_target_hangs() {
 }
 
 #[test]
-fn first_signal_does_not_abort_parking() {
+fn single_sigterm_does_not_interrupt_parking_of_lun() {
     let mut bench = Bench::new();
     let go = bench.folder.file("go");
     let script = format!("echo $$; echo ready; until [ -e {} ]; do sleep 0.01; done; exit 3", go.display());
@@ -242,7 +242,7 @@ fn lost_reservation_state_is_recoverable() {
         assert!(refused.code() == Some(5) && refused.stderr.contains("`claim --force`"), "{refused}");
         let epoch = ["--mode", mode, "--force", "--", "sh", "-c", "echo $LUNKEEP_EPOCH"];
         let said = bench.run(2, &epoch).expect_success();
-        assert!(mode == "shared" || said.trim() == "2", "an epoch never comes again: {said}");
+        assert!(mode == "shared" || said.trim() == "2", "the epoch did not advance to 2: {said}");
         assert_eq!(bench.state()["registrations"].as_array().unwrap().len(), 1);
     }
     bench = bench.lose_reservations();

@@ -42,7 +42,8 @@ struct Plan {
     trusts_any_epoch: bool,
     /// Negative control: the owner treats a lost response as a refusal.
     asks_once: bool,
-    /// Negative control: takeovers also accept a LUN that another node has parked in the meantime.
+    /// Negative control: a takeover proceeds even if a node other than the expected holder has claimed and
+    /// parked the LUN in the meantime.
     any_parked: bool,
 }
 
@@ -370,8 +371,9 @@ impl World {
                 self.sim.pause(node, until, false);
             }
             _ => {
-                // Break the link between the owner and the helper node; each notices at a different time. A
-                // helper that has not responded yet is not notified, so it keeps its claim.
+                // Break the link between the owner and the helper node; each notices at a different time. If
+                // the owner is still waiting for the helper's claim, only the owner notices, so the helper
+                // keeps that claim.
                 let (link, way) = (self.links, self.owner.as_ref().map(Owner::way));
                 if let Some(Way::Asking(_) | Way::Through(_) | Way::Draining(_)) = way {
                     self.sim.reach(OWNER, 0..50 * MS, Event::Broken { link });
@@ -390,8 +392,8 @@ impl World {
         let this = &mut self.nodes[helper];
         let free = matches!(this.machine.phase(), Phase::Idle | Phase::Lost);
         if !free && this.over == Some(over) {
-            // The owner has repeated its request. Resend the result, or send it on the new link once the
-            // claim is acquired.
+            // This is a repeated request from the owner. Resend the result if the helper already has the
+            // claim. Otherwise the result is sent later, on the new link.
             this.link = link;
             if let (Some(key), true) = (this.machine.key(), this.machine.phase() != Phase::Claiming) {
                 let next = Continued { key, quiet: Duration::MAX };
@@ -399,8 +401,8 @@ impl World {
             }
             return;
         }
-        // If `over` is the helper's own current key, the owner is asking for a newer claim, so the helper
-        // must park its current claim first.
+        // If the reservation key to take over is the helper's own, the owner wants a claim with a newer
+        // epoch, so the helper must park its current claim first.
         this.leaving |= this.machine.key() == Some(over);
         if !free || self.san.ports[helper].session.is_none() || !this.requests.is_empty() {
             let result = Err(Refusal::Unreachable("busy".into()));
@@ -410,7 +412,8 @@ impl World {
         self.go_on(helper, over);
     }
 
-    /// Takes over the LUN from the holder of `over`, as `node::storage` does.
+    /// Makes `node` take over the LUN from the claim whose reservation key is `over`, as `node::storage`
+    /// does.
     fn go_on(&mut self, node: usize, over: Key) {
         let evidence = Evidence::Cluster { reason: "its owner is there".into() };
         let departure = Departure::new(over, evidence);

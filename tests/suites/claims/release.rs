@@ -60,7 +60,7 @@ fn release_is_refused_if_cluster_tag_differs() {
 }
 
 #[test]
-fn layout_is_kept_until_migration() {
+fn last_mib_layout_is_kept_until_claim_migrate_is_run() {
     let rig = Rig::new();
     assert_eq!(rig.status()["layout"], Value::Null);
     rig.run(1, &["--layout", "last-mib", "--", "true"]).expect_success();

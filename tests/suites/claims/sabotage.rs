@@ -18,10 +18,10 @@ pub(super) struct Sabotage {
     pub(super) keeps_old_writes: bool,
     /// A node gives up the LUN with RELEASE instead of parking it.
     pub(super) leaves_by_release: bool,
-    /// A node unregisters after an attempt with an unknown outcome.
+    /// A node unregisters its reservation key if it does not know whether its claim attempt succeeded.
     pub(super) unregisters_unknown: bool,
     /// There is no claim record.
     pub(super) no_record: bool,
-    /// A node keeps writing without a permit until it starts a new claim.
+    /// A node keeps writing after its `Permit` to write is revoked, until it starts a new claim.
     pub(super) ignores_permits: bool,
 }

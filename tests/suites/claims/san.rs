@@ -98,7 +98,7 @@ pub(super) struct Pace {
     pub(super) slowest: u64,
     /// `(n, delay)`: outside slow periods, one in `n` operations is delayed by up to `delay`.
     pub(super) late: (u64, u64),
-    /// How long a fence waits for the medium.
+    /// How long a fence waits for in-flight I/O to drain.
     pub(super) drain: u64,
 }
 

@@ -26,8 +26,8 @@ fn claim_survives_path_failover_without_other_faults() {
     for (name, plan) in [("exclusive", EXCLUSIVE), ("shared", SHARED)] {
         let run = |seed| run_variant(Plan { faults: false, ..plan }, with_paths(Paths::Safely), seed);
         let total = hold("path failover without other faults", name, [15, 3_000], run);
-        // The oracle fails the run if a claim is lost, unless it was being parked. So it only remains to
-        // check that owners did change paths.
+        // Check that path failovers actually occurred. The simulation itself fails if a node loses its claim
+        // other than while parking the LUN.
         assert!(total["moves while owning"] > 0, "{total}");
     }
 }
@@ -63,8 +63,8 @@ fn whole_disk_claims_survive_faults() {
     }
 }
 
-/// Regression seed: after a CLEAR, a node's delayed record write lands while the node is already making a new
-/// attempt with a lower epoch.
+/// Regression seed: after a CLEAR, a node's delayed write of the claim record reaches the medium during that
+/// node's next claim attempt, which has a lower epoch.
 #[test]
 fn claim_invariants_hold_if_claim_record_write_arrives_late() {
     assert_eq!(run_variant(EXCLUSIVE, with_layouts(1, None), 11_000_068).wrong, None);

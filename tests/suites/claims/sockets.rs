@@ -262,7 +262,8 @@ fn fenced_node_cannot_write_or_lock() {
 
         let (ours, theirs) = (first.locks(), second.locks());
         assert_eq!(ours.blocks() * BLOCK, Layout::RESERVED_LEN - BLOCK);
-        // The second node expects an empty bucket, so its COMPARE AND WRITE miscompares.
+        // Both nodes update the same lock block and expect it to be empty, so the second COMPARE AND WRITE
+        // miscompares.
         let block = |version| match version {
             0 => Bytes::from(vec![0; usize::try_from(BLOCK).unwrap()]),
             version => Bucket { version, entries: Vec::new() }.encode(ours.block_len()).unwrap().into(),

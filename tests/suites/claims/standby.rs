@@ -125,12 +125,12 @@ fn owner_survives_standby_and_target_outages() {
     assert_eq!(rig.status()["holder"]["epoch"], 1);
 
     owner.kill();
-    assert_eq!(wait_for(&standby, "taking_over")["holder"]["node"], 1, "the standby was watching");
+    assert_eq!(wait_for(&standby, "taking_over")["holder"]["node"], 1, "took over from the wrong node");
     assert_eq!(wait_for(&standby, "claimed")["epoch"], 2);
 }
 
 #[test]
-fn no_takeover_if_owner_disables_heartbeats_or_is_in_other_cluster() {
+fn standby_takes_over_only_heartbeat_claims_of_own_cluster() {
     let cases = [(&[][..], false), (&["--standby", "--cluster", "beef"], true)].map(|(flags, heartbeat)| {
         let rig = Rig::new();
         let mut owner = rig.start(1, flags);
@@ -147,7 +147,7 @@ fn no_takeover_if_owner_disables_heartbeats_or_is_in_other_cluster() {
     }
     let (standby, rig) = &cases[0];
     rig.run(1, &["--", "true"]).expect_success();
-    assert_eq!(wait_for(standby, "claimed")["epoch"], 3, "the owner returned and parked the LUN");
+    assert_eq!(wait_for(standby, "claimed")["epoch"], 3, "wrong epoch after the owner parked the LUN");
 }
 
 /// Starts an owner whose command has a child, and returns the child's process ID too.
@@ -170,7 +170,7 @@ fn wait_for_end_of(process: i32) {
 }
 
 #[test]
-fn command_dies_with_killed_owner() {
+fn child_process_dies_when_claim_process_is_killed() {
     let rig = Rig::new();
     let (mut owner, child) = owner_with_child(&rig, &rig.target.url(0), &[]);
     owner.kill();
@@ -181,7 +181,7 @@ fn command_dies_with_killed_owner() {
 }
 
 #[test]
-fn isolated_owner_stops_its_command() {
+fn owner_stops_its_child_process_if_target_is_unreachable() {
     let rig = Rig::new();
     let relay = CutRelay::to(rig.target.portal());
     let url = rig.target.url(0).replace(&rig.target.portal().to_string(), &relay.portal().to_string());

@@ -124,7 +124,7 @@ fn grace_expiry_or_second_signal_kills_process_tree() {
         if grace == 600 {
             wait_until_dead(&[shell]);
             assert_eq!(holder.wait(Duration::from_millis(500)), None, "{holder}");
-            assert!(workers.into_iter().all(runs), "control: SIGTERM alone does not end them");
+            assert!(workers.into_iter().all(runs), "a worker exited on SIGTERM alone");
             holder.signal(Signal::INT);
         }
         assert_eq!(exit_code(&mut holder), Some(143), "{holder}");
@@ -191,7 +191,8 @@ fn process_group_dies_if_initiator_and_supervisor_are_both_killed() {
     kill_process(supervisor, Signal::KILL).unwrap();
     holder.kill();
     wait_until_dead(&[pid(&holder, "shell"), pid(&holder, "member")]);
-    // Control for the other tests: without a supervisor, these workers survive.
+    // The workers must still be alive, so killing them must succeed. This shows that in the other tests it is
+    // the supervisor that kills them.
     workers.into_iter().for_each(|worker| kill_process(worker, Signal::KILL).unwrap());
 }
 
@@ -203,7 +204,7 @@ fn supervisor_process_is_resumed_after_sigstop() {
 }
 
 #[test]
-fn process_tree_is_killed_if_initiator_is_stopped_too_long() {
+fn process_tree_is_killed_if_initiator_stays_suspended() {
     each(
         [("claim --patience", 3), ("lock name --path-timeout", 3), ("claim --patience", 600)],
         |rig, (tool, limit)| {
@@ -213,7 +214,7 @@ fn process_tree_is_killed_if_initiator_is_stopped_too_long() {
             if limit == 600 {
                 std::thread::sleep(Duration::from_secs(5));
                 holder.signal(Signal::CONT);
-                return assert!(workers.into_iter().all(runs), "control: a shorter stop is a pause");
+                return assert!(workers.into_iter().all(runs), "a worker died before the timeout");
             }
             wait_until_dead(&workers);
             holder.signal(Signal::CONT);
@@ -264,7 +265,8 @@ fn self_fence_ends_command_before_successor_starts() {
         let words = format!("claim --standby --standby-timeout 600 --patience 600 --grace 600{flag}");
         let (mut owner, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
         let standby = start_successor(rig, &owner);
-        // The owner must outlive the self-fence timeout, because heartbeats renew its lease.
+        // Check that the owner does not fence itself while its heartbeats succeed, by waiting longer than the
+        // self-fence timeout.
         assert_eq!(owner.wait(Duration::from_millis(4500)), None, "{owner}");
         if cut {
             relay.set(Valve::Silent)
@@ -280,8 +282,9 @@ fn self_fence_ends_command_before_successor_starts() {
     });
 }
 
+/// With `--self-fence`, the old owner's command must be dead before the standby starts its own command.
 #[test]
-fn on_content_reset_self_fence_kills_child_before_standby_starts() {
+fn self_fence_kills_child_promptly_after_lun_content_reset() {
     each([(" --self-fence=4", "dead"), ("", "runs")], |rig, (flag, expected)| {
         PROGRAMS.ctl(&rig.target, &["lun", "remove", "0"]);
         PROGRAMS.ctl(&rig.target, &["lun", "add", &format!("{},size=8M", rig.folder.name("reset.vhdx"))]);
@@ -294,7 +297,7 @@ fn on_content_reset_self_fence_kills_child_before_standby_starts() {
 }
 
 #[test]
-fn bad_socket_path_leaves_lun_available() {
+fn claim_with_bad_socket_path_does_not_leave_lun_held() {
     let rig = Rig::new();
     let failed = rig.run(1, &["--socket", &rig.folder.name("missing/socket"), "--", "true"]);
     assert_eq!(failed.code(), Some(1), "{failed}");

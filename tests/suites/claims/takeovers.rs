@@ -1,5 +1,5 @@
-//! Owners are killed or stopped while they write, and two standbys compete for the LUN. Each epoch writes to
-//! its own part of the image.
+//! The LUN's owner is killed or suspended while it writes, and two standbys compete to take over. The owner
+//! of each claim epoch writes to a separate part of the image.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -105,7 +105,7 @@ fn take_over(rounds: usize, timeout: &str) {
             // Tolerate some takeovers without an injected fault, because a healthy owner can be starved of
             // CPU on a loaded machine. Check their safety like that of any other takeover.
             unprovoked += usize::from(took.is_none());
-            assert!(unprovoked <= rounds + 5, "healthy owners are replaced again and again");
+            assert!(unprovoked <= rounds + 5, "too many takeovers from healthy owners");
             replaced.check(&image, &rig, &runtime);
             standbys.extend(nodes.next());
         }

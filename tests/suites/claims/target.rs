@@ -293,7 +293,8 @@ impl Target {
         self.change(MediumChange::Same);
     }
 
-    /// Simulates `reset --force`. Does nothing while the medium is busy.
+    /// Simulates `lun reset --force`, which replaces the LUN's data. Returns `false` and does nothing if I/O
+    /// is in flight.
     pub(super) fn replace_content(&mut self) -> bool {
         if self.running.is_empty() {
             self.content += 1;
@@ -320,9 +321,9 @@ impl Target {
         let mut wait = self.leftovers.remove(&node).unwrap_or_default();
         if let Some(old) = self.sessions.remove(&node) {
             self.effects.push(Effect::Ended { node, session: old });
-            // For `login_leaves_tasks`, abort the old session's tasks without detaching the session.
-            // Detaching would make the new session's commands wait for the old writes, which would hide the
-            // injected bug.
+            // With the injected bug `login_leaves_tasks`, abort the old session's tasks without detaching the
+            // session. Detaching would make the new session's commands wait for the old writes, and so hide
+            // the bug.
             let aborted = if self.sabotage.login_leaves_tasks {
                 self.unit.abort_task_set(NexusId(old))
             } else {
@@ -465,7 +466,8 @@ impl Target {
         }
     }
 
-    /// Reports an operation as complete while it keeps running, for the `no_drain` control.
+    /// Reports a medium operation as complete although it keeps running. Used by the `no_drain` negative
+    /// control.
     fn haunt(&mut self, task: TaskId) {
         if let Some(op) = self.running.remove(&task) {
             let reply = if let MediaOp::Read { offset, .. } = &op {

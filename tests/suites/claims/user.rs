@@ -114,7 +114,8 @@ impl World {
     /// Picks another node of a shared LUN, and fences it if it is suspected dead.
     fn shut_out(&mut self, node: usize) {
         let other = self.sim.random.index(self.nodes.len());
-        // Fence only a key whose claim was granted, because other keys may not be registered yet.
+        // Fence the other node only if its claim was granted. Before that, its reservation key may not be
+        // registered.
         let seen = |key: &Key| ClaimKey::of(*key).is_some_and(|known| self.epochs.contains(&known.epoch));
         let victim = self.nodes[other].machine.key().filter(|key| other != node && seen(key));
         if let Some(victim) = victim
@@ -234,8 +235,9 @@ impl World {
                 if !self.plan.sabotage.keeps_old_writes {
                     self.nodes[node].writes.clear();
                 }
-                // Tolerate a lost claim while parking with multiple paths: if the response is lost, the
-                // successor may remove the parked key before this node reads the keys again.
+                // With multiple paths, a node may report its claim as lost while parking the LUN: if the
+                // response to the parking command is lost, the next owner may remove the parked key before
+                // this node rereads the keys. That is not a violation.
                 let parks_over_paths = self.variant.paths.is_some() && self.nodes[node].parking;
                 if !self.plan.faults && !parks_over_paths {
                     self.sim.wrong(format!("a planned move lost the claim of node {node}"));
@@ -319,7 +321,8 @@ impl World {
             this.writes.insert(block, Write { tag, sending: Sending::Permitted(permit) });
             (block, tag)
         };
-        // Send the write in a separate event, so that the node can be paused after it has got the I/O permit.
+        // Send the write in a separate event, so that the node can be paused between getting its `Permit` to
+        // write and sending.
         self.sim.own(node, 0..200, Event::Send { node, block, tag });
     }
 
@@ -328,7 +331,8 @@ impl World {
         let Some(session) = self.san.ports[node].session else { return };
         let Some(write) = this.writes.get_mut(&block).filter(|write| write.tag == tag) else { return };
         let Sending::Permitted(permit) = &write.sending else { return };
-        // Sometimes send despite a revoked permit, as a node would if it was paused after checking it.
+        // Sometimes send the write even though its `Permit` was revoked, to simulate a node that was paused
+        // just after checking the permit.
         let live = permit.as_ref().is_some_and(Permit::is_live) || self.plan.sabotage.ignores_permits;
         if !live && !self.sim.random.one_in(2) {
             write.sending = Sending::Again;

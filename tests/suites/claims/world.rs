@@ -40,8 +40,8 @@ pub(super) struct Plan {
     pub(super) faults: bool,
     /// Use shared claims.
     pub(super) shared: bool,
-    /// Run the membership protocol and take over only from evicted nodes. Otherwise each node uses its own
-    /// suspicion.
+    /// Run the membership protocol and take over only from evicted nodes. Otherwise each node decides by
+    /// itself whether the owner is dead.
     pub(super) members: bool,
     pub(super) sabotage: Sabotage,
 }
@@ -110,7 +110,7 @@ pub(super) struct World {
     acknowledged: BTreeMap<u64, Tag>,
     epochs: BTreeSet<u32>,
     incarnations: u32,
-    /// Fenced incarnations.
+    /// The epochs of the claims that have been fenced.
     fenced: BTreeSet<u32>,
     /// The epoch of the last claim record written to each block, by block address.
     recorded: BTreeMap<u64, u32>,

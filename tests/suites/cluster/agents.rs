@@ -44,7 +44,7 @@ fn ocf_resource_starts_restarts_on_failure_and_stops() {
 }
 
 #[test]
-fn check_validates_agent_parameters() {
+fn config_check_validates_ocf_agent_parameters() {
     let good = r#"ocf = "heartbeat:Filesystem", params = { device = "/missing", directory = "/srv", fstype = "ext4" }"#;
     let Some(site) = with_agents(&format!("resource = [{{ name = \"r\", {good} }}]")) else { return };
     // The check must accept a missing device, because the device exists only while the group runs.
@@ -106,16 +106,16 @@ fn mount_and_address_are_removed_if_daemon_hangs_or_restarts() {
     site.wait_online("a");
     assert_eq!(present(&site), [true; 2]);
     site.node("a").signal(Signal::STOP);
-    site.wait_for("both are gone", |site| present(site) == [false; 2]);
+    site.wait_for("the mount and the address are removed", |site| present(site) == [false; 2]);
     site.node("a").signal(Signal::CONT);
-    site.wait_for("both are back", |site| present(site) == [true; 2]);
+    site.wait_for("the mount and the address are restored", |site| present(site) == [true; 2]);
     site.cluster("a", &["stop", "data"]).expect_success();
     assert_eq!(present(&site), [false; 2]);
 
     site.node("a").kill();
     site.shell(&format!("mount -t tmpfs site {mount} && ip address add 192.0.2.50/24 dev here"));
     site.boot("a");
-    site.wait_for("the probes have found both", |site| present(site) == [false; 2]);
+    site.wait_for("the leftover mount and address are removed", |site| present(site) == [false; 2]);
 }
 
 /// Logs each call, and exits from `start` with the code in the file `code`.
@@ -177,14 +177,14 @@ fn timeouts_default_to_ocf_agent_metadata() {
 }
 
 #[test]
-fn only_generic_agent_error_is_retried() {
+fn ocf_agent_start_is_retried_only_after_generic_error() {
     for (code, starts, reason) in
         [(1, 2, "r: it exited with code 1"), (5, 1, "r: it exited with code 5 (not installed)")]
     {
         let site = with_own_agent(code);
         assert_eq!(site.wait_failed("a"), reason);
         assert_eq!(site.read("trace").matches("start").count(), starts);
-        assert!(!site.has("up"), "a failed start is undone");
+        assert!(!site.has("up"), "the failed start was not undone");
     }
 }
 

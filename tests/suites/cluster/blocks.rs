@@ -9,8 +9,8 @@ use super::lab::PROGRAMS;
 use super::site::Site;
 use super::upgrade;
 
-/// Starts a cluster with the group online on node a, where its `stop` will fail. Nodes b and c run the
-/// program `others`.
+/// Starts a cluster with the group online on node a, where the resource's `stop` will fail. `others` is the
+/// `lunkeep-initiator` binary for nodes b and c.
 fn busy(others: &str) -> Site {
     let mut site = Site::new(&["a", "b", "c"], "", &format!("retry_after = \"1h\"\n{MARKER}"));
     site.boot("a");
@@ -37,10 +37,10 @@ fn expect_refusal(site: &Site, via: &str, command: &[&str]) {
     );
 }
 
-/// Waits until node `via` has quorum and reports the group as blocked, with `fitness` for node a.
+/// Waits until node `via` has quorum, and reports the group as blocked and node a's eligibility as `fitness`.
 #[track_caller]
 fn wait_blocked(site: &Site, via: &str, fitness: &str) {
-    site.wait_for("the block", |site| {
+    site.wait_for("the group is blocked", |site| {
         site.status(via).is_some_and(|status| {
             let group = &status.groups[0];
             let is_ready = group.nodes[1..].iter().all(|node| node.fitness == "able");
@@ -51,7 +51,7 @@ fn wait_blocked(site: &Site, via: &str, fitness: &str) {
 }
 
 #[test]
-fn move_stop_and_start_fail_while_resource_cannot_be_stopped() {
+fn admin_commands_fail_while_a_resource_cannot_be_stopped() {
     let mut site = busy(PROGRAMS.initiator);
     expect_refusal(&site, "c", &["move", "data", "b"]);
     expect_refusal(&site, "c", &["move", "data", "c"]);
@@ -157,8 +157,9 @@ fn group_stays_blocked_after_node_loses_its_state() {
     assert_eq!(site.read("trace"), "start\nstop\nstart\n");
 }
 
+/// The node's `started` directory records how to stop the resources that it has started.
 #[test]
-fn group_stays_blocked_if_records_of_started_resources_are_lost() {
+fn group_stays_blocked_if_started_directory_is_deleted() {
     let site = busy(PROGRAMS.initiator);
     std::fs::remove_dir_all(site.folder.file("state/site/a/started")).unwrap();
     expect_refusal(&site, "b", &["move", "data", "b"]);

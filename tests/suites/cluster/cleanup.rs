@@ -55,14 +55,14 @@ fn watchdog_stops_resources_if_daemon_dies_or_hangs() {
         site.node("a").signal(fault);
         expect_stops(&site);
         assert!(!runs(program));
-        site.wait_for("the guard exits", |_| !runs(guard));
+        site.wait_for("the watchdog exits", |_| !runs(guard));
         if fault == Signal::STOP {
             site.node("a").signal(Signal::CONT);
         } else {
             site.boot("a");
         }
         site.wait_for("a new start", |site| !site.read("pids").starts_with(&format!("{guard} ")));
-        assert_eq!(site.read("trace"), STOPPED, "nothing is stopped twice");
+        assert_eq!(site.read("trace"), STOPPED, "each resource must be stopped exactly once");
     }
 }
 
@@ -158,7 +158,7 @@ fn group_moves_despite_stop_failure_if_configured_to() {
     assert!(site.cluster("a", &["move", "data", "a"]).expect_failure().contains(trouble));
     site.node("a").kill();
     site.boot("a");
-    assert_eq!(site.wait_failed("a"), trouble, "a restart does not forget it");
+    assert_eq!(site.wait_failed("a"), trouble, "the stop failure was not kept across the restart");
     std::fs::remove_file(site.folder.file("busy")).unwrap();
     site.wait_share("a", |share| share.fitness == "able");
     assert!(!site.has("up.a"));
@@ -188,10 +188,10 @@ fn resource_monitor_failure_is_ignored_while_target_hangs() {
     site.wait_share("a", |share| share.trouble.as_ref().is_some_and(|text| text.contains("I/O is paused")));
     std::fs::remove_file(site.folder.file("fails")).unwrap();
     signal(target, Signal::CONT);
-    site.wait_for("the end of the pause", |site| site.events("a").contains("\"resumed\""));
+    site.wait_for("I/O resumes", |site| site.events("a").contains("\"resumed\""));
     assert!(!site.events("a").contains("\"failed\""), "{}", site.events("a"));
     site.folder.write("fails", "");
-    site.wait_for("a failure outside a pause", |site| site.events("a").contains("\"failed\""));
+    site.wait_for("the monitor failure is logged", |site| site.events("a").contains("\"failed\""));
 }
 
 #[test]
@@ -202,11 +202,11 @@ fn hung_stop_command_times_out_and_other_resources_still_stop() {
     site.wait_online("a");
     site.node("a").kill();
     site.node("a").wait_for_log("cannot stop resource hangs: `stop`: it took longer than 0.2 s");
-    site.wait_for("the other stop", |site| !site.has("up.a"));
+    site.wait_for("the other resource stops", |site| !site.has("up.a"));
 }
 
 #[test]
-fn watchdog_keepalives_cease_if_resource_fails_to_stop() {
+fn watchdog_device_is_not_fed_after_failed_resource_stop() {
     let mut site = Site::new(&["a"], "watchdog = \"device\"", &format!("retry_after = \"1s\"\n{MARKER}"));
     assert!(site.check().expect_failure().contains("cannot use the watchdog device"));
     site.folder.write("device", "");

@@ -22,7 +22,7 @@ fn is_told(lab: &Lab, node: &str) -> bool {
     let status = status(lab, node);
     let shares =
         status.as_ref().and_then(|status| status.group("data")).into_iter().flat_map(|group| &group.nodes);
-    assert_eq!(status.as_ref().and_then(online), None, "the copy has the LUN: {}", lab.story());
+    assert_eq!(status.as_ref().and_then(online), None, "the cloned cluster has the LUN: {}", lab.story());
     let mut troubles = shares.filter_map(|share| share.trouble.as_deref());
     troubles.any(|trouble| trouble.contains("another cluster with the same tag uses it"))
 }
@@ -37,17 +37,17 @@ fn cloned_cluster_cannot_claim_luns_of_original() {
     // Start the cloned cluster without its node c. When the original c holds the LUN, the clone could mistake
     // the holder for its own failed node, but must not take over.
     let mut copy = ["a", "b"].map(boot);
-    lab.wait_for("the copy is told", |lab| is_told(lab, "a"));
+    lab.wait_for("cloned node a reports the cluster tag collision", |lab| is_told(lab, "a"));
     for node in ["b", "c"] {
         lab.cluster("a", &["move", "data", node]).expect_success();
     }
     // Kill the original cluster and restart it without c, the LUN's owner. The original must take over the
     // LUN from c, and the clone must not.
     NAMES.iter().for_each(|name| lab.node(name).kill());
-    lab.wait_for("the copy has looked again", |lab| is_told(lab, "b"));
+    lab.wait_for("cloned node b reports the cluster tag collision", |lab| is_told(lab, "b"));
     ["a", "b"].iter().for_each(|name| lab.boot(name));
     assert_eq!(lab.next(3).node, "a", "{}", lab.story());
-    lab.wait_for("a has it", |lab| lab.status("a").as_ref().and_then(online).as_deref() == Some("a"));
+    lab.wait_for("a runs the group", |lab| lab.status("a").as_ref().and_then(online).as_deref() == Some("a"));
     assert!(is_told(&lab, "a"));
     assert_eq!(lab.begun().len(), 4, "{}", lab.story());
     copy.iter_mut().for_each(Daemon::kill);

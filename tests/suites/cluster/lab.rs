@@ -98,7 +98,7 @@ impl Lab {
         drop(sockets);
         let mut lab = Self { folder, relay, target, nodes: NAMES.iter().map(|_| None).collect() };
         NAMES.iter().for_each(|name| lab.boot_as(name, &[programs.initiator]));
-        lab.wait_for("data online on a, as all see it", |lab| {
+        lab.wait_for("all nodes report the group online on a", |lab| {
             NAMES
                 .iter()
                 .all(|name| lab.status(name).is_some_and(|status| online(&status) == Some("a".into())))
@@ -226,7 +226,7 @@ impl Lab {
     pub(crate) fn wait_for(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
         let end = Instant::now() + PATIENCE;
         while !holds(self) {
-            assert!(Instant::now() < end, "not in time: {what}\n{}", self.story());
+            assert!(Instant::now() < end, "timed out waiting for: {what}\n{}", self.story());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -308,7 +308,7 @@ pub(crate) fn sockets() -> (UdpSocket, TcpListener) {
         let listener = TcpListener::bind(format!("127.0.0.1:{port}")).ok()?;
         Some((UdpSocket::bind(listener.local_addr().ok()?).ok()?, listener))
     };
-    (0..100).find_map(|_| pair()).expect("a port that is free for both")
+    (0..100).find_map(|_| pair()).expect("no port is free for both UDP and TCP")
 }
 
 pub(crate) fn online(status: &Status) -> Option<String> {

@@ -41,7 +41,7 @@ fn cluster(folder: &Folder, names: &[&str]) -> (PathBuf, PathBuf) {
 }
 
 #[test]
-fn confirmed_command_survives_power_loss() {
+fn acknowledged_drain_command_survives_power_loss() {
     if !traced_folder::available() {
         return;
     }
@@ -81,17 +81,17 @@ fn admin_commands_succeed_while_event_log_hangs() {
         let end = Instant::now() + PATIENCE;
         while !serde_json::from_str(&ask(node, &["--json", "status"]).stdout).is_ok_and(|status| is(&status))
         {
-            assert!(Instant::now() < end, "{what}");
+            assert!(Instant::now() < end, "timed out waiting for: {what}");
             std::thread::sleep(Duration::from_millis(20));
         }
     };
-    wait_for("a view", "a", |status| status.quorate);
+    wait_for("a has quorum", "a", |status| status.quorate);
     log.hang();
     ask("a", &["drain", "a", "--wait", "0"]).expect_success();
-    // Wait for the change to reach b, so that the next command is ordered after it everywhere.
-    wait_for("the other one hears it", "b", |status| status.nodes[0].drained);
+    // Wait until b sees the drain, so that all nodes order the `undrain` after it.
+    wait_for("b sees that a is drained", "b", |status| status.nodes[0].drained);
     ask("a", &["undrain", "a"]).expect_success();
-    wait_for("the other one hears that too", "b", |status| !status.nodes[0].drained);
+    wait_for("b sees that a is no longer drained", "b", |status| !status.nodes[0].drained);
     for node in &mut nodes {
         node.signal(Signal::TERM);
         assert!(node.wait(PATIENCE).unwrap().success(), "{node}");
@@ -125,7 +125,7 @@ fn wait_for(file: &Path, text: &str) {
 }
 
 #[test]
-fn saved_state_of_unconfigured_resource_group_is_discarded() {
+fn state_of_group_removed_from_config_is_discarded() {
     let mut lab = Lab::start("");
     lab.node("a").kill();
     // State left by an earlier configuration that had the group `removed`.

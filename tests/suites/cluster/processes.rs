@@ -28,10 +28,10 @@ fn resource_group_fails_over_if_its_daemon_is_killed() {
         "outage after kill -9 of a node",
         &format!("node killed, resource runs elsewhere: {:?}", second.at - from),
     );
-    assert!(first.socket.exists(), "who is killed clears nothing");
+    assert!(first.socket.exists(), "the killed node's socket was unexpectedly removed");
     // When the node returns, the group does not fail back.
     lab.boot("a");
-    lab.wait_for("all nodes tell the same", |lab| {
+    lab.wait_for("all nodes report the same status", |lab| {
         let told =
             NAMES.map(|name| lab.status(name).map(|status| (online(&status), status.view, status.groups)));
         let [Some(a), Some(b), Some(c)] = told else { return false };
@@ -72,7 +72,7 @@ fn resource_group_fails_over_if_its_daemon_is_frozen() {
         "outage after SIGSTOP of a node",
         &format!("node stopped, resource runs elsewhere: {:?}", second.at - from),
     );
-    lab.wait_for("the guard kills what a stopped daemon has", |_| !runs(first.pid));
+    lab.wait_for("the watchdog kills the frozen daemon's resource", |_| !runs(first.pid));
     lab.node("a").signal(Signal::CONT);
     lab.wait_for("a sees that b has the group", |lab| {
         lab.status("a").is_some_and(|status| status.quorate && online(&status).as_deref() == Some("b"))
@@ -90,16 +90,16 @@ fn group_survives_hanging_event_log() {
     lab.boot("b");
     let end = Instant::now() + PATIENCE;
     while !hanging.take() {
-        assert!(Instant::now() < end, "b has no log");
+        assert!(Instant::now() < end, "b wrote nothing to its event log");
         std::thread::sleep(Duration::from_millis(20));
     }
     // Unlink the FIFO, or `Lab::story` would block on it.
     std::fs::remove_file(&log).unwrap();
-    lab.wait_for("b can have it", b_is_able);
+    lab.wait_for("b is eligible to run the group", b_is_able);
     lab.cluster("c", &["move", "data", "b"]).expect_success();
-    // The daemon counts the resource as started before the script has recorded its start, so wait for the
-    // record.
-    lab.wait_for("it runs on b", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "b"));
+    // Wait until the resource's script has logged its start. The daemon reports the resource as started
+    // before that.
+    lab.wait_for("b runs the group", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "b"));
     let begun = lab.begun();
     hanging.hang();
     signal(begun.last().unwrap().pid, Signal::KILL);
@@ -118,14 +118,14 @@ fn failing_resource_restarts_then_moves() {
         let next = lab.next(count);
         assert_eq!((next.node.as_str(), next.epoch), (node, epoch), "{}", lab.story());
     }
-    lab.wait_for("b has it", |lab| online(&lab.status("c").unwrap()).as_deref() == Some("b"));
+    lab.wait_for("b runs the group", |lab| online(&lab.status("c").unwrap()).as_deref() == Some("b"));
     let group = lab.group("b");
     assert_eq!(group.nodes[0].fitness, "failed");
     assert!(group.nodes[0].trouble.as_ref().unwrap().contains("signal 9"), "{group:?}");
     let refused = lab.cluster("c", &["move", "data", "a"]).expect_failure();
     assert!(refused.contains("a cannot run data: failed program:"), "{refused}");
     lab.cluster("c", &["start", "data"]).expect_success();
-    lab.wait_for("forgiven", |lab| lab.group("c").nodes[0].fitness == "able");
+    lab.wait_for("a is eligible again", |lab| lab.group("c").nodes[0].fitness == "able");
     lab.cluster("c", &["move", "data", "a"]).expect_success();
 }
 
@@ -154,7 +154,7 @@ fn move_drain_and_failback_relocate_the_group() {
     assert_eq!(lab.next(count).node, "b");
     lab.boot("a");
     assert_eq!(lab.next(count + 1).node, "a");
-    lab.wait_for("a has it", |lab| online(&lab.status("c").unwrap()).as_deref() == Some("a"));
+    lab.wait_for("a runs the group", |lab| online(&lab.status("c").unwrap()).as_deref() == Some("a"));
 }
 
 fn b_is_able(lab: &Lab) -> bool {
@@ -171,7 +171,7 @@ fn failover_skips_node_that_cannot_start_watchdog() {
     lab.node("b").kill();
     // Hide /proc from node b, so that its daemon cannot start the watchdog.
     lab.boot_as("b", &[&no_proc[..], &[PROGRAMS.initiator]].concat());
-    lab.wait_for("b can have it", b_is_able);
+    lab.wait_for("b is eligible to run the group", b_is_able);
     lab.node("a").kill();
     assert_eq!(lab.next(1).node, "c");
     assert!(lab.story().contains("cannot start the watchdog"), "{}", lab.story());
@@ -185,13 +185,13 @@ fn daemon_survives_binary_upgrade() {
     let program = lab.install();
     lab.node("b").kill();
     lab.boot_as("b", &[&program]);
-    lab.wait_for("b can have it", b_is_able);
+    lab.wait_for("b is eligible to run the group", b_is_able);
     lab.install();
     // Move to b twice, to be sure that a watchdog is started after the upgrade.
     for node in ["b", "a", "b"] {
         lab.cluster("b", &["move", "data", node]).expect_success();
     }
-    lab.wait_for("it runs on b", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "b"));
+    lab.wait_for("b runs the group", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "b"));
 }
 
 #[test]
@@ -236,8 +236,8 @@ fn node_does_not_use_replaced_disk_until_daemon_restarts() {
     let target = serve("restored.raw");
     let socket = folder.name("state/one/a/control.sock");
     let end = Instant::now() + PATIENCE;
-    // The node must ask for a restart instead of using the new disk, which could belong to another resource
-    // group.
+    // The node's status must tell the operator to restart the daemons. The node must not use the new disk,
+    // which could belong to another resource group.
     while !PROGRAMS
         .initiator(["cluster", "--socket", &socket, "status"])
         .stdout

@@ -180,7 +180,7 @@ fn io_is_redirected_until_path_recovers() {
         assert!(lab.relay.passed() > passed + 20 * WRITERS * BLOCK, "{}", lab.story());
     }
     load.end();
-    assert_eq!(lab.begun().len(), 1, "the resource has noticed: {}", lab.story());
+    assert_eq!(lab.begun().len(), 1, "the resource was restarted: {}", lab.story());
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn group_restarts_if_lun_is_restored_during_path_outage() {
 /// Overwrites a flushed block directly in the image file. The target cannot detect that, so the node itself
 /// must notice that the block has changed.
 #[test]
-fn flushed_data_loss_during_path_outage_restarts_group() {
+fn group_restarts_if_flushed_data_is_lost_during_path_outage() {
     let lab = Lab::relayed("path_wait = \"2s\"");
     let client = Client::new(&lab.begun()[0].socket);
     client.write(1, 7);
@@ -242,7 +242,7 @@ fn io_returns_to_direct_path_despite_slow_flush() {
     lab.relay.heal();
     goes_through(&lab, None);
     Client::new(&lab.begun()[0].socket).write(0, 1);
-    assert_eq!(lab.begun().len(), 1, "the resource has noticed: {}", lab.story());
+    assert_eq!(lab.begun().len(), 1, "the resource was restarted: {}", lab.story());
 }
 
 #[test]
@@ -259,18 +259,19 @@ fn io_stays_redirected_if_direct_path_fails_during_failback() {
         let read = device.submit(Io::Read { offset: 0, len: BLOCK });
         runtime.block_on(async { timeout(limit, read).await })
     };
-    lab.wait_for("a lets end what it has under way", |_| answer(Duration::from_millis(500)).is_err());
+    lab.wait_for("a pauses I/O to drain its requests", |_| answer(Duration::from_millis(500)).is_err());
     lab.relay.cut();
     assert!(!last.is_finished(), "{}", lab.story());
     let answer = answer(PATIENCE);
     answer.unwrap_or_else(|_| panic!("no answer: {}", lab.story())).unwrap();
     runtime.block_on(last).unwrap().unwrap();
-    assert_eq!(lab.begun().len(), 1, "the resource has noticed: {}", lab.story());
+    assert_eq!(lab.begun().len(), 1, "the resource was restarted: {}", lab.story());
 }
 
 #[test]
 fn repeated_redirect_request_is_idempotent() {
-    // A long `path_wait` keeps node a from redirecting, so the test can send redirect requests as node a.
+    // The test sends redirect requests in the name of node a. Set a long `path_wait`, so that node a sends
+    // none itself.
     let lab = Lab::relayed("path_wait = \"1h\"");
     let owner = lab.spec("a");
     let [a, b] = ["a", "b"].map(|name| owner.node(name).unwrap());
@@ -305,7 +306,7 @@ fn redirection_survives_helper_and_owner_death() {
     goes_through(&lab, Some("c"));
     load.goes_on(&lab, "through c");
     let acknowledged = load.end();
-    assert_eq!(lab.begun().len(), 1, "the resource has noticed: {}", lab.story());
+    assert_eq!(lab.begun().len(), 1, "the resource was restarted: {}", lab.story());
     lab.boot("b");
     lab.wait_for("b is back", |lab| lab.group("c").nodes[1].fitness == "able");
     lab.node("a").kill();

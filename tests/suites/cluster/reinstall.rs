@@ -32,7 +32,7 @@ fn wait_for_members(lab: &Lab) {
 /// Moves the group, and waits until it runs on `node` and all nodes report that.
 fn move_to(lab: &Lab, node: &str) {
     lab.cluster("c", &["move", "data", node]).expect_success();
-    lab.wait_for("the group runs where all nodes show it", |lab| {
+    lab.wait_for("all nodes report the group on its new node", |lab| {
         let shown = |name| lab.status(name).as_ref().and_then(online).as_deref() == Some(node);
         let begun = lab.begun().pop().unwrap();
         begun.node == node && runs(begun.pid) && NAMES.into_iter().all(shown)
@@ -82,15 +82,15 @@ fn reinstalled_node_recovers_its_claim() {
     NAMES.iter().for_each(|name| lab.boot(name));
     lab.next(1);
 
-    // Node b parks the LUN and is reinstalled. After all nodes restart, only their `wishes.json` files show
-    // that b's former initiator ports belong to this cluster.
+    // Let node b park the LUN, then reinstall b and restart all nodes. The nodes must recognize b's old
+    // initiator ports as part of this cluster, although only `wishes.json` still records them.
     move_to(&lab, "b");
     lab.cluster("c", &["stop", "data"]).expect_success();
     let starts = lab.begun().len();
     lab.node("b").kill();
     erase(&lab, "b");
     lab.boot("b");
-    lab.wait_for("b's former origin is stored", |lab| {
+    lab.wait_for("b's former initiator ports are stored", |lab| {
         let wishes = std::fs::read(lab.file("c", "wishes.json")).unwrap();
         let wishes: serde_json::Value = serde_json::from_slice(&wishes).unwrap();
         wishes["f"].as_object().is_some_and(|former| former.len() == 2)
@@ -147,7 +147,7 @@ fn cloned_node_is_refused() {
             group.is_some_and(|group| group.nodes.iter().any(|on| on.name == node && on.fitness == "able"))
                 && lab.cluster("c", &["move", "data", node, "--wait", "5"]).success()
         });
-        lab.wait_for("it runs there", |lab| lab.begun()[starts..].iter().any(|begun| begun.node == node));
+        lab.wait_for("the group moves", |lab| lab.begun()[starts..].iter().any(|begun| begun.node == node));
     };
     lab.next(1);
     move_to(&lab, "a");

@@ -21,7 +21,7 @@ fn redirection_works_across_releases() {
         });
     }
     lab.cluster("c", &["move", "data", "a"]).expect_success();
-    lab.wait_for("it runs on a", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "a"));
+    lab.wait_for("a runs the group", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "a"));
     let client = Client::new(&lab.begun().pop().unwrap().socket);
     lab.relay.cut();
     lab.wait_for("b relays for a", |lab| lab.group("a").through.as_deref() == Some("b"));
@@ -29,6 +29,6 @@ fn redirection_works_across_releases() {
     tags.iter().for_each(|(&block, &tag)| client.write(block, tag));
     client.check(&tags);
     lab.relay.heal();
-    lab.wait_for("a has its path back", |lab| lab.group("a").through.is_none());
+    lab.wait_for("a uses its direct path again", |lab| lab.group("a").through.is_none());
     client.check(&tags);
 }

@@ -99,14 +99,14 @@ fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
     // Wait for the resource's `start` command to finish. While the command runs, its supervisor would kill
     // the daemonized process when the watchdog dies.
     lone.event(Kind::Online);
-    // Neither the daemon nor the watchdog may react to the other's death. Stop the daemon rather than the
-    // watchdog, which could get SIGCONT when its parent dies (exit(3)).
+    // Suspend the daemon first, so that neither it nor the watchdog reacts to the other's death. A suspended
+    // watchdog would not do, because it could get SIGCONT when its parent dies (exit(3)).
     node.signal(Signal::STOP);
     wait_for_stop_of(node.id());
     kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
     wait_for_end_of(guard);
     node.kill();
-    assert!(runs(runaway), "it has died by itself");
+    assert!(runs(runaway), "the daemonized process exited before the node restarted");
     let (node, [_, again]) = lone.boot(prefix, 2);
     let left = runs(runaway);
     if left {
@@ -158,19 +158,19 @@ fn orphans_die_before_resource_restart() {
         let (_node, [_, second]) = lone.boot(&[], 2);
         let trace = std::fs::read_to_string(lone.folder.file("trace")).unwrap();
         let first = trace.lines().next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
-        assert!(runs(second) && !runs(first), "two of them would write to one disk: {program}");
+        assert!(runs(second) && !runs(first), "only the restarted process should be running: {program}");
     }
 }
 
 #[test]
-fn killed_idle_subreaper_is_replaced() {
+fn killing_idle_subreaper_does_not_kill_resource_group() {
     let program = "guard=$(cut -d' ' -f4 /proc/$PPID/stat); echo $guard $$ >> trace; if mkdir once; then sleep 0.5; \
                    for warden in $(pgrep -P $guard); do test $warden = $PPID && continue; kill -9 $warden; \
                    while grep -qsv ') Z ' /proc/$warden/task/*/stat; do sleep 0.02; done; done; exit 1; fi; exec sleep 1000";
     let lone = Lone::with(&format!("run = \"{program}\""));
     let (_node, [guard, _]) = lone.boot(&[], 2);
     let trace = std::fs::read_to_string(lone.folder.file("trace")).unwrap();
-    assert!(trace.starts_with(&format!("{guard} ")), "all of the group was killed: {trace}");
+    assert!(trace.starts_with(&format!("{guard} ")), "the whole group was restarted: {trace}");
 }
 
 #[test]

@@ -38,8 +38,8 @@ fn frozen_node_is_fenced_and_rejoins() {
     lab.node("b").signal(Signal::STOP);
     holder.signal(Signal::STOP);
     runs_on(&lab, &["a", "c"]);
-    // Node b holds the lock, but the cluster has already fenced it. Node a therefore gets the lock without
-    // having to fence node b itself.
+    // The cluster has already fenced node b, the lock's holder. Node a must therefore get the lock without
+    // fencing b itself.
     let mut next = lab.lock("a", &["table", "--wait", "60", "--patience", "0", "--", "true"]);
     process::run(&mut next, PATIENCE * 2).expect_success();
     holder.signal(Signal::CONT);
@@ -47,8 +47,8 @@ fn frozen_node_is_fenced_and_rejoins() {
     lab.node("b").signal(Signal::CONT);
     let again = lab.next(3);
     assert_eq!(again.node, "b");
-    // A new claim epoch shows that node b was fenced at the target. If its watchdog had only killed the
-    // group, the node would have kept its claim.
+    // Check that node b was fenced at the target, and so needed a new claim epoch. It would have kept its old
+    // claim if its watchdog had merely killed the group.
     let before = begun.iter().find(|begun| begun.node == "b").unwrap();
     assert_ne!(again.epoch, before.epoch, "{}", lab.story());
     runs_on(&lab, &NAMES);

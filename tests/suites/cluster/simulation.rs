@@ -43,8 +43,8 @@ fn live_with(seed: u64, without: Without, sizes: &[(usize, usize)], trouble: fn(
     for group in 0..groups {
         let first = world.ids()[0];
         world.wish(first, |wishes| {
-            // Set the placement repeatedly, so that its version number exceeds that of all earlier operator
-            // commands.
+            // Let the group run anywhere. Repeat the command to raise its version number, so that it
+            // overrides all earlier operator commands.
             for _ in 0..20 {
                 wishes.set_place(&format!("g{group}"), Place::Anywhere, first);
             }
@@ -108,8 +108,8 @@ fn trouble(world: &mut World) {
     }
 }
 
-/// Injects the usual faults, and also stops that fail until the cause is fixed, the node is reset or an
-/// operator intervenes.
+/// Like `trouble`, but can also make resources fail to stop. Such a failure lasts until its cause is fixed,
+/// the node is reset or an operator intervenes.
 fn trouble_with_stops(world: &mut World) {
     let ids = world.ids();
     let [id, other] = [(); 2].map(|()| ids[world.sim.random.index(ids.len())]);
@@ -135,13 +135,13 @@ fn failed_resource_stop_keeps_group_off_other_nodes() {
     let sizes = if full() { &SIZES[..] } else { &SIZES[..1] };
     let run = |without| move |seed| live_with(seed, without, sizes, trouble_with_stops);
     let total = hold("clusters with failed stops", "3 or more nodes", [15, 10_000], run(Without::Nothing));
-    assert!(total["failed stops"] > 0, "no stop has ever failed");
+    assert!(total["failed stops"] > 0, "no run covered a failed resource stop");
     let title = "clusters with failed stops: runs until the oracle misses a safeguard";
     missed(title, "blocks end with the daemon of their node", "B: ", run(Without::Block));
 }
 
 #[test]
-fn groups_recover_from_faults_and_stop_on_claim_loss() {
+fn cluster_invariants_hold_under_random_faults() {
     let total = hold("clusters", "3, 5 and 16 nodes", [15, 10_000], |seed| live(seed, Without::Nothing));
     assert!(total["redirected"] > 0, "no group was redirected");
 }
@@ -194,15 +194,16 @@ fn io_uses_helper_node_until_owners_path_returns() {
             "run {seed}: {}",
             world.state(0)
         );
-        assert_eq!((world.online(0), world.claims[0]), (vec![owner], 1), "run {seed}: it has moved");
+        assert_eq!((world.online(0), world.claims[0]), (vec![owner], 1), "run {seed}: the group moved");
         assert_eq!(world.sim.found.wrong, None, "run {seed}");
     }
     assert!(seen > 5);
 }
 
-/// The claims on both LUNs have the same epoch, and so the same reservation key.
+/// One node claims the LUNs of two groups with the same epoch, and thus the same reservation key. Losing the
+/// path to one LUN must not move the other group.
 #[test]
-fn groups_with_equal_keys_fail_over_independently() {
+fn groups_with_same_reservation_key_fail_over_independently() {
     let mut seen = 0;
     for seed in 0..60 {
         let mut world = World::new(seed, 3, 2, Without::Nothing);
@@ -263,7 +264,7 @@ fn failing_group_backs_off() {
     let early = world.claims[0];
     world.run(Duration::from_secs(1200));
     let late = world.claims[0] - early;
-    assert!(early >= 3, "every node tries it: {early}");
+    assert!(early >= 3, "expected a claim from each node, got {early} claims");
     assert!(late < early, "{early} claims in ten minutes, then {late} in twenty");
     // Stop injecting start failures on one node. The group must come online there.
     let lucky = world.ids()[1];

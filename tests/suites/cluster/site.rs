@@ -151,7 +151,7 @@ impl Site {
             let story = || self.nodes.iter().map(|(name, node)| format!("{}{node}\n", self.events(name)));
             assert!(
                 Instant::now() < end,
-                "not in time: {what}\n{}{}",
+                "timed out waiting for: {what}\n{}{}",
                 story().collect::<String>(),
                 self.read("trace")
             );

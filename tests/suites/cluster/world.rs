@@ -64,7 +64,7 @@ pub(crate) enum Due {
         life: u32,
     },
     Killed,
-    /// A node has finished retrying the resources that failed to stop. It gives up on those in `abandon`.
+    /// A node has retried its failed resource stops. It skips the resources in `abandon`.
     Cleaned {
         abandon: BTreeSet<String>,
     },
@@ -91,7 +91,7 @@ struct Place {
     stale: Option<u64>,
     /// The helper node that holds the claim on this node's behalf.
     through: Option<NodeId>,
-    /// The group's owner, if this node holds the claim as its helper.
+    /// If this node is a helper, the owner node on whose behalf it holds the claim.
     lent: Option<NodeId>,
 }
 
@@ -138,8 +138,9 @@ pub(crate) struct World {
     pub(crate) cut: BTreeSet<(NodeId, usize)>,
     /// The (node, group) pairs for which resources fail to stop.
     pub(crate) stuck: BTreeSet<(NodeId, usize)>,
-    /// Resources that are still active after a failed stop, by (node, group). The `u64` is the time that the
-    /// node has had to report them. It advances only while the node is a member and its daemon runs.
+    /// Resources that are still active after a failed stop, by (node, group). The `u64` measures how long the
+    /// node has been able to report the failure: it advances only while the node is a member and its daemon
+    /// runs.
     leftovers: BTreeMap<(NodeId, usize), (BTreeSet<String>, u64)>,
     /// Resources fail once in this many steps on average. 0 means never.
     pub(crate) frailty: u64,
@@ -220,8 +221,9 @@ impl World {
     fn start(&mut self, id: NodeId) {
         self.sim.start(host(id));
         let groups = self.spec.groups.iter().map(|group| Group::new(&self.spec, Arc::new(group.clone()), id));
-        // Discard the node's desired state (`wishes`), to test that it copes with the loss. Keep the state if
-        // a resource has failed to stop, because the state records that its group must not start elsewhere.
+        // Normally restart with an empty desired state (`wishes`), to test that the node copes with losing
+        // it. Keep the state while any resource has failed to stop, because it marks that resource's group as
+        // blocked.
         let stored = self.nodes.get(&id).filter(|_| !self.leftovers.is_empty());
         let node = Node {
             groups: groups.collect(),
@@ -288,7 +290,8 @@ impl World {
         !self.sim.is_silent(host(id), 0)
     }
 
-    /// Kills or freezes a node's daemon. The two look the same to other nodes, but not to its watchdog.
+    /// Kills a node's daemon if `dies` is set, and otherwise freezes it. Only the node's own watchdog can
+    /// distinguish the two cases.
     pub(crate) fn hurt(&mut self, id: NodeId, dies: bool) {
         if self.is_well(id) {
             self.nodes.get_mut(&id).unwrap().since = self.sim.now;
@@ -532,7 +535,7 @@ impl World {
         *unit = Unit { key: Some(key.key()), stead, parked: false, ..*unit };
     }
 
-    /// Makes a node stop acting as a helper for a group, if it was one.
+    /// Makes node `id` stop holding the claim of group `number` on the owner's behalf, if it does.
     fn recall(&mut self, id: NodeId, number: usize) {
         let ours = |key: Key| ClaimKey::of(key).is_some_and(|key| key.node == id);
         let node = self.nodes.get_mut(&id).unwrap();

@@ -50,7 +50,8 @@ fn cache_identifier_survives_upgrade() {
         target.stop();
     });
     for archive in archives {
-        // A restored backup is a different file, so it gets a new identifier.
+        // The cache identifier must survive an in-place upgrade, but change if the image was restored from a
+        // backup.
         for in_place in [true, false] {
             let folder = archive.unpack();
             let image = folder.file("disk.img");
@@ -61,7 +62,7 @@ fn cache_identifier_survives_upgrade() {
                 };
                 record[18..34].copy_from_slice(&identity);
             }
-            // Extend the record's expiry time, which has long passed.
+            // The fixture's cache record expired long ago, so move its expiry time into the future.
             record[34..42].fill(0x7f);
             setxattr(&image, ATTRIBUTE, &record, XattrFlags::REPLACE).unwrap();
             let target = tools::serve(TODAY, &folder, FLAGS);

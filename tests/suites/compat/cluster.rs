@@ -139,7 +139,8 @@ fn node_and_coordinator_state_survives_upgrade() {
         let before = cluster.coordinator();
         assert_eq!(before.nodes.iter().map(|node| node.number()).collect::<Vec<_>>(), [1]);
 
-        // Start only one of the two nodes, so that its quorum depends on the coordinator's record.
+        // Start only one of the two nodes. To reach quorum, it must read the coordinator record that the old
+        // release wrote.
         let a = cluster.start("a");
         let status = cluster.wait(|status| status["quorate"] == true);
         let after = cluster.coordinator();

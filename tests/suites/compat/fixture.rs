@@ -8,7 +8,8 @@ use std::process::Command;
 use lunkeep_tests::process::{self, PATIENCE};
 use lunkeep_tests::target::{Folder, Programs};
 
-/// The file in each archive that names the directory in which it was recorded.
+/// Each archive has a file of this name, which holds the path of the directory where the fixture was
+/// generated.
 const ORIGIN: &str = "origin";
 
 pub(super) fn root() -> PathBuf {
@@ -59,7 +60,7 @@ impl Archive {
     }
 }
 
-/// The directory in which the files in `folder` were recorded.
+/// The path of the directory where the fixture now unpacked in `folder` was generated.
 pub(super) fn origin(folder: &Folder) -> String {
     fs::read_to_string(folder.file(ORIGIN)).unwrap()
 }

@@ -22,8 +22,8 @@ fn assert_kept(name: &str, list: fn(Programs) -> Facts) {
     assert_kept_or(name, |_| false, list);
 }
 
-/// Asserts that each line of each release's fixture `name` is either in the output of `list` for the current
-/// programs, or accepted by `still_holds`.
+/// Asserts that the interface facts in each release's fixture `name` are still true: `list` must return each
+/// fact for the current programs, or else `still_holds` must accept it.
 #[track_caller]
 fn assert_kept_or(name: &str, still_holds: fn(&str) -> bool, list: fn(Programs) -> Facts) {
     let text = |facts: Facts| facts.into_iter().map(|fact| fact + "\n").collect::<String>();

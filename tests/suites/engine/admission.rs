@@ -73,7 +73,7 @@ fn negative_control_larger_budget_uses_more_memory() {
     for frame in [long_read, long_write] {
         let (bench, handle) = with_budget(16 << 30);
         let _peers = stalled(&bench, 10, frame);
-        wait_until("they exceed the small budget", || handle.memory().used > MEMORY_BUDGET_MIN);
+        wait_until("memory use exceeds the minimum budget", || handle.memory().used > MEMORY_BUDGET_MIN);
     }
 }
 

@@ -32,7 +32,7 @@ fn racing_compare_and_writes_have_one_winner() {
         (refused.bhs[3], refused.data[2 + 2] & 0x0f, refused.data[2 + 12]),
         (CHECK_CONDITION, 0xe, 0x1d)
     );
-    assert_eq!(bench.disks[0].passed(), 1, "nothing of the second was written");
+    assert_eq!(bench.disks[0].passed(), 1, "only the first command should have written");
     assert_eq!(bench.login(3).read_blocks(0, 0, 4, 512).data, vec![1; 4 * BLOCK]);
 }
 
@@ -104,6 +104,6 @@ fn sense_format_follows_mode_select() {
     assert_eq!(
         (other.sense[0] & 0x7f, other.sense_code()),
         (0x70, Some((5, 0x21, 0))),
-        "another unit has its own"
+        "MODE SELECT on LUN 0 changed the sense data of LUN 1"
     );
 }

@@ -5,7 +5,7 @@ use super::*;
 
 const ISID: u16 = 1;
 
-/// Leading login keys that enable all recovery features.
+/// Keys for a session's leading login that enable all error recovery features.
 const RECOVERING: &[(&str, &str)] = &[
     ("MaxConnections", "4"),
     ("ErrorRecoveryLevel", "2"),
@@ -82,7 +82,7 @@ fn cmd_sn_order_spans_connections() {
     assert_eq!(one.command_in(0, &[0; 6], 0).status, GOOD);
     for frame in &later {
         let answer = two.expect(opcode::SCSI_RESPONSE);
-        assert_eq!(answer.word_at(16), frame.word_at(16), "on the connection that it came on, in order");
+        assert_eq!(answer.word_at(16), frame.word_at(16), "the responses are out of order");
     }
 }
 
@@ -119,7 +119,7 @@ fn connection_logout_drains_its_writes_and_keeps_other_connection() {
     one.ping();
     assert_eq!(logout(&mut one, 1, 0), 0);
     one.until_closed();
-    assert_eq!(refused(&bench, one.tsih, 0), (2, 0x0a), "the session ended with its last connection");
+    assert_eq!(refused(&bench, one.tsih, 0), (2, 0x0a), "the session outlived its last connection");
 }
 
 /// Logs out while another thread releases the stalled write on disk 0, for which the logout has to wait.
@@ -151,7 +151,7 @@ fn connection_reinstatement_waits_for_write() {
     let disk = bench.disks[0].clone();
     let opener = std::thread::spawn(move || disk.open());
     let mut again = join(&bench, &one, 7);
-    assert_eq!(bench.disks[0].passed(), 1, "the old connection's write was over when the new one began");
+    assert_eq!(bench.disks[0].passed(), 1, "the login did not wait for the old connection's write");
     opener.join().unwrap();
     two.until_closed();
     (again.cmd_sn, one.cmd_sn) = (two.cmd_sn, two.cmd_sn + 1);
@@ -168,8 +168,8 @@ fn nexus_survives_reinstatement_of_its_only_connection() {
     let mut again = Peer::join(bench.portal, TARGET, 1, one.tsih, 0, &[]).unwrap();
     one.until_closed();
     (again.cmd_sn, again.tag) = (one.cmd_sn, 0x1000);
-    assert_eq!(again.command_in(0, &[0; 6], 0).status, GOOD, "nothing was reset");
-    assert_ne!(other.command_in(0, &rw10(0x28, 0, 1), 512).status, GOOD, "its reservation is there");
+    assert_eq!(again.command_in(0, &[0; 6], 0).status, GOOD, "reinstatement must not reset the nexus");
+    assert_ne!(other.command_in(0, &rw10(0x28, 0, 1), 512).status, GOOD, "the reservation was lost");
     drop(again);
     while other.command_in(0, &rw10(0x28, 0, 1), 512).status != GOOD {
         std::thread::yield_now();
@@ -208,7 +208,7 @@ fn write_resumes_after_task_reassign() {
     assert_eq!(reassign(&mut two, task + 1, 0), 1, "no such task");
     assert_eq!(logout(&mut two, 2, 0), 0, "the lost connection is removed for recovery");
     assert_eq!(reassign(&mut two, task, 0), 0);
-    assert_eq!(reassign(&mut two, task, 0), 3, "it has a connection now");
+    assert_eq!(reassign(&mut two, task, 0), 3, "expected 'task still allegiant'");
     stays_unanswered(&mut two);
     bench.disks[0].open();
     let answer = two.expect(opcode::SCSI_RESPONSE);
@@ -230,7 +230,7 @@ fn lost_status_is_resent_after_reassign() {
     let mut again = Peer::join(bench.portal, TARGET, ISID, tsih, 0, &[]).unwrap();
     (again.cmd_sn, again.tag) = (cmd_sn, 0x1000);
     assert_eq!(reassign(&mut again, frame.word_at(16), 0), 0);
-    assert_eq!(again.expect(opcode::DATA_IN).word_at(36), 0, "DataSN 0: nothing was acknowledged");
+    assert_eq!(again.expect(opcode::DATA_IN).word_at(36), 0, "Data-In must restart at DataSN 0");
     assert_eq!(again.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
 }
 

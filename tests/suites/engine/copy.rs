@@ -191,7 +191,7 @@ fn random_copies_match_model() {
         model[to][bytes(destination)].copy_from_slice(&data);
     }
     for (lun, expected) in (0..).zip(&model) {
-        assert!(whole(&mut peer, lun) == *expected, "LUN {lun} is not what the model says");
+        assert!(whole(&mut peer, lun) == *expected, "LUN {lun} differs from the model");
     }
 }
 
@@ -333,8 +333,9 @@ fn write_to_source_range_revokes_rod_token() {
     assert_eq!(status_and_sense(&use_token(&mut peer, 1, &using(&kept, 0, false, &[(0, 4)]))), (GOOD, None));
 }
 
+/// The data written after the token was created must not reach the destination.
 #[test]
-fn copy_fails_without_copying_new_data_if_source_is_modified() {
+fn token_copy_fails_if_source_is_overwritten_midway() {
     let bench = Bench::new();
     bench.disks[0].open();
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
@@ -395,7 +396,7 @@ fn hung_source_does_not_block_destination() {
     assert_eq!(other.expect(opcode::DATA_IN).data, [0; BLOCK]);
     bench.disks[0].release_reads();
     peer.ping();
-    assert_eq!(bench.disks[1].passed(), 0, "nothing was copied");
+    assert_eq!(bench.disks[1].passed(), 0, "the copy wrote to the destination");
 }
 
 #[test]
@@ -413,7 +414,7 @@ fn destination_reset_drains_and_stops_copy() {
 }
 
 #[test]
-fn commands_of_reinstated_session_wait_for_old_sessions_copy() {
+fn reinstated_session_waits_for_copy_started_by_old_session() {
     let bench = Bench::new();
     let mut old = bench.login(1);
     stalled_copy(&bench, &mut old);
@@ -431,7 +432,7 @@ fn commands_of_reinstated_session_wait_for_old_sessions_copy() {
     let before = bench.disks[1].passed();
     let mut other = bench.login(2);
     assert_eq!(other.write_blocks(1, 20_000, &[1; BLOCK], BLOCK).status, GOOD);
-    assert_eq!(bench.disks[1].passed(), before + 1, "nothing of the copy lands any more");
+    assert_eq!(bench.disks[1].passed(), before + 1, "the old session's copy is still writing");
 }
 
 #[test]
@@ -445,7 +446,7 @@ fn lun_removal_drains_and_stops_copy() {
         let removal = bench.runtime.spawn(async move { handle.remove_lun(&target, removed.into()).await });
         while peer.command_in(removed, &[0; 6], 0).sense_code() != Some((5, 0x25, 0)) {}
         stays_unanswered(&mut peer);
-        assert!(!removal.is_finished(), "LUN {removed}: a chunk is on its way to the medium");
+        assert!(!removal.is_finished(), "LUN {removed} was removed with a copy write in flight");
         bench.disks[1].open();
         assert_eq!(response(&mut peer), aborted(0x0d, 0x01), "LUN {removed}");
         bench.runtime.block_on(removal).unwrap().unwrap();
@@ -486,10 +487,10 @@ fn copies_over_concurrency_limit_get_busy_status() {
         assert_eq!(
             status_and_sense(&copy(peer, 0, &[further])),
             (8, None),
-            "BUSY: the session has its share"
+            "expected BUSY at the per-session copy limit"
         );
     }
-    assert_eq!(status_and_sense(&copy(&mut late, 0, &[further])), (8, None), "BUSY: there are no more");
+    assert_eq!(status_and_sense(&copy(&mut late, 0, &[further])), (8, None), "expected BUSY at the limit");
     bench.disks[1].open();
     for peer in &mut peers {
         (0..COPIES_PER_SESSION_MAX).for_each(|_| assert_eq!(response(peer), (GOOD, None)));

@@ -1,4 +1,4 @@
-//! Tests when locks are held and I/O is paused while a served image is changed.
+//! Tests of locking and I/O pauses during changes to a served image.
 
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
@@ -56,7 +56,7 @@ fn hung_close_of_old_image_does_not_hold_image_mutex() {
     let inserting = thread::spawn(move || changed.set_image(other));
     let until = Instant::now() + DRAIN_TIMEOUT;
     while lun.image.try_lock().map_or(true, |image| image.spec.path != path) {
-        assert!(Instant::now() < until, "who looks at the LUN waits for the old file system");
+        assert!(Instant::now() < until, "the image mutex is held while the old file is closing");
         thread::sleep(Duration::from_millis(1));
     }
     assert!(!inserting.is_finished());
@@ -124,7 +124,8 @@ impl Disk for Watched {
     }
 }
 
-/// Wraps the LUN's disk in a [`Watched`], and returns its flush record.
+/// Wraps the LUN's disk in a [`Watched`]. The returned list shows, for each flush, whether the LUN was still
+/// accepting commands.
 fn watch(lun: &PreparedLun, writer: Writer) -> Arc<Mutex<Vec<bool>>> {
     let (medium, flushes) = (lun.disk.clone(), Arc::<Mutex<Vec<bool>>>::default());
     let noted = flushes.clone();

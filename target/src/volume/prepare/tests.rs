@@ -24,7 +24,7 @@ fn spec(folder: &Path, targets: &[(Option<&str>, &[&str])]) -> ServeSpec {
 fn error(spec: &ServeSpec) -> String {
     let opened = open_all(spec).unwrap_err().to_string();
     let checked: Vec<_> = check(spec).unwrap_err().iter().map(ToString::to_string).collect();
-    assert_eq!(checked, std::slice::from_ref(&opened), "check and open report the same error");
+    assert_eq!(checked, std::slice::from_ref(&opened), "check and open report different errors");
     opened
 }
 
@@ -119,7 +119,7 @@ fn vanished_image_is_not_recreated() {
     let moved = folder.path().join("moved");
     std::fs::rename(folder.path().join("state"), &moved).unwrap();
     let elsewhere_kept = ServeSpec { state: StateLocation::Folder(moved.clone()), ..spec.clone() };
-    assert!(error(&elsewhere_kept).contains("is its file system mounted?"), "it would be found there too");
+    assert!(error(&elsewhere_kept).contains("is its file system mounted?"), "moved state was not found");
     for state in [StateLocation::BesideImage, StateLocation::Folder(folder.path().join("other"))] {
         let text = open_all(&ServeSpec { state: state.clone(), ..spec.clone() }).unwrap_err().to_string();
         assert!(
@@ -133,7 +133,7 @@ fn vanished_image_is_not_recreated() {
     std::fs::remove_file(&mounted).unwrap();
     std::fs::remove_dir_all(&own).unwrap();
     std::fs::remove_dir_all(images.join("a.raw.lunkeep")).unwrap();
-    assert!(open_all(&spec).unwrap().targets[0].luns[&0].created, "as the message says");
+    assert!(open_all(&spec).unwrap().targets[0].luns[&0].created, "the image was not recreated");
 }
 
 const A: &str = "iqn.2026-11.org.example:a";
@@ -156,7 +156,7 @@ fn lun_exported_by_two_targets_is_opened_once() {
     assert!(!Arc::ptr_eq(&b.luns[&0], &a.luns[&0]));
     let numbers: Vec<_> = prepared.port_numbers.iter().map(|(port, n)| (port.name.as_str(), n)).collect();
     assert_eq!(numbers, [(A, 1), (B, 2)]);
-    // A LUN stores only the ports that export it.
+    // Each LUN stores the relative identifiers of only those target ports that export it.
     assert_eq!(b.luns[&0].folder.port_numbers().unwrap().iter().map(|(_, n)| n).collect::<Vec<_>>(), [2]);
     assert_eq!(a.luns[&0].folder.port_numbers().unwrap(), prepared.port_numbers);
     assert!(prepared.close().is_empty());
@@ -187,7 +187,7 @@ fn colliding_relative_port_identifiers_are_reassigned() {
     let mut found: Vec<_> = numbers.iter().map(|(_, n)| n).collect();
     found.sort_unstable();
     assert_eq!(found, [1, 2]);
-    assert_eq!(together(), numbers, "and keep them");
+    assert_eq!(together(), numbers, "the port identifiers changed on reopening");
 }
 
 #[test]

@@ -68,7 +68,8 @@ pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> 
     Ok(Plan { name: name.into(), snapshot, child: children.pop().map(|(file, _)| file) })
 }
 
-/// Refuses to merge into a snapshot that another of the `served` LUNs reads through a later snapshot.
+/// Fails if a snapshot that `plans` would merge into is also an ancestor of another served LUN, such as a
+/// clone of a later snapshot.
 pub(crate) fn check_readers(
     plans: &[(&PreparedLun, &Plan)],
     served: &[(String, Arc<PreparedLun>)],
@@ -121,7 +122,7 @@ struct Merge {
     is_served: bool,
 }
 
-/// The files that a deletion holds until it ends.
+/// The files that stay locked until the snapshot deletion ends.
 struct Locked {
     snapshot: ParentFile,
     merge: Option<Merge>,

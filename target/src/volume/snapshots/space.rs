@@ -68,7 +68,7 @@ pub(crate) fn use_reserves(images: &[&Path]) {
     }
 }
 
-/// The space that one merge allocates in the file of its parent.
+/// The space that merging a child image will allocate in the parent's file.
 pub(crate) struct Need {
     pub(crate) parent: PathBuf,
     pub(crate) bytes: u64,

@@ -29,7 +29,8 @@ pub(crate) const ABORTED: &str = "another LUN of the target failed or did not re
 pub(crate) enum Outcome {
     Committed,
     Aborted(String),
-    /// The coordinator's catalog may hold either outcome after a power cut.
+    /// Recording the commit in the coordinator's catalog failed, and so did undoing that write. After a power
+    /// cut, the catalog may show the transaction as either committed or aborted.
     InDoubt(String),
 }
 
@@ -85,7 +86,8 @@ impl Transaction {
         }))
     }
 
-    /// Cleans up. Returns the outcome, if there is one, and the errors of volumes that stay pending.
+    /// Completes or undoes each volume's pending action, unless the transaction is in doubt. Returns the
+    /// transaction's outcome, if decided, and an error for each volume where this cleanup failed.
     pub(crate) fn end(&self, volumes: &[&Volume]) -> (Option<Outcome>, Vec<StoreError>) {
         let outcome = self.state().outcome.clone();
         if matches!(outcome, Some(Outcome::InDoubt(_))) {

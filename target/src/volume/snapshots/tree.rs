@@ -1,4 +1,4 @@
-//! How the snapshots of an image are based on each other.
+//! The parent-child relationships between an image's snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -30,8 +30,8 @@ impl Tree {
                 })
                 .find_map(|file| name_of(image, &file))
         };
-        // After a reset, the snapshots that backups took are outside the image's chain. They count as its
-        // history because they are still children of its golden image.
+        // After `lun reset`, snapshots taken for backups are no longer in the image's parent chain. Count
+        // them as part of the image's history anyway, because they are still children of its golden image.
         let is_branch = |name: &&String| {
             let is_parent =
                 |file: &_| host_children::is_child(&file_of(image, name), file, *format).unwrap_or(false);

@@ -80,8 +80,9 @@ impl Request<'_> {
         let input = Section { file: &outer.file, at: &Cell::new(0), end: outer.file.len().map_err(failed)? };
         let mut head = [0; 512];
         fill(&mut decompress::reader(container, BufReader::new(input)), &mut head).map_err(failed)?;
-        // Cloud images are often qcow2 files named .img, so check names that imply raw now. For other names
-        // the format may depend on a VHD footer, which has not been read yet.
+        // If the file extension implies a raw image, check now that the content agrees: cloud images are
+        // often qcow2 files named .img. Skip other extensions, for which the format may depend on a VHD
+        // footer that has not been read yet.
         let name = Container::inner(&outer.name);
         if Format::of_extension(&name) == Some(Format::Raw) {
             let start = MemoryFile::with_len(1 << 20);

@@ -197,7 +197,8 @@ fn luns_and_masks_change_online() {
         assert_eq!(peer.write16(1, 0, &[1; 512], 512).sense_code(), Some((5, 0x25, 0)));
         peer.logout();
     }
-    // Each gateway can reopen the image only after the other has closed it.
+    // Make LUN 1 read-only. This must succeed even though each gateway can reopen the image only after the
+    // other gateway has closed it.
     edit(&|text| text.replace("number = 1\n", "number = 1\nread_only = true\n")).expect_success();
     for gateway in &gateways {
         assert_eq!(PROGRAMS.ctl(gateway, &["status"])["targets"][0]["luns"][1]["read_only"], true);
@@ -245,8 +246,8 @@ fn access_is_revoked_even_if_gateway_cannot_open_an_image() {
         )
     };
     assert_eq!([&a, &b].map(health), [r#""ok" "ok" 200"#, r#""degraded" "failed" 503"#]);
-    // Gateway b has failed to apply the configuration, but can still revoke access. Doing so must not drop
-    // the LUN that b cannot open from the shared configuration.
+    // Gateway b has failed to apply the configuration, but can still revoke access. The shared configuration
+    // that b then saves must still include the LUN that b cannot open.
     assert!(site.ctl("b", &["access", "revoke", ONE]).expect_failure().contains("is stored"));
     assert!(site.login(&a, ONE, None).is_none() && site.login(&b, ONE, None).is_none());
     assert_eq!(lun_count(&a), 2);
@@ -257,7 +258,7 @@ fn access_is_revoked_even_if_gateway_cannot_open_an_image() {
 /// The old gateways run release 0.1.1 if `LUNKEEP_RELEASED/0.1.1` exists, and otherwise the current program
 /// without the `group` setting.
 #[test]
-fn gateways_join_group_one_at_a_time() {
+fn gateways_can_adopt_shared_config_in_rolling_restart() {
     if !full() {
         return skip("", "waits for missing reports: tests/run --full");
     }
@@ -335,7 +336,7 @@ fn no_gateway_gives_a_lun_number_to_another_image() {
     assert!(
         site.ctl("b", &["lun", "add", "--number", "0", &new]).expect_failure().contains("may know LUN 0")
     );
-    assert!(!site.pool.rbd(&["ls", site.pool.name()]).contains('z'), "a refused LUN has left its image");
+    assert!(!site.pool.rbd(&["ls", site.pool.name()]).contains('z'), "a refused `lun add` left an image");
     assert!(PROGRAMS.ctl(&b, &["lun", "add", &new])["lun"].as_str().unwrap().ends_with("/2"));
     assert!(site.ctl("a", &["group", "show"]).expect_success().contains("number = 2"));
     site.ctl("b", &["--save", "lun", "remove", "2"]).expect_success();
@@ -350,7 +351,7 @@ fn no_gateway_gives_a_lun_number_to_another_image() {
 /// Gateway `b` must refuse to serve a different image as LUN 0, even while gateway `a` is down and no session
 /// exists.
 #[test]
-fn lun_numbers_keep_their_images_across_restarts() {
+fn lun_number_reuse_is_refused_after_gateway_restart() {
     let Some(site) = Site::new() else { return };
     let config = |image: &str, options: &str| {
         let lun = format!("{{ path = '{}', size = '4M'{options} }}", site.pool.image(image));
@@ -386,7 +387,7 @@ fn stored_lun_number_history_prevents_reuse() {
 }
 
 #[test]
-fn lost_configuration_is_not_replaced_by_an_old_file() {
+fn lost_group_config_is_not_recreated_from_stale_local_file() {
     let Some(site) = Site::new() else { return };
     let old = site.target(&initiators(&[ONE, TWO]));
     let a = site.start("a", &old);
@@ -525,7 +526,7 @@ fn access_change_has_no_effect_unless_saved_in_ceph() {
 }
 
 #[test]
-fn group_accepts_changes_after_one_gateway_removes_target() {
+fn local_target_removal_does_not_block_group_config_changes() {
     let Some(site) = Site::new() else { return };
     let _gateways = (site.start("a", &site.target(&initiators(&[ONE]))), site.start("b", ""));
     site.ctl("b", &["target", "remove", &iqn_of(&site.pool)]).expect_success();
@@ -609,8 +610,9 @@ fn lun_removal_is_incomplete_while_a_write_is_in_flight() {
     assert!(site.pool.ceph(&["osd", "blocklist", "ls"]).contains(&client));
 }
 
+/// While the owner is paused, the group's configuration is lost and then restored without the owner's LUN.
 #[test]
-fn paused_owner_is_blocklisted_even_if_restored_config_omits_its_lun() {
+fn access_revoke_blocklists_paused_owner_of_unconfigured_lun() {
     let Some(site) = Site::new() else { return };
     let text = site.target(&initiators(&[ONE, TWO]));
     let (a, mut b) = (site.start("a", &text), site.start("b", ""));
@@ -629,7 +631,8 @@ fn paused_owner_is_blocklisted_even_if_restored_config_omits_its_lun() {
     b.daemon().signal(Signal::STOP);
     rados(&["rm", "lunkeep.group.site"]);
 
-    // Put the restored LUN in a nonexistent pool, which must not block the configuration change.
+    // Restore a configuration whose only LUN is in a nonexistent pool. The missing pool must not block the
+    // `access revoke` below.
     let other = "lun = [{ number = 1, path = 'rbd:missing/d1', optional = true }]";
     let text = text.replace(text.lines().find(|line| line.starts_with("lun")).unwrap(), other);
     let file = site.folder.write("restored.toml", site.group() + &text);
@@ -655,7 +658,8 @@ fn revocation_blocklists_a_paused_owner() {
     paused_owner_is_shut_out(&["access", "revoke", TWO, "--end-sessions"], true);
 }
 
-/// LUN 1 is in the only pool that both gateways' Ceph users can access.
+/// Each gateway has a different image as LUN 0, in a pool that the other gateway cannot access. They share
+/// only the pool of LUN 1.
 #[test]
 fn lun_number_conflict_is_detected_if_gateways_share_only_one_pool() {
     if !full() {

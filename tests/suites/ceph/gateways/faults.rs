@@ -50,8 +50,8 @@ impl Fault {
     }
 }
 
-/// The setup for a fence: the claim to be fenced, and the standby gateway through which an operator is
-/// registered.
+/// A prepared fence of `claim`. An operator is registered through the standby gateway `other`, ready to
+/// preempt the claim.
 struct Fence {
     claim: Arc<Claim>,
     active: usize,
@@ -157,7 +157,8 @@ fn question_former_owner(group: &mut Group, round: usize) {
     let asked = questions.ask(former);
     group.gateway(active).daemon().signal(Signal::CONT);
     assert_eq!(asked.check(group), 0);
-    // Control: on the current owner, every command succeeds except the comparison with zeros.
+    // Control case: send the same commands to the current owner. All succeed, except the command that
+    // compares the written data with zeros.
     assert_eq!(questions.ask(session(group, next)).check(group), 6);
     Fault::CutFromCeph.repair(group, active);
 }
@@ -222,8 +223,9 @@ fn lands_late(group: &mut Group, sabotage: impl FnOnce(&Group, &Fence)) -> bool 
     stamps(group) != fenced
 }
 
+/// Negative control for the fencing tests.
 #[test]
-fn negative_control_fence_fails_without_blocklist_or_drain() {
+fn fenced_write_reaches_image_if_blocklist_or_drain_is_bypassed() {
     let Some(mut group) = Group::with_network() else { return };
     // Allocate the RADOS objects first. The first write to an object also updates the RBD object map, and
     // that update would block the stale write that this test needs to get through.
@@ -292,7 +294,7 @@ fn moves_and_restarts_cause_no_io_errors() {
 }
 
 #[test]
-fn takeover_needs_monitor_quorum() {
+fn gateway_takeover_waits_while_ceph_monitors_are_down() {
     if !lunkeep_tests::report::full_only() {
         return;
     }

@@ -37,7 +37,7 @@ fn lun_moves_between_gateways_after_image_rename() {
 }
 
 #[test]
-fn migrated_image_keeps_identity_or_is_refused() {
+fn migrated_image_is_refused_until_its_old_state_is_adopted() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
     let serial =
@@ -94,8 +94,9 @@ fn read_only_lun(pool: &Pool, folder: &Folder) -> Target {
     serve(pool, folder, &format!("{},ro", pool.image(IMAGE)))
 }
 
+/// `rbd rm` fails while the image is served. `rbd trash mv` succeeds, after which reads must fail.
 #[test]
-fn read_only_lun_prevents_rbd_rm_and_fails_reads_once_in_trash() {
+fn read_only_lun_is_safe_against_image_removal() {
     let Some(pool) = Pool::shared() else { return };
     let folder = Folder::new();
     let target = read_only_lun(&pool, &folder);

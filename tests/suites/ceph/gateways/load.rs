@@ -67,7 +67,9 @@ impl Load {
     pub(super) fn advances(&self) -> Duration {
         let goal = self.progress.writes.load(SeqCst) + 2 * BLOCKS as u64;
         let ended = || self.writers.iter().any(JoinHandle::is_finished);
-        wait_for("writes go on", || (self.progress.writes.load(SeqCst) >= goal || ended()).then_some(()));
+        wait_for("writes make progress", || {
+            (self.progress.writes.load(SeqCst) >= goal || ended()).then_some(())
+        });
         Duration::from_micros(self.progress.longest_micros.swap(0, SeqCst))
     }
 

@@ -38,7 +38,7 @@ fn grow_snapshot_and_clone_work_through_standby() {
     assert!(refused(&["snapshot", "revert", name]).contains("--partial"));
     group.ctl(1, &["lun", "remove", "1"]);
     assert!(refused(&["lun", "clone", "0", &clone, "--snapshot", name]).contains("exists already"));
-    // A refused `lun clone` deletes only the snapshot that it created.
+    // A failed `lun clone` must delete the snapshot that it created, and keep the existing snapshots.
     assert!(refused(&["lun", "clone", "0", &clone]).contains("exists already"));
     assert_eq!(group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)]), snapshots);
     assert_eq!(group.ctl(1, &["snapshot", "delete", name])["luns"], json!([0]));
@@ -97,14 +97,14 @@ fn lun_rejects_io_after_interrupted_revert() {
             .contains("has not ended")
     );
 
-    // The unfinished revert is also recorded in the claims object, so it survives the loss of the state
-    // object.
+    // Delete the LUN's RADOS state object. The LUN must keep rejecting I/O, because the unfinished revert is
+    // also recorded in the `lunkeep.claims` object.
     let claims = group.object().replace(".lun.", ".claims.");
     group.rados(&["setxattr", &claims, "reverting", "before"]).expect_success();
     group.rados(&["rm", &group.object()]).expect_success();
     group.start(0);
     let mut peer = session(&group, 0);
-    // The LUN has a new identity now, so attach it with INQUIRY.
+    // Rescan the LUN with INQUIRY, because losing its state has given it a new identity.
     assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
     assert_eq!(read(&mut peer, 0), None);
     assert_ne!(peer.write16(0, 0, &[3; 512], 512).status, 0);
@@ -171,7 +171,7 @@ fn snapshot_revert_and_delete_are_mutually_exclusive() {
 }
 
 #[test]
-fn image_without_exclusive_lock_is_changed_only_by_owner() {
+fn standby_cannot_grow_or_snapshot_without_exclusive_lock_feature() {
     let Some(pool) = Pool::shared() else { return };
     pool.rbd(&["create", "--size", "4M", "--image-feature", "layering", &pool.spec(IMAGE)]);
     let group = Group::on(pool, 2);

@@ -79,7 +79,7 @@ fn state_survives_loss_of_all_gateways() {
     assert_eq!(group.operator(active, &["write"], &["-i", input.to_str().unwrap()]).code(), Some(7));
     assert!(before.contains("1ee7"), "{before}");
     group.runtime.block_on(async {
-        claim.flush().await.expect("RBD has no volatile cache");
+        claim.flush().await.expect("the flush failed although RBD has no volatile cache");
         claim.release().await.unwrap();
     });
     assert_eq!(group.claim(2).epoch(), 2);

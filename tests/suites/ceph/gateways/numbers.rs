@@ -44,8 +44,9 @@ fn lun_number_conflict_is_refused_across_pools_and_namespaces() {
     assert_eq!(format!("lunkeep.lun.{entry}"), format!("{} {}", group.object(), group.pool.image(IMAGE)));
 }
 
+/// While gateway a is paused, gateway b starts to serve a different image under the same LUN number.
 #[test]
-fn lun_is_not_ready_if_its_number_was_reused_during_gateway_pause() {
+fn resumed_gateway_does_not_serve_reassigned_lun_number() {
     if !full() {
         return skip("", "waits for missed heartbeats: tests/run --full");
     }
@@ -63,8 +64,9 @@ fn lun_is_not_ready_if_its_number_was_reused_during_gateway_pause() {
     wait_for("the number is free again", || peer.is_ready(0).then_some(()));
 }
 
+/// The initiator is logged in to a different gateway from the one that adds the LUN.
 #[test]
-fn lun_number_known_to_initiator_on_other_gateway_is_not_reused() {
+fn lun_add_skips_number_that_an_initiator_has_seen() {
     let Some(pool) = Pool::shared() else { return };
     let group = Group::on(pool, 2);
     let _peer = session(&group, 1);
@@ -95,7 +97,8 @@ fn lun_add_fails_in_single_path_mode_while_another_pool_hangs() {
     cluster.ceph(&["osd", "crush", "rule", "create-replicated", "empty", "empty", "osd"]);
     cluster.ceph(&["osd", "pool", "create", "hung", "1", "1", "replicated", "empty"]);
 
-    // A LUN whose number is already recorded starts despite the hung pool.
+    // The gateway must be able to restart despite the hung pool, because its LUN is already in the LUN number
+    // history.
     group.take(0).stop();
     group.start(0);
     let new = format!("{},size=4M", group.pool.image("new"));

@@ -39,7 +39,8 @@ fn state_restore_keeps_serial_and_marks_reservations_lost() {
     let mut group = Group::on(pool, 1);
     let (image, file) = (group.pool.image(IMAGE), group.folder.name("exported"));
     let serial = lun(&group)["serial"].clone();
-    // The exported file has no reservation, so restoring it unchanged would let every initiator write.
+    // Export the state before any reservation exists. If the restore trusted this outdated file, every
+    // initiator could write.
     state(&group, &["export", &image, &file]).expect_success();
     let restore = |group: &Group, more: &[&str]| state(group, &[&["restore", &image, &file], more].concat());
     assert!(restore(&group, &[]).expect_failure().contains("its state is intact"));

@@ -10,8 +10,8 @@ use super::group::{Group, IMAGE, OBJECT_LEN};
 
 const LEN: usize = 1024;
 const BLOCKS: u32 = 2;
-/// The RADOS objects that the commands cycle through. Lower-numbered objects belong to
-/// [`Load`](super::load::Load).
+/// The indices of the image's RADOS objects that the test commands use in turn. Lower indices are reserved
+/// for [`Load`](super::load::Load).
 const OBJECTS: std::ops::Range<usize> = 128..1024;
 const PINGS_MAX: usize = 30;
 const MISCOMPARE: u8 = 0xe;

@@ -36,7 +36,7 @@ fn evicted_gateway_does_not_report_stale_reservation_keys() {
 }
 
 #[test]
-fn new_key_is_not_reported_until_active_gateway_enforces_it() {
+fn standby_reports_registration_only_once_owner_enforces_it() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
     // Add two standbys whose Ceph user cannot blocklist the owner.
@@ -67,10 +67,12 @@ fn new_key_is_not_reported_until_active_gateway_enforces_it() {
     }
     group.gateway(0).daemon().signal(Signal::CONT);
     let answer =
-        wait_for("the keys", || Some(peer.command_in(0, &read_keys, 16)).filter(|it| it.status == 0));
+        wait_for("READ KEYS", || Some(peer.command_in(0, &read_keys, 16)).filter(|it| it.status == 0));
     assert_eq!(answer.data[8..], 7_u64.to_be_bytes());
     for standby in [1, 2] {
-        wait_for("the report", || (reported(&group, standby) == json!([1, true, false])).then_some(()));
+        wait_for("status shows the key", || {
+            (reported(&group, standby) == json!([1, true, false])).then_some(())
+        });
     }
 }
 
@@ -125,7 +127,7 @@ fn standby_without_ceph_permissions_is_not_ready() {
 }
 
 #[test]
-fn every_gateway_reports_unserved_lun() {
+fn all_standbys_report_when_no_gateway_serves_the_lun() {
     if !full() {
         return skip("", "waits for the report: tests/run --full");
     }
@@ -147,8 +149,9 @@ fn every_gateway_reports_unserved_lun() {
     await_health(false);
 }
 
+/// The paused owner could resume and write after the entry expires, so the standby must wait.
 #[test]
-fn takeover_waits_if_paused_owner_is_only_temporarily_blocklisted() {
+fn short_lived_blocklist_entry_does_not_permit_takeover() {
     if !full() {
         return skip("", "waits for a failed takeover: tests/run --full");
     }

@@ -87,8 +87,9 @@ async fn torn_lock_block_is_reread() {
     assert!(damaged.contains("wrong checksum") && !damaged.contains("zero"), "{damaged}");
 }
 
+/// The locks are on a separate LUN. Fencing the holder from only that LUN must not free its lock.
 #[tokio::test(flavor = "multi_thread")]
-async fn lock_is_recovered_only_after_holder_is_fenced_from_data_lun() {
+async fn lock_takeover_requires_fencing_holder_from_data_lun() {
     let bench = Bench::new().foreign();
     let join = async |node: u8| {
         let data = bench.claim(node, shared(node.into()), WholeDisk).await;
@@ -105,7 +106,7 @@ async fn lock_is_recovered_only_after_holder_is_fenced_from_data_lun() {
     assert!(matches!(try_lock(&waiter).await, Err(AcquireError::Held { .. })));
 
     second_locks.fence(victim.clone()).await.unwrap();
-    assert!(matches!(try_lock(&waiter).await, Err(AcquireError::Held { .. })), "it can still write data");
+    assert!(matches!(try_lock(&waiter).await, Err(AcquireError::Held { .. })), "the lock was freed early");
     write(&first, 0, &[1]).await.unwrap();
     waiter.departed(Departure::new(victim.victim(), Evidence::View { epoch: 1 }));
     let _taken = waiter.acquire(&Resource::new("name").unwrap(), Span::ALL, Mode::Exclusive).await.unwrap();
@@ -113,8 +114,9 @@ async fn lock_is_recovered_only_after_holder_is_fenced_from_data_lun() {
     lock.ended().await;
 }
 
+/// The target has no metadata area, and a GPT covers the whole disk.
 #[tokio::test(flavor = "multi_thread")]
-async fn fully_partitioned_third_party_disk_requires_separate_lock_lun() {
+async fn locks_need_separate_lun_if_data_lun_has_no_room() {
     let bench = Bench::new();
     write(&bench.plain().await, 512, &gpt_header(SIZE)).await.unwrap();
     let before = bench.image();
@@ -124,13 +126,13 @@ async fn fully_partitioned_third_party_disk_requires_separate_lock_lun() {
     assert_eq!(
         lock(&bench, &["--lock-lun", &bench.url(1)]).code(),
         Some(2),
-        "this target has a metadata area"
+        "--lock-lun must be refused if the target has a metadata area"
     );
 
     let bench = bench.foreign();
     let refused = lock(&bench, &[]);
     assert!(refused.code() == Some(5) && refused.stderr.contains("--lock-lun"), "{refused}");
-    write(&bench.plain().await, 512, &gpt_header(SIZE)).await.expect("the refusal reserved nothing");
+    write(&bench.plain().await, 512, &gpt_header(SIZE)).await.expect("the refused lock left a reservation");
 
     let (url, lock_lun, state) = (bench.url(0), bench.url(1), bench.folder.name("holder"));
     let words = [

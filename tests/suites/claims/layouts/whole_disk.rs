@@ -42,7 +42,7 @@ async fn live_through(folder: Folder, name: &str) {
     bench.grow(2 * size);
     eventually("the owner sees the new size", || second.geometry().size == 2 * size).await;
     first.refresh().await;
-    assert_eq!(first.geometry().size, 2 * size, "and so does the standby");
+    assert_eq!(first.geometry().size, 2 * size, "the standby does not see the new size");
     put(&second, 2 * size - 512, 2).await;
     assert_eq!(first.take_over(departure(&second)).await.unwrap(), 3);
     first.release().await.unwrap();
@@ -148,7 +148,7 @@ async fn claim_is_lost_when_lun_is_reset_to_its_base_image() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn revert_ends_claim_and_keeps_epoch() {
+async fn snapshot_revert_ends_claim_without_rolling_back_epoch() {
     for layout in [Auto, LastMib] {
         let folder = Folder::new();
         let disk = format!("{},size={SIZE}", folder.name("disk.vhdx"));
@@ -175,8 +175,9 @@ async fn revert_ends_claim_and_keeps_epoch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_writes_fail_after_lun_content_reset() {
-    // Use a small queue depth, so that writes wait for the command window. They are then sent with an
-    // ExpStatSN that acknowledges the unit attention, so the target does not report it again for them.
+    // Use a small queue depth, so that writes wait in the initiator for the command window. Their ExpStatSN
+    // then acknowledges the reset's unit attention, so the target does not fail them with that unit
+    // attention.
     let config = format!(
         "state = 'state'\n[limits]\nqueue_depth = 2\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n\
          [[target.lun]]\nnumber = 0\npath = 'disk.vhdx'\nsize = '{SIZE}'\n"

@@ -52,8 +52,8 @@ impl World {
     }
 
     pub(super) fn connected(&mut self, node: usize) {
-        // Resume the users whose last command had an unknown outcome. The login has terminated all earlier
-        // commands, so these users can now read their blocks back.
+        // Resume the lock users whose last command had an unknown outcome. The login has terminated all
+        // earlier commands, so these users can now read their blocks back.
         for user in &mut self.nodes[node].users {
             if user.doing == Doing::Unsure {
                 user.doing = Doing::Holding;
@@ -233,7 +233,8 @@ impl World {
                 let user = &mut self.nodes[node].users[user];
                 user.doing = Doing::Holding;
                 if (content.writer, content.serial) == (key, user.serial) && user.serial > 0 {
-                    // The write whose response was lost did complete.
+                    // The block contains this user's last write, so that write succeeded although its
+                    // response was lost.
                     (user.count, user.serial) = (None, 0);
                 } else {
                     user.count = Some(content.count);
@@ -296,8 +297,8 @@ impl World {
                 }
             }
             LockEvent::Failed { id, error } => {
-                // Only a bucket error is a violation. The target may fail commands, such as a fence that
-                // times out.
+                // Treat only `LockError::Bucket` as a violation. Other errors are expected, because the
+                // target may fail commands, such as a fence that times out.
                 if matches!(error, lunkeep_initiator::cluster::lock::LockError::Bucket(_)) {
                     self.sim.wrong(format!("{error}"));
                 }
@@ -357,7 +358,8 @@ impl World {
         }
         let this = self.nodes[node].users[user].clone();
         match this.count {
-            // Release only after any write with an unknown outcome has been read back.
+            // Release the lock when the user is done, unless a write with an unknown outcome still has to be
+            // read back.
             _ if this.left == 0 && this.serial == 0 => self.release(node, user),
             Some(count) if this.mode == Mode::Exclusive => {
                 let node_is = &mut self.nodes[node];
@@ -394,7 +396,7 @@ impl World {
     /// The registered keys as the node sees them. Negative controls falsify the list.
     fn keys(&mut self, node: usize, keys: Vec<Key>) -> Vec<Key> {
         match self.missing {
-            // Return the previous list, as if the keys had been read before the locks.
+            // Return a stale list, as if the node had read the registered keys before it read the lock area.
             Missing::Order => std::mem::replace(&mut self.nodes[node].old_keys, keys),
             Missing::Fence => keys.into_iter().filter(|key| !self.departed.contains(key)).collect(),
             _ => keys,

@@ -70,7 +70,8 @@ pub(super) struct Node {
     pub(super) users: Vec<User>,
     pub(super) replay: Option<Replay>,
     pub(super) serial: u64,
-    /// The node's clock when its state machine was created, which is the machine's time zero.
+    /// The node's clock reading when its state machine was created. The state machine measures time from this
+    /// point.
     began: Duration,
     /// Simulation time of the next tick.
     pub(super) tick: u64,

@@ -141,7 +141,7 @@ fn lock_can_be_acquired_after_its_holder_is_killed() {
         let (mut held, command) = lab.hold("one", &["a"]);
         held.signal(Signal::KILL);
         wait_for_end_of(command.as_raw_nonzero().get());
-        held.wait(PATIENCE).expect("it was killed");
+        held.wait(PATIENCE).expect("the killed holder did not exit");
         assert_eq!(lab.list().len(), 1);
         ends_with(&mut lab.start(machine, &["a", "--holder-timeout", timeout], "exit 3"), 3);
         assert_eq!(lab.list(), Vec::<Value>::new());
@@ -162,7 +162,7 @@ fn fenced_lock_holder_terminates_its_child_process() {
 }
 
 #[test]
-fn exit_code_reports_fencing_despite_sigterm() {
+fn fenced_lock_holder_exits_with_10_even_after_sigterm() {
     let lab = Lab::new();
     let script = "trap 'echo asked' TERM; echo ready; while :; do sleep 0.05; done";
     let mut held = lab.start("one", &["a"], script);

@@ -21,7 +21,7 @@ const FAULTS_UNTIL: u64 = 3_000 * MS;
 const BOUND: u64 = 2_500 * MS;
 /// Maximum latency of a medium operation.
 const SLOWEST: u64 = 1_500 * MS;
-/// `(n, delay)`: without faults, one in `n` operations is delayed by up to `delay`.
+/// `(n, delay)`: even while no fault is active, one in `n` medium operations is delayed by up to `delay`.
 const LATE: (u64, u64) = (80, 700 * MS);
 /// Command timeout, long enough for any command that is not delayed.
 const COMMAND_LIMIT: u64 = 300 * MS;
@@ -79,8 +79,8 @@ fn target(missing: Missing) -> Target {
                 (entries(there) == entries(expected)).then(|| new.to_vec())
             }
         }
-        // Skip the COMPARE AND WRITE comparison for the first lock bucket. These negative controls hide some
-        // of its entries from the nodes, so the nodes' writes would miscompare.
+        // Skip the COMPARE AND WRITE comparison for the first block of the lock area. These negative controls
+        // hide some of that block's entries from the nodes, so the nodes' writes would miscompare.
         Missing::RecoveryLock | Missing::Note => {
             target.swap = |block, there, expected, new| {
                 if block != AREA.0 {

@@ -251,8 +251,10 @@ fn restarted_node_removes_its_key_from_old_portal_group() {
     }
 }
 
+/// The second path reports a different cache identifier. An exclusive claim then replays its unflushed
+/// writes, and a shared claim fails the flush.
 #[test]
-fn writes_are_replayed_or_reported_lost_if_failover_changes_cache_id() {
+fn cache_loss_during_path_failover_is_detected() {
     for mode in MODES {
         with_two_groups(async |setup| {
             let other_cache = |pdu: &mut Lie| {

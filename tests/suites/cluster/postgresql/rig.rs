@@ -180,7 +180,7 @@ impl Rig {
             if let Some(found) = find() {
                 return found;
             }
-            assert!(Instant::now() < end, "not in time: {what}\n{}", self.story());
+            assert!(Instant::now() < end, "timed out waiting for: {what}\n{}", self.story());
             std::thread::sleep(Duration::from_millis(50));
         }
     }

@@ -26,7 +26,7 @@ fn starting_gateway_does_not_admit_a_revoked_initiator() {
 }
 
 #[test]
-fn revocation_fails_on_a_gateway_that_cannot_read_a_lun() {
+fn access_revoke_reports_error_if_gateway_cannot_read_an_image() {
     let (Some(site), Some(other)) = (Site::new(), Pool::shared()) else { return };
     let a = site.start("a", &site.target(&initiators(&[ONE, TWO])));
     // Give gateway b a Ceph user that cannot read the pool `other`.
@@ -44,15 +44,17 @@ fn revocation_fails_on_a_gateway_that_cannot_read_a_lun() {
     assert!(revoke("b").expect_failure().contains("cannot check"));
     assert!(revoke("a").expect_failure().contains("there is no entry"));
 
-    // Removing the LUN does not skip the check, except with `--force`.
+    // Removing d1 from the configuration must fail for the same reason, unless `--force` is given.
     assert!(site.apply("b", &site.target(&initiators(&[ONE]))).expect_failure().contains("cannot check"));
     assert!(revoke("b").expect_failure().contains("cannot check"));
     site.ctl("b", &["group", "apply", "--force", &site.folder.name("new.toml")]).expect_success();
     assert!(revoke("b").expect_failure().contains("there is no entry"));
 }
 
+/// After `image state ungroup`, a gateway without the `group` setting serves the LUN with its own access
+/// rules.
 #[test]
-fn revocation_fails_while_a_gateway_without_group_serves_an_ungrouped_lun() {
+fn access_revoke_fails_if_non_member_gateway_serves_the_lun() {
     if !full() {
         return skip("", "waits for a timeout: tests/run --full");
     }
@@ -107,8 +109,10 @@ fn access_stays_revoked_after_group_objects_are_lost() {
     });
 }
 
+/// After the restore and the revocation, the configuration has the same version number as the paused owner's
+/// outdated copy.
 #[test]
-fn paused_owner_is_blocklisted_even_if_config_version_is_reused() {
+fn access_revoke_blocklists_paused_owner_after_config_restore() {
     let Some(site) = Site::new() else { return };
     let text = site.target(&initiators(&[ONE, TWO]));
     let mut b = site.start("b", &text);
@@ -119,7 +123,7 @@ fn paused_owner_is_blocklisted_even_if_config_version_is_reused() {
     b.daemon().signal(Signal::STOP);
     lose_objects(&site);
 
-    // The restored configuration lacks the LUN that b owns.
+    // Restore a configuration that omits the LUN owned by the paused gateway b.
     let file = site.folder.write("restored.toml", site.group() + &text.replace("/d0'", "/d1', number = 1"));
     PROGRAMS
         .target(["group", "restore", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf()])
@@ -132,8 +136,9 @@ fn paused_owner_is_blocklisted_even_if_config_version_is_reused() {
     wait_for("b has the new rules", || site.login(&b, TWO, None).is_none().then_some(()));
 }
 
+/// Gateway a has no `group` setting, and is paused while the gateway group revokes an initiator's access.
 #[test]
-fn paused_gateway_outside_the_group_does_not_rejoin_after_a_revocation() {
+fn non_member_gateway_cannot_resume_after_access_is_revoked() {
     let Some(site) = Site::new() else { return };
     let text = site.target(&initiators(&[ONE, TWO]));
     let (mut a, b) = (Target::start(site.command(PROGRAMS.target, "a", &text)), site.start("b", &text));
@@ -160,8 +165,10 @@ fn restoring_config_with_no_targets_requires_force_flag() {
     PROGRAMS.target(restore).expect_success();
 }
 
+/// A gateway outside the group is refused even after the LUN is removed, and after the LUN's state is
+/// restored.
 #[test]
-fn gateway_outside_group_cannot_serve_removed_or_restored_lun() {
+fn image_stays_restricted_to_its_gateway_group() {
     let Some(site) = Site::new() else { return };
     let (text, image, export) = (site.target(""), site.pool.image("d0"), site.folder.name("export"));
     let offline = |verb| {

@@ -2,10 +2,10 @@
 
 use super::*;
 
-/// The peers answer no pings while the tests run other programs.
+/// A long ping interval, because a `Peer` does not answer pings while the test runs other programs.
 const LIMITS: &str = "[limits]\nping_interval = 300";
 
-/// The disk that the gateways' shared record has for LUN 0 of `initiator`.
+/// The ID of the disk that `initiator` knows as LUN 0, according to the gateways' `lunkeep.known` object.
 fn recorded_disk(site: &Site, initiator: &str) -> Option<u64> {
     let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
     let text = site.pool.run("rados", &["-p", site.pool.name(), "get", &object, "-"]).stdout;
@@ -17,7 +17,7 @@ fn wait_until_recorded(site: &Site, initiator: &str) -> u64 {
     wait_for("the initiator is recorded", || recorded_disk(site, initiator))
 }
 
-/// Attaches LUN 0 as QEMU does, with INQUIRY and MODE SENSE.
+/// Scans LUN 0 with INQUIRY and MODE SENSE, as QEMU does when it opens a disk.
 fn attach(peer: &mut Peer) {
     wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
     for cdb in [[0x12, 0, 0, 0, 36, 0], [0x1a, 0, 0x3f, 0, 36, 0]] {
@@ -64,7 +64,7 @@ fn reused_lun_number_rejects_writes_until_initiator_rescans() {
 }
 
 #[test]
-fn initiator_recorded_as_having_seen_another_disk_cannot_write() {
+fn initiator_cannot_write_if_it_knows_the_lun_as_another_disk() {
     let Some(site) = Site::new() else { return };
     let fixture = foreign::root().join("fixtures/gateway-known-1.json");
     let object = format!("lunkeep.known.{}", iqn_of(&site.pool));
@@ -79,7 +79,7 @@ fn initiator_recorded_as_having_seen_another_disk_cannot_write() {
 }
 
 #[test]
-fn forced_reuse_of_a_lun_number_rejects_writes_until_initiators_rescan() {
+fn writes_fail_until_rescan_after_forced_lun_number_reuse() {
     let Some(site) = Site::new() else { return };
     let (a, b) = (site.start("a", &site.target(LIMITS)), site.start("b", LIMITS));
     let ((_, mut staying), (_, leaving)) = (resumes(&site, &a, ONE), resumes(&site, &a, TWO));
@@ -99,8 +99,9 @@ fn forced_reuse_of_a_lun_number_rejects_writes_until_initiators_rescan() {
     assert_eq!(staying.write16(0, 0, &[7; 512], 512).status, 0);
 }
 
+/// An initiator that knows LUN 0 as the old disk must not be able to write to the new disk.
 #[test]
-fn reinstalled_gateway_rejects_writes_for_the_old_disk() {
+fn disk_replacement_is_detected_after_gateway_loses_local_state() {
     let Some(site) = Site::new() else { return };
     let start =
         |image| Target::start(site.command(PROGRAMS.target, "a", &site.target(LIMITS).replace("/d0", image)));
@@ -114,7 +115,7 @@ fn reinstalled_gateway_rejects_writes_for_the_old_disk() {
 }
 
 #[test]
-fn gateway_paused_during_forced_reuse_serves_the_new_disk() {
+fn resumed_gateway_serves_new_disk_after_lun_number_reuse() {
     let Some(site) = Site::new() else { return };
     let (mut a, b) = (site.start("a", &site.target(LIMITS)), site.start("b", ""));
     let _peer = resumes(&site, &a, ONE);
@@ -127,13 +128,16 @@ fn gateway_paused_during_forced_reuse_serves_the_new_disk() {
         |gateway: &Target| PROGRAMS.ctl(gateway, &["status"])["targets"][0]["luns"][0]["path"] == new;
     wait_for("a serves the new disk", || is_new(&a).then_some(()));
 
-    // A start would be refused if gateway a had written the old disk back to the history of LUN numbers.
+    // Restart gateway b. This would fail if gateway a had written the old disk back to the LUN number
+    // history.
     b.stop();
     assert!(is_new(&site.start("b", "")));
 }
 
+/// A tool scans the new disk under a guest's initiator name and logs out. The guest still expects the old
+/// disk, so its writes must fail.
 #[test]
-fn scan_by_a_session_that_logged_out_admits_no_other_session() {
+fn rescan_of_replaced_disk_is_forgotten_after_logout() {
     let Some(site) = Site::new() else { return };
     let start = |name, image| {
         Target::start(site.command(PROGRAMS.target, name, &site.target(LIMITS).replace("/d0", image)))
@@ -153,8 +157,9 @@ fn scan_by_a_session_that_logged_out_admits_no_other_session() {
     assert!(!resumes(&site, &start("c", "/new"), ONE).0);
 }
 
+/// The gateway must record which disk each initiator sees as LUN 0, even while the pool of LUN 1 is stalled.
 #[test]
-fn initiators_are_recorded_while_the_pool_of_another_lun_is_stalled() {
+fn stalled_pool_does_not_block_tracking_of_initiators() {
     if !full() {
         return skip("", "needs a cluster of its own: tests/run --full");
     }
@@ -162,7 +167,7 @@ fn initiators_are_recorded_while_the_pool_of_another_lun_is_stalled() {
     let site = Site { pool: cluster.pool(), folder: Folder::new(), user: format!("ceph_id = '{USER}'") };
     let a =
         site.start("a", &site.target(LIMITS).replacen("}]", "}, { path = 'rbd:rbd/d1', size = '4M' }]", 1));
-    // The cluster has one OSD, so the pool becomes inactive.
+    // Stall the pool `rbd` by requiring three replicas in a cluster with one OSD.
     for setting in ["size", "min_size"] {
         cluster.ceph(&["osd", "pool", "set", "rbd", setting, "3"]);
     }
