@@ -41,8 +41,8 @@ fn example_configs_are_valid() {
         let text = std::fs::read_to_string(&path)
             .unwrap()
             .replace("/var/lib/lunkeep", folder.path().to_str().unwrap());
-        // Omit the groups of the cluster example, because they need resource agents. The `cluster` suite
-        // tests those groups.
+        // Omit the `[[group]]` sections of the cluster example, because they need resource agents. The
+        // `cluster` suite tests those sections.
         let copy = folder.write("config.toml", text.split("\n[[group]]").next().unwrap());
         let (checked, good) = if text.contains("\n[[node]]") {
             (PROGRAMS.initiator(["node", "--check", "--name", "alpha", copy.to_str().unwrap()]), ": valid")
@@ -132,7 +132,7 @@ fn bash_completes_nested_commands() {
 }
 
 #[test]
-fn target_unit_drops_privileges() {
+fn target_systemd_service_drops_privileges() {
     let unit = std::fs::read_to_string(repository().join("packaging/lunkeep-target.service")).unwrap();
     for line in [
         "Type=notify",

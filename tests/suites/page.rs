@@ -157,7 +157,7 @@ fn status_page_updates_when_reservation_holder_changes() {
     assert!(browser.value("document.getElementById('write').textContent") != "0 B/s");
     let lun = "{ luns: [{ naa: '3a', counted: { reads: 2 } }] }";
     let reads = browser.value(&format!("counted({{ targets: [{lun}, {lun}] }}).reads"));
-    assert_eq!(reads, 2, "a LUN of two targets is one");
+    assert_eq!(reads, 2, "a LUN shared by two targets must be counted once");
     let axis = |id: &str| format!("document.getElementById('{id}').innerText");
     assert!(browser.value(&axis("throughput-y")).as_str().unwrap().ends_with("iB/s"));
     assert!(browser.value(&axis("latency-x")).as_str().unwrap().contains("s ago"));
@@ -173,7 +173,7 @@ fn status_page_updates_when_reservation_holder_changes() {
     browser.wait("document.body.dataset.rounds >= 1 && document.querySelectorAll('#events li').length > 0");
     let overflow =
         browser.value("document.documentElement.scrollWidth - document.documentElement.clientWidth");
-    assert_eq!(overflow, 0, "a phone shows it without scrolling sideways");
+    assert_eq!(overflow, 0, "the page overflows a phone's screen width");
     keep("status-page-phone.png", &browser.picture());
     assert!(browser.complaints.is_empty(), "{:?}", browser.complaints);
     drop((browser, b));

@@ -36,7 +36,7 @@ fn folder() -> Option<PathBuf> {
 /// Parses the manifest. Each entry is a heading with the file name in backquotes, then lines with `virtual
 /// size: N`, "nz4k: `...`" and any statement that the image must be refused.
 fn samples(folder: &Path) -> Vec<Sample> {
-    let text = fs::read_to_string(folder.join("MANIFEST.md")).expect("the sample folder has a MANIFEST.md");
+    let text = fs::read_to_string(folder.join("MANIFEST.md")).expect("cannot read MANIFEST.md");
     let mut samples: Vec<Sample> = Vec::new();
     for line in text.lines() {
         if let Some(name) = line.strip_prefix("### `").and_then(|rest| rest.split('`').next()) {
@@ -82,7 +82,7 @@ fn unpack(packed: &Path, folder: &Path) -> PathBuf {
 type Opened = (Format, Arc<dyn BlockFile>, Arc<dyn Disk>);
 
 fn open(image: &Path, access: Access) -> Result<Opened, OpenError> {
-    let file = HostFile::open(image, access).expect("the host opens it");
+    let file = HostFile::open(image, access).expect("cannot open the sample file");
     let lineage =
         ParentFolders::new(&[]).and_then(|f| f.lineage(&file).map_err(|e| e.to_string())).expect("a folder");
     let file: Arc<dyn BlockFile> = Arc::new(file);
@@ -147,12 +147,12 @@ fn verify_refusal(sample: &Sample, error: &OpenError) -> Result<String, String> 
 fn samples_match_manifest() {
     let Some(folder) = folder() else { return };
     let samples = samples(&folder);
-    assert!(samples.len() > 1, "the manifest lists images");
+    assert!(samples.len() > 1, "the manifest lists too few images");
     let unpacked = tempfile::tempdir().unwrap();
     let (mut table, mut wrong) = (String::new(), 0);
     for sample in &samples {
         let known = sample.refuse || (sample.virtual_size.is_some() && sample.nz4k.is_some());
-        assert!(known, "the manifest says what {} has to be", sample.file);
+        assert!(known, "the manifest has no expected result for {}", sample.file);
         let image = unpack(&folder.join(&sample.file), unpacked.path());
         // A child needs its parent next to it.
         let parent = sample.file.contains("-child").then(|| PathBuf::from("generated/gen-parent.vhdx.xz"));
@@ -169,7 +169,7 @@ fn samples_match_manifest() {
         writeln!(table, "{mark:<6}{:<40}{text}", sample.file).unwrap();
     }
     report::table("samples", &table);
-    assert_eq!(wrong, 0, "samples that are not as their manifest says:\n{table}");
+    assert_eq!(wrong, 0, "samples do not match the manifest:\n{table}");
 }
 
 /// The size of the largest disk that is read completely over iSCSI, without and with `--full`. For larger
@@ -227,13 +227,13 @@ fn samples_match_manifest_over_iscsi() {
         writeln!(table, "{mark:<6}{:<40}{text}", sample.file).unwrap();
     }
     report::table("samples-iscsi", &table);
-    assert_eq!(wrong, 0, "samples that are not as their manifest says:\n{table}");
+    assert_eq!(wrong, 0, "samples do not match the manifest:\n{table}");
 }
 
 /// Converts each sample without decompressing it first. The result must match the data that QEMU reads from
 /// the image.
 #[test]
-fn samples_are_converted_from_their_compressed_files() {
+fn compressed_samples_can_be_converted_directly() {
     let Some(folder) = folder().filter(|_| foreign::available(&["qemu-nbd"])) else { return };
     let (mut table, mut wrong) = (String::new(), 0);
     for sample in samples(&folder) {
@@ -257,7 +257,7 @@ fn samples_are_converted_from_their_compressed_files() {
         writeln!(table, "{:<6}{:<40}{text}", if is_right { "ok" } else { "WRONG" }, sample.file).unwrap();
     }
     report::table("samples-compressed", &table);
-    assert_eq!(wrong, 0, "samples that are not as their manifest says:\n{table}");
+    assert_eq!(wrong, 0, "samples do not match the manifest:\n{table}");
 }
 
 /// The conversions to test: file name, options, and QEMU's format name if it can read the result.
@@ -344,7 +344,7 @@ fn samples_survive_format_conversions() {
         writeln!(table, "{mark:<6}{:<40}{text}", sample.file).unwrap();
     }
     report::table("samples-copied", &table);
-    assert_eq!(wrong, 0, "samples that do not keep their content:\n{table}");
+    assert_eq!(wrong, 0, "samples did not survive conversion:\n{table}");
 }
 
 /// This sample's parent is not available. With an all-zero parent in its place, only the sample's own sectors

@@ -157,7 +157,7 @@ fn serve_prints_login_commands_and_exits_on_sigterm() {
     assert_eq!(daemon.wait(PATIENCE).and_then(|status| status.code()), Some(0), "{daemon}");
 }
 
-/// Acknowledged but unflushed writes reach the image in each kind of shutdown.
+/// In each case, the shutdown must save acknowledged but unflushed writes to the image.
 #[test]
 fn shutdown_is_clean_on_sighup_or_with_unwritable_log() {
     let folder = Folder::new();
@@ -304,7 +304,7 @@ fn discovery_without_results_prints_initiator_name() {
 }
 
 #[test]
-fn check_finds_permission_errors() {
+fn check_flag_finds_permission_errors() {
     const NOBODY: u32 = 65534;
     let folder = Folder::new();
     folder.write("a.raw", [0; 512]);
@@ -393,11 +393,11 @@ fn bad_image_exits_with_1() {
     let bad = folder.write("bad.vhdx", [0x5a; 4096]);
     let error = refused(&["serve", "--disk", bad.to_str().unwrap()], 1);
     assert!(error.contains("bad.vhdx"), "{error}");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "nothing is left beside it");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "the failed start left files behind");
 }
 
 #[test]
-fn check_reports_all_errors() {
+fn check_flag_reports_all_errors() {
     let folder = Folder::new();
     let good = format!("{},size=1M", folder.name("new.vhdx"));
     let outcome = PROGRAMS.target(["serve", "--check", "--disk", &good]);
@@ -421,7 +421,7 @@ fn check_reports_all_errors() {
 }
 
 #[test]
-fn check_rejects_conflicting_addresses() {
+fn check_flag_rejects_conflicting_listen_addresses() {
     let folder = Folder::new();
     let (disk, token) =
         (format!("{},size=1M", folder.name("a.raw")), folder.write("token", "0123456789abcdef"));
@@ -436,7 +436,7 @@ fn check_rejects_conflicting_addresses() {
 }
 
 #[test]
-fn check_prints_json() {
+fn check_flag_supports_json_output() {
     let folder = Folder::new();
     let config = folder.write(
         "lab.toml",
@@ -463,7 +463,7 @@ fn check_prints_json() {
     assert_eq!((&told["config"], &told["targets"][0]["luns"]), (&config.to_str().unwrap().into(), &luns));
     assert_eq!(told["targets"][1]["luns"][0]["same_as"], "iqn.2026-11.org.example:a/0");
     let errors = told["errors"].as_array().unwrap();
-    let [error] = &errors[..] else { panic!("one error: {told:#}") };
+    let [error] = &errors[..] else { panic!("expected exactly one error: {told:#}") };
     assert!(error.as_str().unwrap().contains("missing.raw"), "{error}");
     assert!(stderr.contains(error.as_str().unwrap()), "{stderr}");
     folder.write("missing.raw", [0; 512]);

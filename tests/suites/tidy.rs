@@ -116,6 +116,6 @@ fn libraries_have_few_dependencies() {
 }
 
 #[test]
-fn common_has_no_impure_dependencies() {
+fn common_crate_has_no_runtime_clock_socket_or_rng_dependency() {
     assert_none(&packages::common_violations(&packages::metadata()));
 }

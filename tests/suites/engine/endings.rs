@@ -102,7 +102,7 @@ fn discovery_limit_evicts_oldest_session() {
     let mut oldest = discover();
     let mut others: Vec<_> = (0..DISCOVERY_SESSIONS_MAX).map(|_| discover()).collect();
     oldest.until_closed();
-    assert!(others[0].until_quiet().is_empty(), "it was told that it ends");
+    assert!(others[0].until_quiet().is_empty(), "a newer discovery session got an unexpected PDU");
     bench.login(ISID).ping();
 }
 
@@ -114,17 +114,20 @@ fn one_initiator_cannot_take_all_sessions() {
             .map_err(|refused| (refused.class, refused.detail))
     };
     let (greedy, other) = ("iqn.2024-01.invalid:greedy", "iqn.2024-01.invalid:other");
-    let mut many: Vec<_> = (0..6).map(|isid| login(greedy, isid).expect("there is room")).collect();
+    let mut many: Vec<_> =
+        (0..6).map(|isid| login(greedy, isid).expect("login below the limit failed")).collect();
     assert_eq!(login(greedy, 6).map(drop), Err((3, 2)), "out of resources");
     let few = [0, 1].map(|isid| login(other, isid).expect("a session"));
     assert_eq!(login(other, 2).map(drop), Err((3, 2)));
-    // The initiator can still reinstate a session whose loss the target has not noticed.
-    many.push(login(greedy, 0).expect("the place of the old one"));
+    // Reinstatement must work even at the session limit, because the initiator may have lost a session
+    // without the target noticing.
+    many.push(login(greedy, 0).expect("reinstatement at the session limit failed"));
     drop((many, few));
 }
 
+/// The new session's commands keep waiting even after the drain timeout.
 #[test]
-fn new_session_waits_for_old_write_even_past_drain_timeout() {
+fn new_session_waits_for_stalled_write_of_old_session() {
     let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(20));
     let mut old = bench.login(ISID);
     begin_write(&mut old, 0, 0);
@@ -133,7 +136,7 @@ fn new_session_waits_for_old_write_even_past_drain_timeout() {
     let mut new = Peer::login(bench.portal, TARGET, ISID);
     let ready = new.command_frame(0, &[0; 6], 0x81, 0);
     new.send(&ready);
-    assert!(new.until_quiet().is_empty(), "a command ran beside a write of the last session");
+    assert!(new.until_quiet().is_empty(), "a command ran while the old session's write was in flight");
     bench.disks[0].open();
     new.expect(opcode::SCSI_RESPONSE);
     assert_eq!(bench.disks[0].passed(), 1);
@@ -157,7 +160,7 @@ fn logout_timeout_closes_connection() {
 }
 
 #[test]
-fn write_with_excess_data_out_fails_after_its_io_completes() {
+fn excess_data_out_fails_write_only_after_disk_io_finishes() {
     let bench = Bench::new();
     let mut peer = bench.login(ISID);
     let task = begin_write(&mut peer, 0, 0);
@@ -209,5 +212,5 @@ fn write_panic_makes_lun_read_only() {
     assert_eq!(peer.write_blocks(0, 2, &[3; BLOCK], BLOCK).status, CHECK_CONDITION);
     assert_eq!(peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, CHECK_CONDITION);
     assert_eq!(peer.command_in(0, &rw10(0x28, 0, 1), 512).data, [1; BLOCK]);
-    assert_eq!(peer.write_blocks(1, 0, &[4; BLOCK], BLOCK).status, GOOD, "the other unit goes on");
+    assert_eq!(peer.write_blocks(1, 0, &[4; BLOCK], BLOCK).status, GOOD, "the other LUN must stay writable");
 }

@@ -53,7 +53,7 @@ fn erased(format: Format, erase: impl FnOnce(&mut Peer)) {
         assert_eq!(peer.write_blocks(0, lba, &secret, BLOCK).status, GOOD);
     }
     assert_eq!(peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, GOOD);
-    assert!(holds_secret(&path), "{format:?}: it was written to the file");
+    assert!(holds_secret(&path), "{format:?}: the secret never reached the file");
     let mut list = [0; 24];
     (list[1], list[3], list[14], list[18]) = (22, 16, 0x10, 0x08);
     peer.command_out(0, &[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list);
@@ -62,11 +62,11 @@ fn erased(format: Format, erase: impl FnOnce(&mut Peer)) {
     assert!(!holds_secret(&path), "{format:?}: the old bytes are still in the file");
     drop(bench);
     disk.close().unwrap();
-    assert!(!holds_secret(&path), "{format:?}: closing brought them back");
+    assert!(!holds_secret(&path), "{format:?}: the secret reappeared when the image was closed");
 }
 
 #[test]
-fn erase_and_format_remove_old_data() {
+fn sanitize_and_format_unit_remove_old_data() {
     for format in [Format::Raw, Format::Vhd, Format::Vhdx] {
         for cdb in [&BLOCK_ERASE[..], &FORMAT_UNIT] {
             erased(format, |peer| {
@@ -80,7 +80,7 @@ fn erase_and_format_remove_old_data() {
                 assert_eq!(
                     (&told[16..20], told[20]),
                     (&[0, 0, 0x40, 0][..], 1),
-                    "{format:?}: all deallocated"
+                    "{format:?}: all blocks must be deallocated"
                 );
             });
         }
@@ -88,7 +88,7 @@ fn erase_and_format_remove_old_data() {
 }
 
 #[test]
-fn overwrite_fills_every_block() {
+fn sanitize_overwrite_fills_every_block() {
     for format in [Format::Raw, Format::Vhd, Format::Vhdx] {
         erased(format, |peer| {
             let list = [&[0x03, 0, 0, 4], &b"\xde\xad\xbe\xef"[..]].concat();
@@ -104,7 +104,7 @@ fn overwrite_fills_every_block() {
 }
 
 #[test]
-fn erase_drains_writes_and_rejects_reads() {
+fn sanitize_drains_writes_and_rejects_reads() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     begin_write(&mut peer, 0, 0);
@@ -118,16 +118,16 @@ fn erase_drains_writes_and_rejects_reads() {
         refused = other.read_blocks(0, 0, 1, 512);
     }
     assert_eq!(refused.sense_code(), Some((2, 0x04, 0x1b)));
-    assert_eq!(refused.sense[15] & 0x80, 0x80, "with progress");
+    assert_eq!(refused.sense[15] & 0x80, 0x80, "the sense data has no progress indication");
     bench.disks[0].open();
     for _ in 0..2 {
         assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
     }
-    assert_eq!(other.read_blocks(0, 0, 1, 512).data, vec![0; BLOCK], "the write landed first");
+    assert_eq!(other.read_blocks(0, 0, 1, 512).data, vec![0; BLOCK], "the write survived the erase");
 }
 
 #[test]
-fn erase_waits_for_queued_writes() {
+fn sanitize_waits_for_queued_writes() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let running = u32::try_from(LONG_WRITES_MAX).unwrap();

@@ -109,8 +109,9 @@ fn hung_lun_does_not_exhaust_command_window() {
     assert_eq!(peer.open_slots(), hung + 1);
 }
 
+/// A session that uses no other LUN does not get TASK SET FULL. Its writes wait until the LUN recovers.
 #[test]
-fn writes_wait_instead_of_failing_if_session_uses_only_the_hung_lun() {
+fn single_lun_session_queues_writes_while_lun_hangs() {
     let bench = Bench::new();
     let mut peer = Peer::login(bench.portal, TARGET, 1);
     assert!(peer.is_ready(0));

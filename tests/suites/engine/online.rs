@@ -130,13 +130,13 @@ fn added_lun_appears_with_unit_attention() {
     bench.runtime.block_on(bench.handle().add_lun(&target(), lun(5, memory_disk()))).unwrap();
     for peer in &mut peers {
         assert_eq!(sense(peer, 0), Some(LUNS_CHANGED));
-        assert_eq!(sense(peer, 5), Some(POWER_ON), "the new unit has just been powered on");
+        assert_eq!(sense(peer, 5), Some(POWER_ON), "the new LUN must report a power-on");
         assert_eq!(report_luns(peer), [0, 1, 5]);
-        assert_eq!(sense(peer, 1), None, "REPORT LUNS to one unit tells it for all");
+        assert_eq!(sense(peer, 1), None, "REPORT LUNS must clear the unit attention on all LUNs");
         assert_eq!(sense(peer, 5), None);
         assert_eq!(peer.write_blocks(5, 0, &[7; BLOCK], BLOCK).status, GOOD);
     }
-    assert_eq!(sense(&mut stranger, 0), None, "another target's session is not concerned");
+    assert_eq!(sense(&mut stranger, 0), None, "another target's session was affected");
     let twice = bench.runtime.block_on(bench.handle().add_lun(&target(), lun(5, memory_disk()))).unwrap_err();
     assert!(matches!(twice, ChangeError::Refused(StartError::DuplicateLun { number: 5, .. })), "{twice}");
 }
@@ -152,7 +152,7 @@ fn removed_lun_vanishes_with_unit_attention() {
         assert_eq!(sense(peer, 1), Some(NOT_HERE));
         assert_eq!(peer.write_blocks(1, 0, &[7; BLOCK], BLOCK).sense_code(), Some(NOT_HERE));
         let inquiry = peer.command_in(1, &[0x12, 0, 0, 0, 96, 0], 96);
-        assert_eq!(inquiry.data[0], 0x7f, "no device can be there");
+        assert_eq!(inquiry.data[0], 0x7f, "INQUIRY must report that the LUN does not exist");
         assert_eq!(sense(peer, 0), Some(LUNS_CHANGED));
         assert_eq!(report_luns(peer), [0]);
         assert_eq!(sense(peer, 0), None);
@@ -183,7 +183,11 @@ fn pipelined_writes_all_get_unit_attention_after_lun_is_replaced() {
         (0..8).for_each(|_| assert_eq!(response(&mut peer), (CHECK_CONDITION, Some(asc))));
     }
     assert_eq!(bench.disks[1].passed(), 0);
-    assert_eq!(peer.write_blocks(0, 0, &[1; BLOCK], BLOCK).status, GOOD, "its initiator knows now");
+    assert_eq!(
+        peer.write_blocks(0, 0, &[1; BLOCK], BLOCK).status,
+        GOOD,
+        "writes must succeed after the unit attentions"
+    );
 }
 
 #[test]
@@ -199,13 +203,13 @@ fn lun_removal_drains_running_writes_and_fails_writes_awaiting_data() {
     // The LUN is already hidden while the removal drains.
     while sense(&mut peer, 0) != Some(NOT_HERE) {}
     stays_unanswered(&mut peer);
-    assert!(!removal.is_finished(), "a write is still on its way to the medium");
+    assert!(!removal.is_finished(), "the removal did not wait for the write in flight");
     other.give(&asks, &[1; BLOCK]);
     assert_eq!(response(&mut other), (CHECK_CONDITION, Some(NOT_HERE)));
     bench.disks[0].open();
-    assert_eq!(response(&mut peer), (GOOD, None), "it was on the medium, and ends as it would have");
+    assert_eq!(response(&mut peer), (GOOD, None), "the write in flight must succeed");
     bench.runtime.block_on(removal).unwrap().unwrap();
-    assert_eq!(bench.disks[0].passed(), 1, "only the write in flight has landed");
+    assert_eq!(bench.disks[0].passed(), 1, "only the write in flight may reach the disk");
     for peer in [&mut peer, &mut other] {
         assert_eq!(peer.write_blocks(0, 0, &[1; BLOCK], BLOCK).sense_code(), Some(NOT_HERE));
     }
@@ -253,11 +257,11 @@ fn grown_lun_raises_unit_attention_and_serves_new_blocks() {
     bench.exchange(&medium, MediumChange::Same, new).unwrap();
     for peer in &mut peers {
         assert_eq!(sense(peer, 2), Some(CAPACITY_CHANGED));
-        assert_eq!(sense(peer, 2), None, "once, and nothing else");
+        assert_eq!(sense(peer, 2), None, "unexpected second unit attention");
         assert_eq!(capacity(peer, 2), 32 << 20);
         assert_eq!(peer.read_blocks(2, (32 << 11) - 1, 1, 512).status, GOOD);
         assert_eq!(peer.read_blocks(2, 0, 1, 512).data, [3; BLOCK]);
-        assert_eq!((sense(peer, 0), sense(peer, 1)), (None, None), "other units are not concerned");
+        assert_eq!((sense(peer, 0), sense(peer, 1)), (None, None), "other LUNs were affected");
     }
 }
 
@@ -278,7 +282,11 @@ fn inserting_medium_requires_eject_and_raises_unit_attention() {
     peers.iter_mut().for_each(|peer| assert!(peer.is_ready(2)));
     let insert = |bench: &Bench| bench.exchange(&medium, MediumChange::Loaded, sized(8 << 20));
     assert!(insert(&bench).unwrap_err().to_string().contains("not ejected"));
-    assert_eq!(peers[0].command_in(2, &[0x1e, 0, 0, 0, 1, 0], 0).status, GOOD, "prevents the removal");
+    assert_eq!(
+        peers[0].command_in(2, &[0x1e, 0, 0, 0, 1, 0], 0).status,
+        GOOD,
+        "PREVENT ALLOW MEDIUM REMOVAL failed"
+    );
     let eject = |force| bench.runtime.block_on(bench.handle().eject(&target(), 2, force));
     assert!(eject(false).unwrap_err().to_string().contains("prevents"));
     eject(true).unwrap();
@@ -321,7 +329,7 @@ fn pending_write_does_not_reach_replacement_medium() {
     may_end.0.send(()).unwrap();
     bench.runtime.block_on(replacing).unwrap().unwrap();
     assert_eq!(sense(&mut peer, 2), Some(MEDIUM_CHANGED));
-    assert_eq!(peer.read_blocks(2, 0, 1, 512).data, [0; BLOCK], "neither the old content nor the late write");
+    assert_eq!(peer.read_blocks(2, 0, 1, 512).data, [0; BLOCK], "the new medium must be blank");
 }
 
 #[test]
@@ -349,7 +357,7 @@ fn lun_removed_from_one_target_stays_available_in_other_target() {
     assert!(peer.is_ready(5));
     let again = LunConfig { number: 3, unit: shared.unit.clone() };
     bench.runtime.block_on(bench.handle().add_lun(&other, again)).unwrap();
-    assert_eq!(sense(&mut peer, 5), Some(INQUIRY_CHANGED), "one more port leads to it");
+    assert_eq!(sense(&mut peer, 5), Some(INQUIRY_CHANGED), "a new target port must raise a unit attention");
     assert_eq!(sense(&mut peer, 5), None);
     let ports = |peer: &mut Peer, lun| peer.command_in(lun, &[0x12, 1, 0x88, 1, 0, 0], 256).data;
     let both = ports(&mut peer, 5);
@@ -455,7 +463,11 @@ fn session_that_logs_out_on_request_is_not_dropped() {
     let asked =
         bench.runtime.spawn(async move { handle.request_logout(&Which::Session(tsih), Some(60)).await });
     let message = peer.expect(opcode::ASYNC_MESSAGE);
-    assert_eq!((message.bhs[36], &message.bhs[42..44]), (1, &[0, 60][..]), "Parameter3 is the time it has");
+    assert_eq!(
+        (message.bhs[36], &message.bhs[42..44]),
+        (1, &[0, 60][..]),
+        "expected a logout request with a 60 s deadline"
+    );
     peer.exp_stat_sn = message.word_at(24).wrapping_add(1);
     peer.logout();
     let ended = bench.runtime.block_on(asked).unwrap();

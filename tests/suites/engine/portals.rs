@@ -59,7 +59,7 @@ fn discover(portal: SocketAddr) -> Vec<(String, String)> {
 fn ports_of_groups(peer: &mut Peer) -> Vec<u16> {
     let cdb = [0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0];
     let data = peer.command_in(0, &cdb, 256).data;
-    assert_eq!(usize::from(data[11]) * 4 + 12, data.len(), "one group");
+    assert_eq!(usize::from(data[11]) * 4 + 12, data.len(), "expected exactly one port group");
     data[12..].chunks(4).map(|port| u16::from_be_bytes([port[2], port[3]])).collect()
 }
 
@@ -108,7 +108,7 @@ fn discovery_vpd_pages_and_rtpg_agree_on_target_ports() {
         assert_eq!(found, expected);
     }
     let refused = Peer::login_with(first, TARGET, 1, &[]).map(drop).unwrap_err();
-    assert_eq!((refused.class, refused.detail), (2, 3), "no such target at that portal");
+    assert_eq!((refused.class, refused.detail), (2, 3), "expected the login status Not Found");
     let mut peers =
         [Peer::login(second, TARGET, 1), Peer::login(first, OTHER, 1), Peer::login(second, OTHER, 2)];
     let names = [(TARGET, 2), (OTHER, 1), (OTHER, 2)].map(|(name, group)| format!("{name},t,0x{group:04x}"));
@@ -118,7 +118,7 @@ fn discovery_vpd_pages_and_rtpg_agree_on_target_ports() {
         let told: BTreeSet<&String> = ports.iter().map(|(_, name)| name).collect();
         assert_eq!(told, names.iter().collect::<BTreeSet<_>>());
         let relative: BTreeSet<u16> = ports.iter().map(|(relative, _)| *relative).collect();
-        assert_eq!(relative.len(), 3, "no two ports have one number");
+        assert_eq!(relative.len(), 3, "relative port identifiers must be unique");
         assert_eq!(ports_of_groups(peer).into_iter().collect::<BTreeSet<_>>(), relative);
         let own = own_port(peer);
         assert!(ports.iter().any(|(relative, port)| (*relative, port) == (own, name)), "{own} {name}");

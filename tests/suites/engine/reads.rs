@@ -110,8 +110,9 @@ fn negative_control_unlocked_read_is_torn() {
     assert!(torn_reads(&disk, |_| disk.bytes.lock().unwrap()[..LEN].to_vec()) > 0);
 }
 
+/// The write must not wait for the queued Data-In PDUs, and must not change their data.
 #[test]
-fn queued_read_data_neither_blocks_nor_reflects_later_write() {
+fn unsent_read_data_is_isolated_from_later_write() {
     const READS: usize = 12;
     const ORDERED_WRITE: u8 = 0xa2;
     let bench = Bench::new();

@@ -119,7 +119,7 @@ fn each_tmf_aborts_exactly_the_tasks_in_its_scope() {
         assert_eq!(
             bench.disks[0].passed() + bench.disks[1].passed(),
             4,
-            "all had begun, and were waited for"
+            "all four started writes must reach the disks"
         );
     }
 }
@@ -137,7 +137,7 @@ fn fast_abort_notifies_other_session() {
         bench.disks[0].open();
         if told {
             let message = peers.other.expect(opcode::ASYNC_MESSAGE);
-            assert_eq!((message.bhs[36], message.bhs[9]), (5, 0), "all active tasks of LUN 0 are terminated");
+            assert_eq!((message.bhs[36], message.bhs[9]), (5, 0), "expected AsyncEvent 5 for LUN 0");
             peers.other.exp_stat_sn = message.word_at(24).wrapping_add(1);
         }
         // Acknowledge StatSN on both connections, because the response fence delays the task management
@@ -147,7 +147,7 @@ fn fast_abort_notifies_other_session() {
         assert_eq!(management_result(&mut peers.two, tag), 0);
         let mut answered = BTreeSet::new();
         answers_until_a_ping(&mut peers.other, &mut answered);
-        assert_eq!(answered, BTreeSet::new(), "{reporting}: {task} has no status");
+        assert_eq!(answered, BTreeSet::new(), "{reporting}: aborted task {task} got a response");
     }
 }
 

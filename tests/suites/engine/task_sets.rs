@@ -77,7 +77,7 @@ fn ordered_task_blocks_simple_tasks_but_not_pr_register() {
     stays_unanswered(&mut other);
     assert_eq!(register(&mut other), GOOD);
     let head = begin_read(&mut other, HEAD_OF_QUEUE_READ);
-    assert_eq!(next_answer(&mut other), (head, GOOD), "it passes all");
+    assert_eq!(next_answer(&mut other), (head, GOOD), "the HEAD OF QUEUE read must complete first");
     bench.disks[0].open();
     assert_eq!([next_answer(&mut owner), next_answer(&mut owner)], [(write, GOOD), (ordered, GOOD)]);
     assert_eq!(next_answer(&mut other), (simple, GOOD));
@@ -95,7 +95,7 @@ fn aborting_ordered_command_unblocks_others() {
     stays_unanswered(&mut other);
     let abort = manage(&mut owner, 1, 0, ordered);
     assert_eq!(management_result(&mut owner, abort), 0);
-    assert_eq!(next_answer(&mut other), (behind, GOOD), "the write is at the gate as it was");
+    assert_eq!(next_answer(&mut other), (behind, GOOD), "the read must not wait for the stalled write");
     assert_eq!(bench.disks[0].passed(), 0);
 }
 
@@ -172,7 +172,7 @@ fn closing_session_unblocks_tasks_behind_its_ordered_task() {
 }
 
 #[test]
-fn long_ordered_chain_completes() {
+fn many_queued_ordered_tasks_complete_in_order() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     begin_write(&mut other, 0, 0);
@@ -196,15 +196,15 @@ fn task_aborted_status_is_sent_if_tas_is_set() {
         let clear = manage(&mut other, function, 0, u32::MAX);
         stays_unanswered(&mut owner);
         bench.disks[0].open();
-        assert_eq!(next_answer(&mut owner), (write, TASK_ABORTED), "when it has left the medium");
-        assert_eq!(management_result(&mut other, clear), 0, "its own write is not answered at all");
+        assert_eq!(next_answer(&mut owner), (write, TASK_ABORTED), "expected TASK ABORTED for the write");
+        assert_eq!(management_result(&mut other, clear), 0, "the task management function must succeed");
         let told = (function == LOGICAL_UNIT_RESET).then_some((6, 0x29, 3));
         assert_eq!(owner.command_in(0, &[0; 6], 0).sense_code(), told);
     }
 }
 
 #[test]
-fn task_aborted_status_is_sent_after_concurrent_clear_task_sets() {
+fn write_aborted_by_two_initiators_gets_task_aborted_status() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     turn_tas_on(&mut other, &mut owner);
@@ -220,7 +220,7 @@ fn task_aborted_status_is_sent_after_concurrent_clear_task_sets() {
 }
 
 #[test]
-fn abort_without_tas_raises_attention() {
+fn clear_task_set_raises_unit_attention_if_tas_is_off() {
     let bench = Bench::new();
     let (mut owner, mut other) = (bench.login(1), bench.login(2));
     begin_write(&mut owner, 0, 0);
@@ -291,7 +291,8 @@ fn abort_stops_blocked_unmap() {
     assert_eq!(bench.disks[0].passed(), 1);
 }
 
-/// If aborts that outlast the drain timeout leaked their slots, the command window would shrink to zero.
+/// An aborted write that outlasts the drain timeout must still release its place in the CmdSN window.
+/// Otherwise the window would shrink to zero.
 #[test]
 fn writes_aborted_by_timed_out_reset_free_their_window_slots() {
     let bench = Bench::with(|config| {

@@ -24,7 +24,7 @@ fn reserve(peer: &mut Peer, lun: u8, action: u8, key: u8, new: u8) -> Sense {
 }
 
 #[test]
-fn deleted_image_refuses_only_writes() {
+fn lun_with_deleted_image_fails_writes_but_allows_reads() {
     let folder = Folder::new();
     let mut lab = Lab::serve(&[new_disk(&folder, "good.raw"), new_disk(&folder, "gone.vhdx")]);
     assert_eq!((lab.write(1, 7), lab.flush(1)), (None, None));
@@ -58,7 +58,7 @@ fn deleted_image_refuses_only_writes() {
 
     let refused = lab.ctl(&["lun", "reopen", "1", "--force"]).expect_failure();
     assert!(refused.contains("does not exist"), "{refused}");
-    assert_eq!(lab.read(1), Ok(7), "the data can still be rescued");
+    assert_eq!(lab.read(1), Ok(7), "the deleted image must stay readable");
     lab.stop_with_failure();
 }
 
@@ -85,7 +85,7 @@ fn reopen_of_replaced_image_is_refused_without_force() {
 }
 
 #[test]
-fn flush_reports_lost_writes_despite_earlier_flush_error() {
+fn earlier_flush_error_does_not_hide_later_write_loss() {
     let folder = Folder::new();
     let (image, backup) = (folder.file("a.raw"), folder.write("backup", vec![3; 16 << 20]));
     let mut lab = Lab::serve(&[new_disk(&folder, "a.raw")]);
@@ -156,7 +156,7 @@ fn overwritten_image_refuses_all_io() {
     lab.await_health(3, "failed", "modified");
     assert_eq!((lab.read(3), lab.write(3, 8)), (Ok(3), None));
     lab.reopen(3, &[]);
-    assert_eq!(lab.flush(3), None, "nothing was lost");
+    assert_eq!(lab.flush(3), None, "the flush failed although no writes were lost");
 
     assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("--force"));
     lab.reopen(0, &["--force"]);
@@ -183,7 +183,7 @@ fn changes_to_parent_images_are_detected() {
     lab.await_health(0, "failed", "a.base.vhdx was deleted");
     assert_eq!((lab.write(0, 8), lab.read(0)), (WRITE_ERROR, Ok(7)));
     lab.ctl(&["lun", "reopen", "0"]).expect_failure();
-    assert_eq!(lab.read(0), Ok(7), "a reopen that cannot succeed closes nothing");
+    assert_eq!(lab.read(0), Ok(7), "a failed reopen must leave the LUN readable");
     fs::rename(folder.file("saved"), folder.file("a.base.vhdx")).unwrap();
     lab.await_health(0, "ok", "replaced by a copy");
     assert_eq!((lab.write(0, 8), lab.flush(0)), (None, None));

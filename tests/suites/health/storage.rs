@@ -80,7 +80,7 @@ fn failed_fsync_fails_lun_until_reopen() {
     assert_ne!(lost.data.first(), Some(&8), "the lost write was served from the page cache");
     assert_eq!(lab.flush(0), WRITES_LOST);
     assert_eq!((lab.read(0), lab.write(0, 9), lab.flush(0)), (Ok(7), None, None));
-    assert_eq!(flush(&mut other, 0), WRITES_LOST, "each initiator learns of the loss itself");
+    assert_eq!(flush(&mut other, 0), WRITES_LOST, "the loss must be reported to every initiator");
     drop(other);
     lab.stop();
 }

@@ -1,4 +1,5 @@
-//! Power cuts on disks that are written before they are read, and on a file with leaked space.
+//! Power cuts during write-only workloads, and on a file with leaked space. The workloads avoid reads,
+//! because a read loads tables and bitmaps and can thereby hide bugs in the write path.
 
 use std::sync::Arc;
 
@@ -87,8 +88,8 @@ fn leaked_slot_reuse_survives_power_cuts() {
     let mut random = Random::new(seed);
     let unit = MIB / 512;
     let mut count = 0;
-    // Begin with two flushed writes: leaked slots are found at the first write, and become reusable after two
-    // flushes.
+    // Begin with two flushed writes: leaked file space is found at the first write, and becomes reusable
+    // after two flushes.
     let begin = [
         Step::Write { at: 3, count: 1 },
         Step::Flush,
@@ -108,7 +109,7 @@ fn leaked_slot_reuse_survives_power_cuts() {
 }
 
 #[test]
-fn leaked_slots_are_reused() {
+fn leaked_file_space_is_reused() {
     let env: Arc<dyn Environment> = TestEnvironment::shared();
     let file: Arc<dyn BlockFile> = Arc::new(leaky());
     let leaks = |file: &Arc<dyn BlockFile>| Format::Vhdx.check(file, false, &env).unwrap().leaks;

@@ -69,7 +69,7 @@ fn child_inherits_until_written_or_zeroed() {
         let file: Arc<dyn BlockFile> = Arc::new(child);
         let disk = open_shared(&folder, format, name, &file, Access::ReadWrite).unwrap();
         let mut expected = content(&*disk).unwrap();
-        assert_eq!(&expected[1024..1536], &stamp(2, 1 << 40, 512)[..], "the parent's");
+        assert_eq!(&expected[1024..1536], &stamp(2, 1 << 40, 512)[..], "expected the parent's data");
         assert_eq!(disk.block_status(2 * unit, unit).unwrap().0, BlockStatus::Deallocated);
         assert_eq!(disk.block_status(0, 512).unwrap(), (BlockStatus::Mapped, 512));
         let mut write = |at: u64, bytes: &[u8]| {
@@ -94,11 +94,11 @@ fn child_inherits_until_written_or_zeroed() {
         expected[usize::try_from(unit).unwrap() + 1024..][..512].fill(3);
         assert!(
             content(&*disk).unwrap() == expected,
-            "{format}: a write after the zeroing brings nothing back"
+            "{format}: wrong content after a write to a zeroed block"
         );
         disk.close().unwrap();
         let again = open_shared(&folder, format, name, &file, Access::ReadOnly).unwrap();
-        assert!(content(&*again).unwrap() == expected, "{format}: opened again");
+        assert!(content(&*again).unwrap() == expected, "{format}: wrong content after reopening");
         let report = format.check_in(&file, false, &env, &folder.lineage(name)).unwrap();
         assert!(report.is_sound(), "{:?}", report.findings);
     }
@@ -156,7 +156,7 @@ fn partial_block_is_writable_after_reopen() {
         }
         let bytes = content(&*open()).unwrap();
         assert_eq!([bytes[0], bytes[512], bytes[2048]], [1, 2, 3], "{format}");
-        assert_eq!(&bytes[1024..1536], &stamp(2, 1 << 40, 512)[..], "the parent's");
+        assert_eq!(&bytes[1024..1536], &stamp(2, 1 << 40, 512)[..], "expected the parent's data");
     }
 }
 
@@ -278,7 +278,8 @@ fn reseal(file: &MemoryFile) {
     file.write_all_at(&(!sum).to_be_bytes(), 512 + 36).unwrap();
 }
 
-/// Mixes small and whole-unit operations, to exercise bitmaps, parent reads and slot reuse together.
+/// Generates a random workload of small and whole-block operations, to exercise sector bitmaps, reads from
+/// the parent and reuse of file space together.
 fn script(unit: u64, steps: usize, random: &mut Random) -> Vec<Step> {
     let mut script = Vec::new();
     for _ in 0..steps {
@@ -332,15 +333,15 @@ fn differencing_vhdx_survives_power_cuts() {
     println!("{count} power cuts");
 }
 
-/// Zeroing part of an inherited block allocates file space and updates the sector bitmap. Unlike a write, it
-/// has no data that would be synced before the bitmap.
+/// Zeroing part of a block that only the parent has allocates file space in the child, and updates the sector
+/// bitmap. Unlike a write, the zeroing has no payload that would be synced before the bitmap.
 #[test]
 fn zeroing_part_of_inherited_block_survives_power_cuts() {
     let (folder, child) = family(Format::Vhdx, 1 << 20, "base.vhdx", &TestEnvironment::shared());
     let zero = |at, count| Step::Zero { at, count, may_deallocate: true };
     let flush = Step::Flush;
-    // This write leaves stale data in the file space that the script's first step allocates. The last `zero`
-    // step reuses that space, and its sector lands exactly on the stale data.
+    // This write plants data in the file space that the first step allocates. After that space is freed, the
+    // last `zero` step reuses it, with the zeroed sector at the offset of the stale data.
     let write = Step::Write { at: 2, count: 1 };
     let script = [
         zero(0, 1),

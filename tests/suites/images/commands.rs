@@ -42,7 +42,7 @@ fn commands_that_replace_image_preserve_its_symlink() {
         assert!(link.is_symlink(), "{change:?}");
         target(&["check"], &link).expect_success();
     }
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "nothing was made beside the link");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "a file was created beside the symlink");
 }
 
 #[test]

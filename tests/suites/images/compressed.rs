@@ -73,7 +73,7 @@ fn clones_of_compressed_images_are_independent_copies() {
 }
 
 #[test]
-fn inner_file_extension_must_match_content() {
+fn extension_before_compression_suffix_must_match_format() {
     let Some(shell) = shell() else { return };
     shell.ok("qemu-img convert -f raw -O qcow2 want.raw cloud.img; xz -k cloud.img
               gzip < want.raw > plain.qcow2.gz; gzip < want.raw > plain.gz; cp plain.gz guest.img; cp plain.gz other.raw.xz
@@ -287,7 +287,7 @@ fn suggested_commands_for_unsupported_files_work() {
 }
 
 #[test]
-fn source_that_changes_is_not_copied() {
+fn convert_fails_if_source_is_modified_concurrently() {
     let Some(shell) = shell() else { return };
     shell.ok(r#"yes | head -c 200M > large.raw; zstd -q large.raw
         printf '# Disk DescriptorFile\nversion=1\nRW 409600 FLAT "large.raw" 0\n' > flat.vmdk
@@ -322,7 +322,7 @@ fn signal_during_a_copy_leaves_no_file() {
 }
 
 #[test]
-fn too_few_descriptors_for_qemu_are_an_error() {
+fn convert_through_qemu_reports_low_open_file_limit() {
     let Some(shell) = Shell::with(&["qemu-img", "qemu-nbd"]) else { return };
     shell.ok("qemu-img convert -f raw -O vmdk want.raw a.vmdk");
     shell.refused("ulimit -n 17; lunkeep-target image convert a.vmdk new.vhdx", "raise the limit");

@@ -1,5 +1,5 @@
-//! After any power cut, the image opens, passes a check and holds all flushed data. The controls show that
-//! this depends on the syncs.
+//! After any power cut, the image must open, pass a consistency check and contain all flushed data. The
+//! negative control tests show that this fails if syncs are skipped.
 
 use lunkeep_target::image::{CreateOptions, Format, MemoryFile};
 use lunkeep_tests::crash::{Search, Step, random_script, search};
@@ -87,7 +87,7 @@ fn negative_control_vhd_bitmap_update_is_unsafe_without_data_sync() {
     }
 }
 
-/// Allocates blocks, frees them, and reuses their slots.
+/// A workload that allocates blocks, frees them, and reuses their file space.
 const RECYCLING: [Step; 10] = [
     Step::Write { at: 0, count: 24 },
     Step::Flush,

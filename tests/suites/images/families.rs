@@ -106,7 +106,7 @@ fn many_children_share_one_parent() {
 }
 
 #[test]
-fn chain_of_largest_disks_works() {
+fn differencing_chain_of_64_tib_disks_works() {
     if !lunkeep_tests::report::full_only() {
         return;
     }
@@ -141,7 +141,7 @@ fn chain_of_largest_disks_works() {
         at += disk.block_status(at, size / 4 - at).unwrap().1;
         asked += 1;
     }
-    assert!(asked < 10_000, "{asked} questions");
+    assert!(asked < 10_000, "too many block_status calls: {asked}");
     disk.close().unwrap();
     drop(disk);
     let format = Format::Vhdx;

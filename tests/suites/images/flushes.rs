@@ -120,7 +120,7 @@ fn formats_use_minimal_syncs() {
         for what in ["writes", "unmap", "again", "overwrite"] {
             assert_eq!(at(name, what), 0, "{name}, {what}");
         }
-        assert_eq!(at(name, "idle"), 0, "{name}: a flush when nothing was changed");
+        assert_eq!(at(name, "idle"), 0, "{name}: a flush synced although nothing had changed");
         assert_eq!(at(name, "overwritten"), 1, "{name}");
         // Before its first change, a VHDX syncs the log and each of its two headers.
         assert_eq!(at(name, "first"), if name.ends_with("vhdx") { 3 } else { 0 }, "{name}");

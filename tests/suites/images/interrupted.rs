@@ -67,7 +67,7 @@ fn interrupted(signal: Signal, args: &[&str], path: &Path) -> (Option<i32>, Stri
     let mut process = Daemon::start(Command::new(programs.target).arg("image").args(args).arg(path));
     handlers_in_place(&mut process);
     process.signal(signal);
-    let status = process.wait(Duration::from_secs(120)).expect("it ends");
+    let status = process.wait(Duration::from_secs(120)).expect("the command did not exit");
     (status.code(), process.log())
 }
 
@@ -86,7 +86,7 @@ fn interrupted_convert_leaves_no_file() {
             std::thread::yield_now();
         }
         process.signal(signal);
-        let status = process.wait(Duration::from_secs(60)).expect("it ends");
+        let status = process.wait(Duration::from_secs(60)).expect("the command did not exit");
         assert_eq!(status.code(), Some(1), "{}", process.log());
         assert!(process.log().contains("interrupted"), "{}", process.log());
         assert_eq!(names(folder.path()), [from]);

@@ -136,7 +136,7 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
                 let grown = after.len() > before.len();
                 assert!(
                     !grown || args[0] == "resize" && after.len() == 9 << 20,
-                    "{what}: {} bytes",
+                    "{what}: the image grew to {} bytes",
                     after.len()
                 );
                 if grown {
@@ -144,10 +144,10 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
                     after.truncate(before.len());
                 }
                 let reset = args[0] == "reset" && after == of_base;
-                assert!(after == before || reset, "{what}: it reads as something else");
+                assert!(after == before || reset, "{what}: the image has the wrong content");
                 // Commands that preserve the disk's content must keep its children valid.
                 if name == "child" && ["merge", "compact", "rebase", "resize"].contains(&args[0]) && !grown {
-                    assert!(reads(&path("larger")) == of_larger, "{what}: its child reads as something else");
+                    assert!(reads(&path("larger")) == of_larger, "{what}: the child image's content changed");
                 }
                 let check = programs.target(["image", "check", image.to_str().unwrap()]);
                 assert!(matches!(check.code(), Some(0 | 3)), "{what}: {check}");
@@ -155,7 +155,8 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
                     break;
                 }
                 faults += 1;
-                // Later calls are a long series of similar writes, so test only every 11th without `--full`.
+                // Without `--full`, test only every 11th system call after the first 12, because the later
+                // calls are a long series of similar writes.
                 number += match (number < 12, report::full()) {
                     (true, _) | (_, true) => 1,
                     (false, false) => 11,

@@ -13,8 +13,9 @@ use lunkeep_tests::test_environment::TestEnvironment;
 
 const THREADS: u64 = 4;
 
-/// One thread's model of its own logical blocks. In the first half of the disk each thread owns every fourth
-/// block, so that all share every allocation unit. In the second half each owns every fourth unit.
+/// The expected content of the logical blocks that one thread owns. In the first half of the disk a thread
+/// owns every fourth logical block, so that the threads share each allocation unit. In the second half it
+/// owns every fourth allocation unit.
 struct Owner {
     number: u64,
     generation: u64,
@@ -261,7 +262,8 @@ fn racing_vhdx_allocations_keep_all_data() {
     race(Format::Vhdx, &options, 256);
 }
 
-/// Several threads write and zero children, to exercise bitmaps, parent reads and slot reuse together.
+/// Several threads write and zero ranges of a differencing disk, to exercise sector bitmaps, reads from the
+/// parent and reuse of file space together.
 #[test]
 fn concurrent_chains_match_model() {
     for depth in 1..=3 {

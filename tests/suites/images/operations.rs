@@ -176,7 +176,7 @@ fn negative_control_fixed_vhdx_resize_is_unsafe_without_syncs() {
         let without = |remainder| resized(format, &options, size, Syncs::AllBut { divisor: 1000, remainder });
         let needed: Vec<u64> = (0..12).filter(|number| without(*number).is_err()).collect();
         println!("to {size}: needed are the syncs {needed:?}");
-        assert!(!needed.is_empty(), "to {size}: each single sync can be left out");
+        assert!(!needed.is_empty(), "resize to {size}: no skipped sync caused damage");
     }
 }
 
@@ -255,7 +255,10 @@ fn map_and_compact_skip_empty_blocks() {
             let mapped = disk.ranges();
             tools::compact(&disk, &mut ignore_progress).unwrap();
             let compacted = disk.ranges() - mapped;
-            assert!(mapped < 20 && compacted < 40, "{format} {name}: {mapped} and {compacted} questions");
+            assert!(
+                mapped < 20 && compacted < 40,
+                "{format} {name}: too many status queries: {mapped} to map, {compacted} to compact"
+            );
         }
     }
 }
@@ -387,7 +390,7 @@ pub(super) fn copy(file: &dyn BlockFile) -> MemoryFile {
 /// A merge changes the parent's identifier. A child that has not recorded the new identifier beforehand no
 /// longer accepts the parent.
 #[test]
-fn negative_control_pre_merge_copy_of_child_rejects_merged_parent() {
+fn negative_control_stale_child_does_not_open_after_merge() {
     for (format, unit) in [(Format::Vhd, 4096), (Format::Vhdx, MIB)] {
         let pair = pair(format, unit, Allocation::Dynamic, 0);
         let env = after_identities(20);

@@ -99,7 +99,7 @@ fn record_changes(folder: &Path, args: &[String]) -> History {
 fn recorded(recording: Recording, args: &[String]) -> History {
     let mut command = recording.command(lunkeep_tests::programs!().target);
     let mut process = Daemon::start(command.arg("image").args(args));
-    let status = process.wait(lunkeep_tests::process::PATIENCE).expect("it ends");
+    let status = process.wait(lunkeep_tests::process::PATIENCE).expect("the command did not exit");
     assert!(status.success(), "{args:?}: {}", process.log());
     let id = process.id();
     recording.finish(id)
@@ -157,7 +157,7 @@ fn commands_are_atomic_across_power_cuts() {
             assert!(count.is_ok(), "{what}: {count:?}, seed {seed}");
             // Negative control: with syncs ignored, the check must fail for every command.
             let nothing = search(format, case, &history, |_| false, seed);
-            assert!(nothing.is_err(), "{what}: no sync works, and nothing noticed, seed {seed}");
+            assert!(nothing.is_err(), "{what}: the check passed with all syncs ignored, seed {seed}");
         }
     }
 }
@@ -165,7 +165,7 @@ fn commands_are_atomic_across_power_cuts() {
 /// Counts operations, not time. `create`, `snapshot` and `reset` must do the same file operations and write
 /// the same amount for any disk size, except for a VHD's block table of 4 bytes per block.
 #[test]
-fn command_cost_is_independent_of_size() {
+fn image_command_io_does_not_grow_with_disk_size() {
     if !traced_folder::available() {
         return;
     }
@@ -186,8 +186,14 @@ fn command_cost_is_independent_of_size() {
         let (small, large) = (work(small), work(large));
         println!("{format}: changes and syncs, and bytes written: {small:?}, {large:?}");
         for ((changes, bytes), (of_large, bytes_of_large)) in small.into_iter().zip(large) {
-            assert!(of_large <= changes + more / (64 << 10), "{format}: {changes} and {of_large} changes");
-            assert!(bytes_of_large <= bytes + more, "{format}: {bytes} and {bytes_of_large} bytes");
+            assert!(
+                of_large <= changes + more / (64 << 10),
+                "{format}: {changes} operations for the small disk, {of_large} for the large"
+            );
+            assert!(
+                bytes_of_large <= bytes + more,
+                "{format}: {bytes} bytes written for the small disk, {bytes_of_large} for the large"
+            );
         }
     }
 }

@@ -33,13 +33,13 @@ fn count_exposures(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
     disk.write_zeroes(0, unit, true).unwrap();
     disk.flush().unwrap();
     if format == Format::Vhdx {
-        // Force one more sync, which VHDX requires before it reuses a hole-punched slot.
+        // Force one more sync, which VHDX requires before it reuses hole-punched file space.
         write(unit / 512);
         disk.flush().unwrap();
     }
     write(2 * unit / 512 + 2);
     disk.flush().unwrap();
-    assert_eq!(file.len().unwrap(), len, "{format}: the place is not used again");
+    assert_eq!(file.len().unwrap(), len, "{format}: the freed space was not reused");
     let (mut found, mut opened) = (0, 0);
     let flow = file.crash_images(60, &mut Random::new(1), |image| -> ControlFlow<()> {
         let Ok(disk) = format.open(Arc::new(image.file), Access::ReadOnly, &env) else {
@@ -56,8 +56,8 @@ fn count_exposures(format: Format, unit: u64, syncs: Syncs) -> (usize, usize) {
     (found, opened)
 }
 
-/// A sync must come between freeing a slot and reusing it, so that after a power cut neither block's table
-/// entry points at the other block's data.
+/// A sync must come between freeing a block's file space and reusing it for another block. Otherwise, after a
+/// power cut, one block's table entry may point at the other block's data.
 #[test]
 fn negative_control_slot_reuse_without_sync_exposes_data() {
     for (format, unit) in FORMATS {
@@ -68,11 +68,11 @@ fn negative_control_slot_reuse_without_sync_exposes_data() {
             |remainder| count_exposures(format, unit, Syncs::AllBut { divisor: 1000, remainder }).0 > 0;
         let needed: Vec<u64> = (3..7).filter(|number| without(*number)).collect();
         println!("{format}: needed are the syncs {needed:?}, {honest:?}, {none:?}");
-        assert!(!needed.is_empty(), "{format}: each single sync can be left out");
+        assert!(!needed.is_empty(), "{format}: no skipped sync exposed data");
     }
 }
 
-/// A file that ignores zeroing and hole punching if `keeps` is set.
+/// A file that, if `keeps` is set, ignores requests to zero a range or punch a hole.
 #[derive(Debug)]
 struct IgnoresZeroing {
     file: MemoryFile,
@@ -131,7 +131,7 @@ fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
     disk.write_zeroes(0, unit, true).unwrap();
     disk.flush().unwrap();
     if format == Format::Vhdx {
-        // Force one more sync, which VHDX requires before it reuses a hole-punched slot.
+        // Force one more sync, which VHDX requires before it reuses hole-punched file space.
         disk.write_at(&[IoSlice::new(&[1; 512])], unit).unwrap();
         disk.flush().unwrap();
     }
@@ -148,6 +148,9 @@ fn negative_control_slot_reuse_without_zeroing_exposes_data() {
         let (zeroed, again) = second_owner(format, unit, false);
         assert!(again && zeroed.iter().all(|byte| *byte == 0), "{format}: {again}");
         let (kept, again) = second_owner(format, unit, true);
-        assert!(again && kept == stamp(7, 7, 4096)[512..], "{format}: the control shows nothing");
+        assert!(
+            again && kept == stamp(7, 7, 4096)[512..],
+            "{format}: skipping the zeroing exposed no stale data"
+        );
     }
 }

@@ -28,7 +28,7 @@ fn shell() -> Option<Shell> {
 }
 
 #[test]
-fn copies_match_qemu() {
+fn converted_images_match_source_as_read_by_qemu() {
     let Some(shell) = shell() else { return };
     let mut serve = "lunkeep-target serve".to_owned();
     for (name, format, _) in KINDS {

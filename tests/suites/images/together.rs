@@ -37,7 +37,7 @@ fn stopped_after(call: &str, named: &Path, args: &[&str], path: &Path) -> Option
 /// Resumes the process, and returns whether it succeeded and its log.
 fn resume(mut process: Daemon) -> (bool, String) {
     process.signal(Signal::CONT);
-    let status = process.wait(Duration::from_secs(60)).expect("it ends");
+    let status = process.wait(Duration::from_secs(60)).expect("the command did not exit");
     (status.success(), process.log())
 }
 
@@ -84,7 +84,7 @@ fn resize_fails_if_image_is_replaced_before_it_is_locked() {
 }
 
 #[test]
-fn convert_keeps_concurrently_created_file() {
+fn convert_does_not_overwrite_concurrently_created_file() {
     if !foreign::available(&["strace"]) {
         return;
     }

@@ -126,7 +126,7 @@ fn missing_footer_is_restored_from_copy() {
         open_shared(&file, Access::ReadWrite).close().unwrap();
         let mut end = [0; 512];
         file.read_exact_at(&mut end, file.len().unwrap() - 512).unwrap();
-        assert_eq!(end, vhd.footer(), "bytes that we know nothing of are kept");
+        assert_eq!(end, vhd.footer(), "the restored footer must keep its unknown bytes");
     }
     // Conversely, a damaged copy is restored from the footer.
     let file = Arc::new(vhd.build());
@@ -173,9 +173,9 @@ fn unwritten_sectors_read_as_zero() {
         file.read_exact_at(&mut bits, 0x1a00).unwrap();
         bits[0]
     };
-    assert_eq!(bits(&file), 0b0101_1111, "a bit is set only after its data is durable");
+    assert_eq!(bits(&file), 0b0101_1111, "a bitmap bit was set before its data was durable");
     disk.flush().unwrap();
-    assert_eq!(bits(&file), 0b0111_1111, "only what was written is here");
+    assert_eq!(bits(&file), 0b0111_1111, "the flush must set only the written sector's bit");
     disk.close().unwrap();
     assert_eq!(sectors(&*open_shared(&file, Access::ReadOnly)), [zero, old, new, old, old, old, old, old]);
 }
@@ -272,7 +272,7 @@ fn original_size_field_is_ignored() {
 }
 
 #[test]
-fn saved_state_disk_is_read_only() {
+fn vhd_with_saved_state_flag_is_read_only() {
     let file = VhdFile { saved_state: 1, ..windows_7() }.build();
     open(&file, Access::ReadOnly).unwrap();
     let error = open(&file, Access::ReadWrite).unwrap_err();
@@ -357,13 +357,13 @@ fn flush_needs_at_most_two_syncs() {
         write(&*disk, &[2; 512], block * 8192);
     }
     disk.flush().unwrap();
-    assert_eq!(file.take_syncs(), 1, "without");
+    assert_eq!(file.take_syncs(), 1, "without new blocks");
     disk.flush().unwrap();
-    assert_eq!(file.take_syncs(), 0, "nothing was changed");
+    assert_eq!(file.take_syncs(), 0, "a flush synced although nothing had changed");
     for may_deallocate in [true, false] {
         disk.write_zeroes(8192, 512, may_deallocate).unwrap();
         disk.flush().unwrap();
-        assert_eq!(file.take_syncs(), 1, "with a part that was zeroed, {may_deallocate}");
+        assert_eq!(file.take_syncs(), 1, "after zeroing part of a block, may_deallocate={may_deallocate}");
     }
     disk.write_zeroes(0, 8192, true).unwrap();
     disk.flush().unwrap();
@@ -413,7 +413,10 @@ fn writes_fail_but_reads_work_after_failed_sync() {
     file.fail(|op| (*op == Operation::Sync).then_some(io::ErrorKind::Other));
     assert!(matches!(disk.flush(), Err(DiskError::Write(_))));
     file.heal();
-    assert!(matches!(disk.flush(), Err(DiskError::Poisoned)), "a second sync could lie");
+    assert!(
+        matches!(disk.flush(), Err(DiskError::Poisoned)),
+        "flushes must keep failing after a failed sync"
+    );
     assert!(matches!(disk.write_at(&[IoSlice::new(&[1; 512])], 0), Err(DiskError::Poisoned)));
     assert!(matches!(disk.write_zeroes(0, 4096, true), Err(DiskError::Poisoned)));
     assert_eq!(content(&*disk).unwrap()[0], 1);
@@ -438,16 +441,16 @@ fn freed_slot_is_reused_after_flush() {
         bytes.chunks(512).filter(|sector| **sector == [7; 512]).count()
     };
     write(&*disk, &[9; 4096], 40_960);
-    assert_eq!(old_places_hold_7(&file), 4 * 8, "the place is the durable table's still");
+    assert_eq!(old_places_hold_7(&file), 4 * 8, "freed space was changed before the flush");
     disk.flush().unwrap();
-    assert_eq!(old_places_hold_7(&file), 2 * 8, "punched");
+    assert_eq!(old_places_hold_7(&file), 2 * 8, "freed space was not hole-punched");
     let len = file.len().unwrap();
     write(&*disk, &[9; 4096], 81_920);
     write(&*disk, &[9; 4096], 90_112);
-    assert_eq!(file.len().unwrap(), len, "used again");
+    assert_eq!(file.len().unwrap(), len, "freed space was not reused");
     disk.write_zeroes(40_960, 4096, true).unwrap();
     disk.close().unwrap();
-    assert_eq!(file.len().unwrap(), len - 8192, "the last block is gone from the file");
+    assert_eq!(file.len().unwrap(), len - 8192, "the file was not truncated");
     assert_eq!(errors_and_leaks(&file.content(), false), (0, 0));
 }
 

@@ -18,7 +18,8 @@ fn small() -> MemoryFile {
     file
 }
 
-/// Writes only a few sectors at a time, so that stale data in a reused slot would be visible.
+/// Generates a random workload. Each write covers only a few sectors, so that stale data in reused file space
+/// would be visible.
 fn script(steps: usize, random: &mut Random) -> Vec<Step> {
     let mut script = Vec::new();
     for _ in 0..steps {
@@ -56,7 +57,7 @@ fn vhdx_survives_power_cuts() {
     println!("{count} power cuts");
 }
 
-/// Allocates blocks, frees them, and reuses their slots.
+/// A workload that allocates blocks, frees them, and reuses their file space.
 const RECYCLING: [Step; 12] = [
     Step::Write { at: 0, count: 3 },
     Step::Write { at: UNIT, count: 3 },
@@ -80,8 +81,8 @@ fn vhdx_slot_reuse_survives_power_cuts() {
     println!("{count} power cuts");
 }
 
-/// Allocates blocks while freed slots are not yet safe to reuse: before the next flush, and right after a
-/// slot has been hole-punched.
+/// A workload that allocates blocks while freed file space is not yet safe to reuse: before the next flush,
+/// and right after the space has been hole-punched.
 const TOO_EARLY: [Step; 12] = [
     Step::Write { at: 0, count: 3 },
     Step::Write { at: UNIT, count: 3 },
@@ -98,7 +99,7 @@ const TOO_EARLY: [Step; 12] = [
 ];
 
 #[test]
-fn vhdx_slots_are_not_reused_early() {
+fn vhdx_allocation_right_after_unmap_survives_power_cuts() {
     let how = Search { syncs: Syncs::Honest, per_stretch: 60, seed: 1 };
     let count = search(Format::Vhdx, &small(), &TOO_EARLY, how).unwrap();
     println!("{count} power cuts");

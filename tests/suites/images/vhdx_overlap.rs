@@ -27,8 +27,8 @@ const LOG_SYNC: u64 = 4;
 const LATE: [u64; 2] = [1024, UNIT];
 const NEW: [u8; 512] = [7; 512];
 
-/// A file that writes the [`LATE`] sectors through `disk` during sync number `during`, too late for that sync
-/// to make them durable.
+/// A file that simulates a concurrent writer: while the sync with index `during` runs, it writes the [`LATE`]
+/// sectors to `disk`. That sync does not make them durable.
 #[derive(Debug)]
 struct Interrupted {
     file: CrashFile,
@@ -84,8 +84,8 @@ enum Damage {
     NeitherOldNorNew,
 }
 
-/// Flushes twice, and writes the `LATE` sectors during sync number `during`. Returns the number of syncs in
-/// the second flush, and the kinds of damage that simulated power cuts cause.
+/// Flushes twice, and writes the `LATE` sectors while the sync with index `during` runs. Returns the number
+/// of syncs in the second flush, and the kinds of damage that simulated power cuts cause.
 fn run(during: u64, syncs: Syncs) -> (u64, BTreeSet<Damage>) {
     let env = TestEnvironment::shared();
     let (folder, child) = family(Format::Vhdx, UNIT, "base.vhdx", &env);
@@ -99,8 +99,8 @@ fn run(during: u64, syncs: Syncs) -> (u64, BTreeSet<Damage>) {
     assert_eq!(file.syncs(), LOG_SYNC + 1);
     disk.flush().unwrap();
     let (flushed, mut damage) = (file.changes(), BTreeSet::new());
-    // A limit of 200 is enough for all of the non-random crash images, even if a skipped sync leaves more
-    // writes unsynced.
+    // `crash_images` generates both systematic and random crash states. A limit of 200 covers all systematic
+    // ones, even if a skipped sync leaves more writes unsynced.
     let _ = file.crash_images(200, &mut Random::new(1), |image| {
         let disk = open(Arc::new(image.file));
         damage.extend(LATE.into_iter().filter_map(|at| {
@@ -128,8 +128,9 @@ fn next_flush_syncs_twice_after_write_during_log_sync() {
     assert_eq!(run(LOG_SYNC, Syncs::Honest), (2, BTreeSet::new()));
 }
 
+/// A write that arrives during one sync relies on the following sync, which this test skips.
 #[test]
-fn negative_control_write_during_sync_is_unsafe_without_next_sync() {
+fn negative_control_skipped_sync_corrupts_concurrent_write() {
     for during in [PAYLOAD_SYNC, LOG_SYNC] {
         let (_, damage) = run(during, Syncs::AllBut { divisor: 100, remainder: during + 1 });
         assert!(damage.contains(&Damage::NeitherOldNorNew), "without sync {}: {damage:?}", during + 1);

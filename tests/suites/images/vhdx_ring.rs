@@ -77,10 +77,10 @@ impl BlockFile for Recorder {
         Ok(())
     }
     fn zero_range(&self, _range: Range<u64>) -> io::Result<()> {
-        unreachable!("nothing is zeroed here")
+        unreachable!("unexpected call to zero_range")
     }
     fn punch_hole(&self, _range: Range<u64>) -> io::Result<()> {
-        unreachable!("nothing is freed here")
+        unreachable!("unexpected call to punch_hole")
     }
     fn reserve(&self, _range: Range<u64>) -> io::Result<()> {
         Ok(())
@@ -141,7 +141,8 @@ fn run(rounds: Rounds, skip: Option<usize>) -> Result<(usize, usize), String> {
         let stretch = &ops[start..];
         let len = stretch.iter().position(|op| matches!(op, Op::Sync)).unwrap_or(stretch.len());
         let stretch = &stretch[..len];
-        // The data of every flush that completed before the next sync must survive.
+        // Count the flushes that completed before the end of `stretch`. Their data must survive the power
+        // cut.
         let done = flushed.iter().filter(|at| **at <= start + len).count() as u64;
         let mut cut = |what: String, kept: &dyn Fn(usize, &Op) -> Option<Op>| {
             let file = image.clone();
@@ -191,8 +192,8 @@ fn verify(file: MemoryFile, rounds: Rounds, done: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that skipping any sync except those in `but` loses data. Syncs 1 and 2 are for the headers, which
-/// fit in one sector and are never torn.
+/// Skips each sync in turn, except those listed in `but`, and checks that a power cut then loses data. Syncs
+/// 1 and 2 can be skipped safely: they are for the headers, which fit in one sector and are never torn.
 fn every_sync_counts(rounds: Rounds, but: &[usize]) {
     let (cuts, syncs) = run(rounds, None).unwrap();
     println!("{cuts} power cuts, {syncs} syncs");

@@ -34,7 +34,11 @@ fn flat_images_match_qemu() {
         let info = json(&["info", "--json"]).unwrap();
         assert_eq!((&info["format"], &info["virtual_size"]), (&"vmdk".into(), &(8 << 20).into()));
         assert_eq!(json(&["measure", "--json", "--format=vhdx"]).unwrap()["data"], (1 << 20) + 4096);
-        assert_eq!(json(&["map", "--json"]).unwrap()[1]["data"], false, "holes are known");
+        assert_eq!(
+            json(&["map", "--json"]).unwrap()[1]["data"],
+            false,
+            "the hole must not be mapped as data"
+        );
         assert_eq!(json(&["info", "--json", "-f", "vmdk"]).unwrap(), info);
         assert_eq!(target(&["check"], &[&image]).code(), Some(63));
         assert!(target(&["resize", "--size=1G"], &[&image]).expect_failure().contains("only be copied"));

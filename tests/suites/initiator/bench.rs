@@ -57,7 +57,7 @@ pub(crate) fn with_each_target(demand: Demand, property: impl Fn(&mut Bench)) {
     if foreign::available(&["tgtd", "tgtadm"]) {
         let mut bench = Bench::tgt(demand);
         property(&mut bench);
-        let Served::Tgt(tgt) = &mut bench.served else { unreachable!("it is tgt") };
+        let Served::Tgt(tgt) = &mut bench.served else { unreachable!("the target is not tgt") };
         assert!(tgt.is_alive());
     }
 }
@@ -137,7 +137,7 @@ impl Bench {
         Lun::from_number(self.lun).unwrap()
     }
 
-    /// Creates an initiator on the first free path slot.
+    /// Creates an initiator with the first unused ISID, which the returned `Slot` keeps reserved.
     pub(crate) fn initiator(&self) -> (Slot, Initiator) {
         let slot = StateFolder::open(&self.folder.file("state")).unwrap().take_slot(None).unwrap();
         let initiator = Initiator::new(Config::new(slot.identity().clone()).unwrap());

@@ -33,7 +33,7 @@ fn number(number: u16) -> Number {
     Number::from_number(number).unwrap()
 }
 
-/// Configures LUN 0 at `portal`. The LUN uses path slot 0, which determines its ISID, until it is closed.
+/// Configures LUN 0 at `portal`. The LUN locks `Slot` 0, which determines its ISID, until it is closed.
 fn config(folder: &Folder, target: &Target, portal: std::net::SocketAddr) -> LunConfig {
     let slot = StateFolder::open(&folder.file("state")).unwrap().take_slot(Some(0)).unwrap();
     let mut engine = Config::new(slot.identity().clone()).unwrap();
@@ -82,7 +82,7 @@ fn hundred_luns_on_one_session_survive_reconnects() {
             }
             for (at, lun) in (0..).zip(others) {
                 let read = lun.submit(Io::Read { offset: 4096, len: 4096 }).await.unwrap();
-                assert!(read == content(at), "LUN {} has what was written to another", at + 3);
+                assert!(read == content(at), "LUN {} returned the wrong data", at + 3);
             }
         }
         for (load, lun) in loads.into_iter().zip(loaded) {
@@ -92,7 +92,7 @@ fn hundred_luns_on_one_session_survive_reconnects() {
             lun.close().await;
         }
         assert!(programs!().ctl(&target, &["session", "list"])["sessions"].as_array().unwrap().is_empty());
-        // Open a LUN again, to check that closing the last LUN released the session's path slot (its ISID).
+        // Open a LUN again, to check that closing the last LUN made the session's ISID available for reuse.
         Lun::open(config(&folder, &target, relay.portal())).await.unwrap().close().await;
     });
     target.stop();
@@ -140,7 +140,7 @@ fn removed_lun_does_not_block_others() {
 }
 
 #[test]
-fn invalid_session_sharing_is_refused() {
+fn invalid_requests_to_add_lun_to_session_are_refused() {
     let runtime = Runtime::new().unwrap();
     let folder = Folder::new();
     let target = serve(&folder, 2);
@@ -155,7 +155,7 @@ fn invalid_session_sharing_is_refused() {
         let error = lun.beside(number(1)).await.unwrap_err();
         assert!(matches!(error, OpenError::Engine(_)), "{error}");
         drop(lun);
-        // A LUN that has a `policy`, as claimed LUNs do, cannot share its session.
+        // A LUN with a `policy` callback, such as a claimed LUN, cannot share its session with other LUNs.
         let mut claimed = config(&folder, &target, target.portal());
         claimed.policy = Some(Box::new(|_| Reaction::GoOn));
         let claimed = Lun::open(claimed).await.unwrap();

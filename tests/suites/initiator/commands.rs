@@ -74,7 +74,7 @@ fn connections_and_recovery_level_are_negotiated() {
     assert_eq!(
         json(&info)["session"]["error_recovery_level"],
         0,
-        "a target that offers nothing is served as it is"
+        "the initiator must fall back to error recovery level 0"
     );
     for (flag, value) in [("--connections", "0"), ("--connections", "65"), ("--error-recovery-level", "3")] {
         assert_eq!(plain.run(&["info", &plain.url, flag, value]).code(), Some(2), "{flag} {value}");
@@ -283,7 +283,7 @@ fn failures_have_distinct_exit_codes() {
 #[test]
 fn read_only_lun_rejects_write() {
     let bench = Bench::ours(Demand::Nothing);
-    let Served::Ours(target) = bench.served else { unreachable!("it is ours") };
+    let Served::Ours(target) = bench.served else { unreachable!("the target is not Lunkeep") };
     target.stop();
     let folder = bench.folder;
     let before = fs::read(folder.file("disk.raw")).unwrap();
@@ -301,7 +301,7 @@ fn written_data_survives_target_kill() {
     let bench = Bench::ours(Demand::Nothing);
     bench.folder.write("in", [0x5a; 4096]);
     bench.run(&["write", &bench.url, "-i", &bench.folder.name("in"), "--offset", "1M"]).expect_success();
-    let Served::Ours(target) = bench.served else { unreachable!("it is ours") };
+    let Served::Ours(target) = bench.served else { unreachable!("the target is not Lunkeep") };
     target.kill();
     let mut data = [0; 4096];
     fs::File::open(bench.folder.file("disk.raw")).unwrap().read_exact_at(&mut data, 1 << 20).unwrap();

@@ -112,8 +112,8 @@ fn same_target_copy_is_offloaded() {
 #[test]
 fn same_target_copy_uses_one_session() {
     let setup = Setup::new();
-    // Each session takes the next path slot (ISID). Start at the last slot, 255, so that a second session
-    // would fail.
+    // `--slot` selects the ISID, and each further session uses the next slot number. Start at the maximum,
+    // 255, so that opening a second session would fail.
     let copy = |to: &str| setup.run(&[&setup.url(0, 0), to, "--slot", "255", "--offload", "never"]);
     copy(&setup.url(0, 1)).expect_success();
     setup.assert_holds_source(&setup.url(0, 1));
@@ -191,7 +191,7 @@ fn failed_or_partial_copy_preserves_other_data_in_destination_file() {
     let part = 1 << 20..2 << 20;
     assert!(now[part.clone()] == source[..1 << 20]);
     assert!(now[..part.start] == content[..part.start] && now[part.end..] == content[part.end..]);
-    // A resumed copy must not truncate its destination.
+    // With `--resume`, a copy that fails must not truncate its destination.
     fs::write(&state, "{}").unwrap();
     assert_eq!(setup.run(&[&a, &kept, "--resume", &state]).code(), Some(1));
     assert!(fs::read(&kept).unwrap() == now);
@@ -233,7 +233,7 @@ fn offloaded_copy_is_redone_after_target_power_loss() {
     until_met(1);
     ctl(&["power-cycle"]);
     until_met(2);
-    // Overwrite the destination, as if the target's cache had lost the copy.
+    // Overwrite the destination, as if the power cycle had lost the copied data.
     let mut peer = Peer::login(target.portal(), &target.iqn(), 9);
     assert!(peer.is_ready(1));
     assert_eq!(peer.write_blocks(1, 0, &[0xee; 512], 512).status, 0);
@@ -270,7 +270,7 @@ fn interrupted(setup: &Setup, arguments: &[&str], relay: &CutRelay, after: u64) 
         std::thread::yield_now();
     }
     relay.cut();
-    let status = copy.wait(PATIENCE).expect("it ends");
+    let status = copy.wait(PATIENCE).expect("the copy did not exit");
     assert_eq!(status.code(), Some(6), "{copy}");
     relay.heal();
 }
@@ -298,8 +298,8 @@ fn interrupted_copy_resumes_at_checkpoint() {
     fs::write(&other, vec![1; 1 << 20]).unwrap();
     let setup = Setup { folder, targets: vec![target], source };
     let state = setup.folder.name("copy.state");
-    // Interrupt after 36 of the 40 MiB to transfer. Half of the source is holes, so the 64 MiB checkpoint is
-    // reached after 32 MiB.
+    // Interrupt after 36 of 40 MiB have been sent, which is past the first checkpoint. That checkpoint is at
+    // offset 64 MiB, but takes only 32 MiB of traffic because half of the source is holes.
     interrupted(&setup, &[&setup.source, &url, "--resume", &state], &relay, 36 << 20);
     let kept: Value = serde_json::from_str(&fs::read_to_string(&state).unwrap()).unwrap();
     assert_eq!(kept["flushed"], 64 << 20, "{kept:#}");
@@ -309,7 +309,7 @@ fn interrupted_copy_resumes_at_checkpoint() {
     let before = relay.passed();
     let told = setup.copy(&[&setup.source, &url, "--resume", &state]);
     assert_eq!(told["resumed_at"], 64 << 20, "{told:#}");
-    assert!(relay.passed() - before < 16 << 20, "it began anew");
+    assert!(relay.passed() - before < 16 << 20, "the copy restarted from the beginning");
     assert!(!Path::new(&state).exists());
     assert_same(setup.source.as_ref(), &setup.folder.file("a.raw"));
 }

@@ -49,7 +49,7 @@ async fn image_is_locked_until_target_is_dropped() {
 }
 
 #[tokio::test]
-async fn example_serves_until_eof() {
+async fn example_program_serves_until_stdin_closes() {
     let (mut example, input) = Daemon::with_input(&mut Command::new(env!("CARGO_BIN_EXE_example-embedded")));
     let (folder, url) = (Folder::new(), example.wait_for_output(|lines| lines.first().cloned()));
     assert_eq!(open(&folder, &url).await.geometry().size, 64 << 20);
@@ -67,7 +67,7 @@ fn bad_sizes_and_missing_images_are_errors() {
 }
 
 #[test]
-fn claim_epoch_survives_pr_clear_on_in_memory_target() {
+fn claim_epoch_keeps_increasing_after_pr_clear() {
     let (folder, target) = (Folder::new(), EmbeddedTarget::memory(16 << 20).unwrap());
     let state = folder.name("state");
     let run = |command: &[&str], more: &[&str]| {

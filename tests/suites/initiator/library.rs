@@ -130,7 +130,7 @@ fn target_kill_fails_inflight_commands() {
             #[expect(unreachable_code, reason = "it gives the block its type")]
             Ok::<(), Error>(())
         });
-        let Served::Ours(target) = bench.served else { unreachable!("it is ours") };
+        let Served::Ours(target) = bench.served else { unreachable!("the target is not Lunkeep") };
         target.kill();
         let error = reader.await.unwrap().unwrap_err();
         assert!(matches!(error, Error::Lost { .. }), "{error}");

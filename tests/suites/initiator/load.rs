@@ -20,7 +20,7 @@ fn count(report: &Value, part: &str) -> u64 {
 const BRIEF: [&str; 5] = ["--json", "--time", "0.3", "--warmup", "0"];
 
 #[test]
-fn read_load_leaves_disk_unchanged() {
+fn read_benchmark_leaves_disk_unchanged() {
     with_each_target(Demand::Nothing, |bench| {
         let before = fs::read(bench.disk()).unwrap();
         for flags in [
@@ -33,7 +33,7 @@ fn read_load_leaves_disk_unchanged() {
             assert_eq!(report["span"], SIZE);
             assert!(
                 report["reads"].is_null() && report["process"].is_null(),
-                "one kind, no process: {report:#}"
+                "`reads` and `process` must be null: {report:#}"
             );
             let [p50, p99, max] =
                 ["p50", "p99", "max"].map(|key| report["total"]["latency_us"][key].as_f64().unwrap());
@@ -53,7 +53,7 @@ fn write_benchmark_is_refused_without_destructive_flag() {
         let refused = bench.run(&without);
         assert_eq!(refused.code(), Some(2), "{refused}");
         assert!(refused.stderr.contains("--destructive"), "{refused}");
-        assert!(fs::read(bench.disk()).unwrap() == before, "written without consent");
+        assert!(fs::read(bench.disk()).unwrap() == before, "the refused benchmark wrote to the disk");
 
         let pid = std::process::id().to_string();
         let report =
@@ -86,7 +86,7 @@ fn invalid_bench_flags_are_refused() {
 #[test]
 fn bench_exits_with_error_when_target_is_killed() {
     let Bench { folder, served: Served::Ours(target), url, .. } = Bench::ours(Demand::Nothing) else {
-        unreachable!("it is ours")
+        unreachable!("the target is not Lunkeep")
     };
     let mut command = Command::new(programs!().initiator);
     command.args(["bench", &url, "--state", &folder.name("state"), "--time", "86400"]);

@@ -49,7 +49,7 @@ fn all_request_types_work() {
             let long = random(5 * (1 << 20) + 3 * 512, &mut numbers);
             lun.submit(write(7 * 512, long.clone())).await.unwrap();
             let read = lun.submit(Io::Read { offset: 7 * 512, len: long.len() as u64 }).await.unwrap();
-            assert!(read == long, "a long write came back otherwise");
+            assert!(read == long, "a long write read back wrong");
             lun.submit(Io::Write { offset: 0, data: long.slice(..512), force_unit_access: true })
                 .await
                 .unwrap();
@@ -85,10 +85,14 @@ fn all_request_types_work() {
                         assert_eq!(error.outcome, Outcome::NotDone);
                         assert_eq!(lun.submit(Io::Read { offset: 0, len: 512 }).await.unwrap(), new);
                     }
-                    // tgt advertises a COMPARE AND WRITE limit but does not support the command.
+                    // Tolerate this error from tgt, which advertises a COMPARE AND WRITE limit but does not
+                    // support the command.
                     Err(error) => {
                         assert!(matches!(error.cause, Cause::NotSupported), "{error}");
-                        assert!(matches!(bench.served, Served::Tgt(_)), "ours has it");
+                        assert!(
+                            matches!(bench.served, Served::Tgt(_)),
+                            "Lunkeep must support COMPARE AND WRITE"
+                        );
                     }
                 }
             }
@@ -170,7 +174,7 @@ fn duplicate_initiator_port_is_refused() {
 }
 
 #[test]
-fn lun_with_another_identity_cannot_be_opened() {
+fn open_fails_if_lun_does_not_have_expected_naa() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {
@@ -215,7 +219,7 @@ fn multipath_rejects_disks_that_share_only_a_local_naa() {
 }
 
 #[test]
-fn unit_attentions_become_events() {
+fn unit_attention_emits_event_without_failing_write() {
     let runtime = Runtime::new().unwrap();
     let bench = Bench::ours(Demand::Nothing);
     runtime.block_on(async {

@@ -121,7 +121,7 @@ fn load_survives_corrupted_pdus() {
             let hits =
                 [&counts.damaged, &counts.headers, &counts.cuts].map(|count| count.load(Ordering::SeqCst));
             println!("level {level}: {done} requests, {hits:?} damaged data segments, headers, cuts");
-            assert!(hits.iter().sum::<u64>() > 0, "the network was too good: {hits:?}");
+            assert!(hits.iter().sum::<u64>() > 0, "the relay injected no faults: {hits:?}");
         });
     }
 }
@@ -144,12 +144,12 @@ fn load_survives_clean_restarts() {
 /// Stops the target with `end`, and starts a new one behind the relay.
 fn restart(bench: &mut Bench, end: impl Fn(&mut Target), relay: &ValveRelay) {
     let disk = bench.disk().to_str().unwrap().to_owned();
-    let Served::Ours(old) = &mut bench.served else { unreachable!("it is ours") };
+    let Served::Ours(old) = &mut bench.served else { unreachable!("the target is not Lunkeep") };
     end(old);
     let new = Target::serve(programs!(), ["--disk", &disk]);
     relay.lead_to(new.portal());
     let old = std::mem::replace(&mut bench.served, Served::Ours(new));
-    let Served::Ours(old) = old else { unreachable!("it is ours") };
+    let Served::Ours(old) = old else { unreachable!("the target is not Lunkeep") };
     old.kill();
 }
 
@@ -208,7 +208,7 @@ fn flush_reports_cache_loss_even_if_first_reconnect_fails() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, is_cut).await.expect("it logs in again");
+        tokio::time::timeout(PATIENCE, is_cut).await.expect("the initiator did not log in again");
         valve.set(Valve::Open);
         event(&mut events, |event| matches!(event, Event::PathUp { .. })).await;
         let error = lun.submit(Io::Flush).await.unwrap_err();
@@ -283,7 +283,7 @@ fn read_fails_immediately_after_medium_is_ejected() {
             (read, lun.run(&TestUnitReady).await)
         };
         let (read, ready) =
-            tokio::time::timeout(PATIENCE / 4, asked).await.expect("it does not wait for a medium");
+            tokio::time::timeout(PATIENCE / 4, asked).await.expect("commands hung without a medium");
         assert!(matches!(read.cause, Cause::Device { .. }), "{read}");
         assert!(ready.is_err());
         lun.close().await;
@@ -292,7 +292,7 @@ fn read_fails_immediately_after_medium_is_ejected() {
 
 /// Runs `lunkeep-target ctl` against the target.
 fn ctl(bench: &Bench, arguments: &[&str]) {
-    let Served::Ours(target) = &bench.served else { unreachable!("it is ours") };
+    let Served::Ours(target) = &bench.served else { unreachable!("the target is not Lunkeep") };
     programs!().ctl(target, arguments);
 }
 
@@ -345,9 +345,11 @@ fn command_times_out_while_lun_identity_cannot_be_checked() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, is_refused).await.expect("it is asked");
+        tokio::time::timeout(PATIENCE, is_refused)
+            .await
+            .expect("the initiator did not recheck the LUN's identity");
         let answer = tokio::time::timeout(PATIENCE / 4, lun.run(&TestUnitReady)).await;
-        let error = answer.expect("it does not wait for ever").unwrap_err();
+        let error = answer.expect("the command hung instead of timing out").unwrap_err();
         assert!(error.to_string().contains("identify the LUN"), "{error}");
         busy.store(false, Ordering::SeqCst);
         read.await.unwrap();
@@ -391,9 +393,9 @@ fn requests_time_out_during_network_outage() {
         event(&mut events, |event| matches!(event, Event::PathLost { .. })).await;
         let error = tokio::time::timeout(PATIENCE, under_way).await.unwrap().unwrap_err();
         assert!(matches!(error.cause, Cause::Lost(_)), "{error}");
-        assert_eq!(error.outcome, Outcome::Unknown, "it was sent: {error}");
+        assert_eq!(error.outcome, Outcome::Unknown, "wrong outcome for a sent write: {error}");
         let error = lun.submit(write(0, vec![2; 512])).await.unwrap_err();
-        assert_eq!(error.outcome, Outcome::NotDone, "it was not: {error}");
+        assert_eq!(error.outcome, Outcome::NotDone, "wrong outcome for an unsent write: {error}");
         relay.set(Valve::Open);
         event(&mut events, |event| matches!(event, Event::PathUp { .. })).await;
         lun.submit(write(0, vec![3; 512])).await.unwrap();
@@ -424,7 +426,7 @@ fn dropping_request_future_sends_abort_task() {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            tokio::time::timeout(PATIENCE, seen).await.expect("it is sent");
+            tokio::time::timeout(PATIENCE, seen).await.expect("the expected PDU was not sent");
         };
         until(|header| matches!(header, InitiatorHeader::ScsiCommand(command) if command.cdb[0] == 0x8a))
             .await;

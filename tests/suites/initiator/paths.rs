@@ -110,7 +110,7 @@ async fn tells_once(paths: &Multipath) {
 }
 
 #[test]
-fn flush_on_newly_connected_path_reports_earlier_power_loss() {
+fn flush_after_failover_reports_writes_lost_in_power_cut() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
         let paths = setup.open_and_write_over_the_first(Duration::from_secs(1)).await;
@@ -139,7 +139,7 @@ fn flush_succeeds_after_second_path_connects_late() {
 }
 
 #[test]
-fn flush_waits_for_failed_path_with_unflushed_writes() {
+fn flush_waits_until_path_with_unflushed_writes_reconnects() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
         let paths = setup.open_and_write_over_the_first(PATIENCE).await;
@@ -256,8 +256,10 @@ fn inflight_write_is_retried_on_other_path_after_lun_removal() {
     }
 }
 
+/// A write times out while the first path is down, and the LUN is then removed from that path's target. Later
+/// writes must use the second path.
 #[test]
-fn writes_resume_on_other_path_after_timeout_and_lun_removal() {
+fn timed_out_write_does_not_block_failover_after_lun_removal() {
     let folder = Folder::new();
     let target = two_targets(&folder);
     let relay = ValveRelay::to(target.portal());
@@ -273,7 +275,7 @@ fn writes_resume_on_other_path_after_timeout_and_lun_removal() {
         ctl(&["lun", "remove", LUNS[0]]);
         relay.set(Valve::Open);
         let written = async { while paths.submit(write(0, vec![2; 512])).await.is_err() {} };
-        tokio::time::timeout(PATIENCE, written).await.expect("another path takes it");
+        tokio::time::timeout(PATIENCE, written).await.expect("writes did not resume on the other path");
         paths.close().await;
     });
     target.stop();

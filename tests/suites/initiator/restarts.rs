@@ -22,7 +22,8 @@ use super::lun::write;
 
 const IQN: &str = "iqn.2026-11.org.example:restarts";
 const FORMATS: [&str; 3] = ["disk.raw", "disk.vhd", "disk.vhdx"];
-/// A delay long enough for the target's cache record to expire.
+/// A delay long enough for the image's cache record to expire. This extended attribute lets a restarted
+/// target prove that unflushed writes survived.
 const RECORD_EXPIRY: Duration = Duration::from_millis(450);
 
 pub(super) async fn open(folder: &Folder, url: &str) -> Lun {
@@ -226,7 +227,7 @@ async fn flush_fails_after_restart_with_damaged_sidecar() {
         let file = fs::OpenOptions::new().write(true).open(sidecar(image)).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&file, &[0; 32], 0).unwrap();
     };
-    // A truncated VHD journal still looks valid, but the loss must be reported nevertheless.
+    // A truncated VHD sidecar still looks like a valid journal, but the flush must report lost writes anyway.
     let truncate = |image: &str| {
         std::thread::sleep(RECORD_EXPIRY);
         fs::OpenOptions::new().write(true).open(sidecar(image)).unwrap().set_len(128).unwrap();
@@ -270,7 +271,7 @@ async fn unflushed_writes_survive_restart_after_grow_or_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cache_loss_before_target_restart_is_reported_afterwards() {
+async fn flush_reports_writes_lost_before_target_restart() {
     let Some(mut lab) = Lab::new("disk.vhdx") else { return };
     lab.ctl(&["lun", "snapshot", "0"]);
     let lun = lab.written().await;
@@ -284,8 +285,9 @@ async fn cache_loss_before_target_restart_is_reported_afterwards() {
     }
 }
 
+/// Restarting the target in a new mount namespace must not count as a remount.
 #[tokio::test(flavor = "multi_thread")]
-async fn flush_fails_after_remount_but_not_in_new_mount_namespace() {
+async fn flush_fails_after_image_file_system_is_remounted() {
     for mkfs in ["mkfs.ext4", "mkfs.xfs", "mkfs.btrfs"] {
         if !foreign::available(&[mkfs, "unshare"]) {
             continue;
@@ -310,8 +312,9 @@ async fn flush_fails_after_remount_but_not_in_new_mount_namespace() {
     }
 }
 
+/// ramfs stands for any file system that the target does not know.
 #[tokio::test(flavor = "multi_thread")]
-async fn flush_fails_after_restart_on_unknown_file_system() {
+async fn flush_fails_after_restart_if_image_is_on_ramfs() {
     let folder = Folder::new();
     let Some(mount) = Mount::new(folder.file("mount"), &["-t", "ramfs", "ramfs"]) else { return };
     let mut lab = Lab::anywhere(&mount.name("disk.raw"));
@@ -325,8 +328,8 @@ async fn flush_fails_after_restart_on_unknown_file_system() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flush_fails_after_writeback_error_and_restart() {
-    // Evicting an inode drops its writeback error and its write hint. Imitate that by clearing the hint,
-    // because dropping the host's caches would disturb other tests.
+    // Simulate eviction of the image's inode by clearing its write hint (`F_SET_RW_HINT`). A real eviction
+    // drops both the hint and the writeback error, but dropping the host's caches would disturb other tests.
     const FORGET_HINT: &str = "import fcntl, sys; fcntl.fcntl(open(sys.argv[1]), 1036, bytes(8))";
     #[derive(Clone, Copy, Debug, PartialEq)]
     enum Told {

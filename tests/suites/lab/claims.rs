@@ -58,7 +58,7 @@ fn synced_files_survive_host_failure() {
         }
     }
     let there = count(&lab, last, &disk, target);
-    assert!(there >= promised, "{there} of {promised} acknowledged records");
+    assert!(there >= promised, "found only {there} of {promised} acknowledged records");
 }
 
 /// Follows the standby procedure in docs/howto.md.
@@ -82,7 +82,7 @@ fn guest_survives_target_restart_and_moves_to_standby() {
     owner.kill();
     let (promised, mut standby) = (acknowledged(&owner), standby.ready());
     let there: u32 = standby.run("append /records count").trim().parse().unwrap();
-    assert!(there >= promised, "{there} of {promised} acknowledged records");
+    assert!(there >= promised, "found only {there} of {promised} acknowledged records");
 }
 
 #[test]
@@ -113,5 +113,5 @@ fn live_migration_causes_no_io_errors() {
     let promised = acknowledged(&second);
     drop((first, second));
     let there = count(&lab, 3, &disk, target);
-    assert!(there >= promised, "{there} of {promised} acknowledged records");
+    assert!(there >= promised, "found only {there} of {promised} acknowledged records");
 }

@@ -44,7 +44,10 @@ fn pacemaker_fences_and_fails_over() {
     let keys = second.run("sg_persist --in --read-keys $(disk 0)");
     assert!(keys.contains("1 registered reservation key"), "the dead node is still registered: {keys}");
     let there: u64 = second.run("records count /mnt/lab").trim().parse().unwrap();
-    assert!(there >= acknowledged && acknowledged > 0, "{there} of {acknowledged} acknowledged records");
+    assert!(
+        there >= acknowledged && acknowledged > 0,
+        "found {there} of {acknowledged} acknowledged records"
+    );
     second.run_within("pkill -KILL pacemakerd; umount /mnt/lab; fsck.ext4 -f -n $(disk 0)", PATIENCE);
     target.stop();
 }
@@ -84,7 +87,10 @@ fn gfs2_survives_node_failure() {
     // This read needs a lock that the dead node holds, so it waits until the node is fenced and its journal
     // is replayed.
     let there = second.run_within("records count /mnt/lab/node1", PATIENCE * 3);
-    assert!(there.trim().parse::<u64>().unwrap() >= acknowledged, "{there} of {acknowledged}");
+    assert!(
+        there.trim().parse::<u64>().unwrap() >= acknowledged,
+        "found only {there} of {acknowledged} acknowledged records"
+    );
     let keys = second.run("sg_persist --in --read-keys $(disk 0)");
     assert!(keys.contains("1 registered reservation key"), "the dead node is still registered: {keys}");
     progress(&mut second, 100);

@@ -81,7 +81,10 @@ fn pacemaker_fails_over_without_stonith() {
 
     second.run_within(&wait("mountpoint /mnt/lab"), PATIENCE * 3);
     let there: u64 = second.run("records count /mnt/lab").trim().parse().unwrap();
-    assert!(there >= acknowledged && acknowledged > 0, "{there} of {acknowledged} acknowledged records");
+    assert!(
+        there >= acknowledged && acknowledged > 0,
+        "found {there} of {acknowledged} acknowledged records"
+    );
     second.run(&format!("lunkeep-initiator claim {url} --status | grep 'node 2,'"));
     second.run("crm_resource -r storage --meta -p target-role -v Stopped");
     second.run_within(&wait("! test -L /dev/lunkeep/disk"), PATIENCE * 3);

@@ -1,4 +1,4 @@
-//! A claim follows the ALUA states of LIO between two target portal groups.
+//! A claimed LUN must switch to the active portal group when LIO changes the ALUA states of its two groups.
 
 use lunkeep_tests::foreign;
 use lunkeep_tests::lab::Lab;

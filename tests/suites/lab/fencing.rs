@@ -54,7 +54,7 @@ TXT
     other.run(&mark);
     let (good, _) = writes(&mut owner);
     wait_for_writes(&mut owner, 1, good + 200);
-    assert_ne!(other.attempt(&same).code, 0, "the owner does not write where it should");
+    assert_ne!(other.attempt(&same).code, 0, "the unfenced owner did not overwrite the test area");
 
     other.run("fence node1 off; refused 2 fence node1 status; fence node2 status");
     other.run(&mark);
@@ -62,7 +62,7 @@ TXT
     wait_for_writes(&mut owner, 2, failed + 500);
     let (good, failed) = writes(&mut owner);
     wait_for_writes(&mut owner, 2, failed + 500);
-    assert_eq!(writes(&mut owner).0, good, "a write of the fenced node was answered as good");
+    assert_eq!(writes(&mut owner).0, good, "a write from the fenced node succeeded");
     other.run(&same);
     other.run("fence node1 monitor");
 

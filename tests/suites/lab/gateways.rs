@@ -57,7 +57,8 @@ os.close(handle)
 open("/run/probed", "w")
 ' >>/run/pauses 2>&1 &"#;
 
-/// Waits until the guest has written more records, and returns the highest write latency since the last call.
+/// Waits until the guest's workload has made progress, and returns the highest write latency since the last
+/// call.
 fn longest_pause(guest: &mut Guest) -> String {
     progress(guest, 40);
     guest.run("{ echo 0; cat /run/pauses; } | sort -n | tail -n 1; : >/run/pauses").trim().to_owned()
@@ -196,7 +197,7 @@ fn multipath_io_resumes_without_errors_after_ceph_outages() {
 }
 
 #[test]
-fn kernel_alua_handler_follows_owner() {
+fn multipath_with_alua_handler_survives_gateway_failover() {
     if !full() {
         return skip("", "only with --full: the guest's processor is emulated");
     }

@@ -5,7 +5,7 @@ use lunkeep_tests::lab::{Guest, Lab};
 use lunkeep_tests::process::PATIENCE;
 use lunkeep_tests::report::full;
 
-/// Waits until `more` further records have been acknowledged.
+/// Waits until the guest's workload has written and synced `more` additional test records.
 pub(crate) fn progress(guest: &mut Guest, more: u32) {
     guest.run_within(
         &format!(
@@ -59,8 +59,10 @@ fn target_restart_loses_no_data() {
     lab.target(["image", "check", &image]);
 }
 
+/// The target restarts with another image at the same LUN. The guest's existing block device must keep
+/// failing writes, even after a rescan.
 #[test]
-fn old_block_device_cannot_write_to_swapped_disk_after_rescan() {
+fn linux_cannot_write_to_swapped_disk_until_new_login() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let serve = |name| {
         let disk = format!("{},size=8M", lab.folder.name(name));

@@ -52,7 +52,7 @@ fn root_disk_takeover_fences_old_host() {
         assert!(next.run("dmesg").contains("EXT4-fs (vda): recovery complete"), "{}", next.run("dmesg"));
         let count = "append /records count";
         there = next.run(count).trim().parse().unwrap();
-        assert!(there >= acknowledged, "{there} of {acknowledged} acknowledged records");
+        assert!(there >= acknowledged, "found only {there} of {acknowledged} acknowledged records");
         owner.thaw();
         owner.wait_for_console(" failed: ");
         // The old host's cached writes must not have reached the disk.

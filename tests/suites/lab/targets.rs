@@ -39,7 +39,7 @@ fn discovery_and_io_work_against_lio() {
     lab.initiator(["info", "--header-digest", "crc32c", "--data-digest", "crc32c", &url]);
     lab.initiator(["write", "--data-digest", "crc32c", "--input", from.to_str().unwrap(), &url]);
     lab.initiator(["read", "--length", "8M", "--output", &to, &url]);
-    assert!(std::fs::read(&to).unwrap() == content, "LIO gives back something else");
+    assert!(std::fs::read(&to).unwrap() == content, "the data read from LIO differs from the data written");
     // Verify LIO's backing file too.
     let sum = run(Command::new("md5sum").arg(&from), PATIENCE).expect_success();
     let there = guest.run("head -c 8M /run/disk.img | md5sum");
@@ -72,14 +72,14 @@ fn lio_matches_interop_table() {
 }
 
 #[test]
-fn lio_standby_replaces_only_dead_owner() {
+fn standby_takes_over_lio_lun_only_after_owner_fails() {
     if !full_only() {
         return;
     }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
-    // Use 4096-byte blocks. LIO hides the capacity of a claimed LUN from a standby node, and the standby must
-    // not assume 512-byte blocks.
+    // Use 4096-byte blocks, to check that a standby node does not assume 512. The standby cannot query the
+    // block size, because LIO hides the capacity of a LUN that another node has claimed.
     guest.run(r#"sed '\|disk/enable|a echo 4096 >core/fileio_0/disk/attrib/block_size' "$(command -v lio)" >/run/lio && bash /run/lio"#);
     let url = format!("iscsi://{URL}");
     assert!(lab.initiator(["info", &url]).contains("4096"));

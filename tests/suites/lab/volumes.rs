@@ -39,7 +39,11 @@ fn trim_and_discard_shrink_image() {
             "rm /mnt/{lun}/large; sync -f /mnt/{lun}; fstrim -v /mnt/{lun}
             for flush in $(seq 20); do sg_sync $(disk {lun}); done"
         ));
-        assert!(allocated(image) < 48 << 20, "after fstrim it takes {}: {said}", allocated(image));
+        assert!(
+            allocated(image) < 48 << 20,
+            "the image still uses {} bytes after fstrim: {said}",
+            allocated(image)
+        );
         guest.run(&format!(
             "umount /mnt/{lun}
             fsck.ext4 -f -n $(disk {lun})
@@ -48,7 +52,11 @@ fn trim_and_discard_shrink_image() {
             cmp -n 33554432 $(disk {lun}) /dev/zero
             for flush in $(seq 20); do sg_sync $(disk {lun}); done"
         ));
-        assert!(allocated(image) < 24 << 20, "after blkdiscard it takes {}", allocated(image));
+        assert!(
+            allocated(image) < 24 << 20,
+            "the image still uses {} bytes after blkdiscard",
+            allocated(image)
+        );
     }
     guest.run("logout; quiet_kernel");
     target.stop();

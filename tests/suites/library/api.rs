@@ -178,7 +178,7 @@ async fn parking_claim_keeps_reservation_and_releasing_removes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn last_mib_layout_reduces_claim_size_by_one_mib() {
+async fn claim_metadata_in_last_mib_reduces_usable_size() {
     let lab = Lab::new();
     let claim = lab.node(1).layout(DiskLayout::LastMib).acquire().await.unwrap();
     assert_eq!(claim.size(), SIZE - (1 << 20));
@@ -214,7 +214,7 @@ async fn holder_of_shared_claim_can_be_fenced_by_another_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn timed_out_claim_stays_lost() {
+async fn claim_does_not_resume_after_path_timeout() {
     let lab = Lab::new();
     let (relay, url) = relay(&lab);
     let options = lab.node_at(1, &url).heartbeat(true).path_timeout(Duration::from_secs(2));
@@ -224,8 +224,8 @@ async fn timed_out_claim_stays_lost() {
     let error = lost(&claim).await;
     assert!(error.kind() == ErrorKind::ClaimLost && error.to_string().contains("confirmed"), "{error}");
 
-    // Reconnect while the target still has the reservation. If the lost claim resumed, its heartbeats would
-    // keep the standby from taking over.
+    // Restore the network while the target still has the old reservation. The lost claim must not resume, or
+    // its heartbeats would keep the standby node from taking over.
     relay.heal();
     assert_eq!(kind(claim.write(0, block(1)).await), ErrorKind::ClaimLost);
     let standby = lab.node(2).standby().await.unwrap();
@@ -234,7 +234,7 @@ async fn timed_out_claim_stays_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn path_slot_is_reusable_after_claim_fails_or_ends() {
+async fn isid_is_reusable_after_claim_fails_or_ends() {
     let lab = Lab::new();
     let (one, two) = (lab.node(1).slot(0), lab.node(2).slot(0));
     let first = one.acquire().await.unwrap();

@@ -35,7 +35,7 @@ async fn draining_target_is_reported_as_unreachable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn standby_waits_for_target() {
+async fn standby_node_can_wait_until_target_is_reachable() {
     let lab = Lab::new();
     let relay = CutRelay::to(lab.target.portal());
     relay.cut();

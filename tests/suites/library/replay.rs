@@ -76,7 +76,8 @@ fn punch(image: &str) {
     fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 1 << 20).unwrap();
 }
 
-/// Removes the image's cache record, so that the target cannot determine what happened to the image.
+/// Removes the extended attribute (the cache record) with which a restarted target detects changes to the
+/// image.
 fn remove_record(image: &str) {
     // Ignore errors, because the file system may not support extended attributes.
     _ = removexattr(image, CACHE_RECORD);
@@ -87,7 +88,8 @@ fn lose_unnoticed(image: &str) {
     punch(image);
     let mut record = [0; 42];
     if getxattr(image, CACHE_RECORD, &mut record[..]).is_ok() {
-        // Move the cache record's expiry time far into the future.
+        // Move the cache record's expiry far into the future, because the target detects only changes made
+        // after the expiry.
         record[34..].copy_from_slice(&(1_u64 << 50).to_be_bytes());
         setxattr(image, CACHE_RECORD, &record, XattrFlags::REPLACE).unwrap();
     }
@@ -151,10 +153,10 @@ async fn assert_ends(claim: &Claim) {
     tokio::time::timeout(PATIENCE, lost).await.unwrap().unwrap();
 }
 
-/// The test deletes the target's cache record, so only the initiator can detect that the image was
-/// overwritten.
+/// The test removes the extended attribute with which the target would detect the overwritten image, so the
+/// initiator must detect the loss itself.
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_flushed_data_ends_exclusive_claim() {
+async fn exclusive_claim_ends_if_flushed_data_is_lost() {
     for replay_buffer in [0, 1 << 20] {
         let mut host = Host::new();
         let claim = host.node(1).replay_buffer(replay_buffer).acquire().await.unwrap();
@@ -166,13 +168,13 @@ async fn missing_flushed_data_ends_exclusive_claim() {
             remove_record(image);
         });
         assert_ends(&claim).await;
-        assert_eq!(host.stored(4096), 0, "nothing is replayed");
+        assert_eq!(host.stored(4096), 0, "a write was replayed onto the overwritten image");
         host.node(2).acquire().await.unwrap();
     }
 }
 
-/// The holder of a shared claim cannot verify the disk's data, so only the target can detect that the image
-/// was overwritten.
+/// With a shared claim, the initiator cannot verify the disk's data, so it relies on the target to detect the
+/// overwrite.
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_claim_ends_if_image_is_overwritten_while_target_is_down() {
     for (is_killed, is_overwritten) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -186,8 +188,8 @@ async fn shared_claim_ends_if_image_is_overwritten_while_target_is_down() {
         claim.flush().await.unwrap();
         if is_killed {
             host.target.take().unwrap().kill();
-            // Wait until the restarted target can no longer mistake the overwrite for a last write by the
-            // killed target.
+            // Wait before overwriting the image. The next target would attribute an earlier change to a
+            // delayed write of the killed process.
             tokio::time::sleep(Duration::from_millis(2050)).await;
         } else {
             host.target.take().unwrap().stop();
@@ -196,7 +198,7 @@ async fn shared_claim_ends_if_image_is_overwritten_while_target_is_down() {
             overwrite(&image);
         }
         PROGRAMS.target(["serve", "--check", "--disk", &image]).expect_success();
-        // A start that fails after opening the image must not keep the next start from detecting the
+        // Make one `serve` fail after it has opened the image. The next `serve` must still detect the
         // overwrite.
         let failed = PROGRAMS.target([
             "serve",
@@ -305,8 +307,8 @@ async fn idle_nbd_export_exits_when_target_loses_writes() {
         assert!(program.log().contains("lost unflushed writes"), "{program}");
         if words[0] == "claim" {
             assert!(program.output().contains("\"writes_lost\""), "{program}");
-            // Another node can acquire the LUN, because `claim` left it reserved but without an owner
-            // (parked).
+            // Check that another node can acquire the LUN. On exit, `claim` parks the LUN: it stays reserved,
+            // but has no owner.
             host.node(2).acquire().await.unwrap();
         }
     }
@@ -316,7 +318,8 @@ async fn idle_nbd_export_exits_when_target_loses_writes() {
 async fn writes_are_replayed_after_lun_reopen() {
     let host = Host::new();
     let claim = host.node(1).acquire().await.unwrap();
-    // Avoid the first block, because the target's health monitor would notice that its data is lost.
+    // Write beyond the first block, because the target's health monitor would notice if `punch` changed that
+    // block.
     write(&claim, 4096, 1).await;
     punch(&host.folder.name("disk.raw"));
     PROGRAMS.ctl(host.target.as_ref().unwrap(), &["lun", "reopen", "0", "--force"]);
@@ -324,8 +327,10 @@ async fn writes_are_replayed_after_lun_reopen() {
     assert_eq!(host.stored(4096), 1);
 }
 
+/// Three nodes share the LUN. The second reads an unflushed write of the first, which the target then loses.
+/// The third has done no I/O, so its flush succeeds.
 #[tokio::test(flavor = "multi_thread")]
-async fn flush_fails_on_node_that_read_another_nodes_lost_write() {
+async fn flush_fails_after_reading_data_that_target_then_loses() {
     let mut host = Host::new();
     let mut sharers = Vec::new();
     for node in 1..4 {

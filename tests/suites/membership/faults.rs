@@ -5,14 +5,14 @@ use lunkeep_tests::simulation::MS;
 
 use super::{Event, World};
 
-/// All faults except lost state.
+/// The `Plan::faults` range for all faults except the loss of a node's state file.
 pub(crate) const ALL_FAULTS: (u64, u64) = (0, 16);
 /// Only the fault in which a node restarts immediately, and is partitioned from a random set of peers.
 pub(crate) const RESTARTS: (u64, u64) = (0, 0);
-/// All faults, including frequent loss of a node's stored state.
+/// The `Plan::faults` range for all faults, including frequent loss of a node's state file.
 pub(crate) const REINSTALLS: (u64, u64) = (0, 22);
-/// Only the fault in which a node loses its state while the coordinators' records are out of date, and
-/// restarts in a partitioned cluster.
+/// Selects a single fault: a node loses its state file while the member lists on the coordinator LUNs are out
+/// of date, and restarts in a partitioned cluster.
 pub(crate) const TIES: (u64, u64) = (22, 22);
 
 impl World {
@@ -34,8 +34,8 @@ impl World {
         self.stop(node);
         let current = *self.members.durable(node);
         let backup = current.and_then(|current| self.backups.insert(node, current));
-        // A node cannot detect that its state file was restored from a backup, which would make tie-breaking
-        // unsafe. So restore only in clusters without coordinators.
+        // Restore an old state file only in clusters without coordinator LUNs. The node cannot detect the
+        // restore, so tie-breaking on those LUNs would be unsafe.
         let restores = self.plan.coordinators == 0 && self.sim.random.one_in(2);
         *self.members.durable(node) = match self.plan.sabotage.skips_recovery {
             true => Some(Durable { incarnation: 0, rounds: 1 }),
@@ -91,7 +91,8 @@ impl World {
                 }
             }
             17..=21 => self.reinstall(a),
-            // Force a new membership view while the coordinators are unreachable, and then reinstall a node.
+            // Restart node `b` to change the membership while the coordinator LUNs are unreachable. Then
+            // reinstall node `a`.
             22 => {
                 for node in 0..count {
                     let until = self.sim.now + 3_000 * MS + self.sim.random.below(5_000 * MS);
@@ -126,10 +127,10 @@ impl World {
         self.begin_calm(side);
     }
 
-    /// Starts the next phase after convergence, and returns false if there is none.
+    /// Starts the next test phase after the nodes have converged. Returns false if no phase is left.
     ///
-    /// If all nodes have converged, half of the voters die at once, whether or not the coordinators are up to
-    /// date. They return once the other half has formed a view.
+    /// If the whole cluster has converged, half of the voters are killed at once, even if the coordinator
+    /// LUNs are out of date. The killed nodes restart once the survivors have agreed on a membership view.
     pub(super) fn next_phase(&mut self) -> bool {
         let count = self.nodes.len();
         let voters = count - usize::from(self.plan.nonvoters);

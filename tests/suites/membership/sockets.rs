@@ -113,8 +113,8 @@ async fn tie_break_works_on_coordinator_without_fua() {
     survivor_wins(|portal| Liar::without_fua(portal).0.portal()).await;
 }
 
-/// Starts a relay that discards the first write of each coordinator record, like a disk that restarts and
-/// loses its cache.
+/// Starts a relay that discards the first attempt to write each tie-break record to the coordinator LUN, like
+/// a disk that restarts and loses its cache.
 fn losing_first_write(portal: SocketAddr) -> SocketAddr {
     let mut lost = Vec::new();
     let requests = move |pdu: &mut Lie| {
@@ -147,8 +147,8 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     let one = start(1, &addresses, memories.path(), vec![coordinator(1)]);
     let two = start(2, &addresses, memories.path(), vec![coordinator(2)]);
     wait(&two, |snapshot| has(snapshot, &[1, 2])).await;
-    // Stop node 1. Node 2 must win the tie-break, even if the record on the coordinator LUN still lists only
-    // node 1, which started first.
+    // Stop node 1. Node 2 must win the tie-break even if the member list on the coordinator LUN is out of
+    // date, and has only node 1 because that node started first.
     drop(one);
     wait(&two, |snapshot| has(snapshot, &[2])).await;
     assert_eq!(two.view().unwrap().grounds, Grounds::Coordinators { won: 1, of: 1 });
@@ -160,16 +160,17 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     target.stop();
 }
 
+/// The node can win again once the tie-break record on the coordinator LUN has been erased.
 #[tokio::test(flavor = "multi_thread")]
-async fn reinstalled_node_wins_tie_break_only_if_coordinator_lun_is_zeroed() {
+async fn node_that_lost_its_state_file_cannot_win_tie_break() {
     let folder = Folder::new();
     let disk = folder.file("coordinator.raw");
     let record = Record { cluster: NonZeroU16::MIN, epoch: 1 << 20, nodes: [id(1), id(2)].into() };
     std::fs::write(&disk, record.encode(1 << 20)).unwrap();
     let target = Target::serve(PROGRAMS, ["--disk", disk.to_str().unwrap()]);
     let one = start(1, &addresses(2), folder.path(), vec![coordinator(&target, target.portal(), 1)]);
-    // Wait long enough for a tie-break. The record on the coordinator LUN lists this node, so the node would
-    // win if it had not lost its state file.
+    // Wait long enough for a tie-break, which the node must not win: the coordinator LUN lists it as a
+    // member, but it has lost its state file.
     tokio::time::sleep(Timing::DEFAULT.limit() * 4).await;
     assert_eq!(one.view(), None);
     std::fs::File::options().write(true).open(&disk).unwrap().write_all(&[0; 512]).unwrap();

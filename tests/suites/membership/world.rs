@@ -22,13 +22,14 @@ const CLUSTER: NonZeroU16 = NonZeroU16::MIN;
 /// Safeguards that the negative control tests disable.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sabotage {
-    /// A restarting node loses its stored round counter but keeps its incarnation.
+    /// A restarting node forgets which epochs it has used (`Durable::rounds`), but keeps its incarnation
+    /// number.
     pub(super) forgets_rounds: bool,
     /// Coordinators skip the comparison in COMPARE AND WRITE.
     pub(super) blind_writes: bool,
     /// A paused node's clock stops.
     pub(super) clock_stops: bool,
-    /// A coordinator LUN loses its record when it restarts.
+    /// A coordinator LUN loses its stored tie-break record when it restarts.
     pub(super) forgets_records: bool,
     /// A reinstalled node votes without first learning from its peers which epochs have been used.
     pub(super) skips_recovery: bool,
@@ -42,9 +43,9 @@ pub(super) struct Plan {
     pub(super) nonvoters: u16,
     pub(super) coordinators: u8,
     pub(super) timing: Timing,
-    /// The faults to inject, as an inclusive range of the numbers that `fault` matches on.
+    /// The faults to inject, as an inclusive range of fault numbers. `World::fault` defines the numbers.
     pub(super) faults: (u64, u64),
-    /// When the faults end.
+    /// The simulated time at which fault injection stops.
     pub(super) until: u64,
     pub(super) sabotage: Sabotage,
 }
@@ -73,7 +74,7 @@ enum Event {
     Fault,
     /// Ends the faults.
     Settle,
-    /// The deadline for convergence in the calm period that began at `since`.
+    /// The deadline for convergence in the fault-free period that began at `since`.
     Deadline {
         since: u64,
     },
@@ -90,7 +91,7 @@ struct Node {
     race: Option<(u64, Race)>,
     held: Option<u64>,
     states_published: u32,
-    /// The last state received from each peer.
+    /// The latest published state that this node has received from each peer.
     peer_states: BTreeMap<NodeId, Bytes>,
 }
 
@@ -155,7 +156,7 @@ impl World {
     }
 
     /// Starts a fault-free period in which the nodes in `side` are connected. The convergence deadline leaves
-    /// time for links to come up, and for pending ballots and coordinator races to fail.
+    /// time for links to come up, and for votes and tie-breaks that are still in progress to fail.
     fn begin_calm(&mut self, side: BTreeSet<usize>) {
         self.side = Some(side);
         self.settled = self.sim.now;
@@ -223,7 +224,7 @@ impl World {
         self.nodes[node].held = None;
     }
 
-    /// Publishes a new state of random length.
+    /// Makes `node` publish a new state payload of random length to its peers.
     fn publish_state(&mut self, node: usize) {
         let now = self.sim.clock(node);
         let of = &mut self.nodes[node];
@@ -254,7 +255,7 @@ impl World {
         self.members.machine(node)?.view(self.sim.clock(node))
     }
 
-    /// Checks that all nodes that hold a view hold the same one.
+    /// Checks for split brain: all nodes that have a membership view must agree on its epoch and members.
     fn check_single_view(&mut self, node: usize) {
         let held = self.view(node).map(|view| view.epoch);
         if std::mem::replace(&mut self.nodes[node].held, held) == held {
@@ -343,12 +344,13 @@ impl World {
             Ask::Swap { .. } => Reply::Miscompare,
             _ => Reply::Block(block.clone()),
         };
-        // `race` identifies the node's attempt to win the coordinators. A node that has restarted uses a
-        // different number, and so ignores this reply.
+        // `race` identifies the node's tie-break attempt. A node that has restarted uses a different number,
+        // and so ignores this reply.
         self.sim.reach(node, 50..550, Event::Replied { node, race, reply });
     }
 
-    /// Whether the connected nodes hold one view and have each other's latest states.
+    /// Whether the connected nodes share one membership view, and have received each other's latest published
+    /// state.
     fn has_recovered(&mut self) -> bool {
         let Some(side) = &self.side else { return false };
         let mut held = side.iter().map(|&node| self.nodes[node].held);

@@ -28,7 +28,7 @@ fn flush_fails_after_qemu_is_killed_with_unflushed_writes() {
 }
 
 #[test]
-fn qemu_killed_while_idle_is_restarted_only_once() {
+fn idle_qemu_is_restarted_after_first_kill_but_not_second() {
     if !has_qemu() {
         return;
     }
@@ -133,7 +133,7 @@ fn read_after_late_write(folder: &Folder) -> Result<u8, Sense> {
 }
 
 #[test]
-fn stopped_qemu_stalls_only_its_lun() {
+fn suspended_qemu_stalls_only_its_lun() {
     if !has_qemu() {
         return;
     }
@@ -394,7 +394,7 @@ fn truncation_of_any_extent_fails_reads() {
 }
 
 #[test]
-fn changed_link_to_a_backing_file_is_not_followed() {
+fn retargeted_backing_file_symlink_is_not_followed() {
     if !has_qemu() {
         return;
     }

@@ -131,7 +131,7 @@ fn writes_and_flushes_keep_failing_after_failed_flush() {
 }
 
 #[test]
-fn fence_waits_until_nbd_server_closes_broken_connection() {
+fn preempt_waits_for_nbd_disconnect_after_protocol_error() {
     let folder = Folder::new();
     let (mut server, mut lab) = start(&folder);
     let mut other = login(&lab.target, 2);

@@ -15,7 +15,7 @@ fn assert_refused(disk: &str, reason: &str) {
 }
 
 #[test]
-fn external_backing_file_is_refused_without_parent_dir() {
+fn backing_file_in_other_directory_requires_parent_dir_flag() {
     if !has_qemu() {
         return;
     }
@@ -108,7 +108,7 @@ fn truncated_images_are_refused() {
 }
 
 #[test]
-fn advice_for_unwritable_images_works() {
+fn suggested_commands_for_unwritable_images_work() {
     if !has_qemu() {
         return;
     }
@@ -145,8 +145,8 @@ fn image_with_overlays_is_refused_for_writing() {
     let base = create(&folder, "base.qcow2", "8M");
     qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b base.qcow2 base.1700000000").expect_success();
     assert_refused(&base, "base.1700000000 is based on it");
-    // Once the overlay has been served as raw, an initiator could have written its qcow2 header. The header
-    // is then ignored, so the base can be served writable.
+    // Serve the overlay as raw. The target then stops trusting its qcow2 header, which an initiator could
+    // have written, and so allows the base to be served writable.
     Lab::serve(&[format!("{},format=raw", folder.name("base.1700000000"))]).stop();
     Lab::serve(&[base]).stop();
 
@@ -298,8 +298,9 @@ fn changed_backing_file_is_refused() {
     for disk in [&image, &format!("{image},ro"), &folder.name(&format!("copy.vhdx,from={image}"))] {
         assert_refused(disk, &format!("`lunkeep-target image forget --backing {image}`"));
     }
-    // The change must be detected from either the extended attribute or `backing.json`. A renamed image has
-    // only the attribute, and a compressed image only `backing.json`.
+    // The target records the backing file in both an extended attribute and `backing.json`, and either must
+    // suffice to detect the change. A renamed image has only the attribute, and a compressed image only
+    // `backing.json`.
     fs::rename(&image, folder.file("renamed.qcow2")).unwrap();
     assert_refused(&folder.name("renamed.qcow2"), "backing file");
     qemu(&folder, "gzip -k renamed.qcow2").expect_success();
@@ -316,8 +317,8 @@ fn changed_backing_file_is_refused() {
     qemu(&folder, "qemu-img commit a.qcow2").expect_success();
     write();
 
-    // Take an external snapshot. A changed base must still be refused: the new top overlay is empty, but the
-    // layer below it depends on the base.
+    // Take an external snapshot, and then change `base.raw`. The new overlay is empty, but must be refused
+    // because `snapshot.qcow2` below it depends on the old base.
     fs::rename(&image, folder.file("snapshot.qcow2")).unwrap();
     qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b snapshot.qcow2 a.qcow2").expect_success();
     base(3, 0);

@@ -28,8 +28,8 @@ fn run_plan(name: &str, plan: Plan) {
             Err(error) => panic!("run {number} of {plan:?} with seed {seed}: {error}"),
         }
     }
-    assert!(plan.losses == 0 || faults > 0, "nothing was lost: the test shows nothing");
-    assert!(plan.cuts == 0 || cuts > 0, "nothing was cut: the test shows nothing");
+    assert!(plan.losses == 0 || faults > 0, "the simulation lost no PDUs");
+    assert!(plan.cuts == 0 || cuts > 0, "the simulation dropped no connections");
 }
 
 #[test]
@@ -42,35 +42,35 @@ fn fault_free_commands_complete_once() {
 }
 
 #[test]
-fn level_one_recovers_damaged_and_lost_pdus() {
+fn erl1_recovers_damaged_and_lost_pdus() {
     for losses in [100, 20, 8] {
         run_plan("lossy", Plan { level: 1, losses, ..PLAN });
     }
 }
 
 #[test]
-fn level_one_recovers_on_several_connections() {
+fn erl1_recovers_on_several_connections() {
     for connections in [2, 4] {
         run_plan("lossy connections", Plan { level: 1, connections, losses: 15, ..PLAN });
     }
 }
 
 #[test]
-fn level_two_reassigns_tasks_after_disconnect() {
+fn erl2_reassigns_tasks_after_disconnect() {
     for connections in [1, 2, 4] {
         run_plan("cut", Plan { connections, cuts: 40, ..PLAN });
     }
 }
 
 #[test]
-fn level_two_honours_time2wait() {
+fn erl2_honours_time2wait() {
     for connections in [1, 2] {
         run_plan("cut and wait", Plan { connections, cuts: 40, wait: 2, ..PLAN });
     }
 }
 
 #[test]
-fn level_two_recovers_losses_and_disconnects() {
+fn erl2_recovers_from_lost_pdus_and_disconnects() {
     for connections in [1, 3] {
         run_plan("lossy and cut", Plan { connections, losses: 20, cuts: 60, ..PLAN });
     }
@@ -87,7 +87,7 @@ fn negative_control_each_safeguard_is_needed() {
     ] {
         let plan = Plan { sabotage, ..plan };
         let noticed = (1..=5).any(|seed| World::new(plan, seed).run().is_err());
-        assert!(noticed, "{plan:?} is not noticed");
+        assert!(noticed, "the disabled safeguard caused no failure: {plan:?}");
     }
 }
 

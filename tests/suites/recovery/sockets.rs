@@ -247,32 +247,32 @@ fn passes(plan: Plan) -> [u64; 4] {
 }
 
 #[test]
-fn multiple_connections_work_at_every_level() {
+fn multiple_connections_work_at_every_recovery_level() {
     for level in 0..=2 {
         passes(Plan { level, connections: 4, ..PLAN });
     }
 }
 
 #[test]
-fn level_one_recovers_damaged_and_lost_pdus() {
+fn erl1_recovers_damaged_and_lost_pdus() {
     for connections in [1, 3] {
         let faults = Faults { damage: 30, loss: 40, ..NO_FAULTS };
         let [damaged, lost, ..] = passes(Plan { connections, faults, ..PLAN });
-        assert!(damaged > 0 && lost > 0, "nothing happened: the test shows nothing");
+        assert!(damaged > 0 && lost > 0, "the relay must both damage and drop PDUs");
     }
 }
 
 #[test]
-fn level_two_recovers_bad_headers_and_disconnects() {
+fn erl2_recovers_from_bad_headers_and_disconnects() {
     for connections in [1, 2, 4] {
         let faults = Faults { header: 150, cut: 150, ..NO_FAULTS };
         let [_, _, headers, cuts] = passes(Plan { level: 2, connections, faults, ..PLAN });
-        assert!(headers + cuts > 0, "nothing happened: the test shows nothing");
+        assert!(headers + cuts > 0, "the relay injected no faults");
     }
 }
 
 #[test]
-fn level_two_recovers_combined_faults() {
+fn erl2_recovers_from_combined_faults() {
     let faults = Faults { damage: 60, loss: 80, header: 300, cut: 300 };
     passes(Plan { level: 2, connections: 2, faults, ..PLAN });
 }
@@ -280,7 +280,7 @@ fn level_two_recovers_combined_faults() {
 /// At level 0 a fault may fail a command or the session, with an error. Even then, no acknowledged write is
 /// lost, no write lands twice or over a later session's data, and no read returns corrupt data.
 #[test]
-fn level_zero_fails_without_data_loss() {
+fn erl0_reports_errors_but_loses_no_data() {
     let plan = rounds(PLAN);
     let seed = seed("level 0");
     let bench = Bench::new();
@@ -297,7 +297,7 @@ fn level_zero_fails_without_data_loss() {
             let tried = once(&mut session, async || initiator.login(&address, &name).await, data).await;
             match tried {
                 Ok(()) => {
-                    assert_eq!(bench.disk.times(&tag), 1, "a completed write ran once");
+                    assert_eq!(bench.disk.times(&tag), 1, "a completed write must run exactly once");
                     round += 1;
                 }
                 Err(error) => {
@@ -313,7 +313,7 @@ fn level_zero_fails_without_data_loss() {
         }
         assert_eq!(bench.disk.repeated(), Vec::<Tag>::new());
     });
-    assert!(failures.load(Ordering::SeqCst) > 0, "nothing happened: the test shows nothing");
+    assert!(failures.load(Ordering::SeqCst) > 0, "no injected fault caused a failure");
 }
 
 /// Writes `data` and reads it back. Logs in first if there is no session.
@@ -331,11 +331,11 @@ async fn once(
     let lun = session.lun(Lun(0));
     lun.write(0, data.clone(), BLOCK).await?;
     let read = lun.read(0, BLOCKS, BLOCK).await?;
-    assert!(read == data, "a read brings other data than was written");
+    assert!(read == data, "the data read differs from the data written");
     Ok(())
 }
 
-/// Controls: without any one safeguard, the same load fails.
+/// Disabling any one recovery mechanism must make the workload fail.
 #[test]
 fn negative_control_each_safeguard_is_needed() {
     let lossy = Faults { damage: 12, loss: 12, ..NO_FAULTS };

@@ -55,7 +55,7 @@ pub(super) enum Sabotage {
     None,
     /// No SNACK reaches the target.
     Snacks,
-    /// No R2T reaches the initiator after the first of each task.
+    /// No recovery R2T, which requests a range for the second time, reaches the initiator.
     RecoveryR2ts,
     /// No TASK REASSIGN reaches the target.
     Reassigns,
@@ -99,7 +99,8 @@ pub(super) struct World {
     target: Session,
     initiator: FullFeature,
     wires: Vec<Wire>,
-    /// Dropped connections that the target has not noticed yet. The next field is the same for the initiator.
+    /// Dropped connections that the target has not noticed yet. `initiator_unaware` is the same list for the
+    /// initiator.
     target_unaware: Vec<(Cid, Instant)>,
     initiator_unaware: Vec<(Cid, Instant)>,
     /// When the initiator logs in again, and under which CID.
@@ -291,7 +292,7 @@ impl World {
 
     /// Whether the simulation can make progress without advancing the clock.
     fn can_move(&mut self) -> bool {
-        // Check every connection, because the clock must not advance while a PDU waits to be sent.
+        // Transmit on all connections first, because the clock must not advance while a PDU waits to be sent.
         while (0..self.wires.len()).any(|at| self.transmit_up(at) || self.transmit_down(at)) {}
         self.wires.iter().any(|wire| !wire.up.is_empty() || !wire.down.is_empty())
             || self.submitted < self.plan.commands && self.busy.len() < SLOTS
@@ -457,7 +458,7 @@ impl World {
             return false;
         }
         let word = |at: usize| u32::from_be_bytes(pdu.bhs[at..at + 4].try_into().unwrap());
-        // Pass the first R2T for each range, and drop repeated ones.
+        // Deliver the first R2T for each range, and drop repeated R2Ts.
         let until = word(40) + word(44);
         let seen = self.seen_r2ts.entry(word(16)).or_default();
         let again = until <= *seen;

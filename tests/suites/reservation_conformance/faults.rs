@@ -19,7 +19,7 @@ fn assert_detected(only: &[&str], red: &str, requests: Twist, responses: Twist) 
     let arguments: Vec<&str> = only.iter().flat_map(|name| ["--only", name]).collect();
     let honest = Liar::to(served.portals[0], nothing(), nothing());
     let (outcome, report) = served.judge(honest.portal(), &arguments);
-    assert_eq!(with_verdict(&report, "failed"), [""; 0], "the control");
+    assert_eq!(with_verdict(&report, "failed"), [""; 0], "cases failed without an injected bug");
     assert_eq!(outcome.code(), Some(0), "the control: {}", outcome.stderr);
     let liar = Liar::to(served.portals[0], requests, responses);
     let (outcome, report) = served.judge(liar.portal(), &arguments);
@@ -103,7 +103,7 @@ fn detects_conflict_status_instead_of_invalid_release_sense() {
 }
 
 #[test]
-fn detects_stuck_generation() {
+fn detects_prgeneration_that_never_increments() {
     let lie = parameter_data(0, |data| data.iter_mut().take(4).for_each(|byte| *byte = 0));
     assert_detected(&["generation"], "generation/register", nothing(), lie);
 }

@@ -82,7 +82,7 @@ fn destructive_and_unknown_arguments_are_rejected() {
 }
 
 #[test]
-fn reports_render_as_table() {
+fn table_command_formats_json_report() {
     let served = Served::ours();
     let (outcome, _) = served.judge(served.portals[0], &["--only", "register"]);
     served.folder.write("ours.json", &outcome.stdout);

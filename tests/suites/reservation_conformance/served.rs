@@ -67,7 +67,7 @@ impl Served {
         let folder = Folder::new();
         let portal = free_port();
         std::fs::File::create(folder.file("disk.raw")).and_then(|disk| disk.set_len(SIZE)).expect("a disk");
-        let path = |name| foreign::find(name).expect("it is available").display().to_string();
+        let path = |name| foreign::find(name).expect("a tgt program is missing").display().to_string();
         let (tgtd, admin) = (path("tgtd"), path("tgtadm"));
         let start = format!(
             "export TGT_IPC_SOCKET=\"$PWD/socket\"\nrm -f socket*\n\

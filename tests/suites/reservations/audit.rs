@@ -48,7 +48,7 @@ fn entries(folder: &tempfile::TempDir) -> Vec<(String, String, u64)> {
 }
 
 #[test]
-fn each_change_is_logged_with_generation() {
+fn each_reservation_change_is_logged_with_prgeneration() {
     let (bench, folder) = audited(Duration::from_secs(10));
     bench.disks[0].open();
     let (mut one, mut two) = (bench.login(1), bench.login(2));

@@ -1,4 +1,5 @@
-//! Reservations fence a third-party copy on every LUN that it accesses, like a write from its nexus.
+//! A third-party copy is subject to the reservations of every LUN that it accesses. It is fenced like a write
+//! from the I_T nexus that sent it.
 
 use lunkeep_common::scsi::Sense;
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
@@ -99,8 +100,9 @@ fn preempt_drains_and_stops_copy() {
     }
 }
 
+/// The EXTENDED COPY command itself is sent to the source LUN.
 #[test]
-fn preempt_and_abort_on_destination_stops_copy_sent_to_source_lun() {
+fn preempt_and_abort_on_destination_lun_stops_copy() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut two, 0, 1, 5, 2, 0).status, GOOD);
@@ -147,7 +149,7 @@ fn fence_does_not_wait_for_stalled_source_read() {
         assert_eq!(persistent_out(&mut two, 0, action, 1, 2, 1).status, GOOD, "while the read stalls");
         bench.disks[1].release_reads();
         if action == 4 {
-            assert_eq!(response(&mut one).bhs[3], CHECK_CONDITION, "the copy is over");
+            assert_eq!(response(&mut one).bhs[3], CHECK_CONDITION, "the fenced copy must fail");
         }
         // Run unrelated copies as a delay. If the preempted copy were still running, it would write
         // meanwhile.
@@ -159,7 +161,7 @@ fn fence_does_not_wait_for_stalled_source_read() {
 }
 
 #[test]
-fn token_write_obeys_destination_reservation() {
+fn write_using_token_obeys_destination_reservation() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     fill_source(&mut one);
@@ -197,7 +199,7 @@ fn copy_obeys_reservations_of_both_luns() {
         let status_and_sense = |answer: &Answer| (answer.status, answer.sense_code());
         assert_eq!(status_and_sense(&copy(&mut one, 1, 1, 0)), expected(to_it), "type {kind}");
         assert_eq!((bench.disks[0].passed(), landed(&bench)), (0, 0), "type {kind}");
-        assert_eq!(copy(&mut one, 0, 1, 0).status, CONFLICT, "asked of the unit itself");
+        assert_eq!(copy(&mut one, 0, 1, 0).status, CONFLICT, "a copy sent to the reserved LUN must conflict");
         assert_eq!(status_and_sense(&copy(&mut one, 1, 0, 1)), expected(from_it), "type {kind}");
         assert_eq!(bench.disks[1].passed(), before + usize::from(from_it), "type {kind}");
         // A copy sent by the reservation holder succeeds.
@@ -206,7 +208,8 @@ fn copy_obeys_reservations_of_both_luns() {
     }
 }
 
-/// Control: the other tests' checks detect a copy that bypasses its destination's reservations.
+/// Writes directly to the disk, bypassing the reservations, to show that the checks in this file would detect
+/// an unfenced copy.
 #[test]
 fn negative_control_copy_bypassing_reservations_writes_after_fence() {
     let bench = Bench::new();
@@ -222,7 +225,7 @@ fn negative_control_copy_bypassing_reservations_writes_after_fence() {
     });
     bench.disks[0].await_writes(1);
     begin_basic(&mut two, 4, 1, 2, 1);
-    assert_eq!(response(&mut two).bhs[3], GOOD, "the fence knows of nothing that it would wait for");
+    assert_eq!(response(&mut two).bhs[3], GOOD, "PREEMPT must not wait for the direct writes");
     assert_eq!((bench.disks[0].passed(), landed(&bench)), (0, 0), "when the fence is answered");
     bench.disks[0].open();
     copier.join().unwrap();

@@ -38,7 +38,7 @@ pub(super) fn response(peer: &mut Peer) -> Frame {
     frame
 }
 
-/// Asserts that `peer` gets no response while another LUN's reservations are changed many times.
+/// Asserts that `peer`'s command stays pending. Twenty reservation changes on another LUN serve as the delay.
 pub(super) fn assert_unanswered(bench: &Bench, peer: &mut Peer) {
     let mut other = bench.login_to(99, 1);
     for key in 1..=20 {
@@ -55,7 +55,11 @@ pub(super) fn assert_waits(bench: &Bench, peer: &mut Peer, writes: usize) {
     bench.disks[0].open();
     let frame = response(peer);
     assert_eq!(frame.bhs[3], GOOD, "{frame:02x?}");
-    assert_eq!(bench.disks[0].passed(), writes, "all that was under way has landed before the answer");
+    assert_eq!(
+        bench.disks[0].passed(),
+        writes,
+        "wrong number of writes on the disk when the command completed"
+    );
 }
 
 pub(super) fn assert_write_conflicts(peer: &mut Peer) {
@@ -73,7 +77,7 @@ fn preempt_drains_holder_writes() {
     bench.disks[0].await_writes(1);
     begin_basic(&mut two, 4, 1, 2, 1);
     assert_waits(&bench, &mut two, 1);
-    assert_eq!(response(&mut one).bhs[3], GOOD, "it had been admitted");
+    assert_eq!(response(&mut one).bhs[3], GOOD, "the write in flight must succeed");
     assert_write_conflicts(&mut one);
 }
 
@@ -88,7 +92,11 @@ fn preempt_and_abort_drains_write_and_suppresses_its_response() {
     assert_waits(&bench, &mut two, 1);
     let answers = [0; 3].map(|_| one.command_in(0, &[0; 6], 0));
     let codes = answers.map(|answer| answer.sense_code());
-    assert_eq!(codes, [Some((6, 0x2a, 5)), Some((6, 0x2f, 0)), None], "and no answer to the write");
+    assert_eq!(
+        codes,
+        [Some((6, 0x2a, 5)), Some((6, 0x2f, 0)), None],
+        "expected two unit attentions and no write response"
+    );
     assert_write_conflicts(&mut one);
 }
 
@@ -242,8 +250,8 @@ fn pr_commands_and_lun_reset_complete_with_all_io_threads_stalled() {
         begin_write(&mut one, 0, lba);
     }
     bench.disks[0].await_writes(2);
-    // These reservation commands take write access from no nexus, so they need not wait for the stalled
-    // writes. They still have to be persisted.
+    // These reservation commands need not wait for the stalled writes, because they do not revoke the
+    // writer's access to LUN 0. They must still be persisted, although all I/O threads are busy.
     assert_eq!(persistent_out(&mut two, 0, 6, 0, 0, 3).status, GOOD);
     assert_eq!(persistent_out(&mut two, 1, 0, 0, 0, 4).status, GOOD);
     assert_eq!(persistent_out(&mut two, 1, 1, 1, 4, 0).status, GOOD);
@@ -282,7 +290,7 @@ fn racing_preempts_have_one_winner() {
 }
 
 #[test]
-fn clear_notifies_128_registrants() {
+fn pr_clear_raises_unit_attentions_with_128_registrants() {
     let bench = Bench::with(|settings| settings.sessions_max = 256);
     bench.disks[0].open();
     let mut peers: Vec<Peer> = (1..=128).map(|isid| bench.login(isid)).collect();
@@ -300,7 +308,7 @@ fn clear_notifies_128_registrants() {
 }
 
 #[test]
-fn cold_reset_cannot_clear_reservation_of_another_initiator() {
+fn reservation_survives_cold_reset_from_another_initiator() {
     for (force, expected) in [(false, 6), (true, 0)] {
         let bench = Bench::with(|settings| settings.force_aptpl = force);
         bench.disks[0].open();
@@ -340,14 +348,14 @@ fn register_and_release_complete_while_fence_is_stalled() {
     assert_eq!((keys(&mut fourth, 0), held(&mut fourth, 0)), (vec![1, 2, 4, 0x33], Some((5, 0x33))));
     assert_eq!(persistent_out(&mut third, 0, 2, 5, 0x33, 0).status, GOOD);
     assert_eq!(held(&mut third, 0), None);
-    assert_eq!(bench.disks[0].passed(), 0, "all this while the medium stands still");
+    assert_eq!(bench.disks[0].passed(), 0, "the stalled write reached the disk");
     bench.disks[0].open();
     assert_eq!(response(&mut two).bhs[3], GOOD);
     assert_eq!(keys(&mut third, 0), [2, 4, 0x33]);
 }
 
 #[test]
-fn clear_makes_pending_preempt_fail_with_conflict() {
+fn pr_clear_makes_pending_preempt_fail_with_conflict() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     let mut third = bench.login(3);
@@ -359,11 +367,11 @@ fn clear_makes_pending_preempt_fail_with_conflict() {
     assert_unanswered(&bench, &mut two);
     assert_eq!(persistent_out(&mut third, 0, 3, 0, 3, 0).status, GOOD);
     assert_eq!(response(&mut two).bhs[3], CONFLICT);
-    assert_eq!(bench.disks[0].passed(), 0, "neither waited for the medium");
+    assert_eq!(bench.disks[0].passed(), 0, "the stalled write reached the disk");
 }
 
 #[test]
-fn registration_during_fence_is_kept_when_fence_times_out() {
+fn timed_out_preempt_does_not_undo_concurrent_register() {
     let bench = Bench::with(|settings| settings.drain_timeout = Duration::from_millis(300));
     let (mut one, mut two) = bench.registered();
     let mut third = bench.login(3);
@@ -432,6 +440,6 @@ fn preempt_waits_for_write_to_metadata_area() {
         assert_eq!((response(&mut two).bhs[3], area.passed()), (GOOD, 1));
         assert_eq!(two.read16(0, LOCK, 1, 512).data, [1; BLOCK]);
         let without_area = two.read16(1, LOCK, 1, 512);
-        assert_eq!(without_area.sense_code(), Some((5, 0x21, 0)), "the store of LUN 1 has none");
+        assert_eq!(without_area.sense_code(), Some((5, 0x21, 0)), "LUN 1 must have no metadata area");
     }
 }

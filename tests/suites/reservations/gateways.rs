@@ -41,7 +41,8 @@ struct Cluster {
     followers: Mutex<BTreeMap<MemberId, Arc<dyn Follower>>>,
     /// The owner of the medium.
     owner: Mutex<Option<MemberId>>,
-    /// The fenced members. A write holds the read lock, so it is atomic with respect to a fence.
+    /// The fenced gateways. Each disk write holds this lock for reading, so that a gateway cannot be fenced
+    /// in the middle of a write.
     fenced: RwLock<Vec<MemberId>>,
     medium: Arc<dyn Disk>,
     /// How long a gateway may take to confirm a new reservation record.
@@ -50,7 +51,7 @@ struct Cluster {
     skips_fence: AtomicBool,
     /// If set, `publish` does not notify the other gateways of new reservation records.
     drops_notices: AtomicBool,
-    /// All published notices of new reservation records.
+    /// Every reservation update that a gateway has passed to `publish`.
     notices: Mutex<Vec<Notice>>,
     /// Lock this to keep gateway A's `publish` calls from returning.
     slow_publish: Mutex<()>,
@@ -86,7 +87,7 @@ impl Cluster {
     }
 }
 
-/// One gateway's store, ownership and access to the medium.
+/// One gateway's interface to the shared reservation store, LUN ownership and medium.
 #[derive(Clone, Debug)]
 struct Gateway {
     id: MemberId,
@@ -143,7 +144,7 @@ impl LunStateStore for Gateway {
     }
 
     fn join(&self, follower: Arc<dyn Follower>) {
-        // Each gateway must call `join` only once, since only its LUN 0 uses this store.
+        // Assert that each gateway joins only once: only its LUN 0 uses this reservation store.
         assert!(self.cluster.followers.lock().unwrap().insert(self.id, follower).is_none());
     }
 
@@ -329,17 +330,17 @@ fn stalled_gateway_is_fenced_before_preempt_completes() {
     let (mut one, mut two) = taken_over(&cluster, &a, &b);
     *cluster.confirm_timeout.lock().unwrap() = Duration::from_millis(50);
     assert_eq!(persistent_out(&mut two, 0, 5, 1, 2, 1).status, GOOD);
-    assert_eq!(*cluster.fenced.read().unwrap(), [A], "it could not confirm: its medium stands still");
+    assert_eq!(*cluster.fenced.read().unwrap(), [A], "the stalled gateway A must be fenced");
     assert_eq!(first_block(&cluster), [0; BLOCK]);
     a.disks[0].open();
     one.ping();
-    // The stalled write was either rejected by the fence or aborted. Use a new write from the same node to
-    // check that gateway A now reports its port as unavailable.
+    // The stalled write may have been either rejected or aborted. So send a new write to check that gateway A
+    // reports its port as unavailable.
     let refused = (0..4)
         .map(|_| one.write_blocks(0, 1, &[7; BLOCK], BLOCK))
         .find(|answer| answer.sense_code() == Some((2, 4, 0x0c)));
-    assert!(refused.is_some(), "this gateway has no part in the unit any more");
-    assert_eq!(first_block(&cluster), [0; BLOCK], "nothing landed");
+    assert!(refused.is_some(), "the fenced gateway did not report its port as unavailable");
+    assert_eq!(first_block(&cluster), [0; BLOCK], "the fenced write reached the medium");
     assert_eq!(held(&mut two, 0), Some((1, 2)));
     b.disks[0].open();
     assert_eq!(two.write_blocks(0, 0, &[5; BLOCK], BLOCK).status, GOOD);
@@ -356,7 +357,7 @@ fn negative_control_write_lands_without_gateway_fence() {
     assert_eq!(first_block(&cluster), [0; BLOCK]);
     a.disks[0].open();
     response(&mut one);
-    assert_eq!(first_block(&cluster), [0xee; BLOCK], "a write of a node that was fenced");
+    assert_eq!(first_block(&cluster), [0xee; BLOCK], "without the gateway fence, the late write must land");
 }
 
 #[test]
@@ -371,11 +372,19 @@ fn gateway_that_confirms_preempt_in_time_is_not_fenced() {
     assert_eq!((keys(&mut reader, 0), first_block(&cluster)), (vec![1, 2], vec![0; BLOCK]));
     a.disks[0].open();
     assert_eq!(response(&mut two).bhs[3], GOOD);
-    assert_eq!(first_block(&cluster), [0xee; BLOCK], "it landed before the answer");
+    assert_eq!(first_block(&cluster), [0xee; BLOCK], "PREEMPT completed before the write landed");
     assert_eq!(response(&mut one).bhs[3], GOOD);
     assert!(cluster.fenced.read().unwrap().is_empty());
-    assert_eq!((keys(&mut reader, 0), held(&mut reader, 0)), (vec![2], Some((1, 2))), "A tells it too");
-    assert_eq!(one.command_in(0, &[0; 6], 0).sense_code(), Some((6, 0x2a, 5)), "and told one");
+    assert_eq!(
+        (keys(&mut reader, 0), held(&mut reader, 0)),
+        (vec![2], Some((1, 2))),
+        "gateway A must report the new reservation"
+    );
+    assert_eq!(
+        one.command_in(0, &[0; 6], 0).sense_code(),
+        Some((6, 0x2a, 5)),
+        "expected REGISTRATIONS PREEMPTED"
+    );
 }
 
 #[test]
@@ -384,7 +393,11 @@ fn reservations_apply_on_both_gateways() {
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     a.disks[0].open();
     assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD);
-    assert_eq!(persistent_out(&mut two, 0, 1, 1, 2, 0).status, GOOD, "in standby, too");
+    assert_eq!(
+        persistent_out(&mut two, 0, 1, 1, 2, 0).status,
+        GOOD,
+        "RESERVE must work on a standby gateway"
+    );
     assert_eq!((keys(&mut one, 0), held(&mut one, 0)), (vec![2], Some((1, 2))));
     assert_write_conflicts(&mut one);
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);
@@ -448,5 +461,5 @@ fn gateway_with_stale_reservations_returns_busy() {
     assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD);
     let busy = persistent_out(&mut one, 0, 0, 0, 0, 1);
     assert_eq!((busy.status, cluster.record.lock().unwrap().0.registrations.len()), (0x08, 1));
-    assert_eq!(keys(&mut one, 0), Vec::<u64>::new(), "and nothing changed here");
+    assert_eq!(keys(&mut one, 0), Vec::<u64>::new(), "the rejected REGISTER changed the keys");
 }

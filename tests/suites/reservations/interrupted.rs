@@ -1,4 +1,5 @@
-//! Interrupts a draining fence with an abort, a reset, or the loss of either node.
+//! Interrupts a PREEMPT while it waits for a write in flight. The interruption is an abort, a reset, or the
+//! loss of either node.
 //!
 //! In each test node 2 preempts node 1, whose write is stalled.
 
@@ -98,7 +99,7 @@ fn abort_task_cancels_draining_fence() {
         assert_eq!(bench.disks[0].passed(), 0);
         if action == PREEMPT {
             bench.disks[0].open();
-            assert_eq!(response(&mut one).bhs[3], GOOD, "its write was admitted and goes on");
+            assert_eq!(response(&mut one).bhs[3], GOOD, "the write in flight must succeed");
         }
         assert_not_fenced(&bench, &mut one);
         // The PREEMPT gets no response.
@@ -118,7 +119,7 @@ fn second_preempt_runs_after_first_preempt_is_aborted() {
     assert_unanswered(&bench, &mut third);
     bench.disks[0].open();
     assert_eq!(response(&mut third).bhs[3], GOOD);
-    assert_eq!(bench.disks[0].passed(), 1, "the second fence waited for the write as the first one did");
+    assert_eq!(bench.disks[0].passed(), 1, "the second PREEMPT did not wait for the write");
     assert_eq!(response(&mut one).bhs[3], GOOD);
     assert_eq!((keys(&mut third, 0), held(&mut third, 0)), (vec![2, 3], Some((1, 3))));
     assert_write_conflicts(&mut one);
@@ -132,7 +133,7 @@ fn lun_reset_by_third_node_cancels_preempt_and_waits_for_write() {
         let mut third = bench.login(3);
         begin_function(&mut third, kind, u32::MAX, 0);
         third.ping();
-        assert_eq!(bench.disks[0].passed(), 0, "and the function is not answered yet");
+        assert_eq!(bench.disks[0].passed(), 0, "the stalled write reached the disk");
         bench.disks[0].open();
         assert_eq!(function_response(&mut third), COMPLETE);
         assert_eq!(bench.disks[0].passed(), 1);

@@ -18,8 +18,8 @@ use super::history::{Call, Outcome, State, is_linearizable};
 use super::rules::{Model, ModelCommand, NODES};
 use super::*;
 
-/// Maximum commands per node in one run of the server. The linearizability check needs one bit per command,
-/// across all nodes.
+/// Maximum commands per node in one run of the server. The commands of all nodes must fit in the
+/// linearizability checker's 128-bit mask.
 const COMMANDS_MAX: usize = 40;
 
 const REGISTER_AND_MOVE: u8 = 7;
@@ -88,7 +88,7 @@ fn encoded(ask: ModelCommand) -> ([u8; 10], Vec<u8>) {
 /// Sends one node's commands in sequence until the process dies.
 fn node(mut peer: Peer, from: u8, clock: &AtomicUsize, mut random: Random) -> Vec<Call> {
     let mut calls = Vec::new();
-    // The node's latest key, which most commands need.
+    // The node's latest reservation key, which most commands must supply in order to succeed.
     let mut own = 0;
     while calls.len() < COMMANDS_MAX {
         let mut ask = any_command(&mut random, from);
@@ -133,7 +133,11 @@ fn run_process(folder: &Folder, random: &mut Random, before: &State) -> Vec<Call
         .zip(peers)
         .map(|(from, mut peer)| {
             if from == 0 {
-                assert_eq!(found(&mut peer), *before, "reading and logging in change nothing");
+                assert_eq!(
+                    found(&mut peer),
+                    *before,
+                    "the reservation state changed before the workload began"
+                );
             }
             let (clock, random) = (clock.clone(), Random::new(random.below(u64::MAX)));
             std::thread::spawn(move || node(peer, from, &clock, random))
@@ -154,7 +158,7 @@ fn state_after(folder: &Folder) -> State {
 }
 
 #[test]
-fn record_is_linearizable_across_kills() {
+fn reservation_state_is_linearizable_across_kills() {
     let rounds = if report::full() { 1000 } else { 12 };
     let seed = lunkeep_tests::random::seed("whatever_three_initiators_did_before_a_kill");
     let mut random = Random::new(seed);
@@ -188,7 +192,8 @@ fn record_is_linearizable_across_kills() {
     );
 }
 
-/// Control: the check detects both a lost command and a spurious one.
+/// The linearizability check must reject a state that lacks a completed command, or that includes a command
+/// which was never sent.
 #[test]
 fn negative_control_detects_lost_and_spurious_commands() {
     let ask =
@@ -198,9 +203,15 @@ fn negative_control_detects_lost_and_spurious_commands() {
     let calls = [call(0, ask(0, 0, 1), good(1)), call(2, ask(1, 6, 2), good(3)), call(4, ask(2, 0, 3), None)];
     let state = |keys, generation| (Model { keys, held: None }, generation);
     let start = state([0, 0, 0], 0);
-    assert!(is_linearizable(&start, &calls, &state([1, 2, 0], 2)), "the unanswered one is lost");
-    assert!(is_linearizable(&start, &calls, &state([1, 2, 3], 3)), "or it is kept");
-    assert!(!is_linearizable(&start, &calls, &state([1, 0, 0], 1)), "an answered one is lost");
-    assert!(!is_linearizable(&start, &calls, &state([1, 2, 2], 3)), "nobody sent this");
-    assert!(!is_linearizable(&start, &calls, &state([1, 2, 0], 3)), "something happened that cannot be seen");
+    assert!(is_linearizable(&start, &calls, &state([1, 2, 0], 2)), "an unanswered command may be lost");
+    assert!(is_linearizable(&start, &calls, &state([1, 2, 3], 3)), "an unanswered command may take effect");
+    assert!(!is_linearizable(&start, &calls, &state([1, 0, 0], 1)), "the checker missed a lost command");
+    assert!(
+        !is_linearizable(&start, &calls, &state([1, 2, 2], 3)),
+        "the checker accepted a key that the node never sent"
+    );
+    assert!(
+        !is_linearizable(&start, &calls, &state([1, 2, 0], 3)),
+        "the checker missed an extra PRGENERATION increment"
+    );
 }

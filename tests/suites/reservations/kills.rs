@@ -60,8 +60,9 @@ fn acknowledged_change_survives_kill() {
     assert!(answered > 0, "no command was ever answered");
 }
 
+/// The repair is the REPLACE LOST RESERVATION service action.
 #[test]
-fn damaged_record_blocks_io_until_replace_lost_reservation() {
+fn corrupt_reservation_file_fails_io_until_repaired() {
     let folder = Folder::new();
     let target = serve(&folder);
     let mut one = login(&target, 1);
@@ -92,7 +93,7 @@ fn damaged_record_blocks_io_until_replace_lost_reservation() {
 }
 
 #[test]
-fn every_change_is_audited() {
+fn reservation_changes_appear_in_audit_log() {
     let folder = Folder::new();
     let target = serve(&folder);
     let (mut one, mut two) = (login(&target, 1), login(&target, 2));

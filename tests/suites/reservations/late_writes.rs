@@ -56,7 +56,11 @@ fn pr_clear_is_rolled_back_if_persisted_after_it_timed_out() {
         persistent_out(&mut stranger, 0, 6, 0, 0, 3).status == GOOD
     });
     assert!(registered);
-    assert_eq!(*store.history.lock().unwrap(), [0, 2, 3], "the late CLEAR, its undoing, the REGISTER");
+    assert_eq!(
+        *store.history.lock().unwrap(),
+        [0, 2, 3],
+        "expected the late CLEAR, its rollback, and the REGISTER"
+    );
     assert!(store.load().unwrap().0.reservation.is_some());
     assert_write_conflicts(&mut stranger);
 }

@@ -75,7 +75,7 @@ fn windows_key(node: usize) -> u64 {
 }
 
 #[test]
-fn windows_cluster_validates_defends_and_fails_over() {
+fn windows_failover_cluster_command_sequences_work() {
     let (bench, mut nodes) = cluster();
     // Each node registers through all its paths, with the same key.
     let mut second: Vec<Peer> = (1..=NODES)
@@ -116,7 +116,7 @@ fn windows_cluster_validates_defends_and_fails_over() {
     for node in 1..nodes.len() {
         let (old, new) = (windows_key(node - 1), windows_key(node));
         assert_eq!(out(&mut nodes[node], IGNORE, 0, 0, new), GOOD);
-        assert!(all_keys(&mut nodes[node]).contains(&old), "nobody defends");
+        assert!(all_keys(&mut nodes[node]).contains(&old), "the old owner is no longer registered");
         assert_eq!(out(&mut nodes[node], PREEMPT, TYPE, new, old), GOOD);
         assert_eq!(holder(&mut nodes[node]), Some((TYPE, new)));
         assert_eq!(
@@ -127,7 +127,8 @@ fn windows_cluster_validates_defends_and_fails_over() {
         assert_eq!(out(&mut nodes[node - 1], PREEMPT, TYPE, old, new), CONFLICT);
         assert_eq!((write(&mut nodes[node]), write(&mut second[node])), (GOOD, GOOD));
     }
-    // A planned move of the disk, followed by the CLEAR with which the cluster validation wizard cleans up.
+    // Simulate a planned failover to node 0. Then send CLEAR, as the cluster validation wizard does to clean
+    // up.
     let last = nodes.len() - 1;
     assert_eq!(out(&mut nodes[last], RELEASE, TYPE, windows_key(last), 0), GOOD);
     assert_eq!(out(&mut nodes[last], IGNORE, 0, 0, 0), GOOD);
@@ -193,7 +194,8 @@ fn fence_scsi_fences_survive_target_restart_only_with_aptpl() {
             unfence(peer, key(node), aptpl);
         }
         assert_eq!(all_keys(&mut nodes[0]).len(), usize::from(NODES));
-        // Each odd node is fenced by the following node. The holder is not fenced, so the reservation stays.
+        // Each odd-numbered node is fenced by the next node. Node 0 is not fenced, so it keeps the
+        // reservation.
         for victim in (1..nodes.len() - 1).step_by(2) {
             fence(&mut nodes[victim + 1], key(victim + 1), key(victim), aptpl);
             assert_eq!(write(&mut nodes[victim]), CONFLICT);
@@ -220,7 +222,8 @@ fn fence_scsi_fences_survive_target_restart_only_with_aptpl() {
             assert_eq!((all_keys(&mut nodes[0]), holder(&mut nodes[0])), (vec![], None));
             assert_eq!(write(&mut nodes[0]), GOOD);
         }
-        // All nodes boot and unfence themselves. Those that were not fenced may still have their key.
+        // Simulate a boot of all nodes, in which each registers its key. A node that was not fenced may still
+        // be registered.
         for (node, peer) in nodes.iter_mut().enumerate() {
             unfence(peer, key(node), aptpl);
             assert_eq!(write(peer), GOOD, "{node}");
@@ -253,7 +256,7 @@ fn mpathpersist_sequences_handle_path_loss_and_preemption() {
     // paths.
     assert_eq!(out(&mut first[0], RESERVE, TYPE, key(0), 0), GOOD);
     assert_eq!(out(&mut second[0], RESERVE, TYPE, key(0), 0), CONFLICT);
-    assert_eq!(out(&mut second[0], RELEASE, TYPE, key(0), 0), GOOD, "it does nothing there");
+    assert_eq!(out(&mut second[0], RELEASE, TYPE, key(0), 0), GOOD, "RELEASE by a non-holder must succeed");
     assert_eq!(holder(&mut second[0]), Some((TYPE, key(0))));
     // The path that holds the reservation dies. The host's other path takes the reservation by preempting its
     // own key, and releases it.
@@ -267,13 +270,14 @@ fn mpathpersist_sequences_handle_path_loss_and_preemption() {
     let before = all_keys(&mut back);
     assert!(before.contains(&key(0)));
     assert_eq!(out(&mut back, REGISTER, 0, 0, key(0)), GOOD);
-    assert_eq!(all_keys(&mut back).len(), before.len() + 1, "nobody fenced it meanwhile");
+    assert_eq!(all_keys(&mut back).len(), before.len() + 1, "expected exactly one new registration");
     // One host fences both paths of another with a single command.
     assert_eq!(out(&mut back, RESERVE, TYPE, key(0), 0), GOOD);
     assert_eq!(out(&mut second[1], PREEMPT_AND_ABORT, TYPE, key(1), key(0)), GOOD);
     assert_eq!((write(&mut back), write(&mut second[0])), (CONFLICT, CONFLICT));
     assert_eq!(holder(&mut second[1]), Some((TYPE, key(1))));
-    // A new path of the fenced host registers. It then unregisters, because no other path has the host's key.
+    // The fenced host registers through a new path, and then undoes that registration, as it would on finding
+    // that its other paths have lost their key.
     let mut late = path(9);
     let _ = out(&mut late, IGNORE, 0, 0, key(0));
     assert_eq!(out(&mut late, REGISTER, 0, key(0), 0), GOOD);
@@ -359,13 +363,13 @@ fn pr_commands_and_tmfs_complete_while_io_queues_are_full() {
         assert_eq!(keys(&mut owner, 0), [key]);
         assert_eq!(held(&mut owner, 0), None);
     }
-    // REGISTER and CLEAR also complete on a session with stalled writes. RESERVE is not tried, because it
-    // would have to drain the unregistered writers.
+    // REGISTER and CLEAR also complete on a session with stalled writes. Skip RESERVE, because it would wait
+    // for the stalled writes of the unregistered sessions.
     assert_eq!(out(&mut writers[0], REGISTER, 0, 0, 77), GOOD);
     assert_eq!(out(&mut writers[0], CLEAR, 0, 77, 0), GOOD);
     // On both LUNs, task management functions complete as long as they need not abort a stalled write.
     assert_eq!(super::interrupted::abort_own_tasks(&mut owner), 0);
     super::interrupted::reset_lun(&mut owner, 1);
-    assert_eq!(bench.disks[0].passed(), 0, "all this while the medium stands still");
+    assert_eq!(bench.disks[0].passed(), 0, "a stalled write reached the disk");
     assert_eq!(out(&mut owner, REGISTER, 0, 0, 5), GOOD);
 }

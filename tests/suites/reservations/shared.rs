@@ -47,7 +47,7 @@ fn all_tg_pt_covers_both_targets() {
     for (peer, lun) in [(&mut a, 0), (&mut b, 0), (&mut c, 1), (&mut d, 1)] {
         assert_eq!(full_status(peer, lun), expected);
     }
-    assert_eq!(keys(&mut c, 0), Vec::<u64>::new(), "the other unit is another unit");
+    assert_eq!(keys(&mut c, 0), Vec::<u64>::new(), "the registration affected the other LUN");
     assert_eq!(persistent_out(&mut d, 1, 1, 5, 5, 0).status, GOOD);
     assert_eq!(held(&mut a, 0), Some((5, 5)));
     for (peer, lun) in [(&mut a, 0), (&mut b, 0), (&mut c, 1), (&mut d, 1)] {
@@ -114,7 +114,7 @@ fn preempt_waits_for_write_sent_through_other_target() {
     bench.disks[0].await_writes(1);
     begin_basic(&mut a, 4, 1, 1, 2);
     assert_waits(&bench, &mut a, 1);
-    assert_eq!(response(&mut c).bhs[3], GOOD, "it had been admitted");
+    assert_eq!(response(&mut c).bhs[3], GOOD, "the write in flight must succeed");
     assert_eq!(c.command_in(1, &[0; 6], 0).sense_code(), Some((6, 0x2a, 5)));
     assert_eq!(c.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, CONFLICT);
 }
@@ -130,7 +130,11 @@ fn preempt_and_abort_works_across_targets() {
     begin_basic(&mut a, 5, 5, 1, 2);
     assert_waits(&bench, &mut a, 1);
     let codes = [0; 3].map(|_| d.command_in(1, &[0; 6], 0).sense_code());
-    assert_eq!(codes, [Some((6, 0x2a, 5)), Some((6, 0x2f, 0)), None], "and no answer to the write");
+    assert_eq!(
+        codes,
+        [Some((6, 0x2a, 5)), Some((6, 0x2f, 0)), None],
+        "expected two unit attentions and no write response"
+    );
     assert_eq!(d.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, CONFLICT);
 }
 
@@ -143,7 +147,7 @@ fn spc2_reserve_excludes_initiators_of_other_target() {
     assert_waits(&bench, &mut a, 1);
     assert_eq!(response(&mut c).bhs[3], GOOD);
     assert_eq!(c.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, CONFLICT);
-    assert_eq!(c.write_blocks(0, 0, &[1; BLOCK], BLOCK).status, GOOD, "the other unit is not reserved");
+    assert_eq!(c.write_blocks(0, 0, &[1; BLOCK], BLOCK).status, GOOD, "the other LUN must stay writable");
 }
 
 #[test]
@@ -166,7 +170,7 @@ fn lun_reset_drains_and_notifies_sessions_of_both_targets() {
     assert_eq!((answer.bhs[2], bench.disks[0].passed()), (0, 1));
     for (peer, lun) in [(&mut a, 0), (&mut b, 0), (&mut c, 1), (&mut d, 1)] {
         assert_eq!(peer.command_in(lun, &[0; 6], 0).sense_code(), Some((6, 0x29, 3)));
-        assert_eq!(peer.command_in(lun ^ 1, &[0; 6], 0).status, GOOD, "the other unit was not reset");
+        assert_eq!(peer.command_in(lun ^ 1, &[0; 6], 0).status, GOOD, "the reset affected the other LUN");
     }
 }
 
@@ -210,7 +214,11 @@ fn port_numbers_survive_restart_and_reconfiguration() {
     assert_eq!(b.write_blocks(0, 0, &[1; BLOCK], BLOCK).status, GOOD);
     assert_eq!(register(&mut new, 0, 6, 0).status, GOOD);
     let found: Vec<_> = full_status(&mut b, 0).iter().map(|found| (found.0, found.1)).collect();
-    assert_eq!(found, [(1, 5), (2, 5), (3, 6)], "the number of a target that is gone is not given again");
+    assert_eq!(
+        found,
+        [(1, 5), (2, 5), (3, 6)],
+        "a removed target's relative port identifier must not be reused"
+    );
     target.stop();
 }
 

@@ -68,8 +68,8 @@ impl Scene {
         while self.rounds.load(Ordering::SeqCst) < before + 3 {
             let running = self.bystander.as_ref().is_some_and(|bystander| !bystander.is_finished());
             self.target.assert_healthy();
-            assert!(running, "the bystander met an error (its message is above)");
-            assert!(Instant::now() < end, "the bystander does not get on");
+            assert!(running, "the bystander session failed (see above)");
+            assert!(Instant::now() < end, "the bystander session made no progress");
             thread::sleep(Duration::from_millis(2));
         }
     }
@@ -79,8 +79,8 @@ impl Scene {
     pub(super) fn finish(mut self) {
         self.bystander_goes_on();
         drop(self.stop);
-        let bystander = self.bystander.take().expect("it runs until now");
-        assert!(bystander.join().is_ok(), "the bystander met an error (its message is above)");
+        let bystander = self.bystander.take().expect("the bystander thread was already joined");
+        assert!(bystander.join().is_ok(), "the bystander session failed (see above)");
         let peak = self.target.daemon().peak_memory();
         assert!(peak <= MEMORY, "the target used {} MiB", peak >> 20);
         self.target.stop();
@@ -107,7 +107,7 @@ fn work(mut peer: Peer, stop: &AtomicBool, rounds: &AtomicU64) {
         assert_eq!(written.status, 0, "the bystander's write: {written:02x?}");
         let blocks = u16::try_from(data.len() / BLOCK).expect("few blocks");
         let read = peer.read_blocks(BYSTANDERS_LUN, lba, blocks, 512);
-        assert!(read.status == 0 && read.data == data, "the bystander read something else than it wrote");
+        assert!(read.status == 0 && read.data == data, "the bystander's read failed or returned wrong data");
         rounds.fetch_add(1, Ordering::SeqCst);
     }
     peer.logout();

@@ -164,7 +164,7 @@ fn commands_outside_the_window_are_ignored() {
         peer.send(&frame);
     }
     peer.cmd_sn = next;
-    assert_eq!(peer.command_in(LUN, &[0; 6], 0).status, 0, "the window has moved");
+    assert_eq!(peer.command_in(LUN, &[0; 6], 0).status, 0, "a command with the expected CmdSN failed");
     scene.finish();
 }
 

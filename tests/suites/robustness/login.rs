@@ -63,7 +63,7 @@ fn login_errors_return_correct_status_codes() {
 }
 
 #[test]
-fn invalid_number_rejects_only_its_key() {
+fn non_numeric_login_value_is_rejected_without_failing_login() {
     let scene = Scene::new();
     let mut peer = Peer::connect(scene.target.portal());
     let keys = [("InitiatorName", INITIATOR), ("TargetName", &scene.iqn), ("MaxBurstLength", "many")];

@@ -175,7 +175,7 @@ fn read_only_initiator_cannot_modify_lun() {
     assert!(std::fs::read(lab.folder.file("a.raw")).unwrap().iter().all(|byte| *byte == 0));
 
     lab.ctl(&format!("lun add {},size=1M", lab.folder.name("c.raw")));
-    assert_eq!(write(&mut guest, 2), PROTECTED, "a LUN that is added later");
+    assert_eq!(write(&mut guest, 2), PROTECTED, "a LUN added later must be write-protected too");
     let error = lunkeep_target::daemon::config::load(&lab.folder.file("lab.toml"), &|_| None).unwrap_err();
     assert!(error.to_string().contains("`others`"), "the library must not ignore the protection: {error}");
     drop((mixed, guest));
@@ -212,8 +212,9 @@ fn revoking_access_ends_sessions_only_with_end_sessions_flag() {
     lab.target.stop();
 }
 
+/// Also checks that `ctl` can list the second connection and close it without ending the session.
 #[test]
-fn added_connection_must_match_session_access_and_ctl_can_close_it() {
+fn second_connection_needs_same_access_rights_as_session() {
     let lab = Lab::new("others = 'allow'\ninitiator = [{ from = ['127.0.0.4'], read_only = true }]", &[]);
     let (mut first, mut other) = (lab.login(A, 2).unwrap(), lab.login(B, 3).unwrap());
     assert_eq!(lab.join(A, 4, 2, first.tsih).err(), Some(Refused { class: 2, detail: 8 }));
@@ -337,7 +338,7 @@ fn login_keys_apply_from_next_login() {
 }
 
 #[test]
-fn saved_default_deny_survives_removal_of_last_initiator() {
+fn saved_deny_policy_still_applies_with_empty_initiator_list() {
     let entry = format!("initiator = [{{ name = '{A}' }}]");
     let lab = Lab::new(&entry, &[]);
     lab.ctl("--save access others deny");

@@ -84,7 +84,7 @@ impl Lab {
         Some((content, parent))
     }
 
-    /// The content of every image that opens.
+    /// Reads every image that can be opened. Fails if a LUN number now refers to a different disk.
     fn contents(&mut self, format: Format) -> Result<BTreeMap<String, Vec<u8>>, String> {
         let mut contents = BTreeMap::new();
         for (number, image) in self.served() {

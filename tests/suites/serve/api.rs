@@ -59,7 +59,7 @@ impl Lab {
 }
 
 #[test]
-fn read_token_cannot_make_changes() {
+fn read_only_token_cannot_make_changes() {
     let lab = Lab::new();
     let reader = Door::Web(lab.web, Some(READ_TOKEN));
     for path in ["/metrics", "/v1/status", "/v1/sessions", "/v1/reservations", "/v1/events", "/v1/snapshots"]
@@ -75,7 +75,7 @@ fn read_token_cannot_make_changes() {
 }
 
 #[test]
-fn changes_are_logged_with_peer_object_and_outcome() {
+fn post_is_logged_with_client_address_body_and_status() {
     let lab = Lab::new();
     for outcome in [200, 404] {
         assert_eq!(lab.remote().ask("POST", "/v1/luns/remove", Some(r#"{"lun": "1"}"#)).status, outcome);
@@ -224,8 +224,8 @@ fn every_route_matches_openapi() {
             methods.as_object().unwrap().keys().map(move |method| (path.clone(), method.clone()))
         })
         .collect();
-    // Test only the error responses of these routes, because they succeed only during a merge or on a
-    // gateway. The `ceph` suite tests gateways.
+    // Test only the error responses of these routes, because they succeed only during a snapshot merge or on
+    // a Ceph gateway. The `ceph` suite tests gateways.
     for (method, path, body, status) in [
         ("POST", "/v1/snapshots/cancel", Some(r#"{"name": "one"}"#), 409),
         ("POST", "/v1/gateways/move", Some(r#"{"lun": "0", "gateway": "a"}"#), 409),
@@ -258,7 +258,7 @@ fn every_route_matches_openapi() {
         );
         left.remove(&(page.to_owned(), "get".to_owned()));
     }
-    assert!(left.is_empty(), "not asked for: {left:?}");
+    assert!(left.is_empty(), "untested routes: {left:?}");
     lab.target.stop();
 }
 
@@ -396,7 +396,8 @@ fn flood_of_long_polls_does_not_disconnect_running_post() {
     let lab = Lab::new();
     let waiting = pages(&lab, "/v1/events?after=999&wait=60", 60);
     assert_eq!(lab.remote().ask("GET", "/metrics", None).status, 200);
-    // Start a slow POST. The flood below makes its connection the oldest, but must not evict it.
+    // Start a slow POST. Its connection becomes the oldest during the flood below, but the server must not
+    // close it.
     let _peer = lab.login(1);
     let web = lab.web;
     let change = std::thread::spawn(move || {
@@ -421,7 +422,8 @@ fn refusals_are_logged_with_rate_limit() {
     assert!(log.contains("peer=127.0.0.1:"), "{log}");
     let log = lab.target.log();
     let refused: Vec<_> = log.lines().filter(|line| line.contains("Bearer TOKEN")).collect();
-    // Allow up to twice the limit of 60 lines per minute, because the test may span two periods.
+    // The log is limited to 60 such lines per minute. Allow twice that, because the limit may reset during
+    // the test.
     assert!((60..=120).contains(&refused.len()) && refused[0].contains("peer=127.0.0.1:"), "{log}");
     lab.target.stop();
 }
@@ -447,7 +449,7 @@ fn idle_connections_do_not_block_clients() {
     lab.target.stop();
 }
 
-/// The value of a series.
+/// The value of `series` in the Prometheus metrics `text`.
 fn metric(text: &str, series: &str) -> f64 {
     let line = text.lines().find(|line| line.starts_with(&format!("{series} ")));
     let value = line.unwrap_or_else(|| panic!("no {series} in\n{text}")).rsplit(' ').next().unwrap();
@@ -455,7 +457,7 @@ fn metric(text: &str, series: &str) -> f64 {
 }
 
 #[test]
-fn metrics_outlive_sessions_and_luns() {
+fn metric_totals_survive_logout_and_lun_removal() {
     let lab = Lab::new();
     let mut peer = lab.login(1);
     for lba in 0..5 {

@@ -247,7 +247,7 @@ fn ordered_writes_restore_consistently(folder: &Folder, disks: [&str; 3], rounds
             counts[63]
         });
         let [a, b, c] = newest;
-        assert!(a >= b && b >= c && c + 1 >= a, "backup {number} is not of one instant: {newest:?}");
+        assert!(a >= b && b >= c && c + 1 >= a, "backup {number} is inconsistent across LUNs: {newest:?}");
         assert!(least <= c && a <= most, "backup {number}: {newest:?} is not within {least}..={most}");
         fs::remove_dir_all(folder.file("copy")).unwrap();
     }
@@ -269,8 +269,8 @@ fn reflink_and_snapshot_backup_is_consistent_across_luns() {
     assert_eq!(names(host.path().as_ref()), ["a.raw", "a.raw.lunkeep", "c.raw", "c.raw.lunkeep"]);
 }
 
-/// Uses only raw LUNs, which are backed up by reflink. A LUN of another format would be paused for its
-/// snapshot, which would stop the writer even if the raw LUNs were not paused.
+/// Checks that raw LUNs are paused while they are reflinked. All LUNs are raw, because the pause for another
+/// format's snapshot would block the writer and so hide a missing pause.
 #[test]
 fn reflink_backup_of_raw_luns_is_consistent_across_luns() {
     let folder = Folder::new();

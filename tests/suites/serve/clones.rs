@@ -98,7 +98,7 @@ fn clones_are_writable_and_independent() {
         cases.iter().map(|(path, from, more, _)| format!("path = 'vm/{path}', from = 'gold/{from}'{more}"));
     let config = config(&folder, &keys.collect::<Vec<_>>());
     PROGRAMS.target(["serve", "--check", config.to_str().unwrap()]).expect_success();
-    assert_eq!(std::fs::read_dir(folder.file("vm")).unwrap().count(), 0, "a check creates nothing");
+    assert_eq!(std::fs::read_dir(folder.file("vm")).unwrap().count(), 0, "`--check` created files");
     for first in [true, false] {
         let target = Target::configured(PROGRAMS, &config, &[]);
         for (lun, (path, _, more, chain)) in luns(&target).iter().zip(&cases) {

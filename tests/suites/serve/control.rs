@@ -389,7 +389,7 @@ fn reinserting_medium_applies_new_options() {
 }
 
 #[test]
-fn inserting_file_replaced_since_eject_requires_explicit_path() {
+fn reinserting_medium_requires_path_if_file_was_replaced() {
     let folder = Folder::new();
     let (disk, new) = (folder.name("a.raw"), folder.write("new.raw", vec![0x99; 1 << 20]));
     let target = serve(&[format!("{disk},size=1M,removable")]);
@@ -435,7 +435,7 @@ fn image_with_reservation_cannot_be_inserted_as_writable_medium() {
 }
 
 #[test]
-fn image_with_missing_state_directory_can_be_inserted_only_read_only() {
+fn writable_medium_is_refused_if_state_directory_is_missing() {
     let folder = Folder::new();
     let (disk, state) = (folder.name("b.raw"), folder.name("state"));
     Target::serve(PROGRAMS, ["--state", &state, "--disk", &format!("{disk},size=1M")]).stop();
@@ -544,7 +544,10 @@ fn control_socket_never_replaces_or_deletes_other_files() {
     let serve = ["--disk", &disk, "--state", &folder.name("state"), "--control", &socket];
     for new_state in [&serve[..], &["--disk", &disk, "--state", "not-there-yet"]] {
         let checked = PROGRAMS.target(["serve", "--check"].iter().chain(new_state));
-        assert!(checked.success(), "the folder of the state is made in time: {checked}");
+        assert!(
+            checked.success(),
+            "`--check` must accept a state directory that does not exist yet: {checked}"
+        );
     }
     let target = Target::serve(PROGRAMS, serve);
     std::fs::remove_file(&socket).unwrap();

@@ -116,14 +116,14 @@ fn parent_stays_protected_after_files_are_moved_or_copied() {
 }
 
 #[test]
-fn copy_of_parent_can_be_changed() {
+fn copy_of_parent_image_can_be_resized() {
     let folder = family("vhdx");
     shell(&folder, "cp golden.vhdx copy.vhdx");
     run(&folder, "image resize --size 16M copy.vhdx").expect_success();
 }
 
 #[test]
-fn missing_child_protects_parent_until_image_forget() {
+fn parent_resize_is_refused_until_missing_child_is_forgotten() {
     let folder = family("vhdx");
     let resize = "image resize --size 16M golden.vhdx";
     shell(&folder, "mkdir away; mv one.vhdx away");
@@ -135,7 +135,7 @@ fn missing_child_protects_parent_until_image_forget() {
 }
 
 #[test]
-fn parent_stays_protected_if_child_file_is_overwritten() {
+fn merge_into_parent_is_refused_if_sibling_was_overwritten() {
     for change in ["truncate -s 1M one.vhdx", "cp other.vhdx one.vhdx"] {
         let folder = family("vhdx");
         shell(&folder, change);
@@ -143,8 +143,10 @@ fn parent_stays_protected_if_child_file_is_overwritten() {
     }
 }
 
+/// `image forget` removes missing images from a parent's list of children. It must find none after a snapshot
+/// of a child.
 #[test]
-fn forget_command_keeps_child_that_was_snapshotted() {
+fn child_image_is_not_considered_missing_after_snapshot() {
     let folder = family("vhdx");
     run(&folder, "image snapshot one.vhdx").expect_success();
     assert!(
@@ -153,12 +155,13 @@ fn forget_command_keeps_child_that_was_snapshotted() {
 }
 
 #[test]
-fn parent_is_not_served_as_raw() {
+fn parent_image_cannot_be_served_writable_as_raw() {
     assert_refused(&family("vhd"), "serve --check --disk base.vhd,format=raw", "is based on it");
 }
 
+/// A new image would adopt the snapshot if it were created under the name of the snapshot's original image.
 #[test]
-fn merging_into_snapshot_or_reusing_name_of_its_image_is_refused() {
+fn snapshot_cannot_be_modified_by_merge_or_adopted_by_new_image() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("a.vhdx"))]);
     ctl(&target, &["snapshot", "create", "good"]);
@@ -243,7 +246,7 @@ fn merge_does_not_write_through_a_hard_link() {
 }
 
 #[test]
-fn qcow2_overlay_protects_its_backing_file() {
+fn changes_to_backing_file_of_qcow2_overlay_are_refused() {
     if !foreign::available(&["qemu-img"]) {
         return;
     }
@@ -258,7 +261,7 @@ fn qcow2_overlay_protects_its_backing_file() {
 }
 
 #[test]
-fn child_refuses_a_vhd_that_another_program_wrote_to() {
+fn child_does_not_open_after_qemu_modifies_parent_vhd() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -283,7 +286,7 @@ fn child_refuses_a_vhd_that_another_program_wrote_to() {
 }
 
 #[test]
-fn snapshots_of_another_disk_cannot_be_reverted_to_or_deleted() {
+fn new_image_cannot_use_snapshots_of_old_image_with_same_name() {
     let folder = Folder::new();
     let serve = || Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("d.vhdx"))]);
     let target = serve();
@@ -327,7 +330,7 @@ fn moved_golden_image_is_found_through_from_option() {
 }
 
 #[test]
-fn saving_lun_removal_is_refused_if_clone_would_lose_its_parent() {
+fn lun_needed_by_clone_cannot_be_removed_from_config_file() {
     let folder = Folder::new();
     shell(&folder, "mkdir u v w");
     let text = "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n\

@@ -49,8 +49,9 @@ fn moved_clone_is_not_created_again() {
     assert_creates(&folder, disk);
 }
 
+/// Serving the moved clone records its new path in the parent's list of children.
 #[test]
-fn parent_cannot_be_resized_after_its_clone_is_moved_and_served() {
+fn moved_clone_still_prevents_resize_of_its_parent() {
     let folder = Folder::new();
     shell(&folder, "mkdir gold lab");
     run(&folder, "image create --size 8M gold/g.vhdx").expect_success();
@@ -64,8 +65,9 @@ fn parent_cannot_be_resized_after_its_clone_is_moved_and_served() {
     assert!(error.contains("moved/a.vhdx is based on it"), "{error}");
 }
 
+/// The target knows of the overlay because it has served the overlay before.
 #[test]
-fn served_overlay_protects_base_in_another_directory() {
+fn backing_file_in_other_directory_cannot_be_served_writable() {
     if !lunkeep_tests::foreign::available(&["qemu-img", "qemu-nbd"]) {
         return;
     }

@@ -93,7 +93,7 @@ fn faults_are_disabled_by_default() {
 }
 
 #[test]
-fn faults_respect_scope_and_count() {
+fn injected_fault_obeys_its_filters_and_repeat_count() {
     let folder = Folder::new();
     let target = lab(&folder);
     let (mut a, mut b) = (login(&target, 1), login(&target, 2));
@@ -105,15 +105,15 @@ fn faults_respect_scope_and_count() {
         (&fault["effect"], &fault["met"]),
         (&json!("CHECK CONDITION, 03/0c/00 WRITE ERROR"), &json!(0))
     );
-    assert_eq!(write(&mut a, 0, 1), None, "the first passes");
+    assert_eq!(write(&mut a, 0, 1), None, "the fault must skip the first write");
     assert_eq!(
         (write(&mut b, 0, 2), write(&mut a, 1, 3), byte(&mut a, 0)),
         (None, None, 2),
-        "it is not for these"
+        "the fault affected commands outside its scope"
     );
     assert_eq!([write(&mut a, 0, 4), write(&mut a, 0, 4)], [Some((3, 0x0c, 0)); 2]);
-    assert_eq!(byte(&mut b, 0), 2, "nothing was done");
-    assert_eq!(write(&mut a, 0, 5), None, "twice, and not more often");
+    assert_eq!(byte(&mut b, 0), 2, "a failed write changed the disk");
+    assert_eq!(write(&mut a, 0, 5), None, "the fault fired more than twice");
     let list = ctl(&target, &["fault", "list"]);
     assert_eq!((&list["faults"][0]["met"], &list["faults"][0]["over"]), (&json!(2), &json!(true)));
     assert_eq!(ctl(&target, &["fault", "remove", &number])["removed"], 1);
@@ -140,7 +140,7 @@ fn faults_respect_scope_and_count() {
 }
 
 #[test]
-fn read_of_dropped_session_does_not_block_ordered_write() {
+fn pending_read_from_closed_session_does_not_block_ordered_write() {
     let folder = Folder::new();
     // Load the image into the page cache.
     std::fs::write(folder.file("a.raw"), vec![1; 8 << 20]).unwrap();
@@ -161,8 +161,7 @@ fn read_of_dropped_session_does_not_block_ordered_write() {
     target.stop();
 }
 
-/// A fence must wait for a delayed write. The delayed read is the control: it shows that the test can see a
-/// fence that does not wait.
+/// The delayed read is the negative control: it shows that the test can detect a PREEMPT that does not wait.
 #[test]
 fn preempt_waits_for_delayed_write_but_not_delayed_read() {
     let folder = Folder::new();
@@ -189,7 +188,7 @@ fn preempt_waits_for_delayed_write_but_not_delayed_read() {
     assert!(!fence.is_finished());
     ctl(&target, &["fault", "remove"]);
     let (status, found, mut b) = fence.join().unwrap();
-    assert_eq!((status, found), (GOOD, 0), "the write had not begun, and does not land any more");
+    assert_eq!((status, found), (GOOD, 0), "PREEMPT must succeed, and the delayed write must not land");
     assert_eq!(write(&mut b, 0, 8), None);
     assert_eq!(a.expect(opcode::SCSI_RESPONSE).bhs[3], 0x18, "RESERVATION CONFLICT");
     assert!(a.is_ready(0));
@@ -207,7 +206,7 @@ fn lun_reset_aborts_command_dropped_by_injected_fault() {
     ctl(&target, &["fault", "drop", "--operation", "write", "--times", "1"]);
     send(&mut a, &rw10(0x2a, 0, 1), 0xa1, 512, &[7; BLOCK]);
     until_tasks(&target, 1);
-    assert_eq!(byte(&mut a, 0), 0, "others go on, and nothing was done");
+    assert_eq!(byte(&mut a, 0), 0, "the dropped write changed the disk");
     let reset = Frame::new(opcode::TASK_MANAGEMENT | 0x40).flags(0x85).word(16, 0x7777);
     a.send(&reset.word(20, u32::MAX).word(24, a.cmd_sn).word(28, a.exp_stat_sn));
     assert_eq!(a.expect(opcode::TASK_MANAGEMENT_RESPONSE).bhs[2], GOOD, "LOGICAL UNIT RESET");
@@ -224,7 +223,7 @@ fn injected_disconnect_and_freeze_do_not_notify_initiator() {
     let (mut a, mut b) = (login(&target, 1), login(&target, 2));
     let session = |node| session(&target, node);
     assert_eq!(ctl(&target, &["fault", "disconnect", &session("node1").unwrap()])["sessions"], 1);
-    assert!(a.until_closed().is_empty(), "not even that it is dropped");
+    assert!(a.until_closed().is_empty(), "the target sent a PDU before disconnecting");
     while session("node1").is_some() {}
     let mut a =
         Peer::login_with(target.portal(), IQN, 1, &[("InitiatorName", "iqn.2026-11.org.example:node1")])
@@ -234,7 +233,7 @@ fn injected_disconnect_and_freeze_do_not_notify_initiator() {
     let frozen = session("node2").unwrap();
     ctl(&target, &["fault", "freeze", &frozen, "--for", "86400"]);
     send(&mut b, &[0; 6], 0x81, 0, &[]);
-    assert!(a.is_ready(0), "others go on");
+    assert!(a.is_ready(0), "the other session must keep working");
     // A frozen session can still be dropped, and its command never gets a response.
     assert_eq!(ctl(&target, &["session", "kick", &frozen])["dropped"], 1);
     assert!(b.until_closed().iter().all(|frame| frame.opcode() == opcode::ASYNC_MESSAGE));
@@ -275,7 +274,7 @@ fn power_cycle_keeps_persistent_reservations() {
 }
 
 #[test]
-fn status_reports_claim_record() {
+fn status_reports_node_and_epoch_of_claim() {
     let folder = Folder::new();
     let target = lab(&folder);
     let mut a = login(&target, 1);

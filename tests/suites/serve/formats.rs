@@ -38,7 +38,7 @@ fn shapes(target: &Target) -> Vec<(Value, Value)> {
     luns.iter().map(|lun| (lun["format"].clone(), lun["size"].clone())).collect()
 }
 
-/// Writes the signatures of other formats, or with `read` verifies them.
+/// Writes the magic bytes of another image format to each LUN. If `read` is set, verifies them instead.
 fn foreign_blocks(target: &Target, read: bool) {
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     for (lun, (name, _, lba, start)) in (0..).zip(LUNS) {
@@ -53,7 +53,7 @@ fn foreign_blocks(target: &Target, read: bool) {
 }
 
 #[test]
-fn written_signature_does_not_change_format() {
+fn format_ignores_magic_bytes_from_initiator() {
     let folder = Folder::new();
     let again = || LUNS.map(|(name, ..)| folder.name(name));
     let target = serve(LUNS.map(|(name, options, ..)| folder.name(name) + options));
@@ -61,7 +61,7 @@ fn written_signature_does_not_change_format() {
     foreign_blocks(&target, false);
     target.stop();
     let end = std::fs::read(folder.file("f")).unwrap();
-    assert!(end[end.len() - 512..].starts_with(VHD), "the end of a VHDX is what an initiator wrote");
+    assert!(end[end.len() - 512..].starts_with(VHD), "the VHDX file must end with the VHD signature");
 
     let check = again().into_iter().flat_map(|disk| ["--disk".to_owned(), disk]);
     PROGRAMS.target(["serve".to_owned(), "--check".to_owned()].into_iter().chain(check)).expect_success();
@@ -107,7 +107,7 @@ fn format_is_detected_again_after_file_is_replaced() {
 }
 
 #[test]
-fn written_signature_does_not_change_format_of_inserted_medium() {
+fn new_medium_format_ignores_magic_bytes_from_initiator() {
     let folder = Folder::new();
     let other = folder.write("other.raw", vec![0; 1 << 20]);
     let target = serve([format!("{},size=4M,removable", folder.name("a.vhdx"))]);
@@ -126,7 +126,7 @@ fn written_signature_does_not_change_format_of_inserted_medium() {
 }
 
 #[test]
-fn written_signature_does_not_change_format_after_eject_and_insert() {
+fn reinserted_medium_format_ignores_magic_bytes_from_initiator() {
     let folder = Folder::new();
     let (own, other) = (folder.name("d"), folder.write("other.raw", vec![0; 1 << 20]));
     let target = serve([format!("{own},size=4M,format=raw,removable")]);
@@ -181,7 +181,7 @@ fn suggested_qcow2_commands_work() {
 }
 
 #[test]
-fn qcow2_backing_file_is_protected() {
+fn backing_file_of_served_qcow2_cannot_be_resized() {
     if !lunkeep_tests::foreign::available(&["qemu-img"]) {
         return;
     }

@@ -82,7 +82,7 @@ fn fence_waits_for_hung_write() {
         assert_eq!(
             fs::read(host.name("disk.raw")).unwrap()[..4096],
             [7; 4096],
-            "it landed before the answer"
+            "the fence completed before the write reached the image"
         );
         drop((owner, other));
         target.stop();
@@ -91,8 +91,8 @@ fn fence_waits_for_hung_write() {
 
 #[test]
 fn hung_luns_do_not_affect_healthy_one() {
-    // The number of hung LUNs. At 8 writes each, the requests outnumber the I/O threads for their backing
-    // device.
+    // The number of hung LUNs. With 8 writes per LUN, there are more writes than I/O threads for the LUNs'
+    // shared backing device.
     const HUNG: u8 = 70;
     for engine in ENGINES {
         let folder = Folder::new();
@@ -136,8 +136,8 @@ fn write_in_flight_from_killed_server_blocks_restart() {
     let in_flight =
         format!("/sys/dev/block/{}:{}/inflight", rustix::fs::major(device), rustix::fs::minor(device));
     // Retry until a write hangs in io_uring rather than in a thread, because a hung thread would keep the
-    // killed process from exiting. A write uses a thread if `HostFile` must renew its cache record, which
-    // happens every 100 ms.
+    // killed process from exiting. A write uses a thread if it must first renew an extended attribute of the
+    // image (the cache record), which is due every 100 ms.
     let frozen = (0..100).find_map(|_| {
         for mount in [&upper, &lower] {
             rustix::fs::syncfs(fs::File::open(mount.path()).unwrap()).unwrap();
@@ -162,14 +162,14 @@ fn write_in_flight_from_killed_server_blocks_restart() {
 
     let state = folder.name("state");
     let arguments = ["serve", "--listen", "127.0.0.1:0", "--state", &state, "--disk", &disk[0]];
-    // Lock an unrelated file that has the image's inode number on another file system. The new server must
-    // not mistake this lock for the image's, and must still wait for the image's lock.
+    // Lock a decoy: a file on another file system with the same inode number as the image. The new server
+    // must ignore the decoy's lock and wait for the image's lock.
     let unrelated = fs::File::open(lower.name("device")).unwrap();
     assert_eq!(unrelated.metadata().unwrap().ino(), fs::metadata(&image).unwrap().ino());
     rustix::fs::flock(&unrelated, rustix::fs::FlockOperation::LockShared).unwrap();
     let started = Instant::now();
     assert!(refused(&arguments, 1).contains("is in use"));
-    assert!(started.elapsed() >= Duration::from_secs(5), "it did not wait for the lock");
+    assert!(started.elapsed() >= Duration::from_secs(5), "the server did not wait for the image lock");
     drop(frozen);
     // Confirm the hazard: the write lands after its process has died, so it would have violated any fence
     // completed in the meantime.
@@ -196,5 +196,5 @@ fn open_waits_for_image_lock_held_in_other_pid_namespace() {
     let started = Instant::now();
     let output = isolated().args([PROGRAMS.target, "image", "digest"]).arg(&image).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains("is in use"), "{output:?}");
-    assert!(started.elapsed() >= Duration::from_secs(5), "it did not wait for the lock");
+    assert!(started.elapsed() >= Duration::from_secs(5), "the command did not wait for the image lock");
 }

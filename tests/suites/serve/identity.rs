@@ -79,7 +79,7 @@ fn reload_changes_lun_options_without_losing_spc2_reservation() {
         assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).sense_code(), sense);
         assert_eq!(page(&mut peer, 0, 0x80) == b"S", sense.is_some());
         other.is_ready(0);
-        assert_eq!(other.read_blocks(0, 0, 1, 512).status, 0x18, "RESERVE(6) stays");
+        assert_eq!(other.read_blocks(0, 0, 1, 512).status, 0x18, "the RESERVE(6) reservation was lost");
     }
 }
 

@@ -41,7 +41,7 @@ fn reservation_of_nonstandard_initiator_name_survives_restart() {
     let target = serve(&folder, &keys);
     let mut peer = login(&target, NAME).unwrap();
     assert!(peer.is_ready(0));
-    assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, 0, "it is still the holder");
+    assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, 0, "the holder lost write access");
     target.wait_for_log(&format!("initiator={:?}", format!("{},i,0x800000000001", NAME.to_lowercase())));
     let in_json = Value::from(NAME.to_lowercase()).to_string();
     let status = initiator(&folder, &["pr", "status", &target.url(0), "--json", "--initiator-name", NAME]);

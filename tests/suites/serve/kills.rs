@@ -184,7 +184,7 @@ fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times:
             for task in tasks {
                 writers.push(task.await.expect("a writer"));
             }
-            assert!(ready.is_ok(), "the disk was not read in time");
+            assert!(ready.is_ok(), "the writers did not verify the disk in time");
             writers
         });
         check(&image);
@@ -203,7 +203,7 @@ fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times:
     let (writes, flushes) =
         writers.iter().fold((0, 0), |(w, f), writer| (w + writer.writes, f + writer.flushes));
     println!("{times} kills, {writes} writes, {flushes} flushes");
-    assert!(flushes > 0, "the target was never killed in the middle of its work");
+    assert!(flushes > 0, "the workload completed no flush");
 }
 
 /// Returns `all` with `--full`, and `quick` otherwise.
@@ -232,7 +232,7 @@ fn differencing_vhd_writes_survive_kills() {
 }
 
 #[test]
-fn writes_survive_kill_without_sidecar() {
+fn writes_survive_kill_if_sidecar_cannot_be_created() {
     let folder = Folder::new();
     for name in ["disk.vhdx", "disk.vhd"] {
         let image = folder.name(name);

@@ -15,7 +15,7 @@ fn start(folder: &Folder) -> Target {
 }
 
 #[test]
-fn lists_show_space_and_clones() {
+fn list_commands_show_disk_usage_and_clones() {
     let folder = Folder::new();
     let target = start(&folder);
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);

@@ -23,8 +23,8 @@ const CLEAR: u8 = 3;
 const PREEMPT_AND_ABORT: u8 = 5;
 const REGISTER_AND_IGNORE: u8 = 6;
 
-/// The claim types that a reservation key can encode. The flag `WHOLE` marks a claim that keeps its metadata
-/// outside the disk.
+/// Values of the claim type field in a reservation key. The flag `WHOLE` marks a whole-disk claim, which
+/// stores its metadata in the target's metadata area instead of on the disk.
 const EXCLUSIVE: u64 = 1;
 const PARKED: u64 = 2;
 const SHARED: u64 = 3;
@@ -79,8 +79,9 @@ fn content_id(target: &Target) -> u64 {
     support.content_id
 }
 
+/// The LUN's metadata area must keep its data through every step.
 #[test]
-fn image_reset_or_replacement_changes_content_id_not_metadata_area() {
+fn content_id_changes_when_image_is_reset_or_replaced() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.vhdx,size=8M");
     let mut peer = login(&target, 1);
@@ -159,7 +160,8 @@ fn metadata_area_access_is_subject_to_reservation() {
     let target = serve(&folder, "disk.raw,size=4M");
     let claim = || PROGRAMS.ctl(&target, &["reservations", "0"])["luns"][0]["claim"].clone();
     let (mut owner, mut other) = (login(&target, 1), login(&target, 2));
-    // Leave a stale claim record in the disk's last MiB, which a whole-disk claim treats as user data.
+    // Write a stale claim record to the disk's last MiB. The target must ignore it, because under a
+    // whole-disk claim that range is user data.
     assert_eq!(owner.write16(0, 6144, &record(key(7, EXCLUSIVE, 5)), 512).status, 0);
     assert_eq!(swap(&mut other, 1, &[0; 512], &[1; 512]).status, 0, "control: no reservation yet");
     reserve(&mut owner, OWNER);
@@ -178,8 +180,9 @@ fn metadata_area_access_is_subject_to_reservation() {
     target.stop();
 }
 
-/// Sends the PREEMPT AND ABORT with which a version 0.1.0 initiator probes a target before a claim, and
-/// returns whether it is rejected. RESERVATION CONFLICT is not a rejection, because the claim would proceed.
+/// Sends the PREEMPT AND ABORT with which a version 0.1.0 initiator probes the target before claiming a LUN.
+/// Returns true for the sense code `REJECTED`, and false for RESERVATION CONFLICT, after which that initiator
+/// would go on to claim the LUN.
 fn is_probe_rejected(peer: &mut Peer, epoch: u64) -> bool {
     let own = key(8, EXCLUSIVE, 1);
     assert_eq!(out(peer, REGISTER_AND_IGNORE, 0, own).status, 0, "a key of another cluster");
@@ -189,8 +192,10 @@ fn is_probe_rejected(peer: &mut Peer, epoch: u64) -> bool {
     answer.status != CONFLICT
 }
 
+/// While the metadata area holds the record of a whole-disk claim, keys without the `WHOLE` flag cannot be
+/// registered for an exclusive or shared claim.
 #[test]
-fn lun_with_whole_disk_claim_record_rejects_older_claim_keys() {
+fn legacy_claim_keys_are_rejected_after_whole_disk_claim() {
     let check = |target: &Target, is_guarded: bool| {
         let mut peer = login(target, 3);
         let mut register = |action, key| {

@@ -52,7 +52,7 @@ fn reload_refuses_to_remap_lun_of_logged_in_initiator() {
 }
 
 #[test]
-fn lun_add_skips_numbers_that_sessions_saw_for_other_disks() {
+fn lun_add_does_not_reuse_number_known_to_open_session() {
     let folder = Folder::new();
     let (target, _peer) = start(&folder, "");
     let new = |name| format!("{},size=1M", folder.name(name));
@@ -62,13 +62,13 @@ fn lun_add_skips_numbers_that_sessions_saw_for_other_disks() {
     assert_eq!(add(&[&new("d.raw")]), format!("{IQN}/3"));
     assert!(ctl_refused(&target, &["lun", "add", "--number", "1", &new("e.raw")]).contains("--force"));
     assert!(!folder.file("e.raw").exists());
-    assert_eq!(add(&[&new("b.raw")]), format!("{IQN}/1"), "the same disk gets its number back");
+    assert_eq!(add(&[&new("b.raw")]), format!("{IQN}/1"), "a re-added disk must get its old LUN number");
     ctl(&target, &["lun", "remove", "1"]);
     assert_eq!(add(&["--number", "1", "--force", &new("e.raw")]), format!("{IQN}/1"));
 }
 
 #[test]
-fn ctl_can_update_options_of_lun_that_it_added() {
+fn lun_update_changes_options_of_lun_added_by_ctl() {
     let folder = Folder::new();
     let (target, mut peer) = start(&folder, "");
     ctl(&target, &["lun", "add", &format!("{},size=1M", folder.name("d.raw"))]);
@@ -135,18 +135,18 @@ fn reconnected_initiator_cannot_write_swapped_lun_until_rescan() {
         };
         let mut peer = Peer::login(target.portal(), IQN, 1);
         assert_eq!([write(&mut peer, 0), write(&mut peer, 1)], [None, Some((5, 0x25, 0))]);
-        // After another login, writes to LUN 1 must still fail.
+        // Logging in again must not make the swapped LUN 1 writable.
         let mut peer = Peer::login(target.portal(), IQN, 1);
         assert_eq!(write(&mut peer, 1), Some((5, 0x25, 0)));
         assert_eq!(std::fs::read(folder.file("c.raw")).unwrap()[0], 0);
         assert_eq!(
             write(&mut Peer::login(target.portal(), IQN, 2), 1),
             Some((5, 0x25, 0)),
-            "as QEMU returns"
+            "a new ISID, as QEMU uses on reconnect, must not make the LUN writable"
         );
         let stranger =
             Peer::login_with(target.portal(), IQN, 3, &[("InitiatorName", "iqn.2026-11.org.example:new")]);
-        assert_eq!(write(&mut stranger.unwrap(), 1), None, "control");
+        assert_eq!(write(&mut stranger.unwrap(), 1), None, "a new initiator must be able to write");
         assert_eq!(peer.command_in(1, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
         assert_eq!(write(&mut peer, 1), None);
     }
@@ -239,7 +239,8 @@ fn lun_rescan_applies_to_other_sessions_of_same_initiator() {
         peer
     };
     let _drives = [open(2, 0), open(3, 1)];
-    // These do not count: `qemu-img info` logs out, and `iscsi-ls` only identifies the disk.
+    // Neither of these sessions counts as a rescan of LUN 2. The first logs out, like `qemu-img info`. The
+    // second sends only INQUIRY, like `iscsi-ls`.
     open(4, 2).logout();
     drop(scan(6, 2));
     evict();
@@ -272,8 +273,10 @@ fn write_to_swapped_disk_is_refused_after_server_kill() {
     assert_eq!([status, write_at_start(&folder, &[&portal], "b.raw").2], [0, 2]);
 }
 
+/// The initiator rescans after disk `b` has replaced disk `a`. The server is then killed and restarted with
+/// `a`, and must refuse writes again.
 #[test]
-fn swapping_disk_back_is_detected_after_rescan_and_server_kill() {
+fn swap_back_to_original_disk_is_detected() {
     let (folder, portal) = (Folder::new(), fixed_portal());
     write_at_start(&folder, &[&portal], "a.raw").0.kill();
     let (target, mut peer, status) = write_at_start(&folder, &[&portal], "b.raw");
@@ -284,7 +287,7 @@ fn swapping_disk_back_is_detected_after_rescan_and_server_kill() {
 }
 
 #[test]
-fn disk_swap_is_detected_even_if_one_of_two_portals_changed() {
+fn disk_swap_is_detected_after_portal_list_changes() {
     let (folder, [first, new, kept]) = (Folder::new(), [(); 3].map(|()| fixed_portal()));
     let (target, peer, status) = write_at_start(&folder, &[&first, &kept], "a.raw");
     drop(peer);

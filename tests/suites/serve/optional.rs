@@ -31,7 +31,11 @@ fn unopenable_lun_keeps_its_number_and_can_be_opened_later() {
         assert!(peer.is_ready(1) && !peer.is_ready(0));
         let status = ctl(&target, &["status"]);
         assert!(status["targets"][0]["failed_luns"][0]["reason"].as_str().unwrap().contains("a.vhdx"));
-        assert_eq!(status["temporary"], serde_json::json!([]), "`ctl save` must not remove it");
+        assert_eq!(
+            status["temporary"],
+            serde_json::json!([]),
+            "the failed LUN must not count as an unsaved removal"
+        );
         assert_eq!(ctl(&target, &["lun", "list"])["luns"][0]["state"], "failed");
         assert!(ctl_refused(&target, &["snapshot", "create"]).contains("is not served"));
         assert!(ctl_refused(&target, &["snapshot", "delete", "any"]).contains("is not served"));
@@ -66,7 +70,7 @@ fn failed_lun_degrades_health_until_it_is_removed() {
 }
 
 #[test]
-fn hung_file_system_does_not_hold_up_the_start() {
+fn optional_lun_on_hung_file_system_does_not_block_startup() {
     let folder = Folder::new();
     let Some(host) = lunkeep_tests::mount::Mount::ext4(&folder, &folder.name("device")) else { return };
     let disks =
@@ -108,7 +112,7 @@ fn reload_adds_unopenable_optional_lun_in_failed_state() {
     configure(broken, "");
     assert!(
         ctl_refused(&target, &["reload"]).contains("nothing was changed"),
-        "it would replace a served LUN"
+        "an unopenable LUN must not replace a served LUN"
     );
 
     let other = format!(

@@ -108,7 +108,7 @@ fn reload_applies_only_differences() {
         (&told["done"], &told["added"]),
         (&false.into(), &serde_json::json!([format!("{CHANGED}/1")]))
     );
-    assert_eq!(sense(&mut own, 0), None, "a check changes nothing");
+    assert_eq!(sense(&mut own, 0), None, "`reload --check` affected a session");
     assert_eq!(lab.reload()["done"], true);
     assert_eq!(sense(&mut own, 0), Some((6, 0x3f, 0x0e)), "REPORTED LUNS DATA HAS CHANGED");
     assert_eq!(sense(&mut own, 1), Some((6, 0x29, 0)));
@@ -121,7 +121,10 @@ fn reload_applies_only_differences() {
         (&told["added"], &serde_json::json!([format!("{CHANGED}/1")]))
     );
     assert_eq!(ctl(&lab.target, &["status"])["targets"][0]["luns"][1]["size"], 4 << 20);
-    assert!(PROGRAMS.target(["image", "check", &lab.folder.name("b.raw")]).success(), "b.raw is closed");
+    assert!(
+        PROGRAMS.target(["image", "check", &lab.folder.name("b.raw")]).success(),
+        "b.raw is still open or is damaged"
+    );
     lab.write(ONE, "[[target]]\nname = \"iqn.2026-11.org.example:third\"\nlun = [{ path = \"b.raw\" }, { same_as = \"iqn.2026-11.org.example:steady/0\" }]\n");
     lab.reload();
     let mut third = Peer::login(lab.target.portal(), "iqn.2026-11.org.example:third", 3);
@@ -232,20 +235,28 @@ fn changing_chap_user_drops_only_that_users_sessions() {
     };
     lab.write(&own(&[CAROL, BOB, ALICE]), "");
     assert_eq!(lab.reload()["changed"], serde_json::json!([CHANGED]));
-    assert_eq!((sense(&mut alice, 0), sense(&mut bob, 0)), (None, None), "one more user");
+    assert_eq!(
+        (sense(&mut alice, 0), sense(&mut bob, 0)),
+        (None, None),
+        "adding a CHAP user affected a session"
+    );
     lab.folder.write("target.secret", "another one of the target");
     assert_eq!(lab.reload()["changed"], serde_json::json!([CHANGED]));
-    assert_eq!((sense(&mut alice, 0), sense(&mut bob, 0)), (None, None), "what the target proves");
+    assert_eq!(
+        (sense(&mut alice, 0), sense(&mut bob, 0)),
+        (None, None),
+        "changing the target's secret affected a session"
+    );
 
     lab.write(&own(&[CAROL, ALICE]), "");
     lab.reload();
-    assert!(was_shut_out(&mut bob), "he is no user any more");
+    assert!(was_shut_out(&mut bob), "the session of a removed CHAP user survived");
     assert_eq!(sense(&mut alice, 0), None);
 
     let mut carol = lab.login_as(CAROL, 3);
     lab.folder.write("alice.secret", "incorrect horse battery");
     lab.reload();
-    assert!(was_shut_out(&mut alice), "she proved a secret that holds no more");
+    assert!(was_shut_out(&mut alice), "the session survived a change of its CHAP secret");
     assert_eq!(sense(&mut carol, 0), None);
     let again = Peer::login_as(lab.target.portal(), CHANGED, 1, ALICE, &[]);
     assert_eq!(again.map(drop), Err(Refused { class: 2, detail: 1 }));
@@ -295,7 +306,7 @@ fn enabling_chap_drops_unauthenticated_sessions() {
     let mut alice = lab.login_as(ALICE, 2);
     lab.write(ONE, "");
     lab.reload();
-    assert_eq!(sense(&mut alice, 0), None, "nothing has to be proved");
+    assert_eq!(sense(&mut alice, 0), None, "disabling CHAP affected a session");
     let mut nobody = lab.login(CHANGED, 3);
     lab.write(&guarded(&[ALICE]), "");
     lab.reload();
@@ -319,7 +330,7 @@ fn large_time2wait_does_not_extend_logout_deadline() {
 }
 
 #[test]
-fn removing_chap_user_of_any_connection_ends_session() {
+fn session_ends_if_chap_user_of_one_connection_is_removed() {
     let limits = "[limits]\nmax_connections = 2\n";
     let lab = Lab::guarded(&guarded(&[ALICE, BOB]), limits);
     let portal = lab.target.portal();
@@ -344,7 +355,7 @@ fn enabling_chap_fails_login_in_progress() {
     lab.write(&guarded(&[ALICE]), "");
     lab.reload();
     let refused = slow.negotiate(1, (0, 0), &[]).unwrap_err();
-    assert_eq!(refused, Refused { class: 3, detail: 1 }, "a retry reports the proof that it needs");
+    assert_eq!(refused, Refused { class: 3, detail: 1 }, "expected a retryable login status");
     lab.target.stop();
 }
 
@@ -433,7 +444,7 @@ fn reload_can_replace_image_and_keep_serial_number() {
 }
 
 #[test]
-fn serial_is_reusable_once_no_target_exports_its_lun() {
+fn serial_number_is_reusable_after_lun_is_removed_from_all_targets() {
     let own = |image: &str| format!("lun = [{{ path = \"{image}.raw\", size = \"1M\", serial = \"S-1\" }}]");
     let twin = |lun: &str| format!("[[target]]\nname = \"iqn.2026-11.org.example:twin\"\n{lun}\n");
     let shared = twin(&format!("lun = [{{ same_as = \"{CHANGED}/0\" }}]"));
@@ -454,8 +465,10 @@ fn serial_is_reusable_once_no_target_exports_its_lun() {
     lab.target.stop();
 }
 
+/// `ctl` inserts another medium. A reload that changes one of the LUN's options goes back to the configured
+/// image.
 #[test]
-fn changing_lun_option_replaces_inserted_medium_with_configured_image() {
+fn reload_of_changed_lun_restores_configured_medium() {
     let own = |more: &str| format!("lun = [{{ path = \"a.raw\", size = \"1M\", removable = true{more} }}]");
     let lab = Lab::new(&own(""));
     let (lun, other) = (format!("{CHANGED}/0"), lab.folder.write("b.raw", vec![0x99; 1 << 20]));
@@ -519,7 +532,7 @@ fn reload_is_refused_if_it_conflicts_with_lun_or_target_added_by_ctl() {
     lab.write(TWO, &shared);
     lab.reload();
     let served = ctl(&lab.target, &["status"])["targets"].clone();
-    assert_eq!(served[0]["luns"], before[0]["luns"], "it is what the file says now");
+    assert_eq!(served[0]["luns"], before[0]["luns"], "the reload changed LUNs that match the file");
     assert_eq!(served[1]["luns"][0]["path"].as_str(), Some(&*lab.folder.name("b.raw")));
 
     lab.write(TWO, "");
@@ -546,8 +559,9 @@ fn lun_shared_via_ctl_can_be_added_to_config_file() {
     }
 }
 
+/// `same_as` refers to a LUN that no longer serves the image named in the configuration file.
 #[test]
-fn same_as_option_is_refused_if_ctl_replaced_the_referenced_lun() {
+fn reload_refuses_to_share_lun_that_ctl_replaced() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
     ctl(&lab.target, &["lun", "remove", &lun]);
@@ -572,8 +586,8 @@ fn reload_refuses_block_size_change_for_lun_shared_by_two_targets() {
         assert!(reason.contains(&format!("{late}/0")) && reason.contains("nothing was changed"), "{reason}");
     }
     assert_eq!(ctl(&lab.target, &["status"])["targets"], before);
-    // If `ctl` has added and shared a LUN, listing it in the configuration file is allowed, because the
-    // reload need not reopen it.
+    // Add a LUN with `ctl` and export it through a second target. Adding that LUN to the configuration file
+    // is then allowed, because the reload need not reopen it.
     ctl(&lab.target, &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))]);
     ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &format!("{CHANGED}/1")]);
     lab.write(TWO, "");
@@ -656,7 +670,7 @@ fn reload_resumes_after_partial_failure() {
         write(&new);
         let reason = ctl_refused(&target, &["reload"]);
         assert!(reason.contains(&b) && reason.contains("applied except for"), "{reason}");
-        // The LUN's image stays open until the write has ended.
+        // Let the delayed write finish, because the server cannot close the old image until then.
         ctl(&target, &["fault", "remove"]);
         target.wait_for_log("b.raw is closed");
         write(mended);

@@ -84,13 +84,13 @@ fn target_removed_with_write_in_flight_can_be_added_again() {
     target.wait_for_log("a.raw is closed");
     ctl(&target, &["target", "add", ONE, "--disk", &folder.name("a.raw")]);
     let mut back = login(&target, ONE, 2);
-    assert_eq!(byte(&mut back), 0, "the delayed write has not landed");
+    assert_eq!(byte(&mut back), 0, "the delayed write reached the image");
     drop((held, back));
     target.stop();
 }
 
 #[test]
-fn reload_fails_while_revoked_session_has_write_in_flight() {
+fn reload_that_revokes_access_fails_while_write_is_in_flight() {
     let folder = Folder::new();
     let text = |initiator: &str| {
         let lun = one("{ path = \"a.raw\", size = \"1M\" }");
@@ -104,7 +104,7 @@ fn reload_fails_while_revoked_session_has_write_in_flight() {
     let mut held = login(&target, ONE, 1);
     begin_write(&target, &mut held, 7);
     std::fs::write(&file, text("iqn.2026-11.org.example:other")).unwrap();
-    // A second reload reports the undrained session again.
+    // Reload twice. Both reloads must report the session whose write is still in flight.
     for _ in 0..2 {
         let reason = ctl_refused(&target, &["reload"]);
         assert!(reason.contains(ONE) && reason.contains("1 sessions have not ended"), "{reason}");
@@ -216,8 +216,8 @@ fn reservation_made_during_target_removal_is_kept() {
     target.stop();
 }
 
-/// Makes a PREEMPT fail by blocking the write of the reservation file. The write stays blocked until
-/// [`unblock`] is called with the returned path.
+/// Makes a PREEMPT fail by stalling the server's update of the reservation file. The update stays stalled
+/// until [`unblock`] is called with the returned path.
 fn begin_preempt(target: &Target, folder: &Folder) -> (Peer, Peer, std::path::PathBuf) {
     let (mut winner, mut loser) = (login(target, ONE, 1), login(target, ONE, 2));
     assert_eq!([reserve(&mut loser, 0, 0, 0, 0xb, 0), reserve(&mut loser, 0, 1, 0xb, 0, 0)], [GOOD; 2]);
@@ -254,7 +254,10 @@ fn lun_cannot_be_added_again_while_write_to_reservation_file_hangs() {
         lock.lock().unwrap();
         locked.send(()).unwrap();
     });
-    assert!(is_locked.recv_timeout(Duration::from_secs(2)).is_err(), "the state is given back too early");
+    assert!(
+        is_locked.recv_timeout(Duration::from_secs(2)).is_err(),
+        "the state directory was unlocked too early"
+    );
     let add = ["lun", "add", &folder.name("a.raw"), "--target", ONE];
     ctl_refused(&target, &add);
     unblock(&spare);
@@ -268,8 +271,9 @@ fn lun_cannot_be_added_again_while_write_to_reservation_file_hangs() {
     target.stop();
 }
 
+/// Two targets export the LUN. Neither removal may complete while the update of its reservation file hangs.
 #[test]
-fn removing_lun_from_last_target_waits_for_reservation_file_write() {
+fn shared_lun_removal_waits_for_reservations_to_be_saved() {
     let lun = format!("{OTHER}/0");
     for second in [&["lun", "remove", &lun][..], &["target", "remove", OTHER, "--within", "0"]] {
         let folder = Folder::new();
@@ -322,7 +326,11 @@ fn reload_replaces_image_despite_write_in_flight() {
     assert!(ctl_refused(&target, &["reload", "--force"]).contains("has not completed"));
     let served = &ctl(&target, &["status"])["targets"][0]["luns"][0];
     assert_eq!(served["path"].as_str(), Some(&*folder.name("b.raw")));
-    assert_eq!(ctl(&target, &["reload"])["removed"], serde_json::json!([]), "all of it is in force");
+    assert_eq!(
+        ctl(&target, &["reload"])["removed"],
+        serde_json::json!([]),
+        "the first reload was not fully applied"
+    );
     ctl(&target, &["fault", "remove"]);
     drop(held);
     target.stop();

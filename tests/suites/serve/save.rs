@@ -161,7 +161,7 @@ fn unsaved_changes_are_reported() {
     assert!(PROGRAMS.target(["ctl", "--socket", socket, "status"]).stdout.contains("Temporary changes"));
     lab.ctl("lun add @d.raw,size=1M --number 5 --save");
     lab.ctl("reload");
-    assert_eq!(lab.temporary(), expected, "--save saves its own change only");
+    assert_eq!(lab.temporary(), expected, "--save must save only its own change");
     assert_eq!(lab.ctl("save")["saved"], expected);
     lab.assert_saved().target.stop();
 }

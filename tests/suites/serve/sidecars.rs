@@ -4,7 +4,7 @@
 use super::dependents::{run, shell};
 use super::*;
 
-/// Serves `lab/child`, whose parent has ones in its first blocks.
+/// Serves `lab/child`, whose parent image starts with 8 KiB of the byte 1.
 fn start(extension: &str) -> (Folder, Target, Peer) {
     let folder = Folder::new();
     shell(
@@ -46,7 +46,8 @@ fn sidecar_is_not_applied_to_restored_older_copy() {
         write(&mut peer, 8, 3);
         target.kill();
         shell(&folder, &format!("cp backup lab/child.{extension}"));
-        // The sidecar must not be applied: it would map block 8, which was never written in the backup.
+        // The killed server's metadata sidecar must not be applied to the restored file. The sidecar marks
+        // block 8 as present, but the restored file has no data for that block.
         let bytes = first_bytes(&folder, &format!("lab/child.{extension}"));
         assert!(matches!(bytes, [1 | 2, 1]), "{extension}: {bytes:?}");
     }
@@ -62,8 +63,8 @@ fn unflushed_writes_are_recovered_in_copied_directory() {
         // Keep the original directory, so that the copy cannot reuse its inode numbers.
         shell(&folder, "cp -r lab new; rm -r new/*.lunkeep");
         assert_eq!(first_bytes(&folder, &format!("new/child.{extension}")), [2, 3], "{extension}");
-        // The sidecar copied from the original stays in the new directory, but must not be applied a second
-        // time.
+        // The copied metadata sidecar still exists after the recovery. Check that it is not applied again
+        // after the next kill.
         shell(&folder, "test $(ls -A new | grep -c lunkeep-open) = 1");
         let (target, mut peer) = serve(&folder, &format!("new/child.{extension}"));
         write(&mut peer, 0, 4);
@@ -109,8 +110,8 @@ fn image_with_unapplied_sidecar_cannot_be_served_read_only() {
     target.kill();
     let check = || run(&folder, "serve --check --disk lab/child.vhd,ro");
     assert!(check().expect_failure().contains("image check --repair"));
-    // Hide the sidecar while creating a child of the image. The image is then a parent, so the sidecar must
-    // not be applied to it.
+    // Move the sidecar away so that a child image can be created. Once the image has a child, opening it to
+    // apply the sidecar must be refused.
     shell(&folder, "mkdir away; mv lab/.lunkeep-open-* away");
     run(&folder, "image create --parent lab/child.vhd lab/top.vhd").expect_success();
     shell(&folder, "mv away/.lunkeep-open-* lab");
@@ -158,7 +159,7 @@ fn overlay_is_refused_if_backing_image_has_unapplied_sidecar() {
 }
 
 #[test]
-fn sidecar_is_found_from_another_directory() {
+fn sidecar_is_found_after_image_moves_to_another_directory() {
     const ATTRIBUTE: &str = "user.lunkeep.sidecar";
     for (extension, command) in [("vhdx", "ln"), ("vhd", "mv")] {
         let (folder, target, mut peer) = start(extension);

@@ -69,7 +69,7 @@ fn allow_from_limits_logins_and_discovery() {
 }
 
 #[test]
-fn reload_drops_excluded_addresses() {
+fn reload_ends_sessions_from_addresses_no_longer_allowed() {
     let folder = Folder::new();
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", config("", "")), &[]);
     let reload = |discovery: &str, guarded: &str| {

@@ -36,7 +36,7 @@ fn merge_that_cannot_fit_is_refused() {
 }
 
 #[test]
-fn snapshot_merge_needs_no_space_for_blocks_allocated_in_parent() {
+fn merging_overwritten_blocks_needs_no_extra_space() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "72M") else { return };
     let target = serve(&host);
@@ -77,7 +77,7 @@ fn resetting_clone_works_on_full_file_system() {
     assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));
     assert!(ctl_refused(&target, &["lun", "detach", "0"]).contains("the copy needs"));
     ctl(&target, &["lun", "reset", "0"]);
-    assert!(Path::new(&host.name(".lunkeep-reserve")).exists(), "for the next time");
+    assert!(Path::new(&host.name(".lunkeep-reserve")).exists(), "the space reserve file was not recreated");
     target.stop();
 }
 
@@ -116,11 +116,12 @@ fn claim_fails_but_lun_stays_writable_if_state_file_system_is_full() {
         .expect_failure();
     write_mib(&target, 0..1);
     let reason = || ctl(&target, &["status"])["targets"][0]["luns"][0]["health"]["reason"].to_string();
-    wait_until("health reports it", || reason().contains("a claim or lock failed"));
+    wait_until("the LUN's health reports the failed claim", || reason().contains("a claim or lock failed"));
 }
 
+/// The error message suggests renaming the metadata sidecar, and the test follows that advice.
 #[test]
-fn renaming_sidecar_as_enospc_error_suggests_recovers_writes() {
+fn unflushed_writes_are_recoverable_after_repair_hits_enospc() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "16M") else { return };
     std::fs::create_dir(folder.file("lab")).unwrap();

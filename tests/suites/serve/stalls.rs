@@ -10,7 +10,7 @@ use lunkeep_tests::process;
 use super::control::{ctl, ctl_refused};
 use super::*;
 
-/// A FIFO in place of a file: a read blocks until the gate is opened.
+/// A FIFO that replaces a file, so that the server blocks on reading it until the test supplies the content.
 struct Gate {
     path: PathBuf,
     content: Vec<u8>,
@@ -105,7 +105,7 @@ fn stalled_lun_add_does_not_block_login_or_io() {
 fn stalled_lun_add_does_not_block_other_lun_changes() {
     let stalled = Stalled::new();
     let added = format!("{},size=1M", stalled.folder.name("c.raw"));
-    // Number 1 is reserved for the LUN that is being added.
+    // The new LUN gets number 2, because the stalled `lun add` has taken number 1.
     assert_eq!(ctl(&stalled.target, &["lun", "add", &added])["lun"], format!("{}/2", stalled.target.iqn()));
     ctl(&stalled.target, &["lun", "remove", "0"]);
     let (_folder, target) = stalled.go_on();
@@ -198,7 +198,7 @@ fn stalled_lun_can_be_removed() {
     ctl(&target, &["reload"]);
     assert_eq!(others(), 2);
 
-    // Retry, because the removal cannot begin until the stalled `ctl` command is older than the drain
+    // Retry, because the removal is refused until `lun grow` has been stalled for longer than the drain
     // timeout.
     let until = std::time::Instant::now() + PATIENCE;
     while !ctl_refused(&target, &["lun", "remove", &lun]).contains("has not completed") {

@@ -71,8 +71,8 @@ fn login(target: &Target) -> Peer {
     peer
 }
 
-/// LBPME and LBPRZ of the Logical Block Provisioning page. READ CAPACITY must agree, but has LBPRZ only with
-/// 512-byte blocks.
+/// Returns LBPU and LBPRZ from the Logical Block Provisioning page. Asserts that LBPME and LBPRZ in READ
+/// CAPACITY match them, except that READ CAPACITY sets LBPRZ only for 512-byte blocks.
 fn provisioning(peer: &mut Peer) -> (bool, bool) {
     let capacity = peer.command_in(0, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32).data;
     let page = peer.command_in(0, &[0x12, 1, 0xb2, 0, 8, 0], 8).data;
@@ -185,7 +185,7 @@ fn loop_device_unmap_frees_space() {
 }
 
 #[test]
-fn device_without_discard_is_thick() {
+fn device_without_discard_is_not_thin_provisioned() {
     let folder = Folder::new();
     let Some(ramfs) = Made::ramfs(&folder) else { return };
     let Some(device) = Made::loop_device(&format!("{}/backing", ramfs.path), MIB, "512") else { return };
@@ -220,8 +220,8 @@ fn lbprz_is_clear_if_device_discard_does_not_guarantee_zeros() {
     assert_eq!(unmap(&mut peer, 255, 32_000), 0);
     assert_eq!(stored(&mut peer), 1 << 17);
     assert!(peer.read_blocks(0, 255, 1, 512).data == [7; 512], "UNMAP only discards whole units");
-    // WRITE SAME must guarantee zeros, so the target writes them instead of discarding. zram's usage grows,
-    // because it counts pages of zeros.
+    // WRITE SAME must guarantee zeros, so the target writes zeros instead of discarding. `stored` grows,
+    // because zram counts the zero-filled pages.
     assert_eq!(write_same_unmap(&mut peer, 1, 1023, 512), 0);
     assert_eq!(stored(&mut peer), 1 << 19);
     assert!(peer.read_blocks(0, 0, 512, 512).data == [vec![7; 512], vec![0; (1 << 18) - 512]].concat());
@@ -252,7 +252,8 @@ fn device_sector_size_is_remembered() {
     target.stop();
     // Simulate state from release 0.1.0, which did not write `sector-size.json`.
     fs::remove_file(record).unwrap();
-    // Remove `image.json` too. It can be missing, because a LUN is served even if writing this file fails.
+    // Remove `image.json` too. It may be missing in practice, because the server ignores a failure to write
+    // it.
     fs::remove_file(luns.path().join("image.json")).unwrap();
     set_sector("4096");
     let target = device.serve(&folder, "");
@@ -262,7 +263,7 @@ fn device_sector_size_is_remembered() {
 }
 
 #[test]
-fn grow_must_match_device_size() {
+fn block_device_lun_can_grow_only_to_exact_device_size() {
     let folder = Folder::new();
     let backing = folder.name("backing");
     let Some(device) = Made::loop_device(&backing, 8 * MIB, "4096") else { return };
@@ -277,7 +278,11 @@ fn grow_must_match_device_size() {
     let refusal = ctl_refused(&target, &["lun", "grow", "0", "12M"]);
     assert!(refusal.contains("16777216 bytes and is used whole"), "{refusal}");
     assert_eq!(ctl(&target, &["lun", "grow", "0", "16M"])["size"], 16 << 20);
-    assert_eq!(peer.command_in(0, &[0; 6], 0).sense_code(), Some((6, 0x2a, 9)), "capacity data has changed");
+    assert_eq!(
+        peer.command_in(0, &[0; 6], 0).sense_code(),
+        Some((6, 0x2a, 9)),
+        "expected CAPACITY DATA HAS CHANGED"
+    );
     write(&mut peer, 4095, 4096, 4096);
     assert_ne!(peer.read_blocks(0, 4096, 1, 4096).status, 0);
     flush(&mut peer);
@@ -354,8 +359,8 @@ fn discarded_block_is_zeroed_on_reuse() {
         let freed = sysfs("mm_stat");
         write(&mut peer, 8192, 512, 512);
         flush(&mut peer);
-        // Zeroing the reused block increases zram's usage, except with VHDX: its blocks are zeroed in whole
-        // pages, for which zram stores nothing.
+        // Check through zram's usage that the reused block was zeroed. Skip this for VHDX, whose blocks are
+        // zeroed in whole pages, for which zram stores nothing.
         assert!(format == "vhdx" || sysfs("mm_stat") > freed + MIB);
         assert_eq!(peer.read_blocks(0, 8192, 2, 512).data, [[7; 512], [0; 512]].concat(), "{format}");
         drop(peer);

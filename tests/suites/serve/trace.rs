@@ -49,7 +49,11 @@ fn trace_prints_text_and_valid_pcap() {
     assert_eq!(reserve(&mut b, 5, 0xb, 0xa), GOOD, "PREEMPT AND ABORT");
     b.logout();
     let status = trace.wait(PATIENCE);
-    assert_eq!(status.and_then(|status| status.code()), Some(0), "it ends with the session: {trace}");
+    assert_eq!(
+        status.and_then(|status| status.code()),
+        Some(0),
+        "the trace must exit when the session ends: {trace}"
+    );
     let text = trace.output();
     let line = |parts: &[&str]| {
         let found = text.lines().any(|line| parts.iter().all(|part| line.contains(part)));
@@ -90,8 +94,8 @@ fn trace_prints_text_and_valid_pcap() {
     assert_eq!(tshark(bad), "");
     let seen: usize =
         tshark("iscsi").lines().map(|line| line.split('\t').next().unwrap().split(',').count()).sum();
-    assert_eq!(seen, text.lines().count(), "every PDU is one for Wireshark too");
-    assert!(tshark("scsi_sbc.opcode == 0x2a").lines().count() >= 2, "it knows the commands");
+    assert_eq!(seen, text.lines().count(), "Wireshark decoded a different number of PDUs");
+    assert!(tshark("scsi_sbc.opcode == 0x2a").lines().count() >= 2, "Wireshark did not decode the writes");
 }
 
 #[test]

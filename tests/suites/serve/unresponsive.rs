@@ -63,7 +63,7 @@ fn ctl_can_change_healthy_luns_while_another_lun_hangs() {
 }
 
 #[test]
-fn commands_that_need_hung_storage_are_refused() {
+fn ctl_refuses_commands_that_would_access_hung_file_system() {
     let folder = Folder::new();
     let target = serve(&folder);
     ctl(&target, &["snapshot", "create", "both"]);

@@ -19,7 +19,7 @@ fn full_pipe(folder: &Folder) -> (File, String) {
 }
 
 #[test]
-fn target_works_with_blocked_log() {
+fn target_works_while_log_pipe_is_full() {
     let folder = Folder::new();
     let (_pipe, redirect) = full_pipe(&folder);
     let target = serve(&folder, &folder.file("state"), 60, &redirect);
@@ -72,7 +72,7 @@ fn claim_lock_and_attach_work_while_output_pipe_is_full() {
 }
 
 #[test]
-fn node_works_with_blocked_log() {
+fn cluster_node_works_while_log_pipe_is_full() {
     let folder = Folder::new();
     let (_pipe, redirect) = full_pipe(&folder);
     let target = serve(&folder, &folder.file("state"), 60, "");

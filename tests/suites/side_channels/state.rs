@@ -36,7 +36,8 @@ fn fencing_works_without_free_descriptors() {
     let lowest_free = (0..).find(|fd| std::fs::read_link(format!("/proc/{id}/fd/{fd}")).is_err());
     let limit = Rlimit { current: lowest_free, maximum: lowest_free };
     prlimit(Pid::from_raw(id.try_into().unwrap()), Resource::Nofile, limit).unwrap();
-    // Send more commands than the server has spare file descriptors, to check that it does not use them up.
+    // The server keeps a few file descriptors in reserve. Send more commands than that, to check that the
+    // reserve is not used up.
     for _ in 0..12 {
         assert_eq!(reserve_out(&mut holder, REGISTER, 0, 1).status, GOOD);
     }
@@ -44,7 +45,7 @@ fn fencing_works_without_free_descriptors() {
 }
 
 #[test]
-fn timed_out_reservation_write_never_takes_effect() {
+fn reservation_change_has_no_effect_if_saving_it_times_out() {
     let folder = Folder::new();
     let target = serve(&folder, &folder.file("state"), 3, "");
     let (mut holder, mut other) = two_nodes(&target);
@@ -61,7 +62,7 @@ fn timed_out_reservation_write_never_takes_effect() {
     std::fs::rename(folder.write("empty", ""), &spare).unwrap();
     drop(other_end);
     target.wait_for_log("responds again");
-    assert!(std::fs::read(&record).unwrap() == before, "the record was replaced");
+    assert!(std::fs::read(&record).unwrap() == before, "the reservation file was modified");
     target.kill();
     let target = serve(&folder, &folder.file("state"), 60, "");
     assert_eq!(write(&mut login(&target, 3)), CONFLICT);

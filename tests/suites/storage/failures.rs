@@ -23,8 +23,8 @@ use crate::inject::{Effect, Fault, Features, Tracer};
 
 const EMPTY: &Pieces = &[];
 const BASE: &Pieces = &[(0, 1), (MIB, 2)];
-/// The content of `disk`, which is a child of `base` unless it is raw. One of its blocks holds only zeros,
-/// for `compact`.
+/// The content of the image `disk`, which is a child of `base` unless it is raw. One block contains only
+/// zeros, so that `compact` has something to free.
 const DISK: &Pieces = &[(0, 1), (MIB, 2), (MIB + MIB / 2, 0), (PIECE, 3), (2 * MIB, 4)];
 const OTHER: &Pieces = &[(MIB, 0), (0, 5), (2 * MIB + PIECE, 6)];
 /// Written to the LUN after an online command.
@@ -36,8 +36,8 @@ const IN_DOUBT: &str = "a restart completes or undoes";
 const ALL: &[Format] = &[Format::Raw, Format::Vhd, Format::Vhdx];
 const CHAINS: &[Format] = &[Format::Vhd, Format::Vhdx];
 
-/// The number of random faults per command without `--full`. Two kinds of fault are always tested: a failed
-/// rename that unlinks its destination, and a failed file removal in a `ctl` command.
+/// Without `--full`, each command is tested with this many random faults. Two kinds of fault are always
+/// added: a failed rename that unlinks its destination, and a failed file removal in a `ctl` command.
 const SAMPLE: usize = 3;
 
 /// An image's name, its content before the command (`None` if it is missing or need not be kept), its content
@@ -196,8 +196,9 @@ impl Bench {
             } else if path.exists()
                 && !self.root.path().join("pristine").join(path.file_name().unwrap()).exists()
             {
-                // A newly created image must be complete or absent. Tolerate other content after a persistent
-                // fault, because a failed rollback leaves the snapshot's name as a hard link to the image.
+                // A newly created image must be complete or absent. Skip this check if the fault persists
+                // (`lasting`), because the rollback then fails and can leave the snapshot file as a hard link
+                // to the image.
                 holds(&path, after).or_else(|error| if lasting { Ok(0) } else { Err(error) })?;
             }
         }
@@ -219,8 +220,8 @@ impl Bench {
 struct Ran {
     success: bool,
     said: String,
-    /// Whether the write of [`LATER`], which follows the command, succeeded. `flushed` says whether that
-    /// write was also flushed.
+    /// Whether [`LATER`] was successfully written to the LUN after the command. `flushed` says whether it was
+    /// also flushed.
     written: bool,
     flushed: bool,
 }
@@ -231,7 +232,7 @@ fn to_end(daemon: &mut Daemon, kind: Kind) -> Ran {
     if ready {
         daemon.signal(rustix::process::Signal::INT);
     }
-    let status = daemon.wait(PATIENCE).unwrap_or_else(|| panic!("it hangs: {daemon}"));
+    let status = daemon.wait(PATIENCE).unwrap_or_else(|| panic!("the process did not exit: {daemon}"));
     assert!(!daemon.log().contains("panicked at"), "{daemon}");
     Ran { success: ready || status.success(), said: daemon.log(), ..Ran::default() }
 }

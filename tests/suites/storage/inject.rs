@@ -26,7 +26,7 @@ const OTHER_CALLS: &str = "?open,openat,statx,?stat,?lstat,?fstat,newfstatat,sta
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Features {
     All,
-    /// Hard links are unsupported, as on exFAT. The programs then take the same steps as on SMB.
+    /// Hard links are unsupported, as on exFAT. This also exercises the code path that Lunkeep uses on SMB.
     NoHardLinks,
     /// `renameat2` flags are unsupported, as on NFS.
     NoRenameFlags,
@@ -221,8 +221,8 @@ impl Tracer<'_> {
                 });
             }
         }
-        // Only `fsync` and calls that change file names depend on the file system's features. Test the other
-        // calls only with `Features::All`.
+        // On file systems with missing features, inject faults only into `fsync` and calls that change file
+        // names. The other calls are the same as with `Features::All`.
         let differs = |fault: &Fault| fault.changes_names() || fault.call == "fsync";
         faults.into_iter().filter(|fault| self.features == Features::All || differs(fault)).collect()
     }

@@ -37,7 +37,7 @@ struct Life<'a> {
 }
 
 impl Life<'_> {
-    /// Runs `lunkeep-target`, and returns the table cell for the outcome.
+    /// Runs `lunkeep-target`, and describes the outcome in the words of the table in `docs/storage.md`.
     #[track_caller]
     fn cell(&mut self, arguments: &str) -> &'static str {
         let said = self.host.attempt(&format!("\"$TARGET\" {arguments}"));
@@ -127,7 +127,8 @@ impl Life<'_> {
         if after + (3 << 20) < between { "frees space" } else { "keeps space" }
     }
 
-    /// Runs each offline command that renames or moves data, if the format supports it.
+    /// Runs the `image` subcommands that rename files or move data, skipping those that the format does not
+    /// support.
     fn tools(&mut self) -> &'static str {
         let path = format!("mount/{}", self.name);
         let mut commands = vec![format!("convert {path} mount/copy-{}", self.name)];
@@ -144,7 +145,7 @@ impl Life<'_> {
     }
 }
 
-/// Runs the life cycle for one format, and returns the cells of its table row.
+/// Tests the life cycle of one image format, and returns its row for the table in `docs/storage.md`.
 fn live(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static str> {
     let (name, flags) = match is_device {
         true => ("disk".into(), format!(",format={format} --state state")),

@@ -61,8 +61,8 @@ impl Bench {
         (lab, process)
     }
 
-    /// Restarts the server, checks the LUNs and each snapshot, and returns whether the state is the `new`
-    /// one.
+    /// Restarts the server, and verifies the LUNs and each snapshot. Returns true if they are in the state
+    /// `new`, and false if in `OLD`.
     fn is_new(&self, new: State) -> bool {
         let lab = Lab::serve(&self.work, self.luns);
         eventually("merges are finished", || !lab.list().contains("deleting"));
@@ -96,7 +96,7 @@ fn survives_kills(line: &str, new: State) {
     let (bench, scratch) = (Bench::new(3), Folder::new());
     let (calls, trace) = (format!("{NAME_CALLS},pwritev,ftruncate"), scratch.file("trace"));
     let steps = || fs::read_to_string(&trace).unwrap().matches("(DELAYED)").count();
-    // Each call is delayed, so that the kill comes before the next one.
+    // Delay each system call, so that the kill arrives between call number `step` and the next call.
     let attempt = |step: usize| {
         let (lab, process) = bench.serve();
         let succeeded = delayed(process.into(), &calls, None, Duration::from_millis(3), &trace, || {
@@ -151,8 +151,8 @@ fn survives_errors(line: &str, new: State) {
         let (is_new, tracer) = attempt(None);
         assert!(is_new);
         let mut faults = tracer.faults(bench.work.path());
-        // Inject faults with side effects only in single-LUN runs, because the tracer can apply a side effect
-        // for only one thread at a time.
+        // Some faults make a call change files although it fails. Inject those only in single-LUN runs,
+        // because the tracer can simulate the change for only one thread at a time.
         faults.retain(|fault| fault.changes_files() && (luns == 1) == (fault.effect != Effect::Nothing));
         if !report::full() {
             faults = (0..2).map(|_| faults[random.index(faults.len())].clone()).collect();
@@ -201,8 +201,10 @@ fn leave_a_mix(bench: &Bench) {
     assert_eq!(inode("c/disk.vhdx"), before[1]);
 }
 
+/// Recovery needs the snapshot catalog in LUN 0's directory, so `serve` refuses LUN 1 while that directory is
+/// missing. Recovery must also keep an image that was written after the interruption.
 #[test]
-fn interrupted_revert_recovers_only_with_lun_0_and_keeps_new_writes() {
+fn interrupted_revert_is_recovered_safely() {
     if !traced_folder::available() {
         return;
     }
@@ -232,6 +234,6 @@ fn version_1_catalog_is_read() {
     let lab = Lab::serve(&folder, 3);
     eventually("the merge is finished", || lab.list() == "s2 s3*");
     assert_eq!(lab.generations(), [1, 2, 3]);
-    eventually("it can be reverted", || lab.try_ctl("snapshot revert s2").success());
+    eventually("the revert to s2 succeeds", || lab.try_ctl("snapshot revert s2").success());
     assert_eq!(lab.generations(), [1, 2]);
 }

@@ -47,7 +47,7 @@ fn serve_command(folder: &Folder, luns: u8) -> Command {
 pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let until = Instant::now() + PATIENCE;
     while !holds() {
-        assert!(Instant::now() < until, "timed out until {what}");
+        assert!(Instant::now() < until, "timed out waiting until {what}");
         thread::sleep(Duration::from_millis(1));
     }
 }
@@ -104,7 +104,7 @@ impl<'a> Lab<'a> {
             held
         };
         let all: Vec<_> = (0..self.luns).map(&mut of_lun).collect();
-        assert!(all.iter().all(|one| *one == all[0]), "a mix: {all:?}");
+        assert!(all.iter().all(|one| *one == all[0]), "the LUNs are in different states: {all:?}");
         all[0].clone()
     }
 
@@ -147,8 +147,8 @@ impl<'a> Lab<'a> {
         self.folder.file(&IMAGES[lun].replace("disk", &format!("disk.{name}")))
     }
 
-    /// Serves LUNs on which generations 1 to 3 were written, with snapshot `s1` taken after the first and
-    /// `s2` after the second.
+    /// Serves LUNs after three rounds of `write`, with snapshot `s1` taken after the first round and `s2`
+    /// after the second.
     pub(crate) fn with_history(folder: &'a Folder, luns: u8) -> Self {
         let lab = Self::serve(folder, luns);
         for generation in 1..=2 {
@@ -283,7 +283,7 @@ fn node_stays_fenced_after_snapshot_revert() {
     lab.ctl("snapshot create");
     out(&mut b, preempt_and_abort, 0xb, 0xa);
     lab.refused("snapshot revert", "reserved; use --force");
-    assert_eq!(b.command_in(0, &[0; 6], 0).status, 0, "the other LUNs saw nothing");
+    assert_eq!(b.command_in(0, &[0; 6], 0).status, 0, "the refused revert affected LUN 0");
     lab.ctl("snapshot revert --force");
     assert_eq!(b.command_in(0, &[0; 6], 0).sense_code(), Some((6, 0x28, 0)));
     let check = |lab: &Lab<'_>| {
@@ -296,7 +296,7 @@ fn node_stays_fenced_after_snapshot_revert() {
 }
 
 #[test]
-fn raw_lun_prevents_snapshot_unless_read_only() {
+fn snapshot_is_refused_if_target_has_writable_raw_lun() {
     let folder = Folder::new();
     let lab = Lab::with_history(&folder, 3);
     let raw = folder.name("more.raw");
@@ -381,7 +381,7 @@ fn slow_merge(lab: &Lab<'_>, lun: u8, during: impl FnOnce(&mut Peer, &mut [u8]))
     let outcome = thread::scope(|scope| {
         let deleting = delayed(process, "pwritev", Some(&snapshot), delay, &lab.folder.file("trace"), || {
             let deleting = scope.spawn(|| lab.try_ctl("snapshot delete s"));
-            eventually("the merge has got somewhere", || {
+            eventually("the merge is partly done", || {
                 let progress = lab.ctl("snapshot list")["snapshots"][0]["progress"].as_f64();
                 progress.is_some_and(|done| done > 0.04 && done < 1.0)
             });
@@ -471,8 +471,8 @@ fn writes_during_merge_are_kept() {
         let folder = Folder::new();
         let lab = Lab::serve(&folder, lun + 1);
         let (outcome, model) = slow_merge(&lab, lun, |peer, model| {
-            // Write both to ranges that are already merged and to ranges that are not. Entries with `byte` 0
-            // unmap their range, which in some cases covers whole image blocks.
+            // Write to both merged and not yet merged ranges. A `byte` of 0 means unmap; the long unmaps
+            // cover whole image blocks.
             for (mib, byte, blocks) in
                 [(0, 3, 4), (1, 0, 4), (2, 0, 4096), (2, 4, 1), (140, 5, 4), (144, 0, 4096)]
             {
@@ -501,7 +501,7 @@ fn interrupted_merge_resumes_when_server_restarts() {
     let (_, model) = slow_merge(&lab, 0, |_, _| {
         rustix::process::kill_process(process, rustix::process::Signal::TERM).unwrap();
         let status = format!("/proc/{}/status", process.as_raw_nonzero());
-        eventually("it has exited", || fs::read_to_string(&status).unwrap().contains("zombie"));
+        eventually("the server has exited", || fs::read_to_string(&status).unwrap().contains("zombie"));
     });
     assert_eq!(lab.target.daemon().wait(PATIENCE).unwrap().code(), Some(0), "{}", lab.target.log());
     lab.target.kill();

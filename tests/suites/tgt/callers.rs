@@ -107,7 +107,7 @@ fn iscsi_agents_pass_ocf_tester() {
             account[1],
         ],
     );
-    // The target still exists for the LUN agent, because `ocf-tester` ends with a reload that leaves it
+    // Reuse the iSCSI target from the previous `ocf-tester` run, whose final reload leaves the target
     // started.
     let path = format!("path={}", rig.disk("disk").display());
     test("iSCSILogicalUnit", &[&format!("target_{iqn}"), "lun=1", &path, "vendor_id=Somebody"]);

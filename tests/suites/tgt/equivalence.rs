@@ -133,7 +133,7 @@ const CALLS: &str = "\
 -m target -o show
 -m system -o delete";
 
-/// Keys that only tgt lists: those for iSER, and its own limit on Data-In segments.
+/// iSCSI parameters that only tgt prints: the iSER parameters, and tgt's own limit on Data-In segment length.
 const ONLY_IN_TGT: [&str; 5] = [
     "RDMAExtensions=",
     "TargetRecvDataSegmentLength=",
@@ -145,7 +145,7 @@ const ONLY_IN_TGT: [&str; 5] = [
 struct Run {
     rig: Rig,
     held: Option<Peer>,
-    /// The ID of the `held` session. In tgt, this ID differs from the TSIH in byte order.
+    /// The session ID that `tgtadm` uses for the session in `held`. In tgt, it is the byte-swapped TSIH.
     sid: String,
 }
 
@@ -251,7 +251,7 @@ fn disk(mut peer: Peer, lun: u8) -> String {
 }
 
 #[test]
-fn calls_have_same_results_as_on_tgt() {
+fn tgtadm_results_match_real_tgt() {
     if !foreign::available(&["tgtd", "tgtadm", "iscsi-inq", "iscsi-ls"]) {
         return;
     }

@@ -10,7 +10,7 @@ use super::front_end::node;
 use super::rig::Rig;
 
 #[test]
-fn failed_tgtadm_command_does_not_leave_target_unprotected() {
+fn failed_read_only_or_chap_setup_still_restricts_access() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.serve("disk");
@@ -37,7 +37,7 @@ fn failed_tgtadm_command_does_not_leave_target_unprotected() {
 }
 
 #[test]
-fn revoked_session_cannot_access_reused_lun_number() {
+fn unbound_initiator_cannot_access_new_disk_at_old_lun_number() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.disk("new");
@@ -50,7 +50,7 @@ fn revoked_session_cannot_access_reused_lun_number() {
 }
 
 #[test]
-fn lun_add_is_refused_before_logins_run_out_of_descriptors() {
+fn adding_luns_leaves_file_descriptors_for_logins() {
     let mut rig = Rig::new();
     let mut tgtd = rig.command("prlimit");
     tgtd.args(["--nofile=256", "tgtd"]);
@@ -66,8 +66,9 @@ fn lun_add_is_refused_before_logins_run_out_of_descriptors() {
     rig.ok("-m lu -o delete -t 1 -l 2");
 }
 
+/// Unbinding initiators must still work meanwhile.
 #[test]
-fn hung_write_prevents_target_offline_but_not_initiator_unbind() {
+fn target_cannot_go_offline_while_write_hangs() {
     let rig = Rig::ours();
     let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("device")) else { return };
     std::fs::write(mount.name("disk"), [0; 8192]).unwrap();

@@ -52,8 +52,9 @@ fn copy_of_reserved_disk_is_refused_even_after_directory_rename() {
     assert!(is_fenced(&rig));
 }
 
+/// Serving a blank disk under the same LUN number in between must not make `tgtd` forget the reserved disk.
 #[test]
-fn copy_of_reserved_disk_is_refused_after_lun_served_blank_disk() {
+fn copy_of_reserved_disk_is_refused_after_lun_number_reuse() {
     for blank in ["blank", "lab/disk"] {
         let rig = lab();
         reserve(&rig);
@@ -62,7 +63,8 @@ fn copy_of_reserved_disk_is_refused_after_lun_served_blank_disk() {
         let blank_file = rig.disk(blank);
         rig.ok(&add(blank));
         assert!(!is_fenced(&rig));
-        // The blank disk can be added again as the same LUN even after it has been filled with data.
+        // Fill the blank disk with data. `tgtd` must still accept it as this LUN, rather than take it for a
+        // copy of the reserved disk.
         fill(&blank_file);
         rig.ok(DELETE);
         rig.ok(&add(blank));
@@ -113,8 +115,8 @@ fn tgtadm_explains_how_to_discard_persisted_reservations() {
     let (_, advice) = note.split_once("To discard them").unwrap();
     let paths = Vec::from_iter(advice.split([' ', ',', '\n']).filter(|word| word.starts_with('/')));
     fs::remove_dir_all(paths[0]).unwrap();
-    // The second path must be deleted too, because `tgtd` cannot distinguish a deleted state directory from a
-    // moved one.
+    // Deleting the state directory is not enough, because `tgtd` cannot know that it was not just moved. The
+    // second file named in the message must be deleted too.
     rig.refused(&add("lab/disk"), paths[1]);
     fs::remove_file(paths[1]).unwrap();
     rig.ok(&add("lab/disk"));
@@ -215,7 +217,7 @@ fn outdated_copy_of_state_directory_is_refused() {
 }
 
 #[test]
-fn loop_device_locks_its_file() {
+fn serving_loop_device_or_its_backing_file_locks_both() {
     let rig = Rig::ours();
     let file = rig.disk("disk");
     let Some(device) = Loop::with(&file, "--offset 4096") else { return };

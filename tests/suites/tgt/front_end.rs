@@ -66,8 +66,8 @@ fn fence_persists_until_image_is_replaced_by_blank_file() {
     assert!(stays_fenced(&|| fill(&rig.disk("disk"))));
     assert!(!stays_fenced(&|| drop(rig.disk("disk"))));
     reserve(&rig);
-    // If the old image was renamed instead of deleted, the fence must persist, because the image may be
-    // renamed back.
+    // Replace the image with a blank file, but keep the old file under another name. The node must stay
+    // fenced, because the old file may be renamed back.
     assert!(stays_fenced(&|| {
         fs::rename(rig.folder.file("disk"), rig.folder.file("backup")).unwrap();
         rig.disk("disk");
@@ -166,16 +166,17 @@ fn fence_persists_when_switching_between_file_and_its_loop_device() {
     rig.ok(&add(1, &device.0));
     assert!(is_fenced(&rig));
 
-    // The file and its loop device now share the reservation state, so the file can be served again only
-    // after the loop device's LUN is deleted.
+    // The file and its loop device now share their stored reservations. `tgtd` must therefore refuse the file
+    // until the loop device's LUN is deleted.
     rig.refused(&add(2, "disk"), "stop serving the other image");
     rig.ok("-m lu -o delete -t 1 -l 1");
     rig.ok(&add(1, "disk"));
     assert!(is_fenced(&rig));
 }
 
+/// `tgtadm` refuses the renamed disk, and suggests a command that keeps its reservations.
 #[test]
-fn suggested_command_keeps_fence_of_disk_renamed_over_another_disk() {
+fn node_stays_fenced_after_disk_is_renamed_over_another() {
     let rig = Rig::ours();
     for name in ["disk", "other"] {
         fill(&rig.disk(name));
@@ -206,8 +207,8 @@ fn moving_or_copying_image_does_not_bypass_fence() {
     fs::rename(rig.folder.file("disk"), rig.folder.file("new.d/moved")).unwrap();
     fs::copy(rig.folder.file("new.d/moved"), rig.folder.file("new.d/copy")).unwrap();
 
-    // `tgtd` recognizes the moved file as the reserved disk under any LUN number. It recognizes a copy only
-    // by the original's LUN number or `scsi_id`.
+    // `tgtd` refuses the moved file under any LUN number, because it recognizes the reserved disk. It refuses
+    // a copy only if the copy gets the original's LUN number or `scsi_id`.
     let moved = advice(&rig, "-m lu -o new -t 1 -l 2 -b new.d/moved");
     let copied = advice(&rig, "-m lu -o new -t 1 -l 1 -b new.d/copy");
     rig.ok("-m lu -o new -t 1 -l 3 -b new.d/copy");
@@ -222,7 +223,7 @@ fn moving_or_copying_image_does_not_bypass_fence() {
     assert_eq!(
         rig.folder.file("state/index").read_dir().unwrap().count(),
         2,
-        "the first file and its scsi_id"
+        "expected index entries only for the original file and its scsi_id"
     );
     rig.follow(&moved.command);
     rig.ok("-m lu -o new -t 1 -l 1 -b new.d/moved");
@@ -257,7 +258,7 @@ fn lun_update_keeps_pending_commands_and_reservation() {
     assert_eq!(write(&mut peer), None);
     assert_eq!(peer.read_blocks(1, 0, 1, 512).data, [5; 512]);
     other.is_ready(1);
-    assert_eq!(other.read_blocks(1, 0, 1, 512).status, 0x18, "RESERVE(6) stays");
+    assert_eq!(other.read_blocks(1, 0, 1, 512).status, 0x18, "the RESERVE(6) reservation was lost");
 
     update("readonly=1");
     assert_eq!(write(&mut peer), Some((7, 0x27, 0)));
@@ -323,7 +324,7 @@ fn fence_persists_if_image_directory_is_not_writable() {
 }
 
 #[test]
-fn failed_update_leaves_lun_served() {
+fn lun_is_still_served_after_failed_update() {
     let rig = Rig::ours();
     let disk = rig.disk("disk");
     rig.disk("other");
@@ -452,8 +453,9 @@ impl Drop for PidFile {
     }
 }
 
+/// `tgtd` must accept commands as soon as it has daemonized. Nothing may connect to the real tgt's socket.
 #[test]
-fn tgtd_is_ready_once_daemonized_and_ignores_socket_of_real_tgt() {
+fn tgtd_starts_and_stops_as_daemon() {
     let rig = Rig::new();
     let foreign = UnixListener::bind(rig.folder.file("tgt.0")).unwrap();
     foreign.set_nonblocking(true).unwrap();

@@ -54,7 +54,7 @@ fn start_tgtd(rig: &mut Rig) {
 }
 
 #[test]
-fn device_imported_from_tgtd_is_refused_until_its_state_is_moved() {
+fn reserved_device_requires_state_move_command_after_import() {
     for is_deleted in [false, true] {
         let mut rig = Rig::ours();
         let Some(device) = Loop::attach(&rig.disk("disk")) else {
@@ -86,7 +86,8 @@ fn fence_survives_image_conversion_between_tgtd_and_serve() {
         configure(&rig, state, "a.vhdx", NAAS[0]);
         needs_state_move(&mut rig);
 
-        // Delete the state index of `tgtd`, so that it must rely on the state that `serve` recorded.
+        // Delete `tgtd`'s own state directory, so that it must find the reservations through the files that
+        // `serve` wrote.
         fs::remove_dir_all(rig.folder.file("state")).unwrap();
         start_tgtd(&mut rig);
         rig.refused("-m lu -o new -t 1 -l 1 -b a.vhdx", "only raw files");
@@ -99,7 +100,7 @@ fn fence_survives_image_conversion_between_tgtd_and_serve() {
 }
 
 #[test]
-fn state_move_carries_fence_from_file_to_its_loop_device() {
+fn reservations_can_be_moved_from_file_to_its_loop_device() {
     for state in STATES {
         let mut rig = Rig::new();
         let disk = rig.disk("disk");
@@ -158,8 +159,9 @@ fn reload_refuses_a_copy_of_a_fenced_image() {
     needs_state_move(&mut rig);
 }
 
+/// Accepting any of these sources could unfence a node.
 #[test]
-fn state_move_refuses_sources_that_would_undo_fencing() {
+fn state_move_command_rejects_invalid_or_stale_source() {
     let mut rig = Rig::new();
     let shell = |rig: &Rig, line| run(rig.command("sh").args(["-ec", line]), PATIENCE).expect_success();
     let refuses = |rig: &Rig, from, to, reason| {
@@ -180,8 +182,10 @@ fn state_move_refuses_sources_that_would_undo_fencing() {
     refuses(&rig, "a.lunkeep", "b", "out of date");
 }
 
+/// `image state move` assigns the reservations of image `a` to another image. `a` cannot be served until they
+/// are moved back.
 #[test]
-fn image_is_refused_while_its_state_is_moved_to_another_image() {
+fn old_image_is_refused_after_state_move_command() {
     for (state, flag) in STATES.into_iter().zip(["", "--state lab.state"]) {
         let mut rig = Rig::new();
         fs::create_dir(rig.folder.file("other")).unwrap();

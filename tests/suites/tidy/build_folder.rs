@@ -78,13 +78,13 @@ fn detects_missing_target_dir() {
 }
 
 #[test]
-fn detects_ignored_crate() {
+fn detects_gitignore_rule_that_hides_target_crate() {
     assert_eq!(ignore_violations("/.build/\n/target\n").len(), 1);
     assert!(ignore_violations("/.build/\n/target/debug/\n").is_empty());
 }
 
 #[test]
-fn detects_hidden_source_directory() {
+fn detects_gitignored_source_directory() {
     assert_eq!(
         folder_violations(&["target/debug/x".into(), "target/src/debug".into(), "common/doc".into()]).len(),
         1

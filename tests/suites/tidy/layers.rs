@@ -26,7 +26,8 @@ const LAYERS: [&[&str]; 13] = [
     &["cli", "daemon", "node"],
 ];
 
-/// The layer whose modules never import each other: only the engine connects the state machines.
+/// The layer of the state machines. Its modules must not import each other, because only the engine may
+/// connect them.
 const NO_NEIGHBOURS: usize = 3;
 
 /// The layers of modules that ARCHITECTURE.md's table omits for brevity.
@@ -55,8 +56,8 @@ const UNLISTED: &[(&str, usize)] = &[
     ("supervisor", 4),
 ];
 
-/// Path prefixes in the initiator crate, and their replacements. They remove parent modules that only group
-/// other modules, so that the layer rule applies to the submodules.
+/// Module path prefixes in the initiator crate, and their replacements. Rewriting them makes the layer check
+/// treat the submodules of grouping modules, such as `iscsi`, as top-level modules.
 const GROUPED: [(&str, &str); 8] = [
     ("iscsi::", ""),
     ("cluster::", ""),
@@ -144,7 +145,8 @@ pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
         for reference in references(file) {
             let Reference { krate, module, line } = &reference;
             let at = format!("{}:{line}", file.name);
-            // The console crate starts threads, so only modules above the state machines may use it.
+            // The console crate starts threads, so only the layers above the state machine layer may import
+            // it.
             if krate == "console" && own_layer > NO_NEIGHBOURS {
                 continue;
             }
@@ -208,8 +210,9 @@ fn references(file: &SourceFile) -> Vec<Reference> {
                 while word(path) == Some("::") && word(path + 1) == Some("super") {
                     (climbed, path) = (climbed + 1, path + 2);
                 }
-                // Skip paths with too few `super`s to reach the crate root. Inside an inline module even a
-                // longer path may not reach the root, so it counts only if it names a top-level module.
+                // Skip paths with too few `super`s to reach the crate root. Inside an inline module more
+                // `super`s are needed, so the remaining paths count as imports only if they name a top-level
+                // module.
                 if climbed < file.module.len() {
                     continue;
                 }
@@ -377,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_outdated_table() {
+    fn detects_outdated_layer_table_in_architecture_md() {
         let page = "5  cli, daemon, node              policy\n4  engine, store                  tokio\n";
         assert_eq!(table_violations(page).len(), 1);
     }

@@ -51,8 +51,7 @@ pub(crate) fn metadata() -> Value {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let version = Command::new("rustc").arg("-vV").output().expect("rustc runs");
     let version = String::from_utf8_lossy(&version.stdout).into_owned();
-    let host =
-        version.lines().find_map(|line| line.strip_prefix("host: ")).expect("rustc -vV names its host");
+    let host = version.lines().find_map(|line| line.strip_prefix("host: ")).expect("no host in `rustc -vV`");
     let output = Command::new(cargo)
         .args(["metadata", "--offline", "--locked", "--format-version", "1", "--filter-platform", host])
         .current_dir(source::root())
@@ -116,7 +115,7 @@ pub(crate) fn escape_violations(path: &Path, text: &str) -> Vec<String> {
 }
 
 #[test]
-fn detects_reads_outside_crate() {
+fn detects_use_of_files_outside_crate_directory() {
     for (line, count) in [
         (r#"include_str!("../../docs/a.md")"#, 1),
         (r#"Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures")"#, 1),
@@ -260,7 +259,7 @@ fn detects_copyleft_licence() {
 }
 
 #[test]
-fn detects_transitive_impure_dependency() {
+fn detects_indirect_tokio_dependency_of_common_crate() {
     let package = |name: &str| serde_json::json!({"name": name, "id": name});
     let dependency =
         |name: &str, kind: Value| serde_json::json!({"pkg": name, "dep_kinds": [{"kind": kind}]});

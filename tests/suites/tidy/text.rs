@@ -71,7 +71,7 @@ fn detects_unfinished_code() {
 }
 
 #[test]
-fn detects_machine_paths() {
+fn detects_machine_specific_paths() {
     let bad = [
         concat!("cd /wo", "rk/x"),
         concat!("\"/ho", "me/someone\""),

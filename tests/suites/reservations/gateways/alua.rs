@@ -33,7 +33,11 @@ fn gateways_report_consistent_port_groups() {
     for (peer, own) in [(&mut one, 1), (&mut two, 2)] {
         assert_eq!(groups(peer), [(1, Optimized, vec![101]), (2, Standby, vec![102])]);
         let tpgs = |peer: &mut Peer, lun| peer.command_in(lun, &[0x12, 0, 0, 0, 36, 0], 36).data[5] >> 4 & 3;
-        assert_eq!((tpgs(peer, 0), tpgs(peer, 1)), (0b01, 0b11), "LUN 1 has no gateways");
+        assert_eq!(
+            (tpgs(peer, 0), tpgs(peer, 1)),
+            (0b01, 0b11),
+            "wrong TPGS for the gateway LUN 0 or the local LUN 1"
+        );
         // Type, length and value of the designators for the relative port and the group.
         let names = page(peer, 0x83);
         for wanted in [[4, 4, 0, 0, 0, 100 + own], [5, 4, 0, 0, 0, own]] {
@@ -55,14 +59,16 @@ fn gateways_report_consistent_port_groups() {
     assert_eq!([capacity(&mut one), capacity(&mut two)], [[0, 0, 0x7f, 0xff, 0, 0, 2, 0]; 2]);
 }
 
+/// Each initiator gets one unit attention. A port in the transitioning state rejects reads, but accepts
+/// REGISTER.
 #[test]
-fn alua_transition_raises_one_unit_attention_and_allows_pr_register() {
+fn alua_state_change_is_reported_to_initiators() {
     let (cluster, a, b) = announced();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     cluster.announce([Optimized, Standby]);
     assert_eq!(attentions(&mut one), []);
     *cluster.owner.lock().unwrap() = None;
-    assert_eq!(groups(&mut one)[0].1, Standby, "before it is announced");
+    assert_eq!(groups(&mut one)[0].1, Standby, "a gateway must report standby as soon as it loses the LUN");
     cluster.announce([Standby, Transitioning]);
     assert_eq!([attentions(&mut one), attentions(&mut two)], [[(0x2a, 6)]; 2]);
     assert_eq!(two.read_blocks(0, 0, 1, 512).sense_code(), Some((2, 4, 0x0a)));

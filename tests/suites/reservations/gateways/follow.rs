@@ -18,8 +18,9 @@ fn notice(cluster: &Cluster, index: usize) -> Notice {
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Gateway B's reservation updates keep waiting for the write on gateway A, even after the drain timeout.
 #[test]
-fn remote_reservation_updates_apply_in_order_after_drain_timeout() {
+fn updates_delayed_by_stalled_write_are_applied_in_order() {
     let settings = Settings { drain_timeout: Duration::from_millis(20), ..Settings::default() };
     let (cluster, a, b) = gateways_with(&settings);
     let (mut one, mut two, mut reader) = (login(&a, 1), login(&b, 2), login(&a, 3));
@@ -44,7 +45,7 @@ fn remote_reservation_updates_apply_in_order_after_drain_timeout() {
 }
 
 #[test]
-fn reservation_write_is_retried_after_concurrent_update() {
+fn register_is_retried_after_race_with_other_gateway() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     let slow = cluster.slow_write.lock().unwrap();
@@ -60,8 +61,9 @@ fn reservation_write_is_retried_after_concurrent_update() {
     assert_eq!([keys(&mut one, 0), keys(&mut two, 0)], [[1, 2]; 2]);
 }
 
+/// Gateway A must apply B's update while it is still publishing its own update.
 #[test]
-fn gateway_applies_remote_changes_while_publishing_its_own() {
+fn pending_register_does_not_block_register_on_other_gateway() {
     let (cluster, a, b) = gateways();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
     let slow = cluster.slow_publish.lock().unwrap();
@@ -76,8 +78,10 @@ fn gateway_applies_remote_changes_while_publishing_its_own() {
     assert_eq!(keys(&mut one, 0), [1, 2]);
 }
 
+/// Gateway A receives an update that marks the reservations as lost. The repair is the REPLACE LOST
+/// RESERVATION service action.
 #[test]
-fn damaged_record_blocks_writes_until_replace_lost_reservation() {
+fn lost_reservation_state_fails_writes_until_repaired() {
     let (cluster, a, b) = gateways();
     a.disks[0].open();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
@@ -102,7 +106,11 @@ fn reserve_on_standby_gateway_stops_sanitize_on_active_gateway() {
         let (mut one, mut two) = (login(&a, 1), login(&b, 2));
         begin_out(&mut one, &SANITIZE, &[]);
         a.disks[0].await_writes(1);
-        assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD, "it shuts nobody out");
+        assert_eq!(
+            persistent_out(&mut two, 0, 0, 0, 0, 2).status,
+            GOOD,
+            "REGISTER must not wait for SANITIZE"
+        );
         cluster.drops_notices.store(true, Ordering::SeqCst);
         assert_eq!(persistent_out(&mut two, 0, 1, 1, 2, 0).status, GOOD);
         let confirmed = fences.then(|| deliver(&cluster, notice(&cluster, 1)));

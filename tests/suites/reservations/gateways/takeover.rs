@@ -9,8 +9,8 @@ use super::*;
 
 pub(super) const SANITIZE: [u8; 10] = [0x48, 0x02, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// Starts a command at gateway A, fences A while the I/O is in flight, and returns the sense code. Unless
-/// `is_told` is set, A sees only the I/O error and not its loss of ownership.
+/// Starts a command on gateway A, fences A while the I/O is in flight, and returns the command's sense code.
+/// If `is_told` is set, A also learns that it no longer owns the LUN; otherwise it sees only an I/O error.
 fn fenced_under(begin: impl FnOnce(&Bench, &mut Peer), is_told: bool) -> Option<(u8, u8, u8)> {
     let (cluster, a, _b) = gateways();
     cluster.medium.write_at(&[IoSlice::new(&[3; BLOCK])], 0).unwrap();
@@ -61,7 +61,7 @@ fn fenced_gateway_can_become_owner_again() {
 }
 
 #[test]
-fn new_owner_reloads_stored_state() {
+fn new_owner_reloads_mode_pages_capacity_and_content_id() {
     let (cluster, a, b) = gateways();
     b.disks[0].open();
     let (mut one, mut two) = (login(&a, 1), login(&b, 2));
@@ -83,14 +83,14 @@ fn new_owner_reloads_stored_state() {
     let page = two.command_in(0, &[0x12, 1, ClaimSupport::PAGE, 0, 255, 0], 255).data;
     assert_eq!(ClaimSupport::decode(&page[4..]).unwrap().content_id, 77);
     cluster.move_to(B);
-    assert_eq!(attentions(&mut two), [], "nothing has changed");
+    assert_eq!(attentions(&mut two), [], "got a unit attention although nothing changed");
 
     cluster.unit(A).refresh_size();
-    assert_eq!(attentions(&mut one), [(0x2a, 9)], "a standby follows the size");
+    assert_eq!(attentions(&mut one), [(0x2a, 9)], "the standby gateway must report the new capacity");
 }
 
 #[test]
-fn pending_write_fails_after_ownership_is_lost_and_regained() {
+fn write_awaiting_data_fails_if_gateway_loses_and_regains_lun() {
     for reloads in [true, false] {
         let (cluster, a, _b) = gateways();
         a.disks[0].open();

@@ -192,8 +192,10 @@ fn prune_keeps_data_of_remaining_backups() {
     assert_refused("clone.vhdx is based on it");
 }
 
+/// A backup puts a snapshot between a clone and its golden image. If the golden image is renamed, the
+/// snapshot must be rebased instead of the clone. If the clone is renamed, `image reset` is refused.
 #[test]
-fn rebase_and_reset_after_file_rename_cannot_bypass_backup_snapshot() {
+fn rebase_and_reset_account_for_snapshot_left_by_backup() {
     let folder = Folder::new();
     run(&folder, "image create --size 1M gold.vhdx").expect_success();
     let (target, mut model) = (serve(&folder, &["a.vhdx,from=gold.vhdx"]), Model::new(0, 1));
@@ -214,8 +216,10 @@ fn rebase_and_reset_after_file_rename_cannot_bypass_backup_snapshot() {
     Model::new(0, 1).assert_in(&folder, "a.vhdx");
 }
 
+/// By default, a restore marks the LUN's reservations as lost, so that it rejects writes. Backing up that LUN
+/// and restoring it again must not make it writable.
 #[test]
-fn restored_lun_still_rejects_writes_after_second_backup_and_restore() {
+fn lost_reservation_state_survives_backup_and_restore() {
     let folder = Folder::new();
     let target = serve(&folder, &["a.vhdx,size=1M", "b.vhdx,size=1M"]);
     create(&folder, &target, "dir");
@@ -234,7 +238,7 @@ fn restored_lun_still_rejects_writes_after_second_backup_and_restore() {
 }
 
 #[test]
-fn backed_up_clone_can_be_detached() {
+fn backed_up_clone_can_be_detached_from_its_parent() {
     let folder = Folder::new();
     let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M,physical_block=512"]), Model::new(0, 4));
     model.write(&target, 0, 64, 1);
