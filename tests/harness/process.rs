@@ -7,8 +7,34 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
+
 /// Timeout for expected output. It is long, because only a failing test waits for all of it.
 pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Sends a signal. After SIGSTOP, waits until the process has stopped: the kernel delivers the signal to one
+/// thread, and the others keep running until that thread is scheduled.
+///
+/// # Errors
+/// Fails if kill(2) fails.
+pub fn send_signal(pid: u32, signal: Signal) -> rustix::io::Result<()> {
+    kill_process(i32::try_from(pid).ok().and_then(Pid::from_raw).expect("process id"), signal)?;
+    let deadline = Instant::now() + PATIENCE;
+    while signal == Signal::STOP && has_running_thread(pid) {
+        assert!(Instant::now() < deadline, "process {pid} did not stop");
+        thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
+/// Whether a thread is runnable or in interruptible sleep. A thread that waits for a hung disk does not
+/// count, because it stops only when that wait ends.
+fn has_running_thread(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads
+        .filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok())
+        .any(|status| status.contains("State:\tR") || status.contains("State:\tS"))
+}
 
 /// The result of a short process.
 #[derive(Debug)]
@@ -273,11 +299,9 @@ impl Daemon {
         self.child.try_wait().expect("wait for a child").is_none() || self.wait(Duration::ZERO).is_none()
     }
 
-    /// Sends a signal to the process.
-    pub fn signal(&self, signal: rustix::process::Signal) {
-        let id =
-            i32::try_from(self.child.id()).ok().and_then(rustix::process::Pid::from_raw).expect("process id");
-        rustix::process::kill_process(id, signal).unwrap_or_else(|error| panic!("signal: {error}: {self}"));
+    /// Sends a signal to the process, as [`send_signal`] does.
+    pub fn signal(&self, signal: Signal) {
+        send_signal(self.child.id(), signal).unwrap_or_else(|error| panic!("signal: {error}: {self}"));
     }
 
     /// Waits up to `limit` for the process to exit. If it does, also collects its remaining output.
@@ -293,7 +317,7 @@ impl Daemon {
     pub fn interrupt(&mut self, limit: Duration) -> Option<ExitStatus> {
         let end = Instant::now() + limit;
         while Instant::now() < end {
-            self.signal(rustix::process::Signal::INT);
+            self.signal(Signal::INT);
             if let Some(status) = self.wait(Duration::from_millis(200)) {
                 return Some(status);
             }

@@ -2,7 +2,7 @@
 //! covers a failing `stop`.
 
 use lunkeep_tests::process::PATIENCE;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::lab::{PROGRAMS, runs};
 use super::site::Site;
@@ -29,7 +29,7 @@ stop = "sleep 0.1; echo $LUNKEEP_NODE server $LUNKEEP_EPOCH >> FOLDER/trace"
 const STOPPED: &str = "a server 1\na files 1\n";
 
 fn signal(pid: u32, signal: Signal) {
-    kill_process(Pid::from_raw(pid.try_into().unwrap()).unwrap(), signal).unwrap();
+    lunkeep_tests::process::send_signal(pid, signal).unwrap();
 }
 
 /// Starts a cluster with the group online on node a. Also returns the PIDs of its watchdog and its program.

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use lunkeep_tests::process::{Daemon, PATIENCE};
 use lunkeep_tests::report::{skip, table};
 use lunkeep_tests::target::{Folder, Target};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::lab::{HangingLog, Lab, NAMES, PROGRAMS, now, online, runs, sockets};
 
 fn signal(pid: u32, signal: Signal) {
-    kill_process(Pid::from_raw(i32::try_from(pid).unwrap()).unwrap(), signal).unwrap();
+    lunkeep_tests::process::send_signal(pid, signal).unwrap();
 }
 
 #[test]

@@ -5,10 +5,10 @@ use std::process::{ChildStdin, Command};
 use std::time::{Duration, Instant};
 
 use lunkeep_initiator::node::status::Status;
-use lunkeep_tests::process::{self, Daemon, Outcome, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, Outcome, PATIENCE, send_signal};
 use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Target};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::lab::{PROGRAMS, host_has_cgroups, runs, sockets};
 
@@ -112,7 +112,7 @@ impl Lone {
         folder.write("lone.toml", config);
         let node = node(&folder);
         let lone = Self { folder, target, node };
-        lone.wait_for("it listens", |lone| lone.cluster(&["start", "data"]).success());
+        lone.wait_for("the group `data` starts", |lone| lone.cluster(&["start", "data"]).success());
         lone
     }
 
@@ -160,19 +160,19 @@ fn unkillable_process_blocks_only_its_group() {
         return;
     }
     let [guard, program] = lone.processes();
-    let Some(waits) = Frozen::new(program) else { return };
+    let Some(freezer) = Frozen::new(program) else { return };
     lone.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
     lone.wait_for_event("stuck", "killed");
     // Kill the watchdog, which would otherwise wait for the frozen process and then retry `stop`. Ignore
     // errors: the daemon may already have killed the watchdog for responding slowly.
-    let _ = kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL);
+    let _ = send_signal(guard, Signal::KILL);
     lone.wait_for("the guard is dead", |_| !runs(guard));
     // The daemon must still be able to restart the group `data`, which involves reaping that group's watchdog
     // and starting a new one.
     lone.cluster(&["stop", "data"]).expect_success();
     lone.cluster(&["start", "data"]).expect_success();
-    assert!(runs(program), "it can die");
-    drop(waits);
+    assert!(runs(program), "the frozen process has exited");
+    drop(freezer);
     lone.cluster(&["stop", "stuck"]).expect_success();
     assert!(!runs(program));
 }
@@ -191,22 +191,22 @@ fn process_outside_cgroup_is_killed_despite_unkillable_process() {
         // Move the process out of the group's cgroup, as `su -` may.
         std::fs::write(Path::new(&cgroups).with_file_name("cgroup.procs"), &login).unwrap();
         let login = login.trim().parse().unwrap();
-        let Some(waits) = Frozen::new(program) else { return };
+        let Some(freezer) = Frozen::new(program) else { return };
         if daemon_dies {
             lone.node.kill();
         } else {
-            kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
+            send_signal(guard, Signal::KILL).unwrap();
         }
-        lone.wait_for("what has another cgroup is dead", |_| !runs(login));
-        assert!(runs(program), "it can die");
-        drop(waits);
-        lone.wait_for("everything is dead", |_| !runs(program));
+        lone.wait_for("the process outside the cgroup exits", |_| !runs(login));
+        assert!(runs(program), "the frozen process has exited");
+        drop(freezer);
+        lone.wait_for("the thawed process exits", |_| !runs(program));
     }
 }
 
 /// The number of processes in the chain from `id` up to init.
-fn depth(id: i32) -> usize {
-    let parent = |id: &i32| {
+fn depth(id: u32) -> usize {
+    let parent = |id: &u32| {
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).ok()?;
         status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
     };
@@ -228,27 +228,26 @@ fn restarted_node_kills_old_processes_even_if_one_is_unkillable() {
         let all =
             format!("grep -l ^lunkeep $(sed 's,.*,/proc/&/comm,' {prefix}*/cgroup.procs) | cut -d/ -f3");
         let all = process::run(Command::new("sh").args(["-c", &all]), PATIENCE).expect_success();
-        let mut all: Vec<i32> = all.split_whitespace().map(|id| id.parse().unwrap()).collect();
+        let mut all: Vec<u32> = all.split_whitespace().map(|id| id.parse().unwrap()).collect();
         // Kill children before their parents, because the kernel resumes a stopped process group when its
         // parent exits.
         all.sort_by_key(|id| depth(*id));
-        let all = || all.iter().rev().map(|id| Pid::from_raw(*id).unwrap());
         lone.node.signal(Signal::STOP);
         for signal in [Signal::STOP, Signal::KILL] {
             // Tolerate ESRCH, because the subreaper of a `monitor` command may have exited since it was
             // listed.
-            all().for_each(|id| {
-                assert!(matches!(kill_process(id, signal), Ok(()) | Err(rustix::io::Errno::SRCH)))
-            });
+            for id in all.iter().rev() {
+                assert!(matches!(send_signal(*id, signal), Ok(()) | Err(rustix::io::Errno::SRCH)));
+            }
         }
         lone.node.kill();
-        let Some(waits) = Frozen::new(left[frozen]) else { return };
-        assert!(left.into_iter().all(runs), "it has died by itself");
+        let Some(freezer) = Frozen::new(left[frozen]) else { return };
+        assert!(left.into_iter().all(runs), "a resource exited before the restart: {}", lone.node);
         lone.node = node(&lone.folder);
-        lone.wait_for("the other one is dead", |_| !runs(left[1 - frozen]));
-        assert!(runs(left[frozen]), "it can die");
-        drop(waits);
-        lone.wait_for("everything is dead", |_| !runs(left[frozen]));
+        lone.wait_for("the unfrozen process exits", |_| !runs(left[1 - frozen]));
+        assert!(runs(left[frozen]), "the frozen process has exited");
+        drop(freezer);
+        lone.wait_for("the thawed process exits", |_| !runs(left[frozen]));
     }
 }
 
@@ -257,18 +256,18 @@ fn hung_watchdog_delays_resource_restart() {
     let failing = "[[group.resource]]\nname = \"failing\"\nrun = \"echo >> FOLDER/begun; exit 1\"\n";
     let lone = Lone::with("self_fence = \"1s\"", &format!("restarts = 100\n{STUCK}{failing}"));
     let [guard, program] = lone.processes();
-    let Some(waits) = Frozen::new(program) else { return };
+    let Some(freezer) = Frozen::new(program) else { return };
     let failed = |lone: &Lone| lone.cluster(&["events"]).stdout.matches("\"event\":\"failed\"").count();
     let before = failed(&lone).max(2);
-    lone.wait_for("it fails again", |lone| failed(lone) > before);
-    kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::STOP).unwrap();
+    lone.wait_for("the resource fails again", |lone| failed(lone) > before);
+    send_signal(guard, Signal::STOP).unwrap();
     let begun = || std::fs::read(lone.folder.file("begun")).unwrap().len();
     let before = begun();
     // Outlast the restart delay, which is 2 s, or 4 s after one more failure.
     std::thread::sleep(Duration::from_secs(5));
-    assert!(runs(program), "it can die");
+    assert!(runs(program), "the frozen process has exited");
     assert_eq!(begun(), before, "{}", lone.node);
-    drop(waits);
+    drop(freezer);
     lone.cluster(&["stop", "stuck"]).expect_success();
     assert!(!runs(program));
 }
@@ -277,14 +276,14 @@ fn hung_watchdog_delays_resource_restart() {
 fn resource_stop_runs_only_after_unkillable_start_process_exits() {
     let starting = "[[group.resource]]\nname = \"program\"\nstart = \"echo 0 $$ > FOLDER/trace; exec sleep 1000\"\nstop = \"touch FOLDER/undone\"\nstop_timeout = \"1s\"\n";
     let lone = Lone::with("", starting);
-    let Some(waits) = Frozen::new(lone.processes()[1]) else { return };
+    let Some(freezer) = Frozen::new(lone.processes()[1]) else { return };
     lone.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
     lone.wait_for_event("stuck", "killed");
     // Let some time pass by stopping the unrelated group `data`. The stop command of `stuck` must not run in
     // the meantime.
     lone.cluster(&["stop", "data"]).expect_success();
     assert!(!lone.folder.file("undone").exists());
-    drop(waits);
+    drop(freezer);
     lone.cluster(&["stop", "stuck"]).expect_success();
     assert!(lone.folder.file("undone").exists());
 }
@@ -293,7 +292,7 @@ fn resource_stop_runs_only_after_unkillable_start_process_exits() {
 fn group_stop_waits_for_unkillable_process_even_after_claim_loss() {
     let lone = Lone::start();
     let [_, program] = lone.processes();
-    let Some(waits) = Frozen::new(program) else { return };
+    let Some(freezer) = Frozen::new(program) else { return };
     // Make the resource's `monitor` command fail, so that the node restarts the resource.
     lone.folder.write("broken", "");
     lone.wait_for_event("stuck", "killed");
@@ -303,7 +302,7 @@ fn group_stop_waits_for_unkillable_process_even_after_claim_loss() {
     lone.wait_for_event("stuck", "lost");
     let refused = lone.cluster(&["stop", "stuck", "--wait", "5"]).expect_failure();
     assert!(refused.contains("stuck is stopping"), "{refused}");
-    drop(waits);
+    drop(freezer);
     lone.cluster(&["stop", "stuck"]).expect_success();
     assert!(!runs(program));
 }
@@ -312,12 +311,12 @@ fn group_stop_waits_for_unkillable_process_even_after_claim_loss() {
 fn stop_timeout_escalates_to_kill() {
     let lone = Lone::start();
     let program = std::fs::read_to_string(lone.folder.file("pid")).unwrap().trim().parse().unwrap();
-    let Some(waits) = Frozen::new(program) else { return };
+    let Some(freezer) = Frozen::new(program) else { return };
     lone.cluster(&["stop", "data", "--wait", "0"]).expect_success();
     // The stop must escalate to killing the group. Only then does the LUN fail its pending I/O, on which an
     // unkillable process could be blocked.
     lone.wait_for_event("data", "killed");
-    drop(waits);
+    drop(freezer);
     lone.cluster(&["stop", "data"]).expect_success();
     assert!(!runs(program));
 }
