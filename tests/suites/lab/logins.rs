@@ -27,6 +27,8 @@ fn guarded(lab: &Lab) -> lunkeep_tests::target::Target {
 /// iscsiadm exits with 24 if the target rejects the authentication, and with 19 if the target's own response
 /// is wrong.
 const CHAP: &str = r#"
+    # `set -e` would ignore a bare `! command`.
+    fails() { ! "$@"; }
     discover() {
         iscsiadm -m discoverydb -t sendtargets -p $A -o new
         for setting in authmethod=CHAP username=alice password="$1" username_in=lunkeep password_in="$2"; do
@@ -34,8 +36,8 @@ const CHAP: &str = r#"
         done
         iscsiadm -m discoverydb -t sendtargets -p $A --discover
     }
-    ! discover 'not her secret at all' 'secret of the target'
-    ! discover 'secret of the user' 'not its secret at all'
+    fails discover 'not her secret at all' 'secret of the target'
+    fails discover 'secret of the user' 'not its secret at all'
     discover 'secret of the user' 'secret of the target'
     enter() { iscsiadm -m node -T $IQN -p $A --login; }
     auth=node.session.auth
@@ -51,9 +53,9 @@ const CHAP: &str = r#"
         verified $(disk 0) 1
         logout
         set_node $auth.password_in 'not its secret at all'
-        ! enter
+        fails enter
         set_node $auth.username_in somebody $auth.password_in 'secret of the target'
-        ! enter
+        fails enter
         set_node $auth.username_in '' $auth.password_in ''
         set_node $auth.password 'not her secret at all'
         refused 24 enter
