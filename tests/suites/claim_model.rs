@@ -181,7 +181,7 @@ fn judge(rows: &[Row]) -> (String, Vec<String>) {
 fn protocol_variants_are_safe() {
     let mut rows = what_holds();
     // Without `--full`, check only the first rows, which model the implemented protocol.
-    rows.truncate(if full() { rows.len() } else { 4 });
+    rows.truncate(if full() { rows.len() } else { 2 });
     let (table, wrong) = judge(&rows);
     report("claim-model-holds", &table);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

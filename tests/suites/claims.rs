@@ -73,7 +73,7 @@ fn all_hold(what: &str, plan: Plan, sizes: &[(usize, [u64; 2])]) -> Findings {
 
 #[test]
 fn no_stale_or_lost_writes() {
-    let sizes = [(3, [60, 20_000]), (5, [30, 10_000]), (16, [10, 2_000])];
+    let sizes = [(3, [30, 20_000]), (5, [15, 10_000]), (16, [3, 2_000])];
     let total = all_hold("claims under faults", EXCLUSIVE, &sizes);
     assert!(["lost", "resumed", "parked", "refused"].into_iter().all(|what| total[what] > 0), "{total}");
 }

@@ -65,9 +65,8 @@ fn results_match_documentation() {
     }
     let with_tgt = report::full() && foreign::available(&["tgtd", "tgtadm"]);
     let mut kinds: Vec<_> = KINDS.iter().filter(|kind| with_tgt || kind.is_ours()).collect();
-    // Without `--full`, run only two kinds of LUN. Together they cover both formats, both block sizes, CHAP
-    // and removable media.
-    kinds.retain(|kind| report::full() || ["4096", "removable"].contains(&kind.name));
+    // Without `--full`, run only the kind of LUN on which the fewest tests are skipped.
+    kinds.retain(|kind| report::full() || kind.name == "removable");
     let runs: Vec<(&str, Vec<SuiteResult>)> = std::thread::scope(|scope| {
         let threads: Vec<_> = kinds
             .iter()

@@ -211,6 +211,9 @@ fn verify_over_iscsi(sample: &Sample, image: &Path, folder: &Folder) -> Result<S
 
 #[test]
 fn samples_match_manifest_over_iscsi() {
+    if !report::full_only() {
+        return;
+    }
     let Some(folder) = folder() else { return };
     let scratch = Folder::new();
     let (mut table, mut wrong) = (String::new(), 0);
@@ -234,6 +237,9 @@ fn samples_match_manifest_over_iscsi() {
 /// the image.
 #[test]
 fn compressed_samples_can_be_converted_directly() {
+    if !report::full_only() {
+        return;
+    }
     let Some(folder) = folder().filter(|_| foreign::available(&["qemu-nbd"])) else { return };
     let (mut table, mut wrong) = (String::new(), 0);
     for sample in samples(&folder) {

@@ -15,7 +15,7 @@ fn with_paths(paths: Paths) -> Variant {
 fn path_failover_is_safe_while_acquiring_holding_or_parking_lun() {
     for (name, plan) in [("exclusive", EXCLUSIVE), ("shared", SHARED)] {
         let run = |seed| run_variant(plan, with_paths(Paths::Safely), seed);
-        let total = hold("claims with path failover", name, [40, 10_000], run);
+        let total = hold("claims with path failover", name, [20, 10_000], run);
         let seen = ["moves while claiming", "moves while owning", "moves while parking", "resumed", "lost"];
         assert!(seen.into_iter().all(|what| total[what] > 0), "{total}");
     }
@@ -25,7 +25,7 @@ fn path_failover_is_safe_while_acquiring_holding_or_parking_lun() {
 fn claim_survives_path_failover_without_other_faults() {
     for (name, plan) in [("exclusive", EXCLUSIVE), ("shared", SHARED)] {
         let run = |seed| run_variant(Plan { faults: false, ..plan }, with_paths(Paths::Safely), seed);
-        let total = hold("path failover without other faults", name, [15, 3_000], run);
+        let total = hold("path failover without other faults", name, [8, 3_000], run);
         // Check that path failovers actually occurred. The simulation itself fails if a node loses its claim
         // other than while parking the LUN.
         assert!(total["moves while owning"] > 0, "{total}");
@@ -56,7 +56,7 @@ fn whole_disk_claims_survive_faults() {
         ("shared, mixed", SHARED, 1),
     ] {
         let run = |seed| run_variant(plan, with_layouts(released, None), seed);
-        let total = hold("whole-disk claims under faults", name, [40, 5_000], run);
+        let total = hold("whole-disk claims under faults", name, [20, 5_000], run);
         assert!(["whole-disk claims", "grown", "reset"].into_iter().all(|what| total[what] > 0), "{total}");
         assert_eq!(total["claims of release 0.1.0"] > 0, released > 0, "{total}");
         assert_eq!(total["last-MiB claims"] > 0, released > 0, "{total}");

@@ -129,11 +129,14 @@ fn trouble_with_stops(world: &mut World) {
     }
 }
 
+/// The cluster sizes to simulate. The default run takes only the smallest, which is the cheapest.
+fn sizes() -> &'static [(usize, usize)] {
+    if full() { &SIZES } else { &SIZES[..1] }
+}
+
 #[test]
 fn failed_resource_stop_keeps_group_off_other_nodes() {
-    // The default run takes only the smallest clusters, which are the cheapest.
-    let sizes = if full() { &SIZES[..] } else { &SIZES[..1] };
-    let run = |without| move |seed| live_with(seed, without, sizes, trouble_with_stops);
+    let run = |without| move |seed| live_with(seed, without, sizes(), trouble_with_stops);
     let total = hold("clusters with failed stops", "3 or more nodes", [15, 10_000], run(Without::Nothing));
     assert!(total["failed stops"] > 0, "no run covered a failed resource stop");
     let title = "clusters with failed stops: runs until the oracle misses a safeguard";
@@ -156,6 +159,7 @@ fn takeover_after_isolation_waits_for_old_owners_watchdog() {
 #[test]
 fn disabled_safeguards_cause_violations() {
     let title = "clusters: runs until the oracle misses a safeguard";
+    let live = |seed, without| live_with(seed, without, sizes(), trouble);
     missed(title, "no guard kills what runs on beside its successor", "", |seed| live(seed, Without::Guard));
     missed(title, "nobody waits for the guard of a node that is gone", "", |seed| live(seed, Without::Wait));
     missed(title, "who joins others does not ask whether it is a member", "", |seed| {

@@ -38,9 +38,8 @@ fn write_only_workload_survives_power_cuts() {
     let mut count = 0;
     for (format, unit, image, lineage) in disks() {
         let rounds = match (format, report::full()) {
-            (Format::Vhd, false) => 4,
+            (_, false) => 1,
             (Format::Vhd, true) => 200,
-            (_, false) => 2,
             (_, true) => 40,
         };
         let blocks = 3 * unit / 512 + 2;
@@ -99,7 +98,7 @@ fn leaked_slot_reuse_survives_power_cuts() {
         Step::Write { at: unit + 7, count: 1 },
         Step::Flush,
     ];
-    for round in 0..if report::full() { 30 } else { 2 } {
+    for round in 0..if report::full() { 30 } else { 1 } {
         let more = random_script(5 * unit, unit, 6, &mut random);
         let script: Vec<Step> = begin.iter().copied().chain(more).collect();
         let how = Search { syncs: Syncs::Honest, per_stretch: 8, seed: seed ^ round };

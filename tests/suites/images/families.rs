@@ -54,7 +54,7 @@ fn resident() -> u64 {
 #[test]
 fn many_children_share_one_parent() {
     use std::os::unix::fs::MetadataExt as _;
-    let children = if lunkeep_tests::report::full() { 4000 } else { 700 };
+    let children = if lunkeep_tests::report::full() { 4000 } else { 200 };
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     let wanted = u64::try_from(children).unwrap() + 100;
     if limit.current.is_some_and(|current| current < wanted) {

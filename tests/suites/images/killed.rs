@@ -155,12 +155,9 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
                     break;
                 }
                 faults += 1;
-                // Without `--full`, test only every 11th system call after the first 12, because the later
-                // calls are a long series of similar writes.
-                number += match (number < 12, report::full()) {
-                    (true, _) | (_, true) => 1,
-                    (false, false) => 11,
-                };
+                // Without `--full`, try the first calls and a growing stride of the later ones, which are
+                // mostly similar writes.
+                number += if report::full() || number < 3 { 1 } else { number };
             }
             println!("{extension} {name} {args:?}: {faults} faults");
             assert!(faults > 2, "{extension} {args:?}");

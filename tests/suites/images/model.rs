@@ -9,6 +9,7 @@ use lunkeep_tests::chain::Folder;
 use lunkeep_tests::crash::{content, stamp};
 use lunkeep_tests::faulty_file::FaultyFile;
 use lunkeep_tests::random::{Random, seed};
+use lunkeep_tests::report::full;
 use lunkeep_tests::test_environment::TestEnvironment;
 
 const THREADS: u64 = 4;
@@ -300,7 +301,7 @@ fn random_requests_match_byte_array() {
         let mut disk = format.open_in(Arc::clone(&file), Access::ReadWrite, &env, &lineage).unwrap();
         let mut model = content(&*disk).unwrap();
         let sectors = model.len() as u64 / 512;
-        for step in 0..400 {
+        for step in 0..if full() { 400 } else { 120 } {
             let at = random.below(sectors);
             let count = 1 + random.below((sectors - at).min(2 * unit / 512 + 3));
             let range = usize::try_from(at * 512).unwrap()..usize::try_from((at + count) * 512).unwrap();

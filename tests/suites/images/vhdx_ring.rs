@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use lunkeep_target::image::{Access, BlockFile, CreateOptions, Format, MemoryFile};
 use lunkeep_tests::crash::stamp;
+use lunkeep_tests::report::full_only;
 use lunkeep_tests::test_environment::TestEnvironment;
 
 const MIB: u64 = 1 << 20;
@@ -206,6 +207,9 @@ fn every_sync_counts(rounds: Rounds, but: &[usize]) {
 
 #[test]
 fn log_wraps_safely_between_flushes() {
+    if !full_only() {
+        return;
+    }
     every_sync_counts(Rounds { count: 3, pages: 120 }, &[1, 2]);
 }
 

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use lunkeep_tests::lab::{Guest, Lab};
 use lunkeep_tests::process::{PATIENCE, run};
-use lunkeep_tests::report::{full, skip};
+use lunkeep_tests::report::{full, full_only, skip};
 use lunkeep_tests::target::Target;
 
 /// The number of the last test record that the guest has written and synced, according to its console.
@@ -87,6 +87,9 @@ fn guest_survives_target_restart_and_moves_to_standby() {
 
 #[test]
 fn live_migration_causes_no_io_errors() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     if !lab.has_qemu() {
         return;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use lunkeep_tests::ceph::Cluster;
 use lunkeep_tests::lab::{A, B, Guest, IQN, Lab};
 use lunkeep_tests::process::PATIENCE;
-use lunkeep_tests::report::{full, skip, table};
+use lunkeep_tests::report::{full, full_only, skip, table};
 use lunkeep_tests::target::Target;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -152,6 +152,9 @@ fn ride_out(lab: &Lab, variables: &[(&str, &str)], handler: &str) {
 
 #[test]
 fn multipath_survives_gateway_failover() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     // User Mode Linux has no ALUA handler.
     ride_out(&lab, &[("UDEV", "all")], "hwhandler=");

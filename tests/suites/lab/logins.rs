@@ -43,7 +43,7 @@ const CHAP: &str = r#"
     auth=node.session.auth
     refused 24 enter
     set_node $auth.authmethod CHAP $auth.username alice $auth.password 'secret of the user'
-    for algorithm in MD5 SHA1 SHA256 SHA3-256 ${MORE:+SHA3-256,SHA256,SHA1,MD5 MD5,SHA3-256}; do
+    for algorithm in MD5 ${MORE:+SHA1 SHA256 SHA3-256 SHA3-256,SHA256,SHA1,MD5 MD5,SHA3-256}; do
         set_node $auth.chap_algs $algorithm
         enter
         verified $(disk 0) 1
@@ -68,7 +68,7 @@ const CHAP: &str = r#"
 "#;
 
 #[test]
-fn chap_works_with_each_algorithm() {
+fn chap_accepts_only_correct_credentials() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = guarded(&lab);
     boot(&lab).run_within(CHAP, PATIENCE * 4);
@@ -90,14 +90,14 @@ fn with_a_disk(script: &str) {
 }
 
 #[test]
-fn all_digest_combinations_work() {
+fn header_and_data_digests_work() {
     with_a_disk(
         r#"
         iscsiadm -m discovery -t sendtargets -p $A
         conn='node.conn[0].iscsi'
         first() { [[ $1 == CRC32C* ]] && echo CRC32C || echo None; }
-        for header in None CRC32C ${MORE:+CRC32C,None None,CRC32C}; do
-            for data in None CRC32C ${MORE:+CRC32C,None None,CRC32C}; do
+        for header in CRC32C ${MORE:+None CRC32C,None None,CRC32C}; do
+            for data in CRC32C ${MORE:+None CRC32C,None None,CRC32C}; do
                 set_node $conn.HeaderDigest $header $conn.DataDigest $data
                 iscsiadm -m node -T $IQN -p $A --login
                 agreed HeaderDigest $(first $header) DataDigest $(first $data)

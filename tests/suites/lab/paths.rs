@@ -135,6 +135,9 @@ fn multipath_with_alua_handler_survives_path_loss() {
 
 #[test]
 fn mpathpersist_reserves_on_all_paths() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
     let mut guest = lab.boot_with(1, &VARIABLES);

@@ -2,6 +2,7 @@
 //! reads and writes.
 
 use lunkeep_tests::lab::{A, Guest, IQN, Lab};
+use lunkeep_tests::report::full;
 
 /// Exit codes of sg3-utils.
 const GOOD: i32 = 0;
@@ -63,7 +64,7 @@ impl Nodes {
 }
 
 #[test]
-fn all_service_actions_and_types_work_with_sg_persist() {
+fn all_service_actions_work_with_sg_persist() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
     let mut nodes = Nodes::new(&lab);
@@ -100,6 +101,7 @@ fn all_service_actions_and_types_work_with_sg_persist() {
         ("7", [true, true, true, false]),
         ("8", [true, true, false, false]),
     ];
+    let types = types.into_iter().filter(|(kind, _)| full() || *kind == "5");
     for (kind, [reads, writes, stranger_reads, stranger_writes]) in types {
         nodes.out(1, &format!("--reserve --param-rk=0x1 --prout-type={kind}"), GOOD);
         nodes.access(1, true, true);

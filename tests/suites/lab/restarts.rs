@@ -33,7 +33,7 @@ fn target_restart_loses_no_data() {
         records write /mnt/lab 4 >/run/log 2>&1 &
         echo $! >/run/workload",
     );
-    for _ in 0..if full() { 20 } else { 2 } {
+    for _ in 0..if full() { 20 } else { 1 } {
         progress(&mut guest, 100);
         target.kill();
         target = lab.serve(["--disk", &disk]);

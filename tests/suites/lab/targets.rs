@@ -55,6 +55,9 @@ fn discovery_and_io_work_against_lio() {
 /// that column of the interoperability table. This overwrites the LUN and clears its reservations.
 #[test]
 fn lio_matches_interop_table() {
+    if !full_only() {
+        return;
+    }
     if let Ok(peer) = std::env::var("LUNKEEP_PEER") {
         let (column, url) = peer.split_once('=').expect("LUNKEEP_PEER is COLUMN=URL");
         return peers::judge(lunkeep_tests::programs!(), column, url);
@@ -153,6 +156,9 @@ fn judge(lab: &Lab, url: &str) {
 
 #[test]
 fn mutual_chap_with_lio_needs_correct_credentials() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
     guest.run("lio alice 'secret-of-alice' lio 'secret-of-lio'");

@@ -10,7 +10,7 @@ const PLAN: Plan =
 
 /// Runs per plan. With `--full`, there are about ten thousand over all plans.
 fn runs() -> u64 {
-    if report::full() { 1000 } else { 10 }
+    if report::full() { 1000 } else { 4 }
 }
 
 /// Runs `plan` with many seeds. A failure reports its seed.

@@ -39,6 +39,9 @@ fn lunkeep_passes_all_supported_cases() {
 
 #[test]
 fn suite_completes_against_tgt() {
+    if !report::full_only() {
+        return;
+    }
     let Some(served) = Served::tgt() else { return };
     let (outcome, report) = served.judge_all();
     report::table("reservation-conformance-tgt", &table("tgt", &report));

@@ -213,15 +213,22 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
 #[test]
 fn random_commands_leave_unrelated_images_unchanged() {
     let first = seed("administration");
-    for round in 0..if report::full() { 40 } else { 2 } {
+    let (rounds, commands, successes) = if report::full() { (40, 100, 20) } else { (2, 40, 8) };
+    for round in 0..rounds {
         let format = if round % 2 == 0 { Format::Vhdx } else { Format::Vhd };
-        let done = explore(first.wrapping_add(round), format, 100, Override::Nothing);
-        assert!(done.unwrap_or_else(|violation| panic!("{violation}")) > 20, "too few commands succeed");
+        let done = explore(first.wrapping_add(round), format, commands, Override::Nothing);
+        assert!(
+            done.unwrap_or_else(|violation| panic!("{violation}")) > successes,
+            "too few commands succeed"
+        );
     }
 }
 
 #[test]
 fn negative_control_overriding_safety_checks_causes_damage() {
+    if !report::full_only() {
+        return;
+    }
     for (overridden, damage) in [(Override::Children, "has changed"), (Override::Numbers, "is another disk")]
     {
         let violation = (0..10).find_map(|seed| explore(seed, Format::Vhd, 100, overridden).err());

@@ -161,7 +161,7 @@ fn search(
     works: impl Fn(Synced<'_>) -> bool,
     seed: u64,
 ) -> Result<usize, String> {
-    let per_event = if full() { 60 } else { 3 };
+    let per_event = if full() { 60 } else { 1 };
     let flow =
         history.cuts(works, per_event, &mut Random::new(seed), |cut| match judge(format, done, &cut) {
             Ok(()) => ControlFlow::Continue(()),

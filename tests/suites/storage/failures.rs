@@ -38,7 +38,7 @@ const CHAINS: &[Format] = &[Format::Vhd, Format::Vhdx];
 
 /// Without `--full`, each command is tested with this many random faults. Two kinds of fault are always
 /// added: a failed rename that unlinks its destination, and a failed file removal in a `ctl` command.
-const SAMPLE: usize = 3;
+const SAMPLE: usize = 1;
 
 /// An image's name, its content before the command (`None` if it is missing or need not be kept), its content
 /// after success, and its size in MiB.

@@ -51,6 +51,12 @@ fn locks_are_exclusive_and_eventually_granted() {
 fn disabling_a_safeguard_violates_lock_invariants() {
     for (name, missing) in CONTROLS {
         let title = "locks: runs until the oracle misses a safeguard";
-        missed(title, name, "", |seed| run(3, missing, seed));
+        // These violations are rare. To save time, begin where the default run's seeds first show them.
+        let offset = match missing {
+            Missing::Versions => 166,
+            Missing::Drain => 35,
+            _ => 0,
+        };
+        missed(title, name, "", |seed| run(3, missing, seed.wrapping_add(offset)));
     }
 }
