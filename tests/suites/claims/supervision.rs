@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use lunkeep_initiator::block::Io;
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, PATIENCE, run, send_signal};
 use lunkeep_tests::valve_relay::{Valve, ValveRelay};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -186,7 +186,7 @@ fn process_group_dies_if_initiator_and_supervisor_are_both_killed() {
     let mut holder = start(&rig, "claim --json", &format!("sleep 100 & echo member $!; {STUBBORN} wait"));
     let (workers, supervisor) = (workers(&holder), pid(&holder, "supervisor"));
     holder.wait_for_output(|lines| lines.iter().any(|line| line.contains("\"claimed\"")).then_some(()));
-    kill_process(supervisor, Signal::STOP).unwrap();
+    send_signal(supervisor.as_raw_pid().unsigned_abs(), Signal::STOP).unwrap();
     holder.signal(Signal::STOP);
     kill_process(supervisor, Signal::KILL).unwrap();
     holder.kill();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use lunkeep_initiator::node::journal::Record;
 use lunkeep_initiator::node::policy::Kind;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, PATIENCE, send_signal};
 use lunkeep_tests::programs;
 use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Programs, Target};
@@ -215,9 +215,8 @@ fn killing_watchdog_kills_orphaned_process_even_without_cgroups() {
     }
     let lone = Lone::with(&format!("run = \"{RUN_AWAY}; exec sleep 1000\""));
     let (mut node, [guard, runaway]) = lone.boot(&WITHOUT, 1);
-    let guard = Pid::from_raw(guard.try_into().unwrap()).unwrap();
-    kill_process(guard, Signal::STOP).unwrap();
+    send_signal(guard, Signal::STOP).unwrap();
     node.kill();
-    kill_process(guard, Signal::KILL).unwrap();
+    send_signal(guard, Signal::KILL).unwrap();
     wait_for_end_of(runaway);
 }

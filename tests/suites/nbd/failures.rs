@@ -141,7 +141,7 @@ fn suspended_qemu_stalls_only_its_lun() {
     let mut lab =
         Lab::serve(&[create(&folder, "a.qcow2", "8M"), format!("{},size=8M", folder.name("b.raw"))]);
     let (process, mut writer) = (qemu_of(&mut lab.target), login(&lab.target, 2));
-    kill_process(process, Signal::STOP).unwrap();
+    lunkeep_tests::process::send_signal(process.as_raw_pid().unsigned_abs(), Signal::STOP).unwrap();
     send_write(&mut writer, 0, &[2; 4096]);
     lab.await_health(0, "stalled", "a write has not completed");
     assert_eq!((lab.write(1, 1), lab.flush(1)), (None, None));
