@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use lunkeep_tests::fuzz::{TARGETS, Target};
 
-fn folder(target: &Target) -> PathBuf {
+fn corpus_dir(target: &Target) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../fixtures/fuzz").join(target.name)
 }
 
@@ -13,7 +13,7 @@ fn folder(target: &Target) -> PathBuf {
 fn all_corpus_inputs_pass() {
     for target in TARGETS {
         let mut inputs: Vec<_> =
-            fs::read_dir(folder(target)).unwrap().map(|entry| entry.unwrap().path()).collect();
+            fs::read_dir(corpus_dir(target)).unwrap().map(|entry| entry.unwrap().path()).collect();
         inputs.sort();
         assert!(!inputs.is_empty(), "{} has no corpus", target.name);
         for path in inputs {
@@ -27,18 +27,20 @@ fn all_corpus_inputs_pass() {
 fn stored_seeds_match_generated_ones() {
     for target in TARGETS {
         for (name, bytes) in (target.seeds)() {
-            let path = folder(target).join(&name);
+            let path = corpus_dir(target).join(&name);
             if std::env::var_os("LUNKEEP_WRITE_SEEDS").is_some() {
-                fs::create_dir_all(folder(target)).unwrap();
+                fs::create_dir_all(corpus_dir(target)).unwrap();
                 fs::write(&path, &bytes).unwrap();
             }
-            let stored = fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}; {HOW}", path.display()));
-            assert!(stored == bytes, "{} differs from the generated seed; {HOW}", path.display());
+            let stored =
+                fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}; {REGENERATE_HINT}", path.display()));
+            assert!(stored == bytes, "{} differs from the generated seed; {REGENERATE_HINT}", path.display());
         }
     }
 }
 
-const HOW: &str = "LUNKEEP_WRITE_SEEDS=1 cargo test -p lunkeep-tests --test corpora writes the seeds";
+const REGENERATE_HINT: &str =
+    "LUNKEEP_WRITE_SEEDS=1 cargo test -p lunkeep-tests --test corpora writes the seeds";
 
 #[test]
 fn every_fuzz_target_has_a_wrapper_and_a_corpus() {

@@ -343,7 +343,7 @@ esac
 
 /// Runs a script as root, chrooted to `root`. It gets its own network namespace, because the default
 /// configuration uses the standard port. Its remaining processes are killed when it exits.
-fn inside(root: &Path, script: &str) -> Outcome {
+fn run_in_chroot(root: &Path, script: &str) -> Outcome {
     let enter = "mount -t proc proc \"$0/proc\"; ip link set lo up; exec chroot \"$0\" bash -euc \"$1\"";
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "bash", "-euc", enter]);
@@ -400,12 +400,12 @@ fn deb_installs_upgrades_and_purges() {
     for (revision, name) in [("1", "first.deb"), ("2", "second.deb")] {
         std::fs::copy(build(revision), root.join(name)).unwrap();
     }
-    let outcome = inside(&root, LIFE);
+    let outcome = run_in_chroot(&root, LIFECYCLE_SCRIPT);
     assert!(outcome.success() && outcome.stdout.ends_with("ALL DONE\n"), "{outcome}");
 }
 
 /// The package's lifecycle, as a script that stops at the first failure.
-const LIFE: &str = r#"
+const LIFECYCLE_SCRIPT: &str = r#"
 files() { find /etc /usr /lib /var/lib -xdev | grep -v /var/lib/dpkg | sort; }
 url=iscsi://127.0.0.1:3260/iqn.2026-11.org.lunkeep:first/0
 files >/before

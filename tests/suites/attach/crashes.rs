@@ -158,7 +158,7 @@ impl Cluster {
 
 impl Owner {
     /// Returns the claim's exit code and its events.
-    fn leave(mut self) -> (Option<i32>, String) {
+    fn unmount_and_stop(mut self) -> (Option<i32>, String) {
         run(foreign::command("umount").arg(self.mount.path()), PATIENCE).expect_success();
         if self.claim.is_alive() {
             self.claim.signal(Signal::TERM);
@@ -184,11 +184,11 @@ fn target_host_crash_causes_no_io_errors_or_data_loss() {
             cluster.crash_after_checkpoint(&owner);
         }
         errors.extend(cluster.write(root, &format!("b{round}"), |_| {}));
-        let (code, events) = owner.leave();
+        let (code, events) = owner.unmount_and_stop();
         assert!(errors.is_empty() && code == Some(0), "round {round}: {errors:?}, {code:?}\n{events}");
         assert!(events.contains("\"confirmed\""), "{events}");
     }
-    assert_eq!(cluster.take_over(rounds).leave().0, Some(0));
+    assert_eq!(cluster.take_over(rounds).unmount_and_stop().0, Some(0));
     report::table(
         "host-crashes",
         &format!("{rounds} host crashes under ext4: {} synced files kept", cluster.synced.len()),
@@ -227,10 +227,10 @@ fn lost_writes_end_claim_if_replay_buffer_is_disabled() {
         cluster.crash_after_checkpoint(&owner);
         let failed = !cluster.write(&root, &format!("b{round}"), |_| {}).is_empty();
         assert!(!failed || owner.claim.wait(PATIENCE).is_some(), "{}", owner.claim);
-        let (code, events) = owner.leave();
+        let (code, events) = owner.unmount_and_stop();
         let expected = Some(if failed { 10 } else { 0 });
         assert_eq!((code, events.contains("\"writes_lost\"")), (expected, failed), "round {round}: {events}");
         (round, ended) = (round + 1, ended + usize::from(failed));
     }
-    assert_eq!(cluster.take_over(round).leave().0, Some(0));
+    assert_eq!(cluster.take_over(round).unmount_and_stop().0, Some(0));
 }

@@ -25,7 +25,7 @@ fn load(uri: &str) -> Daemon {
     Daemon::start(command.arg(uri))
 }
 
-fn a_cut_goes_unnoticed(cut: impl Fn(&CutRelay)) {
+fn assert_survives_disconnect(cut: impl Fn(&CutRelay)) {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -54,10 +54,10 @@ fn a_cut_goes_unnoticed(cut: impl Fn(&CutRelay)) {
 
 #[test]
 fn disconnects_cause_no_io_errors() {
-    a_cut_goes_unnoticed(CutRelay::cut);
+    assert_survives_disconnect(CutRelay::cut);
 }
 
 #[test]
 fn network_stalls_cause_no_io_errors() {
-    a_cut_goes_unnoticed(CutRelay::silence);
+    assert_survives_disconnect(CutRelay::silence);
 }

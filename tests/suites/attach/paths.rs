@@ -65,7 +65,7 @@ fn load(uri: &str, rounds: usize) -> Daemon {
 }
 
 #[track_caller]
-fn ends_well(mut client: Daemon) {
+fn assert_client_succeeds(mut client: Daemon) {
     let status = client.wait(PATIENCE * 2);
     let said = format!("{}{}", client.output(), client.log());
     let bad = ["failed", "error", "Pattern"].iter().any(|word| said.contains(word));
@@ -79,7 +79,7 @@ fn wait_for(relay: &CutRelay, megabytes: u64, client: &mut Daemon) {
     }
 }
 
-fn one_of_two_is_lost(policy: &str, lose: impl Fn(&CutRelay)) {
+fn assert_survives_path_loss(policy: &str, lose: impl Fn(&CutRelay)) {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -90,7 +90,7 @@ fn one_of_two_is_lost(policy: &str, lose: impl Fn(&CutRelay)) {
     lose(&setup.relays[0]);
     // The failed path never recovers, so the client succeeds only if its requests are retried on the other
     // path.
-    ends_well(client);
+    assert_client_succeeds(client);
     attached.stop();
     setup.target.stop();
 }
@@ -98,13 +98,13 @@ fn one_of_two_is_lost(policy: &str, lose: impl Fn(&CutRelay)) {
 #[test]
 fn portal_loss_causes_no_io_errors() {
     for policy in ["least-queue", "round-robin"] {
-        one_of_two_is_lost(policy, CutRelay::cut);
+        assert_survives_path_loss(policy, CutRelay::cut);
     }
 }
 
 #[test]
 fn stalled_portal_causes_no_io_errors() {
-    one_of_two_is_lost("least-queue", CutRelay::silence);
+    assert_survives_path_loss("least-queue", CutRelay::silence);
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn reads_continue_while_one_portal_group_is_down() {
     // Reads fail over to the other portal group at once, unless they overlap a pending write.
     qemu_io(&attached.uri(), &["read -P 0 60M 1M", "read -P 0 61M 1M", "read -P 0 62M 1M"]);
     setup.relays[0].heal();
-    ends_well(client);
+    assert_client_succeeds(client);
     attached.stop();
     setup.target.stop();
 }

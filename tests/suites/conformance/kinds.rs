@@ -15,10 +15,10 @@ const QCOW2: &str = "qcow2";
 pub(crate) struct Kind {
     /// The name in docs/conformance.md.
     pub(crate) name: &'static str,
-    by: By,
+    server: Server,
 }
 
-enum By {
+enum Server {
     /// Served by `lunkeep-target`. `lun` is the body of `[[target.lun]]`, and `chap` makes CHAP mandatory.
     Lunkeep {
         lun: &'static str,
@@ -30,18 +30,30 @@ enum By {
 /// All kinds of LUN under test. tgt's LUN is thin, removable and uses CHAP, so that as few tests as possible
 /// are skipped.
 pub(crate) const KINDS: &[Kind] = &[
-    Kind { name: "vhdx", by: By::Lunkeep { lun: "path = \"disk.vhdx\"\nsize = \"256M\"", chap: false } },
-    Kind { name: "raw", by: By::Lunkeep { lun: "path = \"disk.raw\"\nsize = \"256M\"", chap: false } },
+    Kind {
+        name: "vhdx",
+        server: Server::Lunkeep { lun: "path = \"disk.vhdx\"\nsize = \"256M\"", chap: false },
+    },
+    Kind {
+        name: "raw",
+        server: Server::Lunkeep { lun: "path = \"disk.raw\"\nsize = \"256M\"", chap: false },
+    },
     Kind {
         name: "4096",
-        by: By::Lunkeep { lun: "path = \"disk.raw\"\nsize = \"256M\"\nblock_size = 4096", chap: false },
+        server: Server::Lunkeep {
+            lun: "path = \"disk.raw\"\nsize = \"256M\"\nblock_size = 4096",
+            chap: false,
+        },
     },
     Kind {
         name: "removable",
-        by: By::Lunkeep { lun: "path = \"disk.vhdx\"\nsize = \"256M\"\nremovable = true", chap: true },
+        server: Server::Lunkeep {
+            lun: "path = \"disk.vhdx\"\nsize = \"256M\"\nremovable = true",
+            chap: true,
+        },
     },
-    Kind { name: QCOW2, by: By::Lunkeep { lun: "path = \"disk.qcow2\"", chap: false } },
-    Kind { name: TGT, by: By::Tgt },
+    Kind { name: QCOW2, server: Server::Lunkeep { lun: "path = \"disk.qcow2\"", chap: false } },
+    Kind { name: TGT, server: Server::Tgt },
 ];
 
 /// A running target.
@@ -53,7 +65,7 @@ pub(crate) enum Served {
 impl Kind {
     /// Whether this kind of LUN is served by `lunkeep-target` rather than tgt.
     pub(crate) const fn is_ours(&self) -> bool {
-        matches!(self.by, By::Lunkeep { .. })
+        matches!(self.server, Server::Lunkeep { .. })
     }
 
     pub(crate) fn serve(&self, folder: &Folder) -> Served {
@@ -62,9 +74,9 @@ impl Kind {
             create.args(["create", "-f", "qcow2", &folder.name("disk.qcow2"), "256M"]);
             run(&mut create, PATIENCE).expect_success();
         }
-        match self.by {
-            By::Lunkeep { lun, chap } => serve(folder, lun, chap),
-            By::Tgt => {
+        match self.server {
+            Server::Lunkeep { lun, chap } => serve(folder, lun, chap),
+            Server::Tgt => {
                 let disk = folder.file("tgt.raw");
                 std::fs::File::create(&disk).unwrap().set_len(256 << 20).unwrap();
                 let served = Tgt::serve(folder.path(), &disk);

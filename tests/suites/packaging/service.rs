@@ -18,7 +18,7 @@ fn systemd_restarts_and_cleans_up_node() {
         return skip("", "needs root");
     }
     let folder = Folder::new();
-    folder.write("life", LIFE);
+    folder.write("life", LIFECYCLE_SCRIPT);
     let mut command = Command::new("bash");
     command.args(["-euc", CGROUP]).arg(folder.path()).arg(BOOT);
     command.arg(PROGRAMS.target).arg(PROGRAMS.initiator).arg(repository().join("packaging"));
@@ -99,7 +99,7 @@ exec env -i container=lunkeep PATH=/usr/sbin:/usr/bin:/sbin:/bin chroot . /lib/s
 "#;
 
 /// The service's lifecycle, as a script that stops at the first failure.
-const LIFE: &str = r#"
+const LIFECYCLE_SCRIPT: &str = r#"
 set -eEuo pipefail
 trap 'echo "FAILED: $BASH_COMMAND"; systemctl status --no-pager --full lunkeep-node; cat /var/lib/lunkeep-node/events.jsonl' ERR
 trap 'systemctl --force --force poweroff >/dev/null 2>&1' EXIT

@@ -13,7 +13,7 @@ use lunkeep_target::image::{Access, BlockFile, Environment, Format, chain};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report;
 
-use super::control::{ask, ctl};
+use super::control::{ctl, try_ctl};
 use super::*;
 
 const IQN: &str = "iqn.2026-11.org.example:t";
@@ -194,7 +194,7 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
         let is_done = match words[0] {
             "#" => true,
             "image" => PROGRAMS.target([&words[..], &["--parent-dir", root]].concat()).success(),
-            _ => ask(&lab.target, &words).success(),
+            _ => try_ctl(&lab.target, &words).success(),
         };
         history.extend(is_done.then(|| line.clone()));
         done += u32::from(is_done);

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use lunkeep_tests::http::{Door, Reply, conforms};
 use lunkeep_tests::wire::Peer;
 
-use super::control::{ask, ctl, ctl_refused};
+use super::control::{ctl, ctl_refused, try_ctl};
 use super::*;
 
 const TOKEN: &str = "a-token-for-tests-only";
@@ -118,15 +118,15 @@ fn reserve(peer: &mut Peer, lun: u8, action: u8, kind: u8, key: u64, new: u64) -
     peer.command_out(lun, &[0x5f, action, kind, 0, 0, 0, 0, 0, 24, 0], &list).status
 }
 
-fn description() -> Value {
+fn openapi_document() -> Value {
     let text = include_str!("../../../docs/openapi.json");
     serde_json::from_str(text).unwrap()
 }
 
 /// Asserts that the response's status and body match the OpenAPI document.
 #[track_caller]
-fn described(method: &str, path: &str, reply: &Reply) {
-    let document = description();
+fn assert_matches_openapi(method: &str, path: &str, reply: &Reply) {
+    let document = openapi_document();
     let (bare, method) = (path.split('?').next().unwrap(), method.to_lowercase());
     let operation = &document["paths"][bare][method.as_str()];
     let answer = &operation["responses"][reply.status.to_string()];
@@ -215,7 +215,7 @@ fn every_route_matches_openapi() {
         ("POST", "/v1/sessions/logout".into(), serde_json::json!({"target": IQN, "within": 0})),
         ("POST", "/v1/drain".into(), serde_json::json!({"within": 0})),
     ];
-    let document = description();
+    let document = openapi_document();
     let mut left: std::collections::BTreeSet<(String, String)> = document["paths"]
         .as_object()
         .unwrap()
@@ -238,14 +238,14 @@ fn every_route_matches_openapi() {
     ] {
         let reply = lab.local().ask(method, path, body);
         assert_eq!(reply.status, status, "{path}: {}", reply.body);
-        described(method, path, &reply);
+        assert_matches_openapi(method, path, &reply);
         left.remove(&(path.to_owned(), method.to_lowercase()));
     }
     for (method, path, body) in questions {
         let body = (!body.is_null()).then(|| body.to_string());
         let reply = lab.local().ask(method, &path, body.as_deref());
         assert_eq!(reply.status, 200, "{method} {path}: {}", reply.body);
-        described(method, &path, &reply);
+        assert_matches_openapi(method, &path, &reply);
         left.remove(&(path.split('?').next().unwrap().to_owned(), method.to_lowercase()));
     }
     for page in ["/", "/metrics", "/openapi.json"] {
@@ -321,7 +321,7 @@ fn invalid_requests_change_nothing() {
             let methods = part.trim_start_matches("takes ").to_lowercase();
             assert!(reply.head.to_lowercase().contains(&format!("allow: {methods}")), "{}", reply.head);
         } else {
-            described(method, path, &reply);
+            assert_matches_openapi(method, path, &reply);
         }
     }
     assert_eq!(lab.local().ask("GET", "/v1/status", None).body, before);
@@ -586,7 +586,7 @@ fn watch_prints_only_changes() {
     let last = Daemon::start(&mut last);
     assert_eq!(last.wait_for_output(|lines| lines.first().cloned()), newest.trim_end());
     drop((last, second));
-    let wrong = ask(&lab.target, &["reload", "--watch"]);
+    let wrong = try_ctl(&lab.target, &["reload", "--watch"]);
     assert_eq!(wrong.code(), Some(2), "{wrong}");
     drop(peer);
     // `--watch` reconnects after a restart.

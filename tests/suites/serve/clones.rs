@@ -12,7 +12,7 @@ use super::*;
 
 const SIZE: u64 = 8 << 20;
 /// In a golden image, block 0 and this block hold [`MARK`].
-const FAR: u32 = 16_000;
+const HIGH_LBA: u32 = 16_000;
 const MARK: u8 = 0x5a;
 
 fn image(arguments: &[&str]) {
@@ -22,7 +22,7 @@ fn image(arguments: &[&str]) {
 fn raw_golden(path: &str, size: u64) {
     let file = std::fs::File::create(path).unwrap();
     file.set_len(size).unwrap();
-    for block in [0, FAR] {
+    for block in [0, HIGH_LBA] {
         file.write_all_at(&[MARK; 512], u64::from(block) * 512).unwrap();
     }
 }
@@ -67,7 +67,7 @@ fn verify(target: &Target, count: usize, write: bool) {
             [[MARK; 512], [lun + 1; 512]].concat(),
             "LUN {lun}"
         );
-        assert_eq!(peer.read_blocks(lun, FAR, 1, 512).data, [MARK; 512], "LUN {lun}");
+        assert_eq!(peer.read_blocks(lun, HIGH_LBA, 1, 512).data, [MARK; 512], "LUN {lun}");
     }
 }
 
@@ -181,7 +181,7 @@ fn interrupted_clone_is_never_served() {
     if !foreign::available(&["strace"]) {
         return;
     }
-    // Kill the server at its second write, which copies block `FAR` to the clone.
+    // Kill the server at its second write, which copies block `HIGH_LBA` to the clone.
     let mut command = foreign::command("strace");
     command.args(["-f", "-o", "/dev/null", "-e", "inject=pwrite64,pwritev,pwritev2:signal=KILL:when=2"]);
     command.args([PROGRAMS.target, "serve", "--listen", "127.0.0.1:0", "--disk", &disk]);
@@ -190,7 +190,7 @@ fn interrupted_clone_is_never_served() {
         std::fs::read_dir(folder.file("vm")).unwrap().map(|entry| entry.unwrap().path()).collect();
     let [half] = &left[..] else { panic!("{left:?}: {killed}") };
     let half = std::fs::read(half).unwrap();
-    assert_eq!((half[0], half[FAR as usize * 512]), (MARK, 0), "killed midway");
+    assert_eq!((half[0], half[HIGH_LBA as usize * 512]), (MARK, 0), "killed midway");
     assert!(!Path::new(&clone).exists());
     let target = Target::serve(PROGRAMS, ["--disk", &disk]);
     verify(&target, 1, true);

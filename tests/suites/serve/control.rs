@@ -17,19 +17,19 @@ const BLOCK: usize = 512;
 
 /// Runs `ctl`, which must succeed, and returns its JSON response.
 pub(super) fn ctl(target: &Target, arguments: &[&str]) -> Value {
-    let outcome = ask(target, arguments);
+    let outcome = try_ctl(target, arguments);
     assert!(outcome.success(), "{arguments:?}: {outcome}");
     serde_json::from_str(&outcome.stdout).unwrap()
 }
 
 /// Runs `ctl`, which must fail, and returns the error message.
 pub(super) fn ctl_refused(target: &Target, arguments: &[&str]) -> String {
-    let outcome = ask(target, arguments);
+    let outcome = try_ctl(target, arguments);
     assert_eq!(outcome.code(), Some(1), "{arguments:?}: {outcome}");
     outcome.stderr
 }
 
-pub(super) fn ask(target: &Target, arguments: &[&str]) -> Outcome {
+pub(super) fn try_ctl(target: &Target, arguments: &[&str]) -> Outcome {
     let socket = target.document()["control"].as_str().unwrap().to_owned();
     PROGRAMS.target(["ctl", "--json", "--socket", &socket].iter().chain(arguments).copied())
 }
@@ -96,7 +96,7 @@ fn every_format_grows_online() {
 }
 
 /// Writes an increasing counter to one block until `stop` is set. No write may fail.
-fn count_up(peer: &mut Peer, acknowledged: &AtomicU32, stop: &AtomicBool) {
+fn write_counter(peer: &mut Peer, acknowledged: &AtomicU32, stop: &AtomicBool) {
     let mut number = 0u32;
     while !stop.load(Ordering::SeqCst) {
         number += 1;
@@ -107,8 +107,8 @@ fn count_up(peer: &mut Peer, acknowledged: &AtomicU32, stop: &AtomicBool) {
     }
 }
 
-/// Reads the counter that `count_up` wrote from the image at `path`.
-fn number_in(folder: &Folder, path: &str) -> u32 {
+/// Reads the counter that `write_counter` wrote from the image at `path`.
+fn read_counter(folder: &Folder, path: &str) -> u32 {
     let raw = folder.name("number.raw");
     let converted = image(&["convert", path, &raw, "--format", "raw"]);
     assert!(converted.success(), "{converted}");
@@ -131,7 +131,7 @@ fn snapshot_under_load_is_consistent() {
         assert!(peer.is_ready(0));
         let mut marks: Vec<(String, u32, u32)> = Vec::new();
         thread::scope(|scope| {
-            let writer = scope.spawn(|| count_up(&mut peer, &acknowledged, &stop));
+            let writer = scope.spawn(|| write_counter(&mut peer, &acknowledged, &stop));
             for _ in 0..3 {
                 let seen = acknowledged.load(Ordering::SeqCst);
                 while acknowledged.load(Ordering::SeqCst) < seen + 5 && !writer.is_finished() {
@@ -153,13 +153,13 @@ fn snapshot_under_load_is_consistent() {
         let last = acknowledged.load(Ordering::SeqCst);
         target.kill();
         for (parent, before, after) in &marks {
-            let number = number_in(&folder, parent);
+            let number = read_counter(&folder, parent);
             // One more write may have been in flight when `ctl` returned.
             assert!((*before..=after + 1).contains(&number), "{format}: {before} <= {number} <= {after} + 1");
         }
         let target = serve(std::slice::from_ref(&disk));
         target.stop();
-        assert_eq!(number_in(&folder, &disk), last);
+        assert_eq!(read_counter(&folder, &disk), last);
         assert!(image(&["check", &disk]).success());
     }
 }
@@ -597,7 +597,7 @@ fn malformed_requests_get_errors() {
         .map(|_| UnixStream::connect(target.document()["control"].as_str().unwrap()).unwrap())
         .collect();
     drop(idle);
-    while !ask(&target, &["status"]).success() {}
+    while !try_ctl(&target, &["status"]).success() {}
     target.stop();
 }
 

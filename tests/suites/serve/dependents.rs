@@ -24,7 +24,7 @@ fn assert_refused(folder: &Folder, line: &str, part: &str) {
 
 /// Creates the image `base`, its child `golden`, two children of `golden` (`one` and `two`), and the
 /// unrelated image `other`.
-fn family(extension: &str) -> Folder {
+fn image_tree(extension: &str) -> Folder {
     let folder = Folder::new();
     for line in [
         "--size 8M base",
@@ -50,7 +50,7 @@ fn modifying_parent_image_is_refused_without_break_children_flag() {
             "image convert --force other.X golden.X",
             "image rebase --unsafe --parent other.X golden.X",
         ] {
-            let (folder, line) = (family(extension), line.replace('X', extension));
+            let (folder, line) = (image_tree(extension), line.replace('X', extension));
             let sibling = format!("image digest two.{extension}");
             assert_refused(&folder, &line, &format!("two.{extension}"));
             run(&folder, &sibling).expect_success();
@@ -63,7 +63,7 @@ fn modifying_parent_image_is_refused_without_break_children_flag() {
 #[test]
 fn serving_parent_image_writable_is_refused_by_default() {
     for extension in ["vhdx", "vhd"] {
-        let folder = family(extension);
+        let folder = image_tree(extension);
         let golden = folder.name(&format!("golden.{extension}"));
         assert_refused(&folder, &format!("serve --check --disk {golden}"), "are based on it");
         assert_refused(&folder, &format!("serve --listen 127.0.0.1:0 --disk {golden}"), "are based on it");
@@ -117,14 +117,14 @@ fn parent_stays_protected_after_files_are_moved_or_copied() {
 
 #[test]
 fn copy_of_parent_image_can_be_resized() {
-    let folder = family("vhdx");
+    let folder = image_tree("vhdx");
     shell(&folder, "cp golden.vhdx copy.vhdx");
     run(&folder, "image resize --size 16M copy.vhdx").expect_success();
 }
 
 #[test]
 fn parent_resize_is_refused_until_missing_child_is_forgotten() {
-    let folder = family("vhdx");
+    let folder = image_tree("vhdx");
     let resize = "image resize --size 16M golden.vhdx";
     shell(&folder, "mkdir away; mv one.vhdx away");
     assert!(run(&folder, "image forget golden.vhdx").expect_success().contains("one.vhdx: forgotten"));
@@ -137,7 +137,7 @@ fn parent_resize_is_refused_until_missing_child_is_forgotten() {
 #[test]
 fn merge_into_parent_is_refused_if_sibling_was_overwritten() {
     for change in ["truncate -s 1M one.vhdx", "cp other.vhdx one.vhdx"] {
-        let folder = family("vhdx");
+        let folder = image_tree("vhdx");
         shell(&folder, change);
         assert_refused(&folder, "image merge two.vhdx", "cannot be found or read");
     }
@@ -147,7 +147,7 @@ fn merge_into_parent_is_refused_if_sibling_was_overwritten() {
 /// of a child.
 #[test]
 fn child_image_is_not_considered_missing_after_snapshot() {
-    let folder = family("vhdx");
+    let folder = image_tree("vhdx");
     run(&folder, "image snapshot one.vhdx").expect_success();
     assert!(
         run(&folder, "image forget golden.vhdx").expect_success().contains("no recorded child is missing")
@@ -156,7 +156,7 @@ fn child_image_is_not_considered_missing_after_snapshot() {
 
 #[test]
 fn parent_image_cannot_be_served_writable_as_raw() {
-    assert_refused(&family("vhd"), "serve --check --disk base.vhd,format=raw", "is based on it");
+    assert_refused(&image_tree("vhd"), "serve --check --disk base.vhd,format=raw", "is based on it");
 }
 
 /// A new image would adopt the snapshot if it were created under the name of the snapshot's original image.
@@ -195,7 +195,7 @@ fn image_keeps_its_acl_after_snapshot() {
         [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat()
     };
     let acl = [2u32.to_le_bytes().to_vec(), entries.map(entry).concat()].concat();
-    let folder = family("vhdx");
+    let folder = image_tree("vhdx");
     let image = folder.file("one.vhdx");
     if let Err(error) = rustix::fs::setxattr(&image, ACL, &acl, rustix::fs::XattrFlags::empty()) {
         return lunkeep_tests::report::skip("", &format!("cannot set an ACL: {error}"));
@@ -235,7 +235,7 @@ fn deleted_reservation_file_makes_writes_fail() {
 
 #[test]
 fn merge_does_not_write_through_a_hard_link() {
-    let folder = family("vhdx");
+    let folder = image_tree("vhdx");
     shell(&folder, "mkdir backup; ln other.vhdx backup");
     run(&folder, "image create --parent other.vhdx child.vhdx").expect_success();
     shell(&folder, "cp child.vhdx backup");
@@ -268,7 +268,7 @@ fn child_does_not_open_after_qemu_modifies_parent_vhd() {
     // A modified parent is detected by a fingerprint that samples its content. Test a write to a sampled
     // range, and a write to a new block outside the samples.
     for offset in ["4096", "5251072"] {
-        let folder = family("vhd");
+        let folder = image_tree("vhd");
         let write = |image: &str, at: &str| {
             shell(&folder, &format!("qemu-io -f vpc -c 'write -P 7 {at} 512' {image}"))
         };

@@ -70,7 +70,7 @@ fn nonstandard_target_names_are_accepted_with_warning() {
         ctl(&target, &["target", "add", name, "--disk", &disk, "--save"]);
         ctl(&target, &["lun", "grow", &format!("{name}/0"), "2M"]);
     }
-    assert_eq!(super::control::ask(&target, &["target", "add", "a\nb"]).code(), Some(2));
+    assert_eq!(super::control::try_ctl(&target, &["target", "add", "a\nb"]).code(), Some(2));
     target.stop();
     let target = Target::configured(PROGRAMS, &file, &[]);
     assert_eq!(target.log().matches("some initiators may refuse its name").count(), names.len());

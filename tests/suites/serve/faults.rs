@@ -56,7 +56,7 @@ pub(super) fn send(peer: &mut Peer, cdb: &[u8], flags: u8, length: u32, data: &[
 }
 
 /// Waits until LUN 0 has `wanted` commands in flight.
-pub(super) fn until_tasks(target: &Target, wanted: u64) {
+pub(super) fn wait_for_tasks(target: &Target, wanted: u64) {
     while ctl(target, &["status"])["targets"][0]["luns"][0]["tasks"] != wanted {}
 }
 
@@ -148,14 +148,14 @@ fn pending_read_from_closed_session_does_not_block_ordered_write() {
     let [mut a, mut b] = [1, 2].map(|node| login(&target, node));
     ctl(&target, &["fault", "delay", "600000", "--operation", "read"]);
     send(&mut a, &rw10(0x28, 0, 2048), 0xc1, 1 << 20, &[]);
-    until_tasks(&target, 1);
+    wait_for_tasks(&target, 1);
     ctl(&target, &["fault", "disconnect", &session(&target, "node1").unwrap()]);
     while session(&target, "node1").is_some() {}
     let ordered = 0xa2;
     send(&mut b, &rw10(0x2a, 0, 1), ordered, 512, &[2; BLOCK]);
     assert_eq!(b.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
     // The read is still in flight.
-    until_tasks(&target, 1);
+    wait_for_tasks(&target, 1);
     ctl(&target, &["fault", "remove"]);
     drop(b);
     target.stop();
@@ -172,7 +172,7 @@ fn preempt_waits_for_delayed_write_but_not_delayed_read() {
     let delay = ["fault", "delay", "86400000", "--initiator", "iqn.2026-11.org.example:node1", "--operation"];
     ctl(&target, &[&delay[..], &["read"]].concat());
     send(&mut a, &rw10(0x28, 0, 1), 0xc1, 512, &[]);
-    until_tasks(&target, 1);
+    wait_for_tasks(&target, 1);
     assert_eq!(reserve(&mut b, 0, 4, 0xb, 0xa, 0), GOOD, "PREEMPT does not wait for a read");
     assert_eq!(ctl(&target, &["fault", "remove"])["removed"], 1);
     a.expect(opcode::DATA_IN);
@@ -181,10 +181,10 @@ fn preempt_waits_for_delayed_write_but_not_delayed_read() {
     assert_eq!(reserve(&mut a, 0, 6, 0, 0xa, 0), GOOD, "REGISTER AND IGNORE EXISTING KEY");
     ctl(&target, &[&delay[..], &["write"]].concat());
     send(&mut a, &rw10(0x2a, 0, 1), 0xa1, 512, &[7; BLOCK]);
-    until_tasks(&target, 1);
+    wait_for_tasks(&target, 1);
     let fence = thread::spawn(move || (reserve(&mut b, 0, 4, 0xb, 0xa, 0), byte(&mut b, 0), b));
     // Wait until both the write and the PREEMPT are in flight. The PREEMPT must wait for the write.
-    until_tasks(&target, 2);
+    wait_for_tasks(&target, 2);
     assert!(!fence.is_finished());
     ctl(&target, &["fault", "remove"]);
     let (status, found, mut b) = fence.join().unwrap();
@@ -205,12 +205,12 @@ fn lun_reset_aborts_command_dropped_by_injected_fault() {
     let mut a = login(&target, 1);
     ctl(&target, &["fault", "drop", "--operation", "write", "--times", "1"]);
     send(&mut a, &rw10(0x2a, 0, 1), 0xa1, 512, &[7; BLOCK]);
-    until_tasks(&target, 1);
+    wait_for_tasks(&target, 1);
     assert_eq!(byte(&mut a, 0), 0, "the dropped write changed the disk");
     let reset = Frame::new(opcode::TASK_MANAGEMENT | 0x40).flags(0x85).word(16, 0x7777);
     a.send(&reset.word(20, u32::MAX).word(24, a.cmd_sn).word(28, a.exp_stat_sn));
     assert_eq!(a.expect(opcode::TASK_MANAGEMENT_RESPONSE).bhs[2], GOOD, "LOGICAL UNIT RESET");
-    until_tasks(&target, 0);
+    wait_for_tasks(&target, 0);
     assert_eq!(ctl(&target, &["session", "list"])["sessions"][0]["tasks"], 0);
     a.logout();
     target.stop();

@@ -33,7 +33,7 @@ fn block(start: &[u8]) -> [u8; 512] {
 }
 
 /// Format and size of every LUN.
-fn shapes(target: &Target) -> Vec<(Value, Value)> {
+fn formats_and_sizes(target: &Target) -> Vec<(Value, Value)> {
     let luns = target.document()["targets"][0]["luns"].as_array().unwrap();
     luns.iter().map(|lun| (lun["format"].clone(), lun["size"].clone())).collect()
 }
@@ -57,7 +57,7 @@ fn format_ignores_magic_bytes_from_initiator() {
     let folder = Folder::new();
     let again = || LUNS.map(|(name, ..)| folder.name(name));
     let target = serve(LUNS.map(|(name, options, ..)| folder.name(name) + options));
-    let shapes_before = shapes(&target);
+    let shapes_before = formats_and_sizes(&target);
     foreign_blocks(&target, false);
     target.stop();
     let end = std::fs::read(folder.file("f")).unwrap();
@@ -66,7 +66,7 @@ fn format_ignores_magic_bytes_from_initiator() {
     let check = again().into_iter().flat_map(|disk| ["--disk".to_owned(), disk]);
     PROGRAMS.target(["serve".to_owned(), "--check".to_owned()].into_iter().chain(check)).expect_success();
     let target = serve(again());
-    assert_eq!(shapes(&target), shapes_before);
+    assert_eq!(formats_and_sizes(&target), shapes_before);
     foreign_blocks(&target, true);
 
     // Growing an image or taking a snapshot must not change the format in which it is served.
@@ -80,7 +80,7 @@ fn format_ignores_magic_bytes_from_initiator() {
     target.kill();
     let target = serve(again());
     let formats = |shapes: &[(Value, Value)]| shapes.iter().map(|shape| shape.0.clone()).collect::<Vec<_>>();
-    assert_eq!(formats(&shapes(&target)), formats(&shapes_before));
+    assert_eq!(formats(&formats_and_sizes(&target)), formats(&shapes_before));
     foreign_blocks(&target, true);
     target.stop();
 }
@@ -101,7 +101,7 @@ fn format_is_detected_again_after_file_is_replaced() {
         let error = refused(&["serve", "--listen", "127.0.0.1:0", "--disk", &raw], 1);
         assert!(error.contains("a.img") && error.contains("format option"), "{error}");
         let target = serve([plain.clone()]);
-        assert_eq!(shapes(&target), [("vhd".into(), (4 << 20).into())]);
+        assert_eq!(formats_and_sizes(&target), [("vhd".into(), (4 << 20).into())]);
         target.stop();
     }
 }

@@ -36,7 +36,7 @@ fn login(target: &Target, name: &str, initiator: &str, secret: Option<&str>) -> 
 }
 
 /// For each LUN: its number, its first byte, its block size, and `rw` or `ro`.
-fn view(peer: &mut Peer) -> Vec<String> {
+fn describe_luns(peer: &mut Peer) -> Vec<String> {
     let describe = |lun| {
         peer.is_ready(lun).then_some(())?;
         let capacity = peer.command_in(lun, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], 8).data;
@@ -60,7 +60,7 @@ fn import_from_lio_preserves_luns_and_access_rules() {
         assert!(login(&target, GUARDED, initiator, secret).is_none(), "{initiator} {secret:?}");
     }
     let mut peer = login(&target, GUARDED, ONE, Some("wonder")).unwrap();
-    assert_eq!(view(&mut peer), ["0 b 4096 ro", "4 a 512 rw"]);
+    assert_eq!(describe_luns(&mut peer), ["0 b 4096 ro", "4 a 512 rw"]);
     assert_eq!(
         designators(&mut peer, 0),
         ["1:LIO-ORG FILEIO:Lab-Disk-01", "3:6001405abd0100000000000000000000"]
@@ -73,7 +73,7 @@ fn import_from_lio_preserves_luns_and_access_rules() {
     assert_eq!([0, 4].map(|lun| has_write_cache(&mut peer, lun)), [false, true]);
 
     let mut peer = login(&target, "iqn.2026-11.org.example:open", OTHER, None).unwrap();
-    assert_eq!(view(&mut peer), ["2 a 512 ro"]);
+    assert_eq!(describe_luns(&mut peer), ["2 a 512 ro"]);
     assert_eq!(designators(&mut peer, 2), first);
 }
 
@@ -85,7 +85,7 @@ fn import_from_tgt_preserves_luns_and_access_rules() {
         assert!(login(&target, GUARDED, initiator, secret).is_none(), "{initiator} {secret:?}");
     }
     let mut peer = login(&target, GUARDED, ONE, Some("wonder")).unwrap();
-    assert_eq!(view(&mut peer), ["1 a 512 rw", "2 b 512 rw"]);
+    assert_eq!(describe_luns(&mut peer), ["1 a 512 rw", "2 b 512 rw"]);
     assert_eq!(
         designators(&mut peer, 2),
         ["1:IET     00010002", "3:60000000000000000e00000000010002", "3:3000000100000002"]
@@ -93,7 +93,7 @@ fn import_from_tgt_preserves_luns_and_access_rules() {
     assert!(has_write_cache(&mut peer, 2));
 
     let mut peer = login(&target, "iqn.example.open", OTHER, None).unwrap();
-    assert_eq!(view(&mut peer), ["1 d 512 rw", "5 c 4096 ro"]);
+    assert_eq!(describe_luns(&mut peer), ["1 d 512 rw", "5 c 4096 ro"]);
     assert_eq!(designators(&mut peer, 5)[1..], ["3:67d8031bc043960a62f03b35fd57185f", "3:3000000200000005"]);
     assert!(!has_write_cache(&mut peer, 1));
 }

@@ -10,7 +10,7 @@ use lunkeep_tests::{foreign, process, report, traced_folder};
 use rustix::fs::OFlags;
 use serde_json::json;
 
-use super::control::{ask, ctl, ctl_refused};
+use super::control::{ctl, ctl_refused, try_ctl};
 use super::*;
 
 const GOOD: u8 = 0;
@@ -226,7 +226,7 @@ fn bandwidth_limit_set_by_ctl_throttles_io_until_turned_off() {
 
     assert!(ctl_refused(&target, &["lun", "limit", "1", "--iops", "5"]).contains("no LUN 1"));
     for flags in [&[][..], &["--iops", "0"], &["--bandwidth", "x"]] {
-        assert_eq!(ask(&target, &[&["lun", "limit", "0"], flags].concat()).code(), Some(2), "{flags:?}");
+        assert_eq!(try_ctl(&target, &[&["lun", "limit", "0"], flags].concat()).code(), Some(2), "{flags:?}");
     }
     drop(peer);
     target.stop();

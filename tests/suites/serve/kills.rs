@@ -60,7 +60,7 @@ fn content(lba: u64, version: u64) -> [u8; SECTOR] {
 
 impl Writer {
     /// Writes and flushes until the target is gone.
-    async fn work(&mut self, lun: &LunHandle) {
+    async fn write_until_killed(&mut self, lun: &LunHandle) {
         loop {
             for _ in 0..self.random.below(12) {
                 if !self.write(lun).await {
@@ -137,12 +137,12 @@ fn check(image: &str) {
 }
 
 /// Kills `serve` `times` times while it serves an image that `image create` makes with these arguments.
-fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times: u32) {
+fn assert_survives_kills(name: &str, arguments: &[&str], differencing: bool, times: u32) {
     let mut random = Random::new(seed(&test_name()));
     let folder = Folder::new();
     let image = folder.name(name);
     PROGRAMS.target([&["image", "create", &image], arguments].concat()).expect_success();
-    if of_a_child {
+    if differencing {
         PROGRAMS.target(["image", "snapshot", &image]).expect_success();
     }
     let runtime = Runtime::new().unwrap();
@@ -169,7 +169,7 @@ fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times:
                         writer.verify(&lun).await;
                         lun.flush().await.expect("a flush");
                         verified.add_permits(1);
-                        writer.work(&lun).await;
+                        writer.write_until_killed(&lun).await;
                         writer
                     })
                 })
@@ -207,28 +207,28 @@ fn kill_again_and_again(name: &str, arguments: &[&str], of_a_child: bool, times:
 }
 
 /// Returns `all` with `--full`, and `quick` otherwise.
-fn times(quick: u32, all: u32) -> u32 {
+fn kill_count(quick: u32, all: u32) -> u32 {
     if full() { all } else { quick }
 }
 
 #[test]
 fn vhdx_writes_survive_kills() {
-    kill_again_and_again("disk.vhdx", &["--size", "64M", "--block-size", "1M"], false, times(8, 300));
+    assert_survives_kills("disk.vhdx", &["--size", "64M", "--block-size", "1M"], false, kill_count(8, 300));
 }
 
 #[test]
 fn differencing_vhdx_writes_survive_kills() {
-    kill_again_and_again("disk.vhdx", &["--size", "64M", "--block-size", "1M"], true, times(8, 300));
+    assert_survives_kills("disk.vhdx", &["--size", "64M", "--block-size", "1M"], true, kill_count(8, 300));
 }
 
 #[test]
 fn vhd_writes_survive_kills() {
-    kill_again_and_again("disk.vhd", &["--size", "64M", "--block-size", "512K"], false, times(4, 100));
+    assert_survives_kills("disk.vhd", &["--size", "64M", "--block-size", "512K"], false, kill_count(4, 100));
 }
 
 #[test]
 fn differencing_vhd_writes_survive_kills() {
-    kill_again_and_again("disk.vhd", &["--size", "64M", "--block-size", "512K"], true, times(4, 100));
+    assert_survives_kills("disk.vhd", &["--size", "64M", "--block-size", "512K"], true, kill_count(4, 100));
 }
 
 #[test]

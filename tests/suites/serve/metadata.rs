@@ -54,14 +54,14 @@ fn try_ctl(target: &Target, arguments: &[&str]) -> Outcome {
 }
 
 /// PERSISTENT RESERVE OUT of type Exclusive Access.
-fn out(peer: &mut Peer, action: u8, key: u64, action_key: u64) -> Answer {
+fn pr_out(peer: &mut Peer, action: u8, key: u64, action_key: u64) -> Answer {
     let list = [key.to_be_bytes(), action_key.to_be_bytes(), [0; 8]].concat();
     peer.command_out(0, &[0x5f, action, 3, 0, 0, 0, 0, 0, 24, 0], &list)
 }
 
 fn reserve(peer: &mut Peer, key: u64) {
-    assert_eq!(out(peer, REGISTER_AND_IGNORE, 0, key).status, 0);
-    assert_eq!(out(peer, RESERVE, key, 0).status, 0);
+    assert_eq!(pr_out(peer, REGISTER_AND_IGNORE, 0, key).status, 0);
+    assert_eq!(pr_out(peer, RESERVE, key, 0).status, 0);
 }
 
 fn swap(peer: &mut Peer, block: u64, old: &[u8], new: &[u8]) -> Answer {
@@ -90,7 +90,7 @@ fn content_id_changes_when_image_is_reset_or_replaced() {
     assert_eq!(swap(&mut peer, 2047, &[0; 512], &[2; 512]).sense_code(), Some((0x0e, 0x1d, 0)));
     assert_eq!(peer.write16(0, AREA, &[3; 512], 512).sense_code(), Some((5, 0x21, 0)));
     reserve(&mut peer, 1);
-    assert_eq!(out(&mut peer, CLEAR, 1, 0).status, 0);
+    assert_eq!(pr_out(&mut peer, CLEAR, 1, 0).status, 0);
 
     let mut seen = vec![content_id(&target)];
     let mut check = |target: &Target, step: &str, changes: bool| {
@@ -175,7 +175,7 @@ fn metadata_area_access_is_subject_to_reservation() {
     assert_eq!(claim(), Value::Null);
     assert_eq!(swap(&mut owner, 0, &marker, &record(OWNER)).status, 0);
     assert_eq!(claim(), json!({"node": 9, "epoch": 5, "in_force": true}));
-    assert_eq!(out(&mut owner, REGISTER, OWNER, key(7, PARKED | WHOLE, 5)).status, 0);
+    assert_eq!(pr_out(&mut owner, REGISTER, OWNER, key(7, PARKED | WHOLE, 5)).status, 0);
     assert_eq!(claim(), json!({"node": 9, "epoch": 5, "in_force": false}));
     target.stop();
 }
@@ -185,10 +185,10 @@ fn metadata_area_access_is_subject_to_reservation() {
 /// would go on to claim the LUN.
 fn is_probe_rejected(peer: &mut Peer, epoch: u64) -> bool {
     let own = key(8, EXCLUSIVE, 1);
-    assert_eq!(out(peer, REGISTER_AND_IGNORE, 0, own).status, 0, "a key of another cluster");
-    let answer = out(peer, PREEMPT_AND_ABORT, own, key(8, PROBE, epoch));
+    assert_eq!(pr_out(peer, REGISTER_AND_IGNORE, 0, own).status, 0, "a key of another cluster");
+    let answer = pr_out(peer, PREEMPT_AND_ABORT, own, key(8, PROBE, epoch));
     assert!(answer.status == CONFLICT || answer.sense_code() == REJECTED, "{answer:?}");
-    assert_eq!(out(peer, REGISTER, own, 0).status, 0);
+    assert_eq!(pr_out(peer, REGISTER, own, 0).status, 0);
     answer.status != CONFLICT
 }
 
@@ -199,8 +199,8 @@ fn legacy_claim_keys_are_rejected_after_whole_disk_claim() {
     let check = |target: &Target, is_guarded: bool| {
         let mut peer = login(target, 3);
         let mut register = |action, key| {
-            let answer = out(&mut peer, action, 0, key);
-            assert_eq!(out(&mut peer, REGISTER_AND_IGNORE, 0, 0).status, 0);
+            let answer = pr_out(&mut peer, action, 0, key);
+            assert_eq!(pr_out(&mut peer, REGISTER_AND_IGNORE, 0, 0).status, 0);
             answer.sense_code()
         };
         for action in [REGISTER, REGISTER_AND_IGNORE] {
@@ -221,7 +221,7 @@ fn legacy_claim_keys_are_rejected_after_whole_disk_claim() {
     let mut owner = login(&target, 1);
     reserve(&mut owner, OWNER);
     assert_eq!(swap(&mut owner, 0, &[0; 512], &record(OWNER)).status, 0);
-    assert_eq!(out(&mut owner, CLEAR, OWNER, 0).status, 0);
+    assert_eq!(pr_out(&mut owner, CLEAR, OWNER, 0).status, 0);
     check(&target, true);
     target.wait_for_log("upgrade lunkeep-initiator");
     target.kill();
@@ -265,7 +265,7 @@ fn resize_is_refused_while_claim_metadata_is_at_end_of_disk() {
     let is_refused =
         |outcome: Outcome| outcome.expect_failure().contains("lunkeep-initiator claim URL --migrate");
     let mut peer = login(&target, 1);
-    assert_eq!(out(&mut peer, REGISTER, 0, key(7, EXCLUSIVE, 1)).status, 0);
+    assert_eq!(pr_out(&mut peer, REGISTER, 0, key(7, EXCLUSIVE, 1)).status, 0);
     grow("5M").expect_success();
     for (key, size) in [(1, "6M"), (OWNER, "7M")] {
         assert!(peer.is_ready(0));

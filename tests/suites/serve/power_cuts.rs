@@ -50,10 +50,10 @@ const STEPS: [Step; 16] = [
 
 /// A step with the trace positions of its request and response, and the disk's content after it.
 #[derive(Debug)]
-struct Done {
+struct RecordedStep {
     step: Step,
-    begun: usize,
-    ended: usize,
+    start: usize,
+    end: usize,
     content: Vec<u8>,
 }
 
@@ -63,7 +63,7 @@ fn fill(content: &mut [u8], lba: u32, byte: u8) {
 }
 
 /// Runs the steps on an image that is served under strace.
-fn record(format: Format) -> (History, Vec<Done>) {
+fn record(format: Format) -> (History, Vec<RecordedStep>) {
     let (folder, elsewhere) = (Folder::new(), Folder::new());
     let disk = folder.name(&format!("disk.{format}"));
     let block_size = if format == Format::Vhd { "512K" } else { "1M" };
@@ -89,9 +89,9 @@ fn record(format: Format) -> (History, Vec<Done>) {
     assert!(peer.is_ready(0));
     let mut content = vec![0; SIZE];
     let mut parent = content.clone();
-    let mut done = Vec::new();
+    let mut steps = Vec::new();
     for (byte, step) in (1..).zip(STEPS) {
-        let begun = recording.now();
+        let start = recording.now();
         match step {
             Step::Write(lba) => {
                 assert_eq!(peer.write_blocks(0, lba, &[byte; BLOCK], BLOCK).status, 0);
@@ -108,24 +108,24 @@ fn record(format: Format) -> (History, Vec<Done>) {
                 assert!(peer.command_in(0, &[0; 6], 0).sense_code().is_some(), "the medium may have changed");
             }
         }
-        done.push(Done { step, begun, ended: recording.now(), content: content.clone() });
+        steps.push(RecordedStep { step, start, end: recording.now(), content: content.clone() });
     }
     drop(peer);
     let id = target.daemon().id();
     target.stop();
-    (recording.finish(id), done)
+    (recording.finish(id), steps)
 }
 
 /// Checks that a crash state holds all durable data, and nothing that was not written.
-fn judge(format: Format, done: &[Done], cut: &Cut) -> Result<(), String> {
+fn check_crash_state(format: Format, steps: &[RecordedStep], cut: &Cut) -> Result<(), String> {
     let last = cut.moments.end - 1;
     let seen = cut.reads(format, &format!("disk.{format}"))?;
     // Find the last flush, snapshot or reset that completed before the power cut. All earlier writes are
     // durable.
-    let durable = done.iter().rposition(|d| !matches!(d.step, Step::Write(_)) && d.ended <= last);
-    let mut allowed = vec![durable.map_or_else(|| vec![0; SIZE], |at| done[at].content.clone())];
+    let durable = steps.iter().rposition(|d| !matches!(d.step, Step::Write(_)) && d.end <= last);
+    let mut allowed = vec![durable.map_or_else(|| vec![0; SIZE], |at| steps[at].content.clone())];
     let mut reset_to = None;
-    for step in done.iter().skip(durable.map_or(0, |at| at + 1)).take_while(|d| d.begun <= last) {
+    for step in steps.iter().skip(durable.map_or(0, |at| at + 1)).take_while(|d| d.start <= last) {
         match step.step {
             Step::Write(_) => allowed.push(step.content.clone()),
             Step::Reset => reset_to = Some(&step.content),
@@ -145,28 +145,29 @@ fn judge(format: Format, done: &[Done], cut: &Cut) -> Result<(), String> {
             allowed[0][number * BLOCK]
         ));
     }
-    for snapshot in done.iter().filter(|d| d.ended <= last) {
+    for snapshot in steps.iter().filter(|d| d.end <= last) {
         if let Step::Snapshot(name) = snapshot.step
             && cut.reads(format, &format!("disk.{name}.{format}"))? != snapshot.content
         {
-            return Err(format!("the snapshot {name:?} is not what it was made of"));
+            return Err(format!("the snapshot {name:?} differs from the disk at its creation"));
         }
     }
     Ok(())
 }
 
-fn search(
+fn check_power_cuts(
     format: Format,
-    (history, done): &(History, Vec<Done>),
+    (history, steps): &(History, Vec<RecordedStep>),
     works: impl Fn(Synced<'_>) -> bool,
     seed: u64,
 ) -> Result<usize, String> {
     let per_event = if full() { 60 } else { 1 };
-    let flow =
-        history.cuts(works, per_event, &mut Random::new(seed), |cut| match judge(format, done, &cut) {
+    let flow = history.cuts(works, per_event, &mut Random::new(seed), |cut| {
+        match check_crash_state(format, steps, &cut) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => ControlFlow::Break(format!("{error}\n  {}", cut.story)),
-        });
+        }
+    });
     match flow {
         ControlFlow::Continue(count) => Ok(count),
         ControlFlow::Break(violation) => Err(violation),
@@ -175,35 +176,35 @@ fn search(
 
 /// Checks the image after each simulated power cut. As a negative control, also checks that omitting each
 /// kind of sync makes the check fail.
-fn nothing_flushed_is_lost(format: Format) {
+fn assert_flushed_data_survives(format: Format) {
     if !traced_folder::available() {
         return;
     }
     let seed = seed(&format!("{format} snapshot under power cuts"));
     let recorded = record(format);
-    let count = search(format, &recorded, |_| true, seed);
+    let count = check_power_cuts(format, &recorded, |_| true, seed);
     println!("{format}: {} changes and syncs, {count:?} power cuts", recorded.0.len());
     assert!(count.as_ref().is_ok_and(|count| *count > 100), "{format}: {count:?}, seed {seed}");
     let all = |_: Synced<'_>| true;
     let new = |synced: Synced<'_>| matches!(synced, Synced::File(name) if name.starts_with(".lunkeep-new-"));
     for (what, left_out) in [
-        ("no sync", &all as &dyn Fn(Synced<'_>) -> bool),
-        ("no sync of the folder", &|synced| synced == Synced::Folder),
-        ("no sync of the new file", &new),
-        ("no sync of the old file", &|synced| synced != Synced::Folder && !new(synced)),
+        ("all syncs omitted", &all as &dyn Fn(Synced<'_>) -> bool),
+        ("directory sync omitted", &|synced| synced == Synced::Folder),
+        ("sync of the new file omitted", &new),
+        ("sync of the old file omitted", &|synced| synced != Synced::Folder && !new(synced)),
     ] {
-        let violation = search(format, &recorded, |synced| !left_out(synced), seed);
-        let violation = violation.expect_err(&format!("{what}, and nothing noticed, seed {seed}"));
+        let violation = check_power_cuts(format, &recorded, |synced| !left_out(synced), seed);
+        let violation = violation.expect_err(&format!("{what}, but no violation was found, seed {seed}"));
         println!("{what}: {}", violation.lines().next().unwrap_or_default());
     }
 }
 
 #[test]
 fn vhdx_snapshot_survives_power_cut() {
-    nothing_flushed_is_lost(Format::Vhdx);
+    assert_flushed_data_survives(Format::Vhdx);
 }
 
 #[test]
 fn vhd_snapshot_survives_power_cut() {
-    nothing_flushed_is_lost(Format::Vhd);
+    assert_flushed_data_survives(Format::Vhd);
 }

@@ -32,19 +32,19 @@ fn targets(changed: &str, more: &str) -> String {
 
 impl Lab {
     fn new(changed: &str) -> Self {
-        Self::inside(Folder::new(), changed, "")
+        Self::in_folder(Folder::new(), changed, "")
     }
 
     /// Starts a server after writing a secret file for each of [`USERS`].
-    fn guarded(changed: &str, more: &str) -> Self {
+    fn with_secrets(changed: &str, more: &str) -> Self {
         let folder = Folder::new();
         for (user, secret) in USERS {
             folder.write(&format!("{user}.secret"), secret);
         }
-        Self::inside(folder, changed, more)
+        Self::in_folder(folder, changed, more)
     }
 
-    fn inside(folder: Folder, changed: &str, more: &str) -> Self {
+    fn in_folder(folder: Folder, changed: &str, more: &str) -> Self {
         let config = folder.write("lab.toml", targets(changed, more));
         let target = Target::configured(PROGRAMS, &config, &[]);
         Self { folder, config, target }
@@ -78,14 +78,14 @@ const CAROL: (&str, &str) = ("carol", "carol's own secret");
 const USERS: [(&str, &str); 4] = [ALICE, BOB, CAROL, ("target", "secret of the target")];
 
 /// Returns the configuration [`ONE`], restricted to these CHAP users.
-fn guarded(users: &[(&str, &str)]) -> String {
+fn chap_config(users: &[(&str, &str)]) -> String {
     let entry =
         |(user, _): &(&str, &str)| format!("{{ user = \"{user}\", secret_file = \"{user}.secret\" }}");
     format!("{ONE}\nchap = [{}]", users.iter().map(entry).collect::<Vec<_>>().join(", "))
 }
 
 /// Whether the session was asked to log out, and then dropped.
-fn was_shut_out(peer: &mut Peer) -> bool {
+fn was_evicted(peer: &mut Peer) -> bool {
     let told: Vec<_> = peer.until_closed().into_iter().map(|frame| (frame.opcode(), frame.bhs[36])).collect();
     told == [(opcode::ASYNC_MESSAGE, 1), (opcode::ASYNC_MESSAGE, 3)]
 }
@@ -213,7 +213,7 @@ fn sighup_disconnects_only_initiators_that_lost_access() {
     lab.write(&only(&["a", "c"]), "");
     let mut target = lab.target;
     target.daemon().signal(Signal::HUP);
-    assert!(was_shut_out(&mut goes));
+    assert!(was_evicted(&mut goes));
     target.wait_for_log("configuration reloaded");
     assert_eq!(sense(&mut stays, 0), None);
     let again = |name: &str, isid| {
@@ -228,10 +228,13 @@ fn sighup_disconnects_only_initiators_that_lost_access() {
 
 #[test]
 fn changing_chap_user_drops_only_that_users_sessions() {
-    let lab = Lab::guarded(&guarded(&[ALICE, BOB]), "");
+    let lab = Lab::with_secrets(&chap_config(&[ALICE, BOB]), "");
     let (mut alice, mut bob) = (lab.login_as(ALICE, 1), lab.login_as(BOB, 2));
     let own = |users: &[_]| {
-        format!("{}\nmutual_chap = {{ user = \"target\", secret_file = \"target.secret\" }}", guarded(users))
+        format!(
+            "{}\nmutual_chap = {{ user = \"target\", secret_file = \"target.secret\" }}",
+            chap_config(users)
+        )
     };
     lab.write(&own(&[CAROL, BOB, ALICE]), "");
     assert_eq!(lab.reload()["changed"], serde_json::json!([CHANGED]));
@@ -250,13 +253,13 @@ fn changing_chap_user_drops_only_that_users_sessions() {
 
     lab.write(&own(&[CAROL, ALICE]), "");
     lab.reload();
-    assert!(was_shut_out(&mut bob), "the session of a removed CHAP user survived");
+    assert!(was_evicted(&mut bob), "the session of a removed CHAP user survived");
     assert_eq!(sense(&mut alice, 0), None);
 
     let mut carol = lab.login_as(CAROL, 3);
     lab.folder.write("alice.secret", "incorrect horse battery");
     lab.reload();
-    assert!(was_shut_out(&mut alice), "the session survived a change of its CHAP secret");
+    assert!(was_evicted(&mut alice), "the session survived a change of its CHAP secret");
     assert_eq!(sense(&mut carol, 0), None);
     let again = Peer::login_as(lab.target.portal(), CHANGED, 1, ALICE, &[]);
     assert_eq!(again.map(drop), Err(Refused { class: 2, detail: 1 }));
@@ -270,10 +273,10 @@ fn mutual_chap_secret_must_differ_from_initiator_secrets() {
     let own = |name: &str| {
         format!(
             "{}\nmutual_chap = {{ user = \"target\", secret_file = \"{name}.secret\" }}",
-            guarded(&[ALICE])
+            chap_config(&[ALICE])
         )
     };
-    let lab = Lab::guarded(&own("target"), "");
+    let lab = Lab::with_secrets(&own("target"), "");
     let add = |secret: &str| {
         let secret = lab.folder.name(&format!("{secret}.secret"));
         let name = "iqn.2026-11.org.example:late".to_owned();
@@ -298,19 +301,19 @@ fn mutual_chap_secret_must_differ_from_initiator_secrets() {
 
 #[test]
 fn enabling_chap_drops_unauthenticated_sessions() {
-    let lab = Lab::guarded(ONE, "");
+    let lab = Lab::with_secrets(ONE, "");
     let mut nobody = lab.login(CHANGED, 1);
-    lab.write(&guarded(&[ALICE]), "");
+    lab.write(&chap_config(&[ALICE]), "");
     lab.reload();
-    assert!(was_shut_out(&mut nobody));
+    assert!(was_evicted(&mut nobody));
     let mut alice = lab.login_as(ALICE, 2);
     lab.write(ONE, "");
     lab.reload();
     assert_eq!(sense(&mut alice, 0), None, "disabling CHAP affected a session");
     let mut nobody = lab.login(CHANGED, 3);
-    lab.write(&guarded(&[ALICE]), "");
+    lab.write(&chap_config(&[ALICE]), "");
     lab.reload();
-    assert!(was_shut_out(&mut nobody));
+    assert!(was_evicted(&mut nobody));
     assert_eq!(sense(&mut alice, 0), None, "the authenticated session continues");
     drop(alice);
     lab.target.stop();
@@ -318,10 +321,10 @@ fn enabling_chap_drops_unauthenticated_sessions() {
 
 #[test]
 fn large_time2wait_does_not_extend_logout_deadline() {
-    let mut lab = Lab::guarded(ONE, "");
+    let mut lab = Lab::with_secrets(ONE, "");
     let keys = [("DefaultTime2Wait", "3600")];
     let mut stays = Peer::login_with(lab.target.portal(), CHANGED, 1, &keys).unwrap();
-    lab.write(&guarded(&[ALICE]), "");
+    lab.write(&chap_config(&[ALICE]), "");
     lab.target.daemon().signal(Signal::HUP);
     let asked = stays.expect(opcode::ASYNC_MESSAGE);
     assert_eq!((asked.bhs[36], &asked.bhs[42..44]), (1, &[0, 2][..]), "seconds to log out (RFC 7143 §11.9)");
@@ -332,12 +335,12 @@ fn large_time2wait_does_not_extend_logout_deadline() {
 #[test]
 fn session_ends_if_chap_user_of_one_connection_is_removed() {
     let limits = "[limits]\nmax_connections = 2\n";
-    let lab = Lab::guarded(&guarded(&[ALICE, BOB]), limits);
+    let lab = Lab::with_secrets(&chap_config(&[ALICE, BOB]), limits);
     let portal = lab.target.portal();
     let mut first = Peer::login_as(portal, CHANGED, 1, ALICE, &[("MaxConnections", "2")]).unwrap();
     let mut second = Peer::join_as(portal, CHANGED, 1, first.tsih, 1, BOB).unwrap();
     assert!(first.is_ready(0));
-    lab.write(&guarded(&[ALICE]), limits);
+    lab.write(&chap_config(&[ALICE]), limits);
     lab.reload();
     first.until_closed();
     second.until_closed();
@@ -347,12 +350,12 @@ fn session_ends_if_chap_user_of_one_connection_is_removed() {
 
 #[test]
 fn enabling_chap_fails_login_in_progress() {
-    let lab = Lab::guarded(ONE, "");
+    let lab = Lab::with_secrets(ONE, "");
     let mut slow = Peer::connect(lab.target.portal());
     let identity = [("InitiatorName", INITIATOR), ("TargetName", CHANGED), ("SessionType", "Normal")];
     // CSG = LoginOperationalNegotiation, without T.
     slow.login_step(0x04, 1, (0, 0), &identity).unwrap();
-    lab.write(&guarded(&[ALICE]), "");
+    lab.write(&chap_config(&[ALICE]), "");
     lab.reload();
     let refused = slow.negotiate(1, (0, 0), &[]).unwrap_err();
     assert_eq!(refused, Refused { class: 3, detail: 1 }, "expected a retryable login status");
@@ -448,7 +451,7 @@ fn serial_number_is_reusable_after_lun_is_removed_from_all_targets() {
     let own = |image: &str| format!("lun = [{{ path = \"{image}.raw\", size = \"1M\", serial = \"S-1\" }}]");
     let twin = |lun: &str| format!("[[target]]\nname = \"iqn.2026-11.org.example:twin\"\n{lun}\n");
     let shared = twin(&format!("lun = [{{ same_as = \"{CHANGED}/0\" }}]"));
-    let lab = Lab::inside(Folder::new(), &own("a"), &shared);
+    let lab = Lab::in_folder(Folder::new(), &own("a"), &shared);
     let changed = own("a").replace("path", "removable = true, path");
     for kept in [own("a"), changed] {
         lab.write(&kept, &twin(&own("b")));
@@ -613,7 +616,7 @@ fn lun_stays_read_only_if_reload_cannot_make_it_writable() {
         )
     };
     folder.write("a.raw", [7; 512]);
-    let lab = Lab::inside(folder, &luns(""), "");
+    let lab = Lab::in_folder(folder, &luns(""), "");
     let before = ctl(&lab.target, &["status"])["targets"].clone();
     for (image, part) in [("golden.vhdx", "child.vhdx"), ("moved.raw", "elsewhere")] {
         lab.write(&luns(image), "");

@@ -6,7 +6,7 @@ use lunkeep_tests::traced_folder;
 use lunkeep_tests::wire::{INITIATOR, Peer, opcode, rw10};
 
 use super::control::{ctl, ctl_refused};
-use super::faults::{reserve, send, until_tasks};
+use super::faults::{reserve, send, wait_for_tasks};
 use super::*;
 
 const ONE: &str = "iqn.2026-11.org.example:one";
@@ -23,7 +23,7 @@ fn config(one: &str, other: &str) -> String {
     )
 }
 
-fn one(lun: &str) -> String {
+fn target_one(lun: &str) -> String {
     format!("[[target]]\nname = \"{ONE}\"\nlun = [{lun}]\n")
 }
 
@@ -37,7 +37,7 @@ fn login(target: &Target, name: &str, isid: u16) -> Peer {
 fn begin_write(target: &Target, peer: &mut Peer, byte: u8) {
     ctl(target, &["fault", "delay", "600000", "--operation", "write", "--times", "1"]);
     send(peer, &rw10(0x2a, 0, 1), 0xa1, 512, &[byte; BLOCK]);
-    until_tasks(target, 1);
+    wait_for_tasks(target, 1);
 }
 
 fn byte(peer: &mut Peer) -> u8 {
@@ -50,7 +50,7 @@ fn byte(peer: &mut Peer) -> u8 {
 fn stalled_removal_of_shared_lun_does_not_affect_other_target() {
     let folder = Folder::new();
     let shared = format!("{{ same_as = \"{ONE}/0\" }}");
-    let text = config(&one("{ path = \"a.raw\", size = \"1M\" }"), &shared);
+    let text = config(&target_one("{ path = \"a.raw\", size = \"1M\" }"), &shared);
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
     let (mut leaving, mut staying) = (login(&target, ONE, 1), login(&target, OTHER, 2));
     begin_write(&target, &mut leaving, 7);
@@ -70,7 +70,7 @@ fn stalled_removal_of_shared_lun_does_not_affect_other_target() {
 fn target_removed_with_write_in_flight_can_be_added_again() {
     let folder = Folder::new();
     let other = "{ path = \"b.raw\", size = \"1M\" }";
-    let file = folder.write("lab.toml", config(&one("{ path = \"a.raw\", size = \"1M\" }"), other));
+    let file = folder.write("lab.toml", config(&target_one("{ path = \"a.raw\", size = \"1M\" }"), other));
     let target = Target::configured(PROGRAMS, &file, &[]);
     let mut held = login(&target, ONE, 1);
     begin_write(&target, &mut held, 7);
@@ -93,7 +93,7 @@ fn target_removed_with_write_in_flight_can_be_added_again() {
 fn reload_that_revokes_access_fails_while_write_is_in_flight() {
     let folder = Folder::new();
     let text = |initiator: &str| {
-        let lun = one("{ path = \"a.raw\", size = \"1M\" }");
+        let lun = target_one("{ path = \"a.raw\", size = \"1M\" }");
         config(
             &format!("{lun}initiator = [{{ name = \"{initiator}\" }}]\n"),
             "{ path = \"b.raw\", size = \"1M\" }",
@@ -147,7 +147,7 @@ fn non_aptpl_reservations_survive_lun_remove_and_add() {
     let text = |serial: &str| {
         format!(
             "state = \"state\"\n[reservations]\nforce_aptpl = false\n[[portal]]\nlisten = \"127.0.0.1:0\"\n{}",
-            one(&format!("{{ path = \"a.raw\", size = \"1M\", serial = \"{serial}\" }}"))
+            target_one(&format!("{{ path = \"a.raw\", size = \"1M\", serial = \"{serial}\" }}"))
         )
     };
     let file = folder.write("lab.toml", text("S-1"));
@@ -186,12 +186,13 @@ fn non_aptpl_reservations_survive_lun_remove_and_add() {
 }
 
 /// A configuration without `force_aptpl`.
-fn forgetful(luns: &str) -> String {
-    config(&one(luns), "{ path = \"other.raw\", size = \"1M\" }") + "[reservations]\nforce_aptpl = false\n"
+fn config_without_aptpl(luns: &str) -> String {
+    config(&target_one(luns), "{ path = \"other.raw\", size = \"1M\" }")
+        + "[reservations]\nforce_aptpl = false\n"
 }
 
 /// The state directory of an image.
-fn state_of(folder: &Folder, image: &str) -> std::path::PathBuf {
+fn state_dir(folder: &Folder, image: &str) -> std::path::PathBuf {
     let luns = std::fs::read_dir(folder.path().join("state/luns")).unwrap().map(|entry| entry.unwrap());
     let mut own = luns.filter(|entry| entry.file_name().to_str().unwrap().starts_with(image));
     own.next().unwrap().path()
@@ -200,7 +201,7 @@ fn state_of(folder: &Folder, image: &str) -> std::path::PathBuf {
 #[test]
 fn reservation_made_during_target_removal_is_kept() {
     let folder = Folder::new();
-    let text = forgetful("{ path = \"a.raw\", size = \"1M\" }");
+    let text = config_without_aptpl("{ path = \"a.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
     let mut late = login(&target, ONE, 1);
     std::thread::scope(|scope| {
@@ -223,7 +224,7 @@ fn begin_preempt(target: &Target, folder: &Folder) -> (Peer, Peer, std::path::Pa
     assert_eq!([reserve(&mut loser, 0, 0, 0, 0xb, 0), reserve(&mut loser, 0, 1, 0xb, 0, 0)], [GOOD; 2]);
     assert_eq!(reserve(&mut winner, 0, 0, 0, 0xa, 0), GOOD);
     // Reading the FIFO blocks until it has a writer.
-    let spare = state_of(folder, "a.raw").join("reservations.json.new");
+    let spare = state_dir(folder, "a.raw").join("reservations.json.new");
     std::fs::remove_file(&spare).unwrap();
     assert!(std::process::Command::new("mkfifo").arg(&spare).status().unwrap().success());
     let mut preempt = [0; 24];
@@ -242,13 +243,14 @@ fn unblock(spare: &Path) {
 #[test]
 fn lun_cannot_be_added_again_while_write_to_reservation_file_hangs() {
     let folder = Folder::new();
-    let text = config(&one("{ path = \"a.raw\", size = \"1M\" }"), "{ path = \"b.raw\", size = \"1M\" }");
+    let text =
+        config(&target_one("{ path = \"a.raw\", size = \"1M\" }"), "{ path = \"b.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
     let (winner, _loser, spare) = begin_preempt(&target, &folder);
     assert!(ctl_refused(&target, &["lun", "remove", &format!("{ONE}/0")]).contains("has not completed"));
 
     // The state directory must stay locked, or another server could load the old reservations.
-    let lock = std::fs::File::open(state_of(&folder, "a.raw").join("lock")).unwrap();
+    let lock = std::fs::File::open(state_dir(&folder, "a.raw").join("lock")).unwrap();
     let (locked, is_locked) = std::sync::mpsc::channel();
     let other = std::thread::spawn(move || {
         lock.lock().unwrap();
@@ -277,8 +279,10 @@ fn shared_lun_removal_waits_for_reservations_to_be_saved() {
     let lun = format!("{OTHER}/0");
     for second in [&["lun", "remove", &lun][..], &["target", "remove", OTHER, "--within", "0"]] {
         let folder = Folder::new();
-        let text =
-            config(&one("{ path = \"a.raw\", size = \"1M\" }"), &format!("{{ same_as = \"{ONE}/0\" }}"));
+        let text = config(
+            &target_one("{ path = \"a.raw\", size = \"1M\" }"),
+            &format!("{{ same_as = \"{ONE}/0\" }}"),
+        );
         let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
         let (winner, loser, spare) = begin_preempt(&target, &folder);
         for removal in [&["lun", "remove", &format!("{ONE}/0")][..], second] {
@@ -295,13 +299,14 @@ fn shared_lun_removal_waits_for_reservations_to_be_saved() {
 #[test]
 fn reservations_survive_failed_target_add() {
     let folder = Folder::new();
-    let text = forgetful("{ path = \"a.raw\", size = \"1M\" }, { path = \"b.raw\", size = \"1M\" }");
+    let text =
+        config_without_aptpl("{ path = \"a.raw\", size = \"1M\" }, { path = \"b.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
     let mut holder = login(&target, ONE, 1);
     assert_eq!([reserve(&mut holder, 0, 0, 0, 0xa, 0), reserve(&mut holder, 0, 1, 0xa, 0, 0)], [GOOD; 2]);
     ctl(&target, &["target", "remove", ONE, "--within", "0"]);
     let (a, b) = (folder.name("a.raw"), folder.name("b.raw"));
-    std::fs::write(state_of(&folder, "b.raw").join("parameters.json"), "nonsense").unwrap();
+    std::fs::write(state_dir(&folder, "b.raw").join("parameters.json"), "nonsense").unwrap();
     let reason = ctl_refused(&target, &["target", "add", ONE, "--disk", &a, "--disk", &b]);
     assert!(reason.contains("parameters.json"), "{reason}");
     ctl(&target, &["target", "add", ONE, "--disk", &a]);
@@ -315,7 +320,7 @@ fn reservations_survive_failed_target_add() {
 fn reload_replaces_image_despite_write_in_flight() {
     let folder = Folder::new();
     let text = |image: &str| {
-        let lun = one(&format!("{{ path = \"{image}.raw\", size = \"1M\" }}"));
+        let lun = target_one(&format!("{{ path = \"{image}.raw\", size = \"1M\" }}"));
         config(&lun, "{ path = \"other.raw\", size = \"1M\" }")
     };
     let file = folder.write("lab.toml", text("a"));

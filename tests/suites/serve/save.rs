@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use lunkeep_tests::process;
 use serde_json::json;
 
-use super::control::{ask, ctl, ctl_refused};
+use super::control::{ctl, ctl_refused, try_ctl};
 use super::*;
 
 const A: &str = "iqn.2026-11.org.example:a";
@@ -48,7 +48,7 @@ impl Lab {
     }
 
     /// Runs `ctl`. In `line`, `@` stands for the test's directory, and `A` and `B` for the target names.
-    fn ask(&self, line: &str) -> Outcome {
+    fn try_ctl(&self, line: &str) -> Outcome {
         let expand = |word: &str| match word {
             "A" => A.to_owned(),
             "B" => B.to_owned(),
@@ -56,16 +56,16 @@ impl Lab {
             _ => word.replace('@', &self.folder.name("")),
         };
         let words: Vec<_> = line.split(' ').map(expand).collect();
-        ask(&self.target, &words.iter().map(String::as_str).collect::<Vec<_>>())
+        try_ctl(&self.target, &words.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
     fn ctl(&self, line: &str) -> Value {
-        serde_json::from_str(&self.ask(line).expect_success()).unwrap()
+        serde_json::from_str(&self.try_ctl(line).expect_success()).unwrap()
     }
 
     fn refused(&self, line: &str, reason: &str) {
         let before = self.text();
-        let outcome = self.ask(line);
+        let outcome = self.try_ctl(line);
         assert!(outcome.code() == Some(1) && outcome.stderr.contains(reason), "{outcome}");
         assert_eq!(self.text(), before);
     }
@@ -110,7 +110,7 @@ fn saved_changes_survive_restart() {
         "lun add --target B --same-as A/7",
         "target redirect A --to 127.0.0.1:1 --permanent",
     ] {
-        let outcome = lab.ask(&format!("{line} --save"));
+        let outcome = lab.try_ctl(&format!("{line} --save"));
         assert!(outcome.success() && outcome.stderr.contains("saved in"), "{outcome}");
     }
     let text = lab.text();
@@ -147,7 +147,7 @@ fn unsaved_changes_are_reported() {
     let lab = Lab::new();
     for line in ["lun add @c.raw,size=1M", "lun limit 1 --iops 9", "lun remove 0", "target redirect A --to a"]
     {
-        assert!(lab.ask(line).stderr.contains("temporary"), "{line}");
+        assert!(lab.try_ctl(line).stderr.contains("temporary"), "{line}");
     }
     assert_eq!(lab.text(), CONFIG);
     let expected = json!([
@@ -178,7 +178,7 @@ fn save_is_refused_if_server_could_not_restart() {
     lab.refused("lun add --target B --same-as A/0 --save", "another image");
     lab.ctl("save");
     let lab = lab.assert_saved();
-    assert_eq!(lab.ask("lun grow A/1 2M --save").code(), Some(2));
+    assert_eq!(lab.try_ctl("lun grow A/1 2M --save").code(), Some(2));
     lab.target.stop();
 }
 

@@ -17,27 +17,27 @@ struct Gate {
 }
 
 /// A [`Gate`] on which a reader is blocked.
-struct Reached {
+struct BlockedReader {
     gate: File,
     content: Vec<u8>,
 }
 
 impl Gate {
-    fn in_place_of(path: PathBuf) -> Self {
+    fn replacing(path: PathBuf) -> Self {
         let content = std::fs::read(&path).unwrap();
         std::fs::remove_file(&path).unwrap();
         assert!(Command::new("mkfifo").arg(&path).status().unwrap().success());
         Self { path, content }
     }
 
-    fn reached(self) -> Reached {
+    fn wait_for_reader(self) -> BlockedReader {
         // Opening the FIFO for writing blocks until the server opens it for reading.
         let gate = OpenOptions::new().write(true).open(self.path).unwrap();
-        Reached { gate, content: self.content }
+        BlockedReader { gate, content: self.content }
     }
 }
 
-impl Reached {
+impl BlockedReader {
     fn open(mut self) {
         self.gate.write_all(&self.content).unwrap();
     }
@@ -48,41 +48,41 @@ struct Stalled {
     folder: Folder,
     target: Target,
     change: JoinHandle<Outcome>,
-    gate: Reached,
+    gate: BlockedReader,
 }
 
 impl Stalled {
     fn new() -> Self {
-        Self::by(&["lun", "add"])
+        Self::with_command(&["lun", "add"])
     }
 
     /// Runs `ctl` with the arguments `change` and an image path. The server blocks while reading one of the
     /// image's state files.
-    fn by(change: &[&str]) -> Self {
+    fn with_command(change: &[&str]) -> Self {
         let folder = Folder::new();
         let disk = |name: &str| format!("{},size=1M", folder.name(name));
         Target::serve(PROGRAMS, ["--disk", &disk("b.raw")]).stop();
-        let gate = Gate::in_place_of(folder.file("b.raw.lunkeep/ports.json"));
+        let gate = Gate::replacing(folder.file("b.raw.lunkeep/ports.json"));
 
         let mut command = Command::new(PROGRAMS.target);
         command.env("TOKIO_WORKER_THREADS", "1").args(["serve", "--json", "--listen", "127.0.0.1:0"]);
         command.args(["--disk", &disk("a.raw")]);
         let target = Target::start(command);
-        let mut add = command_of(&target, &[change, &[&folder.name("b.raw")]].concat());
+        let mut add = ctl_command(&target, &[change, &[&folder.name("b.raw")]].concat());
         let change = thread::spawn(move || process::run(&mut add, PATIENCE * 4));
-        let gate = gate.reached();
+        let gate = gate.wait_for_reader();
         Self { folder, target, change, gate }
     }
 
     /// Unblocks the stalled `ctl` command, and waits for it to succeed.
-    fn go_on(self) -> (Folder, Target) {
+    fn resume(self) -> (Folder, Target) {
         self.gate.open();
         self.change.join().unwrap().expect_success();
         (self.folder, self.target)
     }
 }
 
-fn command_of(target: &Target, arguments: &[&str]) -> Command {
+fn ctl_command(target: &Target, arguments: &[&str]) -> Command {
     let mut command = Command::new(PROGRAMS.target);
     command.args(["ctl", "--socket", target.document()["control"].as_str().unwrap()]).args(arguments);
     command
@@ -97,7 +97,7 @@ fn stalled_lun_add_does_not_block_login_or_io() {
     assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
     ctl(&stalled.target, &["status"]);
     drop(peer);
-    let (_folder, target) = stalled.go_on();
+    let (_folder, target) = stalled.resume();
     target.stop();
 }
 
@@ -108,7 +108,7 @@ fn stalled_lun_add_does_not_block_other_lun_changes() {
     // The new LUN gets number 2, because the stalled `lun add` has taken number 1.
     assert_eq!(ctl(&stalled.target, &["lun", "add", &added])["lun"], format!("{}/2", stalled.target.iqn()));
     ctl(&stalled.target, &["lun", "remove", "0"]);
-    let (_folder, target) = stalled.go_on();
+    let (_folder, target) = stalled.resume();
     let status = ctl(&target, &["status"]);
     let luns = status["targets"][0]["luns"].as_array().unwrap();
     assert_eq!(luns.iter().map(|lun| &lun["number"]).collect::<Vec<_>>(), [1, 2]);
@@ -117,18 +117,18 @@ fn stalled_lun_add_does_not_block_other_lun_changes() {
 
 #[test]
 fn stalled_target_add_does_not_block_other_target_changes() {
-    let stalled = Stalled::by(&["target", "add", "iqn.2026-11.org.example:stalled", "--disk"]);
+    let stalled = Stalled::with_command(&["target", "add", "iqn.2026-11.org.example:stalled", "--disk"]);
     let other = "iqn.2026-11.org.example:other";
     ctl(&stalled.target, &["target", "add", other]);
     ctl(&stalled.target, &["target", "remove", other]);
-    stalled.go_on().1.stop();
+    stalled.resume().1.stop();
 }
 
 #[test]
 fn stalled_reload_does_not_block_target_add() {
     let folder = Folder::new();
     Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M", folder.name("b.raw"))]).stop();
-    let gate = Gate::in_place_of(folder.file("b.raw.lunkeep/ports.json"));
+    let gate = Gate::replacing(folder.file("b.raw.lunkeep/ports.json"));
     let text = |more: &str| {
         format!(
             "[[portal]]\nlisten = \"127.0.0.1:0\"\n[[target]]\nname = \"iqn.2026-11.org.example:one\"\n\
@@ -138,9 +138,9 @@ fn stalled_reload_does_not_block_target_add() {
     let config = folder.write("lab.toml", text(""));
     let target = Target::configured(PROGRAMS, &config, &[]);
     std::fs::write(&config, text(", { path = \"b.raw\" }")).unwrap();
-    let mut reload = command_of(&target, &["reload"]);
+    let mut reload = ctl_command(&target, &["reload"]);
     let reload = thread::spawn(move || process::run(&mut reload, PATIENCE * 4));
-    let gate = gate.reached();
+    let gate = gate.wait_for_reader();
     ctl(&target, &["target", "add", "iqn.2026-11.org.example:other"]);
     gate.open();
     reload.join().unwrap().expect_success();
@@ -160,7 +160,7 @@ fn stalled_lun_add_keeps_image_locked() {
     let shared = rustix::fs::FlockOperation::NonBlockingLockShared;
     let locked = rustix::fs::fcntl_lock(std::fs::File::open(&image).unwrap(), shared);
     assert_eq!(locked, Err(rustix::io::Errno::AGAIN));
-    stalled.go_on().1.stop();
+    stalled.resume().1.stop();
 }
 
 #[test]
@@ -178,10 +178,10 @@ fn stalled_lun_can_be_removed() {
     let config = folder.write("lab.toml", text(""));
     let mut target = Target::configured(PROGRAMS, &config, &[]);
     let (lun, other) = (format!("{STALLED}/0"), format!("{OTHER}/0"));
-    let gate = Gate::in_place_of(folder.file("a.raw.lunkeep/image.json"));
-    let mut grow = command_of(&target, &["lun", "grow", &lun, "2M"]);
+    let gate = Gate::replacing(folder.file("a.raw.lunkeep/image.json"));
+    let mut grow = ctl_command(&target, &["lun", "grow", &lun, "2M"]);
     let change = thread::spawn(move || process::run(&mut grow, PATIENCE * 4));
-    let gate = gate.reached();
+    let gate = gate.wait_for_reader();
 
     ctl(&target, &["target", "add", "iqn.2026-11.org.example:twin"]);
     for same in [

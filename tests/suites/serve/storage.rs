@@ -16,15 +16,15 @@ fn tool(program: &str, arguments: &[&str]) -> Outcome {
 }
 
 /// A mount or a device that a test made, and the command that removes it.
-struct Made {
+struct TempStorage {
     path: String,
-    undo: &'static [&'static str],
+    cleanup: &'static [&'static str],
 }
 
-impl Made {
+impl TempStorage {
     /// Runs a command that creates the mount or device. If `path` is `None`, the command must print the path.
     /// Returns `None` if the test is skipped.
-    fn by(command: &[&str], path: Option<String>, undo: &'static [&'static str]) -> Option<Self> {
+    fn create(command: &[&str], path: Option<String>, cleanup: &'static [&'static str]) -> Option<Self> {
         if !foreign::available(&command[..1]) {
             return None;
         }
@@ -33,13 +33,13 @@ impl Made {
             report::skip("", &format!("{} failed: {}", command[0], outcome.stderr.trim()));
             return None;
         }
-        Some(Self { path: path.unwrap_or_else(|| outcome.stdout.trim().to_owned()), undo })
+        Some(Self { path: path.unwrap_or_else(|| outcome.stdout.trim().to_owned()), cleanup })
     }
 
     fn ramfs(folder: &Folder) -> Option<Self> {
         let path = folder.name("ramfs");
         fs::create_dir(&path).unwrap();
-        Self::by(&["mount", "-t", "ramfs", "none", &path], Some(path.clone()), &["umount", "--lazy"])
+        Self::create(&["mount", "-t", "ramfs", "none", &path], Some(path.clone()), &["umount", "--lazy"])
     }
 
     fn loop_device(backing: &str, size: u64, sector: &str) -> Option<Self> {
@@ -50,7 +50,11 @@ impl Made {
             return None;
         }
         File::create(backing).unwrap().set_len(size).unwrap();
-        Self::by(&["losetup", "--find", "--show", "--sector-size", sector, backing], None, &["losetup", "-d"])
+        Self::create(
+            &["losetup", "--find", "--show", "--sector-size", sector, backing],
+            None,
+            &["losetup", "-d"],
+        )
     }
 
     fn serve(&self, folder: &Folder, options: &str) -> Target {
@@ -59,9 +63,9 @@ impl Made {
     }
 }
 
-impl Drop for Made {
+impl Drop for TempStorage {
     fn drop(&mut self) {
-        tool(self.undo[0], &[&self.undo[1..], &[self.path.as_str()]].concat());
+        tool(self.cleanup[0], &[&self.cleanup[1..], &[self.path.as_str()]].concat());
     }
 }
 
@@ -115,7 +119,7 @@ fn block_size(target: &Target) -> u64 {
 #[test]
 fn unmap_does_not_grow_image_on_file_system_without_hole_punching() {
     let folder = Folder::new();
-    let Some(ramfs) = Made::ramfs(&folder) else { return };
+    let Some(ramfs) = TempStorage::ramfs(&folder) else { return };
     if !foreign::available(&["fincore"]) {
         return;
     }
@@ -168,7 +172,7 @@ fn unmap_does_not_grow_image_on_file_system_without_hole_punching() {
 fn loop_device_unmap_frees_space() {
     let folder = Folder::new();
     let backing = folder.name("backing");
-    let Some(device) = Made::loop_device(&backing, 16 * MIB, "4096") else { return };
+    let Some(device) = TempStorage::loop_device(&backing, 16 * MIB, "4096") else { return };
     // Serve 512-byte blocks on 4096-byte sectors, so that the UNMAP range includes partial sectors, which
     // cannot be deallocated.
     let target = device.serve(&folder, ",block=512");
@@ -187,8 +191,10 @@ fn loop_device_unmap_frees_space() {
 #[test]
 fn device_without_discard_is_not_thin_provisioned() {
     let folder = Folder::new();
-    let Some(ramfs) = Made::ramfs(&folder) else { return };
-    let Some(device) = Made::loop_device(&format!("{}/backing", ramfs.path), MIB, "512") else { return };
+    let Some(ramfs) = TempStorage::ramfs(&folder) else { return };
+    let Some(device) = TempStorage::loop_device(&format!("{}/backing", ramfs.path), MIB, "512") else {
+        return;
+    };
     let target = device.serve(&folder, "");
     assert_eq!(provisioning(&mut login(&target)), (false, false));
 }
@@ -197,7 +203,8 @@ fn device_without_discard_is_not_thin_provisioned() {
 #[test]
 fn lbprz_is_clear_if_device_discard_does_not_guarantee_zeros() {
     let folder = Folder::new();
-    let Some(device) = Made::by(&["zramctl", "--find", "--size", "16M"], None, &["zramctl", "--reset"])
+    let Some(device) =
+        TempStorage::create(&["zramctl", "--find", "--size", "16M"], None, &["zramctl", "--reset"])
     else {
         return;
     };
@@ -236,7 +243,7 @@ fn lbprz_is_clear_if_device_discard_does_not_guarantee_zeros() {
 #[test]
 fn device_sector_size_is_remembered() {
     let folder = Folder::new();
-    let Some(device) = Made::loop_device(&folder.name("backing"), 8 * MIB, "4096") else { return };
+    let Some(device) = TempStorage::loop_device(&folder.name("backing"), 8 * MIB, "4096") else { return };
     let set_sector = |size| tool("losetup", &["--sector-size", size, &device.path]).expect_success();
     let target = device.serve(&folder, "");
     assert_eq!(block_size(&target), 4096);
@@ -266,7 +273,7 @@ fn device_sector_size_is_remembered() {
 fn block_device_lun_can_grow_only_to_exact_device_size() {
     let folder = Folder::new();
     let backing = folder.name("backing");
-    let Some(device) = Made::loop_device(&backing, 8 * MIB, "4096") else { return };
+    let Some(device) = TempStorage::loop_device(&backing, 8 * MIB, "4096") else { return };
     let target = device.serve(&folder, "");
     let mut peer = login(&target);
     write(&mut peer, 2047, 4096, 4096);
@@ -338,7 +345,7 @@ fn discarded_block_is_zeroed_on_reuse() {
         bytes.resize((bytes.len() + 512).next_multiple_of(4096) - 512, 0);
         bytes.extend(footer);
         let command = ["zramctl", "--find", "--size", &bytes.len().to_string()];
-        let Some(device) = Made::by(&command, None, &["zramctl", "--reset"]) else { return };
+        let Some(device) = TempStorage::create(&command, None, &["zramctl", "--reset"]) else { return };
         File::options().write(true).open(&device.path).unwrap().write_all_at(&bytes, 0).unwrap();
         let sysfs = |name: &str| {
             let text = fs::read_to_string(format!("{}/{name}", device.path.replace("/dev", "/sys/block")));

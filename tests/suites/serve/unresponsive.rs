@@ -6,7 +6,7 @@ use std::thread;
 
 use lunkeep_tests::mount::Unresponsive;
 
-use super::control::{ask, ctl, ctl_refused};
+use super::control::{ctl, ctl_refused, try_ctl};
 use super::hung::wait_until;
 use super::*;
 
@@ -99,7 +99,7 @@ fn ctl_refuses_commands_that_would_access_hung_file_system() {
     ctl(&target, &["snapshot", "revert", "alone", "--partial"]);
     ctl(&target, &["snapshot", "delete", "alone"]);
     drop(hung);
-    wait_until("the storage is used again", || ask(&target, &["snapshot", "list"]).success());
+    wait_until("the storage is used again", || try_ctl(&target, &["snapshot", "list"]).success());
     ctl(&target, &["snapshot", "delete", "both"]);
     target.stop();
 }

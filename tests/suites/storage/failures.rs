@@ -18,7 +18,7 @@ use lunkeep_tests::wire::Peer;
 use lunkeep_tests::{report, scratch, traced_folder};
 
 use crate::PROGRAMS;
-use crate::images::{MIB, PIECE, Pieces, holds, write};
+use crate::images::{MIB, PIECE, Pieces, check_content, write};
 use crate::inject::{Effect, Fault, Features, Tracer};
 
 const EMPTY: &Pieces = &[];
@@ -28,7 +28,7 @@ const BASE: &Pieces = &[(0, 1), (MIB, 2)];
 const DISK: &Pieces = &[(0, 1), (MIB, 2), (MIB + MIB / 2, 0), (PIECE, 3), (2 * MIB, 4)];
 const OTHER: &Pieces = &[(MIB, 0), (0, 5), (2 * MIB + PIECE, 6)];
 /// Written to the LUN after an online command.
-const LATER: (usize, u8) = (2 * PIECE, 7);
+const LATER_WRITE: (usize, u8) = (2 * PIECE, 7);
 
 /// Part of the error message of a command that could not record on disk whether its change was committed.
 const IN_DOUBT: &str = "a restart completes or undoes";
@@ -44,7 +44,7 @@ const SAMPLE: usize = 1;
 /// after success, and its size in MiB.
 struct Image(&'static str, Option<&'static Pieces>, &'static Pieces, u64);
 
-const fn kept(name: &'static str, pieces: &'static Pieces) -> Image {
+const fn unchanged(name: &'static str, pieces: &'static Pieces) -> Image {
     Image(name, Some(pieces), pieces, 4)
 }
 
@@ -142,17 +142,17 @@ impl Bench {
     }
 
     /// Runs the command of `case` under `tracer`.
-    fn run(&self, case: &Case, tracer: &Tracer<'_>) -> Ran {
+    fn run(&self, case: &Case, tracer: &Tracer<'_>) -> RunResult {
         let words = self.words(case.line);
         if matches!(case.kind, Kind::Offline | Kind::Start) {
-            return tracer.run(PROGRAMS.target, &words, |daemon| to_end(daemon, case.kind));
+            return tracer.run(PROGRAMS.target, &words, |daemon| wait_for_exit(daemon, case.kind));
         }
         let mut target = self.serve();
         let mut peer = login(&target);
         // Rewrite the same bytes, so that the command has data and new metadata to flush.
         assert_eq!(peer.write_blocks(0, u32::try_from(MIB / 512).unwrap(), &[2; PIECE], 512).status, 0);
         let socket = target.document()["control"].as_str().unwrap().to_owned();
-        let (success, said) = tracer.attach(target.daemon().id(), || {
+        let (success, stderr) = tracer.attach(target.daemon().id(), || {
             if case.kind == Kind::Register {
                 return (register(&mut peer, 2), String::new());
             }
@@ -160,46 +160,48 @@ impl Bench {
             assert!(outcome.code().is_some(), "{outcome}");
             (outcome.success(), outcome.stderr)
         });
-        let lba = u32::try_from(LATER.0 / 512).unwrap();
-        let written = peer.is_ready(0) && peer.write_blocks(0, lba, &[LATER.1; PIECE], 512).status == 0;
+        let lba = u32::try_from(LATER_WRITE.0 / 512).unwrap();
+        let written = peer.is_ready(0) && peer.write_blocks(0, lba, &[LATER_WRITE.1; PIECE], 512).status == 0;
         let flushed = written && peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status == 0;
         target.assert_healthy();
         target.kill();
-        if said.contains(IN_DOUBT) {
+        if stderr.contains(IN_DOUBT) {
             self.serve().stop();
         }
-        Ran { success, said, written, flushed }
+        RunResult { success, stderr, written, flushed }
     }
 
-    /// Checks that each image has the content expected after the success or failure recorded in `ran`.
-    fn verify(&self, case: &Case, ran: &Ran, lasting: bool) -> Result<(), String> {
+    /// Checks that each image has the content expected after the success or failure recorded in `result`.
+    fn verify(&self, case: &Case, result: &RunResult, persistent: bool) -> Result<(), String> {
         for Image(name, before, after, size) in case.images {
-            let holds = |path: &Path, pieces: &Pieces| {
-                let (old, new) = (|| holds(path, self.format, pieces), [pieces, &[LATER]].concat());
-                match (*name == "disk" && ran.written, ran.flushed) {
-                    (true, true) => holds(path, self.format, &new),
-                    (true, false) => holds(path, self.format, &new).or_else(|_| old()),
+            let check_content = |path: &Path, pieces: &Pieces| {
+                let (old, new) =
+                    (|| check_content(path, self.format, pieces), [pieces, &[LATER_WRITE]].concat());
+                match (*name == "disk" && result.written, result.flushed) {
+                    (true, true) => check_content(path, self.format, &new),
+                    (true, false) => check_content(path, self.format, &new).or_else(|_| old()),
                     (false, _) => old(),
                 }
             };
             let path = self.path(name);
-            if ran.success || ran.said.contains(IN_DOUBT) && holds(&path, after).is_ok() {
-                let found = holds(&path, after)?;
+            if result.success || result.stderr.contains(IN_DOUBT) && check_content(&path, after).is_ok() {
+                let found = check_content(&path, after)?;
                 if found != size << 20 {
                     return Err(format!("{name} has {found} bytes after a success"));
                 }
             } else if let Some(before) = before {
-                let mut named = ran.said.split([' ', ',', ';', '\n']).filter(|word| word.starts_with('/'));
-                if !(lasting && named.any(|word| holds(word.as_ref(), before).is_ok())) {
-                    holds(&path, before)?;
+                let mut named =
+                    result.stderr.split([' ', ',', ';', '\n']).filter(|word| word.starts_with('/'));
+                if !(persistent && named.any(|word| check_content(word.as_ref(), before).is_ok())) {
+                    check_content(&path, before)?;
                 }
             } else if path.exists()
                 && !self.root.path().join("pristine").join(path.file_name().unwrap()).exists()
             {
                 // A newly created image must be complete or absent. Skip this check if the fault persists
-                // (`lasting`), because the rollback then fails and can leave the snapshot file as a hard link
-                // to the image.
-                holds(&path, after).or_else(|error| if lasting { Ok(0) } else { Err(error) })?;
+                // (`persistent`), because the rollback then fails and can leave the snapshot file as a hard
+                // link to the image.
+                check_content(&path, after).or_else(|error| if persistent { Ok(0) } else { Err(error) })?;
             }
         }
         if case.kind != Kind::Offline && self.path("disk").exists() {
@@ -217,16 +219,16 @@ impl Bench {
 }
 
 #[derive(Debug, Default)]
-struct Ran {
+struct RunResult {
     success: bool,
-    said: String,
-    /// Whether [`LATER`] was successfully written to the LUN after the command. `flushed` says whether it was
-    /// also flushed.
+    stderr: String,
+    /// Whether [`LATER_WRITE`] was successfully written to the LUN after the command. `flushed` says whether
+    /// it was also flushed.
     written: bool,
     flushed: bool,
 }
 
-fn to_end(daemon: &mut Daemon, kind: Kind) -> Ran {
+fn wait_for_exit(daemon: &mut Daemon, kind: Kind) -> RunResult {
     let is_document = |lines: &[String]| serde_json::from_str::<serde_json::Value>(&lines.join("\n")).ok();
     let ready = kind == Kind::Start && daemon.find_output(PATIENCE, is_document).is_some();
     if ready {
@@ -234,7 +236,7 @@ fn to_end(daemon: &mut Daemon, kind: Kind) -> Ran {
     }
     let status = daemon.wait(PATIENCE).unwrap_or_else(|| panic!("the process did not exit: {daemon}"));
     assert!(!daemon.log().contains("panicked at"), "{daemon}");
-    Ran { success: ready || status.success(), said: daemon.log(), ..Ran::default() }
+    RunResult { success: ready || status.success(), stderr: daemon.log(), ..RunResult::default() }
 }
 
 fn login(target: &Target) -> Peer {
@@ -272,15 +274,15 @@ fn survives_every_fault(case: &Case) {
         for features in [Features::All, Features::NoHardLinks, Features::NoRenameFlags] {
             let tracer = Tracer { trace: trace.clone(), features, fault: None };
             bench.restore();
-            let ran = bench.run(case, &tracer);
-            assert!(ran.success, "{format}, {features:?}, without a fault: {}", ran.said);
-            bench.verify(case, &ran, false).unwrap();
+            let result = bench.run(case, &tracer);
+            assert!(result.success, "{format}, {features:?}, without a fault: {}", result.stderr);
+            bench.verify(case, &result, false).unwrap();
             let mut faults = tracer.faults(&bench.folder);
             let renames = faults.iter().any(|fault| fault.changes_names());
             if !report::full() {
                 let sample: Vec<_> = (0..SAMPLE).map(|_| random.index(faults.len())).collect();
                 let mut index = 0..;
-                let cleans_up = |f: &Fault| case.kind == Kind::Online && f.removes_name() && !f.lasting;
+                let cleans_up = |f: &Fault| case.kind == Kind::Online && f.removes_name() && !f.persistent;
                 faults.retain(|f| {
                     sample.contains(&index.next().unwrap()) || f.effect == Effect::Unlinked || cleans_up(f)
                 });
@@ -288,22 +290,23 @@ fn survives_every_fault(case: &Case) {
             for fault in &faults {
                 let tracer = Tracer { trace: trace.clone(), features, fault: Some(fault) };
                 bench.restore();
-                let ran = bench.run(case, &tracer);
+                let result = bench.run(case, &tracer);
                 tried += 1;
                 fired += usize::from(tracer.fired());
-                failed += usize::from(!ran.success);
-                if let Err(violation) = bench.verify(case, &ran, fault.lasting) {
+                failed += usize::from(!result.success);
+                if let Err(violation) = bench.verify(case, &result, fault.persistent) {
                     let trace = tracer.text();
                     let call = trace.lines().find(|line| line.contains("EIO")).unwrap_or_default();
-                    violations
-                        .push(format!("{format}, {features:?}, {fault:?}: {violation}\n  {call}\n  {ran:?}"));
+                    violations.push(format!(
+                        "{format}, {features:?}, {fault:?}: {violation}\n  {call}\n  {result:?}"
+                    ));
                 }
             }
             if !renames {
                 break;
             }
         }
-        println!("{}, {format}: {tried} faults, {fired} met, {failed} failed the command", case.line);
+        println!("{}, {format}: {tried} faults, {fired} fired, {failed} failed the command", case.line);
         // Do not require every fault to fire, because a server may distribute its system calls among threads
         // differently in each run.
         assert!(if report::full() { fired * 2 > tried } else { tried > 0 }, "seed {seed}");
@@ -323,28 +326,28 @@ macro_rules! cases {
 
 cases! {
     image_create: Offline, ALL, "image create @new --size 4M", [Image("new", None, EMPTY, 4)];
-    image_create_child: Offline, CHAINS, "image create @new --parent @disk", [Image("new", None, DISK, 4), kept("disk", DISK)];
-    image_convert: Offline, ALL, "image convert @disk @new", [Image("new", None, DISK, 4), kept("disk", DISK)];
-    image_convert_force: Offline, ALL, "image convert --force @disk @other", [Image("other", Some(OTHER), DISK, 4), kept("disk", DISK)];
+    image_create_child: Offline, CHAINS, "image create @new --parent @disk", [Image("new", None, DISK, 4), unchanged("disk", DISK)];
+    image_convert: Offline, ALL, "image convert @disk @new", [Image("new", None, DISK, 4), unchanged("disk", DISK)];
+    image_convert_force: Offline, ALL, "image convert --force @disk @other", [Image("other", Some(OTHER), DISK, 4), unchanged("disk", DISK)];
     image_grow: Offline, ALL, "image resize @disk --size 8M", [Image("disk", Some(DISK), DISK, 8)];
     image_grow_fixed: Offline, CHAINS, "image resize @fixed --size 8M", [Image("fixed", Some(OTHER), OTHER, 8)];
     image_shrink: Offline, ALL, "image resize @other --shrink --size 3M", [Image("other", Some(OTHER), OTHER, 3)];
     image_shrink_fixed: Offline, CHAINS, "image resize @fixed --shrink --size 3M", [Image("fixed", Some(OTHER), OTHER, 3)];
-    image_compact: Offline, ALL, "image compact @other", [kept("other", OTHER)];
-    image_repair: Offline, CHAINS, "image check --repair @damaged", [kept("damaged", OTHER)];
-    image_snapshot: Offline, CHAINS, "image snapshot @disk --name s", [kept("disk", DISK), Image("disk.s", None, DISK, 4)];
-    image_reset: Offline, CHAINS, "image reset @disk", [Image("disk", Some(DISK), BASE, 4), kept("base", BASE)];
-    image_merge: Offline, CHAINS, "image merge @disk", [kept("disk", DISK), Image("base", None, DISK, 4)];
-    image_merge_replace: Offline, CHAINS, "image merge --replace @disk", [kept("disk", DISK)];
-    image_rebase: Offline, CHAINS, "image rebase @disk --parent @other", [kept("disk", DISK), kept("other", OTHER)];
+    image_compact: Offline, ALL, "image compact @other", [unchanged("other", OTHER)];
+    image_repair: Offline, CHAINS, "image check --repair @damaged", [unchanged("damaged", OTHER)];
+    image_snapshot: Offline, CHAINS, "image snapshot @disk --name s", [unchanged("disk", DISK), Image("disk.s", None, DISK, 4)];
+    image_reset: Offline, CHAINS, "image reset @disk", [Image("disk", Some(DISK), BASE, 4), unchanged("base", BASE)];
+    image_merge: Offline, CHAINS, "image merge @disk", [unchanged("disk", DISK), Image("base", None, DISK, 4)];
+    image_merge_replace: Offline, CHAINS, "image merge --replace @disk", [unchanged("disk", DISK)];
+    image_rebase: Offline, CHAINS, "image rebase @disk --parent @other", [unchanged("disk", DISK), unchanged("other", OTHER)];
     serve_create_and_move_state: Start, ALL,
-        "serve --json --listen 127.0.0.1:0 --state %/sub --disk @disk --disk @new,size=4M", [Image("new", None, EMPTY, 4), kept("disk", DISK)];
-    lun_add: Online, ALL, "lun add @other,size=4M", [kept("other", OTHER), kept("disk", DISK)];
-    lun_add_new: Online, ALL, "lun add @new,size=4M", [Image("new", None, EMPTY, 4), kept("disk", DISK)];
-    lun_remove: Online, ALL, "lun remove 0", [kept("disk", DISK)];
+        "serve --json --listen 127.0.0.1:0 --state %/sub --disk @disk --disk @new,size=4M", [Image("new", None, EMPTY, 4), unchanged("disk", DISK)];
+    lun_add: Online, ALL, "lun add @other,size=4M", [unchanged("other", OTHER), unchanged("disk", DISK)];
+    lun_add_new: Online, ALL, "lun add @new,size=4M", [Image("new", None, EMPTY, 4), unchanged("disk", DISK)];
+    lun_remove: Online, ALL, "lun remove 0", [unchanged("disk", DISK)];
     lun_grow: Online, ALL, "lun grow 0 8M", [Image("disk", Some(DISK), DISK, 8)];
-    lun_snapshot: Online, CHAINS, "lun snapshot 0 --name s", [kept("disk", DISK), Image("disk.s", None, DISK, 4)];
-    lun_reset: Online, CHAINS, "lun reset 0", [Image("disk", Some(DISK), BASE, 4), kept("base", BASE)];
-    lun_detach: Online, CHAINS, "lun detach 0", [kept("disk", DISK), kept("base", BASE)];
-    reservation_record: Register, &[Format::Raw], "PERSISTENT RESERVE OUT", [kept("disk", DISK)];
+    lun_snapshot: Online, CHAINS, "lun snapshot 0 --name s", [unchanged("disk", DISK), Image("disk.s", None, DISK, 4)];
+    lun_reset: Online, CHAINS, "lun reset 0", [Image("disk", Some(DISK), BASE, 4), unchanged("base", BASE)];
+    lun_detach: Online, CHAINS, "lun detach 0", [unchanged("disk", DISK), unchanged("base", BASE)];
+    reservation_record: Register, &[Format::Raw], "PERSISTENT RESERVE OUT", [unchanged("disk", DISK)];
 }

@@ -25,7 +25,7 @@ pub(crate) enum Host {
     },
 }
 
-fn functions() -> PathBuf {
+fn host_script() -> PathBuf {
     foreign::root().join("tests/suites/storage/host.sh")
 }
 
@@ -59,7 +59,7 @@ impl Host {
         fs::create_dir_all(&shared).unwrap();
         fs::copy(PROGRAMS.target, shared.join("lunkeep-target")).unwrap();
         fs::copy(PROGRAMS.initiator, shared.join("lunkeep-initiator")).unwrap();
-        fs::copy(functions(), shared.join("host.sh")).unwrap();
+        fs::copy(host_script(), shared.join("host.sh")).unwrap();
         let mut guest = lab.boot_with(1, &[("MEMORY", "800M")]);
         guest.run("mkdir /run/shared /run/work; mount -t hostfs -o ro none /run/shared");
         Some(Self::Guest { guest, lab })
@@ -73,13 +73,13 @@ impl Host {
         }
     }
 
-    pub(crate) fn attempt(&mut self, script: &str) -> Said {
+    pub(crate) fn try_run(&mut self, script: &str) -> Said {
         match self {
             Self::Local { holder, folder, .. } => {
                 let mut command = Command::new("nsenter");
                 command.arg(format!("--mount=/proc/{}/ns/mnt", holder.id()));
                 command.arg(format!("--pid=/proc/{}/ns/pid_for_children", holder.id()));
-                command.args(["bash", "-c", &format!(". \"$0\"; {script}")]).arg(functions());
+                command.args(["bash", "-c", &format!(". \"$0\"; {script}")]).arg(host_script());
                 let outcome =
                     run(command.env("WORK", folder.path()).env("TARGET", PROGRAMS.target), PATIENCE * 2);
                 let code = outcome.code().unwrap_or_else(|| panic!("{outcome}"));
@@ -96,8 +96,8 @@ impl Host {
 
     #[track_caller]
     pub(crate) fn run(&mut self, script: &str) -> String {
-        let said = self.attempt(script);
-        assert!(said.code == 0, "{script}: {}\n{}", said.text, self.attempt("tail -n 5 ./*.log").text);
+        let said = self.try_run(script);
+        assert!(said.code == 0, "{script}: {}\n{}", said.text, self.try_run("tail -n 5 ./*.log").text);
         said.text
     }
 
@@ -111,7 +111,7 @@ impl Host {
         };
         command.env("LUNKEEP_INITIATOR_STATE", folder.file("initiator")).args(arguments);
         let outcome = run(&mut command, PATIENCE * 2);
-        assert!(outcome.success(), "{outcome}\n{}", self.attempt("tail -n 5 ./*.log").text);
+        assert!(outcome.success(), "{outcome}\n{}", self.try_run("tail -n 5 ./*.log").text);
         outcome.stdout
     }
 }

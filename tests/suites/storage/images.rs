@@ -13,7 +13,7 @@ pub(crate) const MIB: usize = 1 << 20;
 pub(crate) const PIECE: usize = 4096;
 
 /// Bytes at the start of a disk that are compared. The rest is never written.
-const USED: usize = 3 * MIB;
+const COMPARED_BYTES: usize = 3 * MIB;
 
 /// A disk's content, as (offset, fill byte) pieces. Later ones overwrite earlier ones.
 pub(crate) type Pieces = [(usize, u8)];
@@ -35,9 +35,9 @@ pub(crate) fn write(path: &Path, format: Format, pieces: &Pieces) {
 }
 
 /// Checks that the image opens and holds exactly `pieces`, and returns its size.
-pub(crate) fn holds(path: &Path, format: Format, pieces: &Pieces) -> Result<u64, String> {
+pub(crate) fn check_content(path: &Path, format: Format, pieces: &Pieces) -> Result<u64, String> {
     let disk = open(path, format, Access::ReadOnly)?;
-    let (mut seen, mut expected) = (vec![0; USED], vec![0; USED]);
+    let (mut seen, mut expected) = (vec![0; COMPARED_BYTES], vec![0; COMPARED_BYTES]);
     disk.read_at(&mut seen, 0).map_err(|error| error.to_string())?;
     pieces.iter().for_each(|(at, byte)| expected[*at..][..PIECE].fill(*byte));
     match seen.chunks(PIECE).zip(expected.chunks(PIECE)).position(|(seen, expected)| seen != expected) {

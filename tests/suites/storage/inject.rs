@@ -64,7 +64,7 @@ pub(crate) struct Fault {
     number: usize,
     pub(crate) effect: Effect,
     /// Whether all later occurrences of the system call fail too, which can break a rollback.
-    pub(crate) lasting: bool,
+    pub(crate) persistent: bool,
 }
 
 impl Fault {
@@ -115,10 +115,10 @@ impl Tracer<'_> {
         let mut strace = foreign::command("strace");
         strace.args(["-f", "-y", "-s0", "-o"]).arg(&self.trace);
         let mut traced = format!("-etrace={NAME_CALLS},{OTHER_CALLS}");
-        if let Some(Fault { call, file, number, effect, lasting }) = self.fault {
+        if let Some(Fault { call, file, number, effect, persistent }) = self.fault {
             // Stop the program before it sees the error, so that `during` can apply the side effect.
             let stop = if *effect == Effect::Nothing { "" } else { ":signal=STOP" };
-            let onwards = if *lasting { "+" } else { "" };
+            let onwards = if *persistent { "+" } else { "" };
             strace.arg(format!("-einject={call}:error=EIO{stop}:when={number}{onwards}"));
             strace.args(file.iter().flat_map(|file| ["-P", file]));
             traced = format!("-etrace={NAME_CALLS},{call}");
@@ -210,14 +210,15 @@ impl Tracer<'_> {
                     matches!(call, "openat" | "fsync" | "fdatasync" | "unlink" | "unlinkat"),
                 ),
             };
-            for (&effect, lasting) in effects.iter().flat_map(|effect| [(effect, false), (effect, may_last)])
+            for (&effect, persistent) in
+                effects.iter().flat_map(|effect| [(effect, false), (effect, may_last)])
             {
                 faults.insert(Fault {
                     call: call.into(),
                     file: file.map(Into::into),
                     number,
                     effect,
-                    lasting,
+                    persistent,
                 });
             }
         }

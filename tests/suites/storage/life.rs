@@ -26,7 +26,7 @@ const CAUSES: &[(&str, &str)] = &[
     ("exists already", "no: device"),
 ];
 
-struct Life<'a> {
+struct Lifecycle<'a> {
     host: &'a mut Host,
     name: String,
     /// The text appended to the image path in `serve --disk PATH`.
@@ -36,22 +36,22 @@ struct Life<'a> {
     content: Vec<Option<u8>>,
 }
 
-impl Life<'_> {
+impl Lifecycle<'_> {
     /// Runs `lunkeep-target`, and describes the outcome in the words of the table in `docs/storage.md`.
     #[track_caller]
-    fn cell(&mut self, arguments: &str) -> &'static str {
-        let said = self.host.attempt(&format!("\"$TARGET\" {arguments}"));
+    fn run_step(&mut self, arguments: &str) -> &'static str {
+        let said = self.host.try_run(&format!("\"$TARGET\" {arguments}"));
         let cause = CAUSES.iter().find(|(text, _)| said.text.contains(text));
         match (said.code, cause) {
             (0, _) => "yes",
             (_, Some((_, cell))) => cell,
-            _ => panic!("{arguments}: {}\n{}", said.text, self.host.attempt("tail -n 5 ./*.log").text),
+            _ => panic!("{arguments}: {}\n{}", said.text, self.host.try_run("tail -n 5 ./*.log").text),
         }
     }
 
     #[track_caller]
     fn ctl(&mut self, arguments: &str) -> &'static str {
-        self.cell(&format!("ctl --socket {} {arguments}", self.document["control"]))
+        self.run_step(&format!("ctl --socket {} {arguments}", self.document["control"]))
     }
 
     fn start(&mut self) {
@@ -98,7 +98,7 @@ impl Life<'_> {
     /// Asserts that the health monitor has no findings. It checks once a second, and needs two checks on a
     /// network file system.
     #[track_caller]
-    fn is_healthy(&mut self) {
+    fn assert_healthy(&mut self) {
         let pause = if report::full() { "sleep 3;" } else { "" };
         let script = format!("{pause} \"$TARGET\" ctl --json --socket {} status", self.document["control"]);
         let status: Value = serde_json::from_str(&self.host.run(&script)).unwrap();
@@ -106,19 +106,19 @@ impl Life<'_> {
         assert!(health["state"] == "ok" && health["reason"].is_null(), "{health}");
     }
 
-    fn used(&mut self) -> u64 {
+    fn used_bytes(&mut self) -> u64 {
         self.host.run(&format!("used {}", self.name)).parse().unwrap()
     }
 
     fn unmap(&mut self) -> &'static str {
         let info: Value = serde_json::from_str(&self.initiator(&["info"])).unwrap();
         let offers = |what: &str| info["provisioning"][what].as_bool().unwrap();
-        let before = self.used();
+        let before = self.used_bytes();
         self.qemu("none", &[format!("discard 8M {}M", SIZE - 8), "flush".into()]);
-        let between = self.used();
+        let between = self.used_bytes();
         assert!(between <= before + METADATA_BYTES, "UNMAP of empty space: {before} bytes, then {between}");
         self.qemu("none", &["discard 2M 4M".into(), "flush".into()]);
-        let after = self.used();
+        let after = self.used_bytes();
         assert!(after <= between + METADATA_BYTES, "UNMAP of data: {between} bytes, then {after}");
         if !offers("unmap") {
             return "not offered";
@@ -129,7 +129,7 @@ impl Life<'_> {
 
     /// Runs the `image` subcommands that rename files or move data, skipping those that the format does not
     /// support.
-    fn tools(&mut self) -> &'static str {
+    fn run_image_commands(&mut self) -> &'static str {
         let path = format!("mount/{}", self.name);
         let mut commands = vec![format!("convert {path} mount/copy-{}", self.name)];
         commands.push(format!("convert --force mount/copy-{} {path}", self.name));
@@ -146,15 +146,15 @@ impl Life<'_> {
 }
 
 /// Tests the life cycle of one image format, and returns its row for the table in `docs/storage.md`.
-fn live(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static str> {
+fn run_lifecycle(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static str> {
     let (name, flags) = match is_device {
         true => ("disk".into(), format!(",format={format} --state state")),
         false => (format!("{format}.{format}"), String::new()),
     };
     let blocks = if format == "vhdx" { "--block-size 2M" } else { "" };
     let options = format!("--size {SIZE}M --format {format} {blocks}");
-    let mut life = Life { host, name, flags, document: Value::Null, content: vec![Some(0); SIZE] };
-    let create = life.cell(&format!("image create mount/{} {options}", life.name));
+    let mut life = Lifecycle { host, name, flags, document: Value::Null, content: vec![Some(0); SIZE] };
+    let create = life.run_step(&format!("image create mount/{} {options}", life.name));
     match format {
         // A VHD's footer must be at the end of the device, so a VHD on a device cannot grow.
         "vhd" if is_device => drop(life.host.run(&format!("load 0 {options} --fixed"))),
@@ -169,7 +169,7 @@ fn live(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static str> {
     }
     for command in ["resize --size 1G", "digest"] {
         let second =
-            life.host.attempt(&format!("\"$TARGET\" image {command} -f {format} mount/{}", life.name));
+            life.host.try_run(&format!("\"$TARGET\" image {command} -f {format} mount/{}", life.name));
         assert!(second.text.contains("in use") || second.text.contains("busy"), "{command}: {}", second.text);
     }
     life.verify();
@@ -190,7 +190,7 @@ fn live(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static str> {
     let snapshot = life.ctl("lun snapshot 0");
     let kept = life.content.clone();
     life.write("none", 1, 2, 3);
-    life.is_healthy();
+    life.assert_healthy();
     life.verify();
     let reset = life.ctl("lun reset 0");
     if reset == "yes" {
@@ -199,20 +199,20 @@ fn live(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static str> {
     life.verify();
 
     life.write("none", 20, 1, 4);
-    life.is_healthy();
+    life.assert_healthy();
     life.write("unsafe", 40, 1, 5);
     life.host.run("stop KILL 137");
     life.start();
     life.verify();
-    life.is_healthy();
+    life.assert_healthy();
     let keys = life.initiator(&["pr", "keys"]);
     assert!(keys.contains("03\""), "the persistent registration is gone: {keys}");
     life.host.run("stop INT 0");
 
     let tools = if is_device {
-        life.cell(&format!("image convert --force -f {format} --format raw mount/disk mount/disk"))
+        life.run_step(&format!("image convert --force -f {format} --format raw mount/disk mount/disk"))
     } else {
-        life.tools()
+        life.run_image_commands()
     };
     life.start();
     life.verify();
@@ -241,7 +241,8 @@ fn matches_the_docs(storage: &str, host: fn() -> Option<Host>, prepare: &str) {
     let is_device = matches!(kind, "loop" | "thin");
     let labels = if is_device { ["raw", "fixed VHD", "VHDX"] } else { ["raw", "VHD, VHDX", "VHD, VHDX"] };
     let row = |(label, format)| {
-        let row = format!("| {storage} | {label} | {} |", live(&mut host, format, is_device).join(" | "));
+        let row =
+            format!("| {storage} | {label} | {} |", run_lifecycle(&mut host, format, is_device).join(" | "));
         println!("{format}: {row}");
         row
     };

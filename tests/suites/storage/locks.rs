@@ -45,12 +45,12 @@ fn image_locks_on_smb_exclude_local_and_remote_processes() {
             ("q.raw", WRITE, false),
             ("q.raw", READ, false),
         ] {
-            let said = host.attempt(&format!("\"$TARGET\" image {command} {mount}/{name}"));
+            let said = host.try_run(&format!("\"$TARGET\" image {command} {mount}/{name}"));
             let as_expected = if is_free { said.code == 0 } else { said.text.contains("is in use") };
             assert!(as_expected, "{command} {mount}/{name}: {}", said.text);
         }
         let url = format!("iscsi://{}/{}/1", host.portal(), document["targets"][0]["name"].as_str().unwrap());
-        let copy = host.attempt(&format!("/run/shared/lunkeep-initiator copy {url} {mount}/r.raw"));
+        let copy = host.try_run(&format!("/run/shared/lunkeep-initiator copy {url} {mount}/r.raw"));
         assert!(copy.text.contains("another program uses this file"), "{mount}: {}", copy.text);
     }
     host.run("touch done; stop INT 0");

@@ -185,7 +185,7 @@ cases! {
 }
 
 /// Kills the server during a revert, when LUN 1 has its new image and LUN 2 its old one.
-fn leave_a_mix(bench: &Bench) {
+fn kill_mid_revert(bench: &Bench) {
     let (lab, process) = bench.serve();
     let inode = |image| std::os::unix::fs::MetadataExt::ino(&fs::metadata(bench.work.file(image)).unwrap());
     let before = ["b/disk.vhd", "c/disk.vhdx"].map(inode);
@@ -209,7 +209,7 @@ fn interrupted_revert_is_recovered_safely() {
         return;
     }
     let bench = Bench::new(3);
-    leave_a_mix(&bench);
+    kill_mid_revert(&bench);
     let (image, away) = (bench.work.name("b/disk.vhd"), Folder::new());
     fs::rename(bench.work.file("a"), away.file("a")).unwrap();
     let refused = PROGRAMS.target(["serve", "--listen", "127.0.0.1:0", "--disk", &image]);
@@ -217,7 +217,7 @@ fn interrupted_revert_is_recovered_safely() {
     fs::rename(away.file("a"), bench.work.file("a")).unwrap();
     assert!(!bench.is_new(("s1* s2", &[1])));
 
-    leave_a_mix(&bench);
+    kill_mid_revert(&bench);
     images::write(image.as_ref(), Format::Vhd, &[(5 * MIB, 9)]);
     let lab = Lab::serve(&bench.work, 3);
     lab.target.wait_for_log("was written after the interruption and is kept");

@@ -15,12 +15,12 @@ fn restored(folder: &Folder, to: &str, flags: &str) -> Target {
     Target::configured(PROGRAMS, &folder.file(to).join("lab.toml"), &[])
 }
 
-fn lun_facts(target: &Target, member: &str) -> Vec<Value> {
+fn lun_values(target: &Target, member: &str) -> Vec<Value> {
     let targets = target.document()["targets"].as_array().unwrap().iter();
     targets.flat_map(|own| own["luns"].as_array().unwrap()).map(|lun| lun[member].clone()).collect()
 }
 
-fn qemu_writes(target: &Target) -> bool {
+fn qemu_can_write(target: &Target) -> bool {
     let mut command = foreign::command("qemu-io");
     process::run(command.args(["-f", "raw", "-c", "write -P 9 0 4k", &target.url(0)]), PATIENCE).success()
 }
@@ -51,7 +51,7 @@ fn node_fenced_after_backup_stays_fenced_after_restore() {
     assert_fails(&run(&folder, "backup restore dir --to new"), "still being served");
     assert!(!folder.file("new").exists());
     backup(&folder, "restore dir --to forced --force");
-    let identities = [lun_facts(&target, "naa"), lun_facts(&target, "serial")];
+    let identities = [lun_values(&target, "naa"), lun_values(&target, "serial")];
     drop((victim, survivor));
     target.stop();
 
@@ -59,11 +59,11 @@ fn node_fenced_after_backup_stays_fenced_after_restore() {
     for (to, flags) in [("one", "--backup 1"), ("two", "")] {
         restored(&folder, to, flags).kill();
         let target = Target::configured(PROGRAMS, &folder.file(to).join("lab.toml"), &[]);
-        assert_eq!([lun_facts(&target, "naa"), lun_facts(&target, "serial")], identities);
+        assert_eq!([lun_values(&target, "naa"), lun_values(&target, "serial")], identities);
         let mut victim = node(&target, 1);
         assert_eq!(victim.write_blocks(0, 0, &[1; 512], 512).sense_code(), Some((7, 0x44, 1)));
         assert_ne!(reserve(&mut victim, 0, REGISTER, 0, 1, 1), 0);
-        assert!(!has_qemu || !qemu_writes(&target));
+        assert!(!has_qemu || !qemu_can_write(&target));
         initiator(&folder, &["pr", "replace-lost", &target.url(0), "--key", "2", "--type", "1"])
             .expect_success();
         victim.is_ready(0);
@@ -74,7 +74,7 @@ fn node_fenced_after_backup_stays_fenced_after_restore() {
         target.stop();
     }
     let target = restored(&folder, "cleared", "--clear-reservations");
-    assert!(!has_qemu || qemu_writes(&target));
+    assert!(!has_qemu || qemu_can_write(&target));
     assert_eq!(node(&target, 1).write_blocks(0, 0, &[1; 512], 512).status, 0);
     target.stop();
     assert_fails(&run(&folder, "backup restore dir --to cleared"), "is not empty");
@@ -151,7 +151,7 @@ fn restore_reproduces_running_configuration() {
 
     let copy = restored(&folder, "copy", "--new-identities --listen 127.0.0.1:0");
     for member in ["naa", "serial"] {
-        assert!(lun_facts(&copy, member).iter().all(|own| !lun_facts(&target, member).contains(own)));
+        assert!(lun_values(&copy, member).iter().all(|own| !lun_values(&target, member).contains(own)));
     }
     assert!(Peer::login_with(copy.portal(), "iqn.2026-11.org.example:b", 1, &[]).is_err());
     copy.stop();
@@ -163,7 +163,7 @@ fn restore_reproduces_running_configuration() {
         ["--initiator-name", "iqn.2026-11.org.example:node", "--chap-secret-file", secret.to_str().unwrap()];
     let seen = info(&folder, &url, &login);
     assert!(seen["device"]["serial"] == "A-0" && seen["session"]["target_alias"] == "First", "{seen}");
-    assert_eq!(lun_facts(&target, "size"), [4 * MIB, 4 * MIB, 8 * MIB]);
+    assert_eq!(lun_values(&target, "size"), [4 * MIB, 4 * MIB, 8 * MIB]);
     let text = fs::read_to_string(folder.file("new/lab.toml")).unwrap();
     for part in [
         "queue_depth = 17",
