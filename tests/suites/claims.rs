@@ -63,7 +63,7 @@ const NONE: Sabotage = Sabotage {
 /// Three nodes, exclusive claims, all fault types.
 const EXCLUSIVE: Plan = Plan { nodes: 3, faults: true, shared: false, members: false, sabotage: NONE };
 
-fn all_hold(what: &str, plan: Plan, sizes: &[(usize, [u64; 2])]) -> Findings {
+fn check_cluster_sizes(what: &str, plan: Plan, sizes: &[(usize, [u64; 2])]) -> Findings {
     let mut total = Findings::default();
     for &(nodes, runs) in sizes {
         total.add(hold(what, &format!("{nodes} nodes"), runs, |seed| run(Plan { nodes, ..plan }, seed)));
@@ -74,27 +74,28 @@ fn all_hold(what: &str, plan: Plan, sizes: &[(usize, [u64; 2])]) -> Findings {
 #[test]
 fn no_stale_or_lost_writes() {
     let sizes = [(3, [30, 20_000]), (5, [15, 10_000]), (16, [3, 2_000])];
-    let total = all_hold("claims under faults", EXCLUSIVE, &sizes);
+    let total = check_cluster_sizes("claims under faults", EXCLUSIVE, &sizes);
     assert!(["lost", "resumed", "parked", "refused"].into_iter().all(|what| total[what] > 0), "{total}");
 }
 
 #[test]
 fn node_in_majority_eventually_claims_lun() {
     let sizes = [(3, [5, 20_000]), (5, [2, 10_000]), (16, [0, 1_000])];
-    let total = all_hold("whole clusters", Plan { members: true, ..EXCLUSIVE }, &sizes);
+    let total = check_cluster_sizes("whole clusters", Plan { members: true, ..EXCLUSIVE }, &sizes);
     assert!(total["views"] > 0 && total["claims"] > 0, "{total}");
 }
 
 #[test]
 fn planned_move_causes_no_io_errors() {
-    let total = all_hold("planned moves", Plan { faults: false, ..EXCLUSIVE }, &[(3, [10, 2_000])]);
+    let total =
+        check_cluster_sizes("planned moves", Plan { faults: false, ..EXCLUSIVE }, &[(3, [10, 2_000])]);
     assert!(total["parked"] > 0 && total["refused"] == 0 && total["lost"] == 0, "{total}");
 }
 
 #[test]
 fn shared_claims_fence_safely() {
     let sizes = [(3, [40, 15_000]), (5, [20, 5_000]), (16, [0, 1_000])];
-    let total = all_hold("shared claims under faults", Plan { shared: true, ..EXCLUSIVE }, &sizes);
+    let total = check_cluster_sizes("shared claims under faults", Plan { shared: true, ..EXCLUSIVE }, &sizes);
     assert!(["fenced", "lost", "resumed", "parked"].into_iter().all(|what| total[what] > 0), "{total}");
 }
 
@@ -114,17 +115,17 @@ const NO_PERMITS: Sabotage = Sabotage { ignores_permits: true, ..NONE };
 
 /// Negative controls, as (description, safeguards to disable, property that must fail). If a second safeguard
 /// would hide the failure, it is disabled too.
-const SABOTAGES: [(&str, Sabotage, &str); 9] = [
-    ("fences do not wait for the medium", Sabotage { no_drain: true, ..NONE }, "P1"),
-    ("no reset after the win", Sabotage { no_reset: true, ..NONE }, "P1"),
+const CONTROLS: [(&str, Sabotage, &str); 9] = [
+    ("fences do not drain in-flight I/O", Sabotage { no_drain: true, ..NONE }, "P1"),
+    ("no LUN reset after winning the reservation", Sabotage { no_reset: true, ..NONE }, "P1"),
     ("a login leaves tasks running", Sabotage { login_leaves_tasks: true, ..NONE }, "P2"),
-    ("writes are sent again without an abort", Sabotage { no_abort_before_resend: true, ..NONE }, "P2"),
-    ("a new claim sends the old one's writes", Sabotage { keeps_old_writes: true, ..NONE }, "P1"),
+    ("writes are resent without an abort", Sabotage { no_abort_before_resend: true, ..NONE }, "P2"),
+    ("a new claim resends the previous claim's writes", Sabotage { keeps_old_writes: true, ..NONE }, "P1"),
     ("no claim record", Sabotage { no_record: true, ..NONE }, "P3"),
     ("restarts lose reservations, no permits", Sabotage { forgets_reservations: true, ..NO_PERMITS }, "P1"),
     ("nodes leave by RELEASE, no permits", Sabotage { leaves_by_release: true, ..NO_PERMITS }, "P"),
     (
-        "unknown outcomes are unregistered, no permits",
+        "nodes unregister after an unknown outcome, no permits",
         Sabotage { unregisters_unknown: true, ..NO_PERMITS },
         "P",
     ),
@@ -133,9 +134,9 @@ const SABOTAGES: [(&str, Sabotage, &str); 9] = [
 #[test]
 fn disabling_a_safeguard_violates_claim_invariants() {
     let title = "claims: runs until the oracle misses a safeguard";
-    for (name, sabotage, promise) in SABOTAGES {
+    for (name, sabotage, promise) in CONTROLS {
         missed(title, name, promise, |seed| run(Plan { sabotage, ..EXCLUSIVE }, seed));
     }
     let shared = Plan { shared: true, sabotage: Sabotage { no_drain: true, ..NONE }, ..EXCLUSIVE };
-    missed(title, "fences of shared claims do not wait for the medium", "P", |seed| run(shared, seed));
+    missed(title, "shared-claim fences do not drain in-flight I/O", "P", |seed| run(shared, seed));
 }

@@ -42,7 +42,7 @@ fn commands(page: &str) -> String {
 ///
 /// The programs are those built for this suite, except that `--full` really runs `cargo install` in a fresh
 /// clone.
-fn follow(page: &str) -> Option<Outcome> {
+fn run_page(page: &str) -> Option<Outcome> {
     let script = commands(&std::fs::read_to_string(repository().join(page)).unwrap());
     assert!(script.lines().count() > 10, "{page} has too few commands: {script}");
     if !Command::new("unshare").args(NAMESPACES).arg("true").status().is_ok_and(|status| status.success()) {
@@ -88,7 +88,7 @@ tests/run() {{ command tests/run "$@" --list; }}
 
 #[test]
 fn readme_commands_work() {
-    let Some(outcome) = follow("README.md") else { return };
+    let Some(outcome) = run_page("README.md") else { return };
     assert!(outcome.stdout.contains("3 takeovers"), "{outcome}");
     assert!(outcome.stdout.contains("node B owns the disk"), "{outcome}");
     assert!(outcome.stdout.contains("node A was fenced: exit code 10"), "{outcome}");
@@ -96,26 +96,26 @@ fn readme_commands_work() {
 
 #[test]
 fn tutorial_commands_work() {
-    let Some(outcome) = follow("docs/guide.md") else { return };
+    let Some(outcome) = run_page("docs/guide.md") else { return };
     assert!(outcome.stdout.contains("hello from node a"), "{outcome}");
     assert!(outcome.stdout.contains("PREEMPT AND ABORT"), "{outcome}");
 }
 
 #[test]
 fn howto_commands_work() {
-    let Some(outcome) = follow("docs/howto.md") else { return };
+    let Some(outcome) = run_page("docs/howto.md") else { return };
     assert!(outcome.stdout.contains("reverted to snapshot installed (LUN 0,1)"), "{outcome}");
 }
 
 #[test]
 fn tgt_commands_work() {
-    let Some(outcome) = follow("docs/from-tgt.md") else { return };
+    let Some(outcome) = run_page("docs/from-tgt.md") else { return };
     assert!(outcome.stdout.contains("Backing store path: disk.img"), "{outcome}");
 }
 
 #[test]
 fn cluster_commands_work() {
-    let Some(outcome) = follow("docs/cluster.md") else { return };
+    let Some(outcome) = run_page("docs/cluster.md") else { return };
     assert!(outcome.stdout.contains("b     member, drained"), "{outcome}");
     assert!(outcome.stdout.contains("b online data"), "{outcome}");
 }
@@ -125,7 +125,7 @@ fn ceph_commands_work() {
     if !foreign::available(&["ceph-mon", "ceph-osd"]) {
         return;
     }
-    let Some(outcome) = follow("docs/ceph.md") else { return };
+    let Some(outcome) = run_page("docs/ceph.md") else { return };
     assert!(outcome.stdout.contains("the LUN is available"), "{outcome}");
     assert!(outcome.stdout.lines().any(|line| line.starts_with("b ") && line.contains("down")), "{outcome}");
 }

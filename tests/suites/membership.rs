@@ -61,11 +61,14 @@ fn nodes_converge_and_never_hold_conflicting_views() {
 #[test]
 fn ties_and_fast_restarts_do_not_cause_split_brain() {
     for (name, plan) in [
-        ("half of the nodes die as soon as all have a view", Plan { until: 0, ..TWO_NODES }),
-        ("so they do, of four", Plan { until: 0, nodes: 4, coordinators: 3, ..TWO_NODES }),
-        ("nodes start again at once, and not all hear them", Plan { faults: RESTARTS, ..TWO_NODES }),
+        ("1 of 2 nodes dies right after convergence", Plan { until: 0, ..TWO_NODES }),
         (
-            "so they do, beside one without a vote",
+            "2 of 4 nodes die right after convergence",
+            Plan { until: 0, nodes: 4, coordinators: 3, ..TWO_NODES },
+        ),
+        ("fast restarts into a partition", Plan { faults: RESTARTS, ..TWO_NODES }),
+        (
+            "fast restarts into a partition, with a nonvoter",
             Plan { faults: RESTARTS, nodes: 3, nonvoters: 1, ..TWO_NODES },
         ),
     ] {
@@ -100,16 +103,16 @@ fn negative_control_voting_right_after_reinstall_causes_split_brain() {
     missed(title, "a reinstalled node votes at once", "V1", |seed| run(plan, seed));
 }
 
-const SABOTAGES: [(&str, Sabotage, u16, u8); 4] = [
+const CONTROLS: [(&str, Sabotage, u16, u8); 4] = [
     ("a node forgets which epochs it used", Sabotage { forgets_rounds: true, ..NONE }, 3, 0),
     ("coordinators write without comparing", Sabotage { blind_writes: true, ..NONE }, 2, 3),
     ("coordinators forget their records", Sabotage { forgets_records: true, ..NONE }, 2, 1),
-    ("a clock stands still while its node does", Sabotage { clock_stops: true, ..NONE }, 3, 0),
+    ("a paused node's clock stops", Sabotage { clock_stops: true, ..NONE }, 3, 0),
 ];
 
 #[test]
 fn oracle_detects_each_disabled_safeguard() {
-    for (name, sabotage, nodes, coordinators) in SABOTAGES {
+    for (name, sabotage, nodes, coordinators) in CONTROLS {
         let plan = Plan { nodes, coordinators, timing: Timing::DEFAULT, sabotage, ..TWO_NODES };
         missed("membership: runs until the oracle misses a safeguard", name, "V", |seed| run(plan, seed));
     }

@@ -74,7 +74,7 @@ fn reserve(peer: &mut Peer, lun: u8, action: u8, key: u64, new: u64) {
 const HOLDER: &str = "document.querySelector('[data-lun$=\"cluster/0\"] [data-holder]').dataset.holder";
 
 /// Checks a screenshot, and saves it in `LUNKEEP_PICTURES` if that is set.
-fn keep(name: &str, picture: &[u8]) {
+fn check_screenshot(name: &str, picture: &[u8]) {
     assert!(picture.starts_with(b"\x89PNG") && picture.len() > 10_000, "{name}: {} bytes", picture.len());
     if let Some(folder) = std::env::var_os("LUNKEEP_PICTURES") {
         std::fs::write(std::path::Path::new(&folder).join(name), picture).unwrap();
@@ -167,14 +167,14 @@ fn status_page_updates_when_reservation_holder_changes() {
     std::fs::write(image, "another file").unwrap();
     browser.wait("document.querySelector('[data-lun$=\"cluster/1\"] [data-health=failed]')?.innerText.includes('replaced')");
     assert_eq!(browser.value(&axis("state")), "serving, 1 LUN failed");
-    keep("status-page.png", &browser.picture());
+    check_screenshot("status-page.png", &browser.picture());
     browser.open("about:blank", (1280, 900), "light");
     browser.open(&lab.url(), (390, 844), "dark");
     browser.wait("document.body.dataset.rounds >= 1 && document.querySelectorAll('#events li').length > 0");
     let overflow =
         browser.value("document.documentElement.scrollWidth - document.documentElement.clientWidth");
     assert_eq!(overflow, 0, "the page overflows a phone's screen width");
-    keep("status-page-phone.png", &browser.picture());
+    check_screenshot("status-page-phone.png", &browser.picture());
     assert!(browser.complaints.is_empty(), "{:?}", browser.complaints);
     drop((browser, b));
     std::fs::rename(aside, image).unwrap();

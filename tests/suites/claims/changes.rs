@@ -9,8 +9,8 @@ use lunkeep_initiator::cluster::claim::{
 use lunkeep_initiator::cluster::claim_wire::{self, RecordPlace};
 use lunkeep_initiator::iscsi::commands::Completion;
 
-use super::super::node::{Tag, What};
-use super::super::target::{AREA, Ask, BLOCK_LEN, DATA_BLOCKS};
+use super::super::node::{Purpose, Tag};
+use super::super::target::{AREA, BLOCK_LEN, DATA_BLOCKS, SessionRequest};
 use super::World;
 
 /// Number of extra blocks after [`DATA_BLOCKS`] that are written under a whole-disk claim. They extend into
@@ -20,8 +20,8 @@ const TAIL: u64 = 3;
 /// Simulation settings: which nodes run release 0.1.0, and which safeguard is disabled, if any.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in super::super) struct Layouts {
-    /// Nodes `0..released` run version 0.1.0.
-    pub(in super::super) released: usize,
+    /// Nodes `0..legacy_nodes` run version 0.1.0.
+    pub(in super::super) legacy_nodes: usize,
     pub(in super::super) without: Option<Safeguard>,
 }
 
@@ -42,8 +42,8 @@ impl World {
         self.variant.layouts.is_some_and(|layouts| layouts.without == Some(safeguard))
     }
 
-    pub(super) fn is_released(&self, node: usize) -> bool {
-        self.variant.layouts.is_some_and(|layouts| node < layouts.released)
+    pub(super) fn is_legacy(&self, node: usize) -> bool {
+        self.variant.layouts.is_some_and(|layouts| node < layouts.legacy_nodes)
     }
 
     fn is_whole_disk(&self, node: usize) -> bool {
@@ -56,7 +56,7 @@ impl World {
     /// over by force.
     pub(super) fn is_locked_out(&self, node: usize) -> bool {
         let idle = matches!(self.nodes[node].machine.phase(), Phase::Idle | Phase::Lost);
-        self.is_released(node) && idle && is_whole_disk(&self.san.target.block(AREA))
+        self.is_legacy(node) && idle && is_whole_disk(&self.san.target.block(AREA))
     }
 
     pub(super) fn start_layouts(&mut self) {
@@ -72,7 +72,7 @@ impl World {
     pub(super) fn choose_layout(&mut self, node: usize) {
         let (floor, was_exposed) = (self.san.target.returned, self.exposed);
         (self.nodes[node].floor, self.nodes[node].was_exposed) = (floor, was_exposed);
-        if self.variant.layouts.is_some() && !self.is_released(node) {
+        if self.variant.layouts.is_some() && !self.is_legacy(node) {
             let migrates = self.lacks(Safeguard::Area) || self.sim.random.one_in(4);
             self.nodes[node].machine.set_layout(if migrates {
                 DiskLayout::WholeDisk
@@ -118,7 +118,7 @@ impl World {
         match command {
             Command::ReadRecord => {
                 (self.nodes[node].copies, self.nodes[node].content) = (Vec::new(), self.san.target.content);
-                if self.is_released(node) || self.lacks(Safeguard::Area) {
+                if self.is_legacy(node) || self.lacks(Safeguard::Area) {
                     self.read_last_mib(node, id);
                 } else {
                     self.access(node, id, Command::ReadRecord, AREA);
@@ -133,7 +133,11 @@ impl World {
     fn access(&mut self, node: usize, id: CommandId, command: Command, lba: u64) {
         let place = RecordPlace { lba, block_len: BLOCK_LEN, force_unit_access: true };
         let request = claim_wire::request(&command, place).unwrap().unwrap();
-        self.ask_in_time(node, What::Record { id, command, lba }, Ask::Command { request, epoch: u32::MAX });
+        self.send_with_timeout(
+            node,
+            Purpose::Record { id, command, lba },
+            SessionRequest::Command { request, epoch: u32::MAX },
+        );
     }
 
     fn read_last_mib(&mut self, node: usize, id: CommandId) {
@@ -168,7 +172,7 @@ impl World {
         }
     }
 
-    pub(super) fn record_answered(
+    pub(super) fn on_record_response(
         &mut self,
         node: usize,
         id: CommandId,
@@ -211,7 +215,7 @@ impl World {
 
     fn has_old_content(&self, node: usize) -> bool {
         self.variant.layouts.is_some()
-            && !self.is_released(node)
+            && !self.is_legacy(node)
             && self.nodes[node].content != self.san.target.content
     }
 
@@ -225,7 +229,7 @@ impl World {
 
     /// Checks a newly granted claim: an exclusive claim must increase the epoch, and a whole-disk LUN must
     /// not return to the last-MiB layout.
-    pub(super) fn judge_grant(&mut self, node: usize, epoch: u32) {
+    pub(super) fn check_grant(&mut self, node: usize, epoch: u32) {
         let this = &self.nodes[node];
         if !self.plan.shared && epoch <= this.floor {
             self.sim.wrong(format!("P3: node {node} gets epoch {epoch} after {} was returned", this.floor));
@@ -236,7 +240,7 @@ impl World {
         if self.variant.layouts.is_some() {
             let whole = self.is_whole_disk(node);
             self.exposed |= whole;
-            self.sim.found.count(match (whole, self.is_released(node)) {
+            self.sim.found.count(match (whole, self.is_legacy(node)) {
                 (true, _) => "whole-disk claims",
                 (false, true) => "claims of release 0.1.0",
                 (false, false) => "last-MiB claims",
@@ -245,7 +249,7 @@ impl World {
     }
 
     /// Checks that a suspended claim does not resume after the LUN's content was replaced.
-    pub(super) fn judge_resumption(&mut self, node: usize) {
+    pub(super) fn check_resumption(&mut self, node: usize) {
         if self.has_old_content(node) {
             self.sim.wrong(format!("M4: the claim of node {node} resumes on other content"));
         }
@@ -253,7 +257,7 @@ impl World {
 
     /// Checks that a claim record written to `block` neither overwrites user data nor lowers the epoch stored
     /// there.
-    pub(super) fn judge_record(&mut self, block: u64, record: ClaimRecord) {
+    pub(super) fn check_record(&mut self, block: u64, record: ClaimRecord) {
         if block != AREA && KeyFlags::of(record.key).whole_disk {
             self.sim.wrong(format!("M1: a whole-disk claim writes its record into block {block}"));
         } else if block != AREA && self.exposed {

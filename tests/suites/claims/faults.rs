@@ -5,8 +5,8 @@ use lunkeep_initiator::cluster::claim::Phase;
 use lunkeep_initiator::iscsi::commands::{Operation, PersistentReserveOut, TestUnitReady};
 use lunkeep_tests::simulation::MS;
 
-use super::super::target::Ask;
-use super::{BOUND, Event, World};
+use super::super::target::SessionRequest;
+use super::{Event, RECOVERY_TIMEOUT, World};
 
 impl World {
     /// Picks the node for the next fault, with a bias towards the owner.
@@ -45,7 +45,7 @@ impl World {
             }
             7 => self.san.crash(&mut self.sim, long / 2),
             8 | 9 => self.san.slow_until = until,
-            10 | 11 => self.operate(),
+            10 | 11 => self.administer(),
             // A disconnect that allows an immediate new login.
             _ => self.disconnect(node),
         }
@@ -61,9 +61,9 @@ impl World {
     /// Simulates an administrator who resets the LUN or sends CLEAR, which the claim code never sends. CLEAR
     /// is skipped if nodes ignore their I/O permits, because nothing would stop their writes to an unreserved
     /// LUN.
-    fn operate(&mut self) {
+    fn administer(&mut self) {
         if self.plan.sabotage.ignores_permits || self.sim.random.one_in(2) {
-            return self.san.operate(vec![Ask::Reset]);
+            return self.san.administer(vec![SessionRequest::Reset]);
         }
         let key = Key(0x0bad);
         let register = BasicList { service_action_key: key, activate_persist: true, ..BasicList::default() };
@@ -71,13 +71,13 @@ impl World {
         let mut requests = vec![TestUnitReady.request().unwrap(); 4];
         requests.push(PersistentReserveOut::RegisterAndIgnoreExistingKey(register).request().unwrap());
         requests.push(PersistentReserveOut::Clear(clear).request().unwrap());
-        let asks = requests.into_iter().map(|request| Ask::Command { request, epoch: u32::MAX });
-        self.san.operate(asks.collect());
+        let asks = requests.into_iter().map(|request| SessionRequest::Command { request, epoch: u32::MAX });
+        self.san.administer(asks.collect());
     }
 
     /// Stops injecting faults. From now on a majority can reach each other and the target, and the other
     /// nodes fail permanently.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn end_faults(&mut self) {
         self.san.heal(&mut self.sim);
         self.members.network.heal();
         let (count, last) = (self.nodes.len(), self.victim());
@@ -98,6 +98,6 @@ impl World {
         }
         self.members.network.cut(u64::MAX, |from, to| most.contains(&from) != most.contains(&to));
         self.settled = Some((self.sim.now, most));
-        self.sim.at(BOUND, Event::Late);
+        self.sim.at(RECOVERY_TIMEOUT, Event::Deadline);
     }
 }

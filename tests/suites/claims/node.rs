@@ -33,7 +33,7 @@ impl Tag {
 
 /// State of a write.
 #[derive(Clone, Debug)]
-pub(super) enum Sending {
+pub(super) enum WriteState {
     /// The claim has permitted the write, but the node has not sent it yet.
     Permitted(Option<Permit>),
     Sent {
@@ -42,18 +42,18 @@ pub(super) enum Sending {
     /// Sent, and being aborted.
     Aborting,
     /// No longer in flight and not known to have completed, so it must be resent.
-    Again,
+    NeedsResend,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Write {
     pub(super) tag: Tag,
-    pub(super) sending: Sending,
+    pub(super) sending: WriteState,
 }
 
 /// The purpose of an outstanding command.
 #[derive(Clone, Debug)]
-pub(super) enum What {
+pub(super) enum Purpose {
     Claim(CommandId, Command),
     /// A read or write of one copy of the claim record.
     Record {
@@ -75,7 +75,7 @@ pub(super) enum What {
 pub(super) struct Node {
     pub(super) machine: Machine,
     pub(super) writes: BTreeMap<u64, Write>,
-    pub(super) number_of_write: u32,
+    pub(super) write_sequence: u32,
     pub(super) epoch: u32,
     pub(super) reading: bool,
     /// Whether the node is waiting for ABORT TASK SET to complete before it resumes a suspended claim.
@@ -84,7 +84,7 @@ pub(super) struct Node {
     pub(super) seen: Option<Key>,
     pub(super) draining: bool,
     /// Negative control: the node ignores its registrations at other target ports.
-    pub(super) overlooks_others: bool,
+    pub(super) ignores_other_ports: bool,
     /// Whether the node has begun to park its claim.
     pub(super) parking: bool,
     /// The block number and data of each copy of the claim record that the node has read.
@@ -115,13 +115,13 @@ impl Node {
         Self {
             machine: Machine::new(config(number, shared.then_some(0))),
             writes: BTreeMap::new(),
-            number_of_write: 0,
+            write_sequence: 0,
             epoch: 0,
             reading: false,
             aborting: false,
             seen: None,
             draining: false,
-            overlooks_others: false,
+            ignores_other_ports: false,
             parking: false,
             copies: Vec::new(),
             content: 0,
@@ -143,26 +143,26 @@ pub(super) fn completion(of: lunkeep_target::device::Completion) -> Completion {
 }
 
 /// The outcome of a write, as the simulated application sees it.
-pub(super) enum Written {
+pub(super) enum IoOutcome {
     Done,
     Conflict,
     Attention(lunkeep_common::scsi::Asc),
     Failed,
 }
 
-pub(super) fn written(completion: &Completion) -> Written {
+pub(super) fn io_outcome(completion: &Completion) -> IoOutcome {
     match (completion.status, completion.decoded_sense()) {
-        (Status::Good, _) => Written::Done,
-        (Status::ReservationConflict, _) => Written::Conflict,
+        (Status::Good, _) => IoOutcome::Done,
+        (Status::ReservationConflict, _) => IoOutcome::Conflict,
         (Status::CheckCondition, Some(Sense { key: SenseKey::UnitAttention, asc, .. })) => {
-            Written::Attention(asc)
+            IoOutcome::Attention(asc)
         }
-        _ => Written::Failed,
+        _ => IoOutcome::Failed,
     }
 }
 
 /// Fakes a successful response to a claim command that a negative control skips.
-pub(super) fn as_if_good(command: &Command) -> Answer {
+pub(super) fn fake_success(command: &Command) -> Answer {
     match command {
         Command::ReadRecord => Answer::Block(vec![0; BLOCK_LEN as usize]),
         _ => Answer::Good,

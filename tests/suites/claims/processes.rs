@@ -13,7 +13,7 @@ use rustix::process::Signal;
 
 const PROGRAMS: Programs = programs!();
 const SIZE: u64 = 4 << 20;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Acknowledged writes that each owner makes before it is killed or stopped.
 const WRITES: usize = 10;
 
@@ -89,10 +89,10 @@ fn takeovers_lose_no_acknowledged_write() {
         if stop {
             stops += 1;
             owner.process.signal(Signal::CONT);
-            let ended = owner.process.wait(PATIENCE).expect("the fenced owner exits");
+            let ended = owner.process.wait(TIMEOUT).expect("the fenced owner exits");
             assert_eq!(ended.code(), Some(10), "{}", owner.process);
         } else {
-            owner.process.wait(PATIENCE).expect("the killed owner did not exit");
+            owner.process.wait(TIMEOUT).expect("the killed owner did not exit");
         }
         newest.take(&owner);
         newest.take(&next);
@@ -100,7 +100,7 @@ fn takeovers_lose_no_acknowledged_write() {
         owner = next;
     }
     owner.process.signal(Signal::KILL);
-    owner.process.wait(PATIENCE).expect("the killed owner did not exit");
+    owner.process.wait(TIMEOUT).expect("the killed owner did not exit");
     newest.take(&owner);
     target.stop();
     newest.check(&std::fs::read(&disk).unwrap());

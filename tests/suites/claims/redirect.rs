@@ -18,17 +18,17 @@ use lunkeep_tests::simulation::runs::{Findings, hold, missed};
 use lunkeep_tests::simulation::{MS, Simulation};
 
 use super::NONE;
-use super::node::{Tag, Written, completion, config, written};
+use super::node::{IoOutcome, Tag, completion, config, io_outcome};
 use super::sabotage::Sabotage;
-use super::san::{News, Pace, San, Seen, Wire};
-use super::target::{Ask, BLOCK_LEN, DATA_BLOCKS, Target};
+use super::san::{NodeEvent, Observation, Pace, San, SanEvent};
+use super::target::{BLOCK_LEN, DATA_BLOCKS, SessionRequest, Target};
 
 const OWNER: usize = 0;
 const RIVAL: usize = 3;
 /// Faults are injected until this time.
 const FAULTS_UNTIL: u64 = 5_000 * MS;
 /// Time allowed, after the last fault, for all writes to complete.
-const BOUND: u64 = 20_000 * MS;
+const RECOVERY_TIMEOUT: u64 = 20_000 * MS;
 const PACE: Pace = Pace { slowest: 1_900 * MS, late: (1_000, 100 * MS), drain: 2_000 * MS };
 
 /// Parameters of a run.
@@ -53,18 +53,19 @@ const PLAN: Plan =
 type Answer = Result<Bytes, IoError>;
 
 enum Event {
-    Wire(Wire),
+    San(SanEvent),
     Watch {
         node: usize,
     },
     Work,
     Fault,
     /// Fault injection ends.
-    Settle,
+    EndFaults,
     /// Liveness deadline: all writes must have completed.
-    Late,
-    /// Owner to helper: claim the LUN (`Asked`), execute a request (`Forwarded`), or stop helping (`Left`).
-    Asked {
+    Deadline,
+    /// Owner to helper: claim the LUN (`ClaimRequested`), execute a request (`Forwarded`), or stop helping
+    /// (`StopHelping`).
+    ClaimRequested {
         helper: usize,
         link: u64,
         over: Key,
@@ -75,13 +76,13 @@ enum Event {
         id: RequestId,
         request: Request,
     },
-    Left {
+    StopHelping {
         helper: usize,
         link: u64,
     },
-    /// Helper to owner: the claim's result (`Told`), a request's result (`Replied`), or a disconnect
+    /// Helper to owner: the claim's result (`ClaimResult`), a request's result (`Replied`), or a disconnect
     /// (`Broken`).
-    Told {
+    ClaimResult {
         link: u64,
         result: Result<Continued, Refusal>,
     },
@@ -96,9 +97,9 @@ enum Event {
     },
 }
 
-impl From<Wire> for Event {
-    fn from(wire: Wire) -> Self {
-        Self::Wire(wire)
+impl From<SanEvent> for Event {
+    fn from(event: SanEvent) -> Self {
+        Self::San(event)
     }
 }
 
@@ -109,7 +110,7 @@ struct Request {
     sent: bool,
 }
 
-enum What {
+enum Purpose {
     Claim(CommandId, Command),
     Write(RequestId, WayId),
     Aborted,
@@ -131,7 +132,7 @@ struct Node {
 struct World {
     plan: Plan,
     sim: Simulation<Event>,
-    san: San<What>,
+    san: San<Purpose>,
     nodes: Vec<Node>,
     owner: Option<Owner>,
     links: u64,
@@ -171,9 +172,9 @@ fn run(plan: Plan, seed: u64) -> Findings {
     }
     world.sim.own(OWNER, 0, Event::Work);
     world.sim.at(300 * MS, Event::Fault);
-    world.sim.at(FAULTS_UNTIL, Event::Settle);
-    world.sim.at(FAULTS_UNTIL + BOUND, Event::Late);
-    world.go();
+    world.sim.at(FAULTS_UNTIL, Event::EndFaults);
+    world.sim.at(FAULTS_UNTIL + RECOVERY_TIMEOUT, Event::Deadline);
+    world.run_events();
     world.sim.found
 }
 
@@ -183,14 +184,14 @@ impl World {
         self.sim.clock(OWNER)
     }
 
-    fn go(&mut self) {
+    fn run_events(&mut self) {
         while self.sim.found.wrong.is_none() && !(self.settled && self.writes.is_empty()) {
             let Some(event) = self.sim.next() else { return };
             self.handle(event);
             (0..=RIVAL).for_each(|node| self.pump(node));
-            for seen in self.san.settle(&mut self.sim) {
-                if let Seen::Wrote { block, data } = seen {
-                    self.wrote(block, &data);
+            for seen in self.san.apply_effects(&mut self.sim) {
+                if let Observation::Wrote { block, data } = seen {
+                    self.check_write(block, &data);
                 }
             }
             self.drive();
@@ -206,16 +207,18 @@ impl World {
 
     fn handle(&mut self, event: Event) {
         match event {
-            Event::Wire(wire) => match self.san.happen(&mut self.sim, wire) {
-                Some(News::Connected { node }) => {
+            Event::San(event) => match self.san.handle(&mut self.sim, event) {
+                Some(NodeEvent::Connected { node }) => {
                     let this = &mut self.nodes[node];
                     this.aborting = false;
                     // Mark all requests for resending, because the login has aborted the commands in flight.
                     this.requests.values_mut().for_each(|request| request.sent = false);
                     this.machine.connected();
                 }
-                Some(News::Ended { node } | News::Late { node, .. }) => self.disconnect(node),
-                Some(News::Answer { node, what, completion }) => self.answered(node, what, completion),
+                Some(NodeEvent::Ended { node } | NodeEvent::TimedOut { node, .. }) => self.disconnect(node),
+                Some(NodeEvent::Answer { node, what, completion }) => {
+                    self.on_response(node, what, completion)
+                }
                 None => {}
             },
             Event::Watch { node } => {
@@ -224,25 +227,27 @@ impl World {
             }
             Event::Work => self.work(),
             Event::Fault => self.fault(),
-            Event::Settle => {
+            Event::EndFaults => {
                 self.settled = true;
                 self.san.heal(&mut self.sim);
                 (0..=RIVAL).for_each(|node| self.sim.wake(node));
             }
-            Event::Late => {
+            Event::Deadline => {
                 let way = self.owner.as_ref().map(Owner::way);
                 let phases: Vec<_> = self.nodes.iter().map(|node| node.machine.phase()).collect();
                 self.sim.wrong(format!("L: {} writes wait: {way:?}, {phases:?}", self.writes.len()));
             }
-            Event::Asked { helper, link, over } => self.help(helper, link, over),
+            Event::ClaimRequested { helper, link, over } => self.help(helper, link, over),
             Event::Forwarded { helper, link, id, request } => {
                 let helper = &mut self.nodes[helper];
                 if helper.link == link && !helper.leaving {
                     helper.requests.insert(id, request);
                 }
             }
-            Event::Left { helper, link } => self.nodes[helper].leaving |= self.nodes[helper].link == link,
-            Event::Told { link, result } => {
+            Event::StopHelping { helper, link } => {
+                self.nodes[helper].leaving |= self.nodes[helper].link == link
+            }
+            Event::ClaimResult { link, result } => {
                 let now = self.time();
                 if let (true, Some(owner)) = (link == self.links, &mut self.owner) {
                     owner.asked(result, now);
@@ -291,7 +296,7 @@ impl World {
         this.machine.watch();
         let free = matches!(phase, Phase::Idle | Phase::Lost);
         match node {
-            OWNER => self.decide(reaches, free),
+            OWNER => self.choose_route(reaches, free),
             RIVAL if self.plan.rival && self.sim.now > FAULTS_UNTIL / 2 => self.rival(reaches && free, phase),
             _ => {}
         }
@@ -316,7 +321,7 @@ impl World {
     }
 
     /// Chooses the owner's route, as the node daemon does.
-    fn decide(&mut self, reaches: bool, free: bool) {
+    fn choose_route(&mut self, reaches: bool, free: bool) {
         let helper = config(1 + self.sim.random.index(2), None).node;
         let Some(owner) = &mut self.owner else {
             if reaches && free {
@@ -333,7 +338,7 @@ impl World {
         if let (Way::Returning, true, true, Some(over)) = (owner.way(), reaches, free, self.nodes[OWNER].over)
         {
             self.nodes[OWNER].over = None;
-            self.go_on(OWNER, over);
+            self.continue_claim(OWNER, over);
         }
     }
 
@@ -380,7 +385,7 @@ impl World {
                 }
                 if let Some(Way::Through(helper) | Way::Draining(helper)) = way {
                     let helper = usize::from(helper.number());
-                    self.sim.reach(helper, 0..1_000 * MS, Event::Left { helper, link });
+                    self.sim.reach(helper, 0..1_000 * MS, Event::StopHelping { helper, link });
                 }
             }
         }
@@ -397,7 +402,7 @@ impl World {
             this.link = link;
             if let (Some(key), true) = (this.machine.key(), this.machine.phase() != Phase::Claiming) {
                 let next = Continued { key, quiet: Duration::MAX };
-                self.sim.reach(OWNER, 200, Event::Told { link, result: Ok(next) });
+                self.sim.reach(OWNER, 200, Event::ClaimResult { link, result: Ok(next) });
             }
             return;
         }
@@ -406,15 +411,15 @@ impl World {
         this.leaving |= this.machine.key() == Some(over);
         if !free || self.san.ports[helper].session.is_none() || !this.requests.is_empty() {
             let result = Err(Refusal::Unreachable("busy".into()));
-            return self.sim.reach(OWNER, 100, Event::Told { link, result });
+            return self.sim.reach(OWNER, 100, Event::ClaimResult { link, result });
         }
         (this.link, this.over, this.leaving) = (link, Some(over), false);
-        self.go_on(helper, over);
+        self.continue_claim(helper, over);
     }
 
     /// Makes `node` take over the LUN from the claim whose reservation key is `over`, as `node::storage`
     /// does.
-    fn go_on(&mut self, node: usize, over: Key) {
+    fn continue_claim(&mut self, node: usize, over: Key) {
         let evidence = Evidence::Cluster { reason: "its owner is there".into() };
         let departure = Departure::new(over, evidence);
         let departure = if self.plan.any_parked { departure } else { departure.directly() };
@@ -454,12 +459,12 @@ impl World {
                 Action::Ask { helper, over } => {
                     self.links += 1;
                     let (helper, link) = (usize::from(helper.number()), self.links);
-                    self.sim.reach(helper, 200, Event::Asked { helper, link, over });
+                    self.sim.reach(helper, 200, Event::ClaimRequested { helper, link, over });
                 }
                 Action::Leave => {
                     let link = self.links;
                     for helper in [1, 2] {
-                        self.sim.reach(helper, 200, Event::Left { helper, link });
+                        self.sim.reach(helper, 200, Event::StopHelping { helper, link });
                     }
                 }
                 Action::Claim { over } => {
@@ -484,9 +489,10 @@ impl World {
                 let lba = Layout::new(blocks, BLOCK_LEN).unwrap().record();
                 let record = RecordPlace { lba, block_len: BLOCK_LEN, force_unit_access: true };
                 let request = claim_wire::request(&command, record).unwrap();
-                let ask = request.map_or(Ask::Reset, |request| Ask::Command { request, epoch: 0 });
-                if let Some(tag) = self.san.ask(&mut self.sim, node, What::Claim(id, command), ask) {
-                    self.sim.own(node, 2_500 * MS, Wire::Limit { node, tag });
+                let ask = request
+                    .map_or(SessionRequest::Reset, |request| SessionRequest::Command { request, epoch: 0 });
+                if let Some(tag) = self.san.ask(&mut self.sim, node, Purpose::Claim(id, command), ask) {
+                    self.sim.own(node, 2_500 * MS, SanEvent::Timeout { node, tag });
                 }
             } else {
                 break;
@@ -508,10 +514,10 @@ impl World {
             let write =
                 WriteBlocks { lba, data: data.clone(), block_len: BLOCK_LEN, force_unit_access: false };
             request.sent = true;
-            writes.push((What::Write(id, request.way), write.request().unwrap()));
+            writes.push((Purpose::Write(id, request.way), write.request().unwrap()));
         }
         for (what, request) in writes {
-            self.san.ask(&mut self.sim, node, what, Ask::Command { request, epoch: 0 });
+            self.san.ask(&mut self.sim, node, what, SessionRequest::Command { request, epoch: 0 });
         }
     }
 
@@ -538,7 +544,7 @@ impl World {
                     (_, RIVAL) => self.taken = true,
                     _ => {
                         let link = self.nodes[node].link;
-                        self.sim.reach(OWNER, 200, Event::Told { link, result: Ok(next) });
+                        self.sim.reach(OWNER, 200, Event::ClaimResult { link, result: Ok(next) });
                     }
                 }
                 assert!(epoch > 0);
@@ -558,7 +564,7 @@ impl World {
                     _ if helps => {
                         let refusal = Refusal::of(over.unwrap(), holder, failure.to_string());
                         let link = self.nodes[node].link;
-                        self.sim.reach(OWNER, 200, Event::Told { link, result: Err(refusal) });
+                        self.sim.reach(OWNER, 200, Event::ClaimResult { link, result: Err(refusal) });
                     }
                     _ => {}
                 }
@@ -566,7 +572,7 @@ impl World {
             ClaimEvent::Resumed => {
                 if self.nodes[node].requests.values().any(|request| request.sent) {
                     self.nodes[node].aborting = true;
-                    self.san.ask(&mut self.sim, node, What::Aborted, Ask::Abort);
+                    self.san.ask(&mut self.sim, node, Purpose::Aborted, SessionRequest::Abort);
                 }
             }
             ClaimEvent::Lost(loss) => {
@@ -604,48 +610,48 @@ impl World {
         }
     }
 
-    fn answered(&mut self, node: usize, what: What, answer: Option<Completion>) {
+    fn on_response(&mut self, node: usize, what: Purpose, answer: Option<Completion>) {
         match (what, answer.map(completion)) {
-            (What::Claim(id, command), answer) => {
+            (Purpose::Claim(id, command), answer) => {
                 let answer = match answer {
                     Some(completion) => claim_wire::answer(&command, completion),
                     None => lunkeep_initiator::cluster::claim::Answer::Good,
                 };
                 self.nodes[node].machine.answer(id, answer);
             }
-            (What::Write(id, way), Some(completion)) => {
+            (Purpose::Write(id, way), Some(completion)) => {
                 let this = &mut self.nodes[node];
                 let Some(request) = this.requests.get_mut(&id).filter(|request| request.way == way) else {
                     return;
                 };
-                match written(&completion) {
-                    Written::Done => {
+                match io_outcome(&completion) {
+                    IoOutcome::Done => {
                         this.requests.remove(&id);
                         self.reply(node, id, way, Ok(Bytes::new()));
                     }
-                    Written::Conflict => {
+                    IoOutcome::Conflict => {
                         request.sent = false;
                         this.machine.conflict();
                     }
-                    Written::Attention(asc) => {
+                    IoOutcome::Attention(asc) => {
                         request.sent = false;
                         this.machine.attention(asc);
                     }
-                    Written::Failed => request.sent = false,
+                    IoOutcome::Failed => request.sent = false,
                 }
             }
-            (What::Aborted, _) => {
+            (Purpose::Aborted, _) => {
                 let this = &mut self.nodes[node];
                 this.aborting = false;
-                self.san.ports[node].asked.retain(|_, what| !matches!(what, What::Write(..)));
+                self.san.ports[node].outstanding.retain(|_, what| !matches!(what, Purpose::Write(..)));
                 this.requests.values_mut().for_each(|request| request.sent = false);
             }
-            (What::Write(..), None) => {}
+            (Purpose::Write(..), None) => {}
         }
     }
 
     /// The oracle: checks a write that reaches the medium.
-    fn wrote(&mut self, block: u64, data: &Bytes) {
+    fn check_write(&mut self, block: u64, data: &Bytes) {
         if block >= DATA_BLOCKS {
             return;
         }
@@ -664,14 +670,14 @@ impl World {
 
 #[test]
 fn redirected_io_causes_no_io_errors() {
-    let total = hold("redirected requests", "of an owner alone", [20, 15_000], |seed| run(PLAN, seed));
+    let total = hold("redirected requests", "without a takeover", [20, 15_000], |seed| run(PLAN, seed));
     assert!(["redirected", "returned", "acknowledged"].into_iter().all(|what| total[what] > 0), "{total}");
 }
 
 #[test]
 fn takeover_fences_owner_and_helpers() {
     let plan = Plan { rival: true, ..PLAN };
-    let total = hold("redirected requests", "and a takeover", [20, 15_000], |seed| run(plan, seed));
+    let total = hold("redirected requests", "with a takeover", [20, 15_000], |seed| run(plan, seed));
     assert!(total["refused"] > 0, "{total}");
 }
 
@@ -679,11 +685,11 @@ fn takeover_fences_owner_and_helpers() {
 fn disabling_a_safeguard_violates_redirection_invariants() {
     let title = "redirected requests: runs until the oracle misses a safeguard";
     let no_fence = Plan { sabotage: Sabotage { no_drain: true, no_reset: true, ..NONE }, ..PLAN };
-    missed(title, "a helper does not end what the owner has under way", "P2", |seed| run(no_fence, seed));
+    missed(title, "a helper does not fence the owner's in-flight I/O", "P2", |seed| run(no_fence, seed));
     // Also set `any_parked`. Otherwise takeovers would reject a LUN that the rival has parked, which would
     // mask the missing epoch check.
     let trusting = Plan { rival: true, trusts_any_epoch: true, any_parked: true, ..PLAN };
-    missed(title, "an owner goes on after another had the unit", "P1", |seed| run(trusting, seed));
+    missed(title, "the owner resumes after another node held the LUN", "P1", |seed| run(trusting, seed));
     let hasty = Plan { asks_once: true, ..PLAN };
-    missed(title, "an owner asks nobody again whose answer was lost", "P3", |seed| run(hasty, seed));
+    missed(title, "the owner does not retry after a lost response", "P3", |seed| run(hasty, seed));
 }

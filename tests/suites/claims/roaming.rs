@@ -5,8 +5,8 @@ use lunkeep_initiator::cluster::claim::{Answer, Command, Machine, Phase, Registr
 use lunkeep_initiator::iscsi::commands::{Operation, PersistentReserveOut, TestUnitReady};
 use lunkeep_tests::simulation::MS;
 
-use super::super::node::{What, config};
-use super::super::target::{Ask, PORTS, initiator, port};
+use super::super::node::{Purpose, config};
+use super::super::target::{PORTS, SessionRequest, initiator, port};
 use super::{Event, World};
 
 /// How nodes change their path.
@@ -22,7 +22,7 @@ pub(in super::super) enum Paths {
 
 impl World {
     fn paths(&self, node: usize) -> Option<Paths> {
-        self.variant.paths.filter(|_| !self.is_released(node))
+        self.variant.paths.filter(|_| !self.is_legacy(node))
     }
 
     pub(super) fn start_paths(&mut self, node: usize) {
@@ -53,12 +53,12 @@ impl World {
             });
         }
         this.machine.set_target_port(relative);
-        this.overlooks_others = false;
+        this.ignores_other_ports = false;
         if let (Paths::RegisteringBlindly, Phase::Verifying, Some(key)) = (paths, phase, this.machine.key()) {
             let list = BasicList { service_action_key: key, activate_persist: true, ..BasicList::default() };
             let register = PersistentReserveOut::RegisterAndIgnoreExistingKey(list).request().unwrap();
             for request in vec![TestUnitReady.request().unwrap(); 3].into_iter().chain([register]) {
-                self.ask(node, What::Nothing, Ask::Command { request, epoch: 0 });
+                self.ask(node, Purpose::Nothing, SessionRequest::Command { request, epoch: 0 });
             }
         }
     }
@@ -79,13 +79,13 @@ impl World {
     pub(super) fn skips_eviction(&mut self, node: usize, command: &Command) -> bool {
         let evicts = matches!(command, Command::PreemptAndAbort { own, victim, .. } if own == victim);
         let skips = evicts && self.variant.paths == Some(Paths::WithoutEviction);
-        self.nodes[node].overlooks_others |= skips;
+        self.nodes[node].ignores_other_ports |= skips;
         skips
     }
 
-    pub(super) fn as_seen(&self, node: usize, mut answer: Answer) -> Answer {
+    pub(super) fn filter_registrations(&self, node: usize, mut answer: Answer) -> Answer {
         if let (true, Answer::Status(Registrations::Each(status))) =
-            (self.nodes[node].overlooks_others, &mut answer)
+            (self.nodes[node].ignores_other_ports, &mut answer)
         {
             let (own, here) =
                 (TransportId::Port(initiator(node)).into(), port(self.san.ports[node].path).relative);

@@ -43,23 +43,23 @@ fn disabling_a_path_failover_safeguard_violates_invariants() {
     }
 }
 
-fn with_layouts(released: usize, without: Option<Safeguard>) -> Variant {
-    Variant { paths: Some(Paths::Safely), layouts: Some(Layouts { released, without }) }
+fn with_layouts(legacy_nodes: usize, without: Option<Safeguard>) -> Variant {
+    Variant { paths: Some(Paths::Safely), layouts: Some(Layouts { legacy_nodes, without }) }
 }
 
 #[test]
 fn whole_disk_claims_survive_faults() {
-    for (name, plan, released) in [
+    for (name, plan, legacy_nodes) in [
         ("exclusive", EXCLUSIVE, 0),
         ("exclusive, mixed", EXCLUSIVE, 1),
         ("exclusive, mixed, 5 nodes", Plan { nodes: 5, ..EXCLUSIVE }, 2),
         ("shared, mixed", SHARED, 1),
     ] {
-        let run = |seed| run_variant(plan, with_layouts(released, None), seed);
+        let run = |seed| run_variant(plan, with_layouts(legacy_nodes, None), seed);
         let total = hold("whole-disk claims under faults", name, [20, 5_000], run);
         assert!(["whole-disk claims", "grown", "reset"].into_iter().all(|what| total[what] > 0), "{total}");
-        assert_eq!(total["claims of release 0.1.0"] > 0, released > 0, "{total}");
-        assert_eq!(total["last-MiB claims"] > 0, released > 0, "{total}");
+        assert_eq!(total["claims of release 0.1.0"] > 0, legacy_nodes > 0, "{total}");
+        assert_eq!(total["last-MiB claims"] > 0, legacy_nodes > 0, "{total}");
     }
 }
 

@@ -25,23 +25,23 @@ use tokio::time::timeout;
 
 const SIZE: u64 = 4 << 20;
 const BLOCK: u64 = 512;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const PROGRAMS: Programs = programs!();
 const EXCLUSIVE: Mode = Mode::Exclusive { fence_reads: true };
 
-struct Place {
+struct LunAddress {
     portal: SocketAddr,
     target: String,
     lun: u16,
 }
 
 /// Tests may share a process, so each needs a unique initiator port.
-fn identity(place: &Place, node: u16) -> Identity {
+fn identity(place: &LunAddress, node: u16) -> Identity {
     let name = format!("iqn.2026-11.org.example:node{node}-{}", place.portal.port()).parse().unwrap();
     Identity { name, isid: Isid([0x80, 0, 0, 0, 0, u8::try_from(node).unwrap()]) }
 }
 
-async fn open(place: &Place, node: u16, mode: Mode) -> Claimed {
+async fn open(place: &LunAddress, node: u16, mode: Mode) -> Claimed {
     let mut engine = Config::new(identity(place, node)).unwrap();
     engine.timing.command = Duration::from_secs(2);
     let (portal, target) = (place.portal.to_string().parse().unwrap(), place.target.parse().unwrap());
@@ -74,7 +74,7 @@ async fn wait_for(events: &mut Receiver<Event>, wanted: impl Fn(&Event) -> bool)
             }
         }
     };
-    timeout(PATIENCE, found).await.expect("the event comes")
+    timeout(TIMEOUT, found).await.expect("the event comes")
 }
 
 fn holder(result: Result<u32, ClaimError>) -> Key {
@@ -88,12 +88,12 @@ fn proof(victim: Key) -> Departure {
     Departure::new(victim, Evidence::Operator { reason: "a test".into() })
 }
 
-fn with_target(test: impl AsyncFnOnce(Place, Target)) {
+fn with_target(test: impl AsyncFnOnce(LunAddress, Target)) {
     let folder = Folder::new();
     let disk = folder.file("disk.raw");
     std::fs::File::create(&disk).unwrap().set_len(SIZE).unwrap();
     let target = Target::serve(PROGRAMS, ["--disk", disk.to_str().unwrap()]);
-    let place = Place { portal: target.portal(), target: target.iqn(), lun: 0 };
+    let place = LunAddress { portal: target.portal(), target: target.iqn(), lun: 0 };
     Runtime::new().unwrap().block_on(test(place, target));
 }
 
@@ -179,7 +179,7 @@ fn concurrent_claims_have_one_winner() {
             nodes.iter().cloned().map(|node| tokio::spawn(async move { node.acquire().await })).collect();
         let mut owners = 0;
         for task in tasks {
-            match timeout(PATIENCE, task).await.unwrap().unwrap() {
+            match timeout(TIMEOUT, task).await.unwrap().unwrap() {
                 Ok(_) => owners += 1,
                 Err(ClaimError::Failed(Failure::Busy { .. } | Failure::LostRace { .. })) => {}
                 other => panic!("{other:?}"),
@@ -294,7 +294,7 @@ fn fenced_node_cannot_write_or_lock() {
 fn claim_record_is_flushed_if_target_lacks_fua() {
     with_target(async |place, target| {
         let (liar, sent) = Liar::without_fua(place.portal);
-        let node = open(&Place { portal: liar.portal(), ..place }, 1, EXCLUSIVE).await;
+        let node = open(&LunAddress { portal: liar.portal(), ..place }, 1, EXCLUSIVE).await;
         assert_eq!(node.acquire().await.unwrap(), 1);
         let sent = sent.lock().unwrap().clone();
         // COMPARE AND WRITE, SYNCHRONIZE CACHE(10).
@@ -313,10 +313,10 @@ fn tgt_is_refused_since_it_cannot_fence() {
     let disk = folder.file("disk.raw");
     std::fs::File::create(&disk).unwrap().set_len(SIZE).unwrap();
     let served = Tgt::serve(folder.path(), &disk);
-    let place = Place { portal: served.portal(), target: tgt::IQN.to_owned(), lun: tgt::LUN };
+    let place = LunAddress { portal: served.portal(), target: tgt::IQN.to_owned(), lun: tgt::LUN };
     Runtime::new().unwrap().block_on(async {
         let node = open(&place, 1, EXCLUSIVE).await;
-        let result = timeout(PATIENCE, node.acquire()).await.unwrap();
+        let result = timeout(TIMEOUT, node.acquire()).await.unwrap();
         let Err(ClaimError::Failed(Failure::Unfit { reason })) = result else { panic!("{result:?}") };
         assert!(!reason.is_empty(), "{reason}");
     });

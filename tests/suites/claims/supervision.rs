@@ -26,7 +26,7 @@ const STUBBORN: &str = r#"
 "#;
 
 /// Runs `check` for all cases at once, each with its own target.
-fn each<T: Send>(cases: impl IntoIterator<Item = T>, check: impl Fn(&Rig, T) + Sync) {
+fn check_in_parallel<T: Send>(cases: impl IntoIterator<Item = T>, check: impl Fn(&Rig, T) + Sync) {
     std::thread::scope(|scope| {
         for case in cases {
             scope.spawn(|| check(&Rig::new(), case));
@@ -71,7 +71,7 @@ fn workers(holder: &Daemon) -> [Pid; 2] {
     [pid(holder, "detached"), pid(holder, "timed")]
 }
 
-fn runs(pid: Pid) -> bool {
+fn is_running(pid: Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
     stat.is_ok_and(|stat| !stat.contains(") Z "))
 }
@@ -79,7 +79,7 @@ fn runs(pid: Pid) -> bool {
 #[track_caller]
 fn wait_until_dead(pids: &[Pid]) {
     let end = Instant::now() + PATIENCE;
-    while pids.iter().copied().any(runs) {
+    while pids.iter().copied().any(is_running) {
         assert!(Instant::now() < end, "{pids:?} still run");
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -97,7 +97,7 @@ fn descendants_can_write_during_grace_period() {
             for _ in $(seq 2000); do sleep 0.05; done'
         echo unreachable
     "#;
-    each(TOOLS, |rig, tool| {
+    check_in_parallel(TOOLS, |rig, tool| {
         let mut holder = start(rig, &format!("{tool} --grace 600"), script);
         value(&holder, "ready");
         holder.signal(Signal::TERM);
@@ -117,30 +117,30 @@ fn descendants_can_write_during_grace_period() {
 
 #[test]
 fn grace_expiry_or_second_signal_kills_process_tree() {
-    each(TOOLS.into_iter().flat_map(|tool| [(tool, 1), (tool, 600)]), |rig, (tool, grace)| {
+    check_in_parallel(TOOLS.into_iter().flat_map(|tool| [(tool, 1), (tool, 600)]), |rig, (tool, grace)| {
         let mut holder = start(rig, &format!("{tool} --grace {grace}"), &format!("{STUBBORN} wait"));
         let (workers, shell) = (workers(&holder), pid(&holder, "shell"));
         holder.signal(Signal::TERM);
         if grace == 600 {
             wait_until_dead(&[shell]);
             assert_eq!(holder.wait(Duration::from_millis(500)), None, "{holder}");
-            assert!(workers.into_iter().all(runs), "a worker exited on SIGTERM alone");
+            assert!(workers.into_iter().all(is_running), "a worker exited on SIGTERM alone");
             holder.signal(Signal::INT);
         }
         assert_eq!(exit_code(&mut holder), Some(143), "{holder}");
-        assert!(!workers.into_iter().any(runs), "{holder}");
+        assert!(!workers.into_iter().any(is_running), "{holder}");
     });
 }
 
 #[test]
 fn command_descendants_are_killed_before_initiator_exits() {
     let script = format!("{STUBBORN} until [ -e go ]; do sleep 0.02; done; exit 3");
-    each(TOOLS, |rig, tool| {
+    check_in_parallel(TOOLS, |rig, tool| {
         let mut holder = start(rig, &format!("{tool} --grace 0"), &script);
         let workers = workers(&holder);
         rig.folder.write("go", "");
         assert_eq!(exit_code(&mut holder), Some(3), "{holder}");
-        assert!(!workers.into_iter().any(runs), "{holder}");
+        assert!(!workers.into_iter().any(is_running), "{holder}");
     });
 }
 
@@ -160,7 +160,7 @@ fn lock_is_held_while_descendants_run() {
 
 #[test]
 fn process_tree_dies_when_initiator_is_killed() {
-    each(TOOLS, |rig, tool| {
+    check_in_parallel(TOOLS, |rig, tool| {
         let mut holder = start(rig, &format!("{tool} --grace 600"), &format!("{STUBBORN} wait"));
         let workers = workers(&holder);
         holder.kill();
@@ -170,13 +170,13 @@ fn process_tree_dies_when_initiator_is_killed() {
 
 #[test]
 fn process_tree_dies_with_supervisor() {
-    each(TOOLS, |rig, tool| {
+    check_in_parallel(TOOLS, |rig, tool| {
         let mut holder = start(rig, &format!("{tool} --grace 600"), &format!("{STUBBORN} wait"));
         let workers = workers(&holder);
         kill_process(pid(&holder, "supervisor"), Signal::KILL).unwrap();
         assert_eq!(exit_code(&mut holder), Some(1), "{holder}");
         assert!(holder.log().contains("the supervisor process"), "{holder}");
-        assert!(!workers.into_iter().any(runs), "{holder}");
+        assert!(!workers.into_iter().any(is_running), "{holder}");
     });
 }
 
@@ -205,7 +205,7 @@ fn supervisor_process_is_resumed_after_sigstop() {
 
 #[test]
 fn process_tree_is_killed_if_initiator_stays_suspended() {
-    each(
+    check_in_parallel(
         [("claim --patience", 3), ("lock name --path-timeout", 3), ("claim --patience", 600)],
         |rig, (tool, limit)| {
             let mut holder = start(rig, &format!("{tool} {limit} --grace 1"), &format!("{STUBBORN} wait"));
@@ -214,7 +214,7 @@ fn process_tree_is_killed_if_initiator_stays_suspended() {
             if limit == 600 {
                 std::thread::sleep(Duration::from_secs(5));
                 holder.signal(Signal::CONT);
-                return assert!(workers.into_iter().all(runs), "a worker died before the timeout");
+                return assert!(workers.into_iter().all(is_running), "a worker died before the timeout");
             }
             wait_until_dead(&workers);
             holder.signal(Signal::CONT);
@@ -230,21 +230,21 @@ fn process_tree_is_killed_if_initiator_stays_suspended() {
 
 #[test]
 fn lock_holder_kills_its_process_tree_if_target_is_unreachable() {
-    each([3, 600], |rig, limit| {
+    check_in_parallel([3, 600], |rig, limit| {
         let words = format!("lock name --path-timeout {limit} --grace 0");
         let (mut holder, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
         let workers = workers(&holder);
         relay.set(Valve::Closed);
         if limit == 600 {
             assert_eq!(holder.wait(Duration::from_secs(4)), None, "{holder}");
-            assert!(workers.into_iter().all(runs), "control: a shorter outage is a pause");
+            assert!(workers.into_iter().all(is_running), "control: a shorter outage is a pause");
             relay.set(Valve::Open);
             holder.signal(Signal::TERM);
             return assert_eq!(exit_code(&mut holder), Some(137), "{holder}");
         }
         assert_eq!(exit_code(&mut holder), Some(10), "{holder}");
         assert!(holder.log().contains("could not reach the target"), "{holder}");
-        assert!(!workers.into_iter().any(runs), "{holder}");
+        assert!(!workers.into_iter().any(is_running), "{holder}");
     });
 }
 
@@ -261,31 +261,34 @@ fn start_successor(rig: &Rig, owner: &Daemon) -> Daemon {
 
 #[test]
 fn self_fence_ends_command_before_successor_starts() {
-    each([(" --self-fence=4", true), (" --self-fence=4", false), ("", true)], |rig, (flag, cut)| {
-        let words = format!("claim --standby --standby-timeout 600 --patience 600 --grace 600{flag}");
-        let (mut owner, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
-        let standby = start_successor(rig, &owner);
-        // Check that the owner does not fence itself while its heartbeats succeed, by waiting longer than the
-        // self-fence timeout.
-        assert_eq!(owner.wait(Duration::from_millis(4500)), None, "{owner}");
-        if cut {
-            relay.set(Valve::Silent)
-        } else {
-            owner.signal(Signal::STOP)
-        }
-        assert_eq!(value(&standby, "old"), if flag.is_empty() { "runs" } else { "dead" }, "{owner}");
-        if !flag.is_empty() {
-            relay.set(Valve::Open);
-            owner.signal(Signal::CONT);
-            assert_eq!(exit_code(&mut owner), Some(10), "{owner}");
-        }
-    });
+    check_in_parallel(
+        [(" --self-fence=4", true), (" --self-fence=4", false), ("", true)],
+        |rig, (flag, cut)| {
+            let words = format!("claim --standby --standby-timeout 600 --patience 600 --grace 600{flag}");
+            let (mut owner, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
+            let standby = start_successor(rig, &owner);
+            // Check that the owner does not fence itself while its heartbeats succeed, by waiting longer than
+            // the self-fence timeout.
+            assert_eq!(owner.wait(Duration::from_millis(4500)), None, "{owner}");
+            if cut {
+                relay.set(Valve::Silent)
+            } else {
+                owner.signal(Signal::STOP)
+            }
+            assert_eq!(value(&standby, "old"), if flag.is_empty() { "runs" } else { "dead" }, "{owner}");
+            if !flag.is_empty() {
+                relay.set(Valve::Open);
+                owner.signal(Signal::CONT);
+                assert_eq!(exit_code(&mut owner), Some(10), "{owner}");
+            }
+        },
+    );
 }
 
 /// With `--self-fence`, the old owner's command must be dead before the standby starts its own command.
 #[test]
 fn self_fence_kills_child_promptly_after_lun_content_reset() {
-    each([(" --self-fence=4", "dead"), ("", "runs")], |rig, (flag, expected)| {
+    check_in_parallel([(" --self-fence=4", "dead"), ("", "runs")], |rig, (flag, expected)| {
         PROGRAMS.ctl(&rig.target, &["lun", "remove", "0"]);
         PROGRAMS.ctl(&rig.target, &["lun", "add", &format!("{},size=8M", rig.folder.name("reset.vhdx"))]);
         PROGRAMS.ctl(&rig.target, &["lun", "snapshot", "0"]);
@@ -324,7 +327,7 @@ fn invalid_self_fence_flag_combinations_are_usage_errors() {
 fn command_inherits_only_the_callers_descriptors() {
     let script =
         "read -r line; echo input $line; echo open $(ls /proc/self/fd); kill -s HUP $$; echo survived";
-    each(TOOLS, |rig, tool| {
+    check_in_parallel(TOOLS, |rig, tool| {
         let inner = command(rig, &rig.target.url(0), "first", tool, script);
         let mut caller = Command::new("sh");
         caller.args([
@@ -346,7 +349,7 @@ fn foreground_command_reads_the_terminal() {
     if !foreign::available(&["script"]) {
         return;
     }
-    each(["claim --foreground", "lock name --foreground", "attach"], |rig, tool| {
+    check_in_parallel(["claim --foreground", "lock name --foreground", "attach"], |rig, tool| {
         rig.folder.write("job", format!("read -r line; echo input $line; {STUBBORN} wait"));
         let (subcommand, flags) = tool.split_once(' ').unwrap_or((tool, ""));
         let (program, url) = (PROGRAMS.initiator, rig.target.url(0));
@@ -360,6 +363,6 @@ fn foreground_command_reads_the_terminal() {
         // Ctrl-C
         keys.write_all(b"\x03").unwrap();
         assert!(matches!(exit_code(&mut terminal), Some(130 | 143)), "{terminal}");
-        assert!(!workers.into_iter().any(runs), "{terminal}");
+        assert!(!workers.into_iter().any(is_running), "{terminal}");
     });
 }

@@ -31,7 +31,7 @@ const BLOCKS: u64 = DATA_BLOCKS + (1 << 20) / BLOCK_LEN as u64;
 
 /// A request that a node sends on its session.
 #[derive(Clone, Debug)]
-pub(super) enum Ask {
+pub(super) enum SessionRequest {
     /// A command, with the epoch under which it was sent.
     Command {
         request: Request,
@@ -47,7 +47,7 @@ pub(super) enum Ask {
 #[derive(Debug)]
 pub(super) enum Effect {
     /// A medium operation has started.
-    Begun {
+    MediaStarted {
         task: TaskId,
     },
     /// The reservation state is being persisted.
@@ -62,7 +62,7 @@ pub(super) enum Effect {
         session: u64,
         tag: u64,
         completion: Option<Completion>,
-        read: Option<Sampled>,
+        read: Option<ReadEpochs>,
     },
     LoggedIn {
         node: usize,
@@ -83,13 +83,13 @@ pub(super) enum Effect {
 /// The epochs of a completed read: the sender's claim epoch, and the highest epoch that had been granted when
 /// the medium was read.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sampled {
+pub(super) struct ReadEpochs {
     pub(super) epoch: u32,
     pub(super) returned: u32,
 }
 
 #[derive(Debug)]
-enum Then {
+enum Continuation {
     Fence(TaskId),
     Login { node: usize, session: u64 },
     Answer { session: u64, tag: u64 },
@@ -104,11 +104,11 @@ enum Cleared {
     Yes,
 }
 
-struct Asked {
+struct PendingCommand {
     session: u64,
     tag: u64,
     epoch: u32,
-    sampled: Option<Sampled>,
+    sampled: Option<ReadEpochs>,
 }
 
 /// The COMPARE AND WRITE function: takes the block number and the current, expected and new data. Returns the
@@ -135,10 +135,10 @@ pub(super) struct Target {
     blocks: BTreeMap<u64, Bytes>,
     running: BTreeMap<TaskId, MediaOp>,
     /// Operations that are still running although they were reported to the device server as complete.
-    ghosts: BTreeMap<TaskId, MediaOp>,
+    completed_early: BTreeMap<TaskId, MediaOp>,
     recording: BTreeMap<TaskId, Option<Record>>,
-    waits: Vec<(BTreeSet<TaskId>, Then)>,
-    asked: BTreeMap<TaskId, Asked>,
+    waits: Vec<(BTreeSet<TaskId>, Continuation)>,
+    pending: BTreeMap<TaskId, PendingCommand>,
     sessions: BTreeMap<usize, u64>,
     /// Per endpoint, the operations of earlier sessions that a login waits for.
     leftovers: BTreeMap<usize, BTreeSet<TaskId>>,
@@ -210,10 +210,10 @@ impl Target {
             up: true,
             blocks: BTreeMap::new(),
             running: BTreeMap::new(),
-            ghosts: BTreeMap::new(),
+            completed_early: BTreeMap::new(),
             recording: BTreeMap::new(),
             waits: Vec::new(),
-            asked: BTreeMap::new(),
+            pending: BTreeMap::new(),
             sessions: BTreeMap::new(),
             leftovers: BTreeMap::new(),
             last_session: 0,
@@ -242,7 +242,7 @@ impl Target {
     }
 
     /// Whether the LUN is unreserved after an administrator's CLEAR.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_cleared(&self) -> bool {
         self.cleared == Cleared::Yes
     }
 
@@ -257,12 +257,12 @@ impl Target {
                 self.execute(op);
             }
         }
-        self.ghosts.clear();
+        self.completed_early.clear();
         self.up = false;
         self.boot += 1;
         self.recording.clear();
         self.waits.clear();
-        self.asked.clear();
+        self.pending.clear();
         self.sessions.clear();
         self.leftovers.clear();
     }
@@ -307,10 +307,10 @@ impl Target {
 
     fn change(&mut self, change: MediumChange) {
         for refused in self.unit.begin_change(change).unwrap().refused {
-            self.take(refused.task, Step::Done(self.unit.interrupted()));
+            self.apply_step(refused.task, Step::Done(self.unit.interrupted()));
         }
         self.unit.end_change(change, Some(config(self.grown).medium)).unwrap();
-        self.settle();
+        self.resume_tasks();
     }
 
     /// Logs in an [endpoint](PER_PORT), after ending its previous session and that session's commands.
@@ -339,29 +339,29 @@ impl Target {
         if self.sabotage.login_leaves_tasks || session.is_multiple_of(2) {
             wait.clear();
         }
-        self.wait(wait, Then::Login { node, session });
+        self.wait(wait, Continuation::Login { node, session });
     }
 
     /// Drops the responses of aborted tasks, and returns the tasks that are still draining.
     fn forget(&mut self, aborted: &Aborted) -> BTreeSet<TaskId> {
         aborted.all().for_each(|task| {
-            self.asked.remove(&task.task);
+            self.pending.remove(&task.task);
         });
         aborted.draining.iter().map(|task| task.task).collect()
     }
 
-    fn wait(&mut self, mut tasks: BTreeSet<TaskId>, then: Then) {
+    fn wait(&mut self, mut tasks: BTreeSet<TaskId>, then: Continuation) {
         tasks.retain(|task| self.running.contains_key(task) || self.recording.contains_key(task));
-        if tasks.is_empty() { self.then(then) } else { self.waits.push((tasks, then)) }
+        if tasks.is_empty() { self.proceed(then) } else { self.waits.push((tasks, then)) }
     }
 
-    fn then(&mut self, then: Then) {
+    fn proceed(&mut self, then: Continuation) {
         match then {
-            Then::Fence(task) => {
+            Continuation::Fence(task) => {
                 let resumed = self.unit.fence_drained(task, Ok(()));
                 self.resumed(resumed);
             }
-            Then::Login { node, session } => {
+            Continuation::Login { node, session } => {
                 // End any existing session, because a later login may have completed first.
                 if let Some(old) = self.sessions.insert(node, session) {
                     let _ = self.unit.detach(NexusId(old));
@@ -370,35 +370,37 @@ impl Target {
                 self.unit.attach(NexusId(session), nexus(node));
                 self.effects.push(Effect::LoggedIn { node, session });
             }
-            Then::Answer { session, tag } => {
+            Continuation::Answer { session, tag } => {
                 self.effects.push(Effect::Answer { session, tag, completion: None, read: None });
             }
         }
     }
 
     /// Handles a request from a session.
-    pub(super) fn ask(&mut self, session: u64, tag: u64, ask: Ask) {
+    pub(super) fn ask(&mut self, session: u64, tag: u64, ask: SessionRequest) {
         match ask {
-            Ask::Command { request, epoch } => self.command(session, tag, &request, epoch),
+            SessionRequest::Command { request, epoch } => self.command(session, tag, &request, epoch),
             _ if !self.sessions.values().any(|&live| live == session) => {}
-            Ask::Reset if self.sabotage.no_reset => self.then(Then::Answer { session, tag }),
-            Ask::Reset => {
+            SessionRequest::Reset if self.sabotage.no_reset => {
+                self.proceed(Continuation::Answer { session, tag })
+            }
+            SessionRequest::Reset => {
                 let aborted = self.unit.reset(Reset::LogicalUnit, NexusId(session));
                 self.aborted(&aborted, session, tag);
             }
-            Ask::Abort => {
+            SessionRequest::Abort => {
                 let aborted = self.unit.abort_task_set(NexusId(session));
                 self.aborted(&aborted, session, tag);
             }
         }
-        self.settle();
+        self.resume_tasks();
     }
 
     fn aborted(&mut self, aborted: &Aborted, session: u64, tag: u64) {
         let wait = self.forget(aborted);
         let resumed = self.unit.after_abort();
         self.resumed(resumed);
-        self.wait(wait, Then::Answer { session, tag });
+        self.wait(wait, Continuation::Answer { session, tag });
     }
 
     fn command(&mut self, session: u64, tag: u64, request: &Request, epoch: u32) {
@@ -409,7 +411,7 @@ impl Target {
             Transfer::In(len) => (Bytes::new(), *len),
             Transfer::Out(data) => (data.clone(), 0),
         };
-        self.asked.insert(task, Asked { session, tag, epoch, sampled: None });
+        self.pending.insert(task, PendingCommand { session, tag, epoch, sampled: None });
         if request.cdb[..2] == [0x5f, 0x03] {
             self.cleared = Cleared::Soon;
         }
@@ -428,22 +430,22 @@ impl Target {
             Step::DataOut(_) => self.unit.data_out(task, vec![data]),
             other => other,
         };
-        self.take(task, step);
+        self.apply_step(task, step);
     }
 
-    fn take(&mut self, task: TaskId, step: Step) {
+    fn apply_step(&mut self, task: TaskId, step: Step) {
         match step {
             Step::Media(op) => {
                 self.running.insert(task, op);
-                self.effects.push(Effect::Begun { task });
+                self.effects.push(Effect::MediaStarted { task });
             }
             Step::Fence(fence) => {
                 let mut wait = self.forget(&fence.aborted);
                 wait.extend(fence.drain);
                 if self.sabotage.no_drain {
-                    std::mem::take(&mut wait).into_iter().for_each(|task| self.haunt(task));
+                    std::mem::take(&mut wait).into_iter().for_each(|task| self.complete_early(task));
                 }
-                self.wait(wait, Then::Fence(task));
+                self.wait(wait, Continuation::Fence(task));
                 self.effects.push(Effect::Fencing { task });
             }
             Step::Record(change) => {
@@ -452,14 +454,14 @@ impl Target {
                 self.effects.push(Effect::Recording { task });
             }
             Step::Done(completion) => {
-                if let Some(asked) = self.asked.remove(&task) {
-                    let Asked { session, tag, sampled, .. } = asked;
+                if let Some(pending) = self.pending.remove(&task) {
+                    let PendingCommand { session, tag, sampled, .. } = pending;
                     let read = sampled.filter(|_| completion.status == Status::Good);
                     self.effects.push(Effect::Answer { session, tag, completion: Some(completion), read });
                 }
             }
             Step::Aborted => {
-                self.asked.remove(&task);
+                self.pending.remove(&task);
             }
             Step::Waiting => {}
             Step::DataOut(_) | Step::Erase(_) | Step::Copy(_) => panic!("not asked for: {step:?}"),
@@ -468,27 +470,27 @@ impl Target {
 
     /// Reports a medium operation as complete although it keeps running. Used by the `no_drain` negative
     /// control.
-    fn haunt(&mut self, task: TaskId) {
+    fn complete_early(&mut self, task: TaskId) {
         if let Some(op) = self.running.remove(&task) {
             let reply = if let MediaOp::Read { offset, .. } = &op {
                 MediaReply::Data(self.block(offset / u64::from(BLOCK_LEN)))
             } else {
                 MediaReply::Done
             };
-            self.ghosts.insert(task, op);
+            self.completed_early.insert(task, op);
             let step = self.unit.media_done(task, Ok(reply));
-            self.take(task, step);
+            self.apply_step(task, step);
             self.ended(task);
         }
     }
 
     fn resumed(&mut self, resumed: Vec<Resumed>) {
         for Resumed { task, step, .. } in resumed {
-            self.take(task, step);
+            self.apply_step(task, step);
         }
     }
 
-    fn settle(&mut self) {
+    fn resume_tasks(&mut self) {
         loop {
             let resumed = self.unit.resume();
             if resumed.is_empty() {
@@ -503,17 +505,17 @@ impl Target {
         if boot != self.boot {
             return;
         }
-        if let Some(ghost) = self.ghosts.remove(&task) {
-            self.execute(ghost);
+        if let Some(op) = self.completed_early.remove(&task) {
+            self.execute(op);
         }
         let Some(op) = self.running.remove(&task) else { return };
-        let returned = if self.is_open() { 0 } else { self.returned };
-        if let (MediaOp::Read { .. }, Some(asked)) = (&op, self.asked.get_mut(&task)) {
-            asked.sampled = Some(Sampled { epoch: asked.epoch, returned });
+        let returned = if self.is_cleared() { 0 } else { self.returned };
+        if let (MediaOp::Read { .. }, Some(pending)) = (&op, self.pending.get_mut(&task)) {
+            pending.sampled = Some(ReadEpochs { epoch: pending.epoch, returned });
         }
         let reply = self.execute(op);
         let step = self.unit.media_done(task, Ok(reply));
-        self.take(task, step);
+        self.apply_step(task, step);
         self.ended(task);
     }
 
@@ -532,12 +534,12 @@ impl Target {
 
     /// Fails a fence whose drain timeout has expired.
     pub(super) fn drain_limit(&mut self, boot: u32, task: TaskId) {
-        let waits = |then: &Then| matches!(then, Then::Fence(fencing) if *fencing == task);
+        let waits = |then: &Continuation| matches!(then, Continuation::Fence(fencing) if *fencing == task);
         if boot == self.boot && self.waits.iter().any(|(_, then)| waits(then)) {
             self.waits.retain(|(_, then)| !waits(then));
             let resumed = self.unit.fence_drained(task, Err(FenceFailure::DrainTimeout));
             self.resumed(resumed);
-            self.settle();
+            self.resume_tasks();
         }
     }
 
@@ -547,9 +549,9 @@ impl Target {
         });
         let (done, waiting) = std::mem::take(&mut self.waits).into_iter().partition(|(w, _)| w.is_empty());
         self.waits = waiting;
-        let done: Vec<(BTreeSet<TaskId>, Then)> = done;
-        done.into_iter().for_each(|(_, then)| self.then(then));
-        self.settle();
+        let done: Vec<(BTreeSet<TaskId>, Continuation)> = done;
+        done.into_iter().for_each(|(_, then)| self.proceed(then));
+        self.resume_tasks();
     }
 
     fn execute(&mut self, op: MediaOp) -> MediaReply {

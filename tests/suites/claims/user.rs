@@ -13,13 +13,15 @@ use lunkeep_initiator::iscsi::commands::{
 };
 use lunkeep_tests::simulation::MS;
 
-use super::super::node::{Sending, Tag, What, Write, Written, as_if_good, completion, config, written};
-use super::super::san::Wire;
-use super::super::target::{Ask, BLOCK_LEN, DATA_BLOCKS};
-use super::{COMMAND_LIMIT, Event, World};
+use super::super::node::{
+    IoOutcome, Purpose, Tag, Write, WriteState, completion, config, fake_success, io_outcome,
+};
+use super::super::san::SanEvent;
+use super::super::target::{BLOCK_LEN, DATA_BLOCKS, SessionRequest};
+use super::{COMMAND_TIMEOUT, Event, World};
 
 /// A node that is unresponsive for this long may be suspected dead.
-const SILENT: u64 = 300 * MS;
+const SUSPECT_AFTER: u64 = 300 * MS;
 
 impl World {
     pub(super) fn connected(&mut self, node: usize) {
@@ -30,14 +32,14 @@ impl World {
             let list = BasicList { key: own, activate_persist: true, ..BasicList::default() };
             let unregister = PersistentReserveOut::Register(list).request().unwrap();
             for request in vec![TestUnitReady.request().unwrap(); 3].into_iter().chain([unregister]) {
-                self.ask(node, What::Nothing, Ask::Command { request, epoch: 0 });
+                self.ask(node, Purpose::Nothing, SessionRequest::Command { request, epoch: 0 });
             }
         }
         self.enter_path(node);
         // Mark in-flight writes for resending: the login has aborted them, or the path failover will.
         for write in self.nodes[node].writes.values_mut() {
-            if matches!(write.sending, Sending::Sent { .. } | Sending::Aborting) {
-                write.sending = Sending::Again;
+            if matches!(write.sending, WriteState::Sent { .. } | WriteState::Aborting) {
+                write.sending = WriteState::NeedsResend;
             }
         }
         self.nodes[node].machine.connected();
@@ -54,7 +56,7 @@ impl World {
         }
     }
 
-    pub(super) fn ask(&mut self, node: usize, what: What, ask: Ask) {
+    pub(super) fn ask(&mut self, node: usize, what: Purpose, ask: SessionRequest) {
         self.san.ask(&mut self.sim, node, what, ask);
     }
 
@@ -62,7 +64,7 @@ impl World {
     pub(super) fn abort(&mut self, node: usize) {
         if self.san.ports[node].session.is_some() && !self.nodes[node].aborting {
             self.nodes[node].aborting = true;
-            self.ask(node, What::Aborted, Ask::Abort);
+            self.ask(node, Purpose::Aborted, SessionRequest::Abort);
         }
     }
 
@@ -90,7 +92,7 @@ impl World {
                 assert!(begun.is_ok());
                 self.nodes[node].seen = None;
             }
-            Phase::Owned if self.plan.shared && self.sim.random.one_in(3) => self.shut_out(node),
+            Phase::Owned if self.plan.shared && self.sim.random.one_in(3) => self.fence_suspect(node),
             Phase::Owned if self.sim.random.one_in(8) => {
                 assert!(self.nodes[node].machine.park(None).is_ok());
             }
@@ -108,11 +110,11 @@ impl World {
 
     /// Whether the node may have a write in flight.
     fn has_writes(&self, node: usize) -> bool {
-        self.san.ports[node].asked.values().any(|what| matches!(what, What::Write { .. }))
+        self.san.ports[node].outstanding.values().any(|what| matches!(what, Purpose::Write { .. }))
     }
 
     /// Picks another node of a shared LUN, and fences it if it is suspected dead.
-    fn shut_out(&mut self, node: usize) {
+    fn fence_suspect(&mut self, node: usize) {
         let other = self.sim.random.index(self.nodes.len());
         // Fence the other node only if its claim was granted. Before that, its reservation key may not be
         // registered.
@@ -132,7 +134,7 @@ impl World {
         let Some(known) = ClaimKey::of(key) else { return true };
         let of = usize::from(known.node.number());
         let Some(port) = self.san.ports.get(of) else { return true };
-        let silent = self.sim.is_silent(of, SILENT) || port.cut_until > self.sim.now + SILENT;
+        let silent = self.sim.is_silent(of, SUSPECT_AFTER) || port.cut_until > self.sim.now + SUSPECT_AFTER;
         silent
             || self.is_locked_out(of)
             || (self.plan.faults && self.settled.is_none() && self.sim.random.one_in(15))
@@ -155,7 +157,7 @@ impl World {
         let record = RecordPlace { lba, block_len: BLOCK_LEN, force_unit_access: true };
         let sabotage = self.plan.sabotage;
         if sabotage.no_record && matches!(command, Command::ReadRecord | Command::WriteRecord { .. }) {
-            self.nodes[node].machine.answer(id, as_if_good(&command));
+            self.nodes[node].machine.answer(id, fake_success(&command));
             return;
         }
         if self.skips_eviction(node, &command) {
@@ -176,20 +178,21 @@ impl World {
             let release = PersistentReserveOut::Release(list, config(node, None).mode.kind());
             request = Some(release.request().unwrap());
         }
-        let ask = request.map_or(Ask::Reset, |request| Ask::Command { request, epoch: u32::MAX });
-        self.ask_in_time(node, What::Claim(id, command), ask);
+        let ask = request
+            .map_or(SessionRequest::Reset, |request| SessionRequest::Command { request, epoch: u32::MAX });
+        self.send_with_timeout(node, Purpose::Claim(id, command), ask);
     }
 
-    pub(super) fn ask_in_time(&mut self, node: usize, what: What, ask: Ask) {
+    pub(super) fn send_with_timeout(&mut self, node: usize, what: Purpose, ask: SessionRequest) {
         if let Some(tag) = self.san.ask(&mut self.sim, node, what, ask) {
-            self.sim.own(node, COMMAND_LIMIT, Wire::Limit { node, tag });
+            self.sim.own(node, COMMAND_TIMEOUT, SanEvent::Timeout { node, tag });
         }
     }
 
     fn claim_event(&mut self, node: usize, event: ClaimEvent) {
         match event {
             ClaimEvent::Owned { epoch } => {
-                self.judge_grant(node, epoch);
+                self.check_grant(node, epoch);
                 self.nodes[node].parking = false;
                 if !self.epochs.insert(epoch) {
                     self.sim.wrong(format!("P3: epoch {epoch} was returned twice, now to node {node}"));
@@ -199,7 +202,7 @@ impl World {
                 }
                 self.sim.found.count("claims");
                 let this = &mut self.nodes[node];
-                (this.epoch, this.number_of_write, this.aborting) = (epoch, 0, false);
+                (this.epoch, this.write_sequence, this.aborting) = (epoch, 0, false);
             }
             ClaimEvent::Failed(Failure::Busy { holder }) => self.nodes[node].seen = holder,
             ClaimEvent::Failed(Failure::LostRace { now }) => self.nodes[node].seen = now,
@@ -215,15 +218,15 @@ impl World {
             }
             ClaimEvent::Resumed => {
                 self.sim.found.count("resumed");
-                self.judge_resumption(node);
+                self.check_resumption(node);
                 self.nodes[node].parking = false;
-                let same = |write: &Write| matches!(write.sending, Sending::Sent { .. });
+                let same = |write: &Write| matches!(write.sending, WriteState::Sent { .. });
                 if self.nodes[node].writes.values().any(same) {
                     for write in self.nodes[node].writes.values_mut().filter(|write| same(write)) {
-                        write.sending = Sending::Aborting;
+                        write.sending = WriteState::Aborting;
                     }
                     if self.plan.sabotage.no_abort_before_resend {
-                        self.over(node);
+                        self.on_abort_done(node);
                     } else {
                         self.nodes[node].aborting = false;
                         self.abort(node);
@@ -257,14 +260,14 @@ impl World {
     }
 
     /// Called when the node has nothing in flight. Marks the aborted writes for resending.
-    pub(super) fn over(&mut self, node: usize) {
+    pub(super) fn on_abort_done(&mut self, node: usize) {
         self.nodes[node].aborting = false;
         if self.nodes[node].draining {
             self.nodes[node].writes.clear();
         }
         for write in self.nodes[node].writes.values_mut() {
-            if matches!(write.sending, Sending::Aborting) {
-                write.sending = Sending::Again;
+            if matches!(write.sending, WriteState::Aborting) {
+                write.sending = WriteState::NeedsResend;
             }
         }
     }
@@ -275,11 +278,12 @@ impl World {
         if this.draining && this.machine.phase() == Phase::Draining {
             // Drop the writes that are not in flight, which is safe because they were never acknowledged.
             // Keep writes that are being aborted, since they may still reach the medium.
-            this.writes.retain(|_, write| matches!(write.sending, Sending::Sent { .. } | Sending::Aborting));
+            this.writes
+                .retain(|_, write| matches!(write.sending, WriteState::Sent { .. } | WriteState::Aborting));
             let under_way = |write: &Write| match write.sending {
-                Sending::Sent { session: of } => Some(of) == session,
-                Sending::Aborting => true,
-                Sending::Permitted(_) | Sending::Again => false,
+                WriteState::Sent { session: of } => Some(of) == session,
+                WriteState::Aborting => true,
+                WriteState::Permitted(_) | WriteState::NeedsResend => false,
             };
             if !this.writes.values().any(under_way) {
                 this.draining = false;
@@ -298,9 +302,10 @@ impl World {
         if this.aborting || self.san.ports[node].session.is_none() || (permit.is_none() && !zombie) {
             return;
         }
-        let again = this.writes.iter_mut().find(|(_, write)| matches!(write.sending, Sending::Again));
+        let again =
+            this.writes.iter_mut().find(|(_, write)| matches!(write.sending, WriteState::NeedsResend));
         let (block, tag) = if let Some((&block, write)) = again {
-            write.sending = Sending::Permitted(permit);
+            write.sending = WriteState::Permitted(permit);
             (block, write.tag)
         } else {
             // Under a shared claim, give each node its own block, because this simulation uses no locks.
@@ -311,14 +316,14 @@ impl World {
                     let read = Read { lba: block, blocks: 1, block_len: BLOCK_LEN, force_unit_access: false };
                     let epoch = this.epoch;
                     let request = read.request().unwrap();
-                    self.ask(node, What::Read, Ask::Command { request, epoch });
+                    self.ask(node, Purpose::Read, SessionRequest::Command { request, epoch });
                 }
                 return;
             }
-            this.number_of_write += 1;
+            this.write_sequence += 1;
             let number = u32::try_from(node).unwrap();
-            let tag = Tag { epoch: this.epoch, number: this.number_of_write, node: number };
-            this.writes.insert(block, Write { tag, sending: Sending::Permitted(permit) });
+            let tag = Tag { epoch: this.epoch, number: this.write_sequence, node: number };
+            this.writes.insert(block, Write { tag, sending: WriteState::Permitted(permit) });
             (block, tag)
         };
         // Send the write in a separate event, so that the node can be paused between getting its `Permit` to
@@ -330,60 +335,62 @@ impl World {
         let this = &mut self.nodes[node];
         let Some(session) = self.san.ports[node].session else { return };
         let Some(write) = this.writes.get_mut(&block).filter(|write| write.tag == tag) else { return };
-        let Sending::Permitted(permit) = &write.sending else { return };
+        let WriteState::Permitted(permit) = &write.sending else { return };
         // Sometimes send the write even though its `Permit` was revoked, to simulate a node that was paused
         // just after checking the permit.
         let live = permit.as_ref().is_some_and(Permit::is_live) || self.plan.sabotage.ignores_permits;
         if !live && !self.sim.random.one_in(2) {
-            write.sending = Sending::Again;
+            write.sending = WriteState::NeedsResend;
             return;
         }
-        write.sending = Sending::Sent { session };
+        write.sending = WriteState::Sent { session };
         let write =
             WriteBlocks { lba: block, data: tag.encode(), block_len: BLOCK_LEN, force_unit_access: false };
-        let ask = Ask::Command { request: write.request().unwrap(), epoch: tag.epoch };
-        self.ask(node, What::Write { block, tag }, ask);
+        let ask = SessionRequest::Command { request: write.request().unwrap(), epoch: tag.epoch };
+        self.ask(node, Purpose::Write { block, tag }, ask);
     }
 
-    pub(super) fn answered(
+    pub(super) fn on_response(
         &mut self,
         node: usize,
-        what: What,
+        what: Purpose,
         answer: Option<lunkeep_target::device::Completion>,
     ) {
         match (what, answer.map(completion)) {
-            (What::Claim(id, command), answer) => {
+            (Purpose::Claim(id, command), answer) => {
                 let answer = match answer {
                     Some(completion) => claim_wire::answer(&command, completion),
                     None => Answer::Good,
                 };
-                let answer = self.as_seen(node, answer);
+                let answer = self.filter_registrations(node, answer);
                 if self.finds_other_content(node, &answer) {
                     self.nodes[node].machine.content_replaced();
                 } else {
                     self.nodes[node].machine.answer(id, answer);
                 }
             }
-            (What::Record { id, command, lba }, Some(completion)) => {
-                self.record_answered(node, id, (command, lba), completion);
+            (Purpose::Record { id, command, lba }, Some(completion)) => {
+                self.on_record_response(node, id, (command, lba), completion);
             }
-            (What::Write { block, tag }, Some(completion)) => self.write_ended(node, block, tag, &completion),
-            (What::Read, Some(completion)) => {
+            (Purpose::Write { block, tag }, Some(completion)) => {
+                self.write_ended(node, block, tag, &completion)
+            }
+            (Purpose::Read, Some(completion)) => {
                 self.nodes[node].reading = false;
-                match written(&completion) {
-                    Written::Conflict => self.nodes[node].machine.conflict(),
-                    Written::Attention(asc) => self.nodes[node].machine.attention(asc),
-                    Written::Done | Written::Failed => {}
+                match io_outcome(&completion) {
+                    IoOutcome::Conflict => self.nodes[node].machine.conflict(),
+                    IoOutcome::Attention(asc) => self.nodes[node].machine.attention(asc),
+                    IoOutcome::Done | IoOutcome::Failed => {}
                 }
             }
-            (What::Aborted, _) => {
+            (Purpose::Aborted, _) => {
                 self.nodes[node].reading = false;
                 // Stop waiting for the outstanding writes: their responses would have arrived before the
                 // response to ABORT TASK SET.
-                self.san.ports[node].asked.retain(|_, what| !matches!(what, What::Write { .. }));
-                self.over(node);
+                self.san.ports[node].outstanding.retain(|_, what| !matches!(what, Purpose::Write { .. }));
+                self.on_abort_done(node);
             }
-            (What::Nothing | What::Record { .. } | What::Write { .. } | What::Read, _) => {}
+            (Purpose::Nothing | Purpose::Record { .. } | Purpose::Write { .. } | Purpose::Read, _) => {}
         }
         self.pump(node);
         self.maybe_drained(node);
@@ -392,8 +399,8 @@ impl World {
     fn write_ended(&mut self, node: usize, block: u64, tag: Tag, completion: &Completion) {
         let this = &mut self.nodes[node];
         let Some(write) = this.writes.get_mut(&block).filter(|write| write.tag == tag) else { return };
-        match written(completion) {
-            Written::Done => {
+        match io_outcome(completion) {
+            IoOutcome::Done => {
                 this.writes.remove(&block);
                 if self.discarded.get(&block).is_none_or(|&discarded| tag > discarded) {
                     let acknowledged = self.acknowledged.entry(block).or_default();
@@ -403,20 +410,20 @@ impl World {
                 if let Some((since, most)) = &self.settled
                     && most.contains(&node)
                 {
-                    self.sim.found.took("the unit is written again", self.sim.now - since);
+                    self.sim.found.took("writes resume", self.sim.now - since);
                     self.recovered = true;
                 }
             }
-            Written::Conflict => {
+            IoOutcome::Conflict => {
                 self.sim.found.count("refused");
-                write.sending = Sending::Again;
+                write.sending = WriteState::NeedsResend;
                 this.machine.conflict();
             }
-            Written::Attention(asc) => {
-                write.sending = Sending::Again;
+            IoOutcome::Attention(asc) => {
+                write.sending = WriteState::NeedsResend;
                 this.machine.attention(asc);
             }
-            Written::Failed => write.sending = Sending::Again,
+            IoOutcome::Failed => write.sending = WriteState::NeedsResend,
         }
         assert!(completion.status != Status::TaskAborted);
     }

@@ -13,24 +13,24 @@ mod user;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use lunkeep_initiator::cluster::membership::{Config as Membership, Event as Told, Timing};
+use lunkeep_initiator::cluster::membership::{Config as Membership, Event as MemberEvent, Timing};
 use lunkeep_tests::simulation::members::{Members, Word};
 use lunkeep_tests::simulation::runs::Findings;
 use lunkeep_tests::simulation::{MS, Simulation};
 
-use super::node::{Node, Tag, What, config};
+use super::node::{Node, Purpose, Tag, config};
 use super::sabotage::Sabotage;
-use super::san::{News, Pace, San, Seen, Wire};
-use super::target::{Sampled, Target};
+use super::san::{NodeEvent, Observation, Pace, San, SanEvent};
+use super::target::{ReadEpochs, Target};
 pub(super) use changes::{Layouts, Safeguard};
 pub(super) use roaming::Paths;
 
 /// Timeout for claim commands, after which the node logs in again.
-const COMMAND_LIMIT: u64 = 2_500 * MS;
+const COMMAND_TIMEOUT: u64 = 2_500 * MS;
 const PACE: Pace = Pace { slowest: 4_000 * MS, late: (50, 100 * MS), drain: 2_000 * MS };
 /// Time allowed, after the last fault, for a node of the connected majority to claim the LUN and write. It
 /// covers failure detection, a fence that times out, and retries.
-const BOUND: u64 = 12_000 * MS;
+const RECOVERY_TIMEOUT: u64 = 12_000 * MS;
 
 /// Parameters of a run.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +55,7 @@ pub(super) struct Variant {
 
 #[derive(Debug)]
 pub(super) enum Event {
-    Wire(Wire),
+    San(SanEvent),
     /// A membership event.
     Word(Word),
     Start {
@@ -82,14 +82,14 @@ pub(super) enum Event {
     },
     Fault,
     /// Fault injection ends.
-    Settle,
+    EndFaults,
     /// Liveness deadline: some node must have written since the faults ended.
-    Late,
+    Deadline,
 }
 
-impl From<Wire> for Event {
-    fn from(wire: Wire) -> Self {
-        Self::Wire(wire)
+impl From<SanEvent> for Event {
+    fn from(event: SanEvent) -> Self {
+        Self::San(event)
     }
 }
 
@@ -103,7 +103,7 @@ pub(super) struct World {
     plan: Plan,
     variant: Variant,
     sim: Simulation<Event>,
-    san: San<What>,
+    san: San<Purpose>,
     nodes: Vec<Node>,
     members: Members,
     views: BTreeSet<u64>,
@@ -132,7 +132,7 @@ pub(super) fn run(plan: Plan, seed: u64) -> Findings {
 
 pub(super) fn run_variant(plan: Plan, variant: Variant, seed: u64) -> Findings {
     let mut sim = Simulation::new(seed, plan.nodes);
-    sim.at(2_000 * MS..8_000 * MS, Event::Settle);
+    sim.at(2_000 * MS..8_000 * MS, Event::EndFaults);
     if plan.faults {
         sim.at(200 * MS, Event::Fault);
     }
@@ -157,7 +157,7 @@ pub(super) fn run_variant(plan: Plan, variant: Variant, seed: u64) -> Findings {
     };
     world.start_layouts();
     (0..plan.nodes).for_each(|node| world.start(node));
-    world.go();
+    world.run_events();
     world.sim.found
 }
 
@@ -183,13 +183,13 @@ impl World {
                 timing: Timing::DEFAULT,
             };
             self.members.start(&self.sim, membership, |_| ());
-            self.converse(node);
+            self.pump_membership(node);
         }
     }
 
-    fn converse(&mut self, node: usize) {
+    fn pump_membership(&mut self, node: usize) {
         for told in self.members.converse(&mut self.sim, node) {
-            if let Told::View(view) = told
+            if let MemberEvent::View(view) = told
                 && self.views.insert(view.epoch)
             {
                 self.sim.found.count("views");
@@ -197,17 +197,17 @@ impl World {
         }
     }
 
-    fn go(&mut self) {
+    fn run_events(&mut self) {
         while self.sim.found.wrong.is_none() && !self.recovered {
             let Some(event) = self.sim.next() else { return };
             self.handle(event);
-            for seen in self.san.settle(&mut self.sim) {
+            for seen in self.san.apply_effects(&mut self.sim) {
                 match seen {
-                    Seen::Wrote { block, data } => self.wrote(block, &data),
-                    Seen::Read(Sampled { epoch, returned }) if epoch < returned => self.sim.wrong(format!(
-                        "P4: a read of epoch {epoch} was answered after {returned} was returned"
-                    )),
-                    Seen::Read(_) => {}
+                    Observation::Wrote { block, data } => self.check_write(block, &data),
+                    Observation::Read(ReadEpochs { epoch, returned }) if epoch < returned => self.sim.wrong(
+                        format!("P4: a read of epoch {epoch} was answered after {returned} was returned"),
+                    ),
+                    Observation::Read(_) => {}
                 }
             }
         }
@@ -222,17 +222,19 @@ impl World {
 
     fn handle(&mut self, event: Event) {
         match event {
-            Event::Wire(wire) => match self.san.happen(&mut self.sim, wire) {
-                Some(News::Connected { node }) => self.connected(node),
+            Event::San(event) => match self.san.handle(&mut self.sim, event) {
+                Some(NodeEvent::Connected { node }) => self.connected(node),
                 // Disconnect on a timeout too: another node's reset may have aborted the command. The node
                 // learns the outcome after the next login.
-                Some(News::Ended { node } | News::Late { node, .. }) => self.disconnect(node),
-                Some(News::Answer { node, what, completion }) => self.answered(node, what, completion),
+                Some(NodeEvent::Ended { node } | NodeEvent::TimedOut { node, .. }) => self.disconnect(node),
+                Some(NodeEvent::Answer { node, what, completion }) => {
+                    self.on_response(node, what, completion)
+                }
                 None => {}
             },
             Event::Word(word) => {
                 let heard = self.members.happen(&self.sim, word);
-                heard.into_iter().for_each(|node| self.converse(node));
+                heard.into_iter().for_each(|node| self.pump_membership(node));
             }
             Event::Start { node } => {
                 // Once fault injection has ended, restart only the nodes that were chosen to stay healthy.
@@ -268,14 +270,14 @@ impl World {
             }
             Event::Abandon { .. } => {}
             Event::Fault => self.fault(),
-            Event::Settle => self.settle(),
-            Event::Late => {
+            Event::EndFaults => self.end_faults(),
+            Event::Deadline => {
                 let phases: Vec<_> =
                     self.nodes.iter().map(|node| (node.machine.phase(), node.seen)).collect();
                 self.sim.wrong(format!(
                     "L: nobody of {:?} writes {} ms after the last fault: {phases:?}, {}",
                     self.settled,
-                    BOUND / MS,
+                    RECOVERY_TIMEOUT / MS,
                     self.san.target.holder()
                 ));
             }
@@ -283,12 +285,12 @@ impl World {
     }
 
     /// The oracle: checks a write that reaches the medium.
-    fn wrote(&mut self, block: u64, data: &Bytes) {
+    fn check_write(&mut self, block: u64, data: &Bytes) {
         if let Some(record) = changes::record(data) {
-            return self.judge_record(block, record);
+            return self.check_record(block, record);
         }
         let tag = Tag::decode(data);
-        if self.san.target.is_open() {
+        if self.san.target.is_cleared() {
             // Lower the block's expected tag, because after a CLEAR an older write may overwrite acknowledged
             // data.
             self.acknowledged.entry(block).and_modify(|acknowledged| *acknowledged = tag.min(*acknowledged));

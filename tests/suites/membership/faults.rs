@@ -113,7 +113,7 @@ impl World {
 
     /// Ends the faults and starts all nodes. They are either all connected, or split so that one side has a
     /// majority.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn end_faults(&mut self) {
         let count = self.nodes.len();
         self.members.network.heal();
         self.unreachable.clear();
@@ -124,7 +124,7 @@ impl World {
         let last = self.sim.random.index(count);
         let side = if self.plan.nonvoters > 0 { (0..count).collect() } else { self.sim.most(count, last) };
         self.members.network.cut(u64::MAX, |from, to| side.contains(&from) != side.contains(&to));
-        self.begin_calm(side);
+        self.begin_fault_free_period(side);
     }
 
     /// Starts the next test phase after the nodes have converged. Returns false if no phase is left.
@@ -151,7 +151,7 @@ impl World {
         } else {
             return false;
         };
-        self.begin_calm(side);
+        self.begin_fault_free_period(side);
         true
     }
 }

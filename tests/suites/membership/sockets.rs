@@ -19,7 +19,7 @@ use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs, Target};
 
 const PROGRAMS: Programs = programs!();
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn id(number: u16) -> NodeId {
     NodeId::new(number).unwrap()
@@ -71,11 +71,11 @@ fn start(
 
 async fn wait(member: &Member, until: impl FnMut(&Snapshot) -> bool) {
     let mut snapshots = member.snapshots();
-    let seen = tokio::time::timeout(PATIENCE, snapshots.wait_for(until)).await;
+    let seen = tokio::time::timeout(TIMEOUT, snapshots.wait_for(until)).await;
     assert!(seen.is_ok(), "{:?}", member.snapshots().borrow());
 }
 
-fn has(snapshot: &Snapshot, nodes: &[u16]) -> bool {
+fn has_members(snapshot: &Snapshot, nodes: &[u16]) -> bool {
     snapshot
         .view()
         .is_some_and(|view| view.members.keys().map(|node| node.number()).eq(nodes.iter().copied()))
@@ -89,18 +89,18 @@ async fn nodes_join_exchange_states_and_leave() {
         (1..=3).map(|node| start(node, &addresses, folder.path(), Vec::new())).collect();
     members[0].set_state(Bytes::from_static(b"hello")).unwrap();
     for member in &members {
-        wait(member, |snapshot| has(snapshot, &[1, 2, 3])).await;
+        wait(member, |snapshot| has_members(snapshot, &[1, 2, 3])).await;
     }
     wait(&members[2], |snapshot| snapshot.states.get(&id(1)).is_some_and(|state| state.payload == "hello"))
         .await;
     drop(members.remove(0));
-    wait(&members[0], |snapshot| has(snapshot, &[2, 3])).await;
+    wait(&members[0], |snapshot| has_members(snapshot, &[2, 3])).await;
     let again = start(1, &addresses, folder.path(), Vec::new());
     assert_eq!(again.incarnation().0, 2);
-    wait(&again, |snapshot| has(snapshot, &[1, 2, 3])).await;
+    wait(&again, |snapshot| has_members(snapshot, &[1, 2, 3])).await;
     members[0].leave().await;
     assert!(members[0].view().is_none());
-    wait(&again, |snapshot| has(snapshot, &[1, 3])).await;
+    wait(&again, |snapshot| has_members(snapshot, &[1, 3])).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,16 +146,16 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     let memories = tempfile::tempdir().unwrap();
     let one = start(1, &addresses, memories.path(), vec![coordinator(1)]);
     let two = start(2, &addresses, memories.path(), vec![coordinator(2)]);
-    wait(&two, |snapshot| has(snapshot, &[1, 2])).await;
+    wait(&two, |snapshot| has_members(snapshot, &[1, 2])).await;
     // Stop node 1. Node 2 must win the tie-break even if the member list on the coordinator LUN is out of
     // date, and has only node 1 because that node started first.
     drop(one);
-    wait(&two, |snapshot| has(snapshot, &[2])).await;
+    wait(&two, |snapshot| has_members(snapshot, &[2])).await;
     assert_eq!(two.view().unwrap().grounds, Grounds::Coordinators { won: 1, of: 1 });
     let record = Record::decode(&std::fs::read(&disk).unwrap()[..512]).unwrap();
     assert_eq!(record.map(|record| record.nodes), Some([id(2)].into()));
     let one = start(1, &addresses, memories.path(), vec![coordinator(1)]);
-    wait(&one, |snapshot| has(snapshot, &[1, 2])).await;
+    wait(&one, |snapshot| has_members(snapshot, &[1, 2])).await;
     drop((one, two));
     target.stop();
 }
@@ -174,5 +174,5 @@ async fn node_that_lost_its_state_file_cannot_win_tie_break() {
     tokio::time::sleep(Timing::DEFAULT.limit() * 4).await;
     assert_eq!(one.view(), None);
     std::fs::File::options().write(true).open(&disk).unwrap().write_all(&[0; 512]).unwrap();
-    wait(&one, |snapshot| has(snapshot, &[1])).await;
+    wait(&one, |snapshot| has_members(snapshot, &[1])).await;
 }

@@ -73,7 +73,7 @@ enum Event {
     },
     Fault,
     /// Ends the faults.
-    Settle,
+    EndFaults,
     /// The deadline for convergence in the fault-free period that began at `since`.
     Deadline {
         since: u64,
@@ -138,8 +138,8 @@ pub(super) fn run(plan: Plan, seed: u64) -> Findings {
     };
     (0..count).for_each(|node| world.sim.at(0..500 * MS, Event::Start { node }));
     world.sim.at(3_000 * MS, Event::Fault);
-    world.sim.at(plan.until, Event::Settle);
-    world.go();
+    world.sim.at(plan.until, Event::EndFaults);
+    world.run_events();
     world.sim.found
 }
 
@@ -148,7 +148,7 @@ fn id(node: usize) -> NodeId {
 }
 
 impl World {
-    fn go(&mut self) {
+    fn run_events(&mut self) {
         while self.sim.found.wrong.is_none() && (!self.has_recovered() || self.next_phase()) {
             let Some(event) = self.sim.next() else { return };
             self.handle(event);
@@ -157,7 +157,7 @@ impl World {
 
     /// Starts a fault-free period in which the nodes in `side` are connected. The convergence deadline leaves
     /// time for links to come up, and for votes and tie-breaks that are still in progress to fail.
-    fn begin_calm(&mut self, side: BTreeSet<usize>) {
+    fn begin_fault_free_period(&mut self, side: BTreeSet<usize>) {
         self.side = Some(side);
         self.settled = self.sim.now;
         let limit = u64::try_from(self.plan.timing.limit().as_micros()).unwrap();
@@ -176,7 +176,7 @@ impl World {
                 self.dead.remove(&node);
                 self.start(node);
             }
-            Event::Asked { node, race, ask } => self.asked(node, race, ask),
+            Event::Asked { node, race, ask } => self.serve_coordinator(node, race, ask),
             Event::Replied { node, race, reply } => {
                 if let Some((serial, running)) = &mut self.nodes[node].race
                     && *serial == race
@@ -187,7 +187,7 @@ impl World {
                 }
             }
             Event::Fault => self.fault(),
-            Event::Settle => self.settle(),
+            Event::EndFaults => self.end_faults(),
             Event::Deadline { since } if since == self.settled => {
                 let heard = |machine: &Machine| machine.peers().values().filter(|peer| peer.linked).count();
                 let of = |node: usize| (self.nodes[node].held, self.members.machine(node).map(heard));
@@ -330,7 +330,7 @@ impl World {
         }
     }
 
-    fn asked(&mut self, node: usize, race: u64, ask: Ask) {
+    fn serve_coordinator(&mut self, node: usize, race: u64, ask: Ask) {
         let (Ask::Read { coordinator } | Ask::Swap { coordinator, .. }) = ask else { return };
         if self.unreachable.get(&(node, coordinator)).is_some_and(|&until| until > self.sim.now) {
             return;
@@ -369,7 +369,7 @@ impl World {
         };
         let recovered = together && side.iter().all(knows);
         if recovered {
-            self.sim.found.took("together", self.sim.now - self.settled);
+            self.sim.found.took("nodes converge", self.sim.now - self.settled);
         }
         recovered
     }

@@ -241,7 +241,7 @@ fn check_medium(disk: &CountingDisk, last: &[Bytes]) -> Result<(), String> {
 }
 
 #[track_caller]
-fn passes(plan: Plan) -> [u64; 4] {
+fn assert_passes(plan: Plan) -> [u64; 4] {
     let plan = rounds(plan);
     run_plan(plan, 0).unwrap_or_else(|error| panic!("{plan:?}: {error}"))
 }
@@ -249,7 +249,7 @@ fn passes(plan: Plan) -> [u64; 4] {
 #[test]
 fn multiple_connections_work_at_every_recovery_level() {
     for level in 0..=2 {
-        passes(Plan { level, connections: 4, ..PLAN });
+        assert_passes(Plan { level, connections: 4, ..PLAN });
     }
 }
 
@@ -257,7 +257,7 @@ fn multiple_connections_work_at_every_recovery_level() {
 fn erl1_recovers_damaged_and_lost_pdus() {
     for connections in [1, 3] {
         let faults = Faults { damage: 30, loss: 40, ..NO_FAULTS };
-        let [damaged, lost, ..] = passes(Plan { connections, faults, ..PLAN });
+        let [damaged, lost, ..] = assert_passes(Plan { connections, faults, ..PLAN });
         assert!(damaged > 0 && lost > 0, "the relay must both damage and drop PDUs");
     }
 }
@@ -266,7 +266,7 @@ fn erl1_recovers_damaged_and_lost_pdus() {
 fn erl2_recovers_from_bad_headers_and_disconnects() {
     for connections in [1, 2, 4] {
         let faults = Faults { header: 150, cut: 150, ..NO_FAULTS };
-        let [_, _, headers, cuts] = passes(Plan { level: 2, connections, faults, ..PLAN });
+        let [_, _, headers, cuts] = assert_passes(Plan { level: 2, connections, faults, ..PLAN });
         assert!(headers + cuts > 0, "the relay injected no faults");
     }
 }
@@ -274,7 +274,7 @@ fn erl2_recovers_from_bad_headers_and_disconnects() {
 #[test]
 fn erl2_recovers_from_combined_faults() {
     let faults = Faults { damage: 60, loss: 80, header: 300, cut: 300 };
-    passes(Plan { level: 2, connections: 2, faults, ..PLAN });
+    assert_passes(Plan { level: 2, connections: 2, faults, ..PLAN });
 }
 
 /// At level 0 a fault may fail a command or the session, with an error. Even then, no acknowledged write is
@@ -294,7 +294,9 @@ fn erl0_reports_errors_but_loses_no_data() {
         while round < plan.rounds * 2 {
             number += 1;
             let (tag, data) = content(0, number, seed);
-            let tried = once(&mut session, async || initiator.login(&address, &name).await, data).await;
+            let tried =
+                write_and_read_back(&mut session, async || initiator.login(&address, &name).await, data)
+                    .await;
             match tried {
                 Ok(()) => {
                     assert_eq!(bench.disk.times(&tag), 1, "a completed write must run exactly once");
@@ -317,7 +319,7 @@ fn erl0_reports_errors_but_loses_no_data() {
 }
 
 /// Writes `data` and reads it back. Logs in first if there is no session.
-async fn once(
+async fn write_and_read_back(
     session: &mut Option<Session>,
     login: impl AsyncFn() -> Result<Session, Error>,
     data: Bytes,

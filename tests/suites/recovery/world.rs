@@ -64,9 +64,9 @@ pub(super) enum Sabotage {
 }
 
 #[derive(Debug)]
-struct Nobody;
+struct EmptyDirectory;
 
-impl Directory for Nobody {
+impl Directory for EmptyDirectory {
     fn send_targets(&self, _: SendTargets<'_>) -> Vec<DiscoveredTarget> {
         Vec::new()
     }
@@ -180,7 +180,7 @@ impl World {
             cid: Cid(0),
             parameters: connection(),
             stat_sn: login.exp_stat_sn,
-            directory: Arc::new(Nobody),
+            directory: Arc::new(EmptyDirectory),
         };
         target.add_connection(first, now);
         let timing = Timing {
@@ -493,7 +493,8 @@ impl World {
         }
         let stat_sn = StatSn(u32::try_from(self.random.below(1 << 32)).unwrap());
         let connection_parameters = connection();
-        let new = NewConnection { cid, parameters: connection(), stat_sn, directory: Arc::new(Nobody) };
+        let new =
+            NewConnection { cid, parameters: connection(), stat_sn, directory: Arc::new(EmptyDirectory) };
         self.target.add_connection(new, self.now);
         let window = self.target.window();
         let login = EstablishedLogin {
@@ -517,7 +518,7 @@ impl World {
             self.serve(event)?;
         }
         while let Some(outcome) = self.initiator.poll_event() {
-            self.note(outcome)?;
+            self.check_outcome(outcome)?;
         }
         Ok(())
     }
@@ -585,7 +586,7 @@ impl World {
         );
     }
 
-    fn note(&mut self, outcome: Outcome) -> Result<(), String> {
+    fn check_outcome(&mut self, outcome: Outcome) -> Result<(), String> {
         let Outcome::Command { ticket, result } = outcome else { return Err(format!("{outcome:?}")) };
         let work = self.work.remove(&ticket).ok_or_else(|| format!("{ticket:?} ended twice"))?;
         self.completed += 1;

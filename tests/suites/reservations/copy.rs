@@ -68,7 +68,7 @@ pub(super) fn begin_copy(bench: &Bench, peer: &mut Peer, lun: u8) {
 }
 
 /// Counts the nonzero bytes in the copy's destination range on LUN 0.
-fn landed(bench: &Bench) -> usize {
+fn copied_bytes(bench: &Bench) -> usize {
     let mut data = vec![0; CHUNKS * CHUNK * BLOCK];
     bench.disks[0].read_at(&mut data, 0).unwrap();
     data.iter().filter(|&&byte| byte != 0).count()
@@ -80,11 +80,15 @@ fn assert_fenced(bench: &Bench, fencer: &mut Peer, copier: &mut Peer) {
     assert_unanswered(bench, fencer);
     bench.disks[0].open();
     assert_eq!(response(fencer).bhs[3], GOOD);
-    assert_eq!((bench.disks[0].passed(), landed(bench)), (1, CHUNK * BLOCK), "when the fence is answered");
+    assert_eq!(
+        (bench.disks[0].passed(), copied_bytes(bench)),
+        (1, CHUNK * BLOCK),
+        "when the fence is answered"
+    );
     let ended = response(copier);
     let sense = Sense::decode(&ended.data[2..]).unwrap();
     assert_eq!((sense.key as u8, sense.asc.code, sense.asc.qualifier), COPY_ABORTED);
-    assert_eq!((bench.disks[0].passed(), landed(bench)), (1, CHUNK * BLOCK), "when the copy is over");
+    assert_eq!((bench.disks[0].passed(), copied_bytes(bench)), (1, CHUNK * BLOCK), "when the copy is over");
     assert_write_conflicts(copier);
 }
 
@@ -156,7 +160,7 @@ fn fence_does_not_wait_for_stalled_source_read() {
         for _ in 0..20 {
             assert_eq!(copy(&mut two, 1, 1, 1).status, GOOD);
         }
-        assert_eq!((bench.disks[0].passed(), landed(&bench)), (0, 0));
+        assert_eq!((bench.disks[0].passed(), copied_bytes(&bench)), (0, 0));
     }
 }
 
@@ -198,7 +202,7 @@ fn copy_obeys_reservations_of_both_luns() {
         let expected = |allowed| if allowed { (GOOD, None) } else { (CHECK_CONDITION, Some(COPY_ABORTED)) };
         let status_and_sense = |answer: &Answer| (answer.status, answer.sense_code());
         assert_eq!(status_and_sense(&copy(&mut one, 1, 1, 0)), expected(to_it), "type {kind}");
-        assert_eq!((bench.disks[0].passed(), landed(&bench)), (0, 0), "type {kind}");
+        assert_eq!((bench.disks[0].passed(), copied_bytes(&bench)), (0, 0), "type {kind}");
         assert_eq!(copy(&mut one, 0, 1, 0).status, CONFLICT, "a copy sent to the reserved LUN must conflict");
         assert_eq!(status_and_sense(&copy(&mut one, 1, 0, 1)), expected(from_it), "type {kind}");
         assert_eq!(bench.disks[1].passed(), before + usize::from(from_it), "type {kind}");
@@ -226,8 +230,8 @@ fn negative_control_copy_bypassing_reservations_writes_after_fence() {
     bench.disks[0].await_writes(1);
     begin_basic(&mut two, 4, 1, 2, 1);
     assert_eq!(response(&mut two).bhs[3], GOOD, "PREEMPT must not wait for the direct writes");
-    assert_eq!((bench.disks[0].passed(), landed(&bench)), (0, 0), "when the fence is answered");
+    assert_eq!((bench.disks[0].passed(), copied_bytes(&bench)), (0, 0), "when the fence is answered");
     bench.disks[0].open();
     copier.join().unwrap();
-    assert_eq!((bench.disks[0].passed(), landed(&bench)), (CHUNKS, CHUNKS * CHUNK * BLOCK));
+    assert_eq!((bench.disks[0].passed(), copied_bytes(&bench)), (CHUNKS, CHUNKS * CHUNK * BLOCK));
 }

@@ -67,7 +67,7 @@ pub(super) fn abort_own_tasks(peer: &mut Peer) -> u8 {
 
 /// Node 1 holds a registrants-only reservation and has a stalled write; node 2's PREEMPT waits for it.
 /// Returns both peers, and the PREEMPT's tag and CmdSN.
-fn waiting(bench: &Bench, action: u8) -> (Peer, Peer, (u32, u32)) {
+fn begin_blocked_preempt(bench: &Bench, action: u8) -> (Peer, Peer, (u32, u32)) {
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
@@ -93,7 +93,7 @@ fn assert_not_fenced(bench: &Bench, one: &mut Peer) {
 fn abort_task_cancels_draining_fence() {
     for action in [PREEMPT, PREEMPT_AND_ABORT] {
         let bench = Bench::new();
-        let (mut one, mut two, (tag, sn)) = waiting(&bench, action);
+        let (mut one, mut two, (tag, sn)) = begin_blocked_preempt(&bench, action);
         begin_function(&mut two, ABORT_TASK, tag, sn);
         assert_eq!(function_response(&mut two), COMPLETE);
         assert_eq!(bench.disks[0].passed(), 0);
@@ -110,7 +110,7 @@ fn abort_task_cancels_draining_fence() {
 #[test]
 fn second_preempt_runs_after_first_preempt_is_aborted() {
     let bench = Bench::new();
-    let (mut one, mut two, _) = waiting(&bench, PREEMPT);
+    let (mut one, mut two, _) = begin_blocked_preempt(&bench, PREEMPT);
     let mut third = bench.login(3);
     assert_eq!(persistent_out(&mut third, 0, 0, 0, 0, 3).status, GOOD);
     begin_basic(&mut third, PREEMPT, 1, 3, 1);
@@ -129,7 +129,7 @@ fn second_preempt_runs_after_first_preempt_is_aborted() {
 fn lun_reset_by_third_node_cancels_preempt_and_waits_for_write() {
     for kind in [LOGICAL_UNIT_RESET, CLEAR_TASK_SET] {
         let bench = Bench::new();
-        let (mut one, mut two, _) = waiting(&bench, PREEMPT_AND_ABORT);
+        let (mut one, mut two, _) = begin_blocked_preempt(&bench, PREEMPT_AND_ABORT);
         let mut third = bench.login(3);
         begin_function(&mut third, kind, u32::MAX, 0);
         third.ping();
@@ -146,7 +146,7 @@ fn lun_reset_by_third_node_cancels_preempt_and_waits_for_write() {
 fn pending_preempt_is_cancelled_if_its_sender_disconnects() {
     for logs_out in [false, true] {
         let bench = Bench::new();
-        let (mut one, two, _) = waiting(&bench, PREEMPT);
+        let (mut one, two, _) = begin_blocked_preempt(&bench, PREEMPT);
         let mut third = bench.login(3);
         assert_eq!(persistent_out(&mut third, 0, 0, 0, 0, 3).status, GOOD);
         begin_basic(&mut third, PREEMPT, 1, 3, 1);
@@ -174,7 +174,7 @@ fn pending_preempt_is_cancelled_if_its_sender_disconnects() {
 fn preempt_waits_for_write_even_if_victim_logs_out_or_aborts_it() {
     for logs_out in [false, true] {
         let bench = Bench::new();
-        let (mut one, mut two, _) = waiting(&bench, PREEMPT);
+        let (mut one, mut two, _) = begin_blocked_preempt(&bench, PREEMPT);
         if logs_out {
             let frame = Frame::new(opcode::LOGOUT | 0x40)
                 .word(16, one.tag)
@@ -200,7 +200,7 @@ fn preempt_waits_for_write_even_if_victim_logs_out_or_aborts_it() {
 #[test]
 fn disconnected_victim_is_drained_and_stays_fenced_after_login() {
     let bench = Bench::new();
-    let (one, mut two, _) = waiting(&bench, PREEMPT);
+    let (one, mut two, _) = begin_blocked_preempt(&bench, PREEMPT);
     drop(one);
     assert_unanswered(&bench, &mut two);
     bench.disks[0].open();

@@ -35,7 +35,7 @@ fn login(target: &Target, node: u8) -> Peer {
 }
 
 /// Reads the registrations, the reservation and PRGENERATION.
-fn found(peer: &mut Peer) -> State {
+fn read_state(peer: &mut Peer) -> State {
     let generation = persistent_in(peer, 0, 0);
     assert_eq!(generation.status, GOOD, "{generation:?}");
     let generation = u32::from_be_bytes(generation.data[..4].try_into().unwrap());
@@ -134,7 +134,7 @@ fn run_process(folder: &Folder, random: &mut Random, before: &State) -> Vec<Call
         .map(|(from, mut peer)| {
             if from == 0 {
                 assert_eq!(
-                    found(&mut peer),
+                    read_state(&mut peer),
                     *before,
                     "the reservation state changed before the workload began"
                 );
@@ -152,7 +152,7 @@ fn run_process(folder: &Folder, random: &mut Random, before: &State) -> Vec<Call
 
 fn state_after(folder: &Folder) -> State {
     let target = serve(folder);
-    let state = found(&mut login(&target, 0));
+    let state = read_state(&mut login(&target, 0));
     target.kill();
     state
 }

@@ -16,7 +16,7 @@ use super::*;
 const PORTS: [u16; 4] = [1, 7, 2, 3];
 
 /// A bench and the same initiator port logged in through all four target ports, in the order of [`PORTS`].
-fn four() -> (Bench, [Peer; 4]) {
+fn login_on_all_ports() -> (Bench, [Peer; 4]) {
     let bench = Bench::of(Setup { targets: &[TARGET, OTHER], groups: &[1, 7], ..Setup::default() });
     let peers = [(TARGET, 0), (TARGET, 1), (OTHER, 0), (OTHER, 1)].map(|(target, portal)| {
         let mut peer = Peer::login(bench.portals[portal], target, 1);
@@ -39,7 +39,7 @@ fn register(peer: &mut Peer, lun: u8, key: u64, flags: u8) -> Answer {
 
 #[test]
 fn all_tg_pt_covers_both_targets() {
-    let (bench, [mut a, mut b, mut c, mut d]) = four();
+    let (bench, [mut a, mut b, mut c, mut d]) = login_on_all_ports();
     bench.disks[0].open();
     assert_eq!(register(&mut a, 0, 5, 4).status, GOOD);
     let mut expected: Vec<_> = PORTS.iter().map(|&port| (port, 5, false, true, port_name(1))).collect();
@@ -65,7 +65,7 @@ fn all_tg_pt_covers_both_targets() {
 
 #[test]
 fn read_keys_reports_full_additional_length() {
-    let (_bench, [mut a, ..]) = four();
+    let (_bench, [mut a, ..]) = login_on_all_ports();
     assert_eq!(register(&mut a, 0, 5, 4).status, GOOD);
     let cut = a.command_in(0, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 16, 0], 16).data;
     assert_eq!((cut.len(), &cut[4..8]), (16, &[0, 0, 0, 32][..]));
@@ -73,7 +73,7 @@ fn read_keys_reports_full_additional_length() {
 
 #[test]
 fn inquiry_reports_relative_target_port_of_each_path() {
-    let (_bench, peers) = four();
+    let (_bench, peers) = login_on_all_ports();
     for (mut peer, (port, lun)) in peers.into_iter().zip(PORTS.into_iter().zip([0, 0, 1, 1])) {
         let page = peer.command_in(lun, &[0x12, 1, 0x83, 0, 255, 0], 255).data;
         // Find the designator with ASSOCIATION 1 (target port) and type 4 (relative target port identifier).
@@ -84,7 +84,7 @@ fn inquiry_reports_relative_target_port_of_each_path() {
 
 #[test]
 fn reservation_moves_across_targets() {
-    let (bench, [mut a, _, mut c, mut d]) = four();
+    let (bench, [mut a, _, mut c, mut d]) = login_on_all_ports();
     bench.disks[0].open();
     assert_eq!(register(&mut a, 0, 5, 0).status, GOOD);
     assert_eq!(persistent_out(&mut a, 0, 1, 1, 5, 0).status, GOOD);
@@ -106,7 +106,7 @@ fn reservation_moves_across_targets() {
 
 #[test]
 fn preempt_waits_for_write_sent_through_other_target() {
-    let (bench, [mut a, _, mut c, _]) = four();
+    let (bench, [mut a, _, mut c, _]) = login_on_all_ports();
     assert_eq!(register(&mut a, 0, 1, 0).status, GOOD);
     assert_eq!(register(&mut c, 1, 2, 0).status, GOOD);
     assert_eq!(persistent_out(&mut c, 1, 1, 1, 2, 0).status, GOOD);
@@ -121,7 +121,7 @@ fn preempt_waits_for_write_sent_through_other_target() {
 
 #[test]
 fn preempt_and_abort_works_across_targets() {
-    let (bench, [mut a, _, _, mut d]) = four();
+    let (bench, [mut a, _, _, mut d]) = login_on_all_ports();
     assert_eq!(register(&mut a, 0, 1, 0).status, GOOD);
     assert_eq!(register(&mut d, 1, 2, 0).status, GOOD);
     assert_eq!(persistent_out(&mut a, 0, 1, 5, 1, 0).status, GOOD);
@@ -140,7 +140,7 @@ fn preempt_and_abort_works_across_targets() {
 
 #[test]
 fn spc2_reserve_excludes_initiators_of_other_target() {
-    let (bench, [mut a, _, mut c, _]) = four();
+    let (bench, [mut a, _, mut c, _]) = login_on_all_ports();
     begin_write(&mut c, 1, 0);
     bench.disks[0].await_writes(1);
     begin_out(&mut a, &[0x16, 0, 0, 0, 0, 0], &[]);
@@ -152,7 +152,7 @@ fn spc2_reserve_excludes_initiators_of_other_target() {
 
 #[test]
 fn lun_reset_drains_and_notifies_sessions_of_both_targets() {
-    let (bench, [mut a, mut b, mut c, mut d]) = four();
+    let (bench, [mut a, mut b, mut c, mut d]) = login_on_all_ports();
     begin_write(&mut c, 1, 0);
     bench.disks[0].await_writes(1);
     let reset = Frame::new(opcode::TASK_MANAGEMENT | 0x40)

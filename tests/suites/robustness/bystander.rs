@@ -23,7 +23,7 @@ const BYSTANDERS_LUN: u8 = 1;
 const BLOCK: usize = 512;
 
 /// A running target, and a bystander session that keeps writing and verifying data on it.
-pub(super) struct Scene {
+pub(super) struct Bench {
     pub(super) target: Target,
     pub(super) iqn: String,
     bystander: Option<JoinHandle<()>>,
@@ -32,7 +32,7 @@ pub(super) struct Scene {
     _folder: Folder,
 }
 
-impl Scene {
+impl Bench {
     /// Starts the target and the bystander session.
     pub(super) fn new() -> Self {
         let folder = Folder::new();
@@ -44,9 +44,9 @@ impl Scene {
         assert!(peer.is_ready(BYSTANDERS_LUN));
         let (stops, counts) = (Arc::clone(&stop), Arc::clone(&rounds));
         let bystander = Some(thread::spawn(move || work(peer, &stops, &counts)));
-        let mut scene = Self { target, iqn, bystander, stop: Stop(stop), rounds, _folder: folder };
-        scene.bystander_goes_on();
-        scene
+        let mut bench = Self { target, iqn, bystander, stop: Stop(stop), rounds, _folder: folder };
+        bench.assert_bystander_progress();
+        bench
     }
 
     /// Logs in a peer without digests, and checks that [`LUN`] is ready.
@@ -63,7 +63,7 @@ impl Scene {
 
     /// Waits until the bystander has done two whole rounds that began after this call.
     #[track_caller]
-    pub(super) fn bystander_goes_on(&mut self) {
+    pub(super) fn assert_bystander_progress(&mut self) {
         let (before, end) = (self.rounds.load(Ordering::SeqCst), Instant::now() + Duration::from_secs(60));
         while self.rounds.load(Ordering::SeqCst) < before + 3 {
             let running = self.bystander.as_ref().is_some_and(|bystander| !bystander.is_finished());
@@ -77,7 +77,7 @@ impl Scene {
     /// Asserts that the bystander saw no error, memory stayed bounded, and Ctrl-C stops the target cleanly.
     #[track_caller]
     pub(super) fn finish(mut self) {
-        self.bystander_goes_on();
+        self.assert_bystander_progress();
         drop(self.stop);
         let bystander = self.bystander.take().expect("the bystander thread was already joined");
         assert!(bystander.join().is_ok(), "the bystander session failed (see above)");

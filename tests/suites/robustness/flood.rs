@@ -2,53 +2,53 @@
 
 use lunkeep_tests::wire::{Frame, Peer, opcode, rw10};
 
-use super::bystander::{LUN, Scene};
+use super::bystander::{Bench, LUN};
 
 #[test]
 fn idle_connections_do_not_block_logins() {
-    let scene = Scene::new();
-    let silent: Vec<Peer> = (0..300).map(|_| Peer::connect(scene.target.portal())).collect();
-    let mut peer = scene.peer(1);
+    let bench = Bench::new();
+    let silent: Vec<Peer> = (0..300).map(|_| Peer::connect(bench.target.portal())).collect();
+    let mut peer = bench.peer(1);
     assert_eq!(peer.read_blocks(LUN, 0, 8, 512).status, 0);
     drop(silent);
-    scene.finish();
+    bench.finish();
 }
 
 #[test]
 fn connection_churn_leaks_nothing() {
-    let mut scene = Scene::new();
+    let mut bench = Bench::new();
     let mut first = 0;
     for round in 0..4 {
         for _ in 0..250 {
-            drop(Peer::connect(scene.target.portal()));
+            drop(Peer::connect(bench.target.portal()));
         }
-        scene.bystander_goes_on();
-        let memory = scene.target.daemon().resident_memory();
+        bench.assert_bystander_progress();
+        let memory = bench.target.daemon().resident_memory();
         if round == 0 {
             first = memory;
         }
         assert!(memory < first + (32 << 20), "memory grew from {first} to {memory} bytes");
     }
-    scene.finish();
+    bench.finish();
 }
 
 #[test]
 fn repeated_logins_reinstate_session() {
-    let scene = Scene::new();
-    let mut peers: Vec<Peer> = (0..60).map(|_| scene.peer(1)).collect();
+    let bench = Bench::new();
+    let mut peers: Vec<Peer> = (0..60).map(|_| bench.peer(1)).collect();
     let mut last = peers.pop().unwrap();
     assert_eq!(last.read_blocks(LUN, 0, 8, 512).status, 0);
     for mut replaced in peers {
         replaced.until_closed();
     }
-    scene.finish();
+    bench.finish();
 }
 
 #[test]
 fn memory_is_bounded_if_peers_never_read_data_in() {
-    let scene = Scene::new();
+    let bench = Bench::new();
     // Each read is 1 MiB, 2 GiB in total, and the peers read none of it.
-    let mut peers: Vec<Peer> = (1..=4).map(|isid| scene.peer(isid)).collect();
+    let mut peers: Vec<Peer> = (1..=4).map(|isid| bench.peer(isid)).collect();
     for peer in &mut peers {
         for _ in 0..512 {
             let frame = peer.command_frame(LUN, &rw10(0x28, 0, 2048), 0xc1, 1 << 20);
@@ -57,14 +57,14 @@ fn memory_is_bounded_if_peers_never_read_data_in() {
             }
         }
     }
-    scene.finish();
+    bench.finish();
     drop(peers);
 }
 
 #[test]
 fn memory_is_bounded_if_peer_never_reads_ping_responses() {
-    let scene = Scene::new();
-    let mut peer = scene.peer(1);
+    let bench = Bench::new();
+    let mut peer = bench.peer(1);
     let ping = Frame::new(opcode::NOP_OUT | 0x40)
         .word(16, 7)
         .word(20, u32::MAX)
@@ -76,27 +76,27 @@ fn memory_is_bounded_if_peer_never_reads_ping_responses() {
         sent += 1;
     }
     println!("{sent} pings of 4 KiB were taken");
-    scene.finish();
+    bench.finish();
 }
 
 #[test]
 fn protocol_error_log_is_bounded() {
-    let scene = Scene::new();
-    let mut peer = scene.peer(1);
+    let bench = Bench::new();
+    let mut peer = bench.peer(1);
     let data_that_nobody_asked_for = Frame::new(opcode::DATA_OUT).word(16, 0x1234).word(20, 0x77);
     for _ in 0..5000 {
         peer.send(&data_that_nobody_asked_for);
     }
     (0..5000).for_each(|_| drop(peer.expect(opcode::REJECT)));
-    let lines = scene.target.log().lines().count();
+    let lines = bench.target.log().lines().count();
     assert!(lines < 200, "{lines} lines");
-    scene.finish();
+    bench.finish();
 }
 
 #[test]
 fn writes_awaiting_data_do_not_block_other_sessions() {
-    let scene = Scene::new();
-    let mut peers: Vec<Peer> = (1..=4).map(|isid| scene.peer(isid)).collect();
+    let bench = Bench::new();
+    let mut peers: Vec<Peer> = (1..=4).map(|isid| bench.peer(isid)).collect();
     for peer in &mut peers {
         for number in 0..64_u32 {
             let frame = peer.command_frame(LUN, &rw10(0x2a, number * 2048, 2048), 0xa1, 1 << 20);
@@ -104,16 +104,16 @@ fn writes_awaiting_data_do_not_block_other_sessions() {
         }
     }
     // Another session writes to the same unit meanwhile.
-    let mut other = scene.peer(9);
+    let mut other = bench.peer(9);
     assert_eq!(other.write_blocks(LUN, 0, &[5; 4096], 512).status, 0);
     assert_eq!(other.read_blocks(LUN, 0, 8, 512).data, [5; 4096]);
-    scene.finish();
+    bench.finish();
 }
 
 #[test]
 fn commands_beyond_window_are_ignored() {
-    let scene = Scene::new();
-    let mut peer = scene.peer(1);
+    let bench = Bench::new();
+    let mut peer = bench.peer(1);
     for _ in 0..10_000 {
         let frame = peer.command_frame(LUN, &[0; 6], 0x81, 0);
         if !peer.send_what_fits(&frame) {
@@ -122,5 +122,5 @@ fn commands_beyond_window_are_ignored() {
     }
     let answered = peer.until_quiet().len();
     assert!((1..10_000).contains(&answered), "{answered} answers");
-    scene.finish();
+    bench.finish();
 }

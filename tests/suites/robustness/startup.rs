@@ -10,7 +10,7 @@ use lunkeep_tests::wire::Peer;
 
 /// Asserts that `serve` exits with `code` and prints all of `words`.
 #[track_caller]
-fn refuses(arguments: &[&str], code: i32, words: &[&str]) {
+fn assert_serve_fails(arguments: &[&str], code: i32, words: &[&str]) {
     let outcome = programs!().target([&["serve", "--listen", "127.0.0.1:0"], arguments].concat());
     assert_eq!(outcome.code(), Some(code), "{outcome}");
     for word in words {
@@ -50,7 +50,7 @@ fn image_conflict_leaves_first_server_running() {
     let folder = Folder::new();
     let image = folder.name("disk.vhdx");
     let target = Target::serve(programs!(), ["--disk", &format!("{image},size=8M")]);
-    refuses(&["--disk", &image], 1, &[&image]);
+    assert_serve_fails(&["--disk", &image], 1, &[&image]);
     assert!(Peer::login(target.portal(), &target.iqn(), 1).is_ready(0));
     target.stop();
 }
@@ -62,19 +62,19 @@ fn error_names_bad_key_and_line() {
         "lab.toml",
         "[[target]]\nname = \"iqn.2024-01.invalid:x\"\n\n[[target.lun]]\npaht = \"disk.vhdx\"\n",
     );
-    refuses(&[config.to_str().unwrap()], 2, &["lab.toml:5", "`paht`", "`path`"]);
+    assert_serve_fails(&[config.to_str().unwrap()], 2, &["lab.toml:5", "`paht`", "`path`"]);
 }
 
 #[test]
 fn error_names_missing_configuration() {
     let folder = Folder::new();
-    refuses(&[&folder.name("none.toml")], 2, &["none.toml"]);
+    assert_serve_fails(&[&folder.name("none.toml")], 2, &["none.toml"]);
 }
 
 #[test]
 fn error_names_missing_image_with_hint() {
     let folder = Folder::new();
-    refuses(&["--disk", &folder.name("none.vhdx")], 1, &["none.vhdx", "size="]);
+    assert_serve_fails(&["--disk", &folder.name("none.vhdx")], 1, &["none.vhdx", "size="]);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn one_bad_disk_prevents_startup() {
     let folder = Folder::new();
     let good = format!("{},size=8M", folder.name("good.vhdx"));
     let bad = folder.write("bad.vhdx", b"vhdxfile and then nothing that belongs there");
-    refuses(&["--disk", &good, "--disk", bad.to_str().unwrap()], 1, &["bad.vhdx"]);
+    assert_serve_fails(&["--disk", &good, "--disk", bad.to_str().unwrap()], 1, &["bad.vhdx"]);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn error_names_invalid_images() {
     for name in ["noise.vhd", "noise.vhdx", "empty.vhd", "empty.vhdx"] {
         let content = if name.starts_with("noise") { &noise[..] } else { &[] };
         let path = folder.write(name, content);
-        refuses(&["--disk", path.to_str().unwrap()], 1, &[name]);
+        assert_serve_fails(&["--disk", path.to_str().unwrap()], 1, &[name]);
     }
 }
 

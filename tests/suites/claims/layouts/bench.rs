@@ -84,7 +84,7 @@ impl Bench {
     }
 
     /// Claims and parks LUN 0. Returns the epoch and the exposed size.
-    pub(super) async fn visit(&self, node: u8, layout: DiskLayout) -> (u32, u64) {
+    pub(super) async fn claim_and_park(&self, node: u8, layout: DiskLayout) -> (u32, u64) {
         let claimed = self.open(node, EXCLUSIVE, layout).await;
         let seen = (claimed.acquire().await.unwrap(), claimed.geometry().size);
         claimed.park().await.unwrap();
@@ -93,7 +93,7 @@ impl Bench {
     }
 
     /// Opens LUN 0 without a claim.
-    pub(super) async fn plain(&self) -> Lun {
+    pub(super) async fn open_unclaimed(&self) -> Lun {
         Lun::open(self.lun(99, 0)).await.unwrap()
     }
 

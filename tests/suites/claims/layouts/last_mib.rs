@@ -32,7 +32,7 @@ async fn last_mib_stays_hidden_until_migration_to_whole_disk_layout() {
     expected.resize(usize::try_from(SIZE).unwrap(), 0);
     assert!(read_all(&new).await == expected);
     new.park().await.unwrap();
-    assert_eq!(bench.visit(3, Auto).await, (5, SIZE));
+    assert_eq!(bench.claim_and_park(3, Auto).await, (5, SIZE));
 
     let force = Departure::new(new.look().await.unwrap().holder_key().unwrap(), Evidence::View { epoch: 1 });
     assert!(old.take_over(force).await.unwrap_err().to_string().contains("whole disk"));
@@ -48,11 +48,11 @@ async fn stale_claim_record_does_not_hide_last_mib_of_user_data() {
             [(1, gpt_header(DATA), DATA), (1, gpt_header(SIZE), SIZE), (0, b"LUKS".into(), SIZE)]
         {
             let bench = if foreign { Bench::new().foreign() } else { Bench::new() };
-            bench.visit(1, LastMib).await;
+            bench.claim_and_park(1, LastMib).await;
             bench.clear();
-            write(&bench.plain().await, block * 512, &content).await.unwrap();
+            write(&bench.open_unclaimed().await, block * 512, &content).await.unwrap();
             let before = bench.image();
-            assert_eq!(bench.visit(2, Auto).await, (2, size), "{content:?}");
+            assert_eq!(bench.claim_and_park(2, Auto).await, (2, size), "{content:?}");
             assert_eq!(bench.image() == before, size == SIZE);
         }
     }

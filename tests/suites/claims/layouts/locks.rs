@@ -118,7 +118,7 @@ async fn lock_takeover_requires_fencing_holder_from_data_lun() {
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_need_separate_lun_if_data_lun_has_no_room() {
     let bench = Bench::new();
-    write(&bench.plain().await, 512, &gpt_header(SIZE)).await.unwrap();
+    write(&bench.open_unclaimed().await, 512, &gpt_header(SIZE)).await.unwrap();
     let before = bench.image();
     let lock = |bench: &Bench, more: &[&str]| {
         bench.initiator(&[&["lock", &bench.url(0), "name"], more, &["--", "true"]].concat())
@@ -132,7 +132,9 @@ async fn locks_need_separate_lun_if_data_lun_has_no_room() {
     let bench = bench.foreign();
     let refused = lock(&bench, &[]);
     assert!(refused.code() == Some(5) && refused.stderr.contains("--lock-lun"), "{refused}");
-    write(&bench.plain().await, 512, &gpt_header(SIZE)).await.expect("the refused lock left a reservation");
+    write(&bench.open_unclaimed().await, 512, &gpt_header(SIZE))
+        .await
+        .expect("the refused lock left a reservation");
 
     let (url, lock_lun, state) = (bench.url(0), bench.url(1), bench.folder.name("holder"));
     let words = [

@@ -18,10 +18,10 @@ use DiskLayout::{Auto, LastMib};
 
 /// Claims the image, fails it over, grows it and releases it. Then checks that the image is unchanged apart
 /// from the test's own writes.
-async fn live_through(folder: Folder, name: &str) {
+async fn check_lifecycle(folder: Folder, name: &str) {
     let disk = folder.name(name);
     let bench = Bench::serve(folder, &[disk]);
-    let plain = bench.plain().await;
+    let plain = bench.open_unclaimed().await;
     let mut expected = read_all(&plain).await;
     let size = expected.len() as u64;
     plain.close().await;
@@ -47,7 +47,7 @@ async fn live_through(folder: Folder, name: &str) {
     assert_eq!(first.take_over(departure(&second)).await.unwrap(), 3);
     first.release().await.unwrap();
 
-    let plain = bench.plain().await;
+    let plain = bench.open_unclaimed().await;
     assert!(first.keys().await.unwrap().is_empty());
     assert!(read_all(&plain).await == expected, "{name} was changed");
     write(&plain, size, &[3]).await.unwrap();
@@ -73,7 +73,7 @@ async fn claims_preserve_fully_partitioned_gpt_disk() {
             .unwrap()
             .success()
     );
-    live_through(folder, "disk.raw").await;
+    check_lifecycle(folder, "disk.raw").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,7 +93,7 @@ async fn claims_preserve_luks_volume() {
         &blank(&folder, SIZE),
     ]);
     run(format.arg(folder.write("key", "passphrase")), PATIENCE).expect_success();
-    live_through(folder, "disk.raw").await;
+    check_lifecycle(folder, "disk.raw").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,7 +105,7 @@ async fn claims_preserve_windows_disk() {
     let folder = Folder::new();
     let image = File::create(folder.file("disk.vhd")).unwrap();
     assert!(Command::new("xz").arg("-dc").stdin(packed).stdout(image).status().unwrap().success());
-    live_through(folder, "disk.vhd").await;
+    check_lifecycle(folder, "disk.vhd").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -115,15 +115,15 @@ async fn claim_epoch_increases_across_content_reset_growth_and_restart() {
         let disks = [format!("{},size={SIZE}", folder.name("disk.vhdx"))];
         let bench = Bench::serve(folder, &disks);
         bench.ctl(&["lun", "snapshot", "0"]);
-        let mut epochs = vec![bench.visit(1, first).await.0];
+        let mut epochs = vec![bench.claim_and_park(1, first).await.0];
         for change in [&["lun", "reset", "0"][..], &["lun", "grow", "0", "16M"], &["status"]] {
             bench.clear();
             bench.ctl(change);
-            epochs.push(bench.visit(1, Auto).await.0);
+            epochs.push(bench.claim_and_park(1, Auto).await.0);
         }
         bench.claim(2, EXCLUSIVE, Auto).await.release().await.unwrap();
         bench.target.stop();
-        epochs.push(Bench::serve(bench.folder, &disks).visit(1, Auto).await.0);
+        epochs.push(Bench::serve(bench.folder, &disks).claim_and_park(1, Auto).await.0);
         assert_eq!(epochs, [1, 2, 3, 4, 6], "{first:?}");
     }
 }
@@ -153,7 +153,7 @@ async fn snapshot_revert_ends_claim_without_rolling_back_epoch() {
         let folder = Folder::new();
         let disk = format!("{},size={SIZE}", folder.name("disk.vhdx"));
         let bench = Bench::serve(folder, &[disk]);
-        assert_eq!(bench.visit(1, layout).await.0, 1);
+        assert_eq!(bench.claim_and_park(1, layout).await.0, 1);
         let owner = bench.claim(1, EXCLUSIVE, Auto).await;
         for change in
             [["snapshot", "create", "old"], ["snapshot", "create", "new"], ["snapshot", "delete", "new"]]
@@ -165,11 +165,11 @@ async fn snapshot_revert_ends_claim_without_rolling_back_epoch() {
         let refused = write(&owner, 512, &[2]).await.unwrap_err();
         assert!(matches!(&refused.cause, Cause::ClaimLost(why) if why.contains("replaced")), "{refused}");
         eventually("the claim is lost", || owner.status().borrow().phase == Phase::Lost).await;
-        assert_eq!(bench.visit(2, Auto).await.0, 3);
+        assert_eq!(bench.claim_and_park(2, Auto).await.0, 3);
         // With the keys cleared, only the claim record holds the epoch.
         bench.clear();
         bench.ctl(&["snapshot", "revert", "old"]);
-        assert_eq!(bench.visit(2, Auto).await.0, 4, "{layout:?}");
+        assert_eq!(bench.claim_and_park(2, Auto).await.0, 4, "{layout:?}");
     }
 }
 
@@ -226,7 +226,7 @@ async fn write_queued_before_acquire_cannot_overwrite_claim_record() {
         tokio::spawn(early.submit(Io::Write { offset, data: vec![7; 512].into(), force_unit_access: true }))
     };
     let (inside, beyond) = (submit(0), submit(SIZE - MIB));
-    bench.visit(2, LastMib).await;
+    bench.claim_and_park(2, LastMib).await;
     early.acquire().await.unwrap();
     inside.await.unwrap().unwrap();
     assert!(matches!(beyond.await.unwrap().unwrap_err().cause, Cause::Request(_)));
@@ -243,10 +243,10 @@ async fn disk_content_decides_layout_on_third_party_target() {
         (SIZE / 512 - 1, b"data".to_vec(), SIZE),
     ] {
         let bench = Bench::new().foreign();
-        write(&bench.plain().await, block * 512, &content).await.unwrap();
+        write(&bench.open_unclaimed().await, block * 512, &content).await.unwrap();
         let before = bench.image();
         assert_eq!(
-            [bench.visit(1, Auto).await, bench.visit(2, Auto).await],
+            [bench.claim_and_park(1, Auto).await, bench.claim_and_park(2, Auto).await],
             [(1, size), (2, size)],
             "{content:?}"
         );

@@ -12,23 +12,23 @@ use lunkeep_target::device::Completion;
 use lunkeep_tests::simulation::MS;
 
 use super::super::node::completion as seen_by_the_initiator;
-use super::super::target::{Ask, BLOCK_LEN};
+use super::super::target::{BLOCK_LEN, SessionRequest};
 use super::Missing;
 use super::content::{BLOCKS, Content, lock_of};
-use super::node::{AREA, Doing, Node, Replay, What};
+use super::node::{AREA, Node, Purpose, Replay, UserState};
 use super::world::{Event, World};
 
 const KIND: ReservationType = ReservationType::WriteExclusiveAllRegistrants;
 
-fn command(request: Request) -> Ask {
-    Ask::Command { request, epoch: 0 }
+fn command(request: Request) -> SessionRequest {
+    SessionRequest::Command { request, epoch: 0 }
 }
 
-fn read(lba: u64, blocks: u32) -> Ask {
+fn read(lba: u64, blocks: u32) -> SessionRequest {
     command(Read { lba, blocks, block_len: BLOCK_LEN, force_unit_access: false }.request().unwrap())
 }
 
-fn write(lba: u64, content: Content) -> Ask {
+fn write(lba: u64, content: Content) -> SessionRequest {
     let data = content.encode();
     command(Write { lba, data, block_len: BLOCK_LEN, force_unit_access: false }.request().unwrap())
 }
@@ -37,7 +37,7 @@ impl World {
     /// Starts a new incarnation of a node, with empty state and a new key.
     pub(super) fn start(&mut self, node: usize, keep: bool) {
         self.sim.start(node);
-        let life = if self.missing == Missing::Lives { 0 } else { self.sim.life(node) };
+        let life = if self.missing == Missing::UniqueKeys { 0 } else { self.sim.life(node) };
         self.nodes[node] = Node::new(node, life, keep, self.sim.clock(node));
         if self.closing {
             self.nodes[node].machine.keep_nothing();
@@ -55,8 +55,8 @@ impl World {
         // Resume the lock users whose last command had an unknown outcome. The login has terminated all
         // earlier commands, so these users can now read their blocks back.
         for user in &mut self.nodes[node].users {
-            if user.doing == Doing::Unsure {
-                user.doing = Doing::Holding;
+            if user.state == UserState::OutcomeUnknown {
+                user.state = UserState::Holding;
             }
         }
         if !self.nodes[node].joined {
@@ -74,7 +74,7 @@ impl World {
             0 => PersistentReserveOut::RegisterAndIgnoreExistingKey(new),
             _ => PersistentReserveOut::Reserve(own, KIND),
         };
-        self.ask(node, What::Join(step), command(request.request().unwrap()));
+        self.ask(node, Purpose::Join(step), command(request.request().unwrap()));
     }
 
     pub(super) fn disconnect(&mut self, node: usize) {
@@ -82,14 +82,16 @@ impl World {
         let this = &mut self.nodes[node];
         for what in unanswered.into_values() {
             match what {
-                What::Lock(id, _) | What::Fenced(id, _) => this.machine.answer(id, Answer::Unknown),
-                What::Read(user) | What::Write(user) => this.users[user].doing = Doing::Unsure,
-                What::ReplayRead | What::ReplayWrite => {
+                Purpose::Lock(id, _) | Purpose::Fenced(id, _) => this.machine.answer(id, Answer::Unknown),
+                Purpose::Read(user) | Purpose::Write(user) => {
+                    this.users[user].state = UserState::OutcomeUnknown
+                }
+                Purpose::ReplayRead | Purpose::ReplayWrite => {
                     if let Some(replay) = this.replay.take() {
                         this.machine.answer(replay.id, Answer::Unknown);
                     }
                 }
-                What::Join(_) => {}
+                Purpose::Join(_) => {}
             }
         }
     }
@@ -97,10 +99,10 @@ impl World {
     /// Handles a command timeout. A lock command may stay in flight, since the state machine copes with
     /// unknown outcomes. Any other command forces a new login.
     pub(super) fn timed_out(&mut self, node: usize, tag: u64) {
-        match self.san.ports[node].asked.get(&tag).cloned() {
+        match self.san.ports[node].outstanding.get(&tag).cloned() {
             None => {}
-            Some(What::Lock(id, command)) if self.sim.random.one_in(2) => {
-                self.san.ports[node].asked.remove(&tag);
+            Some(Purpose::Lock(id, command)) if self.sim.random.one_in(2) => {
+                self.san.ports[node].outstanding.remove(&tag);
                 let done = matches!(command, Command::CompareAndWrite { .. });
                 let taken = self.missing == Missing::ReadBack && done;
                 self.nodes[node].machine.answer(id, if taken { Answer::Good } else { Answer::Unknown });
@@ -115,7 +117,7 @@ impl World {
         self.nodes[node].advance(clock);
         loop {
             if let Some(event) = self.nodes[node].machine.poll_event() {
-                self.heard(node, event);
+                self.lock_event(node, event);
                 continue;
             }
             let this = &mut self.nodes[node];
@@ -161,14 +163,14 @@ impl World {
                 return self.replay(node);
             }
         };
-        self.ask(node, What::Lock(id, asked), ask);
+        self.ask(node, Purpose::Lock(id, asked), ask);
     }
 
     /// Recovers the next block that a dead node may have left incomplete.
     fn replay(&mut self, node: usize) {
         let Some(replay) = &self.nodes[node].replay else { return };
         match replay.blocks.last() {
-            Some(&block) => self.ask(node, What::ReplayRead, read(block, 1)),
+            Some(&block) => self.ask(node, Purpose::ReplayRead, read(block, 1)),
             None => {
                 let id = replay.id;
                 self.nodes[node].replay = None;
@@ -178,30 +180,30 @@ impl World {
         }
     }
 
-    pub(super) fn answered(&mut self, node: usize, what: What, completion: Option<Completion>) {
+    pub(super) fn on_response(&mut self, node: usize, what: Purpose, completion: Option<Completion>) {
         let Some(completion) = completion else { return };
         let completion = seen_by_the_initiator(completion);
         let sense = completion.decoded_sense().map(|sense| sense.key);
         let good = completion.status == Status::Good;
         if sense == Some(SenseKey::UnitAttention) {
-            return self.again(node, what);
+            return self.retry(node, what);
         }
         if completion.status == Status::ReservationConflict
-            && !matches!(what, What::Lock(_, Command::Fence { .. }))
+            && !matches!(what, Purpose::Lock(_, Command::Fence { .. }))
         {
             self.sim.found.count("lost");
             return self.restart(node);
         }
         match what {
-            What::Join(0) if good => self.join(node, 1),
-            What::Join(1) if good => self.nodes[node].joined = true,
-            What::Join(_) => self.disconnect(node),
-            What::Lock(id, Command::Fence { victim }) => {
+            Purpose::Join(0) if good => self.join(node, 1),
+            Purpose::Join(1) if good => self.nodes[node].joined = true,
+            Purpose::Join(_) => self.disconnect(node),
+            Purpose::Lock(id, Command::Fence { victim }) => {
                 // The fence succeeded, the victim was already gone, or this node was fenced. READ KEYS shows
                 // which.
-                self.ask(node, What::Fenced(id, victim), command(PersistentReadKeys.request().unwrap()));
+                self.ask(node, Purpose::Fenced(id, victim), command(PersistentReadKeys.request().unwrap()));
             }
-            What::Fenced(id, victim) => {
+            Purpose::Fenced(id, victim) => {
                 let keys = PersistentReadKeys.finish(completion).unwrap().keys;
                 let answer = match keys.contains(&victim) {
                     _ if !keys.contains(&self.nodes[node].key) => Answer::ShutOut,
@@ -210,11 +212,13 @@ impl World {
                 };
                 self.nodes[node].machine.answer(id, answer);
             }
-            What::Lock(id, asked) => {
+            Purpose::Lock(id, asked) => {
                 let answer = match asked {
                     _ if sense == Some(SenseKey::Miscompare) => Answer::Miscompare,
                     _ if !good => Answer::Failed(format!("{:?}", completion.status)),
-                    Command::Read { block, .. } => Answer::Data(self.veil(block, completion.data.to_vec())),
+                    Command::Read { block, .. } => {
+                        Answer::Data(self.hide_recovery_entries(block, completion.data.to_vec()))
+                    }
                     Command::ReadKeys => {
                         let keys = PersistentReadKeys.finish(completion).unwrap().keys;
                         Answer::Keys(self.keys(node, keys))
@@ -223,15 +227,15 @@ impl World {
                 };
                 self.nodes[node].machine.answer(id, answer);
             }
-            What::Read(_) | What::Write(_) | What::ReplayRead | What::ReplayWrite if !good => {
-                self.san.ports[node].asked.insert(0, what);
+            Purpose::Read(_) | Purpose::Write(_) | Purpose::ReplayRead | Purpose::ReplayWrite if !good => {
+                self.san.ports[node].outstanding.insert(0, what);
                 self.disconnect(node);
             }
-            What::Read(user) => {
+            Purpose::Read(user) => {
                 let content = Content::decode(&completion.data);
                 let (key, now) = (self.nodes[node].key, self.sim.now);
                 let user = &mut self.nodes[node].users[user];
-                user.doing = Doing::Holding;
+                user.state = UserState::Holding;
                 if (content.writer, content.serial) == (key, user.serial) && user.serial > 0 {
                     // The block contains this user's last write, so that write succeeded although its
                     // response was lost.
@@ -241,17 +245,21 @@ impl World {
                 }
                 user.since = now;
             }
-            What::Write(user) => {
+            Purpose::Write(user) => {
                 let user = &mut self.nodes[node].users[user];
-                (user.doing, user.count, user.serial) = (Doing::Holding, None, 0);
+                (user.state, user.count, user.serial) = (UserState::Holding, None, 0);
             }
-            What::ReplayRead => {
+            Purpose::ReplayRead => {
                 let Some(Replay { victim, blocks, .. }) = self.nodes[node].replay.clone() else { return };
                 let Some(&block) = blocks.last() else { return };
                 let (writer, count) = (self.nodes[node].key, Content::decode(&completion.data).count);
-                self.ask(node, What::ReplayWrite, write(block, Content { count, writer, serial: 0, victim }));
+                self.ask(
+                    node,
+                    Purpose::ReplayWrite,
+                    write(block, Content { count, writer, serial: 0, victim }),
+                );
             }
-            What::ReplayWrite => {
+            Purpose::ReplayWrite => {
                 if let Some(replay) = &mut self.nodes[node].replay {
                     replay.blocks.pop();
                 }
@@ -262,19 +270,21 @@ impl World {
     }
 
     /// Retries a command that the target did not process.
-    fn again(&mut self, node: usize, what: What) {
+    fn retry(&mut self, node: usize, what: Purpose) {
         match what {
-            What::Join(step) => self.join(node, step),
-            What::Lock(id, asked) => self.send_lock(node, id, asked),
-            What::Fenced(id, victim) => {
-                self.ask(node, What::Fenced(id, victim), command(PersistentReadKeys.request().unwrap()));
+            Purpose::Join(step) => self.join(node, step),
+            Purpose::Lock(id, asked) => self.send_lock(node, id, asked),
+            Purpose::Fenced(id, victim) => {
+                self.ask(node, Purpose::Fenced(id, victim), command(PersistentReadKeys.request().unwrap()));
             }
-            What::Read(user) | What::Write(user) => self.nodes[node].users[user].doing = Doing::Holding,
-            What::ReplayRead | What::ReplayWrite => self.replay(node),
+            Purpose::Read(user) | Purpose::Write(user) => {
+                self.nodes[node].users[user].state = UserState::Holding
+            }
+            Purpose::ReplayRead | Purpose::ReplayWrite => self.replay(node),
         }
     }
 
-    fn heard(&mut self, node: usize, event: LockEvent) {
+    fn lock_event(&mut self, node: usize, event: LockEvent) {
         let now = self.sim.now;
         let find = |this: &mut Node, id: RequestId| this.users.iter().position(|user| user.id == id);
         match event {
@@ -285,7 +295,7 @@ impl World {
                 }
                 if let Some(user) = find(&mut self.nodes[node], id) {
                     let user = &mut self.nodes[node].users[user];
-                    (user.doing, user.count, user.serial, user.since) = (Doing::Holding, None, 0, now);
+                    (user.state, user.count, user.serial, user.since) = (UserState::Holding, None, 0, now);
                 }
             }
             LockEvent::Refused { id, .. } | LockEvent::Released { id } => {
@@ -293,7 +303,7 @@ impl World {
                     self.sim.found.count("refused");
                 }
                 if let Some(user) = find(&mut self.nodes[node], id) {
-                    self.nodes[node].users[user].doing = Doing::Nothing;
+                    self.nodes[node].users[user].state = UserState::Nothing;
                 }
             }
             LockEvent::Failed { id, error } => {
@@ -303,7 +313,7 @@ impl World {
                     self.sim.wrong(format!("{error}"));
                 }
                 if let Some(user) = find(&mut self.nodes[node], id) {
-                    self.nodes[node].users[user].doing = Doing::Nothing;
+                    self.nodes[node].users[user].state = UserState::Nothing;
                 }
             }
             LockEvent::Silent { owner } => {
@@ -329,19 +339,19 @@ impl World {
     pub(super) fn work(&mut self, node: usize) {
         for user in 0..self.nodes[node].users.len() {
             let this = &self.nodes[node].users[user];
-            match this.doing {
-                Doing::Nothing if self.closing => {}
-                Doing::Nothing => self.want(node, user),
-                Doing::Holding => self.use_lock(node, user),
+            match this.state {
+                UserState::Nothing if self.closing => {}
+                UserState::Nothing => self.request_lock(node, user),
+                UserState::Holding => self.use_lock(node, user),
                 // Occasionally cancel a waiting request.
-                Doing::Waiting if self.sim.random.one_in(300) => self.release(node, user),
-                Doing::Waiting | Doing::Busy | Doing::Unsure | Doing::Releasing => {}
+                UserState::Waiting if self.sim.random.one_in(300) => self.release(node, user),
+                UserState::Waiting | UserState::Busy | UserState::OutcomeUnknown | UserState::Releasing => {}
             }
         }
         self.pump(node);
     }
 
-    fn want(&mut self, node: usize, user: usize) {
+    fn request_lock(&mut self, node: usize, user: usize) {
         let (block, wide) = (self.sim.random.below(BLOCKS), self.sim.random.one_in(4));
         let mode = if self.sim.random.one_in(3) { Mode::Shared } else { Mode::Exclusive };
         let patient = !self.sim.random.one_in(4);
@@ -349,7 +359,7 @@ impl World {
         let left = 1 + u32::try_from(self.sim.random.below(3)).unwrap();
         let id = self.nodes[node].machine.acquire(&resource, span, mode, patient);
         let this = &mut self.nodes[node].users[user];
-        (this.doing, this.id, this.block, this.mode, this.left) = (Doing::Waiting, id, block, mode, left);
+        (this.state, this.id, this.block, this.mode, this.left) = (UserState::Waiting, id, block, mode, left);
     }
 
     fn use_lock(&mut self, node: usize, user: usize) {
@@ -366,29 +376,29 @@ impl World {
                 node_is.serial += 1;
                 let (writer, serial) = (node_is.key, node_is.serial);
                 let user_is = &mut node_is.users[user];
-                (user_is.doing, user_is.serial, user_is.count) = (Doing::Busy, serial, None);
+                (user_is.state, user_is.serial, user_is.count) = (UserState::Busy, serial, None);
                 user_is.left = user_is.left.saturating_sub(1);
                 let content = Content { count: count + 1, writer, serial, victim: Key(0) };
-                self.ask(node, What::Write(user), write(this.block, content));
-                if self.missing == Missing::Patience {
+                self.ask(node, Purpose::Write(user), write(this.block, content));
+                if self.missing == Missing::WaitForWrites {
                     // Negative control: release the lock while the last write is in flight.
                     self.release(node, user);
                 }
             }
             _ => {
                 let user_is = &mut self.nodes[node].users[user];
-                user_is.doing = Doing::Busy;
+                user_is.state = UserState::Busy;
                 if this.mode == Mode::Shared {
                     user_is.left = user_is.left.saturating_sub(1);
                 }
-                self.ask(node, What::Read(user), read(this.block, 1));
+                self.ask(node, Purpose::Read(user), read(this.block, 1));
             }
         }
     }
 
     fn release(&mut self, node: usize, user: usize) {
         let this = &mut self.nodes[node];
-        this.users[user].doing = Doing::Releasing;
+        this.users[user].state = UserState::Releasing;
         let id = this.users[user].id;
         this.machine.release(id);
     }
@@ -397,19 +407,19 @@ impl World {
     fn keys(&mut self, node: usize, keys: Vec<Key>) -> Vec<Key> {
         match self.missing {
             // Return a stale list, as if the node had read the registered keys before it read the lock area.
-            Missing::Order => std::mem::replace(&mut self.nodes[node].old_keys, keys),
+            Missing::ReadOrder => std::mem::replace(&mut self.nodes[node].old_keys, keys),
             Missing::Fence => keys.into_iter().filter(|key| !self.departed.contains(key)).collect(),
             _ => keys,
         }
     }
 
     /// Filters the data that a node reads from the lock area, to hide recovery entries in negative controls.
-    fn veil(&self, block: u64, mut data: Vec<u8>) -> Vec<u8> {
+    fn hide_recovery_entries(&self, block: u64, mut data: Vec<u8>) -> Vec<u8> {
         let first = &mut data[..BLOCK_LEN as usize];
-        if block == 0 && matches!(self.missing, Missing::RecoveryLock | Missing::Note) {
+        if block == 0 && matches!(self.missing, Missing::RecoveryLock | Missing::RecoveryMarker) {
             let mut bucket = Bucket::decode(first).unwrap();
             let note = |held: Option<Mode>| held.is_none();
-            bucket.entries.retain(|entry| self.missing == Missing::Note && !note(entry.held()));
+            bucket.entries.retain(|entry| self.missing == Missing::RecoveryMarker && !note(entry.held()));
             first.copy_from_slice(&bucket.encode(BLOCK_LEN).unwrap());
         }
         data

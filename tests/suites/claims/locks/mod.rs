@@ -18,23 +18,23 @@ enum Missing {
     Versions,
     Fence,
     Drain,
-    Lives,
-    Order,
+    UniqueKeys,
+    ReadOrder,
     RecoveryLock,
-    Note,
-    Patience,
+    RecoveryMarker,
+    WaitForWrites,
 }
 
 const CONTROLS: [(&str, Missing); 9] = [
-    ("a write without an answer is taken for done", Missing::ReadBack),
+    ("a timed-out lock write is assumed to have succeeded", Missing::ReadBack),
     ("blocks are compared without their versions", Missing::Versions),
     ("locks are broken without a fence", Missing::Fence),
-    ("fences do not wait for the medium", Missing::Drain),
-    ("a node has the same key in every life", Missing::Lives),
-    ("keys are read before the locks", Missing::Order),
-    ("no lock among recoverers", Missing::RecoveryLock),
-    ("no note that work was put in order", Missing::Note),
-    ("locks are released before the last answer", Missing::Patience),
+    ("fences do not drain in-flight I/O", Missing::Drain),
+    ("a node reuses its key after a restart", Missing::UniqueKeys),
+    ("keys are read before the locks", Missing::ReadOrder),
+    ("no recovery lock", Missing::RecoveryLock),
+    ("completed recovery is not recorded", Missing::RecoveryMarker),
+    ("locks are released with a write in flight", Missing::WaitForWrites),
 ];
 
 #[test]

@@ -14,7 +14,7 @@ pub(super) const AREA: (u64, u64) = (DATA_BLOCKS + 1, 8);
 
 /// State of a lock user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Doing {
+pub(super) enum UserState {
     /// Idle, without a lock.
     Nothing,
     Waiting,
@@ -23,13 +23,13 @@ pub(super) enum Doing {
     /// Has a read or write in flight.
     Busy,
     /// The outcome of the user's command is unknown until the block is read back after the next login.
-    Unsure,
+    OutcomeUnknown,
     Releasing,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct User {
-    pub(super) doing: Doing,
+    pub(super) state: UserState,
     pub(super) id: RequestId,
     pub(super) block: u64,
     pub(super) mode: Mode,
@@ -43,7 +43,7 @@ pub(super) struct User {
 
 /// The purpose of an outstanding command.
 #[derive(Clone, Debug)]
-pub(super) enum What {
+pub(super) enum Purpose {
     /// Step 0 registers, step 1 reserves.
     Join(u32),
     Lock(CommandId, Command),
@@ -97,7 +97,7 @@ impl Node {
         let key = Key(((number as u64 + 1) << 32) | u64::from(life));
         let area = Area::new(AREA.1, BLOCK_LEN).unwrap();
         let user = User {
-            doing: Doing::Nothing,
+            state: UserState::Nothing,
             id: RequestId(0),
             block: 0,
             mode: Mode::Shared,

@@ -50,7 +50,7 @@ impl Lab {
 }
 
 #[track_caller]
-fn ends_with(daemon: &mut Daemon, code: i32) {
+fn assert_exit_code(daemon: &mut Daemon, code: i32) {
     let status = daemon.wait(PATIENCE);
     assert_eq!(status.and_then(|status| status.code()), Some(code), "{daemon}");
 }
@@ -72,7 +72,7 @@ fn lock_serializes_commands_across_hosts() {
     );
     let mut counting: Vec<Daemon> =
         (0..9).map(|number| lab.start(["one", "two", "three"][number % 3], &["counter"], &script)).collect();
-    counting.iter_mut().for_each(|daemon| ends_with(daemon, 0));
+    counting.iter_mut().for_each(|daemon| assert_exit_code(daemon, 0));
     assert_eq!(std::fs::read_to_string(&file).unwrap().trim(), "9");
     assert_eq!(lab.list(), Vec::<Value>::new());
     lab.target.stop();
@@ -91,7 +91,7 @@ fn held_locks_conflict_and_are_listed() {
         (&["table", "--no-wait", "--range", "5-6", "--shared"], 7),
         (&["vm2.vhdx", "--no-wait"], 7),
     ] {
-        ends_with(&mut lab.start("two", arguments, "exit 7"), code);
+        assert_exit_code(&mut lab.start("two", arguments, "exit 7"), code);
     }
     let listed = lab.list();
     let words = |one: &Value| ["name", "state", "mode"].map(|key| one[key].as_str().unwrap().to_owned());
@@ -103,7 +103,7 @@ fn held_locks_conflict_and_are_listed() {
     for daemon in [&mut first, &mut part] {
         // The signal terminates the command, and `lock` exits with the command's status.
         daemon.signal(Signal::TERM);
-        ends_with(daemon, 128 + 15);
+        assert_exit_code(daemon, 128 + 15);
     }
     assert_eq!(lab.list(), Vec::<Value>::new());
     lab.target.stop();
@@ -124,12 +124,12 @@ fn list_fails_with_reason_on_exclusively_claimed_lun() {
     let held = list();
     assert!(held.code() == Some(7) && held.stderr.contains("held by node 1"), "{held}");
     owner.signal(Signal::TERM);
-    ends_with(&mut owner, 128 + 15);
+    assert_exit_code(&mut owner, 128 + 15);
     let left = list();
     assert!(left.code() == Some(7) && left.stderr.contains("nobody uses the LUN"), "{left}");
     assert!(left.stderr.contains("The next claim or lock with --cluster "), "{left}");
     // Check that the next `lock` command succeeds, as the error message promises.
-    ends_with(&mut lab.start("two", &["a"], "exit 3"), 3);
+    assert_exit_code(&mut lab.start("two", &["a"], "exit 3"), 3);
     assert_eq!(lab.list(), Vec::<Value>::new());
     lab.target.stop();
 }
@@ -143,7 +143,7 @@ fn lock_can_be_acquired_after_its_holder_is_killed() {
         wait_for_end_of(command.as_raw_nonzero().get());
         held.wait(PATIENCE).expect("the killed holder did not exit");
         assert_eq!(lab.list().len(), 1);
-        ends_with(&mut lab.start(machine, &["a", "--holder-timeout", timeout], "exit 3"), 3);
+        assert_exit_code(&mut lab.start(machine, &["a", "--holder-timeout", timeout], "exit 3"), 3);
         assert_eq!(lab.list(), Vec::<Value>::new());
     }
     lab.target.stop();
@@ -154,9 +154,9 @@ fn fenced_lock_holder_terminates_its_child_process() {
     let lab = Lab::new();
     let (mut held, command) = lab.hold("one", &["a"]);
     held.signal(Signal::STOP);
-    ends_with(&mut lab.start("two", &["a", "--patience", "1"], "exit 3"), 3);
+    assert_exit_code(&mut lab.start("two", &["a", "--patience", "1"], "exit 3"), 3);
     held.signal(Signal::CONT);
-    ends_with(&mut held, 10);
+    assert_exit_code(&mut held, 10);
     wait_for_end_of(command.as_raw_nonzero().get());
     lab.target.stop();
 }
@@ -171,11 +171,11 @@ fn fenced_lock_holder_exits_with_10_even_after_sigterm() {
     };
     said(&held, "ready");
     held.signal(Signal::STOP);
-    ends_with(&mut lab.start("two", &["a", "--patience", "1"], "exit 3"), 3);
+    assert_exit_code(&mut lab.start("two", &["a", "--patience", "1"], "exit 3"), 3);
     held.signal(Signal::CONT);
     said(&held, "asked");
     held.signal(Signal::TERM);
-    ends_with(&mut held, 10);
+    assert_exit_code(&mut held, 10);
     lab.target.stop();
 }
 
@@ -193,7 +193,7 @@ fn single_sigterm_does_not_interrupt_unlocking() {
     // Wait long enough that the process would have exited if it did not wait for the target.
     assert_eq!(held.wait(Duration::from_millis(500)), None, "{held}");
     lab.target.daemon().signal(Signal::CONT);
-    ends_with(&mut held, 3);
+    assert_exit_code(&mut held, 3);
     assert_eq!(lab.list(), Vec::<Value>::new());
     lab.target.stop();
 }
@@ -211,6 +211,6 @@ fn repeated_sigint_terminates_initiator_while_target_hangs() {
     lab.target.daemon().signal(Signal::CONT);
     assert_eq!(ended.and_then(|status| status.code()), Some(6), "{held}");
     assert_eq!(lab.list().len(), 1);
-    ends_with(&mut lab.start("two", &["a", "--patience", "1"], "exit 3"), 3);
+    assert_exit_code(&mut lab.start("two", &["a", "--patience", "1"], "exit 3"), 3);
     lab.target.stop();
 }

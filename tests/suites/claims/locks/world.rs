@@ -8,26 +8,26 @@ use lunkeep_tests::simulation::{MS, Simulation};
 
 use super::super::NONE;
 use super::super::sabotage::Sabotage;
-use super::super::san::{News, Pace, San, Seen, Wire};
-use super::super::target::{Ask, BLOCK_LEN, DATA_BLOCKS, Target};
+use super::super::san::{NodeEvent, Observation, Pace, San, SanEvent};
+use super::super::target::{BLOCK_LEN, DATA_BLOCKS, SessionRequest, Target};
 use super::Missing;
 use super::content::{self, Content};
-use super::node::{AREA, Doing, Node, What};
+use super::node::{AREA, Node, Purpose, UserState};
 
 /// Faults are injected until this time.
 const FAULTS_UNTIL: u64 = 3_000 * MS;
 /// Time allowed per node, after the last fault, for every waiter to acquire and release a lock. It scales
 /// with the node count because the nodes contend.
-const BOUND: u64 = 2_500 * MS;
+const RECOVERY_TIMEOUT: u64 = 2_500 * MS;
 /// Maximum latency of a medium operation.
 const SLOWEST: u64 = 1_500 * MS;
 /// `(n, delay)`: even while no fault is active, one in `n` medium operations is delayed by up to `delay`.
 const LATE: (u64, u64) = (80, 700 * MS);
 /// Command timeout, long enough for any command that is not delayed.
-const COMMAND_LIMIT: u64 = 300 * MS;
+const COMMAND_TIMEOUT: u64 = 300 * MS;
 
 pub(super) enum Event {
-    Wire(Wire),
+    San(SanEvent),
     Start {
         node: usize,
     },
@@ -41,21 +41,21 @@ pub(super) enum Event {
     },
     Fault,
     /// Fault injection ends.
-    Settle,
+    EndFaults,
     /// Liveness deadline: every node must have acquired a lock and finished.
-    Late,
+    Deadline,
 }
 
-impl From<Wire> for Event {
-    fn from(wire: Wire) -> Self {
-        Self::Wire(wire)
+impl From<SanEvent> for Event {
+    fn from(event: SanEvent) -> Self {
+        Self::San(event)
     }
 }
 
 pub(super) struct World {
     pub(super) missing: Missing,
     pub(super) sim: Simulation<Event>,
-    pub(super) san: San<What>,
+    pub(super) san: San<Purpose>,
     pub(super) nodes: Vec<Node>,
     pub(super) healed: bool,
     /// The run is winding down, and users request no more locks.
@@ -81,7 +81,7 @@ fn target(missing: Missing) -> Target {
         }
         // Skip the COMPARE AND WRITE comparison for the first block of the lock area. These negative controls
         // hide some of that block's entries from the nodes, so the nodes' writes would miscompare.
-        Missing::RecoveryLock | Missing::Note => {
+        Missing::RecoveryLock | Missing::RecoveryMarker => {
             target.swap = |block, there, expected, new| {
                 if block != AREA.0 {
                     return (there == expected).then(|| new.to_vec());
@@ -116,30 +116,30 @@ pub(super) fn run(nodes: usize, missing: Missing, seed: u64) -> Findings {
     };
     (0..nodes).for_each(|node| world.start(node, keep));
     world.sim.at(150 * MS, Event::Fault);
-    world.sim.at(FAULTS_UNTIL, Event::Settle);
-    world.sim.at(FAULTS_UNTIL + BOUND * nodes as u64, Event::Late);
-    world.go();
+    world.sim.at(FAULTS_UNTIL, Event::EndFaults);
+    world.sim.at(FAULTS_UNTIL + RECOVERY_TIMEOUT * nodes as u64, Event::Deadline);
+    world.run_events();
     world.sim.found
 }
 
 impl World {
-    fn go(&mut self) {
+    fn run_events(&mut self) {
         while self.sim.found.wrong.is_none() {
             let Some(event) = self.sim.next() else { return };
             if self.closing {
                 if self.is_quiet() {
-                    return self.leftovers();
+                    return self.check_no_leaked_locks();
                 }
             } else if self.healed && self.served.iter().all(|served| *served) {
-                self.sim.found.took("everybody had a lock", self.sim.now - FAULTS_UNTIL);
+                self.sim.found.took("every node has acquired a lock", self.sim.now - FAULTS_UNTIL);
                 // Wind down: stop requesting and caching locks.
                 self.closing = true;
                 self.nodes.iter_mut().for_each(|node| node.machine.keep_nothing());
             }
             self.handle(event);
-            for seen in self.san.settle(&mut self.sim) {
-                if let Seen::Wrote { block, data } = seen {
-                    self.wrote(block, &data);
+            for seen in self.san.apply_effects(&mut self.sim) {
+                if let Observation::Wrote { block, data } = seen {
+                    self.check_write(block, &data);
                 }
             }
         }
@@ -150,7 +150,7 @@ impl World {
         let rests = |node: &Node| {
             node.joined
                 && node.machine.is_idle()
-                && node.users.iter().all(|user| user.doing == Doing::Nothing)
+                && node.users.iter().all(|user| user.state == UserState::Nothing)
         };
         if !self.nodes.iter().all(rests) {
             self.quiet_since = self.sim.now;
@@ -159,7 +159,7 @@ impl World {
     }
 
     /// Checks that the nodes have leaked no locks. A leaked lock would stay held until its node dies.
-    fn leftovers(&mut self) {
+    fn check_no_leaked_locks(&mut self) {
         let entries: Vec<_> = (0..AREA.1).flat_map(|block| self.bucket(block).entries).collect();
         let known = |key: Key| self.nodes.iter().any(|node| node.key == key);
         let left: Vec<_> = entries.into_iter().filter(|entry| known(entry.owner)).collect();
@@ -170,11 +170,13 @@ impl World {
 
     fn handle(&mut self, event: Event) {
         match event {
-            Event::Wire(wire) => match self.san.happen(&mut self.sim, wire) {
-                Some(News::Connected { node }) => self.connected(node),
-                Some(News::Ended { node }) => self.disconnect(node),
-                Some(News::Answer { node, what, completion }) => self.answered(node, what, completion),
-                Some(News::Late { node, tag }) => self.timed_out(node, tag),
+            Event::San(event) => match self.san.handle(&mut self.sim, event) {
+                Some(NodeEvent::Connected { node }) => self.connected(node),
+                Some(NodeEvent::Ended { node }) => self.disconnect(node),
+                Some(NodeEvent::Answer { node, what, completion }) => {
+                    self.on_response(node, what, completion)
+                }
+                Some(NodeEvent::TimedOut { node, tag }) => self.timed_out(node, tag),
                 None => {}
             },
             Event::Start { node } if !self.sim.is_alive(node) => self.restart(node),
@@ -189,7 +191,7 @@ impl World {
                 self.sim.own(node, 1..8 * MS, Event::Work { node });
             }
             Event::Fault => self.fault(),
-            Event::Settle => {
+            Event::EndFaults => {
                 self.healed = true;
                 self.san.heal(&mut self.sim);
                 self.san.pace.late = LATE;
@@ -198,7 +200,7 @@ impl World {
                     self.sim.at(0, Event::Start { node });
                 }
             }
-            Event::Late => {
+            Event::Deadline => {
                 let table: Vec<_> = (0..AREA.1).map(|block| self.bucket(block)).collect();
                 let users: Vec<_> = self.nodes.iter().map(|node| &node.users).collect();
                 let what =
@@ -241,7 +243,7 @@ impl World {
     }
 
     /// The oracle: every write that reaches the medium must be covered by a lock recorded on the medium.
-    fn wrote(&mut self, block: u64, data: &Bytes) {
+    fn check_write(&mut self, block: u64, data: &Bytes) {
         if block >= DATA_BLOCKS {
             let bucket = Bucket::decode(data).unwrap();
             if let Some(clash) = content::clash(&bucket) {
@@ -262,9 +264,9 @@ impl World {
         self.sim.found.count(if content.victim.is_zero() { "written" } else { "replayed" });
     }
 
-    pub(super) fn ask(&mut self, node: usize, what: What, ask: Ask) {
+    pub(super) fn ask(&mut self, node: usize, what: Purpose, ask: SessionRequest) {
         if let Some(tag) = self.san.ask(&mut self.sim, node, what, ask) {
-            self.sim.own(node, COMMAND_LIMIT, Wire::Limit { node, tag });
+            self.sim.own(node, COMMAND_TIMEOUT, SanEvent::Timeout { node, tag });
         }
     }
 }
