@@ -41,7 +41,7 @@ const fn cold(kind: Kind) -> Config {
 
 /// Disables target restarts unless `--full` is given. For model variants that would otherwise have millions
 /// of states.
-fn wide(mut config: Config) -> Config {
+fn limit_restarts(mut config: Config) -> Config {
     if !full() {
         config.bounds.restarts = 0;
     }
@@ -55,7 +55,7 @@ fn row(name: &'static str, config: Config, change: fn(&mut Config), breaks: &'st
 }
 
 /// The variants that must satisfy all properties.
-fn what_holds() -> Vec<Row> {
+fn safe_variants() -> Vec<Row> {
     vec![
         row("base warm, type 1", warm(TYPE_1), |_| {}, &[]),
         row("base warm, type 3", warm(TYPE_3), |_| {}, &[]),
@@ -63,16 +63,31 @@ fn what_holds() -> Vec<Row> {
         row("base warm, planned move", warm(TYPE_1), |c| c.moves = Move::SuccessorPreempts, &[]),
         row(
             "base warm, planned move, type 5",
-            wide(warm(TYPE_5)),
+            limit_restarts(warm(TYPE_5)),
             |c| c.moves = Move::SuccessorPreempts,
             &[],
         ),
-        row("base warm, parked for the successor", wide(warm(TYPE_1)), |c| c.moves = Move::Park, &[]),
-        row("base warm, parked for the successor, type 5", wide(warm(TYPE_5)), |c| c.moves = Move::Park, &[]),
-        row("base warm, a node restarts", wide(warm(TYPE_1)), |c| c.bounds.crashes = 1, &[]),
-        row("base cold, a node restarts, type 5", wide(cold(TYPE_5)), |c| c.bounds.crashes = 1, &[]),
-        row("base warm, type 3 with reads", wide(warm(TYPE_3)), |c| c.reads = true, &[]),
-        row("base cold, type 3 with reads", wide(cold(TYPE_3)), |c| c.reads = true, &[]),
+        row(
+            "base warm, parked for the successor",
+            limit_restarts(warm(TYPE_1)),
+            |c| c.moves = Move::Park,
+            &[],
+        ),
+        row(
+            "base warm, parked for the successor, type 5",
+            limit_restarts(warm(TYPE_5)),
+            |c| c.moves = Move::Park,
+            &[],
+        ),
+        row("base warm, a node restarts", limit_restarts(warm(TYPE_1)), |c| c.bounds.crashes = 1, &[]),
+        row(
+            "base cold, a node restarts, type 5",
+            limit_restarts(cold(TYPE_5)),
+            |c| c.bounds.crashes = 1,
+            &[],
+        ),
+        row("base warm, type 3 with reads", limit_restarts(warm(TYPE_3)), |c| c.reads = true, &[]),
+        row("base cold, type 3 with reads", limit_restarts(cold(TYPE_3)), |c| c.reads = true, &[]),
         row("C3: base cold, type 1", cold(TYPE_1), |_| {}, &[]),
         row("C4: base cold, type 5", cold(TYPE_5), |_| {}, &[]),
         row("C5: cold, RESERVE drains, no reset", cold(TYPE_1), reserve_drains, &[]),
@@ -85,9 +100,9 @@ fn what_holds() -> Vec<Row> {
         ),
         row("C8: warm, no record", warm(TYPE_1), |c| c.record = false, &[]),
         row("C9: warm, no reset", warm(TYPE_1), |c| c.reset = Reset::Never, &[]),
-        row("warm, no look after the win", warm(TYPE_1), |c| c.verify = false, &[]),
+        row("warm, holder not verified", warm(TYPE_1), |c| c.verify = false, &[]),
         row(
-            "M5: unmatched preempt is good, with the look",
+            "M5: unmatched PREEMPT succeeds, holder verified",
             warm(TYPE_1),
             |c| c.unmatched_conflicts = false,
             &[],
@@ -97,7 +112,7 @@ fn what_holds() -> Vec<Row> {
 }
 
 /// Negative controls: variants with a safeguard removed.
-fn what_breaks() -> Vec<Row> {
+fn negative_controls() -> Vec<Row> {
     vec![
         row("M1: no abort, with the reset", warm(TYPE_1), |c| c.abort = false, &[]),
         row("M1: no abort, without the reset", warm(TYPE_1), no_abort, &[P1, P2]),
@@ -105,13 +120,18 @@ fn what_breaks() -> Vec<Row> {
         row("M2: reservations lost in a restart", warm(TYPE_1), |c| c.persist = false, &[P1, P2, P3]),
         row("M3: a login leaves tasks running", warm(TYPE_1), |c| c.login_ends_tasks = false, &[P2]),
         row("M4: check before the task set, with the reset", warm(TYPE_1), |c| c.check_inside = false, &[]),
-        row("M4: check before the task set, no reset", warm(TYPE_1), outside, &[P1, P2]),
-        row("M5: unmatched preempt is good, without the look", warm(TYPE_1), unmatched, &[P3]),
+        row("M4: check before the task set, no reset", warm(TYPE_1), check_outside_task_set, &[P1, P2]),
+        row(
+            "M5: unmatched PREEMPT succeeds, holder not verified",
+            warm(TYPE_1),
+            unmatched_preempt_succeeds,
+            &[P3],
+        ),
         row("M6: keys without epoch", warm(TYPE_1), node_keys, &[P1, P2, P3]),
         row("M7a: blind registration, type 5", warm(TYPE_5), |c| c.blind_register = true, &[P1, P2]),
         row("M8: hand-over by release", warm(TYPE_1), |c| c.moves = Move::Release, &[P1, P2, P3]),
         row(
-            "M9: unknown outcome unregistered",
+            "M9: unregister after an unknown outcome",
             warm(TYPE_1),
             |c| c.unknown = Unknown::Unregister,
             &[P1, P2, P3],
@@ -123,7 +143,12 @@ fn what_breaks() -> Vec<Row> {
             &[P1, P2],
         ),
         row("C1: cold, no reset", cold(TYPE_1), |c| c.reset = Reset::Never, &[P1, P2]),
-        row("C2: cold, reset spares its own", cold(TYPE_1), |c| c.reset_covers_own = false, &[P1, P2]),
+        row(
+            "C2: cold, reset skips the sender's tasks",
+            cold(TYPE_1),
+            |c| c.reset_covers_own = false,
+            &[P1, P2],
+        ),
         row("C7: cold, no record", cold(TYPE_1), |c| c.record = false, &[P3]),
         row("reads under type 1", warm(TYPE_1), |c| c.reads = true, &[P4]),
         row("reads under type 5", warm(TYPE_5), |c| c.reads = true, &[P4]),
@@ -145,7 +170,7 @@ fn no_abort_reads(config: &mut Config) {
     config.reads = true;
 }
 
-fn unmatched(config: &mut Config) {
+fn unmatched_preempt_succeeds(config: &mut Config) {
     config.unmatched_conflicts = false;
     config.verify = false;
 }
@@ -155,22 +180,22 @@ fn node_keys(config: &mut Config) {
     config.past_p3 = true;
 }
 
-fn outside(config: &mut Config) {
+fn check_outside_task_set(config: &mut Config) {
     config.check_inside = false;
     config.reset = Reset::Never;
 }
 
 /// Checks every row, and returns a report and the mismatches. Safe variants are always searched exhaustively.
 /// Without `--full`, the search of an unsafe variant stops once all expected violations are found.
-fn judge(rows: &[Row]) -> (String, Vec<String>) {
+fn check_rows(rows: &[Row]) -> (String, Vec<String>) {
     let (mut table, mut wrong) = (String::new(), Vec::new());
     for Row { name, config, breaks } in rows {
-        let to_the_end = breaks.is_empty() || full();
-        let outcome = search(config.clone(), (!to_the_end).then_some(*breaks));
+        let exhaustive = breaks.is_empty() || full();
+        let outcome = search(config.clone(), (!exhaustive).then_some(*breaks));
         let breaks: BTreeSet<_> = breaks.iter().copied().collect();
         let _ = writeln!(table, "{name}\t{}\t{:?}", outcome.states, outcome.violated);
         let empty = breaks.is_empty() && !outcome.unseen.is_empty();
-        if outcome.violated != breaks || outcome.complete != to_the_end || empty {
+        if outcome.violated != breaks || outcome.complete != exhaustive || empty {
             wrong.push(format!("{name}: expected {breaks:?}, and found {outcome:#?}"));
         }
     }
@@ -179,17 +204,17 @@ fn judge(rows: &[Row]) -> (String, Vec<String>) {
 
 #[test]
 fn protocol_variants_are_safe() {
-    let mut rows = what_holds();
+    let mut rows = safe_variants();
     // Without `--full`, check only the first rows, which model the implemented protocol.
     rows.truncate(if full() { rows.len() } else { 2 });
-    let (table, wrong) = judge(&rows);
+    let (table, wrong) = check_rows(&rows);
     report("claim-model-holds", &table);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
 fn disabling_a_safeguard_violates_expected_properties() {
-    let (table, wrong) = judge(&what_breaks());
+    let (table, wrong) = check_rows(&negative_controls());
     report("claim-model-breaks", &table);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
@@ -200,9 +225,9 @@ fn protocol_is_safe_with_two_disconnects() {
         skip("", "the long variant");
         return;
     }
-    let mut rows = what_holds();
+    let mut rows = safe_variants();
     rows.iter_mut().for_each(|row| row.config.bounds.cuts = 2);
-    let (table, wrong) = judge(&rows);
+    let (table, wrong) = check_rows(&rows);
     report("claim-model-two-cuts", &table);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
@@ -213,20 +238,20 @@ fn coordinator_race_has_one_winner() {
     let rows: [(&str, Change, bool); 6] = [
         ("base", |_| {}, true),
         ("two coordinators, one is enough", |race| (race.coordinators, race.needed) = (2, 1), false),
-        ("a stranger may preempt", |race| race.stranger_conflicts = false, false),
-        ("after a lost answer only the others' keys count", |race| race.looks_for_itself = false, false),
-        ("who was shut out registers again", |race| race.registers_again = true, false),
-        ("the first unit that is won decides", |race| race.needed = 1, false),
+        ("an unregistered node may preempt", |race| race.stranger_conflicts = false, false),
+        ("own key not checked after a lost response", |race| race.looks_for_itself = false, false),
+        ("a fenced node registers again", |race| race.registers_again = true, false),
+        ("winning one coordinator is enough", |race| race.needed = 1, false),
     ];
     let mut table = String::new();
     for (name, change, holds) in rows {
         let mut race = Race::base();
         change(&mut race);
-        let to_the_end = holds || full();
-        let outcome = search(race, (!to_the_end).then_some(&[ONE_SIDE]));
+        let exhaustive = holds || full();
+        let outcome = search(race, (!exhaustive).then_some(&[ONE_SIDE]));
         let _ = writeln!(table, "{name}\t{}\t{:?}", outcome.states, outcome.violated);
         assert!(
-            outcome.complete == to_the_end && (!holds || outcome.unseen.is_empty()),
+            outcome.complete == exhaustive && (!holds || outcome.unseen.is_empty()),
             "{name}: {outcome:#?}"
         );
         assert_eq!(outcome.violated.contains(ONE_SIDE), !holds, "{name}: {outcome:#?}");

@@ -164,7 +164,7 @@ fn begin_write(peer: &mut Peer, lun: u8, lba: u32) -> u32 {
     tag
 }
 
-fn manage(peer: &mut Peer, function: u8, lun: u8, referenced: u32) -> u32 {
+fn send_tmf(peer: &mut Peer, function: u8, lun: u8, referenced: u32) -> u32 {
     let tag = 0x7000 + peer.tag;
     let frame = Frame::new(opcode::TASK_MANAGEMENT | 0x40)
         .flags(0x80 | function)
@@ -177,7 +177,7 @@ fn manage(peer: &mut Peer, function: u8, lun: u8, referenced: u32) -> u32 {
     tag
 }
 
-fn management_result(peer: &mut Peer, tag: u32) -> u8 {
+fn tmf_result(peer: &mut Peer, tag: u32) -> u8 {
     let frame = peer.expect(opcode::TASK_MANAGEMENT_RESPONSE);
     assert_eq!(frame.word_at(16), tag);
     peer.exp_stat_sn = frame.word_at(24).wrapping_add(1);
@@ -186,7 +186,7 @@ fn management_result(peer: &mut Peer, tag: u32) -> u8 {
 
 /// Asserts that no response arrives during a hundred pings. Responses are sent in completion order, and
 /// `ping` fails on any other PDU.
-fn stays_unanswered(peer: &mut Peer) {
+fn assert_no_response(peer: &mut Peer) {
     (0..100).for_each(|_| peer.ping());
 }
 
@@ -196,10 +196,10 @@ fn abort_drains_write_and_suppresses_response() {
     let mut peer = bench.login(1);
     let task = begin_write(&mut peer, 0, 0);
     bench.disks[0].await_writes(1);
-    let abort = manage(&mut peer, 1, 0, task);
-    stays_unanswered(&mut peer);
+    let abort = send_tmf(&mut peer, 1, 0, task);
+    assert_no_response(&mut peer);
     bench.disks[0].open();
-    assert_eq!(management_result(&mut peer, abort), 0, "function complete");
+    assert_eq!(tmf_result(&mut peer, abort), 0, "function complete");
     assert_eq!(bench.disks[0].passed(), 1);
     peer.ping();
 }
@@ -211,10 +211,10 @@ fn lun_reset_drains_and_notifies_all_sessions() {
     begin_write(&mut owner, 0, 0);
     begin_write(&mut other, 0, 8);
     bench.disks[0].await_writes(2);
-    let reset = manage(&mut other, 5, 0, u32::MAX);
-    stays_unanswered(&mut other);
+    let reset = send_tmf(&mut other, 5, 0, u32::MAX);
+    assert_no_response(&mut other);
     bench.disks[0].open();
-    assert_eq!(management_result(&mut other, reset), 0);
+    assert_eq!(tmf_result(&mut other, reset), 0);
     assert_eq!(bench.disks[0].passed(), 2);
     for peer in [&mut owner, &mut other] {
         let answer = peer.command_in(0, &[0; 6], 0);
@@ -233,7 +233,7 @@ fn logout_waits_for_writes() {
     let logout =
         Frame::new(opcode::LOGOUT | 0x40).word(16, 99).word(24, peer.cmd_sn).word(28, peer.exp_stat_sn);
     peer.send(&logout);
-    stays_unanswered(&mut peer);
+    assert_no_response(&mut peer);
     bench.disks[0].open();
     assert_eq!(peer.expect(opcode::LOGOUT_RESPONSE).bhs[2], 0);
     assert_eq!(bench.disks[0].passed(), 1);
@@ -280,8 +280,8 @@ fn abort_task_is_rejected_if_write_outlasts_drain_timeout() {
     let mut peer = bench.login(1);
     let task = begin_write(&mut peer, 0, 0);
     bench.disks[0].await_writes(1);
-    let abort = manage(&mut peer, 1, 0, task);
-    assert_eq!(management_result(&mut peer, abort), 255, "function rejected");
+    let abort = send_tmf(&mut peer, 1, 0, task);
+    assert_eq!(tmf_result(&mut peer, abort), 255, "function rejected");
     assert_eq!(bench.disks[0].passed(), 0);
 }
 
@@ -352,7 +352,7 @@ fn logins_and_reservations_work_with_all_luns_stalled() {
     let task = begin_write(&mut third, 0, 8);
     bench.disks[0].await_writes(2);
     bench.disks[0].open();
-    let abort = manage(&mut third, 1, 0, task);
+    let abort = send_tmf(&mut third, 1, 0, task);
     while third.receive().expect("the session lives").word_at(16) != abort {}
 }
 
@@ -480,8 +480,8 @@ fn target_cannot_export_same_logical_unit_twice() {
 fn cold_reset_closes_all_sessions() {
     let bench = Bench::new();
     let (mut one, mut two) = (bench.login(1), bench.login(2));
-    let reset = manage(&mut one, 7, 0, u32::MAX);
-    assert_eq!(management_result(&mut one, reset), 0);
+    let reset = send_tmf(&mut one, 7, 0, u32::MAX);
+    assert_eq!(tmf_result(&mut one, reset), 0);
     for peer in [&mut one, &mut two] {
         let last = peer.until_closed();
         assert!(

@@ -11,12 +11,12 @@ use lunkeep_tests::report::{full, table as report};
 type Control = (&'static str, fn(&mut Failover), &'static str, bool);
 
 const CONTROLS: [Control; 7] = [
-    ("any own registration proves the claim", |model| model.verified_only = false, FENCE_HOLDS, true),
-    ("only the latest registration proves it", |model| model.keeps_verified = false, KEPT, false),
+    ("unverified registrations are trusted", |model| model.verified_only = false, FENCE_HOLDS, true),
+    ("only the latest registration is trusted", |model| model.keeps_verified = false, KEPT, false),
     ("no second read after REGISTER", |model| model.rereads = false, FENCE_HOLDS, true),
     ("the old registration stays", |model| model.evicts = false, ORDER, true),
     ("PREEMPT without ABORT", |model| model.aborts = false, ORDER, false),
-    ("a login leaves the old session", |model| model.reinstates = false, ORDER, false),
+    ("no session reinstatement", |model| model.reinstates = false, ORDER, false),
     ("a fenced owner stays registered", |model| model.withdraws = false, WITHDRAWN, false),
 ];
 

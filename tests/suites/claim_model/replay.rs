@@ -11,11 +11,11 @@ use lunkeep_tests::report::{full, table as report};
 type Control = (&'static str, fn(&mut Replay), &'static str);
 
 const CONTROLS: [Control; 7] = [
-    ("only a reported restart is replayed", |model| model.distrusts_sessions = false, DURABLE),
+    ("replay only after a reported restart", |model| model.distrusts_sessions = false, DURABLE),
     ("a FUA write leaves the older entry", |model| model.fua_removes = false, DURABLE),
     ("a flush retires later writes", |model| model.retires_earlier_only = false, DURABLE),
-    ("a flush counts across a loss", |model| model.resends = false, DURABLE),
-    ("reads pass the replay", |model| model.holds_reads = false, FRESH),
+    ("no resend after a cache loss", |model| model.resends = false, DURABLE),
+    ("reads do not wait for the replay", |model| model.holds_reads = false, FRESH),
     ("a revert goes unnoticed", |model| model.checks_content = false, CONTAINED),
     ("the buffer outlives the claim", |model| model.discards = false, CONTAINED),
 ];

@@ -13,7 +13,7 @@ const PAIR: Agreement = Agreement::base(&[1, 1], 1, 3, 1);
 /// One node has as many votes as the other two together.
 const UNEVEN: Agreement = Agreement::base(&[2, 1, 1], 1, 2, 0);
 /// Two voting nodes and one without a vote.
-const IDLE: Agreement = Agreement::base(&[1, 1, 0], 1, 2, 0);
+const WITH_NON_VOTER: Agreement = Agreement::base(&[1, 1, 0], 1, 2, 0);
 const THREE: Agreement = Agreement::base(&[1, 1, 1], 0, 2, 1);
 
 #[test]
@@ -22,15 +22,15 @@ fn view_agreement_is_consistent_and_completes() {
         ("two nodes, one coordinator", PAIR),
         ("two nodes, three coordinators", Agreement { coordinators: 3, needed: 2, restarts: 0, ..PAIR }),
         ("three nodes, no coordinator", THREE),
-        ("a node that weighs two", UNEVEN),
-        ("a node without a vote", IDLE),
+        ("a node with two votes", UNEVEN),
+        ("a node without a vote", WITH_NON_VOTER),
     ];
     if full() {
         rows.extend([
             ("two nodes, more ballots", Agreement { ballots: 4, restarts: 0, ..PAIR }),
-            ("two nodes, more ballots, one starts again", Agreement { ballots: 4, ..PAIR }),
-            ("a node without a vote, more ballots", Agreement { ballots: 3, ..IDLE }),
-            ("a node that weighs two, more ballots", Agreement { ballots: 3, ..UNEVEN }),
+            ("two nodes, more ballots, one restart", Agreement { ballots: 4, ..PAIR }),
+            ("a node without a vote, more ballots", Agreement { ballots: 3, ..WITH_NON_VOTER }),
+            ("a node with two votes, more ballots", Agreement { ballots: 3, ..UNEVEN }),
         ]);
     }
     let mut table = String::new();
@@ -49,15 +49,15 @@ fn view_agreement_is_consistent_and_completes() {
 fn disabling_a_safeguard_breaks_view_agreement() {
     let rows: [(&str, Agreement, Change, &str); 10] = [
         ("a node forgets which epochs it used", THREE, |m| m.remembers = false, ONE_EPOCH),
-        ("nobody waits for whom he leaves out", THREE, |m| m.waits = false, ONE_VIEW),
-        ("nor does who has started again", PAIR, |m| m.waits_after_start = false, ONE_VIEW),
-        ("nor does he, of three nodes", THREE, |m| m.waits_after_start = false, ONE_VIEW),
+        ("no wait before excluding a peer", THREE, |m| m.waits = false, ONE_VIEW),
+        ("no wait after a restart, two nodes", PAIR, |m| m.waits_after_start = false, ONE_VIEW),
+        ("no wait after a restart, three nodes", THREE, |m| m.waits_after_start = false, ONE_VIEW),
         ("coordinators write without comparing", PAIR, |m| m.compares = false, ONE_VIEW),
-        ("coordinators are given to anybody", PAIR, |m| m.in_common = false, ONE_VIEW),
+        ("coordinators vote for unrecorded nodes", PAIR, |m| m.in_common = false, ONE_VIEW),
         ("one coordinator of three decides", PAIR, |m| (m.coordinators, m.needed) = (3, 1), ONE_VIEW),
-        ("who has no vote hands a coordinator over", IDLE, |m| m.only_voters = false, ONE_VIEW),
-        ("only records count, not the last view", PAIR, |m| m.last_view_counts = false, GOES_ON),
-        ("nor with uneven votes", UNEVEN, |m| m.last_view_counts = false, GOES_ON),
+        ("coordinator records include non-voters", WITH_NON_VOTER, |m| m.only_voters = false, ONE_VIEW),
+        ("last view ignored", PAIR, |m| m.last_view_counts = false, GOES_ON),
+        ("last view ignored, uneven votes", UNEVEN, |m| m.last_view_counts = false, GOES_ON),
     ];
     let mut table = String::new();
     for (name, mut model, change, breaks) in rows {

@@ -91,7 +91,7 @@ fn r2t_is_delayed_until_memory_is_freed() {
     let mut waiting = bench.login(3);
     let write = half_the_disk(&mut waiting);
     waiting.send(&write);
-    stays_unanswered(&mut waiting);
+    assert_no_response(&mut waiting);
     drop(holders);
     waiting.expect(opcode::R2T);
 }
@@ -139,7 +139,7 @@ fn throttled() -> (Bench, ServerHandle, Peer, [u32; 2]) {
     assert_eq!([reserve_out(&mut peer, 0, 0, 1), reserve_out(&mut peer, 1, 1, 0)], [GOOD; 2]);
     assert_eq!(peer.read_blocks(0, 0, 1, 512).status, GOOD);
     let tags = [0, 1].map(|lba| begin_write(&mut peer, 0, lba));
-    stays_unanswered(&mut peer);
+    assert_no_response(&mut peer);
     (bench, handle, peer, tags)
 }
 
@@ -165,8 +165,8 @@ fn fence_cancels_throttled_writes() {
 #[test]
 fn abort_cancels_throttled_write() {
     let (bench, _, mut peer, [_, second]) = throttled();
-    let abort = manage(&mut peer, 1, 0, second);
-    assert_eq!((management_result(&mut peer, abort), bench.disks[0].passed()), (0, 0));
+    let abort = send_tmf(&mut peer, 1, 0, second);
+    assert_eq!((tmf_result(&mut peer, abort), bench.disks[0].passed()), (0, 0));
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn racing_compare_and_writes_have_one_winner() {
     send(&mut first, 1);
     bench.disks[0].await_writes(1);
     send(&mut second, 2);
-    stays_unanswered(&mut second);
+    assert_no_response(&mut second);
     assert_eq!(bench.disks[0].passed(), 0);
     bench.disks[0].open();
     assert_eq!(first.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
@@ -46,11 +46,11 @@ fn write_cannot_split_compare_and_write() {
     comparer.send(&frame);
     bench.disks[0].await_writes(1);
     begin_write(&mut writer, 0, 1);
-    stays_unanswered(&mut writer);
+    assert_no_response(&mut writer);
     // A write outside the range proceeds, while one inside it is blocked.
     begin_write(&mut writer, 0, 2);
     bench.disks[0].await_writes(2);
-    stays_unanswered(&mut writer);
+    assert_no_response(&mut writer);
     bench.disks[0].open();
     assert_eq!(comparer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
     for _ in 0..2 {

@@ -121,7 +121,7 @@ fn writes_run_concurrently_and_carry_fua() {
     let submitted: BTreeMap<_, _> =
         backend.writes.lock().unwrap().iter().map(|write| (write.offset, write.fua)).collect();
     assert_eq!(submitted, BTreeMap::from([(0, false), (512, true)]));
-    stays_unanswered(&mut peer);
+    assert_no_response(&mut peer);
     backend.complete_writes();
     for _ in 0..2 {
         assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
@@ -134,10 +134,10 @@ fn abort_waits_for_submitted_write() {
     let (_bench, backend, mut peer) = serve();
     let task = begin_write(&mut peer, LUN, 0);
     backend.await_writes(1);
-    let abort = manage(&mut peer, 1, LUN, task);
-    stays_unanswered(&mut peer);
+    let abort = send_tmf(&mut peer, 1, LUN, task);
+    assert_no_response(&mut peer);
     backend.complete_writes();
-    assert_eq!(management_result(&mut peer, abort), 0, "function complete");
+    assert_eq!(tmf_result(&mut peer, abort), 0, "function complete");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::*;
 const ISID: u16 = 1;
 
 /// Keys for a session's leading login that enable all error recovery features.
-const RECOVERING: &[(&str, &str)] = &[
+const RECOVERY_KEYS: &[(&str, &str)] = &[
     ("MaxConnections", "4"),
     ("ErrorRecoveryLevel", "2"),
     ("DefaultTime2Wait", "0"),
@@ -14,7 +14,7 @@ const RECOVERING: &[(&str, &str)] = &[
     ("InitialR2T", "No"),
 ];
 
-const SEVERAL: &[(&str, &str)] = &[("MaxConnections", "2")];
+const TWO_CONNECTIONS: &[(&str, &str)] = &[("MaxConnections", "2")];
 
 fn bench() -> Bench {
     Bench::with(|config| {
@@ -24,7 +24,7 @@ fn bench() -> Bench {
     })
 }
 
-fn lead(bench: &Bench, keys: &[(&str, &str)]) -> Peer {
+fn leading_login(bench: &Bench, keys: &[(&str, &str)]) -> Peer {
     let mut peer = Peer::login_with(bench.portal, TARGET, ISID, keys).unwrap();
     assert!(peer.is_ready(0) && peer.is_ready(1));
     peer
@@ -66,19 +66,19 @@ fn reassign(peer: &mut Peer, task: u32, exp_data_sn: u32) -> u8 {
         .word(28, peer.exp_stat_sn)
         .word(36, exp_data_sn);
     peer.send(&frame);
-    management_result(peer, 0x8888)
+    tmf_result(peer, 0x8888)
 }
 
 #[test]
 fn cmd_sn_order_spans_connections() {
     let bench = bench();
-    let mut one = lead(&bench, SEVERAL);
+    let mut one = leading_login(&bench, TWO_CONNECTIONS);
     let mut two = join(&bench, &one, 7);
     // The later commands arrive first: they wait for the earlier one on the other connection.
     two.cmd_sn = one.cmd_sn + 1;
     let later = [two.command_frame(0, &[0; 6], 0x81, 0), two.command_frame(1, &[0; 6], 0x81, 0)];
     later.iter().rev().for_each(|frame| two.send(frame));
-    stays_unanswered(&mut two);
+    assert_no_response(&mut two);
     assert_eq!(one.command_in(0, &[0; 6], 0).status, GOOD);
     for frame in &later {
         let answer = two.expect(opcode::SCSI_RESPONSE);
@@ -89,7 +89,7 @@ fn cmd_sn_order_spans_connections() {
 #[test]
 fn added_connection_is_refused_over_limit_or_for_wrong_session() {
     let bench = bench();
-    let one = lead(&bench, SEVERAL);
+    let one = leading_login(&bench, TWO_CONNECTIONS);
     let _two = join(&bench, &one, 1);
     assert_eq!(refused(&bench, one.tsih, 2), (2, 6), "too many connections");
     assert_eq!(refused(&bench, one.tsih + 1, 2), (2, 0x0a), "session does not exist");
@@ -100,19 +100,19 @@ fn added_connection_is_refused_over_limit_or_for_wrong_session() {
 #[test]
 fn default_allows_one_connection() {
     let bench = Bench::new();
-    let one = lead(&bench, RECOVERING);
+    let one = leading_login(&bench, RECOVERY_KEYS);
     assert_eq!(refused(&bench, one.tsih, 1), (2, 6));
 }
 
 #[test]
 fn connection_logout_drains_its_writes_and_keeps_other_connection() {
     let bench = bench();
-    let mut one = lead(&bench, SEVERAL);
+    let mut one = leading_login(&bench, TWO_CONNECTIONS);
     let mut two = join(&bench, &one, 7);
     begin_write(&mut two, 0, 0);
     bench.disks[0].await_writes(1);
     one.cmd_sn = two.cmd_sn;
-    assert_eq!(logout_later(&bench, &mut one, 1, 7), 0);
+    assert_eq!(logout_while_draining(&bench, &mut one, 1, 7), 0);
     assert_eq!(bench.disks[0].passed(), 1, "the response follows the write");
     two.until_closed();
     assert_eq!(logout(&mut one, 1, 7), 1, "CID not found");
@@ -123,7 +123,7 @@ fn connection_logout_drains_its_writes_and_keeps_other_connection() {
 }
 
 /// Logs out while another thread releases the stalled write on disk 0, for which the logout has to wait.
-fn logout_later(bench: &Bench, peer: &mut Peer, reason: u8, cid: u16) -> u8 {
+fn logout_while_draining(bench: &Bench, peer: &mut Peer, reason: u8, cid: u16) -> u8 {
     let disk = bench.disks[0].clone();
     let opener = std::thread::spawn(move || disk.open());
     let result = logout(peer, reason, cid);
@@ -134,7 +134,7 @@ fn logout_later(bench: &Bench, peer: &mut Peer, reason: u8, cid: u16) -> u8 {
 #[test]
 fn session_logout_closes_all_connections() {
     let bench = bench();
-    let mut one = lead(&bench, SEVERAL);
+    let mut one = leading_login(&bench, TWO_CONNECTIONS);
     let mut two = join(&bench, &one, 7);
     assert_eq!(logout(&mut one, 0, 0), 0);
     one.until_closed();
@@ -144,7 +144,7 @@ fn session_logout_closes_all_connections() {
 #[test]
 fn connection_reinstatement_waits_for_write() {
     let bench = bench();
-    let mut one = lead(&bench, SEVERAL);
+    let mut one = leading_login(&bench, TWO_CONNECTIONS);
     let mut two = join(&bench, &one, 7);
     begin_write(&mut two, 0, 0);
     bench.disks[0].await_writes(1);
@@ -181,7 +181,7 @@ fn stalled_multi_connection_sessions_do_not_block_new_sessions() {
     let bench = bench();
     // Open one session per server thread, and never read their responses.
     let deaf = [11, 12, 13].map(|isid| {
-        let mut one = Peer::login_with(bench.portal, TARGET, isid, SEVERAL).unwrap();
+        let mut one = Peer::login_with(bench.portal, TARGET, isid, TWO_CONNECTIONS).unwrap();
         let two = Peer::join(bench.portal, TARGET, isid, one.tsih, 7, &[]).unwrap();
         for _ in 0..30 {
             let read = one.command_frame(0, &rw10(0x28, 0, 2048), 0xc1, 1 << 20);
@@ -198,7 +198,7 @@ fn stalled_multi_connection_sessions_do_not_block_new_sessions() {
 #[test]
 fn write_resumes_after_task_reassign() {
     let bench = bench();
-    let mut one = lead(&bench, RECOVERING);
+    let mut one = leading_login(&bench, RECOVERY_KEYS);
     let task = begin_write(&mut one, 0, 0);
     bench.disks[0].await_writes(1);
     let (tsih, cmd_sn) = (one.tsih, one.cmd_sn);
@@ -209,7 +209,7 @@ fn write_resumes_after_task_reassign() {
     assert_eq!(logout(&mut two, 2, 0), 0, "the lost connection is removed for recovery");
     assert_eq!(reassign(&mut two, task, 0), 0);
     assert_eq!(reassign(&mut two, task, 0), 3, "expected 'task still allegiant'");
-    stays_unanswered(&mut two);
+    assert_no_response(&mut two);
     bench.disks[0].open();
     let answer = two.expect(opcode::SCSI_RESPONSE);
     assert_eq!((answer.word_at(16), answer.bhs[3]), (task, GOOD));
@@ -220,7 +220,7 @@ fn write_resumes_after_task_reassign() {
 fn lost_status_is_resent_after_reassign() {
     let bench = bench();
     bench.disks[0].open();
-    let mut one = lead(&bench, RECOVERING);
+    let mut one = leading_login(&bench, RECOVERY_KEYS);
     let frame = one.command_frame(0, &rw10(0x28, 0, 1), 0xc1, 512);
     one.send(&frame);
     // Receive the data and the status without acknowledging them.
@@ -237,16 +237,16 @@ fn lost_status_is_resent_after_reassign() {
 #[test]
 fn tasks_expire_after_time2retain_unless_reassigned() {
     let bench = bench();
-    let mut keys = RECOVERING.to_vec();
+    let mut keys = RECOVERY_KEYS.to_vec();
     keys[3].1 = "1";
-    let mut one = lead(&bench, &keys);
+    let mut one = leading_login(&bench, &keys);
     begin_write(&mut one, 0, 0);
     bench.disks[0].await_writes(1);
     let tsih = one.tsih;
     drop(one);
     // The target retains the session for Time2Retain (1 s), then drains the write and closes the session.
     bench.disks[0].open();
-    while refused_or_joined(&bench, tsih).is_none() {
+    while probe_join(&bench, tsih).is_none() {
         std::thread::yield_now();
     }
     assert_eq!(bench.disks[0].passed(), 1);
@@ -254,7 +254,7 @@ fn tasks_expire_after_time2retain_unless_reassigned() {
 
 /// Tries to add a connection to session `tsih`, and returns the login status if that is refused. Otherwise
 /// logs the connection out at once, so that it does not keep the session alive.
-fn refused_or_joined(bench: &Bench, tsih: u16) -> Option<(u8, u8)> {
+fn probe_join(bench: &Bench, tsih: u16) -> Option<(u8, u8)> {
     match Peer::join(bench.portal, TARGET, ISID, tsih, 9, &[]) {
         Ok(mut peer) => {
             logout(&mut peer, 1, 9);
@@ -268,7 +268,7 @@ fn refused_or_joined(bench: &Bench, tsih: u16) -> Option<(u8, u8)> {
 fn reassign_requires_recovery_level_two() {
     let bench = bench();
     bench.disks[0].open();
-    let mut one = lead(&bench, SEVERAL);
+    let mut one = leading_login(&bench, TWO_CONNECTIONS);
     let two = join(&bench, &one, 7);
     drop(two);
     assert_eq!(reassign(&mut one, 5, 0), 4, "task allegiance reassignment not supported");

@@ -101,7 +101,7 @@ fn populate(peer: &mut Peer, lun: u8, list: u32, ranges: &[(u64, u32)]) -> RodTo
     *information.token.unwrap()
 }
 
-fn using(token: &RodToken, offset: u64, delete_token: bool, ranges: &[(u64, u32)]) -> Vec<u8> {
+fn use_token_list(token: &RodToken, offset: u64, delete_token: bool, ranges: &[(u64, u32)]) -> Vec<u8> {
     let ranges = ranges.iter().map(|&(lba, blocks)| BlockRange { lba, blocks }).collect();
     WriteUsingTokenList { immediate: false, delete_token, offset, token: token.clone(), ranges }.encode()
 }
@@ -129,7 +129,7 @@ fn write(peer: &mut Peer, lun: u8, lba: u64, data: &[u8]) {
     }
 }
 
-fn whole(peer: &mut Peer, lun: u8) -> Vec<u8> {
+fn read_all(peer: &mut Peer, lun: u8) -> Vec<u8> {
     peer.read16(lun, 0, u32::try_from(BLOCKS).unwrap(), 512).data
 }
 
@@ -144,7 +144,7 @@ fn copy_preserves_data_and_holes() {
     let list = copy_list(9, ListIdUsage::Hold, &[((0, 50), (1, 7), 20_000), ((0, 100), (1, 29_990), 2)]);
     let answer = peer.command_out(1, &cdb(0x83, 0, 0, list.len()), &list);
     assert_eq!(status_and_sense(&answer), (GOOD, None));
-    let (source, copied) = (whole(&mut peer, 0), whole(&mut peer, 1));
+    let (source, copied) = (read_all(&mut peer, 0), read_all(&mut peer, 1));
     let mut expected = vec![0xee; 30_000 * BLOCK];
     expected[7 * BLOCK..20_007 * BLOCK].copy_from_slice(&source[50 * BLOCK..20_050 * BLOCK]);
     expected[29_990 * BLOCK..29_992 * BLOCK].copy_from_slice(&source[100 * BLOCK..102 * BLOCK]);
@@ -168,7 +168,7 @@ fn random_copies_match_model() {
         let at = random.below(BLOCKS - 6000);
         write(&mut peer, lun, at, &noise(&mut random, 6000));
     }
-    let mut model = [whole(&mut peer, 0), whole(&mut peer, 1)];
+    let mut model = [read_all(&mut peer, 0), read_all(&mut peer, 1)];
     for _ in 0..40 {
         let (from, to) = (random.index(2), random.index(2));
         let blocks = [1, 9, 3000, 9000][random.index(4)];
@@ -191,7 +191,7 @@ fn random_copies_match_model() {
         model[to][bytes(destination)].copy_from_slice(&data);
     }
     for (lun, expected) in (0..).zip(&model) {
-        assert!(whole(&mut peer, lun) == *expected, "LUN {lun} differs from the model");
+        assert!(read_all(&mut peer, lun) == *expected, "LUN {lun} differs from the model");
     }
 }
 
@@ -257,12 +257,15 @@ fn copy_cannot_access_lun_hidden_from_initiator() {
     }
     let token = populate(&mut all, 0, 1, &[(0, 8)]);
     assert_eq!(
-        status_and_sense(&use_token(&mut one, 3, &using(&token, 0, false, &[(0, 8)]))),
+        status_and_sense(&use_token(&mut one, 3, &use_token_list(&token, 0, false, &[(0, 8)]))),
         (2, Some((5, 0x23, 4)))
     );
     assert_eq!((bench.disks[0].passed(), bench.disks[1].passed()), (1, 0));
     assert_eq!(status_and_sense(&copy(&mut one, 3, &[((1, 0), (1, 8), 8)])), (GOOD, None));
-    assert_eq!(status_and_sense(&use_token(&mut all, 1, &using(&token, 0, false, &[(0, 8)]))), (GOOD, None));
+    assert_eq!(
+        status_and_sense(&use_token(&mut all, 1, &use_token_list(&token, 0, false, &[(0, 8)]))),
+        (GOOD, None)
+    );
     assert_eq!(one.read_blocks(3, 0, 8, 512).data, [7; 8 * BLOCK]);
 }
 
@@ -278,9 +281,9 @@ fn token_represents_ranges_until_deleted() {
     let rod =
         [&data[4000 * BLOCK..5000 * BLOCK], &vec![0; 500 * BLOCK], &data[10 * BLOCK..2010 * BLOCK]].concat();
     // Any session that sees the LUN may use the token.
-    let answer = use_token(&mut other, 1, &using(&token, 300, false, &[(7000, 2), (100, 3000)]));
+    let answer = use_token(&mut other, 1, &use_token_list(&token, 300, false, &[(7000, 2), (100, 3000)]));
     assert_eq!(status_and_sense(&answer), (GOOD, None));
-    let copied = whole(&mut peer, 1);
+    let copied = read_all(&mut peer, 1);
     assert!(copied[7000 * BLOCK..7002 * BLOCK] == rod[300 * BLOCK..302 * BLOCK]);
     assert!(copied[100 * BLOCK..3100 * BLOCK] == rod[302 * BLOCK..3302 * BLOCK]);
     assert!(copied[..100 * BLOCK].iter().all(|&byte| byte == 0xee));
@@ -288,18 +291,20 @@ fn token_represents_ranges_until_deleted() {
     let status = RodTokenInformation::decode(&status).unwrap();
     assert_eq!((status.service_action, status.status, status.blocks), (0x11, CopyStatus::Completed, 3002));
     let invalid = (CHECK_CONDITION, Some((5, 0x26, 0)));
-    for beyond in [using(&token, 3501, false, &[(0, 1)]), using(&token, 3500, false, &[(0, 1)])] {
+    for beyond in
+        [use_token_list(&token, 3501, false, &[(0, 1)]), use_token_list(&token, 3500, false, &[(0, 1)])]
+    {
         assert_eq!(status_and_sense(&use_token(&mut peer, 1, &beyond)), invalid);
     }
     assert_eq!(
-        status_and_sense(&use_token(&mut peer, 1, &using(&token, 3499, true, &[(0, 1)]))),
+        status_and_sense(&use_token(&mut peer, 1, &use_token_list(&token, 3499, true, &[(0, 1)]))),
         (GOOD, None)
     );
-    let gone = use_token(&mut peer, 1, &using(&token, 0, false, &[(0, 1)]));
+    let gone = use_token(&mut peer, 1, &use_token_list(&token, 0, false, &[(0, 1)]));
     assert_eq!(status_and_sense(&gone), (CHECK_CONDITION, Some((5, 0x23, 9))));
     let mut forged = populate(&mut peer, 0, 6, &[(0, 1)]);
     forged.0[140] ^= 1;
-    let unknown = use_token(&mut peer, 1, &using(&forged, 0, false, &[(0, 1)]));
+    let unknown = use_token(&mut peer, 1, &use_token_list(&forged, 0, false, &[(0, 1)]));
     assert_eq!(status_and_sense(&unknown), (CHECK_CONDITION, Some((5, 0x23, 4))));
 }
 
@@ -308,7 +313,8 @@ fn write_using_zero_rod_token_deallocates_blocks() {
     let bench = open_bench();
     let mut peer = bench.login(1);
     write(&mut peer, 0, 0, &vec![0xee; 1024 * BLOCK]);
-    let answer = use_token(&mut peer, 0, &using(&RodToken::zero(), 0, false, &[(8, 512), (1000, 1)]));
+    let answer =
+        use_token(&mut peer, 0, &use_token_list(&RodToken::zero(), 0, false, &[(8, 512), (1000, 1)]));
     assert_eq!(status_and_sense(&answer), (GOOD, None));
     let data = peer.read16(0, 0, 1024, 512).data;
     let zero = |block: usize| data[block * BLOCK..(block + 1) * BLOCK].iter().all(|&byte| byte == 0);
@@ -327,10 +333,13 @@ fn write_to_source_range_revokes_rod_token() {
         (GOOD, None),
         "a copy is a write, too"
     );
-    let answer = use_token(&mut peer, 1, &using(&revoked, 0, false, &[(0, 8)]));
+    let answer = use_token(&mut peer, 1, &use_token_list(&revoked, 0, false, &[(0, 8)]));
     assert_eq!(status_and_sense(&answer), (CHECK_CONDITION, Some((5, 0x23, 6))));
     assert_eq!(bench.disks[1].passed(), 0);
-    assert_eq!(status_and_sense(&use_token(&mut peer, 1, &using(&kept, 0, false, &[(0, 4)]))), (GOOD, None));
+    assert_eq!(
+        status_and_sense(&use_token(&mut peer, 1, &use_token_list(&kept, 0, false, &[(0, 4)]))),
+        (GOOD, None)
+    );
 }
 
 /// The data written after the token was created must not reach the destination.
@@ -341,13 +350,13 @@ fn token_copy_fails_if_source_is_overwritten_midway() {
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
     write(&mut peer, 0, 0, &vec![7; 3 * CHUNK as usize * BLOCK]);
     let token = populate(&mut peer, 0, 1, &[(0, 3 * CHUNK)]);
-    let list = using(&token, 0, false, &[(0, 3 * CHUNK)]);
+    let list = use_token_list(&token, 0, false, &[(0, 3 * CHUNK)]);
     begin(&mut peer, 1, &cdb(0x83, 0x11, 77, list.len()), &list);
     bench.disks[1].await_writes(1);
     write(&mut other, 0, u64::from(2 * CHUNK), &[8; BLOCK]);
     bench.disks[1].open();
     assert_eq!(response(&mut peer), (CHECK_CONDITION, Some((5, 0x23, 6))));
-    let data = whole(&mut peer, 1);
+    let data = read_all(&mut peer, 1);
     assert!(!data.contains(&8) && data.contains(&7));
     let status = peer.command_in(1, &cdb(0x84, 7, 77, 1024), 1024).data;
     let status = RodTokenInformation::decode(&status).unwrap();
@@ -371,10 +380,10 @@ fn abort_task_completes_only_after_copy_has_stopped() {
     let bench = Bench::new();
     let mut peer = bench.login(1);
     let task = stalled_copy(&bench, &mut peer);
-    let abort = manage(&mut peer, 1, 0, task);
-    stays_unanswered(&mut peer);
+    let abort = send_tmf(&mut peer, 1, 0, task);
+    assert_no_response(&mut peer);
     bench.disks[1].open();
-    assert_eq!(management_result(&mut peer, abort), 0, "function complete");
+    assert_eq!(tmf_result(&mut peer, abort), 0, "function complete");
     assert_eq!(bench.disks[1].passed(), 1);
     // Check that the copy has stopped: any remaining copy I/O would finish before this write and be counted.
     assert_eq!(peer.write_blocks(1, 20_000, &[1; BLOCK], BLOCK).status, GOOD);
@@ -389,8 +398,8 @@ fn hung_source_does_not_block_destination() {
     bench.disks[0].hold_reads();
     let task = begin_copy(&mut peer, 1, &[((0, 0), (1, 0), 8)]);
     bench.disks[0].await_read();
-    let abort = manage(&mut peer, 1, 1, task);
-    assert_eq!(management_result(&mut peer, abort), 0, "function complete");
+    let abort = send_tmf(&mut peer, 1, 1, task);
+    assert_eq!(tmf_result(&mut peer, abort), 0, "function complete");
     let ordered = other.command_frame(1, &rw10(0x28, 0, 1), 0xc2, 512);
     other.send(&ordered);
     assert_eq!(other.expect(opcode::DATA_IN).data, [0; BLOCK]);
@@ -404,10 +413,10 @@ fn destination_reset_drains_and_stops_copy() {
     let bench = Bench::new();
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
     stalled_copy(&bench, &mut peer);
-    let reset = manage(&mut other, 5, 1, u32::MAX);
-    stays_unanswered(&mut other);
+    let reset = send_tmf(&mut other, 5, 1, u32::MAX);
+    assert_no_response(&mut other);
     bench.disks[1].open();
-    assert_eq!(management_result(&mut other, reset), 0);
+    assert_eq!(tmf_result(&mut other, reset), 0);
     assert_eq!(bench.disks[1].passed(), 1);
     assert_eq!(response(&mut peer), aborted(0x0d, 0x01));
     assert_eq!(bench.disks[1].passed(), 1);
@@ -424,7 +433,7 @@ fn reinstated_session_waits_for_copy_started_by_old_session() {
         let ready = new.command_frame(lun, &[0; 6], 0x81, 0);
         new.send(&ready);
     }
-    stays_unanswered(&mut new);
+    assert_no_response(&mut new);
     assert_eq!(bench.disks[1].passed(), 0);
     bench.disks[1].open();
     (0..2).for_each(|_| drop(new.expect(opcode::SCSI_RESPONSE)));
@@ -445,7 +454,7 @@ fn lun_removal_drains_and_stops_copy() {
         let target = TARGET.parse().unwrap();
         let removal = bench.runtime.spawn(async move { handle.remove_lun(&target, removed.into()).await });
         while peer.command_in(removed, &[0; 6], 0).sense_code() != Some((5, 0x25, 0)) {}
-        stays_unanswered(&mut peer);
+        assert_no_response(&mut peer);
         assert!(!removal.is_finished(), "LUN {removed} was removed with a copy write in flight");
         bench.disks[1].open();
         assert_eq!(response(&mut peer), aborted(0x0d, 0x01), "LUN {removed}");

@@ -21,7 +21,7 @@ fn begin_reinstatement(bench: &Bench, isid: u16) -> Peer {
 }
 
 /// A connection with a minimal receive buffer.
-fn narrow(portal: SocketAddr) -> Peer {
+fn connect_with_small_buffer(portal: SocketAddr) -> Peer {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket.set_recv_buffer_size(2048).unwrap();
     socket.set_tcp_mss(536).unwrap();
@@ -31,8 +31,8 @@ fn narrow(portal: SocketAddr) -> Peer {
 
 /// Logs in, but reads only the first response. Before the final login request, sends `requests` requests with
 /// unknown keys. Each response is longer than its request.
-fn log_in_without_listening(bench: &Bench, isid: u16, requests: usize) -> Peer {
-    let mut peer = narrow(bench.portal);
+fn login_without_reading(bench: &Bench, isid: u16, requests: usize) -> Peer {
+    let mut peer = connect_with_small_buffer(bench.portal);
     peer.send(&login_request(0x04, isid, &login_keys()));
     let answer = peer.receive().unwrap();
     let exp_stat_sn = answer.word_at(24).wrapping_add(1);
@@ -61,7 +61,7 @@ fn session_is_not_leaked_if_login_response_is_never_read() {
     });
     // Fill the socket buffers with unread responses, so that the target blocks while sending the final login
     // response. Try several amounts, because buffer sizes vary by host.
-    let peers = (4..16).map(|n| (0x100 + n, log_in_without_listening(&bench, 0x100 + n, n.into())));
+    let peers = (4..16).map(|n| (0x100 + n, login_without_reading(&bench, 0x100 + n, n.into())));
     let peers: Vec<_> = peers.collect();
     std::thread::sleep(Duration::from_millis(1500));
     let again: Vec<_> = peers.iter().map(|(isid, _)| begin_reinstatement(&bench, *isid)).collect();
@@ -169,7 +169,7 @@ fn excess_data_out_fails_write_only_after_disk_io_finishes() {
     for _ in 0..10 {
         peer.send(&stray);
     }
-    stays_unanswered(&mut peer);
+    assert_no_response(&mut peer);
     bench.disks[0].open();
     let answer = peer.expect(opcode::SCSI_RESPONSE);
     assert_eq!((answer.word_at(16), answer.bhs[3]), (task, CHECK_CONDITION));

@@ -111,7 +111,7 @@ fn sanitize_drains_writes_and_rejects_reads() {
     bench.disks[0].await_writes(1);
     let frame = peer.command_frame(0, &BLOCK_ERASE, 0x81, 0);
     peer.send(&frame);
-    stays_unanswered(&mut peer);
+    assert_no_response(&mut peer);
     let mut other = Peer::login(bench.portal, TARGET, 2);
     let mut refused = other.read_blocks(0, 0, 1, 512);
     while refused.sense_code().is_some_and(|(key, ..)| key == 6) {
@@ -140,7 +140,7 @@ fn sanitize_waits_for_queued_writes() {
     bench.disks[0].await_writes(LONG_WRITES_MAX);
     let frame = peer.command_frame(0, &BLOCK_ERASE, 0x81, 0);
     peer.send(&frame);
-    stays_unanswered(&mut peer);
+    assert_no_response(&mut peer);
     bench.disks[0].open();
     for _ in 0..running + 2 {
         assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);

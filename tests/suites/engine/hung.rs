@@ -19,7 +19,7 @@ fn register(peer: &mut Peer, key: u64) {
 
 /// Returns a server and a reinstated session that is registered with key 1. A write from the old session is
 /// still stalled on LUN 0.
-fn logged_in_again() -> (Bench, Peer) {
+fn reinstated_session() -> (Bench, Peer) {
     let bench = Bench::new();
     bench.disks[1].open();
     let mut old = bench.login(1);
@@ -33,7 +33,7 @@ fn logged_in_again() -> (Bench, Peer) {
 
 #[test]
 fn hung_write_of_old_session_blocks_only_its_lun() {
-    let (bench, mut peer) = logged_in_again();
+    let (bench, mut peer) = reinstated_session();
     assert!(peer.is_ready(1));
     assert_eq!(peer.write_blocks(1, 0, &[5; BLOCK], BLOCK).status, GOOD);
     assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).status, GOOD, "INQUIRY");
@@ -44,7 +44,7 @@ fn hung_write_of_old_session_blocks_only_its_lun() {
         reserve_out(&mut peer, REGISTER, 1, 2),
     ];
     commands.iter().for_each(|command| peer.send(command));
-    stays_unanswered(&mut peer);
+    assert_no_response(&mut peer);
     bench.disks[0].open();
     // All four commands get CHECK CONDITION, because they were sent before the target reported the I_T nexus
     // loss.
@@ -56,12 +56,12 @@ fn hung_write_of_old_session_blocks_only_its_lun() {
 #[test]
 fn aborts_and_resets_wait_for_hung_write_of_old_session() {
     let run = |function| {
-        let (bench, mut peer) = logged_in_again();
+        let (bench, mut peer) = reinstated_session();
         let delayed = begin_write(&mut peer, 0, 100);
-        let request = manage(&mut peer, function, 0, if function == 1 { delayed } else { u32::MAX });
-        stays_unanswered(&mut peer);
+        let request = send_tmf(&mut peer, function, 0, if function == 1 { delayed } else { u32::MAX });
+        assert_no_response(&mut peer);
         bench.disks[0].open();
-        assert_eq!(management_result(&mut peer, request), 0);
+        assert_eq!(tmf_result(&mut peer, request), 0);
         assert_eq!(bench.disks[0].passed(), 1, "function {function}");
     };
     // ABORT TASK, ABORT TASK SET and LOGICAL UNIT RESET.
@@ -70,12 +70,12 @@ fn aborts_and_resets_wait_for_hung_write_of_old_session() {
 
 #[test]
 fn preempt_and_abort_waits_for_hung_write_but_register_does_not() {
-    let (bench, _new) = logged_in_again();
+    let (bench, _new) = reinstated_session();
     let mut other = bench.login(2);
     register(&mut other, 2);
     let fence = reserve_out(&mut other, PREEMPT_AND_ABORT, 2, 1);
     other.send(&fence);
-    stays_unanswered(&mut other);
+    assert_no_response(&mut other);
     bench.disks[0].open();
     assert_eq!(other.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
     assert_eq!(bench.disks[0].passed(), 1);
@@ -118,7 +118,7 @@ fn single_lun_session_queues_writes_while_lun_hangs() {
     let hung = fill_window(&mut peer, 0);
     register(&mut peer, 1);
     begin_write(&mut peer, 0, hung);
-    stays_unanswered(&mut peer);
+    assert_no_response(&mut peer);
     bench.disks[0].open();
     (0..=hung).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
 }
@@ -130,10 +130,10 @@ fn every_hung_command_can_be_aborted() {
     let writes: Vec<_> = (0..64).map(|lba| begin_write(&mut peer, 0, lba)).collect();
     bench.disks[0].await_writes(64);
     for write in &writes {
-        manage(&mut peer, 1, 0, *write);
+        send_tmf(&mut peer, 1, 0, *write);
         peer.tag += 1;
     }
-    stays_unanswered(&mut peer);
+    assert_no_response(&mut peer);
     bench.disks[0].open();
     writes.iter().for_each(|_| assert_eq!(peer.expect(opcode::TASK_MANAGEMENT_RESPONSE).bhs[2], 0));
 }

@@ -16,7 +16,7 @@ const INQUIRY_CHANGED: (u8, u8, u8) = (6, 0x3f, 0x03);
 const CAPACITY_CHANGED: (u8, u8, u8) = (6, 0x2a, 0x09);
 const MEDIUM_CHANGED: (u8, u8, u8) = (6, 0x28, 0x00);
 const POWER_ON: (u8, u8, u8) = (6, 0x29, 0x00);
-const NOT_HERE: (u8, u8, u8) = (5, 0x25, 0x00);
+const LUN_NOT_SUPPORTED: (u8, u8, u8) = (5, 0x25, 0x00);
 const BECOMING_READY: (u8, u8, u8) = (2, 0x04, 0x01);
 const NO_MEDIUM: (u8, u8, u8) = (2, 0x3a, 0x00);
 const OTHER: &str = "iqn.2024-01.invalid.lunkeep:other";
@@ -36,7 +36,7 @@ impl Bench {
     }
 
     /// Swaps `disk` into LUN 2.
-    fn exchange(
+    fn swap_medium(
         &self,
         medium: &Arc<Medium>,
         change: MediumChange,
@@ -67,7 +67,7 @@ fn target() -> IscsiName {
     TARGET.parse().unwrap()
 }
 
-fn sized(len: u64) -> Arc<dyn Disk> {
+fn disk_of_size(len: u64) -> Arc<dyn Disk> {
     let env: Arc<dyn Environment> = Arc::new(HostEnvironment);
     Format::Raw.open(Arc::new(MemoryFile::with_len(len)), Access::ReadWrite, &env).unwrap()
 }
@@ -149,8 +149,8 @@ fn removed_lun_vanishes_with_unit_attention() {
     let removed = bench.runtime.block_on(bench.handle().remove_lun(&target(), 1)).unwrap();
     assert_eq!(removed, RemovedLun { last: true });
     for peer in &mut peers {
-        assert_eq!(sense(peer, 1), Some(NOT_HERE));
-        assert_eq!(peer.write_blocks(1, 0, &[7; BLOCK], BLOCK).sense_code(), Some(NOT_HERE));
+        assert_eq!(sense(peer, 1), Some(LUN_NOT_SUPPORTED));
+        assert_eq!(peer.write_blocks(1, 0, &[7; BLOCK], BLOCK).sense_code(), Some(LUN_NOT_SUPPORTED));
         let inquiry = peer.command_in(1, &[0x12, 0, 0, 0, 96, 0], 96);
         assert_eq!(inquiry.data[0], 0x7f, "INQUIRY must report that the LUN does not exist");
         assert_eq!(sense(peer, 0), Some(LUNS_CHANGED));
@@ -201,17 +201,17 @@ fn lun_removal_drains_running_writes_and_fails_writes_awaiting_data() {
     let handle = bench.handle();
     let removal = bench.runtime.spawn(async move { handle.remove_lun(&target(), 0).await });
     // The LUN is already hidden while the removal drains.
-    while sense(&mut peer, 0) != Some(NOT_HERE) {}
-    stays_unanswered(&mut peer);
+    while sense(&mut peer, 0) != Some(LUN_NOT_SUPPORTED) {}
+    assert_no_response(&mut peer);
     assert!(!removal.is_finished(), "the removal did not wait for the write in flight");
     other.give(&asks, &[1; BLOCK]);
-    assert_eq!(response(&mut other), (CHECK_CONDITION, Some(NOT_HERE)));
+    assert_eq!(response(&mut other), (CHECK_CONDITION, Some(LUN_NOT_SUPPORTED)));
     bench.disks[0].open();
     assert_eq!(response(&mut peer), (GOOD, None), "the write in flight must succeed");
     bench.runtime.block_on(removal).unwrap().unwrap();
     assert_eq!(bench.disks[0].passed(), 1, "only the write in flight may reach the disk");
     for peer in [&mut peer, &mut other] {
-        assert_eq!(peer.write_blocks(0, 0, &[1; BLOCK], BLOCK).sense_code(), Some(NOT_HERE));
+        assert_eq!(peer.write_blocks(0, 0, &[1; BLOCK], BLOCK).sense_code(), Some(LUN_NOT_SUPPORTED));
     }
     assert_eq!(bench.disks[0].passed(), 1);
 }
@@ -236,11 +236,11 @@ fn abort_task_waits_for_write_on_lun_being_removed() {
     bench.disks[0].await_writes(1);
     let handle = bench.handle();
     let removal = bench.runtime.spawn(async move { handle.remove_lun(&target(), 0).await });
-    while sense(&mut peer, 0) != Some(NOT_HERE) {}
-    let abort = manage(&mut peer, 1, 0, task);
-    stays_unanswered(&mut peer);
+    while sense(&mut peer, 0) != Some(LUN_NOT_SUPPORTED) {}
+    let abort = send_tmf(&mut peer, 1, 0, task);
+    assert_no_response(&mut peer);
     bench.disks[0].open();
-    assert_eq!(management_result(&mut peer, abort), 0);
+    assert_eq!(tmf_result(&mut peer, abort), 0);
     bench.runtime.block_on(removal).unwrap().unwrap();
     assert_eq!(bench.disks[0].passed(), 1);
     peer.ping();
@@ -252,9 +252,9 @@ fn grown_lun_raises_unit_attention_and_serves_new_blocks() {
     let mut peers = [bench.login(1), bench.login(2)];
     peers.iter_mut().for_each(|peer| assert!(peer.is_ready(2)));
     assert_eq!(peers[0].write_blocks(2, 0, &[3; BLOCK], BLOCK).status, GOOD);
-    let new = sized(32 << 20);
+    let new = disk_of_size(32 << 20);
     new.write_at(&[IoSlice::new(&[3; BLOCK])], 0).unwrap();
-    bench.exchange(&medium, MediumChange::Same, new).unwrap();
+    bench.swap_medium(&medium, MediumChange::Same, new).unwrap();
     for peer in &mut peers {
         assert_eq!(sense(peer, 2), Some(CAPACITY_CHANGED));
         assert_eq!(sense(peer, 2), None, "unexpected second unit attention");
@@ -280,7 +280,7 @@ fn inserting_medium_requires_eject_and_raises_unit_attention() {
     let (bench, medium) = Bench::open_with_medium(true);
     let mut peers = [bench.login(1), bench.login(2)];
     peers.iter_mut().for_each(|peer| assert!(peer.is_ready(2)));
-    let insert = |bench: &Bench| bench.exchange(&medium, MediumChange::Loaded, sized(8 << 20));
+    let insert = |bench: &Bench| bench.swap_medium(&medium, MediumChange::Loaded, disk_of_size(8 << 20));
     assert!(insert(&bench).unwrap_err().to_string().contains("not ejected"));
     assert_eq!(
         peers[0].command_in(2, &[0x1e, 0, 0, 0, 1, 0], 0).status,
@@ -315,7 +315,7 @@ fn pending_write_does_not_reach_replacement_medium() {
                 .exchange(Duration::from_secs(30), |_| {
                     begun.0.send(()).unwrap();
                     may_end.1.recv().unwrap();
-                    (Some(sized(16 << 20)), Ok::<_, String>(()))
+                    (Some(disk_of_size(16 << 20)), Ok::<_, String>(()))
                 })
                 .map_err(|error| error.to_string())
         };
@@ -367,7 +367,7 @@ fn lun_removed_from_one_target_stays_available_in_other_target() {
     assert_eq!(elsewhere.write_blocks(3, 0, &[4; BLOCK], BLOCK).status, GOOD);
     let removed = bench.runtime.block_on(bench.handle().remove_lun(&target(), 5)).unwrap();
     assert_eq!(removed, RemovedLun { last: false });
-    assert_eq!(sense(&mut peer, 5), Some(NOT_HERE));
+    assert_eq!(sense(&mut peer, 5), Some(LUN_NOT_SUPPORTED));
     assert_eq!(sense(&mut elsewhere, 3), Some(INQUIRY_CHANGED));
     assert_eq!(elsewhere.read_blocks(3, 0, 1, 512).data, [4; BLOCK]);
     assert!(!ports(&mut elsewhere, 3).windows(TARGET.len()).any(|part| part == TARGET.as_bytes()));
@@ -407,7 +407,7 @@ fn online_changes_do_not_disturb_other_io() {
             bench.runtime.block_on(handle.add_lun(&target(), lun(6, memory_disk()))).unwrap();
             wait_for_more();
             bench.runtime.block_on(handle.eject(&target(), 2, false)).unwrap();
-            bench.exchange(&medium, MediumChange::Loaded, sized(16 << 20)).unwrap();
+            bench.swap_medium(&medium, MediumChange::Loaded, disk_of_size(16 << 20)).unwrap();
             wait_for_more();
             bench.runtime.block_on(handle.remove_lun(&target(), 6)).unwrap();
             wait_for_more();

@@ -148,7 +148,7 @@ fn fua_write_does_not_block_reads_while_flushing() {
         let write = writer.command_frame(0, &fua, 0xa1, 512).data(vec![3; BLOCK]);
         writer.send(&write);
     }
-    stays_unanswered(&mut writer);
+    assert_no_response(&mut writer);
     assert_eq!(reader.read_blocks(0, 0, 1, 512).data, [3; BLOCK]);
     drop(flush_hangs);
     (0..100).for_each(|_| assert_eq!(writer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));

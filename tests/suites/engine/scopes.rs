@@ -62,7 +62,7 @@ fn acknowledge(peer: &mut Peer) {
 }
 
 /// Sends a ping, and collects the tasks that complete with GOOD before its response.
-fn answers_until_a_ping(peer: &mut Peer, answered: &mut BTreeSet<u32>) {
+fn collect_completions(peer: &mut Peer, answered: &mut BTreeSet<u32>) {
     let ping = Frame::new(opcode::NOP_OUT | 0x40)
         .flags(0x80)
         .word(16, 0xabcd)
@@ -96,11 +96,11 @@ fn each_tmf_aborts_exactly_the_tasks_in_its_scope() {
         let bench = bench();
         let mut peers = Peers::new(bench.portal, "RFC3720");
         let tasks = peers.begin_writes(&bench);
-        let tag = manage(&mut peers.two, function, 0, tasks[2]);
+        let tag = send_tmf(&mut peers.two, function, 0, tasks[2]);
         // Ping to ensure that the task management function has started and aborted the writes.
         peers.two.ping();
         bench.disks.iter().for_each(|disk| disk.open());
-        assert_eq!(management_result(&mut peers.two, tag), 0, "function {function}");
+        assert_eq!(tmf_result(&mut peers.two, tag), 0, "function {function}");
         for (connection, own) in [(0, &[0, 1][..]), (1, &[2]), (2, &[3])] {
             let peer = match connection {
                 0 => &mut peers.one,
@@ -111,9 +111,9 @@ fn each_tmf_aborts_exactly_the_tasks_in_its_scope() {
             let mut found = BTreeSet::new();
             // Wait for the surviving writes. A final ping then reveals any unexpected response.
             while !found.is_superset(&expected) {
-                answers_until_a_ping(peer, &mut found);
+                collect_completions(peer, &mut found);
             }
-            answers_until_a_ping(peer, &mut found);
+            collect_completions(peer, &mut found);
             assert_eq!(found, expected, "function {function}, connection {connection}");
         }
         assert_eq!(
@@ -131,7 +131,7 @@ fn fast_abort_notifies_other_session() {
         let mut peers = Peers::new(bench.portal, reporting);
         let task = begin_write(&mut peers.other, 0, 2);
         bench.disks[0].await_writes(1);
-        let tag = manage(&mut peers.two, CLEAR_TASK_SET, 0, u32::MAX);
+        let tag = send_tmf(&mut peers.two, CLEAR_TASK_SET, 0, u32::MAX);
         // Ping to ensure that CLEAR TASK SET has started and aborted the write.
         peers.two.ping();
         bench.disks[0].open();
@@ -144,9 +144,9 @@ fn fast_abort_notifies_other_session() {
         // response until then.
         acknowledge(&mut peers.one);
         acknowledge(&mut peers.two);
-        assert_eq!(management_result(&mut peers.two, tag), 0);
+        assert_eq!(tmf_result(&mut peers.two, tag), 0);
         let mut answered = BTreeSet::new();
-        answers_until_a_ping(&mut peers.other, &mut answered);
+        collect_completions(&mut peers.other, &mut answered);
         assert_eq!(answered, BTreeSet::new(), "{reporting}: aborted task {task} got a response");
     }
 }
@@ -161,13 +161,13 @@ fn response_fence_delays_tmf_response_until_status_is_acknowledged() {
     peers.one.send(&frame);
     let status = peers.one.expect(opcode::SCSI_RESPONSE);
     peers.two.cmd_sn = peers.one.cmd_sn;
-    let tag = manage(&mut peers.two, LOGICAL_UNIT_RESET, 0, u32::MAX);
+    let tag = send_tmf(&mut peers.two, LOGICAL_UNIT_RESET, 0, u32::MAX);
     // Wait until the other session gets a unit attention. The reset has then finished, but its response has
     // not been sent.
     while peers.other.command_in(0, &[0; 6], 0).status == GOOD {}
     peers.one.exp_stat_sn = status.word_at(24).wrapping_add(1);
     acknowledge(&mut peers.one);
-    assert_eq!(management_result(&mut peers.two, tag), 0);
+    assert_eq!(tmf_result(&mut peers.two, tag), 0);
     let passed = relay.passed();
     let acknowledged = passed.iter().position(|pdu| {
         matches!(pdu, Passed::Request(InitiatorHeader::NopOut(nop)) if nop.exp_stat_sn.0 == peers.one.exp_stat_sn)

@@ -9,7 +9,7 @@ use super::*;
 const MIB: u32 = 1 << 20;
 
 /// A session with a small receive buffer.
-fn narrow(bench: &Bench) -> Peer {
+fn login_with_small_buffer(bench: &Bench) -> Peer {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket.set_recv_buffer_size(64 << 10).unwrap();
     socket.connect(&bench.portal.into()).unwrap();
@@ -20,7 +20,7 @@ fn narrow(bench: &Bench) -> Peer {
     peer
 }
 
-fn ask_for(peer: &mut Peer, reads: u32) {
+fn send_reads(peer: &mut Peer, reads: u32) {
     for _ in 0..reads {
         let frame = peer.command_frame(1, &rw10(0x28, 0, 2048), 0xc1, MIB);
         peer.send(&frame);
@@ -34,8 +34,8 @@ fn slow_reader_is_not_timed_out() {
         config.settings.session.ping_interval = Duration::from_secs(1);
         config.settings.session.ping_timeout = Duration::from_secs(2);
     });
-    let mut peer = narrow(&bench);
-    ask_for(&mut peer, READS);
+    let mut peer = login_with_small_buffer(&bench);
+    send_reads(&mut peer, READS);
     let (mut bytes, mut rests) = (0, 0);
     while bytes < READS * MIB {
         let frame = peer.receive().unwrap_or_else(|| panic!("thrown out after {bytes} bytes"));
@@ -52,11 +52,11 @@ fn slow_reader_is_not_timed_out() {
 fn initiator_that_reads_no_responses_can_still_reset_lun() {
     let bench = Bench::new();
     let mut other = bench.login(2);
-    let mut peer = narrow(&bench);
-    ask_for(&mut peer, 24);
+    let mut peer = login_with_small_buffer(&bench);
+    send_reads(&mut peer, 24);
     // Wait until the socket buffers are full.
     std::thread::sleep(Duration::from_secs(1));
-    manage(&mut peer, 5, 0, u32::MAX);
+    send_tmf(&mut peer, 5, 0, u32::MAX);
     let told = (0..1000).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
         other.command_in(0, &[0; 6], 0).status == CHECK_CONDITION

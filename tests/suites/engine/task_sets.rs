@@ -29,7 +29,7 @@ fn begin_write_same(peer: &mut Peer, lba: u32) {
 }
 
 /// The tag and status of the next response.
-fn next_answer(peer: &mut Peer) -> (u32, u8) {
+fn next_response(peer: &mut Peer) -> (u32, u8) {
     loop {
         let frame = peer.receive().expect("an answer");
         let ends = match frame.opcode() {
@@ -72,15 +72,15 @@ fn ordered_task_blocks_simple_tasks_but_not_pr_register() {
     bench.disks[0].await_writes(1);
     let ordered = begin_read(&mut owner, ORDERED_READ);
     // The pings ensure that the ORDERED read enters the task set before the other session's read.
-    stays_unanswered(&mut owner);
+    assert_no_response(&mut owner);
     let simple = begin_read(&mut other, SIMPLE_READ);
-    stays_unanswered(&mut other);
+    assert_no_response(&mut other);
     assert_eq!(register(&mut other), GOOD);
     let head = begin_read(&mut other, HEAD_OF_QUEUE_READ);
-    assert_eq!(next_answer(&mut other), (head, GOOD), "the HEAD OF QUEUE read must complete first");
+    assert_eq!(next_response(&mut other), (head, GOOD), "the HEAD OF QUEUE read must complete first");
     bench.disks[0].open();
-    assert_eq!([next_answer(&mut owner), next_answer(&mut owner)], [(write, GOOD), (ordered, GOOD)]);
-    assert_eq!(next_answer(&mut other), (simple, GOOD));
+    assert_eq!([next_response(&mut owner), next_response(&mut owner)], [(write, GOOD), (ordered, GOOD)]);
+    assert_eq!(next_response(&mut other), (simple, GOOD));
 }
 
 #[test]
@@ -90,12 +90,12 @@ fn aborting_ordered_command_unblocks_others() {
     begin_write(&mut other, 0, 0);
     bench.disks[0].await_writes(1);
     let ordered = begin_read(&mut owner, ORDERED_READ);
-    stays_unanswered(&mut owner);
+    assert_no_response(&mut owner);
     let behind = begin_read(&mut other, SIMPLE_READ);
-    stays_unanswered(&mut other);
-    let abort = manage(&mut owner, 1, 0, ordered);
-    assert_eq!(management_result(&mut owner, abort), 0);
-    assert_eq!(next_answer(&mut other), (behind, GOOD), "the read must not wait for the stalled write");
+    assert_no_response(&mut other);
+    let abort = send_tmf(&mut owner, 1, 0, ordered);
+    assert_eq!(tmf_result(&mut owner, abort), 0);
+    assert_eq!(next_response(&mut other), (behind, GOOD), "the read must not wait for the stalled write");
     assert_eq!(bench.disks[0].passed(), 0);
 }
 
@@ -108,16 +108,16 @@ fn writes_on_idle_connections_resume_after_ordered_task_completes() {
     begin_write(&mut owner, 0, 0);
     bench.disks[0].await_writes(1);
     begin_read(&mut owner, ORDERED_READ);
-    stays_unanswered(&mut owner);
+    assert_no_response(&mut owner);
     let write = begin_write(&mut immediate, 0, 8);
-    stays_unanswered(&mut immediate);
+    assert_no_response(&mut immediate);
     let frame = asked.command_frame(0, &rw10(0x2a, 16, 1), 0xa1, 512);
     asked.send(&frame);
-    stays_unanswered(&mut asked);
+    assert_no_response(&mut asked);
     // Let the connections' initial timers expire, so that they cannot cause the wake-up.
     std::thread::sleep(Duration::from_secs(3));
     bench.disks[0].open();
-    assert_eq!(next_answer(&mut immediate), (write, GOOD));
+    assert_eq!(next_response(&mut immediate), (write, GOOD));
     let r2t = asked.expect(opcode::R2T);
     asked.give(&r2t, &[1; BLOCK]);
     assert_eq!(asked.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
@@ -135,7 +135,7 @@ fn consecutive_ordered_writes_do_not_stall() {
         let writes = [0, 8]
             .map(|lba| peer.command_frame(0, &rw10(0x2a, lba, 1), ORDERED_WRITE, 512).data(vec![1; BLOCK]));
         writes.iter().for_each(|write| peer.send(write));
-        writes.iter().for_each(|write| assert_eq!(next_answer(&mut peer), (write.word_at(16), GOOD)));
+        writes.iter().for_each(|write| assert_eq!(next_response(&mut peer), (write.word_at(16), GOOD)));
     }
 }
 
@@ -153,7 +153,7 @@ fn unread_responses_do_not_block_other_sessions() {
         // Wait until the commands are in the task set.
         std::thread::sleep(Duration::from_millis(500));
         let read = begin_read(&mut other, SIMPLE_READ);
-        assert_eq!(next_answer(&mut other), (read, GOOD));
+        assert_eq!(next_response(&mut other), (read, GOOD));
     }
 }
 
@@ -164,11 +164,11 @@ fn closing_session_unblocks_tasks_behind_its_ordered_task() {
     begin_write(&mut other, 0, 0);
     bench.disks[0].await_writes(1);
     begin_read(&mut owner, ORDERED_READ);
-    stays_unanswered(&mut owner);
+    assert_no_response(&mut owner);
     let behind = begin_read(&mut other, SIMPLE_READ);
-    stays_unanswered(&mut other);
+    assert_no_response(&mut other);
     drop(owner);
-    assert_eq!(next_answer(&mut other), (behind, GOOD));
+    assert_eq!(next_response(&mut other), (behind, GOOD));
 }
 
 #[test]
@@ -178,9 +178,9 @@ fn many_queued_ordered_tasks_complete_in_order() {
     begin_write(&mut other, 0, 0);
     bench.disks[0].await_writes(1);
     let line: Vec<_> = (0..100).map(|_| (begin_read(&mut owner, ORDERED_READ), GOOD)).collect();
-    stays_unanswered(&mut owner);
+    assert_no_response(&mut owner);
     bench.disks[0].open();
-    let answers: Vec<_> = line.iter().map(|_| next_answer(&mut owner)).collect();
+    let answers: Vec<_> = line.iter().map(|_| next_response(&mut owner)).collect();
     assert_eq!(answers, line);
 }
 
@@ -193,11 +193,11 @@ fn task_aborted_status_is_sent_if_tas_is_set() {
         let write = begin_write(&mut owner, 0, 0);
         begin_write(&mut other, 0, 8);
         bench.disks[0].await_writes(2);
-        let clear = manage(&mut other, function, 0, u32::MAX);
-        stays_unanswered(&mut owner);
+        let clear = send_tmf(&mut other, function, 0, u32::MAX);
+        assert_no_response(&mut owner);
         bench.disks[0].open();
-        assert_eq!(next_answer(&mut owner), (write, TASK_ABORTED), "expected TASK ABORTED for the write");
-        assert_eq!(management_result(&mut other, clear), 0, "the task management function must succeed");
+        assert_eq!(next_response(&mut owner), (write, TASK_ABORTED), "expected TASK ABORTED for the write");
+        assert_eq!(tmf_result(&mut other, clear), 0, "the task management function must succeed");
         let told = (function == LOGICAL_UNIT_RESET).then_some((6, 0x29, 3));
         assert_eq!(owner.command_in(0, &[0; 6], 0).sense_code(), told);
     }
@@ -212,11 +212,11 @@ fn write_aborted_by_two_initiators_gets_task_aborted_status() {
     let write = begin_write(&mut owner, 0, 0);
     bench.disks[0].await_writes(1);
     for peer in [&mut other, &mut third] {
-        manage(peer, CLEAR_TASK_SET, 0, u32::MAX);
-        stays_unanswered(peer);
+        send_tmf(peer, CLEAR_TASK_SET, 0, u32::MAX);
+        assert_no_response(peer);
     }
     bench.disks[0].open();
-    assert_eq!(next_answer(&mut owner), (write, TASK_ABORTED));
+    assert_eq!(next_response(&mut owner), (write, TASK_ABORTED));
 }
 
 #[test]
@@ -226,10 +226,10 @@ fn clear_task_set_raises_unit_attention_if_tas_is_off() {
     begin_write(&mut owner, 0, 0);
     begin_write(&mut other, 0, 8);
     bench.disks[0].await_writes(2);
-    let clear = manage(&mut other, CLEAR_TASK_SET, 0, u32::MAX);
-    stays_unanswered(&mut other);
+    let clear = send_tmf(&mut other, CLEAR_TASK_SET, 0, u32::MAX);
+    assert_no_response(&mut other);
     bench.disks[0].open();
-    assert_eq!(management_result(&mut other, clear), 0);
+    assert_eq!(tmf_result(&mut other, clear), 0);
     let answer = owner.command_in(0, &[0; 6], 0);
     assert_eq!((answer.status, answer.sense_code()), (CHECK_CONDITION, Some((6, 0x2f, 0))));
     assert_eq!(other.command_in(0, &[0; 6], 0).status, GOOD);
@@ -245,10 +245,10 @@ fn aborted_queued_writes_never_start() {
     }
     owner.ping();
     bench.disks[0].await_writes(UNIT_OPERATIONS_MAX);
-    let reset = manage(&mut other, LOGICAL_UNIT_RESET, 0, u32::MAX);
-    stays_unanswered(&mut other);
+    let reset = send_tmf(&mut other, LOGICAL_UNIT_RESET, 0, u32::MAX);
+    assert_no_response(&mut other);
     bench.disks[0].open();
-    assert_eq!(management_result(&mut other, reset), 0);
+    assert_eq!(tmf_result(&mut other, reset), 0);
     assert_eq!(bench.disks[0].passed(), UNIT_OPERATIONS_MAX);
 }
 
@@ -259,10 +259,10 @@ fn abort_stops_long_write_between_chunks() {
     (0..20).for_each(|index| begin_write_same(&mut owner, index % 8 * 4096));
     owner.ping();
     bench.disks[0].await_writes(LONG_WRITES_MAX);
-    let reset = manage(&mut other, LOGICAL_UNIT_RESET, 0, u32::MAX);
-    stays_unanswered(&mut other);
+    let reset = send_tmf(&mut other, LOGICAL_UNIT_RESET, 0, u32::MAX);
+    assert_no_response(&mut other);
     bench.disks[0].open();
-    assert_eq!(management_result(&mut other, reset), 0);
+    assert_eq!(tmf_result(&mut other, reset), 0);
     assert_eq!(bench.disks[0].passed(), LONG_WRITES_MAX);
 }
 
@@ -284,10 +284,10 @@ fn abort_stops_blocked_unmap() {
     bench.disks[0].open();
     // Wait until the UNMAP blocks on its second range.
     std::thread::sleep(Duration::from_millis(300));
-    let reset = manage(&mut other, LOGICAL_UNIT_RESET, 0, u32::MAX);
-    stays_unanswered(&mut other);
+    let reset = send_tmf(&mut other, LOGICAL_UNIT_RESET, 0, u32::MAX);
+    assert_no_response(&mut other);
     bench.disks[0].release_reads();
-    assert_eq!(management_result(&mut other, reset), 0);
+    assert_eq!(tmf_result(&mut other, reset), 0);
     assert_eq!(bench.disks[0].passed(), 1);
 }
 
@@ -304,8 +304,8 @@ fn writes_aborted_by_timed_out_reset_free_their_window_slots() {
         begin_write(&mut owner, 0, lba);
     }
     bench.disks[0].await_writes(4);
-    let reset = manage(&mut other, LOGICAL_UNIT_RESET, 0, u32::MAX);
-    assert_eq!(management_result(&mut other, reset), 255, "function rejected");
+    let reset = send_tmf(&mut other, LOGICAL_UNIT_RESET, 0, u32::MAX);
+    assert_eq!(tmf_result(&mut other, reset), 255, "function rejected");
     bench.disks[0].open();
     let max_cmd_sn = owner.cmd_sn + 3;
     while owner.expect(opcode::NOP_IN).word_at(32) != max_cmd_sn {}
@@ -334,11 +334,11 @@ fn preempt_and_abort_honours_tas() {
         let tag = other.tag;
         let preempt = other.command_frame(0, &out(5, 5), 0xa1, 24).data(key(2, 1));
         other.send(&preempt);
-        stays_unanswered(&mut other);
+        assert_no_response(&mut other);
         bench.disks[0].open();
-        assert_eq!(next_answer(&mut other), (tag, GOOD));
+        assert_eq!(next_response(&mut other), (tag, GOOD));
         if tas {
-            assert_eq!(next_answer(&mut owner), (write, TASK_ABORTED));
+            assert_eq!(next_response(&mut owner), (write, TASK_ABORTED));
         }
         let told: Vec<_> = std::iter::from_fn(|| owner.command_in(0, &[0; 6], 0).sense_code()).collect();
         assert_eq!(told.contains(&(6, 0x2f, 0)), !tas, "{told:02x?}");
@@ -357,7 +357,7 @@ fn d_sense_bit_selects_sense_format_of_transport_errors() {
         let task = begin_write(&mut peer, 0, 0);
         bench.disks[0].await_writes(1);
         peer.send(&Frame::new(opcode::DATA_OUT).word(16, task).word(20, u32::MAX).data(vec![1; BLOCK]));
-        stays_unanswered(&mut peer);
+        assert_no_response(&mut peer);
         bench.disks[0].open();
         let answer = peer.expect(opcode::SCSI_RESPONSE);
         assert_eq!((answer.word_at(16), answer.bhs[3]), (task, CHECK_CONDITION));

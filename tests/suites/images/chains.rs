@@ -40,7 +40,7 @@ fn open_shared(
 
 /// Creates a base image of just over three allocation units, and an empty child of it. The base has test data
 /// in some even sectors of its first two units.
-pub(super) fn family(
+pub(super) fn base_and_child(
     format: Format,
     unit: u64,
     base: &str,
@@ -65,7 +65,7 @@ pub(super) fn family(
 fn child_inherits_until_written_or_zeroed() {
     for (format, unit, base, name) in CHAINED {
         let env = TestEnvironment::shared();
-        let (folder, child) = family(format, unit, base, &env);
+        let (folder, child) = base_and_child(format, unit, base, &env);
         let file: Arc<dyn BlockFile> = Arc::new(child);
         let disk = open_shared(&folder, format, name, &file, Access::ReadWrite).unwrap();
         let mut expected = content(&*disk).unwrap();
@@ -107,7 +107,7 @@ fn child_inherits_until_written_or_zeroed() {
 #[test]
 fn zeroing_range_without_parent_data_does_not_grow_child() {
     for (format, unit, base, name) in CHAINED {
-        let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
+        let (folder, child) = base_and_child(format, unit, base, &TestEnvironment::shared());
         let file: Arc<dyn BlockFile> = Arc::new(child);
         let before = file.len().unwrap();
         let disk = open_shared(&folder, format, name, &file, Access::ReadWrite).unwrap();
@@ -121,7 +121,7 @@ fn zeroing_range_without_parent_data_does_not_grow_child() {
 #[test]
 fn cached_read_returns_both_own_and_inherited_sectors() {
     for (format, unit, base, name) in CHAINED {
-        let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
+        let (folder, child) = base_and_child(format, unit, base, &TestEnvironment::shared());
         let file: Arc<dyn BlockFile> = Arc::new(child);
         let open = || open_shared(&folder, format, name, &file, Access::ReadWrite).unwrap();
         let disk = open();
@@ -146,7 +146,7 @@ fn cached_read_returns_both_own_and_inherited_sectors() {
 #[test]
 fn partial_block_is_writable_after_reopen() {
     for (format, unit, base, name) in CHAINED {
-        let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
+        let (folder, child) = base_and_child(format, unit, base, &TestEnvironment::shared());
         let file: Arc<dyn BlockFile> = Arc::new(child);
         let open = || open_shared(&folder, format, name, &file, Access::ReadWrite).unwrap();
         for (number, at) in [(1, 0), (2, 512), (3, 2048)] {
@@ -168,13 +168,13 @@ fn refusal(folder: &Folder, format: Format, name: &str, child: &MemoryFile) -> O
 fn missing_or_changed_parent_is_refused() {
     for (format, unit, base, name) in CHAINED {
         let env = TestEnvironment::shared();
-        let (_, child) = family(format, unit, base, &env);
+        let (_, child) = base_and_child(format, unit, base, &env);
         let alone = format.open(Arc::new(child.clone()), Access::ReadOnly, &env).unwrap_err();
         assert!(alone.kind() == OpenErrorKind::ParentNeeded && alone.to_string().contains(base), "{alone}");
         let empty = refusal(&Folder::default(), format, name, &child);
         assert!(empty.to_string().contains("not found"), "{empty}");
         // Put an unrelated disk of the same size under the parent's name.
-        let other = family(format, unit, "other", &TestEnvironment::shared()).0;
+        let other = base_and_child(format, unit, "other", &TestEnvironment::shared()).0;
         let strange: Arc<dyn BlockFile> = Arc::new(MemoryFile::default());
         let options = CreateOptions { block_size: Some(unit), ..CreateOptions::dynamic(3 * unit + 1024) };
         for _ in 0..9 {
@@ -200,7 +200,7 @@ fn missing_or_changed_parent_is_refused() {
 #[test]
 fn vhdx_child_does_not_open_after_parent_is_modified() {
     let env = TestEnvironment::shared();
-    let (folder, child) = family(Format::Vhdx, 1 << 20, "base.vhdx", &env);
+    let (folder, child) = base_and_child(Format::Vhdx, 1 << 20, "base.vhdx", &env);
     open(&folder, Format::Vhdx, "child.vhdx", &child, Access::ReadOnly).unwrap();
     let base: Arc<dyn BlockFile> = Arc::new(MemoryFile::default());
     let options = CreateOptions { block_size: Some(1 << 20), ..CreateOptions::dynamic((3 << 20) + 1024) };
@@ -219,12 +219,12 @@ fn vhdx_child_does_not_open_after_parent_is_modified() {
 fn cycles_and_long_chains_are_refused() {
     for (format, unit, base, name) in CHAINED {
         let env = TestEnvironment::shared();
-        let (folder, child) = family(format, unit, base, &env);
+        let (folder, child) = base_and_child(format, unit, base, &env);
         // Create a cycle by storing the child under the name of its own parent.
         folder.put(base, Arc::new(child.clone()));
         let error = refusal(&folder, format, base, &child);
         assert!(error.to_string().contains("loop"), "{format}: {error}");
-        let (folder, child) = family(format, unit, base, &env);
+        let (folder, child) = base_and_child(format, unit, base, &env);
         folder.put("1", Arc::new(child));
         let mut n = 1;
         let error = loop {
@@ -245,7 +245,7 @@ fn cycles_and_long_chains_are_refused() {
 #[test]
 fn corrupt_parent_reference_never_panics() {
     for (format, unit, base, name) in CHAINED {
-        let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
+        let (folder, child) = base_and_child(format, unit, base, &TestEnvironment::shared());
         let region = match format {
             Format::Vhdx => (2 << 20) + (64 << 10)..(2 << 20) + (64 << 10) + 400,
             _ => 512..3600,
@@ -265,7 +265,7 @@ fn corrupt_parent_reference_never_panics() {
                 let _ = format.check_in(&file, false, &TestEnvironment::shared(), &folder.lineage(name));
             }
         }
-        println!("{format}: {opened} opened all the same");
+        println!("{format}: {opened} opened despite corruption");
     }
 }
 
@@ -307,7 +307,7 @@ fn differencing_vhd_survives_power_cuts() {
     let seed = seed("differencing vhd");
     let mut random = Random::new(seed);
     let env = TestEnvironment::shared();
-    let (folder, child) = family(Format::Vhd, 4096, "base.vhd", &env);
+    let (folder, child) = base_and_child(Format::Vhd, 4096, "base.vhd", &env);
     let mut count = 0;
     for round in 0..if report::full() { 200 } else { 12 } {
         let script =
@@ -323,7 +323,7 @@ fn differencing_vhdx_survives_power_cuts() {
     let seed = seed("differencing vhdx");
     let mut random = Random::new(seed);
     let env = TestEnvironment::shared();
-    let (folder, child) = family(Format::Vhdx, 1 << 20, "base.vhdx", &env);
+    let (folder, child) = base_and_child(Format::Vhdx, 1 << 20, "base.vhdx", &env);
     let mut count = 0;
     for round in 0..if report::full() { 40 } else { 3 } {
         let script = script(2048, 12, &mut random);
@@ -337,7 +337,7 @@ fn differencing_vhdx_survives_power_cuts() {
 /// bitmap. Unlike a write, the zeroing has no payload that would be synced before the bitmap.
 #[test]
 fn zeroing_part_of_inherited_block_survives_power_cuts() {
-    let (folder, child) = family(Format::Vhdx, 1 << 20, "base.vhdx", &TestEnvironment::shared());
+    let (folder, child) = base_and_child(Format::Vhdx, 1 << 20, "base.vhdx", &TestEnvironment::shared());
     let zero = |at, count| Step::Zero { at, count, may_deallocate: true };
     let flush = Step::Flush;
     // This write plants data in the file space that the first step allocates. After that space is freed, the
@@ -363,7 +363,7 @@ fn zeroing_part_of_inherited_block_survives_power_cuts() {
 #[test]
 fn negative_control_child_flush_is_unsafe_if_either_sync_is_skipped() {
     for (format, unit, base, name) in CHAINED {
-        let (folder, child) = family(format, unit, base, &TestEnvironment::shared());
+        let (folder, child) = base_and_child(format, unit, base, &TestEnvironment::shared());
         let units = unit / 512;
         let script = [
             Step::Write { at: 0, count: 2 },

@@ -11,7 +11,7 @@ use lunkeep_tests::{foreign, programs};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::shell::{SIZE, Shell, advised};
+use super::shell::{SIZE, Shell, suggested_commands};
 
 const COMPRESSORS: [(&str, &str); 4] = [("gzip", "gz"), ("xz", "xz"), ("zstd", "zst"), ("bzip2", "bz2")];
 
@@ -39,7 +39,7 @@ fn every_format_is_read_with_every_compression() {
                xz < a.qcow2.gz > twice.qcow2.gz.xz");
     ["skip.raw.zst", "blocks.raw.XZ", "twice.qcow2.gz.xz"].into_iter().for_each(|name| shell.converts(name));
     shell.ok("gzip < twice.qcow2.gz.xz | gzip | gzip > deep.qcow2.gz.xz.gz.gz.gz");
-    shell.cannot_copy("deep.qcow2.gz.xz.gz.gz.gz", "more than 4 containers");
+    shell.assert_copy_refused("deep.qcow2.gz.xz.gz.gz.gz", "more than 4 containers");
 
     let json = |command: &str| -> Value {
         serde_json::from_str(&shell.ok(&format!("lunkeep-target image {command} --json"))).unwrap()
@@ -67,9 +67,9 @@ fn clones_of_compressed_images_are_independent_copies() {
     let target = shell.serve(serve);
     let [golden, clone] = ["want.raw.gz", "c.vhd"].map(|name| shell.at(name).display().to_string());
     programs!().ctl(&target, &["lun", "clone", &golden, &clone]);
-    shell.serves_wanted(target, 3);
+    shell.assert_serves_expected(target, 3);
     shell.ok("rm g.vhdx.zst want.raw.xz");
-    shell.serves_wanted(shell.serve(serve), 2);
+    shell.assert_serves_expected(shell.serve(serve), 2);
 }
 
 #[test]
@@ -78,25 +78,27 @@ fn extension_before_compression_suffix_must_match_format() {
     shell.ok("qemu-img convert -f raw -O qcow2 want.raw cloud.img; xz -k cloud.img
               gzip < want.raw > plain.qcow2.gz; gzip < want.raw > plain.gz; cp plain.gz guest.img; cp plain.gz other.raw.xz
               lunkeep-target image convert --fixed want.raw a.vhd; gzip < a.vhd > footer.img.gz");
-    assert!(shell.cannot_copy("cloud.img.xz", "content is a qcow2 image").contains("specify -f qcow2"));
+    assert!(
+        shell.assert_copy_refused("cloud.img.xz", "content is a qcow2 image").contains("specify -f qcow2")
+    );
     shell
         .refused("lunkeep-target serve --check --disk a.vhdx,from=cloud.img.xz", "specify from_format=qcow2");
     shell.converts("-f qcow2 cloud.img.xz");
-    shell.serves_wanted(
+    shell.assert_serves_expected(
         shell.serve("lunkeep-target serve --disk a.vhdx,from=cloud.img.xz,from_format=qcow2"),
         1,
     );
     shell.ok("lunkeep-target image compare -f raw -F raw cloud.img.xz cloud.img");
-    shell.cannot_copy("footer.img.gz", "content is a VHD image");
-    shell.cannot_copy("plain.qcow2.gz", "no qcow2 signature");
-    shell.cannot_copy("plain.gz", "specify its format");
+    shell.assert_copy_refused("footer.img.gz", "content is a VHD image");
+    shell.assert_copy_refused("plain.qcow2.gz", "no qcow2 signature");
+    shell.assert_copy_refused("plain.gz", "specify its format");
     shell.converts("-f raw plain.gz");
     // A raw disk to which a guest wrote a gzip stream is not decompressed.
-    shell.cannot_copy("guest.img", "specify the format raw");
+    shell.assert_copy_refused("guest.img", "specify the format raw");
     shell.ok(
         "lunkeep-target image convert -f raw guest.img g.raw; cmp -n $(wc -c < guest.img) guest.img g.raw",
     );
-    shell.cannot_copy("other.raw.xz", "gzip with another extension");
+    shell.assert_copy_refused("other.raw.xz", "gzip with another extension");
 }
 
 #[test]
@@ -105,7 +107,7 @@ fn compressed_overlay_follows_backing_file_rules() {
     shell.ok("mkdir d; qemu-img create -q -f qcow2 -b want.raw -F raw a.qcow2; gzip a.qcow2
               qemu-img create -q -f qcow2 -b ../want.raw -F raw d/b.qcow2; gzip d/b.qcow2");
     shell.converts("a.qcow2.gz");
-    shell.cannot_copy("d/b.qcow2.gz", "--parent-dir");
+    shell.assert_copy_refused("d/b.qcow2.gz", "--parent-dir");
     shell.converts("--parent-dir . d/b.qcow2.gz");
 }
 
@@ -117,22 +119,22 @@ fn truncated_or_damaged_stream_is_refused() {
         shell.ok(&format!("{tool} < want.raw > {whole}"));
         let cuts: [fn(usize) -> usize; 4] = [|_| 12, |len| len / 2, |len| len - 4, |len| len - 1];
         for cut in cuts {
-            shell.cut(&whole, &name, cut);
-            shell.cannot_copy(&name, "truncated or damaged");
+            shell.copy_prefix(&whole, &name, cut);
+            shell.assert_copy_refused(&name, "truncated or damaged");
         }
         // Append a second, truncated stream to the complete one.
         shell.ok(&format!("(cat {whole}; head -c 3 {whole}) > {name}"));
-        shell.cannot_copy(&name, "truncated or damaged");
+        shell.assert_copy_refused(&name, "truncated or damaged");
         // Flip a bit in the data, and then one in the checksum or the footer.
         for from_end in [2000, 2] {
-            shell.cut(&whole, &name, |len| len);
+            shell.copy_prefix(&whole, &name, |len| len);
             shell.edit(&name, |bytes| *bytes.iter_mut().nth_back(from_end).unwrap() ^= 1);
-            shell.cannot_copy(&name, "truncated or damaged");
+            shell.assert_copy_refused(&name, "truncated or damaged");
         }
     }
     // Compress a truncated image, so that the gzip stream itself is valid.
     shell.ok("lunkeep-target image convert --block-size 1M want.raw a.vhdx; head -c -4096 a.vhdx | gzip -1 > a.vhdx.gz");
-    shell.cannot_copy("a.vhdx.gz", "VHDX");
+    shell.assert_copy_refused("a.vhdx.gz", "VHDX");
 }
 
 /// Makes `bomb.raw.zst`, which holds 512 GiB of zeros after the content of `want.raw`.
@@ -160,7 +162,7 @@ fn unpacked_size_is_bounded() {
     );
     // A zstd header that asks for a huge decompression window is refused without allocating the window.
     fs::write(shell.at("window.raw.zst"), b"\x28\xb5\x2f\xfd\x00\xa8\x09\x00\x00\x01").unwrap();
-    shell.cannot_copy("window.raw.zst", "window");
+    shell.assert_copy_refused("window.raw.zst", "window");
     if foreign::available_for("progress", &["script"]) {
         let shown = shell.run(&format!("TERM=xterm script -qec '{convert}' /dev/null")).stdout;
         assert!(shown.contains("decompressing"), "{shown}");
@@ -236,11 +238,11 @@ fn suggested_commands_for_compressed_images_work() {
         shell.ok(&format!("{tool} < want.raw > \"{tool}'s, a.raw.{extension}\""));
         let error = shell
             .refused(&format!("lunkeep-target serve --check --disk \"{tool}'s,, a.raw.{extension}\""), tool);
-        let [serve, convert] = advised(&error)[..] else { panic!("{error}") };
+        let [serve, convert] = suggested_commands(&error)[..] else { panic!("{error}") };
         shell.ok(&format!(
             "{convert}; qemu-img compare -f vhdx -F raw {tool}*.vhdx want.raw; rm {tool}*.vhdx"
         ));
-        shell.serves_wanted(shell.serve(serve), 1);
+        shell.assert_serves_expected(shell.serve(serve), 1);
     }
 }
 
@@ -249,16 +251,16 @@ fn suggested_commands_for_unsupported_files_work() {
     let Some(shell) = shell() else { return };
     for format in ["qed", "parallels"] {
         shell.ok(&format!("qemu-img convert -f raw -O {format} want.raw ./{format}:a.img"));
-        let error = shell.cannot_copy(&format!("{format}:a.img"), "not supported");
-        let [convert] = advised(&error)[..] else { panic!("{error}") };
+        let error = shell.assert_copy_refused(&format!("{format}:a.img"), "not supported");
+        let [convert] = suggested_commands(&error)[..] else { panic!("{error}") };
         shell.ok(convert);
         shell.converts(&format!("{format}:a.img.vhdx"));
     }
     shell.ok("cp want.raw disk.raw; tar -cf a.tar disk.raw; gzip -k a.tar; cp a.tar backup.img");
     for archive in ["a.tar", "a.tar.gz"] {
         shell.ok("rm disk.raw");
-        let error = shell.cannot_copy(archive, "tar archive");
-        let [extract] = advised(&error)[..] else { panic!("{error}") };
+        let error = shell.assert_copy_refused(archive, "tar archive");
+        let [extract] = suggested_commands(&error)[..] else { panic!("{error}") };
         shell.ok(extract);
         shell.converts("disk.raw");
     }
@@ -267,10 +269,12 @@ fn suggested_commands_for_unsupported_files_work() {
 
     shell.ok("qemu-img convert -f raw -O qcow2 want.raw a.qcow2");
     let error = shell.run("lunkeep-target image check a.qcow2").expect_failure();
-    shell.ok(&advised(&error)[0].replace("IMAGE", "a.qcow2"));
+    shell.ok(&suggested_commands(&error)[0].replace("IMAGE", "a.qcow2"));
     // Bit 1 of the incompatible features marks the image as corrupt.
     shell.edit("a.qcow2", |bytes| bytes[79] |= 2);
-    shell.ok(&advised(&shell.cannot_copy("a.qcow2", "corrupt"))[0].replace("IMAGE", "a.qcow2"));
+    shell
+        .ok(&suggested_commands(&shell.assert_copy_refused("a.qcow2", "corrupt"))[0]
+            .replace("IMAGE", "a.qcow2"));
     shell.converts("a.qcow2");
     // Hide the backing file's format by changing the type of the qcow2 header extension that records it.
     shell.ok("cp want.raw base; qemu-img create -q -f qcow2 -b base -F raw b.qcow2");
@@ -278,8 +282,8 @@ fn suggested_commands_for_unsupported_files_work() {
         let at = bytes.windows(4).position(|word| word == [0xe2, 0x79, 0x2a, 0xca]).unwrap();
         bytes[at] = 1;
     });
-    let error = shell.cannot_copy("b.qcow2", "not recorded");
-    shell.ok(&advised(&error)[0]
+    let error = shell.assert_copy_refused("b.qcow2", "not recorded");
+    shell.ok(&suggested_commands(&error)[0]
         .replace("BACKING", "base")
         .replace("FORMAT", "raw")
         .replace("IMAGE", "b.qcow2"));

@@ -88,7 +88,7 @@ fn negative_control_vhd_bitmap_update_is_unsafe_without_data_sync() {
 }
 
 /// A workload that allocates blocks, frees them, and reuses their file space.
-const RECYCLING: [Step; 10] = [
+const SLOT_REUSE: [Step; 10] = [
     Step::Write { at: 0, count: 24 },
     Step::Flush,
     Step::Zero { at: 0, count: 8, may_deallocate: true },
@@ -104,14 +104,14 @@ const RECYCLING: [Step; 10] = [
 #[test]
 fn vhd_slot_reuse_survives_power_cuts() {
     let how = Search { syncs: Syncs::Honest, per_stretch: 2000, seed: 1 };
-    let count = search(Format::Vhd, &small_vhd(), &RECYCLING, how).unwrap();
+    let count = search(Format::Vhd, &small_vhd(), &SLOT_REUSE, how).unwrap();
     println!("{count} power cuts");
 }
 
 #[test]
 fn negative_control_vhd_is_not_crash_safe_without_syncs() {
     let how = Search { syncs: Syncs::None, per_stretch: 2000, seed: 1 };
-    let violation = search(Format::Vhd, &small_vhd(), &RECYCLING, how).unwrap_err();
+    let violation = search(Format::Vhd, &small_vhd(), &SLOT_REUSE, how).unwrap_err();
     println!("{violation}");
 }
 

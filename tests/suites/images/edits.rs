@@ -48,7 +48,7 @@ fn with_gaps(format: Format, unit: u64, child: bool) -> (MemoryFile, Lineage) {
     ((*file).clone(), lineage)
 }
 
-fn packed(format: Format, unit: u64, syncs: Syncs) -> Result<usize, String> {
+fn check_compaction(format: Format, unit: u64, syncs: Syncs) -> Result<usize, String> {
     let env = TestEnvironment::shared();
     let (before, lineage) = with_gaps(format, unit, false);
     let shared: Arc<dyn BlockFile> = Arc::new(before.clone());
@@ -67,7 +67,7 @@ fn packed(format: Format, unit: u64, syncs: Syncs) -> Result<usize, String> {
 #[test]
 fn block_moves_survive_power_cuts() {
     for (format, unit) in FORMATS {
-        let count = packed(format, unit, Syncs::Honest);
+        let count = check_compaction(format, unit, Syncs::Honest);
         println!("{format}: {count:?}");
         assert!(count.is_ok(), "{format}: {count:?}");
     }
@@ -76,7 +76,7 @@ fn block_moves_survive_power_cuts() {
 #[test]
 fn negative_control_block_moves_are_unsafe_without_syncs() {
     for (format, unit) in FORMATS {
-        assert!(packed(format, unit, Syncs::None).is_err(), "{format}");
+        assert!(check_compaction(format, unit, Syncs::None).is_err(), "{format}");
     }
 }
 
@@ -84,7 +84,7 @@ fn negative_control_block_moves_are_unsafe_without_syncs() {
 #[test]
 fn negative_control_compaction_is_unsafe_if_one_sync_is_skipped() {
     for (format, unit) in FORMATS {
-        let without = |remainder| packed(format, unit, Syncs::AllBut { divisor: 1000, remainder });
+        let without = |remainder| check_compaction(format, unit, Syncs::AllBut { divisor: 1000, remainder });
         assert!((0..30).any(|number| without(number).is_err()), "{format}");
     }
 }
@@ -104,7 +104,7 @@ fn compacted_child_keeps_content() {
 }
 
 /// Grows the disk beyond the capacity of its BAT, and checks every power cut.
-fn table_moved(child: bool, syncs: Syncs) -> Result<usize, String> {
+fn check_bat_relocation(child: bool, syncs: Syncs) -> Result<usize, String> {
     let (format, env) = (Format::Vhdx, TestEnvironment::shared());
     let size = 132 << 30;
     let (before, lineage) = with_gaps(format, MIB, child);
@@ -150,7 +150,7 @@ fn table_moved(child: bool, syncs: Syncs) -> Result<usize, String> {
 #[test]
 fn bat_relocation_survives_power_cuts() {
     for child in [false, true] {
-        let count = table_moved(child, Syncs::Honest);
+        let count = check_bat_relocation(child, Syncs::Honest);
         println!("{count:?}");
         assert!(count.is_ok(), "child: {child}: {count:?}");
     }
@@ -158,7 +158,7 @@ fn bat_relocation_survives_power_cuts() {
 
 #[test]
 fn negative_control_bat_relocation_is_unsafe_without_syncs() {
-    assert!(table_moved(false, Syncs::None).is_err());
+    assert!(check_bat_relocation(false, Syncs::None).is_err());
 }
 
 /// A child of "old", to be rebased onto "new", which has different content.
@@ -170,7 +170,7 @@ struct Rebase {
     reads: Vec<u8>,
 }
 
-fn to_be_rebased(format: Format, unit: u64) -> Rebase {
+fn prepare_rebase(format: Format, unit: u64) -> Rebase {
     let env = TestEnvironment::shared();
     let options = CreateOptions { block_size: Some(unit), ..CreateOptions::dynamic(3 * unit + 1024) };
     let folder = Folder::default();
@@ -197,9 +197,9 @@ fn to_be_rebased(format: Format, unit: u64) -> Rebase {
     Rebase { format, folder, child: (*child).clone(), record, reads }
 }
 
-fn rebased(format: Format, unit: u64, syncs: Syncs, keep: bool) -> Result<usize, String> {
+fn check_rebase(format: Format, unit: u64, syncs: Syncs, keep: bool) -> Result<usize, String> {
     let env = TestEnvironment::shared();
-    let case = to_be_rebased(format, unit);
+    let case = prepare_rebase(format, unit);
     let crash = Arc::new(CrashFile::new(&case.child, syncs));
     let file: Arc<dyn BlockFile> = Arc::clone(&crash) as _;
     if keep {
@@ -222,7 +222,7 @@ fn rebased(format: Format, unit: u64, syncs: Syncs, keep: bool) -> Result<usize,
 #[test]
 fn rebase_survives_power_cuts() {
     for (format, unit) in FORMATS {
-        let count = rebased(format, unit, Syncs::Honest, true);
+        let count = check_rebase(format, unit, Syncs::Honest, true);
         println!("{format}: {count:?}");
         assert!(count.is_ok(), "{format}: {count:?}");
     }
@@ -231,7 +231,7 @@ fn rebase_survives_power_cuts() {
 #[test]
 fn negative_control_rebase_is_unsafe_without_data_copy_or_syncs() {
     for (format, unit) in FORMATS {
-        assert!(rebased(format, unit, Syncs::Honest, false).unwrap_err().contains("something else"));
-        assert!(rebased(format, unit, Syncs::None, true).is_err(), "{format}");
+        assert!(check_rebase(format, unit, Syncs::Honest, false).unwrap_err().contains("something else"));
+        assert!(check_rebase(format, unit, Syncs::None, true).is_err(), "{format}");
     }
 }

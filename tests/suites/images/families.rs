@@ -43,7 +43,7 @@ fn open_files() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
 
-fn resident() -> u64 {
+fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
@@ -74,7 +74,7 @@ fn many_children_share_one_parent() {
         gold.write_at(&[IoSlice::new(&[7; 4096])], 5 * MIB).unwrap();
         gold.close().unwrap();
         drop(gold);
-        let (files, memory) = (open_files(), resident());
+        let (files, memory) = (open_files(), resident_bytes());
         let disks: Vec<_> = (0..children)
             .map(|n| {
                 let name = format!("child{n}");
@@ -89,7 +89,7 @@ fn many_children_share_one_parent() {
             })
             .collect();
         assert!(open_files() - files <= children + 2, "{format}: {} files more", open_files() - files);
-        let each = (resident().saturating_sub(memory)) / u64::try_from(children).unwrap();
+        let each = (resident_bytes().saturating_sub(memory)) / u64::try_from(children).unwrap();
         println!("{format}: {each} bytes of memory for each child");
         assert!(each < 512 << 10, "{format}: {each} bytes each");
         for (n, disk) in disks.iter().enumerate() {

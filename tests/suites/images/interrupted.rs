@@ -28,7 +28,7 @@ fn open(path: &Path) -> Arc<dyn Disk> {
 }
 
 /// A dynamic VHD of 20 GiB with every block allocated as a hole: slow to read, but small to store.
-pub(super) fn huge(path: &Path) {
+pub(super) fn create_huge_vhd(path: &Path) {
     target(&["create", "--size", "20G"], path);
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
     let (blocks, stride) = (10 * 1024u64, (2u64 << 20) + 4096);
@@ -41,7 +41,7 @@ pub(super) fn huge(path: &Path) {
 }
 
 /// Waits until the process has installed its SIGINT and SIGTERM handlers.
-fn handlers_in_place(process: &mut Daemon) {
+fn await_signal_handlers(process: &mut Daemon) {
     const BOTH: u64 = 1 << (15 - 1) | 1 << (2 - 1);
     let caught = |process: &Daemon| {
         let status = std::fs::read_to_string(format!("/proc/{}/status", process.id())).ok()?;
@@ -62,10 +62,10 @@ fn names(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Starts the command, sends the signal, and returns the exit code and the log.
-fn interrupted(signal: Signal, args: &[&str], path: &Path) -> (Option<i32>, String) {
+fn run_and_signal(signal: Signal, args: &[&str], path: &Path) -> (Option<i32>, String) {
     let programs = lunkeep_tests::programs!();
     let mut process = Daemon::start(Command::new(programs.target).arg("image").args(args).arg(path));
-    handlers_in_place(&mut process);
+    await_signal_handlers(&mut process);
     process.signal(signal);
     let status = process.wait(Duration::from_secs(120)).expect("the command did not exit");
     (status.code(), process.log())
@@ -76,7 +76,7 @@ fn interrupted_convert_leaves_no_file() {
     for signal in [Signal::INT, Signal::TERM] {
         let folder = lunkeep_tests::scratch::folder();
         let (from, to) = (folder.path().join("a.vhd"), folder.path().join("b.vhdx"));
-        huge(&from);
+        create_huge_vhd(&from);
         let programs = lunkeep_tests::programs!();
         let mut process =
             Daemon::start(Command::new(programs.target).args(["image", "convert"]).args([&from, &to]));
@@ -97,7 +97,7 @@ fn interrupted_convert_leaves_no_file() {
 fn interrupted_commands_leave_image_valid() {
     let folder = lunkeep_tests::scratch::folder();
     let image = folder.path().join("a.vhd");
-    huge(&image);
+    create_huge_vhd(&image);
     let stamp = [0x5a; 512];
     let last = (20 << 30) - 512;
     let disk = open(&image);
@@ -109,7 +109,7 @@ fn interrupted_commands_leave_image_valid() {
         [&["compact"][..], &["resize", "--size=1G", "--shrink"], &["digest"], &["measure", "--format=vhdx"]]
     {
         for signal in [Signal::INT, Signal::TERM] {
-            let (code, log) = interrupted(signal, args, &image);
+            let (code, log) = run_and_signal(signal, args, &image);
             assert_eq!(code, Some(1), "{args:?}: {log}");
             assert!(log.contains("stopped"), "{args:?}: {log}");
             assert_eq!(names(folder.path()), std::slice::from_ref(&image));
@@ -130,14 +130,14 @@ fn interrupted_commands_leave_image_valid() {
 fn interrupted_rebase_keeps_old_parent() {
     let folder = lunkeep_tests::scratch::folder();
     let path = |name: &str| folder.path().join(name);
-    huge(&path("old.vhd"));
-    huge(&path("new.vhd"));
+    create_huge_vhd(&path("old.vhd"));
+    create_huge_vhd(&path("new.vhd"));
     let disk = open(&path("old.vhd"));
     disk.write_at(&[IoSlice::new(&[7; 512])], 1024).unwrap();
     disk.close().unwrap();
     drop(disk);
     target(&["create", "--parent", path("old.vhd").to_str().unwrap()], &path("child.vhd"));
-    let (code, log) = interrupted(
+    let (code, log) = run_and_signal(
         Signal::INT,
         &["rebase", "--parent", path("new.vhd").to_str().unwrap()],
         &path("child.vhd"),
@@ -174,15 +174,15 @@ fn interrupted_chain_commands_keep_content() {
             seen
         };
         // The following commands may finish before the signal arrives, and must then have taken full effect.
-        let (code, log) = interrupted(Signal::INT, &["merge"], &path("child"));
+        let (code, log) = run_and_signal(Signal::INT, &["merge"], &path("child"));
         assert!(matches!(code, Some(0 | 1)), "{log}");
         assert!(reads() == before, "merge: {log}");
         assert_eq!(names(folder.path()).len(), 2, "{log}");
-        let (code, log) = interrupted(Signal::INT, &["snapshot"], &path("child"));
+        let (code, log) = run_and_signal(Signal::INT, &["snapshot"], &path("child"));
         assert!(reads() == before, "snapshot: {log}");
         assert_eq!(names(folder.path()).len(), if code == Some(0) { 3 } else { 2 }, "{log}");
         let there = names(folder.path());
-        let (code, log) = interrupted(Signal::TERM, &["reset"], &path("child"));
+        let (code, log) = run_and_signal(Signal::TERM, &["reset"], &path("child"));
         assert!(matches!(code, Some(0 | 1)), "{log}");
         assert_eq!(names(folder.path()), there, "{log}");
         target(&["check"], &path("child"));

@@ -34,7 +34,7 @@ fn open(path: &Path) -> Arc<dyn Disk> {
         .unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-fn reads(path: &Path) -> Vec<u8> {
+fn read_all(path: &Path) -> Vec<u8> {
     let disk = open(path);
     let mut bytes = vec![0; usize::try_from(disk.geometry().size).unwrap()];
     disk.read_at(&mut bytes, 0).unwrap();
@@ -78,16 +78,16 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn commands_survive_kill_at_any_call() {
-    at_each_call(|number| format!("signal=KILL:when={number}"));
+    inject_at_each_call(|number| format!("signal=KILL:when={number}"));
 }
 
 #[test]
 fn commands_survive_enospc_at_any_call() {
-    at_each_call(|number| format!("error=ENOSPC:when={number}+"));
+    inject_at_each_call(|number| format!("error=ENOSPC:when={number}+"));
 }
 
 /// Runs each command repeatedly, with `strace` injecting `fault` at a different call each time.
-fn at_each_call(fault: impl Fn(u32) -> String) {
+fn inject_at_each_call(fault: impl Fn(u32) -> String) {
     if !foreign::available(&["strace"]) {
         return;
     }
@@ -108,7 +108,7 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
             ("larger", &["merge", "--replace"]),
         ] {
             let [before, of_base, of_larger] = [name, "base", "larger"]
-                .map(|name| reads(&prepared.path().join(format!("{name}.{extension}"))));
+                .map(|name| read_all(&prepared.path().join(format!("{name}.{extension}"))));
             let mut faults = 0;
             let mut number = 1;
             loop {
@@ -132,7 +132,7 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
                 let what = format!("{extension} {name} {args:?}, {}", fault(number));
                 let was_hit =
                     !outcome.success() || std::fs::read_to_string(&calls).unwrap().contains("(INJECTED)");
-                let mut after = reads(&image);
+                let mut after = read_all(&image);
                 let grown = after.len() > before.len();
                 assert!(
                     !grown || args[0] == "resize" && after.len() == 9 << 20,
@@ -147,7 +147,10 @@ fn at_each_call(fault: impl Fn(u32) -> String) {
                 assert!(after == before || reset, "{what}: the image has the wrong content");
                 // Commands that preserve the disk's content must keep its children valid.
                 if name == "child" && ["merge", "compact", "rebase", "resize"].contains(&args[0]) && !grown {
-                    assert!(reads(&path("larger")) == of_larger, "{what}: the child image's content changed");
+                    assert!(
+                        read_all(&path("larger")) == of_larger,
+                        "{what}: the child image's content changed"
+                    );
                 }
                 let check = programs.target(["image", "check", image.to_str().unwrap()]);
                 assert!(matches!(check.code(), Some(0 | 3)), "{what}: {check}");

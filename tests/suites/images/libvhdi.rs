@@ -46,7 +46,7 @@ fn available() -> bool {
 }
 
 #[track_caller]
-fn reads_alike(raw: &Path, images: &[&Path]) {
+fn assert_matches_raw(raw: &Path, images: &[&Path]) {
     let output = Command::new(PYTHON).args(["-c", READER]).arg(raw).args(images).output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{images:?}: {error}");
@@ -63,7 +63,7 @@ fn target(args: &[&str], paths: &[&Path]) {
 /// Writes and zeroes random ranges. They are aligned to 4096 bytes, because libvhdi 20210425 misreads a VHD
 /// bitmap byte in which a run of set bits ends: for a child with sectors 346 to 354, it returns zeros for the
 /// parent's sectors 355 to 359.
-fn scribble(path: &Path, size: u64, random: &mut Random) {
+fn write_randomly(path: &Path, size: u64, random: &mut Random) {
     use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
     use lunkeep_target::image::{Access, Environment, Format};
     let env: std::sync::Arc<dyn Environment> = std::sync::Arc::new(HostEnvironment);
@@ -105,17 +105,17 @@ fn libvhdi_reads_children_and_4k_sectors() {
             if n > 0 {
                 target(&["create", "--parent", at(n - 1).to_str().unwrap()], &[&at(n)]);
             }
-            scribble(&at(n), size, &mut random);
+            write_randomly(&at(n), size, &mut random);
             target(&["convert", "--force"], &[&at(n), &raw]);
             let chain: Vec<_> = (0..=n).rev().map(&at).collect();
-            reads_alike(&raw, &chain.iter().map(|p| p.as_path()).collect::<Vec<_>>());
+            assert_matches_raw(&raw, &chain.iter().map(|p| p.as_path()).collect::<Vec<_>>());
         }
         // Check the results of rebase, compact and merge too.
         target(&["rebase", "--parent", at(0).to_str().unwrap()], &[&at(2)]);
         target(&["compact"], &[&at(2)]);
-        reads_alike(&raw, &[&at(2), &at(0)]);
+        assert_matches_raw(&raw, &[&at(2), &at(0)]);
         target(&["merge", "--break-children"], &[&at(2)]);
-        reads_alike(&raw, &[&at(0)]);
+        assert_matches_raw(&raw, &[&at(0)]);
         println!("{extension} {more:?}: alike, seed {seed}");
     }
 }
@@ -139,7 +139,7 @@ fn qemu_and_libvhdi_read_resized_and_compacted_images() {
         let at = |name: &str| folder.path().join(name);
         let (image, raw) = (at(&format!("disk.{extension}")), at("expected.raw"));
         target(&[&["create", "--size=20M"], more].concat(), &[&image]);
-        scribble(&image, 20 << 20, &mut random);
+        write_randomly(&image, 20 << 20, &mut random);
         let alike = |what: &str| {
             target(&["convert", "--force"], &[&image, &raw]);
             let output = foreign::command("qemu-img")
@@ -161,7 +161,7 @@ fn qemu_and_libvhdi_read_resized_and_compacted_images() {
             alike("compacted");
         }
         if available() && !large.ends_with('G') {
-            reads_alike(&raw, &[&image]);
+            assert_matches_raw(&raw, &[&image]);
         }
     }
 }

@@ -88,7 +88,7 @@ pub(super) fn search(
 }
 
 /// Resizes an image, and checks the result of a simulated power cut at each point.
-fn resized(format: Format, options: &CreateOptions, size: u64, syncs: Syncs) -> Result<usize, String> {
+fn check_resize(format: Format, options: &CreateOptions, size: u64, syncs: Syncs) -> Result<usize, String> {
     let env = TestEnvironment::shared();
     let last = options.size.min(size) / 512 - 1;
     let before = image(format, options, &[0, 9, last]);
@@ -114,7 +114,7 @@ fn resized(format: Format, options: &CreateOptions, size: u64, syncs: Syncs) -> 
     })
 }
 
-fn resizes() -> [(Format, CreateOptions, u64); 10] {
+fn resize_cases() -> [(Format, CreateOptions, u64); 10] {
     let vhd = CreateOptions { block_size: Some(4096), ..CreateOptions::dynamic(77 * 512) };
     let fixed = CreateOptions { block_size: Some(MIB), ..CreateOptions::fixed(2 * MIB) };
     let vhdx = CreateOptions { block_size: Some(MIB), ..CreateOptions::dynamic(MIB + 4096) };
@@ -150,8 +150,8 @@ fn failed_fixed_vhd_resize_keeps_size() {
 
 #[test]
 fn resize_survives_power_cuts() {
-    for (format, options, size) in resizes() {
-        let count = resized(format, &options, size, Syncs::Honest);
+    for (format, options, size) in resize_cases() {
+        let count = check_resize(format, &options, size, Syncs::Honest);
         println!("{format} {} to {size}: {count:?}", options.size);
         assert!(count.is_ok(), "{format} {} to {size}: {count:?}", options.size);
     }
@@ -160,22 +160,23 @@ fn resize_survives_power_cuts() {
 /// The larger table must be durable before the header that points to it.
 #[test]
 fn negative_control_vhd_growth_is_unsafe_without_syncs() {
-    let (format, options, size) = resizes()[3];
-    assert!(resized(format, &options, size, Syncs::None).is_err());
+    let (format, options, size) = resize_cases()[3];
+    assert!(check_resize(format, &options, size, Syncs::None).is_err());
 }
 
 /// New blocks and their BAT entries must be durable before the new size is, and everything must be durable
 /// before the command returns. When shrinking, the new size must be durable before the file is truncated.
 #[test]
 fn negative_control_fixed_vhdx_resize_is_unsafe_without_syncs() {
-    for (format, options, size) in resizes() {
+    for (format, options, size) in resize_cases() {
         if format != Format::Vhdx || options.allocation != Allocation::Fixed {
             continue;
         }
-        assert!(resized(format, &options, size, Syncs::None).is_err(), "to {size}");
-        let without = |remainder| resized(format, &options, size, Syncs::AllBut { divisor: 1000, remainder });
+        assert!(check_resize(format, &options, size, Syncs::None).is_err(), "to {size}");
+        let without =
+            |remainder| check_resize(format, &options, size, Syncs::AllBut { divisor: 1000, remainder });
         let needed: Vec<u64> = (0..12).filter(|number| without(*number).is_err()).collect();
-        println!("to {size}: needed are the syncs {needed:?}");
+        println!("to {size}: required syncs {needed:?}");
         assert!(!needed.is_empty(), "resize to {size}: no skipped sync caused damage");
     }
 }
@@ -294,9 +295,9 @@ fn pair(format: Format, unit: u64, allocation: Allocation, more: u64) -> Pair {
 }
 
 #[derive(Debug)]
-struct Orphan;
+struct NoParent;
 
-impl ParentSource for Orphan {
+impl ParentSource for NoParent {
     fn child(&self) -> Option<FileKey> {
         None
     }
@@ -313,13 +314,14 @@ fn merge_into(
     env: &Arc<dyn Environment>,
 ) -> Result<(), merge::MergeError> {
     let key = |inode| FileKey { device: 1, inode };
-    let parent = ParentFile { file: base, key: key(1), label: "base".to_owned(), parents: Arc::new(Orphan) };
+    let parent =
+        ParentFile { file: base, key: key(1), label: "base".to_owned(), parents: Arc::new(NoParent) };
     merge::merge(pair.format, (child, key(2)), parent, false, env, &mut ignore_progress)
 }
 
 /// A test environment that skips the first `count` GUIDs of its sequence, because existing images may have
 /// them.
-fn after_identities(count: usize) -> Arc<dyn Environment> {
+fn env_skipping_guids(count: usize) -> Arc<dyn Environment> {
     let env = TestEnvironment::shared();
     for _ in 0..count {
         env.random_guid().unwrap();
@@ -328,8 +330,8 @@ fn after_identities(count: usize) -> Arc<dyn Environment> {
 }
 
 /// Checks that after a power cut the child's content is unchanged, and that repeating the merge completes it.
-fn after_cut(pair: &Pair, base: MemoryFile, child: &MemoryFile) -> Result<(), String> {
-    let env = after_identities(40);
+fn verify_interrupted_merge(pair: &Pair, base: MemoryFile, child: &MemoryFile) -> Result<(), String> {
+    let env = env_skipping_guids(40);
     let (base, child): (Arc<dyn BlockFile>, Arc<dyn BlockFile>) = (Arc::new(base), Arc::new(child.clone()));
     let folder = Folder::default();
     folder.put("base", Arc::clone(&base));
@@ -357,7 +359,7 @@ fn merge_is_repeatable_after_power_cut() {
         (Format::Vhdx, MIB, Allocation::Fixed, 2 * MIB),
     ] {
         let pair = pair(format, unit, allocation, more);
-        let env = after_identities(20);
+        let env = env_skipping_guids(20);
         // The merge updates the child before it writes to the parent. Check power cuts in each of these two
         // phases.
         let child = Arc::new(CrashFile::new(&pair.child, Syncs::Honest));
@@ -365,14 +367,14 @@ fn merge_is_repeatable_after_power_cut() {
         let shared: Arc<dyn BlockFile> = Arc::clone(&child) as _;
         merge_into(&pair, Arc::clone(&base) as _, &shared, &env).unwrap();
         let flow = child.crash_images(100, &mut Random::new(1), |image| {
-            match after_cut(&pair, pair.base.clone(), &image.file) {
+            match verify_interrupted_merge(&pair, pair.base.clone(), &image.file) {
                 Ok(()) => ControlFlow::Continue(()),
                 Err(e) => ControlFlow::Break(format!("{e}, after {}: {}", image.after, image.story)),
             }
         });
         assert!(matches!(flow, ControlFlow::Continue(_)), "{format}: {flow:?}");
         let told = copy(&*shared);
-        let count = search(&base, |image| after_cut(&pair, image, &told));
+        let count = search(&base, |image| verify_interrupted_merge(&pair, image, &told));
         println!("{format}: {count:?}");
         assert!(count.is_ok(), "{format}: {count:?}");
     }
@@ -393,11 +395,11 @@ pub(super) fn copy(file: &dyn BlockFile) -> MemoryFile {
 fn negative_control_stale_child_does_not_open_after_merge() {
     for (format, unit) in [(Format::Vhd, 4096), (Format::Vhdx, MIB)] {
         let pair = pair(format, unit, Allocation::Dynamic, 0);
-        let env = after_identities(20);
+        let env = env_skipping_guids(20);
         let base = Arc::new(pair.base.clone());
         let child: Arc<dyn BlockFile> = Arc::new(pair.child.clone());
         merge_into(&pair, Arc::clone(&base) as _, &child, &env).unwrap();
-        let untold = after_cut(&pair, (*base).clone(), &pair.child).unwrap_err();
+        let untold = verify_interrupted_merge(&pair, (*base).clone(), &pair.child).unwrap_err();
         assert!(untold.contains("is not the parent"), "{untold}");
         let disk: Arc<dyn Disk> = format.open(base, Access::ReadOnly, &env).unwrap();
         assert!(content(&*disk).unwrap() == pair.reads);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::shell::{Shell, advised};
+use super::shell::{Shell, suggested_commands};
 
 fn shell() -> Option<Shell> {
     Shell::with(&["qemu-img", "qemu-nbd", "tar", "gzip", "xz"])
@@ -42,9 +42,9 @@ fn single_disk_ova_can_be_converted_and_served() {
     shell.ok("gzip < 'disk (1).vmdk' > packed.vmdk; tar -cf c.ova a.ovf packed.vmdk");
     shell.converts("c.ova");
     let error = shell.refused("lunkeep-target serve --check --disk a.ova", "OVA");
-    let [serve, convert] = advised(&error)[..] else { panic!("{error}") };
+    let [serve, convert] = suggested_commands(&error)[..] else { panic!("{error}") };
     shell.ok(&format!("{convert}; qemu-img compare -f vhdx -F vmdk a.ova.vhdx disk*.vmdk; rm a.ova.vhdx"));
-    shell.serves_wanted(shell.serve(serve), 1);
+    shell.assert_serves_expected(shell.serve(serve), 1);
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn manifest_is_verified() {
         ("for n in 1 2 3; do sha1sum --tag d.raw; done >> a.mf", "too many digests"),
     ] {
         shell.ok(&format!("{sums}; {change}; {pack}"));
-        shell.cannot_copy("a.ova", reason);
+        shell.assert_copy_refused("a.ova", reason);
     }
 }
 
@@ -76,8 +76,8 @@ fn multi_disk_ova_is_refused_and_suggested_command_works() {
               tar -cf a.ova a.ovf *.vmdk; gzip -k a.ova");
     for name in ["a.ova", "a.ova.gz"] {
         shell.ok("rm *.vmdk");
-        let error = shell.cannot_copy(name, "has 2 disks");
-        let [extract] = advised(&error)[..] else { panic!("{error}") };
+        let error = shell.assert_copy_refused(name, "has 2 disks");
+        let [extract] = suggested_commands(&error)[..] else { panic!("{error}") };
         shell.ok(extract);
         shell.converts("one.vmdk");
         shell.converts("'t w o.vmdk'");
@@ -90,8 +90,8 @@ fn broken_appliance_is_refused() {
     describe(&shell, &["ovf:href='want.raw'"]);
     shell.ok("tar -cf whole.ova a.ovf want.raw");
     for len in [300, 600, 1024, 1100, 1 << 20, 4 << 20] {
-        shell.cut("whole.ova", "a.ova", |_| len);
-        shell.cannot_copy("a.ova", "truncated");
+        shell.copy_prefix("whole.ova", "a.ova", |_| len);
+        shell.assert_copy_refused("a.ova", "truncated");
     }
     shell.ok(
         "ln -s want.raw link.raw; qemu-img create -q -f qcow2 -o extended_l2=on -b want.raw -F raw sub.qcow2
@@ -116,7 +116,7 @@ fn broken_appliance_is_refused() {
     ] {
         describe(&shell, files);
         shell.ok(&format!("tar -cf a.ova {members}"));
-        shell.cannot_copy("a.ova", reason);
+        shell.assert_copy_refused("a.ova", reason);
     }
     // Turn a 20 MiB member into a GNU long-name entry (type `L`), which the tar library would read into
     // memory.
@@ -127,5 +127,5 @@ fn broken_appliance_is_refused() {
         let sum: u32 = bytes[..512].iter().copied().map(u32::from).sum();
         bytes[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
     });
-    shell.cannot_copy("a.ova", "headers are too long");
+    shell.assert_copy_refused("a.ova", "headers are too long");
 }

@@ -87,16 +87,16 @@ fn cases(folder: &Path, format: Format) -> Vec<Case> {
 
 fn record(folder: &Path, args: &[String]) -> History {
     let elsewhere = lunkeep_tests::scratch::folder();
-    recorded(Recording::of(folder, &elsewhere.path().join("trace")), args)
+    run_recorded(Recording::of(folder, &elsewhere.path().join("trace")), args)
 }
 
 /// Like [`record`], without capturing the initial content.
 fn record_changes(folder: &Path, args: &[String]) -> History {
     let elsewhere = lunkeep_tests::scratch::folder();
-    recorded(Recording::without_content(folder, &elsewhere.path().join("trace")), args)
+    run_recorded(Recording::without_content(folder, &elsewhere.path().join("trace")), args)
 }
 
-fn recorded(recording: Recording, args: &[String]) -> History {
+fn run_recorded(recording: Recording, args: &[String]) -> History {
     let mut command = recording.command(lunkeep_tests::programs!().target);
     let mut process = Daemon::start(command.arg("image").args(args));
     let status = process.wait(lunkeep_tests::process::PATIENCE).expect("the command did not exit");

@@ -19,7 +19,7 @@ pub(super) fn qemu<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item 
 }
 
 /// Creates a qcow2 image of just over 40 MiB, with data, explicit zeros and holes.
-fn made(path: &Path, options: &str) {
+fn create_qcow2(path: &Path, options: &str) {
     let path = path.to_str().unwrap();
     let options = ["create", "-q", "-f", "qcow2", "-o", options, path, "41944064"];
     qemu("qemu-img", options.into_iter().filter(|o| !o.is_empty()));
@@ -71,7 +71,7 @@ fn converted_qcow2_matches_qemu() {
     let mut images: Vec<PathBuf> = Vec::new();
     for (name, options) in kinds {
         let image = at(&format!("{name}.qcow2"));
-        made(&image, options);
+        create_qcow2(&image, options);
         images.push(image);
     }
     let compressed = at("compressed.qcow2");
@@ -142,7 +142,7 @@ fn truncated_qcow2_is_refused_as_by_qemu() {
     let folder = lunkeep_tests::scratch::folder();
     let image = folder.path().join("a.qcow2");
     for (cut, is_valid) in [(0, true), (32 << 10, true), (64 << 10, false), (MIB, false)] {
-        made(&image, "cluster_size=65536");
+        create_qcow2(&image, "cluster_size=65536");
         let file = fs::File::options().write(true).open(&image).unwrap();
         file.set_len(file.metadata().unwrap().len() - cut).unwrap();
         let checked = foreign::command("qemu-img").arg("check").arg(&image).output().unwrap();
@@ -158,7 +158,7 @@ fn error_names_the_unsupported_qcow2_feature() {
     }
     let folder = lunkeep_tests::scratch::folder();
     let at = |name: &str| folder.path().join(name);
-    made(&at("base.qcow2"), "cluster_size=65536");
+    create_qcow2(&at("base.qcow2"), "cluster_size=65536");
     let data = format!("data_file={},data_file_raw=on", at("secret").display());
     qemu("qemu-img", ["create", "-q", "-f", "qcow2", "-o", &data, at("data.qcow2").to_str().unwrap(), "1M"]);
     let error = target(&["convert"], &[&at("data.qcow2"), &at("to.raw")]).expect_failure();
@@ -210,7 +210,7 @@ fn corrupt_qcow2_never_panics() {
     }
     let folder = lunkeep_tests::scratch::folder();
     let (image, spoiled) = (folder.path().join("a.qcow2"), folder.path().join("b.qcow2"));
-    made(&image, "cluster_size=4096");
+    create_qcow2(&image, "cluster_size=4096");
     let original = fs::read(&image).unwrap();
     // Boundary values for every header field.
     let mut cases: Vec<(usize, Vec<u8>)> = Vec::new();

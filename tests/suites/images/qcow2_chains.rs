@@ -23,7 +23,7 @@ fn write(path: &Path, commands: &[&str]) {
 }
 
 /// Removes the header extension that records the backing file's format, by giving it an unknown type.
-fn forget_format(path: &Path) {
+fn strip_backing_format(path: &Path) {
     let at = fs::read(path).unwrap().windows(4).position(|bytes| bytes == [0xe2, 0x79, 0x2a, 0xca]).unwrap();
     fs::OpenOptions::new().write(true).open(path).unwrap().write_all_at(b"none", at as u64).unwrap();
 }
@@ -123,14 +123,14 @@ fn raw_backing_file_is_never_probed() {
         overlay(&at(name), "other.raw", "raw", "size=4096");
         overlay(&top, name, "raw", &format!("size=1M,compat={version}"));
         target(&["compare", "-F", "raw"], &[&top, &at(name)]).expect_success();
-        forget_format(&top);
+        strip_backing_format(&top);
         let error = target(&["digest"], &[&top]).expect_failure();
         assert!(error.contains("qemu-img rebase -u"), "{name}: {error}");
     }
     overlay(&at("base.qcow2"), "other.raw", "raw", "size=4096");
     overlay(&top, "base.qcow2", "qcow2", "size=4096");
-    forget_format(&at("base.qcow2"));
-    forget_format(&top);
+    strip_backing_format(&at("base.qcow2"));
+    strip_backing_format(&top);
     target(&["compare"], &[&top, &at("other.raw")]).expect_success();
 }
 

@@ -19,7 +19,7 @@ fn qemu_img<A: AsRef<OsStr>>(args: impl IntoIterator<Item = A>) -> Output {
 }
 
 #[track_caller]
-fn must_work(output: &Output) {
+fn assert_success(output: &Output) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -69,11 +69,11 @@ fn ours_to_qemu(format: Format, more: &[&str]) {
     convert(&original, &image, more);
     let back = folder.at("back.raw");
     let args = ["convert", "-f", qemu_name(format), "-O", "raw"].map(OsStr::new);
-    must_work(&qemu_img(args.into_iter().chain([image.as_os_str(), back.as_os_str()])));
+    assert_success(&qemu_img(args.into_iter().chain([image.as_os_str(), back.as_os_str()])));
     assert_same(&original, &back);
     if format == Format::Vhdx {
         let args = ["check", "-f", "vhdx"].map(OsStr::new);
-        must_work(&qemu_img(args.into_iter().chain([image.as_os_str()])));
+        assert_success(&qemu_img(args.into_iter().chain([image.as_os_str()])));
     }
 }
 
@@ -86,7 +86,7 @@ fn qemu_to_ours(format: Format, options: &str) {
     let original = folder.raw(format.name(), SIZE);
     let image = folder.at(&format!("theirs.{}", format.name()));
     let args = ["convert", "-f", "raw", "-O", qemu_name(format), "-o", options].map(OsStr::new);
-    must_work(&qemu_img(args.into_iter().chain([original.as_os_str(), image.as_os_str()])));
+    assert_success(&qemu_img(args.into_iter().chain([original.as_os_str(), image.as_os_str()])));
     let check =
         lunkeep_tests::programs!().target([OsStr::new("image"), OsStr::new("check"), image.as_os_str()]);
     // QEMU leaks space in VHDX files.
@@ -158,7 +158,7 @@ fn vhd_written_in_turns_with_qemu_keeps_all_data() {
         let command = format!("write -P {} {theirs} 8192", fill + 100);
         let output =
             foreign::command("qemu-io").args(["-f", "vpc", "-c", &command]).arg(&image).output().unwrap();
-        must_work(&output);
+        assert_success(&output);
         expected[theirs..theirs + 8192].fill(fill + 100);
     }
     let disk = open();
@@ -170,7 +170,7 @@ fn vhd_written_in_turns_with_qemu_keeps_all_data() {
     drop(disk);
     let back = folder.at("back.raw");
     let args = ["convert", "-f", "vpc", "-O", "raw"].map(OsStr::new);
-    must_work(&qemu_img(args.into_iter().chain([image.as_os_str(), back.as_os_str()])));
+    assert_success(&qemu_img(args.into_iter().chain([image.as_os_str(), back.as_os_str()])));
     assert!(std::fs::read(&back).unwrap() == expected);
 }
 
@@ -183,10 +183,10 @@ fn qemu_sees_full_size_after_resize() {
     let folder = Folder::new();
     let image = folder.at("theirs.vhd");
     let path = image.to_str().unwrap();
-    must_work(&qemu_img(["create", "-q", "-f", "vpc", path, "37M"]));
+    assert_success(&qemu_img(["create", "-q", "-f", "vpc", path, "37M"]));
     lunkeep_tests::programs!().target(["image", "resize", "--size=50M", path]).expect_success();
     let info = qemu_img(["info", "--output=json", "-f", "vpc", path]);
-    must_work(&info);
+    assert_success(&info);
     let info: serde_json::Value = serde_json::from_slice(&info.stdout).unwrap();
     assert_eq!(info["virtual-size"], 50 << 20);
 }

@@ -67,16 +67,16 @@ fn negative_control_slot_reuse_without_sync_exposes_data() {
         let without =
             |remainder| count_exposures(format, unit, Syncs::AllBut { divisor: 1000, remainder }).0 > 0;
         let needed: Vec<u64> = (3..7).filter(|number| without(*number)).collect();
-        println!("{format}: needed are the syncs {needed:?}, {honest:?}, {none:?}");
+        println!("{format}: required syncs {needed:?}, {honest:?}, {none:?}");
         assert!(!needed.is_empty(), "{format}: no skipped sync exposed data");
     }
 }
 
-/// A file that, if `keeps` is set, ignores requests to zero a range or punch a hole.
+/// A file that, if `ignore_zeroing` is set, ignores requests to zero a range or punch a hole.
 #[derive(Debug)]
 struct IgnoresZeroing {
     file: MemoryFile,
-    keeps: bool,
+    ignore_zeroing: bool,
 }
 
 impl BlockFile for IgnoresZeroing {
@@ -101,11 +101,11 @@ impl BlockFile for IgnoresZeroing {
     }
 
     fn zero_range(&self, range: Range<u64>) -> io::Result<()> {
-        if self.keeps { Ok(()) } else { self.file.zero_range(range) }
+        if self.ignore_zeroing { Ok(()) } else { self.file.zero_range(range) }
     }
 
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
-        if self.keeps { Ok(()) } else { self.file.punch_hole(range) }
+        if self.ignore_zeroing { Ok(()) } else { self.file.punch_hole(range) }
     }
 
     fn reserve(&self, range: Range<u64>) -> io::Result<()> {
@@ -119,10 +119,10 @@ impl BlockFile for IgnoresZeroing {
 
 /// Frees an image block and allocates another. Returns the new block's unwritten bytes, and whether the freed
 /// space was reused.
-fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
+fn reallocate_block(format: Format, unit: u64, ignore_zeroing: bool) -> (Vec<u8>, bool) {
     let env = TestEnvironment::shared();
     let file: Arc<dyn BlockFile> =
-        Arc::new(IgnoresZeroing { file: image(format, &options(unit), &[]), keeps });
+        Arc::new(IgnoresZeroing { file: image(format, &options(unit), &[]), ignore_zeroing });
     let disk = format.open(Arc::clone(&file), Access::ReadWrite, &env).unwrap();
     disk.write_at(&[IoSlice::new(&stamp(7, 7, 4096))], 0).unwrap();
     disk.write_at(&[IoSlice::new(&[1; 512])], unit).unwrap();
@@ -145,9 +145,9 @@ fn second_owner(format: Format, unit: u64, keeps: bool) -> (Vec<u8>, bool) {
 #[test]
 fn negative_control_slot_reuse_without_zeroing_exposes_data() {
     for (format, unit) in FORMATS {
-        let (zeroed, again) = second_owner(format, unit, false);
+        let (zeroed, again) = reallocate_block(format, unit, false);
         assert!(again && zeroed.iter().all(|byte| *byte == 0), "{format}: {again}");
-        let (kept, again) = second_owner(format, unit, true);
+        let (kept, again) = reallocate_block(format, unit, true);
         assert!(
             again && kept == stamp(7, 7, 4096)[512..],
             "{format}: skipping the zeroing exposed no stale data"

@@ -77,7 +77,7 @@ impl Shell {
     /// Checks with [`Self::refused`] that neither `image convert` nor `serve` with `from=` copies image
     /// `name`.
     #[track_caller]
-    pub(super) fn cannot_copy(&self, name: &str, reason: &str) -> String {
+    pub(super) fn assert_copy_refused(&self, name: &str, reason: &str) -> String {
         self.refused(
             &format!("exec lunkeep-target serve --listen 127.0.0.1:0 --disk new.vhdx,from={name}"),
             reason,
@@ -104,7 +104,7 @@ impl Shell {
 
     /// Checks that an initiator reads `want.raw` from each of the first `luns`, and stops the target.
     #[track_caller]
-    pub(super) fn serves_wanted(&self, target: Target, luns: u8) {
+    pub(super) fn assert_serves_expected(&self, target: Target, luns: u8) {
         let (wanted, mut peer) =
             (fs::read(self.at("want.raw")).unwrap(), Peer::login(target.portal(), &target.iqn(), 1));
         for lun in 0..luns {
@@ -119,7 +119,7 @@ impl Shell {
     }
 
     /// Writes the first `len` bytes of the file `from` to `to`.
-    pub(super) fn cut(&self, from: &str, to: &str, len: impl FnOnce(usize) -> usize) {
+    pub(super) fn copy_prefix(&self, from: &str, to: &str, len: impl FnOnce(usize) -> usize) {
         let bytes = fs::read(self.at(from)).unwrap();
         fs::write(self.at(to), &bytes[..len(bytes.len())]).unwrap();
     }
@@ -132,7 +132,7 @@ impl Shell {
 }
 
 /// Extracts the commands that an error message suggests.
-pub(super) fn advised(error: &str) -> Vec<&str> {
+pub(super) fn suggested_commands(error: &str) -> Vec<&str> {
     let programs = ["lunkeep-target ", "qemu-img ", "tar "];
     error
         .split('`')

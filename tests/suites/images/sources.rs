@@ -5,7 +5,7 @@ use lunkeep_tests::wire::Peer;
 use lunkeep_tests::{process, programs};
 use serde_json::Value;
 
-use super::shell::{Shell, advised};
+use super::shell::{Shell, suggested_commands};
 
 /// File name, format, and further arguments of `qemu-img convert`.
 const KINDS: [(&str, &str, &str); 8] = [
@@ -37,7 +37,7 @@ fn converted_images_match_source_as_read_by_qemu() {
              qemu-img compare -f {format} -F vhdx {name} copy.vhdx; cmp {name} before; zstd -q {name}"
         ));
         if name == "split.vmdk" {
-            shell.cannot_copy("split.vmdk.zst", "decompressed first");
+            shell.assert_copy_refused("split.vmdk.zst", "decompressed first");
         } else {
             shell.converts(&format!("{name}.zst"));
         }
@@ -46,7 +46,7 @@ fn converted_images_match_source_as_read_by_qemu() {
         assert_eq!((&info["format"], &info["virtual_size"]), (&format.into(), &(4 << 20).into()));
         serve += &format!(" --disk {name}.vhdx,from={name}");
     }
-    shell.serves_wanted(shell.serve(&serve), 8);
+    shell.assert_serves_expected(shell.serve(&serve), 8);
     shell.ok("qemu-img create -q -f qcow2 -b zstd.qcow2 -F qcow2 a.qcow2; qemu-img create -q -f qcow2 -b stream.vmdk -F vmdk b.qcow2
               qemu-img create -q -f vmdk -b sparse.vmdk -F vmdk c.vmdk");
     ["a.qcow2", "b.qcow2", "c.vmdk"].into_iter().for_each(|name| shell.converts(name));
@@ -63,8 +63,8 @@ fn header_written_by_guest_does_not_select_format() {
     let Some(shell) = shell() else { return };
     for name in ["sparse.vmdk", "dynamic.vdi", "zstd.qcow2"] {
         shell.ok(&format!("cp {name} guest.img; zstd -qf guest.img"));
-        shell.cannot_copy("guest.img", "raw");
-        shell.cannot_copy("guest.img.zst", "raw");
+        shell.assert_copy_refused("guest.img", "raw");
+        shell.assert_copy_refused("guest.img.zst", "raw");
         shell.ok(&format!(
             "lunkeep-target image convert --force -f raw {name} a.raw; cmp -n $(wc -c < {name}) {name} a.raw"
         ));
@@ -82,19 +82,19 @@ fn truncated_image_is_refused() {
         // to its uncompressed size.
         let end = std::fs::read(shell.at(name)).unwrap().iter().rposition(|byte| *byte != 0).unwrap();
         for len in [end - 1024, end - 40_000] {
-            shell.cut(name, &short, |_| len);
-            shell.cannot_copy(&short, "truncated");
+            shell.copy_prefix(name, &short, |_| len);
+            shell.assert_copy_refused(&short, "truncated");
         }
-        shell.cut(name, &short, |_| 600);
-        shell.cannot_copy(&short, "bytes");
+        shell.copy_prefix(name, &short, |_| 600);
+        shell.assert_copy_refused(&short, "bytes");
     }
     shell.ok("truncate -s -512 split-s001.vmdk");
-    shell.cannot_copy("split.vmdk", "truncated");
+    shell.assert_copy_refused("split.vmdk", "truncated");
     for (name, format) in [("plain.qcow2", "qcow2"), ("sub.qcow2", "qcow2"), ("sparse.vmdk", "vmdk")] {
         shell.ok(&format!(
             "qemu-img create -q -f qcow2 -b {name} -F {format} top.qcow2; truncate -s -512 {name}"
         ));
-        shell.cannot_copy("top.qcow2", "truncated");
+        shell.assert_copy_refused("top.qcow2", "truncated");
     }
 }
 
@@ -110,8 +110,8 @@ fn stream_vmdk_without_its_footer_is_refused() {
         bytes.extend([marker, footer, vec![0; 512]].concat());
     });
     shell.converts("stream.vmdk");
-    shell.cut("stream.vmdk", "short.vmdk", |len| len - 2048);
-    shell.cannot_copy("short.vmdk", "truncated");
+    shell.copy_prefix("stream.vmdk", "short.vmdk", |len| len - 2048);
+    shell.assert_copy_refused("short.vmdk", "truncated");
 }
 
 #[test]
@@ -122,12 +122,12 @@ fn qemu_opens_only_allowed_files() {
                 qemu-img create -q -f qcow2 -o extended_l2=on,data_file=data.raw data.qcow2 4M
                 qemu-img create -q -f qcow2 -o extended_l2=on -u -F raw -b 'json:{"driver":"null-co"}' json.qcow2 4M"#);
     for name in ["d/a.qcow2", "d/b.vmdk"] {
-        shell.cannot_copy(name, "--parent-dir");
+        shell.assert_copy_refused(name, "--parent-dir");
         shell.converts(&format!("--parent-dir . {name}"));
     }
-    shell.cannot_copy("data.qcow2", "external data file");
-    shell.cannot_copy("json.qcow2", "not found");
-    shell.cannot_copy("skipped.vmdk", "RDONLY");
+    shell.assert_copy_refused("data.qcow2", "external data file");
+    shell.assert_copy_refused("json.qcow2", "not found");
+    shell.assert_copy_refused("skipped.vmdk", "RDONLY");
 }
 
 #[test]
@@ -161,11 +161,11 @@ fn qcow2_header_of_104_bytes_is_read() {
         shell.ok(&format!("qemu-img check {name}; qemu-img compare -F raw {name} want.raw"));
         shell.converts(name);
     }
-    shell.serves_wanted(shell.serve("lunkeep-target serve --disk top.qcow2,ro"), 1);
+    shell.assert_serves_expected(shell.serve("lunkeep-target serve --disk top.qcow2,ro"), 1);
 }
 
 /// The physical block size that READ CAPACITY (16) reports for a LUN with blocks of 512 bytes.
-fn physical(target: &Target, lun: u8) -> u32 {
+fn physical_block_size(target: &Target, lun: u8) -> u32 {
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     assert!(peer.is_ready(lun));
     512 << (peer.command_in(lun, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32).data[13] & 15)
@@ -196,11 +196,11 @@ fn physical_sector_size_is_kept_or_set() {
     let flags: Vec<_> = disks.iter().map(|(disk, _)| format!("--disk {disk}")).collect();
     let target = shell.serve(&format!("lunkeep-target serve {}", flags.join(" ")));
     for (lun, (disk, expected)) in (0..).zip(disks) {
-        assert_eq!(physical(&target, lun), expected, "{disk}");
+        assert_eq!(physical_block_size(&target, lun), expected, "{disk}");
     }
     programs!().ctl(&target, &["lun", "grow", "4", "16M"]);
     programs!().ctl(&target, &["lun", "snapshot", "4"]);
-    assert_eq!(physical(&target, 4), 4096);
+    assert_eq!(physical_block_size(&target, 4), 4096);
     target.stop();
     for name in ["new.vhdx", "copy.vhdx"] {
         assert!(shell.ok(&format!("lunkeep-target image info {name}")).contains("512 physical"), "{name}");
@@ -237,7 +237,7 @@ fn suggested_commands_for_unwritable_formats_work() {
     let Some(shell) = shell() else { return };
     for name in ["stream.vmdk", "dynamic.vdi"] {
         let error = shell.refused(&format!("lunkeep-target image resize --size 1G {name}"), "only be copied");
-        let [serve] = advised(&error)[..] else { panic!("{error}") };
-        shell.serves_wanted(shell.serve(serve), 1);
+        let [serve] = suggested_commands(&error)[..] else { panic!("{error}") };
+        shell.assert_serves_expected(shell.serve(serve), 1);
     }
 }

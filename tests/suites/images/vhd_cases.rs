@@ -333,7 +333,7 @@ fn leaked_space_between_blocks_is_reported_and_reused() {
     assert!(file.len().unwrap() <= len + 4096, "the new block went between the others");
 }
 
-fn counted() -> (Arc<FaultyFile>, Arc<dyn Disk>) {
+fn instrumented_disk() -> (Arc<FaultyFile>, Arc<dyn Disk>) {
     let file = MemoryFile::default();
     let options = CreateOptions { block_size: Some(4096), ..CreateOptions::dynamic(1 << 20) };
     Format::Vhd.create(&file, &options, &*TestEnvironment::shared()).unwrap();
@@ -346,7 +346,7 @@ fn counted() -> (Arc<FaultyFile>, Arc<dyn Disk>) {
 
 #[test]
 fn flush_needs_at_most_two_syncs() {
-    let (file, disk) = counted();
+    let (file, disk) = instrumented_disk();
     for block in 0..100u64 {
         write(&*disk, &[1; 512], block * 8192);
     }
@@ -372,7 +372,7 @@ fn flush_needs_at_most_two_syncs() {
 
 #[test]
 fn enospc_leaves_disk_usable() {
-    let (file, disk) = counted();
+    let (file, disk) = instrumented_disk();
     write(&*disk, &[1; 4096], 0);
     disk.flush().unwrap();
     let rules: [fn(&Operation) -> bool; 3] = [
@@ -408,7 +408,7 @@ fn enospc_leaves_disk_usable() {
 
 #[test]
 fn writes_fail_but_reads_work_after_failed_sync() {
-    let (file, disk) = counted();
+    let (file, disk) = instrumented_disk();
     write(&*disk, &[1; 512], 0);
     file.fail(|op| (*op == Operation::Sync).then_some(io::ErrorKind::Other));
     assert!(matches!(disk.flush(), Err(DiskError::Write(_))));
@@ -425,7 +425,7 @@ fn writes_fail_but_reads_work_after_failed_sync() {
 
 #[test]
 fn freed_slot_is_reused_after_flush() {
-    let (file, disk) = counted();
+    let (file, disk) = instrumented_disk();
     for block in 0..4u64 {
         write(&*disk, &[7; 4096], block * 4096);
     }

@@ -15,9 +15,9 @@ const CHILD: &[u8] = include_bytes!("../../../fixtures/vhd-journal-1/child.vhd")
 const JOURNAL: &[u8] = include_bytes!("../../../fixtures/vhd-journal-1/journal");
 
 #[derive(Debug)]
-struct Boot(Uuid);
+struct FixedBootId(Uuid);
 
-impl Environment for Boot {
+impl Environment for FixedBootId {
     fn random_guid(&self) -> io::Result<Uuid> {
         HostEnvironment.random_guid()
     }
@@ -43,7 +43,7 @@ fn version_1_journal_is_replayed_unless_host_rebooted() {
         let file = HostFile::open(&child, Access::ReadWrite).unwrap();
         file.allow_companion(true);
         let lineage = ParentFolders::new(&[]).unwrap().lineage(&file).unwrap();
-        let env: Arc<dyn Environment> = Arc::new(Boot(boot));
+        let env: Arc<dyn Environment> = Arc::new(FixedBootId(boot));
         let disk = Format::Vhd.open_in(Arc::new(file), Access::ReadWrite, &env, &lineage).unwrap();
         for (sector, byte) in [1, 2, 1024].into_iter().zip(expected) {
             let mut bytes = [0xff; 512];

@@ -58,7 +58,7 @@ fn vhdx_survives_power_cuts() {
 }
 
 /// A workload that allocates blocks, frees them, and reuses their file space.
-const RECYCLING: [Step; 12] = [
+const SLOT_REUSE: [Step; 12] = [
     Step::Write { at: 0, count: 3 },
     Step::Write { at: UNIT, count: 3 },
     Step::Flush,
@@ -77,13 +77,13 @@ const RECYCLING: [Step; 12] = [
 #[test]
 fn vhdx_slot_reuse_survives_power_cuts() {
     let how = Search { syncs: Syncs::Honest, per_stretch: 24, seed: 1 };
-    let count = search(Format::Vhdx, &small(), &RECYCLING, how).unwrap();
+    let count = search(Format::Vhdx, &small(), &SLOT_REUSE, how).unwrap();
     println!("{count} power cuts");
 }
 
 /// A workload that allocates blocks while freed file space is not yet safe to reuse: before the next flush,
 /// and right after the space has been hole-punched.
-const TOO_EARLY: [Step; 12] = [
+const ALLOCATE_AFTER_UNMAP: [Step; 12] = [
     Step::Write { at: 0, count: 3 },
     Step::Write { at: UNIT, count: 3 },
     Step::Flush,
@@ -101,14 +101,14 @@ const TOO_EARLY: [Step; 12] = [
 #[test]
 fn vhdx_allocation_right_after_unmap_survives_power_cuts() {
     let how = Search { syncs: Syncs::Honest, per_stretch: 60, seed: 1 };
-    let count = search(Format::Vhdx, &small(), &TOO_EARLY, how).unwrap();
+    let count = search(Format::Vhdx, &small(), &ALLOCATE_AFTER_UNMAP, how).unwrap();
     println!("{count} power cuts");
 }
 
 #[test]
 fn negative_control_vhdx_is_not_crash_safe_without_syncs() {
     let how = Search { syncs: Syncs::None, per_stretch: 400, seed: 1 };
-    println!("{}", search(Format::Vhdx, &small(), &RECYCLING, how).unwrap_err());
+    println!("{}", search(Format::Vhdx, &small(), &SLOT_REUSE, how).unwrap_err());
 }
 
 /// Sync 0 is for the log, 1 and 2 for the headers, 3 and 4 for the flushes, 5 for applying the logged pages,

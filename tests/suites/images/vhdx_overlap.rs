@@ -14,7 +14,7 @@ use lunkeep_tests::crash_file::{CrashFile, Syncs};
 use lunkeep_tests::random::Random;
 use lunkeep_tests::test_environment::TestEnvironment;
 
-use super::chains::family;
+use super::chains::base_and_child;
 
 const UNIT: u64 = 1 << 20;
 
@@ -30,13 +30,13 @@ const NEW: [u8; 512] = [7; 512];
 /// A file that simulates a concurrent writer: while the sync with index `during` runs, it writes the [`LATE`]
 /// sectors to `disk`. That sync does not make them durable.
 #[derive(Debug)]
-struct Interrupted {
+struct WriteDuringSync {
     file: CrashFile,
     during: u64,
     disk: OnceLock<Weak<dyn Disk>>,
 }
 
-impl BlockFile for Interrupted {
+impl BlockFile for WriteDuringSync {
     fn sync_data(&self) -> io::Result<()> {
         let number = self.file.syncs();
         self.file.sync_data()?;
@@ -88,10 +88,11 @@ enum Damage {
 /// of syncs in the second flush, and the kinds of damage that simulated power cuts cause.
 fn run(during: u64, syncs: Syncs) -> (u64, BTreeSet<Damage>) {
     let env = TestEnvironment::shared();
-    let (folder, child) = family(Format::Vhdx, UNIT, "base.vhdx", &env);
+    let (folder, child) = base_and_child(Format::Vhdx, UNIT, "base.vhdx", &env);
     let lineage = folder.lineage("child.vhdx");
     let open = |file: Arc<dyn BlockFile>| Format::Vhdx.open_in(file, Access::ReadWrite, &env, &lineage);
-    let hooked = Arc::new(Interrupted { file: CrashFile::new(&child, syncs), during, disk: OnceLock::new() });
+    let hooked =
+        Arc::new(WriteDuringSync { file: CrashFile::new(&child, syncs), during, disk: OnceLock::new() });
     let (disk, file) = (open(hooked.clone()).unwrap(), &hooked.file);
     hooked.disk.set(Arc::downgrade(&disk)).unwrap();
     disk.write_at(&[IoSlice::new(&NEW)], 0).unwrap();

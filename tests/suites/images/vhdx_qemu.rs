@@ -40,7 +40,7 @@ fn qemu_img(args: &[&str], path: &Path) {
 }
 
 /// In each turn we write (and skip the close every other time), QEMU verifies and writes, and we verify.
-fn in_turns(path: &Path) {
+fn alternate_with_qemu(path: &Path) {
     let (ours, theirs) = (|turn: u64| turn * 700 * MIB + 512, |turn: u64| turn * 700 * MIB + 300 * MIB);
     let fill = |turn: u64| u8::try_from(turn + 1).unwrap();
     let read = |disk: &dyn Disk, at: u64| {
@@ -90,7 +90,7 @@ fn vhdx_written_in_turns_with_qemu_keeps_all_data() {
         let file = HostFile::create_new(&path).unwrap();
         Format::Vhdx.create(&file, &options, &HostEnvironment).unwrap();
         drop(file);
-        in_turns(&path);
+        alternate_with_qemu(&path);
 
         let path = folder.path().join(format!("theirs-{block}.vhdx"));
         let output = foreign::command("qemu-img")
@@ -99,6 +99,6 @@ fn vhdx_written_in_turns_with_qemu_keeps_all_data() {
             .output()
             .unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        in_turns(&path);
+        alternate_with_qemu(&path);
     }
 }

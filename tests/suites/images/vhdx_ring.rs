@@ -193,12 +193,12 @@ fn verify(file: MemoryFile, rounds: Rounds, done: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Skips each sync in turn, except those listed in `but`, and checks that a power cut then loses data. Syncs
+/// Skips each sync in turn, unless it is in `except`, and checks that a power cut then loses data. Syncs
 /// 1 and 2 can be skipped safely: they are for the headers, which fit in one sector and are never torn.
-fn every_sync_counts(rounds: Rounds, but: &[usize]) {
+fn assert_each_sync_needed(rounds: Rounds, except: &[usize]) {
     let (cuts, syncs) = run(rounds, None).unwrap();
     println!("{cuts} power cuts, {syncs} syncs");
-    for missing in (0..syncs).filter(|n| !but.contains(n)) {
+    for missing in (0..syncs).filter(|n| !except.contains(n)) {
         let violation = run(rounds, Some(missing));
         let violation = violation.expect_err(&format!("nothing noticed that sync {missing} is missing"));
         println!("without sync {missing}: {violation}");
@@ -210,11 +210,11 @@ fn log_wraps_safely_between_flushes() {
     if !full_only() {
         return;
     }
-    every_sync_counts(Rounds { count: 3, pages: 120 }, &[1, 2]);
+    assert_each_sync_needed(Rounds { count: 3, pages: 120 }, &[1, 2]);
 }
 
 #[test]
 fn log_wraps_safely_within_flush() {
     // Skipping sync 5 is harmless too: it covers only in-place writes of a flush that has not completed.
-    every_sync_counts(Rounds { count: 2, pages: 130 }, &[1, 2, 5]);
+    assert_each_sync_needed(Rounds { count: 2, pages: 130 }, &[1, 2, 5]);
 }

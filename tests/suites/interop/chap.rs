@@ -10,7 +10,7 @@ use lunkeep_tests::{foreign, programs};
 use super::libiscsi::{TOOLS, tool};
 
 const SECRET: &str = "alice-secret-0001";
-const OWN_SECRET: &str = "target-secret-002";
+const TARGET_SECRET: &str = "target-secret-002";
 
 const CONFIG: &str = r#"
 [[portal]]
@@ -39,7 +39,7 @@ secret_env = "TARGET"
 
 fn serve(folder: &Folder, more: &str) -> Target {
     let config = folder.write("lunkeep.toml", format!("{CONFIG}{more}"));
-    Target::configured(programs!(), &config, &[("ALICE", SECRET), ("TARGET", OWN_SECRET)])
+    Target::configured(programs!(), &config, &[("ALICE", SECRET), ("TARGET", TARGET_SECRET)])
 }
 
 /// The URL of LUN 0 with a user and a secret.
@@ -94,10 +94,10 @@ fn mutual_chap_authenticates_target() {
             .env("LIBISCSI_CHAP_TARGET_PASSWORD", secret);
         run(&mut command, TOOL_LIMIT)
     };
-    ask("the-target", OWN_SECRET).expect_success();
+    ask("the-target", TARGET_SECRET).expect_success();
     ask("the-target", "not-its-secret-3").expect_failure();
-    ask("another-name", OWN_SECRET).expect_failure();
-    ask("the-target", OWN_SECRET).expect_success();
+    ask("another-name", TARGET_SECRET).expect_failure();
+    ask("the-target", TARGET_SECRET).expect_success();
     target.stop();
 }
 
@@ -130,7 +130,7 @@ fn qemu_writes_and_reads_with_chap() {
 
 /// The algorithm that the target selects for `CHAP_A=offer`, which must be the same in a normal session and
 /// in discovery; `None` if it refuses.
-fn chosen(target: &Target, offer: &str) -> Option<String> {
+fn negotiated_algorithm(target: &Target, offer: &str) -> Option<String> {
     let iqn = target.iqn();
     let [normal, discovery] = [("TargetName", iqn.as_str()), ("SessionType", "Discovery")].map(|session| {
         let mut peer = Peer::connect(target.portal());
@@ -156,7 +156,7 @@ fn first_allowed_algorithm_is_chosen() {
         command.args(["serve", "--json"]).arg(folder.write("lunkeep.toml", format!("{key}{CONFIG}")));
         command.args(flags).env("ALICE", SECRET);
         let target = Target::start(command);
-        let answers = ["5,7,8", "6,5"].map(|offer| chosen(&target, offer));
+        let answers = ["5,7,8", "6,5"].map(|offer| negotiated_algorithm(&target, offer));
         assert_eq!(answers, expected.map(|number| number.map(String::from)), "{key} {flags:?}");
         target.stop();
     }

@@ -59,10 +59,10 @@ impl Format {
 
     /// The value of `--disk` for an existing image. A raw file does not record its block size.
     pub(super) fn disk(&self, path: &str) -> String {
-        if self.records_nothing() { format!("{path},block={}", self.block) } else { path.to_owned() }
+        if self.is_raw() { format!("{path},block={}", self.block) } else { path.to_owned() }
     }
 
-    fn records_nothing(&self) -> bool {
+    fn is_raw(&self) -> bool {
         self.qemu == Some("raw")
     }
 
@@ -70,7 +70,7 @@ impl Format {
     pub(super) fn convert_from(&self, source: &str, path: &str) {
         let mut arguments =
             vec!["image".to_owned(), "convert".to_owned(), source.to_owned(), path.to_owned()];
-        let recorded = if self.records_nothing() { &[] } else { self.options };
+        let recorded = if self.is_raw() { &[] } else { self.options };
         arguments
             .extend(recorded.iter().map(|option| format!("--{}", option.replace("block=", "sector-size="))));
         programs!().target(arguments).expect_success();

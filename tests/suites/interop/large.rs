@@ -12,7 +12,7 @@ use lunkeep_tests::wire::{Answer, Peer};
 const MEMORY: u64 = 96 << 20;
 
 /// Repeats a command that got THIN PROVISIONING SOFT THRESHOLD REACHED, as on a host with little free space.
-fn despite_low_space(mut command: impl FnMut() -> Answer) -> Answer {
+fn retry_on_soft_threshold(mut command: impl FnMut() -> Answer) -> Answer {
     let answer = command();
     if answer.sense_code() == Some((6, 0x38, 7)) { command() } else { answer }
 }
@@ -38,12 +38,12 @@ fn huge_vhdx_uses_bounded_memory() {
         assert!(peer.is_ready(0));
         for (lba, value) in &places {
             if what == "created and served" {
-                let answer = despite_low_space(|| peer.write16(0, *lba, &[*value; 4096], 512));
+                let answer = retry_on_soft_threshold(|| peer.write16(0, *lba, &[*value; 4096], 512));
                 assert_eq!(answer.status, 0, "write at {lba:#x}: {:?}", answer.sense_code());
             }
         }
         for (lba, value) in &places {
-            let answer = despite_low_space(|| peer.read16(0, *lba, 8, 512));
+            let answer = retry_on_soft_threshold(|| peer.read16(0, *lba, 8, 512));
             assert_eq!(answer.data, [*value; 4096], "read at {lba:#x}");
         }
         let peak = target.daemon().peak_memory();

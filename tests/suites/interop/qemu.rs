@@ -36,7 +36,7 @@ fn check(path: &str) {
     programs!().target(["image", "check", path]).expect_success();
 }
 
-fn written_over_iscsi_is_in_the_file(format: &Format) {
+fn check_writes_reach_file(format: &Format) {
     let folder = Folder::new();
     let (source, image) = (folder.file("source.raw"), folder.name(format.file));
     sparse_disk(&source, SIZE, &mut Random::new(seed(&test_name())));
@@ -55,7 +55,7 @@ fn written_over_iscsi_is_in_the_file(format: &Format) {
     }
 }
 
-fn written_to_the_file_is_read_over_iscsi(format: &Format) {
+fn check_reads_match_file(format: &Format) {
     let folder = Folder::new();
     let (source, image) = (folder.file("source.raw"), folder.name(format.file));
     sparse_disk(&source, SIZE, &mut Random::new(seed(&test_name())));
@@ -137,14 +137,14 @@ macro_rules! for_every_format {
             #[test]
             fn qemu_img_writes_reach_file() {
                 if foreign::available(&["qemu-img"]) {
-                    written_over_iscsi_is_in_the_file(&FORMAT);
+                    check_writes_reach_file(&FORMAT);
                 }
             }
 
             #[test]
             fn qemu_img_reads_file_content() {
                 if foreign::available(&["qemu-img"]) {
-                    written_to_the_file_is_read_over_iscsi(&FORMAT);
+                    check_reads_match_file(&FORMAT);
                 }
             }
 

@@ -113,7 +113,7 @@ fn check_file_system(guest: &mut Guest) {
     );
 }
 
-fn ride_out(lab: &Lab, variables: &[(&str, &str)], handler: &str) {
+fn check_gateway_failover(lab: &Lab, variables: &[(&str, &str)], handler: &str) {
     let Some(ceph) = lab.inside(|| Cluster::start(&[])) else { return };
     let (a, b) = (gateway(lab, &ceph, "a"), gateway(lab, &ceph, "b"));
     let move_to =
@@ -157,7 +157,7 @@ fn multipath_survives_gateway_failover() {
     }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     // User Mode Linux has no ALUA handler.
-    ride_out(&lab, &[("UDEV", "all")], "hwhandler=");
+    check_gateway_failover(&lab, &[("UDEV", "all")], "hwhandler=");
 }
 
 #[test]
@@ -206,7 +206,11 @@ fn multipath_with_alua_handler_survives_gateway_failover() {
     }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     if lab.has_qemu() {
-        ride_out(&lab, &[("UDEV", "all"), ("KERNEL", "debian"), ("MEMORY", "512M")], "hwhandler='1 alua'");
+        check_gateway_failover(
+            &lab,
+            &[("UDEV", "all"), ("KERNEL", "debian"), ("MEMORY", "512M")],
+            "hwhandler='1 alua'",
+        );
     }
 }
 

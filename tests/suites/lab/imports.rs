@@ -61,7 +61,7 @@ fn serve(lab: &Lab) -> Target {
 }
 
 /// Asserts that the guest keeps writing, has lost no data, and sees the same disks, even after a new login.
-fn assert_carries_on(mut guest: Guest, before: &str, portal: &str, lun: u16, other: u16) {
+fn assert_guest_unaffected(mut guest: Guest, before: &str, portal: &str, lun: u16, other: u16) {
     progress(&mut guest, 100);
     guest.run_within(
         "touch /run/stop
@@ -141,7 +141,7 @@ fn mounted_file_system_survives_migration_from_tgt() {
     lab.target(["import", conf.to_str().unwrap(), "--listen", &portal, "-o", &lab.folder.name("lab.toml")]);
     tgtd.kill();
     let target = serve(&lab);
-    assert_carries_on(guest, &before, A, 2, 1);
+    assert_guest_unaffected(guest, &before, A, 2, 1);
     target.stop();
 }
 
@@ -190,6 +190,6 @@ END"
         .expect_success();
     let target = serve(&lab);
     guest.run("ip neigh flush all");
-    assert_carries_on(guest, &before, PORTAL, 3, 0);
+    assert_guest_unaffected(guest, &before, PORTAL, 3, 0);
     target.stop();
 }

@@ -5,7 +5,7 @@ use lunkeep_tests::process::PATIENCE;
 use lunkeep_tests::report::{full, full_only};
 
 /// A target with CHAP and optional mutual CHAP, for normal sessions and discovery.
-fn guarded(lab: &Lab) -> lunkeep_tests::target::Target {
+fn chap_target(lab: &Lab) -> lunkeep_tests::target::Target {
     lab.folder.write("user", "secret of the user");
     lab.folder.write("target", "secret of the target");
     lab.configured(&format!(
@@ -70,7 +70,7 @@ const CHAP: &str = r#"
 #[test]
 fn chap_accepts_only_correct_credentials() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
-    let target = guarded(&lab);
+    let target = chap_target(&lab);
     boot(&lab).run_within(CHAP, PATIENCE * 4);
     target.stop();
 }

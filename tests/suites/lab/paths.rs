@@ -37,8 +37,9 @@ TXT
     multipath -ll
 "#;
 
-/// Sets up multipath in a guest and passes the output to `look`. Then cuts and restores each path under load.
-fn ride_out(lab: &Lab, variables: &[(&str, &str)], look: impl FnOnce(&mut Guest, &str)) {
+/// Sets up multipath in a guest and passes the output to `inspect`. Then cuts and restores each path under
+/// load.
+fn check_path_failover(lab: &Lab, variables: &[(&str, &str)], inspect: impl FnOnce(&mut Guest, &str)) {
     let target = lab.configured(&format!(
         r#"
         [[portal]]
@@ -55,7 +56,7 @@ fn ride_out(lab: &Lab, variables: &[(&str, &str)], look: impl FnOnce(&mut Guest,
     let mut guest = lab.boot_with(1, variables);
     let said = guest.run_within(MULTIPATH, PATIENCE * 2);
     assert!(said.contains("prio=50") && said.contains("status=active"), "{said}");
-    look(&mut guest, &said);
+    inspect(&mut guest, &said);
     guest.run(
         "mkfs.ext4 -q /dev/mapper/mpatha
         mkdir /mnt/lab
@@ -97,7 +98,7 @@ fn multipath_survives_path_loss() {
         return;
     }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
-    ride_out(&lab, &VARIABLES, |guest, _| {
+    check_path_failover(&lab, &VARIABLES, |guest, _| {
         let wwids = guest.run(
             "multipathd show maps raw format %w
             /lib/udev/scsi_id -g -d $(disk 0)
@@ -120,7 +121,7 @@ fn multipath_with_alua_handler_survives_path_loss() {
     }
     // Boot Debian's kernel, because User Mode Linux has no ALUA device handler.
     let variables = [&VARIABLES[..], &[("KERNEL", "debian"), ("MEMORY", "512M")]].concat();
-    ride_out(&lab, &variables, |guest, said| {
+    check_path_failover(&lab, &variables, |guest, said| {
         assert!(said.contains("hwhandler='1 alua'"), "{said}");
         // Check that the kernel's ALUA handler has read each path's state with REPORT TARGET PORT GROUPS.
         let states = guest.run("cat /sys/block/sd[ab]/device/{dh_state,access_state}");

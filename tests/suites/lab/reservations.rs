@@ -39,13 +39,13 @@ impl Nodes {
 
     /// A service action of PERSISTENT RESERVE OUT.
     #[track_caller]
-    fn out(&mut self, node: usize, arguments: &str, code: i32) {
+    fn pr_out(&mut self, node: usize, arguments: &str, code: i32) {
         self.on(node, &format!("sg_persist --no-inquiry --out {arguments} $D"), code);
     }
 
     /// Runs a PERSISTENT RESERVE IN service action, whose output must contain all `words`.
     #[track_caller]
-    fn tells(&mut self, node: usize, arguments: &str, words: &[&str]) -> String {
+    fn pr_in(&mut self, node: usize, arguments: &str, words: &[&str]) -> String {
         let said = self.on(node, &format!("sg_persist --no-inquiry --in {arguments} $D"), GOOD);
         for word in words {
             assert!(said.contains(word), "check {}: no `{word}` in {said}", self.checks);
@@ -68,9 +68,9 @@ fn all_service_actions_work_with_sg_persist() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
     let mut nodes = Nodes::new(&lab);
-    nodes.tells(1, "--read-keys", &["there are NO registered reservation keys"]);
-    nodes.tells(1, "--read-reservation", &["there is NO reservation held"]);
-    nodes.tells(
+    nodes.pr_in(1, "--read-keys", &["there are NO registered reservation keys"]);
+    nodes.pr_in(1, "--read-reservation", &["there is NO reservation held"]);
+    nodes.pr_in(
         1,
         "--report-capabilities",
         &[
@@ -86,12 +86,12 @@ fn all_service_actions_work_with_sg_persist() {
             "Exclusive Access, all registrants: 1",
         ],
     );
-    nodes.out(1, "--reserve --param-rk=0x1 --prout-type=1", CONFLICT);
-    nodes.out(1, "--register --param-sark=0x1", GOOD);
-    nodes.out(2, "--register --param-sark=0x2", GOOD);
-    nodes.out(2, "--register --param-rk=0x9 --param-sark=0x2", CONFLICT);
-    nodes.tells(2, "--read-keys", &["0x1\n", "0x2"]);
-    nodes.tells(2, "--read-full-status", &["node1,i,0x", "node2,i,0x", "Key=0x1", "Key=0x2"]);
+    nodes.pr_out(1, "--reserve --param-rk=0x1 --prout-type=1", CONFLICT);
+    nodes.pr_out(1, "--register --param-sark=0x1", GOOD);
+    nodes.pr_out(2, "--register --param-sark=0x2", GOOD);
+    nodes.pr_out(2, "--register --param-rk=0x9 --param-sark=0x2", CONFLICT);
+    nodes.pr_in(2, "--read-keys", &["0x1\n", "0x2"]);
+    nodes.pr_in(2, "--read-full-status", &["node1,i,0x", "node2,i,0x", "Key=0x1", "Key=0x2"]);
     // For each type: whether a registered and an unregistered non-holder may read and write (SPC-4 §5.13.1).
     let types: [(&str, [bool; 4]); 6] = [
         ("1", [true, false, true, false]),
@@ -103,51 +103,51 @@ fn all_service_actions_work_with_sg_persist() {
     ];
     let types = types.into_iter().filter(|(kind, _)| full() || *kind == "5");
     for (kind, [reads, writes, stranger_reads, stranger_writes]) in types {
-        nodes.out(1, &format!("--reserve --param-rk=0x1 --prout-type={kind}"), GOOD);
+        nodes.pr_out(1, &format!("--reserve --param-rk=0x1 --prout-type={kind}"), GOOD);
         nodes.access(1, true, true);
         nodes.access(2, reads, writes);
         // Under types 7 and 8 every registrant is a holder, so its RESERVE succeeds.
         let again = if kind == "7" || kind == "8" { GOOD } else { CONFLICT };
-        nodes.out(2, &format!("--reserve --param-rk=0x2 --prout-type={kind}"), again);
-        nodes.out(2, "--register-ignore --param-sark=0x0", GOOD);
+        nodes.pr_out(2, &format!("--reserve --param-rk=0x2 --prout-type={kind}"), again);
+        nodes.pr_out(2, "--register-ignore --param-sark=0x0", GOOD);
         nodes.access(2, stranger_reads, stranger_writes);
-        nodes.out(2, "--register-ignore --param-sark=0x2", GOOD);
-        nodes.out(1, &format!("--release --param-rk=0x1 --prout-type={kind}"), GOOD);
-        nodes.tells(2, "--read-reservation", &["there is NO reservation held"]);
+        nodes.pr_out(2, "--register-ignore --param-sark=0x2", GOOD);
+        nodes.pr_out(1, &format!("--release --param-rk=0x1 --prout-type={kind}"), GOOD);
+        nodes.pr_in(2, "--read-reservation", &["there is NO reservation held"]);
     }
-    nodes.out(1, "--reserve --param-rk=0x1 --prout-type=5", GOOD);
-    nodes.out(1, "--release --param-rk=0x1 --prout-type=1", ILLEGAL_REQUEST);
-    nodes.out(2, "--preempt --param-rk=0x2 --param-sark=0x1 --prout-type=1", GOOD);
+    nodes.pr_out(1, "--reserve --param-rk=0x1 --prout-type=5", GOOD);
+    nodes.pr_out(1, "--release --param-rk=0x1 --prout-type=1", ILLEGAL_REQUEST);
+    nodes.pr_out(2, "--preempt --param-rk=0x2 --param-sark=0x1 --prout-type=1", GOOD);
     let told = nodes.on(1, "cat /run/attention", GOOD);
     assert!(told.contains("Registrations preempted"), "{told}");
-    nodes.tells(1, "--read-reservation", &["Key=0x2", "type: Write Exclusive"]);
+    nodes.pr_in(1, "--read-reservation", &["Key=0x2", "type: Write Exclusive"]);
     nodes.access(1, true, false);
-    nodes.out(1, "--register-ignore --param-sark=0x1", GOOD);
-    nodes.out(1, "--preempt-abort --param-rk=0x1 --param-sark=0x2 --prout-type=3", GOOD);
+    nodes.pr_out(1, "--register-ignore --param-sark=0x1", GOOD);
+    nodes.pr_out(1, "--preempt-abort --param-rk=0x1 --param-sark=0x2 --prout-type=3", GOOD);
     nodes.access(2, false, false);
-    nodes.tells(2, "--read-keys", &["0x1"]);
+    nodes.pr_in(2, "--read-keys", &["0x1"]);
     // Move the reservation to node 2's port, identified by name and ISID (RFC 7143 §4.2.7.1).
-    nodes.out(2, "--register-ignore --param-sark=0x2", GOOD);
-    let status = nodes.tells(1, "--read-full-status", &["Key=0x2"]);
+    nodes.pr_out(2, "--register-ignore --param-sark=0x2", GOOD);
+    let status = nodes.pr_in(1, "--read-full-status", &["Key=0x2"]);
     let port = status.split_whitespace().find(|word| word.contains("node2,i,0x")).unwrap().to_owned();
-    nodes.out(
+    nodes.pr_out(
         1,
         &format!(
             "--register-move --param-rk=0x1 --param-sark=0x2 --relative-target-port=1 --transport-id={port}"
         ),
         GOOD,
     );
-    nodes.tells(1, "--read-reservation", &["Key=0x2", "Exclusive Access"]);
+    nodes.pr_in(1, "--read-reservation", &["Key=0x2", "Exclusive Access"]);
     nodes.access(2, true, true);
     nodes.access(1, false, false);
-    nodes.out(1, "--clear --param-rk=0x9", CONFLICT);
-    nodes.out(2, "--clear --param-rk=0x2", GOOD);
+    nodes.pr_out(1, "--clear --param-rk=0x9", CONFLICT);
+    nodes.pr_out(2, "--clear --param-rk=0x2", GOOD);
     let told = nodes.on(1, "cat /run/attention", GOOD);
     assert!(told.contains("Reservations preempted"), "{told}");
-    nodes.tells(1, "--read-keys", &["there are NO registered reservation keys"]);
-    nodes.out(1, "--register --param-sark=0x1 --param-aptpl", GOOD);
-    nodes.tells(2, "--report-capabilities", &["(PTPL_A): 1"]);
-    nodes.out(1, "--register --param-rk=0x1 --param-sark=0x0", GOOD);
+    nodes.pr_in(1, "--read-keys", &["there are NO registered reservation keys"]);
+    nodes.pr_out(1, "--register --param-sark=0x1 --param-aptpl", GOOD);
+    nodes.pr_in(2, "--report-capabilities", &["(PTPL_A): 1"]);
+    nodes.pr_out(1, "--register --param-rk=0x1 --param-sark=0x0", GOOD);
     assert!(nodes.checks > 35, "{} checks", nodes.checks);
     target.stop();
 }

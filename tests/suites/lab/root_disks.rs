@@ -16,7 +16,7 @@ fn acknowledged(guest: &Guest) -> u32 {
 
 /// Registers key `number` for QEMU's initiator on host `number`. Then preempts host `victim` if given, and
 /// otherwise reserves the disk.
-fn take(lab: &Lab, number: u32, victim: Option<u32>) {
+fn acquire_disk(lab: &Lab, number: u32, victim: Option<u32>) {
     let (state, key, url) =
         (lab.folder.name(&format!("state{number}")), number.to_string(), format!("iscsi://{A}/{IQN}/0"));
     let pr = |action: &str, arguments: &[&str]| {
@@ -41,14 +41,14 @@ fn root_disk_takeover_fences_old_host() {
     let image = lab.folder.name("root.vhdx");
     lab.target(["image", "convert", lab.root_disk().to_str().unwrap(), &image]);
     let target = lab.serve(["--disk", &image]);
-    let mut owner = lab.boot_from_lun(1, || take(&lab, 1, None));
+    let mut owner = lab.boot_from_lun(1, || acquire_disk(&lab, 1, None));
     let mut there = 0;
     for number in 2..7 {
         owner.run("append /records >/dev/null 2>&1 &");
         owner.wait_for_console(&format!("record {}", there + 10));
         owner.freeze();
         let acknowledged = acknowledged(&owner);
-        let mut next = lab.boot_from_lun(number, || take(&lab, number, Some(number - 1)));
+        let mut next = lab.boot_from_lun(number, || acquire_disk(&lab, number, Some(number - 1)));
         assert!(next.run("dmesg").contains("EXT4-fs (vda): recovery complete"), "{}", next.run("dmesg"));
         let count = "append /records count";
         there = next.run(count).trim().parse().unwrap();

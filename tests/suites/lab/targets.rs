@@ -47,7 +47,7 @@ fn discovery_and_io_work_against_lio() {
     assert!(!lab.initiator(["pr", "keys", &url]).contains("0x"));
     guest.run("! dmesg | grep -E 'iSCSI Login timeout|Unable to|BUG|WARNING'");
     if full() {
-        judge(&lab, &url);
+        run_conformance(&lab, &url);
     }
 }
 
@@ -134,7 +134,7 @@ fn standby_takes_over_lio_lun_only_after_owner_fails() {
 
 /// Runs the reservation conformance suite against LIO, to check that the suite completes. Cases that LIO
 /// fails do not fail the test.
-fn judge(lab: &Lab, url: &str) {
+fn run_conformance(lab: &Lab, url: &str) {
     let mut command = lab.initiator_command();
     command.args(["conformance", "reservations", url, "--destructive", "--json"]);
     let outcome = run(&mut command, PATIENCE * 15);

@@ -11,7 +11,7 @@ use super::rig::Rig;
 
 /// Asserts that `tgtadm` fails with an error that contains `advice` and suggests no other option or command.
 #[track_caller]
-fn advises(rig: &Rig, line: &str, advice: &str) {
+fn assert_suggests(rig: &Rig, line: &str, advice: &str) {
     let error = rig.adm(line).expect_failure();
     assert!(error.contains(advice), "{error}");
     let rest = error.replace(advice, "");
@@ -30,7 +30,7 @@ fn error_for_backing_file_suggests_serving_it_read_only() {
     let create = "create -f qcow2 -F raw -b base overlay.qcow2".split(' ');
     run(foreign::command("qemu-img").current_dir(rig.folder.path()).args(create), PATIENCE).expect_success();
     let add = "-m lu -o new -t 1 -l 2 -b base";
-    advises(&rig, add, "--params readonly=1");
+    assert_suggests(&rig, add, "--params readonly=1");
     rig.ok(&format!("{add} --params readonly=1"));
     let mut peer = node(&rig, "a");
     peer.is_ready(2);
@@ -46,10 +46,10 @@ fn lun_number_reuse_is_refused_without_force() {
     rig.disk("other");
     rig.serve("disk");
     let _peer = node(&rig, "a");
-    advises(&rig, "-m lu -o new -t 1 -l 2 -b disk", "only one LUN");
+    assert_suggests(&rig, "-m lu -o new -t 1 -l 2 -b disk", "only one LUN");
     rig.ok("-m lu -o delete -t 1 -l 1");
     let add = "-m lu -o new -t 1 -l 1 -b other";
-    advises(&rig, add, "--force");
+    assert_suggests(&rig, add, "--force");
     rig.ok(&format!("{add} --force"));
 }
 
@@ -61,7 +61,7 @@ fn error_for_replaced_medium_suggests_working_remedy() {
     rig.ok("-m lu -o update -t 1 -l 1 --params removable=1,online=0");
     fs::rename(rig.folder.file("disk"), rig.folder.file("earlier")).unwrap();
     rig.disk("disk");
-    advises(&rig, "-m lu -o update -t 1 -l 1 --params online=1", "delete the LUN and add it again");
+    assert_suggests(&rig, "-m lu -o update -t 1 -l 1 --params online=1", "delete the LUN and add it again");
     rig.ok("-m lu -o delete -t 1 -l 1");
     rig.ok("-m lu -o new -t 1 -l 1 -b disk");
 }
@@ -76,7 +76,7 @@ fn error_for_moved_state_directory_suggests_working_remedy() {
     Target::serve(programs!(), ["--disk", &rig.folder.name("other.raw"), "--state", &state]).stop();
     fs::rename(&state, &moved).unwrap();
     let add = "-m lu -o new -t 1 -l 2 -b other.raw";
-    advises(&rig, add, "move it back");
+    assert_suggests(&rig, add, "move it back");
     fs::rename(&moved, &state).unwrap();
     rig.ok(add);
 }

@@ -46,7 +46,7 @@ fn copy_of_reserved_disk_is_refused_even_after_directory_rename() {
         fs::copy(rig.folder.file("old/disk"), rig.folder.file(copy)).unwrap();
         rig.refused(&add(copy), "persistent reservations");
     }
-    rig.follow(&advice(&rig, &add("old/copy")).command.replace("THAT-DIRECTORY", "old/disk.lunkeep"));
+    rig.run_suggested(&advice(&rig, &add("old/copy")).command.replace("THAT-DIRECTORY", "old/disk.lunkeep"));
     fs::remove_file(rig.folder.file("lab/disk")).unwrap();
     rig.ok(&add("old/copy"));
     assert!(is_fenced(&rig));
@@ -70,7 +70,7 @@ fn copy_of_reserved_disk_is_refused_after_lun_number_reuse() {
         rig.ok(&add(blank));
         rig.ok(DELETE);
         rename(&rig, "copy", blank);
-        rig.follow(&advice(&rig, &add(blank)).command);
+        rig.run_suggested(&advice(&rig, &add(blank)).command);
         rig.ok(&add(blank));
         assert!(is_fenced(&rig));
     }

@@ -143,7 +143,7 @@ fn fence_persists_when_block_device_path_changes() {
 
     rig.ok("-m lu -o delete -t 1 -l 1");
     let add = format!("-m lu -o new -t 1 -l 1 -b {}", copy.0);
-    rig.follow(&advice(&rig, &add).command);
+    rig.run_suggested(&advice(&rig, &add).command);
     rig.ok(&add);
     assert!(is_fenced(&rig));
     rig.start();
@@ -162,7 +162,7 @@ fn fence_persists_when_switching_between_file_and_its_loop_device() {
     let add = |number: u16, path: &str| format!("-m lu -o new -t 1 -l {number} -b {path}");
     rig.refused(&add(2, &device.0), "cannot both be LUNs");
     rig.ok("-m lu -o delete -t 1 -l 1");
-    rig.follow(&advice(&rig, &add(2, &device.0)).command);
+    rig.run_suggested(&advice(&rig, &add(2, &device.0)).command);
     rig.ok(&add(1, &device.0));
     assert!(is_fenced(&rig));
 
@@ -188,7 +188,7 @@ fn node_stays_fenced_after_disk_is_renamed_over_another() {
     rig.ok("-m lu -o delete -t 1 -l 1");
     fs::rename(rig.folder.file("disk"), rig.folder.file("other")).unwrap();
     let add = "-m lu -o new -t 1 -l 1 -b other";
-    rig.follow(&advice(&rig, add).command);
+    rig.run_suggested(&advice(&rig, add).command);
     rig.ok(add);
     assert!(is_fenced(&rig));
 }
@@ -225,7 +225,7 @@ fn moving_or_copying_image_does_not_bypass_fence() {
         2,
         "expected index entries only for the original file and its scsi_id"
     );
-    rig.follow(&moved.command);
+    rig.run_suggested(&moved.command);
     rig.ok("-m lu -o new -t 1 -l 1 -b new.d/moved");
     assert!(is_fenced(&rig));
 }

@@ -58,7 +58,7 @@ impl Rig {
     }
 
     /// Runs a `lunkeep-target` command line, such as one that an error has advised.
-    pub(super) fn follow(&self, line: &str) {
+    pub(super) fn run_suggested(&self, line: &str) {
         let script = line.replacen("lunkeep-target", "\"$0\"", 1);
         run(self.command("sh").args(["-c", &script, programs!().target]), PATIENCE).expect_success();
     }

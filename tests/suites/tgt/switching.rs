@@ -43,7 +43,7 @@ fn refusal(rig: &Rig, arguments: &[&str]) -> String {
 #[track_caller]
 fn needs_state_move(rig: &mut Rig) {
     let error = refusal(rig, &["serve", "--check", "lab.toml"]);
-    rig.follow(error.split('`').find(|part| part.contains("state move")).expect(&error));
+    rig.run_suggested(error.split('`').find(|part| part.contains("state move")).expect(&error));
     assert!(serving(rig, is_fenced));
 }
 
@@ -69,7 +69,7 @@ fn reserved_device_requires_state_move_command_after_import() {
         }
         rig.kill();
         rig.folder.write("targets.conf", format!("<target {TARGET}>\nbacking-store {link}\n</target>\n"));
-        rig.follow("lunkeep-target import targets.conf -o lab.toml --listen 127.0.0.1:0");
+        rig.run_suggested("lunkeep-target import targets.conf -o lab.toml --listen 127.0.0.1:0");
         needs_state_move(&mut rig);
     }
 }
@@ -82,7 +82,7 @@ fn fence_survives_image_conversion_between_tgtd_and_serve() {
         rig.serve("a.img");
         reserve(&rig);
         rig.kill();
-        rig.follow("lunkeep-target image convert a.img a.vhdx");
+        rig.run_suggested("lunkeep-target image convert a.img a.vhdx");
         configure(&rig, state, "a.vhdx", NAAS[0]);
         needs_state_move(&mut rig);
 
@@ -91,9 +91,9 @@ fn fence_survives_image_conversion_between_tgtd_and_serve() {
         fs::remove_dir_all(rig.folder.file("state")).unwrap();
         start_tgtd(&mut rig);
         rig.refused("-m lu -o new -t 1 -l 1 -b a.vhdx", "only raw files");
-        rig.follow("lunkeep-target image convert a.vhdx b.img");
+        rig.run_suggested("lunkeep-target image convert a.vhdx b.img");
         let add = "-m lu -o new -t 1 -l 1 -b b.img";
-        rig.follow(&advice(&rig, add).command);
+        rig.run_suggested(&advice(&rig, add).command);
         rig.ok(add);
         assert!(is_fenced(&rig));
     }
@@ -109,7 +109,7 @@ fn reservations_can_be_moved_from_file_to_its_loop_device() {
         let Some(device) = Loop::attach(&disk) else { return skip("", "cannot attach loop devices") };
         start_tgtd(&mut rig);
         let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
-        rig.follow(&advice(&rig, &add).command);
+        rig.run_suggested(&advice(&rig, &add).command);
         rig.ok(&add);
         assert!(is_fenced(&rig));
     }
@@ -193,7 +193,9 @@ fn old_image_is_refused_after_state_move_command() {
         configure(&rig, state, "a", NAAS[0]);
         serving(&mut rig, reserve);
         // Repeating the command is harmless.
-        (0..2).for_each(|_| rig.follow(&format!("lunkeep-target image state move a.lunkeep other/b {flag}")));
+        (0..2).for_each(|_| {
+            rig.run_suggested(&format!("lunkeep-target image state move a.lunkeep other/b {flag}"))
+        });
         let error = refusal(&rig, &["serve", "--check", "--disk", "a,format=raw"]);
         assert!(error.contains("other/b"), "{error}");
         needs_state_move(&mut rig);
