@@ -35,12 +35,12 @@ fn serve(folder: &Folder, state: &Path, drain_timeout: u32, prelude: &str) -> Ta
          [[portal]]\nlisten = \"127.0.0.1:0\"\n\
          [[target]]\nname = \"{IQN}\"\nlun = [{{ path = \"disk.raw\", size = \"16M\" }}]\n"
     );
-    let mut command = after(prelude, PROGRAMS.target);
+    let mut command = with_shell_prelude(prelude, PROGRAMS.target);
     command.args(["serve", "--json"]).arg(folder.write("target.toml", config));
     Target::start(command)
 }
 
-fn after(prelude: &str, program: impl AsRef<std::ffi::OsStr>) -> Command {
+fn with_shell_prelude(prelude: &str, program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("{prelude}\nexec \"$@\""), "sh"]).arg(program);
     command
@@ -52,18 +52,18 @@ fn login(target: &Target, isid: u16) -> Peer {
     peer
 }
 
-fn past_attentions(mut command: impl FnMut() -> Answer) -> Answer {
+fn retry_on_unit_attention(mut command: impl FnMut() -> Answer) -> Answer {
     (0..8).map(|_| command()).find(|answer| !matches!(answer.sense_code(), Some((6, ..)))).unwrap()
 }
 
 /// PERSISTENT RESERVE OUT with the type Write Exclusive, Registrants Only.
 fn reserve_out(peer: &mut Peer, action: u8, key: u64, other: u64) -> Answer {
     let list = [key.to_be_bytes(), other.to_be_bytes(), [0; 8]].concat();
-    past_attentions(|| peer.command_out(0, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list))
+    retry_on_unit_attention(|| peer.command_out(0, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list))
 }
 
 fn write(peer: &mut Peer) -> u8 {
-    past_attentions(|| peer.write_blocks(0, 0, &[7; 512], 512)).status
+    retry_on_unit_attention(|| peer.write_blocks(0, 0, &[7; 512], 512)).status
 }
 
 /// Logs in two nodes: the first holds the reservation with key 1, and the second is registered with key 2.

@@ -12,7 +12,7 @@ fn run(seed: u64, without: Option<Safeguard>) -> Findings {
     for (what, count) in outcome.counts {
         (0..count).for_each(|_| findings.count(what));
     }
-    findings.took("served again", outcome.recovery);
+    findings.took("recovery", outcome.recovery);
     findings
 }
 

@@ -11,7 +11,7 @@ use super::upgrade;
 
 /// Starts a cluster with the group online on node a, where the resource's `stop` will fail. `others` is the
 /// `lunkeep-initiator` binary for nodes b and c.
-fn busy(others: &str) -> Site {
+fn site_with_failing_stop(others: &str) -> Site {
     let mut site = Site::new(&["a", "b", "c"], "", &format!("retry_after = \"1h\"\n{MARKER}"));
     site.boot("a");
     ["b", "c"].iter().for_each(|name| site.boot_as(name, others));
@@ -52,7 +52,7 @@ fn wait_blocked(site: &Site, via: &str, fitness: &str) {
 
 #[test]
 fn admin_commands_fail_while_a_resource_cannot_be_stopped() {
-    let mut site = busy(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop(PROGRAMS.initiator);
     expect_refusal(&site, "c", &["move", "data", "b"]);
     expect_refusal(&site, "c", &["move", "data", "c"]);
     expect_refusal(&site, "c", &["stop", "data"]);
@@ -69,7 +69,7 @@ fn admin_commands_fail_while_a_resource_cannot_be_stopped() {
 
 #[test]
 fn failed_stop_at_cluster_shutdown_blocks_group_after_restart() {
-    let mut site = busy(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop(PROGRAMS.initiator);
     for name in ["a", "b", "c"] {
         site.node(name).signal(Signal::TERM);
     }
@@ -82,7 +82,7 @@ fn failed_stop_at_cluster_shutdown_blocks_group_after_restart() {
 
 #[test]
 fn daemon_exits_with_1_if_stop_fails_without_quorum() {
-    let mut site = busy(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop(PROGRAMS.initiator);
     for name in ["b", "c"] {
         site.node(name).kill();
     }
@@ -93,7 +93,7 @@ fn daemon_exits_with_1_if_stop_fails_without_quorum() {
 
 #[test]
 fn watchdog_stops_resources_even_if_state_directory_is_missing() {
-    let mut site = busy(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop(PROGRAMS.initiator);
     std::fs::remove_file(site.folder.file("busy")).unwrap();
     std::fs::rename(site.folder.file("state/site/a"), site.folder.file("moved")).unwrap();
     site.node("a").kill();
@@ -102,7 +102,7 @@ fn watchdog_stops_resources_even_if_state_directory_is_missing() {
 
 #[test]
 fn group_stays_blocked_across_restarts_until_unblock_command() {
-    let mut site = busy(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop(PROGRAMS.initiator);
     for name in ["a", "b", "c"] {
         site.node(name).signal(Signal::TERM);
         site.node(name).wait(PATIENCE).unwrap();
@@ -128,7 +128,7 @@ fn group_stays_blocked_across_restarts_until_unblock_command() {
 
 #[test]
 fn rebooting_node_with_failed_stop_unblocks_group() {
-    let mut site = busy(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop(PROGRAMS.initiator);
     expect_refusal(&site, "b", &["move", "data", "b"]);
     site.node("a").kill();
     // Simulate a reboot: remove the resource, and change the boot ID in its records under `started/`.
@@ -145,7 +145,7 @@ fn rebooting_node_with_failed_stop_unblocks_group() {
 
 #[test]
 fn group_stays_blocked_after_node_loses_its_state() {
-    let mut site = busy(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop(PROGRAMS.initiator);
     expect_refusal(&site, "b", &["move", "data", "b"]);
     site.node("a").kill();
     wait_blocked(&site, "b", "absent");
@@ -160,7 +160,7 @@ fn group_stays_blocked_after_node_loses_its_state() {
 /// The node's `started` directory records how to stop the resources that it has started.
 #[test]
 fn group_stays_blocked_if_started_directory_is_deleted() {
-    let site = busy(PROGRAMS.initiator);
+    let site = site_with_failing_stop(PROGRAMS.initiator);
     std::fs::remove_dir_all(site.folder.file("state/site/a/started")).unwrap();
     expect_refusal(&site, "b", &["move", "data", "b"]);
     std::fs::remove_dir_all(site.folder.file("state/site/a/started")).unwrap();
@@ -224,7 +224,7 @@ fn restarted_daemon_retries_failed_stop_with_new_timeout() {
 #[test]
 fn node_on_older_version_does_not_start_blocked_group() {
     let Some(released) = upgrade::released("0.1.1", "1321604") else { return };
-    let site = busy(released.initiator);
+    let site = site_with_failing_stop(released.initiator);
     expect_refusal(&site, "a", &["move", "data", "b"]);
     expect_refusal(&site, "a", &["start", "data", "--wait", "3"]);
     assert_eq!(site.status("b").unwrap().groups[0].state, "stopping");

@@ -4,7 +4,7 @@
 use lunkeep_tests::process::PATIENCE;
 use rustix::process::Signal;
 
-use super::lab::{PROGRAMS, runs};
+use super::lab::{PROGRAMS, is_alive};
 use super::site::Site;
 use super::unkillable::Frozen;
 
@@ -54,8 +54,8 @@ fn watchdog_stops_resources_if_daemon_dies_or_hangs() {
         let (mut site, [guard, program]) = chain(&["a"], "");
         site.node("a").signal(fault);
         expect_stops(&site);
-        assert!(!runs(program));
-        site.wait_for("the watchdog exits", |_| !runs(guard));
+        assert!(!is_alive(program));
+        site.wait_for("the watchdog exits", |_| !is_alive(guard));
         if fault == Signal::STOP {
             site.node("a").signal(Signal::CONT);
         } else {
@@ -115,7 +115,7 @@ fn stop_commands_run_despite_unkillable_resource_process() {
     let Some(_frozen) = Frozen::new(program) else { return };
     site.node("a").kill();
     expect_stops(&site);
-    assert!(runs(program));
+    assert!(is_alive(program));
 }
 
 /// A resource that is active while the file `up.NODE` exists. Its `stop` fails on node a while the file

@@ -10,7 +10,7 @@ use super::lab::{Lab, NAMES, PROGRAMS, online};
 
 /// The status reported by a node of the cloned cluster.
 fn status(lab: &Lab, node: &str) -> Option<Status> {
-    let socket = lab.copied().join("test").join(node).join("control.sock");
+    let socket = lab.clone_state_dir().join("test").join(node).join("control.sock");
     let mut command = Command::new(PROGRAMS.initiator);
     command.args(["cluster", "--json", "--socket"]).arg(socket).arg("status");
     serde_json::from_str(&process::run(&mut command, PATIENCE * 2).stdout).ok()
@@ -18,11 +18,16 @@ fn status(lab: &Lab, node: &str) -> Option<Status> {
 
 /// Whether `node` of the cloned cluster reports that another cluster uses the same cluster tag. Panics if the
 /// cloned cluster has brought the resource group online.
-fn is_told(lab: &Lab, node: &str) -> bool {
+fn reports_tag_collision(lab: &Lab, node: &str) -> bool {
     let status = status(lab, node);
     let shares =
         status.as_ref().and_then(|status| status.group("data")).into_iter().flat_map(|group| &group.nodes);
-    assert_eq!(status.as_ref().and_then(online), None, "the cloned cluster has the LUN: {}", lab.story());
+    assert_eq!(
+        status.as_ref().and_then(online),
+        None,
+        "the cloned cluster has the LUN: {}",
+        lab.diagnostics()
+    );
     let mut troubles = shares.filter_map(|share| share.trouble.as_deref());
     troubles.any(|trouble| trouble.contains("another cluster with the same tag uses it"))
 }
@@ -37,18 +42,18 @@ fn cloned_cluster_cannot_claim_luns_of_original() {
     // Start the cloned cluster without its node c. When the original c holds the LUN, the clone could mistake
     // the holder for its own failed node, but must not take over.
     let mut copy = ["a", "b"].map(boot);
-    lab.wait_for("cloned node a reports the cluster tag collision", |lab| is_told(lab, "a"));
+    lab.wait_for("cloned node a reports the cluster tag collision", |lab| reports_tag_collision(lab, "a"));
     for node in ["b", "c"] {
         lab.cluster("a", &["move", "data", node]).expect_success();
     }
     // Kill the original cluster and restart it without c, the LUN's owner. The original must take over the
     // LUN from c, and the clone must not.
     NAMES.iter().for_each(|name| lab.node(name).kill());
-    lab.wait_for("cloned node b reports the cluster tag collision", |lab| is_told(lab, "b"));
+    lab.wait_for("cloned node b reports the cluster tag collision", |lab| reports_tag_collision(lab, "b"));
     ["a", "b"].iter().for_each(|name| lab.boot(name));
-    assert_eq!(lab.next(3).node, "a", "{}", lab.story());
+    assert_eq!(lab.wait_for_start(3).node, "a", "{}", lab.diagnostics());
     lab.wait_for("a runs the group", |lab| lab.status("a").as_ref().and_then(online).as_deref() == Some("a"));
-    assert!(is_told(&lab, "a"));
-    assert_eq!(lab.begun().len(), 4, "{}", lab.story());
+    assert!(reports_tag_collision(&lab, "a"));
+    assert_eq!(lab.starts().len(), 4, "{}", lab.diagnostics());
     copy.iter_mut().for_each(Daemon::kill);
 }

@@ -17,5 +17,5 @@ fn cluster_claims_lun_parked_under_default_cluster_tag() {
     claim(&["--release", "--force"]);
     claim(&["--", "true"]);
     NAMES.iter().for_each(|name| lab.boot(name));
-    assert_eq!(lab.next(1).epoch, 4, "{}", lab.story());
+    assert_eq!(lab.wait_for_start(1).epoch, 4, "{}", lab.diagnostics());
 }

@@ -36,7 +36,7 @@ pub(crate) struct Lab {
 
 /// One recorded start of the resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Begun {
+pub(crate) struct ResourceStart {
     pub(crate) node: String,
     pub(crate) epoch: u32,
     pub(crate) pid: u32,
@@ -106,7 +106,7 @@ impl Lab {
         lab
     }
 
-    fn place(name: &str) -> usize {
+    fn node_index(name: &str) -> usize {
         NAMES.iter().position(|known| *known == name).unwrap()
     }
 
@@ -122,11 +122,11 @@ impl Lab {
             .arg("node")
             .arg(self.folder.file(&format!("{name}.toml")))
             .args(["--name", name]);
-        self.nodes[Self::place(name)] = Some(Daemon::start(&mut command));
+        self.nodes[Self::node_index(name)] = Some(Daemon::start(&mut command));
     }
 
     pub(crate) fn node(&mut self, name: &str) -> &mut Daemon {
-        self.nodes[Self::place(name)].as_mut().unwrap()
+        self.nodes[Self::node_index(name)].as_mut().unwrap()
     }
 
     pub(crate) fn file(&self, node: &str, name: &str) -> PathBuf {
@@ -144,7 +144,7 @@ impl Lab {
         let spec = self.spec("b");
         let sockets: Vec<_> = spec.nodes.iter().map(|_| sockets()).collect();
         let text = std::fs::read_to_string(self.folder.file("b.toml")).unwrap();
-        let text = text.replace("state = \"state\"", &format!("state = {:?}", self.copied()));
+        let text = text.replace("state = \"state\"", &format!("state = {:?}", self.clone_state_dir()));
         let text = spec.nodes.values().zip(&sockets).fold(text, |text, (node, (socket, _))| {
             text.replace(&node.addresses[0].to_string(), &socket.local_addr().unwrap().to_string())
         });
@@ -152,12 +152,12 @@ impl Lab {
     }
 
     /// The state directory of the cloned cluster.
-    pub(crate) fn copied(&self) -> PathBuf {
+    pub(crate) fn clone_state_dir(&self) -> PathBuf {
         self.folder.file("copied")
     }
 
     /// Injects `fault` into the next flush from node `name`.
-    pub(crate) fn disturb_flush(&self, name: &str, fault: [&str; 2]) {
+    pub(crate) fn inject_flush_fault(&self, name: &str, fault: [&str; 2]) {
         let state = StateFolder::open(&self.file(name, "initiator")).unwrap();
         let scope = ["--operation", "flush", "--times", "1", "--initiator", state.name().as_str()];
         PROGRAMS.ctl(&self.target, &[&["fault"], &fault[..], &scope].concat());
@@ -226,13 +226,13 @@ impl Lab {
     pub(crate) fn wait_for(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
         let end = Instant::now() + PATIENCE;
         while !holds(self) {
-            assert!(Instant::now() < end, "timed out waiting for: {what}\n{}", self.story());
+            assert!(Instant::now() < end, "timed out waiting for: {what}\n{}", self.diagnostics());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
     /// The merged event logs and output of all nodes, for failure messages.
-    pub(crate) fn story(&self) -> String {
+    pub(crate) fn diagnostics(&self) -> String {
         let logs = NAMES.iter().flat_map(|name| {
             let text = std::fs::read_to_string(self.file(name, "events.jsonl")).unwrap_or_default();
             text.lines().map(str::to_owned).collect::<Vec<_>>()
@@ -246,14 +246,14 @@ impl Lab {
     }
 
     /// Every start of the resource so far.
-    pub(crate) fn begun(&self) -> Vec<Begun> {
+    pub(crate) fn starts(&self) -> Vec<ResourceStart> {
         let text = std::fs::read_to_string(self.folder.file("trace")).unwrap_or_default();
-        let begun = |line: &str| {
+        let parse_line = |line: &str| {
             let [node, epoch, pid, at, socket] = line.split(' ').collect::<Vec<_>>()[..] else {
                 panic!("{line}")
             };
             let at = Duration::from_nanos(at.parse().unwrap());
-            Begun {
+            ResourceStart {
                 node: node.into(),
                 epoch: epoch.parse().unwrap(),
                 pid: pid.parse().unwrap(),
@@ -261,14 +261,14 @@ impl Lab {
                 socket: socket.into(),
             }
         };
-        text.lines().map(begun).collect()
+        text.lines().map(parse_line).collect()
     }
 
     /// Waits until the resource has started more than `count` times, and returns the next start.
     #[track_caller]
-    pub(crate) fn next(&self, count: usize) -> Begun {
-        self.wait_for("another start", |lab| lab.begun().len() > count);
-        self.begun()[count].clone()
+    pub(crate) fn wait_for_start(&self, count: usize) -> ResourceStart {
+        self.wait_for("another start", |lab| lab.starts().len() > count);
+        self.starts()[count].clone()
     }
 }
 
@@ -302,9 +302,10 @@ impl HangingLog {
 pub(crate) fn sockets() -> (UdpSocket, TcpListener) {
     // The ports are unbound until the nodes start. To avoid collisions, stay below the ephemeral range and
     // give each test process its own port range.
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
+    static NEXT_PORT_OFFSET: AtomicU32 = AtomicU32::new(0);
     let pair = || {
-        let port = 10_000 + (std::process::id() * 41 + TAKEN.fetch_add(1, Ordering::Relaxed)) % 20_000;
+        let port =
+            10_000 + (std::process::id() * 41 + NEXT_PORT_OFFSET.fetch_add(1, Ordering::Relaxed)) % 20_000;
         let listener = TcpListener::bind(format!("127.0.0.1:{port}")).ok()?;
         Some((UdpSocket::bind(listener.local_addr().ok()?).ok()?, listener))
     };
@@ -316,7 +317,7 @@ pub(crate) fn online(status: &Status) -> Option<String> {
     group.node.clone().filter(|_| group.state == "online")
 }
 
-pub(crate) fn runs(pid: u32) -> bool {
+pub(crate) fn is_alive(pid: u32) -> bool {
     // Zombies count as dead.
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }

@@ -68,7 +68,7 @@ impl Fault {
 
 fn move_group(rig: &Rig, to: usize) {
     let moved = rig.cluster(to, &["move", "database", NAMES[to]]);
-    assert!(moved.success(), "{moved}\n{}", rig.story());
+    assert!(moved.success(), "{moved}\n{}", rig.diagnostics());
 }
 
 #[test]
@@ -87,16 +87,16 @@ fn failovers_keep_rows_and_one_address() {
             former.insert(owner);
             owner = rig.settle();
             former.remove(&owner);
-            assert_eq!(rig.overlaps.first(), None, "{fault:?}\n{}", rig.story());
+            assert_eq!(rig.overlaps.first(), None, "{fault:?}\n{}", rig.diagnostics());
             outages.push((fault, Outage::of(begin, &rig.client.commits(), &rig.events())));
         }
     }
     for node in former {
         move_group(&rig, node);
-        assert_eq!(rig.settle(), node, "{}", rig.story());
+        assert_eq!(rig.settle(), node, "{}", rig.diagnostics());
     }
     let rows = assert_rows_kept(&mut rig);
-    assert_eq!(rig.overlaps.first(), None, "{}", rig.story());
+    assert_eq!(rig.overlaps.first(), None, "{}", rig.diagnostics());
     table("failovers of PostgreSQL", &outage::table(&outages, rows));
     rig.shut_down();
 }
@@ -108,7 +108,7 @@ fn assert_rows_kept(rig: &mut Rig) -> usize {
     let stored: BTreeSet<u64> =
         rig.psql("select id from rows").lines().map(|id| id.parse().unwrap()).collect();
     let lost: Vec<_> = commits.iter().filter(|commit| !stored.contains(&commit.row)).collect();
-    assert!(lost.is_empty(), "lost: {lost:?}\n{}", rig.story());
+    assert!(lost.is_empty(), "lost: {lost:?}\n{}", rig.diagnostics());
     commits.len()
 }
 
@@ -128,7 +128,7 @@ fn crash_and_move(edit: fn(String) -> String) -> Option<usize> {
         owner = (rig.settle() + 1) % NAMES.len();
         rig.cluster(owner, &["start", "database"]).expect_success();
         move_group(&rig, owner);
-        assert_eq!(rig.settle(), owner, "{}", rig.story());
+        assert_eq!(rig.settle(), owner, "{}", rig.diagnostics());
         let query = format!("\\connect round{round}");
         rig.psql(&query);
         rig.psql(&format!("drop database round{round}"));
@@ -137,7 +137,7 @@ fn crash_and_move(edit: fn(String) -> String) -> Option<usize> {
     let events = rig.events();
     let restarts = events.iter().filter(|event| event.detail.contains("lost unflushed writes")).count();
     let errors = events.iter().filter(|event| event.detail.contains("Input/output error")).count();
-    assert!(restarts > 0 || errors == 0, "{}", rig.story());
+    assert!(restarts > 0 || errors == 0, "{}", rig.diagnostics());
     table(&test_name(), &format!("20 host crashes under PostgreSQL: {rows} rows kept, {restarts} restarts"));
     rig.shut_down();
     Some(restarts)
@@ -166,6 +166,6 @@ fn partition_duplicates_ip_address_if_needs_quorum_is_unset() {
     let owner = rig.settle();
     Fault::Partition.inject(&mut rig, owner);
     rig.settle();
-    assert!(rig.overlaps.first().is_some_and(|(_, nodes)| nodes.contains(&owner)), "{}", rig.story());
+    assert!(rig.overlaps.first().is_some_and(|(_, nodes)| nodes.contains(&owner)), "{}", rig.diagnostics());
     rig.shut_down();
 }

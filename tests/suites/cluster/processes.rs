@@ -8,7 +8,7 @@ use lunkeep_tests::report::{skip, table};
 use lunkeep_tests::target::{Folder, Target};
 use rustix::process::Signal;
 
-use super::lab::{HangingLog, Lab, NAMES, PROGRAMS, now, online, runs, sockets};
+use super::lab::{HangingLog, Lab, NAMES, PROGRAMS, is_alive, now, online, sockets};
 
 fn signal(pid: u32, signal: Signal) {
     lunkeep_tests::process::send_signal(pid, signal).unwrap();
@@ -17,13 +17,13 @@ fn signal(pid: u32, signal: Signal) {
 #[test]
 fn resource_group_fails_over_if_its_daemon_is_killed() {
     let mut lab = Lab::start("");
-    let first = lab.begun()[0].clone();
-    assert_eq!((first.node.as_str(), lab.begun().len()), ("a", 1));
+    let first = lab.starts()[0].clone();
+    assert_eq!((first.node.as_str(), lab.starts().len()), ("a", 1));
     let from = now();
     lab.node("a").kill();
-    let second = lab.next(1);
+    let second = lab.wait_for_start(1);
     assert_eq!(second.node, "b");
-    assert!(second.epoch > first.epoch && !runs(first.pid));
+    assert!(second.epoch > first.epoch && !is_alive(first.pid));
     table(
         "outage after kill -9 of a node",
         &format!("node killed, resource runs elsewhere: {:?}", second.at - from),
@@ -37,7 +37,7 @@ fn resource_group_fails_over_if_its_daemon_is_killed() {
         let [Some(a), Some(b), Some(c)] = told else { return false };
         a == b && b == c && a.0.as_deref() == Some("b")
     });
-    assert_eq!(lab.begun().len(), 2);
+    assert_eq!(lab.starts().len(), 2);
     assert!(!first.socket.exists(), "the restarted daemon removes the old socket");
 }
 
@@ -63,21 +63,21 @@ fn secret_mismatch_is_logged() {
 #[test]
 fn resource_group_fails_over_if_its_daemon_is_frozen() {
     let mut lab = Lab::start("");
-    let first = lab.begun()[0].clone();
+    let first = lab.starts()[0].clone();
     let from = now();
     lab.node("a").signal(Signal::STOP);
-    let second = lab.next(1);
+    let second = lab.wait_for_start(1);
     assert_eq!(second.node, "b");
     table(
         "outage after SIGSTOP of a node",
         &format!("node stopped, resource runs elsewhere: {:?}", second.at - from),
     );
-    lab.wait_for("the watchdog kills the frozen daemon's resource", |_| !runs(first.pid));
+    lab.wait_for("the watchdog kills the frozen daemon's resource", |_| !is_alive(first.pid));
     lab.node("a").signal(Signal::CONT);
     lab.wait_for("a sees that b has the group", |lab| {
         lab.status("a").is_some_and(|status| status.quorate && online(&status).as_deref() == Some("b"))
     });
-    assert!(runs(second.pid) && lab.begun().len() == 2, "{}", lab.story());
+    assert!(is_alive(second.pid) && lab.starts().len() == 2, "{}", lab.diagnostics());
 }
 
 #[test]
@@ -93,17 +93,17 @@ fn group_survives_hanging_event_log() {
         assert!(Instant::now() < end, "b wrote nothing to its event log");
         std::thread::sleep(Duration::from_millis(20));
     }
-    // Unlink the FIFO, or `Lab::story` would block on it.
+    // Unlink the FIFO, or `Lab::diagnostics` would block on it.
     std::fs::remove_file(&log).unwrap();
-    lab.wait_for("b is eligible to run the group", b_is_able);
+    lab.wait_for("b is eligible to run the group", b_is_eligible);
     lab.cluster("c", &["move", "data", "b"]).expect_success();
     // Wait until the resource's script has logged its start. The daemon reports the resource as started
     // before that.
-    lab.wait_for("b runs the group", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "b"));
-    let begun = lab.begun();
+    lab.wait_for("b runs the group", |lab| lab.starts().pop().is_some_and(|start| start.node == "b"));
+    let starts = lab.starts();
     hanging.hang();
-    signal(begun.last().unwrap().pid, Signal::KILL);
-    assert_eq!(lab.next(begun.len()).node, "b", "{}", lab.story());
+    signal(starts.last().unwrap().pid, Signal::KILL);
+    assert_eq!(lab.wait_for_start(starts.len()).node, "b", "{}", lab.diagnostics());
     lab.wait_for("b reports that it has the group", |lab| {
         lab.status("b").is_some_and(|status| status.quorate && online(&status).as_deref() == Some("b"))
     });
@@ -114,9 +114,9 @@ fn group_survives_hanging_event_log() {
 fn failing_resource_restarts_then_moves() {
     let lab = Lab::start("restarts = 2\nretry_after = \"1h\"");
     for (count, node, epoch) in [(1, "a", 1), (2, "a", 1), (3, "b", 2)] {
-        signal(lab.begun()[count - 1].pid, Signal::KILL);
-        let next = lab.next(count);
-        assert_eq!((next.node.as_str(), next.epoch), (node, epoch), "{}", lab.story());
+        signal(lab.starts()[count - 1].pid, Signal::KILL);
+        let next = lab.wait_for_start(count);
+        assert_eq!((next.node.as_str(), next.epoch), (node, epoch), "{}", lab.diagnostics());
     }
     lab.wait_for("b runs the group", |lab| online(&lab.status("c").unwrap()).as_deref() == Some("b"));
     let group = lab.group("b");
@@ -137,27 +137,27 @@ fn move_drain_and_failback_relocate_the_group() {
     assert_eq!(online(&lab.status("c").unwrap()).as_deref(), Some("b"));
     let drained = lab.cluster("a", &["--json", "drain", "b"]).expect_success();
     let status = serde_json::from_str(&drained).unwrap();
-    assert_eq!(online(&status).as_deref(), Some("a"), "{}", lab.story());
+    assert_eq!(online(&status).as_deref(), Some("a"), "{}", lab.diagnostics());
     lab.cluster("a", &["stop", "data"]).expect_success();
-    let last = lab.begun().last().unwrap().clone();
-    assert!(!runs(last.pid));
+    let last = lab.starts().last().unwrap().clone();
+    assert!(!is_alive(last.pid));
     lab.cluster("b", &["start", "data"]).expect_success();
     lab.cluster("b", &["undrain", "b"]).expect_success();
     let missing = lab.cluster("b", &["move", "dat", "b"]).expect_failure();
     assert!(missing.contains("there is no group \"dat\"; did you mean \"data\"?"), "{missing}");
 
     // On a clean shutdown the node hands over its group first. The group fails back when the node returns.
-    let count = lab.begun().len();
+    let count = lab.starts().len();
     lab.node("a").signal(Signal::TERM);
     let status = lab.node("a").wait(PATIENCE).unwrap();
-    assert!(status.success(), "{}", lab.story());
-    assert_eq!(lab.next(count).node, "b");
+    assert!(status.success(), "{}", lab.diagnostics());
+    assert_eq!(lab.wait_for_start(count).node, "b");
     lab.boot("a");
-    assert_eq!(lab.next(count + 1).node, "a");
+    assert_eq!(lab.wait_for_start(count + 1).node, "a");
     lab.wait_for("a runs the group", |lab| online(&lab.status("c").unwrap()).as_deref() == Some("a"));
 }
 
-fn b_is_able(lab: &Lab) -> bool {
+fn b_is_eligible(lab: &Lab) -> bool {
     lab.status("b").is_some_and(|status| status.quorate && lab.group("b").nodes[1].fitness == "able")
 }
 
@@ -171,10 +171,10 @@ fn failover_skips_node_that_cannot_start_watchdog() {
     lab.node("b").kill();
     // Hide /proc from node b, so that its daemon cannot start the watchdog.
     lab.boot_as("b", &[&no_proc[..], &[PROGRAMS.initiator]].concat());
-    lab.wait_for("b is eligible to run the group", b_is_able);
+    lab.wait_for("b is eligible to run the group", b_is_eligible);
     lab.node("a").kill();
-    assert_eq!(lab.next(1).node, "c");
-    assert!(lab.story().contains("cannot start the watchdog"), "{}", lab.story());
+    assert_eq!(lab.wait_for_start(1).node, "c");
+    assert!(lab.diagnostics().contains("cannot start the watchdog"), "{}", lab.diagnostics());
     lab.node("b").signal(Signal::TERM);
     assert!(lab.node("b").wait(PATIENCE).unwrap().success());
 }
@@ -185,13 +185,13 @@ fn daemon_survives_binary_upgrade() {
     let program = lab.install();
     lab.node("b").kill();
     lab.boot_as("b", &[&program]);
-    lab.wait_for("b is eligible to run the group", b_is_able);
+    lab.wait_for("b is eligible to run the group", b_is_eligible);
     lab.install();
     // Move to b twice, to be sure that a watchdog is started after the upgrade.
     for node in ["b", "a", "b"] {
         lab.cluster("b", &["move", "data", node]).expect_success();
     }
-    lab.wait_for("b runs the group", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "b"));
+    lab.wait_for("b runs the group", |lab| lab.starts().pop().is_some_and(|start| start.node == "b"));
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn node_does_not_use_replaced_disk_until_daemon_restarts() {
     let boot =
         || Daemon::start(Command::new(PROGRAMS.initiator).arg("node").arg(&file).args(["--name", "a"]));
     let node = boot();
-    let begun = |times: usize| {
+    let wait_for_start = |times: usize| {
         let end = Instant::now() + PATIENCE;
         loop {
             let trace = std::fs::read_to_string(folder.file("trace")).unwrap_or_default();
@@ -231,7 +231,7 @@ fn node_does_not_use_replaced_disk_until_daemon_restarts() {
             std::thread::sleep(Duration::from_millis(20));
         }
     };
-    let first = begun(1);
+    let first = wait_for_start(1);
     target.kill();
     let target = serve("restored.raw");
     let socket = folder.name("state/one/a/control.sock");
@@ -245,11 +245,11 @@ fn node_does_not_use_replaced_disk_until_daemon_restarts() {
     {
         assert!(Instant::now() < end, "{node}");
     }
-    assert!(!runs(first));
+    assert!(!is_alive(first));
     assert_eq!(std::fs::read_to_string(folder.file("trace")).unwrap().lines().count(), 1);
     drop(node);
     let node = boot();
-    begun(2);
+    wait_for_start(2);
     drop(node);
     target.stop();
 }

@@ -107,11 +107,11 @@ impl Load {
                     }
                     let block = writer * BLOCKS + number % BLOCKS;
                     let data = number.to_be_bytes().repeat(64).into();
-                    let begun = Instant::now();
+                    let sent_at = Instant::now();
                     device
                         .submit(Io::Write { offset: block * BLOCK, data, force_unit_access: false })
                         .await?;
-                    let took = u64::try_from(begun.elapsed().as_millis()).unwrap();
+                    let took = u64::try_from(sent_at.elapsed().as_millis()).unwrap();
                     pause.fetch_max(took, Ordering::Relaxed);
                     tags.insert(block, number);
                     if number % 32 == 0 {
@@ -128,7 +128,7 @@ impl Load {
 
     /// Waits until far more writes have been acknowledged than could have been in flight.
     #[track_caller]
-    fn goes_on(&self, lab: &Lab, how: &str) {
+    fn wait_for_progress(&self, lab: &Lab, how: &str) {
         let from = self.acknowledged.load(Ordering::Relaxed);
         lab.wait_for(&format!("writes go on {how}"), |_| {
             self.acknowledged.load(Ordering::Relaxed) > from + 20 * WRITERS
@@ -147,10 +147,10 @@ impl Load {
     }
 }
 
-fn goes_through(lab: &Lab, helper: Option<&str>) {
+fn wait_for_route(lab: &Lab, helper: Option<&str>) {
     lab.wait_for(&format!("a reaches the LUN through {helper:?}"), |lab| {
         let group = lab.group("a");
-        assert_eq!(group.node.as_deref(), Some("a"), "{}", lab.story());
+        assert_eq!(group.node.as_deref(), Some("a"), "{}", lab.diagnostics());
         group.through.as_deref() == helper
     });
 }
@@ -158,42 +158,42 @@ fn goes_through(lab: &Lab, helper: Option<&str>) {
 #[test]
 fn io_is_redirected_until_path_recovers() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
-    let load = Load::start(&lab.begun()[0].socket);
-    load.goes_on(&lab, "at first");
+    let load = Load::start(&lab.starts()[0].socket);
+    load.wait_for_progress(&lab, "at first");
     // Fail node a's path first by a reset, then by a stall. When the stall ends, the delayed writes reach the
     // target long after I/O was redirected through node b.
     for lose in [|lab: &Lab| lab.relay.cut(), |lab: &Lab| lab.relay.silence()] {
         load.pause.store(0, Ordering::Relaxed);
         lose(&lab);
-        goes_through(&lab, Some("b"));
-        load.goes_on(&lab, "through b");
+        wait_for_route(&lab, Some("b"));
+        load.wait_for_progress(&lab, "through b");
         let there = load.pause.swap(0, Ordering::Relaxed);
         lab.relay.heal();
-        goes_through(&lab, None);
+        wait_for_route(&lab, None);
         let passed = lab.relay.passed();
-        load.goes_on(&lab, "directly");
+        load.wait_for_progress(&lab, "directly");
         let back = load.pause.load(Ordering::Relaxed);
         table(
             "longest write when a node loses its path",
             &format!("{there} ms until it goes on through another node, {back} ms when it returns"),
         );
-        assert!(lab.relay.passed() > passed + 20 * WRITERS * BLOCK, "{}", lab.story());
+        assert!(lab.relay.passed() > passed + 20 * WRITERS * BLOCK, "{}", lab.diagnostics());
     }
     load.end();
-    assert_eq!(lab.begun().len(), 1, "the resource was restarted: {}", lab.story());
+    assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
 }
 
 #[test]
 fn group_restarts_if_lun_is_restored_during_path_outage() {
     let lab = Lab::relayed("path_wait = \"2s\"");
-    let client = Client::new(&lab.begun()[0].socket);
+    let client = Client::new(&lab.starts()[0].socket);
     client.write(0, 7);
     client.runtime.block_on(client.device.submit(Io::Flush)).unwrap();
     lab.relay.cut();
     lab.restore();
     let read = client.runtime.block_on(client.device.submit(Io::Read { offset: 0, len: BLOCK }));
-    assert!(read.is_err(), "{}", lab.story());
-    lab.next(1);
+    assert!(read.is_err(), "{}", lab.diagnostics());
+    lab.wait_for_start(1);
 }
 
 /// Overwrites a flushed block directly in the image file. The target cannot detect that, so the node itself
@@ -201,7 +201,7 @@ fn group_restarts_if_lun_is_restored_during_path_outage() {
 #[test]
 fn group_restarts_if_flushed_data_is_lost_during_path_outage() {
     let lab = Lab::relayed("path_wait = \"2s\"");
-    let client = Client::new(&lab.begun()[0].socket);
+    let client = Client::new(&lab.starts()[0].socket);
     client.write(1, 7);
     client.runtime.block_on(client.device.submit(Io::Flush)).unwrap();
     lab.relay.cut();
@@ -209,25 +209,25 @@ fn group_restarts_if_flushed_data_is_lost_during_path_outage() {
     std::os::unix::fs::FileExt::write_all_at(&image, &vec![0; usize::try_from(BLOCK).unwrap()], BLOCK)
         .unwrap();
     let read = client.runtime.block_on(client.device.submit(Io::Read { offset: BLOCK, len: BLOCK }));
-    assert!(read.is_err(), "{}", lab.story());
-    lab.next(1);
+    assert!(read.is_err(), "{}", lab.diagnostics());
+    lab.wait_for_start(1);
 }
 
 #[test]
 fn lun_growth_is_visible_with_direct_and_redirected_io() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
-    let socket = &lab.begun()[0].socket;
+    let socket = &lab.starts()[0].socket;
     for (size, through) in [(96 << 20, None), (128 << 20, Some("b"))] {
         if through.is_some() {
             lab.relay.cut();
         }
         lab.grow(size);
-        goes_through(&lab, through);
+        wait_for_route(&lab, through);
         let client = Client::new(socket);
         assert_eq!(client.device.geometry().size, size);
         client.write(size / BLOCK - 1, 7);
     }
-    assert_eq!(lab.begun().len(), 1, "the resource was restarted: {}", lab.story());
+    assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
 }
 
 #[test]
@@ -237,22 +237,22 @@ fn io_returns_to_direct_path_despite_slow_flush() {
     }
     let lab = Lab::relayed("path_wait = \"200ms\"");
     lab.relay.cut();
-    goes_through(&lab, Some("b"));
-    lab.disturb_flush("a", ["delay", "32000"]);
+    wait_for_route(&lab, Some("b"));
+    lab.inject_flush_fault("a", ["delay", "32000"]);
     lab.relay.heal();
-    goes_through(&lab, None);
-    Client::new(&lab.begun()[0].socket).write(0, 1);
-    assert_eq!(lab.begun().len(), 1, "the resource was restarted: {}", lab.story());
+    wait_for_route(&lab, None);
+    Client::new(&lab.starts()[0].socket).write(0, 1);
+    assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
 }
 
 #[test]
 fn io_stays_redirected_if_direct_path_fails_during_failback() {
     let lab = Lab::relayed("path_wait = \"200ms\"");
-    let Client { runtime, device } = Client::new(&lab.begun()[0].socket);
+    let Client { runtime, device } = Client::new(&lab.starts()[0].socket);
     lab.relay.cut();
-    goes_through(&lab, Some("b"));
+    wait_for_route(&lab, Some("b"));
     // Delay a flush on node b. Node a cannot switch back to its direct path until the flush completes.
-    lab.disturb_flush("b", ["delay", "8000"]);
+    lab.inject_flush_fault("b", ["delay", "8000"]);
     let last = runtime.spawn(device.submit(Io::Flush));
     lab.relay.heal();
     let answer = |limit| {
@@ -261,11 +261,11 @@ fn io_stays_redirected_if_direct_path_fails_during_failback() {
     };
     lab.wait_for("a pauses I/O to drain its requests", |_| answer(Duration::from_millis(500)).is_err());
     lab.relay.cut();
-    assert!(!last.is_finished(), "{}", lab.story());
+    assert!(!last.is_finished(), "{}", lab.diagnostics());
     let answer = answer(PATIENCE);
-    answer.unwrap_or_else(|_| panic!("no answer: {}", lab.story())).unwrap();
+    answer.unwrap_or_else(|_| panic!("no answer: {}", lab.diagnostics())).unwrap();
     runtime.block_on(last).unwrap().unwrap();
-    assert_eq!(lab.begun().len(), 1, "the resource was restarted: {}", lab.story());
+    assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn repeated_redirect_request_is_idempotent() {
         ClaimKey::of(next.key).unwrap()
     };
     let first =
-        ClaimKey { cluster: owner.tag, node: a, kind: KeyKind::Exclusive, epoch: lab.begun()[0].epoch };
+        ClaimKey { cluster: owner.tag, node: a, kind: KeyKind::Exclusive, epoch: lab.starts()[0].epoch };
     let second = ClaimKey { node: b, epoch: first.epoch + 1, ..first };
     assert_eq!([ask(first), ask(first)], [second; 2]);
     assert_eq!(ask(second), ClaimKey { epoch: second.epoch + 1, ..second });
@@ -298,30 +298,30 @@ fn repeated_redirect_request_is_idempotent() {
 #[test]
 fn redirection_survives_helper_and_owner_death() {
     let mut lab = Lab::relayed("path_wait = \"200ms\"");
-    let load = Load::start(&lab.begun()[0].socket);
+    let load = Load::start(&lab.starts()[0].socket);
     lab.relay.cut();
-    goes_through(&lab, Some("b"));
-    load.goes_on(&lab, "through b");
+    wait_for_route(&lab, Some("b"));
+    load.wait_for_progress(&lab, "through b");
     lab.node("b").kill();
-    goes_through(&lab, Some("c"));
-    load.goes_on(&lab, "through c");
+    wait_for_route(&lab, Some("c"));
+    load.wait_for_progress(&lab, "through c");
     let acknowledged = load.end();
-    assert_eq!(lab.begun().len(), 1, "the resource was restarted: {}", lab.story());
+    assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
     lab.boot("b");
     lab.wait_for("b is back", |lab| lab.group("c").nodes[1].fitness == "able");
     lab.node("a").kill();
-    let next = lab.next(1);
-    assert_eq!(next.node, "b", "{}", lab.story());
+    let next = lab.wait_for_start(1);
+    assert_eq!(next.node, "b", "{}", lab.diagnostics());
     Client::new(&next.socket).check(&acknowledged);
 }
 
 #[test]
 fn group_move_aborts_blocked_requests() {
     let lab = Lab::relayed("path_wait = \"200ms\"\npath_lost = \"move\"");
-    let begun = lab.begun()[0].clone();
+    let first_start = lab.starts()[0].clone();
     // Imitates a process that is blocked on /dev/nbd0, which the kernel keeps alive until its I/O completes.
-    let Some(waits) = Frozen::new(begun.pid) else { return };
-    let Client { runtime, device } = Client::new(&begun.socket);
+    let Some(waits) = Frozen::new(first_start.pid) else { return };
+    let Client { runtime, device } = Client::new(&first_start.socket);
     let write =
         || device.submit(Io::Write { offset: 0, data: vec![7; 512].into(), force_unit_access: false });
     runtime.block_on(write()).unwrap();
@@ -329,16 +329,16 @@ fn group_move_aborts_blocked_requests() {
     // The write must get an NBD error reply, because the kernel does not fail a request just because the
     // connection closes.
     let answer = runtime.block_on(async { timeout(PATIENCE, write()).await });
-    let error = answer.unwrap_or_else(|_| panic!("no answer: {}", lab.story())).unwrap_err();
+    let error = answer.unwrap_or_else(|_| panic!("no answer: {}", lab.diagnostics())).unwrap_err();
     assert!(matches!(error.cause, Cause::ClaimLost(_)), "{error}");
-    assert_eq!(lab.begun().len(), 1, "{}", lab.story());
+    assert_eq!(lab.starts().len(), 1, "{}", lab.diagnostics());
     drop(waits);
-    assert_eq!(lab.next(1).node, "b", "{}", lab.story());
+    assert_eq!(lab.wait_for_start(1).node, "b", "{}", lab.diagnostics());
 }
 
 #[test]
 fn group_with_many_luns_fails_over() {
     let lab = Lab::relayed_with(8, "path_wait = \"200ms\"\npath_lost = \"move\"");
     lab.relay.cut();
-    assert_eq!(lab.next(1).node, "b", "{}", lab.story());
+    assert_eq!(lab.wait_for_start(1).node, "b", "{}", lab.diagnostics());
 }

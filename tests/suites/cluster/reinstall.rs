@@ -8,7 +8,7 @@ use lunkeep_tests::process::{self, Daemon, PATIENCE};
 use lunkeep_tests::target::Programs;
 use rustix::process::Signal;
 
-use super::lab::{Lab, NAMES, PROGRAMS, online, runs, sockets};
+use super::lab::{Lab, NAMES, PROGRAMS, is_alive, online, sockets};
 use super::upgrade::last_release;
 
 fn copy(from: &Path, to: &Path) {
@@ -34,8 +34,8 @@ fn move_to(lab: &Lab, node: &str) {
     lab.cluster("c", &["move", "data", node]).expect_success();
     lab.wait_for("all nodes report the group on its new node", |lab| {
         let shown = |name| lab.status(name).as_ref().and_then(online).as_deref() == Some(node);
-        let begun = lab.begun().pop().unwrap();
-        begun.node == node && runs(begun.pid) && NAMES.into_iter().all(shown)
+        let last_start = lab.starts().pop().unwrap();
+        last_start.node == node && is_alive(last_start.pid) && NAMES.into_iter().all(shown)
     });
 }
 
@@ -49,9 +49,9 @@ fn rejoin(mut lab: Lab) {
     for restores in [true, false] {
         wait_for_members(&lab);
         move_to(&lab, "a");
-        let starts = lab.begun().len();
+        let starts = lab.starts().len();
         lab.node("a").kill();
-        assert_eq!(lab.next(starts).node, "b", "{}", lab.story());
+        assert_eq!(lab.wait_for_start(starts).node, "b", "{}", lab.diagnostics());
         erase(&lab, "a");
         if restores {
             copy(&backup, &lab.file("a", ""));
@@ -80,13 +80,13 @@ fn reinstalled_node_recovers_its_claim() {
     NAMES.iter().rev().for_each(|name| lab.node(name).kill());
     erase(&lab, "a");
     NAMES.iter().for_each(|name| lab.boot(name));
-    lab.next(1);
+    lab.wait_for_start(1);
 
     // Let node b park the LUN, then reinstall b and restart all nodes. The nodes must recognize b's old
     // initiator ports as part of this cluster, although only `wishes.json` still records them.
     move_to(&lab, "b");
     lab.cluster("c", &["stop", "data"]).expect_success();
-    let starts = lab.begun().len();
+    let starts = lab.starts().len();
     lab.node("b").kill();
     erase(&lab, "b");
     lab.boot("b");
@@ -98,9 +98,9 @@ fn reinstalled_node_recovers_its_claim() {
     NAMES.iter().for_each(|name| lab.node(name).kill());
     NAMES.iter().for_each(|name| lab.boot(name));
     wait_for_members(&lab);
-    assert_eq!(lab.begun().len(), starts, "the group was stopped: {}", lab.story());
+    assert_eq!(lab.starts().len(), starts, "the group was stopped: {}", lab.diagnostics());
     lab.cluster("c", &["start", "data"]).expect_success();
-    lab.next(starts);
+    lab.wait_for_start(starts);
 }
 
 #[test]
@@ -133,23 +133,23 @@ fn cloned_node_is_refused() {
         assert_eq!(outcome.status.and_then(|status| status.code()), Some(2), "{}", outcome.stderr);
         assert!(outcome.stderr.contains("another machine is running as this node"), "{}", outcome.stderr);
     }
-    assert!(!lab.story().contains("\"suspended\""), "{}", lab.story());
-    assert_eq!(lab.begun().len(), 1, "{}", lab.story());
+    assert!(!lab.diagnostics().contains("\"suspended\""), "{}", lab.diagnostics());
+    assert_eq!(lab.starts().len(), 1, "{}", lab.diagnostics());
 
     // Follow the error message: "To replace it, stop it and start this one again."
     lab.node("a").signal(Signal::TERM);
     lab.node("a").wait(PATIENCE).unwrap();
     let mut replacement = Daemon::start(&mut clone(&top, "a"));
     let move_to = |lab: &Lab, node: &str| {
-        let starts = lab.begun().len();
+        let starts = lab.starts().len();
         lab.wait_for("the clone can run the group", |lab| {
             let group = lab.status("c").and_then(|status| status.group("data").cloned());
             group.is_some_and(|group| group.nodes.iter().any(|on| on.name == node && on.fitness == "able"))
                 && lab.cluster("c", &["move", "data", node, "--wait", "5"]).success()
         });
-        lab.wait_for("the group moves", |lab| lab.begun()[starts..].iter().any(|begun| begun.node == node));
+        lab.wait_for("the group moves", |lab| lab.starts()[starts..].iter().any(|start| start.node == node));
     };
-    lab.next(1);
+    lab.wait_for_start(1);
     move_to(&lab, "a");
     replacement.signal(Signal::TERM);
     replacement.wait(PATIENCE).unwrap();

@@ -21,11 +21,11 @@ fn redirection_works_across_releases() {
         });
     }
     lab.cluster("c", &["move", "data", "a"]).expect_success();
-    lab.wait_for("a runs the group", |lab| lab.begun().pop().is_some_and(|begun| begun.node == "a"));
-    let client = Client::new(&lab.begun().pop().unwrap().socket);
+    lab.wait_for("a runs the group", |lab| lab.starts().pop().is_some_and(|start| start.node == "a"));
+    let client = Client::new(&lab.starts().pop().unwrap().socket);
     lab.relay.cut();
     lab.wait_for("b relays for a", |lab| lab.group("a").through.as_deref() == Some("b"));
-    let tags: Tags = (0..64).map(|block| (block, block + lab.begun().len() as u64)).collect();
+    let tags: Tags = (0..64).map(|block| (block, block + lab.starts().len() as u64)).collect();
     tags.iter().for_each(|(&block, &tag)| client.write(block, tag));
     client.check(&tags);
     lab.relay.heal();

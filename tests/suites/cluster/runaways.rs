@@ -12,23 +12,23 @@ use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::lab::{host_has_cgroups, runs, sockets};
+use super::lab::{host_has_cgroups, is_alive, sockets};
 
 const PROGRAMS: Programs = programs!();
 
 /// Daemonizes a process, then records the PIDs of the watchdog (the script's grandparent) and of that
 /// process.
-const RUN_AWAY: &str = "setsid sh -c 'setsid sleep 1000 & echo $! > runaway'; echo $(cut -d' ' -f4 /proc/$PPID/stat) $(cat runaway) >> trace";
+const DAEMONIZE: &str = "setsid sh -c 'setsid sleep 1000 & echo $! > runaway'; echo $(cut -d' ' -f4 /proc/$PPID/stat) $(cat runaway) >> trace";
 
 /// A cluster of one node.
-struct Lone {
+struct SingleNode {
     folder: Folder,
     _target: Target,
 }
 
-impl Lone {
+impl SingleNode {
     fn new() -> Self {
-        Self::with(&format!("start = \"{RUN_AWAY}\""))
+        Self::with(&format!("start = \"{DAEMONIZE}\""))
     }
 
     /// Configures the cluster with `resource`, whose command runs in the test's directory.
@@ -81,45 +81,45 @@ impl Lone {
     }
 
     /// The detail of the node's start event, which says whether it uses cgroups.
-    fn about_cgroups(&self) -> String {
+    fn cgroup_support(&self) -> String {
         self.event(Kind::NodeStarted)
     }
 }
 
 /// Kills the daemon and the watchdog together, and restarts the daemon. Returns whether the daemonized
-/// process survived, or `None` (skipped) if the node's cgroup support differs from `cgroups`.
-fn outlives(prefix: &[&str], cgroups: bool) -> Option<bool> {
+/// process survived, or `None` (skipped) if `cgroups` is set and the host has none.
+fn orphan_survives_restart(prefix: &[&str], cgroups: bool) -> Option<bool> {
     if cgroups && !host_has_cgroups() {
         return None;
     }
-    let lone = Lone::new();
-    let (mut node, [guard, runaway]) = lone.boot(prefix, 1);
-    let detail = lone.about_cgroups();
+    let single = SingleNode::new();
+    let (mut node, [guard, runaway]) = single.boot(prefix, 1);
+    let detail = single.cgroup_support();
     assert_eq!(detail.starts_with("a cgroup for each group"), cgroups, "{detail}");
     // Wait for the resource's `start` command to finish. While the command runs, its supervisor would kill
     // the daemonized process when the watchdog dies.
-    lone.event(Kind::Online);
+    single.event(Kind::Online);
     // Suspend the daemon first, so that neither it nor the watchdog reacts to the other's death. A suspended
     // watchdog would not do, because it could get SIGCONT when its parent dies (exit(3)).
     node.signal(Signal::STOP);
-    wait_for_stop_of(node.id());
+    wait_until_stopped(node.id());
     kill_process(Pid::from_raw(guard.try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
-    wait_for_end_of(guard);
+    wait_for_exit(guard);
     node.kill();
-    assert!(runs(runaway), "the daemonized process exited before the node restarted");
-    let (node, [_, again]) = lone.boot(prefix, 2);
-    let left = runs(runaway);
+    assert!(is_alive(runaway), "the daemonized process exited before the node restarted");
+    let (node, [_, again]) = single.boot(prefix, 2);
+    let left = is_alive(runaway);
     if left {
         kill_process(Pid::from_raw(runaway.try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
     }
     // Now kill only the daemon. The watchdog must kill the daemonized process, with or without cgroups.
     drop(node);
-    wait_for_end_of(again);
+    wait_for_exit(again);
     Some(left)
 }
 
 /// Waits until the process has stopped. Its threads keep running for a moment after SIGSTOP is sent.
-fn wait_for_stop_of(process: u32) {
+fn wait_until_stopped(process: u32) {
     let is_running = |thread: std::fs::DirEntry| {
         std::fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| !stat.contains(") T "))
     };
@@ -131,9 +131,9 @@ fn wait_for_stop_of(process: u32) {
 }
 
 #[track_caller]
-fn wait_for_end_of(process: u32) {
+fn wait_for_exit(process: u32) {
     let end = Instant::now() + PATIENCE;
-    while runs(process) {
+    while is_alive(process) {
         assert!(Instant::now() < end, "{process} is left");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -141,7 +141,7 @@ fn wait_for_end_of(process: u32) {
 
 #[test]
 fn restart_kills_orphaned_processes() {
-    assert_ne!(outlives(&[], true), Some(true));
+    assert_ne!(orphan_survives_restart(&[], true), Some(true));
 }
 
 #[test]
@@ -154,11 +154,14 @@ fn orphans_die_before_resource_restart() {
         // processes.
         "echo 0 $$ >> trace; if mkdir once; then kill -9 $PPID; fi; exec sleep 1000",
     ] {
-        let lone = Lone::with(&format!("run = \"{program}\""));
-        let (_node, [_, second]) = lone.boot(&[], 2);
-        let trace = std::fs::read_to_string(lone.folder.file("trace")).unwrap();
+        let single = SingleNode::with(&format!("run = \"{program}\""));
+        let (_node, [_, second]) = single.boot(&[], 2);
+        let trace = std::fs::read_to_string(single.folder.file("trace")).unwrap();
         let first = trace.lines().next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
-        assert!(runs(second) && !runs(first), "only the restarted process should be running: {program}");
+        assert!(
+            is_alive(second) && !is_alive(first),
+            "only the restarted process should be running: {program}"
+        );
     }
 }
 
@@ -167,34 +170,35 @@ fn killing_idle_subreaper_does_not_kill_resource_group() {
     let program = "guard=$(cut -d' ' -f4 /proc/$PPID/stat); echo $guard $$ >> trace; if mkdir once; then sleep 0.5; \
                    for warden in $(pgrep -P $guard); do test $warden = $PPID && continue; kill -9 $warden; \
                    while grep -qsv ') Z ' /proc/$warden/task/*/stat; do sleep 0.02; done; done; exit 1; fi; exec sleep 1000";
-    let lone = Lone::with(&format!("run = \"{program}\""));
-    let (_node, [guard, _]) = lone.boot(&[], 2);
-    let trace = std::fs::read_to_string(lone.folder.file("trace")).unwrap();
+    let single = SingleNode::with(&format!("run = \"{program}\""));
+    let (_node, [guard, _]) = single.boot(&[], 2);
+    let trace = std::fs::read_to_string(single.folder.file("trace")).unwrap();
     assert!(trace.starts_with(&format!("{guard} ")), "the whole group was restarted: {trace}");
 }
 
 #[test]
 fn stop_waits_for_descendants() {
-    let lone = Lone::with("run = \"setsid sh worker $$; true\"\nstop_timeout = \"10m\"");
+    let single = SingleNode::with("run = \"setsid sh worker $$; true\"\nstop_timeout = \"10m\"");
     let save = "until [ -e go ]; do sleep 0.02; done; test -S $NBD_SOCKET && touch saved; exit";
     // A child that is forked just as SIGTERM arrives misses the signal, so use only short sleeps.
     let idle = "for _ in $(seq 2000); do sleep 0.05; done";
-    lone.folder.write("worker", format!("trap '{save}' TERM; echo $1 $$ >> trace; {idle}"));
-    let (mut node, [wrapper, worker]) = lone.boot(&[], 1);
+    single.folder.write("worker", format!("trap '{save}' TERM; echo $1 $$ >> trace; {idle}"));
+    let (mut node, [wrapper, worker]) = single.boot(&[], 1);
     node.signal(Signal::TERM);
-    wait_for_end_of(wrapper);
+    wait_for_exit(wrapper);
     assert_eq!(node.wait(Duration::from_millis(300)), None, "{node}");
-    lone.folder.write("go", "");
+    single.folder.write("go", "");
     assert!(node.wait(PATIENCE).is_some_and(|status| status.success()), "{node}");
-    assert!(lone.folder.file("saved").exists() && !runs(worker));
+    assert!(single.folder.file("saved").exists() && !is_alive(worker));
 }
 
 /// Command prefix that hides cgroups from a node.
-const WITHOUT: [&str; 5] = ["unshare", "--mount", "sh", "-c", "umount -a -t cgroup2 && exec \"$0\" \"$@\""];
+const HIDE_CGROUPS: [&str; 5] =
+    ["unshare", "--mount", "sh", "-c", "umount -a -t cgroup2 && exec \"$0\" \"$@\""];
 
-fn can_do_without() -> bool {
+fn can_hide_cgroups() -> bool {
     let can =
-        Command::new(WITHOUT[0]).args(["--mount", "true"]).status().is_ok_and(|status| status.success());
+        Command::new(HIDE_CGROUPS[0]).args(["--mount", "true"]).status().is_ok_and(|status| status.success());
     if !can {
         skip("", "needs `unshare --mount`, and so root");
     }
@@ -203,20 +207,20 @@ fn can_do_without() -> bool {
 
 #[test]
 fn orphaned_process_survives_node_restart_without_cgroups() {
-    if can_do_without() {
-        assert_ne!(outlives(&WITHOUT, false), Some(false));
+    if can_hide_cgroups() {
+        assert_ne!(orphan_survives_restart(&HIDE_CGROUPS, false), Some(false));
     }
 }
 
 #[test]
 fn killing_watchdog_kills_orphaned_process_even_without_cgroups() {
-    if !can_do_without() {
+    if !can_hide_cgroups() {
         return;
     }
-    let lone = Lone::with(&format!("run = \"{RUN_AWAY}; exec sleep 1000\""));
-    let (mut node, [guard, runaway]) = lone.boot(&WITHOUT, 1);
+    let single = SingleNode::with(&format!("run = \"{DAEMONIZE}; exec sleep 1000\""));
+    let (mut node, [guard, runaway]) = single.boot(&HIDE_CGROUPS, 1);
     send_signal(guard, Signal::STOP).unwrap();
     node.kill();
     send_signal(guard, Signal::KILL).unwrap();
-    wait_for_end_of(runaway);
+    wait_for_exit(runaway);
 }

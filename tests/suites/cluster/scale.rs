@@ -12,7 +12,7 @@ use lunkeep_tests::report::{full, skip, table};
 use lunkeep_tests::target::{Folder, Target};
 use serde_json::Value;
 
-use super::lab::{PROGRAMS, runs, sockets};
+use super::lab::{PROGRAMS, is_alive, sockets};
 
 const NODES: usize = 32;
 const GROUPS: usize = 4;
@@ -107,7 +107,7 @@ impl Cluster {
     fn owner(&self, group: usize) -> Option<usize> {
         let trace = self.read(&format!("owner{group}"));
         let starts = trace.lines().filter_map(|line| line.split_once(' '));
-        let mut running = starts.filter(|(_, pid)| runs(pid.parse().unwrap()));
+        let mut running = starts.filter(|(_, pid)| is_alive(pid.parse().unwrap()));
         running
             .next_back()
             .map(|(node, _)| node.parse().unwrap())

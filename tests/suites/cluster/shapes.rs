@@ -52,7 +52,7 @@ impl Cluster {
         drop(ports);
         let mut cluster = Self { folder, _target: target, names: names.clone(), running: BTreeMap::new() };
         names.iter().for_each(|name| cluster.boot(name));
-        cluster.wait_until_well();
+        cluster.wait_until_healthy();
         cluster
     }
 
@@ -75,7 +75,7 @@ impl Cluster {
 
     /// Whether all running nodes agree that they are the only members, and that each group is online on a
     /// running node.
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         let mut first: Option<Status> = None;
         self.running.keys().all(|name| {
             let Some(status) = self.status(name) else { return false };
@@ -95,17 +95,17 @@ impl Cluster {
 
     /// Waits until the cluster is healthy, and returns the status of its groups.
     #[track_caller]
-    fn wait_until_well(&self) -> Vec<GroupStatus> {
+    fn wait_until_healthy(&self) -> Vec<GroupStatus> {
         let end = Instant::now() + 2 * PATIENCE;
-        while !self.is_well() {
-            assert!(Instant::now() < end, "not in time:\n{}", self.story());
+        while !self.is_healthy() {
+            assert!(Instant::now() < end, "not in time:\n{}", self.diagnostics());
             std::thread::sleep(Duration::from_millis(100));
         }
         self.running.keys().next().and_then(|name| self.status(name)).unwrap().groups
     }
 
     /// The merged event logs of all nodes, for failure messages.
-    fn story(&self) -> String {
+    fn diagnostics(&self) -> String {
         let log = |name| self.folder.file("state/test").join(name).join("events.jsonl");
         let logs = self.names.iter().map(|name| std::fs::read_to_string(log(name)).unwrap_or_default());
         let text = logs.collect::<String>();
@@ -129,14 +129,14 @@ fn port() -> (UdpSocket, TcpListener) {
 fn two_nodes_with_coordinator_fail_over_in_both_directions() {
     let times = "heartbeat = \"100ms\"\nmisses = 10\nself_fence = \"1500ms\"\njoin_wait = \"20s\"\n";
     let mut cluster = Cluster::start(2, 1, times);
-    let mut group = cluster.wait_until_well().remove(0);
+    let mut group = cluster.wait_until_healthy().remove(0);
     for _ in 0..2 {
         let dies = group.node.clone().unwrap();
         cluster.kill(&dies);
-        let next = cluster.wait_until_well().remove(0);
-        assert!(next.node != group.node && next.epoch > group.epoch, "{}", cluster.story());
+        let next = cluster.wait_until_healthy().remove(0);
+        assert!(next.node != group.node && next.epoch > group.epoch, "{}", cluster.diagnostics());
         cluster.boot(&dies);
-        group = cluster.wait_until_well().remove(0);
+        group = cluster.wait_until_healthy().remove(0);
         assert_eq!(
             (&group.node, group.epoch),
             (&next.node, next.epoch),
@@ -155,7 +155,7 @@ fn sixteen_nodes_survive_seven_kills() {
     let from = Instant::now();
     let mut cluster = Cluster::start(16, 6, times);
     let began = from.elapsed();
-    let groups = cluster.wait_until_well();
+    let groups = cluster.wait_until_healthy();
     // Choose seven nodes to kill, starting with the owners of groups.
     let having = groups.iter().filter_map(|group| group.node.clone());
     let mut dead: Vec<String> = having.chain(cluster.names.clone()).collect();
@@ -166,11 +166,11 @@ fn sixteen_nodes_survive_seven_kills() {
     let moved = moved.count();
     let from = Instant::now();
     dead.iter().for_each(|name| cluster.kill(name));
-    cluster.wait_until_well();
+    cluster.wait_until_healthy();
     let outage = from.elapsed();
     dead.iter().for_each(|name| cluster.boot(name));
     let from = Instant::now();
-    cluster.wait_until_well();
+    cluster.wait_until_healthy();
     table(
         "sixteen nodes, seven of them killed",
         &format!(

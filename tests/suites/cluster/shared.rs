@@ -19,10 +19,10 @@ fn runs_on(lab: &Lab, nodes: &[&str]) {
 fn frozen_node_is_fenced_and_rejoins() {
     let mut lab = Lab::start("nodes_at_once = 3");
     runs_on(&lab, &NAMES);
-    let begun = lab.begun();
-    assert_eq!(begun.len(), 3, "{}", lab.story());
+    let starts = lab.starts();
+    assert_eq!(starts.len(), 3, "{}", lab.diagnostics());
     // Each node sees the others' writes.
-    let clients: Vec<Client> = begun.iter().map(|begun| Client::new(&begun.socket)).collect();
+    let clients: Vec<Client> = starts.iter().map(|start| Client::new(&start.socket)).collect();
     for (place, client) in (0..).zip(&clients) {
         client.write(place, 7 + place);
     }
@@ -45,17 +45,17 @@ fn frozen_node_is_fenced_and_rejoins() {
     holder.signal(Signal::CONT);
     assert_eq!(holder.wait(PATIENCE).and_then(|status| status.code()), Some(10), "{holder}");
     lab.node("b").signal(Signal::CONT);
-    let again = lab.next(3);
+    let again = lab.wait_for_start(3);
     assert_eq!(again.node, "b");
     // Check that node b was fenced at the target, and so needed a new claim epoch. It would have kept its old
     // claim if its watchdog had merely killed the group.
-    let before = begun.iter().find(|begun| begun.node == "b").unwrap();
-    assert_ne!(again.epoch, before.epoch, "{}", lab.story());
+    let before = starts.iter().find(|start| start.node == "b").unwrap();
+    assert_ne!(again.epoch, before.epoch, "{}", lab.diagnostics());
     runs_on(&lab, &NAMES);
     Client::new(&again.socket).check(&[(0, 7), (1, 8), (2, 9)].into());
 
     lab.cluster("a", &["drain", "c"]).expect_success();
     runs_on(&lab, &["a", "b"]);
     lab.node("a").signal(Signal::TERM);
-    assert!(lab.node("a").wait(PATIENCE).unwrap().success(), "{}", lab.story());
+    assert!(lab.node("a").wait(PATIENCE).unwrap().success(), "{}", lab.diagnostics());
 }

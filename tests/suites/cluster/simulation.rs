@@ -15,34 +15,39 @@ use super::world::{Without, World};
 const SIZES: [(usize, usize); 4] = [(3, 2), (3, 5), (5, 4), (16, 2)];
 
 /// Runs one seed: a period of faults, then a quiet period in which every group must recover.
-fn live(seed: u64, without: Without) -> Findings {
-    live_with(seed, without, &SIZES, trouble)
+fn simulate(seed: u64, without: Without) -> Findings {
+    simulate_with(seed, without, &SIZES, inject_fault)
 }
 
-fn live_with(seed: u64, without: Without, sizes: &[(usize, usize)], trouble: fn(&mut World)) -> Findings {
+fn simulate_with(
+    seed: u64,
+    without: Without,
+    sizes: &[(usize, usize)],
+    inject_fault: fn(&mut World),
+) -> Findings {
     let (nodes, groups) = sizes[usize::try_from(seed % sizes.len() as u64).unwrap()];
     let mut world = World::new(seed, nodes, groups, without);
     world.run(Duration::from_secs(8));
-    world.frailty = 1000;
+    world.steps_per_failure = 1000;
     for _ in 0..12 {
-        trouble(&mut world);
+        inject_fault(&mut world);
         let pause = world.sim.random.below(6000);
         world.run(Duration::from_millis(pause));
     }
-    world.frailty = 0;
-    world.cut.clear();
-    world.stuck.clear();
+    world.steps_per_failure = 0;
+    world.failed_paths.clear();
+    world.failing_stops.clear();
     for id in world.ids() {
-        world.heal(id);
-        world.part(id, 0);
-        world.wish(id, |wishes| (0..groups).for_each(|group| wishes.pardon(&format!("g{group}"))));
+        world.recover_daemon(id);
+        world.set_partition(id, 0);
+        world.update_desired(id, |wishes| (0..groups).for_each(|group| wishes.pardon(&format!("g{group}"))));
         for node in world.ids() {
-            world.wish(id, |wishes| wishes.set_drained(node, false, id));
+            world.update_desired(id, |wishes| wishes.set_drained(node, false, id));
         }
     }
     for group in 0..groups {
         let first = world.ids()[0];
-        world.wish(first, |wishes| {
+        world.update_desired(first, |wishes| {
             // Let the group run anywhere. Repeat the command to raise its version number, so that it
             // overrides all earlier operator commands.
             for _ in 0..20 {
@@ -54,7 +59,7 @@ fn live_with(seed: u64, without: Without, sizes: &[(usize, usize)], trouble: fn(
     let (mut wrong, mut calm) = (None, 0);
     for _ in 0..18 {
         world.run(Duration::from_secs(5));
-        wrong = (0..groups).find_map(|group| misplaced(&world, group));
+        wrong = (0..groups).find_map(|group| placement_error(&world, group));
         calm = if wrong.is_none() { calm + 1 } else { 0 };
         if calm == 4 {
             break;
@@ -67,65 +72,69 @@ fn live_with(seed: u64, without: Without, sizes: &[(usize, usize)], trouble: fn(
 }
 
 /// Describes the problem if a group is online on the wrong number of nodes.
-fn misplaced(world: &World, group: usize) -> Option<String> {
+fn placement_error(world: &World, group: usize) -> Option<String> {
     let online = world.online(group).len();
     let wanted = usize::try_from(world.spec.groups[group].nodes_at_once).unwrap().min(world.ids().len());
     let state = || format!("L: g{group} is on {online} nodes, and not on {wanted}\n{}", world.state(group));
     (online != wanted).then(state)
 }
 
-fn trouble(world: &mut World) {
+fn inject_fault(world: &mut World) {
     let ids = world.ids();
     let id = ids[world.sim.random.index(ids.len())];
     let groups = world.spec.groups.len();
     let number = world.sim.random.index(groups);
     let group = format!("g{number}");
     match world.sim.random.below(9) {
-        0 => world.hurt(id, true),
-        1 => world.hurt(id, false),
-        2 | 3 => ids.iter().for_each(|id| world.heal(*id)),
+        0 => world.fail_daemon(id, true),
+        1 => world.fail_daemon(id, false),
+        2 | 3 => ids.iter().for_each(|id| world.recover_daemon(*id)),
         4 => {
             let side = world.sim.random.below(2);
-            world.part(id, side);
+            world.set_partition(id, side);
         }
         // Toggle the node's path to one LUN, or to all.
         5 => {
             let all = world.sim.random.one_in(2);
             let paths = (0..groups).filter(|group| all || *group == number).map(|group| (id, group));
-            if world.cut.contains(&(id, number)) {
+            if world.failed_paths.contains(&(id, number)) {
                 let healed: BTreeSet<_> = paths.collect();
-                world.cut.retain(|path| !healed.contains(path));
+                world.failed_paths.retain(|path| !healed.contains(path));
             } else {
-                world.cut.extend(paths);
+                world.failed_paths.extend(paths);
             }
         }
-        6 => world.wish(id, |wishes: &mut Wishes| wishes.set_place(&group, Place::On(id.number()), id)),
-        7 => world.wish(id, |wishes: &mut Wishes| {
+        6 => world
+            .update_desired(id, |wishes: &mut Wishes| wishes.set_place(&group, Place::On(id.number()), id)),
+        7 => world.update_desired(id, |wishes: &mut Wishes| {
             let drained = wishes.drained(id);
             wishes.set_drained(id, !drained, id);
         }),
-        _ => ids.iter().for_each(|id| world.part(*id, 0)),
+        _ => ids.iter().for_each(|id| world.set_partition(*id, 0)),
     }
 }
 
-/// Like `trouble`, but can also make resources fail to stop. Such a failure lasts until its cause is fixed,
-/// the node is reset or an operator intervenes.
-fn trouble_with_stops(world: &mut World) {
+/// Like `inject_fault`, but can also make resources fail to stop. Such a failure lasts until its cause is
+/// fixed, the node is reset or an operator intervenes.
+fn inject_fault_or_stop_failure(world: &mut World) {
     let ids = world.ids();
     let [id, other] = [(); 2].map(|()| ids[world.sim.random.index(ids.len())]);
     let number = world.sim.random.index(world.spec.groups.len());
-    let stuck = world.stuck.iter().nth(world.sim.random.index(world.stuck.len().max(1))).copied();
+    let stuck =
+        world.failing_stops.iter().nth(world.sim.random.index(world.failing_stops.len().max(1))).copied();
     match (world.sim.random.below(10), stuck) {
         (0 | 1, _) | (2..=6, None) => {
-            world.stuck.extend(world.online(number).into_iter().map(|owner| (owner, number)));
-            world.wish(id, |wishes| wishes.set_place(&format!("g{number}"), Place::On(id.number()), id));
+            world.failing_stops.extend(world.online(number).into_iter().map(|owner| (owner, number)));
+            world.update_desired(id, |wishes| {
+                wishes.set_place(&format!("g{number}"), Place::On(id.number()), id)
+            });
         }
-        (2, Some((node, _))) => world.hurt(node, true),
-        (3, Some((node, _))) => world.part(node, 1),
+        (2, Some((node, _))) => world.fail_daemon(node, true),
+        (3, Some((node, _))) => world.set_partition(node, 1),
         (4, Some((node, _))) => world.reset(node),
         (5, Some((node, group))) => world.unblock(node, group, other),
-        (6, Some(place)) => drop(world.stuck.remove(&place)),
-        _ => trouble(world),
+        (6, Some(place)) => drop(world.failing_stops.remove(&place)),
+        _ => inject_fault(world),
     }
 }
 
@@ -136,16 +145,16 @@ fn sizes() -> &'static [(usize, usize)] {
 
 #[test]
 fn failed_resource_stop_keeps_group_off_other_nodes() {
-    let run = |without| move |seed| live_with(seed, without, sizes(), trouble_with_stops);
+    let run = |without| move |seed| simulate_with(seed, without, sizes(), inject_fault_or_stop_failure);
     let total = hold("clusters with failed stops", "3 or more nodes", [15, 10_000], run(Without::Nothing));
     assert!(total["failed stops"] > 0, "no run covered a failed resource stop");
     let title = "clusters with failed stops: runs until the oracle misses a safeguard";
-    missed(title, "blocks end with the daemon of their node", "B: ", run(Without::Block));
+    missed(title, "a failed stop does not block the group", "B: ", run(Without::Block));
 }
 
 #[test]
 fn cluster_invariants_hold_under_random_faults() {
-    let total = hold("clusters", "3, 5 and 16 nodes", [15, 10_000], |seed| live(seed, Without::Nothing));
+    let total = hold("clusters", "3, 5 and 16 nodes", [15, 10_000], |seed| simulate(seed, Without::Nothing));
     assert!(total["redirected"] > 0, "no group was redirected");
 }
 
@@ -153,17 +162,21 @@ fn cluster_invariants_hold_under_random_faults() {
 /// for node 2's watchdog.
 #[test]
 fn takeover_after_isolation_waits_for_old_owners_watchdog() {
-    assert_eq!(live(20_285_220, Without::Nothing).wrong, None);
+    assert_eq!(simulate(20_285_220, Without::Nothing).wrong, None);
 }
 
 #[test]
 fn disabled_safeguards_cause_violations() {
     let title = "clusters: runs until the oracle misses a safeguard";
-    let live = |seed, without| live_with(seed, without, sizes(), trouble);
-    missed(title, "no guard kills what runs on beside its successor", "", |seed| live(seed, Without::Guard));
-    missed(title, "nobody waits for the guard of a node that is gone", "", |seed| live(seed, Without::Wait));
-    missed(title, "who joins others does not ask whether it is a member", "", |seed| {
-        live(seed, Without::Membership)
+    let simulate = |seed, without| simulate_with(seed, without, sizes(), inject_fault);
+    missed(title, "no watchdog kills resources on lease expiry", "", |seed| {
+        simulate(seed, Without::Watchdog)
+    });
+    missed(title, "takeover does not wait for the old owner's watchdog", "", |seed| {
+        simulate(seed, Without::TakeoverWait)
+    });
+    missed(title, "no membership check when joining a shared claim", "", |seed| {
+        simulate(seed, Without::MembershipCheck)
     });
 }
 
@@ -178,19 +191,19 @@ fn io_uses_helper_node_until_owners_path_returns() {
         seen += 1;
         world.run(Duration::from_secs(12));
         let [owner] = world.online(0)[..] else { panic!("run {seed}: {}", world.state(0)) };
-        world.cut.insert((owner, 0));
+        world.failed_paths.insert((owner, 0));
         world.run(Duration::from_secs(4));
         assert_eq!(world.sim.found["redirected"], 1, "run {seed}: {}", world.state(0));
         // Kill or freeze the helper node that carries the owner's I/O. Another helper must take over.
         let helper = world.helper(owner, 0).unwrap();
-        world.hurt(helper, seed % 2 == 0);
+        world.fail_daemon(helper, seed % 2 == 0);
         world.run(Duration::from_secs(8));
         assert!(
             world.helper(owner, 0).is_some_and(|other| other != helper),
             "run {seed}: {}",
             world.state(0)
         );
-        world.cut.remove(&(owner, 0));
+        world.failed_paths.remove(&(owner, 0));
         world.run(Duration::from_secs(2));
         assert_eq!(
             (world.helper(owner, 0), world.sim.found["returned"]),
@@ -219,13 +232,13 @@ fn groups_with_same_reservation_key_fail_over_independently() {
         world.run(Duration::from_secs(12));
         let owners = [world.online(0), world.online(1)].concat();
         let third = world.ids().into_iter().find(|id| !owners.contains(id)).unwrap();
-        world.wish(third, |wishes| {
+        world.update_desired(third, |wishes| {
             ["g0", "g1"].iter().for_each(|group| wishes.set_place(group, Place::On(third.number()), third));
         });
         world.run(Duration::from_secs(12));
         assert_eq!((world.online(0), world.online(1)), (vec![third], vec![third]), "run {seed}");
         assert_eq!(world.claims, [2, 2], "run {seed}");
-        world.cut.insert((third, 0));
+        world.failed_paths.insert((third, 0));
         world.run(Duration::from_secs(30));
         assert_eq!(world.online(1), [third], "run {seed}");
         assert!(!world.online(0).is_empty(), "run {seed}: {}", world.state(0));
@@ -245,12 +258,12 @@ fn owner_without_lun_path_stops_group_when_another_node_takes_over() {
         seen += 1;
         world.run(Duration::from_secs(12));
         let [owner] = world.online(0)[..] else { panic!("run {seed}: {}", world.state(0)) };
-        world.cut.insert((owner, 0));
+        world.failed_paths.insert((owner, 0));
         // Freeze the owner's daemon long enough for another node to take over, but not so long that the
         // watchdog kills the group.
-        world.hurt(owner, false);
+        world.fail_daemon(owner, false);
         world.run(Duration::from_millis(1800));
-        world.heal(owner);
+        world.recover_daemon(owner);
         world.run(Duration::from_secs(10));
         assert_eq!(world.sim.found.wrong, None, "run {seed}");
         assert!(!world.online(0).is_empty() && world.online(0) != [owner], "run {seed}: {}", world.state(0));
@@ -262,7 +275,7 @@ fn owner_without_lun_path_stops_group_when_another_node_takes_over() {
 fn failing_group_backs_off() {
     let mut world = World::new(1, 3, 1, Without::Nothing);
     for id in world.ids() {
-        world.cursed.insert((id, 0));
+        world.failing_starts.insert((id, 0));
     }
     world.run(Duration::from_secs(600));
     let early = world.claims[0];
@@ -272,8 +285,8 @@ fn failing_group_backs_off() {
     assert!(late < early, "{early} claims in ten minutes, then {late} in twenty");
     // Stop injecting start failures on one node. The group must come online there.
     let lucky = world.ids()[1];
-    world.cursed.remove(&(lucky, 0));
-    world.wish(lucky, |wishes| wishes.pardon("g0"));
+    world.failing_starts.remove(&(lucky, 0));
+    world.update_desired(lucky, |wishes| wishes.pardon("g0"));
     world.run(Duration::from_secs(60));
     assert_eq!(world.online(0), [lucky]);
 }

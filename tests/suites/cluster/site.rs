@@ -148,11 +148,12 @@ impl Site {
     pub(crate) fn wait_for(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
         let end = Instant::now() + PATIENCE;
         while !holds(self) {
-            let story = || self.nodes.iter().map(|(name, node)| format!("{}{node}\n", self.events(name)));
+            let diagnostics =
+                || self.nodes.iter().map(|(name, node)| format!("{}{node}\n", self.events(name)));
             assert!(
                 Instant::now() < end,
                 "timed out waiting for: {what}\n{}{}",
-                story().collect::<String>(),
+                diagnostics().collect::<String>(),
                 self.read("trace")
             );
             std::thread::sleep(Duration::from_millis(30));

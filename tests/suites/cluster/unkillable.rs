@@ -10,7 +10,7 @@ use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Target};
 use rustix::process::Signal;
 
-use super::lab::{PROGRAMS, host_has_cgroups, runs, sockets};
+use super::lab::{PROGRAMS, host_has_cgroups, is_alive, sockets};
 
 /// Freezes process `$1` until stdin closes. It uses the cgroup v1 freezer, which, unlike v2, also defers
 /// SIGKILL.
@@ -60,7 +60,7 @@ impl Drop for Frozen {
 
 /// A one-node cluster with the groups `data` and `stuck`. The stop command of `stuck` fails, so that group
 /// can only be killed.
-struct Lone {
+struct SingleNode {
     folder: Folder,
     target: Target,
     node: Daemon,
@@ -82,12 +82,12 @@ fn node(folder: &Folder) -> Daemon {
     Daemon::start(Command::new(PROGRAMS.initiator).arg("node").arg(file).args(["--name", "a"]))
 }
 
-impl Lone {
+impl SingleNode {
     /// Starts the node with both groups online.
     fn start() -> Self {
-        let lone = Self::with("", STUCK);
-        lone.cluster(&["start", "stuck"]).expect_success();
-        lone
+        let single = Self::with("", STUCK);
+        single.cluster(&["start", "stuck"]).expect_success();
+        single
     }
 
     /// Starts the node, and waits until the group `data` is online. `cluster` is TOML for the top level of
@@ -111,9 +111,9 @@ impl Lone {
         drop(socket);
         folder.write("lone.toml", config);
         let node = node(&folder);
-        let lone = Self { folder, target, node };
-        lone.wait_for("the group `data` starts", |lone| lone.cluster(&["start", "data"]).success());
-        lone
+        let single = Self { folder, target, node };
+        single.wait_for("the group `data` starts", |single| single.cluster(&["start", "data"]).success());
+        single
     }
 
     fn cluster(&self, words: &[&str]) -> Outcome {
@@ -149,58 +149,58 @@ impl Lone {
     #[track_caller]
     fn wait_for_event(&self, group: &str, event: &str) {
         let event = format!("\"event\":\"{event}\",\"group\":\"{group}\"");
-        self.wait_for(&event, |lone| lone.cluster(&["events"]).stdout.contains(&event));
+        self.wait_for(&event, |single| single.cluster(&["events"]).stdout.contains(&event));
     }
 }
 
 #[test]
 fn unkillable_process_blocks_only_its_group() {
-    let lone = Lone::start();
-    if !lone.has_cgroups() {
+    let single = SingleNode::start();
+    if !single.has_cgroups() {
         return;
     }
-    let [guard, program] = lone.processes();
+    let [guard, program] = single.processes();
     let Some(freezer) = Frozen::new(program) else { return };
-    lone.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
-    lone.wait_for_event("stuck", "killed");
+    single.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
+    single.wait_for_event("stuck", "killed");
     // Kill the watchdog, which would otherwise wait for the frozen process and then retry `stop`. Ignore
     // errors: the daemon may already have killed the watchdog for responding slowly.
     let _ = send_signal(guard, Signal::KILL);
-    lone.wait_for("the guard is dead", |_| !runs(guard));
+    single.wait_for("the guard is dead", |_| !is_alive(guard));
     // The daemon must still be able to restart the group `data`, which involves reaping that group's watchdog
     // and starting a new one.
-    lone.cluster(&["stop", "data"]).expect_success();
-    lone.cluster(&["start", "data"]).expect_success();
-    assert!(runs(program), "the frozen process has exited");
+    single.cluster(&["stop", "data"]).expect_success();
+    single.cluster(&["start", "data"]).expect_success();
+    assert!(is_alive(program), "the frozen process has exited");
     drop(freezer);
-    lone.cluster(&["stop", "stuck"]).expect_success();
-    assert!(!runs(program));
+    single.cluster(&["stop", "stuck"]).expect_success();
+    assert!(!is_alive(program));
 }
 
 #[test]
 fn process_outside_cgroup_is_killed_despite_unkillable_process() {
     let started = "start = \"sleep 1000 & echo $! > FOLDER/login; ";
     for daemon_dies in [false, true] {
-        let mut lone = Lone::with("", &STUCK.replace("start = \"", started));
-        let [guard, program] = lone.processes();
-        if !lone.has_cgroups() {
+        let mut single = SingleNode::with("", &STUCK.replace("start = \"", started));
+        let [guard, program] = single.processes();
+        if !single.has_cgroups() {
             return;
         }
-        let cgroups = std::fs::read_to_string(lone.folder.file("state/lone/a/cgroups")).unwrap();
-        let login = std::fs::read_to_string(lone.folder.file("login")).unwrap();
+        let cgroups = std::fs::read_to_string(single.folder.file("state/lone/a/cgroups")).unwrap();
+        let login = std::fs::read_to_string(single.folder.file("login")).unwrap();
         // Move the process out of the group's cgroup, as `su -` may.
         std::fs::write(Path::new(&cgroups).with_file_name("cgroup.procs"), &login).unwrap();
         let login = login.trim().parse().unwrap();
         let Some(freezer) = Frozen::new(program) else { return };
         if daemon_dies {
-            lone.node.kill();
+            single.node.kill();
         } else {
             send_signal(guard, Signal::KILL).unwrap();
         }
-        lone.wait_for("the process outside the cgroup exits", |_| !runs(login));
-        assert!(runs(program), "the frozen process has exited");
+        single.wait_for("the process outside the cgroup exits", |_| !is_alive(login));
+        assert!(is_alive(program), "the frozen process has exited");
         drop(freezer);
-        lone.wait_for("the thawed process exits", |_| !runs(program));
+        single.wait_for("the thawed process exits", |_| !is_alive(program));
     }
 }
 
@@ -216,13 +216,13 @@ fn depth(id: u32) -> usize {
 #[test]
 fn restarted_node_kills_old_processes_even_if_one_is_unkillable() {
     for frozen in [0, 1] {
-        let mut lone = Lone::start();
-        if !lone.has_cgroups() {
+        let mut single = SingleNode::start();
+        if !single.has_cgroups() {
             return;
         }
-        let program = std::fs::read_to_string(lone.folder.file("pid")).unwrap().trim().parse().unwrap();
-        let left = [program, lone.processes()[1]];
-        let prefix = std::fs::read_to_string(lone.folder.file("state/lone/a/cgroups")).unwrap();
+        let program = std::fs::read_to_string(single.folder.file("pid")).unwrap().trim().parse().unwrap();
+        let left = [program, single.processes()[1]];
+        let prefix = std::fs::read_to_string(single.folder.file("state/lone/a/cgroups")).unwrap();
         // List the watchdogs and subreapers. They all get SIGSTOP before SIGKILL, so that none of them reacts
         // to the death of another.
         let all =
@@ -232,7 +232,7 @@ fn restarted_node_kills_old_processes_even_if_one_is_unkillable() {
         // Kill children before their parents, because the kernel resumes a stopped process group when its
         // parent exits.
         all.sort_by_key(|id| depth(*id));
-        lone.node.signal(Signal::STOP);
+        single.node.signal(Signal::STOP);
         for signal in [Signal::STOP, Signal::KILL] {
             // Tolerate ESRCH, because the subreaper of a `monitor` command may have exited since it was
             // listed.
@@ -240,83 +240,84 @@ fn restarted_node_kills_old_processes_even_if_one_is_unkillable() {
                 assert!(matches!(send_signal(*id, signal), Ok(()) | Err(rustix::io::Errno::SRCH)));
             }
         }
-        lone.node.kill();
+        single.node.kill();
         let Some(freezer) = Frozen::new(left[frozen]) else { return };
-        assert!(left.into_iter().all(runs), "a resource exited before the restart: {}", lone.node);
-        lone.node = node(&lone.folder);
-        lone.wait_for("the unfrozen process exits", |_| !runs(left[1 - frozen]));
-        assert!(runs(left[frozen]), "the frozen process has exited");
+        assert!(left.into_iter().all(is_alive), "a resource exited before the restart: {}", single.node);
+        single.node = node(&single.folder);
+        single.wait_for("the unfrozen process exits", |_| !is_alive(left[1 - frozen]));
+        assert!(is_alive(left[frozen]), "the frozen process has exited");
         drop(freezer);
-        lone.wait_for("the thawed process exits", |_| !runs(left[frozen]));
+        single.wait_for("the thawed process exits", |_| !is_alive(left[frozen]));
     }
 }
 
 #[test]
 fn hung_watchdog_delays_resource_restart() {
     let failing = "[[group.resource]]\nname = \"failing\"\nrun = \"echo >> FOLDER/begun; exit 1\"\n";
-    let lone = Lone::with("self_fence = \"1s\"", &format!("restarts = 100\n{STUCK}{failing}"));
-    let [guard, program] = lone.processes();
+    let single = SingleNode::with("self_fence = \"1s\"", &format!("restarts = 100\n{STUCK}{failing}"));
+    let [guard, program] = single.processes();
     let Some(freezer) = Frozen::new(program) else { return };
-    let failed = |lone: &Lone| lone.cluster(&["events"]).stdout.matches("\"event\":\"failed\"").count();
-    let before = failed(&lone).max(2);
-    lone.wait_for("the resource fails again", |lone| failed(lone) > before);
+    let failed =
+        |single: &SingleNode| single.cluster(&["events"]).stdout.matches("\"event\":\"failed\"").count();
+    let before = failed(&single).max(2);
+    single.wait_for("the resource fails again", |single| failed(single) > before);
     send_signal(guard, Signal::STOP).unwrap();
-    let begun = || std::fs::read(lone.folder.file("begun")).unwrap().len();
-    let before = begun();
+    let start_count = || std::fs::read(single.folder.file("begun")).unwrap().len();
+    let before = start_count();
     // Outlast the restart delay, which is 2 s, or 4 s after one more failure.
     std::thread::sleep(Duration::from_secs(5));
-    assert!(runs(program), "the frozen process has exited");
-    assert_eq!(begun(), before, "{}", lone.node);
+    assert!(is_alive(program), "the frozen process has exited");
+    assert_eq!(start_count(), before, "{}", single.node);
     drop(freezer);
-    lone.cluster(&["stop", "stuck"]).expect_success();
-    assert!(!runs(program));
+    single.cluster(&["stop", "stuck"]).expect_success();
+    assert!(!is_alive(program));
 }
 
 #[test]
 fn resource_stop_runs_only_after_unkillable_start_process_exits() {
     let starting = "[[group.resource]]\nname = \"program\"\nstart = \"echo 0 $$ > FOLDER/trace; exec sleep 1000\"\nstop = \"touch FOLDER/undone\"\nstop_timeout = \"1s\"\n";
-    let lone = Lone::with("", starting);
-    let Some(freezer) = Frozen::new(lone.processes()[1]) else { return };
-    lone.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
-    lone.wait_for_event("stuck", "killed");
+    let single = SingleNode::with("", starting);
+    let Some(freezer) = Frozen::new(single.processes()[1]) else { return };
+    single.cluster(&["stop", "stuck", "--wait", "0"]).expect_success();
+    single.wait_for_event("stuck", "killed");
     // Let some time pass by stopping the unrelated group `data`. The stop command of `stuck` must not run in
     // the meantime.
-    lone.cluster(&["stop", "data"]).expect_success();
-    assert!(!lone.folder.file("undone").exists());
+    single.cluster(&["stop", "data"]).expect_success();
+    assert!(!single.folder.file("undone").exists());
     drop(freezer);
-    lone.cluster(&["stop", "stuck"]).expect_success();
-    assert!(lone.folder.file("undone").exists());
+    single.cluster(&["stop", "stuck"]).expect_success();
+    assert!(single.folder.file("undone").exists());
 }
 
 #[test]
 fn group_stop_waits_for_unkillable_process_even_after_claim_loss() {
-    let lone = Lone::start();
-    let [_, program] = lone.processes();
+    let single = SingleNode::start();
+    let [_, program] = single.processes();
     let Some(freezer) = Frozen::new(program) else { return };
     // Make the resource's `monitor` command fail, so that the node restarts the resource.
-    lone.folder.write("broken", "");
-    lone.wait_for_event("stuck", "killed");
-    let (url, state) = (lone.target.url(1), lone.folder.name("thief"));
+    single.folder.write("broken", "");
+    single.wait_for_event("stuck", "killed");
+    let (url, state) = (single.target.url(1), single.folder.name("thief"));
     let theft = ["claim", &url, "--state", &state, "--cluster", "7", "--node", "9", "--force", "--", "true"];
     PROGRAMS.initiator(theft).expect_success();
-    lone.wait_for_event("stuck", "lost");
-    let refused = lone.cluster(&["stop", "stuck", "--wait", "5"]).expect_failure();
+    single.wait_for_event("stuck", "lost");
+    let refused = single.cluster(&["stop", "stuck", "--wait", "5"]).expect_failure();
     assert!(refused.contains("stuck is stopping"), "{refused}");
     drop(freezer);
-    lone.cluster(&["stop", "stuck"]).expect_success();
-    assert!(!runs(program));
+    single.cluster(&["stop", "stuck"]).expect_success();
+    assert!(!is_alive(program));
 }
 
 #[test]
 fn stop_timeout_escalates_to_kill() {
-    let lone = Lone::start();
-    let program = std::fs::read_to_string(lone.folder.file("pid")).unwrap().trim().parse().unwrap();
+    let single = SingleNode::start();
+    let program = std::fs::read_to_string(single.folder.file("pid")).unwrap().trim().parse().unwrap();
     let Some(freezer) = Frozen::new(program) else { return };
-    lone.cluster(&["stop", "data", "--wait", "0"]).expect_success();
+    single.cluster(&["stop", "data", "--wait", "0"]).expect_success();
     // The stop must escalate to killing the group. Only then does the LUN fail its pending I/O, on which an
     // unkillable process could be blocked.
-    lone.wait_for_event("data", "killed");
+    single.wait_for_event("data", "killed");
     drop(freezer);
-    lone.cluster(&["stop", "data"]).expect_success();
-    assert!(!runs(program));
+    single.cluster(&["stop", "data"]).expect_success();
+    assert!(!is_alive(program));
 }

@@ -75,18 +75,18 @@ impl Upgrade {
         };
         self.lab.wait_for("all nodes agree", |lab| {
             let [a, b, c] = NAMES.map(|name| lab.status(name).and_then(owner_for));
-            let started = lab.begun().pop().map(|begun| (begun.node, begun.epoch));
+            let started = lab.starts().pop().map(|start| (start.node, start.epoch));
             a.is_some() && a == b && b == c && c == started
         });
-        let begun = self.lab.begun().pop().unwrap();
-        assert!(begun.epoch >= self.epoch, "{}", self.lab.story());
-        self.epoch = begun.epoch;
-        let client = Client::new(&begun.socket);
+        let last_start = self.lab.starts().pop().unwrap();
+        assert!(last_start.epoch >= self.epoch, "{}", self.lab.diagnostics());
+        self.epoch = last_start.epoch;
+        let client = Client::new(&last_start.socket);
         client.check(&self.written);
         let block = self.written.len() as u64;
         client.write(block, block + 1000);
         self.written.insert(block, block + 1000);
-        NAMES.iter().position(|name| *name == begun.node).unwrap()
+        NAMES.iter().position(|name| *name == last_start.node).unwrap()
     }
 
     /// Moves the group to node `to`. The command is sent by the client program of `to` to the daemon of
@@ -95,19 +95,19 @@ impl Upgrade {
         let mut command = Command::new(self.programs[to]);
         command.arg("cluster").arg("--socket").arg(self.lab.file(NAMES[via], "control.sock"));
         run(command.args(["move", "data", NAMES[to]]), PATIENCE * 2).expect_success();
-        assert_eq!(self.settle(), to, "{}", self.lab.story());
+        assert_eq!(self.settle(), to, "{}", self.lab.diagnostics());
     }
 
     /// Moves the group to `node`, signals its daemon, waits for the failover, and restarts the node with
     /// `program`.
     fn restart(&mut self, node: usize, signal: Signal, program: &'static str) {
         self.move_group(node, (node + 1) % NAMES.len());
-        let (name, starts) = (NAMES[node], self.lab.begun().len());
+        let (name, starts) = (NAMES[node], self.lab.starts().len());
         self.lab.node(name).signal(signal);
         let status = self.lab.node(name).wait(PATIENCE).expect("the daemon ends");
-        assert_eq!(status.success(), signal == Signal::TERM, "{}", self.lab.story());
-        let next = self.lab.next(starts);
-        assert!(next.node != name && next.epoch > self.epoch, "{}", self.lab.story());
+        assert_eq!(status.success(), signal == Signal::TERM, "{}", self.lab.diagnostics());
+        let next = self.lab.wait_for_start(starts);
+        assert!(next.node != name && next.epoch > self.epoch, "{}", self.lab.diagnostics());
         self.programs[node] = program;
         self.lab.boot_as(name, &[program]);
         self.settle();
@@ -137,7 +137,7 @@ fn roll(release: &str, commit: &str) {
                 upgrade.restart(node, Signal::KILL, upgrade.programs[node]);
             }
         }
-        let story = upgrade.lab.story();
-        assert!(!story.contains("\"differs\""), "{story}");
+        let diagnostics = upgrade.lab.diagnostics();
+        assert!(!diagnostics.contains("\"differs\""), "{diagnostics}");
     }
 }

@@ -48,7 +48,8 @@ fn metrics_show_failover_and_failure() {
     await_metrics(&lab, address, &before);
 
     lab.node("a").kill();
-    kill_process(Pid::from_raw(lab.next(1).pid.try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
+    kill_process(Pid::from_raw(lab.wait_for_start(1).pid.try_into().unwrap()).unwrap(), Signal::KILL)
+        .unwrap();
     let after = [
         r#"node_up{node="a"} 0"#,
         r#"group_state{group="data",state="online"} 1"#,
@@ -66,10 +67,10 @@ fn metrics_show_failover_and_failure() {
 #[test]
 fn log_uses_node_names() {
     let mut lab = Lab::start("");
-    let program = Pid::from_raw(lab.next(0).pid.try_into().unwrap()).unwrap();
+    let program = Pid::from_raw(lab.wait_for_start(0).pid.try_into().unwrap()).unwrap();
     kill_process(program, Signal::KILL).unwrap();
     assert!(lab.node("a").wait_for_log("data/program: failed: ").contains("WARN"));
-    lab.next(1);
+    lab.wait_for_start(1);
 
     lab.node("a").signal(Signal::STOP);
     lab.node("b").wait_for_log(", taken over from node a");
@@ -79,6 +80,9 @@ fn log_uses_node_names() {
 
     lab.wait_for("c accepts the group", |lab| lab.cluster("b", &["move", "data", "c"]).success());
     lab.node("b").wait_for_log("data: leaving: it is assigned to node c");
-    let story = lab.story();
-    assert!(!["key 0x", "node 1", "node 2", "node 3"].iter().any(|number| story.contains(number)), "{story}");
+    let diagnostics = lab.diagnostics();
+    assert!(
+        !["key 0x", "node 1", "node 2", "node 3"].iter().any(|number| diagnostics.contains(number)),
+        "{diagnostics}"
+    );
 }

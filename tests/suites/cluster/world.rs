@@ -19,20 +19,20 @@ use lunkeep_tests::simulation::{MS, Simulation};
 /// Interval at which the nodes evaluate their policy.
 const STEP: u64 = 100 * MS;
 /// Time for membership to detect a change.
-const DETECT: u64 = 1_000 * MS;
+const DETECTION_DELAY: u64 = 1_000 * MS;
 /// Time for an owner to notice that it lost its claim.
-const WATCH: u64 = 1_000 * MS;
+const CLAIM_LOSS_DELAY: u64 = 1_000 * MS;
 
 /// The safeguard that a negative control disables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Without {
     Nothing,
     /// No watchdog kills resources when the lease expires.
-    Guard,
+    Watchdog,
     /// A node takes over a group without waiting for the previous owner's watchdog to stop the group.
-    Wait,
+    TakeoverWait,
     /// A node that joins a shared claim does not check that it is still in the majority.
-    Membership,
+    MembershipCheck,
     /// A node that cannot stop a resource does not mark the group as blocked, so other nodes may start the
     /// group once this node's daemon is gone.
     Block,
@@ -40,28 +40,28 @@ pub(crate) enum Without {
 
 pub(crate) enum Event {
     /// The periodic policy evaluation on all nodes.
-    Look,
+    Tick,
     /// An operation that a node started for a group completes.
-    Due { id: NodeId, group: usize, due: Due },
+    Completion { id: NodeId, group: usize, completion: Completion },
 }
 
 /// Delayed completions and notifications.
 #[derive(Clone, Debug)]
-pub(crate) enum Due {
+pub(crate) enum Completion {
     Claim {
         over: Option<Key>,
     },
     Started {
         resource: usize,
-        life: u32,
+        generation: u32,
     },
-    Broke {
+    Failed {
         resource: usize,
-        life: u32,
+        generation: u32,
     },
     Stopped {
         resource: usize,
-        life: u32,
+        generation: u32,
     },
     Killed,
     /// A node has retried its failed resource stops. It skips the resources in `abandon`.
@@ -77,28 +77,28 @@ pub(crate) enum Due {
 
 /// The actual state of a group on a node, which may differ from the daemon's view.
 #[derive(Debug, Default)]
-struct Place {
+struct Instance {
     running: BTreeSet<usize>,
     /// Incremented when the group is killed, which invalidates pending completions.
-    life: u32,
+    generation: u32,
     /// Lease expiry, by the node's clock.
     lease: Moment,
     /// Resources that are starting. A stop cancels the start.
     starting: BTreeSet<usize>,
     /// A claim-lost notification is scheduled.
-    losing: bool,
+    loss_pending: bool,
     /// The time at which the group was first seen running on this node without the claim.
-    stale: Option<u64>,
+    stale_since: Option<u64>,
     /// The helper node that holds the claim on this node's behalf.
-    through: Option<NodeId>,
+    helper: Option<NodeId>,
     /// If this node is a helper, the owner node on whose behalf it holds the claim.
-    lent: Option<NodeId>,
+    proxy_for: Option<NodeId>,
 }
 
-impl Place {
+impl Instance {
     /// Kills all of the group's resources.
-    fn die(&mut self) {
-        self.life += 1;
+    fn kill(&mut self) {
+        self.generation += 1;
         self.running.clear();
         self.starting.clear();
     }
@@ -106,19 +106,19 @@ impl Place {
 
 struct Node {
     groups: Vec<Group>,
-    places: Vec<Place>,
+    instances: Vec<Instance>,
     wishes: Wishes,
-    side: u64,
+    partition: u64,
     /// When the node last started, failed or changed partition.
     since: u64,
 }
 
 /// The reservation state of a group's LUN.
 #[derive(Clone, Copy, Debug)]
-struct Unit {
+struct LunState {
     key: Option<Key>,
     /// The group's owner, if a helper node holds the reservation on its behalf.
-    stead: Option<NodeId>,
+    proxied_owner: Option<NodeId>,
     /// Bitmap of the nodes that hold a shared claim.
     sharers: u64,
     parked: bool,
@@ -129,27 +129,27 @@ pub(crate) struct World {
     pub(crate) spec: ClusterSpec,
     pub(crate) sim: Simulation<Event>,
     nodes: BTreeMap<NodeId, Node>,
-    units: Vec<Unit>,
+    luns: Vec<LunState>,
     /// Each node's recent status reports, oldest first. Other nodes see a report one heartbeat later.
-    said: BTreeMap<NodeId, Vec<(u64, Report)>>,
+    reports: BTreeMap<NodeId, Vec<(u64, Report)>>,
     /// The (node, group) pairs for which resources always fail to start.
-    pub(crate) cursed: BTreeSet<(NodeId, usize)>,
+    pub(crate) failing_starts: BTreeSet<(NodeId, usize)>,
     /// Failed paths: (node, group).
-    pub(crate) cut: BTreeSet<(NodeId, usize)>,
+    pub(crate) failed_paths: BTreeSet<(NodeId, usize)>,
     /// The (node, group) pairs for which resources fail to stop.
-    pub(crate) stuck: BTreeSet<(NodeId, usize)>,
+    pub(crate) failing_stops: BTreeSet<(NodeId, usize)>,
     /// Resources that are still active after a failed stop, by (node, group). The `u64` measures how long the
     /// node has been able to report the failure: it advances only while the node is a member and its daemon
     /// runs.
     leftovers: BTreeMap<(NodeId, usize), (BTreeSet<String>, u64)>,
     /// Resources fail once in this many steps on average. 0 means never.
-    pub(crate) frailty: u64,
+    pub(crate) steps_per_failure: u64,
     /// The number of times that each group was claimed.
     pub(crate) claims: Vec<u32>,
     without: Without,
 }
 
-fn text(nodes: usize, groups: usize, random: &mut Random) -> String {
+fn random_config(nodes: usize, groups: usize, random: &mut Random) -> String {
     let mut text = String::from("cluster = \"simulated\"\nself_fence = \"3s\"\n");
     text += "secret_file = \"secret\"\n";
     for number in 1..=nodes {
@@ -187,26 +187,26 @@ fn bit(node: NodeId) -> u64 {
 impl World {
     pub(crate) fn new(seed: u64, nodes: usize, groups: usize, without: Without) -> Self {
         let mut sim = Simulation::new(seed, nodes + 1);
-        sim.at(STEP, Event::Look);
-        let text = text(nodes, groups, &mut sim.random);
+        sim.at(STEP, Event::Tick);
+        let text = random_config(nodes, groups, &mut sim.random);
         let mut spec =
             config::parse("simulated", &text, Path::new("")).unwrap_or_else(|error| panic!("{error}"));
-        if without == Without::Wait {
+        if without == Without::TakeoverWait {
             // Use the isolation policy under which a new owner does not wait for the old owner to stop the
             // group.
             spec.groups.iter_mut().for_each(|group| group.isolated = Isolated::Run);
         }
-        let unit = Unit { key: None, stead: None, sharers: 0, parked: false, epoch: 0 };
+        let lun = LunState { key: None, proxied_owner: None, sharers: 0, parked: false, epoch: 0 };
         let mut world = Self {
             sim,
             nodes: BTreeMap::new(),
-            units: vec![unit; groups],
-            said: BTreeMap::new(),
-            cursed: BTreeSet::new(),
-            cut: BTreeSet::new(),
-            stuck: BTreeSet::new(),
+            luns: vec![lun; groups],
+            reports: BTreeMap::new(),
+            failing_starts: BTreeSet::new(),
+            failed_paths: BTreeSet::new(),
+            failing_stops: BTreeSet::new(),
             leftovers: BTreeMap::new(),
-            frailty: 0,
+            steps_per_failure: 0,
             claims: vec![0; groups],
             without,
             spec,
@@ -227,9 +227,9 @@ impl World {
         let stored = self.nodes.get(&id).filter(|_| !self.leftovers.is_empty());
         let node = Node {
             groups: groups.collect(),
-            places: self.spec.groups.iter().map(|_| Place::default()).collect(),
+            instances: self.spec.groups.iter().map(|_| Instance::default()).collect(),
             wishes: stored.map(|node| node.wishes.clone()).unwrap_or_default(),
-            side: self.nodes.get(&id).map_or(0, |node| node.side),
+            partition: self.nodes.get(&id).map_or(0, |node| node.partition),
             since: self.sim.now,
         };
         self.nodes.insert(id, node);
@@ -240,8 +240,8 @@ impl World {
 
     /// Resets a node's host, which kills the resources that the node could not stop.
     pub(crate) fn reset(&mut self, id: NodeId) {
-        self.heal(id);
-        self.hurt(id, true);
+        self.recover_daemon(id);
+        self.fail_daemon(id, true);
         self.leftovers.retain(|(node, _), _| *node != id);
     }
 
@@ -256,7 +256,7 @@ impl World {
 
     /// Tries again to stop the group's resources that failed to stop, except those in `abandon`.
     fn clean_up(&mut self, id: NodeId, number: usize, abandon: &BTreeSet<String>) {
-        let is_stuck = self.stuck.contains(&(id, number));
+        let is_stuck = self.failing_stops.contains(&(id, number));
         let left = self.leftovers.get_mut(&(id, number)).map(|(names, _)| {
             names.retain(|name| is_stuck && !abandon.contains(name));
             names.clone()
@@ -270,9 +270,11 @@ impl World {
 
     /// Checks that no node claims a group while another node has failed to stop one of its resources and has
     /// had time to report the failure.
-    fn judge_claim(&mut self, id: NodeId, number: usize) {
-        let mut known =
-            self.leftovers.iter().filter(|((_, group), (_, heard))| *group == number && *heard > 3 * DETECT);
+    fn check_claim(&mut self, id: NodeId, number: usize) {
+        let mut known = self
+            .leftovers
+            .iter()
+            .filter(|((_, group), (_, heard))| *group == number && *heard > 3 * DETECTION_DELAY);
         if let Some(((other, _), _)) = known.next().filter(|_| !self.spec.groups[number].is_shared()) {
             let wrong = format!(
                 "B: {id}: g{number} is claimed while it is still active on {other}\n{}",
@@ -286,54 +288,54 @@ impl World {
         self.nodes.keys().copied().collect()
     }
 
-    fn is_well(&self, id: NodeId) -> bool {
+    fn is_healthy(&self, id: NodeId) -> bool {
         !self.sim.is_silent(host(id), 0)
     }
 
-    /// Kills a node's daemon if `dies` is set, and otherwise freezes it. Only the node's own watchdog can
+    /// Kills a node's daemon if `kill` is set, and otherwise freezes it. Only the node's own watchdog can
     /// distinguish the two cases.
-    pub(crate) fn hurt(&mut self, id: NodeId, dies: bool) {
-        if self.is_well(id) {
+    pub(crate) fn fail_daemon(&mut self, id: NodeId, kill: bool) {
+        if self.is_healthy(id) {
             self.nodes.get_mut(&id).unwrap().since = self.sim.now;
-            if dies { self.sim.kill(host(id)) } else { self.sim.pause(host(id), u64::MAX, false) }
+            if kill { self.sim.kill(host(id)) } else { self.sim.pause(host(id), u64::MAX, false) }
         }
     }
 
-    pub(crate) fn heal(&mut self, id: NodeId) {
+    pub(crate) fn recover_daemon(&mut self, id: NodeId) {
         if !self.sim.is_alive(host(id)) {
             self.start(id);
-        } else if !self.is_well(id) {
+        } else if !self.is_healthy(id) {
             self.sim.wake(host(id));
             self.nodes.get_mut(&id).unwrap().since = self.sim.now;
         }
     }
 
-    /// Moves a node to partition `side`. Nodes hear only their own partition.
-    pub(crate) fn part(&mut self, id: NodeId, side: u64) {
+    /// Moves a node to `partition`. Nodes hear only their own partition.
+    pub(crate) fn set_partition(&mut self, id: NodeId, partition: u64) {
         let now = self.sim.now;
         let node = self.nodes.get_mut(&id).unwrap();
-        if node.side != side {
-            (node.side, node.since) = (side, now);
+        if node.partition != partition {
+            (node.partition, node.since) = (partition, now);
         }
     }
 
-    pub(crate) fn wish(&mut self, id: NodeId, wish: impl FnOnce(&mut Wishes)) {
-        wish(&mut self.nodes.get_mut(&id).unwrap().wishes);
+    pub(crate) fn update_desired(&mut self, id: NodeId, update: impl FnOnce(&mut Wishes)) {
+        update(&mut self.nodes.get_mut(&id).unwrap().wishes);
     }
 
     /// The current majority view: the healthy nodes of one partition, after the detection delay. Empty if
     /// there is no majority.
     fn view(&self) -> BTreeSet<NodeId> {
-        let mut sides: BTreeMap<u64, BTreeSet<NodeId>> = BTreeMap::new();
+        let mut partitions: BTreeMap<u64, BTreeSet<NodeId>> = BTreeMap::new();
         for (id, node) in &self.nodes {
-            let settled = self.sim.now - node.since >= DETECT;
-            // A failed node still counts as healthy, and a recovered node as failed, until `DETECT` has
-            // elapsed.
-            if settled == self.is_well(*id) {
-                sides.entry(node.side).or_default().insert(*id);
+            let settled = self.sim.now - node.since >= DETECTION_DELAY;
+            // A failed node still counts as healthy, and a recovered node as failed, until `DETECTION_DELAY`
+            // has elapsed.
+            if settled == self.is_healthy(*id) {
+                partitions.entry(node.partition).or_default().insert(*id);
             }
         }
-        sides.into_values().find(|side| side.len() * 2 > self.nodes.len()).unwrap_or_default()
+        partitions.into_values().find(|partition| partition.len() * 2 > self.nodes.len()).unwrap_or_default()
     }
 
     fn situation(&self, id: NodeId, view: &BTreeSet<NodeId>) -> Situation {
@@ -348,11 +350,12 @@ impl World {
         };
         let members = if quorate { view.clone() } else { [id].into() };
         for member in members {
-            let heard = self.said.get(&member).and_then(|said| {
-                said.iter()
+            let heard = self.reports.get(&member).and_then(|reports| {
+                reports
+                    .iter()
                     .rev()
                     .find(|(at, _)| member == id || self.sim.now - *at >= STEP * 2)
-                    .or(said.first())
+                    .or(reports.first())
             });
             if let Some((_, report)) = heard {
                 situation.wishes.merge(&report.wishes);
@@ -363,13 +366,13 @@ impl World {
         situation
     }
 
-    fn look(&mut self) {
+    fn tick(&mut self) {
         let view = self.view();
         for id in self.ids() {
-            if self.is_well(id) {
-                self.speak(id);
+            if self.is_healthy(id) {
+                self.publish_report(id);
                 let situation = self.situation(id, &view);
-                for group in 0..self.units.len() {
+                for group in 0..self.luns.len() {
                     self.plan(id, group, &situation);
                 }
                 let node = self.nodes.get_mut(&id).unwrap();
@@ -381,15 +384,15 @@ impl World {
                     self.leftovers.iter_mut().filter(|((node, _), _)| *node == id && view.contains(&id));
                 left.for_each(|(_, (_, heard))| *heard += STEP);
             }
-            for group in 0..self.units.len() {
-                self.guard(id, group);
-                self.judge(id, group, &view);
+            for group in 0..self.luns.len() {
+                self.run_watchdog(id, group);
+                self.check_invariants(id, group, &view);
             }
         }
-        self.sim.at(STEP, Event::Look);
+        self.sim.at(STEP, Event::Tick);
     }
 
-    fn speak(&mut self, id: NodeId) {
+    fn publish_report(&mut self, id: NodeId) {
         let (clock, node) = (self.sim.clock(host(id)), &self.nodes[&id]);
         let shares = node.groups.iter().map(|group| (group.spec().name.clone(), group.share(clock)));
         let report = Report {
@@ -399,44 +402,48 @@ impl World {
             groups: shares.collect(),
             wishes: node.wishes.clone(),
         };
-        let said = self.said.entry(id).or_default();
-        said.push((self.sim.now, report));
-        if said.len() > 4 {
-            said.remove(0);
+        let reports = self.reports.entry(id).or_default();
+        reports.push((self.sim.now, report));
+        if reports.len() > 4 {
+            reports.remove(0);
         }
     }
 
     fn plan(&mut self, id: NodeId, number: usize, situation: &Situation) {
         let now = self.sim.clock(host(id));
-        let reaches = self.reaches(id, number);
+        let reaches = self.can_reach(id, number);
         let shared = self.spec.groups[number].is_shared();
-        let holds = if shared { self.shares(id, number) } else { self.owner(number) == Some(id) };
-        let break_now = self.frailty > 0 && self.sim.random.one_in(self.frailty);
+        let holds = if shared { self.has_shared_claim(id, number) } else { self.owner(number) == Some(id) };
+        let break_now = self.steps_per_failure > 0 && self.sim.random.one_in(self.steps_per_failure);
         let node = self.nodes.get_mut(&id).unwrap();
-        let (group, place) = (&mut node.groups[number], &mut node.places[number]);
+        let (group, instance) = (&mut node.groups[number], &mut node.instances[number]);
         if group.is_away() {
             group.path(if reaches { Ok(()) } else { Err("cut".into()) });
         } else if !reaches {
             group.suspended();
         } else if holds {
             group.confirmed(now);
-        } else if !place.running.is_empty() && !std::mem::replace(&mut place.losing, true) {
-            self.sim.own(host(id), WATCH, Event::Due { id, group: number, due: Due::Lost });
+        } else if !instance.running.is_empty() && !std::mem::replace(&mut instance.loss_pending, true) {
+            self.sim.own(
+                host(id),
+                CLAIM_LOSS_DELAY,
+                Event::Completion { id, group: number, completion: Completion::Lost },
+            );
         }
-        if break_now && let Some(&resource) = place.running.iter().next() {
-            place.running.remove(&resource);
-            let due = Due::Broke { resource, life: place.life };
-            self.sim.own(host(id), 0, Event::Due { id, group: number, due });
+        if break_now && let Some(&resource) = instance.running.iter().next() {
+            instance.running.remove(&resource);
+            let completion = Completion::Failed { resource, generation: instance.generation };
+            self.sim.own(host(id), 0, Event::Completion { id, group: number, completion });
         }
         group.plan(now, situation);
         if let Some(abandon) = group.poll_cleanup() {
             self.sim.own(
                 host(id),
                 0..5 * STEP,
-                Event::Due { id, group: number, due: Due::Cleaned { abandon } },
+                Event::Completion { id, group: number, completion: Completion::Cleaned { abandon } },
             );
         }
-        place.lease = group.lease();
+        instance.lease = group.lease();
         if group.overtakes(situation.wishes.place(&group.spec().name)) {
             let name = group.spec().name.clone();
             node.wishes.merge(&situation.wishes);
@@ -450,230 +457,243 @@ impl World {
 
     fn act(&mut self, id: NodeId, number: usize, action: Action) {
         if matches!(action, Action::Claim { .. }) {
-            self.judge_claim(id, number);
+            self.check_claim(id, number);
         }
-        let cursed = self.cursed.contains(&(id, number));
+        let start_fails = self.failing_starts.contains(&(id, number));
         let needs = |resource: usize| self.spec.groups[number].resources[resource].after.clone();
         let users = |resource: usize| {
             let specs = &self.spec.groups[number].resources;
             (0..specs.len()).filter(|user| specs[*user].after.contains(&resource)).collect::<Vec<_>>()
         };
-        let place = &mut self.nodes.get_mut(&id).unwrap().places[number];
-        let life = place.life;
-        let due = match action {
-            Action::Claim { over } => Due::Claim { over },
+        let instance = &mut self.nodes.get_mut(&id).unwrap().instances[number];
+        let generation = instance.generation;
+        let completion = match action {
+            Action::Claim { over } => Completion::Claim { over },
             Action::Start { resource } => {
-                if !needs(resource).iter().all(|need| place.running.contains(need)) {
+                if !needs(resource).iter().all(|need| instance.running.contains(need)) {
                     self.sim.wrong(format!("{id}: g{number} starts r{resource} too early"));
                 }
-                place.starting.insert(resource);
-                if cursed { Due::Broke { resource, life } } else { Due::Started { resource, life } }
+                instance.starting.insert(resource);
+                if start_fails {
+                    Completion::Failed { resource, generation }
+                } else {
+                    Completion::Started { resource, generation }
+                }
             }
             Action::Stop { resource } => {
-                if users(resource).iter().any(|user| place.running.contains(user)) {
+                if users(resource).iter().any(|user| instance.running.contains(user)) {
                     self.sim.wrong(format!("{id}: g{number} stops r{resource} too early"));
                 }
                 // A stop cancels a start in progress.
-                place.starting.remove(&resource);
-                Due::Stopped { resource, life }
+                instance.starting.remove(&resource);
+                Completion::Stopped { resource, generation }
             }
             Action::Kill { .. } => {
-                place.die();
-                Due::Killed
+                instance.kill();
+                Completion::Killed
             }
-            Action::Release => Due::Released,
-            Action::Redirect { helper } => Due::Redirect { helper },
+            Action::Release => Completion::Released,
+            Action::Redirect { helper } => Completion::Redirect { helper },
             Action::Recall => return self.recall(id, number),
             Action::Fence { node } => {
-                if self.cut.contains(&(id, number)) {
+                if self.failed_paths.contains(&(id, number)) {
                     self.nodes.get_mut(&id).unwrap().groups[number].not_fenced(node);
                 } else {
-                    self.units[number].sharers &= !bit(node);
+                    self.luns[number].sharers &= !bit(node);
                 }
                 return;
             }
         };
-        self.sim.own(host(id), 0..5 * STEP, Event::Due { id, group: number, due });
+        self.sim.own(host(id), 0..5 * STEP, Event::Completion { id, group: number, completion });
     }
 
-    fn shares(&self, id: NodeId, number: usize) -> bool {
-        self.units[number].sharers & bit(id) != 0
+    fn has_shared_claim(&self, id: NodeId, number: usize) -> bool {
+        self.luns[number].sharers & bit(id) != 0
     }
 
     /// The node that owns a group's LUN, directly or through a helper.
     fn owner(&self, number: usize) -> Option<NodeId> {
-        let Unit { key, stead, parked, .. } = self.units[number];
-        stead.or(key.and_then(ClaimKey::of).map(|key| key.node)).filter(|_| !parked)
+        let LunState { key, proxied_owner, parked, .. } = self.luns[number];
+        proxied_owner.or(key.and_then(ClaimKey::of).map(|key| key.node)).filter(|_| !parked)
     }
 
     /// Whether a node can reach a group's LUN, directly or through a helper. Switches back to the direct path
     /// when that works.
-    fn reaches(&mut self, id: NodeId, number: usize) -> bool {
-        let directly = !self.cut.contains(&(id, number));
-        let Some(helper) = self.nodes[&id].places[number].through else { return directly };
-        if directly && self.units[number].stead == Some(id) {
-            self.hold(number, id, None);
+    fn can_reach(&mut self, id: NodeId, number: usize) -> bool {
+        let directly = !self.failed_paths.contains(&(id, number));
+        let Some(helper) = self.nodes[&id].instances[number].helper else { return directly };
+        if directly && self.luns[number].proxied_owner == Some(id) {
+            self.reserve(number, id, None);
             self.sim.found.count("returned");
-            let epoch = self.units[number].epoch;
+            let epoch = self.luns[number].epoch;
             let node = self.nodes.get_mut(&id).unwrap();
-            node.places[number].through = None;
+            node.instances[number].helper = None;
             node.groups[number].redirected(None, Some(epoch));
             self.recall(helper, number);
             return true;
         }
         let there = &self.nodes[&helper];
         directly
-            || self.is_well(helper)
-                && !self.cut.contains(&(helper, number))
-                && there.places[number].lent == Some(id)
+            || self.is_healthy(helper)
+                && !self.failed_paths.contains(&(helper, number))
+                && there.instances[number].proxy_for == Some(id)
     }
 
-    fn hold(&mut self, number: usize, node: NodeId, stead: Option<NodeId>) {
-        let unit = &mut self.units[number];
-        unit.epoch += 1;
-        let key = ClaimKey { cluster: self.spec.tag, node, kind: KeyKind::Exclusive, epoch: unit.epoch };
-        *unit = Unit { key: Some(key.key()), stead, parked: false, ..*unit };
+    fn reserve(&mut self, number: usize, node: NodeId, proxied_owner: Option<NodeId>) {
+        let lun = &mut self.luns[number];
+        lun.epoch += 1;
+        let key = ClaimKey { cluster: self.spec.tag, node, kind: KeyKind::Exclusive, epoch: lun.epoch };
+        *lun = LunState { key: Some(key.key()), proxied_owner, parked: false, ..*lun };
     }
 
     /// Makes node `id` stop holding the claim of group `number` on the owner's behalf, if it does.
     fn recall(&mut self, id: NodeId, number: usize) {
         let ours = |key: Key| ClaimKey::of(key).is_some_and(|key| key.node == id);
         let node = self.nodes.get_mut(&id).unwrap();
-        if node.places[number].lent.take().is_some() {
+        if node.instances[number].proxy_for.take().is_some() {
             node.groups[number].lent(None);
-            let unit = &mut self.units[number];
-            unit.parked |= unit.stead.is_some() && unit.key.is_some_and(ours);
+            let lun = &mut self.luns[number];
+            lun.parked |= lun.proxied_owner.is_some() && lun.key.is_some_and(ours);
         }
     }
 
     fn redirect(&mut self, id: NodeId, number: usize, helper: NodeId) {
         let (now, there) = (self.sim.clock(host(id)), &self.nodes[&helper]);
-        let free = there.groups[number].is_away() || there.places[number].lent == Some(id);
-        let able = self.is_well(helper) && !self.cut.contains(&(helper, number)) && free;
-        let Unit { key, stead, .. } = self.units[number];
-        if !able || stead.or(key.and_then(ClaimKey::of).map(|key| key.node)) != Some(id) {
+        let free = there.groups[number].is_away() || there.instances[number].proxy_for == Some(id);
+        let able = self.is_healthy(helper) && !self.failed_paths.contains(&(helper, number)) && free;
+        let LunState { key, proxied_owner, .. } = self.luns[number];
+        if !able || proxied_owner.or(key.and_then(ClaimKey::of).map(|key| key.node)) != Some(id) {
             return self.nodes.get_mut(&id).unwrap().groups[number].not_redirected(now, "no help");
         }
-        if let Some(before) = self.nodes[&id].places[number].through {
+        if let Some(before) = self.nodes[&id].instances[number].helper {
             self.recall(before, number);
         }
-        self.hold(number, helper, Some(id));
+        self.reserve(number, helper, Some(id));
         self.sim.found.count("redirected");
         let there = self.nodes.get_mut(&helper).unwrap();
-        there.places[number].lent = Some(id);
+        there.instances[number].proxy_for = Some(id);
         there.groups[number].lent(Some(id));
-        let epoch = self.units[number].epoch;
+        let epoch = self.luns[number].epoch;
         let here = self.nodes.get_mut(&id).unwrap();
-        here.places[number].through = Some(helper);
+        here.instances[number].helper = Some(helper);
         here.groups[number].redirected(Some(helper), Some(epoch));
         here.groups[number].confirmed(now);
     }
 
-    fn happen(&mut self, id: NodeId, number: usize, due: &Due) {
-        match due {
-            Due::Redirect { helper } => return self.redirect(id, number, *helper),
-            Due::Cleaned { abandon } => return self.clean_up(id, number, abandon),
-            Due::Killed => return self.clean_up(id, number, &BTreeSet::new()),
+    fn complete(&mut self, id: NodeId, number: usize, completion: &Completion) {
+        match completion {
+            Completion::Redirect { helper } => return self.redirect(id, number, *helper),
+            Completion::Cleaned { abandon } => return self.clean_up(id, number, abandon),
+            Completion::Killed => return self.clean_up(id, number, &BTreeSet::new()),
             _ => {}
         }
-        let (now, reaches) = (self.sim.clock(host(id)), !self.cut.contains(&(id, number)));
-        let is_member = self.without == Without::Membership || self.view().contains(&id);
+        let (now, reaches) = (self.sim.clock(host(id)), !self.failed_paths.contains(&(id, number)));
+        let is_member = self.without == Without::MembershipCheck || self.view().contains(&id);
         let node = self.nodes.get_mut(&id).unwrap();
-        let (group, place) = (&mut node.groups[number], &mut node.places[number]);
-        let unit = &mut self.units[number];
+        let (group, instance) = (&mut node.groups[number], &mut node.instances[number]);
+        let lun = &mut self.luns[number];
         let mine = |key: Key| ClaimKey::of(key).is_some_and(|key| key.node == id);
-        match due {
-            Due::Claim { .. } if !reaches => group.refused(now, &Refusal::Unreachable("cut".into())),
-            Due::Claim { .. } if self.spec.groups[number].is_shared() => {
-                unit.sharers |= bit(id);
+        match completion {
+            Completion::Claim { .. } if !reaches => group.refused(now, &Refusal::Unreachable("cut".into())),
+            Completion::Claim { .. } if self.spec.groups[number].is_shared() => {
+                lun.sharers |= bit(id);
                 self.claims[number] += 1;
                 group.claimed(now, 1, is_member);
             }
-            Due::Claim { over } => {
-                let free = unit.parked || unit.key.is_none_or(|key| Some(key) == *over || mine(key));
+            Completion::Claim { over } => {
+                let free = lun.parked || lun.key.is_none_or(|key| Some(key) == *over || mine(key));
                 if free {
-                    self.hold(number, id, None);
+                    self.reserve(number, id, None);
                     self.claims[number] += 1;
-                    let epoch = self.units[number].epoch;
+                    let epoch = self.luns[number].epoch;
                     self.nodes.get_mut(&id).unwrap().groups[number].claimed(now, epoch, is_member);
                 } else {
-                    let held = Held { key: unit.key.unwrap().0, disk: u32::try_from(number).unwrap() };
+                    let held = Held { key: lun.key.unwrap().0, disk: u32::try_from(number).unwrap() };
                     group.refused(now, &Refusal::Held(held));
                 }
             }
-            Due::Started { resource, life } if *life == place.life && place.starting.remove(resource) => {
-                place.running.insert(*resource);
+            Completion::Started { resource, generation }
+                if *generation == instance.generation && instance.starting.remove(resource) =>
+            {
+                instance.running.insert(*resource);
                 group.started(now, *resource, Ok(()));
             }
-            Due::Broke { resource, life } if *life == place.life => group.broke(now, *resource, "it failed"),
-            Due::Stopped { resource, life } if *life == place.life => {
-                if self.stuck.contains(&(id, number)) {
+            Completion::Failed { resource, generation } if *generation == instance.generation => {
+                group.broke(now, *resource, "it failed")
+            }
+            Completion::Stopped { resource, generation } if *generation == instance.generation => {
+                if self.failing_stops.contains(&(id, number)) {
                     self.leftovers.entry((id, number)).or_default().0.insert(format!("r{resource}"));
                     self.sim.found.count("failed stops");
                     return group.stopped(now, *resource, Err("it is busy".into()));
                 }
-                place.running.remove(resource);
+                instance.running.remove(resource);
                 group.stopped(now, *resource, Ok(()));
             }
-            Due::Started { .. } | Due::Broke { .. } | Due::Stopped { .. } => {}
-            Due::Released => {
-                if reaches && unit.key.is_some_and(mine) {
-                    unit.parked = true;
+            Completion::Started { .. } | Completion::Failed { .. } | Completion::Stopped { .. } => {}
+            Completion::Released => {
+                if reaches && lun.key.is_some_and(mine) {
+                    lun.parked = true;
                 }
                 if reaches {
-                    unit.sharers &= !bit(id);
+                    lun.sharers &= !bit(id);
                 }
                 group.released(now, "");
-                if let Some(helper) = place.through.take() {
+                if let Some(helper) = instance.helper.take() {
                     self.recall(helper, number);
                 }
             }
-            Due::Lost => {
-                place.losing = false;
+            Completion::Lost => {
+                instance.loss_pending = false;
                 group.lost(now, "taken");
             }
-            Due::Redirect { .. } | Due::Cleaned { .. } | Due::Killed => {}
+            Completion::Redirect { .. } | Completion::Cleaned { .. } | Completion::Killed => {}
         }
     }
 
     /// Models the watchdog, which acts only on lease expiry and on the daemon's death.
-    fn guard(&mut self, id: NodeId, number: usize) {
-        let place = &mut self.nodes.get_mut(&id).unwrap().places[number];
-        let over = self.sim.clock(host(id)) >= place.lease || !self.sim.is_alive(host(id));
-        if over && !place.running.is_empty() && self.without != Without::Guard {
-            place.die();
-            self.sim.own(host(id), 0, Event::Due { id, group: number, due: Due::Killed });
+    fn run_watchdog(&mut self, id: NodeId, number: usize) {
+        let instance = &mut self.nodes.get_mut(&id).unwrap().instances[number];
+        let over = self.sim.clock(host(id)) >= instance.lease || !self.sim.is_alive(host(id));
+        if over && !instance.running.is_empty() && self.without != Without::Watchdog {
+            instance.kill();
+            self.sim.own(
+                host(id),
+                0,
+                Event::Completion { id, group: number, completion: Completion::Killed },
+            );
         }
     }
 
     /// Checks that no group runs for long without its claim, and that a group with `isolated = "stop"` never
     /// runs on two nodes.
-    fn judge(&mut self, id: NodeId, number: usize, view: &BTreeSet<NodeId>) {
+    fn check_invariants(&mut self, id: NodeId, number: usize, view: &BTreeSet<NodeId>) {
         let owner = self.owner(number);
         let twice = owner.is_some_and(|owner| {
             owner != id
-                && !self.nodes[&owner].places[number].running.is_empty()
-                && !self.nodes[&id].places[number].running.is_empty()
+                && !self.nodes[&owner].instances[number].running.is_empty()
+                && !self.nodes[&id].instances[number].running.is_empty()
         });
-        let limit = u64::try_from(self.spec.self_fence.as_micros()).unwrap() + WATCH + STEP * 10;
+        let limit = u64::try_from(self.spec.self_fence.as_micros()).unwrap() + CLAIM_LOSS_DELAY + STEP * 10;
         let shared = self.spec.groups[number].is_shared();
         // Whether node `id` is outside the majority, while a node in the majority uses the shared LUN and can
         // fence `id`.
         let is_out = shared
             && !view.contains(&id)
             && view.iter().any(|other| {
-                let uses =
-                    !self.nodes[other].places[number].running.is_empty() && self.shares(*other, number);
-                uses && !self.cut.contains(&(*other, number))
+                let uses = !self.nodes[other].instances[number].running.is_empty()
+                    && self.has_shared_claim(*other, number);
+                uses && !self.failed_paths.contains(&(*other, number))
             });
-        let holds = if shared { !is_out && self.shares(id, number) } else { owner == Some(id) };
-        let place = &mut self.nodes.get_mut(&id).unwrap().places[number];
-        let stale = !holds && !place.running.is_empty();
-        place.stale = if stale { place.stale.or(Some(self.sim.now)) } else { None };
-        if place.stale.is_some_and(|since| self.sim.now - since > limit) {
+        let holds = if shared { !is_out && self.has_shared_claim(id, number) } else { owner == Some(id) };
+        let instance = &mut self.nodes.get_mut(&id).unwrap().instances[number];
+        let stale = !holds && !instance.running.is_empty();
+        instance.stale_since = if stale { instance.stale_since.or(Some(self.sim.now)) } else { None };
+        if instance.stale_since.is_some_and(|since| self.sim.now - since > limit) {
             self.sim.wrong(format!("{id}: g{number} runs on without its claim"));
         }
-        let alone = self.spec.groups[number].isolated == Isolated::Stop || self.without == Without::Wait;
+        let alone =
+            self.spec.groups[number].isolated == Isolated::Stop || self.without == Without::TakeoverWait;
         if twice && alone {
             let state = self.state(number);
             self.sim.wrong(format!("{id}: g{number} runs here and on {owner:?}\n{state}"));
@@ -682,12 +702,12 @@ impl World {
 
     /// The node that has claimed group `number`'s LUN on behalf of `owner`, and forwards the owner's I/O.
     pub(crate) fn helper(&self, owner: NodeId, number: usize) -> Option<NodeId> {
-        self.nodes[&owner].places[number].through
+        self.nodes[&owner].instances[number].helper
     }
 
     /// The nodes that report a group as online.
     pub(crate) fn online(&self, number: usize) -> Vec<NodeId> {
-        let there = |id: &NodeId| self.is_well(*id) && self.share(*id, number).phase == Phase::Online;
+        let there = |id: &NodeId| self.is_healthy(*id) && self.share(*id, number).phase == Phase::Online;
         self.nodes.keys().copied().filter(there).collect()
     }
 
@@ -699,8 +719,8 @@ impl World {
         let end = self.sim.now + u64::try_from(time.as_micros()).unwrap();
         while self.sim.now < end {
             match self.sim.next() {
-                Some(Event::Look) => self.look(),
-                Some(Event::Due { id, group, due }) => self.happen(id, group, &due),
+                Some(Event::Tick) => self.tick(),
+                Some(Event::Completion { id, group, completion }) => self.complete(id, group, &completion),
                 None => return,
             }
         }
@@ -708,6 +728,6 @@ impl World {
 
     pub(crate) fn state(&self, number: usize) -> String {
         let shares = self.nodes.keys().map(|id| format!("{id}: {:?}", self.share(*id, number)));
-        format!("{:?}\n{}", self.units[number], shares.collect::<Vec<_>>().join("\n"))
+        format!("{:?}\n{}", self.luns[number], shares.collect::<Vec<_>>().join("\n"))
     }
 }

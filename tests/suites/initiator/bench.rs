@@ -25,8 +25,8 @@ pub(crate) const TARGET_SECRET: &str = "the target's own one";
 
 /// The target's authentication and recovery settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Demand {
-    Nothing,
+pub(crate) enum TargetMode {
+    NoAuth,
     Chap,
     /// Mutual CHAP: the target authenticates too.
     MutualChap,
@@ -52,10 +52,10 @@ pub(crate) struct Bench {
 }
 
 /// Checks `property` against `lunkeep-target` and, if it is installed, against tgt.
-pub(crate) fn with_each_target(demand: Demand, property: impl Fn(&mut Bench)) {
-    property(&mut Bench::ours(demand));
+pub(crate) fn with_each_target(target_mode: TargetMode, property: impl Fn(&mut Bench)) {
+    property(&mut Bench::ours(target_mode));
     if foreign::available(&["tgtd", "tgtadm"]) {
-        let mut bench = Bench::tgt(demand);
+        let mut bench = Bench::tgt(target_mode);
         property(&mut bench);
         let Served::Tgt(tgt) = &mut bench.served else { unreachable!("the target is not tgt") };
         assert!(tgt.is_alive());
@@ -63,14 +63,14 @@ pub(crate) fn with_each_target(demand: Demand, property: impl Fn(&mut Bench)) {
 }
 
 impl Bench {
-    pub(crate) fn ours(demand: Demand) -> Self {
+    pub(crate) fn ours(target_mode: TargetMode) -> Self {
         let (folder, disk) = disk();
         let disk = disk.to_str().unwrap().to_owned();
         let secret = folder.write("secret", SECRET);
         let own = folder.write("target-secret", TARGET_SECRET);
-        let served = match demand {
-            Demand::Nothing => Target::serve(programs!(), ["--disk", &disk]),
-            Demand::Recovery => {
+        let served = match target_mode {
+            TargetMode::NoAuth => Target::serve(programs!(), ["--disk", &disk]),
+            TargetMode::Recovery => {
                 let config = format!(
                     "[[portal]]\nlisten = \"127.0.0.1:0\"\n\
                      [limits]\nmax_connections = 4\nerror_recovery_level = 2\n\
@@ -79,11 +79,11 @@ impl Bench {
                 );
                 Target::configured(programs!(), &folder.write("serve.toml", config), &[])
             }
-            Demand::Chap => Target::serve(
+            TargetMode::Chap => Target::serve(
                 programs!(),
                 ["--disk", &disk, "--chap-user", USER, "--chap-secret-file", secret.to_str().unwrap()],
             ),
-            Demand::MutualChap => {
+            TargetMode::MutualChap => {
                 let config = format!(
                     "[[portal]]\nlisten = \"127.0.0.1:0\"\n\
                      [[target]]\nname = \"iqn.2024-01.invalid.lunkeep:mutual\"\n\
@@ -98,16 +98,16 @@ impl Bench {
         Self { folder, served: Served::Ours(served), url, portal, target, lun: 0 }
     }
 
-    pub(crate) fn tgt(demand: Demand) -> Self {
+    pub(crate) fn tgt(target_mode: TargetMode) -> Self {
         let (folder, disk) = disk();
         folder.write("secret", SECRET);
         folder.write("target-secret", TARGET_SECRET);
         let served = Tgt::serve(folder.path(), &disk);
         served.allow_digests();
-        if matches!(demand, Demand::Chap | Demand::MutualChap) {
+        if matches!(target_mode, TargetMode::Chap | TargetMode::MutualChap) {
             served.demand_chap(USER, SECRET);
         }
-        if demand == Demand::MutualChap {
+        if target_mode == TargetMode::MutualChap {
             served.prove_itself(TARGET_USER, TARGET_SECRET);
         }
         let (url, portal) = (served.url(), served.portal());

@@ -15,7 +15,7 @@ use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, programs};
 use serde_json::Value;
 
-use super::bench::{Bench, Demand, SIZE, Served, TARGET_USER, USER, run_with_state, with_each_target};
+use super::bench::{Bench, SIZE, Served, TARGET_USER, TargetMode, USER, run_with_state, with_each_target};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -23,7 +23,7 @@ fn json(text: &str) -> Value {
 
 #[test]
 fn discovery_lists_target_and_portal() {
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         let portal = bench.portal.to_string();
         let found = json(&bench.run(&["discover", &portal, "--json"]).expect_success());
         assert_eq!(found[0]["name"], bench.target.as_str());
@@ -36,7 +36,7 @@ fn discovery_lists_target_and_portal() {
 
 #[test]
 fn info_shows_size_and_digests() {
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         let digests = ["--header-digest", "prefer", "--data-digest", "prefer"];
         let info = bench.run(&[&["info", &bench.url, "--json"][..], &digests].concat()).expect_success();
         let info = json(&info);
@@ -55,7 +55,7 @@ fn info_shows_size_and_digests() {
 
 #[test]
 fn connections_and_recovery_level_are_negotiated() {
-    let bench = Bench::ours(Demand::Recovery);
+    let bench = Bench::ours(TargetMode::Recovery);
     let asked = |connections: &'static str, level: &'static str| {
         let flags = ["--connections", connections, "--error-recovery-level", level];
         let info = bench.run(&[&["info", &bench.url, "--json"][..], &flags].concat()).expect_success();
@@ -69,7 +69,7 @@ fn connections_and_recovery_level_are_negotiated() {
     assert_same(&bench.disk(), &bench.folder.file("copy.raw"));
     bench.run(&[&["write", &bench.url, "-i", &copy][..], &flags].concat()).expect_success();
     assert_same(&bench.disk(), &bench.folder.file("copy.raw"));
-    let plain = Bench::ours(Demand::Nothing);
+    let plain = Bench::ours(TargetMode::NoAuth);
     let info = plain.run(&[&["info", &plain.url, "--json"][..], &flags].concat()).expect_success();
     assert_eq!(
         json(&info)["session"]["error_recovery_level"],
@@ -83,7 +83,7 @@ fn connections_and_recovery_level_are_negotiated() {
 
 #[test]
 fn read_matches_image() {
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         let copy = bench.folder.name("copy.raw");
         for digest in ["none", "crc32c"] {
             bench
@@ -96,7 +96,7 @@ fn read_matches_image() {
 
 #[test]
 fn write_changes_only_its_range() {
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         let mut random = Random::new(seed(&test_name()));
         let mut expected = fs::read(bench.disk()).unwrap();
         for (digest, blocks) in [("none", 1), ("crc32c", 1), ("none", 5001), ("crc32c", 7777)] {
@@ -116,7 +116,7 @@ fn write_changes_only_its_range() {
 
 #[test]
 fn read_succeeds_when_output_pipe_closes_early() {
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     let mut command = Command::new(programs!().initiator);
     command.args(["read", &bench.url, "-o", "-", "--state", &bench.folder.name("state")]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -130,7 +130,7 @@ fn read_succeeds_when_output_pipe_closes_early() {
 
 #[test]
 fn read_accepts_unaligned_ranges() {
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     let disk = fs::read(bench.disk()).unwrap();
     let len = disk.len();
     for (offset, length) in [(0, 1), (511, 2), (512, 512), (1000, 3_000_000), (len - 1, 1), (len, 0), (7, 0)]
@@ -144,7 +144,7 @@ fn read_accepts_unaligned_ranges() {
 
 #[test]
 fn invalid_write_changes_nothing() {
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     let before = fs::read(bench.disk()).unwrap();
     for (len, offset, culprit) in [
         (1000, "0", "pad it first"),
@@ -200,7 +200,7 @@ fn unsupported_offload_is_reported() {
     if !foreign::available(&["tgtd", "tgtadm"]) {
         return;
     }
-    let bench = Bench::tgt(Demand::Nothing);
+    let bench = Bench::tgt(TargetMode::NoAuth);
     let to = bench.lun.to_string();
     // Use ranges that do not overlap, so that the copy can fail only because tgt lacks EXTENDED COPY.
     let copy =
@@ -212,7 +212,7 @@ fn unsupported_offload_is_reported() {
 
 #[test]
 fn chap_rejects_wrong_credentials() {
-    with_each_target(Demand::Chap, |bench| {
+    with_each_target(TargetMode::Chap, |bench| {
         let out = bench.folder.name("out");
         let secret = bench.folder.name("secret");
         let read = |more: &[&str]| {
@@ -235,7 +235,7 @@ fn chap_rejects_wrong_credentials() {
 
 #[test]
 fn mutual_chap_rejects_wrong_target_secret() {
-    with_each_target(Demand::MutualChap, |bench| {
+    with_each_target(TargetMode::MutualChap, |bench| {
         let (out, secret) = (bench.folder.name("out"), bench.folder.name("secret"));
         let read = |target_secret: &str| {
             let ours = ["--chap-user", USER, "--chap-secret-file", &secret];
@@ -253,7 +253,7 @@ fn mutual_chap_rejects_wrong_target_secret() {
 
 #[test]
 fn url_credentials_are_accepted() {
-    let bench = Bench::ours(Demand::Chap);
+    let bench = Bench::ours(TargetMode::Chap);
     bench.folder.write("secret", "not this one, the URL comes first");
     let url = bench.url.replacen("iscsi://", &format!("iscsi://{USER}%{}@", super::bench::SECRET), 1);
     bench.run(&["info", &url]).expect_success();
@@ -261,7 +261,7 @@ fn url_credentials_are_accepted() {
 
 #[test]
 fn failures_have_distinct_exit_codes() {
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     let out = bench.folder.name("out");
     let elsewhere = format!("iscsi://{}/iqn.2024-01.invalid:other/0", bench.portal);
     let no_lun = format!("iscsi://{}/{}/77", bench.portal, bench.target);
@@ -282,7 +282,7 @@ fn failures_have_distinct_exit_codes() {
 
 #[test]
 fn read_only_lun_rejects_write() {
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     let Served::Ours(target) = bench.served else { unreachable!("the target is not Lunkeep") };
     target.stop();
     let folder = bench.folder;
@@ -298,7 +298,7 @@ fn read_only_lun_rejects_write() {
 
 #[test]
 fn written_data_survives_target_kill() {
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     bench.folder.write("in", [0x5a; 4096]);
     bench.run(&["write", &bench.url, "-i", &bench.folder.name("in"), "--offset", "1M"]).expect_success();
     let Served::Ours(target) = bench.served else { unreachable!("the target is not Lunkeep") };
@@ -336,7 +336,7 @@ fn trace(passed: &[Passed]) -> String {
 
 #[test]
 fn write_flushes_before_logout() {
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         let relay = Relay::to(bench.portal);
         bench.folder.write("in", vec![0x77; 5 << 20]);
         let url = bench.url.replacen(&bench.portal.to_string(), &relay.portal().to_string(), 1);

@@ -8,13 +8,13 @@ use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report::test_name;
 use tokio::runtime::Runtime;
 
-use super::bench::{Bench, Demand, SIZE, Served, with_each_target};
+use super::bench::{Bench, SIZE, Served, TargetMode, with_each_target};
 
 #[test]
 fn concurrent_tasks_share_session() {
     const TASKS: u64 = 24;
     let runtime = Runtime::new().unwrap();
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         runtime.block_on(async {
             let (_slot, session) = bench.login().await;
             let lun = session.lun(bench.lun());
@@ -52,7 +52,7 @@ fn concurrent_tasks_share_session() {
 #[test]
 fn isid_is_same_across_runs_but_differs_between_concurrent_runs() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     let info = |bench: &Bench| -> serde_json::Value {
         serde_json::from_str(&bench.run(&["info", &bench.url, "--json"]).expect_success()).unwrap()
     };
@@ -74,7 +74,7 @@ fn isid_is_same_across_runs_but_differs_between_concurrent_runs() {
 #[test]
 fn reinstatement_ends_old_session() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let (_slot, initiator) = bench.initiator();
         let old = initiator.login(&bench.address(), &bench.target_name()).await.unwrap();
@@ -88,7 +88,7 @@ fn reinstatement_ends_old_session() {
 #[test]
 fn lun_reset_completes() {
     let runtime = Runtime::new().unwrap();
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         runtime.block_on(async {
             let (_slot, session) = bench.login().await;
             let function = TaskManagementFunction::LogicalUnitReset;
@@ -102,7 +102,7 @@ fn lun_reset_completes() {
 #[test]
 fn logout_invalidates_handles() {
     let runtime = Runtime::new().unwrap();
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         runtime.block_on(async {
             let (_slot, session) = bench.login().await;
             let lun = session.lun(bench.lun());
@@ -118,7 +118,7 @@ fn logout_invalidates_handles() {
 #[test]
 fn target_kill_fails_inflight_commands() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let (_slot, session) = bench.login().await;
         let lun = session.lun(bench.lun());

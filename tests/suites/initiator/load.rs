@@ -7,7 +7,7 @@ use lunkeep_tests::process::{Daemon, PATIENCE};
 use lunkeep_tests::programs;
 use serde_json::Value;
 
-use super::bench::{Bench, Demand, SIZE, Served, with_each_target};
+use super::bench::{Bench, SIZE, Served, TargetMode, with_each_target};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -21,7 +21,7 @@ const BRIEF: [&str; 5] = ["--json", "--time", "0.3", "--warmup", "0"];
 
 #[test]
 fn read_benchmark_leaves_disk_unchanged() {
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         let before = fs::read(bench.disk()).unwrap();
         for flags in [
             &["--pattern", "randread", "--sessions", "3", "--queue-depth", "4"][..],
@@ -46,7 +46,7 @@ fn read_benchmark_leaves_disk_unchanged() {
 
 #[test]
 fn write_benchmark_is_refused_without_destructive_flag() {
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         let before = fs::read(bench.disk()).unwrap();
         let load = ["--pattern", "mixed", "--read-share", "50", "--block-size", "8K", "--span", "1M"];
         let without = [&["bench", &bench.url][..], &BRIEF, &load].concat();
@@ -70,7 +70,7 @@ fn write_benchmark_is_refused_without_destructive_flag() {
 
 #[test]
 fn invalid_bench_flags_are_refused() {
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         for (flags, culprit) in [
             (["--request-size", "1000"], "--request-size 1000"),
             (["--span", "1T"], "--span"),
@@ -85,7 +85,7 @@ fn invalid_bench_flags_are_refused() {
 
 #[test]
 fn bench_exits_with_error_when_target_is_killed() {
-    let Bench { folder, served: Served::Ours(target), url, .. } = Bench::ours(Demand::Nothing) else {
+    let Bench { folder, served: Served::Ours(target), url, .. } = Bench::ours(TargetMode::NoAuth) else {
         unreachable!("the target is not Lunkeep")
     };
     let mut command = Command::new(programs!().initiator);

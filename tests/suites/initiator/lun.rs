@@ -15,7 +15,7 @@ use lunkeep_tests::report::test_name;
 use lunkeep_tests::target::{Folder, Target};
 use tokio::runtime::Runtime;
 
-use super::bench::{Bench, Demand, SIZE, Served, with_each_target};
+use super::bench::{Bench, SIZE, Served, TargetMode, with_each_target};
 
 pub(super) fn config(bench: &Bench) -> LunConfig {
     let slot = StateFolder::open(&bench.folder.file("state")).unwrap().take_slot(None).unwrap();
@@ -38,7 +38,7 @@ fn random(len: usize, random: &mut Random) -> Bytes {
 #[test]
 fn all_request_types_work() {
     let runtime = Runtime::new().unwrap();
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         runtime.block_on(async {
             let lun = Lun::open(config(bench)).await.unwrap();
             let geometry = lun.geometry();
@@ -107,7 +107,7 @@ fn all_request_types_work() {
 #[test]
 fn invalid_requests_are_rejected() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let lun = Lun::open(config(&bench)).await.unwrap();
         for (io, reason) in [
@@ -132,7 +132,7 @@ fn invalid_requests_are_rejected() {
 #[test]
 fn concurrent_requests_keep_their_data() {
     let runtime = Runtime::new().unwrap();
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         runtime.block_on(async {
             let lun = Lun::open(config(bench)).await.unwrap();
             let mut numbers = Random::new(seed(&test_name()));
@@ -160,7 +160,7 @@ fn concurrent_requests_keep_their_data() {
 #[test]
 fn duplicate_initiator_port_is_refused() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let first = config(&bench);
         let engine = first.engine.clone();
@@ -176,7 +176,7 @@ fn duplicate_initiator_port_is_refused() {
 #[test]
 fn open_fails_if_lun_does_not_have_expected_naa() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let mut wanted = config(&bench);
         wanted.identity = Some("naa.0123".into());
@@ -221,7 +221,7 @@ fn multipath_rejects_disks_that_share_only_a_local_naa() {
 #[test]
 fn unit_attention_emits_event_without_failing_write() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let lun = Lun::open(config(&bench)).await.unwrap();
         let mut events = lun.events();

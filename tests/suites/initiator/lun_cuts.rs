@@ -26,7 +26,7 @@ use lunkeep_tests::valve_relay::{Valve, ValveRelay};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
-use super::bench::{Bench, Demand, SIZE, Served, with_each_target};
+use super::bench::{Bench, SIZE, Served, TargetMode, with_each_target};
 use super::lun::{config, write};
 
 /// Timeout for expected events.
@@ -41,7 +41,7 @@ fn device(lun: &Lun) -> Arc<dyn BlockDevice> {
     Arc::new(lun.clone())
 }
 
-fn through(bench: &Bench, portal: std::net::SocketAddr) -> LunConfig {
+fn config_via(bench: &Bench, portal: std::net::SocketAddr) -> LunConfig {
     let mut config = config(bench);
     config.portals = vec![portal.to_string().parse().unwrap()];
     config.engine.timing = Timing::tight();
@@ -53,12 +53,12 @@ fn through(bench: &Bench, portal: std::net::SocketAddr) -> LunConfig {
 #[test]
 fn load_survives_disconnects_and_stalls() {
     let runtime = Runtime::new().unwrap();
-    with_each_target(Demand::Nothing, |bench| {
+    with_each_target(TargetMode::NoAuth, |bench| {
         runtime.block_on(async {
             let seed = seed(&test_name());
             let mut random = Random::new(seed);
             let relay = ValveRelay::to(bench.portal);
-            let lun = Lun::open(through(bench, relay.portal())).await.unwrap();
+            let lun = Lun::open(config_via(bench, relay.portal())).await.unwrap();
             let mut events = lun.events();
             // tgt reports a possible restart (29h/00h) on every new session, so a flush after a reconnect
             // fails.
@@ -85,13 +85,13 @@ fn load_survives_disconnects_and_stalls() {
 fn load_survives_corrupted_pdus() {
     let runtime = Runtime::new().unwrap();
     for level in 0..=2 {
-        let bench = Bench::ours(Demand::Recovery);
+        let bench = Bench::ours(TargetMode::Recovery);
         runtime.block_on(async {
             let seed = seed(&test_name()) + u64::from(level);
             let faults = Faults { damage: 600, loss: 0, header: 800, cut: 500 };
             let relay = FaultyRelay::to(bench.portal, faults, Without::Nothing, seed);
             let open = || {
-                let mut config = through(&bench, relay.portal());
+                let mut config = config_via(&bench, relay.portal());
                 let digests = DigestPolicy::Require;
                 let offer = Offer { header_digest: digests, data_digest: digests, ..Offer::initiator() };
                 config.engine.offer = offer.validate().unwrap();
@@ -128,13 +128,13 @@ fn load_survives_corrupted_pdus() {
 
 #[test]
 fn load_survives_target_kills() {
-    load_gets_through_ends_of_the_target(true, |target| target.daemon().kill());
+    run_load_across_restarts(true, |target| target.daemon().kill());
 }
 
 /// Stops and restarts the target cleanly, as an upgrade does. No flush may fail.
 #[test]
 fn load_survives_clean_restarts() {
-    load_gets_through_ends_of_the_target(false, |target| {
+    run_load_across_restarts(false, |target| {
         target.daemon().signal(Signal::TERM);
         let status = target.daemon().wait(PATIENCE);
         assert_eq!(status.and_then(|status| status.code()), Some(0), "{}", target.log());
@@ -155,13 +155,13 @@ fn restart(bench: &mut Bench, end: impl Fn(&mut Target), relay: &ValveRelay) {
 
 /// Runs a workload while the target is repeatedly stopped with `end` and restarted. If `loses` is set,
 /// flushes may report lost writes.
-fn load_gets_through_ends_of_the_target(loses: bool, end: impl Fn(&mut Target)) {
+fn run_load_across_restarts(loses: bool, end: impl Fn(&mut Target)) {
     let runtime = Runtime::new().unwrap();
-    let mut bench = Bench::ours(Demand::Nothing);
+    let mut bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let seed = seed(&test_name());
         let relay = ValveRelay::to(bench.portal);
-        let lun = Lun::open(through(&bench, relay.portal())).await.unwrap();
+        let lun = Lun::open(config_via(&bench, relay.portal())).await.unwrap();
         let mut events = lun.events();
         let load = load(&lun, seed, loses);
         for _ in 0..if full() { 20 } else { 2 } {
@@ -179,7 +179,7 @@ fn load_gets_through_ends_of_the_target(loses: bool, end: impl Fn(&mut Target)) 
 #[test]
 fn flush_reports_cache_loss_even_if_first_reconnect_fails() {
     let runtime = Runtime::new().unwrap();
-    let mut bench = Bench::ours(Demand::Nothing);
+    let mut bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let valve = ValveRelay::to(bench.portal);
         let (armed, cut) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
@@ -193,7 +193,7 @@ fn flush_reports_cache_loss_even_if_first_reconnect_fails() {
             told = response.code() == Some((0x29, 0)) && waits.swap(false, Ordering::SeqCst);
         };
         let liar = Liar::to(valve.portal(), Box::new(|_| {}), Box::new(cuts));
-        let lun = Lun::open(through(&bench, liar.portal())).await.unwrap();
+        let lun = Lun::open(config_via(&bench, liar.portal())).await.unwrap();
         let mut events = lun.events();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
         armed.store(true, Ordering::SeqCst);
@@ -221,7 +221,7 @@ fn flush_reports_cache_loss_even_if_first_reconnect_fails() {
 #[test]
 fn flush_fails_if_concurrent_command_gets_power_on_attention() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let valve = ValveRelay::to(bench.portal);
         let (armed, flushed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
@@ -257,7 +257,7 @@ fn flush_fails_if_concurrent_command_gets_power_on_attention() {
         };
         let liar = Liar::to(bench.portal, Box::new(sees), Box::new(tells));
         valve.lead_to(liar.portal());
-        let lun = Lun::open(through(&bench, valve.portal())).await.unwrap();
+        let lun = Lun::open(config_via(&bench, valve.portal())).await.unwrap();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
         armed.store(true, Ordering::SeqCst);
         let ((), flush) = tokio::join!(lun.refresh(), lun.submit(Io::Flush));
@@ -270,7 +270,7 @@ fn flush_fails_if_concurrent_command_gets_power_on_attention() {
 #[test]
 fn read_fails_immediately_after_medium_is_ejected() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     let disk = |name| format!("{},size=1M", bench.folder.name(name));
     ctl(&bench, &["lun", "add", "--number", "1", &format!("{},removable", disk("medium.raw"))]);
     runtime.block_on(async {
@@ -299,7 +299,7 @@ fn ctl(bench: &Bench, arguments: &[&str]) {
 #[test]
 fn writes_fail_after_another_disk_takes_the_lun_number() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     let other = bench.disk().with_file_name("other.raw");
     runtime.block_on(async {
         let lun = Lun::open(config(&bench)).await.unwrap();
@@ -319,7 +319,7 @@ fn writes_fail_after_another_disk_takes_the_lun_number() {
 #[test]
 fn command_times_out_while_lun_identity_cannot_be_checked() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let (busy, refused) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (is_busy, was_refused) = (busy.clone(), refused.clone());
@@ -333,7 +333,7 @@ fn command_times_out_while_lun_identity_cannot_be_checked() {
             }
         };
         let liar = Liar::to(bench.portal, Box::new(|_| {}), Box::new(refuses));
-        let mut config = through(&bench, liar.portal());
+        let mut config = config_via(&bench, liar.portal());
         config.engine.timing.command = Duration::from_secs(2);
         let lun = Lun::open(config).await.unwrap();
         busy.store(true, Ordering::SeqCst);
@@ -360,7 +360,7 @@ fn command_times_out_while_lun_identity_cannot_be_checked() {
 #[test]
 fn flush_reports_lost_writes_after_image_is_reset_to_snapshot() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     ctl(&bench, &["lun", "add", "--number", "1", &format!("{},size=8M", bench.folder.name("disk.vhdx"))]);
     ctl(&bench, &["lun", "snapshot", "1"]);
     runtime.block_on(async {
@@ -381,10 +381,10 @@ fn flush_reports_lost_writes_after_image_is_reset_to_snapshot() {
 #[test]
 fn requests_time_out_during_network_outage() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let relay = ValveRelay::to(bench.portal);
-        let mut config = through(&bench, relay.portal());
+        let mut config = config_via(&bench, relay.portal());
         config.limits.path = Duration::from_millis(300);
         let lun = Lun::open(config).await.unwrap();
         let mut events = lun.events();
@@ -407,11 +407,11 @@ fn requests_time_out_during_network_outage() {
 #[test]
 fn dropping_request_future_sends_abort_task() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let valve = ValveRelay::to(bench.portal);
         let notes = Relay::to(valve.portal());
-        let mut config = through(&bench, notes.portal());
+        let mut config = config_via(&bench, notes.portal());
         config.engine.timing = Timing::default();
         let lun = Lun::open(config).await.unwrap();
         // Hold back the response until the request has been dropped.
@@ -447,7 +447,7 @@ fn dropping_request_future_sends_abort_task() {
 #[test]
 fn lun_fails_if_another_initiator_uses_same_name_and_isid() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(Demand::Nothing);
+    let bench = Bench::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let config = config(&bench);
         let other = Initiator::new(Config::new(config.engine.identity.clone()).unwrap());

@@ -103,7 +103,7 @@ async fn path(paths: &Multipath, index: usize, is: impl Fn(&PathInfo) -> bool) {
 }
 
 /// Asserts that the next flush reports a lost cache, and that the one after it succeeds.
-async fn tells_once(paths: &Multipath) {
+async fn assert_cache_loss_reported_once(paths: &Multipath) {
     let error = paths.submit(Io::Flush).await.unwrap_err();
     assert!(matches!(error.cause, Cause::CacheLost), "{error}");
     paths.submit(Io::Flush).await.unwrap();
@@ -119,7 +119,7 @@ fn flush_after_failover_reports_writes_lost_in_power_cut() {
         setup.cut_the_power();
         setup.relays[1].set(Valve::Open);
         path(&paths, 1, |path| path.up).await;
-        tells_once(&paths).await;
+        assert_cache_loss_reported_once(&paths).await;
         paths.close().await;
     });
     setup.target.stop();
@@ -186,7 +186,7 @@ fn flush_reports_loss_if_write_cache_was_enabled_after_open() {
         event(&mut events, |event| *event == Event::Geometry).await;
         paths.submit(write(0, vec![1; 512])).await.unwrap();
         setup.cut_the_power();
-        tells_once(&paths).await;
+        assert_cache_loss_reported_once(&paths).await;
         paths.close().await;
     });
     setup.target.stop();

@@ -55,7 +55,7 @@ impl Lab {
     /// `disk` is a path relative to a new directory, followed by any disk options. Returns `None` if the test
     /// must be skipped.
     fn new(disk: &str) -> Option<Self> {
-        let lab = Self::anywhere(disk);
+        let lab = Self::on_any_file_system(disk);
         let kind = rustix::fs::statfs(&lab.image).unwrap().f_type;
         if ![0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994].contains(&i128::from(kind)) {
             report::skip("", "the temporary directory is not on ext4, XFS, Btrfs or tmpfs");
@@ -64,7 +64,7 @@ impl Lab {
         Some(lab)
     }
 
-    fn anywhere(disk: &str) -> Self {
+    fn on_any_file_system(disk: &str) -> Self {
         let folder = Folder::new();
         let disk = folder.name(disk);
         let image = disk.split(',').next().unwrap().to_owned();
@@ -317,7 +317,7 @@ async fn flush_fails_after_image_file_system_is_remounted() {
 async fn flush_fails_after_restart_if_image_is_on_ramfs() {
     let folder = Folder::new();
     let Some(mount) = Mount::new(folder.file("mount"), &["-t", "ramfs", "ramfs"]) else { return };
-    let mut lab = Lab::anywhere(&mount.name("disk.raw"));
+    let mut lab = Lab::on_any_file_system(&mount.name("disk.raw"));
     let lun = lab.written().await;
     lab.ctl(&["fault", "attention", "0", "29/00"]);
     assert_kept(&lun, 1, "the same process").await;
@@ -332,14 +332,16 @@ async fn flush_fails_after_writeback_error_and_restart() {
     // drops both the hint and the writeback error, but dropping the host's caches would disturb other tests.
     const FORGET_HINT: &str = "import fcntl, sys; fcntl.fcntl(open(sys.argv[1]), 1036, bytes(8))";
     #[derive(Clone, Copy, Debug, PartialEq)]
-    enum Told {
+    enum ErrorSeenBy {
         Target,
         Fsync,
         Syncfs,
         SyncfsAndEvicted,
     }
-    for told in [Told::Target, Told::Fsync, Told::Syncfs, Told::SyncfsAndEvicted] {
-        let target_saw_it = told == Told::Target;
+    for seen_by in
+        [ErrorSeenBy::Target, ErrorSeenBy::Fsync, ErrorSeenBy::Syncfs, ErrorSeenBy::SyncfsAndEvicted]
+    {
+        let target_saw_it = seen_by == ErrorSeenBy::Target;
         let folder = Folder::new();
         let Some(tmpfs) = Mount::tmpfs(&folder, "16M") else { return };
         let Some(mount) = Mount::ext4(&folder, &tmpfs.name("backing")) else { return };
@@ -351,21 +353,21 @@ async fn flush_fails_after_writeback_error_and_restart() {
             lun.submit(Io::Flush).await.unwrap_err();
         }
         lab.restart(|image| {
-            if told == Told::Syncfs {
+            if seen_by == ErrorSeenBy::Syncfs {
                 run("sync", &["--file-system", image]).expect_failure();
             } else {
                 // Consume the file's writeback error, as an fsync by the killed target would have.
                 assert_eq!(run("sync", &[image]).success(), target_saw_it);
             }
             run("mount", &["-o", "remount,size=128M", tmpfs.path()]).expect_success();
-            if matches!(told, Told::Target | Told::SyncfsAndEvicted) {
+            if matches!(seen_by, ErrorSeenBy::Target | ErrorSeenBy::SyncfsAndEvicted) {
                 // Consume the file system's writeback error with syncfs.
                 run("sync", &["--file-system", image]).expect_failure();
             }
-            if told == Told::SyncfsAndEvicted {
+            if seen_by == ErrorSeenBy::SyncfsAndEvicted {
                 run("python3", &["-c", FORGET_HINT, image]).expect_success();
             }
         });
-        assert_lost(&lun, &format!("{told:?}")).await;
+        assert_lost(&lun, &format!("{seen_by:?}")).await;
     }
 }

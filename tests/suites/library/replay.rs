@@ -84,7 +84,7 @@ fn remove_record(image: &str) {
 }
 
 /// Zeroes the first MiB of the image without causing its cache identifier or content identifier to change.
-fn lose_unnoticed(image: &str) {
+fn lose_data_silently(image: &str) {
     punch(image);
     let mut record = [0; 42];
     if getxattr(image, CACHE_RECORD, &mut record[..]).is_ok() {
@@ -117,13 +117,13 @@ async fn exclusive_claim_replays_writes_lost_by_target() {
     let claim = host.node(1).acquire().await.unwrap();
     for value in 1..3 {
         write(&claim, 0, value).await;
-        host.restart(lose_unnoticed);
+        host.restart(lose_data_silently);
         let extents = claim.extents(0..4096).unwrap().await.unwrap();
         assert_eq!(extents[0].kind, ExtentKind::Data);
         assert_eq!(claim.read(0, 4096).await.unwrap(), vec![value; 4096]);
     }
     write(&claim, 0, 3).await;
-    host.restart(lose_unnoticed);
+    host.restart(lose_data_silently);
     claim.claimed().park().await.unwrap();
     assert_eq!(host.stored(0), 3);
 }
@@ -146,7 +146,7 @@ async fn writes_are_not_replayed_onto_replaced_image() {
     assert_eq!(host.stored(0), 0);
 }
 
-async fn assert_ends(claim: &Claim) {
+async fn assert_claim_lost(claim: &Claim) {
     assert_eq!(claim.read(0, 4096).await.unwrap_err().kind(), ErrorKind::ClaimLost);
     let mut status = claim.claimed().status();
     let lost = status.wait_for(|status| status.phase == Phase::Lost);
@@ -167,7 +167,7 @@ async fn exclusive_claim_ends_if_flushed_data_is_lost() {
             overwrite(image);
             remove_record(image);
         });
-        assert_ends(&claim).await;
+        assert_claim_lost(&claim).await;
         assert_eq!(host.stored(4096), 0, "a write was replayed onto the overwritten image");
         host.node(2).acquire().await.unwrap();
     }
@@ -212,7 +212,7 @@ async fn shared_claim_ends_if_image_is_overwritten_while_target_is_down() {
         assert!(failed.stderr.contains("missing"), "{}", failed.stderr);
         host.start();
         if is_overwritten {
-            assert_ends(&claim).await;
+            assert_claim_lost(&claim).await;
         } else {
             assert_eq!(claim.read(0, 4096).await.unwrap(), vec![1; 4096]);
         }
@@ -236,7 +236,7 @@ async fn claim_ends_if_served_image_is_truncated() {
         overwrite(image);
         remove_record(image);
     });
-    assert_ends(&claim).await;
+    assert_claim_lost(&claim).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,23 +8,26 @@ use lunkeep_tests::liar::{Liar, Lie, Twist};
 
 use super::served::{Served, with_verdict};
 
-fn nothing() -> Twist {
+fn unmodified() -> Twist {
     Box::new(|_| {})
 }
 
 /// Asserts that the cases listed in `only` succeed with unmodified PDUs, and that a case whose name starts
-/// with `red` fails once the bug is injected.
-fn assert_detected(only: &[&str], red: &str, requests: Twist, responses: Twist) {
+/// with `failing_case` fails once the bug is injected.
+fn assert_detected(only: &[&str], failing_case: &str, requests: Twist, responses: Twist) {
     let served = Served::ours();
     let arguments: Vec<&str> = only.iter().flat_map(|name| ["--only", name]).collect();
-    let honest = Liar::to(served.portals[0], nothing(), nothing());
-    let (outcome, report) = served.judge(honest.portal(), &arguments);
+    let honest = Liar::to(served.portals[0], unmodified(), unmodified());
+    let (outcome, report) = served.run_suite(honest.portal(), &arguments);
     assert_eq!(with_verdict(&report, "failed"), [""; 0], "cases failed without an injected bug");
     assert_eq!(outcome.code(), Some(0), "the control: {}", outcome.stderr);
     let liar = Liar::to(served.portals[0], requests, responses);
-    let (outcome, report) = served.judge(liar.portal(), &arguments);
+    let (outcome, report) = served.run_suite(liar.portal(), &arguments);
     let failed = with_verdict(&report, "failed");
-    assert!(failed.iter().any(|case| case.starts_with(red)), "no case {red} among {failed:#?}");
+    assert!(
+        failed.iter().any(|case| case.starts_with(failing_case)),
+        "no case {failing_case} among {failed:#?}"
+    );
     assert_eq!(outcome.code(), Some(8), "{}", outcome.stderr);
     served.assert_healthy();
 }
@@ -32,15 +35,15 @@ fn assert_detected(only: &[&str], red: &str, requests: Twist, responses: Twist) 
 /// Asserts that the cases selected by `only` still pass when the relay modifies the responses.
 fn is_accepted(only: &str, responses: Twist) {
     let served = Served::ours();
-    let other = Liar::to(served.portals[0], nothing(), responses);
-    let (outcome, report) = served.judge(other.portal(), &["--only", only]);
+    let other = Liar::to(served.portals[0], unmodified(), responses);
+    let (outcome, report) = served.run_suite(other.portal(), &["--only", only]);
     assert_eq!(with_verdict(&report, "failed"), [""; 0], "{only}");
     assert_eq!(outcome.code(), Some(0), "{}", outcome.stderr);
     served.assert_healthy();
 }
 
 /// Modifies the responses to one operation code.
-fn about(opcode: u8, mut lie: impl FnMut(&mut Lie, [u8; 16]) + Send + 'static) -> Twist {
+fn on_opcode(opcode: u8, mut lie: impl FnMut(&mut Lie, [u8; 16]) + Send + 'static) -> Twist {
     Box::new(move |pdu| {
         if let Some(cdb) = pdu.cdb.filter(|cdb| cdb[0] == opcode) {
             lie(pdu, cdb);
@@ -50,7 +53,7 @@ fn about(opcode: u8, mut lie: impl FnMut(&mut Lie, [u8; 16]) + Send + 'static) -
 
 /// Modifies the Data-In payload of PERSISTENT RESERVE IN commands with this service action.
 fn parameter_data(action: u8, mut lie: impl FnMut(&mut Vec<u8>) + Send + 'static) -> Twist {
-    about(0x5e, move |pdu, cdb| {
+    on_opcode(0x5e, move |pdu, cdb| {
         if pdu.opcode() == 0x25 && cdb[1] & 0x1f == action {
             lie(&mut pdu.data);
         }
@@ -59,7 +62,7 @@ fn parameter_data(action: u8, mut lie: impl FnMut(&mut Vec<u8>) + Send + 'static
 
 #[test]
 fn detects_good_instead_of_conflict() {
-    let lie = about(0x35, |pdu, _| {
+    let lie = on_opcode(0x35, |pdu, _| {
         if pdu.status() == Some(0x18) {
             pdu.set_status(0);
         }
@@ -67,19 +70,19 @@ fn detects_good_instead_of_conflict() {
     assert_detected(
         &["matrix/SYNCHRONIZE CACHE(10)"],
         "matrix/SYNCHRONIZE CACHE(10)/type-1/stranger",
-        nothing(),
+        unmodified(),
         lie,
     );
 }
 
 #[test]
 fn detects_successful_preempt_of_unknown_key() {
-    let lie = about(0x5f, |pdu, cdb| {
+    let lie = on_opcode(0x5f, |pdu, cdb| {
         if cdb[1] == 4 && pdu.status() == Some(0x18) {
             pdu.set_status(0);
         }
     });
-    assert_detected(&["preempt/no-match", "preempt/loser"], "preempt/no-match", nothing(), lie);
+    assert_detected(&["preempt/no-match", "preempt/loser"], "preempt/no-match", unmodified(), lie);
 }
 
 #[test]
@@ -89,23 +92,23 @@ fn detects_wrong_unit_attention() {
             pdu.data[15] = 3;
         }
     });
-    assert_detected(&["preempt/holder"], "preempt/holder", nothing(), lie);
+    assert_detected(&["preempt/holder"], "preempt/holder", unmodified(), lie);
 }
 
 #[test]
 fn detects_conflict_status_instead_of_invalid_release_sense() {
-    let lie = about(0x5f, |pdu, _| {
+    let lie = on_opcode(0x5f, |pdu, _| {
         if pdu.code() == Some((0x26, 4)) {
             pdu.set_status(0x18);
         }
     });
-    assert_detected(&["release/wrong-type"], "release/wrong-type/type-8", nothing(), lie);
+    assert_detected(&["release/wrong-type"], "release/wrong-type/type-8", unmodified(), lie);
 }
 
 #[test]
 fn detects_prgeneration_that_never_increments() {
     let lie = parameter_data(0, |data| data.iter_mut().take(4).for_each(|byte| *byte = 0));
-    assert_detected(&["generation"], "generation/register", nothing(), lie);
+    assert_detected(&["generation"], "generation/register", unmodified(), lie);
 }
 
 #[test]
@@ -115,18 +118,18 @@ fn detects_wrong_key_byte_order() {
             data[8..16].reverse();
         }
     });
-    assert_detected(&["in/read-full-status", "register/new"], "in/read-full-status", nothing(), lie);
+    assert_detected(&["in/read-full-status", "register/new"], "in/read-full-status", unmodified(), lie);
 }
 
 #[test]
 fn detects_truncated_additional_length() {
-    let lie = about(0x5e, |pdu, _| {
+    let lie = on_opcode(0x5e, |pdu, _| {
         if pdu.opcode() == 0x25 && pdu.data.len() >= 8 {
             let len = u32::try_from(pdu.data.len() - 8).unwrap();
             pdu.data[4..8].copy_from_slice(&len.to_be_bytes());
         }
     });
-    assert_detected(&["in/cut-read-keys"], "in/cut-read-keys", nothing(), lie);
+    assert_detected(&["in/cut-read-keys"], "in/cut-read-keys", unmodified(), lie);
 }
 
 #[test]
@@ -136,7 +139,7 @@ fn detects_nonzero_key_of_all_registrants_reservation() {
             data[15] = 1;
         }
     });
-    assert_detected(&["reserve/becomes-holder"], "reserve/becomes-holder/type-7", nothing(), lie);
+    assert_detected(&["reserve/becomes-holder"], "reserve/becomes-holder/type-7", unmodified(), lie);
 }
 
 #[test]
@@ -173,7 +176,7 @@ fn detects_ignored_aptpl() {
             pdu.data[20] &= !1;
         }
     });
-    assert_detected(&["aptpl/active"], "aptpl/active", lie, nothing());
+    assert_detected(&["aptpl/active"], "aptpl/active", lie, unmodified());
 }
 
 #[test]
@@ -187,7 +190,7 @@ fn detects_register_and_move_that_always_unregisters() {
             pdu.data[17] |= 2;
         }
     });
-    assert_detected(&["move/to-an-unregistered-port"], "move/to-an-unregistered-port", lie, nothing());
+    assert_detected(&["move/to-an-unregistered-port"], "move/to-an-unregistered-port", lie, unmodified());
 }
 
 #[test]
@@ -207,7 +210,7 @@ fn detects_incomplete_preempt() {
         &["preempt-and-abort/registrant", "fence/preempt-and-abort-of-a-registrant/type-5"],
         "fence/preempt-and-abort-of-a-registrant/type-5",
         lie,
-        nothing(),
+        unmodified(),
     );
 }
 
@@ -219,7 +222,7 @@ fn tolerates_missing_all_tg_pt_bit_in_read_full_status() {
 
 #[test]
 fn tolerates_conflict_status_for_replace_lost_reservation() {
-    let conflict = about(0x5f, |pdu, cdb| {
+    let conflict = on_opcode(0x5f, |pdu, cdb| {
         if cdb[1] == 8 && pdu.status().is_some() {
             pdu.set_status(0x18);
         }
@@ -235,7 +238,7 @@ fn tolerates_unsupported_type_if_target_reports_no_type_mask() {
             types.fill(0);
         }
     });
-    let mut refused = about(0x5f, |pdu, cdb| {
+    let mut refused = on_opcode(0x5f, |pdu, cdb| {
         if (cdb[1], cdb[2]) == (1, 8) && pdu.status().is_some() {
             pdu.set_status(0x18);
         }
@@ -259,8 +262,8 @@ fn unresponsive_target_times_out() {
             pdu.header[20..24].fill(0xff);
         }
     });
-    let liar = Liar::to(served.portals[0], lie, nothing());
-    let (outcome, report) = served.judge(liar.portal(), &["--only", "register/new", "--timeout", "1"]);
+    let liar = Liar::to(served.portals[0], lie, unmodified());
+    let (outcome, report) = served.run_suite(liar.portal(), &["--only", "register/new", "--timeout", "1"]);
     assert_eq!(with_verdict(&report, "failed").len(), 1, "{outcome}");
     assert_eq!(outcome.code(), Some(8), "{outcome}");
 }

@@ -84,7 +84,7 @@ fn destructive_and_unknown_arguments_are_rejected() {
 #[test]
 fn table_command_formats_json_report() {
     let served = Served::ours();
-    let (outcome, _) = served.judge(served.portals[0], &["--only", "register"]);
+    let (outcome, _) = served.run_suite(served.portals[0], &["--only", "register"]);
     served.folder.write("ours.json", &outcome.stdout);
     let column = format!("ours={}", served.folder.name("ours.json"));
     let table = run(Command::new(programs!().initiator).args(["conformance", "table", &column]), PATIENCE);

@@ -107,7 +107,7 @@ impl Served {
     }
 
     /// Runs the suite through `portal`.
-    pub(crate) fn judge(&self, portal: SocketAddr, arguments: &[&str]) -> (Outcome, Value) {
+    pub(crate) fn run_suite(&self, portal: SocketAddr, arguments: &[&str]) -> (Outcome, Value) {
         let state = self.folder.name("state");
         let mut command = Command::new(programs!().initiator);
         command.args(["conformance", "reservations", &self.url(portal), "--state", &state]);
@@ -119,12 +119,12 @@ impl Served {
     }
 
     /// Runs every case.
-    pub(crate) fn judge_all(&self) -> (Outcome, Value) {
+    pub(crate) fn run_all_cases(&self) -> (Outcome, Value) {
         let restart = format!("sh {}", self.script.display());
         let second = self.portals.get(1).map(|portal| self.url(*portal));
         let mut arguments = vec!["--restart-command", &restart];
         arguments.extend(second.iter().flat_map(|url| ["--second-portal", url]));
-        self.judge(self.portals[0], &arguments)
+        self.run_suite(self.portals[0], &arguments)
     }
 }
 

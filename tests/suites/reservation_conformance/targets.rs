@@ -22,7 +22,7 @@ fn table(name: &str, report: &Value) -> String {
 #[test]
 fn lunkeep_passes_all_supported_cases() {
     let served = Served::ours();
-    let (outcome, report) = served.judge_all();
+    let (outcome, report) = served.run_all_cases();
     report::table("reservation-conformance-ours", &table("lunkeep-target", &report));
     assert_eq!(with_verdict(&report, "failed"), [""; 0]);
     assert_eq!(with_verdict(&report, "not_run"), [""; 0]);
@@ -43,7 +43,7 @@ fn suite_completes_against_tgt() {
         return;
     }
     let Some(served) = Served::tgt() else { return };
-    let (outcome, report) = served.judge_all();
+    let (outcome, report) = served.run_all_cases();
     report::table("reservation-conformance-tgt", &table("tgt", &report));
     assert!(matches!(outcome.code(), Some(0 | 8)), "{}", outcome.stderr);
     assert!(report["totals"]["passed"].as_u64().unwrap() > 0, "{}", table("tgt", &report));

@@ -67,7 +67,7 @@ fn url_password_is_chap_secret() {
         ["--disk", &disk, "--chap-user", "u", "--chap-secret-file", &folder.name("secret")],
     );
     let url = target.url(0).replace("://", &format!("://u:{SECRET}@"));
-    let mut command = after("export LUNKEEP_LOG=trace", PROGRAMS.initiator);
+    let mut command = with_shell_prelude("export LUNKEEP_LOG=trace", PROGRAMS.initiator);
     let outcome = run(command.args(["info", &url, "--json", "--state", &folder.name("initiator")]), PATIENCE);
     assert!(outcome.success() && !(printed(&outcome) + &target.log()).contains(SECRET), "{outcome}");
 }
@@ -103,7 +103,7 @@ fn file_names_are_escaped() {
     assert_escaped(&json);
     assert_eq!(serde_json::from_str::<serde_json::Value>(&json).unwrap()["file"], image);
 
-    let server = Daemon::start(after("", PROGRAMS.target).args([
+    let server = Daemon::start(with_shell_prelude("", PROGRAMS.target).args([
         "serve",
         "--listen",
         "127.0.0.1:0",

@@ -61,7 +61,8 @@ fn claim_lock_and_attach_work_while_output_pipe_is_full() {
         let folder = Folder::new();
         let (_pipe, redirect) = full_pipe(&folder);
         let target = serve(&folder, &folder.file("state"), 60, "");
-        let mut command = after(&format!("export LUNKEEP_LOG=debug; {redirect} >&2"), PROGRAMS.initiator);
+        let mut command =
+            with_shell_prelude(&format!("export LUNKEEP_LOG=debug; {redirect} >&2"), PROGRAMS.initiator);
         command
             .args([words[0], &target.url(0)])
             .args(&words[1..])
@@ -84,7 +85,8 @@ fn cluster_node_works_while_log_pipe_is_full() {
         target.url(0),
         folder.name("ran")
     );
-    let mut command = after(&format!("export LUNKEEP_LOG=debug; {redirect}"), PROGRAMS.initiator);
+    let mut command =
+        with_shell_prelude(&format!("export LUNKEEP_LOG=debug; {redirect}"), PROGRAMS.initiator);
     let mut node =
         Daemon::start(command.args(["node", "--name", "a"]).arg(folder.write("node.toml", config)));
     eventually(|| folder.file("ran").exists() || !node.is_alive());

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::layers::{SourceFile, heads, tokens};
+use super::layers::{SourceFile, first_segments, tokens};
 
 const LAYERS: [&str; 10] =
     ["backend", "http", "iscsi", "lun", "manager", "reactor", "server", "settings", "telemetry", "volume"];
@@ -39,7 +39,7 @@ fn imports(files: &[SourceFile], layer: &str) -> Imports {
         for prefix in [&["crate", "::", layer, "::"][..], &relative] {
             let starts = (0..words.len())
                 .filter(|&at| words[at..].starts_with(prefix) && (at == 0 || words[at - 1] != "::"));
-            for (_, name) in starts.flat_map(|at| heads(&tokens, at + prefix.len())) {
+            for (_, name) in starts.flat_map(|at| first_segments(&tokens, at + prefix.len())) {
                 let name = if modules.contains(&name) { name } else { "mod.rs".into() };
                 if name != file.module[1] {
                     imports.entry(file.module[1].clone()).or_default().insert(name);

@@ -28,7 +28,7 @@ const LAYERS: [&[&str]; 13] = [
 
 /// The layer of the state machines. Its modules must not import each other, because only the engine may
 /// connect them.
-const NO_NEIGHBOURS: usize = 3;
+const STATE_MACHINE_LAYER: usize = 3;
 
 /// The layers of modules that ARCHITECTURE.md's table omits for brevity.
 const UNLISTED: &[(&str, usize)] = &[
@@ -147,7 +147,7 @@ pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
             let at = format!("{}:{line}", file.name);
             // The console crate starts threads, so only the layers above the state machine layer may import
             // it.
-            if krate == "console" && own_layer > NO_NEIGHBOURS {
+            if krate == "console" && own_layer > STATE_MACHINE_LAYER {
                 continue;
             }
             if krate != file.krate && krate != "common" {
@@ -168,9 +168,9 @@ pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
                     "{at}: `{own}` (layer {own_layer}) imports `{module}` (layer {layer}): upwards"
                 ));
             } else if layer == own_layer
-                && layer == NO_NEIGHBOURS
+                && layer == STATE_MACHINE_LAYER
                 && krate == file.krate
-                && !is_vocabulary(module)
+                && !is_unlisted(module)
             {
                 found.push(format!("{at}: `{own}` imports its neighbour `{module}` in layer {layer}"));
             } else if layer == own_layer && krate == file.krate {
@@ -186,7 +186,7 @@ pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
     found
 }
 
-fn is_vocabulary(module: &str) -> bool {
+fn is_unlisted(module: &str) -> bool {
     UNLISTED.iter().any(|(name, _)| *name == module)
 }
 
@@ -228,7 +228,7 @@ fn references(file: &SourceFile) -> Vec<Reference> {
         }
         path += 1;
         let climbing = word(start) == Some("super");
-        for (line, module) in heads(&tokens, path) {
+        for (line, module) in first_segments(&tokens, path) {
             if !climbing || layer_of(&module).is_some() {
                 found.push(Reference { krate: krate.clone(), module, line });
             }
@@ -238,7 +238,7 @@ fn references(file: &SourceFile) -> Vec<Reference> {
 }
 
 /// The first path components at `at`: one identifier, or those of a `{…}` group.
-pub(super) fn heads(tokens: &[(usize, String)], at: usize) -> Vec<(usize, String)> {
+pub(super) fn first_segments(tokens: &[(usize, String)], at: usize) -> Vec<(usize, String)> {
     let Some((line, token)) = tokens.get(at) else { return Vec::new() };
     if token != "{" {
         return vec![(*line, token.clone())];

@@ -40,14 +40,14 @@ impl Tree {
 }
 
 /// Paths without sources: build output, `.git` (a file in a linked worktree), and fuzzer output.
-const NOT_OURS: &[&str] =
+const IGNORED_PATHS: &[&str] =
     &[".git", ".build", "tests/fuzz/target", "tests/fuzz/artifacts", "tests/fuzz/coverage"];
 
 fn walk(root: &Path, folder: &Path, files: &mut Vec<File>) {
     for entry in fs::read_dir(root.join(folder)).unwrap() {
         let entry = entry.unwrap();
         let path = folder.join(entry.file_name());
-        if NOT_OURS.iter().any(|not_ours| path == Path::new(not_ours)) {
+        if IGNORED_PATHS.iter().any(|ignored| path == Path::new(ignored)) {
             continue;
         }
         let kind = entry.file_type().unwrap();

@@ -557,7 +557,7 @@ fn client_of(site: &Site, gateway: &str) -> String {
 /// Runs the `ctl` command `change` on gateway `a` while the LUN's owner `b` is paused. Checks that `b` is
 /// blocklisted and that a write queued in its socket never reaches the image. With `delay`, `b` already has a
 /// short-lived blocklist entry, which must expire before `a` can add a long-lived entry.
-fn paused_owner_is_shut_out(change: &[&str], delay: bool) {
+fn assert_paused_owner_is_fenced(change: &[&str], delay: bool) {
     let Some(site) = Site::new() else { return };
     let limits = "[limits]\nping_interval = 300";
     let (_a, mut b) = (site.start("a", &site.target(&initiators(&[ONE, TWO]))), site.start("b", limits));
@@ -647,7 +647,7 @@ fn access_revoke_blocklists_paused_owner_of_unconfigured_lun() {
 
 #[test]
 fn lun_removal_blocklists_a_paused_owner() {
-    paused_owner_is_shut_out(&["--save", "lun", "remove", "0"], false);
+    assert_paused_owner_is_fenced(&["--save", "lun", "remove", "0"], false);
 }
 
 #[test]
@@ -655,7 +655,7 @@ fn revocation_blocklists_a_paused_owner() {
     if !full() {
         return skip("", "waits for missed heartbeats: tests/run --full");
     }
-    paused_owner_is_shut_out(&["access", "revoke", TWO, "--end-sessions"], true);
+    assert_paused_owner_is_fenced(&["access", "revoke", TWO, "--end-sessions"], true);
 }
 
 /// Each gateway has a different image as LUN 0, in a pool that the other gateway cannot access. They share

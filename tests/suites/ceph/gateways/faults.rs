@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::group::{Group, IMAGE, NAMES, wait_for};
 use super::load::{Load, stamps};
-use super::questions::{Questions, session};
+use super::questions::{Probes, session};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -82,16 +82,16 @@ impl Fence {
 fn fail_over(group: &mut Group, fault: Fault, round: usize) -> Duration {
     let claim = Arc::new(group.claim(1));
     let load = Load::start(group, &claim);
-    load.advances();
+    load.wait_for_progress();
     let active = group.settled();
     let former = matches!(fault, Fault::Pause).then(|| session(group, active));
     fault.inject(group, active);
-    let pause = load.advances();
-    let questions =
-        Questions::prepare(round, |offset, data| group.runtime.block_on(claim.write(offset, data)).unwrap());
-    let former = former.map(|peer| questions.ask(peer));
+    let pause = load.wait_for_progress();
+    let probes =
+        Probes::prepare(round, |offset, data| group.runtime.block_on(claim.write(offset, data)).unwrap());
+    let former = former.map(|peer| probes.send(peer));
     for other in (0..NAMES.len()).filter(|other| *other != active || matches!(fault, Fault::CutFromCeph)) {
-        questions.ask(session(group, other)).check(group);
+        probes.send(session(group, other)).check(group);
     }
     let (acknowledged, error) = load.stop(group);
     assert!(error.is_none(), "{fault:?}: {error:?}");
@@ -101,7 +101,7 @@ fn fail_over(group: &mut Group, fault: Fault, round: usize) -> Duration {
     if let Some(former) = former {
         former.check(group);
     }
-    questions.ask(session(group, active)).check(group);
+    probes.send(session(group, active)).check(group);
     group.runtime.block_on(claim.park()).unwrap();
     pause
 }
@@ -111,7 +111,7 @@ fn fail_over(group: &mut Group, fault: Fault, round: usize) -> Duration {
 fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
     let fence = Fence::prepare(group, round);
     let load = Load::start(group, &fence.claim);
-    load.advances();
+    load.wait_for_progress();
     fault.inject(group, fence.active);
     // Vary the delay, so that the fence sometimes has to evict the gateway and sometimes races with the
     // takeover.
@@ -137,7 +137,7 @@ fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
 /// Checks that a former owner of the LUN returns no stale data. It resumes after a takeover while cut off
 /// from Ceph, and so still considers itself the owner. The LUN is not claimed, because a claim's reservation
 /// would reject the commands that write.
-fn question_former_owner(group: &mut Group, round: usize) {
+fn probe_former_owner(group: &mut Group, round: usize) {
     let active = group.pin();
     // Rename the image, so that the next owner has to open it by ID.
     let (name, renamed) = (group.pool.spec(IMAGE), group.pool.spec("renamed"));
@@ -150,16 +150,16 @@ fn question_former_owner(group: &mut Group, round: usize) {
         others.find_map(|(at, mut peer)| peer.is_ready(0).then_some((at, peer)))
     });
     group.ctl(next, &["gateway", "move", "0", NAMES[next]]);
-    let questions = Questions::prepare(round, |offset, data| {
+    let probes = Probes::prepare(round, |offset, data| {
         assert_eq!(successor.write16(0, offset / 512, &data, 512).status, 0);
     });
     group.pool.rbd(&["rename", &renamed, &name]);
-    let asked = questions.ask(former);
+    let pending = probes.send(former);
     group.gateway(active).daemon().signal(Signal::CONT);
-    assert_eq!(asked.check(group), 0);
+    assert_eq!(pending.check(group), 0);
     // Control case: send the same commands to the current owner. All succeed, except the command that
     // compares the written data with zeros.
-    assert_eq!(questions.ask(session(group, next)).check(group), 6);
+    assert_eq!(probes.send(session(group, next)).check(group), 6);
     Fault::CutFromCeph.repair(group, active);
 }
 
@@ -170,7 +170,7 @@ fn gateway_failover_loses_no_write() {
     let Some(mut group) = Group::with_network() else { return };
     let rounds = std::env::var("LUNKEEP_GATEWAY_ROUNDS")
         .map_or(if full() { 25 } else { 1 }, |text| text.parse().unwrap());
-    (0..rounds).for_each(|round| question_former_owner(&mut group, rounds * FAULTS.len() + round));
+    (0..rounds).for_each(|round| probe_former_owner(&mut group, rounds * FAULTS.len() + round));
     let mut report = String::new();
     for (number, fault) in FAULTS.into_iter().enumerate() {
         let round = |round| {
@@ -203,7 +203,7 @@ fn gateway_failover_loses_no_write() {
 
 /// Queues writes in a gateway that is cut off from Ceph, and lets `sabotage` fence the writer. Returns
 /// whether a write landed after the fence.
-fn lands_late(group: &mut Group, sabotage: impl FnOnce(&Group, &Fence)) -> bool {
+fn write_lands_after_fence(group: &mut Group, sabotage: impl FnOnce(&Group, &Fence)) -> bool {
     let fence = Fence::prepare(group, 0);
     let instance = group.state()["gateways"][NAMES[fence.active]]["instance"].clone();
     group.hosts[fence.active].cut(Side::Storage);
@@ -230,13 +230,13 @@ fn fenced_write_reaches_image_if_blocklist_or_drain_is_bypassed() {
     // Allocate the RADOS objects first. The first write to an object also updates the RBD object map, and
     // that update would block the stale write that this test needs to get through.
     fail_over(&mut group, Fault::Kill, 0);
-    assert!(!lands_late(&mut group, |group, fence| drop(fence.preempt(group).expect_success())));
+    assert!(!write_lands_after_fence(&mut group, |group, fence| drop(fence.preempt(group).expect_success())));
 
     let without_blocklist = |group: &Group, fence: &Fence| {
         fence.preempt(group).expect_success();
         group.pool.ceph(&["osd", "blocklist", "clear"]);
     };
-    assert!(lands_late(&mut group, without_blocklist));
+    assert!(write_lands_after_fence(&mut group, without_blocklist));
 
     // Forge heartbeats to simulate a gateway that acknowledges every state change without draining its I/O.
     let (object, stop) = (group.object(), Arc::new(AtomicBool::new(false)));
@@ -261,7 +261,7 @@ fn fenced_write_reaches_image_if_blocklist_or_drain_is_bypassed() {
         // Wait until the gateway times out its requests and has to rejoin.
         std::thread::sleep(Duration::from_secs(5));
     };
-    let landed = lands_late(&mut group, without_drain);
+    let landed = write_lands_after_fence(&mut group, without_drain);
     stop.store(true, Ordering::SeqCst);
     forger.unwrap().join().unwrap();
     assert!(landed);
@@ -273,17 +273,17 @@ fn moves_and_restarts_cause_no_io_errors() {
     let mut group = Group::on(pool, 3);
     let claim = Arc::new(group.claim(1));
     let load = Load::start(&group, &claim);
-    load.advances();
+    load.wait_for_progress();
     let mut pauses = Vec::new();
     for _ in 0..6 {
         let next = (group.settled() + 1) % NAMES.len();
         group.ctl(0, &["gateway", "move", "0", NAMES[next]]);
-        pauses.push(load.advances());
+        pauses.push(load.wait_for_progress());
         assert_eq!(group.settled(), next);
     }
     for gateway in 0..NAMES.len() {
         group.take(gateway).stop();
-        pauses.push(load.advances());
+        pauses.push(load.wait_for_progress());
         group.start(gateway);
         group.settled();
     }
@@ -334,7 +334,7 @@ fn osd_failure_loses_no_write() {
     let group = Group::on(cluster.pool(), 2);
     let claim = Arc::new(group.claim(1));
     let load = Load::start(&group, &claim);
-    load.advances();
+    load.wait_for_progress();
     let placed: Value = serde_json::from_str(&cluster.ceph(&[
         "osd",
         "map",
@@ -345,7 +345,7 @@ fn osd_failure_loses_no_write() {
     ]))
     .unwrap();
     cluster.daemon("kill", &format!("osd.{}", placed["acting_primary"]));
-    let pause = load.advances();
+    let pause = load.wait_for_progress();
     let (acknowledged, error) = load.stop(&group);
     assert!(error.is_none(), "{error:?}");
     assert_eq!(stamps(&group), acknowledged);

@@ -64,7 +64,7 @@ impl Load {
     /// Waits until each block has been written about twice more. Returns the highest write latency since the
     /// last call.
     #[track_caller]
-    pub(super) fn advances(&self) -> Duration {
+    pub(super) fn wait_for_progress(&self) -> Duration {
         let goal = self.progress.writes.load(SeqCst) + 2 * BLOCKS as u64;
         let ended = || self.writers.iter().any(JoinHandle::is_finished);
         wait_for("writes make progress", || {

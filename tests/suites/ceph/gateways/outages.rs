@@ -34,7 +34,7 @@ fn owner_keeps_serving_lun_after_failed_move() {
     assert!(!try_move(&group, 1).success());
     group.gateway(1).wait_for_log("permission denied");
     assert_eq!(group.settled(), 0);
-    load.advances();
+    load.wait_for_progress();
     let (acknowledged, error) = load.stop(&group);
     assert!(error.is_none(), "{error:?}");
     assert_eq!(stamps(&group), acknowledged);

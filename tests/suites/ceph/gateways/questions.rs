@@ -17,7 +17,7 @@ const PINGS_MAX: usize = 30;
 const MISCOMPARE: u8 = 0xe;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Question {
+enum Probe {
     Read,
     VerifyZeros,
     VerifyData,
@@ -27,17 +27,17 @@ enum Question {
     WriteSame,
 }
 
-const QUESTIONS: [Question; 7] = [
-    Question::Read,
-    Question::VerifyZeros,
-    Question::VerifyData,
-    Question::BlockStatus,
-    Question::CompareAndWrite,
-    Question::Unmap,
-    Question::WriteSame,
+const PROBES: [Probe; 7] = [
+    Probe::Read,
+    Probe::VerifyZeros,
+    Probe::VerifyData,
+    Probe::BlockStatus,
+    Probe::CompareAndWrite,
+    Probe::Unmap,
+    Probe::WriteSame,
 ];
 
-impl Question {
+impl Probe {
     /// The CDB, the data to send and the length of the data to receive.
     fn command(self, lba: u64, written: &[u8]) -> (Vec<u8>, Vec<u8>, usize) {
         let cdb = |operation, flags, blocks| {
@@ -62,15 +62,15 @@ impl Question {
 }
 
 /// Writes the test data for one round, and sends the commands that check it.
-pub(super) struct Questions {
+pub(super) struct Probes {
     round: usize,
 }
 
 /// Commands that were sent on one connection, by task tag.
-pub(super) struct Asked<'a> {
-    questions: &'a Questions,
+pub(super) struct PendingProbes<'a> {
+    probes: &'a Probes,
     peer: Peer,
-    open: BTreeMap<u32, Question>,
+    open: BTreeMap<u32, Probe>,
 }
 
 /// Logs in and clears the unit attentions, which would otherwise fail the first commands.
@@ -93,18 +93,18 @@ pub(super) fn receive(peer: &mut Peer) -> Option<Frame> {
     panic!("the gateway does not answer");
 }
 
-impl Questions {
+impl Probes {
     /// Calls `write` to store the data that each command will access.
     pub(super) fn prepare(round: usize, mut write: impl FnMut(u64, Vec<u8>)) -> Self {
-        let questions = Self { round };
-        for question in QUESTIONS {
-            write(questions.offset(question) as u64, questions.data());
+        let probes = Self { round };
+        for probe in PROBES {
+            write(probes.offset(probe) as u64, probes.data());
         }
-        questions
+        probes
     }
 
-    fn offset(&self, question: Question) -> usize {
-        (OBJECTS.start + (self.round * QUESTIONS.len() + question as usize) % OBJECTS.len()) * OBJECT_LEN
+    fn offset(&self, probe: Probe) -> usize {
+        (OBJECTS.start + (self.round * PROBES.len() + probe as usize) % OBJECTS.len()) * OBJECT_LEN
     }
 
     fn data(&self) -> Vec<u8> {
@@ -112,20 +112,20 @@ impl Questions {
     }
 
     /// Sends all commands without waiting for responses.
-    pub(super) fn ask(&self, mut peer: Peer) -> Asked<'_> {
+    pub(super) fn send(&self, mut peer: Peer) -> PendingProbes<'_> {
         let mut open = BTreeMap::new();
-        for question in QUESTIONS {
-            let (cdb, out, len_in) = question.command(self.offset(question) as u64 / 512, &self.data());
+        for probe in PROBES {
+            let (cdb, out, len_in) = probe.command(self.offset(probe) as u64 / 512, &self.data());
             let flags = if out.is_empty() { 0xc1 } else { 0xa1 };
-            open.insert(peer.tag, question);
+            open.insert(peer.tag, probe);
             let frame = peer.command_frame(0, &cdb, flags, (out.len() + len_in).try_into().unwrap());
             peer.send(&frame.data(out));
         }
-        Asked { questions: self, peer, open }
+        PendingProbes { probes: self, peer, open }
     }
 }
 
-impl Asked<'_> {
+impl PendingProbes<'_> {
     /// Asserts that no response is stale; rejected commands are acceptable. Returns the number of GOOD
     /// responses.
     #[track_caller]
@@ -144,17 +144,16 @@ impl Asked<'_> {
             }
         }
         let image = std::cell::LazyCell::new(|| group.pool.export(IMAGE));
-        let is_false = |(question, good, miscompare, data): &&(Question, bool, bool, Vec<u8>)| match question
-        {
-            Question::Read => *good && *data != self.questions.data(),
-            Question::VerifyZeros => *good,
-            Question::VerifyData | Question::CompareAndWrite => *miscompare,
-            Question::BlockStatus => *good && data[20] & 0xf == 1,
-            Question::Unmap | Question::WriteSame => {
-                *good && image[self.questions.offset(*question)..][..LEN] != [0; LEN]
+        let is_stale = |(probe, good, miscompare, data): &&(Probe, bool, bool, Vec<u8>)| match probe {
+            Probe::Read => *good && *data != self.probes.data(),
+            Probe::VerifyZeros => *good,
+            Probe::VerifyData | Probe::CompareAndWrite => *miscompare,
+            Probe::BlockStatus => *good && data[20] & 0xf == 1,
+            Probe::Unmap | Probe::WriteSame => {
+                *good && image[self.probes.offset(*probe)..][..LEN] != [0; LEN]
             }
         };
-        let wrong: Vec<_> = answers.iter().filter(is_false).map(|answer| answer.0).collect();
+        let wrong: Vec<_> = answers.iter().filter(is_stale).map(|answer| answer.0).collect();
         assert!(wrong.is_empty(), "outdated answers to {wrong:?}");
         answers.iter().filter(|answer| answer.1).count()
     }

@@ -180,7 +180,7 @@ impl Rig {
             if let Some(found) = find() {
                 return found;
             }
-            assert!(Instant::now() < end, "timed out waiting for: {what}\n{}", self.story());
+            assert!(Instant::now() < end, "timed out waiting for: {what}\n{}", self.diagnostics());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -196,7 +196,7 @@ impl Rig {
         events
     }
 
-    pub(super) fn story(&self) -> String {
+    pub(super) fn diagnostics(&self) -> String {
         let events = self.events();
         let line = |Record { time, node, event, resource, detail, .. }: &Record| {
             format!("{time} {node} {event:?} {} {detail}", resource.as_deref().unwrap_or_default())
@@ -222,7 +222,7 @@ impl Rig {
             assert!(
                 self.nodes[node].wait(PATIENCE).is_some_and(|status| status.success()),
                 "{}",
-                self.story()
+                self.diagnostics()
             );
             assert!(!self.has_address(node) && !self.machines[node].has_mounted("/srv/database"));
         }

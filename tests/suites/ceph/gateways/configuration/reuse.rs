@@ -26,7 +26,7 @@ fn attach(peer: &mut Peer) {
 }
 
 /// Logs in and writes without rescanning, as QEMU does on reconnect. The flag is whether the write succeeded.
-fn resumes(site: &Site, gateway: &Target, initiator: &str) -> (bool, Peer) {
+fn login_and_write(site: &Site, gateway: &Target, initiator: &str) -> (bool, Peer) {
     let mut peer = site.login(gateway, initiator, None).unwrap();
     wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
     let sense = peer.write16(0, 0, &[7; 512], 512).sense_code();
@@ -42,22 +42,22 @@ fn reused_lun_number_rejects_writes_until_initiator_rescans() {
         Target::start(site.command(PROGRAMS.target, name, &text))
     };
     let a = start("a", "/old");
-    let (has_written, _peer) = resumes(&site, &a, ONE);
+    let (has_written, _peer) = login_and_write(&site, &a, ONE);
     assert!(has_written);
     wait_until_recorded(&site, ONE);
     a.stop();
 
     let (b, c) = (start("b", "/new"), start("c", "/new"));
     site.ctl("b", &["gateway", "move", "0", "b"]).expect_success();
-    let (has_written, mut peer) = resumes(&site, &b, ONE);
+    let (has_written, mut peer) = login_and_write(&site, &b, ONE);
     assert!(!has_written && site.pool.export("new")[0] == 0);
-    assert!(resumes(&site, &b, TWO).0, "control");
+    assert!(login_and_write(&site, &b, TWO).0, "control");
 
     // After the initiator has attached the LUN through one gateway, all gateways let it write to the new disk.
     attach(&mut peer);
     site.ctl("b", &["gateway", "move", "0", "c"]).expect_success();
     wait_for("c admits the initiator", || {
-        let (has_written, peer) = resumes(&site, &c, ONE);
+        let (has_written, peer) = login_and_write(&site, &c, ONE);
         peer.logout();
         has_written.then_some(())
     });
@@ -75,21 +75,21 @@ fn initiator_cannot_write_if_it_knows_the_lun_as_another_disk() {
     let a = Target::start(site.command(PROGRAMS.target, "a", ""));
     let disk = format!("{},size=4M", site.pool.image("d0"));
     site.ctl("a", &["target", "add", &iqn_of(&site.pool), "--disk", &disk]).expect_success();
-    assert_eq!([ONE, TWO].map(|name| resumes(&site, &a, name).0), [false, true]);
+    assert_eq!([ONE, TWO].map(|name| login_and_write(&site, &a, name).0), [false, true]);
 }
 
 #[test]
 fn writes_fail_until_rescan_after_forced_lun_number_reuse() {
     let Some(site) = Site::new() else { return };
     let (a, b) = (site.start("a", &site.target(LIMITS)), site.start("b", LIMITS));
-    let ((_, mut staying), (_, leaving)) = (resumes(&site, &a, ONE), resumes(&site, &a, TWO));
+    let ((_, mut staying), (_, leaving)) = (login_and_write(&site, &a, ONE), login_and_write(&site, &a, TWO));
     wait_until_recorded(&site, TWO);
     drop(leaving);
 
     let file = site.folder.write("new.toml", site.target("").replace("/d0", "/new"));
     site.ctl("b", &["group", "apply", "--force", file.to_str().unwrap()]).expect_success();
     site.ctl("b", &["gateway", "move", "0", "b"]).expect_success();
-    assert!(!resumes(&site, &b, TWO).0);
+    assert!(!login_and_write(&site, &b, TWO).0);
     site.ctl("b", &["gateway", "move", "0", "a"]).expect_success();
     wait_for("the LUN is ready", || staying.is_ready(0).then_some(()));
     assert_eq!(staying.write16(0, 0, &[7; 512], 512).sense_code(), Some((5, 0x25, 0)));
@@ -106,19 +106,19 @@ fn disk_replacement_is_detected_after_gateway_loses_local_state() {
     let start =
         |image| Target::start(site.command(PROGRAMS.target, "a", &site.target(LIMITS).replace("/d0", image)));
     let a = start("/old");
-    let _peer = resumes(&site, &a, ONE);
+    let _peer = login_and_write(&site, &a, ONE);
     wait_until_recorded(&site, ONE);
     a.stop();
     std::fs::remove_dir_all(site.folder.file("a")).unwrap();
     let a = start("/new");
-    assert_eq!([ONE, TWO].map(|name| resumes(&site, &a, name).0), [false, true]);
+    assert_eq!([ONE, TWO].map(|name| login_and_write(&site, &a, name).0), [false, true]);
 }
 
 #[test]
 fn resumed_gateway_serves_new_disk_after_lun_number_reuse() {
     let Some(site) = Site::new() else { return };
     let (mut a, b) = (site.start("a", &site.target(LIMITS)), site.start("b", ""));
-    let _peer = resumes(&site, &a, ONE);
+    let _peer = login_and_write(&site, &a, ONE);
     a.daemon().signal(Signal::STOP);
     site.ctl("b", &["--save", "lun", "remove", "0"]).expect_success();
     let new = site.pool.image("new");
@@ -143,7 +143,7 @@ fn rescan_of_replaced_disk_is_forgotten_after_logout() {
         Target::start(site.command(PROGRAMS.target, name, &site.target(LIMITS).replace("/d0", image)))
     };
     let a = start("a", "/old");
-    let _guest = resumes(&site, &a, ONE);
+    let _guest = login_and_write(&site, &a, ONE);
     let old = wait_until_recorded(&site, ONE);
     a.stop();
 
@@ -154,7 +154,7 @@ fn rescan_of_replaced_disk_is_forgotten_after_logout() {
     tool.logout();
     wait_for("the scan is forgotten", || recorded_disk(&site, ONE).filter(|disk| *disk == old));
     b.stop();
-    assert!(!resumes(&site, &start("c", "/new"), ONE).0);
+    assert!(!login_and_write(&site, &start("c", "/new"), ONE).0);
 }
 
 /// The gateway must record which disk each initiator sees as LUN 0, even while the pool of LUN 1 is stalled.
@@ -172,7 +172,7 @@ fn stalled_pool_does_not_block_tracking_of_initiators() {
         cluster.ceph(&["osd", "pool", "set", "rbd", setting, "3"]);
     }
     for initiator in [ONE, TWO] {
-        let _peer = resumes(&site, &a, initiator);
+        let _peer = login_and_write(&site, &a, initiator);
         wait_until_recorded(&site, initiator);
     }
 }
