@@ -38,7 +38,7 @@ const GUEST_MEMORY: u64 = 400 << 20;
 
 /// Gives thread `$ARGV[0]` and its future children the shortest time slice (sched_setattr, since Linux 6.12).
 /// Each system call of a guest switches between two host processes. With a short slice they run as soon as
-/// they are woken, for the same CPU share: on a busy host a guest is three times faster.
+/// they are woken, without getting more CPU time. On a busy host a guest is three times faster.
 const SHORT_SLICE: &str =
     "syscall(314, $ARGV[0], pack('LLQlLQQQ', 48, 0, 0, getpriority(0, $ARGV[0]), 0, 100_000, 0, 0), 0)";
 

@@ -24,8 +24,8 @@ struct Zeroing(Arc<dyn BlockDevice>);
 impl BlockDevice for Zeroing {
     fn geometry(&self) -> Geometry {
         let geometry = self.0.geometry();
-        // Offer discard only if unmapped blocks read as zero. Otherwise it would allocate the blocks that it
-        // is meant to free.
+        // Offer discard only if unmapped blocks read as zero. Otherwise a discard would have to write zeros,
+        // which allocates blocks.
         Geometry { unmap: geometry.unmap && geometry.unmapped_reads_zero, ..geometry }
     }
 

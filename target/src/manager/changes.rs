@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn lun_removal_overrides_a_hung_admin_operation() {
+    fn lun_removal_invalidates_a_hung_admin_operation() {
         let changes = Changes::default();
         let (touched, other) = (Scope::Lun(lun("a", 1)), Scope::Lun(lun("b", 1)));
         let hangs = changes.begin(vec![touched.clone()]).unwrap();

@@ -16,8 +16,8 @@ use crate::iscsi::engine::{Config, chap, secret};
 use crate::iscsi::session::Timing;
 use crate::node_daemon::settings::LunSettings;
 
-/// Locks this node's initiator port (ISID) number `slot`, and builds the settings for logging in to a LUN
-/// from that port.
+/// Locks the initiator port (ISID) with index `slot` on this node, and builds the settings for logging in to
+/// a LUN from that port.
 ///
 /// # Errors
 /// Fails if the slot cannot be taken or the CHAP secret cannot be read. The message names the target or the

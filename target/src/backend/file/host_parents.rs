@@ -5,8 +5,8 @@
 //! symbolic links.
 //!
 //! Names often come from Windows. A relative name starts at the child's directory, may use `\` or `/`, and is
-//! matched ignoring case if there is no exact match. Of a name with a drive, volume or server, only the last
-//! component is used, and is looked up next to the child and in the named directories. A name can thus match
+//! matched ignoring case if there is no exact match. If a name has a drive, volume or server, only its last
+//! component is looked up, next to the child and in the user's search directories. A name can thus match
 //! several files, and the parent's identity selects the right one. A file without an identity, such as a
 //! qcow2 backing file, must match exactly.
 
