@@ -127,7 +127,7 @@ fn search(
     works: impl Fn(Synced<'_>) -> bool,
     seed: u64,
 ) -> Result<usize, String> {
-    let per_event = if full() { 60 } else { 3 };
+    let per_event = if full() { 60 } else { 6 };
     let flow =
         history.cuts(works, per_event, &mut Random::new(seed), |cut| match verify(format, case, &cut) {
             Ok(()) => ControlFlow::Continue(()),

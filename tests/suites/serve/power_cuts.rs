@@ -161,7 +161,7 @@ fn check_power_cuts(
     works: impl Fn(Synced<'_>) -> bool,
     seed: u64,
 ) -> Result<usize, String> {
-    let per_event = if full() { 60 } else { 1 };
+    let per_event = if full() { 60 } else { 3 };
     let flow = history.cuts(works, per_event, &mut Random::new(seed), |cut| {
         match check_crash_state(format, steps, &cut) {
             Ok(()) => ControlFlow::Continue(()),
