@@ -326,8 +326,8 @@ fn check_flag_finds_permission_errors() {
         ("state", "b.raw,size=1M", "cannot create"),
         ("other", "a.raw,ro", "cannot create the state directory"),
     ] {
-        let (code, told) = check(state, disk);
-        assert!(code == Some(1) && told.contains(part), "{disk}: {told}");
+        let (code, check_output) = check(state, disk);
+        assert!(code == Some(1) && check_output.contains(part), "{disk}: {check_output}");
     }
 }
 
@@ -454,23 +454,26 @@ fn check_flag_supports_json_output() {
         assert_eq!(outcome.code(), Some(code), "{outcome}");
         (serde_json::from_str::<Value>(&outcome.stdout).unwrap_or_default(), outcome.stderr)
     };
-    let (told, stderr) = check(1);
+    let (check_output, stderr) = check(1);
     let path = |name| folder.name(name);
     let luns = serde_json::json!([
         { "number": 0, "path": path("new.vhdx"), "same_as": null },
         { "number": 7, "path": path("missing.raw"), "same_as": null },
     ]);
-    assert_eq!((&told["config"], &told["targets"][0]["luns"]), (&config.to_str().unwrap().into(), &luns));
-    assert_eq!(told["targets"][1]["luns"][0]["same_as"], "iqn.2026-11.org.example:a/0");
-    let errors = told["errors"].as_array().unwrap();
-    let [error] = &errors[..] else { panic!("expected exactly one error: {told:#}") };
+    assert_eq!(
+        (&check_output["config"], &check_output["targets"][0]["luns"]),
+        (&config.to_str().unwrap().into(), &luns)
+    );
+    assert_eq!(check_output["targets"][1]["luns"][0]["same_as"], "iqn.2026-11.org.example:a/0");
+    let errors = check_output["errors"].as_array().unwrap();
+    let [error] = &errors[..] else { panic!("expected exactly one error: {check_output:#}") };
     assert!(error.as_str().unwrap().contains("missing.raw"), "{error}");
     assert!(stderr.contains(error.as_str().unwrap()), "{stderr}");
     folder.write("missing.raw", [0; 512]);
     assert_eq!(check(0).0["errors"], serde_json::json!([]));
     std::fs::write(&config, "[[target]]").unwrap();
-    let (told, stderr) = check(2);
-    assert!(told.is_null() && stderr.contains("lab.toml"), "{told}: {stderr}");
+    let (check_output, stderr) = check(2);
+    assert!(check_output.is_null() && stderr.contains("lab.toml"), "{check_output}: {stderr}");
 }
 
 #[test]

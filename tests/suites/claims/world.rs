@@ -188,8 +188,8 @@ impl World {
     }
 
     fn pump_membership(&mut self, node: usize) {
-        for told in self.members.converse(&mut self.sim, node) {
-            if let MemberEvent::View(view) = told
+        for member_event in self.members.converse(&mut self.sim, node) {
+            if let MemberEvent::View(view) = member_event
                 && self.views.insert(view.epoch)
             {
                 self.sim.found.count("views");

@@ -373,8 +373,8 @@ fn merge_is_repeatable_after_power_cut() {
             }
         });
         assert!(matches!(flow, ControlFlow::Continue(_)), "{format}: {flow:?}");
-        let told = copy(&*shared);
-        let count = search(&base, |image| verify_interrupted_merge(&pair, image, &told));
+        let updated_child = copy(&*shared);
+        let count = search(&base, |image| verify_interrupted_merge(&pair, image, &updated_child));
         println!("{format}: {count:?}");
         assert!(count.is_ok(), "{format}: {count:?}");
     }

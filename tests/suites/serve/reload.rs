@@ -86,8 +86,9 @@ fn chap_config(users: &[(&str, &str)]) -> String {
 
 /// Whether the session was asked to log out, and then dropped.
 fn was_evicted(peer: &mut Peer) -> bool {
-    let told: Vec<_> = peer.until_closed().into_iter().map(|frame| (frame.opcode(), frame.bhs[36])).collect();
-    told == [(opcode::ASYNC_MESSAGE, 1), (opcode::ASYNC_MESSAGE, 3)]
+    let messages: Vec<_> =
+        peer.until_closed().into_iter().map(|frame| (frame.opcode(), frame.bhs[36])).collect();
+    messages == [(opcode::ASYNC_MESSAGE, 1), (opcode::ASYNC_MESSAGE, 3)]
 }
 
 const ONE: &str = "lun = [{ path = \"a.raw\", size = \"1M\" }]";
@@ -103,9 +104,9 @@ fn reload_applies_only_differences() {
     let (mut own, mut other) = (lab.login(CHANGED, 1), lab.login(STEADY, 2));
     assert_eq!(lab.reload()["added"], serde_json::json!([]));
     lab.write(TWO, "");
-    let told = ctl(&lab.target, &["reload", "--check"]);
+    let reloaded = ctl(&lab.target, &["reload", "--check"]);
     assert_eq!(
-        (&told["done"], &told["added"]),
+        (&reloaded["done"], &reloaded["added"]),
         (&false.into(), &serde_json::json!([format!("{CHANGED}/1")]))
     );
     assert_eq!(sense(&mut own, 0), None, "`reload --check` affected a session");
@@ -115,10 +116,10 @@ fn reload_applies_only_differences() {
     assert_eq!(sense(&mut other, 0), None);
     // Changing a LUN's image makes the reload remove the LUN and add it again.
     lab.write(&TWO.replace("b.raw", "c.raw").replace("2M", "4M"), "");
-    let told = ctl(&lab.target, &["reload", "--force"]);
+    let reloaded = ctl(&lab.target, &["reload", "--force"]);
     assert_eq!(
-        (&told["removed"], &told["added"]),
-        (&told["added"], &serde_json::json!([format!("{CHANGED}/1")]))
+        (&reloaded["removed"], &reloaded["added"]),
+        (&reloaded["added"], &serde_json::json!([format!("{CHANGED}/1")]))
     );
     assert_eq!(ctl(&lab.target, &["status"])["targets"][0]["luns"][1]["size"], 4 << 20);
     assert!(
@@ -302,18 +303,18 @@ fn mutual_chap_secret_must_differ_from_initiator_secrets() {
 #[test]
 fn enabling_chap_drops_unauthenticated_sessions() {
     let lab = Lab::with_secrets(ONE, "");
-    let mut nobody = lab.login(CHANGED, 1);
+    let mut anonymous = lab.login(CHANGED, 1);
     lab.write(&chap_config(&[ALICE]), "");
     lab.reload();
-    assert!(was_evicted(&mut nobody));
+    assert!(was_evicted(&mut anonymous));
     let mut alice = lab.login_as(ALICE, 2);
     lab.write(ONE, "");
     lab.reload();
     assert_eq!(sense(&mut alice, 0), None, "disabling CHAP affected a session");
-    let mut nobody = lab.login(CHANGED, 3);
+    let mut anonymous = lab.login(CHANGED, 3);
     lab.write(&chap_config(&[ALICE]), "");
     lab.reload();
-    assert!(was_evicted(&mut nobody));
+    assert!(was_evicted(&mut anonymous));
     assert_eq!(sense(&mut alice, 0), None, "the authenticated session continues");
     drop(alice);
     lab.target.stop();
@@ -677,9 +678,9 @@ fn reload_resumes_after_partial_failure() {
         ctl(&target, &["fault", "remove"]);
         target.wait_for_log("b.raw is closed");
         write(mended);
-        let told = ctl(&target, &["reload"]);
-        let told = [&told["removed"], &told["added"], &told["changed"]].map(Clone::clone);
-        assert_eq!(told, [json!(removed), json!(added), json!(changed)]);
+        let reloaded = ctl(&target, &["reload"]);
+        let reloaded = [&reloaded["removed"], &reloaded["added"], &reloaded["changed"]].map(Clone::clone);
+        assert_eq!(reloaded, [json!(removed), json!(added), json!(changed)]);
         let served = &ctl(&target, &["status"])["targets"][0];
         let serials = [0, 1].map(|lun| served["luns"][lun]["serial"].as_str().unwrap().to_owned());
         assert!(serials.iter().all(|serial| mended.contains(serial)), "{serials:?}");
@@ -726,8 +727,8 @@ fn discovery_and_reload_work_with_many_targets() {
     let expected: Vec<String> = (0..many).map(|n| format!("iqn.2026-11.org.example:t{n:03}")).collect();
     assert_eq!(names, expected);
     std::fs::write(&path, config("alias = \"the last\"\n")).unwrap();
-    let told = ctl(&target, &["reload"]);
-    assert_eq!(told["changed"], serde_json::json!([expected.last().unwrap()]));
-    assert_eq!((&told["added"], &told["removed"]), (&serde_json::json!([]), &serde_json::json!([])));
+    let reloaded = ctl(&target, &["reload"]);
+    assert_eq!(reloaded["changed"], serde_json::json!([expected.last().unwrap()]));
+    assert_eq!((&reloaded["added"], &reloaded["removed"]), (&serde_json::json!([]), &serde_json::json!([])));
     target.stop();
 }
