@@ -42,7 +42,7 @@ mod target;
 #[path = "claims/world.rs"]
 mod world;
 
-use lunkeep_tests::simulation::runs::{Findings, hold, missed};
+use lunkeep_tests::simulation::runs::{Findings, check_invariants, expect_violation};
 
 use sabotage::Sabotage;
 use world::{Plan, run};
@@ -66,7 +66,9 @@ const EXCLUSIVE: Plan = Plan { nodes: 3, faults: true, shared: false, members: f
 fn check_cluster_sizes(what: &str, plan: Plan, sizes: &[(usize, [u64; 2])]) -> Findings {
     let mut total = Findings::default();
     for &(nodes, runs) in sizes {
-        total.add(hold(what, &format!("{nodes} nodes"), runs, |seed| run(Plan { nodes, ..plan }, seed)));
+        total.add(check_invariants(what, &format!("{nodes} nodes"), runs, |seed| {
+            run(Plan { nodes, ..plan }, seed)
+        }));
     }
     total
 }
@@ -104,7 +106,7 @@ fn target_fences_node_that_keeps_writing_after_losing_claim() {
     // A node that ignores the revocation of its write permits may overwrite its own acknowledged write with
     // an older write. The target cannot prevent that, so tolerate violations of P2, but of no other property.
     let plan = Plan { sabotage: NO_PERMITS, ..EXCLUSIVE };
-    hold("claims: permits are ignored", "3 nodes", [8, 5_000], |seed| {
+    check_invariants("claims: permits are ignored", "3 nodes", [8, 5_000], |seed| {
         let found = run(plan, seed);
         let own = found.wrong.as_ref().is_some_and(|what| what.starts_with("P2"));
         if own { Findings::default() } else { found }
@@ -135,8 +137,8 @@ const CONTROLS: [(&str, Sabotage, &str); 9] = [
 fn disabling_a_safeguard_violates_claim_invariants() {
     let title = "claims: runs until the oracle misses a safeguard";
     for (name, sabotage, promise) in CONTROLS {
-        missed(title, name, promise, |seed| run(Plan { sabotage, ..EXCLUSIVE }, seed));
+        expect_violation(title, name, promise, |seed| run(Plan { sabotage, ..EXCLUSIVE }, seed));
     }
     let shared = Plan { shared: true, sabotage: Sabotage { no_drain: true, ..NONE }, ..EXCLUSIVE };
-    missed(title, "shared-claim fences do not drain in-flight I/O", "P", |seed| run(shared, seed));
+    expect_violation(title, "shared-claim fences do not drain in-flight I/O", "P", |seed| run(shared, seed));
 }

@@ -8,7 +8,7 @@ mod world;
 use lunkeep_initiator::cluster::membership::Timing;
 use lunkeep_tests::report::full;
 use lunkeep_tests::simulation::MS;
-use lunkeep_tests::simulation::runs::{hold, missed};
+use lunkeep_tests::simulation::runs::{check_invariants, expect_violation};
 
 use world::{ALL_FAULTS, Plan, REINSTALLS, RESTARTS, Sabotage, TIES, run};
 
@@ -46,7 +46,7 @@ fn nodes_converge_and_never_hold_conflicting_views() {
     ] {
         let until = if nodes > 8 && !full() { UNTIL / 4 } else { UNTIL };
         let row = format!("{nodes} nodes, {nonvoters} of them without a vote, {coordinators} coordinators");
-        let total = hold("membership under faults", &row, runs, |seed| {
+        let total = check_invariants("membership under faults", &row, runs, |seed| {
             let timing = if seed.is_multiple_of(2) { Timing::DEFAULT } else { Timing::AGGRESSIVE };
             run(Plan { nodes, nonvoters, coordinators, timing, until, ..TWO_NODES }, seed)
         });
@@ -72,7 +72,7 @@ fn ties_and_fast_restarts_do_not_cause_split_brain() {
             Plan { faults: RESTARTS, nodes: 3, nonvoters: 1, ..TWO_NODES },
         ),
     ] {
-        hold("membership of halves", name, [12, 2_000], |seed| run(plan, seed));
+        check_invariants("membership of halves", name, [12, 2_000], |seed| run(plan, seed));
     }
 }
 
@@ -87,7 +87,7 @@ fn reinstalled_nodes_rejoin_without_split_brain() {
         (5, 0, REINSTALLS),
     ] {
         let row = format!("{nodes} nodes, {coordinators} coordinators");
-        let total = hold("membership with lost state", &row, [4, 3_000], |seed| {
+        let total = check_invariants("membership with lost state", &row, [4, 3_000], |seed| {
             let timing = if seed.is_multiple_of(4) { Timing::AGGRESSIVE } else { Timing::DEFAULT };
             run(Plan { nodes, coordinators, timing, faults, ..TWO_NODES }, seed)
         });
@@ -100,7 +100,7 @@ fn negative_control_voting_right_after_reinstall_causes_split_brain() {
     let sabotage = Sabotage { skips_recovery: true, ..NONE };
     let plan = Plan { timing: Timing::DEFAULT, faults: TIES, sabotage, ..TWO_NODES };
     let title = "membership: runs until the oracle misses a safeguard";
-    missed(title, "a reinstalled node votes at once", "V1", |seed| run(plan, seed));
+    expect_violation(title, "a reinstalled node votes at once", "V1", |seed| run(plan, seed));
 }
 
 const CONTROLS: [(&str, Sabotage, u16, u8); 4] = [
@@ -114,6 +114,8 @@ const CONTROLS: [(&str, Sabotage, u16, u8); 4] = [
 fn oracle_detects_each_disabled_safeguard() {
     for (name, sabotage, nodes, coordinators) in CONTROLS {
         let plan = Plan { nodes, coordinators, timing: Timing::DEFAULT, sabotage, ..TWO_NODES };
-        missed("membership: runs until the oracle misses a safeguard", name, "V", |seed| run(plan, seed));
+        expect_violation("membership: runs until the oracle misses a safeguard", name, "V", |seed| {
+            run(plan, seed)
+        });
     }
 }

@@ -69,7 +69,7 @@ impl fmt::Display for Findings {
 }
 
 /// Runs `work` for `0..count` on all processors, until one call returns false.
-fn side_by_side(count: u64, work: impl Fn(u64) -> bool + Sync) {
+fn in_parallel(count: u64, work: impl Fn(u64) -> bool + Sync) {
     let next = AtomicU64::new(0);
     let worker = || {
         loop {
@@ -89,7 +89,7 @@ fn side_by_side(count: u64, work: impl Fn(u64) -> bool + Sync) {
 }
 
 /// Runs one seed. A panic counts as a violation.
-fn see(run: &(impl Fn(u64) -> Findings + Sync), seed: u64) -> Findings {
+fn run_seed(run: &(impl Fn(u64) -> Findings + Sync), seed: u64) -> Findings {
     let broken = |panic: Box<dyn Any + Send>| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or_default();
@@ -102,16 +102,21 @@ fn see(run: &(impl Fn(u64) -> Findings + Sync), seed: u64) -> Findings {
 ///
 /// # Panics
 /// Panics on a violation. The message has the seed; with `LUNKEEP_SEED` set to it, that seed runs first.
-pub fn hold(title: &str, row: &str, runs: [u64; 2], run: impl Fn(u64) -> Findings + Sync) -> Findings {
+pub fn check_invariants(
+    title: &str,
+    row: &str,
+    runs: [u64; 2],
+    run: impl Fn(u64) -> Findings + Sync,
+) -> Findings {
     let runs = runs[usize::from(full())];
     if runs == 0 {
         return Findings::default();
     }
     let first = seed(title);
     let total = Mutex::new(Findings::default());
-    side_by_side(runs, |number| {
+    in_parallel(runs, |number| {
         let seed = first.wrapping_add(number);
-        let mut found = see(&run, seed);
+        let mut found = run_seed(&run, seed);
         found.wrong = found.wrong.map(|wrong| format!("LUNKEEP_SEED={seed}: {wrong}"));
         let mut total = total.lock().unwrap();
         total.add(found);
@@ -123,18 +128,18 @@ pub fn hold(title: &str, row: &str, runs: [u64; 2], run: impl Fn(u64) -> Finding
     total
 }
 
-/// Runs a simulation that lacks a safeguard until it reports a violation that begins with `promise`. With
+/// Runs a simulation that lacks a safeguard until it reports a violation that begins with `prefix`. With
 /// `--full` this is repeated; the table shows the median number of runs needed.
 ///
 /// # Panics
 /// If no such violation occurs.
-pub fn missed(title: &str, safeguard: &str, promise: &str, run: impl Fn(u64) -> Findings + Sync) {
+pub fn expect_violation(title: &str, safeguard: &str, prefix: &str, run: impl Fn(u64) -> Findings + Sync) {
     let (first, most) = (seed(title), 5_000);
     let finds = if full() { 51 } else { 1 };
     let counts = Mutex::new(Vec::new());
-    side_by_side(finds, |find| {
+    in_parallel(finds, |find| {
         let mut seeds = (0..most).map(|count| first.wrapping_add(find * most + count));
-        let broken = |seed| run(seed).wrong.is_some_and(|wrong| wrong.starts_with(promise));
+        let broken = |seed| run(seed).wrong.is_some_and(|wrong| wrong.starts_with(prefix));
         let found = seeds.position(broken);
         counts.lock().unwrap().extend(found.map(|before| before + 1));
         found.is_some()

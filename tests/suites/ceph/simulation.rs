@@ -1,7 +1,7 @@
 //! The gateways' protocol under pauses, partitions, stalled OSDs, lost monitors, failed opens and restarts.
 
 use lunkeep_gateway_simulation::Safeguard;
-use lunkeep_tests::simulation::runs::{Findings, hold, missed};
+use lunkeep_tests::simulation::runs::{Findings, check_invariants, expect_violation};
 
 const TITLE: &str = "gateway simulation";
 
@@ -18,7 +18,7 @@ fn run(seed: u64, without: Option<Safeguard>) -> Findings {
 
 #[test]
 fn io_is_linearizable_and_fencing_works_under_all_faults() {
-    let total = hold(TITLE, "all faults", [400, 20_000], |seed| run(seed, None));
+    let total = check_invariants(TITLE, "all faults", [400, 20_000], |seed| run(seed, None));
     for what in [
         "reads and writes",
         "fences",
@@ -55,6 +55,6 @@ fn disabling_a_safeguard_violates_invariants() {
         (Safeguard::AskMonitors, "healthy"),
         (Safeguard::Rejoin, "served"),
     ] {
-        missed(TITLE, &format!("{safeguard:?}"), promise, |seed| run(seed, Some(safeguard)));
+        expect_violation(TITLE, &format!("{safeguard:?}"), promise, |seed| run(seed, Some(safeguard)));
     }
 }

@@ -14,7 +14,7 @@ use lunkeep_initiator::cluster::claim_wire::{self, RecordPlace};
 use lunkeep_initiator::cluster::redirect::{Action, Continued, Owner, Refusal, RequestId, Way, WayId};
 use lunkeep_initiator::iscsi::commands::{Operation, Write as WriteBlocks};
 use lunkeep_target::device::Completion;
-use lunkeep_tests::simulation::runs::{Findings, hold, missed};
+use lunkeep_tests::simulation::runs::{Findings, check_invariants, expect_violation};
 use lunkeep_tests::simulation::{MS, Simulation};
 
 use super::NONE;
@@ -670,14 +670,16 @@ impl World {
 
 #[test]
 fn redirected_io_causes_no_io_errors() {
-    let total = hold("redirected requests", "without a takeover", [20, 15_000], |seed| run(PLAN, seed));
+    let total =
+        check_invariants("redirected requests", "without a takeover", [20, 15_000], |seed| run(PLAN, seed));
     assert!(["redirected", "returned", "acknowledged"].into_iter().all(|what| total[what] > 0), "{total}");
 }
 
 #[test]
 fn takeover_fences_owner_and_helpers() {
     let plan = Plan { rival: true, ..PLAN };
-    let total = hold("redirected requests", "with a takeover", [20, 15_000], |seed| run(plan, seed));
+    let total =
+        check_invariants("redirected requests", "with a takeover", [20, 15_000], |seed| run(plan, seed));
     assert!(total["refused"] > 0, "{total}");
 }
 
@@ -685,11 +687,15 @@ fn takeover_fences_owner_and_helpers() {
 fn disabling_a_safeguard_violates_redirection_invariants() {
     let title = "redirected requests: runs until the oracle misses a safeguard";
     let no_fence = Plan { sabotage: Sabotage { no_drain: true, no_reset: true, ..NONE }, ..PLAN };
-    missed(title, "a helper does not fence the owner's in-flight I/O", "P2", |seed| run(no_fence, seed));
+    expect_violation(title, "a helper does not fence the owner's in-flight I/O", "P2", |seed| {
+        run(no_fence, seed)
+    });
     // Also set `any_parked`. Otherwise takeovers would reject a LUN that the rival has parked, which would
     // mask the missing epoch check.
     let trusting = Plan { rival: true, trusts_any_epoch: true, any_parked: true, ..PLAN };
-    missed(title, "the owner resumes after another node held the LUN", "P1", |seed| run(trusting, seed));
+    expect_violation(title, "the owner resumes after another node held the LUN", "P1", |seed| {
+        run(trusting, seed)
+    });
     let hasty = Plan { asks_once: true, ..PLAN };
-    missed(title, "the owner does not retry after a lost response", "P3", |seed| run(hasty, seed));
+    expect_violation(title, "the owner does not retry after a lost response", "P3", |seed| run(hasty, seed));
 }

@@ -1,6 +1,6 @@
 //! Simulations of path failover and of LUN changes, each with negative controls.
 
-use lunkeep_tests::simulation::runs::{hold, missed};
+use lunkeep_tests::simulation::runs::{check_invariants, expect_violation};
 
 use super::EXCLUSIVE;
 use super::world::{Layouts, Paths, Plan, Safeguard, Variant, run_variant};
@@ -15,7 +15,7 @@ fn with_paths(paths: Paths) -> Variant {
 fn path_failover_is_safe_while_acquiring_holding_or_parking_lun() {
     for (name, plan) in [("exclusive", EXCLUSIVE), ("shared", SHARED)] {
         let run = |seed| run_variant(plan, with_paths(Paths::Safely), seed);
-        let total = hold("claims with path failover", name, [20, 10_000], run);
+        let total = check_invariants("claims with path failover", name, [20, 10_000], run);
         let seen = ["moves while claiming", "moves while owning", "moves while parking", "resumed", "lost"];
         assert!(seen.into_iter().all(|what| total[what] > 0), "{total}");
     }
@@ -25,7 +25,7 @@ fn path_failover_is_safe_while_acquiring_holding_or_parking_lun() {
 fn claim_survives_path_failover_without_other_faults() {
     for (name, plan) in [("exclusive", EXCLUSIVE), ("shared", SHARED)] {
         let run = |seed| run_variant(Plan { faults: false, ..plan }, with_paths(Paths::Safely), seed);
-        let total = hold("path failover without other faults", name, [8, 3_000], run);
+        let total = check_invariants("path failover without other faults", name, [8, 3_000], run);
         // Check that path failovers actually occurred. The simulation itself fails if a node loses its claim
         // other than while parking the LUN.
         assert!(total["moves while owning"] > 0, "{total}");
@@ -39,7 +39,7 @@ fn disabling_a_path_failover_safeguard_violates_invariants() {
         ("the new path is registered blindly", Paths::RegisteringBlindly, "P1"),
         ("the old path stays registered", Paths::WithoutEviction, "P2"),
     ] {
-        missed(title, name, promise, |seed| run_variant(SHARED, with_paths(paths), seed));
+        expect_violation(title, name, promise, |seed| run_variant(SHARED, with_paths(paths), seed));
     }
 }
 
@@ -56,7 +56,7 @@ fn whole_disk_claims_survive_faults() {
         ("shared, mixed", SHARED, 1),
     ] {
         let run = |seed| run_variant(plan, with_layouts(legacy_nodes, None), seed);
-        let total = hold("whole-disk claims under faults", name, [20, 5_000], run);
+        let total = check_invariants("whole-disk claims under faults", name, [20, 5_000], run);
         assert!(["whole-disk claims", "grown", "reset"].into_iter().all(|what| total[what] > 0), "{total}");
         assert_eq!(total["claims of release 0.1.0"] > 0, legacy_nodes > 0, "{total}");
         assert_eq!(total["last-MiB claims"] > 0, legacy_nodes > 0, "{total}");
@@ -81,6 +81,6 @@ fn disabling_a_whole_disk_safeguard_violates_invariants() {
         ("no content identifier", EXCLUSIVE, Safeguard::ContentCheck, "M4"),
     ] {
         let variant = with_layouts(usize::from(without == Safeguard::Guard), Some(without));
-        missed(title, name, promise, |seed| run_variant(plan, variant, seed));
+        expect_violation(title, name, promise, |seed| run_variant(plan, variant, seed));
     }
 }

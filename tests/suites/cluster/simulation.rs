@@ -7,7 +7,7 @@ use std::time::Duration;
 use lunkeep_initiator::node::policy::{Place, Wishes};
 use lunkeep_initiator::node::spec::{Isolated, PathLost};
 use lunkeep_tests::report::full;
-use lunkeep_tests::simulation::runs::{Findings, hold, missed};
+use lunkeep_tests::simulation::runs::{Findings, check_invariants, expect_violation};
 
 use super::world::{Without, World};
 
@@ -146,15 +146,22 @@ fn sizes() -> &'static [(usize, usize)] {
 #[test]
 fn failed_resource_stop_keeps_group_off_other_nodes() {
     let run = |without| move |seed| simulate_with(seed, without, sizes(), inject_fault_or_stop_failure);
-    let total = hold("clusters with failed stops", "3 or more nodes", [15, 10_000], run(Without::Nothing));
+    let total = check_invariants(
+        "clusters with failed stops",
+        "3 or more nodes",
+        [15, 10_000],
+        run(Without::Nothing),
+    );
     assert!(total["failed stops"] > 0, "no run covered a failed resource stop");
     let title = "clusters with failed stops: runs until the oracle misses a safeguard";
-    missed(title, "a failed stop does not block the group", "B: ", run(Without::Block));
+    expect_violation(title, "a failed stop does not block the group", "B: ", run(Without::Block));
 }
 
 #[test]
 fn cluster_invariants_hold_under_random_faults() {
-    let total = hold("clusters", "3, 5 and 16 nodes", [15, 10_000], |seed| simulate(seed, Without::Nothing));
+    let total = check_invariants("clusters", "3, 5 and 16 nodes", [15, 10_000], |seed| {
+        simulate(seed, Without::Nothing)
+    });
     assert!(total["redirected"] > 0, "no group was redirected");
 }
 
@@ -169,13 +176,13 @@ fn takeover_after_isolation_waits_for_old_owners_watchdog() {
 fn disabled_safeguards_cause_violations() {
     let title = "clusters: runs until the oracle misses a safeguard";
     let simulate = |seed, without| simulate_with(seed, without, sizes(), inject_fault);
-    missed(title, "no watchdog kills resources on lease expiry", "", |seed| {
+    expect_violation(title, "no watchdog kills resources on lease expiry", "safety", |seed| {
         simulate(seed, Without::Watchdog)
     });
-    missed(title, "takeover does not wait for the old owner's watchdog", "", |seed| {
+    expect_violation(title, "takeover does not wait for the old owner's watchdog", "safety", |seed| {
         simulate(seed, Without::TakeoverWait)
     });
-    missed(title, "no membership check when joining a shared claim", "", |seed| {
+    expect_violation(title, "no membership check when joining a shared claim", "safety", |seed| {
         simulate(seed, Without::MembershipCheck)
     });
 }

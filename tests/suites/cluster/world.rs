@@ -690,13 +690,13 @@ impl World {
         let stale = !holds && !instance.running.is_empty();
         instance.stale_since = if stale { instance.stale_since.or(Some(self.sim.now)) } else { None };
         if instance.stale_since.is_some_and(|since| self.sim.now - since > limit) {
-            self.sim.wrong(format!("{id}: g{number} runs on without its claim"));
+            self.sim.wrong(format!("safety: {id}: g{number} runs without its claim"));
         }
         let alone =
             self.spec.groups[number].isolated == Isolated::Stop || self.without == Without::TakeoverWait;
         if twice && alone {
             let state = self.state(number);
-            self.sim.wrong(format!("{id}: g{number} runs here and on {owner:?}\n{state}"));
+            self.sim.wrong(format!("safety: {id}: g{number} runs here and on {owner:?}\n{state}"));
         }
     }
 

@@ -36,7 +36,7 @@ const IN_DOUBT: &str = "a restart completes or undoes";
 const ALL: &[Format] = &[Format::Raw, Format::Vhd, Format::Vhdx];
 const CHAINS: &[Format] = &[Format::Vhd, Format::Vhdx];
 
-/// Without `--full`, each command is tested with this many random faults. Two kinds of fault are always
+/// Without `--full`, random faults are injected until this many have fired. Two kinds of fault are always
 /// added: a failed rename that unlinks its destination, and a failed file removal in a `ctl` command.
 const SAMPLE: usize = 1;
 
@@ -279,15 +279,15 @@ fn survives_every_fault(case: &Case) {
             bench.verify(case, &result, false).unwrap();
             let mut faults = tracer.faults(&bench.folder);
             let renames = faults.iter().any(|fault| fault.changes_names());
-            if !report::full() {
-                let sample: Vec<_> = (0..SAMPLE).map(|_| random.index(faults.len())).collect();
-                let mut index = 0..;
-                let cleans_up = |f: &Fault| case.kind == Kind::Online && f.removes_name() && !f.persistent;
-                faults.retain(|f| {
-                    sample.contains(&index.next().unwrap()) || f.effect == Effect::Unlinked || cleans_up(f)
-                });
-            }
+            let first = random.index(faults.len());
+            faults.rotate_left(first);
+            let fired_before = fired;
             for fault in &faults {
+                let cleans_up = case.kind == Kind::Online && fault.removes_name() && !fault.persistent;
+                let required = report::full() || fault.effect == Effect::Unlinked || cleans_up;
+                if !required && fired >= fired_before + SAMPLE {
+                    continue;
+                }
                 let tracer = Tracer { trace: trace.clone(), features, fault: Some(fault) };
                 bench.restore();
                 let result = bench.run(case, &tracer);
@@ -309,7 +309,7 @@ fn survives_every_fault(case: &Case) {
         println!("{}, {format}: {tried} faults, {fired} fired, {failed} failed the command", case.line);
         // Do not require every fault to fire, because a server may distribute its system calls among threads
         // differently in each run.
-        assert!(if report::full() { fired * 2 > tried } else { tried > 0 }, "seed {seed}");
+        assert!(if report::full() { fired * 2 > tried } else { fired > 0 }, "seed {seed}");
     }
     assert!(violations.is_empty(), "seed {seed}:\n{}", violations.join("\n"));
 }

@@ -6,7 +6,7 @@ mod node;
 mod processes;
 mod world;
 
-use lunkeep_tests::simulation::runs::{Findings, hold, missed};
+use lunkeep_tests::simulation::runs::{Findings, check_invariants, expect_violation};
 
 use world::run;
 
@@ -42,7 +42,9 @@ fn locks_are_exclusive_and_eventually_granted() {
     let mut total = Findings::default();
     for (nodes, runs) in [(3, [10, 15_000]), (5, [4, 5_000]), (16, [1, 1_000])] {
         let row = format!("{nodes} nodes");
-        total.add(hold("locks under faults", &row, runs, |seed| run(nodes, Missing::Nothing, seed)));
+        total.add(check_invariants("locks under faults", &row, runs, |seed| {
+            run(nodes, Missing::Nothing, seed)
+        }));
     }
     assert!(["written", "lost", "recovered", "replayed"].into_iter().all(|what| total[what] > 0), "{total}");
 }
@@ -57,6 +59,6 @@ fn disabling_a_safeguard_violates_lock_invariants() {
             Missing::Drain => 35,
             _ => 0,
         };
-        missed(title, name, "", |seed| run(3, missing, seed.wrapping_add(offset)));
+        expect_violation(title, name, "safety", |seed| run(3, missing, seed.wrapping_add(offset)));
     }
 }

@@ -164,7 +164,7 @@ impl World {
         let known = |key: Key| self.nodes.iter().any(|node| node.key == key);
         let left: Vec<_> = entries.into_iter().filter(|entry| known(entry.owner)).collect();
         if !left.is_empty() {
-            self.sim.wrong(format!("locks that nobody knows of: {left:?}"));
+            self.sim.wrong(format!("safety: leaked locks: {left:?}"));
         }
     }
 
@@ -203,8 +203,7 @@ impl World {
             Event::Deadline => {
                 let table: Vec<_> = (0..AREA.1).map(|block| self.bucket(block)).collect();
                 let users: Vec<_> = self.nodes.iter().map(|node| &node.users).collect();
-                let what =
-                    format!("not everybody was served, or ended: {:?} {table:?} {users:?}", self.served);
+                let what = format!("liveness: a node did not finish: {:?} {table:?} {users:?}", self.served);
                 self.sim.wrong(what);
             }
         }
@@ -247,19 +246,19 @@ impl World {
         if block >= DATA_BLOCKS {
             let bucket = Bucket::decode(data).unwrap();
             if let Some(clash) = content::clash(&bucket) {
-                self.sim.wrong(format!("two hold what only one may: {clash}"));
+                self.sim.wrong(format!("safety: conflicting locks: {clash}"));
             }
             return;
         }
         let content = Content::decode(data);
         let owner = if content.victim.is_zero() { content.writer } else { content.victim };
         if !(0..AREA.1).any(|bucket| content::may_write(&self.bucket(bucket), owner, block)) {
-            self.sim.wrong(format!("block {block}: {content:?} lands without its lock"));
+            self.sim.wrong(format!("safety: block {block}: {content:?} lands without its lock"));
         }
         let before = std::mem::replace(&mut self.counts[usize::try_from(block).unwrap()], content.count);
         let next = before + u64::from(content.victim.is_zero());
         if content.count != next {
-            self.sim.wrong(format!("block {block}: {content:?} lands after the count was {before}"));
+            self.sim.wrong(format!("safety: block {block}: {content:?} lands after the count was {before}"));
         }
         self.sim.found.count(if content.victim.is_zero() { "written" } else { "replayed" });
     }
