@@ -34,8 +34,8 @@ pub struct CommandWindow {
     max_cmd_sn: CmdSn,
     ahead: HashSet<CmdSn>,
     depth: u32,
-    /// The number of upcoming `reopen` calls that must not advance MaxCmdSN: one for each resent command
-    /// reported to `take_beyond`.
+    /// The number of future command completions that must not advance MaxCmdSN, because it was already
+    /// advanced for a command that the initiator then resent. See `take_beyond`.
     beyond: u32,
 }
 
@@ -115,8 +115,8 @@ impl CommandWindow {
         self.ahead.remove(&cmd_sn);
     }
 
-    /// Records a resent command for which MaxCmdSN was already advanced. MaxCmdSN must never decrease, so the
-    /// next `reopen` leaves it unchanged to compensate.
+    /// Records that the initiator has resent a command for which MaxCmdSN was already advanced. To avoid
+    /// counting the command twice, the next completion (`reopen`) does not advance MaxCmdSN.
     pub fn take_beyond(&mut self) {
         self.beyond = self.beyond.saturating_add(1);
     }

@@ -117,8 +117,8 @@ pub fn usage(mut error: clap::Error) {
             error.insert(kind, ContextValue::String(escape(&text)));
         }
     }
-    // Also escape the arguments in the formatted error. A value parser's message may quote them, and is not
-    // part of the error context escaped above.
+    // Escape the command line arguments in the final message too. A value parser may quote an argument in its
+    // own error text, which the loop above does not escape.
     let quoted = arguments.iter().filter(|word| !word.trim().is_empty());
     stderr(quoted.fold(error.to_string(), |text, word| text.replace(word, &escape(word))).trim_end());
 }

@@ -105,8 +105,8 @@ impl<S: Sink> Queue<S> {
     }
 
     /// Waits until all queued items are written, or until the sink has been continuously busy for `limit`.
-    /// The time counts from when the sink became busy, not from this call, so a stall delays callers only
-    /// once.
+    /// Returns immediately if the sink has already been busy for that long, so that a stalled sink does not
+    /// delay every call.
     pub fn settle(&self, limit: Duration) {
         self.wait(|busy_since, _| busy_since + limit);
     }

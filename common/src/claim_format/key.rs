@@ -28,9 +28,9 @@ impl NodeId {
         if number <= Self::MAX { Some(Self(number)) } else { None }
     }
 
-    /// Derives a default node number from a hash of the initiator name. Two nodes may get the same number. An
-    /// attempt to claim a LUN detects this collision and fails, if the claiming node knows its own initiator
-    /// port.
+    /// Derives a default node number from a hash of the initiator name. If two nodes get the same number, an
+    /// attempt to claim a LUN detects the collision and fails. The detection works only if the claiming node
+    /// knows its own initiator port (name and ISID).
     #[must_use]
     pub fn of_name(name: &IscsiName) -> Self {
         let [high, low, ..] = crc32c::crc32c(name.as_str().as_bytes()).to_be_bytes();
@@ -56,7 +56,8 @@ impl fmt::Display for NodeId {
 pub enum KeyKind {
     /// The node holds an exclusive claim, or is trying to acquire it.
     Exclusive = 1,
-    /// The owner has drained and flushed its writes and given up the claim. Any node may preempt the key.
+    /// The last owner has completed and flushed its writes, and no longer uses the LUN. Any node may take the
+    /// LUN by preempting this reservation key.
     Parked = 2,
     /// A shared claim.
     Shared = 3,
@@ -106,7 +107,7 @@ pub struct ClaimKey {
     pub node: NodeId,
     /// The kind of claim.
     pub kind: KeyKind,
-    /// For an exclusive claim, the epoch, which increases with each claim of the LUN. For a shared claim, the
+    /// For an exclusive claim, a counter that increases each time the LUN is claimed. For a shared claim, the
     /// node's incarnation number, which changes when the node restarts.
     pub epoch: u32,
 }
@@ -149,14 +150,14 @@ impl ClaimKey {
     }
 }
 
-/// Describes a key's owner, for messages.
+/// Describes the owner of a reservation key in human-readable form.
 #[must_use]
 pub fn who(key: Key) -> String {
     named(key, ClaimKey::of(key))
 }
 
-/// Describes the owner of reservation key `key` for a message, like [`who`]. `claim` is the decoded key, or
-/// `None` if the owner is unknown.
+/// Like [`who`], for a reservation key that the caller has already decoded into `claim`. If `claim` is
+/// `None`, the owner is described as an unknown initiator.
 #[must_use]
 pub fn named(key: Key, claim: Option<ClaimKey>) -> String {
     match claim {

@@ -15,8 +15,8 @@ const MAGIC: [u8; 8] = *b"LUNKEEP1";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClaimSupport {
-    /// Identifies the LUN's content. The value survives target restarts, and changes when the content is
-    /// replaced by something other than a SCSI command.
+    /// Identifies the LUN's content. SCSI writes and target restarts do not change the value. It changes when
+    /// the content is replaced out of band.
     pub content_id: u64,
     /// Identifies the write cache. If the value is the same before and after a restart of the target, no
     /// acknowledged write was lost. With `None`, any restart may have lost writes.

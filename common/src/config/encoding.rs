@@ -1,8 +1,8 @@
 //! Decodes text files saved on Windows. Notepad may write a byte order mark, and `>` in PowerShell 5 writes
 //! UTF-16.
 
-/// Decodes UTF-8 or UTF-16, with or without a byte order mark. The result is allocated once, so that a caller
-/// can wipe it.
+/// Decodes UTF-8 or UTF-16, with or without a byte order mark. The result is never reallocated, so wiping it
+/// leaves no copy of a decoded secret in memory.
 ///
 /// # Errors
 /// Fails on any other encoding, with a message that gives the remedy and quotes nothing from the file.

@@ -46,7 +46,8 @@ mod tests {
             (0o100644, of_service, service, Some("; chmod 640 /s ")),
             (0o100660, of_service, service, Some("; chmod 640 /s ")),
             (0o100644, root, service, Some("; chgrp 98 /s && chmod 640 /s ")),
-            // Group access to another user's file gets a warning, since the group's members are unknown.
+            // Expect a warning for a group-readable file that another non-root user owns, because anyone
+            // could be in the group.
             (0o100640, user, service, Some("; chmod 600 /s ")),
         ] {
             let note = note("/s", mode, owner, process);

@@ -12,7 +12,7 @@ pub(super) struct KeyPath {
 impl KeyPath {
     pub(super) fn at(text: &str, at: usize) -> Self {
         let (mut header, mut key, mut in_value) = ("", String::new(), false);
-        // The key of each open inline table, and `None` for each open array.
+        // A stack of the unclosed brackets: the table's key for a `{`, and `None` for an array's `[`.
         let mut open: Vec<Option<String>> = Vec::new();
         let mut offset = 0;
         while let Some(c) = text[offset..].chars().next() {
@@ -106,9 +106,10 @@ mod tests {
     proptest::proptest! {
         #![proptest_config(crate::config::seeded::config())]
 
-        /// For any text, a position has a key only if an `=`, `]` or `}` precedes it.
+        /// Even in malformed TOML, `KeyPath::at` returns no key for a position before the first `=`, `]` or
+        /// `}`.
         #[test]
-        fn no_toml_key_is_reported_before_the_first_value(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
+        fn position_before_first_toml_value_has_no_key(text in r#"[aé."'\\\[\]{}=,#\n ]{0,30}"#) {
             for (at, _) in text.char_indices() {
                 assert!(KeyPath::at(&text, at).key.is_none() || text[..at].contains(['=', ']', '}']));
             }

@@ -35,8 +35,8 @@ pub struct Dictionary {
     /// Unsupported keys that users may try, such as those of other programs, each with advice on what to use
     /// instead.
     pub elsewhere: &'static [(&'static str, &'static str)],
-    /// Pairs of table name prefixes. In a pair `(a, b)`, a table whose name starts with `a` accepts the same
-    /// keys as the table with `b` in place of that prefix.
+    /// Aliases for TOML tables that accept the same keys. For each pair `(a, b)`, the prefix `a` of a table
+    /// name is replaced with `b` before the table is looked up in `keys`.
     pub same_as: &'static [(&'static str, &'static str)],
 }
 
@@ -146,8 +146,8 @@ fn may_continue_secret(text: &str, at: usize) -> bool {
     is_open("\"\"\"") || is_open("'''") || lines().any(continues)
 }
 
-/// The offset of the first secret value in `line`. The line may be malformed, so a word that contains one of
-/// `HIDDEN_KEYS` counts as a key even if no `=` follows it.
+/// The offset in `line` of the first value whose TOML key contains one of `HIDDEN_KEYS`. The `=` after the
+/// key is optional, because the line may be malformed.
 fn secret_value(line: &str) -> Option<usize> {
     let lower = line.to_ascii_lowercase();
     let keys = HIDDEN_KEYS.iter().flat_map(|key| lower.match_indices(key));
@@ -180,8 +180,8 @@ const ELSEWHERE: [(&str, &str); 2] = [(SECRET_KEYS[0], NO_SECRET_HERE), (SECRET_
 
 /// Rewrites a toml or serde error as a message with advice.
 fn explain(text: &str, at: Option<Range<usize>>, message: &str, words: &Dictionary) -> Problem {
-    // A "missing field" error points at the inline table's `{`. Look up the position after the brace, to get
-    // the path of the inline table itself.
+    // For a field missing from an inline table, the error points at the opening `{`. Step past the brace, so
+    // that the message names the inline table rather than its parent.
     let is_inside = |at: usize| message.starts_with("missing field") && text[at..].starts_with('{');
     let start = at.as_ref().map(|at| at.start + usize::from(is_inside(at.start)));
     let KeyPath { table, key } = start.map(|start| KeyPath::at(text, start)).unwrap_or_default();
@@ -245,8 +245,8 @@ fn syntax_help(message: &str, line: &str, here: &str, key: &str) -> &'static str
     }
 }
 
-/// The message and advice for a table header with the wrong number of brackets, which serde reports as a type
-/// error.
+/// Returns an error message and advice if the file has `[table]` where `[[table]]` is required, or vice
+/// versa. serde reports this mistake only as a type error.
 fn wrong_header(text: &str, at: usize, here: &str, message: &str) -> Option<(String, String)> {
     if !message.starts_with("invalid type: map") {
         return None;

@@ -128,10 +128,9 @@ impl Offer {
         }
     }
 
-    /// An initiator's defaults, which differ from a target's in two keys. DefaultTime2Retain is 0, so that a
-    /// node taking over a LUN need not wait. MaxRecvDataSegmentLength equals MaxBurstLength, because larger
-    /// Data-In PDUs have less overhead, and because Linux sizes a socket's receive buffer by the amount of
-    /// data read from the socket at a time.
+    /// An initiator's default parameters. They differ from a target's in two values. DefaultTime2Retain is 0,
+    /// so that a node taking over a LUN need not wait. MaxRecvDataSegmentLength is raised to MaxBurstLength:
+    /// larger Data-In PDUs have less overhead, and larger socket reads make Linux grow the receive buffer.
     #[must_use]
     pub const fn initiator() -> Self {
         let target = Self::target();

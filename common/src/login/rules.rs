@@ -100,7 +100,7 @@ impl Rule {
     #[must_use]
     pub fn accepts(&self, value: &str) -> bool {
         match self {
-            // With AND, our No rules out a default of Yes. With OR, our Yes rules out a default of No.
+            // An AND key can be Yes only if our value is Yes. An OR key can be No only if our value is No.
             Self::And(ours) => boolean(value).is_ok_and(|value| !value || *ours),
             Self::Or(ours) => boolean(value).is_ok_and(|value| value || !*ours),
             Self::Minimum(ours) => number(value).is_ok_and(|value| value <= u64::from(*ours)),
@@ -142,8 +142,8 @@ impl Rule {
         }
     }
 
-    /// The outcome of a reply to our own offer. `None` if the rule does not allow the reply, which is a
-    /// protocol error by the responder (RFC 7143 §6.2.1, §6.2.2).
+    /// Computes a text key's negotiated value from the peer's reply to our offer. Returns `None` if this rule
+    /// does not allow the reply, which is a protocol error by the peer (RFC 7143 §6.2.1, §6.2.2).
     #[must_use]
     pub fn conclude(&self, row: &KeyRow, answered: &str) -> Option<Outcome> {
         // Keep the default if the responder does not know the key or cannot use it.
@@ -151,7 +151,8 @@ impl Rule {
             return Some(Outcome::Unchanged);
         }
         match self {
-            // Reject an impossible reply: Yes to our No under AND, or No to our Yes under OR.
+            // If we offered No for an AND key, the reply must be No. If we offered Yes for an OR key, the
+            // reply must be Yes.
             Self::And(_) | Self::Or(_) => {
                 let result = boolean(answered).ok()?;
                 (self.join_boolean(result) == result).then_some(Outcome::Boolean(result))

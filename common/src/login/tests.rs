@@ -34,7 +34,7 @@ fn login_without_auth_takes_two_exchanges() {
 }
 
 #[test]
-fn discovery_login_offers_no_keys_that_are_irrelevant_to_discovery() {
+fn discovery_login_omits_keys_for_normal_sessions() {
     let mut config = config(Offer::initiator());
     config.session = InitiatorSession::Discovery;
     let run = run(config, &Policy::open(), Offer::target());
@@ -78,7 +78,7 @@ fn mutual_chap_login_fails_if_target_secret_is_wrong() {
     assert_eq!(run.error(), &InitiatorLoginError::TargetNotProved);
 }
 
-/// An initiator that is configured for one-way CHAP can still log in to the same target.
+/// Also checks that an initiator configured for one-way CHAP can log in to a target without authentication.
 #[test]
 fn mutual_chap_login_fails_if_target_has_no_authentication() {
     let one_way = run(with_chap(config(Offer::initiator()), SECRET, None), &Policy::open(), Offer::target());
@@ -105,11 +105,10 @@ fn initiator_reports_temporary_and_permanent_redirects() {
 }
 
 #[test]
-fn login_exchanges_aliases_of_maximum_length() {
+fn login_accepts_255_byte_initiator_and_target_aliases() {
     let mut config = config(Offer::initiator());
     config.alias = Some("a".repeat(255));
-    // Replace the TargetAlias in the first response with an alias of maximum length, which needs no reply.
-    // The response is edited because our initiator sends no unknown keys that would cause a long response.
+    // Replace the TargetAlias in the target's first response with an alias of the maximum length, 255 bytes.
     let filler = |n: usize| format!("TargetAlias={}\0", "b".repeat(n));
     let mut first = true;
     let run = run_with(config, &Policy::open(), Offer::target(), |mut response| {

@@ -82,8 +82,8 @@ impl Ahs {
         Ok(segments)
     }
 
-    /// Decodes one segment. The first byte of `body` is skipped for both known types, in which it is
-    /// reserved.
+    /// Decodes one additional header segment. For an extended CDB or a bidirectional read length, the first
+    /// byte of `body` is reserved and is skipped.
     fn decode(kind: u8, body: Bytes) -> Result<Self, AhsFault> {
         let wrong = AhsFault::WrongLength { kind, ahs_len: body.len() };
         match (kind, &body[..]) {

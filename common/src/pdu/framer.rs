@@ -29,8 +29,8 @@ use placed::Placed;
 /// small enough to keep idle connections cheap.
 pub const READ_CHUNK: usize = 64 * 1024;
 
-/// A PDU of at least this many bytes gets a receive buffer of its own, so that the stream data after the PDU
-/// need not be copied between buffers.
+/// The size in bytes from which a PDU gets its own receive buffer. This avoids copying the PDUs that follow
+/// it from one buffer to the next.
 const LARGE_PDU: usize = 32 * 1024;
 
 /// The size of a small socket read. The framer reads this far past the end of a large PDU, to get the next
@@ -199,7 +199,7 @@ impl Framer {
 
     /// Ensures buffer space and returns the size of the next read.
     fn prepare(&mut self) -> usize {
-        // Never allocate based on the lengths in an unchecked header.
+        // Use the PDU's length to size the buffer only after its header has been validated.
         let begun = self.layout().filter(|_| self.headers_checked).map_or(0, |layout| layout.end);
         let (least, wanted, limit) = if begun >= LARGE_PDU {
             let rest = begun.saturating_sub(self.buffer.len()) + READ_AHEAD;

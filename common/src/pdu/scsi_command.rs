@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn extended_cdb_is_appended() {
+    fn full_cdb_includes_bytes_from_extended_cdb_ahs() {
         let mut pdu = Pdu::new(command());
         assert_eq!(pdu.full_cdb().len(), 16);
         pdu.ahs = vec![Ahs::BidirectionalReadLength(512), Ahs::ExtendedCdb(vec![0xee; 244].into())];

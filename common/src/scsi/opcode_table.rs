@@ -334,8 +334,8 @@ const SELF_TEST_CODE: Field = Field::bits(1, 0xe0);
 const DIAGNOSTIC_LIST: Field = Field::bytes(3, 2);
 /// RESERVATION IDENTIFICATION.
 const RESERVATION_IDENTIFICATION: Field = Field::bytes(2, 1);
-/// THIRD-PARTY DEVICE ID of RESERVE(10) and RELEASE(10), and PARAMETER LIST LENGTH, which is used for long
-/// device IDs. Both must be zero.
+/// The THIRD-PARTY DEVICE ID and PARAMETER LIST LENGTH fields of RESERVE(10) and RELEASE(10). Both must be
+/// zero. The parameter list would carry a long third-party device ID.
 const THIRD_PARTY_10: Field = Field::bytes(3, 1);
 const THIRD_PARTY_LIST_10: Field = Field::bytes(7, 2);
 /// PARAMETER DATA FORMAT of REPORT TARGET PORT GROUPS.

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn deferred_errors_have_distinct_response_codes_and_text() {
+    fn deferred_errors_are_encoded_and_displayed_as_deferred() {
         let sense = Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR);
         let earlier = Sense { deferred: true, ..sense.clone() };
         for (format, current, deferred) in

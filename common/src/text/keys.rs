@@ -78,7 +78,7 @@ pub enum Use {
 }
 
 impl Use {
-    /// Whether a key with this use is valid in `phase`.
+    /// Whether a text key with this "Use" attribute may be sent in `phase`.
     #[must_use]
     pub const fn allows(self, phase: Phase) -> bool {
         match phase {
@@ -89,7 +89,7 @@ impl Use {
     }
 }
 
-/// The scope of a key's result.
+/// Whether a text key's value applies to the whole session or to one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Scope {
     /// The session (`SW`).
@@ -146,8 +146,8 @@ pub enum Kind {
         /// Largest value.
         high: u32,
     },
-    /// A key of an authentication method such as CHAP. The peer replies with different keys, rather than with
-    /// a value for this key (RFC 7143 §12.1).
+    /// A text key of an authentication method, such as CHAP_C. The peer replies with other keys, such as
+    /// CHAP_R, rather than with a value for the same key (RFC 7143 §12.1).
     Authentication {
         /// The AuthMethod that the key belongs to.
         method: &'static str,

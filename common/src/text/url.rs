@@ -215,8 +215,8 @@ fn arguments(pairs: &[(&str, &str)]) -> Result<Arguments, String> {
             // Reject `force_usn` instead of ignoring it, because users rely on its serial number check to
             // avoid writing to the wrong disk.
             "force_usn" => return Err("force_usn is not supported; `info` shows the serial number".into()),
-            // Hide an unknown key after `target_password`: it may be the rest of a password that contains
-            // `&`.
+            // Redact the name of an unknown argument that follows `target_password`. If the password contains
+            // `&`, this name is really part of the password.
             _ if arguments.target_password.is_some() => arguments.unknown.push("...".into()),
             _ => arguments.unknown.push(key.into()),
         }

@@ -117,7 +117,8 @@ impl Claim {
         self.unless_lost(self.held.claimed.fence(peer.departure())).await
     }
 
-    /// The lower-level handle, for [locks](crate::cluster::lock::driver), hand-overs and events.
+    /// Returns the lower-level API of this claim, which provides [locks](crate::cluster::lock::driver),
+    /// events, and transfer of the LUN to another node.
     #[must_use]
     pub fn claimed(&self) -> &Claimed {
         &self.held.claimed
@@ -178,8 +179,8 @@ fn set_once(end: &watch::Sender<Option<Cause>>, cause: Cause) {
     });
 }
 
-/// Waits until the claim is lost or given up, and sends the cause to the `end` channel. A lost claim is also
-/// closed, so that it cannot resume and send heartbeats after the application has stopped its service.
+/// Waits until this node loses or gives up its claim on the LUN, and sends the cause to `end`. After a loss,
+/// also closes the session, so that heartbeats cannot resume once the application has stopped its service.
 async fn monitor(
     claimed: Claimed,
     events: broadcast::Receiver<Event>,
@@ -195,7 +196,8 @@ async fn monitor(
     claimed.close().await;
 }
 
-/// Waits for the claim to end. Returns why it was lost, or `None` if it was parked or released.
+/// Waits for this node's claim on the LUN to end. Returns the reason if the claim was lost, or `None` if the
+/// node gave it up with `park` or `release`.
 async fn loss(claimed: &Claimed, mut events: broadcast::Receiver<Event>, limit: Duration) -> Option<String> {
     const NO_SESSION: &str = "the session cannot be re-established";
     let mut status = claimed.status();

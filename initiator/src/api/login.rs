@@ -36,9 +36,9 @@ pub(crate) const PATH_TIMEOUT: u64 = 60;
 const SLOT_WAIT: Duration = Duration::from_secs(5);
 const SLOT_PAUSE: Duration = Duration::from_millis(10);
 
-/// The default time that a LUN's owner waits for an unreachable target. With heartbeats, the time is just
-/// long enough for a target restart. The owner cannot distinguish a restart from a broken path, and if the
-/// path is broken, a standby takes the LUN over.
+/// The default time that a LUN's owner waits for an unreachable target. An owner that sends heartbeats waits
+/// only long enough for the target to restart, because the outage may instead be a broken path, in which case
+/// a standby node takes over the LUN.
 pub(crate) const fn claim_path_timeout(heartbeat: bool) -> Duration {
     Duration::from_secs(if heartbeat { 10 } else { PATH_TIMEOUT })
 }
@@ -151,15 +151,16 @@ impl Login {
         }
     }
 
-    /// Configures a LUN that uses one session. `index` is the number of sessions configured before this one.
+    /// Builds the configuration for opening a LUN over a single session. `index` is the session's zero-based
+    /// number, which is added to `self.slot`, if set, to select the ISID.
     pub(super) fn lun(&self, url: &Url, index: u16, path_timeout: Duration) -> Result<LunConfig, LoginError> {
         let (slot, engine) = self.session(url, index)?;
         let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
         Ok(LunConfig { slot: Some(slot), limits: self.limits(path_timeout), ..config })
     }
 
-    /// Returns the configuration of a LUN that this node will claim, and this node's number. The session has
-    /// short timeouts, because the LUN's owner must notice quickly that the target is unreachable.
+    /// Returns the configuration for a LUN that this node will claim, along with this node's ID. The session
+    /// has short timeouts, because the LUN's owner must notice quickly that the target is unreachable.
     pub(crate) async fn claimed_lun(
         &self,
         url: &Url,
@@ -172,9 +173,8 @@ impl Login {
         Ok((config, node))
     }
 
-    /// Like [`Self::claimed_lun`], but with the default timeouts. If `self.slot` is set, the session uses the
-    /// ISID with slot number `self.slot + index`, where `index` counts the sessions configured before this
-    /// one. Otherwise the claim gets a dedicated ISID.
+    /// Like [`Self::claimed_lun`], but with the default timeouts. If `self.slot` is set, the session uses
+    /// this node's ISID number `self.slot + index`. Otherwise it uses an ISID that is dedicated to the claim.
     pub(crate) async fn claim_session(
         &self,
         url: &Url,

@@ -115,9 +115,9 @@ impl Options {
         self.set(name, |options, name| options.login.initiator_name = Some(name))
     }
 
-    /// Selects the ISID by its index among this node's ISIDs (the "path slot"), 0 to 255. Additional paths
-    /// use consecutive slots. By default a [`Disk`] takes the first free slot, and a claim gets a dedicated
-    /// ISID.
+    /// Selects which of this node's ISIDs to log in with, by its number (the "path slot"), 0 to 255.
+    /// Additional paths use the following numbers. By default a [`Disk`] uses the first free ISID, and a
+    /// `Claim` gets a dedicated ISID.
     pub fn slot(mut self, slot: u16) -> Self {
         self.login.slot = Some(slot);
         self
@@ -279,8 +279,8 @@ impl Options {
         Ok(Standby { claimed, timeout: self.standby_timeout, path_timeout })
     }
 
-    /// Tries once to claim the LUN, fencing `owner` if given. Gives up after the request timeout, because
-    /// `Claimed` itself waits indefinitely for an unreachable target.
+    /// Tries once to claim the LUN, fencing `owner` if given. The attempt is limited to the request timeout,
+    /// because it would otherwise wait indefinitely for an unreachable target.
     async fn claim_from(&self, owner: Option<Owner>) -> Result<Claim, Error> {
         let (claimed, path_timeout) = self.open_claimed(self.claim.heartbeat).await?;
         let attempt = async {
@@ -302,7 +302,8 @@ impl Options {
         Claim::establish(&claimed, path_timeout, limited).await
     }
 
-    /// Logs in to the target without claiming the LUN yet. Returns the `Claimed` handle and the path timeout.
+    /// Logs in to the target. Returns a handle with which the LUN can then be claimed, and how long requests
+    /// wait for an unreachable target.
     async fn open_claimed(&self, heartbeat: bool) -> Result<(Claimed, Duration), Error> {
         let path_timeout = self.path_timeout.unwrap_or(login::claim_path_timeout(heartbeat));
         let url = self.url()?;

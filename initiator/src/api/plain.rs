@@ -1,9 +1,9 @@
-//! Opens a LUN without a claim, for the library and the command line alike.
+//! Opens a LUN without claiming (reserving) it. Used by both the library and the command line.
 //!
-//! A path slot determines a session's ISID. A claim that was given an explicit slot leaves its reservation
-//! key registered for that slot's initiator port, as does every claim made by Lunkeep 0.1.1 or older. If an
-//! ordinary session picked the same slot automatically, it would inherit the reservation, so this module
-//! reopens the session with another slot.
+//! An earlier claim may have left its reservation key registered for one of the ISIDs that ordinary sessions
+//! use. This happens if the user chose the claim's ISID, or if Lunkeep 0.1.1 or older made the claim. A
+//! session that picked the same ISID automatically would inherit the reservation, so this module detects the
+//! registration and logs in again with another ISID.
 
 use std::time::Duration;
 
@@ -29,8 +29,9 @@ pub(crate) enum PlainError {
 }
 
 impl Login {
-    /// Opens a LUN over one session. `index` is the number of sessions opened before this one. Also returns
-    /// the session's initiator port if its ISID was chosen automatically.
+    /// Opens a LUN over a single session. If `self.slot` is set, the session uses this node's ISID number
+    /// `self.slot + index`. Otherwise a free ISID is chosen, and the resulting initiator port is returned
+    /// too.
     pub(crate) async fn open_lun(
         mut self,
         url: &Url,
@@ -50,8 +51,8 @@ impl Login {
         }
     }
 
-    /// Opens a LUN over several paths. Each entry of `paths` is a URL and the number of sessions opened
-    /// before that path, like `index` in [`Self::open_lun`].
+    /// Opens a LUN over several paths. Each entry of `paths` has the path's URL and the `index` that selects
+    /// its ISID, as in [`Self::open_lun`].
     pub(crate) async fn open_paths(
         mut self,
         paths: &[(Url, u16)],

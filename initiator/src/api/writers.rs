@@ -50,8 +50,8 @@ impl Writer {
         Box::pin(async move {
             let done = answer.await?;
             let mut table = lock(&writer.table);
-            // Treat this write as lost if any flush has reported a cache loss since it was submitted. The
-            // write may have completed before that loss, while this future was not being polled.
+            // Treat this write as lost if a flush has reported a cache loss since the write was submitted.
+            // This future may be polled late, so the write may have completed before the cache was lost.
             if table.losses != losses {
                 table.lost.insert(writer.number);
             }
@@ -62,8 +62,8 @@ impl Writer {
         })
     }
 
-    /// Runs a flush. Even if the device flush succeeds, fails if this handle has lost writes that so far were
-    /// reported only to other clones of the `Disk`.
+    /// Flushes the device. Also fails if a flush by another clone of the `Disk` has found that this handle's
+    /// writes may be lost, and this handle has not yet reported the loss.
     pub(super) fn flush(self: &Arc<Self>, submit: impl FnOnce() -> Answer + Send + 'static) -> Answer {
         let (writer, table) = (self.clone(), self.table.clone());
         let flush = self.flushes.flush(move || {

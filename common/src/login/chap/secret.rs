@@ -31,9 +31,8 @@ impl ChapSecret {
         Self { bytes: Zeroizing::new(bytes.into()), verbatim: None }
     }
 
-    /// Adds a second form of the secret that a peer may use. `verbatim` is the raw secret file, including any
-    /// byte order mark or blank lines. A peer uses this form if it reads a copy of the file without decoding
-    /// it.
+    /// Also accepts `verbatim`, the raw bytes of the secret file, as the secret. This supports peers that
+    /// read a copy of the same file without removing its byte order mark or blank lines.
     #[must_use]
     pub fn or_verbatim(self, verbatim: &[u8]) -> Self {
         let verbatim = Some(Box::new(Self::new(verbatim))).filter(|other| !other.has(&self));

@@ -137,8 +137,8 @@ impl ChapTarget {
                 return Err(ChapError::SameSecret);
             }
             pairs.push(Key::ChapN, mutual.name.as_str());
-            // The initiator's response showed whether it reads secret files as raw bytes or as decoded text.
-            // Use the target's secret in that same form, so that the initiator can verify it.
+            // A secret file can be read as raw bytes or as decoded text. Assume that the initiator reads the
+            // target's secret the same way as its own, and compute our CHAP response to match.
             let own = mutual.secret.in_form(form);
             pairs.push(Key::ChapR, hexadecimal(&algorithm.respond(identifier, own, &theirs)));
         }

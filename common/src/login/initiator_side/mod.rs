@@ -130,7 +130,7 @@ impl InitiatorLogin {
             negotiation.set_not_leading();
         }
         text.push(Key::AuthMethod, config.authentication.methods().join(","));
-        // If we accept AuthMethod=None, set the T bit in the very first request.
+        // If we do not require authentication, ask to leave the security stage (T bit) in the first request.
         let ready = config.authentication.allows_none();
         let mut login = Self {
             random,
@@ -270,7 +270,8 @@ impl InitiatorLogin {
         match (&mut self.authentication, keys.first()) {
             (_, None) => Ok(Pairs::new()),
             (AuthenticationState::Chap(chap), Some(_)) => chap.receive(&keys).map_err(|error| match error {
-                // On this side, `Denied` means that the target's name or response was wrong.
+                // For an initiator, `Denied` means that the target failed mutual CHAP with a wrong name or
+                // response.
                 ChapError::Denied { .. } => InitiatorLoginError::TargetNotProved,
                 error => error.into(),
             }),
@@ -300,8 +301,8 @@ impl InitiatorLogin {
         Ok(InitiatorStep::Send(self.send(&answers, true)))
     }
 
-    /// Enters the next login stage. `text` holds our unsent replies to keys that the target offered. Fails
-    /// unless `text` is empty, because a reply must be sent in the same stage as its offer.
+    /// Enters the next login stage. Fails if we still have replies (`text`) to send for keys that the target
+    /// offered, because a key must be answered in the stage in which it was offered.
     fn enter(&mut self, header: &LoginResponse, text: Pairs) -> Result<InitiatorStep, InitiatorLoginError> {
         if let Some(pair) = text.iter().next() {
             return Err(InitiatorLoginError::KeysWithTransit { key: pair.name.clone() });

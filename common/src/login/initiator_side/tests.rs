@@ -127,7 +127,7 @@ fn exp_stat_sn_advances_with_each_response() {
 }
 
 #[test]
-fn stage_transition_is_requested_until_target_agrees() {
+fn initiator_keeps_setting_transit_bit_until_target_sets_it() {
     let mut login = operational();
     for number in 1..5 {
         let pairs = if number == 1 { ANSWERS } else { "" };

@@ -26,7 +26,7 @@ fn negotiation_rules_match_the_key_table() {
             (Some(Rule::Minimum(_)), Kind::Minimum { .. }) => true,
             (Some(Rule::Maximum(_)), Kind::Maximum { .. }) => true,
             (Some(Rule::List(ours)), Kind::List(all)) => ours.iter().all(|value| all.contains(value)),
-            // The login state machines negotiate AuthMethod themselves.
+            // AuthMethod has no `Rule`, because the login state machines negotiate it directly.
             (None, Kind::List(_)) => row.key == Key::AuthMethod,
             (None, Kind::Declaration(_) | Kind::Authentication { .. } | Kind::Obsolete { .. }) => true,
             _ => false,
@@ -37,7 +37,7 @@ fn negotiation_rules_match_the_key_table() {
 
 /// The result function is AND for ImmediateData, and OR for InitialR2T.
 #[test]
-fn boolean_keys_follow_their_result_function() {
+fn boolean_keys_negotiate_to_logical_and_or_logical_or() {
     for ours in [true, false] {
         for theirs in [true, false] {
             let and = respond(Key::ImmediateData, Rule::And(ours), yes_no(theirs));
@@ -99,7 +99,7 @@ fn reply_inconsistent_with_offer_is_rejected() {
 }
 
 #[test]
-fn default_value_is_rejected_if_it_conflicts_with_our_offer() {
+fn rule_accepts_only_defaults_compatible_with_local_value() {
     assert!(Rule::And(true).accepts("Yes"));
     assert!(!Rule::And(false).accepts("Yes"));
     assert!(Rule::Or(false).accepts("Yes"));

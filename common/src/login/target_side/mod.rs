@@ -153,8 +153,8 @@ impl TargetLogin {
         })
     }
 
-    /// Handles a Login Request with a malformed header or a bad digest. In any state the login fails with
-    /// 0200, using whatever identifiers the header provides.
+    /// Fails the login with status 0200 after a Login Request with a malformed header or a bad digest. The
+    /// response echoes the ISID, TSIH and task tag of the login's first request, which may be `bhs` itself.
     #[must_use]
     pub fn handle_undecodable(&mut self, bhs: &Bhs, error: PduError) -> LoginFailure {
         self.state = State::Ended;

@@ -36,7 +36,8 @@ pub enum RequestedSession<'a> {
 
 /// Decides who may log in.
 pub trait TargetPolicy {
-    /// Called once per login, when the names are known and before authentication.
+    /// Decides whether a login may proceed. Called once per login, before authentication, as soon as the
+    /// initiator and target names are known.
     ///
     /// A non-zero TSIH must name a session of this initiator port and target that can take another
     /// connection. Otherwise return [`LoginRefusal::SessionDoesNotExist`] or
@@ -95,8 +96,8 @@ pub enum Authentication {
 }
 
 impl Authentication {
-    /// Whether a session meets this requirement. `proved` is the session's CHAP account, or `None` if the
-    /// session did not authenticate.
+    /// Whether a session satisfies this authentication requirement. `proved` is the CHAP account that the
+    /// session logged in with, or `None` if it did not authenticate.
     #[must_use]
     pub fn accepts(&self, proved: Option<&ChapCredentials>) -> bool {
         match self {

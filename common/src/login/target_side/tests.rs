@@ -218,7 +218,8 @@ fn each_login_refusal_maps_to_its_status_code() {
         assert!(!response.header.transit);
         let expected = if redirects { "TargetAddress=[2001:db8::7]:3261" } else { "" };
         assert_eq!(shown(&response.data), expected);
-        // Refusing after negotiation, through `FinalReply::refuse`, must give the same status and keys.
+        // A login that is refused after negotiation (`FinalReply::refuse`) must get the same status and
+        // TargetAddress as a login that is refused at its first request.
         let done = complete(&mut login(), &Policy::open(), &request(Op, Some(Full), &names()));
         let late = done.reply.refuse(refusal).response.unwrap();
         assert_eq!((late.header.status, late.header.transit), (status, false));
@@ -227,7 +228,7 @@ fn each_login_refusal_maps_to_its_status_code() {
 }
 
 #[test]
-fn refused_login_reports_target_and_initiator_names() {
+fn target_and_initiator_names_are_available_after_refused_login() {
     let mut login = login();
     let failure =
         fail(&mut login, &Policy::refusing(LoginRefusal::NotFound), &request(Sec, Some(Op), &names()));
@@ -317,7 +318,7 @@ fn login_fails_if_initiator_interrupts_multi_pdu_response() {
 }
 
 #[test]
-fn target_waits_for_reply_to_its_offer_before_completing_login() {
+fn login_completes_only_after_initiator_answers_offered_keys() {
     let offer = Offer { header_digest: DigestPolicy::Require, ..Offer::target() };
     let mut login = TargetLogin::new(offer.validate().unwrap(), random(1));
     let policy = Policy::open();

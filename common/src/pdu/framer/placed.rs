@@ -44,7 +44,7 @@ impl Framer {
     /// Call it after [`Framer::next_pdu`] has returned `None`. Further bytes must then be read into
     /// [`Framer::room`], and [`Framer::next_placed`] returns the PDU.
     pub fn place(&mut self, least: usize, memory: impl FnOnce(&Bhs) -> Option<BytesMut>) {
-        // Never allocate based on the lengths in an unchecked header.
+        // Wait until the header has been validated, because its length field determines the allocation below.
         if !self.headers_checked || self.placed.is_some() {
             return;
         }

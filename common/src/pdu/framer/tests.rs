@@ -235,7 +235,7 @@ fn enabling_digests_applies_to_pdus_already_buffered() {
 }
 
 #[test]
-fn header_digest_is_verified_if_enabled_after_header_arrived() {
+fn enabling_digests_applies_to_a_partly_received_pdu() {
     let wire = ping(b"data", Digests::BOTH);
     let mut spoiled = wire.clone();
     spoiled[BHS_LEN] ^= 1;
@@ -249,9 +249,8 @@ fn header_digest_is_verified_if_enabled_after_header_arrived() {
     }
 }
 
-/// Feeds `stream` to a framer, split at the offsets in `cuts`, and returns all PDUs and errors. A data
-/// segment uses direct placement if at least `place` of its bytes have yet to arrive once its header is
-/// checked.
+/// Feeds `stream` to a framer, split at the offsets in `cuts`, and returns all PDUs and errors. `place` is
+/// the threshold, in bytes, that is passed to `Framer::place` for direct data placement.
 fn frame(stream: &[u8], cuts: &[usize], digests: Digests, place: usize) -> Vec<Result<RawPdu, FrameError>> {
     let mut framer = framer(digests);
     let mut out = Vec::new();
@@ -317,7 +316,7 @@ fn data_segments_are_received_contiguously_into_caller_buffer() {
 }
 
 #[test]
-fn direct_data_placement_waits_for_header_digest() {
+fn data_buffer_is_not_requested_before_header_digest_arrives() {
     let mut framer = framer(Digests { header: true, data: false });
     framer.push(&header_with_lengths(0, 8000));
     assert_eq!(framer.next_pdu(), Ok(None));

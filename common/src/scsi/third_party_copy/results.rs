@@ -109,7 +109,8 @@ impl OperatingParameters {
         out[12..16].copy_from_slice(&self.descriptors_len.to_be_bytes());
         out[16..20].copy_from_slice(&self.segment_len.to_be_bytes());
         out[34..36].copy_from_slice(&self.concurrent_copies.to_be_bytes());
-        // Cap MAXIMUM CONCURRENT COPIES at 255: it counts only copies that have a one-byte list identifier.
+        // MAXIMUM CONCURRENT COPIES, the limit for copies with a list identifier, is one byte, so cap it at
+        // 255.
         out[36] = u8::try_from(self.concurrent_copies).unwrap_or(u8::MAX);
         out[37] = self.granularity;
         out[43] = u8::try_from(self.descriptors.len()).unwrap_or(u8::MAX);
@@ -196,7 +197,8 @@ impl RodTokenInformation {
         match &self.token {
             None => out.extend([0; 4]),
             Some(token) => {
-                // Append one ROD token descriptor. Its field ID FOR CREATING ROD CSCD DESCRIPTOR is zero.
+                // Append the descriptor length (514), a zero "ID FOR CREATING ROD CSCD DESCRIPTOR" field, and
+                // the token.
                 out.extend([0, 0, 2, 2, 0, 0]);
                 out.extend(token.0);
             }

@@ -6,8 +6,9 @@ use lunkeep_common::scsi::Asc;
 
 use super::RequestId;
 
-/// Tracks unflushed writes with a counter that advances for each write that is acknowledged but not durable.
-/// It counts bytes if replay is on. A "cache position" is a value of this counter.
+/// Tracks unflushed writes by sequence number. The write sequence number (`acknowledged`) increases whenever
+/// the device acknowledges a write that is not yet durable: by 1, or by the write's size in the replay buffer
+/// if write replay is on.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     acknowledged: u64,
@@ -27,7 +28,7 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// Adds `amount` to the running count of cached writes (the cache position), and returns the new count.
+    /// Advances the write sequence number by `amount`, and returns its new value.
     pub(super) const fn handle_change(&mut self, amount: u64) -> u64 {
         self.acknowledged += amount;
         self.acknowledged
@@ -42,18 +43,18 @@ impl Cache {
         (self.flushed, self.lost, self.reported_to) = (self.acknowledged, false, None);
     }
 
-    /// The running count of cached writes (the cache position). A flush sent now would make them all durable.
+    /// The sequence number of the latest acknowledged write. A flush sent now makes all writes up to this
+    /// number durable.
     pub(super) const fn acknowledged(&self) -> u64 {
         self.acknowledged
     }
 
-    /// The running count of cached writes, like [`Cache::acknowledged`], or `None` if all of them are
-    /// flushed.
+    /// The sequence number of the latest acknowledged write, or `None` if all writes are flushed.
     pub(super) fn unflushed(&self) -> Option<u64> {
         (self.acknowledged > self.flushed).then_some(self.acknowledged)
     }
 
-    /// Records a successful flush. `covers` is the value that `acknowledged` had when the flush was sent.
+    /// Records that a flush has made all writes up to sequence number `covers` durable.
     pub(super) fn handle_flush(&mut self, covers: u64) {
         self.flushed = self.flushed.max(covers);
     }

@@ -46,15 +46,15 @@ impl Delivery {
         let probe = Piece::Read { lba: 0, blocks: 0 };
         let classified = if flight.reads_back { &probe } else { &flight.piece };
         match classify(classified, read_len, ended) {
-            // Resend the command despite its success: the logical unit may have been replaced, or a cache
-            // loss may have undone the command.
+            // Resend the command although it succeeded, because it may have run on a different logical unit,
+            // or the device may since have lost its write cache.
             Verdict::Done(_) if self.unsure || is_suspect => self.resend(id, index, true),
             Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
                 self.resend(id, index, false);
             }
-            // Discard the data and queue the read again. I/O is suspended after a unit attention, so this
-            // node may have been fenced. A fenced node can still read under Write Exclusive reservations
-            // (types 1 and 7), and could see the new owner's data.
+            // Requeue a read that completes while I/O is suspended, because this node may have been fenced.
+            // Write Exclusive reservations (types 1 and 7) still allow a fenced node to read, so the read may
+            // have returned the new owner's data.
             Verdict::Done(_) if is_held && matches!(flight.piece, Piece::Read { .. }) => {
                 self.resend(id, index, false)
             }
@@ -98,8 +98,8 @@ impl Delivery {
             Verdict::Failed { cause, maybe_done } => {
                 let conflict = matches!(cause, Cause::ReservationConflict);
                 let failure_asc = cause.asc();
-                // If the logical unit is gone, suspend I/O until a probe, because a different logical unit
-                // may appear at this LUN.
+                // If the logical unit is gone, suspend I/O until the LUN has been probed again, because a
+                // different logical unit may take its place.
                 let absent = failure_asc == Some(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
                 self.unsure |= absent;
                 self.probe_wanted |= absent || failure_asc == Some(Asc::LBA_OUT_OF_RANGE);

@@ -35,7 +35,7 @@ pub(super) struct Flight {
     pub(super) reads_back: bool,
     /// ABORT TASK was requested.
     pub(super) aborting: bool,
-    /// For a flush, the count of cached writes (`Cache::acknowledged`) that it will make durable.
+    /// For a flush, the sequence number (`Cache::acknowledged`) of the last write that it makes durable.
     pub(super) covers: u64,
 }
 
@@ -61,8 +61,9 @@ pub(super) struct Job {
     flush_after: bool,
     /// A command without FUA was issued, so its data may be only in the device's cache.
     cached: bool,
-    /// The COMPARE AND WRITE is known to have executed, from its status or from reading its blocks. After a
-    /// possible cache loss, the blocks are read again to check that the write survived.
+    /// This request is a COMPARE AND WRITE that is known to have executed: it returned GOOD, or its new data
+    /// was read back. If the device may then have lost its cache, the blocks are read to check that the data
+    /// survived.
     pub(super) found_done: bool,
     pub(super) failure: Option<Failure>,
     /// The caller has dropped the request.
@@ -223,8 +224,8 @@ impl Job {
         self.drop_waiting();
     }
 
-    /// Drops the request's queued commands. If one was waiting for a retry and may already have executed,
-    /// records that in `failure`.
+    /// Drops the request's queued commands. Sets `Failure::maybe_done` if an earlier attempt of a dropped
+    /// command may have executed.
     fn drop_waiting(&mut self) {
         let mut maybe_done = false;
         self.flights.retain(|flight| {
@@ -241,8 +242,8 @@ impl Job {
     pub(super) fn error(&self, cause: Cause, maybe_done: bool) -> IoError {
         let doubt =
             maybe_done || self.touched || self.is_in_flight() || self.flights.iter().any(|f| f.maybe_done);
-        // Never report a cache loss as `NotDone`, because the caller might retry the flush. The retry would
-        // succeed and hide the loss.
+        // Report a cache loss as `Outcome::Unknown`. `NotDone` means "safe to retry", and a retried flush
+        // would succeed and hide the loss.
         let lost = matches!(cause, Cause::CacheLost);
         let outcome =
             if lost || doubt && self.io.changes_data() { Outcome::Unknown } else { Outcome::NotDone };

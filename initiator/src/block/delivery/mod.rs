@@ -32,8 +32,8 @@
 //!   its own timeout.
 //! * This module never registers or reserves.
 //!
-//! Adjacent small writes are not merged. The target already receives them in one read and responds in one
-//! write, so merging would only add latency.
+//! Adjacent small writes are not merged. The target already receives them in one socket read and responds in
+//! one socket write, so merging would only add latency.
 //!
 //! Sessions (`session`), reconnect timing ([`Reconnect`]) and multipath are handled elsewhere.
 
@@ -117,7 +117,8 @@ pub struct Delivery {
     shape: Shape,
     link: Link,
     mode: Mode,
-    /// While `drain` is in effect, requests whose `Job::number` is above this value are not sent.
+    /// During a drain, the sequence number (`Job::number`) of the last request that may be sent. Otherwise
+    /// `u64::MAX`.
     admitted: u64,
     jobs: FxHashMap<RequestId, Job>,
     next_number: u64,
@@ -262,8 +263,8 @@ impl Delivery {
         }
     }
 
-    /// Aborts a request that its caller has dropped. The request keeps blocking overlapping writes until it
-    /// is known not to be in flight.
+    /// Aborts a request that its caller has dropped. Later writes to the same blocks keep waiting until the
+    /// target can no longer execute the request.
     pub fn abandon(&mut self, id: RequestId, now: Instant) {
         let Some(job) = self.jobs.get_mut(&id) else {
             return self.cache.handle_dropped(id);
@@ -274,9 +275,9 @@ impl Delivery {
         self.complete_if_failed(id);
     }
 
-    /// Reports that a new session is ready. `shape` holds the device capabilities that were probed over it.
-    /// The session must have the same initiator port and target portal group as the previous session, so that
-    /// the login has terminated the old SCSI tasks.
+    /// Notifies the queue that a new session is ready. `shape` is the result of probing the device on that
+    /// session. The session must have the same initiator port and target portal group as the previous
+    /// session, so that the login has terminated the old SCSI tasks.
     pub fn handle_up(&mut self, shape: Shape, now: Instant) {
         (self.shape, self.unsure) = (shape, false);
         self.link = Link::Up;
@@ -285,8 +286,8 @@ impl Delivery {
         self.consult_policy(Occasion::Session, now);
     }
 
-    /// Reports that the same initiator port has logged in again at the same target portal group. This login
-    /// has terminated the previous session's tasks.
+    /// Notifies the queue that the same initiator port has logged in again at the same target portal group.
+    /// The login has terminated the previous session's commands, so they can now be retried.
     pub fn handle_login(&mut self) {
         for job in self.jobs.values_mut() {
             for flight in job.flights.iter_mut().filter(|flight| flight.place == PieceState::Orphaned) {
@@ -305,13 +306,13 @@ impl Delivery {
         (self.shape, self.unsure) = (shape, false);
     }
 
-    /// Reports that a probe confirmed the device's identity, but could not read its other properties.
+    /// Marks the device's identity as confirmed, after a probe that could not read its other properties.
     pub const fn handle_same(&mut self) {
         self.unsure = false;
     }
 
-    /// Reports that no logical unit exists at this LUN. Queued requests fail with `cause`, and nothing is
-    /// sent until a probe finds the device.
+    /// Notifies the queue that no logical unit exists at this LUN. Queued requests fail with `cause`, and
+    /// nothing is sent until a probe finds the device.
     pub fn handle_absence(&mut self, cause: Cause) {
         self.unsure = true;
         let mut ids: Vec<_> = self.jobs.keys().copied().collect();
@@ -331,8 +332,8 @@ impl Delivery {
         self.unsure
     }
 
-    /// Reports the loss of the session, whose commands may keep executing until the next login. Before
-    /// calling this, report each command that is known to be unsent as [`Ended::NeverSent`].
+    /// Notifies the queue that the session was lost. Its commands may keep executing until the next login.
+    /// Before calling this, pass [`Ended::NeverSent`] to `handle_end` for each command that was never sent.
     pub fn handle_down(&mut self, reason: Reason, now: Instant) {
         self.reason = reason;
         if self.link == Link::Up {
@@ -387,16 +388,16 @@ impl Delivery {
         }
     }
 
-    /// Returns the running count of cached writes, or `None` if all of them are flushed. A caller that sends
-    /// its own flush, outside this queue, passes the count to `handle_flushed`. Valid only while no command
-    /// is in flight.
+    /// Returns the sequence number of the last unflushed write, or `None` if all writes are flushed. A caller
+    /// that flushes the device without using this queue passes the number to `handle_flushed`. Valid only
+    /// while no command is in flight.
     #[must_use]
     pub fn unflushed(&self) -> Option<u64> {
         self.cache.unflushed().filter(|_| self.shape.geometry.volatile_cache)
     }
 
-    /// Reports the success of a flush that the caller sent outside this queue. `covers` is the value that
-    /// [`Delivery::unflushed`] returned when the flush was sent.
+    /// Records a successful flush that the caller sent without using this queue. `covers` is the write
+    /// sequence number that [`Delivery::unflushed`] returned when the flush was sent.
     pub fn handle_flushed(&mut self, covers: u64) {
         self.retire(covers);
         self.unblock();

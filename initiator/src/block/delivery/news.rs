@@ -24,14 +24,14 @@ impl Delivery {
     pub(super) fn attention(&mut self, asc: Asc, on: Option<CommandId>, now: Instant) {
         let restarts = is_restart(asc);
         let resets = [Asc::SCSI_BUS_RESET, Asc::BUS_DEVICE_RESET, Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR];
-        // These unit attentions may mean that the logical unit was replaced. So may a restart, because a LUN
-        // that was removed and added again reports a restart.
+        // These unit attentions may mean that the logical unit was replaced. Treat a restart the same way,
+        // because a LUN that was removed and added again also reports a restart.
         let replaces =
             [Asc::REPORTED_LUNS_CHANGED, Asc::INQUIRY_DATA_CHANGED, Asc::DEVICE_IDENTIFIER_CHANGED];
         let reshapes = [Asc::CAPACITY_DATA_CHANGED, Asc::MODE_PARAMETERS_CHANGED];
         self.unsure |= restarts || replaces.contains(&asc);
-        // Postpone handling the restart until a probe reads the target's write cache ID, which changes if the
-        // cache was lost. The delay is safe, because nothing is sent or completed while `unsure` is set.
+        // If the target has a write cache ID, let the next probe decide whether the restart lost the cache:
+        // the ID changes if it did. Waiting is safe, because I/O is suspended until that probe.
         let deferred = restarts && self.cache.id.is_some() && asc != Asc::MEDIUM_MAY_HAVE_CHANGED;
         if restarts {
             self.start_replay();
@@ -56,9 +56,9 @@ impl Delivery {
         self.consult_policy(Occasion::Attention(asc), now);
     }
 
-    /// Reports the write cache identifier that a probe found, or `None` if the probe failed. Call this before
-    /// reporting the probe's other results. If the identifier is unchanged after a restart, no writes were
-    /// lost.
+    /// Records the write cache identifier that a probe read from the target, or `None` if the probe failed.
+    /// If the identifier is unchanged after a restart, no writes were lost. Call this before passing the
+    /// probe's other results to the queue.
     pub(crate) fn handle_cache_id(&mut self, id: Option<NonZeroU128>) {
         let before = self.cache.id;
         if let Some(asc) = self.cache.restart.take() {
@@ -122,8 +122,8 @@ impl Delivery {
         self.queue_all();
     }
 
-    /// Aborts the commands that are older than `on`, the command that received a reset unit attention. The
-    /// reset may have terminated them without returning a status (SAM-5 §5.3.3).
+    /// Aborts the commands that were sent before a reset, which may have terminated them without returning a
+    /// status (SAM-5 §5.3.3). `on` is the command whose unit attention reported the reset.
     fn recheck(&mut self, on: CommandId, now: Instant) {
         if !keeps!(self, Recheck) {
             return;

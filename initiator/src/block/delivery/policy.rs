@@ -1,4 +1,4 @@
-//! Hooks that let a claim suspend or fail I/O when its reservation may be gone.
+//! Hooks that let the LUN's owner suspend or fail I/O when it may have lost its persistent reservation.
 
 use std::fmt;
 use std::time::Instant;
@@ -33,7 +33,8 @@ pub enum Reaction {
     Fail(Cause),
 }
 
-/// Callback that decides whether I/O continues after an event. Claims use it to check their reservation.
+/// A callback that decides whether I/O continues after an event such as a reconnect. A LUN's owner uses it to
+/// suspend I/O while it checks that it still holds the reservation.
 pub type Policy = Box<dyn FnMut(Occasion) -> Reaction + Send + Sync>;
 
 /// A callback that runs before each command is sent, and suspends I/O while it returns false. The callback

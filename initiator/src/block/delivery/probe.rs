@@ -208,9 +208,9 @@ impl Probe {
         &self.found.identity
     }
 
-    /// The VPD page 83h designator that is most likely to be unique. Unlike [`Self::identity`], this prefers
-    /// a globally unique NAA designator, because the Linux `tgt` target derives its locally assigned NAA
-    /// designator from the target and LUN numbers alone.
+    /// The logical unit's globally unique NAA designator (VPD page 83h), or [`Self::identity`] if it has
+    /// none. Locally assigned NAA designators can collide: the Linux `tgt` target derives them from the
+    /// target and LUN numbers alone.
     pub(crate) fn designator(&self) -> &str {
         &self.found.designator
     }

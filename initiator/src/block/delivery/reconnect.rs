@@ -107,14 +107,14 @@ impl Reconnect {
         self.state == State::Stopped
     }
 
-    /// Reports a session established at `portal`.
+    /// Records that a session was established at `portal`.
     pub fn handle_up(&mut self, portal: usize, now: Instant) {
         // Start the next reconnect with this portal, because it has just worked.
         (self.turn, self.last) = (portal, portal);
         self.state = State::Up { since: now };
     }
 
-    /// Reports the loss of the session.
+    /// Handles the loss of the session, and schedules the first reconnect attempt.
     pub fn handle_loss(&mut self, loss: Loss, now: Instant) {
         let State::Up { since } = self.state else { return };
         let short = loss.by_target && now.saturating_duration_since(since) < self.limits.short_session;
@@ -133,15 +133,15 @@ impl Reconnect {
         self.turn = portal;
     }
 
-    /// Reports that `portal` is unreachable. If the previous session used this portal, resets the count
-    /// towards `short_sessions_max`, because that session was probably lost to an outage rather than evicted.
+    /// Records that `portal` is unreachable. If the last session used this portal, it probably ended because
+    /// of an outage, not because another login evicted it, so the count of short-lived sessions is reset.
     pub const fn handle_absence(&mut self, portal: usize) {
         if portal == self.last {
             self.short_sessions = 0;
         }
     }
 
-    /// Reports a failed login at a reachable portal. The next attempt waits for at least `pause_min`.
+    /// Records a failed login at a reachable portal. The next attempt waits for at least `pause_min`.
     /// `thrown_out` means that the target accepted the login but closed the session before it could be used.
     pub fn handle_failure(&mut self, thrown_out: bool, now: Instant) {
         if let State::Down { since, next } = self.state {
@@ -185,7 +185,8 @@ mod tests {
         all
     }
 
-    /// The bound is 1/16 of the time since the disconnect, clamped to between 5 ms and 1 s.
+    /// The delay is at most 1/16 of the time since the disconnect. That limit is clamped to between 5 ms and
+    /// 1 s.
     #[test]
     fn retry_delay_is_bounded_by_a_fraction_of_outage_duration() {
         let (reconnect, lost) = lost(1, BY_TARGET);

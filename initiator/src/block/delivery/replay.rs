@@ -36,8 +36,8 @@ use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
 /// The kind of claim on the LUN, which determines how unflushed data is protected.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClaimKind {
-    /// An exclusive claim, which keeps up to `replay_buffer` bytes of unflushed writes for replay.
-    /// `checks_content` means that, after MEDIUM MAY HAVE CHANGED, the claim code verifies that the LUN's
+    /// Only this node can write to the LUN. Up to `replay_buffer` bytes of unflushed writes are kept for
+    /// replay. `checks_content` is true if, after MEDIUM MAY HAVE CHANGED, the caller verifies that the LUN's
     /// content is unchanged before it resumes I/O.
     Exclusive { replay_buffer: u64, checks_content: bool },
     /// A shared claim. Writes are never replayed, because a replay could overwrite another node's newer
@@ -53,8 +53,8 @@ pub(super) struct Replay {
     /// The size limit of the replay buffer, in bytes. Zero turns replay off.
     limit: u64,
     buffer: ReplayBuffer,
-    /// Whether this node has claimed the LUN exclusively. Only then are checksums of flushed blocks kept in
-    /// `witnesses` to detect a restore from backup. They are kept even if replay is off.
+    /// Whether this node has claimed the LUN exclusively. If so, `witnesses` keeps checksums of flushed
+    /// blocks to detect a restore from backup, even if write replay is off.
     is_exclusive: bool,
     pub(super) witnesses: Witnesses,
     /// A flushed block no longer matches its checksum, so the LUN's content was replaced. Cleared when the
@@ -68,15 +68,15 @@ pub(super) struct Replay {
     active: bool,
     /// The number of times that `active` has changed.
     transitions: u64,
-    /// The count of cached writes (`Cache::acknowledged`) at the last possible cache loss. Buffered writes up
-    /// to this count still need to be replayed.
+    /// The write sequence number (`Cache::acknowledged`) when the device last may have lost its cache.
+    /// Buffered writes up to this number must be replayed.
     lost_at: u64,
     /// Commands up to this ID were sent before the most recent possible cache loss.
     suspect: u64,
     /// The number of replays that were interrupted since the last successful flush. Each interruption halves
     /// the batch size, so that the replay makes progress even on a flapping path.
     interruptions: u32,
-    /// The bytes that the commands in flight will need in the replay buffer: the sum of their `cost`.
+    /// The space, in bytes, that the commands in flight will take in the replay buffer when they complete.
     pub(super) in_flight: u64,
     /// The unfinished requests that this module issued itself: reads that verify `witnesses`, replayed writes
     /// and flushes.
@@ -92,8 +92,9 @@ impl Replay {
     }
 }
 
-/// The number of bytes charged to the replay buffer for the command `piece`. The charge remains until the
-/// next flush even if the data is overwritten, because a partly overwritten entry keeps its whole allocation.
+/// The space, in bytes, that the command `piece` takes in the replay buffer. The space counts as used until
+/// the next flush even if the data is overwritten, because a partly overwritten entry keeps its whole
+/// allocation.
 pub(super) fn cost(piece: &Piece) -> u64 {
     match piece {
         _ if piece.has_force_unit_access() => 0,
@@ -107,8 +108,8 @@ pub(super) fn cost(piece: &Piece) -> u64 {
 }
 
 impl Delivery {
-    /// Starts tracking unflushed writes for a new claim. Forgets the writes of earlier claims, and any
-    /// unreported loss of those writes.
+    /// Starts tracking unflushed writes after this node has claimed the LUN. Forgets all earlier writes, even
+    /// if they were lost and no flush has reported the loss yet.
     pub(crate) fn begin_claim(&mut self, kind: ClaimKind) {
         self.stop_replay();
         self.cache.forget();
@@ -124,9 +125,9 @@ impl Delivery {
         };
     }
 
-    /// A counter that is incremented when a replay starts and when it ends, and so is odd during a replay. A
-    /// command that bypasses this queue may see stale data unless the counter has the same even value before
-    /// and after the command.
+    /// A seqlock-style counter that is incremented when a write replay starts and when it ends. A command
+    /// that bypasses this queue may have seen stale data if the counter was odd or changed during the
+    /// command.
     pub(crate) const fn replay_transitions(&self) -> u64 {
         self.replay.transitions
     }
@@ -139,16 +140,17 @@ impl Delivery {
         !self.replay.buffer.is_empty()
     }
 
-    /// Records a completed command in the replay buffer, and in the sample of blocks (`Witnesses`) that
-    /// detects a restore from backup.
+    /// Records a completed write in the replay buffer. Also adds its first block to `witnesses`, the blocks
+    /// that are read back after an outage to detect a restore from backup.
     pub(super) fn record(&mut self, piece: &Piece) {
         let block_len = u64::from(self.shape.geometry.block_len);
         if let Piece::Write { lba, data, force_unit_access } = piece
             && self.replay.is_exclusive
         {
             let block = data.slice(..data.len().min(self.shape.geometry.block_len as usize));
-            // Tag a cached write with `acknowledged() + 1`, so that flushes already sent do not count as
-            // making it durable. The counter reaches at least that value by the time the request completes.
+            // Give a cached write the next sequence number, so that a flush that is already in flight does
+            // not mark it durable. `Cache::acknowledged` reaches that number by the time the request
+            // completes.
             let is_cached = self.shape.geometry.volatile_cache && !force_unit_access;
             self.replay.witnesses.written(
                 lba * block_len,
@@ -181,8 +183,8 @@ impl Delivery {
         }
     }
 
-    /// Handles a successful flush sent at cache position `covers`, and drops the replay buffer entries that
-    /// are now durable.
+    /// Handles a successful flush of the writes up to sequence number `covers`, and drops the replay buffer
+    /// entries that are now durable.
     pub(super) fn retire(&mut self, covers: u64) {
         let until = if keeps!(self, Covers) { covers } else { u64::MAX };
         let replay = &mut self.replay;
@@ -230,8 +232,8 @@ impl Delivery {
         true
     }
 
-    /// Turns replay off until the next claim. If a replay was in progress, the next flush reports lost
-    /// writes.
+    /// Disables write replay until the LUN is claimed again. If a replay was in progress, the next flush
+    /// reports lost writes.
     pub(super) fn stop_replay(&mut self) {
         self.replay.buffer = ReplayBuffer::default();
         self.replay.limit = 0;
@@ -247,8 +249,8 @@ impl Delivery {
         }
     }
 
-    /// Drops the requests that the replay code issued itself, after a session loss. The next login or path
-    /// failover terminates their commands at the target.
+    /// Drops this module's internal requests after the session is lost. Any of their commands still running
+    /// at the target are terminated by the next login or path failover.
     pub(super) fn drop_internal_jobs(&mut self) {
         for id in std::mem::take(&mut self.replay.jobs) {
             self.jobs.remove(&id);
@@ -266,8 +268,8 @@ impl Delivery {
             (_, Ok(_)) => return,
             (_, Err(cause)) => cause,
         };
-        // Ignore these errors, because the request will be issued again for as long as this node holds its
-        // claim on the LUN.
+        // Ignore these errors: `start_internal_jobs` reissues the request, unless this node loses ownership
+        // of the LUN.
         if self.unsure || matches!(cause, Cause::Deadline | Cause::Lost(_) | Cause::ReservationConflict) {
             return;
         }
@@ -275,8 +277,8 @@ impl Delivery {
             // A read error does not show that the content was replaced, so stop checking this block.
             return self.replay.witnesses.forget(&(offset..offset + len));
         }
-        // Stop making reads wait for a flush of the previous LUN owner's writes, because a device that cannot
-        // flush must remain readable.
+        // Give up on flushing the previous LUN owner's writes. Reads wait for that flush, so they would never
+        // complete on a device whose flushes fail.
         self.replay.inherited = false;
         if !self.replay.active {
             self.start_replay();
@@ -285,8 +287,8 @@ impl Delivery {
         self.fail_replay(&cause);
     }
 
-    /// Fails all requests if reading back a flushed block returned different data. Also emits
-    /// `Event::WriteLost` in that case, which ends the claim.
+    /// If a flushed block was read back with different data, fails all requests and emits `Event::WriteLost`.
+    /// The event makes this node give up its claim on the LUN.
     pub(super) fn fail_if_replaced(&mut self, now: Instant) {
         if self.replay.is_replaced && !matches!(self.mode, Mode::Failing(_)) {
             warn!("flushed data is missing from the LUN; it may have been restored from a backup");

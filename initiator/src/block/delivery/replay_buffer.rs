@@ -19,7 +19,7 @@ pub(super) enum Content {
 struct Entry {
     len: u64,
     content: Content,
-    /// The running count of cached writes (`Cache::acknowledged`) when this write completed.
+    /// The write's sequence number (`Cache::acknowledged`), assigned when the write completed.
     position: u64,
 }
 
@@ -68,12 +68,12 @@ impl ReplayBuffer {
         }
     }
 
-    /// Whether any buffered write completed after the count of cached writes had reached `position`.
+    /// Whether any buffered write has a sequence number greater than `position`.
     pub(super) fn has_after(&self, position: u64) -> bool {
         self.0.values().any(|entry| entry.position > position)
     }
 
-    /// Removes the writes whose `Entry::position` is greater than `after` and at most `until`.
+    /// Removes the writes whose sequence number is greater than `after` and at most `until`.
     pub(super) fn retire(&mut self, after: u64, until: u64) {
         self.0.retain(|_, entry| entry.position <= after || entry.position > until);
     }

@@ -20,17 +20,19 @@ struct Witness {
     unverified: bool,
 }
 
-/// A written but unflushed block. Once flushed, it joins the sample that is verified after an outage.
+/// A block that is written but not yet flushed. Once flushed, it becomes a `Witness`, a block whose checksum
+/// is verified after an outage.
 #[derive(Debug)]
 struct Candidate {
     offset: u64,
     block: Bytes,
-    /// The running count of cached writes (`Cache::acknowledged`) at which a flush includes this write.
+    /// The write's sequence number. A flush of the writes up to this number makes the block durable.
     position: u64,
 }
 
-/// The sample blocks that are read back after an outage, and the written blocks that will join the sample
-/// once they are flushed. Both lists are ordered oldest first, and no two entries overlap.
+/// Recently written blocks that are used to detect a restore from backup. The `durable` blocks are read back
+/// and verified after an outage. A flush moves blocks from `unflushed` to `durable`. Both lists are ordered
+/// oldest first, and no two entries overlap.
 #[derive(Debug, Default)]
 pub(crate) struct Witnesses {
     durable: VecDeque<Witness>,
@@ -39,8 +41,8 @@ pub(crate) struct Witnesses {
 }
 
 impl Witnesses {
-    /// Records `block`, the first block of a completed write, for later verification. `position` is the count
-    /// of cached writes at which a flush includes this write, or `None` if the write is already durable.
+    /// Records `block`, the first block of a completed write, for later verification. `position` is the
+    /// write's sequence number, or `None` if the write is already durable.
     pub(crate) fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
         // Skip a block of zeroes, because it would probably be identical in a restored backup.
         if lunkeep_common::compare::is_zero(&block) {
@@ -62,8 +64,8 @@ impl Witnesses {
         self.durable.push_back(Witness { range, checksum: crc32c::crc32c(block), unverified: false });
     }
 
-    /// Handles a successful flush: moves the blocks whose `position` is at most `covers` from `unflushed` to
-    /// the sample that is verified after an outage.
+    /// Handles a successful flush of the writes up to sequence number `covers`, by moving their blocks from
+    /// `unflushed` to `durable`.
     pub(crate) fn flushed(&mut self, covers: u64) {
         while self.unflushed.front().is_some_and(|candidate| candidate.position <= covers)
             && let Some(candidate) = self.unflushed.pop_front()

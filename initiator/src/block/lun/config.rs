@@ -127,7 +127,7 @@ pub enum OpenError {
     /// A LUN with a `Policy` callback, such as a claimed LUN, cannot share its session.
     #[error("LUN {lun} is claimed and needs its own session; open the other LUN with another path slot")]
     Alone {
-        /// The LUN that has the `Policy` callback.
+        /// The LUN that needs a session of its own.
         lun: LunNumber,
     },
     /// The target closed several consecutive sessions right after login.

@@ -18,8 +18,9 @@ pub(super) async fn query(lun: &Lun, range: Range<u64>, block_len: u32) -> Vec<E
     for _ in 0..UNIT_ATTENTIONS_MAX {
         let before = lun.replay_transitions();
         match lun.run(&GetLbaStatus { lba }).await {
-            // Ignore the result if a write replay ran during the command, because a lost write looks like a
-            // hole until it is replayed.
+            // Ignore the result if unflushed writes were being replayed during the command (the counter is
+            // odd or has changed). A block whose write was lost may look unallocated until the write is
+            // replayed.
             Ok(_) if !before.is_multiple_of(2) || before != lun.replay_transitions() => break,
             Ok(descriptors) => return extents(lba, &descriptors, block_len, &range),
             Err(Error::Command { error, .. }) if error.is_news() => {}

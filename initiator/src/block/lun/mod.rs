@@ -69,7 +69,8 @@ pub(super) enum Message {
     /// Probe the LUN again.
     Refresh(oneshot::Sender<()>),
     Renew,
-    /// Wraps a command that may be sent only through the target port with this relative port identifier.
+    /// Send the wrapped command, but fail it if the session's relative target port identifier is not the
+    /// given one.
     Through(Option<u16>, Box<Self>),
     /// Flush, log out, and log in at the portal with this index.
     Switch(usize),
@@ -134,8 +135,8 @@ impl std::fmt::Debug for Lun {
 }
 
 impl Lun {
-    /// The number of device restarts that may have lost unflushed writes. Counts only the restarts that have
-    /// been reported as an `Event`.
+    /// The number of device restarts that may have lost unflushed writes. The count is updated just before
+    /// each `Event` is published.
     pub(super) fn unproven_restarts(&self) -> u64 {
         self.0.shared.unproven_restarts.load(Ordering::SeqCst)
     }
@@ -163,8 +164,9 @@ impl Lun {
         Ok(lun)
     }
 
-    /// Opens another LUN of the target on this LUN's session, with the same limits. A disconnect then affects
-    /// both LUNs, so this is not allowed for a LUN with a `Policy` callback, such as a claimed LUN.
+    /// Opens another LUN of the same target, sharing this LUN's session and limits. A LUN with a `Policy`
+    /// callback, such as a claimed LUN, cannot share its session, because a disconnect affects all LUNs on
+    /// the session.
     ///
     /// # Errors
     /// [`OpenError::Alone`] if the session's LUN has a policy, [`OpenError::LunInUse`] if `number` is already

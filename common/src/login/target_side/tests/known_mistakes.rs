@@ -47,7 +47,7 @@ fn login_does_not_advance_cmd_sn() {
 }
 
 #[test]
-fn request_to_leave_security_stage_is_granted() {
+fn target_moves_from_security_to_operational_stage_on_request() {
     let answer = send(&mut login(), &Policy::open(), &request(Sec, Some(Op), &names())).header;
     assert!(answer.transit);
     assert_eq!((answer.current_stage, answer.next_stage), (Sec, Op));

@@ -63,8 +63,8 @@ fn next_flush_fails_after_a_deferred_write_error() {
     assert_reports_loss_once(&mut core, RequestId(3), now);
 }
 
-/// Writes once, then runs three rounds that each inject the sense data `loss` and flush. An extra, successful
-/// flush precedes round 3. Returns whether each round's flush reported lost writes.
+/// Writes one block, then simulates three cache losses by injecting the sense data `loss`. Returns, for each
+/// loss, whether the next flush failed. The block is flushed successfully just before the third loss.
 fn reported_losses(loss: &Sense, without: Option<Safeguard>) -> [bool; 3] {
     let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
     core.without = without;

@@ -95,10 +95,10 @@ fn compare_and_write_completes_durably_despite_device_restarts() {
     }
 }
 
-/// WRITE SAME has no FUA bit. The flush is needed even if another request has meanwhile made the queue fall
-/// back from WRITE SAME to WRITE.
+/// WRITE SAME has no FUA bit, so a flush must follow it. This holds even if the device meanwhile rejects
+/// another request's WRITE SAME, which makes the queue use WRITE for later zeroing.
 #[test]
-fn fua_write_zeroes_sends_flush_after_write_same() {
+fn durable_write_same_is_followed_by_a_flush() {
     let (mut core, now) = over(true);
     let zeroes =
         |offset, force_unit_access| Io::WriteZeroes { offset, len: 8, may_unmap: false, force_unit_access };
@@ -118,9 +118,10 @@ fn fua_write_zeroes_sends_flush_after_write_same() {
     assert!(matches!(core.poll_answer(), Some((RequestId(1), Ok(_)))));
 }
 
-/// The device starts to report FUA support while the write is in flight.
+/// A durable write is sent without FUA, and the device starts to report FUA support while the write is in
+/// flight. A flush must still follow the write.
 #[test]
-fn fua_is_emulated_with_flush_if_unsupported_when_write_was_sent() {
+fn durable_write_sent_without_fua_is_followed_by_a_flush() {
     let (mut core, now) = over(false);
     let write = Io::Write { offset: 0, data: Bytes::from(vec![1; 8]), force_unit_access: true };
     core.submit(RequestId(1), write, now);

@@ -24,10 +24,10 @@ use world::{Faults, Without, World};
 pub(super) enum Safeguard {
     /// Overlapping writes are sent one at a time, oldest first.
     Order,
-    /// A flush fails if the device may have lost writes that it covers.
+    /// A flush fails if the device may have lost earlier, unflushed writes.
     Cache,
-    /// Writes still count as unflushed after a cache loss, because a second loss can destroy any that
-    /// survived the first.
+    /// Writes still count as unflushed after a possible cache loss, because they may still be in the cache
+    /// and be lost later.
     Survivors,
     /// After a reset, the commands sent before it are aborted and retried.
     Recheck,
@@ -154,14 +154,14 @@ fn old_data_reappears_if_write_ordering_is_disabled() {
 
 /// Negative control: the target keeps executing the previous session's commands after a new login.
 #[test]
-fn stale_writes_corrupt_data_if_login_does_not_abort_them() {
+fn data_is_corrupted_if_old_session_writes_are_not_aborted() {
     let faults = Faults { cut: 15, stall: 8, ..FAULTS };
     assert_violation(faults, Without::Termination, "overtook");
 }
 
 /// Negative control: the command is retried without reading its blocks to see whether it already executed.
 #[test]
-fn compare_and_write_result_is_wrong_if_read_back_is_disabled() {
+fn blindly_retried_compare_and_write_reports_wrong_result() {
     assert_violation(
         Faults { cut: 20, ..FAULTS },
         Without::Safeguard(Safeguard::ReadBack),
@@ -238,7 +238,7 @@ fn flush_in_flight_during_restart_reports_lost_writes() {
 }
 
 #[test]
-fn next_flush_reports_lost_writes_if_a_flush_is_abandoned() {
+fn cancelled_flush_does_not_hide_lost_writes() {
     let (mut core, now, flush) = restarted();
     core.abandon(flush, now);
     let next = RequestId(3);
@@ -247,7 +247,7 @@ fn next_flush_reports_lost_writes_if_a_flush_is_abandoned() {
 }
 
 #[test]
-fn next_flush_reports_lost_writes_if_a_flush_result_is_dropped() {
+fn unread_flush_error_is_reported_again_by_next_flush() {
     let (mut core, now, flush) = restarted();
     assert!(core.poll_command(now).is_none());
     assert!(core.poll_answer().is_some());
@@ -258,7 +258,7 @@ fn next_flush_reports_lost_writes_if_a_flush_result_is_dropped() {
 }
 
 #[test]
-fn next_flush_reports_lost_writes_if_a_flush_times_out() {
+fn timed_out_flush_does_not_hide_lost_writes() {
     let (mut core, now, flush) = restarted();
     core.hold();
     let late = now + world::LIMITS.request;
@@ -302,7 +302,7 @@ fn answer_all(core: &mut Delivery, mut first: Option<Completion>, now: Instant) 
 }
 
 #[test]
-fn commands_are_retried_after_probe_finds_the_same_device() {
+fn commands_are_retried_once_device_identity_is_confirmed() {
     let (mut core, now) = completed_after_lun_change();
     core.handle_shape(world::shape());
     answer_all(&mut core, None, now);

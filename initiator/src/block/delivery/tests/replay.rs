@@ -64,8 +64,9 @@ impl Promises {
         }
     }
 
-    /// Checks that the device has every flushed write, whether or not its cache survives. Runs after every
-    /// simulation step, even during a replay, because another node could take over the LUN at any time.
+    /// Checks that no flushed write is missing from the device, or would be missing after a cache loss. Runs
+    /// after every simulation step, even during a replay, because another node could take over the LUN at any
+    /// time.
     pub(super) fn check_storage(&mut self, device: &Device) {
         if (0..BLOCKS).any(|block| device.now[block].0.min(device.durable[block].0) < self.durable[block]) {
             self.violations.push("flushed write lost");
@@ -112,7 +113,8 @@ fn simulation_fails_with_any_one_safeguard_disabled() {
     }
 }
 
-/// A retry queue under an exclusive claim. The test completes its commands one by one.
+/// A test fixture: the retry queue of an exclusively claimed LUN, whose commands the test completes one by
+/// one.
 struct Claim {
     core: Delivery,
     now: Instant,
@@ -202,7 +204,7 @@ fn only_the_latest_write_to_each_block_is_replayed() {
     assert_eq!(claim.run(write(9, 4)), ["read", "write 2", "unmap", "write zeroes", "flush", "write 4"]);
 }
 
-/// Neither the earlier write nor the COMPARE AND WRITE is replayed after a reconnect.
+/// Also checks that a later reconnect replays neither the flushed write nor the COMPARE AND WRITE.
 #[test]
 fn overlapping_writes_are_flushed_before_compare_and_write() {
     let mut claim = Claim::dirty();
@@ -226,15 +228,15 @@ fn restored(limit: u64, without: Option<Safeguard>) -> Claim {
 }
 
 #[test]
-fn detecting_a_restore_from_backup_makes_requests_fail() {
+fn requests_fail_if_lun_was_restored_from_backup_during_outage() {
     for limit in [0, 1 << 20] {
         let mut claim = restored(limit, None);
         assert_eq!(claim.run(Io::Read { offset: 0, len: 8 }), ["read"]);
         assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
         let sense = Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
         assert_eq!(claim.core.poll_event(), Some(Event::WriteLost { sense }));
-        // Resume I/O, as a reservation check would if it began before the restore was detected. Requests must
-        // keep failing.
+        // Requests must keep failing even if I/O is resumed. A reservation check that began before the
+        // restore was detected could resume it.
         claim.core.go_on(None);
         assert!(claim.run(write(2, 3)).is_empty());
         assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
@@ -300,8 +302,8 @@ fn writes_wait_while_replay_buffer_is_full() {
     let mut claim = Claim::new(4 * REPLAY_ENTRY_LEN);
     (0..9).for_each(|block| claim.submit(write(block, 1)));
     let sent: Vec<_> = std::iter::from_fn(|| claim.core.poll_command(claim.now)).collect();
-    // Only four writes fit in the buffer. A new claim also sends one flush, to make the previous owner's
-    // writes durable.
+    // Expect the four writes that fit in the replay buffer, plus the flush that a new LUN owner sends to make
+    // the previous owner's writes durable.
     let count = |wanted| sent.iter().filter(|(_, name, _)| *name == wanted).count();
     assert_eq!((count("write"), count("flush"), sent.len()), (4, 1, 5));
     for (command, ..) in sent {

@@ -41,7 +41,7 @@ fn reconnect(core: &mut Delivery, attention: Option<Asc>, id: u128, now: Instant
 }
 
 #[test]
-fn flush_is_retried_after_restart_with_unchanged_cache_id() {
+fn flush_succeeds_if_write_cache_survives_restart() {
     let (mut core, now) = flushing();
     for _ in 0..2 {
         reconnect(&mut core, Some(Asc::POWER_ON), 7, now);
@@ -52,7 +52,7 @@ fn flush_is_retried_after_restart_with_unchanged_cache_id() {
 }
 
 #[test]
-fn flush_fails_after_restart_with_changed_or_missing_cache_id() {
+fn flush_fails_if_restart_may_have_lost_the_write_cache() {
     for ids in [&[8][..], &[0], &[7, 8], &[8, 8], &[8, 7], &[0, 7], &[0, 0]] {
         let (mut core, now) = flushing();
         ids.iter().for_each(|id| reconnect(&mut core, Some(Asc::POWER_ON), *id, now));
@@ -62,7 +62,7 @@ fn flush_fails_after_restart_with_changed_or_missing_cache_id() {
 }
 
 #[test]
-fn flush_fails_if_medium_or_write_cache_was_replaced() {
+fn flush_fails_if_medium_or_write_cache_id_changes() {
     for (attention, id) in [(Some(Asc::MEDIUM_MAY_HAVE_CHANGED), 7), (None, 8)] {
         let (mut core, now) = flushing();
         reconnect(&mut core, attention, id, now);
@@ -71,7 +71,7 @@ fn flush_fails_if_medium_or_write_cache_was_replaced() {
 }
 
 #[test]
-fn flush_waits_for_cache_loss_check_after_device_restart() {
+fn flush_after_restart_waits_until_device_is_probed() {
     let (mut core, now) = flushing();
     core.handle_news(Sense::unit_attention(Asc::POWER_ON), None, now);
     core.handle_end(core.last_command(), Ended::Completed(medium::status(Status::Good)), now);

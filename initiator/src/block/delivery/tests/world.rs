@@ -376,8 +376,8 @@ impl World {
             }
             5 | 6 => Io::Read { offset, len: (count * BLOCK) as u64 },
             7 => Io::Flush,
-            // Write zeroes to a separate range of blocks, because the invariant checks rely on every write
-            // having unique data.
+            // Keep zeroing away from the blocks that ordinary writes use, because the invariant checks
+            // identify each write by its unique data.
             8 => Io::WriteZeroes {
                 offset: 12 * BLOCK as u64,
                 len: 4 * BLOCK as u64,
