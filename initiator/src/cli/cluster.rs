@@ -148,8 +148,8 @@ async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), F
     Err(failure.while_doing(format_args!("the command was accepted, but is {what}{when}")))
 }
 
-/// Watches the cluster status until the admin command takes effect (`true`), or a blocked resource group
-/// makes waiting pointless (`false`). Stores the latest reason for waiting in `last`.
+/// Watches the cluster status, and returns true once the admin command `order` has taken effect. Returns
+/// false if a resource that failed to stop prevents that. Stores the latest reason for waiting in `last`.
 async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<bool, Failure> {
     let mut client = ask(path, &Request::Watch).await?;
     let mut is_noted = false;
@@ -166,7 +166,7 @@ async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<
                     ));
                 }
             }
-            // Keep waiting, because other nodes are still stopping the group.
+            // The group failed to stop on one node, but other nodes are still stopping it, so keep waiting.
             (AdminCommand::Stop { .. }, Some(group)) if group.state != BLOCKED => {}
             (_, Some(_)) => return Ok(false),
             (_, None) => {}

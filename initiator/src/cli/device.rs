@@ -80,7 +80,7 @@ enum Connection {
     Multi(Multipath),
 }
 
-/// How many of this node's ISIDs (path slots) this process has used.
+/// How many of this node's ISIDs this process has used. Each session needs its own.
 static SLOTS_USED: AtomicU16 = AtomicU16::new(0);
 
 /// Opens the LUN at `url`, with `more` as additional paths.

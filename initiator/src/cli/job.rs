@@ -24,7 +24,7 @@ const RENEWAL: Duration = Duration::from_millis(250);
 /// Signals that arrive within this interval count as one, because timeout(1) signals both its child and its
 /// process group.
 const SAME_SIGNAL: Duration = Duration::from_millis(100);
-/// The minimum wait for killed processes to exit. After this time, another signal aborts the wait.
+/// How long to wait for killed processes to exit before the user may abort the wait with another signal.
 const KILL_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -84,8 +84,8 @@ impl SelfFence {
 impl Limits {
     fn lease(&self, grace: Duration) -> Lease {
         let now = now();
-        // Add `RENEWAL`, because this process may run normally until just before the next renewal, and only
-        // then hang.
+        // Add one keepalive interval (`RENEWAL`), because `stall` counts from the start of a hang, which may
+        // be just before the next keepalive.
         let terminate_at = self.stall.map_or(Duration::MAX, |stall| now + stall + RENEWAL);
         let fence_at =
             self.self_fence.as_ref().map_or(Duration::MAX, |fence| now.saturating_add(fence.remaining()));
@@ -109,8 +109,8 @@ impl Limits {
 pub(super) enum Outcome {
     /// COMMAND and its descendants have exited, or there is no COMMAND and a signal came.
     Finished,
-    /// The supervisor process is stopping COMMAND, because its lease was not renewed in time. Contains the
-    /// reason.
+    /// The supervisor process is stopping COMMAND, because this process did not extend the deadline (lease)
+    /// in time. Contains the reason.
     Expired(String),
     /// The user aborted the wait for killed processes to exit, by sending another signal.
     Abandoned,
@@ -179,8 +179,8 @@ impl Job {
         matches!(self.stage, Stage::Abandoned)
     }
 
-    /// Renews the supervisor's lease and handles signals. The first signal starts COMMAND's grace period, and
-    /// the second cuts the period short. Cancel-safe.
+    /// Waits for COMMAND to end, while sending keepalives to its supervisor and handling signals. The first
+    /// signal starts COMMAND's grace period, and the second cuts the period short. Cancel-safe.
     pub(super) async fn wait(&mut self, signals: &mut Signals) -> Outcome {
         loop {
             let command = match (self.stage, &mut self.command) {
@@ -250,8 +250,8 @@ impl Job {
     }
 }
 
-/// Resolves when the claim on `lun` has stayed unverified, with I/O suspended, for the duration `patience`,
-/// or when it can never resume.
+/// Resolves when I/O on `lun` has been suspended for `patience` because the reservation cannot be checked, or
+/// when the claim's task has exited.
 pub(super) async fn unconfirmed(lun: &Claimed, patience: Duration) {
     let mut status = lun.status();
     while status.wait_for(|status| status.phase == Phase::Verifying).await.is_ok() {

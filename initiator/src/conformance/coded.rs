@@ -125,8 +125,8 @@ pub(super) fn cases() -> Vec<Case> {
         .collect();
     for kind in wire::TYPES {
         for victim_holds in [true, false] {
-            // Skip impossible roles: with types 1 and 3 only the holder can write, and 7 and 8 have no single
-            // holder.
+            // Skip impossible combinations. Under reservation types 1 and 3 only the holder can write, and
+            // types 7 and 8 have no single holder.
             if (matches!(kind, 1 | 3) && !victim_holds) || (kind >= 7 && victim_holds) {
                 continue;
             }
@@ -299,8 +299,8 @@ async fn many(lab: &mut Lab) -> Result<(), Stop> {
     check(keys.len() == usize::from(COUNT), || format!("{} keys are listed", keys.len()))?;
     let Some(first) = ports.first_mut() else { return Ok(()) };
     good(first, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
-    // Half of the ports share the sender's key. Preempt that key first, which unregisters all of them except
-    // the sender, and then the key of the other half.
+    // Half of the ports, including the sender, have `KEY_A`, and the rest have `KEY_A + 1`. Preempting both
+    // keys must leave only the sender registered.
     good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A)).await?;
     good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A + 1)).await?;
     let (_, keys) = lab.keys().await?;

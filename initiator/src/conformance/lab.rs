@@ -31,7 +31,8 @@ const RESTART_LIMIT: Duration = Duration::from_secs(60);
 const CONTROL_KEY: u64 = 0x6a61_6e69_746f_7221;
 /// The number of ISIDs set aside for each test case. No case needs this many.
 const PORTS_MAX: u16 = 64;
-/// Number of cases whose ISIDs fit in the 16-bit qualifier. Later cases change the ISID's random field.
+/// How many test cases can get unique ISIDs from the 16-bit qualifier alone. After that many cases, the
+/// ISID's random field changes too.
 const CASES_PER_SEED: u16 = 1000;
 
 /// The address of a logical unit through one target port.
@@ -279,7 +280,8 @@ impl Lab {
             // Reset the LUN to release an SPC-2 reservation, which blocks all PERSISTENT RESERVE commands.
             drop(self.control.manage(TaskManagementFunction::LogicalUnitReset).await);
         }
-        // If READ KEYS is unsupported, this call ends every case with the verdict "not supported".
+        // This runs before every test case, so a target without READ KEYS gets "not supported" for all of
+        // them.
         let (_, keys) = self.keys().await?;
         if keys.is_empty() {
             return Ok(());

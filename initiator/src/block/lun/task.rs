@@ -54,7 +54,8 @@ pub(super) struct Task {
     units: FxHashMap<UnitId, Unit>,
     pending_opens: FxHashMap<UnitId, PendingOpen>,
     next_unit: UnitId,
-    /// Device probes in progress. They run concurrently with the units' I/O requests.
+    /// The running probes, which read a logical unit's identity and properties. They run concurrently with
+    /// I/O.
     probes: FxHashMap<UnitId, UnitProbe>,
     /// Unit attentions and deferred errors received during logins.
     login_sense: (mpsc::UnboundedSender<UnitSense>, mpsc::UnboundedReceiver<UnitSense>),
@@ -143,8 +144,8 @@ impl Task {
             }
             self.pump(now);
             if !self.touched.is_empty() {
-                // LUNs have pending work again because `pump` dropped the session. Run `pump` once more, so
-                // that they report the disconnect.
+                // `pump` dropped the session, which gave the LUNs new work. Run `pump` again, so that the
+                // LUNs report the disconnect.
                 continue;
             }
             if self.units.is_empty() && self.pending_opens.is_empty() {
@@ -351,7 +352,8 @@ impl Task {
         self.dial();
     }
 
-    /// Delivers the events and results of the units with pending work. Returns whether any request completed.
+    /// For each LUN with pending work, emits its events and replies to its completed requests. Returns
+    /// whether any request completed.
     fn deliver(&mut self) -> bool {
         let mut any_completed = false;
         for id in &self.touched {
@@ -444,7 +446,7 @@ impl Task {
         self.take_waiting(id, now);
     }
 
-    /// Sends commands, round-robin over the units, while the session has capacity.
+    /// Sends commands, taking one from each LUN in turn, until the session has no room for more.
     fn send(&mut self, now: Instant) {
         let Some(wire) = &mut self.wire else { return };
         while !wire.is_leaving()
@@ -470,8 +472,8 @@ impl Task {
         }
     }
 
-    /// Logs out if the target has requested a logout or a better portal was found. Before that, waits for the
-    /// commands in flight to complete and then flushes the units, so that a target restart loses no writes.
+    /// Logs out if the target has requested a logout, or the session is moving to a better portal. First
+    /// waits for the commands in flight and flushes each LUN, so that a target restart loses no writes.
     fn leave_if_wanted(&mut self) {
         let Some(wire) = self.wire.as_mut().filter(|wire| wire.is_leaving() && wire.owners.is_empty()) else {
             return;
@@ -572,8 +574,9 @@ impl Task {
                     }
                     return;
                 };
-                // Pass the sense data to the retry queue now: the device reports it only once, and later
-                // responses may come from a device that lost its cache or was replaced.
+                // Pass the unit attention or deferred error to the retry queue without waiting for the probe
+                // to finish. The device reports it only once, and it may mean that later responses come from
+                // a device that lost its cache or was replaced.
                 if let Some(sense) = news(&result) {
                     unit.core.handle_news(sense, after, now);
                     unit.touch(&mut self.touched);

@@ -33,7 +33,8 @@ pub(super) struct Unit {
     pub(super) up: bool,
     /// The reason in the last [`Event::Replaced`], kept to avoid repeating it.
     replaced: Option<String>,
-    /// Commands that wait for the device's identity to be confirmed, oldest first, with their deadlines.
+    /// Raw commands and task management requests that are delayed until a probe confirms the logical unit's
+    /// identity. Oldest first, each with its deadline.
     pub(super) waiting: Vec<(Instant, Message)>,
     /// When to probe the unit again.
     pub(super) again: Option<Instant>,
@@ -46,7 +47,7 @@ pub(super) struct Unit {
     /// Callers waiting for the unit to close.
     pub(super) closed: Vec<oneshot::Sender<()>>,
     room: Arc<Semaphore>,
-    /// The number of permits that outstanding requests have taken from the `room` semaphore.
+    /// The number of permits taken from `room`, the semaphore that limits outstanding requests.
     taken: usize,
     /// Whether this LUN is in the session task's list of LUNs with pending work.
     pub(super) touched: bool,
@@ -156,7 +157,8 @@ impl Unit {
         self.core.abandon(id, now);
     }
 
-    /// Schedules an immediate probe, if the logical unit has been found on the current session.
+    /// Schedules an immediate probe to reread the LUN's properties, and signals `reply` afterwards. Does
+    /// nothing if the LUN is down.
     pub(super) fn refresh(&mut self, reply: oneshot::Sender<()>, now: Instant) {
         if self.up {
             self.again = Some(now);
@@ -219,8 +221,8 @@ impl Unit {
         self.mark_probed();
     }
 
-    /// Cancels any pending request to probe the LUN again. Sense data received during the probe that just
-    /// finished may have triggered such a request, but the probe's result is already up to date.
+    /// Called after a probe. Cancels any further probe that was triggered by sense data received during that
+    /// probe, whose result is already up to date.
     fn mark_probed(&mut self) {
         let shape = self.core.shape().clone();
         self.core.handle_shape(shape);
@@ -256,8 +258,8 @@ impl Unit {
         self.core.handle_absence(Cause::Device { status: Status::CheckCondition, sense: Some(sense) });
     }
 
-    /// Handles a login that found the LUN missing. All requests fail, including those in flight on the
-    /// previous session, which the login has terminated.
+    /// Fails all requests, because the LUN is missing after a new login. This includes the requests that were
+    /// in flight on the old session, since the login terminated them.
     pub(super) fn fail_as_absent(&mut self) {
         self.announce(Event::Absent);
         self.core.handle_login();
@@ -321,9 +323,9 @@ impl Unit {
         answered
     }
 
-    /// Reports lost writes if the LUN's content identifier has changed. That happens when the LUN is reverted
-    /// or its image is reset or replaced, which discards even flushed writes. No event is emitted for a
-    /// claimed LUN, because the claim code compares the identifier itself.
+    /// Reports lost writes if the target reports a new identifier for the LUN's content. The identifier
+    /// changes when the LUN is reverted or its image is reset or replaced, which discards even flushed
+    /// writes. Emits no event for a claimed LUN, because the claim code compares the identifier itself.
     pub(super) fn note_content(&mut self, content_id: Option<u64>) {
         let before = content_id.and_then(|id| self.content_id.replace(id));
         if before.is_some() && before != content_id && !self.has_policy {

@@ -64,7 +64,7 @@ pub(super) struct Wire {
 /// The result of a successful login.
 pub(super) struct Opened {
     pub(super) wire: Wire,
-    /// One unit whose probe succeeded.
+    /// The probe result of one LUN. At least one probe must succeed for a login to count as successful.
     pub(super) first: Found,
     /// The units besides `first` whose probes succeeded.
     pub(super) more: Vec<Found>,
@@ -108,14 +108,14 @@ pub(super) struct Expected {
     /// session may move to other portal groups.
     pub(super) roams_from: Option<u16>,
     pub(super) units: Vec<Wanted>,
-    /// The channel that forwards the probes' sense data to the units as it arrives. A device reports the data
-    /// only once, so it must not be lost if the login fails later.
+    /// Forwards sense data from the login's probes to the LUNs as soon as it arrives. A device reports it
+    /// only once, so it must be delivered even if the login then fails.
     pub(super) login_sense: UnboundedSender<UnitSense>,
 }
 
 impl Expected {
-    /// Whether the session may move to `port` in another portal group. This requires known and distinct
-    /// identifiers for the old and new target ports, and a designator for every logical unit.
+    /// Whether the session may move to the relative target port `port` in another portal group. The old and
+    /// new port identifiers must be known and differ, and every logical unit must have a designator.
     fn may_roam_to(&self, port: Option<u16>) -> bool {
         let named = |unit: &Wanted| unit.identity.as_ref().is_some_and(|identity| !identity.is_empty());
         self.roams_from.zip(port).is_some_and(|(from, to)| from != to) && self.units.iter().all(named)
@@ -391,7 +391,8 @@ impl Wire {
     }
 }
 
-/// Describes a session loss for the reconnect schedule. `agreed` is the negotiated Time2Wait.
+/// Determines whether the target ended the session, and how long to wait before reconnecting. `agreed` is the
+/// negotiated Time2Wait.
 pub(super) fn loss(error: &Error, agreed: Duration) -> Loss {
     let Error::Lost { cause, .. } = error else { return Loss { by_target: false, time2wait: agreed } };
     match cause {

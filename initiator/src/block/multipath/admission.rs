@@ -80,7 +80,7 @@ pub(super) fn check_path(
     }
 }
 
-/// Whether the new registration was the only change, and this node's other registrations remain.
+/// Whether the only change from `before` to `after` is one more registration with `key`.
 fn is_undisturbed(before: &FullStatus, after: &FullStatus, key: Key) -> bool {
     let count = |status: &FullStatus| status.registrants.iter().filter(|other| other.key == key).count();
     after.generation == before.generation.wrapping_add(1) && count(after) == count(before) + 1
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn new_path_registers_only_a_key_that_another_path_already_has() {
+    fn new_path_is_registered_only_if_the_node_is_still_registered() {
         let (first, second, other) = (port("us", 0), port("us", 1), port("them", 0));
         let ours = [first.clone(), second.clone()];
         let status = |registrants: Vec<Registrant>| FullStatus { generation: 5, registrants };

@@ -8,8 +8,8 @@
 
 use super::core::PathId;
 
-/// The state of one path's unflushed writes. It is kept across reconnects, because the same initiator port
-/// receives a unit attention for any restart since its previous session.
+/// Tracks one path's unflushed writes. The state survives a reconnect, because the path logs in from the same
+/// initiator port, and so gets a unit attention if the device restarted in between.
 #[derive(Clone, Copy, Debug, Default)]
 struct PathState {
     up: bool,
@@ -18,8 +18,8 @@ struct PathState {
     /// Another path reported a device restart, so this path's session may be dead although it appears to be
     /// up.
     suspect: bool,
-    /// The number of device restarts (`Cache::restarts`) whose effect on this path's writes is known. Any
-    /// later restart may or may not have terminated the path's last session.
+    /// How many of the reported device restarts (`Cache::restarts`) this path has accounted for. For the
+    /// remaining restarts, it is not yet known whether they ended the path's session and lost its writes.
     resolved: u64,
     /// The path has failed permanently.
     dead: bool,
@@ -121,8 +121,8 @@ impl Cache {
         self.fail_dead_paths();
     }
 
-    /// Counts the unflushed writes of permanently failed paths as lost after a device restart, because those
-    /// paths can no longer check whether the writes survived.
+    /// After a device restart, assumes that unflushed writes sent on permanently failed paths are lost. Those
+    /// paths cannot log in again to find out whether the restart came after their writes.
     fn fail_dead_paths(&mut self) {
         for path in self.paths.iter_mut().filter(|path| path.dead && path.resolved < self.restarts) {
             self.lost |= std::mem::take(&mut path.last) > self.flushed;
@@ -170,8 +170,8 @@ impl Cache {
         self.paths.iter().position(|path| path.suspect)
     }
 
-    /// Whether a flush must wait for a path to reconnect. Only then is it known whether that path's unflushed
-    /// writes survived a restart.
+    /// Whether flushes must wait for a disconnected path that has unflushed writes. Only that path's next
+    /// login can show whether a device restart lost the writes.
     pub(super) fn awaits(&self) -> bool {
         let open = |path: &PathState| !path.up && path.resolved < self.restarts && path.last > self.flushed;
         !self.lost && self.paths.iter().any(open)

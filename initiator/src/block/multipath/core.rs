@@ -205,8 +205,8 @@ impl Core {
         self.enqueue(id, io, Some(now + self.limit));
     }
 
-    /// Submits an internal flush to find out whether a restart reported on one path has ended the other
-    /// paths' sessions. No caller waits for the flush, so it waits for a path indefinitely.
+    /// Submits an internal flush to test whether the other paths' sessions survived a device restart that one
+    /// path reported. The flush has no deadline, because no caller is waiting for it.
     pub(super) fn verify_sessions(&mut self, id: RequestId) {
         self.enqueue(id, Io::Flush, None);
     }
@@ -338,8 +338,8 @@ impl Core {
         self.waiting = waiting;
         for id in Vec::from(over) {
             if usable && self.requests.get(&id).is_some_and(|request| matches!(request.io, Io::Flush)) {
-                // The flush timed out waiting for a disconnected path to reconnect and show whether its
-                // unflushed writes survived a restart. Count those writes as lost, and route the flush again.
+                // The flush timed out waiting for a disconnected path, so it remains unknown whether a device
+                // restart lost that path's unflushed writes. Assume that it did, and route the flush again.
                 self.cache.give_up();
                 self.route(id);
                 continue;
@@ -462,9 +462,9 @@ impl Core {
         }
     }
 
-    /// Chooses the path for a flush so that lost writes are detected. Prefers a path whose session has not
-    /// been checked since a device restart. Otherwise returns `None` while a disconnected path has unflushed
-    /// writes that the restart may have lost.
+    /// Chooses the path for a flush. After a device restart, picks a path whose session has not been tested
+    /// since, so that the flush detects lost writes. If there is no such path, but a disconnected path has
+    /// unflushed writes that may be lost, returns `None` to make the flush wait.
     fn choose_for_flush(&mut self) -> Option<PathId> {
         while let Some(path) = self.cache.suspect() {
             if self.paths.get(path).is_some_and(Path::is_usable) {

@@ -92,7 +92,7 @@ impl Driver {
         let (mut identity, mut geometry, mut last) = (None, None, None);
         let mut reasons = vec![None; paths.len()];
         let (ours, portals, several) = (ports(&paths), portals(&paths), paths.len() > 1);
-        // Open first the paths whose portal group query has finished, and the unresponsive paths last.
+        // Sort the paths so that those whose portal has not responded yet are opened last.
         let mut order: Vec<_> = paths.iter_mut().zip(&mut reasons).zip(&groups).collect();
         order.sort_by_key(|(_, probe)| **probe == Probe::Pending);
         for ((path, reason), probe) in order {
@@ -323,11 +323,12 @@ impl Driver {
         self.query_access(path);
     }
 
-    /// Starts using a path that opened late, when other paths may already have carried writes.
+    /// Starts using a path that was opened in the background, possibly after writes were sent on other paths.
     ///
-    /// A device reports a restart to each initiator port only once, however long ago it happened, and opening
-    /// the path (or an earlier failed attempt) consumed that report. So assume a restart and check now
-    /// whether the other paths' sessions are still alive. A disconnected path is checked when it reconnects.
+    /// Opening the path, or an earlier attempt to, consumed any unit attention for a device restart. Each
+    /// initiator port gets that unit attention only once, and it does not say when the restart happened. So
+    /// assume a restart, and test now whether the other paths' sessions are still alive. A disconnected path
+    /// is tested when it reconnects.
     fn adopt_late(&mut self, path: PathId, lun: Lun) {
         self.adopt(path, lun);
         self.core.handle_restart(path);
@@ -356,8 +357,8 @@ impl Driver {
         });
     }
 
-    /// Updates the path's ALUA state to the state that `Core` inferred from a command's result, so that
-    /// `poll_access` polls the path if it has become unusable.
+    /// Copies the path's ALUA state from `Core`, which may have inferred a new state from a command's result.
+    /// If the path has become unusable, `poll_access` then starts polling it.
     fn learn_access(&mut self, path: PathId) {
         let (Some(own), Some(access)) = (self.paths.get_mut(path), self.core.access(path)) else { return };
         if std::mem::replace(&mut own.access, access) != access {
@@ -422,8 +423,8 @@ impl Driver {
             // paths may still lead to the original logical unit.
             Event::Replaced { reason } => return self.set_reason(path, Some(reason.clone())),
             Event::UnitAttention { asc } if is_restart(*asc) => {
-                // Ignore the restart if the path has verified that the device's write cache survived, since
-                // no writes were lost. `unproven_restarts` does not increase in that case.
+                // Report the restart only if it may have lost writes. `unproven_restarts` does not count
+                // restarts that the device's write cache is known to have survived.
                 let restarts = own.lun.as_ref().map_or(0, Lun::unproven_restarts);
                 if std::mem::replace(&mut own.restarts, restarts) != restarts {
                     self.core.handle_restart(path);

@@ -70,8 +70,8 @@ struct Block {
 
 struct Submitted {
     io: Io,
-    /// For each block, the position (from 1) in its write history of the last write that was acknowledged
-    /// before this request was submitted.
+    /// The oldest data that a read may return: for each block, the 1-based position in `history` of the last
+    /// write that was acknowledged before this request was submitted.
     fresh: Vec<usize>,
     /// Writes that were acknowledged but unflushed when this request was submitted.
     unflushed: BTreeSet<u64>,
@@ -120,8 +120,8 @@ impl World {
         };
         for path in 0..PATHS {
             if faults != Faults::Nothing && path == 1 {
-                // Do not open this path yet, and make it report a restart when it opens. The real driver
-                // assumes a restart for a path that opens late, because opening consumes the unit attention.
+                // Open this path later, and make it report a device restart then. This mimics the real
+                // driver, which has to assume a restart because opening a path consumes its unit attentions.
                 world.paths[path].restarted = true;
             } else {
                 world.renew(path);
@@ -620,7 +620,7 @@ fn refused(request: &'static str, outcome: Outcome, absent: bool) -> IoError {
 }
 
 #[test]
-fn failed_retry_does_not_hide_that_a_write_may_have_executed() {
+fn write_outcome_stays_unknown_if_its_retry_fails() {
     for outcome in [Outcome::NotDone, Outcome::Unknown] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));
@@ -660,7 +660,7 @@ fn lost() -> Cause {
 }
 
 #[test]
-fn write_stays_on_path_where_an_overlapping_write_may_execute() {
+fn write_uses_same_path_as_an_unresolved_overlapping_write() {
     for (cause, next) in [(lost(), 0), (Cause::Deadline, 1)] {
         let mut core = world(Policy::Failover).core;
         assert_eq!(writes_over(&mut core, 1, 1), Some(0));

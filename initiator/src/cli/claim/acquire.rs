@@ -58,7 +58,8 @@ pub(super) async fn acquire(
             None => attempt.await,
         };
         let (holder, from) = match result {
-            // A shared LUN has no single holder; key zero stands for all registrants.
+            // If the LUN has no single holder, use key zero as the key to preempt. It selects all
+            // registrants.
             Err(ClaimError::Failed(claim::Failure::Busy { holder })) => (holder, holder.or(Some(Key(0)))),
             Err(ClaimError::Failed(claim::Failure::LostRace { now })) => (now, now),
             Err(ClaimError::Failed(claim::Failure::InformationLost)) if arguments.force && forced == 0 => {

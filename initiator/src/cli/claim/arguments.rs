@@ -165,7 +165,7 @@ async fn interruption() -> Failure {
 }
 
 impl Arguments {
-    /// Whether this invocation serves the LUN, rather than doing one task and exiting.
+    /// Whether this invocation exports the LUN over NBD, rather than doing one task and exiting.
     pub(in super::super) const fn serves(&self) -> bool {
         !(self.status || self.release || self.migrate)
     }
@@ -186,7 +186,8 @@ impl Arguments {
             ));
         }
         let layout = match self.layout {
-            // `--release` claims the LUN first. Use the whole-disk layout, which writes nothing to the disk.
+            // `--release` has to claim the LUN first. Claim it with the whole-disk layout, so that no claim
+            // metadata is written to the disk.
             _ if self.release => DiskLayout::WholeDisk,
             LayoutArgument::Auto => DiskLayout::Auto,
             LayoutArgument::WholeDisk => DiskLayout::WholeDisk,

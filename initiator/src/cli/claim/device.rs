@@ -20,7 +20,8 @@ pub(super) struct Device {
     aborting: Option<Helper>,
 }
 
-/// Checks for common mistakes with `--device`. Call it before claiming the LUN, which may fence another node.
+/// Checks for common mistakes with `--device`. Call it before claiming the LUN, so that a mistake is found
+/// before another node is fenced.
 pub(super) fn check(link: &Path) -> Result<(), Failure> {
     local::check(link).map_err(|error| failure(link, error))
 }
@@ -56,7 +57,8 @@ impl Device {
         &self.link
     }
 
-    /// Waits until the device stops by itself. Completes at most once.
+    /// Waits until the helper process that provides the block device exits unexpectedly. Completes at most
+    /// once.
     pub(super) async fn failed(&mut self) -> Failure {
         let Some(process) = &mut self.process else { return std::future::pending().await };
         drop((&mut process.exit).await);
@@ -98,8 +100,8 @@ impl Device {
     }
 }
 
-/// A child process that runs the `device` subcommand. It has no supervisor, because it must outlive this
-/// process to release the device.
+/// A child process that runs the `device` subcommand. Unlike COMMAND, it has no supervisor, because it must
+/// be able to release the block device after this process has died.
 struct Helper {
     group: Pid,
     /// Resolves to whether the process exited successfully.

@@ -24,8 +24,8 @@ use crate::nbd::{Export, Server};
 /// A claim attempt that is still in progress when COMMAND starts (`--early`).
 pub(super) type Claiming<'a> = Pin<Box<dyn Future<Output = Result<u32, Failure>> + Send + 'a>>;
 
-/// Exports the LUN and runs COMMAND. Then parks the claim, which leaves the LUN reserved but free for the
-/// next owner.
+/// Exports the LUN over NBD and runs COMMAND. Then gives up (parks) the claim: the LUN stays reserved, but
+/// another node may claim it.
 pub(super) async fn run(
     arguments: &Arguments,
     lun: &Claimed,
@@ -83,7 +83,7 @@ pub(super) async fn run(
         Err(failure) => Err(failure),
     };
     if matches!(&result, Err(failure) if failure.exit == Exit::Lost) {
-        // Do not offer the LUN to other nodes, because some of COMMAND's processes have not exited.
+        // Return without giving up the claim, because some of COMMAND's processes have not exited.
         return result.map(ExitCode::from);
     }
     if let Some(device) = &mut device {
@@ -100,11 +100,11 @@ pub(super) async fn run(
         () = signals.second() => if !lost { return Err(hurried()) },
     }
     if writes_lost.is_cancelled() {
-        // If `result` already says that the claim has ended, return that error. Otherwise report the lost
-        // writes now, because only the block device's final flush may have detected them.
+        // Report the lost writes, unless `result` already reports the end of the claim. The loss may have
+        // gone undetected until the block device's final flush.
         let failure = if lost { result.err() } else { None };
         let failure = failure.unwrap_or_else(|| lost_writes(reporter, ""));
-        // Park the claim, so that any node can claim the LUN and run crash recovery on its data.
+        // Give up the claim, so that any node can claim the LUN and run crash recovery on its data.
         drop(timeout(ENDING, lun.park()).await);
         return Err(failure);
     }
@@ -155,8 +155,8 @@ fn hurried() -> Failure {
     stays("interrupted by a second signal")
 }
 
-/// Flushes the LUN and parks the claim, if this node holds one. First waits for any claim attempt in
-/// progress.
+/// If this node holds the claim, flushes the LUN and gives up (parks) the claim. First waits for any claim
+/// attempt in progress to finish.
 pub(super) async fn leave(
     arguments: &Arguments,
     lun: &Claimed,
@@ -196,7 +196,7 @@ pub(super) async fn leave(
 enum End {
     /// The claim is lost, or another node may have taken it.
     Lost(String),
-    /// This process did not renew its lease with COMMAND's supervisor process in time. The claim on the LUN
+    /// COMMAND's supervisor process timed out waiting for a keepalive from this process. The claim on the LUN
     /// may still be valid.
     Expired(String),
     /// The target has lost writes that could not be replayed.
@@ -249,8 +249,8 @@ impl Disk<'_> {
             self.device.iter_mut().for_each(|device| device.abort());
         }
         job.stop(signals).await;
-        // If the block device failed and the supervisor's lease also expired, report the expiry. Both happen
-        // when this process is suspended, because the block device then times out.
+        // If the block device failed and the supervisor's keepalive timeout also expired, report the timeout
+        // as the cause. Suspending this process triggers both, because the block device times out too.
         if let Some(reason) = job.expiry().filter(|_| device_failed) {
             (failure, parks) = (Some(lost(reason)), true);
         }
@@ -258,7 +258,8 @@ impl Disk<'_> {
         if let (Ok(code), true) = (&code, job.has_command()) {
             self.reporter.ended(*code);
         }
-        // Park the claim. Otherwise the LUN stays reserved for this node until a standby takes it over.
+        // After a keepalive timeout this node may still hold the claim, so give it up. Otherwise the LUN
+        // stays reserved for this node until a standby takes it over.
         if parks && code.is_ok() {
             drop(timeout(ENDING, self.lun.park()).await);
         }

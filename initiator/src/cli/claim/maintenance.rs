@@ -25,7 +25,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let result = timeout(limit, task).await;
     let result = result.unwrap_or_else(|_| Err(unanswered("the target did not respond in time")));
     if lun.status().borrow().phase == Phase::Owned {
-        // The maintenance failed halfway. Park the LUN, so that other nodes can claim it.
+        // The release or migration failed after claiming the LUN. Give up the claim, so that other nodes can
+        // claim the LUN.
         drop(timeout(ENDING, lun.park()).await);
     }
     drop(timeout(ENDING, lun.close()).await);
@@ -33,8 +34,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
 }
 
 async fn release(arguments: &Arguments, lun: &Claimed, reporter: &Reporter) -> Result<(), Failure> {
-    // If the reservation cannot be read, try to claim the LUN anyway. `acquire` then reports the error or,
-    // with --force, replaces the lost reservation.
+    // If the reservation cannot be read, try to claim the LUN anyway. `acquire` then reports the error. With
+    // --force, it instead recovers from PERSISTENT RESERVATION INFORMATION LOST.
     let free = lun.look().await.is_ok_and(|view| view.holder == Holder::None && view.keys.is_empty());
     if !free {
         acquire(arguments, lun, reporter).await?;

@@ -62,7 +62,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         }
         Some(Err(failure)) => {
             if failure.exit == Exit::Lost {
-                // The claim attempt got no response but may still succeed. If it does, park the unused claim.
+                // The claim attempt got no response but may still succeed. If it does, give the claim up
+                // again.
                 drop(timeout(ENDING, guard::leave(arguments, &lun, &reporter, &mut signals)).await);
             }
             Err(failure)
@@ -77,7 +78,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             left.and(Err(Failure { exit: Exit::Conflict, message }))
         }
     };
-    // Do not wait for the logout from an unresponsive target.
+    // Log out with a timeout, because the target may be unresponsive.
     drop(timeout(ENDING, lun.close()).await);
     result
 }

@@ -99,8 +99,8 @@ impl Reporter {
         self.say(&json!({ "event": "migrated", "epoch": epoch, "size": size }), Some(note));
     }
 
-    /// Reports that the claim was granted. `loud` also prints a human-readable note, and is set if there is
-    /// no COMMAND.
+    /// Reports that the claim was granted. Prints a human-readable note only if `loud` is set, which the
+    /// caller does when there is no COMMAND.
     pub(super) fn claimed(
         &self,
         epoch: u32,

@@ -353,8 +353,8 @@ impl Copy {
                 failure.while_doing(format_args!("bytes from offset {} may not have been copied", batch.from))
             })?;
             self.ends.destination.submit(Io::Flush).await?;
-            // Check for a device restart here. The flush cannot report the loss of data written by EXTENDED
-            // COPY, because the session tracks only its own writes.
+            // After an offloaded copy, check explicitly for a device restart. A flush reports only the loss
+            // of writes that this session sent, not of data that EXTENDED COPY wrote.
             if self.offload.is_some() && has_restarted(&mut events) {
                 restarts += 1;
                 if restarts > RESTARTS_MAX {

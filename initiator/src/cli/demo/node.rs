@@ -135,7 +135,7 @@ async fn lost(events: &mut tokio::sync::broadcast::Receiver<Event>) {
     }
 }
 
-/// A block filled with the writer's epoch and the write's number.
+/// Builds a block that is filled with the claim's epoch and the write's sequence number.
 fn tagged(epoch: u32, number: u32, block_len: u32) -> Bytes {
     [epoch, number].map(u32::to_be_bytes).concat().into_iter().cycle().take(block_len as usize).collect()
 }

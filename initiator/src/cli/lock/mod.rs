@@ -132,7 +132,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         Ok(None) => Ok(interrupted()),
         Err(failure) => Err(failure),
     };
-    // If the release fails, other nodes break the lock when they need it.
+    // Ignore a failure to release the lock, because other nodes break the lock when they need it.
     drop(timeout(arguments.connection.limit(), leave(Some(&locks), luns)).await);
     result
 }
@@ -168,8 +168,8 @@ impl Arguments {
     ) -> Result<Claimed, Failure> {
         let claimant = login::Claimant { cluster: self.cluster, node: self.node };
         let (mut lun, node) = self.connection.login().claim_session(url, slot, claimant).await?;
-        // Send a NOP-Out ping after one second without traffic, which is unusually long: a lock holder polls
-        // the target several times a second.
+        // Send a NOP-Out ping after only one second without traffic. A healthy session is rarely idle that
+        // long, because a lock holder polls the target several times a second.
         lun.engine.timing.silence = Duration::from_secs(1);
         if !self.portals.is_empty() {
             // Use short timeouts, so that path failover completes before other nodes' --holder-timeout
@@ -211,8 +211,8 @@ async fn join(arguments: &Arguments) -> Result<(Claimed, Option<Claimed>, Arc<dy
 }
 
 async fn share_for_locks(lun: &Claimed) -> Result<(), Failure> {
-    // Fail early if the LUN has no lock area. Skip this check if the LUN has a single-holder reservation,
-    // which may block reads of the last MiB. The lock area's size is then known only after claiming.
+    // Fail before claiming if the LUN has no space set aside for locks. Skip the check under a single-holder
+    // reservation, which may block the reads that look for that space in the LUN's last MiB.
     if lun.locks().blocks() == 0 && !matches!(lun.look().await?.holder, Holder::One { .. }) {
         return Err(AcquireError::NoRoom.into());
     }

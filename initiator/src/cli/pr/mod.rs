@@ -1,8 +1,8 @@
 //! `pr`: inspects and changes a LUN's persistent reservations.
 //!
-//! Each invocation opens its own session. Registrations belong to the initiator port, which the state
-//! directory and path slot keep stable across invocations. A different `--slot` is a different initiator port
-//! to the device.
+//! Each invocation opens its own session. Registrations belong to the initiator port, so invocations with the
+//! same state directory and `--slot` use the same initiator name and ISID. A different `--slot` selects a
+//! different ISID, and thus a different initiator port.
 
 mod print;
 pub(super) mod values;

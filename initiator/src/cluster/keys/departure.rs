@@ -52,8 +52,8 @@ impl Departure {
         Self { victim, evidence, directly: false }
     }
 
-    /// Makes the takeover fail if another node has held the LUN after the departed owner, even if that node
-    /// has since parked the LUN.
+    /// Makes the takeover fail if another node has held the LUN after the departed owner, even if the LUN is
+    /// free again.
     #[must_use]
     pub fn directly(self) -> Self {
         Self { directly: true, ..self }

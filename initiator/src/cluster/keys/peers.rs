@@ -42,8 +42,8 @@ fn checksum(name: &IscsiName) -> u32 {
     crc32c::crc32c(name.as_str().as_bytes())
 }
 
-/// Whether `claim` is a parked key that an operator's `lunkeep-initiator claim` left behind. Such a key is
-/// recognised by its node ID, which that command derives from the initiator name.
+/// Whether `claim` is a key that the `lunkeep-initiator claim` command left when it gave up (parked) the LUN.
+/// By default, that command derives the key's node ID from the initiator name, which is taken from `port`.
 pub(crate) fn is_handed_over(claim: ClaimKey, port: &AnyTransportId) -> bool {
     let AnyTransportId::Iscsi(port) = port else { return false };
     let (TransportId::Port(InitiatorPort { name, .. }) | TransportId::Device(name)) = port;
@@ -73,7 +73,8 @@ impl Peers {
         self.lock().former = former.into_iter().collect();
     }
 
-    /// Whether `port` belongs to `node` of this cluster, and not to that node ID in a cloned cluster.
+    /// Whether the initiator port `port` belongs to this cluster's node `node`. A node of a cloned cluster
+    /// has the same ID, but different ports.
     pub(crate) fn have(&self, node: NodeId, port: &AnyTransportId) -> bool {
         let AnyTransportId::Iscsi(port) = port else { return false };
         let Origins { current, former } = &*self.lock();

@@ -117,8 +117,8 @@ impl Redirected {
     /// See [`Owner::path_is_back`].
     pub fn path_is_back(&self) {
         if matches!(self.way(), Way::Through(_)) {
-            // Flush before leaving the helper node. Otherwise any writes that it replayed after a target
-            // restart would be reported as lost when I/O returns to the direct path.
+            // Flush through the helper node before switching back to the direct path. Otherwise writes that
+            // the helper replayed after a target restart would wrongly be reported as lost.
             drop(self.submit(Io::Flush));
         }
         self.shared.with(|owner, _| owner.path_is_back());
@@ -176,7 +176,8 @@ impl Shared {
         self.act(&mut state);
     }
 
-    /// Emits `PathUp`, which warns subscribers that the next flush may report lost writes.
+    /// Emits `PathUp` after a route change or missed device events, to warn subscribers that the next flush
+    /// may report lost writes.
     fn announce_path(&self) {
         drop(self.events.send(Event::PathUp { path: "redirection".into() }));
     }

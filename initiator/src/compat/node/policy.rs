@@ -93,7 +93,8 @@ impl Wishes {
 }
 
 impl Absent {
-    /// Updates the state from the members' reports and the `last` report of each node.
+    /// Works out which absent nodes are known not to run each resource group, and which status reports are
+    /// outdated. `last` returns a node's latest report.
     pub fn learn<'a>(
         &mut self,
         cluster: &ClusterSpec,
@@ -174,7 +175,7 @@ impl Group {
     }
 }
 
-/// Methods that let the cluster simulation take the daemon's role in cleaning up resources.
+/// Methods for stopping leftover resources. The cluster simulation calls them in place of the node daemon.
 impl Group {
     forward! {
         &mut Self;
@@ -186,8 +187,8 @@ impl Group {
         fn publish_block(wishes: &mut Wishes) -> bool;
     }
 
-    /// Returns `Some` if a clean-up (an attempt to stop leftover resources) should begin. The set names the
-    /// resources for which this is the last attempt.
+    /// Returns `Some` if the caller should now try to stop leftover resources. The set names the resources
+    /// that will not be tried again.
     pub fn poll_cleanup(&mut self) -> Option<BTreeSet<String>> {
         self.machine.poll_cleanup().map(|request| request.abandon)
     }

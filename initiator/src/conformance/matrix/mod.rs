@@ -263,7 +263,8 @@ impl Row {
                 Transfer::Out(wire::basic_list(own, action_key, ListFlags::default(), None).into())
             }
             Data::ListOfNewKey => {
-                // Replace the sender's current key with a new key, so that the registration is always valid.
+                // Pass the sender's current key and a new key, so that the parameter list is valid for every
+                // sender.
                 Transfer::Out(wire::basic_list(own, REGISTRANT_KEY ^ 0xf0, ListFlags::default(), None).into())
             }
         };

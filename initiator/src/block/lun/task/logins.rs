@@ -127,9 +127,9 @@ impl Task {
         }
     }
 
-    /// Records the new session's target port and portal group. Portal groups may have separate write caches,
-    /// so a change of group counts as a device restart, unless the target then reports the same cache ID as
-    /// before.
+    /// Records the new session's target port and portal group. A change of group is treated as a device
+    /// restart, because portal groups may have separate write caches. The restart is ignored if the target
+    /// then reports an unchanged write cache ID.
     fn enter_group(&mut self, wire: &Wire) {
         self.roaming.iter().for_each(|active| active.set(wire.target_port));
         if std::mem::replace(&mut self.group, wire.info.portal_group) != self.group {

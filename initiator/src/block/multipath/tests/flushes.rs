@@ -81,7 +81,8 @@ fn flush_waits_for_disconnected_path_with_unflushed_writes() {
     }
 }
 
-/// The device restarts after the path has failed, so the path cannot check whether its writes survived.
+/// The device restarts after the path that carried the write has failed for good. The write must then be
+/// assumed lost.
 #[test]
 fn flush_reports_writes_lost_on_a_permanently_failed_path() {
     let mut core = world(Policy::Failover).core;

@@ -46,16 +46,17 @@ impl ClaimedConfig {
 pub struct ClaimOptions {
     /// Whether the claim exposes the whole LUN.
     pub layout: DiskLayout,
-    /// Send heartbeats and flag this in the reservation key, so that a standby may take over when they stop.
+    /// Send heartbeats to the target, so that a standby node can take over if they stop. A flag in the
+    /// reservation key advertises this.
     pub heartbeat: bool,
     /// How long the first login is retried while the target is unavailable.
     pub wait_for_target: Duration,
     /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
     /// cache. 64 MiB by default; zero turns replay off.
     pub replay_buffer: u64,
-    /// Set by `--self-fence`. If the claim ends because the LUN's content was replaced, do not mark the LUN
-    /// as free (parked). A standby would then start at once, while this node may need the full standby
-    /// timeout to stop COMMAND.
+    /// Set by `--self-fence`. If the claim ends because the LUN's content was replaced, leave the reservation
+    /// key unchanged instead of marking the LUN as free (parked). A standby node then waits for its full
+    /// timeout, which this node may need to stop COMMAND.
     pub(crate) self_fences: bool,
 }
 
@@ -110,7 +111,7 @@ pub enum ClaimError {
     /// The claim was lost during the operation.
     #[error("the claim was lost: {0}")]
     Lost(Loss),
-    /// Parking failed, and the claim remains in place.
+    /// The claim could not be given up (parked), and remains in place.
     #[error("cannot release the claim: {0}")]
     NotParked(String),
     /// The operation is not allowed in this phase.

@@ -13,12 +13,12 @@ const OUTAGE: Duration = Duration::from_millis(500);
 /// Extra time for the LUN's owner to reconnect after a target outage: up to 1 s until its next connection
 /// attempt, and 1 s for the login.
 const RECONNECTION: Duration = Duration::from_secs(2);
-/// How many PRGENERATION changes after an outage show that the owner is connected. One is not enough, because
-/// a target that stalled may still be processing old heartbeats.
+/// The owner counts as reconnected after a target outage once PRGENERATION has changed this many times. One
+/// change is not enough, because the target may still be processing heartbeats from before the outage.
 const CHANGES_WHEN_CONNECTED: u8 = 3;
 
-/// Monitors the heartbeats of one LUN owner, for the lifetime of one session. A new detector assumes that the
-/// target has just restarted.
+/// Monitors the heartbeats of one LUN owner, for the lifetime of one session. It initially allows the owner
+/// extra time to reconnect, because the target may have just restarted.
 #[derive(Debug)]
 pub(super) struct FailureDetector {
     timeout: Duration,
@@ -94,7 +94,7 @@ mod tests {
             }
         }
 
-        /// Milliseconds until the owner is declared dead, with a sample every `gap`.
+        /// Takes a sample every `gap` ms, and returns the time in ms until the owner is declared dead.
         fn verdict(&mut self, gap: u64) -> Option<u64> {
             (1..1000).find(|_| self.after(gap)).map(|samples| samples * gap)
         }

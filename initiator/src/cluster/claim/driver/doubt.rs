@@ -1,8 +1,8 @@
 //! Suspends I/O in the LUN's task as soon as an event may have ended the claim, and then notifies the state
 //! machine.
 //!
-//! Suspensions are numbered. An I/O gate records the latest number that the state machine had seen, and
-//! closes at the next suspension. A reservation check made before a suspension therefore cannot resume I/O.
+//! Each suspension has a sequence number. I/O is allowed only if the state machine has seen the latest number
+//! (see `io_gate`), so a reservation check from before a suspension cannot resume I/O.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -60,8 +60,8 @@ impl Suspensions {
         })
     }
 
-    /// Returns a predicate that allows I/O until `permit` is revoked or a suspension newer than number
-    /// `last_seen` occurs. Without a permit, it never allows I/O.
+    /// Returns a predicate that says whether I/O may be sent. It is true while `permit` is present and not
+    /// revoked, and `last_seen` is still the sequence number of the latest I/O suspension.
     pub(super) fn io_gate(&self, permit: Option<Permit>, last_seen: u64) -> Leave {
         let latest = self.latest.clone();
         Box::new(move || {

@@ -64,8 +64,8 @@ impl Run {
     async fn send(&self, command: &Command) -> Result<Option<Answer>, Error> {
         Ok(Some(match command {
             Command::ReadFullStatus => {
-                // Check whether the LUN's content was replaced only after reading the registrations. A later
-                // replacement is not missed, because it raises a new unit attention.
+                // Read the registrations first, and then check whether the LUN's content was replaced. If it
+                // is replaced after the check, a new unit attention reports that.
                 let status = registrations::read(&self.lun).await?;
                 if self.verifying && self.metadata.content_replaced().await? {
                     return Ok(None);
@@ -112,7 +112,8 @@ async fn reset(lun: &Lun) {
 fn failed(lun: &Lun, error: &Error) -> Answer {
     match error {
         Error::Lost { .. } => Answer::Unknown,
-        // Log in again, because another node's reset may have aborted the command without a status.
+        // Force a new login to make sure that the command has terminated. Another node's LUN reset may have
+        // aborted it without returning a status.
         Error::Task { .. } => {
             lun.renew();
             Answer::Unknown

@@ -1,9 +1,9 @@
 //! Recognises claims that this node made from initiator ports other than the current session's.
 //!
 //! A restarted claim normally gets the same initiator port, and so inherits the earlier registration. The
-//! port differs if the earlier claim used a path slot or another URL, ran concurrently with another claim, or
-//! is still logging out. File locks in the state directory show whether the earlier claim is abandoned or
-//! still running. A running claim is never fenced.
+//! port differs if the earlier claim chose its ISID with `--slot`, used another URL, ran concurrently with
+//! another claim, or is still logging out. File locks in the state directory show whether the earlier claim
+//! is still running or is abandoned. A running claim is never fenced.
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, Isid};
 use lunkeep_common::scsi::persistent::{AnyTransportId, Key, TransportId};
@@ -19,7 +19,8 @@ use crate::cluster::claim::{
 use crate::iscsi::engine::retry::until_processed;
 use crate::iscsi::engine::state::{ClaimGuard, Slot};
 
-/// The local node's identity and state directory, used to recognise its abandoned claims.
+/// This node's identity and state directory, used to find reservation keys left by its own claims that are no
+/// longer running.
 #[derive(Debug)]
 pub(super) struct LocalNode {
     guard: ClaimGuard,
@@ -38,8 +39,8 @@ impl LocalNode {
 }
 
 impl Claimed {
-    /// Returns a handle without the `ClaimGuard` that marks the claim as running. If only observer handles
-    /// remain, this node's next claim may treat the claim as abandoned and fence it.
+    /// Returns a handle that does not hold the `ClaimGuard`, which marks this claim as running. Once only
+    /// such handles remain, a new claim on this node may treat this claim as abandoned and fence it.
     pub(crate) fn observer(&self) -> Self {
         Self { local: None, ..self.clone() }
     }
@@ -70,9 +71,9 @@ impl Claimed {
         })
     }
 
-    /// Returns the reservation keys that this node's abandoned claims left registered. A claim that starts
-    /// during this call is never included, because the keys are read before the initiator ports' file locks
-    /// are tested.
+    /// Returns the registered keys of this node's claims that are no longer running. The keys are read before
+    /// testing the file locks that mark claims as running, so a claim that starts meanwhile is never
+    /// included.
     async fn abandoned_keys(&self) -> Vec<Key> {
         let Some(local) = &self.local else { return Vec::new() };
         let claims = claim_registrations(&self.lun).await;
@@ -104,8 +105,8 @@ async fn claim_registrations(lun: &Lun) -> Vec<(Key, Option<InitiatorPort>)> {
 
 /// Returns the ISID of each port in `ports` that is registered on the LUN with a claim key.
 ///
-/// A key from `pr register` can look like a claim key, so a key counts only if its cluster tag is the default
-/// tag or matches the claim record.
+/// A key registered with `pr register` can look like a claim key by chance. A key therefore counts only if
+/// its cluster tag is the default tag, or the tag stored in the LUN's claim record.
 pub(crate) async fn registered_by_claims(lun: &Lun, ports: &[InitiatorPort]) -> Vec<Isid> {
     let mut found = Vec::new();
     for (key, port) in claim_registrations(lun).await {

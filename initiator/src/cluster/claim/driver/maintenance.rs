@@ -31,7 +31,8 @@ impl Claimed {
         };
         let data =
             read_settled(first, area.blocks(), area.block_len(), read).await.map_err(ClaimError::Command)?;
-        // Read the keys last, so that a lock owner that is missing from them is certainly gone.
+        // Read the registered keys after the locks, so that a lock owner whose key is missing is certainly
+        // dead.
         let keys = self.keys().await?;
         lock::list(area, &data, &keys).map_err(|error| Failure::Command { reason: error.to_string() }.into())
     }
@@ -58,8 +59,8 @@ impl Claimed {
         Ok(epoch)
     }
 
-    /// Moves the locks from the LUN's last MiB to the target's metadata area, and zeroes only the old
-    /// metadata blocks. The locks are preserved because dead holders may still need recovery.
+    /// Moves the locks from the LUN's last MiB to the target's metadata area, because the work of dead lock
+    /// holders may still need recovery. Zeroes the blocks of that MiB that held metadata, and no others.
     async fn vacate_last_mib(&self) -> Result<(), IoError> {
         let geometry = self.geometry();
         let block_len = u64::from(geometry.block_len);

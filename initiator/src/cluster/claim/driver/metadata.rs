@@ -16,7 +16,8 @@ use crate::iscsi::commands::{
 };
 use crate::iscsi::engine::Error;
 
-/// How many times a node that joins a shared LUN polls for the claim record, which the first node writes.
+/// How many times a node that joins a shared LUN polls for the on-disk claim record. The node that reserved
+/// the LUN may not have written it yet.
 const MARK_WAITS: u32 = 20;
 const MARK_PAUSE: Duration = Duration::from_millis(100);
 
@@ -167,8 +168,8 @@ impl Metadata {
     /// Runs [`Command::WriteRecord`]: overwrites every copy of the claim record that `read_record` last
     /// found.
     pub(super) async fn write_record(&self, new: &[u8]) -> Result<Answer, Error> {
-        // Resize the record to one block, because the block size may have been unknown until we reserved the
-        // LUN.
+        // Resize the claim record to exactly one block. It may have been encoded for a different block size,
+        // because the real size can be unknown until the LUN is reserved.
         let mut new = new.to_vec();
         new.resize(self.lun.geometry().block_len as usize, 0);
         let (new, copies) = (new.as_slice(), self.found().copies.clone());
@@ -177,8 +178,8 @@ impl Metadata {
                 Answer::Good => {}
                 other => return Ok(other),
             }
-            // Remember the data just written. If writing the next copy gets a unit attention, all copies are
-            // written again, and COMPARE AND WRITE must then compare this block with the new data.
+            // Update the cached contents of this block. A unit attention on the next copy makes the caller
+            // rewrite all copies, and COMPARE AND WRITE must then expect the new data here.
             if let Some((_, copy)) = self.found().copies.get_mut(index) {
                 *copy = Bytes::copy_from_slice(new);
             }
@@ -195,8 +196,8 @@ impl Metadata {
             return Ok(Answer::Failed(format!("cannot encode COMPARE AND WRITE for block {lba}")));
         };
         let answer = wire::answer(&command, self.lun.execute("COMPARE AND WRITE", request).await?);
-        // The metadata area has no write cache, so it needs no flush. A needless flush could fail because of
-        // an earlier owner's writes to the image.
+        // Do not flush after a write to the target's metadata area, which has no write cache. The flush could
+        // fail because of a previous owner's writes to the LUN's data.
         let is_cached = lba.saturating_mul(self.lun.geometry().block_len.into()) < Layout::METADATA_OFFSET;
         if answer == Answer::Good && !force_unit_access && is_cached {
             self.lun.run(&SynchronizeCache).await?;
@@ -218,7 +219,7 @@ impl Metadata {
     }
 }
 
-/// Whether the target lacks a command or page, as opposed to failing it.
+/// Whether `error` means that a command or VPD page is unsupported. A malformed response counts too.
 fn is_missing(error: &CommandError) -> bool {
     error.is_not_supported() || matches!(error, CommandError::Unreadable { .. })
 }

@@ -76,8 +76,8 @@ pub struct Claimed {
     lun: Lun,
     cluster: NonZeroU16,
     shared: bool,
-    /// Used to recognise claims that this node has abandoned. `None` if there is no state directory, or if
-    /// this handle was created by `observer`.
+    /// Used to find keys left by this node's claims that are no longer running. `None` if there is no state
+    /// directory, or if this handle was created by `observer`.
     local: Option<Arc<LocalNode>>,
     space: watch::Receiver<Space>,
     messages: mpsc::Sender<Message>,

@@ -23,8 +23,8 @@ pub(super) async fn read(lun: &Lun) -> Result<Registrations, Error> {
     Err(too_many)
 }
 
-/// Reads the holder and the registrations. Unit attentions are passed to the claim, and the command is
-/// repeated.
+/// Reads the LUN's reservation and registrations. Retries after a unit attention, which is also reported to
+/// the claim's state machine.
 ///
 /// # Errors
 /// Fails if the session is lost, the target rejects PERSISTENT RESERVE IN, or unit attentions do not stop.

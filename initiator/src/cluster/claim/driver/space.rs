@@ -46,8 +46,8 @@ impl Space {
         Self { location, held: false, content_id: None }
     }
 
-    /// Returns the disk layout of the current claim. If no claim is held, waits or fails just as a read
-    /// would. `request` names the operation in errors.
+    /// Returns where the current claim stores its metadata. If no claim is held, issues a read, which either
+    /// waits for the claim or fails. `request` names the operation in errors.
     pub(super) async fn held(
         lun: &Lun,
         space: &watch::Receiver<Self>,
@@ -62,8 +62,8 @@ impl Space {
         if space.held { Ok(space) } else { Err(not_done(Cause::ClaimLost("the claim has ended".into()))) }
     }
 
-    /// How many bytes a claim exposes of a LUN of `size` bytes. Metadata in the last MiB does not move while
-    /// the claim is held, even if the LUN grows.
+    /// The size available for user data on a LUN of `size` bytes. If the claim's metadata is in the last MiB,
+    /// growing the LUN adds no space while the claim is held, because the metadata does not move.
     pub(super) fn size(&self, size: u64) -> u64 {
         match self.location.last_mib {
             None => size,

@@ -83,8 +83,8 @@ impl Claimed {
     ) -> Result<u32, ClaimError> {
         let timeout = timeout.max(Self::STANDBY_TIMEOUT_MIN);
         let (mut dead, mut reported, mut failures) = (None, None, 0);
-        // Yield to a competing standby that has already registered its key. Do so only once for each
-        // reservation holder, because the competitor may have died after registering.
+        // Let another standby go first if it has already registered its key. Do so only once until the
+        // reservation holder changes, because that standby may have died after registering.
         let mut defers = true;
         loop {
             let departure = dead.take().map(|owner| {
@@ -150,8 +150,8 @@ impl Claimed {
         }
     }
 
-    /// If the LUN is free or parked, waits until PRGENERATION stays unchanged for a random delay, to avoid
-    /// racing with other standbys.
+    /// If the LUN is unreserved or its owner has given it up, sleeps for random periods until one passes
+    /// without a PRGENERATION change. This avoids racing with other standbys to claim it.
     async fn back_off(&self, limit: Duration) {
         let is_parked = |key| ClaimKey::of(key).is_some_and(|claim| claim.kind == KeyKind::Parked);
         let mut last = None;

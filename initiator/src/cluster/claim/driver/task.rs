@@ -217,14 +217,14 @@ impl Task {
         self.last_seen = number;
         match what {
             SuspendCause::Disconnect => self.machine.disconnected(),
-            // Defer handling the new session until the command in flight completes, because only the
-            // command's result shows whether it was sent on the old session.
+            // Report the new session to the state machine only after the command in flight has completed.
+            // Until then it is unknown whether that command was sent on the old session or the new one.
             SuspendCause::Session if self.running.is_some() => self.renewed = true,
             SuspendCause::Session => self.reconnected(),
             SuspendCause::Attention(asc) => self.machine.attention(asc),
-            // RESERVATION CONFLICT has two possible causes: this node was fenced, or the LUN's content was
-            // replaced. In the second case our key is still registered and must be parked. I/O is already
-            // suspended, so revalidate the claim to find the cause.
+            // RESERVATION CONFLICT means that this node was fenced, or that the LUN's content was replaced.
+            // In the latter case our key is still registered, and must be marked as given up (parked). I/O is
+            // already suspended, so check the reservation again to find the cause.
             SuspendCause::Conflict if self.machine.phase() == Phase::Verifying => {
                 self.machine.attention(Asc::MEDIUM_MAY_HAVE_CHANGED);
             }
@@ -302,8 +302,8 @@ impl Task {
                         self.machine.defer_to_contenders();
                     }
                     self.steps.lock().unwrap_or_else(PoisonError::into_inner).clear();
-                    // Accept I/O requests during the claim attempt. They stay queued, because there is no
-                    // write permit yet.
+                    // Accept I/O requests during the claim attempt, but keep them queued until the claim is
+                    // granted.
                     self.lun.go_on_while(self.suspensions.io_gate(None, self.last_seen)).await;
                     self.lun.admit().await;
                 }
@@ -314,7 +314,8 @@ impl Task {
                     self.machine.drained();
                 }
             }
-            // Do not park a suspended claim now. Parking continues once it has been revalidated.
+            // If the claim is suspended, a request to give it up (park it) waits until the reservation has
+            // been checked again.
             _ => {}
         }
     }

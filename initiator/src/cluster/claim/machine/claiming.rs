@@ -160,8 +160,8 @@ impl Machine {
         self.flags.whole_disk = !site.is_last_mib_for_sure();
     }
 
-    /// Sets the whole-disk flag for our reservation key if the claim record is outside the LUN's last MiB,
-    /// and clears it otherwise.
+    /// Updates the disk layout flag for our reservation key. `whole_disk` is set unless the claim record is
+    /// stored in the LUN's last MiB.
     fn adopt_site(&mut self) {
         self.flags.whole_disk = matches!(self.site, RecordSite::Outside { .. });
     }
@@ -208,8 +208,8 @@ impl Machine {
         let stranger = self.blocking_foreign_key(view);
         match view.holder {
             Holder::One { key, .. } => self.challenge(view, key),
-            // Fail, because `Departure::directly` requires that no other node has used the LUN since the
-            // departed owner. The all-registrants reservation shows that the LUN has been shared since then.
+            // The takeover must fail if any node has used the LUN after the departed owner
+            // (`Departure::directly`). An all-registrants reservation shows that some node has.
             Holder::AllRegistrants { .. } if self.attempt.directly => {
                 self.withdraw(Failure::LostRace { now: view.keys.first().copied() });
             }
@@ -235,10 +235,10 @@ impl Machine {
     }
 
     /// The keys registered by other clusters and other software, which do not coordinate with this cluster.
-    /// Omits the parked keys of nodes that have left, unless the claim is forced.
+    /// Unless the claim is forced, omits keys that are marked as no longer in use (parked).
     fn strangers(&self, view: &View) -> impl Iterator<Item = Key> {
-        // A forced claim includes keys that look parked, because another program's key may match that
-        // encoding by chance.
+        // A forced claim does not trust the parked marker, because another program's key may contain the same
+        // bits by chance.
         let left =
             |key| !self.is_forced() && view.claim(key).is_some_and(|known| known.kind == KeyKind::Parked);
         view.keys.iter().copied().filter(move |&key| self.config.known(key).is_none() && !left(key))
@@ -249,9 +249,9 @@ impl Machine {
         self.attempt.proof.is_some_and(|victim| self.config.known(victim).is_none())
     }
 
-    /// Returns a key of another cluster or other software that blocks this claim attempt. Foreign keys do not
-    /// block a forced attempt. Nor do they block a takeover, because the previous holder's reservation
-    /// already denied their initiators access.
+    /// Returns a key of another cluster or other software that must make this claim attempt fail. Returns
+    /// `None` if the attempt is forced, or if it preempts a reservation holder, whose reservation has already
+    /// locked those registrants out.
     fn blocking_foreign_key(&self, view: &View) -> Option<Key> {
         self.strangers(view).next().filter(|_| !self.is_forced() && self.attempt.taken.is_none())
     }
@@ -270,7 +270,8 @@ impl Machine {
     /// Continues a claim attempt on a LUN that is reserved by a single holder, whose key is `key`.
     fn challenge(&mut self, view: &View, key: Key) {
         let known = self.known(view, key);
-        // Check the port too, since another nexus with our node number may have the same key.
+        // The reservation is ours only if its initiator port matches as well as the node number in its key.
+        // Another initiator with our node number may have the same key.
         let own = view.is_ours() && known.is_some_and(|known| known.node == self.config.node);
         if own {
             self.attempt.inherited = Some(key);
@@ -284,8 +285,9 @@ impl Machine {
         }
         match known {
             Some(known) => self.register(if known.kind == KeyKind::Shared { 0 } else { known.epoch }),
-            // The holder's key is not from this cluster and gives no epoch, so read the last epoch from the
-            // claim record. This also checks that the holder has not stored other data in the record's block.
+            // The holder's key is not from this cluster, so it contains no usable epoch. Read the last epoch
+            // from the on-disk claim record instead, which also detects if the holder has stored other data
+            // in that block.
             None => self.send(Step::ReadEpoch, Command::ReadRecord),
         }
     }
@@ -335,8 +337,8 @@ impl Machine {
         let Some(epoch) = epoch else { return self.withdraw(Failure::NoEpochLeft) };
         let key = self.key_of(kind, epoch);
         if kind == KeyKind::Shared && self.key.is_some_and(|own| same_claim(own, key)) {
-            // This attempt has registered before. If its key is gone, the node was fenced and must not
-            // register again.
+            // This claim attempt registered its key before a retry. If the key is now missing, this node was
+            // fenced in between and must not register again.
             return if self.attempt.registered && self.key == Some(key) {
                 self.registered();
             } else {
@@ -348,9 +350,9 @@ impl Machine {
     }
 
     fn probe(&mut self) {
-        // Test PREEMPT AND ABORT with a dummy key. If that key has the epoch `u32::MAX`, a Lunkeep target
-        // assumes a 0.1.0 initiator and denies it whole-disk LUNs. So use a different epoch if `layout` is
-        // set, in which case this state machine checks the disk layout itself.
+        // Test support for PREEMPT AND ABORT by preempting a dummy key. Release 0.1.0 puts the epoch
+        // `u32::MAX` in this key, which lets a Lunkeep target keep that release off LUNs with the whole-disk
+        // layout. Use a different epoch if `layout` is set, because we then check the layout ourselves.
         let victim = self.key_of(KeyKind::Probe, u32::MAX - u32::from(self.layout.is_some()));
         self.preempt(Step::Probe, victim);
     }
@@ -387,8 +389,9 @@ impl Machine {
         }
     }
 
-    /// Whether this nexus still holds the reservation of an earlier claim in a different mode. The caller
-    /// then preempts its own key to change the reservation type (SPC-4 §5.13.11.2.3).
+    /// Whether this nexus holds the reservation with our key. The caller has ruled out the wanted reservation
+    /// type, so the type is left over from an earlier claim in another mode. Preempting our own key changes
+    /// it (SPC-4 §5.13.11.2.3).
     fn has_other_type(&self, view: &View) -> bool {
         view.is_ours() && view.holder_key() == self.key
     }
@@ -422,9 +425,9 @@ impl Machine {
         }
     }
 
-    /// Removes foreign and parked registrations from a shared LUN. Departing nodes park their keys instead of
-    /// unregistering, because the reservation would be released if all nodes unregistered at once. Their keys
-    /// can be removed now, since our own registration preserves the reservation.
+    /// After joining a shared LUN, removes foreign keys and the keys of nodes that have left. A leaving node
+    /// only marks its key as unused (parked), because the reservation would be released if all nodes
+    /// unregistered at once. Removing those keys is now safe, since our registration keeps the reservation.
     fn clean_shared_keys(&mut self, view: &View) {
         if let Some(stranger) = self.blocking_foreign_key(view) {
             return self.withdraw(Failure::Busy { holder: Some(stranger) });
@@ -433,16 +436,16 @@ impl Machine {
             let shares = self.config.known(*key).is_some_and(|known| known.kind == KeyKind::Shared);
             shares && KeyFlags::of(*key).whole_disk != self.flags.whole_disk
         };
-        // A node that shares the LUN with a different disk layout makes this claim fail. Exempt this node's
-        // own stale last-MiB key at another target port, which is removed below. Otherwise two nodes with
-        // stale keys could block each other forever.
+        // Fail if a node shares the LUN with a different disk layout. Ignore a stale key for the last-MiB
+        // layout that this node itself left at another target port; it is removed below. Otherwise two nodes
+        // with stale keys could block each other forever.
         let is_leftover =
             |key: &Key| self.flags.whole_disk && self.left_elsewhere(view).any(|own| own == *key);
         if view.keys.iter().any(|key| other_layout(key) && !is_leftover(key)) {
             return self.withdraw(Failure::LostRace { now: None });
         }
-        // Key zero records that we have joined the all-registrants reservation, so that the claim attempt
-        // resumes here after a reconnect.
+        // Remember that we have joined the all-registrants reservation (denoted by key zero), so that the
+        // claim attempt resumes at this step after a reconnect.
         self.attempt.inherited = Some(Key(0));
         let parked = view.keys.iter().copied().filter(|&key| self.is_parked(key));
         let own = self.left_elsewhere(view).filter(|&key| !self.is_parked(key));
@@ -460,8 +463,8 @@ impl Machine {
 
     fn purge(&mut self) {
         match (self.attempt.strangers.pop(), self.config.mode, self.key) {
-            // Use PREEMPT instead of PREEMPT AND ABORT, because the node that left this key may be rejoining,
-            // and needs the responses to its commands.
+            // Remove an unused (parked) key with plain PREEMPT. Its node may be rejoining, and PREEMPT AND
+            // ABORT could leave that node's commands without a response.
             (Some(victim), Mode::Shared { .. }, Some(own)) if self.is_parked(victim) => {
                 let kind = self.config.mode.kind();
                 self.send(Step::Purge, Command::Preempt { own, victim, kind });
@@ -484,9 +487,9 @@ impl Machine {
         self.attempt.block = block;
         self.adopt_site();
         let Some(own) = self.key else { return self.another_round() };
-        // Treat the claim record as ours only if this attempt wrote it with the current epoch. A matching key
-        // is not enough, because an earlier claim may have used the same key before other software held the
-        // LUN. The epoch is compared because this attempt may have written a higher epoch before it retried.
+        // Recognise a claim record that this attempt wrote itself. Comparing with our current key is not
+        // enough: an earlier claim may have had the same key, if other software held the LUN in between. The
+        // epoch must match too, because this attempt may have written a higher epoch before a retry.
         let is_ours =
             |last: &ClaimRecord| Some(last.key) == self.attempt.recorded && last.epoch == self.epoch;
         let behind = last.filter(|last| last.epoch >= self.epoch && !is_ours(last));
@@ -546,7 +549,8 @@ impl Machine {
         self.withdraw(Failure::Unfit { reason: reason.into() });
     }
 
-    /// Withdraws the attempt. Our registration is removed, or parked if it may hold the reservation.
+    /// Starts undoing a failed claim attempt. Our key is unregistered, or only marked as unused (parked) if
+    /// the reservation must be kept.
     fn withdraw(&mut self, failure: Failure) {
         if self.key.is_none() {
             return self.fail(failure);

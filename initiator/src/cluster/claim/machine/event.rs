@@ -26,15 +26,15 @@ pub enum Event {
     StillOurs,
     /// The claim is lost. All write permits have already been revoked.
     Lost(Loss),
-    /// Parking has begun, and write permits are revoked. Call [`super::Machine::drained`] once no write is in
-    /// flight.
+    /// The claim is being given up (parked), so write permits are revoked. Call [`super::Machine::drained`]
+    /// once no write is in flight.
     Drain,
     /// The claim was parked. The LUN stays reserved for the next owner.
     Parked {
         /// The reservation key left on the LUN, which marks it as free for the next owner.
         key: Key,
     },
-    /// Parking failed, and the claim remains in place.
+    /// The claim could not be given up (parked), and remains in place.
     NotParked {
         /// Why it failed.
         reason: String,

@@ -29,8 +29,8 @@ pub(super) struct Path {
     pub(super) moving: bool,
     /// The target port has changed at least once.
     moved: bool,
-    /// Target ports where our key may have been registered after this node was fenced (see the module
-    /// documentation).
+    /// Target ports at which our registration cannot be trusted yet, because this node may have been fenced
+    /// just before it registered there. See the module documentation.
     unverified: Vec<u16>,
     steps: u32,
 }
@@ -42,8 +42,8 @@ impl Path {
         self.unverified.clear();
     }
 
-    /// Whether REGISTRATIONS PREEMPTED may come from this node's own path failover. The failover preempts the
-    /// old nexus, and the target keeps the unit attention until that nexus is used again.
+    /// Whether this node may itself have caused a REGISTRATIONS PREEMPTED unit attention. A path failover
+    /// preempts our old I_T nexus, which receives the unit attention when it is next used.
     pub(super) const fn may_be_self_preempted(&self, connected: bool) -> bool {
         self.moved || self.port.is_some() && !connected
     }
@@ -78,8 +78,8 @@ impl Machine {
         self.send(Step::FailoverLook, Command::ReadFullStatus);
     }
 
-    /// If `step` is part of a path failover, handles its result and returns `None`, or `Answer::Failed` if
-    /// the failover cannot continue. Returns any other result unchanged.
+    /// Handles `answer` if `step` belongs to a path failover. Returns `None` if it was handled,
+    /// `Answer::Failed` if the failover cannot continue, and otherwise `answer` itself.
     pub(super) fn failing_over(&mut self, step: Step, answer: Answer) -> Option<Answer> {
         let failed = |reason: &str| Some(Answer::Failed(format!("path failover failed: {reason}")));
         match (step, answer) {
@@ -114,8 +114,8 @@ impl Machine {
         let unverified = &mut self.path.unverified;
         let mut elsewhere = view.elsewhere().filter(|&(_, other)| other == key).map(|(at, _)| at).peekable();
         let is_elsewhere = elsewhere.peek().is_some();
-        // A registration is verified if it cannot have been made after this node was fenced. That is also
-        // true if this nexus is the sole reservation holder, which a late REGISTER could not have achieved.
+        // Trust this nexus's registration only if it cannot have been made after this node was fenced. Being
+        // the sole reservation holder proves that too, since REGISTER alone cannot take the reservation.
         let verified_here = here == Some(key)
             && (!unverified.contains(&port) || view.is_ours() && view.holder_key() == Some(key));
         let alive = verified_here || elsewhere.any(|at| !unverified.contains(&at));

@@ -39,7 +39,7 @@ pub enum RecordSite {
     LastMib(Basis),
 }
 
-/// The reason to believe that the LUN's last MiB is set aside for claim metadata.
+/// The evidence that the LUN's last MiB is set aside for claim metadata, and so holds no user data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Basis {
     /// The caller requested [`DiskLayout::LastMib`].
@@ -88,8 +88,9 @@ impl LastMib {
         if usable { Ok(()) } else { Err("it is not known to be free".into()) }
     }
 
-    /// Whether the LUN may have been resized while other nodes still use the claim metadata in its former
-    /// last MiB. A target that has a separate metadata area refuses such a resize.
+    /// Whether the claim metadata is missing from the last MiB although other nodes are using it, which
+    /// suggests that the LUN was resized. Never true on a target with a separate metadata area, because such
+    /// a target refuses the resize.
     #[must_use]
     pub fn may_have_moved(&self, basis: Basis) -> bool {
         basis == Basis::Sharers && !self.has_metadata && !self.metadata_area
@@ -129,7 +130,7 @@ impl Holders {
 }
 
 impl DiskLayout {
-    /// Where to look for the claim record if no holder's key indicates the LUN's layout.
+    /// Where to look for the claim record if the LUN's disk layout cannot be read from a reservation key.
     pub(crate) const fn first_site(self) -> RecordSite {
         match self {
             Self::Auto => RecordSite::LastMib(Basis::None),
@@ -169,8 +170,8 @@ impl DiskLayout {
 }
 
 impl RecordSite {
-    /// Whether the claim record is known to be in the LUN's last MiB. Until that is known, a node sets the
-    /// whole-disk flag in its reservation key, because a stale key with that flag is harmless.
+    /// Whether the claim record is known to be in the LUN's last MiB. If not, the node first registers a key
+    /// with the whole-disk flag, which is harmless if the key is left behind.
     pub(crate) const fn is_last_mib_for_sure(self) -> bool {
         matches!(self, Self::LastMib(Basis::Requested | Basis::OwnKeys | Basis::Sharers))
     }
@@ -181,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stale_claim_metadata_does_not_make_end_of_lun_safe_to_use() {
+    fn leftover_metadata_does_not_prove_that_end_of_lun_is_free() {
         let leftover = LastMib { has_metadata: true, metadata_area: true, ..LastMib::default() };
         assert!(leftover.usable(Basis::None).is_err());
         assert_eq!(leftover.usable(Basis::OwnKeys), Ok(()));

@@ -1,4 +1,5 @@
-//! Releases a claim: flush, then park the key or move the reservation.
+//! Gives up a claim. Flushes the LUN, and then either marks the reservation key as unused (parks it) or moves
+//! the reservation to the next owner.
 
 use lunkeep_common::scsi::persistent::Key;
 
@@ -20,9 +21,8 @@ impl Machine {
             }
             (Step::ParkLook, Answer::Status(status)) => {
                 let view = self.view(&status);
-                // Check first whether our active key still holds the reservation. The parked key may be
-                // registered even then, because a command delayed on another path may have changed only that
-                // path's key.
+                // Test for our active key before its unused (parked) form, because both can be registered. A
+                // delayed key change on another path affects only that path's registration.
                 if self.holds(&view) {
                     self.send(Step::Flush, Command::Flush);
                 } else if self.parked_key().is_some_and(|key| view.has(key)) {

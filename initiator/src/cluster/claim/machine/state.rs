@@ -83,7 +83,7 @@ pub enum Phase {
     Owned,
     /// The claim is suspended until the reservation has been checked.
     Verifying,
-    /// The claim is being parked.
+    /// The claim is being given up (parked).
     Draining,
     /// The claim was lost.
     Lost,
@@ -132,15 +132,14 @@ pub(super) enum Step {
 pub(super) struct Attempt {
     /// The reservation key that this attempt may preempt, as named in the caller's `Departure`.
     pub(super) proof: Option<Key>,
-    /// Fail if another node has claimed the LUN after the owner of the key in `proof`, even if that node has
-    /// since given the LUN up.
+    /// Fail if any node has claimed the LUN since the key in `proof` held it, even if the LUN is free again.
     pub(super) directly: bool,
     /// See [`Machine::defer_to_contenders`].
     pub(super) defers: bool,
     /// The holder to preempt: its key, zero for all registrants, or `None` if there is none.
     pub(super) taken: Option<Key>,
-    /// Set if this nexus may become a holder of the existing reservation just by registering. Contains the
-    /// key left by an earlier run of this node, or zero for an all-registrants reservation.
+    /// Set if registering alone may make this nexus a holder of the existing reservation. Contains the
+    /// holder's key, left by an earlier run of this node, or zero for an all-registrants reservation.
     pub(super) inherited: Option<Key>,
     /// The LUN had no reservation when it was last inspected.
     pub(super) was_unreserved: bool,
@@ -184,8 +183,8 @@ pub struct Machine {
     /// The key that this node registered last.
     pub(super) key: Option<Key>,
     pub(super) epoch: u32,
-    /// The requested layout. `None` if `set_layout` was never called, as in programs written for release
-    /// 0.1.0. Shared claims then do not access the claim record.
+    /// The requested disk layout. `None` if `set_layout` was never called, as in programs written for release
+    /// 0.1.0. With `None`, a shared claim neither reads nor writes the on-disk claim record.
     pub(super) layout: Option<DiskLayout>,
     pub(super) site: RecordSite,
     /// The flag bits encoded in this node's reservation key.
@@ -278,8 +277,8 @@ impl Machine {
         ClaimKey { cluster: self.config.cluster, node: self.config.node, kind, epoch }.key_with(self.flags)
     }
 
-    /// Ends the claim because the LUN's content was replaced. The key is parked so that any node can claim
-    /// the LUN; [`Event::Lost`] follows.
+    /// Ends the claim because the LUN's content was replaced. Marks the reservation key as unused (parked),
+    /// so that any node can claim the LUN. [`Event::Lost`] follows.
     pub fn content_replaced(&mut self) {
         let (Phase::Owned | Phase::Verifying, Some(own)) = (self.phase, self.key) else { return };
         if self.phase == Phase::Owned {
@@ -288,7 +287,8 @@ impl Machine {
         self.send(Step::Abandon, Command::ChangeKey { own, new: self.key_of(KeyKind::Parked, self.epoch) });
     }
 
-    /// Ends the claim without parking. Its key stays registered, as if the node had died.
+    /// Ends the claim without marking the LUN as free. The reservation key stays registered, as if the node
+    /// had died.
     pub(crate) fn abandon(&mut self) {
         if matches!(self.phase, Phase::Owned | Phase::Verifying) {
             self.lose(Loss::ReservationGone);
@@ -335,8 +335,9 @@ impl Machine {
         self.begin(None, false)
     }
 
-    /// Like [`Machine::acquire`], but also preempts the key in `departure`. Key zero fences all nodes that
-    /// share the LUN or, if the target has lost its reservations, all former users.
+    /// Like [`Machine::acquire`], but also preempts the reservation key in `departure`. If that key is zero,
+    /// fences all nodes that share the LUN. If the target has lost its reservations, key zero fences all
+    /// former users.
     ///
     /// # Errors
     /// Returns the current phase if there is already a claim.
@@ -344,8 +345,8 @@ impl Machine {
         self.begin(Some(departure.victim()), departure.is_direct())
     }
 
-    /// Gives competing nodes priority over the claim attempt that has just begun. If another node has already
-    /// registered a key to claim the LUN, the attempt changes nothing and fails with
+    /// Makes the claim attempt just started yield to other nodes. If another node has already registered a
+    /// key to claim the LUN, the attempt changes nothing and fails with
     /// [`Failure::LostRace`](super::Failure::LostRace).
     pub(crate) const fn defer_to_contenders(&mut self) {
         self.attempt.defers = true;
@@ -655,7 +656,7 @@ impl Machine {
         self.send(Step::VerifyReady, Command::TestUnitReady);
     }
 
-    /// Handles a failure to park. The claim may still be valid, so it is revalidated.
+    /// Handles a failure to give up the claim. Checks the reservation again, because we may still hold it.
     pub(super) fn park_failed(&mut self, reason: String) {
         self.events.push_back(Event::NotParked { reason });
         self.phase = Phase::Verifying;

@@ -287,7 +287,7 @@ fn claim_epoch_is_not_reused_after_the_reservation_is_cleared() {
 }
 
 #[test]
-fn preempting_other_software_increments_the_claim_epoch() {
+fn takeover_of_a_foreign_reservation_increments_the_epoch() {
     let mut bench = Bench::new();
     bench.owner(1);
     bench.unit.registered = BTreeMap::from([(9, Key(0xabc))]);
@@ -427,7 +427,7 @@ fn owner_keeps_its_claim_if_the_final_flush_fails() {
 }
 
 #[test]
-fn owner_gives_up_the_lun_despite_a_lost_scsi_response() {
+fn giving_up_a_claim_succeeds_despite_a_lost_scsi_response() {
     for last in
         [(|c| matches!(c, Command::ChangeKey { .. })) as fn(&Command) -> bool, |c| *c == Command::Flush]
     {
@@ -460,7 +460,7 @@ fn handover_works_with_and_without_register_and_move() {
 }
 
 #[test]
-fn foreign_data_in_record_block_is_not_overwritten() {
+fn claim_fails_if_its_metadata_block_holds_foreign_data() {
     let mut bench = Bench::new();
     bench.unit.block = vec![0xeb; 512];
     let mut machine = machine(1);
@@ -586,7 +586,7 @@ fn joining_a_shared_lun_removes_keys_of_nodes_that_left() {
 }
 
 #[test]
-fn shared_claim_fails_if_node_is_fenced_while_removing_old_keys() {
+fn joining_a_shared_lun_fails_if_fenced_during_key_cleanup() {
     let mut bench = Bench::new();
     let mut first = of_mode(1, Mode::Shared { incarnation: 10 });
     let mut left = of_mode(2, Mode::Shared { incarnation: 20 });
@@ -623,7 +623,8 @@ fn exclusive_takeover_of_shared_lun_removes_all_other_keys() {
     assert_eq!(bench.unit.registered, BTreeMap::from([(3, key(3, KeyKind::Exclusive, 1))]));
 }
 
-/// With `Departure::directly`, the takeover then fails, even though the LUN is free again.
+/// Node 2 takes the LUN over from node 1 and gives it up. Node 3's takeover from node 1 must then fail if it
+/// uses `Departure::directly`, even though the LUN is free.
 #[test]
 fn takeover_detects_that_another_node_owned_the_lun_meanwhile() {
     let mut bench = Bench::new();
@@ -708,8 +709,8 @@ fn shared_claim_fails_while_lun_has_an_exclusive_owner() {
     assert_eq!(bench.run(&mut shared), [Event::Failed(Failure::Busy { holder })]);
 }
 
-/// Races two machines on different initiator ports that have the same node number, and so the same key. The
-/// first machine wins. Returns the second machine's events and the number of LUN resets.
+/// Lets two state machines race to claim the LUN. They use different initiator ports, but the same node
+/// number and so the same key. The first wins. Returns the second's events and the number of LUN resets.
 fn twins(knows_port: bool) -> (Vec<Event>, u32) {
     let mut bench = Bench::new();
     let number = |at: u16| if knows_port { machine(7).at(port(at)) } else { machine(7) };

@@ -29,8 +29,8 @@ pub enum Registrations {
 }
 
 impl Registrations {
-    /// Combines READ KEYS and a later READ RESERVATION. Returns `None` unless all registrants hold the
-    /// reservation and nothing changed in between.
+    /// Combines the results of READ KEYS and a later READ RESERVATION. Returns `None` unless the reservation
+    /// has an all-registrants type and both results have the same PRGENERATION.
     #[must_use]
     pub fn of_keys(read: ReadKeys, reservation: ReadReservation) -> Option<Self> {
         let kind = reservation.held.map(|held| held.kind).filter(|kind| kind.is_all_registrants())?;
@@ -179,7 +179,8 @@ impl View {
         self.own.as_ref().is_some_and(|own| own.holds_elsewhere)
     }
 
-    /// Detects a cluster tag collision ([`Namesake`]): a holder has the tag `cluster`, but is not in `peers`.
+    /// Detects whether a different cluster with the same tag holds the LUN ([`Namesake`]). That is the case
+    /// if a holder's key has the tag `cluster`, but its initiator port is not in `peers`.
     ///
     /// Other programs may join a shared LUN from their own initiator ports, so an unknown port is accepted if
     /// one of `peers` is registered too.
@@ -201,9 +202,9 @@ impl View {
         Self { namesake, offered, ..self }
     }
 
-    /// Whether any cluster may claim the LUN, whatever its cluster tag. True if `lunkeep-initiator claim`
-    /// used the LUN with the default tag and node number, for example to format it, and then gave it up
-    /// (parked it).
+    /// Whether a cluster with any tag may claim the LUN. True if the last owner was `lunkeep-initiator claim`
+    /// with the default cluster tag and node number (run to format the LUN, for example), and it has given
+    /// the LUN up.
     pub(super) const fn is_offered(&self) -> bool {
         self.offered
     }
@@ -221,10 +222,9 @@ impl View {
         self.keys.contains(&key)
     }
 
-    /// Decodes `key` as a claim key. Other software's keys can look like claim keys, so this returns `None`
-    /// if the reservation has a type that claims never use, or if the key looks parked but the LUN is
-    /// unreserved (parking keeps the reservation). Also returns `None` for the key of a different cluster
-    /// with our tag ([`Namesake`]).
+    /// Decodes `key` as a claim key. Other software's keys can decode by chance, so this returns `None` in
+    /// states that no claim produces: a reservation type that claims never use, or a given-up (parked) key on
+    /// an unreserved LUN. Also returns `None` for the key of a different cluster with our tag ([`Namesake`]).
     #[must_use]
     pub fn claim(&self, key: Key) -> Option<ClaimKey> {
         let is_namesakes = self.namesake.as_ref().is_some_and(|namesake| namesake.key == key);

@@ -49,8 +49,8 @@ impl LockSpace for LockLun {
         self.locks.compare_and_write(block, expected, new)
     }
 
-    /// Returns the keys of both LUNs, so that a lock holder counts as dead only when it is registered on
-    /// neither.
+    /// Returns the reservation keys registered on the data LUN or the lock LUN. A lock holder thus counts as
+    /// dead only when its key is gone from both.
     fn keys(&self) -> Asked<'_> {
         Box::pin(async move {
             let mut keys = match LockSpace::keys(&self.locks).await {

@@ -57,8 +57,8 @@ pub(super) struct BucketState {
     pause: Duration,
     /// Time of the next liveness probe.
     ask: Duration,
-    /// For each holder that has not acknowledged a liveness probe: its entry, and how long that entry has
-    /// been seen unchanged.
+    /// The lock holders that have not acknowledged a liveness probe, each with its lock entry and the time
+    /// spent waiting for that entry to change.
     asked: BTreeMap<Key, (Entry, Duration)>,
     /// When `check_blockers` last looked for unacknowledged liveness probes.
     last_check: Duration,
@@ -194,8 +194,8 @@ impl BucketState {
                 {
                     continue;
                 }
-                // Fail even a blocking request if the lock block is full, because holders are never asked to
-                // free space in it.
+                // The lock block is full. Fail the request even if it is willing to wait, because holders are
+                // never asked to make room.
                 Some(Obstacle::Full(_)) => (Some(0), None),
                 Some(Obstacle::Others(by)) => (impatient, Some(by.clone())),
                 // No other node blocks the lock, so a try-lock that is still queued conflicts with another
@@ -231,7 +231,7 @@ impl BucketState {
         self.check_blockers(context, events);
     }
 
-    /// Detects unresponsive holders, and earlier waiters that fail to take a free lock.
+    /// Detects unresponsive lock holders, and waiters ahead of us that do not take the lock once it is free.
     fn check_blockers(&mut self, context: &Context, events: &mut VecDeque<Event>) {
         let Some(bucket) = self.editor.bucket() else { return };
         let blockers = |entry: &Entry| self.blockers.contains(&entry.owner);
@@ -341,7 +341,8 @@ struct Plan<'a> {
     context: &'a Context,
     /// Whether to set the liveness probe flag in the entries of conflicting holders.
     ask: bool,
-    /// If the block still has this version, skip earlier waiters: they have not taken the free lock in time.
+    /// Set if the waiters ahead of us have not taken the free lock in time. We may skip them, provided that
+    /// the lock block still has this version.
     overtake: Option<u64>,
 }
 
@@ -351,8 +352,8 @@ impl Plan<'_> {
     fn edit(&self, bucket: &Bucket, leases: &[Lease], obstacles: &mut Vec<Option<Obstacle>>) -> Edit {
         let Context { own, keep, gone, .. } = self.context;
         let mut new = bucket.clone();
-        // If a dead node holds the recovery lock, remove its entry without running recovery, which would need
-        // that same lock.
+        // Remove dead nodes' entries for the internal lock that serialises recovery. They cannot go through
+        // normal recovery, which needs that lock.
         new.entries.retain(|entry| {
             let done = entry.standing == Standing::Recovered;
             done || !entry.resource.is_recovery() || !gone.contains(&entry.owner)
@@ -419,8 +420,8 @@ impl Plan<'_> {
         if !lease.users.is_empty() || !patient {
             return Some(Obstacle::Others(others));
         }
-        // Release our unused, cached hold on this lock before queuing, because waiting while holding it could
-        // deadlock.
+        // If this node still caches the lock with no local user, release it before joining the wait queue.
+        // Waiting while holding it could deadlock.
         bucket.entries.retain(|entry| !ours(entry) || entry.held().is_none());
         match bucket.entries.iter_mut().find(|entry| ours(entry)) {
             Some(waiting) => waiting.standing = Standing::Waits { mode },

@@ -179,8 +179,8 @@ mod tests {
         editor.answer(&Answer::Unknown).unwrap();
         assert!(!editor.is_certain());
         assert_eq!(editor.step(wanted), READ);
-        // The version is unchanged, so the lost write may still execute. The editor must increment the
-        // version, although no change is wanted.
+        // The block's version is unchanged, so the unanswered write may still execute. To prevent that, the
+        // editor must increment the version even though it has nothing else to change.
         editor.answer(&block(&Bucket { version: 4, entries: vec![] })).unwrap();
         let Next::Send(Command::CompareAndWrite { new, .. }) = editor.step(|_| Edit::Nothing) else {
             panic!()

@@ -35,8 +35,8 @@ pub(super) struct Lease {
     pub(super) upgrade: Option<RequestId>,
     /// The strongest conflicting mode that another node, or another `Lease` of this node, is waiting for.
     pub(super) wanted: Option<Mode>,
-    /// The lock was just acquired on the LUN, so grant it to queued local requests once before yielding to
-    /// waiting nodes.
+    /// This node has just acquired the lock on the LUN. Queued local requests then get one turn, even if
+    /// other nodes are waiting.
     pub(super) just_acquired: bool,
     /// This node is in the lock's wait queue on the LUN.
     pub(super) waits: bool,
@@ -87,8 +87,8 @@ impl Lease {
         }
     }
 
-    /// Updates this state from the lock block. Returns false if the block no longer grants a lock that a
-    /// local request is using.
+    /// Updates this state from the lock block `bucket`. Returns false if the block shows that this node has
+    /// lost a lock that is still in use locally.
     pub(super) fn observe(&mut self, bucket: &Bucket, own: Key, events: &mut VecDeque<Event>) -> bool {
         let entry = bucket.entries.iter().find(|entry| self.owns(entry, own) && entry.held().is_some());
         let held = entry.and_then(Entry::held);
@@ -108,8 +108,8 @@ impl Lease {
         self.users.iter().all(|(_, mode)| Some(*mode) <= held)
     }
 
-    /// Grants queued local requests, as far as the mode in which this node holds the lock allows. Call it
-    /// only while the cached lock block is known to be accurate.
+    /// Grants the queued local requests that this node's lock mode (`held`) covers. Call it only while the
+    /// cached lock block is known to be accurate.
     pub(super) fn grant(&mut self, keep: bool, events: &mut VecDeque<Event>) {
         if let Some(id) = self.upgrade.take_if(|_| self.held == Some(Mode::Exclusive)) {
             // `users` contains only the upgrading request, because later requests stay queued during an

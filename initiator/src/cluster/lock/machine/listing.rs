@@ -10,7 +10,8 @@ use super::bucket::{Bucket, BucketError, Entry};
 pub struct Listed {
     /// The holder or waiter.
     pub entry: Entry,
-    /// Whether the owner is registered. If not, it is dead and the next request recovers the lock.
+    /// Whether the owner's reservation key is still registered. If not, the owner is dead, and the next
+    /// request for the lock triggers its recovery.
     pub registered: bool,
 }
 

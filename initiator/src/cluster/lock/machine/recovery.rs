@@ -98,7 +98,7 @@ impl Recovery {
 
     fn scan(&mut self, data: &[u8]) {
         let blocks = data.chunks(usize::try_from(self.area.block_len()).unwrap_or(usize::MAX));
-        // Skip undecodable blocks. Requests for their locks report the error.
+        // Skip blocks that cannot be decoded. The error is reported when a lock in such a block is requested.
         let found =
             (0..).zip(blocks).filter_map(|(at, raw)| Some((at, raw.to_vec(), Bucket::decode(raw).ok()?)));
         self.found = found.filter(|(_, _, bucket)| !bucket.entries.is_empty()).collect();
@@ -153,7 +153,8 @@ impl Recovery {
                     new.add(note);
                 }
                 if !new.fits(block_len) {
-                    // Make space by dropping waiters, which will queue again.
+                    // Make room for the marker by removing the waiters' entries. The waiters will add them
+                    // again.
                     new.entries.retain(|entry| !matches!(entry.standing, Standing::Waits { .. }));
                 }
             } else {

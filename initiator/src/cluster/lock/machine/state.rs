@@ -87,8 +87,8 @@ pub struct Machine {
     /// When to poll this node's doorbell (notification) block next. `bell_version` is its last seen version.
     bell: Option<Duration>,
     bell_version: Option<u64>,
-    /// Lock owners to notify by writing to their doorbell blocks. `ringing` is the doorbell write in
-    /// progress.
+    /// Lock owners to notify, by writing to the block that each of them polls (its doorbell). `ringing` is
+    /// the write in progress.
     rings: BTreeSet<Key>,
     ringing: Option<Editor>,
     /// Lock owners whose registrations need checking. They move to `checking` while READ KEYS is in flight.
@@ -145,8 +145,8 @@ impl Machine {
         self.last_request += 1;
         let id = RequestId(self.last_request);
         if !patient {
-            // Discard the cached READ KEYS result, so that the request is not refused because of a dead
-            // holder.
+            // Discard the cached READ KEYS result, so that a try-lock first checks whether a conflicting
+            // holder is still registered.
             self.context.alive.clear();
         }
         self.enqueue(resource, span, Request { id, mode, patient });
@@ -281,9 +281,10 @@ impl Machine {
             }
             Purpose::Bell => self.on_bell(&answer),
             Purpose::Ring => {
-                // To notify a lock owner, its doorbell block is read and written back with a new version.
-                // Ignore the write's result: a miscompare means that another node changed the version, which
-                // has the same effect, and a lost write is repeated with the next liveness probe.
+                // A lock owner is notified by incrementing the version of the block that it polls (its
+                // doorbell): a read, then a COMPARE AND WRITE. Ignore the write's result. After a miscompare
+                // another node has already changed the version, and a lost write is repeated with the next
+                // liveness probe.
                 let read = matches!(answer, Answer::Data(_));
                 let Some(mut editor) = self.ringing.take() else { return };
                 if read && editor.answer(&answer).is_ok() {
@@ -418,8 +419,8 @@ impl Machine {
         }
     }
 
-    /// Sends READ KEYS to check the lock owners in `suspects`. Their lock entries were read before this
-    /// command, so an owner whose key is missing is dead.
+    /// Sends READ KEYS to find out whether the lock owners in `suspects` are still registered. A missing key
+    /// proves that the owner is dead, because its lock entry was read before this command.
     fn check_suspects(&mut self) {
         if !self.suspects.is_empty() && self.checking.is_none() {
             self.checking = Some(std::mem::take(&mut self.suspects));

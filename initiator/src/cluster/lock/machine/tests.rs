@@ -344,7 +344,7 @@ fn try_lock_succeeds_if_holder_is_no_longer_registered() {
 }
 
 #[test]
-fn recovery_callback_is_not_repeated_after_a_lock_is_freed() {
+fn dead_node_recovery_is_not_rerun_once_any_of_its_locks_is_freed() {
     for steps in 0..40 {
         let mut cluster = Cluster::new(3, false);
         for lock in ["a", "b", "c", "d", "e"] {

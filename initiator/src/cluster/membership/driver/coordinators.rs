@@ -112,8 +112,8 @@ impl Coordinators {
 }
 
 impl Coordinator {
-    /// Runs a read or write of the coordinator's block, and returns only once the block is durable. This
-    /// applies to reads too, because their results also decide tie-breaks.
+    /// Reads or writes the coordinator LUN's first block, and returns only once its contents are durable.
+    /// Data that was only read must be durable too, because it can decide a tie-break.
     async fn run(&self, command: &Command) -> Result<Answer, Error> {
         let link = self.link().await?;
         let answer = self.run_one(&link, command).await?;
@@ -133,8 +133,8 @@ impl Coordinator {
         }
     }
 
-    /// Emulates FUA: flushes until the block is the same before and after the flush. One flush is not enough,
-    /// because a disk that restarts before the flush loses its cache without reporting an error.
+    /// Emulates FUA: flushes and rereads the block until a flush leaves it unchanged. A successful flush
+    /// alone is not enough, because a restart just before it silently empties the disk's cache.
     async fn flush_until_stable(&self, link: &Link, mut seen: Vec<u8>) -> Result<Answer, Error> {
         loop {
             let flushed = self.run_one(link, &Command::Flush).await?;

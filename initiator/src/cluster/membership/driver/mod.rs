@@ -199,9 +199,8 @@ impl Member {
         Ok(())
     }
 
-    /// Reports that the application is alive. If the next call does not come by `until`, on the clock of
-    /// [`now`], the node pauses its heartbeats until that call. These keepalives are required only after the
-    /// first call.
+    /// Reports that the application is alive. Call it again by `until`, a time on the clock of [`now`], or
+    /// the node stops sending heartbeats until the next call. There is no deadline before the first call.
     pub fn vouch(&self, until: Duration) {
         self.requests.send_if_modified(|requests| {
             let before = requests.keepalive_until.replace(until);
@@ -226,7 +225,7 @@ impl Membership for Member {
     }
 }
 
-/// The time since boot. It includes suspension, so that leases expire while the machine sleeps.
+/// The time since boot, including system suspend, so that leases expire while the machine sleeps.
 #[must_use]
 pub fn now() -> Duration {
     let now = clock_gettime(ClockId::Boottime);

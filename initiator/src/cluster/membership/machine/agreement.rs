@@ -40,8 +40,8 @@ impl Machine {
         self.record_view();
     }
 
-    /// When this node's lease on its membership view expires. Each peer's vote is valid for one lease period,
-    /// starting when this node sent the last heartbeat that the peer acknowledged.
+    /// When this node's membership view expires because too few of its peers' votes remain valid. A peer's
+    /// vote lasts for one lease period from the send time of the last heartbeat that the peer acknowledged.
     pub(super) fn lease(&self) -> Option<Duration> {
         let BallotStatus::Agreed(grounds) = self.ballot.status else { return None };
         let timing = self.config.timing;
@@ -168,9 +168,9 @@ impl Machine {
         }
         let view = self.latest_members();
         let desired = self.desired_members(&view);
-        // Reject a proposal in which the current members have fewer votes than in our own proposal, so that a
-        // joining node never displaces a member. If our proposal includes no current voting member, compare
-        // the total votes instead.
+        // A joining node must never displace a member. So reject proposals that retain fewer of the current
+        // members' votes than our own proposal would. If ours would retain none, compare the total votes
+        // instead.
         let kept = self.common_votes(&desired, &view);
         let least = if kept > 0 { 0 } else { self.votes(&desired) };
         named.retain(|ballot| {
@@ -189,12 +189,12 @@ impl Machine {
         self.try_install();
     }
 
-    /// Whether this node may switch its vote to a proposed view of `members`. It may not while an excluded
-    /// node can still count this node's earlier vote, even one from before a restart. In that case, stops
+    /// Whether this node may switch its vote to a proposed view of `members`. It must wait while a node
+    /// outside `members` may still rely on its previous vote, even a vote cast before a restart. If so, stops
     /// renewing that vote and schedules a retry.
     fn may_leave_ballot(&mut self, members: &Members) -> bool {
-        // An excluded peer that is unreachable may still count our vote from before this node restarted, so
-        // wait until that vote expires. Connected peers already know about the restart.
+        // An unreachable peer outside `members` may still rely on a vote that this node cast before it
+        // restarted, so wait for that vote to expire. Connected peers already know about the restart.
         let mut left_out = self.peers.iter().filter(|(node, _)| !members.contains_key(node));
         if self.predecessor_lease > self.now && left_out.any(|(_, peer)| !peer.linked) {
             self.try_at(self.predecessor_lease);
@@ -235,8 +235,7 @@ impl Machine {
         }
         let others = self.ballot.members.keys().filter(|&&node| node != self.config.node);
         let same = others.filter_map(|node| self.peers.get(node)).filter(|peer| self.is_supported_by(peer));
-        // Install the proposed view if any peer has done so, because that peer has seen all members accept
-        // it.
+        // If a peer reports the proposal as agreed, all members have accepted it, so make it our view too.
         let mut installed = same.clone().filter_map(|peer| match peer.report.as_ref()?.ballot.status {
             BallotStatus::Agreed(grounds) => Some(grounds),
             BallotStatus::Accepted | BallotStatus::Withdrawn => None,
@@ -302,8 +301,8 @@ impl Machine {
         }
         let of = u16::from(self.config.coordinators);
         if matches!(self.ballot.status, BallotStatus::Agreed(_)) {
-            // The view was already agreed, and was only being written to the coordinator LUNs. Retry later
-            // unless all of them now store it.
+            // This was not a tie-break, but a write of an agreed membership view to the coordinator LUNs.
+            // Retry later if any of them was not updated.
             self.record_at = (verdict.won < of).then(|| self.now + self.config.timing.limit() * 5);
         } else if self.ballot.status == BallotStatus::Accepted && 2 * verdict.won > of {
             self.install(Grounds::Coordinators { won: verdict.won, of });

@@ -29,9 +29,9 @@ impl Timing {
         self.interval.saturating_mul(self.misses)
     }
 
-    /// How long a peer's vote for our membership view stays valid after we sent a heartbeat that the peer
-    /// acknowledged. This is one interval less than the failure timeout, so that an isolated node's view
-    /// expires before its peers form a new view.
+    /// How long a peer's vote for our membership view stays valid, from the send time of the last heartbeat
+    /// that the peer acknowledged. This is one heartbeat interval less than the failure timeout, so that an
+    /// isolated node's view expires before its peers form a new view.
     pub(super) fn lease(self) -> Duration {
         self.limit().saturating_sub(self.interval)
     }

@@ -149,8 +149,8 @@ pub enum Reply {
     Unreachable,
 }
 
-/// Submits a proposal to the coordinators. All nodes visit them in the same order, so the half of a split
-/// cluster that reaches one coordinator first also reaches the next one first.
+/// One attempt to write a membership proposal to the coordinator LUNs. All nodes visit the LUNs in the same
+/// order, so the half of a split cluster that is first at one LUN is also first at the next.
 #[derive(Debug)]
 pub struct Race {
     cluster: NonZeroU16,
@@ -238,9 +238,9 @@ impl Race {
                 last_view.as_ref().filter(|(view, of)| *view > record.epoch && !record.nodes.is_disjoint(of));
             let holders = later.map_or(&record.nodes, |(_, nodes)| nodes);
             if record.epoch >= *epoch || holders.is_disjoint(nodes) {
-                // We have lost this coordinator LUN: our proposal is not allowed to overwrite its record.
-                // Pause after the first such loss, because the other half of the split cluster may be about
-                // to write to the next LUN.
+                // Our proposal may not overwrite this coordinator LUN's record, so it loses the tie-break on
+                // this LUN. The first time this happens, pause to let the other half of the split cluster
+                // write to the next LUN.
                 self.yielding = !std::mem::replace(&mut self.yielded, true);
                 if !self.yielding {
                     self.next(false);
@@ -274,8 +274,8 @@ mod tests {
         Proposal { epoch, nodes: nodes(numbers), agreed, last_view: None }
     }
 
-    /// Runs a `Race` against coordinators whose first blocks are `blocks`, and also returns the number of
-    /// times that it yielded. An empty block simulates an unreachable coordinator.
+    /// Submits `proposal` to coordinator LUNs whose first blocks are `blocks`. Returns the outcome and the
+    /// number of pauses (`Ask::Yield`). An empty block simulates an unreachable LUN.
     fn run(blocks: &mut [Vec<u8>], proposal: Proposal) -> (Verdict, u32) {
         let mut race = Race::new(CLUSTER, proposal, u8::try_from(blocks.len()).unwrap());
         let mut waits = 0;
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn tie_break_winner_must_include_a_node_of_the_previous_winner() {
+    fn partition_loses_tie_break_if_disjoint_from_previous_winner() {
         let mut blocks = vec![vec![0; 512]; 3];
         assert_eq!(run(&mut blocks, proposal(5, &[1, 2], false)).0.won, 2);
         let (lost, waits) = run(&mut blocks, proposal(6, &[3, 4], false));
@@ -331,8 +331,8 @@ mod tests {
         assert_eq!(run(&mut blocks, proposal(8, &[3, 4], false)).0.won, 2);
     }
 
-    /// The coordinator LUN lists only node 1, at epoch 5. The proposer's last view counts instead, if it is
-    /// newer and includes node 1.
+    /// The coordinator LUN's record lists only node 1, at epoch 5. Node 2 can still win the tie-break if it
+    /// has since been in a membership view with node 1.
     #[test]
     fn tie_break_tolerates_a_coordinator_that_missed_an_update() {
         let after = |view: u64, of: &[u16], epoch: u64, numbers: &[u16]| Proposal {

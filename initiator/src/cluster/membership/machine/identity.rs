@@ -67,8 +67,8 @@ impl Check {
 }
 
 impl Config {
-    /// Whether this node could be a voter in a partition with exactly half of the votes, in which case the
-    /// coordinator LUNs break the tie.
+    /// Whether this node could be a voting member of a network partition that has exactly half of the votes,
+    /// and so needs the coordinator LUNs to break the tie.
     pub(super) fn can_tie(&self) -> bool {
         let own = self.nodes.get(&self.node).copied().map_or(0, u32::from);
         self.coordinators > 0 && self.votes().is_multiple_of(2) && (1..=self.votes() / 2).contains(&own)
@@ -76,8 +76,9 @@ impl Config {
 }
 
 impl Machine {
-    /// Advances the identity check against peer `from`. `record` is the entry for this node in that peer's
-    /// heartbeat or probe. Returns whether the check has passed.
+    /// Checks what peer `from` knows about this node's ID, to detect a duplicate node or a lost state file.
+    /// `record` is the entry for this node in the peer's heartbeat or probe. Returns whether the check has
+    /// passed.
     pub(super) fn check_record(&mut self, from: NodeId, record: Option<Heard>) -> bool {
         let (now, timing) = (self.now, self.config.timing);
         let Some(check) = self.checks.get_mut(&from) else { return false };
@@ -89,9 +90,9 @@ impl Machine {
             return false;
         }
         let watch = check.watch(now, timing);
-        // Another process may be running with this node's ID, so monitor the peer's reports about the ID. If
-        // the identity check had already passed, that process has only just started, so monitor it even if
-        // the peer has no link to it yet.
+        // The peer may be receiving heartbeats from another process with this node's ID, so watch whether its
+        // entry for the ID keeps changing. If the identity check had already passed, that process has just
+        // started, so watch the entry even if the peer reports no link to it yet.
         if let Some(heard) = record.filter(|heard| heard.linked || watch.is_some() || check.has_passed()) {
             let record = (heard.incarnation, heard.echo);
             let started = watch.map_or(now, |watch| watch.started);
@@ -109,8 +110,8 @@ impl Machine {
             Some(known) => self.reincarnate(known),
             None => {
                 self.checks.insert(from, Check::Passed);
-                // Send the heartbeat after a short delay: in a large cluster many checks pass at about the
-                // same time, and one round of heartbeats then covers them all.
+                // Delay the heartbeat briefly. In a large cluster the identity checks with many peers pass at
+                // about the same time, and one round of heartbeats can then serve all those peers.
                 self.next_heartbeat = self.next_heartbeat.min(now + timing.interval / 4);
                 return true;
             }
@@ -141,8 +142,9 @@ impl Machine {
         self.survey_at.is_some()
     }
 
-    /// Returns whether the node has learned the cluster's highest epoch, and so may vote. If not,
-    /// periodically checks whether the coordinator LUNs are still blank, which also allows voting.
+    /// Returns whether this node may vote. A node without stored state must first learn the highest
+    /// membership epoch from its peers, or find the coordinator LUNs still blank. Until then, this queries
+    /// the LUNs periodically.
     pub(super) fn recover_epochs(&mut self) -> bool {
         let Some(survey_at) = self.survey_at else { return true };
         let linked = self.peers.iter().filter(|(_, peer)| peer.linked);

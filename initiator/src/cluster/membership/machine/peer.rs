@@ -28,7 +28,7 @@ pub(super) struct Peer {
     pub(super) differs: bool,
     /// When our state was last sent to the peer.
     pub(super) state_sent_at: Option<Duration>,
-    /// When this node last replied to a probe from the peer.
+    /// When this node last replied to an identity probe (`Body::Probe`) from the peer.
     pub(super) replied: Option<Duration>,
 }
 
@@ -69,8 +69,9 @@ impl Peer {
                 && before.ballot == report.ballot
                 && links(before) == links(&report)
         });
-        // A heartbeat that lists fewer nodes than before may come from a reinstalled peer. Discard the peer's
-        // published state, because Lunkeep 0.1.1 may then reuse its incarnation and state sequence numbers.
+        // If the heartbeat lists fewer nodes than before, the peer may have been reinstalled. A 0.1.1 peer
+        // may then reuse its incarnation and sequence numbers, so forget which of its published states we
+        // have received.
         if self.report.as_ref().is_some_and(|before| before.heard.len() > report.heard.len()) {
             (self.state, self.fragments) = (0, Fragments::default());
         }
@@ -78,7 +79,8 @@ impl Peer {
         !same
     }
 
-    /// Adds a fragment of the peer's state. Returns the state once it is complete, if it is new.
+    /// Adds a fragment of the state that the peer publishes. Returns the reassembled state once all fragments
+    /// have arrived. Ignores fragments of an old or already received state.
     pub(super) fn fragment(&mut self, fragment: Fragment) -> Option<Bytes> {
         if fragment.state <= self.state || fragment.state < self.fragments.state {
             return None;
@@ -112,9 +114,9 @@ impl Peer {
         self.report.is_some()
     }
 
-    /// The epoch of the proposed view that the peer votes for, if that view includes `node` with
-    /// `incarnation`. The epoch alone does not identify a proposal, because a proposer that lost its state
-    /// file may reuse an epoch.
+    /// Returns the epoch of the membership proposal that the peer votes for, provided that it includes this
+    /// `incarnation` of `node`. The members are checked because a proposer that lost its state file may use
+    /// one epoch for two proposals.
     pub(super) fn supports(&self, node: NodeId, incarnation: Incarnation) -> Option<u64> {
         let ballot = &self.report.as_ref()?.ballot;
         let includes = ballot.members.get(&node) == Some(&incarnation);
@@ -149,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_restart_resets_link_state_but_stale_datagram_does_not() {
+    fn link_state_is_reset_only_when_the_peer_restarts() {
         let mut peer = Peer::default();
         assert!(peer.heard(Incarnation(5), 0, Duration::ZERO));
         peer.linked = true;

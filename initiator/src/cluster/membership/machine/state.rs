@@ -41,13 +41,13 @@ pub struct Transmit {
 /// A proposed membership view, to be written to the coordinator (tie-breaker) LUNs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The view's epoch. Zero makes the proposal a read-only query, which counts the unused coordinator LUNs
-    /// in `Verdict::won`.
+    /// The proposed view's epoch. If zero, nothing is written, and `Verdict::won` reports how many
+    /// coordinator LUNs are still blank.
     pub epoch: u64,
     /// The voting members.
     pub nodes: BTreeSet<NodeId>,
-    /// Whether the view has quorum already. If so, the coordinators only record it; otherwise they break the
-    /// tie between two halves of the cluster.
+    /// Whether the view already has quorum. If so, it is only stored on the coordinator LUNs. Otherwise the
+    /// writes to those LUNs break the tie between two halves of the cluster.
     pub agreed: bool,
     /// The epoch and voting members of the proposer's last membership view, which may not have been written
     /// to all coordinator LUNs.
@@ -85,8 +85,8 @@ pub struct Machine {
     /// When this incarnation began.
     pub(super) started: Duration,
     pub(super) checks: BTreeMap<NodeId, Check>,
-    /// When to check whether the coordinators are unused. Set while the node must still learn the cluster's
-    /// highest epoch before it may vote.
+    /// When to check next whether the coordinator LUNs are still blank. `Some` while this node may not vote,
+    /// because it does not know the highest membership epoch yet.
     pub(super) survey_at: Option<Duration>,
     /// The last datagram received was an identity probe that needs a reply.
     reply_due: bool,
@@ -155,14 +155,14 @@ impl Machine {
     }
 
     fn start(config: Config, secret: Secret, before: Durable, now: Duration) -> Self {
-        // Assume that peers may still count a vote that this node cast before it restarted. Do so even
-        // without stored state, because the node may have lost its state file.
+        // Peers may still rely on a vote that this node cast before it restarted. Assume so even if this
+        // looks like the first start, because the state file may have been lost.
         let predecessor_lease = now + config.timing.release();
         let survey_at = (before.rounds == 0 && config.can_tie()).then_some(predecessor_lease);
         let rounds = if survey_at.is_some() { 0 } else { before.rounds + EPOCHS_AHEAD };
         let incarnation = before.incarnation.saturating_add(1);
-        // Treat all epochs up to the state file's round number as used, because this node may have voted in
-        // any of them before it restarted.
+        // Start from the highest epoch that the state file's `rounds` limit allows, because this node may
+        // have voted in any epoch up to that before it restarted.
         let ballot = Ballot {
             epoch: epoch(before.rounds, NodeId::MAX),
             members: Members::new(),
@@ -212,8 +212,8 @@ impl Machine {
         }
     }
 
-    /// Restarts the state machine with an incarnation above `known`, which a peer has already seen from this
-    /// node. That shows that the state file is out of date, including its agreement round number.
+    /// Restarts the state machine with an incarnation number above `known`. A peer has already seen this node
+    /// use `known`, so the state file is out of date, including its limit on agreement round numbers.
     pub(super) fn reincarnate(&mut self, known: Incarnation) {
         let rounds = if self.config.can_tie() { 0 } else { self.to_store.rounds };
         let before = Durable { incarnation: known.0, rounds };
@@ -304,7 +304,7 @@ impl Machine {
         self.leaving && !self.peers.values().any(|peer| peer.linked && counts(peer))
     }
 
-    /// The next content to write durably to the state file. Returns `None` from then until
+    /// The next content to write durably to the state file. After returning `Some`, returns `None` until
     /// [`Machine::stored`] is called.
     pub fn poll_store(&mut self) -> Option<Durable> {
         if self.storing || self.stored == Some(self.to_store) {
@@ -326,16 +326,16 @@ impl Machine {
         self.evaluate();
     }
 
-    /// Raises the state file's limit on agreement round numbers well above `round`, so that a view change
-    /// rarely waits for a disk write.
+    /// Reserves agreement round numbers well beyond `round` in the state file, so that a membership change
+    /// rarely has to wait for a disk write.
     pub(super) const fn reserve_rounds(&mut self, round: u64) {
         if self.to_store.rounds < round + EPOCHS_AHEAD / 2 {
             self.to_store.rounds = round + EPOCHS_AHEAD;
         }
     }
 
-    /// Whether the agreement round number `round` may be used, which requires that it is within the limit
-    /// stored in the state file. If not, schedules a write that raises the limit.
+    /// Whether the agreement round number `round` is already reserved in the state file, and so may be used.
+    /// If not, schedules a write that reserves it.
     pub(super) fn may_use(&mut self, round: u64) -> bool {
         self.reserve_rounds(round);
         let may = self.stored.is_some_and(|stored| round <= stored.rounds);
@@ -351,8 +351,8 @@ impl Machine {
         self.keepalive_until = until;
     }
 
-    /// Whether heartbeats are suspended because the state file or the application is stuck. Peers would
-    /// otherwise keep waiting for this node's vote.
+    /// Whether to stop sending heartbeats, because a state file write is stalled or the application has hung.
+    /// Peers then drop this node instead of waiting for its vote.
     fn is_silent(&self) -> bool {
         let limit = self.config.timing.limit();
         self.stored.is_none()

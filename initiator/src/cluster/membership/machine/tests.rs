@@ -19,7 +19,7 @@ const EVALUATION: Duration = Duration::from_millis(100);
 struct Node {
     machine: Machine,
     busy_until: Duration,
-    /// A received datagram has made `handle_timeout` due.
+    /// `handle_timeout` must be called now, because a datagram was received.
     looks: bool,
     /// The number of members in the node's latest view.
     view: usize,

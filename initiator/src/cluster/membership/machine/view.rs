@@ -66,8 +66,9 @@ impl View {
     /// Returns permission to preempt the reservation key `victim`, if the key has the tag `cluster` and the
     /// node that registered it has left the cluster.
     ///
-    /// Only the keys of shared claims contain an incarnation number. For other keys, returns `None` while
-    /// their node is a member, even if it has restarted; that node must release the key itself.
+    /// Only a shared claim's key contains an incarnation number, which shows whether the node has restarted
+    /// since. Any other key yields `None` as long as its node is a member, so that node must release the key
+    /// itself.
     #[must_use]
     pub fn departure(&self, cluster: NonZeroU16, victim: Key) -> Option<Departure> {
         let known = ClaimKey::of(victim).filter(|known| known.cluster == cluster)?;

@@ -67,8 +67,8 @@ pub(super) struct Heard {
     /// The low 32 bits of the newest heartbeat timestamp received from the peer.
     pub(super) echo: u32,
     pub(super) linked: bool,
-    /// Acknowledges the peer's published state: the low 16 bits of the newest sequence number received in
-    /// full.
+    /// Acknowledges the newest of the peer's published states that has arrived completely. Holds the low 16
+    /// bits of that state's sequence number.
     pub(super) state: u16,
 }
 
@@ -93,8 +93,8 @@ pub(super) struct Fragment {
 pub(super) enum Body {
     Heartbeat(Heartbeat),
     Fragment(Fragment),
-    /// An identity probe: a heartbeat that must not change the receiver's information about the sender. See
-    /// [`super::identity`].
+    /// An identity probe, sent at startup to detect a duplicate node ID or a lost state file. Unlike a
+    /// heartbeat, it must not change what the receiver knows about the sender. See [`super::identity`].
     Probe(Heartbeat),
 }
 

@@ -10,8 +10,8 @@ use super::queue::{Dispatch, Moment, Queue, RequestId, WayId};
 use crate::block::io::{Cause, Io, IoError};
 use crate::cluster::keys::{ClaimKey, NodeId};
 
-/// How many times to retry an unreachable helper node whose earlier response was lost, before concluding that
-/// another node has taken the LUN. Retries are at least a second apart, so that they outlast a short outage.
+/// How many times to resend a redirect request whose response was lost, before concluding that another node
+/// has taken the LUN. Retries are at least a second apart, so that they outlast a short outage.
 const HELPER_RETRIES: u32 = 3;
 
 /// An action that the caller must perform.
@@ -40,8 +40,8 @@ pub enum Action {
 pub struct Continued {
     /// The new claim's key.
     pub key: Key,
-    /// Time since the device last restarted, as far as the node that made the new claim knows. That node
-    /// flushed the device after claiming it.
+    /// The time since the last device restart known to the new reservation holder, which flushed the device
+    /// after claiming it.
     pub quiet: Duration,
 }
 
@@ -58,8 +58,8 @@ pub enum Refusal {
 
 impl Refusal {
     /// Classifies a failed attempt to preempt the reservation key `over`. `holder` is the key that now holds
-    /// the LUN. The failure is transient if there is no holder, or if the holder has the same node and epoch
-    /// as `over`, as it does after that claim was parked.
+    /// the LUN. The failure is transient if no other claim was made: there is no holder, or `holder` has the
+    /// same node and epoch as `over`, for example because that claim was given up (parked).
     #[must_use]
     pub fn of(over: Key, holder: Option<Key>, reason: String) -> Self {
         let same = |holder: Key| match (ClaimKey::of(over), ClaimKey::of(holder)) {
@@ -209,7 +209,8 @@ impl Owner {
                 self.queue.hold();
                 self.way = Way::None;
             }
-            // No need to finish draining: claiming the LUN directly aborts the helper's commands.
+            // Stop waiting for the requests sent through the helper node, because claiming the LUN directly
+            // aborts the helper's commands.
             Way::Draining(_) => self.claim_directly(),
             _ => {}
         }
@@ -279,8 +280,8 @@ impl Owner {
         self.action = Some(Action::Ask { helper, over: self.claim });
     }
 
-    /// Handles the discovery that another node holds the LUN. Before giving the LUN up, retries each helper
-    /// node whose response was lost, because that helper may be the holder.
+    /// Called when another node turns out to hold the LUN. That node may be a helper whose response to our
+    /// redirect request was lost, so the request is resent to each such helper before the LUN is given up.
     fn taken(&mut self, reason: &str) {
         let next = self.unheard.iter_mut().find(|(_, left)| **left > 0);
         match next {

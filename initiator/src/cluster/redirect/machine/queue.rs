@@ -182,8 +182,8 @@ impl Queue {
     }
 
     /// Switches to a new route. The previous route must already be fenced. `quiet` is the time since the
-    /// device last restarted: unflushed writes from before the restart may be lost, and later writes are now
-    /// durable.
+    /// device last restarted. Unflushed writes from before that restart count as lost. Later writes are
+    /// durable, because the new reservation holder has flushed the device.
     pub(super) fn open(&mut self, quiet: Duration, now: Moment) {
         self.way = WayId(self.way.0 + 1);
         self.admitted = ALL;

@@ -71,7 +71,7 @@ fn next_flush_fails_if_the_target_restarted_during_a_route_change() {
 }
 
 #[test]
-fn undelivered_flush_error_is_repeated_by_the_next_flush() {
+fn error_of_a_cancelled_flush_is_reported_by_the_next_flush() {
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.submit(write(0), at(10));
     done(&mut owner, at(10));
@@ -111,7 +111,7 @@ fn unfinished_writes_are_resent_in_order_after_redirection() {
 }
 
 #[test]
-fn refused_redirect_falls_back_to_direct_io_unless_preempted() {
+fn owner_resumes_direct_io_if_redirection_is_refused() {
     let refused = || Refusal::Unreachable("busy".into());
     let mut owner = Owner::new(node(1), key(1, 1));
     owner.redirect(node(2));
@@ -120,8 +120,8 @@ fn refused_redirect_falls_back_to_direct_io_unless_preempted() {
     owner.asked(Err(refused()), at(2));
     assert_eq!((owner.way(), done(&mut owner, at(2))), (Way::Direct, 1));
 
-    // If the owner was preempted, it cannot fall back to direct I/O when the redirect is refused. It then
-    // loses the LUN, because the new holder (node 3) is not a node that it asked to forward I/O.
+    // Once its reservation has been preempted, the owner cannot fall back to direct I/O. It then loses the
+    // LUN, because the new holder is node 3 and not its helper, node 2.
     owner.redirect(node(2));
     owner.preempted("taken");
     owner.asked(Err(refused()), at(3));
@@ -211,8 +211,8 @@ fn redirect_requires_consecutive_claim_epochs() {
         owner.asked(Ok(Continued { key: next, quiet: LONG }), at(1));
         assert_eq!(owner.way() == Way::Through(node(2)), follows, "{next}");
     }
-    // A parked key with the same node and epoch is a transient failure, because no other node has taken the
-    // LUN.
+    // A failed takeover is transient if the same claim still holds the LUN and was only given up (parked),
+    // because no other node has taken the LUN.
     let parked = ClaimKey { kind: KeyKind::Parked, ..ClaimKey::of(key(2, 6)).unwrap() }.key();
     assert_eq!(Refusal::of(key(2, 6), Some(parked), String::new()), Refusal::Unreachable(String::new()));
 }

@@ -1,5 +1,5 @@
-//! The configuration file's TOML tables as of version 0.1.0, which reject keys added later, and the list of
-//! keys that version 0.1.1 accepts.
+//! The configuration file's TOML tables as of release 0.1.0. They reject TOML keys that were added later.
+//! This module also lists the keys that release 0.1.1 accepts.
 
 use std::collections::BTreeMap;
 

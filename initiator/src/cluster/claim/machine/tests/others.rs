@@ -136,7 +136,8 @@ fn failed_claim_does_not_change_whether_lun_is_reserved() {
     }
 }
 
-/// A stale key of the joining node itself is the exception: it is removed, whatever layout it encodes.
+/// A key with a different layout prevents joining, unless the joining node itself left that key behind. In
+/// that case the key is removed.
 #[test]
 fn nodes_with_different_disk_layouts_cannot_share_a_lun() {
     let mut whole_disk = KeyFlags::default();
@@ -209,9 +210,10 @@ fn foreign_registration_prevents_claiming_unreserved_lun() {
     }
 }
 
-/// The key looks parked, but the LUN is unreserved, whereas parking always keeps the reservation.
+/// The foreign key happens to decode as the key of a claim that was given up (parked). It must still block a
+/// claim, because the LUN is unreserved and a real parked claim keeps its reservation.
 #[test]
-fn foreign_key_is_not_mistaken_for_a_finished_claim() {
+fn foreign_key_blocks_claim_even_if_it_looks_unused() {
     let looks =
         ClaimKey { cluster: NonZeroU16::new(8).unwrap(), node: id(9), kind: KeyKind::Parked, epoch: 1 };
     for mut machine in [machine(1), shared(1)] {
@@ -228,7 +230,8 @@ fn foreign_key_is_not_mistaken_for_a_finished_claim() {
     }
 }
 
-/// With `Departure::directly`, the takeover then fails, even though the LUN is free again.
+/// Node 2 takes the LUN over from node 1 in shared mode and gives it up. Node 3's takeover from node 1 must
+/// then fail if it uses `Departure::directly`, even though the LUN is free.
 #[test]
 fn takeover_detects_that_the_lun_was_shared_meanwhile() {
     let mut bench = Bench::new();
@@ -337,7 +340,7 @@ fn cloned_cluster_cannot_claim_the_original_clusters_lun() {
 }
 
 #[test]
-fn cluster_node_can_claim_lun_after_the_claim_command_exits() {
+fn key_left_by_the_cli_is_not_mistaken_for_another_clusters_key() {
     let left = ClaimKey {
         node: NodeId::of_name(&port(9).name),
         ..ClaimKey::of(key(9, KeyKind::Parked, 3)).unwrap()
@@ -347,9 +350,10 @@ fn cluster_node_can_claim_lun_after_the_claim_command_exits() {
     assert_eq!(bench.acquire(&mut machine), [Event::Owned { epoch: 4 }]);
 }
 
-/// `lunkeep-initiator claim` must have parked the LUN with the default cluster tag and node number.
+/// This applies only if `lunkeep-initiator claim` used the default cluster tag and node number, and has given
+/// the LUN up.
 #[test]
-fn any_cluster_can_claim_a_lun_prepared_with_default_cli_options() {
+fn any_cluster_can_claim_a_lun_last_used_by_the_cli() {
     use crate::cluster::claim::DEFAULT_CLUSTER;
     let node = NodeId::of_name(&port(9).name);
     let offered = ClaimKey { cluster: DEFAULT_CLUSTER, node, kind: KeyKind::Parked, epoch: 3 };

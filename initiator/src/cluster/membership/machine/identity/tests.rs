@@ -102,9 +102,10 @@ fn node_that_lost_its_state_rejoins_with_a_higher_incarnation() {
     }
 }
 
-/// Negative control for the test above: skips the identity check at startup, which release 0.1.1 lacks.
+/// Negative control for the test above. The reinstalled node skips the startup identity check, as a node of
+/// release 0.1.1 would.
 #[test]
-fn reinstalled_node_reuses_its_incarnation_without_the_startup_check() {
+fn incarnation_number_is_reused_if_identity_check_is_skipped() {
     let mut cluster = Cluster::running(1);
     cluster.hosts.pop();
     cluster.boot(1, None, "new");
