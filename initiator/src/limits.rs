@@ -17,9 +17,9 @@ pub const REUSED_LEN_MAX: usize = TRANSFER_LEN_MAX as usize;
 /// data segment length.
 pub const TEXT_ROUNDS_MAX: u32 = 1024;
 
-/// Maximum number of connections that are dropped because the same request timed out on them. One more
-/// timeout ends the session: if the target answers pings on three connections but never answers the request,
-/// it has lost the request.
+/// How many times a timeout of the same request may be handled by dropping its connection. The next timeout
+/// ends the session: a target that answers pings but not the request, on three connections, has lost the
+/// request.
 pub const CONNECTIONS_GIVEN_UP_MAX: u32 = 2;
 
 /// Delay before a host's next address is tried in parallel, as RFC 8305 §5 recommends.
@@ -94,8 +94,8 @@ pub(crate) const REPLAY_BATCH_MAX: u64 = 8 << 20;
 /// LUN was restored to an earlier state.
 pub(crate) const WITNESSES_MAX: usize = 32;
 
-/// Number of blocks per flush that are remembered, to be read back after an outage (see `WITNESSES_MAX`).
-/// Blocks from earlier flushes are kept too, in case the newest blocks are overwritten.
+/// Number of written blocks that are sampled at each flush, to be read back and verified after an outage (see
+/// `WITNESSES_MAX`). Samples from earlier flushes are kept too, in case the newest are overwritten.
 pub(crate) const WITNESSES_PER_FLUSH: usize = 4;
 
 /// Retries of an aborted or rejected command. Busy statuses are not counted, since they may persist.
@@ -130,9 +130,9 @@ pub const CLAIM_SESSIONS_MAX: u32 = 16;
 /// How many times a claim attempt may start over because other nodes changed the state that it had read.
 pub const CLAIM_ROUNDS_MAX: u32 = 8;
 
-/// Maximum number of leftover (parked) reservation keys of departed nodes that a node removes when it starts
-/// sharing a LUN. Each removal makes the target update its reservation state. The next node to join removes
-/// the rest.
+/// Maximum number of stale reservation keys that a node removes when it starts sharing a LUN. These are the
+/// released (parked) keys of departed nodes. Each removal costs the target a reservation state update, so the
+/// rest are left for the next node that joins.
 pub const CLAIM_TIDIED_MAX: usize = 64;
 
 /// Maximum number of attempts to get consistent results from READ KEYS and READ RESERVATION. These commands
@@ -197,8 +197,8 @@ pub const HEARTBEAT_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of missed heartbeats before a node is suspected.
 pub const MISSES_MAX: u32 = 100;
 
-/// Bytes of state that a node publishes to its peers: [`RESOURCES_MAX`] resource states in each of
-/// [`GROUPS_MAX`] groups, and the operator's desired state.
+/// Maximum size in bytes of the state that a node publishes to its peers. It must fit operators' commands and
+/// the states of [`RESOURCES_MAX`] resources in each of [`GROUPS_MAX`] groups.
 pub const PEER_STATE_LEN_MAX: usize = 48 * 1024;
 
 /// Size of the node daemon's configuration file, far above what the largest cluster needs.
@@ -348,8 +348,8 @@ pub const OUTPUT_WINDOW: Duration = Duration::from_secs(60);
 /// renewed when half of it has elapsed.
 pub const GUARD_REST: Duration = Duration::from_secs(60);
 
-/// Delay before a resource group's exited watchdog process is replaced by an idle one, so that starting the
-/// process does not slow down the group's move to another node.
+/// How long to wait after a resource group's watchdog process exits before starting a spare one. Starting it
+/// at once would slow down the group's move to another node.
 pub const GUARD_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long to wait for a member to publish its state before groups are claimed without that information.
@@ -375,9 +375,8 @@ pub const LOCK_COMMAND_LIMIT: Duration = Duration::from_secs(5);
 /// Bytes of node state per datagram, so that it fits in an Ethernet frame.
 pub const STATE_PART_LEN: usize = 1200;
 
-/// Number of rounds of the membership protocol that each write of the state file reserves in advance, so that
-/// a membership change rarely waits for the disk. A round takes milliseconds, and 2^52 round numbers are
-/// available.
+/// How many round numbers of the membership protocol a node preallocates in its state file, so that a
+/// membership change rarely waits for a disk write. A round takes milliseconds, and there are 2^52 numbers.
 pub const EPOCHS_AHEAD: u64 = 64;
 
 /// Maximum retries of COMPARE AND WRITE on one coordinator LUN, after miscompares caused by other nodes'

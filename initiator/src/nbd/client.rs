@@ -76,7 +76,7 @@ impl Remote {
         let table: Table = Arc::new(Mutex::new(Some(HashMap::new())));
         let replies = tokio::spawn(read_replies(reader, table.clone()));
         tokio::spawn(async move {
-            // When either direction ends, so does the other. Callers then see their reply channels close.
+            // Once the writer and the reader have both stopped, drain the queue so that waiting callers fail.
             drop(write_requests(writer, &mut submissions, &table).await);
             drop(replies.await);
             close_and_drain(&mut submissions).await;

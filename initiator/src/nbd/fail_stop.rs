@@ -35,8 +35,8 @@ struct State {
     device: Arc<dyn BlockDevice>,
     lost: CancellationToken,
     events: Mutex<Receiver<Event>>,
-    /// `warnings` counts the events that may precede a loss of writes. `cleared` counts those that a flush
-    /// has shown to be harmless.
+    /// `warnings` counts device events, such as reconnects, that indicate that writes may have been lost.
+    /// `cleared` counts the warnings after which a flush found no loss.
     warnings: AtomicU64,
     cleared: AtomicU64,
     /// These three fields count the modifying requests that need a flush to become durable: how many were
@@ -122,8 +122,8 @@ impl State {
     }
 }
 
-/// Tracks a modifying request that needs a flush to become durable. Dropping this guard counts the request as
-/// ended.
+/// A guard for an in-flight modifying request that needs a flush to become durable. Dropping it increments
+/// `State::ended`.
 struct Change(Arc<State>);
 
 impl Drop for Change {
@@ -173,8 +173,8 @@ impl FailStop {
             // unflushed writes, which can be lost too.
             if let Err(IoError { cause, .. }) = self.flush().await
                 && state.is_dirty()
-                // These errors come from the target, and so show that no writes were lost. After a loss, the
-                // block device fails the flush locally without sending it.
+                // Ignore these errors, because they show that the flush reached the target. If writes had
+                // been lost, the block device would have failed the flush without sending it.
                 && !matches!(cause, Cause::ReservationConflict | Cause::ReadOnly | Cause::NotSupported)
             {
                 return Err(IoError { request, outcome: Outcome::Unknown, cause });
@@ -187,8 +187,8 @@ impl FailStop {
     async fn complete<T>(&self, request: &'static str, result: Result<T, IoError>) -> Result<T, IoError> {
         match &result {
             Ok(_) => self.verify(request).await?,
-            // A device error without sense data is an EIO from the node that forwards this I/O over NBD. NBD
-            // has no events that warn of lost writes, so flush to check for a loss.
+            // An error without sense data means that a helper node, which forwards this I/O over NBD,
+            // returned EIO. NBD cannot signal lost writes separately, so flush to check for them.
             Err(IoError { cause: Cause::Device { sense: None, .. }, .. }) => {
                 self.state.warnings.fetch_add(1, SeqCst);
                 self.verify(request).await?;

@@ -63,7 +63,8 @@ impl<'a> Negotiation<'a> {
         self.exports.iter().find(|export| export.matches_name(name))
     }
 
-    /// Returns the export that this option names, if the option's reply includes the export's size.
+    /// Returns the export named in an NBD_OPT_EXPORT_NAME, NBD_OPT_INFO or NBD_OPT_GO request. These are the
+    /// options whose replies include the export's size.
     pub(super) fn reports_size_of(&self, number: u32, data: &[u8]) -> Option<&'a Export> {
         let name = match number {
             option::EXPORT_NAME => std::str::from_utf8(data).ok(),
@@ -199,7 +200,7 @@ impl<'a> Negotiation<'a> {
             return Step::Option;
         };
         let asked = match queries.as_slice() {
-            // An empty query lists all contexts, but selects none.
+            // With no queries, LIST_META_CONTEXT returns all contexts and SET_META_CONTEXT selects none.
             [] => !sets,
             some => some.iter().any(|query| *query == BASE_ALLOCATION || (!sets && *query == "base:")),
         };

@@ -28,7 +28,7 @@ pub(crate) const LAST_SIGNAL: i32 = 128 + 64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Agent {
-    /// The commands in the configuration.
+    /// Plain commands that the user has specified in the configuration file.
     #[default]
     Commands,
     Ocf,

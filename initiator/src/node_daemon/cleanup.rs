@@ -22,8 +22,8 @@ pub(super) fn directory(folder: &Path) -> PathBuf {
     folder.join("started")
 }
 
-/// Builds the stop record for the resource at index `place`, not yet marked as started. Returns `None` if the
-/// resource has no `stop` command.
+/// Builds the `Record` that describes how to stop the group's resource with index `place`. The record does
+/// not mark the resource as started. Returns `None` if the resource has no `stop` command.
 pub(super) fn record(
     group: &GroupSettings,
     place: usize,
@@ -60,9 +60,9 @@ pub(super) struct Cleanup {
     pub(super) directory: PathBuf,
     pub(super) guards: Guards,
     pub(super) listener: Listener,
-    /// Descriptions of how to probe and stop each configured resource, for resources that have no stop record
-    /// in `directory`. If `directory` has no records at all, each resource whose `boot` field is set here is
-    /// assumed to have been started.
+    /// Fallback stop records, built from the configuration, for resources that have none in `directory`.
+    /// Their `boot` field, which marks a resource as started, is honoured only if `directory` has no records
+    /// at all.
     pub(super) configured: Vec<Record>,
     /// If true, `configured` is ignored unless `directory` disappeared while the group was running.
     pub(super) only_if_lost: bool,
@@ -120,8 +120,9 @@ fn prepare(directory: &Path, configured: Vec<Record>) -> io::Result<Vec<(PathBuf
             Some((path, stored)) if stored.stop.timeout < current.stop.timeout => {
                 extend_timeout(directory, path, current.stop.timeout)?;
             }
-            // Add a record if the resource is assumed to be started or must be probed. A `run` resource needs
-            // no probe, because its process cannot outlive its guard and its supervisor.
+            // Write a stop record if the resource is assumed to be running, or must be probed to find out. A
+            // `run` resource needs no probe: its process is killed when its guard or supervisor process
+            // exits.
             None if current.is_current() || (current.probe.is_some() && !current.process) => {
                 let path = directory.join(format!("{}.probe", current.resource));
                 current.write(&path)?;
@@ -169,9 +170,9 @@ fn conclude(directory: &Path, mut stops: Stops, abandon: &BTreeSet<String>) -> i
 fn consequence(record: &Record, is_abandoned: bool) -> Consequence {
     match (record.agent, record.is_current()) {
         _ if record.process || is_abandoned => Consequence::None,
-        // Ignore the failure if the resource uses shell commands and was not started since boot. Its
-        // `monitor` may have detected the service on another node, and its `stop` may fail when nothing is
-        // running.
+        // Ignore the failed stop if the resource uses plain commands and was not started since boot. It may
+        // not be running here at all: `monitor` can detect an instance on another node, and `stop` can fail
+        // when there is nothing to stop.
         (Agent::Commands, false) => Consequence::None,
         (_, true) => Consequence::Reset,
         // Do not reset the node for a resource that was not started in this boot, as that would cause a
@@ -192,8 +193,8 @@ pub(super) async fn former_groups(
     for entry in std::fs::read_dir(directory(folder)).into_iter().flatten().flatten() {
         let group = entry.file_name().to_string_lossy().into_owned();
         if !is_current(&group) {
-            // Try a user-defined `stop` command only once. In a group that this node may no longer run, only
-            // OCF agents and systemd units are retried, at the next daemon start.
+            // This node may no longer run the group, so do not retry a plain `stop` command that fails.
+            // Failed stops of OCF agents and systemd units are retried at the next daemon start.
             let records =
                 Record::list(&entry.path()).unwrap_or_default().into_iter().map(|(_, record)| record);
             let plain = records.filter(|record| record.agent == Agent::Commands);

@@ -81,8 +81,9 @@ pub(crate) struct PendingCommand {
 }
 
 impl PendingCommand {
-    /// Accepts the command, and returns the channel on which to report whether it was stored. Returns `None`
-    /// if the client has disconnected or timed out, because the client may have sent another command since.
+    /// Accepts the command, and returns a channel for reporting whether it reached stable storage. Returns
+    /// `None` if the client has disconnected or timed out. The command must then be discarded, since it could
+    /// override a newer command from that client.
     pub(crate) fn accept(self) -> Option<oneshot::Sender<Result<(), String>>> {
         let (done, kept) = oneshot::channel();
         (!is_disconnected(&self.client) && self.reply.send(Ok(kept)).is_ok()).then_some(done)

@@ -197,7 +197,8 @@ impl Crew {
         }
     }
 
-    /// Starts the guard process if there is none, so that its startup overlaps with claiming the LUNs.
+    /// Starts the guard (watchdog) process early, so that it initializes while the LUNs are being claimed.
+    /// Does nothing if it is already running.
     pub fn prepare(&mut self) {
         // Ignore an error here. It is reported later, when a resource needs the guard.
         drop(self.guard());
@@ -217,8 +218,9 @@ impl Crew {
         let stop = CancellationToken::new();
         self.stops.insert(resource, stop.clone());
         let record = cleanup::record(&self.spec, resource, &self.environment);
-        // Put the guard's PID in the stop record's file name. Otherwise a guard left by an earlier daemon
-        // could mistake the record for its own, and stop the newly started resource.
+        // Include the guard process's PID in the stop record's file name. Otherwise a guard that survives
+        // from a previous daemon could find the record at a path that it tracks, and stop the newly started
+        // resource.
         let record = self.records.as_ref().zip(record).map(|(directory, record)| {
             let path = directory.join(format!("{}.{}", spec.name, guard.id()));
             (path, Record { boot: Some(Record::this_boot()), ..record })
@@ -378,9 +380,9 @@ impl ResourceTask {
         tell(News::Stopped(place, stopped));
     }
 
-    /// Whether a failed `stop` command can be ignored because `start` had failed too. True only if `start`
-    /// could not be executed, the failure is permanent, or the resource has no `monitor` command that could
-    /// detect a partial start.
+    /// Whether the resource is assumed never to have started, so that a failure of `stop` can be ignored.
+    /// Requires that `start` did not succeed, and one of the following: `start` could not be executed, the
+    /// failure is permanent, or there is no `monitor` command to detect a partial start.
     fn has_left_nothing(&self) -> bool {
         let unverifiable = self.start_not_run
             || self.spec.monitor.is_none()
@@ -457,8 +459,9 @@ impl ResourceTask {
         }
     }
 
-    /// Whether I/O was paused at any time since `began`, in which case a failed `monitor` is ignored. Pauses
-    /// are detected with a delay, so this first waits for the target to confirm the claim again.
+    /// Whether the group's I/O was paused at any time since `began`. If so, the caller ignores a `monitor`
+    /// failure. A pause is not detected immediately, so first wait until either a pause is reported or the
+    /// target confirms the claim again.
     async fn was_paused_since(&mut self, began: Moment) -> bool {
         let failed = now();
         let is_known = self.io.wait_for(|io| io.confirmed.is_none_or(|at| at > failed));
@@ -492,8 +495,8 @@ impl ResourceTask {
         }
         if timeout(limit, process.ended()).await.is_err() {
             process.kill();
-            // A process blocked on an unreachable LUN dies only when its I/O fails. Killing the resource
-            // group makes that I/O fail.
+            // A process that is blocked on an unreachable LUN cannot exit until its I/O fails. Return an
+            // error in that case, so that the daemon kills the whole group and fails the I/O.
             if timeout(limit, process.ended()).await.is_err() {
                 return Err("it was killed but has not exited".into());
             }

@@ -197,8 +197,8 @@ pub(crate) async fn serve(
         Err(reason) => format!("no cgroups ({reason})"),
     };
     let guards = Guards::new(cgroups.ok()).map_err(|error| local(&error))?;
-    // Clean up removed groups before any group starts, since a renamed group uses the same addresses and
-    // mounts.
+    // Before starting any group, stop the leftover resources of groups that are no longer configured on this
+    // node. A group that was only renamed still uses the same IP addresses and mounts.
     let may_run = |name: &str| cluster.group(name).is_some_and(|group| group.nodes.contains(&node));
     for (group, outcome) in
         cleanup::former_groups(&folder, may_run, &guards, |group| output(&journal, group)).await
@@ -341,16 +341,16 @@ impl Daemon {
         }
     }
 
-    /// Whether another node that is shutting down is still stopping a group. If that stop fails, the group
-    /// becomes blocked. This node must stay up to store the blocked state, or it would start the group after
-    /// a cluster restart.
+    /// Whether this node must delay its exit because another exiting node is still stopping a group. If that
+    /// stop fails, this node needs to store the failure. Otherwise it would start the group after a cluster
+    /// restart.
     fn may_miss_block(&self, waited: Moment) -> bool {
         let others = self.view.iter().flat_map(|view| view.members.keys()).filter(|node| **node != self.me);
         let mut reports = others.filter_map(|node| Some((*node, self.reports.get(node)?.1.as_ref()?)));
         reports.any(|(node, report)| {
             let mut held = report.groups.iter().filter(|(_, share)| share.phase.holds());
-            // Wait briefly even for a node that does not report `Leaving`. It may have begun to shut down at
-            // the same time as this node, and its report may not have arrived yet.
+            // Wait briefly even if the other node does not report `Leaving`: both nodes may have begun to
+            // shut down together, and the other node's updated report may still be in transit.
             let limit =
                 if report.standing == Standing::Leaving { LEAVE_WAIT } else { 2 * self.cluster.heartbeat };
             waited < limit && held.any(|(group, _)| self.wishes.block(group, node) != Block::Active)
@@ -370,8 +370,8 @@ impl Daemon {
         }
     }
 
-    /// Whether all members know which groups this node blocks after a failed stop, and which it no longer
-    /// blocks.
+    /// Whether all other members have received this node's latest `Block` entries, which record the groups
+    /// that failed to stop here.
     fn are_blocks_known(&self) -> bool {
         let others = self.view.iter().flat_map(|view| view.members.keys()).filter(|node| **node != self.me);
         let mut reports = others.filter_map(|node| self.reports.get(node)?.1.as_ref());
@@ -380,7 +380,7 @@ impl Daemon {
 
     async fn kill(&mut self) {
         self.slots.iter().filter_map(|slot| slot.storage.as_ref()).for_each(Storage::let_go);
-        // In parallel, because one group may wait long for a process that cannot be killed.
+        // Kill the groups in parallel, so that an unkillable process in one group does not delay the others.
         let ends: Vec<_> = self.slots.iter_mut().map(|slot| tokio::spawn(slot.crew.end())).collect();
         for end in ends {
             drop(end.await);
@@ -450,15 +450,15 @@ impl Daemon {
                 self.journal.record(EventKind::Differs, None, None, format!("{name} {what}"));
             }
             if report.as_ref().is_some_and(|report| self.wishes.merge(&report.wishes)) {
-                // Set this node's initiator port again: the merge may have replaced it with the port of
-                // another machine that had the same node number.
+                // Restore the entry for this node's initiator port. The merge may have overwritten it with an
+                // entry from another machine that once had the same node number.
                 self.wishes.set_origin(self.me, self.origin);
                 self.keeper.keep(&self.wishes, None);
             }
             self.reports.insert(node, (state, report));
         }
-        // Nodes of older releases publish no initiator port. Add them to `peers` anyway if they send a valid
-        // report.
+        // Add every node with a valid report to `peers`, even if its initiator port is unknown. Older
+        // releases do not publish their ports.
         let older =
             self.reports.iter().filter(|(_, (_, report))| report.is_some()).map(|(node, _)| (*node, None));
         let known = self.wishes.origins().map(|(node, origin)| (node, Some(origin)));
@@ -568,8 +568,8 @@ impl Daemon {
         let now = now();
         let is_clean = self.is_clean(now);
         self.watchdog.iter_mut().for_each(|watchdog| watchdog.keep_alive(now, is_clean));
-        // If this task hangs for `self_fence`, the guards kill the groups. Heartbeats must stop at the same
-        // time, so that other nodes take over.
+        // Allow heartbeats for only another `self_fence`. If this task hangs for that long, the guard
+        // processes kill the groups, and heartbeats must stop too so that other nodes take over.
         self.member.vouch(now + self.cluster.self_fence);
         let mut situation = self.situation(now);
         let mut overtaken = Vec::new();
@@ -633,8 +633,8 @@ impl Daemon {
                 }
             }
             if crew.is_stuck(now) {
-                // If the guard process is still hung at this point, it has started no resources, so it can
-                // simply be shut down.
+                // Shut down an idle guard process that is hung. A hung guard with running resources was
+                // already handled by `Group::unguarded` above.
                 tokio::spawn(crew.end());
             }
         }

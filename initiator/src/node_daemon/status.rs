@@ -177,8 +177,8 @@ impl GroupStatus {
             situation.wishes.block(&group.name, node) == Block::Active
                 && share(&node).is_none_or(|share| share.epoch.is_none())
         };
-        // Distrust a node's report if another node has since taken over the group. A report in the `Stopping`
-        // phase is still used.
+        // A node's report is stale if another node has since taken over the group, unless the report says
+        // that the node is still stopping the group.
         let is_stale = |node: NodeId| {
             absent.is_superseded(&group.name, node)
                 && share(&node).is_some_and(|share| share.phase != Phase::Stopping)

@@ -49,9 +49,9 @@ pub(crate) fn main() -> io::Result<()> {
         let child =
             command.spawn().map_err(|error| io::Error::other(format!("{}: {error}", name.display())))?;
         if foreground {
-            // The program has now inherited the process group of the supervisor's parent. Move the supervisor
-            // out of that group, so that Ctrl-Z cannot stop it. Use a new session, because otherwise the
-            // supervisor would affect whether the group counts as orphaned.
+            // The program has inherited the foreground process group, so the supervisor can now leave that
+            // group to avoid being suspended by Ctrl-Z. Start a new session, because a parent in the same
+            // session would keep the kernel from treating the process group as orphaned.
             let _ = setsid();
         }
         Ok(child)
@@ -148,7 +148,8 @@ impl Supervised {
         }
     }
 
-    /// Cancel-safe. Must not be called again after [`Event::Ended`] or [`Event::Orphaned`].
+    /// Waits for the next event. Cancel-safe. Must not be called again after [`Event::Ended`] or
+    /// [`Event::Orphaned`].
     pub(crate) async fn next(&mut self) -> Event {
         let event = match self.receive().await {
             Some(Reply::Expired(lease)) => return Event::Expired(lease),
@@ -159,7 +160,8 @@ impl Supervised {
         event
     }
 
-    /// `None` when the supervisor has died and its tree has been killed.
+    /// Reads the supervisor's next reply. If the supervisor has died, kills its remaining descendants and
+    /// returns `None`.
     async fn receive(&mut self) -> Option<Reply> {
         if self.cleanup.is_none()
             && let Ok(Some(line)) = self.replies.next_line().await

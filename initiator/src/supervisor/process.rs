@@ -59,7 +59,7 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
         Ok(child) => Pid::from_child(&child),
         Err(error) => return send(&mut writer, &Reply::Failed(error.to_string())).await,
     };
-    // A failed send means that the owner is gone, which the next read shows.
+    // Ignore a failed send: if the parent process has exited, the next read detects it.
     drop(send(&mut writer, &Reply::Started { pid: program.as_raw_nonzero().get() }).await);
     let mut schedule = Schedule::new(lease);
     let (mut status, mut has_owner, mut warned) = (None, true, false);
@@ -160,8 +160,9 @@ impl Schedule {
         }
     }
 
-    /// Schedules the termination of the program's remaining descendants. A stop in progress keeps its full
-    /// grace period, because a wrapper script often exits before its worker.
+    /// Schedules the termination of the program's remaining descendants. If termination has already begun,
+    /// its deadlines stay unchanged, because a wrapper script often exits while its child is still shutting
+    /// down.
     fn program_exited(&mut self, now: Duration, grace: Duration) {
         if !self.is_stopping() {
             let terminate_at = now + LINGER.min(grace);
@@ -192,7 +193,8 @@ impl Schedule {
 
     fn pause(&self, now: Duration) -> Duration {
         if let Some(late) = now.checked_sub(self.kill_at) {
-            // SIGKILL is repeated, less and less often, because a process can fork while /proc is read.
+            // Repeat SIGKILL at increasing intervals, because a scan of /proc can miss a newly forked
+            // process.
             return late.clamp(Duration::from_millis(1), SLEEP_MAX);
         }
         let terminate_at = if self.terminated { Duration::MAX } else { self.terminate_at };
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_expiry_shortens_grace_period() {
+    fn lease_expiry_sends_sigkill_before_the_grace_period_ends() {
         let mut schedule = Schedule::new(lease(10, 2));
         schedule.request(at(1), Request::Terminate { grace: at(5) });
         assert_eq!(actions(&mut schedule, 1), [(1, Terminate), (2, Kill)]);

@@ -35,7 +35,7 @@ pub(super) fn terminate(program: Pid) {
     }
 }
 
-/// Sends SIGKILL to the descendants of this process that one search finds, and returns them.
+/// Scans /proc once for descendants of this process, sends them SIGKILL, and returns their PIDs.
 pub(super) fn kill_once() -> Vec<Pid> {
     let alive = below(getpid(), &[]).unwrap_or_default();
     kill_each(&alive);

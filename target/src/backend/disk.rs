@@ -63,7 +63,8 @@ impl DiskBackend {
         self.disk.as_any()?.downcast_ref()
     }
 
-    /// Submits a request to the disk's NBD export, if it has one now.
+    /// Submits a request directly to the NBD backend. Returns `None` unless the disk is currently an NBD
+    /// export.
     fn on_nbd<T>(&self, submit: impl FnOnce(&NbdBackend) -> Request<T>) -> Option<Request<T>> {
         self.swappable()?.submit(submit)
     }

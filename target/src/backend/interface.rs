@@ -87,7 +87,8 @@ pub trait Backend: Send + Sync + Debug {
         1
     }
 
-    /// Flushes the storage. The backend may release the storage here, or later when it is dropped.
+    /// Flushes the storage. The backend may also close its files or connections now, or leave that until it
+    /// is dropped.
     fn close(&self) -> Request<()> {
         self.flush()
     }

@@ -24,12 +24,12 @@ const SCAN: u64 = 256 << 20;
 #[derive(Debug)]
 pub(crate) struct MergingDisk {
     child: Arc<dyn Disk>,
-    /// The merge destination, open for writing. In a merge into the child's own parent ([`Part::Own`]), the
-    /// child also reads through this disk.
+    /// The merge destination, open for writing. With [`Part::Own`], it is also the backing disk from which
+    /// the child reads.
     parent: Arc<dyn Disk>,
     part: Part,
-    /// The offset up to which the parent matches the child, or the error that stopped the merge. The lock is
-    /// held while either disk is modified.
+    /// The merge progress as a byte offset, or the error that stopped the merge. This mutex is held during
+    /// every write to the child or the parent.
     cursor: Mutex<Result<u64, String>>,
 }
 
@@ -70,7 +70,8 @@ impl MergingDisk {
     ) -> Result<(), DiskError> {
         let mut cursor = self.cursor.blocking_lock();
         let changed = change();
-        // Mirror the range to the parent even if the write failed, because part of it may have changed.
+        // Mirror the range to the parent even after an error, because a failed write may still have changed
+        // part of the child.
         if let Ok(merged) = *cursor {
             let range = offset..merged.min(offset.saturating_add(len));
             let proceed = &mut |_| ControlFlow::Continue(());
@@ -90,8 +91,8 @@ impl Disk for MergingDisk {
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
         self.change(offset, len, || {
-            // The child may skip zeroing a range that is deallocated in the parent, and rely on the parent's
-            // zeros. Flush the parent first, so that a crash cannot undo that deallocation.
+            // Flush the parent first. If the range is deallocated in the parent, the child may skip writing
+            // zeros, so that deallocation must survive a crash.
             if self.part == Part::Own {
                 self.parent.flush()?;
             }

@@ -42,7 +42,7 @@ pub use swappable::{ExchangeError, Exchanged, SwappableDisk};
 
 use crate::image::Disk;
 
-/// The backend of a LUN that is configured with `disk`. Its blocking calls go to `pool`.
+/// Returns the backend that serves `disk`. Blocking disk calls run on `pool`.
 pub(crate) fn open(disk: &Arc<dyn Disk>, engine: IoEngine, pool: pool::Pool) -> Arc<dyn Backend> {
     blocking::backend_of(&**disk)
         .unwrap_or_else(|| Arc::new(disk::DiskBackend::new(disk.clone(), engine, pool)))

@@ -120,7 +120,7 @@ proptest! {
         let (backend, mut model) = (open(&disk, engine), vec![0; index(SIZE)]);
         for (kind, sector, shift, byte) in steps {
             let len = (512 << shift).min(SIZE - sector * 512);
-            // Deallocation needs whole blocks.
+            // For a deallocation, use one whole image block, since partial blocks cannot be deallocated.
             let (offset, len) = if kind == 7 { (sector * 512 / BLOCK * BLOCK, BLOCK) } else { (sector * 512, len) };
             let part = &mut model[index(offset)..index(offset + len)];
             match kind {
@@ -208,7 +208,7 @@ fn dropped_requests_still_complete() {
 }
 
 #[test]
-fn short_transfer_is_an_error() {
+fn read_from_a_truncated_image_fails() {
     let (file, disk) = new_image(Format::Raw);
     file.set_len(1024).unwrap();
     let read = open(&disk, IoEngine::Auto).read(0, 4096).wait();

@@ -137,8 +137,8 @@ impl Joiner {
         );
         let cause = LostCause::Rejoin(Arc::new(error));
         if gone && machine.connection_count() == 0 {
-            // If a logout was in progress, the missing session means that the logout succeeded and only its
-            // response was lost.
+            // If a logout was in progress, "session does not exist" means that the logout succeeded and the
+            // Logout Response was lost.
             let over = || LostCause::Session(SessionError::LoggedOut);
             return Err(if machine.is_logging_out() { over() } else { cause });
         }

@@ -94,8 +94,8 @@ mod tests {
             tokio::task::yield_now().await;
             place.send(reply);
             ended.await.unwrap();
-            // The run without draining is a negative control. If the assertion fails in that run, tokio no
-            // longer needs the `close_and_drain` workaround.
+            // Without `close_and_drain`, the reply channel is expected to stay open. If a future tokio
+            // version closes it anyway, this assertion fails and the workaround can be removed.
             assert_eq!(answer.try_recv() == Err(oneshot::error::TryRecvError::Closed), lets_go);
         }
     }

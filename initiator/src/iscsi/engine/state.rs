@@ -104,9 +104,8 @@ struct Locks {
     _port: File,
 }
 
-/// Marks an initiator port as in use for claiming a LUN. The handles to that claim keep this guard alive.
-/// Dropping the guard marks the port as idle at once, although the port stays locked until its session has
-/// logged out.
+/// A guard that is held while a LUN is claimed through an initiator port. Dropping it marks the port as idle
+/// at once. The port itself stays locked until its session has logged out.
 #[derive(Debug)]
 pub(crate) struct ClaimGuard {
     pub(crate) state: StateFolder,
@@ -216,8 +215,8 @@ impl StateFolder {
         matches!(is_locked(&self.file(isid, "lock")), Ok(false)) || self.is_idle(isid)
     }
 
-    /// Whether this initiator port is locked by a process that has declared that it claims no LUN through the
-    /// port.
+    /// Whether the process that has locked this initiator port has marked it idle, meaning that no LUN is
+    /// claimed through it.
     fn is_idle(&self, isid: Isid) -> bool {
         matches!(is_locked(&self.file(isid, "idle")), Ok(true))
     }
@@ -253,8 +252,8 @@ impl StateFolder {
 }
 
 impl Locks {
-    /// Locks the `.idle` file. A failure is harmless: the initiator port then appears to be in use by a claim
-    /// until this process releases the port.
+    /// Marks the initiator port as idle by locking its `.idle` file. A failure is harmless: other processes
+    /// then consider the port busy until this process releases it.
     fn mark_idle(&self) {
         for _ in 0..IDLE_LOCK_TRIES {
             match try_lock(&self.idle_path) {
@@ -285,7 +284,8 @@ impl Slot {
         &self.identity
     }
 
-    /// Declares to other processes that this process will not claim a LUN through this initiator port.
+    /// Marks this initiator port as idle, so that other processes know that it will not be used to claim a
+    /// LUN.
     pub(crate) fn mark_idle(&self) {
         self.locks.mark_idle();
     }
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn isid_slot_cannot_be_taken_again_until_it_is_dropped() {
+    fn locked_isid_cannot_be_reused_until_released() {
         let folder = tempfile::tempdir().unwrap();
         let state = StateFolder::open(folder.path()).unwrap();
         let zero = state.take_slot(None).unwrap();
@@ -410,9 +410,10 @@ mod tests {
         assert_eq!(take([b"b", b"a", b"a"]), [b, a, second_a]);
     }
 
-    /// An ISID is unused once no process claims a LUN through it, even if its session is still logging out.
+    /// An ISID counts as abandoned even while its session is still logging out. Another node's ISID never
+    /// does.
     #[test]
-    fn only_unused_local_isids_count_as_abandoned() {
+    fn own_isid_counts_as_abandoned_once_its_lun_claim_ends() {
         let directory = tempfile::tempdir().unwrap();
         let state = fixed(directory.path());
         assert!(!state.is_abandoned(Isid([0x80, 9, 9, 9, 0, 0])), "a foreign ISID counts as abandoned");

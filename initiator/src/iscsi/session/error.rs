@@ -169,7 +169,7 @@ pub enum R2tFault {
     /// Longer than MaxBurstLength.
     #[error("it asks for {len} bytes, MaxBurstLength is {limit}")]
     TooLong {
-        /// Desired Data Transfer Length.
+        /// The R2T's Desired Data Transfer Length field.
         len: u32,
         /// MaxBurstLength.
         limit: u32,

@@ -22,9 +22,9 @@ const BLOCK_LEN_MIN: u64 = 512;
 const DELAY_MAX: Duration = Duration::from_millis(100);
 /// The pause between a probe's response and the next probe.
 const PROBE_INTERVAL: Duration = Duration::from_millis(25);
-/// Bytes by which the pacing window grows if it is full and a NOP-Out probe is answered promptly. This keeps
-/// a stalled command from blocking other commands. At one probe per [`PROBE_INTERVAL`], the growth alone
-/// allows 20 Mbit/s.
+/// Bytes added to a full pacing window each time a NOP-Out probe is answered promptly, so that a stalled
+/// command does not block other commands. With one probe per [`PROBE_INTERVAL`], this allows 20 Mbit/s even
+/// if no command completes.
 const PROBE_GROWTH: u64 = 64 << 10;
 /// The idle time after which the pacing window returns to its initial size, because network conditions may
 /// have changed (RFC 5681 §4.1).
@@ -36,7 +36,7 @@ pub(super) struct Pacer {
     in_flight: u64,
     /// The shortest round trip so far.
     base: Option<Duration>,
-    /// The latency of the last command that moved blocks.
+    /// The latency of the last command that transferred at least `BLOCK_LEN_MIN` bytes.
     latency: Duration,
     /// When the outstanding probe was sent.
     probe: Option<Instant>,
@@ -159,15 +159,16 @@ impl FullFeature {
     pub(super) fn probe_if_due(&mut self, now: Instant) {
         if self.probe_time().is_some_and(|at| at <= now) {
             let tag = self.ping(self.main_cid(), now);
-            // A keepalive ping would be sent only after `timing.silence` of idle time, so add that time to
-            // the probe's deadline. Otherwise pacing would shorten the timeout for an unresponsive target.
+            // Extend the probe's deadline by `timing.silence`, the idle time before a normal keepalive ping.
+            // Otherwise an unresponsive target would time out sooner with pacing than without.
             if let Some(exchange) = self.exchanges.get_mut(&tag) {
                 exchange.deadline += self.timing.silence;
             }
         }
     }
 
-    /// Returns the pacer if `cid` is the main connection, where every ping also measures the round-trip time.
+    /// Returns the pacer, or `None` if `cid` is not the main connection. Only pings on the main connection
+    /// are used to measure the round-trip time.
     fn pacer_of(&mut self, cid: Cid) -> Option<&mut Pacer> {
         let is_main = cid == self.main_cid();
         self.pacer.as_mut().filter(|_| is_main)

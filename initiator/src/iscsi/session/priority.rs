@@ -38,8 +38,8 @@ impl FullFeature {
     pub(super) fn dequeue(&mut self) -> Option<InitiatorTaskTag> {
         let may_send = if self.cmd_sn == self.max_cmd_sn && self.keeps_last_slot {
             let next = self.tasks.get(self.queue.front()?);
-            // The window's last slot is for PERSISTENT RESERVE commands. Let any command use it if no command
-            // is in flight, because no response would then arrive to widen the window.
+            // The command window's last slot is reserved for PERSISTENT RESERVE commands. Make an exception
+            // if no command is in flight, because no response would then arrive to advance MaxCmdSN.
             self.tasks.len() == self.queue.len() || next.is_none_or(|task| has_priority(&task.request))
         } else {
             self.cmd_sn <= self.max_cmd_sn

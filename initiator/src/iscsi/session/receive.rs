@@ -331,7 +331,8 @@ impl FullFeature {
                 // requested a logout on every connection (RFC 7143 §11.9.1).
                 if self.links.iter().all(|link| link.logout_requested) {
                     if self.last_word {
-                        // Keep using the connections until the caller logs out.
+                        // The caller will start the logout. Clear the per-connection flags, so that it can
+                        // still send commands until then.
                         self.links.iter_mut().for_each(|link| link.logout_requested = false);
                         self.logout_wanted = true;
                     } else {

@@ -27,8 +27,8 @@ impl FullFeature {
             let removal = self.exchanges.values().find(|exchange| removes(&exchange.kind));
             return match removal {
                 Some(removal) if self.link(removal.cid).is_some() => ConnectionState::InCleanup,
-                // The connection that carried the removal request was lost too, so the request will be resent
-                // on the next connection.
+                // The Logout Request that removes `cid` was sent on a connection that has since been lost
+                // too. It will be resent on the next connection.
                 Some(_) => ConnectionState::CleanupWait,
                 None if self.lost.iter().any(|&(lost, _)| lost == cid) => ConnectionState::CleanupWait,
                 None => ConnectionState::Free,

@@ -83,8 +83,8 @@ impl Link {
         self.path.with_file_name(format!(".{}", self.name_sum("fuse")))
     }
 
-    /// A file name derived from a hash of the link's name. Unlike `id`, it is the same after a reboot, so
-    /// that files on a persistent file system are found again.
+    /// Builds a file name from `suffix` and a hash of the symbolic link's name. Unlike `id`, the result is
+    /// stable across reboots, so files left by an earlier boot can be found.
     fn name_sum(&self, suffix: &str) -> String {
         let sum = Sha256::digest(self.path.file_name().unwrap_or_default().as_bytes());
         format!("lunkeep-{}.{suffix}", HEXLOWER.encode(&sum[..8]))

@@ -41,8 +41,9 @@ const SETUP_LIMIT: Duration = Duration::from_secs(15);
 const START_LIMIT: Duration = Duration::from_millis(300);
 const POLL_PAUSE: Duration = Duration::from_millis(3);
 
-/// Provides the export at `server` as the block device `path` until [`stop`] is called or `interrupted`
-/// completes. With `silence`, the device fails when the server has not responded for that many seconds.
+/// Attaches the NBD export at socket `server` as the block device `path`, until [`stop`] is called or
+/// `interrupted` completes. `silence` is an optional timeout in seconds, after which the device fails if the
+/// server has not responded.
 pub(crate) async fn run(
     path: &Path,
     server: &Path,
@@ -119,14 +120,14 @@ fn greeting(server: &Path) -> Vec<u8> {
 /// The state of the process that provides a device.
 enum Provider {
     Nobody,
-    /// The device is connected to a different server than expected.
+    /// The device is connected to an NBD server other than the expected one.
     Other,
     Ready(BufReader<UnixStream>),
 }
 
-/// Queries the process that serves the block device through its control socket, waiting if the device is
-/// still being set up. Connection errors for which `is_early` returns true are retried for up to
-/// `START_LIMIT`.
+/// Connects to the block device's control socket, and returns the state of the process that serves the
+/// device. Waits if the device is still being set up. Connection errors for which `is_early` returns true are
+/// retried for up to `START_LIMIT`.
 async fn provider(
     link: &Link,
     server: Option<&Path>,

@@ -62,7 +62,7 @@ struct Shared {
     cgroup: Option<Cgroup>,
     runs: Mutex<HashMap<u32, Known>>,
     next: AtomicU32,
-    /// The last lease that the guard has acknowledged.
+    /// The expiry time of the latest lease that the guard process has acknowledged.
     leased: watch::Sender<Moment>,
     /// The guard has begun its exit, or is dead.
     exiting: CancellationToken,
@@ -103,7 +103,8 @@ impl Guards {
     /// Cleans up after a guard has exited: kills the processes in its cgroup, and all orphaned processes that
     /// belong to no other guard. Blocks until they are dead.
     fn ended(&self, guard: Pid, cgroup: Option<&Cgroup>) {
-        // Send all signals before waiting, since one process may be unkillable.
+        // Signal the cgroup now and wait for it last, so that an unkillable process does not keep the others
+        // from being killed.
         if let Some(cgroup) = cgroup {
             cgroup.kill();
         }

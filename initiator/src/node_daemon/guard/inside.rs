@@ -63,12 +63,12 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
         let _ = cgroup.leave();
         cgroup.kill();
     }
-    // Children may have moved to other cgroups. Kill them before waiting for this cgroup, which a hung LUN
-    // can keep populated.
+    // Kill child processes directly too, since they may have left the cgroup. Do this before waiting for the
+    // cgroup to empty, which can block while a LUN is hung.
     if !kill_children_within(KILL_WAIT) {
-        // Some processes have not exited yet. Stop the resources now, except those with a `start` command
-        // that could still take effect. The second `cleanup::stop` below stops the skipped resources, and
-        // retries any failed stops.
+        // Some processes have not exited yet. Run the `stop` commands without waiting for them, but skip
+        // resources whose `start` command may still be running. The later call to `cleanup::stop` handles the
+        // skipped resources and retries any failed stops.
         let mut started = records.all.clone();
         started.retain(|path, _| !records.starting.values().any(|starting| starting == path));
         cleanup::stop(&started);

@@ -105,7 +105,7 @@ fn at(path: &Path, error: &io::Error) -> io::Error {
 mod tests {
     use super::*;
 
-    /// A stop record in the original format, which a daemon must still be able to read after an upgrade.
+    /// A stop record in the oldest file format. Newer daemons must still be able to read it.
     const FIRST_FORMAT: &str = r#"{"resource":"address","after":["files"],"agent":"ocf","process":false,"boot":"b",
         "stop":{"launch":{"words":["agent","stop"],"environment":[["A","1"]],"user":"u","directory":"/"},"timeout":{"secs":20,"nanos":0}},
         "probe":null}"#;

@@ -80,8 +80,8 @@ impl Absent {
             // A cluster member may still start the group if the latest operator command, such as `stop`, has
             // not reached that member yet.
             Some(report) => {
-                // Exclude members that do not have the group configured, because they discard operator
-                // commands for that group.
+                // This applies only if the member has the group configured. Otherwise it discards the group's
+                // commands, and would always appear to be out of date.
                 report.groups.contains_key(group) && !report.wishes.agrees(&situation.wishes, group, node)
             }
             None => !self.without.get(group).is_some_and(|without| without.contains(&node)),

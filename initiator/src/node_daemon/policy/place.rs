@@ -60,8 +60,8 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
     };
     let able = |node: NodeId| fit(node) && !wishes.drained(node);
     let holds = |node: NodeId| known(node).is_some_and(|(_, share)| share.phase.holds());
-    // If this node and another both report holding the group, prefer this node. Only the target can decide
-    // which claim is valid.
+    // If both this node and another node report holding the group, treat this node as the holder. Only the
+    // iSCSI target can determine which claim is valid.
     let holder =
         Some(me).filter(|me| holds(*me)).or_else(|| group.nodes.iter().copied().find(|node| holds(*node)));
     let wanted = match wishes.place(&group.name) {

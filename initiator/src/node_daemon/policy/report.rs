@@ -21,8 +21,8 @@ pub struct Report {
     /// Whether the node keeps the resources of each group in a cgroup.
     #[serde(rename = "k", default, skip_serializing_if = "std::ops::Not::not")]
     pub cgroups: bool,
-    /// The state of each group that the node may run, by name. A group that the node may not run is included
-    /// if the node has a leftover claim on it that other nodes may preempt (`Share::disowns`).
+    /// The node's state for each group, by group name. Covers the groups that are allowed on the node, and
+    /// any other group for which the node offers a leftover claim for preemption (`Share::disowns`).
     #[serde(rename = "g")]
     pub groups: BTreeMap<String, Share>,
     /// The node's copy of the state that all nodes replicate, such as operators' commands.
@@ -153,7 +153,7 @@ impl Phase {
         matches!(self, Self::Starting | Self::Online | Self::Stopping)
     }
 
-    /// The name in status output.
+    /// The label that status output shows for this value.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -182,7 +182,7 @@ pub enum Fitness {
 }
 
 impl Fitness {
-    /// The name in status output.
+    /// The label that status output shows for this value.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -28,7 +28,7 @@ pub enum ResourceState {
 }
 
 impl ResourceState {
-    /// The name in status output.
+    /// The label that status output shows for this state.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -181,7 +181,7 @@ fn latest_operator_command_wins_regardless_of_merge_order() {
     assert!(a.merge(&b) && !b.merge(&a));
     assert_eq!(a, both);
     assert_eq!((a.place("g"), a.pardons("g"), a.drained(node(3))), (Place::On(2), 1, true));
-    // Node 1's command is the later one, so it wins although ties go to the higher node number.
+    // A newer command wins even if it comes from a lower-numbered node. Node numbers only break ties.
     a.set_place("g", Place::Nowhere, node(1));
     assert!(b.merge(&a));
     assert_eq!(b.place("g"), Place::Nowhere);
@@ -357,7 +357,8 @@ fn resource_start_is_cancelled_if_its_dependency_fails() {
     assert_eq!(actions(&mut group), [Action::Start { resource: 0 }]);
 }
 
-/// A group whose resource could not be stopped, so that the group is being killed and will then restart.
+/// Creates a group whose processes are being killed after a failed stop, and that will then restart on the
+/// same node.
 fn killed_to_start_again(now: Duration) -> Group {
     let cluster = cluster(r#"resource = [{ name = "r", start = "true", stop = "false" }]"#);
     let mut group = planned(&cluster, now);
@@ -369,8 +370,8 @@ fn killed_to_start_again(now: Duration) -> Group {
     group
 }
 
-/// The group's processes are being killed for a restart when the LUN becomes unreachable. After `path_wait`,
-/// the node gives up the group instead.
+/// The LUN becomes unreachable while the group is being killed before a restart. After `path_wait`, the node
+/// gives up the group instead of restarting it.
 #[test]
 fn path_loss_cancels_a_pending_local_restart_of_the_group() {
     let now = Duration::from_secs(5);
@@ -435,8 +436,8 @@ fn cluster_member_is_not_preempted_without_its_consent() {
     group.plan(now, &situation("..."));
     assert_eq!(actions(&mut group), []);
     assert_eq!(group.share(now).wants, Some(held(theirs)));
-    // Node 2's key on disk 7 may be preempted only if node 2 gives up its claim on that disk. Giving up the
-    // same key on disk 8 is not enough.
+    // Node 2's consent to preemption applies to one disk. Consent for the same reservation key on disk 8 does
+    // not allow preempting it on disk 7.
     for (disk, expected) in [(8, None), (7, Some(Action::Claim { over: Some(theirs) }))] {
         let mut answered = situation("...");
         let share = answered.members.get_mut(&node(2)).unwrap().groups.get_mut("g").unwrap();
@@ -444,11 +445,11 @@ fn cluster_member_is_not_preempted_without_its_consent() {
         group.plan(now, &answered);
         assert_eq!(actions(&mut group), Vec::from_iter(expected));
     }
-    // The node that registered the key has left the cluster.
+    // Once node 2 has left the cluster, its reservation key is preempted without consent.
     group.refused(now, &Refusal::Held(held(theirs)));
     group.plan(now, &situation(".-."));
     assert_eq!(actions(&mut group), [Action::Claim { over: Some(theirs) }]);
-    // A key of another cluster is never taken over.
+    // A reservation key that belongs to another cluster is never preempted.
     let strange = key(2, std::num::NonZeroU16::new(cluster.tag.get() ^ 1).unwrap());
     group.refused(now, &Refusal::Held(held(strange)));
     group.plan(now, &situation(".-."));
@@ -467,7 +468,7 @@ fn error_for_lost_reservations_suggests_a_recovery_command() {
 }
 
 #[test]
-fn claim_is_not_offered_for_preemption_while_disk_is_in_use() {
+fn node_does_not_allow_preemption_of_a_disk_it_is_using() {
     let (cluster, now) = (cluster(""), Duration::from_secs(100));
     let kind = crate::cluster::keys::KeyKind::Exclusive;
     let key = crate::cluster::keys::ClaimKey { cluster: cluster.tag, node: node(2), kind, epoch: 1 }.key().0;
@@ -587,7 +588,7 @@ fn group_status_is_unknown_while_an_absent_node_may_run_it() {
     assert_eq!(state(&mut absent, &had, &ordered), "down");
 }
 
-/// The former owner rejoins, and its report still shows the group as online from before a takeover.
+/// After a takeover, the former owner rejoins with an old report that says that it still runs the group.
 #[test]
 fn outdated_node_report_makes_group_status_unknown() {
     let cluster = cluster("");

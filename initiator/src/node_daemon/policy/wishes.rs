@@ -21,7 +21,7 @@ pub enum Place {
     /// The group runs on the given node while that node is eligible.
     #[serde(rename = "o")]
     On(u16),
-    /// Stopped.
+    /// An operator has stopped the group, so it runs on no node.
     #[serde(rename = "n")]
     Nowhere,
 }
@@ -31,8 +31,8 @@ pub enum Place {
 pub(crate) enum Block {
     #[serde(rename = "c")]
     Cleared,
-    /// An operator has run `unblock`, so other nodes may start the group. The node on which the stop failed
-    /// clears this entry once its resources have stopped.
+    /// An operator has run `unblock`, so other nodes may start the group despite the failed stop. The failed
+    /// node changes this to `Cleared` once its resources have stopped.
     #[serde(rename = "w")]
     Waived,
     #[serde(rename = "a")]
@@ -55,10 +55,10 @@ impl From<NodeId> for Voice {
 }
 
 impl Voice {
-    /// The lowest version number that a `Wishes` entry can get when it is updated in this membership view.
+    /// The minimum version number for updates to the replicated state (`Wishes`) in this membership view.
     ///
-    /// A node that has just been isolated still accepts commands that the other nodes never receive. Each
-    /// view therefore starts 1024 versions higher, so that its commands override those of earlier views.
+    /// The minimum rises by 1024 with each membership round. Operator commands in a new view thus override
+    /// any commands that a newly isolated node has accepted in the old view.
     fn least_version(self) -> u32 {
         u32::try_from(round(self.view))
             .map_or(u32::MAX / 2, |round| round.saturating_mul(1024).min(u32::MAX / 2))
@@ -215,8 +215,9 @@ impl Wishes {
         entries.filter(|(_, entry)| entry.value == Block::Active).filter_map(|(node, _)| NodeId::new(*node))
     }
 
-    /// Sets the group's `Block` entry for `node`, and returns whether it has changed. The entry's version
-    /// increases by only one, so that a delayed `unblock` command cannot override a later stop failure.
+    /// Sets the group's `Block` entry for `node`, and returns whether it has changed. The entry's version is
+    /// simply incremented, without applying `Voice::least_version`, so that a delayed `unblock` command
+    /// cannot override a later stop failure.
     pub(crate) fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
         self.write_block(group, node, block, by, None)
     }
@@ -256,13 +257,14 @@ impl Wishes {
         groups.find_map(|group| Some((group.as_str(), self.blockers(group).next()?)))
     }
 
-    /// Whether `other` has the same or a newer version of every `Block` entry of `node`.
+    /// Whether the replica `other` is at least as up to date as `self` about `node`'s failed stops (`Block`
+    /// entries).
     pub(crate) fn blocks_known_to(&self, other: &Self, node: NodeId) -> bool {
         self.blocks.keys().all(|group| other.block_entry(group, node) >= self.block_entry(group, node))
     }
 
-    /// Drops other nodes' `Block::Cleared` entries, to shorten the report that this node publishes. Each node
-    /// still publishes the entries about itself.
+    /// Shortens this node's report by dropping other nodes' `Block::Cleared` entries. No information is lost,
+    /// because each node publishes its own entries.
     pub(crate) fn drop_cleared_blocks(&mut self, me: NodeId) {
         self.blocks.retain(|_, entries| {
             entries.retain(|node, entry| *node == me.number() || entry.value != Block::Cleared);
@@ -270,7 +272,7 @@ impl Wishes {
         });
     }
 
-    /// Whether `self` and `other` have the same placement command for `group` and the same drain command for
+    /// Whether both replicas have the same operator commands for the placement of `group` and the draining of
     /// `node`.
     #[must_use]
     pub fn agrees(&self, other: &Self, group: &str, node: NodeId) -> bool {
@@ -300,8 +302,8 @@ impl Wishes {
         });
         let known = |node: &u16| NodeId::new(*node).is_some_and(|node| cluster.nodes.contains_key(&node));
         self.drained.retain(|node, _| known(node));
-        // Keep the initiator ports of nodes that are no longer configured, unless there are too many entries.
-        // A removed node may have died while holding a LUN.
+        // Remember the initiator ports of removed nodes, because a removed node may still hold a LUN's
+        // reservation. Drop them only if the map grows too large.
         if self.origins.len() > NODES_MAX {
             self.origins.retain(|node, _| known(node));
             self.former_origins.retain(|node, _| known(node));

@@ -91,8 +91,9 @@ async fn read_message<T: DeserializeOwned>(stream: &mut DuplexStream) -> io::Res
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-/// Sends `plea` to the first of the helper's `addresses` that responds. Returns the helper's claim and a
-/// device that forwards I/O to it. `content_id` is that of the owner's claim.
+/// Asks a helper node to claim a LUN and forward this node's I/O, using the first of `addresses` that
+/// responds. Returns the helper's claim and a device that sends I/O to the helper. `content_id` is the LUN's
+/// expected content identifier, used to detect a revert or restore.
 ///
 /// # Errors
 /// Fails if the helper is unreachable or refuses. After [`Refusal::Unheard`] the helper may nevertheless hold
@@ -129,8 +130,8 @@ pub(crate) async fn ask(
         Ok(Ok(Reply::Granted { key, quiet, content_id: found })) => {
             let remote = timeout(HELP_SILENCE, Remote::connect(stream, geometry)).await;
             let remote = remote.map_err(|error| unheard(&error))?.map_err(|error| unheard(&error))?;
-            // Check the content identifier only after the NBD handshake. On a mismatch, the helper then sees
-            // a clean disconnect and releases the LUN.
+            // Complete the NBD handshake before checking whether the LUN was reverted or restored. If the
+            // check fails, the connection then closes cleanly, which makes the helper release the LUN.
             check_content(content_id, found)?;
             Ok((Continued { key: Key(key), quiet: Duration::from_millis(quiet) }, Arc::new(remote)))
         }

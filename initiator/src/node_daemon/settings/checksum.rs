@@ -30,7 +30,7 @@ impl ClusterSettings {
             nodes,
             coordinators,
             groups,
-            // These may differ from node to node.
+            // The remaining settings may differ between nodes, so they are left out of the checksum.
             state: _,
             heartbeat: _,
             misses: _,

@@ -97,8 +97,8 @@ pub(crate) struct GroupSettings {
     /// How long the owner may lack a path to a LUN while another node has one.
     pub(crate) path_wait: Duration,
     pub(crate) path_lost: PathLost,
-    /// The LUNs, in the order in which they are claimed. The node that wins the first LUN takes over the
-    /// rest.
+    /// The LUNs, in the order in which they are claimed. The node that claims the first LUN may preempt other
+    /// nodes' claims on the rest.
     pub(crate) luns: Vec<LunSettings>,
     /// The resources, sorted so that each comes after its dependencies.
     pub(crate) resources: Vec<ResourceSettings>,
@@ -113,7 +113,7 @@ impl GroupSettings {
 /// When a group returns to a preferred node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failback {
-    /// The group stays where it is.
+    /// The group stays on its current node.
     Never,
     /// The group returns once the preferred node has been eligible for this long.
     After(Duration),
@@ -122,10 +122,10 @@ pub enum Failback {
 /// What a node without quorum does with a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Isolated {
-    /// The node keeps the group running while the target confirms the claim.
+    /// The node keeps running the group for as long as the target confirms that the node still holds the
+    /// LUNs.
     Run,
-    /// The node stops the group. The next owner delays its takeover long enough for the group to have
-    /// stopped.
+    /// The node stops the group. Other nodes allow time for that stop before they take over.
     Stop,
 }
 

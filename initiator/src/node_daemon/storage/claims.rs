@@ -121,8 +121,8 @@ impl Task {
     }
 }
 
-/// Takes over a LUN from the claim with reservation key `over`. Fails with `Taken` if another node has held
-/// the LUN after that claim.
+/// Takes over a LUN by preempting the reservation key `over`. Fails with `Taken` if another node has claimed
+/// the LUN in the meantime.
 pub(super) async fn continue_claim(claimed: &Claimed, over: Key, reason: &str) -> Result<u32, Interrupted> {
     let mut last = Interrupted::Unreachable(String::new());
     for _ in 0..CONTINUE_TRIES {
@@ -150,8 +150,8 @@ fn refusal(error: ClaimError, disk: u32) -> Refusal {
         ClaimError::Failed(Failure::Busy { holder: Some(key) }) => Refusal::Held(Held { key: key.0, disk }),
         ClaimError::Failed(failure @ Failure::Namesake(_)) => Refusal::Namesake(failure.to_string()),
         ClaimError::Failed(Failure::InformationLost) => Refusal::Forgotten,
-        // Treat `ClaimError::Phase` as a race too. It means that this node has not yet released a claim that
-        // it made to forward another node's I/O.
+        // `ClaimError::Phase` means that this node still holds the LUN as a helper for another node. Handle
+        // it like a lost race.
         ClaimError::Failed(Failure::LostRace { .. }) | ClaimError::Phase(_) => Refusal::Raced,
         ClaimError::Failed(Failure::Command { reason }) => Refusal::Failed(reason),
         error

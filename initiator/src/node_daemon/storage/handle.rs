@@ -49,7 +49,8 @@ pub(crate) enum StorageEvent {
     Redirected {
         /// The helper node, or `None` for direct access.
         through: Option<NodeId>,
-        /// The first LUN's current epoch, whichever node holds it.
+        /// The epoch of the current claim on the group's first LUN, whether this node or a helper holds the
+        /// claim.
         epoch: Option<u32>,
     },
     /// The helper refused the redirection, or was unreachable.

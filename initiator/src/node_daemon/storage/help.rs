@@ -25,7 +25,8 @@ use crate::node_daemon::relay::{Asked, Plea, Reply, say};
 pub(super) struct ProxyClaim {
     /// The node that runs the group, and whose I/O is forwarded.
     to: NodeId,
-    /// The reservation keys of the owner's previous claim (`over`) and of this node's claim (`key`).
+    /// `over` is the reservation key that this node was asked to preempt. `key` is this node's own
+    /// reservation key.
     over: Key,
     key: Key,
     /// The sequence number of this redirection.
@@ -120,9 +121,9 @@ impl Task {
         Ok((claimed, key.ok_or_else(|| refused("it has lost the claim again"))?))
     }
 
-    /// If `plea` is a duplicate of a request that this node has already granted, returns the existing claim.
-    /// No I/O has used that claim: if the requester had received the first reply, `plea.over` would be the
-    /// claim's key.
+    /// Returns the existing claim if `plea` repeats a redirection request that this node has already granted.
+    /// The claim is still unused: a requester that had received the first reply would have sent the new
+    /// reservation key in `plea.over`.
     fn existing_proxy_claim(&mut self, plea: &Plea) -> Option<(Claimed, Key)> {
         let unit = self.units.get_mut(plea.lun)?;
         let claimed = unit.claimed.clone()?;

@@ -67,8 +67,8 @@ struct Unit {
     /// The disk's SCSI designator. Later logins must find the same designator, because a different disk at
     /// this address may belong to another group.
     designator: Option<String>,
-    /// The ID of the LUN's content when the group started. A different ID later means that the LUN was
-    /// reverted or restored.
+    /// The LUN's content identifier at the time the group started. It is used to detect that the LUN has
+    /// since been reverted or restored.
     content_id: Option<u64>,
     history: witnessed::WriteHistory,
     /// The LUN has a session.
@@ -87,7 +87,7 @@ struct Unit {
     loan: Option<help::ProxyClaim>,
     /// The lock manager of a shared LUN.
     locks: Option<Locks>,
-    /// When the target was last known to restart. Further restarts are detected from the unit attentions in
+    /// The time of the target's last known restart. It is updated from the unit attentions in
     /// `device_events`.
     restarted: Instant,
     device_events: Option<broadcast::Receiver<DeviceEvent>>,
@@ -165,8 +165,8 @@ enum UnitEvent {
     Device(DeviceEvent),
     /// The redirection state machine requests an action.
     Wanted(Action),
-    /// A helper node's response to a redirection request. The key identifies the claim that the helper was
-    /// asked to take over.
+    /// A helper node's response to a redirection request, with the reservation key that the helper was asked
+    /// to preempt.
     Answered(Key, Result<(Continued, Arc<dyn BlockDevice>), Refusal>),
     Reclaimed(Key, Result<u32, Refusal>),
     /// A periodic check of the direct path to the target is due. The helper node, if any, is responsive.
@@ -299,9 +299,9 @@ impl Task {
             UnitEvent::Device(DeviceEvent::PathUp { .. }) => unit.up = true,
             UnitEvent::Device(DeviceEvent::PathLost { reason, .. }) => {
                 (unit.up, unit.trouble) = (false, format!("{name}: {reason}"));
-                // The path failed while this node was taking the LUN back from a helper node. Report I/O as
-                // suspended, because it cannot be redirected again until the outcome of that attempt is
-                // known.
+                // The direct path failed while this node was reclaiming the LUN from a helper node. I/O
+                // cannot be redirected again until the reclaim has succeeded or failed, so report it as
+                // suspended.
                 if way == Way::Returning {
                     unit.suspended = true;
                     self.report(StorageEvent::Suspended);
@@ -335,8 +335,9 @@ impl Task {
                 });
                 match way {
                     Way::Lost => self.report(StorageEvent::Lost(reason)),
-                    // Report I/O as suspended instead of reporting the claim as lost. This node has asked a
-                    // helper node to forward its I/O, so the preemption may have come from that helper.
+                    // This node has asked a helper node to claim the LUN and forward its I/O, so the
+                    // preemption may be the helper's. Report only that I/O is suspended, not that the claim
+                    // is lost.
                     Way::Asking(_) => {
                         unit.suspended = true;
                         self.report(StorageEvent::Suspended);
@@ -344,8 +345,8 @@ impl Task {
                     _ => {}
                 }
             }
-            // Stop forwarding I/O, because the group's owner has reclaimed the LUN or a third node has taken
-            // it.
+            // This node held the LUN as a helper, and has been preempted by the group's owner or a third
+            // node. Stop forwarding the owner's I/O.
             UnitEvent::Claim(Event::Lost(_)) if unit.loan.is_some() => self.end_loan(number).await,
             UnitEvent::Claim(_) => {}
             UnitEvent::Wanted(action) => self.perform(number, action),
@@ -364,7 +365,8 @@ impl Task {
         }
     }
 
-    /// Reports the claims as confirmed, once none is suspended.
+    /// Sends `StorageEvent::Confirmed` if this node holds the group's LUNs and none of them has its I/O
+    /// suspended.
     fn confirm(&self) {
         if self.holds && self.units.iter().all(|unit| !unit.suspended) {
             self.report(StorageEvent::Confirmed);

@@ -136,8 +136,8 @@ impl Task {
         }));
         match device.way() {
             Way::Direct => {
-                // Check whether the claim is still confirmed. Its events were ignored while I/O was
-                // redirected, so the path may have failed again unnoticed.
+                // Read the claim's current phase. Claim events were ignored while I/O was redirected, so a
+                // new failure of the direct path may have been missed.
                 let phase = unit.claimed.as_ref().map(|claimed| claimed.status().borrow().phase);
                 unit.suspended = phase != Some(Phase::Owned);
                 if unit.suspended {
@@ -221,7 +221,8 @@ async fn answers(way: &dyn BlockDevice) -> bool {
     timeout(HELP_SILENCE, read).await.is_ok_and(|result| !result.is_err_and(gone))
 }
 
-/// Whether the target is reachable again, and this node's own claim is known to have ended.
+/// Whether this node can try to reclaim the LUN from a helper node: it has a session to the target again, and
+/// its previous claim has ended.
 fn is_back(claimed: &Claimed) -> bool {
     let phase = claimed.status().borrow().phase;
     claimed.lun().session().is_some() && matches!(phase, Phase::Idle | Phase::Lost)

@@ -26,8 +26,8 @@ use crate::store::replace::probe;
 /// directory per attribute.
 const CHILD_FOLDER: &str = "user.lunkeep.children-1.";
 
-/// Lists, in sorted order, the images next to `path` whose parent reference has the file name of `path` and
-/// the identity of `file`. Unreadable files are skipped.
+/// Returns the sorted paths of the child images in the same directory as `path`. A child's parent reference
+/// must match both the file name of `path` and the UUID of `file`. Unreadable files are skipped.
 #[must_use]
 pub fn beside(path: &Path, format: Format, file: &Arc<dyn BlockFile>) -> Vec<PathBuf> {
     let (Some(name), Ok(id)) = (path.file_name(), format.identity(file)) else {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_only_direct_children() {
+    fn directory_scan_finds_only_direct_child_images() {
         for format in [Format::Vhd, Format::Vhdx] {
             let folder = tempfile::tempdir().unwrap();
             let path = |name: &str| folder.path().join(name);

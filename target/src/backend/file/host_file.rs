@@ -39,9 +39,9 @@ mod zeroing;
 /// Maximum number of buffers per system call (`UIO_MAXIOV`).
 const MAX_BUFFERS: usize = 1024;
 
-/// File systems on which io_uring is not used: FUSE, CIFS and SMB2 (`linux/magic.h`). It runs their I/O on a
-/// few shared kernel threads, which one hung file would use up. Block devices avoid io_uring too, since
-/// Proxmox has seen it hang on LVM and krbd.
+/// Magic numbers (`linux/magic.h`) of the file systems on which io_uring is not used: FUSE, CIFS and SMB2.
+/// io_uring runs their I/O on a few shared kernel threads, all of which one hung file could block. Nor is
+/// io_uring used for block devices, since Proxmox has reported hangs on LVM and krbd.
 const WITHOUT_RING: [i128; 3] = [0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
 
 /// How long to wait, and how often to poll, for the release of a file lock whose holder has exited.
@@ -139,9 +139,9 @@ pub struct HostFile {
     /// The path of a metadata sidecar file that was matched to this image by its content, instead of by the
     /// inode number in its name.
     adopted: Mutex<Option<PathBuf>>,
-    /// Whether io_uring may access the file. An asynchronous write can outlive a killed process, and a
-    /// restarted target must not complete a fence while that write is in flight. This requires a file lock,
-    /// which the kernel holds until the write ends.
+    /// Whether io_uring may access the file. True only if the file is locked, because an io_uring write can
+    /// outlive a killed process. The kernel keeps the lock until the write ends, which prevents a restarted
+    /// target from completing a fence too early.
     has_extents: bool,
     direct: Direct,
     /// Whether the file is on NFS, which reports a failed writeback to the next write, and then not to the

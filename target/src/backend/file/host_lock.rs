@@ -42,8 +42,8 @@ type Bytes = (FlockType, off_t, off_t);
 /// A writer locks all bytes, so that every lock that QEMU tries fails.
 const WRITER: &[Bytes] = &[(FlockType::WriteLock, 0, 0)];
 
-/// A reader takes the same byte-range locks as a read-only QEMU. The list takes these locks before it unlocks
-/// the other ranges, so that downgrading a write lock never leaves the file unlocked.
+/// The byte-range lock operations for a reader, which match those of a read-only QEMU. The lock entries
+/// precede the unlock entries, so that downgrading a write lock never leaves the file unlocked.
 const READER: &[Bytes] = &[
     (FlockType::ReadLock, DENIED + WRITE, 1),
     (FlockType::ReadLock, DENIED + RESIZE, 1),
@@ -52,15 +52,15 @@ const READER: &[Bytes] = &[
     (FlockType::Unlocked, DENIED + RESIZE + 1, 0),
 ];
 
-/// A read lock from byte 512 onwards, which excludes a writer that uses the file through a loop device
-/// ([`BackingLock`]). A loop device that ends before that byte conflicts with [`READER`] instead.
+/// A read lock from byte 512 onwards. It conflicts with the [`BackingLock`] of a process that writes to the
+/// file through a loop device. [`READER`] covers loop devices that map only the first 512 bytes.
 const READER_DATA: Bytes = (FlockType::ReadLock, 512, 0);
 
 /// Opens a file that is to be locked.
 ///
-/// The SMB client reuses the newest handle of a file for an open with the same flags (`cifs_open`), and
-/// closing either descriptor then removes the locks that this process holds on the server through the other.
-/// To prevent that reuse, a handle with other flags is opened first.
+/// The Linux SMB client reuses a file's newest server handle if the open flags match (`cifs_open`). Two
+/// descriptors then share one handle, and closing either drops this process's locks for both. To prevent
+/// that, the file is first opened with different flags.
 pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<File> {
     let _newest = is_smb(statfs(path)).then(|| probe(path));
     options.open(path)

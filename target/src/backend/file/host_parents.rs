@@ -244,8 +244,8 @@ impl HostParents {
     ) -> Result<(Arc<HostFile>, Self), String> {
         let path = self.folder.join(name).canonicalize();
         let path = path.map_err(|_| format!("{name:?} is needed and not found"))?;
-        // If the child was reached through a symbolic link, QEMU resolves `name` from the link's directory.
-        // If that gives a different file, either could be the real parent.
+        // Reject an ambiguous parent name. If the child was opened through a symbolic link, QEMU resolves
+        // `name` from the link's directory, which may give a different file than the child's real directory.
         let named = self.named_folder.join(name);
         let key = |path: &Path| path.metadata().ok().map(|found| key_of(&found));
         if key(&named).is_some_and(|other| Some(other) != key(&path)) {
@@ -283,7 +283,8 @@ impl HostParents {
                 path.display()
             ));
         }
-        // Check for a cycle before opening the file, because the topmost image may be locked for writing.
+        // Check for a cycle in the parent chain first. Opening an image that this process has already locked
+        // for writing would report a lock conflict instead.
         if path.metadata().is_ok_and(|found| below.contains(&key_of(&found))) {
             return Err(own_ancestor(path.display()));
         }

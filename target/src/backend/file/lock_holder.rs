@@ -105,7 +105,7 @@ fn has_open(process: u32, file: &fs::Metadata) -> bool {
     if process != std::process::id() {
         return entries.filter_map(Result::ok).any(|entry| same(&entry.path()));
     }
-    // Our own descriptor does not count.
+    // This process always has the descriptor that it is trying to lock, so look for a second one.
     entries.filter_map(Result::ok).filter(|entry| same(&entry.path())).count() > 1
 }
 

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsafe_options_are_found() {
+    fn unsafe_nfs_and_smb_mount_options_are_detected() {
         for (mount, hazard) in [
             ("cifs //s/a rw,vers=3.1.1,cache=strict", None),
             ("cifs //s/a rw,nobrl,nostrictsync", Some(Hazard::NoFlushes)),

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_are_delayed_only_for_deep_queues_of_short_requests() {
+    fn replies_are_coalesced_only_for_small_io_at_high_queue_depth() {
         assert_eq!(pause(30, 4096, 32), Some(240));
         assert_eq!(pause(100, 4096, 32), Some(300));
         assert_eq!(pause(30, 4096, 1), None);

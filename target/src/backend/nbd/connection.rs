@@ -91,9 +91,9 @@ impl State {
         self.queued.pop_front()
     }
 
-    /// Counts a modifying request that has completed without FUA, and records whether its effect may exist
-    /// only in the NBD server's memory. That is never so for an overwrite of allocated qcow2 clusters: QEMU
-    /// caches only the image's tables, and writes data to the page cache before it replies.
+    /// Counts a modifying request that has completed without FUA, and records whether the change could be
+    /// lost if the NBD server were killed. Overwrites of allocated qcow2 clusters cannot: QEMU caches only
+    /// metadata, and writes data to the page cache before it replies.
     fn count_change(&mut self, job: &Job, export: &Export) {
         self.changes += 1;
         let is_volatile = match (job.clusters(export), &job.action) {
@@ -108,10 +108,9 @@ impl State {
         }
     }
 
-    /// Whether a background flush is due. Changes that may be only in the server's memory need a flush at
-    /// once. For overwrites of allocated clusters, the flush is deferred until no write is pending; this is
-    /// checked after each write. Flushing overwrites lets the LUN be reopened without an error if QEMU is
-    /// killed later.
+    /// Whether a background flush is due; checked after each write. Changes that may exist only in the
+    /// server's memory are flushed at once. Overwrites of allocated clusters are flushed once no write is
+    /// pending, so that the LUN can be reopened without an error if QEMU is later killed.
     fn needs_flush(&self) -> bool {
         let is_writing = || self.sent.values().chain(&self.queued).any(Job::changes_data);
         self.last_volatile > self.flushed || (self.changes > self.flushed && !is_writing())
@@ -236,8 +235,8 @@ impl Connection {
         }
     }
 
-    /// Waits for requests, encodes them into `out`, and returns whether they may make the server write.
-    /// `None` if the connection is to end.
+    /// Waits for requests and encodes them into `out`. Returns whether any of them may cause the server to
+    /// write to the image, or `None` if the connection is closing.
     fn take_requests(&self, out: &mut Vec<Bytes>) -> Option<bool> {
         let (mut state, mut writes) = (self.lock(), false);
         while state.end.is_none() {
@@ -396,7 +395,7 @@ mod tests {
     /// Allocating writes, trims and zeroing make a flush due at once, as does any write to an export that is
     /// not known to be qcow2.
     #[test]
-    fn overwriting_allocated_clusters_defers_background_flush() {
+    fn qcow2_overwrite_does_not_trigger_an_immediate_flush() {
         let mut export = Export {
             size: 1 << 30,
             flags: 0,

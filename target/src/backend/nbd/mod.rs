@@ -77,8 +77,8 @@ pub(super) trait Server: Send + Sync {
     /// Stops the server without letting it write anything more.
     fn kill(&self) {}
 
-    /// Blocks until the server can no longer write. Called after the connection has ended. Returns an error
-    /// if the server exited abnormally.
+    /// Blocks until the NBD server can no longer modify the disk. Called after the connection has ended.
+    /// Returns an error if the server exited abnormally.
     fn wait(&self, _is_orderly: bool) -> Result<(), String> {
         Ok(())
     }

@@ -90,7 +90,8 @@ impl Chain {
         self.members.iter().map(|(file, _)| file).chain(self.extents.iter().flatten()).cloned().collect()
     }
 
-    /// The options of the top node (`BlockdevOptions` in QEMU's QAPI schema).
+    /// Builds QEMU's block node options for the image, with its backing chain nested inside
+    /// (`BlockdevOptions` in QEMU's QAPI schema).
     pub(super) fn options(&self) -> Result<Value, OpenError> {
         let mut members = self.members.iter().zip(&self.extents).rev();
         members.try_fold(Value::Null, |backing, ((file, format), extents)| {

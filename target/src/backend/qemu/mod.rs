@@ -133,7 +133,7 @@ struct Qemu {
     process: Arc<Process>,
     format: QemuFormat,
     written: Option<Weak<HostFile>>,
-    /// The greatest length that each file has had.
+    /// The largest size seen for each file, used to detect truncation by another process.
     lengths: Vec<(Weak<HostFile>, AtomicU64)>,
     /// The files that QEMU only reads.
     unwritten: Stamps,

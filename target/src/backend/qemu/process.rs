@@ -15,7 +15,7 @@ use crate::backend::file::HostFile;
 use crate::backend::file::lock_holder::QEMU_NAME;
 
 const PROGRAM: &str = "qemu-nbd";
-/// Limits on how much of QEMU's output is kept and logged.
+/// The maximum length of a line of QEMU's output, and the maximum number of lines that are logged.
 const LINE_LEN_MAX: u64 = 256 << 10;
 const LOGGED_LINES_MAX: usize = 100;
 

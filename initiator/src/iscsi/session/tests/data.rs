@@ -124,7 +124,7 @@ fn unexpected_data_in_ends_session() {
 }
 
 #[test]
-fn short_write_uses_immediate_data() {
+fn small_write_is_sent_as_immediate_data() {
     let mut peer = Peer::new();
     let ticket = peer.submit(Transfer::Out(pattern(512)));
     let command = peer.command();

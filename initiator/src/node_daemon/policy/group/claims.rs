@@ -23,9 +23,9 @@ impl Group {
             && placement.owner == Some(self.me)
             && placement.holder.is_none()
             && self.detour.lent.is_none()
-            // If the previous owner has left the cluster, wait for the takeover delay (`is_gone`). The
-            // previous owner may still be running the group, even if its I/O went through a helper node that
-            // held the claim.
+            // If the previous owner has left the cluster, wait for the takeover delay (`is_gone`), because
+            // that node may still be running the group. This applies even if a helper node held the claim on
+            // its behalf.
             && self.last.is_none_or(|last| situation.members.contains_key(&last) || self.is_gone(now, last, situation))
             && !self.expects_better(now, situation);
         if !due {
@@ -34,7 +34,8 @@ impl Group {
         match self.wants {
             Some(held) if self.is_free(now, held, situation) => Some(Some(Key(held.key))),
             _ if now < self.claim_at => None,
-            // If the previous owner has left the cluster, preempt its last known key in the first attempt.
+            // If the previous owner has left the cluster, preempt its last known reservation key right away,
+            // without first trying a plain claim.
             _ => {
                 let gone = self.last.is_some_and(|last| !situation.members.contains_key(&last));
                 Some(self.seen.filter(|_| gone))
@@ -52,17 +53,17 @@ impl Group {
         let mut before_me = self.spec.nodes.iter().take_while(|node| **node != self.me);
         young
             && before_me.any(|node| match situation.members.get(node) {
-                // Wait for an absent node only if it has not joined the cluster yet. A node that joined and
-                // then left is considered failed.
+                // The preferred node is absent. Wait for it unless it has been a member before, in which case
+                // it is considered failed.
                 None => !self.met.contains(node),
-                // Wait for a cluster member only if it has never had a path to the LUNs, since it may still
-                // be logging in.
+                // The preferred node is a member. Wait for it if it has not yet reported a path to the LUNs,
+                // since it may still be logging in.
                 Some(_) => !self.seen_able.contains(node),
             })
     }
 
-    /// Whether the claim `held` may be preempted: it is this node's own, or its holder is gone or has
-    /// disowned it.
+    /// Whether the claim `held` may be preempted. True if it belongs to this node, to a node that has been
+    /// absent long enough (`is_gone`), or to a member that reports that it no longer uses the claim.
     fn is_free(&self, now: Moment, held: Held, situation: &Situation) -> bool {
         let Some(known) = held.claim().filter(|known| known.cluster == self.cluster) else {
             return false;

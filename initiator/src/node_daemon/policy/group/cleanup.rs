@@ -1,4 +1,4 @@
-//! Probes at start-up, and failed stops.
+//! Probes for leftover resources at start-up, and handles resources that fail to stop.
 //!
 //! A node claims a group only when none of the group's resources are left running on it. A resource that
 //! cannot be stopped may still be active, so its node also blocks the group for all other nodes. The node
@@ -7,9 +7,10 @@
 //! * as a [`Block`] in the [`Wishes`], which every node stores, so that it outlasts any daemon;
 //! * by reporting [`Phase::Stopping`](crate::node_daemon::policy::Phase), which nodes of earlier releases wait for.
 //!
-//! The stop records on the blocked node are authoritative. That node corrects its entry after each clean-up.
-//! The records can be lost with the state directory, so the entry names the boot in which it was raised. A
-//! daemon that inherits a block from the present boot clears it only after it has stopped the resources.
+//! The stop records on the node where the stop failed are authoritative, and that node updates its `Block`
+//! entry after each clean-up. The records can be lost with the state directory, so the entry also identifies
+//! the boot in which the stop failed. If the daemon restarts without a reboot, it clears the entry only after
+//! it has stopped the resources.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -58,8 +59,8 @@ impl Cleaned {
 pub(crate) struct CleanupRequest {
     /// Resources whose `stop` is not retried if it fails once more.
     pub(crate) abandon: BTreeSet<String>,
-    /// Whether to assume that resources are running if the group has no files that record started resources
-    /// (stop records). Applies only to resources for which `can_block` is true.
+    /// Whether to assume that the resources are running if no stop records exist to show which were started.
+    /// Applies only to resources whose failed stop would prevent a failover (`can_block`).
     pub(crate) assume_started: bool,
 }
 
@@ -67,8 +68,9 @@ pub(crate) struct CleanupRequest {
 pub(super) struct Leftovers {
     /// Checksum of the ID of this boot.
     boot: u32,
-    /// Whether this daemon may mark the group as no longer blocked by a failed stop on this node. True if
-    /// this daemon recorded the failure, or has requested a clean-up after an earlier daemon recorded it.
+    /// Whether this daemon instance may clear the node's `Block` entry, which prevents failover after a
+    /// failed stop. True if this instance saw the stop fail, or has requested a clean-up for a previous
+    /// instance's failure.
     owns_block: bool,
     /// A clean-up is requested or running while this node does not hold the group.
     pub(super) cleaning: bool,
@@ -118,8 +120,9 @@ impl Leftovers {
     }
 }
 
-/// Whether a failed stop of this resource can prevent other nodes from starting its group. Never true of a
-/// `run` resource: its process is killed, and the node keeps the group until the process is dead.
+/// Whether a failure to stop this resource can prevent other nodes from starting its group. Always false for
+/// a `run` resource, because its process is killed and the node releases the group only once the process has
+/// exited.
 pub(crate) fn can_block(resource: &ResourceSettings) -> bool {
     resource.on_stop_failure == StopFailure::Block && matches!(resource.start, Start::Command(_))
 }
@@ -136,9 +139,9 @@ impl Group {
     pub(crate) fn clean(&mut self) {
         let pardoned = std::mem::take(&mut self.leftovers.pardoned);
         let waived = self.leftovers.waived;
-        // Select the resources whose `stop` is not retried if it fails again. A resource that uses shell
-        // commands instead of an agent, and has no `monitor`, cannot be probed, so an operator's `unblock` is
-        // accepted as proof that it has stopped.
+        // Decide which failed `stop` commands get one last attempt instead of further retries. A resource
+        // with plain commands and no `monitor` cannot be probed, so assume that it has stopped if the
+        // operator has run `unblock`.
         let gives_up = |name: &&String| match self.resource_named(name) {
             Some(resource) if resource.agent != Agent::Commands => false,
             Some(resource) => !can_block(resource) || (waived && resource.monitor.is_none()),
@@ -188,8 +191,9 @@ impl Group {
         }
     }
 
-    /// Updates this node's `Block` entry in `wishes`, which keeps other nodes from starting the group after a
-    /// resource has failed to stop. Returns whether the entry has changed. Call this after [`Group::plan`].
+    /// Sets or clears this node's `Block` entry in the replicated state `wishes`. The entry keeps other nodes
+    /// from starting the group after a resource has failed to stop here. Returns whether the entry has
+    /// changed. Call this after [`Group::plan`].
     pub(crate) fn publish_block(&self, wishes: &mut Wishes) -> bool {
         let leftovers = &self.leftovers;
         let may_be_active = leftovers.retrying || leftovers.has_blocking_failure();
@@ -205,13 +209,14 @@ impl Group {
             && wishes.set_block(&self.spec.name, self.me, Block::Cleared, self.me)
     }
 
-    /// Whether the group is blocked by a failed stop of an earlier daemon on this node, in the current boot.
+    /// Whether a previous daemon instance on this node blocked the group because a resource failed to stop,
+    /// and the node has not rebooted since.
     fn has_inherited_block(&self, wishes: &Wishes) -> bool {
         !self.leftovers.owns_block && wishes.block_boot(&self.spec.name, self.me) == Some(self.leftovers.boot)
     }
 
-    /// Requests a clean-up if a failed stop under an earlier daemon on this node still blocks the group. This
-    /// daemon may unblock the group only after a clean-up.
+    /// Requests another attempt to stop the group's resources if a previous daemon instance on this node
+    /// failed to stop them. This instance must not unblock the group before that attempt has finished.
     fn plan_inherited_block(&mut self, wishes: &Wishes) {
         if self.leftovers.retrying || self.leftovers.has_blocking_failure() {
             self.leftovers.owns_block = true;
@@ -314,16 +319,15 @@ mod tests {
         Group::new(&cluster, Arc::new(cluster.groups[0].clone()), cluster.node("a").unwrap())
     }
 
-    /// Clearing a group's failures retries a failed stop at once. This must not apply to a stop that fails
-    /// afterwards.
+    /// When an operator clears a group's failures, a failed stop is retried immediately. A stop that fails
+    /// after that command must wait for the normal retry delay.
     #[test]
-    fn clearing_failures_does_not_affect_later_failures() {
+    fn new_stop_failure_waits_for_the_normal_retry_delay() {
         let (mut group, now) = (group(), Moment::ZERO);
         let failure = [Cleaned { resource: None, result: Err("busy".into()), consequence: Consequence::Ban }];
         group.cleaned(now, &failure);
         group.leftovers.pardon();
-        // A retry that began before the failures were cleared succeeds. A new stop then fails, and must wait
-        // for its normal retry time.
+        // Simulate the success of a retry that was already in progress, followed by a new stop failure.
         group.cleaned(now, &[]);
         group.cleaned(now, &failure);
         assert!(group.plan_cleanup(now));

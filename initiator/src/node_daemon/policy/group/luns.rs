@@ -23,8 +23,8 @@ impl Group {
     /// Records that the LUNs have been claimed. `epoch` is the epoch of the claim on the first LUN.
     /// `is_member` is true if this node had quorum after it had claimed the LUNs.
     ///
-    /// Without quorum a shared group is released again. The other nodes list an absent node's keys only once,
-    /// when they fence it, so a key that this node registered later would escape the fence.
+    /// If `is_member` is false, a shared group is released at once. The other nodes may already have fenced
+    /// this node, and they do so only once, so its newly registered reservation key would never be removed.
     pub(crate) fn claimed(&mut self, now: Moment, epoch: u32, is_member: bool) {
         if self.stage == Stage::Claiming {
             self.stage = Stage::Up;
@@ -51,8 +51,8 @@ impl Group {
         self.stage = Stage::Away;
         self.claim_at = now + CLAIM_PAUSE;
         self.seen = None;
-        // For a shared group, the recovery command in the error message must use a shared claim. An exclusive
-        // claim would also fence the nodes that share the LUN.
+        // The error messages below suggest a recovery command. For a shared group it needs `--mode shared`,
+        // because an exclusive claim would fence the other nodes that use the LUN.
         let mode = if self.spec.is_shared() { " --mode shared" } else { "" };
         let detail = match refusal {
             Refusal::Held(held) => match held.claim().filter(|known| known.cluster == self.cluster) {
@@ -174,7 +174,8 @@ impl Group {
         let holds = matches!(self.stage, Stage::Up | Stage::Down | Stage::Killing { again: true });
         if holds {
             self.claim_at = now + CLAIM_PAUSE;
-            // Resources fail when their disk is taken away, so do not count those failures.
+            // Forget the resource failures since the claim was last confirmed, because the loss of the disk
+            // may have caused them.
             self.failures = self.proven.clone();
             (0..self.spec.resources.len()).for_each(|place| self.resources.hold_back(place, Moment::ZERO));
             self.emit(event, None, self.names.substitute(reason));

@@ -50,7 +50,7 @@ pub enum Action {
     /// Claim the LUNs, preempting the reservation key `over` if it holds their reservations. Report the
     /// result to `Group::claimed` or `Group::refused`.
     Claim {
-        /// The reservation key to preempt. Its node no longer uses the claim.
+        /// The reservation key to preempt, which belongs to a node that no longer uses the LUNs.
         over: Option<Key>,
     },
     /// Start a resource, and report the result to `Group::started`.
@@ -134,8 +134,9 @@ pub(crate) struct Group {
     resources: Resources,
     leftovers: Leftovers,
     failures: Failures,
-    /// A copy of `failures` from when the target last confirmed the claim. If the claim or unflushed writes
-    /// are lost, `failures` is reset to this copy, so that the resulting resource failures do not count.
+    /// A snapshot of `failures`, taken when the target last confirmed this node's claim. It is restored if
+    /// the node loses the claim or the target loses writes, so that resource failures caused by the loss are
+    /// not counted.
     proven: Failures,
     pardons: Option<u32>,
     trouble: Option<String>,
@@ -149,8 +150,8 @@ pub(crate) struct Group {
     detour: RedirectState,
     /// When the target last confirmed the claim.
     confirmed: Moment,
-    /// The last time that this node may have lost its claim without noticing, because the daemon stalled or
-    /// the group was killed unexpectedly. No resource starts until the target has confirmed the claim again.
+    /// When the daemon last stalled or the group was last killed unexpectedly. The claim may have been lost
+    /// unnoticed at that time, so no resource starts until the target has confirmed it again.
     doubted: Moment,
     /// The time of the last `plan`.
     planned: Moment,
@@ -159,26 +160,28 @@ pub(crate) struct Group {
     /// The existing claim on a LUN that prevents this node from claiming the group. This node publishes it,
     /// so that the claim's holder can allow preemption if it no longer uses the LUN.
     wants: Option<Held>,
-    /// An unused claim that this node offers for preemption, because another node is waiting for it.
+    /// A leftover claim of this node that another node is waiting for. This node publishes it to allow the
+    /// other node to preempt it.
     disowns: Option<Held>,
-    /// The reservation key of the last other node that reported holding the group.
+    /// The reservation key of the group's most recent holder other than this node, derived from that holder's
+    /// report.
     seen: Option<Key>,
     /// The last other node that reported holding the group.
     last: Option<NodeId>,
-    /// The previous holder, for the takeover message. Unlike `last`, it is cleared when this node claims the
-    /// group.
+    /// The group's previous holder, used to log "taken over from NODE". Unlike `last`, it is cleared when
+    /// this node claims the group.
     predecessor: Option<NodeId>,
     /// The time since which each absent node has been missing.
     absent: BTreeMap<NodeId, Moment>,
     /// The nodes that have been cluster members at any time since this daemon started.
     met: BTreeSet<NodeId>,
-    /// The nodes in `met` that have had a path to the LUNs.
+    /// The nodes that have reported a path to the LUNs at any time since this daemon started.
     seen_able: BTreeSet<NodeId>,
     /// Absent nodes that were fenced from a shared group.
     fenced: BTreeSet<NodeId>,
     claim_at: Moment,
     online: Option<Moment>,
-    /// A node that is preferred to this one, and the time since which it has been eligible.
+    /// The failback candidate: a node with a higher preference for the group, and when it became eligible.
     better: Option<(NodeId, Moment)>,
     actions: VecDeque<Action>,
     notices: VecDeque<GroupEvent>,
@@ -250,8 +253,9 @@ impl Group {
             // A node that holds the group stays eligible even without a path to the LUNs. `handle_lost_path`
             // decides when it gives up the group.
             () if !self.path && !phase.holds() => Fitness::NoPath,
-            // Report this node as ineligible while it is stopping leftover resources, so that the group does
-            // not move here from a healthy node. If a stop then failed, the group could start nowhere.
+            // Report this node as ineligible while it is stopping leftover resources. Otherwise a healthy
+            // node could give up the group for this one, and a failed stop here would then keep the group
+            // from starting anywhere.
             () if self.leftovers.cleaning => Fitness::NoPath,
             () => Fitness::Able,
         };
@@ -292,8 +296,8 @@ impl Group {
         (proof + self.self_fence).min(self.quorum_lease())
     }
 
-    /// Whether `place`, set by an operator's `move` command, is obsolete: it names another node, but the
-    /// group has since come online on this node.
+    /// Whether an operator's `move` command (`place`) is obsolete, because the group has come online on this
+    /// node instead of the requested node.
     pub(crate) fn overtakes(&self, place: Place) -> bool {
         self.stage == Stage::Up
             && self.online.is_some()

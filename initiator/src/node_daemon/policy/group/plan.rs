@@ -53,7 +53,7 @@ impl Group {
         }
         if slept || !*quorate {
             // Restart the takeover delay for all absent nodes. While this node was stalled or lacked quorum,
-            // they may have had quorum, and renewed the leases that keep their resources running.
+            // those nodes may have formed a majority and kept their resources running.
             self.absent.clear();
         }
         self.planned = now;
@@ -81,19 +81,19 @@ impl Group {
         let held = self.others(situation).into_iter().filter(|(_, share)| share.phase.holds());
         let seen = held.filter_map(|(node, share)| Some((node, share.epoch?))).next_back();
         if let Some((node, epoch)) = seen.filter(|_| !self.spec.is_shared()) {
-            // Another node now holds the group, so withdraw this node's request to preempt the previous
-            // claim.
+            // Another node now holds the group, so stop asking the previous holder for permission to preempt
+            // its claim.
             self.wants = None;
             (self.last, self.predecessor) = (Some(node), Some(node));
             self.seen = Some(ClaimKey { cluster: self.cluster, node, kind: KeyKind::Exclusive, epoch }.key());
         }
     }
 
-    /// If another node is waiting for a LUN that this node has claimed but no longer uses, allows that node
-    /// to preempt the claim. This applies even if the group is no longer allowed on this node.
+    /// Allows another node to preempt a leftover claim of this node, if that node is waiting for the LUN.
+    /// This applies even if the group is no longer allowed on this node.
     ///
-    /// The claim is not offered if any group on this node uses the disk, because the LUN's address may refer
-    /// to another group's disk.
+    /// Preemption is not allowed while any group on this node uses the same disk, because the LUN's address
+    /// may now refer to another group's disk.
     pub(crate) fn answer(&mut self, situation: &Situation) {
         let unused = |held: &Held| {
             held.claim().is_some_and(|claim| claim.node == self.me) && !situation.in_use.contains(&held.disk)
@@ -161,8 +161,8 @@ impl Group {
     fn handle_lost_path(&mut self, now: Moment, situation: &Situation) {
         let others = Share { fitness: Fitness::Failed, ..Share::default() };
         let other = self.suspended.then(|| {
-            // When looking for a node that can reach the LUNs, skip nodes that also run this shared group and
-            // have paused their I/O. They report themselves as eligible although they have no path.
+            // Look for another node that can reach the LUNs. Exclude nodes whose I/O for this shared group is
+            // paused, because they still report themselves as eligible after losing their path.
             let mut situation = situation.clone();
             situation
                 .members

@@ -38,9 +38,9 @@ impl QuorumTimes {
     pub(super) fn of(cluster: &ClusterSettings) -> Self {
         let view_lease = cluster.heartbeat * cluster.misses.saturating_sub(1);
         let keepalive = view_lease.max(KEEPALIVE_MIN);
-        // `lag` is how long a frozen node's resources can keep running after the other nodes evict it. It
-        // includes one heartbeat interval, because the node may renew its guard's lease that long after its
-        // last heartbeat.
+        // `lag` is how long a frozen node's resources can keep running after the node is evicted. Add one
+        // heartbeat interval, because the node may have renewed its watchdog lease between its last heartbeat
+        // and the freeze.
         let lag = keepalive - view_lease + cluster.heartbeat;
         Self { keepalive, delay: lag.max(GRACE) + FENCE_SLACK }
     }
@@ -55,8 +55,8 @@ impl Group {
         if runs { self.planned + self.quorum_times.keepalive } else { Moment::MAX }
     }
 
-    /// Like [`Group::advance`], but also starts or stops the `needs_quorum` resources. No other function may
-    /// start those resources, because that requires the current membership from `situation`.
+    /// Like [`Group::advance`], but also starts or stops the resources that have `needs_quorum` set. They are
+    /// started only here, because the decision needs the current cluster membership in `situation`.
     pub(super) fn advance_with_quorum(&mut self, now: Moment, situation: &Situation) {
         if !situation.quorate && now.saturating_sub(self.quorate) >= GRACE {
             for place in self.resources.gated.clone() {

@@ -9,7 +9,8 @@ fn failure() -> [Cleaned; 1] {
     [Cleaned { resource: Some("r".into()), result: Err("busy".into()), consequence: Consequence::Reset }]
 }
 
-/// Replans the group as the daemon does, and returns whether a failed stop on node `a` blocks it.
+/// Replans the group as the daemon does. Returns node `a`'s `Block` entry, which shows whether a failed stop
+/// there prevents failover.
 fn step(group: &mut Group, wishes: &mut Wishes) -> Block {
     group.plan(NOW, &Situation { wishes: wishes.clone(), ..situation("...") });
     group.publish_block(wishes);
@@ -87,9 +88,10 @@ fn blocked_group_state_round_trips_through_json() {
     assert_eq!(serde_json::to_string(&wishes).unwrap(), stored);
 }
 
-/// Older releases ignore `Block` entries, so the phase in the node's report must be enough.
+/// Older releases ignore `Block` entries. The failed node also reports `Phase::Stopping`, and that alone must
+/// prevent a takeover.
 #[test]
-fn node_of_older_release_does_not_take_over_after_failed_stop() {
+fn failed_stop_also_prevents_failover_to_older_releases() {
     assert!(!b_claims(&with_report(&failed(RESOURCE).0, Wishes::default())));
 }
 
@@ -106,7 +108,8 @@ fn daemon_restart_alone_does_not_clear_a_failed_stop() {
     }
 }
 
-/// If only the daemon has restarted, it must stop the leftover resources before the group is unblocked.
+/// A reboot unblocks the group at once. After only a daemon restart, the group stays blocked until its
+/// leftover resources have been stopped.
 #[test]
 fn node_reboot_clears_a_failed_stop() {
     let (cluster, mut raised) = (cluster(RESOURCE), Wishes::default());
@@ -121,9 +124,9 @@ fn node_reboot_clears_a_failed_stop() {
     }
 }
 
-/// This takes both `unblock` and a later `start` command, which clears the group's failures.
+/// To end the retries, the operator must run `unblock` and then `start`, which clears the group's failures.
 #[test]
-fn operator_can_end_the_retries_of_a_failed_stop() {
+fn operator_can_cancel_retries_of_a_failing_stop_command() {
     let (mut group, mut wishes) = failed(RESOURCE);
     wishes.pardon("g");
     assert_eq!(step(&mut group, &mut wishes), Block::Active);
@@ -146,7 +149,7 @@ fn operator_can_end_the_retries_of_a_failed_stop() {
 }
 
 #[test]
-fn node_cannot_take_a_group_while_cleaning_up_its_resources() {
+fn node_is_ineligible_while_stopping_leftover_resources() {
     let cluster = cluster(RESOURCE);
     let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
     group.path(Ok(()));

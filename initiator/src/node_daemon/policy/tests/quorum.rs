@@ -79,7 +79,7 @@ fn resource_survives_membership_change_but_stops_on_quorum_loss() {
 }
 
 #[test]
-fn running_a_quorum_dependent_resource_shortens_watchdog_lease() {
+fn watchdog_lease_is_shorter_while_a_resource_needs_quorum() {
     assert_eq!(claimed("...").lease(), ms(3000));
     assert_eq!(online().lease(), ms(800));
 }

@@ -227,7 +227,8 @@ impl Resolver<'_> {
         unit: &At<String>,
         resource: &mut ResourceSettings,
     ) -> [Vec<String>; 3] {
-        // The characters of systemd.unit(5), without the patterns that `systemctl` would expand.
+        // Allow only the unit name characters of systemd.unit(5). This excludes wildcards, which `systemctl`
+        // would expand.
         if !is_plain(unit.get_ref(), ":@\\") {
             let help = "write the name of one unit, such as \"nginx.service\"";
             self.problem(unit.span(), "invalid systemd unit name", help);

@@ -94,8 +94,9 @@ impl Record {
 
     /// Whether the ctime of `file` is too recent to have been caused by the process that wrote this record.
     fn excludes(&self, file: &Metadata) -> bool {
-        // Allow extra time for a killed process's delayed write only if mtime equals ctime, as it does after
-        // a write. The two differ after `cp -a`, which restores an old mtime along with an old cache record.
+        // A killed process's write may land shortly after the record expires. Allow for that only if mtime
+        // equals ctime, as it does after a write. A restore with `cp -a` sets an old mtime, and so is still
+        // detected.
         let may_be_late_write =
             !self.is_closed && (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec());
         change_time(file) >= self.expiry.saturating_add(if may_be_late_write { LATE_WRITE_MS } else { 0 })
@@ -168,8 +169,9 @@ impl HostFile {
         }
     }
 
-    /// Marks this image as changed by another process if `other`, one of its VMDK extent files or backing
-    /// files, changed well after the image's cache record expired. Call this before [`Self::track_cache`].
+    /// Checks `other`, a VMDK extent or backing file of this image, for changes by another process. Sets
+    /// `was_changed_elsewhere` if its ctime is well past the expiry of the image's cache record. Call this
+    /// before [`Self::track_cache`].
     pub(crate) fn compare_with_record(&self, other: &Self) {
         let found = Record::read(&self.file).zip(other.file.metadata().ok());
         if found.is_some_and(|(record, other)| record.excludes(&other)) {
@@ -192,9 +194,9 @@ impl HostFile {
         if record.is_some_and(|record| record.excludes(&found) || self.was_changed_elsewhere()) {
             self.cache.changed_elsewhere.store(true, Ordering::Relaxed);
         } else if record != closed {
-            // Remove the cache record before checking for write-back errors. The kernel reports each error
-            // only once, so if this process were killed during the checks, the next process would wrongly
-            // trust the record.
+            // Remove the cache record before checking for write-back errors, which the kernel reports only
+            // once. Otherwise, if this process consumed an error and was then killed, the next process would
+            // find a valid record and no error.
             fremovexattr(&self.file, ATTRIBUTE).ok()?;
         }
         let stayed_in_memory = super::sys::mark_inode(&self.file);
@@ -231,8 +233,8 @@ impl HostFile {
         self.cache.changed_elsewhere.load(Ordering::Relaxed)
     }
 
-    /// Resets `was_changed_elsewhere` to false. Call this only after invalidating the claims that initiators
-    /// made on the LUN before its content changed.
+    /// Clears the `was_changed_elsewhere` flag. The caller must first invalidate any initiator's claim on the
+    /// LUN that predates the change.
     pub(crate) fn acknowledge_changes(&self) {
         let _writing = lock(&self.cache.writing);
         self.cache.changed_elsewhere.store(false, Ordering::Relaxed);
@@ -256,24 +258,25 @@ impl HostFile {
     pub(crate) fn renew_cache_record(&self) {
         if self.is_cache_record_due() {
             let _writing = lock(&self.cache.writing);
-            // A renewal can wait for the file system's journal so long that the new record has already
-            // expired, so try twice.
+            // Try twice: writing the record can block on the file system's journal until the next renewal is
+            // already due.
             for _ in (0..2).take_while(|_| self.is_cache_record_due()) {
                 self.write_cache_record(false, VALIDITY_MS);
             }
         }
     }
 
-    /// Renews the cache record if the file has been written, so that writes delayed by a slow disk do not
-    /// look like changes by another process.
+    /// Like `renew_cache_record`, but does nothing unless the file has been written. Renewal keeps this
+    /// process's slow writes from being mistaken for changes by another process.
     pub(crate) fn extend_cache_record(&self) {
         if self.cache.renewed.load(Ordering::Acquire) != 0 {
             self.renew_cache_record();
         }
     }
 
-    /// Marks the cache record as cleanly closed, meaning that all writes are durable. Then waits until the
-    /// record's expiry time, so that any later change of the file is detected by its ctime.
+    /// Records in the cache record that the image was closed cleanly, with all writes durable. Then waits for
+    /// the record to expire, so that any later change of the file can be detected by comparing its ctime with
+    /// the expiry time.
     pub(crate) fn close_cache_record(&self) {
         let _writing = lock(&self.cache.writing);
         if self.cache.renewed.load(Ordering::Acquire) == 0 {

@@ -43,8 +43,9 @@ impl Device {
         self.len.load(Ordering::Acquire)
     }
 
-    /// Adopts the current size of a device that may have been enlarged. `len` must be that size, exactly or
-    /// rounded down to 4096 bytes, since the next start would use the whole device anyway.
+    /// Updates the usable length after the block device has been enlarged. `len` must be the device's size,
+    /// optionally rounded down to a multiple of 4096. A smaller size is rejected, because the target would
+    /// use the whole device after a restart anyway.
     pub(super) fn grow(&self, file: &File, len: u64) -> io::Result<()> {
         let size = seek(file, SeekFrom::End(0))?;
         let refusal = if len > size {

@@ -111,9 +111,9 @@ impl HostFile {
         Ok(())
     }
 
-    /// If `adopt_sidecar` found a sidecar file under another name, switches to a private copy that the image
-    /// format may modify and remove. The original sidecar is kept, because this image may be a copy of
-    /// another image that still needs it.
+    /// Copies the sidecar file that `adopt_sidecar` found, if any, to this image's own sidecar path, where it
+    /// may be modified and removed. The original is kept: if this image is a copy, the source image still
+    /// needs it.
     pub(crate) fn copy_adopted_sidecar(&self) -> io::Result<()> {
         let Some(original) = self.adopted().take() else { return Ok(()) };
         let own = self.companion_path()?;

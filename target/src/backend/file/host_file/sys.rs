@@ -26,9 +26,9 @@ const F_GET_RW_HINT: libc::c_int = 1035;
 const F_SET_RW_HINT: libc::c_int = 1036;
 const RWH_WRITE_LIFE_NONE: u64 = 1;
 
-/// Marks the file's inode for as long as it stays in memory, and returns whether it had the mark. The mark is
-/// the write lifetime hint "none", which Linux does not store on disk. Any other hint counts too, and is
-/// kept.
+/// Sets a marker on the file's in-memory inode, and returns whether it was already set. The marker is the
+/// write lifetime hint `RWH_WRITE_LIFE_NONE`, which is lost when Linux evicts the inode. An existing hint of
+/// any value counts as the marker and is left unchanged.
 pub(super) fn mark_inode(file: &File) -> bool {
     let (mut found, mark) = (0_u64, RWH_WRITE_LIFE_NONE);
     // SAFETY: the first command writes one u64 through its argument, and the second reads one.

@@ -305,7 +305,7 @@ fn sidecar_is_found_by_image_inode_not_by_path() {
 }
 
 #[test]
-fn sidecar_with_mix_of_old_and_new_pages_is_ignored() {
+fn torn_metadata_sidecar_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let file = Arc::new(HostFile::create_new(&folder.path().join("disk")).unwrap());
     file.allow_companion(true);
@@ -325,8 +325,8 @@ fn sidecar_with_mix_of_old_and_new_pages_is_ignored() {
     killed.flushes(mark.flush).unwrap();
     let flushed = state();
     drop(killed);
-    // The header, the page map and each half page reach storage independently, so after a disconnect any of
-    // them may be stale.
+    // Combine parts of different versions of the sidecar. Its header, its page map and each half page reach
+    // storage independently, so any of them may be stale after the storage is disconnected.
     let last = 8192 + 3 * 4096;
     for (mark_of, map_of, pages_of, last_of, counts) in [
         (&flushed, &third, &third, &third, 2),

@@ -1,7 +1,7 @@
-//! Zeroing, deallocating and finding holes, on storage that supports any subset of these.
+//! Zeroes ranges, deallocates ranges and finds holes, with fallbacks for storage that lacks these operations.
 //!
-//! Deallocating never allocates. Where the storage cannot punch a hole, the range is read and only what is
-//! not zero is overwritten.
+//! A deallocation request never allocates space. If the storage cannot punch a hole, the range is read and
+//! only its non-zero parts are overwritten with zeros.
 
 use std::fs::OpenOptions;
 use std::io;
