@@ -20,8 +20,8 @@ use std::task::{Context, Poll, Waker};
 
 use rustc_hash::FxHashMap;
 
-/// Number of command window slots guaranteed to a session with little data in flight, even if the pool is
-/// full.
+/// Number of command window slots guaranteed to a session with little data in flight, even if the memory pool
+/// is full.
 const SLOTS_SURE: u64 = 2;
 
 /// The kind of data that a lease's memory is used for.
@@ -66,7 +66,8 @@ struct State {
     promised: u64,
 }
 
-/// The sort key of a waiter: its [`Pool::threshold`], ticket, account, class and requested bytes.
+/// The sort key of a waiting memory request: its [`Pool::threshold`], arrival number (ticket), account ID,
+/// class and size in bytes.
 type Rank = (u64, Reverse<u64>, u64, Class, u64);
 
 /// Byte counts per LUN or per storage device. An entry is removed when it reaches zero.
@@ -103,9 +104,9 @@ struct Pool {
 }
 
 impl Pool {
-    /// The highest pool usage at which a session is still granted another `bytes`. `held` is the session's
-    /// current usage of this pool. `on_storage` is set only if the session holds no memory for this LUN, and
-    /// is then its usage for all LUNs on the same storage.
+    /// Returns the highest total pool usage at which a session's request for `bytes` is still granted. `held`
+    /// is the memory that the session already has from this pool. If it has none for the request's LUN,
+    /// `on_storage` is the memory that it has for all LUNs on the same storage device; otherwise `None`.
     ///
     /// Sessions with deep queues share the first half of the pool. A session gets no more once its usage
     /// reaches the free space in that half. The third quarter admits one request per session and LUN, and
@@ -120,9 +121,10 @@ impl Pool {
         limit.saturating_sub(on_storage.unwrap_or(held) + bytes + headroom)
     }
 
-    /// Whether `owner` is within its fair share. The pool's usage plus a penalty must not exceed `threshold`.
-    /// The penalty is the larger of half the LUN's usage and a quarter of its storage's usage, over all
-    /// sessions. A LUN thus gets at most half of the pool, and its storage at most three fifths.
+    /// Whether the LUN and storage device in `owner` are within their fair share of the pool. The pool's
+    /// usage plus a penalty must not exceed `threshold`. The penalty is half the LUN's usage or a quarter of
+    /// the device's usage, whichever is larger, summed over all sessions. A LUN thus gets at most half of the
+    /// pool, and a device at most three fifths.
     fn has_share(&self, owner: Owner, bytes: u64, threshold: u64) -> bool {
         let extra = || (self.luns.of(owner.lun) / 2).max(self.storage.of(owner.storage) / 4);
         let is_reserved = threshold == self.size - bytes;
@@ -137,7 +139,7 @@ struct Usage {
     held: [u64; 2],
     /// Bytes of read and solicited write data held for each storage device.
     storage: Tally,
-    /// Unsolicited data that the initiator may still send.
+    /// Bytes reserved for unsolicited data that the initiator is allowed to send but has not sent yet.
     promised: u64,
     reads: u64,
     reads_max: u64,
@@ -165,8 +167,8 @@ impl Usage {
     /// [`Pool::threshold`] for a request, or `None` if the request would exceed the session's read limit.
     fn threshold(&self, pools: &[Pool; 2], class: Class, bytes: u64) -> Option<u64> {
         let (kind, owner) = class;
-        // Commands on a hung LUN keep their memory. So that they cannot starve other LUNs, each LUN's first
-        // request is exempt from the session's read limit.
+        // Exempt each LUN's first outstanding request from the session's read limit. Otherwise commands on a
+        // hung LUN, which never free their memory, could starve the other LUNs.
         let first = kind != Kind::Unsolicited && self.classes.get(&class).is_none_or(|queue| queue.held == 0);
         let within_session = kind != Kind::Read || first || self.reads + bytes <= self.reads_max;
         let on_storage = first.then(|| self.storage.of(owner.storage));
@@ -297,8 +299,8 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// Reserves `bytes` for the unsolicited data of each command window slot, replacing the session's
-    /// previous reservation. Returns the number of slots granted, which is within `slots`.
+    /// Reserves `bytes` of memory per command window slot for unsolicited data, replacing the amount that the
+    /// session reserved before. Returns the number of slots granted, which is in the range `slots`.
     ///
     /// Slots cannot be taken back from an idle session, so each session's share shrinks as the number of
     /// sessions grows. A busy session's share stops growing when its usage equals the free memory.
@@ -377,8 +379,8 @@ impl Lease {
         self.ticket.is_none()
     }
 
-    /// Ready when the memory may be used. The waker is called by the thread that releases memory, possibly
-    /// under that caller's locks.
+    /// Returns `Ready` once the memory is granted. The waker is called by whichever thread frees memory,
+    /// possibly while that thread holds its own locks.
     pub(crate) fn poll_granted(&mut self, context: &Context<'_>) -> Poll<()> {
         let Some(ticket) = self.ticket else { return Poll::Ready(()) };
         let mut state = self.account.budget.lock();

@@ -24,7 +24,7 @@ const ENTRIES: u32 = 512;
 /// The `user_data` value of the request that polls the wake-up eventfd.
 const DOORBELL: u64 = u64::MAX;
 
-/// The memory of a request.
+/// The direction and data buffer of an I/O request.
 #[derive(Debug)]
 pub(super) enum Transfer {
     Read(Buffer),
@@ -98,7 +98,8 @@ impl<T> Uring<T> {
     /// Returns `context` if the queue is full.
     pub(super) fn push(&mut self, extent: Extent, mut transfer: Transfer, context: T) -> Result<(), T> {
         let (fd, offset) = (Fd(extent.file().as_raw_fd()), extent.offset());
-        // A clamped length gives a short transfer, which the caller detects.
+        // Clamp the length to 32 bits. A longer buffer then causes a short transfer, which the caller
+        // detects.
         let count = |len: usize| u32::try_from(len).unwrap_or(u32::MAX);
         let entry = match &mut transfer {
             Transfer::Read(buffer) => {

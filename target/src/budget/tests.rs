@@ -15,7 +15,7 @@ fn granted(lease: &mut Lease) -> bool {
     lease.poll_granted(&Context::from_waker(Waker::noop())).is_ready()
 }
 
-/// A session that asks for 128 requests and never releases one.
+/// Simulates a stalled session, which makes 128 memory requests and never releases the memory.
 fn stall(budget: &Arc<Budget>, class: Class, bytes: u64) -> Vec<Lease> {
     let account = budget.open(64 * MIB);
     (0..128).map(|_| account.take(class, bytes)).collect()

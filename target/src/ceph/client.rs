@@ -69,7 +69,7 @@ pub(crate) struct Client {
 
 #[derive(Clone, Debug)]
 struct Facts {
-    /// The pool and namespace. The image's name is used only in messages.
+    /// The client's pool and namespace. The image part of this name is used only in messages.
     place: ImageName,
     address: String,
     /// The reference count tracks pending monitor calls: each call holds a clone.
@@ -106,7 +106,7 @@ impl Shutdown {
     }
 }
 
-/// A watch on a RADOS object. Dropping it removes the watch. It must not be dropped from its own callback.
+/// A watch on a RADOS object, unregistered on drop. Do not drop it from within its notification callback.
 pub(crate) struct Watch(ffi::Watch);
 
 impl Watch {
@@ -421,7 +421,7 @@ fn configure(config: &ClientConfig, early: &EarlyArguments) -> Result<Cluster> {
             .set(option, value)
             .map_err(|errno| invalid(&format!("set the Ceph option {option}"), errno))?;
     }
-    // Read all objects from their primary OSD. Ignore errors, because only recent Ceph releases have this
+    // Send every read to the object's primary OSD. Ignore errors, because only recent Ceph releases have this
     // option.
     _ = cluster.set("rados_replica_read_policy", "default");
     Ok(cluster)

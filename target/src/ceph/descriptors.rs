@@ -25,7 +25,7 @@ impl Reservation {
             return Err(CephError::new(format!(
                 "too few file descriptors are left for a Ceph client; raise the limit of open files from {limit} to \
                  at least {} (LimitNOFILE, ulimit -n)",
-                // Suggest twice the limit needed now, because opening a LUN starts further clients.
+                // Suggest double the current need, because opening a LUN starts more RADOS clients.
                 2 * needed
             )));
         }

@@ -35,8 +35,8 @@ pub(crate) struct Image {
     /// The stripe period: the size in bytes of one RBD object set.
     period: u64,
     uncached_stripe_unit: Option<NonZeroU64>,
-    /// The value of the header update counter when the image's options were last read (`options_read_at`),
-    /// and when they were last found to send all reads to the primary OSDs (`primary_reads_at`).
+    /// The header update count at the time when the image's options were last read. `primary_reads_at` is the
+    /// count at the last time when those options directed all reads to the primary OSDs.
     options_read_at: AtomicU64,
     primary_reads_at: AtomicU64,
     /// Runs the librbd calls that have no asynchronous variant.

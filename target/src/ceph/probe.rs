@@ -17,16 +17,16 @@ use crate::backend::{Backend as _, BackendError, Request};
 use crate::image::DiskError;
 
 /// Checks that this client has not been fenced from an image, by reading the image's header (a probe). Probes
-/// run one at a time, and each validates all requests that began before it.
+/// run one at a time. A successful probe confirms the results of all I/O requests that began before it.
 pub(crate) struct Probe {
     client: Client,
     image: Arc<Image>,
     /// Whether this client holds the exclusive lock. If so, `rbd rm` cannot remove the image without
     /// blocklisting this client.
     locked: bool,
-    /// The image is writable but not locked. Once our watch has expired, the image can be migrated or removed
-    /// while the OSDs still serve its old objects. Every result then needs a probe, even if it came from an
-    /// OSD.
+    /// Whether the image is writable although this client does not hold the exclusive lock. If our header
+    /// watch expires, the image can then be migrated or removed while the OSDs still serve its old objects.
+    /// So every I/O result needs a probe, even if it came from an OSD.
     unprotected: bool,
     /// The sequence numbers of the last probe sent and of the last successful probe.
     sent: AtomicU64,
@@ -107,8 +107,8 @@ impl Probe {
         let own = self.sent.fetch_add(1, SeqCst) + 1;
         let (client, image, locked) = (self.client.clone(), self.image.clone(), self.locked);
         let probe = move || {
-            // Ignore errors. Until the image's options are reread successfully, every read gets a fencing
-            // probe, which is safe.
+            // Ignoring an error is safe: until the image's options are reread successfully, every read is
+            // confirmed by a probe.
             drop(image.recheck_options());
             if locked { client.read_header(&image.id()) } else { client.check_image(&image.id()) }
         };

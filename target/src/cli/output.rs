@@ -15,7 +15,7 @@ pub fn is_lost() -> bool {
     lunkeep_console::stdout_failed()
 }
 
-/// Prints `text` and a line end to standard output, at once. Keeps line ends.
+/// Prints `text` and a newline to standard output immediately. Newlines in `text` are not escaped.
 pub fn line(text: impl Display) {
     lunkeep_console::stdout(&text.to_string());
 }
@@ -25,7 +25,7 @@ pub(crate) fn row(text: impl Display) {
     line(escape(text));
 }
 
-/// Prints `text`, after clearing the screen if standard output is a terminal. Keeps line ends.
+/// Prints `text`, after clearing the screen if standard output is a terminal. Newlines are not escaped.
 pub fn screen(text: impl Display) {
     lunkeep_console::screen(&text.to_string());
 }
@@ -44,7 +44,7 @@ pub fn error(text: impl Display) {
     error_lines(escape(text));
 }
 
-/// As [`error`], but keeps line ends.
+/// Like [`error`], but does not escape newlines.
 pub fn error_lines(text: impl Display) {
     lunkeep_console::stderr(&format!("error: {text}"));
 }

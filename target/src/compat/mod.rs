@@ -46,7 +46,7 @@ pub mod facts {
             interfaces: &[IpAddr],
             doors: Doors<'_>,
         ) -> Self {
-            // The LUNs of `prepared` use only formats that the backward-compatible API can represent.
+            // The fallback to `Raw` is never used, because `Format` covers all LUNs of `prepared`.
             let format = |format: DiskFormat| format.known().unwrap_or(Format::Raw);
             Self::of(&prepared.current(), discovery, portals, interfaces, doors, format)
         }

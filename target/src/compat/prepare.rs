@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn into_current_keeps_luns_shared_and_transfers_file_locks() {
+    fn conversion_from_legacy_type_keeps_shared_luns_and_moves_locks() {
         let folder = tempfile::tempdir().unwrap();
         let text = "[[target]]\nname = 'iqn.2026-11.org.example:a'\nlun = [{ path = 'a.raw', size = '1M' }]\n\
                     [[target]]\nname = 'iqn.2026-11.org.example:b'\nlun = [{ same_as = 'iqn.2026-11.org.example:a/0' }]";

@@ -48,9 +48,9 @@ pub struct File {
 pub struct Web {
     /// Address and port.
     pub listen: At<String>,
-    /// File with the token.
+    /// File containing the authentication token.
     pub token_file: Option<At<String>>,
-    /// Environment variable with the token.
+    /// Environment variable containing the authentication token.
     pub token_env: Option<At<String>>,
 }
 

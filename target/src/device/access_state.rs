@@ -88,7 +88,8 @@ impl LogicalUnit {
             info.operation,
             Inquiry | ReportLuns | RequestSense | ReportTargetPortGroups | SetTargetPortGroups
         );
-        // Without READ CAPACITY, Linux gives a standby path size zero and multipathd ignores it.
+        // Allow READ CAPACITY on a standby port. Otherwise Linux sets the path's capacity to zero, and
+        // multipathd ignores the path.
         let standby = matches!(
             info.operation,
             LogSense

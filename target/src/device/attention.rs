@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn nexus_with_a_session_is_never_evicted() {
+    fn logged_in_nexus_is_never_evicted_from_unit_attention_table() {
         let mut attentions = UnitAttentions::default();
         let limit = u32::try_from(NEXUSES_REMEMBERED_MAX).unwrap();
         for number in 0..=limit {

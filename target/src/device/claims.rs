@@ -33,7 +33,8 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// The contents of the VPD page. A medium large enough to overlap the metadata area has no such area.
+    /// The contents of the `ClaimSupport` VPD page. The claim metadata area is at a fixed offset, so it is
+    /// disabled if the medium extends beyond that offset.
     pub(super) fn support(&self, medium: &MediumShape) -> Option<ClaimSupport> {
         let mut support = self.support?;
         support.metadata_area &= medium.size <= Layout::METADATA_OFFSET;
@@ -165,7 +166,7 @@ impl LogicalUnit {
             && record.registrations.values().any(|own| last_mib_key(own.key).is_some())
     }
 
-    /// Takes the last initiator port that was rejected for running release 0.1.0, so that it can be logged.
+    /// Returns and clears the initiator port last rejected for running Lunkeep 0.1.0, for the caller to log.
     pub(crate) const fn take_rejected_node(&mut self) -> Option<InitiatorPort> {
         self.claims.rejected.take()
     }

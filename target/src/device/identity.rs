@@ -141,7 +141,7 @@ impl ChosenIdentity {
     pub(crate) fn unique(&self, serial: Option<&str>) -> Vec<String> {
         let mut all: Vec<_> = self.naas().map(|naa| format!("NAA designator {naa}")).collect();
         // Allow a duplicate serial number if the operator chose both the NAA and the T10 designator, since
-        // neither is then derived from it. Serial numbers taken over from tgt are not unique.
+        // neither is then derived from the serial number. Serial numbers imported from tgt are not unique.
         if self.naa.is_none() || self.t10_id.is_none() {
             all.extend(serial.map(|serial| format!("serial number {serial:?}")));
         }

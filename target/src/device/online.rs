@@ -105,8 +105,8 @@ impl LogicalUnit {
         Ok(self.interrupted_by(interrupted))
     }
 
-    /// Continues hiding the LUN from these nexuses (see `begin_withdrawal`) after the `finishing` tasks have
-    /// ended. Detaches the nexuses once they have no writes in flight.
+    /// The next step after `begin_withdrawal`: call it when the tasks in `Interrupted::finishing` have ended.
+    /// Detaches the nexuses `ids` from the LUN if they have no more writes in flight.
     pub fn continue_withdrawal(&mut self, ids: &[NexusId]) -> Interrupted {
         let interrupted = self.tasks.withdraw(ids);
         let Interrupted { refused, finishing } = self.interrupted_by(interrupted);
@@ -221,7 +221,7 @@ impl LogicalUnit {
             MediumChange::Replaced { .. } => Asc::BECOMING_READY,
         };
         self.state.exchange = Exchange::Other(asc);
-        // Copies and tokens must not carry over to the new content.
+        // Stop third-party copies and revoke ROD tokens, because they refer to the old content.
         self.end_copies_of(|_| true);
         self.tokens.changed(&(0..u64::MAX));
         self.invalidate_copies();
@@ -269,16 +269,16 @@ impl LogicalUnit {
         self.state.exchange = Exchange::None;
         let Some(shape) = shape else { return Ok(()) };
         let old = self.config.medium;
-        // Unless a new medium was loaded, take only the size from `shape`. A parent or child of the old image
-        // may differ in allocation unit and UNMAP support, but these properties are hints and not worth a
-        // unit attention.
+        // Unless a new medium was loaded, take only the size from `shape`. The LUN may now use a parent or
+        // child image with a different allocation unit or UNMAP support, but these properties are only hints,
+        // and changing them would require a unit attention.
         let shape = match change {
             MediumChange::Loaded => shape,
             MediumChange::Same | MediumChange::Replaced { .. } => MediumShape { size: shape.size, ..old },
         };
         let new = shape.checked()?;
         self.config.medium = new;
-        // Revoke the tokens for blocks beyond the new size.
+        // Revoke the ROD tokens for blocks beyond the new size.
         self.tokens.changed(&(new.size..u64::MAX));
         match change {
             MediumChange::Same if old.size != new.size => {
@@ -309,7 +309,7 @@ impl LogicalUnit {
         }
     }
 
-    /// Revokes all tokens and stops all copies, because the medium's content is gone.
+    /// Revokes all ROD tokens and stops all third-party copies, for when the medium's content is gone.
     pub(super) fn invalidate_copies(&mut self) {
         self.tokens.changed(&(0..u64::MAX));
         self.end_copies_of(|_| true);

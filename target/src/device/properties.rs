@@ -43,7 +43,7 @@ impl LogicalUnit {
         self.config.removable = properties.removable;
         if !properties.removable {
             self.state.preventing.clear();
-            // Start a stopped medium, because a non-removable medium must always be ready.
+            // Undo any STOP UNIT, because a non-removable LUN must always be ready.
             if self.state.medium == MediumState::Stopped {
                 self.state.medium = MediumState::Ready;
             }

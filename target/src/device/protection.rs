@@ -20,7 +20,7 @@ pub(super) fn changes_unit(config: &LogicalUnitConfig, info: &OperationInfo, cdb
         SetTimestamp,
     };
     if let Cdb::StartStopUnit { start, load_eject, .. } = *cdb {
-        // START STOP UNIT changes only a removable medium, since a fixed medium always stays ready.
+        // START STOP UNIT counts as a change only on a removable LUN, since a fixed LUN always stays ready.
         return config.removable && (load_eject || !start);
     }
     matches!(info.access, MediumAccess::Write | MediumAccess::Erase)

@@ -96,8 +96,8 @@ struct Predecessors {
     any: bool,
     /// Whether a preceding ORDERED task blocks later tasks of every nexus.
     ordered: bool,
-    /// Nexuses with a preceding task that blocks only its own nexus. `stalled_ordered` is the subset for
-    /// which that task is ORDERED.
+    /// The nexuses that have a preceding task stalled by its initiator. Such a task blocks only its own
+    /// nexus. `stalled_ordered` is the subset whose stalled task is ORDERED.
     stalled: HashSet<NexusId>,
     stalled_ordered: HashSet<NexusId>,
 }

@@ -19,7 +19,8 @@ use super::state::Change;
 use super::step::{NexusId, TaskId};
 use crate::limits::TASKS_PER_NEXUS_SURE;
 
-/// Pseudo nexus for tasks that apply changes from other gateways. They have no session and cannot be aborted.
+/// Pseudo nexus for the tasks that apply other gateways' reservation changes. These tasks have no session and
+/// cannot be aborted.
 pub(super) const GATEWAY: NexusId = NexusId(0);
 
 /// The continuation to run when a task's I/O completes.
@@ -78,7 +79,7 @@ pub(super) enum Phase {
     DataOut(PendingDataOut),
     /// Waits for earlier reservation commands.
     Queued,
-    /// A reservation command that waits for the I/O of the nexuses losing access to complete.
+    /// The task is a reservation command, and waits until the nexuses losing access have no writes in flight.
     Fence,
     /// Waits for other tasks ([`task_order`](super::task_order)).
     Dormant(DormantCommand),
@@ -240,12 +241,12 @@ impl TaskSet {
         self.tasks.get(&task).is_some_and(|task| matches!(task.phase, Phase::Queued))
     }
 
-    /// Whether the task is waiting for its fence to drain.
+    /// Whether the task is a reservation command that is waiting for writes in flight to drain.
     pub(super) fn is_fencing(&self, task: TaskId) -> bool {
         self.tasks.get(&task).is_some_and(|task| matches!(task.phase, Phase::Fence))
     }
 
-    /// Removes the task if it is waiting for its fence to drain.
+    /// Removes the task if it is a reservation command that is waiting for writes in flight to drain.
     pub(super) fn end_fence(&mut self, task: TaskId) {
         if self.is_fencing(task) {
             self.remove(task);
@@ -384,8 +385,8 @@ impl TaskSet {
         self.interrupt(|task| nexuses.contains(&task.nexus))
     }
 
-    /// Ends the tasks that read the medium or wait for data to write. Returns them and the tasks with writes
-    /// in flight.
+    /// Ends the tasks that are reading the medium or waiting for data-out for it. Returns the ended tasks,
+    /// and the tasks that keep running because they have writes in flight.
     pub(super) fn clear_medium(&mut self) -> (Vec<AbortedTask>, Vec<TaskId>) {
         self.interrupt(|task| match &task.phase {
             Phase::DataOut(of) => of.is_for_medium(),
@@ -401,7 +402,8 @@ impl TaskSet {
         })
     }
 
-    /// Like `clear_medium`, but ends all tasks that wait for data. Reservation changes are not affected.
+    /// Like `clear_medium`, but also ends tasks waiting for data-out that is not for the medium. Reservation
+    /// changes are not affected.
     pub(super) fn clear_data_commands(&mut self) -> (Vec<AbortedTask>, Vec<TaskId>) {
         self.interrupt(|task| {
             matches!(task.phase, Phase::DataOut(_) | Phase::Medium { .. })

@@ -62,9 +62,9 @@ impl Reset {
 pub(super) struct Attached {
     pub(super) nexus: Arc<Nexus>,
     pub(super) slot: Slot,
-    /// The LUN is being withdrawn from this nexus.
+    /// Whether this nexus is losing access to the LUN; see `begin_withdrawal`.
     pub(super) leaving: bool,
-    /// The nexus may not change the LUN; see `protection`.
+    /// Whether the LUN is write-protected for this nexus; see the `protection` module.
     pub(super) is_read_only: bool,
     /// The value of `LogicalUnit::aborts` when this nexus attached or last had its task set aborted. A change
     /// invalidates the nexus's `CopyPass`es.
@@ -274,8 +274,8 @@ impl LogicalUnit {
         step
     }
 
-    /// Sets whether a task at [`Step::Media`] is waiting for its initiator to read earlier responses. While
-    /// it is, it blocks no other nexus.
+    /// Sets whether a task at [`Step::Media`] is waiting for its initiator to read earlier responses. A task
+    /// that is waiting in this way does not block the tasks of other nexuses.
     pub fn awaits_initiator(&mut self, task: TaskId, awaits: bool) {
         self.order.awaits_initiator(task, awaits);
     }
@@ -328,8 +328,8 @@ impl LogicalUnit {
         if saves {
             self.state.saving = false;
         }
-        // Discard the result of an aborted command, unless it has already saved parameters. Those must still
-        // take effect.
+        // Discard the result of an aborted command, unless it has successfully stored new `SavedParameters`.
+        // Stored parameters must take effect despite the abort.
         if aborted && !(saves && matches!(result, Ok(MediaReply::Done))) {
             return Step::Aborted;
         }
@@ -372,7 +372,7 @@ impl LogicalUnit {
 
     /// Resets the LUN (SAM-5 §6.3): aborts every task and raises a unit attention for every nexus. With TAS,
     /// the tasks of other nexuses end with TASK ABORTED (SPC-4 §7.5.8), except in a cold reset, which closes
-    /// their sessions. A cold reset also starts a stopped medium.
+    /// their sessions. A cold reset also makes a LUN ready that START STOP UNIT has stopped.
     pub fn reset(&mut self, kind: Reset, by: NexusId) -> Aborted {
         self.end_copies_of(|_| true);
         let status = self.status_for_others(by);
@@ -541,7 +541,7 @@ impl LogicalUnit {
             }
             (Continuation::ComparedData, MediaReply::Done) => Ok(Next::Done(Completion::good())),
             (Continuation::ComparedData, MediaReply::Miscompare { at }) => {
-                // The first byte that differs, counted from the beginning of the data (SBC-3 §5.2).
+                // Set INFORMATION to the offset of the first differing byte in the data-out (SBC-3 §5.2).
                 Err(Sense::new(SenseKey::Miscompare, Asc::MISCOMPARE_DURING_VERIFY).with_information(at))
             }
             (Continuation::ReturnStatus { lba, allocation_length }, MediaReply::Status(parts)) => {
@@ -599,8 +599,8 @@ impl LogicalUnit {
                 if let Some(sense) = self.state.exchange.refusal().filter(|_| on_medium) {
                     return Step::Done(Completion::check_condition(sense));
                 }
-                // Skip the lost-write check for the claim metadata area. A write there only renews a lock,
-                // and does not show that the initiator has dealt with lost data.
+                // Skip `check_lost_writes` for the claim metadata area. It would take a write there as a sign
+                // that the initiator has recovered from lost writes, but such a write only renews a lock.
                 if !self.is_metadata(op.touches().start)
                     && let Some(sense) = self.check_lost_writes(nexus, &op, &then)
                 {

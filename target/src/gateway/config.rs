@@ -9,8 +9,8 @@ use super::state::Lun;
 use crate::ceph::{ClientConfig, ImageName};
 use crate::store::rules_version::RulesVersion;
 
-/// The key of the shared setting that holds the group's name. Gateways of a group compare this setting
-/// instead of their login settings and LUN masks.
+/// The name of the setting that identifies the gateway group. Gateways in a group must agree on this setting,
+/// instead of on their login settings and LUN masks.
 pub(super) const GROUP: &str = "group";
 /// The member name of a server that is not a gateway.
 pub(super) const SINGLE_SERVER: &str = "-";
@@ -25,7 +25,8 @@ pub(crate) struct LunConfig {
     pub(crate) create: Option<u64>,
     /// If the LUN's image is missing, clone it from this image and snapshot.
     pub(crate) golden: Option<(ImageName, String)>,
-    /// Fail with [`GatewayError::New`](super::GatewayError::New) instead of creating the image or its state.
+    /// Fail with [`GatewayError::New`](super::GatewayError::New) instead of creating a missing image or LUN
+    /// state object.
     pub(crate) existing_only: bool,
     /// The logical block size. `None` selects the LUN's stored block size, or 512 for a new LUN.
     pub(crate) block_len: Option<u32>,
@@ -46,9 +47,10 @@ pub(crate) struct LunConfig {
     /// This server's portals, as `host:port`.
     pub(crate) portals: Vec<String>,
     /// Further settings that must be equal on all gateways. They are stored in RADOS and shown in errors, so
-    /// they hold no secrets.
+    /// they must not contain secrets.
     pub(crate) settings: BTreeMap<String, String>,
-    /// A digest of the LUN masks that apply to this LUN. Like `settings`, it must be equal on all gateways.
+    /// A digest of the LUN masking rules that apply to this LUN. Like `settings`, it must be equal on all
+    /// gateways.
     pub(crate) masks: String,
 }
 
@@ -77,9 +79,10 @@ impl LunConfig {
         state.group = self.settings.get(GROUP).cloned();
     }
 
-    /// Returns the configuration that must match the shared `state`: the result of `in_group` if the LUN is
-    /// restricted to this server's gateway group, and otherwise a clone of `self`. A LUN becomes restricted
-    /// at the group's first configuration change. Until then, gateways outside the group may serve it too.
+    /// Returns this server's configuration in the form to compare with the LUN's shared `state`: the result
+    /// of `in_group` if the LUN is restricted to this server's gateway group, and otherwise a clone of
+    /// `self`. A LUN becomes restricted at the group's first configuration change. Until then, gateways
+    /// outside the group may serve it too.
     pub(super) fn adapted_to(&self, state: &Lun) -> Self {
         if self.is_named_by(state) { self.in_group() } else { self.clone() }
     }

@@ -76,7 +76,8 @@ pub(super) struct OpenImage {
 pub(super) struct Gate {
     pub(super) access: Arc<Access>,
     open: RwLock<Option<OpenImage>>,
-    /// If set, requests that arrive while the image is closed do not fail until this token is cancelled.
+    /// If set, I/O requests that arrive while the image is closed wait until this token is cancelled, and
+    /// only then fail.
     hold: Mutex<Option<CancellationToken>>,
     /// The last known geometry, reported while the image is closed here.
     geometry: Mutex<Geometry>,
@@ -107,8 +108,8 @@ impl Gate {
         open.as_ref().filter(|open| !open.link.lost.is_cancelled()).map(use_it)
     }
 
-    /// Returns the image, if this gateway has it open, and a token. [`Gate::close`] waits until that token is
-    /// dropped.
+    /// Returns the image, if this gateway has it open, with a guard that marks it as in use. [`Gate::close`]
+    /// waits until the guard is dropped.
     pub(super) fn enter(&self) -> Option<(OpenImage, TaskTrackerToken)> {
         self.with(|open| (open.clone(), open.requests.token()))
     }
@@ -133,12 +134,14 @@ impl Gate {
         *lock(&self.hold) = Some(link.lost.child_token());
     }
 
-    /// Fails the requests that `hold` has delayed. The ports must already have left the active ALUA state.
+    /// Fails the I/O requests that `Gate::hold` has delayed. Call it only after this gateway's target ports
+    /// have left the active ALUA state.
     pub(super) fn release(&self) {
         lock(&self.hold).take().iter().for_each(CancellationToken::cancel);
     }
 
-    /// Like [`Gate::enter`], but if the image is closed and `hold` is set, waits before returning `None`.
+    /// Like [`Gate::enter`], but if the image is closed and `Gate::hold` is delaying requests, blocks until
+    /// the delay ends and then returns `None`.
     pub(super) fn enter_or_wait(&self) -> Option<(OpenImage, TaskTrackerToken)> {
         let entered = self.enter();
         let hold = lock(&self.hold).clone().filter(|_| entered.is_none());
@@ -274,7 +277,8 @@ impl Backend for Gate {
         self.submit(false, |image| image.block_status(offset, len), |_, _| false)
     }
 
-    /// Returns a constant, because completed writes are durable and survive any restart or change of owner.
+    /// The write cache ID never changes, because completed writes are already durable: neither a restart nor
+    /// a move to another gateway can lose them.
     fn cache_id(&self) -> Option<NonZeroU128> {
         Some(NonZeroU128::MIN)
     }

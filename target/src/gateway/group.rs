@@ -155,8 +155,8 @@ impl GroupStore {
     }
 
     pub(crate) fn read_without_secrets(&self) -> Result<Revision> {
-        // Read the marker first. Otherwise a group created between the two reads would seem to have lost its
-        // configuration.
+        // Read the marker object `lunkeep.founded.NAME` before the configuration object. Otherwise a group
+        // created between the two reads would seem to have lost its configuration.
         let marked = self.marked_version()?;
         let bytes = match self.client.read(&self.object(), 0, LEN_MAX) {
             Err(error) if error.is_not_found() => Vec::new(),
@@ -192,7 +192,8 @@ impl GroupStore {
                 )));
             }
             match self.secrets("get", key, "") {
-                // The secrets are gone if a newer version has replaced them, so reread the configuration.
+                // A newer configuration version may have just replaced these CHAP secrets, so reread the
+                // configuration.
                 Err(GatewayError::Ceph { cause: CephCause::NotFound, .. }) => continue,
                 secrets => revision.secrets = Some(secrets?),
             }
@@ -314,7 +315,8 @@ impl GroupStore {
         Ok(self.client.set_xattr(&self.marker(), &name, &serde_json::to_vec(&list).map_err(refused)?)?)
     }
 
-    /// Reads the LUN lists from the marker object, keyed by version and attribute name.
+    /// Reads the list of LUNs of each configuration version from the object `lunkeep.founded.NAME`. The
+    /// result is keyed by version and attribute name.
     pub(crate) fn lun_lists(&self) -> Result<BTreeMap<(u64, String), LunList>> {
         let list = |(name, json): (String, Vec<u8>)| {
             let version = name.strip_prefix(LUNS_PREFIX)?.split('.').next()?.parse().ok()?;
@@ -358,7 +360,8 @@ pub(super) fn check_followed(client: &Client, config: &LunConfig) -> Result<()> 
 }
 
 impl GatewayLun {
-    /// Whether only `gateways` can write to the LUN, according to the stored state. Blocks.
+    /// Whether the LUN's shared state shows that no gateway outside `gateways` can write to it. This call
+    /// blocks.
     pub(crate) fn is_limited_to(&self, gateways: &BTreeSet<String>) -> Result<bool> {
         let state = self.shared.link()?.read()?;
         Ok(state.to_blocklist.is_empty() && state.instances().all(|(name, _)| gateways.contains(name)))
@@ -370,8 +373,8 @@ impl GatewayLun {
     }
 
     /// Restricts the LUN to this server's gateway group, by replacing the login settings in the LUN's state
-    /// with the group's name. Other gateways can then no longer join, because they would miss the group's
-    /// configuration changes. Fails if a running gateway is not in `members`.
+    /// with the group's name. Gateways outside the group are then refused, because they would not receive the
+    /// group's configuration changes. Fails if a running gateway is not in `members`.
     pub(crate) fn restrict_to_group(&self, members: &BTreeSet<String>) -> Result<()> {
         let (config, link) = (&self.shared.config, self.shared.link()?);
         let state = link.read()?;

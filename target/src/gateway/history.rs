@@ -36,8 +36,8 @@ pub(crate) struct Binding {
     pub(crate) image: PathBuf,
     pub(crate) naa: Naa,
     pub(crate) block_len: u32,
-    /// Whether the LUN number may be assigned to another disk after a restart, as in Lunkeep 0.1.1. True if
-    /// the gateway that stored this entry never redirects logins.
+    /// Whether this entry is ignored at startup, so that a restart can reassign the LUN number, as in Lunkeep
+    /// 0.1.1. Set if the gateway that stored the entry never redirects logins.
     pub(crate) until_restart: bool,
 }
 
@@ -77,7 +77,7 @@ struct Stored {
     bindings: Vec<Binding>,
 }
 
-/// A history object's content, with a client for its pool and namespace.
+/// The content of one `lunkeep.numbers.TARGET` object, with a client for the object's pool and namespace.
 type Placed = (Client, Stored);
 
 impl record::Record for Stored {
@@ -90,8 +90,8 @@ impl record::Record for Stored {
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     pub(crate) client: ClientConfig,
-    /// New bindings are stored in the pools and namespaces of these images. The first image's namespace must
-    /// be readable.
+    /// New `Binding` entries are stored in the pools and namespaces of these images. The first image's
+    /// namespace must be readable.
     pub(crate) homes: Vec<ImageName>,
     pub(crate) target: IscsiName,
 }

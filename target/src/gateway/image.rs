@@ -36,8 +36,8 @@ pub(super) fn open(shared: &Shared, link: &Arc<Link>, state: &State) -> Result<(
         other => other,
     };
     if !origin::is_recorded(config, &image)? {
-        // Serve the LUN even if the state's location cannot be written to the image's metadata, for example
-        // because the pool is full or the image is read-only.
+        // Serve the LUN even if the location of its state object cannot be written to the image's metadata,
+        // for example because the pool is full or the image is read-only.
         if let Err(error) = lock_is_free.and_then(|()| origin::record(config, &image)) {
             tracing::warn!(image = %config.image, %error, "cannot mark the image as served; a migration would go unnoticed");
         }

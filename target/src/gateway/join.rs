@@ -12,7 +12,7 @@ use super::sync::run_blocking;
 use crate::ceph::DataPool;
 use crate::store::Naa;
 
-/// Creates the state of a LUN that has none.
+/// Creates the LUN's shared state object in RADOS, unless it already exists.
 pub(super) fn create_state(object: &StateObject, image_id: &str, size: u64, block_len: u32) -> Result<()> {
     if object.read()?.is_none() {
         let random = getrandom::u64()
@@ -71,8 +71,8 @@ _ if self.is_named_by(lun) => Ok(()),
                 "it belongs to the gateway group {group}; set `group` to that, or run `lunkeep-target image state ungroup {}`",
                 self.image
             ))),
-            // Refuse to rejoin if the LUN's settings have changed. Otherwise this server would bring back its
-            // outdated settings once the other servers stop.
+            // Refuse to rejoin if the LUN's settings have changed. Otherwise this server would overwrite them
+            // with its outdated settings once the other servers stop.
             None if is_rejoin && self.difference(lun).is_some() => Err(GatewayError::Refused(
                 "the LUN's settings have changed since this server was evicted; check its configuration and restart it".into(),
             )),

@@ -32,8 +32,8 @@ pub(crate) type InitiatorDisks = BTreeMap<String, Disks>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Use {
-    /// When the disk was used, in microseconds since 1970. Always later than the time in the entry that this
-    /// one replaces.
+    /// When the initiator used the disk, in microseconds since 1970. An updated entry always gets a later
+    /// timestamp than the entry that it replaces.
     at: u64,
     gateway: String,
     /// A fingerprint of the disk's NAA designator and block size, as in [`Disks`].
@@ -151,8 +151,9 @@ fn load(client: &Client, object: &str) -> Result<Stored> {
     }
 }
 
-/// Merges the stored copy into `entries`, and writes the result back. `cache` holds the version and content
-/// of the last read. If another gateway writes first, the next call retries. Blocks.
+/// Merges the content of the RADOS `object` into `entries`, and writes the result back. `cache` holds the
+/// version and content of the last read. If another gateway writes first, the next call retries. This call
+/// blocks.
 fn synchronize(
     client: &Client,
     object: &str,
@@ -177,7 +178,7 @@ fn synchronize(
 }
 
 impl KnownRecord {
-    /// Creates an empty record. The first call to `exchange` fills it from Ceph.
+    /// Creates a `KnownRecord` with no entries. The first call to `exchange` fills it from Ceph.
     pub(crate) fn new(target: &IscsiName, gateway: String) -> Self {
         let (latest, taken, workers) = Default::default();
         Self { object: format!("lunkeep.known.{target}"), gateway, latest, taken, workers }
@@ -195,7 +196,8 @@ impl KnownRecord {
         Ok(record)
     }
 
-    /// Adds the disks that this gateway's sessions are `using`, and synchronizes with the stored copies.
+    /// Adds `using`, the disks that this gateway's sessions currently use, and synchronizes the entries with
+    /// the RADOS object in each namespace of `places`.
     pub(crate) fn exchange(&mut self, places: &Places, using: &InitiatorDisks) -> Result<()> {
         let mut outcome = self.collect(using);
         self.workers.retain(|place, worker| places.0.contains_key(place) || worker.deadline.is_some());
@@ -209,8 +211,8 @@ impl KnownRecord {
         outcome.and(self.collect(using))
     }
 
-    /// Merges in the entries that the worker threads have read, and then the disks that local sessions are
-    /// `using`, which take precedence.
+    /// Merges in the entries that the worker threads have read from Ceph. Then overrides them with `using`,
+    /// the disks that local sessions currently use.
     fn collect(&mut self, using: &InitiatorDisks) -> Result<()> {
         let mut outcome = Ok(());
         for (entries, result) in self.workers.values_mut().filter_map(Worker::result) {

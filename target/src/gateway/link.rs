@@ -13,8 +13,8 @@ use super::sync::{self, run_blocking};
 use crate::ceph::{Client, DataPool};
 use crate::store::record::{self, Fault};
 
-/// Maximum size of the state object: enough for 1024 registrations with long names, and for the changes that
-/// removed them.
+/// Maximum size of a LUN's state object: enough for 1024 registrations with long names, plus the stored
+/// change entries that list their removal.
 const STATE_LEN_MAX: usize = 32 << 20;
 const FIRST_READ_LEN: usize = 64 << 10;
 const HEARTBEAT_PREFIX: &str = "gateway.";
@@ -150,7 +150,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// The current state, if this instance is still a member.
+    /// Reads the LUN's shared state. Fails if this gateway's membership has ended.
     pub(super) fn read(&self) -> Result<State> {
         run_blocking(protocol::read(self))
     }

@@ -57,7 +57,7 @@ pub(crate) struct GatewayStatus {
 }
 
 impl GatewayLun {
-    /// Joins the LUN's group, and opens the image if no other gateway has it. Blocks.
+    /// Joins the LUN's group, and opens the image if no other gateway has it. This call blocks.
     pub(crate) fn join(config: LunConfig) -> Result<Arc<Self>> {
         bounded(JOIN_TIMEOUT, move || Self::start(config).map(Arc::new))
     }
@@ -72,7 +72,7 @@ impl GatewayLun {
         join::create_state(&object, &image_id, image.geometry().size, block_len)?;
         let stored = object.read()?.ok_or_else(|| object.missing())?;
         // Fail if the LUN is restricted to this gateway group but the group has no stored configuration. The
-        // configuration must then have been lost, and this server's local rules must not replace it.
+        // configuration must then have been lost, and this server's local configuration must not replace it.
         if config.is_named_by(&stored) && config.rules.get() == 0 {
             return Err(group::lost());
         }
@@ -116,7 +116,8 @@ impl GatewayLun {
         self.shared.config.serial.clone().unwrap_or_else(|| self.naa().to_string())
     }
 
-    /// The identity that the image `name` was served with, if any. Blocks.
+    /// Returns the NAA designator stored for the image `name`, if it has been served before. This call
+    /// blocks.
     pub(crate) fn peek(config: ClientConfig, name: ImageName) -> Result<Option<Naa>> {
         bounded(CHANGE_TIMEOUT, move || {
             let client = Client::connect(&config, &name)?;
@@ -125,7 +126,7 @@ impl GatewayLun {
         })
     }
 
-    /// Whether the LUN's image has this name now. Blocks.
+    /// Whether the LUN's image has this name now. This call blocks.
     pub(crate) fn is_named(&self, name: ImageName) -> Result<bool> {
         let shared = self.shared.clone();
         if name != (ImageName { image: name.image.clone(), ..shared.config.image.clone() }) {
@@ -139,7 +140,7 @@ impl GatewayLun {
         })
     }
 
-    /// Records the new name of the LUN's image, so that the old name can be reused. Blocks.
+    /// Records the new name of the LUN's image, so that the old name can be reused. This call blocks.
     pub(crate) fn record_name(&self, name: ImageName) -> Result<()> {
         let shared = self.shared.clone();
         bounded(CHANGE_TIMEOUT, move || match shared.config.gateway {
@@ -197,7 +198,7 @@ impl GatewayLun {
         std::mem::take(&mut lock(&self.shared.events))
     }
 
-    /// The last known state. Does not block.
+    /// Returns the LUN's status, based on the cached copy of the shared state. Does not block.
     pub(crate) fn status(&self) -> LunStatus {
         let (state, in_group) = (self.shared.state(), self.shared.config.gateway.is_some());
         let gateways = state.gateways.iter().filter(|_| in_group).map(|(name, gateway)| GatewayStatus {
@@ -264,7 +265,7 @@ impl GatewayLun {
             .map(drop)
     }
 
-    /// Runs `work` on the image, which is open on the owner only. Blocks.
+    /// Runs `work` on the image, which is open on the owner only. This call blocks.
     pub(crate) fn with_image<T>(
         &self,
         work: impl FnOnce(&Image) -> std::result::Result<T, CephError>,
@@ -276,7 +277,7 @@ impl GatewayLun {
         work(&open.image).map_err(|error| error.to_string())
     }
 
-    /// Moves the LUN to another gateway, if one can take it, before this server stops. Blocks.
+    /// Moves the LUN to another gateway, if one can take it, before this server stops. This call blocks.
     pub(crate) fn hand_over(&self) {
         self.shared.local.retiring.store(true, Ordering::SeqCst);
         self.shared.heartbeat.wake();
@@ -290,7 +291,7 @@ impl GatewayLun {
         });
     }
 
-    /// Closes the image and leaves the group. Blocks.
+    /// Closes the image and leaves the group. This call blocks.
     pub(crate) fn leave(&self) {
         self.shared.local.leaving.store(true, Ordering::SeqCst);
         self.shared.coordinator.wake();
@@ -324,8 +325,9 @@ impl Ownership for GatewayLun {
         });
         let confirmed = async move {
             let Some(pending) = membership.await.ok()?.ok()? else { return Some(()) };
-            // Wait on a separate thread. The threads that access the shared state must stay free to apply
-            // changes that other gateways may be waiting for.
+            // Use a separate thread to wait until the other gateways enforce the reservations. The threads
+            // that access the shared state must stay free to apply changes that other gateways may be waiting
+            // for.
             let guard = waiting.lock_owned().await;
             let wait = move || {
                 let _guard = guard;
@@ -347,7 +349,7 @@ impl Ownership for GatewayLun {
         }
         let owner =
             gateways.into_iter().find(|it| owner.as_ref() == Some(&it.name) && it.portal_group != own.0);
-        // The list may be empty, because an owner that has just started has not published its portals yet.
+        // The portal list may be empty if the owning gateway has just started and not published it yet.
         Some(owner.map(|owner| owner.portals).unwrap_or_default())
     }
 

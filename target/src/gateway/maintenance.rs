@@ -124,8 +124,8 @@ impl GatewayLun {
             Mark::Protected(id).set(client, image_id)?;
         }
         self.fresh_image(client)?.protect(name)?;
-        // Check that the snapshot is still listed. A concurrent removal first moves it to the trash, where
-        // protecting it still succeeds.
+        // Check that the snapshot still exists. A concurrent removal first moves it to the RBD trash, and
+        // `protect` succeeds even on a snapshot in the trash.
         Ok(self.snapshot_id(client, name)? == Some(id))
     }
 
@@ -164,7 +164,7 @@ impl GatewayLun {
         self.shared.state().reverting.clone()
     }
 
-    /// Rolls the image back while the LUN's I/O is paused. Blocks.
+    /// Rolls the image back while the LUN's I/O is paused. This call blocks.
     ///
     /// A rollback is not atomic. So it is recorded in the shared state, and no gateway does I/O until a
     /// rollback has completed. `instance` is the value of [`Self::instance`] when the command began.

@@ -17,8 +17,8 @@ use super::search::{TIMEOUT, everywhere};
 use super::state::State;
 use crate::ceph::{Client, ImageName, Presence};
 
-/// The state object and name of each image served under one LUN number, keyed by the object's pool, namespace
-/// and name.
+/// The images served under one LUN number. The key is the location of an image's state object (pool,
+/// namespace and object name), and the value is that object and the image's name.
 type Entries = BTreeMap<ImageName, (StateObject, String)>;
 
 fn object_name(target: &impl std::fmt::Display) -> String {
@@ -86,7 +86,7 @@ pub(super) fn check_history(config: &LunConfig, state: Option<&State>) -> Result
 }
 
 /// Fails if a running gateway serves a different image under this LUN number. Otherwise returns the
-/// conflicting members that have stopped sending heartbeats, without evicting them. `own` is the LUN's state
+/// conflicting gateways that have stopped sending heartbeats, without evicting them. `own` is the LUN's state
 /// object, if its image exists.
 pub(super) fn check(
     client: &Client,
@@ -121,8 +121,8 @@ pub(super) fn check(
     Ok(silent)
 }
 
-/// Refuses a LUN whose image was renamed while the configuration still has the old name. `id` is the image
-/// that has that name now, if any.
+/// Fails if the LUN's image was renamed but the configuration still uses the old name. `id` is the ID of the
+/// image that currently has the configured name, if any.
 pub(super) fn check_name(client: &Client, config: &LunConfig, id: Option<&str>) -> Result<()> {
     let object = object_name(&config.target);
     let mut attributes = match client.xattrs(&object) {
@@ -169,7 +169,8 @@ pub(super) fn record_name(
     Ok(client.set_xattr(&object_name(&config.target), &config.number.to_string(), entry.as_bytes())?)
 }
 
-/// Records the number of a LUN that this gateway has joined, then checks again for conflicting gateways.
+/// Records which image this gateway serves under the LUN number, then checks again that no other gateway
+/// serves a different image there. Call it after joining the LUN's group.
 pub(super) fn claim(own: &StateObject, config: &LunConfig, image_id: &str) -> Result<()> {
     let Some(gateway) = &config.gateway else { return Ok(()) };
     let (object, entry) = (object_name(&config.target), format!("{image_id} {}", config.image));

@@ -29,7 +29,7 @@ type Result<T> = std::result::Result<T, GatewayError>;
 
 const STATE_PREFIX: &str = "lunkeep.lun.";
 const CLAIMS_PREFIX: &str = "lunkeep.claims.";
-/// The name to which the reservation change is attributed when `restore` marks the reservations as lost.
+/// The iSCSI name recorded as the sender of the change when `restore` marks the reservations as lost.
 const RESTORE_NAME: &str = "lunkeep-restore";
 
 #[derive(Serialize, Deserialize)]
@@ -94,8 +94,8 @@ impl Objects {
         }
     }
 
-    /// Restores the claim metadata area if it is missing. An existing area is kept, because its claim epochs
-    /// are at least as high as those in `claims`.
+    /// Restores the claim metadata area from the saved copy `claims` if the area is missing. An existing area
+    /// is kept, because its epochs are at least as recent as those in the copy.
     fn fill_claims(&self, claims: &[u8]) -> Result<()> {
         if !claims.is_empty() && self.claims()?.is_empty() {
             self.client().write(&self.claims_name(), 0, claims)?;
@@ -145,7 +145,8 @@ fn find(client: &Client, name: &str) -> Result<(Objects, Option<ImageName>)> {
     Ok((Objects::new(client.clone(), &image.id()), origin::recorded(&image)?))
 }
 
-/// Evicts all members so that the next owner blocklists them, because they may be paused rather than dead.
+/// Evicts all of the LUN's gateways, so that the LUN's next owner blocklists them. They may only be paused,
+/// and could otherwise write again.
 fn evict_all(state: &mut State) {
     let members: Vec<u64> = state.instances().map(|(_, instance)| instance.id).collect();
     members.into_iter().for_each(|id| state.evict(id));
@@ -170,7 +171,8 @@ pub(crate) fn shut_out(
     };
     for (object, _) in numbers::entries(&client, target, number)?.into_values() {
         let Some(mut state) = object.read()? else { continue };
-        // Skip an image that now belongs to another target, unless it still has clients to blocklist.
+        // Skip an image that now belongs to another target, unless its evicted RADOS clients still need to be
+        // blocklisted.
         let is_reused = state.settings.get("target name").is_some_and(|name| *name != target.to_string());
         if is_reused && state.to_blocklist.is_empty() {
             continue;
@@ -346,8 +348,8 @@ fn lose_reservations(state: &mut State) -> Result<()> {
     Ok(())
 }
 
-/// Transfers the LUN state to the image `name` from its migration source. Reservations are kept, because this
-/// state is up to date.
+/// Transfers the LUN state from the source of an RBD migration to the destination image `name`. Unlike
+/// `restore`, this keeps the reservations, because the source's state is up to date.
 pub(crate) fn adopt(config: &ClientConfig, name: &ImageName) -> Result<()> {
     let (own, origin) = find(&Client::connect(config, name)?, &name.image)?;
     if own.state.read()?.is_some() {

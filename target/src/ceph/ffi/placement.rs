@@ -18,8 +18,8 @@ impl IoCtx {
         })
     }
 
-    /// Makes one round trip to a placement group, by listing slice number `position` of the 2³¹ slices of the
-    /// pool's object listing. A slice spans two hash values, so it is nearly always empty.
+    /// Forces a round trip to one placement group. Divides the pool's object hash space into 2³¹ slices and
+    /// lists slice number `position`. A slice spans only two hash values, so it rarely contains an object.
     pub(in super::super) fn visit(&self, position: usize) -> Result<()> {
         let (api, io) = (self.api, self.raw.0);
         // SAFETY: the handle is live. librados allocates the cursors, overwrites them in place and frees them.

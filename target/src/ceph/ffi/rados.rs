@@ -112,7 +112,7 @@ impl IoCtx {
         self.cluster.raw
     }
 
-    /// Another context of the same RADOS instance.
+    /// Opens an I/O context for `pool` and `namespace` that shares this context's cluster handle.
     pub(in super::super) fn sibling(&self, pool: &str, namespace: &str) -> Result<Self> {
         Connected(self.cluster.clone()).open_pool(pool, namespace)
     }
@@ -249,8 +249,8 @@ impl IoCtx {
 
     /// Notifies the watchers of an object, and waits up to `timeout_ms` for them.
     ///
-    /// `rados_aio_notify` is no alternative: it still uses the instance after its completion has finished, and
-    /// then crashes in a concurrent `rados_shutdown`.
+    /// `rados_aio_notify` cannot be used instead: it accesses the cluster handle even after signalling
+    /// completion, and so crashes if `rados_shutdown` runs concurrently.
     pub(in super::super) fn notify(&self, object: &str, timeout_ms: u64) -> Result<()> {
         let (object, reply, reply_len) = (c_string(object)?, null_mut(), null_mut());
         // SAFETY: the handle is live; payload and reply are optional.

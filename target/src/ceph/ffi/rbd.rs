@@ -149,8 +149,8 @@ impl Drop for Closer {
     }
 }
 
-/// Calls `list` with an array that grows while it returns `ERANGE`. The second argument passes the length in,
-/// and the required length out.
+/// Calls `list` to fill an array, and retries with a larger array on `ERANGE`. The second argument of `list`
+/// is the array's length on input, and the required length on output.
 fn listed<T: Copy>(empty: T, list: impl Fn(*mut T, *mut c_int) -> c_int) -> Result<(Vec<T>, c_int)> {
     let mut len: c_int = 16;
     loop {

@@ -173,9 +173,10 @@ fn snapshots_are_listed_and_image_grows_but_cannot_shrink() {
     assert_eq!((image.size().unwrap(), image.geometry().size), (16 * MIB, 16 * MIB));
 }
 
-/// Reads from a clone or from replicas need the check regardless of their data.
+/// librbd can return zeros without contacting an OSD, so such a read does not show that the client is still
+/// unfenced. Neither does any read from a clone or from replica OSDs.
 #[test]
-fn read_of_all_zero_stripe_unit_needs_blocklist_check() {
+fn zero_filled_read_is_not_assumed_to_come_from_an_osd() {
     let Some(lab) = Lab::shared() else { return };
     let probe = |name| {
         let client = lab.client();
@@ -183,8 +184,8 @@ fn read_of_all_zero_stripe_unit_needs_blocklist_check() {
     };
     drop(create(&lab, "--size 8M --stripe-unit 8K --stripe-count 2"));
     let (plain, mut data) = (probe("disk"), vec![0; 12 << 10]);
-    // A read at offset 6K spans three stripe units. Add a non-zero byte to each unit in turn: the check must
-    // pass only once all three have one.
+    // A read at offset 6K spans three stripe units. Add a non-zero byte to each unit in turn: `is_from_osds`
+    // must return true only after the third.
     for at in [(2 << 10) - 1, 2 << 10, (12 << 10) - 1] {
         assert!(!plain.is_from_osds(6 << 10, &data));
         data[at] = 1;

@@ -269,8 +269,8 @@ impl CtlContext {
         self.send(Method::GET, path, None::<&()>)
     }
 
-    /// As [`CtlContext::fetch`], for `--watch`. If the server is gone, waits for its restart and then requests the
-    /// path `restarted` instead.
+    /// Like [`CtlContext::fetch`], but retries while the server is down, as `--watch` requires. The retries
+    /// request the URL path `restarted` instead of `path`.
     fn fetch_again<A: DeserializeOwned>(&self, path: &str, restarted: &str) -> Result<A, Failure> {
         let mut answer = self.fetch(path);
         if answer.as_ref().is_err_and(Failure::is_absence) {
@@ -283,7 +283,7 @@ impl CtlContext {
         answer
     }
 
-    /// Prints the events of `path`, and then new ones as they arrive.
+    /// Prints the events that a GET of `path` returns, then keeps polling for new events and printing them.
     fn follow(&self, path: &str) -> Result<(), Failure> {
         let mut answer: model::Events = self.fetch(path)?;
         loop {
@@ -389,7 +389,7 @@ fn printable(value: serde_json::Value) -> serde_json::Value {
     }
 }
 
-/// `path` with the query that selects `target`.
+/// Appends a `target` query parameter to the URL `path`, if a target is given.
 fn of_target(path: &str, target: Option<&str>) -> String {
     target.map_or(path.into(), |target| format!("{path}?target={}", escaped(target)))
 }

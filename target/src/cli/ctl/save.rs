@@ -60,7 +60,8 @@ impl CtlContext {
         self.print(answer, show)?;
         if self.save {
             let saved = save(Save { lun, target, discovery, check: false }, TEMPORARY)?;
-            // Saving a target saves all its temporary changes, so list them if there were several.
+            // List the saved changes if there are several, because saving a target also saves its earlier
+            // unsaved changes.
             let all =
                 if saved.saved.len() > 1 { format!(": {}", saved.saved.join("; ")) } else { String::new() };
             output::note(format_args!("saved in {}{all}", saved.file.display()));

@@ -199,7 +199,7 @@ pub(super) fn hit(hit: &model::SessionsHit) -> String {
     format!("done; sessions {}", hit.sessions)
 }
 
-/// The claim on a LUN.
+/// Formats which cluster node has claimed a LUN, and in which epoch.
 pub(super) fn claim(claim: &model::Claim) -> String {
     let ended = if claim.in_force { "" } else { ", inactive" };
     format!("claimed by node {}, epoch {}{ended}", claim.node, claim.epoch)

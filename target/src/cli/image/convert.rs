@@ -54,8 +54,8 @@ pub(super) struct ConvertArgs {
 /// The image that is read.
 struct Input {
     disk: Arc<dyn Disk>,
-    /// The geometry of `disk`. If the image records no sector size, the size with which it was served is
-    /// used.
+    /// The geometry of `disk`. If the image records no sector size, this has the sector size that was used
+    /// when the image was served as a LUN.
     geometry: Geometry,
     file: Option<Source>,
     rbd: Option<rbd::Source>,

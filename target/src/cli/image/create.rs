@@ -67,7 +67,7 @@ pub(super) fn create(args: &CreateArgs, stop: &AtomicBool) -> Result<(), String>
         .map_err(|e| format!("{}: {e}", path.display()))?;
     work::unless_stopped(stop, path)?;
     new.commit(Existing::Keep).map_err(|e| e.to_string())?;
-    // Raw has no subformats: the file system decides what is allocated.
+    // Report a raw image as neither fixed nor dynamic, because its allocation is up to the file system.
     let kind = match (format, args.new.fixed) {
         (Format::Raw, _) => None,
         (_, true) => Some("fixed"),

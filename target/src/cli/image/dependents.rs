@@ -41,7 +41,7 @@ impl ChildrenArgs {
     }
 }
 
-/// Invalidates the children of an image before the image is changed in place, so that they refuse to open.
+/// Invalidates an image's children, so that opening them fails. Call it before modifying the image in place.
 pub(super) fn break_children(opened: &Opened) -> Result<(), String> {
     dependents::break_children(&opened.host, opened.format)
         .map_err(|error| format!("{}: {error}", opened.host.path().display()))

@@ -46,7 +46,7 @@ struct Document<'a> {
     chain: Vec<Ancestor>,
     /// The error that prevented following the parent chain to its base image.
     chain_error: Option<String>,
-    /// The images that are known to be based on it.
+    /// The known child images of this image.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     children: Vec<PathBuf>,
 }
@@ -88,7 +88,7 @@ pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
     Ok(())
 }
 
-/// Describes an image that is in a container, or has no built-in driver.
+/// Prints `image info` for a compressed file, an OVA archive, or a format that has no built-in driver.
 fn foreign(args: &InfoArgs, source: &Source) -> Result<(), String> {
     let (file, size) = (args.path.display().to_string(), source.disk.geometry().size);
     let containers: Vec<_> = source.containers.iter().map(|container| container.name()).collect();

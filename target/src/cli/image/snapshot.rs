@@ -146,8 +146,8 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
         )
     });
     if let Err(error) = merged {
-        // Add the image to its parent's list of children again, since the failed merge may have changed the
-        // parent's identity.
+        // Register the image as a child of `parent` again, because the failed merge may have changed the
+        // parent's identifier.
         drop(opened.format.identity(&lock).map(|now| dependents::record(&parent, now, &path)));
         return Err(image.failed(error));
     }
@@ -177,7 +177,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     }
 }
 
-/// Rewrites the parent locator of `file`, if it has one, for its move to `path`.
+/// Rewrites the parent locator of `file`, if any, so that it is valid after `file` is renamed to `path`.
 fn name_parent_from(
     path: &Path,
     opened: &Opened,

@@ -630,7 +630,7 @@ fn convert_keeps_sector_size() {
 }
 
 #[test]
-fn merge_with_replace_flag_keeps_permissions_and_base_image_link() {
+fn merge_with_replace_flag_keeps_file_mode_and_valid_parent_locator() {
     use std::os::unix::fs::PermissionsExt;
     for extension in ["vhd", "vhdx"] {
         let folder = tempfile::tempdir().unwrap();

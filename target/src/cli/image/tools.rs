@@ -194,7 +194,7 @@ pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String>
     if let (true, NewSize::Absolute(size)) = (args.shrink, args.size) {
         opened.format.undo_shrink(&opened.file, size).map_err(|e| failed(&e))?;
     }
-    // Open the whole chain, so that an image that cannot be served is not modified.
+    // Open the image with all its parents, so that a broken chain fails before the resize starts.
     let disk = opened.disk(Access::ReadWrite).map_err(|e| failed(&e))?;
     let old = disk.geometry().size;
     let size = args.size.of(old);
@@ -249,7 +249,7 @@ pub(super) fn compact(args: &CompactArgs, stop: &AtomicBool) -> Result<(), Strin
     };
     let before = sizes();
     let opened = image.open(Access::ReadWrite)?;
-    // Open the whole chain, so that an image that cannot be served is not modified.
+    // Open the image with all its parents, so that a broken chain fails before compaction starts.
     let disk = opened.disk_for_upkeep().map_err(|e| image.failed(e))?;
     if !disk.geometry().thin {
         return Err(image.failed(match opened.format {

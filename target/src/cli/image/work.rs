@@ -30,7 +30,7 @@ pub(super) fn run(work: impl FnOnce(&AtomicBool) -> Result<(), String>) -> Resul
     work(&stop)
 }
 
-/// The last cancellation point before `path` is created.
+/// Checks for cancellation one last time before `path` is created.
 ///
 /// # Errors
 /// Fails if `stop` is set.
@@ -55,7 +55,8 @@ pub(super) fn progress_bar(size: u64) -> ProgressBar {
     bar
 }
 
-/// Runs `step` with a callback that advances a progress bar, and returns `Break` once `stop` is set.
+/// Runs `step`, passing it a progress callback. The callback updates a progress bar, and returns `Break` once
+/// `stop` is set.
 pub(super) fn with_progress<T>(
     size: u64,
     stop: &AtomicBool,

@@ -87,7 +87,7 @@ pub(crate) struct IoArgs {
 }
 
 impl IoArgs {
-    /// Adds the flags to `serve`, and the I/O options to its `--disk`.
+    /// Adds this struct's flags to the `serve` command, and makes `--disk` accept the per-LUN I/O options.
     pub(crate) fn add_to(serve: clap::Command) -> clap::Command {
         let disk = |text: &str| text.parse().map(|disk: LunSettings| DiskFlag(disk.image().builtin()));
         Self::augment_args(serve).mut_arg("disk", |arg| arg.value_parser(disk))
@@ -138,7 +138,7 @@ impl IoArgs {
     }
 }
 
-/// Starts the server, with the limits of each LUN.
+/// Starts the server and applies each LUN's I/O rate limits.
 pub(super) async fn start(
     spec: &ServeSpec,
     prepared: &Prepared,

@@ -15,8 +15,8 @@ use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
 use crate::store::{StateLocation, runtime};
 
-/// The interval between background saves of the known disks. A save starts immediately if a login is waiting
-/// for one.
+/// The interval between background saves of `KnownDisks`. If a login is waiting for a save, the save starts
+/// immediately.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stored record of which disk each initiator has seen under each LUN number. There is one copy per
@@ -37,7 +37,8 @@ impl Record {
             spec.portals.iter().map(|portal| portal.listen).filter(|at| at.port() != 0).collect();
         let mut folders = Vec::new();
         if !portals.is_empty() {
-            // Skip per-image state directories, because they disappear with their image.
+            // Use the state directory only if it is server-wide. A per-image directory disappears with its
+            // image.
             if let StateLocation::Folder(folder) = &spec.state {
                 folders.push(folder.clone());
             }

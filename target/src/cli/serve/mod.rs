@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn uninterrupted_shutdown_does_not_force_an_exit_code() {
+    async fn shutdown_without_second_signal_does_not_override_exit_code() {
         for complete in [true, false] {
             assert_eq!(stop(ready(ShutdownReport { sessions: 1, complete }), pending()).await, None);
         }

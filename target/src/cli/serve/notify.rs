@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notifies_path_and_abstract_sockets() {
+    fn readiness_is_sent_to_filesystem_and_abstract_sockets() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let name = format!("lunkeep-notify-{}", std::process::id());

@@ -34,7 +34,7 @@ impl Signals {
         })
     }
 
-    /// Waits for the next signal that is not a repetition of the last.
+    /// Waits for the next shutdown signal. Signals in quick succession count as one.
     pub(super) async fn next(&mut self) {
         loop {
             let hangup = async {

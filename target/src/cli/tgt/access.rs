@@ -108,7 +108,8 @@ impl Rules {
         addresses.chain(names).collect()
     }
 
-    /// Changes the rules of `target`, or of discovery, in one request. On failure nothing has changed.
+    /// Applies `edit` to the access rules of `target` (of discovery if `None`), and updates the server in one
+    /// API request. Changes nothing on failure.
     pub(super) fn change(
         &mut self,
         api: &Api,

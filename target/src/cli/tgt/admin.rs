@@ -85,8 +85,8 @@ impl Records {
     }
 
     /// Returns an error if binding `new` would use one secret for both incoming and outgoing CHAP (RFC 7143
-    /// §9.2.1). The server cannot check this, since it is not given an outgoing account until there is an
-    /// incoming one.
+    /// §9.2.1). The server cannot check this, since `tgtd` passes it an outgoing account only once an
+    /// incoming account is bound too.
     fn same_secret(&self, new: &Account, outgoing: bool) -> Option<Error> {
         let all = self.targets.values().map(|target| &target.rules).chain([&self.discovery]);
         let mut opposite =
@@ -107,7 +107,7 @@ pub(super) struct Admin {
     nop: Nop,
     debug: bool,
     records: Mutex<Records>,
-    /// Signalled when a queue is no longer busy.
+    /// Signalled when a `tgtadm` request finishes, so that the next request in its `Queue` can run.
     idle: Condvar,
 }
 

@@ -69,7 +69,7 @@ impl Store {
         Index { root: &self.root, name }
     }
 
-    /// Removes the links in `devices/` for which `stale` returns true, except this store's own link.
+    /// Removes the symbolic links in `devices/` that match `stale`, except the link for this backing store.
     fn unlink_devices(&self, stale: impl Fn(&Path) -> bool) -> io::Result<()> {
         let links = self.root.join("devices").read_dir().into_iter().flatten().flatten();
         let links = links.map(|entry| entry.path()).filter(|link| *link != self.opened_as);
@@ -91,9 +91,9 @@ impl Store {
         set_link(&self.root, &self.opened_as, &node)
     }
 
-    /// Checks that serving this backing store as `name` would not let a fenced initiator write again. If a
-    /// new blank file has replaced the old file, renames the old state directory. Returns a note for the user
-    /// if existing registrations are kept.
+    /// Checks that serving this backing store under the target and LUN number `name` would not let a fenced
+    /// initiator write again. If a new blank file has replaced the old file, renames the old state directory.
+    /// Returns a note for the user if existing registrations are kept.
     pub(super) fn admit(&self, name: &Name) -> io::Result<Option<String>> {
         self.check_extent()?;
         self.may_take(name)?;
@@ -132,12 +132,12 @@ impl Store {
         real(folder) == real(&self.folder)
     }
 
-    /// The other disks that `tgtd_index` lists under `name`. Their reservations would not protect this
-    /// backing store.
+    /// Returns the other disks that `tgtd_index` lists under `name`. Their reservations are in other state
+    /// directories, and so would not be enforced for this backing store.
     fn others(&self, name: &Name) -> io::Result<Vec<Holder>> {
-        // An index entry with this backing store's NAA is the same disk before its state directory was moved,
-        // so skip it. Do so only if the current state has registrations, because otherwise that state may be
-        // an outdated copy.
+        // Skip index entries with this backing store's own NAA: they refer to an earlier location of its
+        // state directory. But keep them if the current directory has no registrations, because it may then
+        // be an outdated copy.
         let moved = LunFolder::registered_in(&self.folder).and_then(|_| self.naa());
         let mut holders = self.index(name).holders()?;
         holders
@@ -145,10 +145,9 @@ impl Store {
         Ok(holders)
     }
 
-    /// Whether this backing store is certainly unrelated to the other disks that were served as `name`,
-    /// rather than one of them renamed or copied. True if it contains only zeros, or if it passed this check
-    /// before and no other disk has used `name` since. Its own registrations prove nothing, since they may be
-    /// outdated.
+    /// Whether this backing store is certainly not a renamed or copied version of a disk that was served as
+    /// `name`. True if it contains only zeros, or if it passed this check before and no other disk has used
+    /// `name` since. Having registrations of its own is not enough, because they may be outdated.
     fn is_another_disk(&self, name: &Name) -> io::Result<bool> {
         let limit = if self.is_device() { BLANK_DEVICE_MAX } else { u64::MAX };
         Ok(self.naa().is_some_and(|naa| self.index(name).was_last(&self.disk.key, naa))
@@ -167,8 +166,8 @@ impl Store {
         let others = self.others(&self.disk.extent)?;
         for holder in &others {
             let Some((folder, identity)) = &holder.state else { continue };
-            // Check that the image path in the other disk's state still refers to the same byte range. A
-            // different file may now have that path.
+            // Check whether the other disk's recorded image path still leads to this backing store's file or
+            // device. A different file may now have that path.
             let is_here = || {
                 let now = Self::find(&self.root, identity.image.as_ref());
                 now.is_ok_and(|now| now.disk.extent.key == self.disk.extent.key)
@@ -204,8 +203,8 @@ impl Store {
         fenced.map_or(Ok(()), |fenced| self.may_follow(name, &fenced, &self.index(name).folder()))
     }
 
-    /// Checks that this backing store may reuse `name`, which belonged to `fenced`, a disk that still has
-    /// registrations. The user can override a refusal by deleting the path `record`.
+    /// Checks that this backing store may reuse `name`, whose previous disk (`fenced`) still has
+    /// registrations. The error message advises the user to delete the path `record` to override this check.
     fn may_follow(&self, name: &Name, fenced: &Holder, record: &Path) -> io::Result<()> {
         if self.is_another_disk(name)? {
             return Ok(());

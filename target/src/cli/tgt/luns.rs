@@ -35,7 +35,7 @@ pub(super) struct Unit {
     /// The backing store's path as the server reports it.
     real_path: PathBuf,
     store: Store,
-    /// The keys under which `tgtd_index` tracks this LUN's reservations. Empty if the LUN was opened
+    /// The names under which `tgtd_index` lists this LUN's state directory. Empty if the LUN was opened
     /// read-only, since a fenced initiator cannot write to it anyway.
     names: Vec<Name>,
     /// Whether a removable medium is loaded.
@@ -144,7 +144,8 @@ impl Unit {
         Error::invalid(format_args!("{}: {error}", self.settings.path.display()))
     }
 
-    /// Adds the LUN to `target`. Returns a note for the caller, if there is one.
+    /// Adds the LUN to `target`. Returns a note for the user if the disk keeps existing persistent
+    /// reservations.
     pub(super) fn add(&mut self, api: &Api, target: &str) -> Result<Option<String>> {
         let name = (!self.settings.read_only).then(|| Name::of_lun(target, self.number));
         let (number, path) = (Some(self.number), Some(self.store.opened_as.clone()));

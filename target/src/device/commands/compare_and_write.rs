@@ -27,8 +27,9 @@ pub(in super::super) struct PendingOr {
     force_unit_access: bool,
 }
 
-/// The expected transfer length must be exactly twice the CDB's length. Without this check, a request for 256
-/// blocks, which wraps to zero in the CDB's one-byte field, would succeed as a no-op.
+/// Validates a COMPARE AND WRITE. The expected data-out must be exactly twice NUMBER OF LOGICAL BLOCKS.
+/// Without this check, a request for 256 blocks, which wraps to zero in the CDB's one-byte field, would
+/// succeed as a no-op.
 pub(super) fn compare_and_write(context: &Context<'_>, cdb: CompareAndWrite) -> Outcome {
     let Context { config, command, .. } = context;
     let metadata = metadata_extent(context, cdb.lba, cdb.blocks.into());

@@ -28,7 +28,8 @@ pub(super) fn sanitize(config: &LogicalUnitConfig, state: &State, cdb: Sanitize)
         SanitizeAction::BlockErase => Ok(Next::Erase { kind, pattern: None, immediate }),
         SanitizeAction::Overwrite { parameter_list_length } => {
             let len = u64::from(parameter_list_length);
-            // A header of four bytes and at least one byte of pattern, at most a block (SBC-3 §5.24.2.2).
+            // The parameter list is a 4-byte header followed by a pattern, which is between one byte and one
+            // block long (SBC-3 §5.24.2.2).
             if len < 5 || len > u64::from(config.medium.logical_block) + 4 {
                 return Err(Sense::invalid_field_in_cdb(7, None));
             }

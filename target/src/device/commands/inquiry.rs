@@ -107,7 +107,7 @@ fn designations(context: &Context<'_>) -> Vec<Designation> {
     context.designators.iter().cloned().chain(ports).collect()
 }
 
-/// A SCSI port descriptor (SPC-4 §7.8.14): no initiator port, one name of the target port.
+/// Builds a SCSI port descriptor (SPC-4 §7.8.14) with the target port's name and no initiator port.
 fn scsi_port(port: &ExportPort) -> Vec<u8> {
     let name = Designation {
         association: Association::TargetPort,

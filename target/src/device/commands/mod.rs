@@ -198,7 +198,8 @@ pub(super) fn supported(config: &LogicalUnitConfig, groups: &PortGroups, info: &
     match info.operation {
         Operation::Unmap => config.medium.thin,
         Operation::PreventAllowMediumRemoval => config.removable,
-        // With gateways, ALUA is implicit only: the gateways choose the active port group.
+        // Reject SET TARGET PORT GROUPS if gateways serve the LUN, because they choose the active port group
+        // themselves (implicit ALUA).
         Operation::SetTargetPortGroups => groups.is_empty(),
         // Refuse RESERVE with several gateways. An SPC-2 reservation belongs to a session, so it would be
         // lost silently when the LUN moves to another gateway.

@@ -24,7 +24,7 @@ pub(in super::super) struct PendingModeSelect {
 
 pub(super) fn mode_select(cdb: ModeSelect) -> Outcome {
     if !cdb.page_format && cdb.parameter_list_length != 0 {
-        // Vendor-specific parameter formats are not supported.
+        // Reject PF=0, which selects a vendor-specific parameter format.
         return Err(Sense::invalid_field_in_cdb(1, Some(4)));
     }
     let len = usize::from(cdb.parameter_list_length);

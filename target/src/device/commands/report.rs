@@ -47,8 +47,8 @@ pub(super) fn operation_codes(context: &Context<'_>, query: &OpcodeQuery, alloca
     let action = |info: &OperationInfo| info.service_action.map_or(0, u16::from);
     let exact = || of_code().find(|info| action(info) == query.service_action);
     let timeouts = |info: &OperationInfo| query.timeouts.then(|| timeouts(config, info));
-    // Return an error, rather than "not supported", if REPORTING OPTIONS expects service actions and the
-    // opcode has none, or vice versa (SPC-4 §6.35.1).
+    // Fail with INVALID FIELD IN CDB, instead of reporting the opcode as unsupported, if REPORTING OPTIONS
+    // expects service actions and the opcode has none, or vice versa (SPC-4 §6.35.1).
     let wrong_kind = Sense::invalid_field_in_cdb(2, Some(2));
     let found = match query.reporting_options {
         0b000 => {

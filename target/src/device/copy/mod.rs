@@ -72,7 +72,8 @@ pub struct CopyPass {
     pub medium: MediumShape,
 }
 
-/// A read or a write of a copy. Offsets and lengths are in bytes and multiples of the logical block.
+/// One read or write issued by a third-party copy. Offsets and lengths are in bytes, and are multiples of the
+/// logical block size.
 #[derive(Clone, Debug)]
 pub enum Leg {
     /// Read data or find a hole; see [`MediaOp::ReadForCopy`].
@@ -213,8 +214,8 @@ impl LogicalUnit {
         Step::Copy(Box::new(copy))
     }
 
-    /// Records progress and returns whether the copy may do its next read: its command was neither aborted
-    /// nor fenced, and the LUN and its medium are still present.
+    /// Records a third-party copy's progress and returns whether it may start its next read. True if its
+    /// command was neither aborted nor fenced, and the LUN and its medium are still present.
     pub fn copy_reads(&mut self, task: TaskId, totals: CopyTotals) -> bool {
         self.copies.progress(task, totals);
         self.tasks.set_changing(task, false);
@@ -301,7 +302,8 @@ impl LogicalUnit {
         self.tokens.delete(token);
     }
 
-    /// Stops the copies of the matching nexuses before their next read or write.
+    /// Stops the third-party copies started by the nexuses that match `which`, before their next read or
+    /// write.
     pub(super) fn end_copies_of(&mut self, which: impl Fn(NexusId) -> bool) {
         self.aborts += 1;
         let all = self.nexuses.iter_mut().filter(|(id, _)| which(**id));
@@ -333,7 +335,7 @@ impl LogicalUnit {
             }
         };
         if completion.status == Status::Busy {
-            // Keep no status for the copy, because BUSY means that it never started.
+            // Discard the copy's status record, because BUSY means that the copy never started.
             self.copies.discard(task);
             return step;
         }

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_finished_record_is_evicted() {
+    fn full_status_table_evicts_oldest_finished_copy() {
         let mut records = CopyRecords::default();
         for id in 0..COPY_RECORDS_MAX as u64 + 1 {
             let list = ListId::Four(u32::try_from(id).unwrap());

@@ -87,7 +87,7 @@ impl Tokens {
         Ok(())
     }
 
-    /// Evicts the oldest token that matches `best`, or else the oldest that matches `good`.
+    /// Evicts the oldest ROD token that matches the predicate `best`. If none matches, tries `good` instead.
     fn evict(&mut self, best: impl Fn(&Token) -> bool, good: impl Fn(&Token) -> bool) {
         let at = self.tokens.iter().position(best).or_else(|| self.tokens.iter().position(good));
         if let Some(at) = at {

@@ -15,7 +15,8 @@ use super::gate::Waiting;
 use super::request::{Origin, Request};
 use super::{FenceFailure, Followed, Resumed};
 
-/// Maximum number of retries after another gateway wrote the record first. The command then ends with BUSY.
+/// How often a reservation command is retried when another gateway updates the shared reservations first.
+/// After the last retry, the command ends with BUSY.
 const RETRIES_MAX: u32 = 16;
 
 impl LogicalUnit {
@@ -66,7 +67,7 @@ impl LogicalUnit {
         self.reservations.is_behind() && command.origin.retries < RETRIES_MAX
     }
 
-    /// Requeues a command behind the pending remote changes.
+    /// Requeues a reservation command, to run after the pending changes from other gateways.
     pub(super) fn retry(&mut self, mut command: Waiting) -> Vec<Resumed> {
         command.origin.retries += 1;
         self.queue_first(command);

@@ -41,13 +41,13 @@ pub(super) struct Fencing {
     pub(super) cleared: Vec<Slot>,
     /// Number of commands aborted so far.
     pub(super) aborted: usize,
-    /// Number of drains started.
+    /// How many times this command has started waiting for I/O to drain.
     pub(super) rounds: u32,
-    /// The current drain has finished.
+    /// Whether the I/O that this command last waited for has drained.
     pub(super) drained: bool,
 }
 
-/// A change that is being made durable.
+/// A reservation change that is being written to stable storage.
 #[derive(Debug)]
 pub(super) struct Recording {
     pub(super) command: Waiting,
@@ -167,8 +167,8 @@ impl Fencing {
         fencing
     }
 
-    /// Sets the pending state to `next`, and recomputes which nexuses would lose the key or the reservation
-    /// that they have in `record`.
+    /// Sets the pending reservation state to `next`. Compares it with the current state, `record`, to find
+    /// the nexuses that would lose their registered key or the reservation.
     pub(super) fn set_next(&mut self, record: &Record, next: Gate) {
         let loses = |nexus: &Nexus| {
             next.record.key_of(nexus) != record.key_of(nexus)
@@ -254,7 +254,7 @@ impl Reservations {
         self.gate.record = Arc::new(record);
     }
 
-    /// Whether a change is in progress.
+    /// Whether a reservation change is in progress.
     pub(in super::super) const fn is_changing(&self) -> bool {
         self.fencing.is_some() || self.recording.is_some()
     }
@@ -266,7 +266,7 @@ impl Reservations {
         first.into_iter().chain(fencing).any(Request::is_follow)
     }
 
-    /// Queues a command behind the remote changes and ahead of all local commands.
+    /// Queues a reservation command behind the changes from other gateways, but ahead of all local commands.
     pub(super) fn queue_first(&mut self, command: Waiting) {
         let at = self.waiting.iter().take_while(|other| other.request.is_follow()).count();
         self.waiting.insert(at, command);
@@ -311,9 +311,9 @@ impl Reservations {
         }
     }
 
-    /// Fast path for a heartbeat: a REGISTER whose key has Lunkeep's heartbeat flag, and which changes only
-    /// PRGENERATION. A heartbeat is not stored, logged or queued. Returns false for any other command,
-    /// because other software may rely on PRGENERATION surviving restarts.
+    /// Fast path for an initiator's heartbeat: a REGISTER whose reservation key has Lunkeep's heartbeat flag,
+    /// and which changes only PRGENERATION. A heartbeat is not stored, logged or queued. Returns false for
+    /// any other command, since other initiators may rely on PRGENERATION surviving a target restart.
     pub(super) fn heartbeat(&mut self, nexus: &Nexus, request: &Request) -> bool {
         let Request::Out(out) = request else { return false };
         let same_key = KeyFlags::of(out.key()).heartbeat && out.key() == out.service_action_key();
@@ -364,16 +364,17 @@ impl Reservations {
         })
     }
 
-    /// Whether a reservation change that needs no drain of its own may run ahead of the pending fence. This
-    /// is allowed for service actions that affect neither the fence's sender nor the nexuses being fenced,
-    /// and for CLEAR, which revokes no access. The fence is then re-evaluated. To guarantee progress, a fence
-    /// can no longer be overtaken once it has started `FENCE_ROUNDS_OVERTAKEN_MAX` drains.
+    /// Whether a reservation change that has no I/O to wait for may run ahead of the pending command, which
+    /// is waiting for I/O to drain. It may if it affects neither that command's sender nor the nexuses being
+    /// fenced, or if it is a CLEAR, which revokes no access. The pending command is then re-evaluated. To
+    /// guarantee progress, that command cannot be overtaken once it has started `FENCE_ROUNDS_OVERTAKEN_MAX`
+    /// drains.
     pub(super) fn overtakes(&self, request: &Request, decided: &Decided) -> bool {
         let Some(fencing) = &self.fencing else { return true };
         let out = match request {
             Request::Out(out) => out,
-            // Let another gateway's change run ahead of the fence, because it is already in effect on that
-            // gateway. A change that aborts commands must still wait.
+            // Let another gateway's change run ahead of the pending command, because it is already in effect
+            // on that gateway. A change that aborts commands must still wait.
             Request::Follow(_) => return decided.abort.is_empty(),
             Request::Reserve | Request::Release => return false,
         };

@@ -57,14 +57,14 @@ pub struct Fence {
     pub drain: Vec<TaskId>,
     /// Tasks that PREEMPT AND ABORT ended. The fence must also wait for `aborted.draining`.
     pub aborted: Aborted,
-    /// The intended change, for the audit log if the drain fails.
+    /// The requested reservation change, to be written to the audit log if draining the I/O fails.
     pub event: ReservationEvent,
 }
 
-/// A reservation change whose drain is complete.
+/// A reservation change that is ready to be stored, because all conflicting writes have drained.
 #[derive(Debug)]
 pub struct Recorded {
-    /// The record to make durable, if any.
+    /// The reservation state to write to stable storage, if any.
     pub persist: Option<Record>,
     /// Tasks that PREEMPT AND ABORT ended. None has a write in flight.
     pub aborted: Aborted,
@@ -127,7 +127,7 @@ pub struct ReservationEvent {
 pub struct ReservationSetup {
     /// The LUN's target ports.
     pub ports: Vec<ExportPort>,
-    /// Persist the record regardless of APTPL.
+    /// Persist the registrations and the reservation regardless of APTPL.
     pub force_persist: bool,
     /// The registrations and reservation loaded from persistent storage.
     pub record: Record,
@@ -222,8 +222,8 @@ impl LogicalUnit {
         let (nexus, cleared) = (recording.command.origin.id, std::mem::take(&mut recording.cleared));
         match outcome {
             // Discard an SPC-2 RESERVE if it was aborted or its session has ended, since the reservation
-            // would have no holder. Apply a PERSISTENT RESERVE OUT even then: its record may be durable
-            // already, and its I_T nexus outlives the session.
+            // would have no holder. Apply a PERSISTENT RESERVE OUT even then: its result may already be on
+            // stable storage, and its I_T nexus outlives the session.
             Ok(()) if alive || recording.next.reserved.is_none() => self.activate(recording),
             Err(FenceFailure::Persist) => self.reservations.suspect = true,
             Err(FenceFailure::Replaced) if alive && self.may_retry(&recording.command) => {
@@ -271,8 +271,8 @@ impl LogicalUnit {
         self.reservations.overdue = false;
     }
 
-    /// Cancels a fence whose command was aborted, and resumes the commands queued behind it. Call it after
-    /// every abort, reset and detach.
+    /// If the reservation command that is waiting for I/O to drain was aborted, cancels its change and
+    /// resumes the commands queued behind it. Call this after every abort, reset and detach.
     pub fn after_abort(&mut self) -> Vec<Resumed> {
         let is_aborted = |fencing: &Fencing| !self.tasks.is_fencing(fencing.origin.task);
         let ended = self.reservations.fencing.as_ref().is_some_and(is_aborted);
@@ -294,8 +294,9 @@ impl LogicalUnit {
         admitted.is_some_and(|(nexus, rule)| self.check_reservations(nexus, rule).is_none())
     }
 
-    /// Whether a task's I/O may continue once it has started. An abort stops the I/O midway, but a fence does
-    /// not: a fenced command must return a status, and no status expresses partial completion.
+    /// Whether a task's I/O may continue once it has started. An abort stops the I/O midway. Losing access
+    /// through a reservation change does not, because the command must then return a status, and no SCSI
+    /// status means "partly done".
     #[must_use]
     pub fn may_go_on(&self, task: TaskId) -> bool {
         self.tasks.on_medium(task).is_some()
@@ -340,7 +341,7 @@ impl LogicalUnit {
         Step::Waiting
     }
 
-    /// Starts a reservation command, or returns it if it must wait.
+    /// Starts a reservation command. If the command must wait, returns it as `Err`.
     fn start(&mut self, waiting: Waiting) -> Result<Step, Box<Waiting>> {
         // Wait while a new reservation record is being saved, because this command must be evaluated against
         // it.

@@ -49,7 +49,7 @@ pub(super) struct Decided {
     pub(super) attentions: Vec<(Nexus, Asc)>,
     /// The nexuses whose commands are aborted.
     pub(super) abort: Vec<Nexus>,
-    /// The record to make durable, if any.
+    /// The reservation state to write to stable storage, if any.
     pub(super) persist: Option<Record>,
     pub(super) action: &'static str,
     pub(super) key: Key,

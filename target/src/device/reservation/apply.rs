@@ -44,7 +44,7 @@ impl Change {
     }
 }
 
-/// Why a command was rejected. The record is unchanged.
+/// Why a command was rejected. The registrations and the reservation are unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// RESERVATION CONFLICT.
@@ -140,7 +140,8 @@ fn register(record: &Record, world: World<'_>, nexus: &Nexus, list: &BasicList) 
     }
     for id in list.initiator_ports.iter().flatten() {
         for other in named(world, id, nexus, list.all_target_ports)? {
-            // Skip a nexus that is already registered: only that nexus may change its key.
+            // If SPEC_I_PT lists a nexus that is already registered, keep its reservation key. Only that
+            // nexus may change the key.
             change.record.registrations.entry(other).or_insert(registration);
         }
     }

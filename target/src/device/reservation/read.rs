@@ -15,7 +15,7 @@ const ALLOW_COMMANDS: u8 = 0b001;
 /// State that PERSISTENT RESERVE IN reports but that is not stored in `Record`.
 #[derive(Clone, Copy, Debug)]
 pub struct Reported {
-    /// Whether the record currently survives a power failure.
+    /// Whether the current registrations and reservation would survive a power failure.
     pub persists: bool,
 }
 

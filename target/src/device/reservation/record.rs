@@ -115,8 +115,8 @@ impl Record {
         Self { registrations: registrations.collect(), reservation, ..self.clone() }
     }
 
-    /// The record that remains after a power failure. A lost record stays lost until it is replaced (SPC-5
-    /// §5.14.5.4).
+    /// Returns the reservation state that remains after a power failure. The "reservation information lost"
+    /// condition always remains, until REPLACE LOST RESERVATION clears it (SPC-5 §5.14.5.4).
     #[must_use]
     pub fn survivor(&self, persists: bool) -> Self {
         if persists || self.lost {
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_reservations_stay_marked_as_lost_after_power_failure() {
+    fn reservation_information_lost_flag_survives_power_failure() {
         assert!(Record::lost().survivor(false).lost && Record::lost().survivor(true).lost);
         assert!(!Record::default().survivor(false).lost);
     }

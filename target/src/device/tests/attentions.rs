@@ -93,7 +93,7 @@ fn every_reset_type_raises_unit_attention_for_all_nexuses() {
 }
 
 #[test]
-fn unit_attention_repeats_until_initiator_has_seen_it() {
+fn unit_attention_is_repeated_for_commands_already_in_flight() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::REPORTED_LUNS_CHANGED, None);
     bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);

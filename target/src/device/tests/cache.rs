@@ -58,7 +58,7 @@ fn read_only_disk_skips_flush() {
 fn stop_unit_flushes_fixed_disk_but_leaves_it_ready() {
     let mut bench = Bench::new();
     bench.attach(2);
-    // With IMMED, as Windows sends it at shutdown.
+    // Send STOP UNIT with IMMED set, as Windows does at shutdown.
     good(bench.run(&[0x1b, 1, 0, 0, 0, 0]));
     assert_eq!(bench.ops, [MediaOp::Flush]);
     for nexus in [2, 1] {

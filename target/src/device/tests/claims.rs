@@ -64,7 +64,7 @@ fn metadata_area_allows_only_read_and_compare_and_write() {
 }
 
 #[test]
-fn metadata_offset_is_independent_of_block_size() {
+fn metadata_area_has_same_byte_offset_with_4k_blocks() {
     let mut bench = with_area(|config| config.medium.logical_block = 4096);
     let (_, step) = bench.begin(&cdb(0x88, FIRST / 8, 1), 0);
     assert!(matches!(step, Step::Media(MediaOp::Read { offset: Layout::METADATA_OFFSET, len: 4096 })));
@@ -93,7 +93,7 @@ fn write_status(bench: &mut Bench) -> Status {
 }
 
 #[test]
-fn replacing_disk_content_fences_only_initiators_with_a_claim() {
+fn content_id_change_rejects_writes_only_from_claim_holders() {
     for (key, content_id, expected) in [
         (claim_key(KeyKind::Exclusive), 8, Status::ReservationConflict),
         (claim_key(KeyKind::Shared), 8, Status::ReservationConflict),
@@ -114,7 +114,7 @@ fn replacing_disk_content_fences_only_initiators_with_a_claim() {
 }
 
 #[test]
-fn initiator_can_write_to_replaced_disk_after_claiming_it_again() {
+fn registering_again_allows_writes_after_disk_content_is_replaced() {
     let key = claim_key(KeyKind::Shared);
     let mut bench = with_area(|_| {});
     register(&mut bench, key);
@@ -123,8 +123,8 @@ fn initiator_can_write_to_replaced_disk_after_claiming_it_again() {
     register(&mut bench, key);
     assert_eq!(write_status(&mut bench), Status::Good);
 
-    // If the content changes after the claim key was registered, the initiator's writes conflict until it
-    // reads the claim record.
+    // Replace the disk's content again while the initiator is registered. Its writes must get RESERVATION
+    // CONFLICT until it reads block 0 of the claim metadata area.
     bench.unit.set_content_id(9);
     assert_eq!(write_status(&mut bench), Status::ReservationConflict);
     assert!(matches!(bench.begin(&cdb(0x88, FIRST, 1), 0).1, Step::Media(_)));

@@ -63,10 +63,12 @@ fn command_cost_is_subquadratic_in_registrants() {
     let (few, many) = (costs(16), costs(1024));
     for ((name, few), (_, many)) in few.into_iter().zip(many) {
         if matches!(name, "READ" | "WRITE") {
-            // Allow one B-tree search per reservation check, with up to 11 keys per tree node.
+            // The bound allows for one B-tree search per reservation check, with up to 11 comparisons per
+            // tree node.
             assert!(many <= few + 3 * 3 * 11, "{name}: {few} with 16, {many} with 1024");
         } else {
-            // Allow one B-tree search per registration. A quadratic algorithm would cost 64 times as much.
+            // The bound allows for one B-tree search per registration. A quadratic algorithm would cost 64
+            // times as much.
             assert!(many <= few * (1024 / 16) * 3, "{name}: {few} with 16, {many} with 1024");
         }
     }

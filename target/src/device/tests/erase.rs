@@ -118,7 +118,7 @@ fn medium_is_unreadable_until_failed_sanitize_is_retried() {
 }
 
 #[test]
-fn sanitize_exit_failure_mode_is_persisted() {
+fn exit_failure_mode_command_clears_saved_sanitize_failure() {
     let mut bench = Bench::new();
     good(bench.run(&EXIT));
     let mut cdb = BLOCK_ERASE;

@@ -26,7 +26,7 @@ enum Variant {
 struct Stalling {
     bench: Bench,
     variant: Variant,
-    /// Stalled writes: task, nexus and number.
+    /// The task, nexus and identifying number of each stalled write.
     held: Vec<(TaskId, u64, u32)>,
     /// Commands that have passed the reservation check but are not in the task set yet.
     late: Vec<(u64, u32)>,
@@ -294,7 +294,7 @@ fn no_fenced_write_reaches_medium_after_fence_completes() {
     }
 }
 
-/// Negative control.
+/// Negative control: the fencing command completes without waiting for writes in flight.
 #[test]
 fn skipping_the_drain_lets_a_write_land_after_fencing() {
     for scenario in SCENARIOS {
@@ -302,7 +302,7 @@ fn skipping_the_drain_lets_a_write_land_after_fencing() {
     }
 }
 
-/// Negative control.
+/// Negative control: a write passes the reservation check, but enters the task set only later.
 #[test]
 fn racy_reservation_check_lets_a_write_land_after_fencing() {
     for scenario in SCENARIOS {
@@ -310,9 +310,9 @@ fn racy_reservation_check_lets_a_write_land_after_fencing() {
     }
 }
 
-/// Negative control.
+/// Negative control: PREEMPT AND ABORT skips the commands of a registrant that does not hold the reservation.
 #[test]
-fn aborting_only_reservation_holders_lets_a_write_land_after_fencing() {
+fn late_write_is_detected_if_registrant_is_not_aborted() {
     let scenario =
         SCENARIOS.iter().find(|scenario| scenario.name == "PREEMPT AND ABORT of a registrant").unwrap();
     assert_ne!(faults(scenario, Variant::OnlyHolders), []);
@@ -414,7 +414,7 @@ fn failed_fence_leaves_old_reservation_in_force() {
 
 /// The RESERVE must save the reservations even though it does not change them.
 #[test]
-fn failed_reservation_save_forces_a_save_on_next_reserve() {
+fn no_op_reserve_is_persisted_if_previous_save_failed() {
     let (mut unit, task) = half_fenced();
     unit.land(|_| true);
     recorded(&mut unit, task, Err(FenceFailure::Persist));

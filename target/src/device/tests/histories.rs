@@ -341,8 +341,8 @@ fn random_schedules_cover_fencing_edge_cases() {
     assert!(fences > 40 && passed > 5 && failed > 5 && given_up > 5, "{fences} {passed} {failed} {given_up}");
 }
 
-/// Negative control: uses as the final state what the last successful command computed before it waited for
-/// writes to drain.
+/// Negative control: passes the checker an outdated final state, namely the reservations that the last
+/// successful command computed before waiting for writes to drain.
 #[test]
 fn linearizability_check_rejects_stale_final_state() {
     let mut found = 0;

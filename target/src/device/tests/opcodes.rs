@@ -38,7 +38,7 @@ fn every_command_in_opcode_table_is_dispatched() {
     for info in TABLE {
         let completion = bench.run_out(&plain(info), data(info));
         match info.reservation {
-            // Expect some commands to fail on their parameters, which still shows that they were dispatched.
+            // Expect some commands to fail parameter validation, which still shows that they were dispatched.
             ReservationRule::PersistentOut => {
                 assert_eq!(sense(completion), illegal(Asc::PARAMETER_LIST_LENGTH_ERROR), "{info:?}");
             }

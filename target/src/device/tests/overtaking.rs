@@ -1,4 +1,5 @@
-//! Which reservation commands may overtake a draining fence, and how that affects the fence.
+//! Tests which reservation commands may run ahead of a command, such as PREEMPT, that is waiting for writes
+//! to drain, and how they affect the waiting command.
 
 use lunkeep_common::scsi::persistent::{BasicList, Key, OutAction};
 
@@ -102,7 +103,8 @@ impl Waiting {
         }
     }
 
-    /// Completes all writes. Returns the statuses of the fence and the queued commands in completion order.
+    /// Completes all writes. Returns the statuses of the pending PREEMPT and the queued commands in
+    /// completion order.
     fn end(&mut self) -> Vec<(u64, Status)> {
         self.land();
         let mut answers = Vec::new();
@@ -152,7 +154,7 @@ fn register_completes_while_preempt_waits_for_writes() {
     assert_eq!((unit.keys(), unit.held()), (vec![1, 2, 4, 5], Some((5, 1))));
 }
 
-/// I/O that has already started is stopped only by PREEMPT AND ABORT.
+/// PREEMPT cancels only I/O that has not started. PREEMPT AND ABORT also stops I/O in progress.
 #[test]
 fn preempt_cancels_queued_io_of_preempted_nexus() {
     for abort in [false, true] {
@@ -173,7 +175,7 @@ fn preempt_cancels_queued_io_of_preempted_nexus() {
 }
 
 #[test]
-fn pending_preempt_of_registrant_does_not_block_reservation_holder() {
+fn holder_can_change_reservation_while_another_node_is_preempted() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
     unit.good(1, OutAction::RegisterAndIgnoreExistingKey, 0, 0, 0x11);
     unit.good(1, OutAction::Reserve, 5, 0x11, 0);
@@ -206,7 +208,7 @@ fn nexus_that_registers_the_key_being_preempted_is_also_preempted() {
 /// Node 4 starts a write under its own key and then switches to the key being preempted, so the fence must
 /// drain that write too.
 #[test]
-fn preempt_waits_for_writes_of_nexus_that_adopts_victim_key() {
+fn preempt_drains_writes_of_nexus_that_registers_the_preempted_key() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, true);
     unit.good(4, OutAction::Register, 0, 0, 4);
     unit.write(4);
@@ -221,7 +223,8 @@ fn preempt_waits_for_writes_of_nexus_that_adopts_victim_key() {
     assert_eq!(unit.keys(), [1, 2]);
 }
 
-/// In each round, a new node starts a write and switches to the key being preempted, forcing another drain.
+/// In each round, a new node starts a write and then registers the key being preempted, so that the PREEMPT
+/// must wait for that write too.
 #[test]
 fn repeated_registers_cannot_delay_preempt_indefinitely() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);
@@ -295,7 +298,7 @@ fn clearing_registrations_makes_pending_preempt_fail() {
     assert!(!unit.is_refused(4), "access is still denied after CLEAR");
 }
 
-/// The REGISTER commands in between complete at once, and must not affect that order.
+/// The REGISTERs sent between the PREEMPTs complete immediately, and must not reorder the PREEMPTs.
 #[test]
 fn queued_preempts_run_in_arrival_order() {
     let mut unit = Waiting::new(REGISTRANTS_ONLY, false);

@@ -282,7 +282,7 @@ fn command_fails_if_medium_is_sanitized_or_ejected_during_data_out() {
     let lost = Operation::PersistentReserveOutReplaceLostReservation;
     for info in TABLE.iter().filter(|info| info.operation != lost) {
         let erased = overtaken(info.operation, |bench| {
-            // Start the erasure from whichever nexus the reservation permits.
+            // Try SANITIZE from each nexus in turn, because a reservation may exclude one of them.
             let begins = |nexus| {
                 matches!(bench.begin_as(nexus, &[0x48, 2, 0, 0, 0, 0, 0, 0, 0, 0], 0).1, Step::Erase(_))
             };

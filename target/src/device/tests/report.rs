@@ -74,7 +74,7 @@ fn rctd_adds_timeout_descriptors() {
 }
 
 #[test]
-fn erase_commands_report_timeouts() {
+fn format_and_sanitize_timeout_descriptors_depend_on_disk_size() {
     let mut bench = Bench::with(|config| config.medium.size = 1 << 40);
     // The timeouts are the time to erase 1 TiB at 128 MiB/s (nominal) and 8 MiB/s (recommended). SANITIZE
     // OVERWRITE can make up to 31 passes.

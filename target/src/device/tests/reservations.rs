@@ -31,7 +31,7 @@ files! {
 
 /// Checks that the list above names every case file in `testdata/reservations`.
 #[test]
-fn every_case_file_is_run() {
+fn every_reservation_script_in_testdata_has_a_test() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/reservations");
     let source = include_str!("reservations.rs");
     for entry in std::fs::read_dir(folder).unwrap() {

@@ -48,7 +48,7 @@ fn finish(bench: &mut Bench, task: TaskId) {
     assert!(matches!(step, Step::Done(_) | Step::Aborted), "{step:?}");
 }
 
-/// The resumed tasks, all of which must be reads that reach the medium.
+/// Resumes the unblocked tasks and returns their IDs. Asserts that each starts a read of the medium.
 fn resumed(bench: &mut Bench) -> Vec<TaskId> {
     let on_medium = |resumed: Resumed| {
         assert!(matches!(resumed.step, Step::Media(MediaOp::Read { .. })), "{:?}", resumed.step);
@@ -216,7 +216,7 @@ fn reservation_commands_bypass_ordering() {
         let (task, step) = begin(&mut bench, 2, attribute, &register, 24);
         assert!(matches!(step, Step::DataOut(24)), "{step:?}");
         assert!(matches!(bench.unit.data_out(task, vec![list.into()]), Step::Record(_)));
-        // HEAD OF QUEUE tasks and queries still run during the fence.
+        // A HEAD OF QUEUE read and an INQUIRY must still run while the registration is pending.
         let head = reading(&mut bench, 1, TaskAttribute::HeadOfQueue);
         finish(&mut bench, head);
         assert!(matches!(

@@ -49,7 +49,8 @@ fn truncated_header_returns_parameter_list_length_error() {
     assert_eq!(sense(completion), illegal(Asc::PARAMETER_LIST_LENGTH_ERROR), "the initiator sent less");
 }
 
-/// In contrast, data-out that is shorter than PARAMETER LIST LENGTH is an error.
+/// A descriptor that PARAMETER LIST LENGTH cuts off is ignored, but sending less data than that length is an
+/// error.
 #[test]
 fn incomplete_last_descriptor_is_ignored() {
     let mut bench = Bench::new();

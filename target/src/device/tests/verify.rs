@@ -24,7 +24,7 @@ fn bytchk_0_reads_medium_without_requesting_data() {
     let mut bench = filled();
     for form in LONG_FORMS {
         bench.ops.clear();
-        // Data that the initiator offers anyway is not requested.
+        // Offer data-out although BYTCHK is 0. The target must not request it.
         good(bench.run_out(&verify(form, 4, 2, 0), &[0; 1024]));
         let read = MediaOp::Verify { offset: 4 * 512, len: 1024, compare: None };
         assert_eq!(bench.ops, [MediaOp::Flush, read], "VERIFY must flush before reading");

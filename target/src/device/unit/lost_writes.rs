@@ -45,7 +45,7 @@ impl LogicalUnit {
     }
 
     /// Returns the sense data to fail `op` with, if it is a SYNCHRONIZE CACHE from an initiator that may have
-    /// lost writes. A write after the failed flush clears that condition.
+    /// lost writes. Once the initiator has received that error and written again, its flushes are accepted.
     pub(super) fn check_lost_writes(
         &mut self,
         nexus: NexusId,

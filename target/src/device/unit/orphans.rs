@@ -51,7 +51,8 @@ impl LogicalUnit {
             .collect()
     }
 
-    /// Whether a new command of this nexus must be delayed.
+    /// Whether a new command of this nexus must wait, either for an earlier session's writes or behind
+    /// commands that are already waiting for them.
     pub(super) fn awaits_orphans(&mut self, id: NexusId) -> bool {
         !self.orphans_of(id).is_empty() || self.orphans.delayed.iter().any(|(_, owner)| *owner == id)
     }

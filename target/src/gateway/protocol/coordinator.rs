@@ -12,11 +12,13 @@ use super::placement::{Candidate, FailureDetector, Placement};
 use super::rados::{Attributes, Member as _, Rados as _, StateOf, blocklist_evicted, modify, poll, read};
 use super::state::LunData as _;
 
-/// Number of missed heartbeats after which a standby gateway is evicted even if it is not delaying a fence.
+/// Number of missed heartbeats after which a standby gateway is evicted even if no gateway is waiting for it
+/// to acknowledge a change.
 const STANDBY_SILENCE_MAX: u64 = 20;
-/// Heartbeat periods for which another gateway must be the better owner before the LUN moves there.
+/// Number of heartbeat periods for which `Placement` must keep preferring another gateway before the LUN
+/// moves to that gateway.
 const MOVE_DELAY: u64 = 4;
-/// How long a planned move may hold requests back.
+/// Maximum time for which I/O requests are delayed during a planned move of the LUN to another gateway.
 const HOLD_MAX: Duration = Duration::from_secs(3);
 /// How long a LUN may be without an owner before that is reported as a failure.
 const UNSERVED_MAX: Duration = Duration::from_secs(5);
@@ -37,8 +39,9 @@ pub(crate) struct Coordinator<H: Host> {
     holding_since: Option<Duration>,
     unserved_since: Option<Duration>,
     verified_at: Duration,
-    /// The sequence number of the reservation record when this gateway joined. Earlier fences did not wait
-    /// for this gateway, so its ports stay unavailable until the logical unit has applied that record.
+    /// The sequence number of the reservation record when this gateway joined. Earlier reservation changes
+    /// did not wait for this gateway, so its ports stay unavailable until the logical unit has applied that
+    /// record.
     catching_up_to: Option<u64>,
     /// Why this gateway is not eligible to own the LUN.
     unfit: Option<GatewayError>,
@@ -230,7 +233,7 @@ impl<H: Host + Clone> Coordinator<H> {
         Placement { candidates: candidates.collect(), preferred, ordinal }
     }
 
-    /// Evicts silent gateways, and finds an owner for a LUN that has none.
+    /// Evicts the gateways that have stopped sending heartbeats, and assigns an owner if the LUN has none.
     async fn evict_silent(&mut self, attributes: &Attributes) -> Result<()> {
         let silent = self.state.instances().filter(|(name, instance)| {
             let limit = if self.state.is_owner(name) { SILENCE_MAX } else { STANDBY_SILENCE_MAX };
@@ -240,7 +243,7 @@ impl<H: Host + Clone> Coordinator<H> {
         if silent.is_empty() && self.state.owner.is_some() {
             return Ok(());
         }
-        // If no gateway is eligible, choose this gateway as the new owner, even if it is drained.
+        // If no gateway is eligible, choose this gateway as the new owner, even after `ctl gateway drain`.
         let successor = self.placement(attributes).successor().unwrap_or(self.link.name()).to_owned();
         self.modify(|state, _| {
             silent.iter().for_each(|id| state.evict(*id));
@@ -297,7 +300,8 @@ impl<H: Host + Clone> Coordinator<H> {
         let own = self.link.name();
         let mut placement = self.placement(attributes);
         placement.candidates.retain(|candidate| candidate.name != own);
-        // Fall back to any ready gateway, even a drained one, rather than leave the LUN unserved.
+        // Fall back to any ready gateway, even one excluded by `ctl gateway drain`, rather than leave the LUN
+        // unserved.
         let ready = self.state.instances().find(|(name, instance)| {
             *name != own && attributes.heartbeats.get(&instance.id).is_some_and(|beat| beat.ready)
         });
@@ -378,8 +382,8 @@ impl<H: Host + Clone> Coordinator<H> {
             |state: &StateOf<H::Member>| Some(state.gateways.get(successor)?.instance.as_ref()?.id);
         let chosen = instance(&self.state);
         self.modify(|state, own| {
-            // Remain the owner if the successor stopped or restarted while I/O was draining, since the
-            // successor may no longer be eligible.
+            // Keep the LUN on this gateway if the successor stopped or restarted while I/O was draining,
+            // since the successor may no longer be eligible to own it.
             if instance(state) != chosen {
                 return state.assign(Some(own));
             }
@@ -389,8 +393,8 @@ impl<H: Host + Clone> Coordinator<H> {
         .await
     }
 
-    /// Releases the requests held for a planned move once the new owner is serving. After `HOLD_MAX`,
-    /// releases them anyway and reports the transitioning state.
+    /// Ends a planned move of the LUN: once the new owner is serving, switches to standby and fails the
+    /// delayed I/O requests. After `HOLD_MAX`, does so anyway and reports the ALUA transitioning state.
     async fn finish_hand_over(&mut self) -> Result<()> {
         let Some(since) = self.holding_since else { return Ok(()) };
         let mut result = Ok(());

@@ -43,7 +43,7 @@ pub(crate) enum GatewayError {
 }
 
 impl GatewayError {
-    /// Whether this instance must stop serving the LUN.
+    /// Whether this error forces the gateway to give up its current membership and stop serving the LUN.
     pub(crate) fn is_fatal(&self) -> bool {
         match self {
             Self::Ceph { cause, .. } => *cause == CephCause::Blocklisted,

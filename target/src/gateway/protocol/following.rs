@@ -4,13 +4,14 @@
 #[derive(Debug, Default)]
 pub(crate) struct Following {
     /// Whether the logical unit has begun to load a reservation record. Until then it serves no commands, so
-    /// every change can be acknowledged at once.
+    /// this gateway can acknowledge reservation changes immediately.
     pub(crate) loaded: bool,
     pub(crate) applied: u64,
     /// Whether the logical unit is applying a reservation change.
     busy: bool,
-    /// Set if a reservation change failed locally but may have been stored, so that the unit must reload the
-    /// stored record. The value is the sequence number of the record before that change.
+    /// Set if a reservation change failed locally but may still have been stored in Ceph. The logical unit
+    /// must then reload the reservation record. The value is the sequence number of the record before that
+    /// change.
     diverged_after: Option<u64>,
 }
 
@@ -18,7 +19,7 @@ pub(crate) struct Following {
 #[derive(Debug)]
 pub(crate) enum Next {
     Nothing,
-    /// Acknowledge the record by sending a heartbeat.
+    /// Send a heartbeat to acknowledge the reservation change to the other gateways.
     Acknowledge,
     /// Apply the changes since sequence number `after` to the logical unit, then call [`Following::end`].
     Apply {

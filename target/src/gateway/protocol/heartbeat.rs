@@ -19,9 +19,9 @@ const HEARTBEAT_STALL_MAX: u32 = 8;
 /// Number of heartbeat periods after which a gateway with a stuck coordinator fails its requests, for example
 /// when draining or opening the image hangs.
 const COORDINATOR_STALL_MAX: u32 = 60;
-/// Number of heartbeat periods for which a standby gateway keeps reporting an initiator that has logged out.
-/// This is needed because an initiator that finds only standby ports tries each gateway in turn. The value is
-/// less than `MOVE_DELAY`, so that a single brief login does not move the LUN.
+/// Number of heartbeat periods for which a standby gateway keeps listing in its heartbeats an initiator that
+/// has logged out. This is needed because an initiator that finds only standby ports tries each gateway in
+/// turn. The value is less than `MOVE_DELAY`, so that a single brief login does not move the LUN.
 const INITIATOR_LINGER: u64 = 3;
 
 /// Sends heartbeats until the gateway has left the group. Runs independently of the coordinator, so that a
@@ -33,9 +33,9 @@ pub(crate) async fn send_heartbeats(host: &impl Host) {
         if host.now() >= next {
             (count, next) = (count + 1, host.now() + PERIOD);
         }
-        // Read `applied` and `aborts` before checking that this gateway is still a member. Losing the
-        // membership abandons the I/O being drained, and the heartbeat must not report such a drain as
-        // complete.
+        // Read `applied` and `aborts` before checking that this gateway is still a member. A gateway that
+        // loses its membership stops waiting for I/O in flight, so values read later could wrongly report
+        // that I/O as drained.
         let (applied, aborts) = (local.following().applied, local.aborts.load(SeqCst));
         if let Some(link) = host.current() {
             let ready = host.has_unit() && !local.retiring.load(SeqCst) && local.fit.load(SeqCst);
@@ -57,7 +57,8 @@ pub(crate) async fn send_heartbeats(host: &impl Host) {
 /// Checks for a stalled heartbeat or coordinator. Call it once per [`PERIOD`]. If it returns a link, run
 /// [`ask_monitors`] for that link in the background.
 ///
-/// A LUN's only gateway keeps waiting for Ceph, since initiators have no other path.
+/// If the LUN has no other gateway, a stall does not end the membership, since initiators have no path to
+/// fail over to.
 pub(crate) fn watchdog_tick<H: Host>(host: &H) -> Option<H::Link> {
     let local = host.local();
     _ = local.grace.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1));
@@ -82,7 +83,7 @@ pub(crate) async fn ask_monitors<H: Host>(host: &H, link: &H::Link) {
     match link.is_blocklisted().await {
         Ok(false) => {
             // This gateway is not blocklisted, so the OSDs are slow: suspend evictions for a while. Report a
-            // timeout only if they were still suspended from an earlier stall.
+            // timeout only if evictions were still suspended from an earlier stall.
             if local.grace.swap(GRACE, SeqCst) > 0 {
                 host.set_trouble(Some(&GatewayError::Timeout));
             }

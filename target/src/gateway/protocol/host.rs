@@ -11,8 +11,8 @@ use super::rados::{Member, StateOf};
 
 /// The time between two heartbeats, and between two polls of the state.
 pub(crate) const PERIOD: Duration = Duration::from_millis(500);
-/// Number of missed heartbeats after which the LUN's owner, or a gateway that is delaying a fence, is
-/// evicted.
+/// Number of missed heartbeats after which a gateway is evicted if it owns the LUN, or if another gateway is
+/// waiting for it to acknowledge a change.
 pub(crate) const SILENCE_MAX: u64 = 4;
 
 /// A background loop of the protocol that can be woken early.
@@ -26,14 +26,15 @@ pub(crate) enum Activity {
 #[derive(Debug, Default)]
 pub(crate) struct Local {
     following: Mutex<Following>,
-    /// The number of resets and CLEAR TASK SETs whose aborted tasks have all ended here.
+    /// The number of resets and CLEAR TASK SETs that this gateway has completed. Each counts only once all
+    /// the tasks that it aborted have ended.
     pub(crate) aborts: AtomicU64,
     pub(crate) takeovers: AtomicU64,
     /// Whether this gateway is shutting down, and so must not become the LUN's owner.
     pub(crate) retiring: AtomicBool,
     pub(crate) leaving: AtomicBool,
     pub(crate) left: AtomicBool,
-    /// Whether any gateway's last heartbeat lists an initiator, even if that gateway is now down.
+    /// Whether any gateway's last heartbeat lists a logged-in initiator, even if that gateway is now down.
     pub(crate) has_initiators: AtomicBool,
     /// Whether this gateway is able to own the LUN: since joining, it has opened the image or passed
     /// [`Host::check`], and no later attempt to open the image has failed.
@@ -87,7 +88,7 @@ pub(crate) trait Host {
     async fn watch(&self, link: &Self::Link);
     /// Makes the gateways' shared `state` visible to the logical unit and to status requests.
     fn publish(&self, state: &StateOf<Self::Member>);
-    /// The number of gateways in the published state.
+    /// The number of gateways in the shared state that was last passed to `publish`.
     fn group_size(&self) -> usize;
 
     /// Whether the logical unit exists and accepts logins.
@@ -98,10 +99,11 @@ pub(crate) trait Host {
     fn portals(&self) -> Vec<String>;
     /// Applies other gateways' reservation changes and resets to the logical unit.
     fn follow(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Result<()>;
-    /// Makes the logical unit reload the state that the previous owner stored.
+    /// Makes the logical unit reload its saved parameters, claim metadata and size, which the gateway that
+    /// previously owned the LUN may have changed.
     async fn reload(&self) -> Result<()>;
     fn is_active(&self) -> bool;
-    /// Sets the ports active or standby, unless `link` is lost.
+    /// Sets this gateway's ALUA state to active or standby. Does nothing if the membership `link` is lost.
     fn set_active(&self, link: &Self::Link, active: bool);
     /// Starts delaying the requests that arrive while the image is closed. They wait for [`Host::release`].
     fn hold(&self, link: &Self::Link);
@@ -112,7 +114,7 @@ pub(crate) trait Host {
     fn check(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Option<Result<()>>;
     fn is_open(&self) -> bool;
     async fn open_image(&self, link: &Self::Link, state: &StateOf<Self::Member>) -> Result<()>;
-    /// Returns when the requests in flight have completed, or `link` is lost.
+    /// Closes the image. Waits until the I/O in flight has completed or the membership `link` is lost.
     async fn close_image(&self, link: &Self::Link);
     /// The size of the image, if it is open here.
     async fn image_size(&self) -> Result<Option<u64>>;

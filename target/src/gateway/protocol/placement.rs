@@ -1,4 +1,5 @@
-//! Decides which gateways have failed and which one should own a LUN. Safety depends on none of this.
+//! Decides which gateways have failed and which gateway should own a LUN. A wrong decision cannot endanger
+//! data or break fencing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,8 @@ use super::state::State;
 /// clock. The clock thus stops while Ceph or this process stalls.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
-    /// For each instance: its last heartbeat count, and our own count when we first saw that value.
+    /// Maps each gateway's membership ID to its latest heartbeat count, and to this gateway's heartbeat count
+    /// at the time when that heartbeat was first seen.
     seen: BTreeMap<u64, (Option<u64>, u64)>,
     own: u64,
 }
@@ -25,7 +27,7 @@ impl FailureDetector {
         self.seen = seen.collect();
     }
 
-    /// The heartbeat periods for which an instance has been silent.
+    /// The number of heartbeat periods since the last new heartbeat from member `id`.
     pub(super) fn silence(&self, id: u64) -> u64 {
         self.seen.get(&id).map_or(0, |(_, since)| self.own.saturating_sub(*since))
     }
@@ -74,8 +76,9 @@ impl<'a> Placement<'a> {
         let idle = self.candidates.iter().all(|candidate| candidate.initiators.is_empty());
         let best = self.pick(&Vec::from_iter(&self.candidates))?;
         let better = if idle {
-            // Move an idle LUN only to a gateway that became eligible after the last move. Otherwise, if an
-            // initiator can reach only one gateway, the LUN would move off that gateway after every logout.
+            // With no initiator logged in, move the LUN only to a gateway that has become eligible since the
+            // LUN last moved. Otherwise, if an initiator can reach only one gateway, the LUN would move off
+            // that gateway after every logout.
             (best.eligible_since > since).then_some(best.name)
         } else if owner.initiators.is_empty() {
             self.successor()
@@ -110,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_timeout_is_measured_in_local_heartbeats() {
+    fn failure_detector_uses_own_heartbeat_count_as_clock() {
         let mut state = State::of(0, ());
         for id in [1, 2] {
             let instance = Some(Instance { id, ..Instance::default() });

@@ -13,8 +13,8 @@ const SWAP_ATTEMPTS_MAX: u32 = 100;
 /// Blocklist entries last ten years. With Ceph's default of one hour, a gateway that was paused for longer
 /// could write again.
 const BLOCKLIST_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// Minimum time that a blocklist entry must have left to count as a reliable fence. An entry that expires
-/// sooner was added by another program.
+/// The minimum remaining lifetime of a blocklist entry for it to count as reliable fencing. Lunkeep's own
+/// entries last longer, so a shorter entry was added by another program.
 const LASTING_ENTRY_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The record that a gateway writes into an attribute of the state object: periodically, and to acknowledge a
@@ -22,7 +22,7 @@ const LASTING_ENTRY_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
     pub(crate) instance: u64,
-    /// The number of heartbeat periods since the instance joined.
+    /// The number of heartbeat periods since the gateway last joined the LUN's group.
     pub(crate) count: u64,
     /// Sequence number of the reservation record that the gateway enforces. No write that this record forbids
     /// is still in flight.
@@ -117,13 +117,13 @@ fn check<M: Member>(link: &M, state: &StateOf<M>) -> Result<()> {
     if member && !link.is_lost() { Ok(()) } else { Err(GatewayError::NotMember) }
 }
 
-/// The current state, if `link` is still a member.
+/// Reads the LUN's shared state. Fails if the membership `link` has ended.
 pub(crate) async fn read<M: Member>(link: &M) -> Result<StateOf<M>> {
     let state = link.rados().read_state().await?;
     check(link, &state).map(|()| state)
 }
 
-/// Reads the attributes, and the state too if it has changed.
+/// Reads the state object's attributes. If they show a different version, also rereads `state`.
 pub(super) async fn poll<M: Member>(link: &M, state: &mut StateOf<M>) -> Result<Attributes> {
     let attributes = link.rados().read_attributes().await?;
     if attributes.version != Some(state.version) {
@@ -173,8 +173,8 @@ pub(super) async fn modify<M: Member>(
     .await
 }
 
-/// Blocklists the evicted clients that `state` lists. Needs a monitor quorum. `linger` gives the time for which
-/// a client's writes can still arrive, if that is known.
+/// Blocklists the RADOS clients in `state.to_blocklist`. Needs a monitor quorum. `linger` returns how much
+/// longer a client's writes can still reach the OSDs, if that is known.
 pub(super) async fn blocklist_evicted<M: Member>(
     link: &M,
     state: &mut StateOf<M>,

@@ -11,7 +11,7 @@ use super::error::{GatewayError, Result};
 /// must not ignore needs a new format version instead.
 pub(crate) type UnknownFields = BTreeMap<String, serde_json::Value>;
 
-/// The part of the state that describes the LUN.
+/// The part of the gateways' shared state that describes the LUN itself rather than its gateways.
 pub(crate) trait LunData: Clone {
     /// The sequence number of the current reservation record.
     fn sequence(&self) -> u64;
@@ -28,8 +28,8 @@ pub(crate) struct State<D> {
     pub(crate) preferred: Option<String>,
     /// Whether the requested move is still pending.
     pub(crate) move_requested: bool,
-    /// Evicted clients that may not be blocklisted yet. Until this is empty no gateway starts serving and no
-    /// fence completes.
+    /// The addresses of evicted RADOS clients whose blocklisting is not confirmed yet. Until this set is
+    /// empty, no gateway starts serving the LUN and no fencing command completes.
     pub(crate) to_blocklist: BTreeSet<String>,
     /// The client addresses of current and former owners. A new owner may break an RBD lock held by these
     /// clients.
@@ -166,7 +166,7 @@ impl<D> State<D> {
         Err(GatewayError::Refused(format!("gateway {name} {problem}")))
     }
 
-    /// Whether a gateway other than `name` is up and not drained.
+    /// Whether a gateway other than `name` is up and not excluded by `ctl gateway drain`.
     pub(crate) fn has_alternative_to(&self, name: &str) -> bool {
         self.gateways.iter().any(|(other, it)| other != name && it.instance.is_some() && !it.drained)
     }

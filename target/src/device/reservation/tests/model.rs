@@ -144,9 +144,10 @@ fn all_reachable_states_match_model() {
     assert_eq!(states, expected as usize, "after {depth} commands; {compared} compared");
 }
 
-/// Negative control: a PREEMPT that succeeds instead must disagree with the model.
+/// Also a negative control for the comparison with the model: the result of a successful PREEMPT must not
+/// match the conflict that the model expects.
 #[test]
-fn model_requires_conflict_when_preempting_unregistered_key() {
+fn preempting_unregistered_key_returns_reservation_conflict() {
     let mut record = Record::default();
     for ask in [(0, 0, 0, 1), (1, 0, 0, 2), (0, 1, 1, 0)] {
         let (from, action, key, other) = ask;

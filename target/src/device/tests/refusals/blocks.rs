@@ -120,7 +120,7 @@ fn bounded(row: Row, max: u32, blocks: u32) -> Row {
 }
 
 pub(super) fn verify(operation: Operation) -> Row {
-    // Any value of DPO is valid, but not every value of BYTCHK.
+    // Mark only DPO as accepting any value. BYTCHK has a reserved value, so it gets its own cases.
     let row = row(operation, Data::In).free(1, 1, 0x10);
     let block = pattern(512);
     let wrong = illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT);

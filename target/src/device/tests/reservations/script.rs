@@ -238,7 +238,7 @@ impl Interpreter {
             parameter_list_length: list.len().try_into().unwrap(),
         };
         let cdb = cdb.encode().unwrap();
-        // Like `Bench::run_out`, but also keeps the persisted record.
+        // Run the command as `Bench::run_out` does, but also capture the reservations that it persists.
         let (task, mut step) = self.bench.begin(&cdb[..10], list.len());
         loop {
             step = match step {
