@@ -45,8 +45,8 @@
 //! lunkeep-target = { path = "../lunkeep/target", default-features = false }
 //! ```
 
-// Without `cli`, items that only the program uses, or that only `compat` exports, would trigger these lints.
-// The default build checks them for all code.
+// Allow these lints without the `cli` feature, because many items are used only by the program or exported
+// only by `compat`. The default build still runs the lints on all code.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub, unused_imports))]
 
 pub mod backend;

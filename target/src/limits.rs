@@ -8,15 +8,15 @@ pub const MAX_CHECK_FINDINGS: usize = 1000;
 /// up one of these threads.
 pub const SIDE_BY_SIDE_MAX: usize = 64;
 
-/// Maximum number of lock holders listed in the error message for a locked image. The others are listed on a
-/// later attempt to open the image.
+/// Maximum number of processes that the error message for a locked image lists as holding the lock.
 pub const LOCK_HOLDERS_NAMED_MAX: usize = 4;
 
 /// Maximum size of a state file in bytes. A reservation record with [`REGISTRATIONS_MAX`] maximum-length
 /// names fits, so a larger file was not written by Lunkeep.
 pub const STATE_FILE_LEN_MAX: u64 = 2 << 20;
 
-/// Maximum length of a backup's manifest. Its content comes from one response of the control API.
+/// Maximum length of a backup's manifest in bytes. It is derived from the control API's response limit,
+/// because the manifest is built from one response.
 #[cfg(feature = "cli")]
 pub(crate) const BACKUP_MANIFEST_LEN_MAX: u64 = 2 * CONTROL_ANSWER_LEN_MAX as u64;
 
@@ -69,7 +69,8 @@ pub const TRANSFER_LEN_MAX: u32 = 32 << 20;
 /// disk.
 pub const WRITE_SAME_LEN_MAX: u32 = 64 << 20;
 
-/// Logical blocks of one COMPARE AND WRITE: the maximum of its CDB field. All of its data is held in memory.
+/// Maximum logical blocks per COMPARE AND WRITE: the largest value that the CDB field can hold. The command's
+/// data is all buffered in memory.
 pub const COMPARE_AND_WRITE_BLOCKS_MAX: u8 = 255;
 
 /// Maximum bytes that one PRE-FETCH loads into the cache. For a longer range it loads the start, and returns
@@ -89,19 +90,18 @@ pub const IDENTIFYING_TEXT_LEN_MAX: usize = 256;
 /// UNMAP to finish.
 pub const UNMAP_BLOCKS_MAX: u32 = 1 << 20;
 
-/// Descriptors in one UNMAP: each is at least one change of an image's metadata, and a PREEMPT waits for all
-/// of them.
+/// Maximum number of descriptors per UNMAP. Limited because each descriptor updates the image's metadata, and
+/// a PREEMPT must wait for the whole UNMAP.
 pub const UNMAP_DESCRIPTORS_MAX: u32 = 256;
 
 /// Concurrent backend requests per LUN, and thus the most pool threads for its I/O. A fence waits for at most
 /// this many writes.
 pub const UNIT_OPERATIONS_MAX: usize = 64;
 
-/// Timeout for storage that an administrative command inspects but does not modify. Enough for a disk to spin
-/// up.
+/// How long an administrative command waits for storage that it only reads. Enough for a disk to spin up.
 pub(crate) const OTHER_STORAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// The number of busy I/O threads in the process above which a LUN gets only its guaranteed threads.
+/// Once this many I/O threads are busy in the whole process, each LUN is limited to `UNIT_THREADS` threads.
 pub const SHARED_THREADS: usize = 256;
 
 /// I/O threads guaranteed to each LUN, unless its backing device already has `GROUP_THREADS_MAX` busy
@@ -116,8 +116,8 @@ pub(crate) const GROUP_THREADS_MAX: usize = 96;
 /// Event loops of one server, with two threads each.
 pub(crate) const REACTORS_MAX: usize = 16;
 
-/// The operating system's task limit (`TasksMax`, `ulimit -u`) at which a server with one backing device
-/// never waits for a thread to become available.
+/// Recommended minimum for the operating system's thread limit (`TasksMax`, `ulimit -u`). With this many
+/// threads, a server with one backing device never has to wait for a thread.
 pub(crate) const TASKS_NEEDED: u64 = 256;
 
 /// Default memory budget for data in flight, over all sessions.
@@ -157,17 +157,17 @@ pub const TASKS_PER_NEXUS_MAX: usize = 256;
 /// 64 tasks each.
 pub const TASKS_PER_UNIT_MAX: usize = 4096;
 
-/// Tasks guaranteed to each nexus even when the LUN has reached [`TASKS_PER_UNIT_MAX`], so that a few nodes
-/// with stalled writes cannot starve the others. The limit on the number of sessions bounds these extra
-/// tasks.
+/// Number of tasks that each nexus may queue even when the LUN has reached [`TASKS_PER_UNIT_MAX`], so that a
+/// few nodes with stalled writes cannot starve other nodes. The total is still bounded, because the number of
+/// sessions is limited.
 pub const TASKS_PER_NEXUS_SURE: usize = 8;
 
 /// Nexuses, logged in or not, whose unit attentions a LUN keeps. This bounds memory when an initiator keeps
 /// logging in under new names; 64 nodes with 16 paths each fit.
 pub const NEXUSES_REMEMBERED_MAX: usize = 1024;
 
-/// Maximum number of rejected CmdSNs that a session remembers, so that retries can reuse them. Equals the
-/// default command window.
+/// Maximum number of rejected requests whose CmdSN a session remembers, so that it can accept a retry with
+/// the same CmdSN. Equals the default command window.
 pub const REJECTED_KEPT_MAX: usize = 128;
 
 /// Maximum number of aborted R2Ts whose transfer tags a session remembers, so that late Data-Out is dropped
@@ -196,16 +196,16 @@ pub const ANSWERS_UNTAKEN_MAX: usize = 16;
 /// Protocol errors logged per session, so that a broken or hostile initiator cannot fill the disk.
 pub const MISTAKES_LOGGED_MAX: u32 = 50;
 
-/// Longest write data segment that is coalesced by copying. A longer one is kept in place and pins its
-/// receive buffer of about 64 KiB, so data occupies at most four times its length.
+/// Write data segments up to this length are copied and coalesced. A longer segment stays in its receive
+/// buffer of about 64 KiB, so no segment keeps more than four times its own length allocated.
 pub const DATA_OUT_COPIED_MAX: usize = 16 << 10;
 
 /// Maximum number of pending SNACK retransmissions per connection. Limited because a small SNACK can request
 /// a lot of data.
 pub const REPETITIONS_QUEUED_MAX: usize = 64;
 
-/// Unsolicited Data-Out PDUs buffered for one command that has not started. FirstBurstLength limits their
-/// bytes, and is reached much earlier with 8 KiB segments.
+/// Maximum number of unsolicited Data-Out PDUs buffered for a command that has not started. An initiator that
+/// sends 8 KiB segments reaches FirstBurstLength long before this limit.
 pub const EARLY_DATA_PDUS_MAX: usize = 2048;
 
 /// A command fails after this many recovery R2Ts in a row have brought no data.
@@ -219,11 +219,12 @@ pub const PINGS_MAX: u32 = 3;
 /// §4.2.2.1).
 pub const IMMEDIATE_COMMANDS_MAX: usize = 16;
 
-/// Smallest data memory of one session. Less would not hold one large command alongside small ones.
+/// Minimum for the `session_memory` setting, in bytes. Less could not buffer one large command alongside
+/// small commands.
 pub const SESSION_MEMORY_MIN: u32 = 16 << 20;
 
-/// Longest VHDX file that is created, or accepted as the length that its log requires. A 64 TiB disk with all
-/// its tables needs a little over half of this.
+/// Maximum length of a VHDX file in bytes. A log that requires a longer file is refused. A 64 TiB disk with
+/// all its tables needs a little over half of this length.
 pub const MAX_VHDX_FILE_LEN: u64 = 128 << 40;
 
 /// Longest VHDX log that is replayed. Logs are normally 1 MiB, but the format allows 4 GiB, all of which
@@ -248,9 +249,9 @@ pub const MAX_VHDX_FREED: usize = 4 << 10;
 /// host, but not reused until the image is compacted.
 pub const MAX_VHDX_FREE_PLACES: usize = 1 << 20;
 
-/// Longest VHDX block allocation table that is scanned to find the end of the last block: that of a 64 TiB
-/// disk with 32 MiB blocks. With a longer table, new blocks are placed almost one block past the end of the
-/// file.
+/// Maximum size in bytes of a VHDX block allocation table that is scanned to find where the last block ends.
+/// Enough for a 64 TiB disk with 32 MiB blocks. If the table is larger, allocation starts almost one block
+/// past the end of the file, to avoid overlapping an existing block.
 pub const MAX_VHDX_BAT_SCAN: u64 = 17 << 20;
 
 /// Largest reported OPTIMAL UNMAP GRANULARITY, in units of 512 bytes (1 MiB). It is only a hint, and ranges
@@ -265,17 +266,17 @@ pub const UNMAP_GRANULARITY_REPORTED_MAX: u32 = 2048;
 /// stays within [`STATE_FILE_LEN_MAX`].
 pub const REGISTRATIONS_MAX: usize = 1024;
 
-/// Bytes of a PERSISTENT RESERVE OUT parameter list: TransportIDs of the longest names for 64 initiator
-/// ports.
+/// Maximum length of a PERSISTENT RESERVE OUT parameter list in bytes. Enough for 64 TransportIDs with
+/// maximum-length names.
 pub const RESERVATION_LIST_LEN_MAX: u32 = 16 << 10;
 
-/// Queued PERSISTENT RESERVE OUT and RESERVE commands per LUN; further ones get BUSY. Each waits only for the
-/// fences ahead of it, and 64 nodes with 4 paths each fit.
+/// Maximum number of queued PERSISTENT RESERVE OUT and RESERVE commands per LUN; further commands get BUSY.
+/// They wait only for earlier fencing commands. Enough for 64 nodes with 4 paths each.
 pub const RESERVATION_COMMANDS_WAITING_MAX: usize = 256;
 
 /// Number of times that a fencing command, such as PREEMPT, may drain I/O before later reservation commands
-/// must queue behind it. Each registration that runs ahead of it can force another drain, so without a limit
-/// it could starve.
+/// must queue behind it. Each REGISTER that overtakes the PREEMPT can force another drain, so without a limit
+/// the PREEMPT could starve.
 pub const FENCE_ROUNDS_OVERTAKEN_MAX: u32 = 8;
 
 /// Size in bytes at which a LUN's audit log is rotated, keeping one old file. About 20,000 entries.
@@ -292,10 +293,10 @@ pub(crate) const DUPLICATE_INITIATORS_MAX: usize = 64;
 /// "not found". At most 256 bytes each.
 pub const TARGETS_REMOVED_REMEMBERED_MAX: usize = 1024;
 
-/// CSCD descriptors of one EXTENDED COPY; a copy has a source and a destination.
+/// Maximum number of CSCD descriptors per EXTENDED COPY. A simple copy needs two: source and destination.
 pub const COPY_CSCDS_MAX: u16 = 16;
 
-/// Segments of one EXTENDED COPY. ESXi sends one, others a few.
+/// Maximum number of segment descriptors per EXTENDED COPY. ESXi sends one, and other initiators a few.
 pub const COPY_SEGMENTS_MAX: u16 = 64;
 
 /// Maximum total length of the descriptors of one EXTENDED COPY. It leaves room to exceed [`COPY_CSCDS_MAX`]
@@ -374,7 +375,7 @@ pub const EVENTS_KEPT_MAX: usize = 2048;
 pub(crate) const KNOWN_NEXUSES_MAX: usize = 4096;
 pub(crate) const KNOWN_DISKS_MAX: usize = 1 << 18;
 
-/// LUNs with their own metric series (15 each). With more LUNs, only server totals are exported.
+/// Maximum number of LUNs with their own metric series (15 each). Further LUNs appear only in server totals.
 pub const METRICS_LUNS_MAX: usize = 4096;
 
 /// Log lines per minute for one kind of error, such as failed connections or failed I/O on one medium.

@@ -1,6 +1,6 @@
 //! `lunkeep-target`: see `lunkeep_target::cli`.
 
-/// mimalloc uses huge pages, which halves the cost of long reads (docs/performance.md).
+/// Use mimalloc, because its huge pages halve the cost of large reads (docs/performance.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,6 +1,7 @@
-//! Keeps the facts needed to rebuild a LUN's lost or damaged shared state in a separate RADOS object: the
-//! last owning gateway (which may be paused rather than dead), any unfinished snapshot revert, and the
-//! gateway group. The same object marks RBD snapshots that are being deleted or that a revert has protected.
+//! Recovery records, used to rebuild a LUN's shared state if it is lost or damaged. They are kept in a
+//! separate RADOS object, and name the last owning gateway (which may be paused rather than dead), any
+//! unfinished snapshot revert, and the gateway group. That object also records which RBD snapshots are being
+//! deleted, and which were protected by a revert.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +11,11 @@ use super::state::State;
 use crate::ceph::Client;
 
 const OWNER: &str = "owner";
-/// The attribute that names the snapshot of a running revert. It is empty once the revert has ended.
+/// The xattr that names the snapshot to which the image is being reverted. Empty after the revert.
 const REVERTING: &str = "reverting";
 
-/// The name of the object that holds the LUN's claim metadata. The recovery records are its attributes.
+/// The name of the RADOS object that holds the LUN's claim metadata. The recovery records are stored in that
+/// object's xattrs.
 pub(super) fn claims_object(image_id: &str) -> String {
     format!("lunkeep.claims.{image_id}")
 }
@@ -59,8 +61,8 @@ impl Mark<'_> {
         Ok(client.set_xattr(&claims_object(image_id), &self.attribute(), b"1")?)
     }
 
-    /// Removes the mark. Errors are ignored, because a leftover mark has no effect once its snapshot or RADOS
-    /// client is gone.
+    /// Removes this marker's xattr. Errors are ignored, because a leftover marker has no effect once the
+    /// snapshot or RADOS client that it names is gone.
     pub(super) fn clear(self, client: &Client, image_id: &str) {
         drop(client.remove_xattr(&claims_object(image_id), &self.attribute()));
     }

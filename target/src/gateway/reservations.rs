@@ -99,8 +99,8 @@ impl LunStateStore for Store {
         Ok((record, SwapTicket(sequence)))
     }
 
-    /// Always fails. This method replaces the reservations without a SCSI command, which only a simulated
-    /// power loss does. A power loss on one gateway must not change the reservations on the other gateways.
+    /// Always fails. Only a simulated power loss calls this method, and a power loss on one gateway must not
+    /// change the reservations on the other gateways.
     fn compare_and_swap(&self, _: SwapTicket, _: &Record) -> std::result::Result<SwapTicket, LunStateError> {
         Err(LunStateError::NotOwner("the reservations of an RBD LUN change only by SCSI commands".into()))
     }

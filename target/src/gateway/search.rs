@@ -1,4 +1,4 @@
-//! Looks for an object in all pools and namespaces that the Ceph user may read.
+//! Searches for a RADOS object in all pools and namespaces that the Ceph user may read.
 
 use std::sync::mpsc;
 use std::time::{Duration, Instant};

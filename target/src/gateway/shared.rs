@@ -61,12 +61,12 @@ pub(super) struct Shared {
     pub(super) data_pool: DataPool,
     pub(super) gate: Arc<Gate>,
     pub(super) link: Mutex<Option<Arc<Link>>>,
-    /// The shared state as the coordinator last saw it.
+    /// The coordinator's latest copy of the LUN state that gateways share in Ceph.
     pub(super) state: Mutex<Arc<State>>,
     pub(super) local: Local,
     pub(super) follower: Mutex<Option<Arc<dyn Follower>>>,
-    /// The number of resets already passed to the local logical unit. This gateway holds the lock while it
-    /// increments the reset counter in Ceph, so that it does not mistake its own reset for another gateway's.
+    /// The number of resets already passed to the local logical unit. This mutex is held while incrementing
+    /// the reset counter in Ceph, so that this gateway does not mistake its own reset for another gateway's.
     pub(super) aborts_seen: Mutex<u64>,
     pub(super) unit: Mutex<Option<Arc<dyn GatewayUnit>>>,
     pub(super) portals: Mutex<Vec<String>>,
@@ -81,7 +81,8 @@ pub(super) struct Shared {
     /// The RADOS clients that this gateway no longer uses, by address. Each is tracked while its writes can
     /// still reach an OSD.
     pub(super) former_clients: Mutex<BTreeMap<String, FormerClient>>,
-    /// Runs the blocking part of [`Ownership::confirmation`](crate::store::Ownership::confirmation).
+    /// Threads for the blocking calls that check whether the local reservation record is current; see
+    /// [`Ownership::confirmation`](crate::store::Ownership::confirmation).
     pub(super) threads: Pool,
     /// Ensures that only one `Ownership::confirmation` at a time waits for the other gateways.
     pub(super) waiting: Arc<tokio::sync::Mutex<()>>,

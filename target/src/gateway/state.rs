@@ -1,4 +1,4 @@
-//! The LUN's part of the shared state: its identity, settings, reservations and parameters.
+//! The LUN's data in the state that gateways share in Ceph: identity, settings, reservations and parameters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +14,9 @@ use crate::device::{Followed, Nexus, PortGroup, ReservationEvent};
 use crate::store::reservations::{Kept, KeptRegistration};
 use crate::store::{Naa, parameters, record};
 
-/// Number of recent reservation changes kept in the state. A gateway that falls further behind raises no unit
-/// attentions and aborts no tasks for the older changes. It still drains the I/O of fenced initiators.
+/// Number of recent reservation changes kept in the shared state. A gateway that misses more changes than
+/// this skips the unit attentions and task aborts of the older changes, but still drains the I/O of fenced
+/// initiators.
 const CHANGES_MAX: usize = 16;
 
 pub(super) type State = protocol::State<Lun>;
@@ -37,12 +38,13 @@ pub(super) struct Lun {
     /// The value of `aborts` just after the last reset.
     #[serde(default)]
     pub(super) last_reset: u64,
-    /// The snapshot that an unfinished rollback is restoring. Lunkeep 0.1.1 refuses a state with this field,
-    /// so it cannot serve the partly reverted image either.
+    /// The snapshot that an unfinished revert is restoring. Lunkeep 0.1.1 refuses to load the state if this
+    /// field is present, which keeps that release from serving the partly reverted image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) reverting: Option<String>,
     /// If set, only gateways in the named group may serve the LUN, since other gateways would not learn when
-    /// the group revokes an initiator's access. Lunkeep 0.1.1 refuses a state with this field.
+    /// the group revokes an initiator's access. Lunkeep 0.1.1 refuses to load the state if this field is
+    /// present.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) group: Option<String>,
     #[serde(flatten)]

@@ -1,4 +1,4 @@
-//! Small helpers for the threads of a LUN.
+//! Thread and synchronization helpers for the gateway code.
 
 use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError, mpsc};
 use std::task::{Context, Poll, Waker};

@@ -73,8 +73,9 @@ pub(super) async fn accept<D: Listener>(
         match accepted {
             Ok((stream, peer)) => {
                 failing = false;
-                // In `tgtd` mode, restrict the rights of other processes. This process keeps full rights,
-                // because it translates `tgtadm` calls into requests to its own socket.
+                // In `tgtd` mode, stop other processes from changing the settings that `tgtadm` manages.
+                // Exempt connections from this process, which executes `tgtadm` calls through its own control
+                // socket.
                 let is_guest = manager.configuration.active().is_tgtd && !D::is_own(&stream);
                 let (manager, gate) = (manager.clone(), if is_guest { gate.beside_tgtadm() } else { gate });
                 let slot = Arc::new(ConnectionSlot::enter(&pools, peer));

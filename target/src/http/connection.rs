@@ -162,7 +162,7 @@ async fn answer_to(
         });
     };
     let is_change = route.method != Method::GET;
-    // Tracing needs more than read rights although it is a GET: it starts a capture in the session, and
+    // Refuse the trace route to read-only clients although it is a GET, because it starts a PDU capture and
     // reveals what initiators send.
     if matches!(rights, Rights::Public | Rights::Read) && (is_change || path == TRACE) {
         let reason = "this token is read-only".into();

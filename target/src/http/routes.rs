@@ -35,7 +35,7 @@ pub struct Route {
     pub answer: &'static Schema,
     /// Whether the route is served over TCP without a token.
     pub public: bool,
-    /// The handler. Takes a request that matches `question`.
+    /// The handler. Its request must already be validated against the `question` schema.
     pub run: fn(Arc<Manager>, Value) -> Answer,
     /// Round-trips a request through its Rust type, to test the type against the schema.
     pub question_type: fn(Value) -> Result<Value, serde_json::Error>,

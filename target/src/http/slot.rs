@@ -29,7 +29,7 @@ impl Default for ConnectionPools {
     }
 }
 
-/// A connection and its slot in the unauthenticated or authenticated pool.
+/// A control connection's entry in the pool of either unauthenticated or authenticated connections.
 pub(super) struct ConnectionSlot {
     pools: Arc<ConnectionPools>,
     pub(super) peer: Option<SocketAddr>,

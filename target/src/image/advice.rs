@@ -29,7 +29,7 @@ fn copy_of(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// The command that serves a writable copy of `path`, with `options` appended.
+/// Builds a suggested command line that serves a writable copy of `path`, with `options` appended.
 fn serve_copy(path: &Path, options: &str) -> String {
     serve(&format!("{},from={}{options}", value(&copy_of(path)), value(path)))
 }

@@ -44,8 +44,8 @@ pub struct ParentFile {
 
 /// Finds the parents of one file.
 pub trait ParentSource: Send + Sync + fmt::Debug {
-    /// The device and inode of the child image. `None` if the child has neither, and so cannot be part of a
-    /// cycle in the chain.
+    /// The device and inode of the child image, for detecting cycles in the chain. `None` if the child has no
+    /// inode, and so cannot be part of a cycle.
     fn child(&self) -> Option<FileKey>;
 
     /// Returns the files that may be the parent `name` recorded in the child, most likely first. Files are
@@ -53,8 +53,8 @@ pub trait ParentSource: Send + Sync + fmt::Debug {
     fn find<'a>(&'a self, name: &str, below: &'a [FileKey]) -> ParentFiles<'a>;
 
     /// Resolves `name` strictly as a host path relative to the child's directory, or returns `None` if there
-    /// is no such file. Used for formats without an identity, where a similar name could match the wrong
-    /// data.
+    /// is no such file. Used for formats that record no parent ID, where a wrong file with a similar name
+    /// would go undetected.
     fn find_exact(&self, name: &str, below: &[FileKey]) -> Option<Result<ParentFile, String>> {
         self.find(name, below).next()
     }
@@ -162,8 +162,9 @@ impl Lineage {
         Backing::new(link.format, &parent, self.open(link, (&parent, &lineage), env)?)
     }
 
-    /// Opens `parent` by calling `open`, since its format may differ from the child's. The open parent is not
-    /// shared with other children, because they may record a different format for it.
+    /// Opens `parent` with the caller's `open` function, which allows the parent's format to differ from the
+    /// child's. The open parent is not shared with other children, because they may record a different
+    /// backing format.
     pub(super) fn open_unshared(
         &self,
         child: Format,
@@ -171,7 +172,7 @@ impl Lineage {
         open: impl FnOnce() -> Result<Arc<dyn Disk>, OpenError>,
     ) -> Result<Backing, OpenError> {
         self.check_depth(child, 1)?;
-        // Call `shared` only for its side effect: the `ParentSource` can record which file is the parent.
+        // Call `shared` only to notify the `ParentSource` which file was chosen as the parent.
         drop(self.source.as_ref().and_then(|source| source.shared(parent.key)));
         let disk = open().map_err(|e| parent_error(child, parent, &e))?;
         Backing::new(child, parent, disk)

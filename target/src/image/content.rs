@@ -22,8 +22,8 @@ const UNSUPPORTED: &[(Signature, &str, Option<&str>)] = &[
     ((0, b"EVF\x09\x0d\x0a\xff\x00"), "an EWF (EnCase) image", None),
 ];
 
-/// Archive signatures. They are not checked in a file with a raw extension, since a disk may hold a backup
-/// archive.
+/// Archive signatures. They are ignored if the file name extension indicates a raw image, since a guest may
+/// have written a backup archive directly to its disk.
 const ARCHIVES: &[(Signature, &str)] =
     &[(TAR, "tar"), ((0, b"PK\x03\x04"), "zip"), ((0, b"7z\xbc\xaf\x27\x1c"), "7z")];
 
@@ -86,7 +86,8 @@ pub(crate) fn is_tar(head: &[u8]) -> bool {
     has(head, TAR)
 }
 
-/// Returns an error with advice if `head` has the signature of a file type that is not a [`Format`].
+/// Returns an error with a suggested remedy if `head`, the start of the file, has the signature of a known
+/// file type that is not a [`Format`].
 pub(super) fn refuse(head: &[u8], path: &Path) -> Option<OpenError> {
     let (detail, advice) = describe(head, path)?;
     let error = OpenError::new(OpenErrorKind::Unsupported, None, "content", format!("this is {detail}"));

@@ -24,9 +24,8 @@ pub trait Environment: Send + Sync + fmt::Debug {
     /// Fails if the system's random source is unavailable.
     fn random_guid(&self) -> io::Result<Uuid>;
 
-    /// Returns the new GUID for an image whose content is about to change. Child images identify their parent
-    /// by this GUID, in formats that have one. It is random, unless it was chosen in advance and recorded in
-    /// the children.
+    /// Returns the new GUID for an image whose content is about to change, such as a VHDX's data write GUID.
+    /// Child images identify their parent by this GUID. It is random, unless it was preset with `foretold`.
     ///
     /// # Errors
     /// As [`Environment::random_guid`].

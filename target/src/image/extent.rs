@@ -34,8 +34,8 @@ impl Extent {
         Some(self)
     }
 
-    /// Makes the extent set `unsynced` after the I/O has completed. If the flag were set earlier, a
-    /// concurrent flush could clear it without covering the write.
+    /// Registers the disk's `unsynced` flag, which is set when this extent is dropped after the write. If the
+    /// flag were set earlier, a concurrent flush could clear it without covering the write.
     pub(super) fn marking(mut self, unsynced: &Arc<AtomicBool>) -> Self {
         self.unsynced = Some(unsynced.clone());
         self

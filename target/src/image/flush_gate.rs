@@ -25,7 +25,7 @@ struct Round {
     outcome: OnceLock<Outcome>,
 }
 
-/// The result of a sync for the callers that share it, since `io::Error` cannot be cloned.
+/// The result of a sync, in a form that can be reported to every waiter (`io::Error` cannot be cloned).
 #[derive(Debug)]
 enum Outcome {
     Done,

@@ -252,8 +252,9 @@ impl Format {
         self.open_in(file, Access::ReadWrite, &env, lineage)
     }
 
-    /// Returns whether the sidecar of a killed process holds changes that `file` lacks. With
-    /// [`Access::ReadWrite`] they are applied, as in any writable open, but without opening the parent.
+    /// Returns whether a killed process left unflushed metadata changes in the image's sidecar file. With
+    /// [`Access::ReadWrite`], also applies them to `file`, as a writable open does, but without opening the
+    /// parent.
     ///
     /// # Errors
     /// Fails on an I/O error or if the metadata is too damaged.
@@ -272,8 +273,8 @@ impl Format {
         self.ops().sidecar.as_ref().is_none_or(|ops| (ops.is_recoverable)(file, env).unwrap_or(false))
     }
 
-    /// Returns the ID that a process left in `file` by exiting without closing it. The ID matches the image
-    /// to its metadata sidecar file, even after a rename.
+    /// Returns the ID that links `file` to its metadata sidecar file, even after a rename. The ID remains in
+    /// `file` if a process exits without closing the image.
     pub(crate) fn stamp(self, file: &dyn BlockFile) -> Option<Uuid> {
         (self.ops().sidecar.as_ref()?.stamp)(file)
     }
@@ -286,7 +287,7 @@ impl Format {
         self.ops().chain.as_ref().map_or(Ok(None), |chain| (chain.link)(file))
     }
 
-    /// The identity that children record for `file`. In formats that support it, it changes with the content.
+    /// The UUID by which child images identify `file` as their parent. For VHDX, it changes with the content.
     ///
     /// # Errors
     /// Fails if the format has no identity, or the metadata is unreadable or too damaged.
@@ -375,8 +376,8 @@ impl Format {
         self.ops().chain.as_ref().map_or(Ok(()), |chain| (chain.expect_parent)(file, now, next, env))
     }
 
-    /// Sets the identity of the closed image in `file`. Children that recorded another identity no longer
-    /// accept it.
+    /// Sets the UUID by which child images identify the closed image in `file`. Children that recorded
+    /// another UUID no longer accept the image as their parent.
     ///
     /// # Errors
     /// Fails if the image is damaged, or on an I/O error.

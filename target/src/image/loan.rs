@@ -84,8 +84,8 @@ impl Loans {
         Self((0..places).map(|_| AtomicUsize::new(0)).collect())
     }
 
-    /// Whether the pin counter at index `place` is non-zero. `true` can become stale at any time. `false`
-    /// stays valid only while the caller prevents new pins.
+    /// Whether the pin counter at index `place` is non-zero. Pins can be dropped at any time, so a `true`
+    /// result may be stale. A `false` result stays valid only while the caller prevents new pins.
     #[must_use]
     pub fn any(&self, place: usize) -> bool {
         self.0.get(place).is_some_and(|count| count.load(Ordering::Acquire) > 0)

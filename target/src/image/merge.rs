@@ -123,8 +123,8 @@ pub(crate) fn prepare(
     Ok(open_parent()?)
 }
 
-/// Rewrites the child's first sector past the end of `parent`, so that the child's own file stores it.
-/// Otherwise, growing a fixed VHD parent could expose the parent's old footer in that sector.
+/// Reads and rewrites the sector of `child` at the offset where `parent` ends, to allocate that sector in the
+/// child. Otherwise, growing a fixed VHD parent could expose the parent's old footer there.
 fn store_boundary_sector(child: &dyn Disk, parent: &dyn Disk) -> Result<(), CopyError> {
     let (end, sector) = (parent.geometry().size, child.geometry().logical_block);
     let mut bytes = vec![0; usize::try_from(sector).unwrap_or(0)];

@@ -80,9 +80,9 @@ fn ancestors(file: &dyn BlockFile, lineage: &Lineage) -> impl Iterator<Item = Fo
     std::iter::successors(below(file, lineage), next).take(MAX_CHAIN_DEPTH)
 }
 
-/// Checks that no table or cluster is cut short, in `file` and in its qcow2 backing files. [`open`] accepts a
-/// short last cluster, as `qemu-img check` does, but a copy would permanently replace the missing part with
-/// zeros.
+/// Checks that no table or cluster of `file` or its qcow2 backing files is truncated. This is stricter than
+/// [`open`] and `qemu-img check`, which accept a truncated last cluster, because copying the image would
+/// permanently replace the missing data with zeros.
 pub(crate) fn check_complete(file: &dyn BlockFile, lineage: &Lineage) -> Result<(), OpenError> {
     let check = |file: &dyn BlockFile| Header::read(file)?.check_length(file, Tail::Complete);
     check(file)?;

@@ -101,7 +101,7 @@ impl DiskFormat {
         }
     }
 
-    /// The [`Format`] of the file, whichever driver reads it.
+    /// The corresponding [`Format`], if any. qcow2 has one even when it is accessed through QEMU.
     pub(crate) const fn known(self) -> Option<Format> {
         match self {
             Self::Qemu(QemuFormat::Qcow2) => Some(Format::Qcow2),

@@ -144,7 +144,8 @@ impl OpenSidecar {
         self.file.write_all_at(&[1], PAGE_LEN as u64 + page)
     }
 
-    /// Writes one part (half a page) and its header at offset `place`, adding `more` to the checksum.
+    /// Writes half a page and its `Change` header at sidecar offset `place`. `more` is the amount by which
+    /// this update changes the checksum over all pages.
     fn write(&mut self, part: &[u64], more: u64, place: u64) -> io::Result<()> {
         let Change { number, sum } = self.newest;
         self.newest = Change { number: number + 1, sum: sum.wrapping_add(more) };
@@ -170,7 +171,8 @@ impl Remnant {
         Self { stamp_at: Some(offset), ..self }
     }
 
-    /// Writes the stamp, which records that the image contains the payload of all updates up to `number`.
+    /// Writes `session` and `number` into the image, to record that the image contains the payload for all
+    /// sidecar updates up to `number`.
     fn stamp(&self, session: Uuid, number: u64) -> io::Result<()> {
         let Some(offset) = self.stamp_at else { return Ok(()) };
         let mut page = [0; PAGE_LEN];
@@ -229,9 +231,9 @@ impl Remnant {
         *self.open.lock().unwrap_or_else(PoisonError::into_inner) = begun;
     }
 
-    /// Records the current content of a page. `old` holds the previous values of the words from `first` on;
-    /// all other words must be unchanged since the page was last recorded. The caller must serialise updates
-    /// of a page.
+    /// Writes the new content `words` of a table page to the sidecar. `old` holds the previous values of the
+    /// changed words, starting at index `first`; all other words must be unchanged since the page was last
+    /// recorded. The caller must serialise updates of a page.
     pub fn keep(&self, page: u64, words: &[u64; PAGE_WORDS], first: usize, old: &[u64]) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(sidecar) = &mut *open else { return };
@@ -263,16 +265,16 @@ impl Remnant {
     pub fn end(&self) {
         if self.open.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() || self.has_failed() {
             self.image.drop_companion();
-            // Clear the image's stamp, ignoring errors: a leftover stamp contains this session's ID, so it
-            // cannot match a later sidecar.
+            // Clear the session ID stored in the image. Ignore errors, because a leftover ID cannot match the
+            // sidecar of a later session.
             if self.read_stamp().is_ok_and(|(session, _)| !session.is_nil()) {
                 drop(self.stamp(Uuid::nil(), 0));
             }
         }
     }
 
-    /// Resumes an existing sidecar if it is intact and matches `mark`. Returns the numbers of its pages in
-    /// order, or an empty list if it is missing or stale.
+    /// Reopens an existing sidecar if it is intact and matches the session, boot ID and flush number in
+    /// `mark`. Returns the sorted numbers of its pages, or an empty list if the sidecar is missing or stale.
     ///
     /// # Errors
     /// Fails if the sidecar cannot be read.
@@ -329,7 +331,8 @@ impl Remnant {
         Ok(found)
     }
 
-    /// Reads a page and its latest update header.
+    /// Reads a page from the sidecar. Also returns the newer of the `Change` headers of the page's two
+    /// halves.
     fn read(&self, file: &dyn BlockFile, page: u64) -> io::Result<(Change, Box<[u8; PAGE_LEN]>)> {
         let (mut newest, mut bytes) = (Change::default(), Box::new([0; PAGE_LEN]));
         let places = (self.offset_of(page)..).step_by(PAGE_LEN);

@@ -57,8 +57,9 @@ pub(crate) fn open(file: &dyn BlockFile, lineage: &Lineage) -> Result<Option<Arc
     Ok(Some(Arc::new(ImagoDisk::flat(image, file.storage()))))
 }
 
-/// Reduces a descriptor to its version and extents, in the form that imago accepts and with line numbers
-/// preserved. `None` if the image needs QEMU. The error names the unsupported feature.
+/// Strips a descriptor down to the version and extent lines, in the form that imago accepts. Other lines are
+/// blanked, to preserve line numbers. Returns `None` if only QEMU can read the image, and an error that names
+/// any unsupported feature.
 fn reduce(descriptor: &str) -> Result<Option<String>, String> {
     let (mut reduced, mut extents) = (String::new(), 0);
     let (mut needs_qemu, mut skipped_by_qemu) = (false, None);
@@ -69,8 +70,8 @@ fn reduce(descriptor: &str) -> Result<Option<String>, String> {
         match (words.next(), words.nth(1), setting) {
             (Some(access @ ("RW" | "RDONLY" | "NOACCESS")), kind, _) => {
                 extents += 1;
-                // QEMU would skip this extent and shift the later extents (`vmdk_parse_extents`), so the
-                // image is rejected below if it needs QEMU.
+                // Remember extent lines that QEMU would skip (`vmdk_parse_extents`), which puts later extents
+                // at wrong offsets. An image with such a line is rejected below if only QEMU can read it.
                 if access != "RW" || kind == Some("ZERO") {
                     skipped_by_qemu = Some(line);
                 }

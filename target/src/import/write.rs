@@ -56,13 +56,13 @@ fn create(path: &Path, mode: u32, text: &str) -> io::Result<()> {
         .inspect_err(|_| drop(fs::remove_file(path)))
 }
 
-/// The file's text, and the relative path of each secret.
+/// Returns the text of the configuration file, and the relative path of each CHAP secret file.
 pub(super) fn render(setup: &Setup, folder: &Path, name: &str) -> (String, BTreeMap<Account, PathBuf>) {
     let mut writer = Writer { name, secrets: BTreeMap::new(), images: BTreeMap::new() };
     let mut root = DocumentMut::new();
-    // Set a state directory, since block devices and targets without a LUN cannot keep their state beside an
-    // image. Nothing on a block device records where its state is, so if any LUN is a device, use an absolute
-    // path, which stays valid if the configuration file is moved.
+    // Set a state directory, because there is no image file to store the state beside for a block device or
+    // an empty target. If any LUN is a block device, make the path absolute, so that it stays valid if the
+    // configuration file is moved: the device itself does not record where its state is.
     let mut luns = setup.targets.iter().flat_map(|target| target.luns.values());
     let has_device = luns.any(|lun| matches!(look_at(&lun.path), Ok(Found::Device)));
     let state = PathBuf::from(format!("{name}.state"));

@@ -14,8 +14,8 @@ use lunkeep_common::name::IscsiName;
 use super::config::LunMap;
 use super::sources::{Network, Sources};
 
-/// The access rules of a target. `A` is the authentication type, which differs between the settings and the
-/// login code.
+/// The access rules of a target. Generic over `A`, because the configuration and the login code use different
+/// types for authentication settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rules<A> {
     pub(crate) sources: Sources,
@@ -111,7 +111,7 @@ impl Selector {
         (has_name && (prefix.is_some() || self.from.is_empty())).then_some((self.name.is_some(), prefix))
     }
 
-    /// Whether a login could match this selector and `other` with equal rank.
+    /// Whether a login could match both this selector and `other`, with neither match being more specific.
     pub(crate) fn ties_with(&self, other: &Self) -> bool {
         self.name == other.name && (self.from == other.from || !self.from.is_disjoint(&other.from))
     }

@@ -25,8 +25,8 @@ const MISSES_MAX: u32 = 10;
 pub(super) struct Activity {
     /// Incremented whenever any connection is served.
     count: AtomicU64,
-    /// False with only one event loop: on a single CPU, polling would keep a local initiator from sending its
-    /// next command.
+    /// Whether busy polling is enabled. It is disabled if there is only one event loop, because on a single
+    /// CPU it would keep a local initiator from sending its next command.
     may_poll: bool,
 }
 

@@ -80,8 +80,8 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     });
 }
 
-/// Whether a command may run although the initiator last saw a different disk under this LUN number. Also
-/// tracks the initiator's rescan of the LUN.
+/// Handles a command to a LUN whose disk was replaced since the initiator last used it. Tracks the
+/// initiator's rescan of the LUN, and returns whether the command may run.
 fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest) -> bool {
     let (scan, is_admitted) = session.view.scan(request.lun, session.initiator.isid, &request.cdb);
     if scan == Scan::Done {
@@ -160,8 +160,8 @@ pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lu
         task,
         |unit| unit.data_out(task, data),
         |step, waits| match step {
-            // The result may depend on the reservation record, as for a PERSISTENT RESERVE OUT that changes
-            // nothing, so confirm that the record is current before responding.
+            // Confirm that the reservation record is current before responding, because the result may depend
+            // on it. An example is a PERSISTENT RESERVE OUT that changes nothing.
             Step::Done(answer) => unit.complete_confirmed(session.nexus, task, answer),
             step => take_step(session, unit, task, step, waits),
         },

@@ -66,8 +66,8 @@ impl ConnectionDirectory {
         addresses
     }
 
-    /// The address to report for a portal. A wildcard portal is reported with the connection's local address,
-    /// and only within the same address family.
+    /// The address that SendTargets reports for a portal. For a wildcard portal this is the connection's
+    /// local address, or `None` if their address families differ.
     fn address(&self, portal: &BoundPortal) -> Option<TargetAddress> {
         let portal_group = Some(portal.config.group);
         let port = portal.bound.port();

@@ -11,7 +11,7 @@ use crate::device::{Completion, TaskId};
 use crate::lun::unit::Ended;
 use crate::session::{Event, TaskHandle};
 
-/// Executes the session's events.
+/// Dispatches all pending events from the session's state machine.
 pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) {
     let _one_at_a_time = session.pumping();
     loop {

@@ -265,7 +265,7 @@ impl Faults {
         let mut state = self.state();
         let now = Instant::now();
         if state.rules.len() >= FAULTS_MAX {
-            // Expired rules are kept only for their statistics, so evict one.
+            // Make room by evicting an expired rule, which was kept only for its statistics.
             let over = state.rules.iter().position(|rule| rule.is_over(now)).ok_or(TooManyFaults)?;
             state.rules.remove(over);
         }
@@ -330,7 +330,7 @@ impl Faults {
         }
     }
 
-    /// Takes the delay to apply before a task's I/O.
+    /// Removes and returns the injected delay to apply before the I/O of `task`, if any.
     pub(crate) fn hold(&self, task: TaskId) -> Option<Hold> {
         self.state().holds.remove(&task)
     }
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn new_rule_evicts_expired_rule_at_the_rule_limit() {
+    fn expired_fault_rule_is_evicted_when_table_is_full() {
         let (faults, stop) = (Faults::default(), CancellationToken::new());
         assert!(!faults.are_armed());
         let over = faults.add(fault(Some(Duration::ZERO)), None, &stop).unwrap();

@@ -27,7 +27,7 @@ const REQUESTS_MAX: usize = 4096;
 pub(super) fn disk_of(unit: &Unit) -> u64 {
     let naa = unit.config.device.identity.naa.iter();
     let naa = naa.fold(0, |folded: u64, byte| folded.rotate_left(8) ^ u64::from(*byte));
-    // Include the block size, since the same block addresses mean different data with another size.
+    // Include the block size in the disk's ID, because changing it changes which data each LBA refers to.
     naa ^ u64::from(unit.backend.geometry().logical_block ^ 512)
         ^ unit.config.reservations.store.medium().unwrap_or(0)
 }
@@ -36,8 +36,8 @@ pub(super) fn name_of(initiator: &InitiatorPort, target: &TargetPort) -> String 
     format!("{initiator} {target}")
 }
 
-/// The key shared by all sessions between an initiator and a target. It omits the ISID, because libiscsi, and
-/// so QEMU, reconnects with a new one.
+/// The `KnownDisks` map key for all sessions between an initiator and a target. It omits the ISID, because
+/// libiscsi (used by QEMU) reconnects with a new ISID.
 pub(super) fn node_name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
     format!("{} {}", initiator.name, target.name)
 }
@@ -130,8 +130,9 @@ impl Savers {
         requests
     }
 
-    /// Waits until any saver thread has persisted `KnownDisks`. Called at login, so that the disks that an
-    /// initiator sees are on record before it can write, even if the server is then killed.
+    /// Requests a save of `KnownDisks`, and waits up to `SAVE_TIMEOUT` for at least one saver thread to
+    /// succeed. Called at login, so that the initiator's LUN-to-disk mapping is stored before it can write,
+    /// in case the server is then killed.
     pub(crate) async fn save_one(&self) {
         let _ = timeout(SAVE_TIMEOUT, self.request().recv()).await;
     }

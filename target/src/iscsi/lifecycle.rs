@@ -42,8 +42,8 @@ impl Drop for Joining {
     }
 }
 
-/// Cleans up after a socket closed: ends or suspends the connection's tasks, and closes the session if
-/// nothing remains.
+/// Cleans up after a socket closed: ends or suspends the connection's tasks. Also closes the session if it
+/// has no other connection and no state to recover.
 pub(super) async fn disconnect(session: &Arc<SessionHandle>, shared: &Arc<Shared>, link: &Arc<Link>) {
     let ending = {
         let mut machine = session.lock();

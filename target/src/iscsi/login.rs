@@ -477,7 +477,8 @@ impl Policy<'_> {
         let initiator = InitiatorPort { name: identity.initiator.clone(), isid: identity.isid };
         let port = TargetPort { name: target.clone(), portal_group: self.portal_group };
         let Some(session) = self.shared.sessions.find(&(initiator.clone(), port), identity.tsih) else {
-            // RFC 7143 §4.2.7.2: all connections of a session come to one portal group.
+            // Check whether the session exists in another portal group, to choose the login status. All
+            // connections of a session must use the same portal group (RFC 7143 §4.2.7.2).
             let elsewhere = self.shared.sessions.all().into_iter().any(|session| {
                 session.tsih == identity.tsih
                     && session.initiator == initiator

@@ -23,7 +23,7 @@ struct Places {
     next: u64,
 }
 
-/// A connection's slot in the set, released on drop.
+/// A connection's entry in `Logins`, removed on drop.
 #[derive(Debug)]
 pub(crate) struct LoginPlace {
     logins: Arc<Logins>,
@@ -71,7 +71,7 @@ impl LoginPlace {
         self.displaced.cancelled()
     }
 
-    /// Releases the slot without closing the connection.
+    /// Removes the connection from `Logins` without closing it.
     pub(crate) fn leave(&self) {
         self.logins.places().taken.remove(&self.number);
     }

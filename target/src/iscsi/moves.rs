@@ -31,7 +31,8 @@ pub(super) fn follow(shared: &Arc<Shared>, session: &Arc<SessionHandle>, route: 
         loop {
             match locate(&session.view.now().units, port.portal_group, route) {
                 Location::Here => (split_since, reported) = (None, false),
-                // Keep an idle session while no owner is known: the LUN may return to this gateway.
+                // No gateway is known to own the LUNs. Keep the session while it is idle, because the LUNs
+                // may return to this gateway.
                 Location::Unknown if !is_waiting => split_since = None,
                 Location::At(_) | Location::Unknown => {
                     tracing::info!(initiator = %session.initiator, "dropping a single-path session whose LUNs have moved");

@@ -33,8 +33,8 @@ pub(super) enum Scan {
     Identified,
     /// A Linux initiator has sent the probing INQUIRY with which it starts to create a new SCSI device.
     Probed,
-    /// Linux has sent a command through the device that it created for the old disk. Only a new session can
-    /// attach the LUN.
+    /// A Linux initiator is still using the SCSI device that it created for the old disk. It must start a new
+    /// session to use the LUN.
     Stale,
     Done,
 }
@@ -58,8 +58,8 @@ impl Scan {
             return (Self::Identified, true);
         }
         match (self, cdb) {
-            // Allow these commands, which access no data, but do not advance the scan: tools send them
-            // without attaching the disk.
+            // Allow these commands, because they access no data. Do not count them towards the rescan,
+            // because tools send them without attaching the disk.
             (_, [INQUIRY | TEST_UNIT_READY | PERSISTENT_RESERVE_IN | PERSISTENT_RESERVE_OUT, ..]) => {
                 (self, true)
             }
@@ -101,8 +101,9 @@ mod tests {
         }
     }
 
+    /// The rescan completes with the first write after either command.
     #[test]
-    fn non_linux_rescan_completes_on_io_after_inquiry_or_read_capacity() {
+    fn non_linux_rescan_requires_inquiry_or_read_capacity() {
         let other = [0x80, 0, 0, 0, 0, 1];
         assert_eq!(after(other, &[PAGES, READY, WRITE]), Scan::Pending);
         assert_eq!(after(other, &[READY, PROBE, CAPACITY, PAGES]), Scan::Identified);

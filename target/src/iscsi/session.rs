@@ -116,7 +116,7 @@ pub(crate) struct Link {
     pub(crate) closed: watch::Sender<bool>,
     /// The injected fault, if any.
     pub(crate) disturbed: Disturbed,
-    /// The connection's peer. This reference also keeps its entry in the session's `peers` alive.
+    /// The connection's peer. This is the strong reference behind the `Weak` in the session's `peers`.
     pub(crate) peer: Arc<Peer>,
 }
 
@@ -137,7 +137,8 @@ pub(crate) struct NewSession {
     /// The event loop of its first connection.
     pub(crate) reactor: Reactor,
     pub(crate) cancel: CancellationToken,
-    /// A discovery session's slot. Eviction closes the session.
+    /// For a discovery session, its entry in the bounded set of such sessions. The session is closed if a
+    /// newer one evicts it.
     pub(crate) place: Option<LoginPlace>,
     pub(crate) account: Arc<Account>,
     pub(crate) counters: Arc<SessionCounters>,

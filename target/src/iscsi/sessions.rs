@@ -38,8 +38,7 @@ pub(crate) struct Sessions {
 pub(crate) enum Admission {
     /// The session was added.
     Added(Arc<SessionHandle>),
-    /// The nexus already has this session, which must be closed first (session reinstatement, RFC 7143
-    /// §6.3.5).
+    /// The nexus's existing session, which must be closed first (session reinstatement, RFC 7143 §6.3.5).
     Occupied(Arc<SessionHandle>),
     /// A session limit was reached.
     Full(LoginRefusal),
@@ -68,7 +67,7 @@ impl Sessions {
         KnownDisks { nexuses }
     }
 
-    /// The disks that the sessions of `target` may use, by initiator name.
+    /// For each initiator logged in to `target`, the disks that it may access without a rescan.
     pub(crate) fn disks_in_use(&self, target: &IscsiName) -> BTreeMap<String, Disks> {
         let (present, mut using) = (self.tables().by_key.clone(), BTreeMap::<_, Disks>::new());
         for ((initiator, _), session) in present.iter().filter(|((_, to), _)| to.name == *target) {

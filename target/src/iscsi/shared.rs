@@ -127,8 +127,8 @@ impl Shared {
         Arc::<Sessions>::downgrade(&self.sessions)
     }
 
-    /// Locks the topology for reading. Callers may hold a session lock, so no session may be locked while
-    /// this guard is held.
+    /// Locks the topology for reading. The lock order is session, then topology, so do not lock a session
+    /// while holding this guard.
     pub(crate) fn topology(&self) -> RwLockReadGuard<'_, Topology> {
         self.topology.read().unwrap_or_else(PoisonError::into_inner)
     }

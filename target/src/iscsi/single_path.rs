@@ -79,9 +79,9 @@ fn locate_unit(unit: &Unit, own: PortalGroupTag, route: Route) -> Location {
     }
 }
 
-/// Finds the gateway that owns a session's LUNs. If this gateway owns none of them, returns the owner of the
-/// first LUN whose owner is known. Each other LUN moves to that gateway once no initiator uses it through its
-/// current owner.
+/// Finds the gateway that owns a session's LUNs. If this gateway owns none of them, returns the first known
+/// owner. The session's remaining LUNs move to that gateway once no initiator uses them through their current
+/// owners.
 pub(super) fn locate(units: &LunView, own: PortalGroupTag, route: Route) -> Location {
     let all: Vec<_> = units.values().map(|unit| locate_unit(unit, own, route)).collect();
     if all.contains(&Location::Here) || all.is_empty() {
@@ -128,8 +128,8 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// While `answers_busy` is set, turns the NOT READY of a port that does not own the LUN into BUSY. The
-    /// caller may hold the unit's lock.
+    /// While `answers_busy` is set, replaces an ALUA NOT READY response (standby, unavailable or
+    /// transitioning) with BUSY. Safe to call with the logical unit locked.
     pub(super) fn filter(&self, completion: Completion) -> Completion {
         const NOT_OWNER: [Asc; 3] = [
             Asc::ASYMMETRIC_ACCESS_STATE_TRANSITION,

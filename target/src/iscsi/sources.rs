@@ -13,7 +13,7 @@ const MAPPED_PREFIX: u8 = 96;
 pub(crate) struct Network(IpNet);
 
 impl Network {
-    /// The length of its prefix, if it contains `peer`.
+    /// Returns the network's prefix length if the network contains `peer`.
     pub(super) fn prefix_matching(self, peer: IpAddr) -> Option<u8> {
         self.0.contains(&peer.to_canonical()).then(|| self.0.prefix_len())
     }

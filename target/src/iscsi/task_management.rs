@@ -18,8 +18,8 @@ use crate::lun::{gateway, reservations};
 use crate::session::{ManagementScope, TaskHandle};
 use crate::store::Abort;
 
-/// Starts a task management function. It aborts the tasks immediately, to keep the request order, and
-/// responds once their writes have drained.
+/// Starts a task management function. The tasks are aborted immediately, before any later request is
+/// processed. The response is sent once their writes have drained.
 pub(super) fn start(
     shared: &Arc<Shared>,
     session: &Arc<SessionHandle>,

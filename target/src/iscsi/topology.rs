@@ -31,9 +31,9 @@ pub(crate) struct Topology {
     pub(crate) port_numbers: PortNumbers,
     /// Targets removed since the server started. Logins to them get "target removed".
     removed: BTreeSet<IscsiName>,
-    /// Units that are no longer exported but have, or may still get, registrations, by NAA designator. They
-    /// are kept because non-persistent reservations exist only in memory, yet must survive removing and
-    /// re-adding a LUN. The map is bounded by the number of units with state on this host.
+    /// Removed logical units on which reservation keys are registered, or may still be, keyed by NAA
+    /// designator. They are kept because non-persistent reservations exist only in memory, yet must survive
+    /// removing and re-adding a LUN. The map is bounded by the number of units with state on this host.
     retired: BTreeMap<Vec<u8>, Arc<Unit>>,
     /// For each unit that is no longer exported, the initiators that may have lost writes on it. Their
     /// flushes fail if the unit is added again.
@@ -93,7 +93,7 @@ impl Topology {
         all.filter(move |unit| seen.insert(Arc::as_ptr(unit)))
     }
 
-    /// A target's ports: one for each of these portal groups that the server has.
+    /// The ports of target `name`: one for each portal group in `groups` that exists on this server.
     pub(crate) fn ports_in(&self, name: &IscsiName, groups: &PortalGroups) -> Vec<TargetPort> {
         ports_in(&self.groups, name, groups)
     }
@@ -134,8 +134,8 @@ impl Topology {
         let served = self.served();
         exports.retain(|export| !served.contains_key(&Arc::as_ptr(&export.unit)));
         for Export { unit, first: (name, number), .. } in &exports {
-            // If this LUN was served before, stop its old unit from writing to the state that is about to be
-            // loaded.
+            // If this LUN was served before, stop its old `Unit` from changing the stored reservations, which
+            // are about to be loaded.
             if self.retired.get(&unit.device.identity.naa).is_some_and(|before| !before.give_way()) {
                 return Err(StartError::ReservationsChange { name: name.clone(), number: *number });
             }
@@ -143,8 +143,8 @@ impl Topology {
         Ok(LoadPlan { exports, departures: self.departures, events: self.context.events.clone() })
     }
 
-    /// Whether the loaded state `stored` is still valid. If not, the caller must load it again with a new
-    /// `LoadPlan`.
+    /// Whether `stored` is still valid, meaning that no logical unit was removed while it was being loaded.
+    /// If it is stale, the caller must load it again with a new `LoadPlan`.
     pub(crate) const fn is_current(&self, stored: &Stored) -> bool {
         stored.departures == self.departures
     }
@@ -267,21 +267,21 @@ impl Topology {
         }
     }
 
-    /// Whether the unit with this designator has registrations. Includes retired units, whose registrations
-    /// may not be stored.
+    /// Whether reservation keys are registered on the logical unit `naa`. Also checks removed units, whose
+    /// registrations may exist only in memory.
     pub(crate) fn has_registrations(&self, naa: &[u8]) -> bool {
         let mut own = self.units().chain(self.retired.values());
         own.any(|unit| unit.config.device.identity.naa == naa && is_registered(unit))
     }
 
-    /// Whether the served unit with this designator may be fencing an initiator: it has registrations, or its
-    /// reservation record was lost.
+    /// Whether the served logical unit `naa` might be denying an initiator access, because it has
+    /// registrations or its reservation record was lost.
     pub(crate) fn may_fence(&self, naa: &[u8]) -> bool {
         let mut own = self.units().filter(|unit| unit.config.device.identity.naa == naa);
         own.any(|unit| is_registered(unit) || unit.lock().reservation_record().lost)
     }
 
-    /// Drops the retired units and their unstored reservations, for a simulated power failure.
+    /// Drops the removed logical units and their in-memory reservations, for a simulated power failure.
     pub(crate) fn forget_retired(&mut self) {
         self.retired.clear();
     }
@@ -312,9 +312,9 @@ impl Topology {
             let own: Vec<_> =
                 export.places.keys().filter_map(|name| ports.get(name)).flatten().cloned().collect();
             let is_shared = export.unit.reservations.store.is_shared();
-            // Keep unique relative port numbers for target ports that have registrations but are no longer
-            // served. Skip this if the reservation record is shared: the ports then belong to other gateways,
-            // which have numbered them.
+            // Reserve relative port numbers for the target ports named in registrations, even if those ports
+            // are no longer served. Skip this if gateways share the reservation record, since each gateway
+            // numbers its own ports.
             if !is_shared {
                 numbers.adopt(
                     registered.clone().map(|nexus| (nexus.target.clone(), nexus.relative_target_port)),

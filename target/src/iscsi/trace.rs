@@ -52,7 +52,7 @@ pub struct TracedPdu {
     pub from_initiator: bool,
     /// Its connection.
     pub cid: Cid,
-    /// The addresses of that connection.
+    /// The addresses of the connection that carried the PDU.
     pub route: Route,
     /// The whole PDU, without digests.
     pub bytes: Bytes,
@@ -117,7 +117,7 @@ impl Tap {
         self.keep(true, cid, route, bytes.freeze(), standing);
     }
 
-    /// Records a PDU for the initiator.
+    /// Records a PDU sent to the initiator.
     pub(crate) fn sent(&self, cid: Cid, route: Route, pdu: &TargetPdu) {
         // Skip a PDU that cannot be encoded, since it is never sent.
         if let Ok(pdu) = pdu.encode(Digests::NONE) {

@@ -23,7 +23,7 @@ pub(crate) struct ViewState {
     pub(crate) inventory: Vec<Lun>,
     /// The session is closing, so no further unit is attached.
     ended: bool,
-    /// The disks that this nexus last used under LUN numbers that now have a different disk, or none.
+    /// For each LUN number whose disk was replaced or removed, the old disk that this nexus last used.
     former: Disks,
     /// The initiator's progress in scanning each LUN whose number is in `former`.
     scans: BTreeMap<u16, Scan>,
@@ -70,7 +70,7 @@ impl ViewState {
         self.removed.clone().into_iter().chain(present).chain(self.former.clone()).collect()
     }
 
-    /// The disks that the initiator may use without scanning them first.
+    /// The disks, by LUN number, that the initiator may access without first rescanning the LUN.
     pub(super) fn usable_disks(&self) -> Disks {
         let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));
         present.filter(|(number, disk)| self.former.get(number).is_none_or(|former| former == disk)).collect()
@@ -162,8 +162,8 @@ impl View {
         seen.clone()
     }
 
-    /// Given the `disks` that the nexus's previous session saw, records which have since been replaced or
-    /// removed.
+    /// Records which LUNs were replaced or removed since the nexus's previous session. `disks` is the
+    /// LUN-to-disk mapping that the previous session saw.
     pub(super) fn inherit(&self, mut disks: Disks) {
         self.update(|seen| {
             disks.retain(|number, disk| seen.units.get(number).is_none_or(|unit| disk_of(unit) != *disk));

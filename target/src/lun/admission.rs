@@ -128,8 +128,8 @@ async fn wait_for_memory(
     task: Option<TaskId>,
     lease: &mut Lease,
 ) -> Result<(), RequestError> {
-    // Mark the task as waiting for its initiator, so that an initiator that is slow to read its data does not
-    // delay other initiators' ORDERED tasks.
+    // While the task waits for read buffer memory, mark it as waiting for its initiator. Otherwise an
+    // initiator that is slow to read its data would delay other initiators' ORDERED tasks.
     let mark = |device: &mut LogicalUnit, waits| {
         task.into_iter().for_each(|task| device.awaits_initiator(task, waits))
     };
@@ -148,8 +148,8 @@ async fn unless_cancelled<T>(
     while_wanted(unit, task, LogicalUnit::may_begin, wait).await
 }
 
-/// Awaits `wait`, unless the command is aborted first. For commands whose I/O has begun, which a fence does
-/// not cancel.
+/// Awaits `wait`, unless the command is aborted first. Use this once the command's I/O has begun, because
+/// fencing no longer cancels the command then.
 pub(super) async fn unless_aborted<T>(
     unit: &Unit,
     task: Option<TaskId>,

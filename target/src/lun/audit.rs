@@ -18,8 +18,8 @@ const BACKLOG_MAX: usize = 256;
 /// How long a successful command waits for its audit entry to be written.
 const WAIT: Duration = Duration::from_secs(1);
 
-/// How long a failed command waits for its audit entry. Short, since the command may already have reached its
-/// deadline.
+/// How long a failed command waits for its audit entry to be written. Short, since the command may already
+/// have reached its deadline.
 const WAIT_AFTER_FAILURE: Duration = Duration::from_millis(100);
 
 /// The audit trail of one logical unit.
@@ -37,8 +37,8 @@ struct Backlog {
     dropped: u64,
     /// When the current backlog began. `None` while the writer is not running.
     since: Option<Instant>,
-    /// A channel that closes when the newest entry has been written, and the time at which `written` stops
-    /// waiting for it.
+    /// For the newest audit entry: a channel that closes once the entry is written, and the deadline for
+    /// waiting on that channel.
     last: Option<(watch::Receiver<()>, Instant)>,
 }
 

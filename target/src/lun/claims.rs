@@ -24,8 +24,8 @@ pub(crate) fn load(
 ) -> Option<Arc<dyn Disk>> {
     let content_id = store.map_or(Ok(0), ClaimStore::content_id).or_else(|error| {
         tracing::warn!(lun, %error, "the content identifier is lost; claims that are held will end");
-        // Generate a new content ID. Store it only if the old file is damaged: a file that is unreadable or
-        // from a newer release must not be overwritten.
+        // Generate a new content ID. Persist it only if the file with the old ID is damaged: a file that is
+        // unreadable or from a newer release must not be overwritten.
         renew_content_id(store.filter(|_| matches!(error, StoreError::Damaged { .. })))
             .or_else(|_| renew_content_id(None))
     });
@@ -78,8 +78,8 @@ pub(super) fn area_for<'a>(unit: &'a Unit, op: &MediaOp) -> Option<&'a dyn Backe
     unit.metadata.as_deref().filter(|_| offset >= Layout::METADATA_OFFSET && unit.lock().is_metadata(offset))
 }
 
-/// Performs `op` on the LUN's metadata area. The caller holds the range lock, so the device sees claim
-/// records in the order in which they were written.
+/// Performs `op` on the LUN's claim metadata area, and updates the SCSI state machine's copy of the claim
+/// record. The caller holds the range lock, so these updates happen in write order.
 pub(super) async fn perform(
     unit: &Unit,
     area: &dyn Backend,

@@ -1,6 +1,6 @@
-//! Delays responses that depend on the reservation record until the record is confirmed to be current. A
-//! gateway that was evicted may have missed changes, and the other gateways may not enforce the last change
-//! yet.
+//! Delays responses that depend on the reservation record until the record is confirmed to be current. This
+//! gateway might have been evicted and missed changes, or the other gateways might not enforce the latest
+//! change yet.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 

@@ -248,8 +248,8 @@ impl Manager {
     }
 
     /// Builds the response to a failed WRITE USING TOKEN. A destination error is normally returned unchanged.
-    /// After a partial copy, a status without sense data becomes COPY ABORTED, because that status would
-    /// imply that nothing was written.
+    /// If some data was already copied, a status without sense data (such as RESERVATION CONFLICT) would
+    /// wrongly imply that nothing was written, so COPY ABORTED is returned instead.
     fn token_failure(&self, stop: Stop) -> Completion {
         self.log(&stop);
         let failed = copy_aborted(Asc::THIRD_PARTY_DEVICE_FAILURE, 0);
@@ -298,8 +298,8 @@ impl Manager {
 
     /// Performs one write to the copy's destination, unless the command was aborted or fenced.
     async fn write(&mut self, to: &Operand, leg: Leg) -> Result<(), Stop> {
-        // Wait for the rate limit before marking the command as writing, because from then on a fence must
-        // wait for the command.
+        // Wait for the rate limit before calling `copy_writes`. After that call, a fence must wait for this
+        // command, so throttling would delay the fence.
         let bytes = if let Leg::Write { data, .. } = &leg { data.len() as u64 } else { 0 };
         self.throttle(to, bytes).await?;
         let goes_on = self.unit.lock().copy_writes(self.task);

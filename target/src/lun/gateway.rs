@@ -20,7 +20,8 @@ const OLD_REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A nexus ID that no session has, for actions on behalf of another gateway.
 const OTHER_GATEWAY: NexusId = NexusId(0);
 
-/// Connects a unit to the other gateways. This happens only once, however many targets export it.
+/// Connects a logical unit to the other gateways that share it. Only the first call has an effect, since
+/// several targets may export the unit.
 pub(crate) fn join(unit: &Arc<Unit>) {
     unit.joined.call_once(|| {
         let member = Arc::new(Member { unit: Arc::downgrade(unit), runtime: Handle::current() });
@@ -56,8 +57,8 @@ impl Follower for Member {
         let (notices, record) = (&unit.keeper.notices, change.event.record.clone());
         let mut pending = notices.lock();
         let newest = pending.back().map_or(0, |last| last.ticket.0).max(unit.keeper.ticket().0);
-        // Skip versions of the reservation record that are already applied or queued. The exception is a
-        // notice that the newest version is damaged, which repeats that version's number.
+        // Skip versions of the reservation record that are already applied or queued. Do not skip a report
+        // that the newest version is damaged, although it has the same version number.
         if ticket.0 < newest || ticket.0 == newest && !record.lost {
             if let Some(last) = pending.back_mut() {
                 return last.confirms.push(confirm);
@@ -125,9 +126,9 @@ impl GatewayUnit for Member {
 }
 
 impl Member {
-    /// Fails or drains the requests that were started when this gateway last owned the unit. A queued write
-    /// must not run: the initiator may have retried it through another gateway and then written newer data.
-    /// Blocks.
+    /// Fails or drains the requests left over from this gateway's previous ownership of the unit, and blocks
+    /// until they have ended. A queued write must not run: the initiator may have retried it through another
+    /// gateway and then written newer data.
     fn end_old_requests(&self, unit: &Arc<Unit>) -> Result<(), String> {
         let _context = self.runtime.enter();
         let Finishing { refused, finishing, resumed, answer } = unit

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::image::DiskError;
 
-/// A request or file check that has been running for this long makes the unit stalled.
+/// The LUN is reported as stalled once a request, or a health check of its files, has run for this long.
 pub(crate) const STALL_AFTER: Duration = Duration::from_secs(3);
 
 /// Minimum time for which an I/O error stays in the health report, so that polling clients see it and a flaky
@@ -38,8 +38,8 @@ pub(crate) enum Io {
     /// Anything that changes data, UNMAP included.
     Write,
     Flush,
-    /// Stores a reservation change. Failures of `Record` and `Claim` requests affect the health, but these
-    /// requests are never counted as in flight.
+    /// Writes the reservation record. Failures of `Record` and `Claim` requests affect the LUN's health, but
+    /// these requests are never counted as in flight.
     Record,
     /// Writes the claim metadata area.
     Claim,
@@ -100,7 +100,7 @@ impl State {
 pub(crate) enum Block {
     #[default]
     Nothing,
-    /// Writes and flushes, because their data would be lost.
+    /// Writes and flushes are refused, because their data would be lost.
     Writes,
     /// Reads are refused too, because they would return wrong data. Stays in force until [`Health::reset`].
     Everything,
@@ -138,7 +138,7 @@ pub(crate) struct Report {
 /// The health of one logical unit.
 #[derive(Debug)]
 pub(crate) struct Health {
-    /// The kinds of request that are refused, as [`Io::bit`]s.
+    /// A bit mask of the kinds of request that are refused; see [`Io::bit`].
     blocked: AtomicU8,
     /// The kinds of request whose last result was an error.
     failing: AtomicU8,
@@ -154,8 +154,8 @@ pub(crate) struct Health {
 struct Inner {
     /// Names the LUN and its image in the log.
     label: String,
-    /// For each in-flight counter, when it stopped counting new requests. Only meaningful while the counter
-    /// is non-zero.
+    /// For each in-flight counter, the time at which new requests switched to another counter. The requests
+    /// that it still counts are at least that old. Only meaningful while the counter is non-zero.
     closed: [Option<Instant>; SLOTS],
     errors: [Option<SeenError>; Io::ALL.len()],
     finding: Finding,
@@ -386,8 +386,9 @@ impl Health {
         Some(inner.report.clone())
     }
 
-    /// Returns the kind of a request that has been in flight for at least `STALL_AFTER`, if any. Also
-    /// switches new requests to an unused counter, so that they are not confused with older requests.
+    /// Returns the `Io` kind of a request that has been in flight for at least `STALL_AFTER`, if any. Also
+    /// switches new requests to an unused in-flight counter, so that each counter covers requests of similar
+    /// age.
     fn stalled(&self, inner: &mut Inner, now: Instant) -> Option<Io> {
         let busy =
             |slot: usize| Io::ALL.into_iter().find(|io| self.in_flight[slot][*io as usize].load(Relaxed) > 0);
@@ -483,7 +484,7 @@ mod tests {
 
     /// Only `Health::reset` unblocks the LUN. If only writes are blocked, a passing health check is enough.
     #[test]
-    fn lun_blocked_for_all_io_stays_blocked_after_a_passing_check() {
+    fn successful_health_check_does_not_unblock_reads() {
         let health = Arc::<Health>::default();
         let allowed = || [Io::Read, Io::Write, Io::Flush].map(|io| health.admit(io).is_ok());
         health.set_finding(0, failed(Block::Writes));

@@ -10,16 +10,17 @@ use crate::device::TaskId;
 use crate::device::reservation::Record;
 use crate::store::{Confirm, SwapTicket};
 
-/// How long a command that lost a compare-and-swap waits for the winning gateway's record.
+/// After losing a compare-and-swap to another gateway, how long a command waits for that gateway's
+/// reservation record to arrive.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct Pending {
-    /// The internal task that applies the record.
+    /// The internal task that applies the reservation record to the logical unit.
     pub(super) task: TaskId,
     pub(super) ticket: SwapTicket,
     pub(super) record: Arc<Record>,
-    /// The confirmation callbacks to run once this record is applied. Includes the callbacks of older records
-    /// that arrived out of order.
+    /// Callbacks that acknowledge this reservation record once it is applied. Includes the callbacks of older
+    /// records that arrived out of order.
     pub(super) confirms: Vec<Confirm>,
 }
 
@@ -36,7 +37,7 @@ impl fmt::Debug for Notices {
 }
 
 impl Notices {
-    /// Locks the queue. Take this lock before the device's, never after it.
+    /// Locks the queue. Lock order: this queue, then the SCSI state machine.
     pub(super) fn lock(&self) -> MutexGuard<'_, VecDeque<Pending>> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }

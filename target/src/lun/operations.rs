@@ -111,7 +111,8 @@ pub(super) async fn save(unit: &Unit, parameters: SavedParameters) -> Result<(),
     saved.map_err(|error| unless_lost(unit, error.into()))
 }
 
-/// Checks that an operation that has begun may continue with its next part.
+/// Fails if the task was aborted or this process no longer serves the LUN. Called between the parts of an
+/// operation.
 fn check_wanted(unit: &Unit, task: Option<TaskId>) -> Result<(), RequestError> {
     check_served(unit)?;
     if task.is_none_or(|task| unit.may_go_on(task)) { Ok(()) } else { Err(RequestError::Cancelled) }
@@ -201,7 +202,8 @@ impl<'a> Expected<'a> {
         Self { parts: parts.into_iter().cycle(), rest: &[] }
     }
 
-    /// Compares the next bytes of the stream with `found`. An empty stream matches everything.
+    /// Compares `found` with the next expected bytes, and returns the offset of the first mismatch. Returns
+    /// `None` if they match or there is no expected data.
     fn first_difference(&mut self, found: &[u8]) -> Option<usize> {
         let mut at = 0;
         while at < found.len() {

@@ -15,7 +15,7 @@ use crate::image::Storage;
 use crate::store::{LunStateError, Notice, SwapTicket};
 use crate::telemetry::events::Events;
 
-/// Minimum time allowed for writing a record, even if the drain has used up `drain_timeout`.
+/// Minimum time allowed for writing the reservation record, even if draining I/O has used up `drain_timeout`.
 const RECORD_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// Persists the reservation record of one logical unit.
@@ -28,7 +28,7 @@ pub(crate) struct RecordKeeper {
     /// A cached copy of the stored reservation record, with its version. This lock is never held during I/O.
     stored: Mutex<(SwapTicket, Record)>,
     pub(super) notices: Notices,
-    /// The most recent fence, and its deadline.
+    /// The task ID and deadline of the most recent fencing command, such as PREEMPT.
     pub(super) fence: Mutex<Option<(TaskId, Instant)>>,
     /// Tracks writes of the reservation record. Each write in progress holds a receiver of this channel.
     pub(super) writes: watch::Sender<()>,
@@ -57,9 +57,9 @@ impl RecordKeeper {
         match self.config.store.load() {
             Ok((record, ticket)) => {
                 *self.stored() = (ticket, record.clone());
-                // Mark this version as pending, since other gateways may not enforce it yet. Status queries
-                // would normally show the previous record meanwhile, but none is known, so they show this
-                // one.
+                // Mark the loaded version as pending, since other gateways might not enforce it yet. While a
+                // version is pending, status queries normally show the previous record. No previous record is
+                // known here, so show the loaded record.
                 self.reports.show_until(ticket, Arc::new(record.clone()));
                 Ok(record)
             }
@@ -179,11 +179,12 @@ impl RecordKeeper {
         Ok(())
     }
 
-    /// Restores `previous` after a write of the record finished past its command's deadline. Blocks.
+    /// Rolls the stored reservation record back to `previous`, after a write finished too late and its
+    /// command had already failed. Blocks.
     fn undo(&self, late: (SwapTicket, Record), previous: Record, event: ReservationEvent) {
-        // Do not restore reservations that were lost: they would be stored as an empty record, which gives
-        // all initiators access. Keep the result of REPLACE LOST RESERVATION, which gives only its sender
-        // access.
+        // Skip the rollback if the previous reservations were lost. They would be stored as an empty record,
+        // which gives all initiators access. The late REPLACE LOST RESERVATION gives only its sender access,
+        // so keep its result.
         if previous.lost {
             return;
         }
@@ -195,8 +196,8 @@ impl RecordKeeper {
         }
     }
 
-    /// Stores the reservation record `persist`, if any, and calls `written` before notifying other gateways.
-    /// Blocks.
+    /// Stores the reservation record given in `persist`, if any. Calls `written` after the write, before
+    /// notifying other gateways. Blocks.
     pub(super) fn keep(
         &self,
         persist: Option<Record>,
@@ -230,7 +231,7 @@ mod tests {
     use crate::device::Nexus;
 
     #[test]
-    fn reservation_changes_fail_after_retire_is_called() {
+    fn retired_record_keeper_rejects_reservation_changes() {
         let config = ReservationConfig::in_memory();
         let keeper = RecordKeeper::new(config.clone(), "LUN 0".into(), Arc::default(), Storage::default());
         let name = |text: &str| format!("iqn.2026-11.org.example:{text}").parse().unwrap();

@@ -33,8 +33,8 @@ pub(crate) struct Reports {
 #[derive(Debug, Default)]
 struct Pending {
     events: VecDeque<(SwapTicket, ReservationEvent)>,
-    /// Each pending version, with the older reservation record that status queries return until it is
-    /// enforced.
+    /// Pairs of a version that not all gateways enforce yet, and the older reservation record that status
+    /// queries return in the meantime.
     records: VecDeque<(SwapTicket, Arc<Record>)>,
     is_polling: bool,
 }
@@ -70,13 +70,14 @@ impl Reports {
             return;
         }
         let records = &mut self.pending().records;
-        // If the queue is full, reuse the last entry: keep its record and raise its version to `version`.
+        // If the queue is full, merge with the last entry: show that entry's record until `version` is
+        // enforced.
         let last = if records.len() == PENDING_MAX { records.pop_back() } else { None };
         records.push_back((version, last.map_or(record, |(_, last)| last)));
     }
 
-    /// The reservation record that status queries must return while some gateway may not yet enforce the
-    /// latest change. Call this after reading the unit's current record.
+    /// If some gateway might not enforce the latest change yet, returns the older reservation record that
+    /// status queries must show instead. Call this after reading the unit's current record.
     pub(crate) fn earlier_record(&self) -> Option<Arc<Record>> {
         self.pending().records.front().map(|(_, record)| record.clone())
     }

@@ -35,7 +35,8 @@ pub(crate) async fn run(
     let counted = Operation::of(&op);
     let area = claims::area_for(unit, &op);
     let io = match &op {
-        // Do not count metadata I/O or parameter saves as image I/O, since they go to the state directory.
+        // Do not count claim metadata I/O or parameter saves as image I/O, since they go to the state
+        // directory.
         _ if area.is_some() => None,
         MediaOp::Save(_) => None,
         MediaOp::Flush => Some(Io::Flush),
@@ -104,8 +105,8 @@ pub(super) async fn monitored<T, F: Future<Output = Result<T, RequestError>>>(
     result
 }
 
-/// Schedules a flush if the backend holds completed writes in this process's memory. Otherwise an initiator
-/// that reconnects after a kill could flush successfully although writes were lost.
+/// Schedules a flush if the backend holds completed writes only in this process's memory. Killing the process
+/// would lose those writes silently, since the initiator's flush after reconnecting would succeed.
 fn schedule_background_flush(unit: &Arc<Unit>) {
     if unit.flush_scheduled.load(Ordering::Relaxed) || unit.flush_scheduled.swap(true, Ordering::AcqRel) {
         return;

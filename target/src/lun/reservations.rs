@@ -27,8 +27,8 @@ use crate::device::{
     Fence, FenceFailure, Followed, LogicalUnit, Recorded, ReservationEvent, Resumed, Step, TaskId,
 };
 
-/// Starts draining the I/O of the nexuses that a command fences. `waits` was collected under the device's
-/// lock when the fence was decided.
+/// Starts draining the I/O of the nexuses that a command such as PREEMPT fences. `waits` lists that I/O, and
+/// was collected under the same state machine lock in which the command started the fence.
 pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: Waits) {
     let Fence { aborted, event, .. } = fence;
     aborted.gone.iter().chain(&aborted.reading).for_each(|task| unit.drop_task(task));
@@ -61,7 +61,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
 struct Recording {
     unit: Arc<Unit>,
     task: TaskId,
-    /// Dropped last, so that shutdown waits until the unit is released.
+    /// Makes shutdown wait for this change. Declared last, so that it is dropped after `unit`.
     _running: TaskTrackerToken,
 }
 
@@ -83,8 +83,8 @@ impl Recording {
         unit.steps(|unit| unit.committed(*task), |(resumed, waits)| resume(unit, resumed, waits));
     }
 
-    /// Fails a command whose write of the reservation record has timed out. Allows further changes once the
-    /// write ends.
+    /// Fails a command whose write of the reservation record has timed out. Then waits for the write to end,
+    /// and allows reservation changes again.
     async fn overdue(self, event: ReservationEvent) {
         let Self { unit, task, .. } = &self;
         let lun = &unit.keeper.place;
@@ -154,7 +154,8 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
                 recording.unit.health.observe_state(Io::Record, matches!(kept, Ok(Ok(()))));
             }
             if *timing.get_or_init(|| Arrival::InTime) == Arrival::InTime {
-                // After a panic, the state of the record is unknown.
+                // Treat a panic as a failed write, because it is unknown whether the reservation record was
+                // stored.
                 let outcome = kept.unwrap_or(Err(FenceFailure::Persist));
                 if !is_reported(outcome) {
                     return recording.end(outcome);
@@ -258,7 +259,7 @@ pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, w
             }
             Some(_) => {}
         },
-        // These steps never follow a reservation change.
+        // The state machine never returns these steps after a reservation change.
         Step::Aborted | Step::DataOut(_) | Step::Media(_) | Step::Erase(_) | Step::Copy(_) => {}
     }
     // Wake any abort that is waiting for this task. Aborts wait for reservation changes as they do for I/O.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// How far requests may run ahead of the rate.
+/// The burst allowance, as time: a burst may contain this much I/O at the configured rate.
 const BURST: Duration = Duration::from_millis(100);
 
 /// Limits for the I/O of one LUN, over all its initiators. The default is no limit.

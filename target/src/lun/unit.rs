@@ -67,7 +67,7 @@ pub(crate) struct Unit {
     /// Whether the operator is changing the medium.
     pub(crate) changing: watch::Sender<bool>,
     pub(super) joined: Once,
-    /// The task and deadline of the pending fence.
+    /// The task ID and deadline of the pending fencing command, such as PREEMPT.
     deadline: Mutex<Option<(TaskId, Instant)>>,
 
     /// Set after a request panicked. Only reads are allowed from then on.
@@ -89,8 +89,8 @@ pub(crate) type Draining = Vec<(AbortedTask, oneshot::Receiver<()>)>;
 /// The I/O that a fence or an erase must drain.
 #[derive(Debug, Default)]
 pub(crate) struct FenceWaits {
-    /// Signals the end of each fenced nexus's I/O or, for an erase, of each write. Operations that have
-    /// already begun are allowed to complete.
+    /// Receivers that resolve when the in-flight I/O of the fenced nexuses has ended. For an erase, they
+    /// cover all writes in flight. This I/O is allowed to complete.
     pub(crate) shut_out: Vec<oneshot::Receiver<()>>,
     /// Commands that were aborted.
     pub(crate) aborted: Draining,
@@ -191,7 +191,7 @@ impl Unit {
         }
     }
 
-    /// Identifies the unit and its storage in the memory budget.
+    /// The IDs under which the memory budget accounts for this unit and its backing storage.
     pub(crate) fn owner(&self) -> Owner {
         let lun = std::ptr::from_ref(self).addr() as u64;
         Owner { lun, storage: self.config.disk.storage().id.map_or(lun, u64::from) }
@@ -222,7 +222,8 @@ impl Unit {
         let _ = self.changing.subscribe().wait_for(|&changing| !changing).await;
     }
 
-    /// Locks the device's state machine, and updates it with the current access state.
+    /// Locks the SCSI state machine, and refreshes its `AccessState` (whether this process may serve the
+    /// LUN).
     pub(crate) fn lock(&self) -> MutexGuard<'_, LogicalUnit> {
         // The state machine is not expected to panic. If it does, continue with the state after its last
         // complete step.
@@ -252,8 +253,8 @@ impl Unit {
     ) -> R {
         let mut unit = self.lock();
         let done = change(&mut unit);
-        // Check for dormant (queued) tasks only here, under the lock. A task that arrives after the unlock
-        // cannot be waiting for a task that `change` ended.
+        // Check for dormant (queued) tasks before unlocking. No later check is needed, because a task that
+        // arrives afterwards cannot be waiting for a task that `change` ended.
         let has_dormant = unit.has_dormant();
         let rejected = unit.take_rejected_node();
         drop(unit);
@@ -300,8 +301,8 @@ impl Unit {
         Ended { gone, draining, resumed }
     }
 
-    /// Runs `interrupt` and, under the same lock, registers a waiter for each command that is allowed to
-    /// finish its I/O.
+    /// Calls `interrupt` on the locked SCSI state machine. Before unlocking, registers a waiter for each
+    /// interrupted command that is allowed to finish its I/O.
     pub(crate) fn interrupt(
         self: &Arc<Self>,
         interrupt: impl FnOnce(&mut LogicalUnit) -> Result<Interrupted, ChangeRefusal>,
@@ -370,7 +371,8 @@ impl Unit {
         Some(Box::new(waits))
     }
 
-    /// The deadline for the fence of `task`, measured from the first call for that task.
+    /// The deadline for the fencing command `task`. The first call for a task sets it to `limit` from now,
+    /// and later calls return the same deadline.
     pub(crate) fn fence_deadline(&self, task: TaskId, limit: Duration) -> Instant {
         let mut deadline = self.deadline.lock().unwrap_or_else(PoisonError::into_inner);
         match *deadline {
@@ -391,7 +393,7 @@ impl Unit {
         !self.drains.any() || self.lock().may_go_on(task)
     }
 
-    /// Whether a drain is waiting for `task`.
+    /// Whether an operation such as an abort or a fence is waiting for the I/O of `task` to end.
     pub(super) fn is_awaited(&self, task: TaskId) -> bool {
         self.drains.awaits(task)
     }

@@ -107,8 +107,9 @@ impl Manager {
             self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
         let old = self.access(target.as_ref())?;
         let (new, notes) = match self.changed(&old, target.as_ref(), &request) {
-            // This may be a retry of a revocation that has not reached every gateway. If so, report the
-            // incomplete revocation, since "there is no entry" would suggest that it had succeeded.
+            // The request may be retrying a revocation that this gateway has applied but others have not.
+            // Check the other gateways first, since the error "there is no entry" would suggest that the
+            // revocation is complete.
             Err(refusal) if !request.remove_initiators.is_empty() || !request.remove_chap.is_empty() => {
                 drop(under_way);
                 return self.await_group().await.and(Err(refusal));
@@ -116,7 +117,7 @@ impl Manager {
             changed => changed?,
         };
         // Take the `users` lock only if the request adds CHAP secrets. Other operations hold that lock across
-        // disk I/O, which must not delay a request that revokes access.
+        // disk I/O, and a request that revokes access must not wait for them.
         let adds_secrets = !request.set_chap.is_empty()
             || request.mutual_chap.is_some()
             || request.set_initiators.iter().any(|entry| !entry.chap.is_empty());

@@ -87,8 +87,8 @@ impl From<NotNow> for Refusal {
     }
 }
 
-/// Runs a change. Any step may block on a hung file system, so each poll uses `block_in_place` to move the
-/// worker's other tasks, such as sessions, to another thread.
+/// Runs an administrative change. It may block on a hung file system, so each poll uses `block_in_place` to
+/// move the tokio worker's other tasks, such as sessions, to another thread.
 pub(crate) async fn make<C: Future>(change: C) -> C::Output {
     let mut change = pin!(change);
     poll_fn(|context| tokio::task::block_in_place(|| change.as_mut().poll(context))).await
@@ -151,7 +151,8 @@ impl Change<'_> {
         progress
     }
 
-    /// Reduces the objects that this change locks to `narrower`, which its current locks must cover.
+    /// Releases this change's locks on everything except the objects in `narrower`, which it must already
+    /// have locked.
     pub(crate) fn narrow(&self, narrower: Vec<Scope>) {
         let mut state = self.changes.state();
         if let Some(own) = state.under_way.iter_mut().find(|own| own.id == self.id && own.taken.is_none()) {
@@ -265,8 +266,8 @@ impl Changes {
 }
 
 impl State {
-    /// Finds a locked object that conflicts with `touches`. Ignores changes that have run for `patience` or
-    /// longer.
+    /// Returns an object that another administrative change has locked and that conflicts with the objects in
+    /// `touches`. Ignores changes that have run for at least the duration `patience`.
     fn in_the_way(&self, touches: &[Scope], patience: Duration) -> Option<&Scope> {
         let counting = self.under_way.iter().filter(|other| other.since.elapsed() < patience);
         let mut others = counting.flat_map(|other| &other.touches);
@@ -328,7 +329,7 @@ mod tests {
         drop(changes.begin_removal(vec![touched.clone()], Duration::ZERO).unwrap());
         assert!(hangs.stands().is_err() && goes_on.stands().is_ok());
         changes.begin(vec![touched]).unwrap();
-        // Removing a LUN also invalidates the pending addition of a `same_as` LUN that refers to it.
+        // Removing a LUN also invalidates an operation that is adding an alias (`same_as`) of that LUN.
         let shares = changes.begin(vec![Scope::Lun(lun("c", 1)), unit(1, "a")]).unwrap();
         drop(changes.begin_removal(vec![unit(1, "a")], Duration::ZERO).unwrap());
         assert!(shares.stands().is_err());

@@ -19,7 +19,7 @@ use crate::store::Naa;
 use crate::store::claims::ImageId;
 use crate::volume::lun::PreparedLun;
 
-/// How long a request waits for the records to be read.
+/// How long a control request waits for the claim records to be read from disk.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Cache of claim records.
@@ -87,14 +87,16 @@ impl Claims {
         }
         let record =
             self.server.whole_disk_record(&naa.to_bytes()).or_else(|| self.seen().get(&naa)?.record)?;
-        // Report no holder for a shared claim. Its record only marks the LUN as using whole-disk claims.
+        // A shared claim has no single holder to report. Its claim record only marks the LUN as using
+        // whole-disk claims.
         let key = ClaimKey::of(record.key).filter(|key| key.kind != KeyKind::Shared)?;
         let in_force = keys.contains(&key);
         Some(model::Claim { node: key.node.number(), epoch: record.epoch, in_force })
     }
 }
 
-/// Records which file now holds the LUN's content, so that the next start can detect a replacement. Blocks.
+/// Stores the identity of the LUN's current image file, so that the server can detect at its next start
+/// whether the file was replaced. Blocks.
 pub(crate) fn bind_content(lun: &PreparedLun) {
     let image = lun.image().clone();
     image.file.iter().for_each(|file| file.acknowledge_changes());

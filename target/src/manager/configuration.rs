@@ -31,8 +31,8 @@ pub struct Configuration {
     pub(crate) group: Option<Arc<Group>>,
     /// Rereads the configuration.
     pub(crate) read: Reader,
-    /// The name to use for an unnamed target. Command-line flags define a single target, whose name may come
-    /// from the stored state.
+    /// The name to use for an unnamed target. A target defined by command-line flags can omit its name, which
+    /// then comes from the stored state.
     kept: Option<IscsiName>,
 }
 
@@ -119,7 +119,7 @@ impl Additions {
         self.luns.retain(|lun, _| lun.target != *name);
     }
 
-    /// Stops tracking added LUNs and targets as unsaved once the reloaded configuration defines them.
+    /// After a reload, forgets the `ctl` additions that the configuration now defines, since they are saved.
     pub(crate) fn adopt(&mut self, plan: &Plan) {
         plan.added_targets.iter().for_each(|(name, _)| self.forget_target(name));
         plan.added_luns.iter().for_each(|(lun, _)| drop(self.luns.remove(lun)));

@@ -42,9 +42,9 @@ pub(super) const UNDONE: &str = "the change was undone";
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for the other gateways.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// A configuration change is reported as failed once every gateway that has not applied it has retried this
-/// many times. Retries are needed because a replaced LUN can be opened only after the other gateways have
-/// closed it.
+/// Number of retries that each gateway gets to apply a configuration change before the change is reported as
+/// failed. Retries are needed because a replaced LUN can be opened only after the other gateways have closed
+/// it.
 const RETRIES: u32 = 2;
 /// Number of one-second retries after failing to apply a configuration version. Later retries are further
 /// apart.
@@ -125,8 +125,8 @@ impl Manager {
                 let (Head { version, id }, report) =
                     (*versions.borrow_and_update(), lock(&group.report).clone());
                 let mut pause = RETRY_PAUSE_MAX;
-                // Read the configuration object to detect damage, since polling reads only its attributes. If
-                // it is damaged, `apply_revision` reports the error.
+                // Read the whole configuration object from Ceph to detect damage, since polling reads only
+                // its attributes. If the object is damaged, `apply_revision` reports the error.
                 let is_damaged = group
                     .call(|store| Ok(matches!(store.read_without_secrets(), Err(GatewayError::Refused(_)))));
                 if id != report.id || report.error.is_some() || is_damaged.await.unwrap_or(false) {
@@ -170,12 +170,12 @@ impl Manager {
         };
         let new = settings_of(&stored, revision.version, active.clone())?;
         self.follow_renames(&mut active, &new).await?;
-        // Apply the access rules and removals first. Forcing the reuse of LUN numbers is safe here: a session
-        // whose LUN mask changes is closed, and its initiator must then rescan the LUNs.
+        // Apply the access rules and removals first. `force` allows LUN numbers to be reused. That is safe
+        // here, because a session whose LUN mask changes is closed, and its initiator must then rescan.
         let restricted = active.without_additions(new.clone());
         self.reload_shared(&restricted, model::Reload { check: false, force: true }).await?;
-        // Mark this version's access rules as enforced only if its secrets could be read. Otherwise the old
-        // secrets still admit initiators.
+        // Mark this version's access rules as enforced only if its CHAP secrets were read successfully. If
+        // they were not, initiators can still log in with the old secrets.
         if unreadable.is_none() {
             new.ceph.rules.set(revision.head().id);
         }
@@ -183,16 +183,16 @@ impl Manager {
         unreadable.map_or(Ok(()), Err)?;
         self.reload_shared(&new, model::Reload { check: false, force: revision.force }).await?;
         if new.ceph.has_changed {
-            // Restrict the LUNs to the group's gateways. The gateway that changed the configuration does this
-            // too, but it may not have had all of these LUNs open.
+            // Allow only this group's gateways to serve the LUNs. The gateway that changed the configuration
+            // has done so only for the LUNs that it had open.
             self.restrict_luns(group).await?;
         }
         Ok(revision.head())
     }
 
-    /// Fails if old I/O can still reach an image: I/O on a removed LUN, or a write that was in flight when
-    /// this gateway stopped serving the LUN. A new configuration version counts as applied only after that
-    /// I/O has ended.
+    /// Fails while I/O is still outstanding on a removed LUN, or writes are outstanding on a LUN that this
+    /// gateway has stopped serving. A new configuration version counts as applied only after that I/O has
+    /// ended.
     fn refuse_abandoned_writes(&self) -> Result<(), Refusal> {
         let served = self.inventoried().into_iter().map(|(_, lun)| lun);
         let served = served.filter(|lun| gateway_of(lun).is_some_and(GatewayLun::has_abandoned_writes));
@@ -211,8 +211,8 @@ impl Manager {
         all.filter(|gateway| gateway.up).map(|gateway| gateway.name).collect()
     }
 
-    /// Restricts the served LUNs to gateways that use the group's configuration. Fails while a gateway
-    /// outside the group is serving them.
+    /// Marks this server's LUNs so that only gateways in `group` may serve them. Fails while a gateway
+    /// outside the group is serving one of them.
     async fn restrict_luns(&self, group: &Group) -> Result<(), Refusal> {
         let mut luns = self.inventoried();
         luns.retain(|(_, lun)| gateway_of(lun).is_some_and(|lun| !lun.is_restricted()));
@@ -331,8 +331,8 @@ impl Manager {
         lists.retain(|(own, _), _| *own <= version);
         let listed: BTreeSet<_> = lists.values().flat_map(|list| &list.luns).cloned().collect();
         let current = luns_of(&self.configuration.current());
-        // Check every LUN even if all gateways have reported the new version, since a server outside the
-        // group writes no progress reports.
+        // Check every LUN even if all gateways have reported the new version. A server outside the group
+        // could also be serving a LUN, and would not appear in `reports`.
         let mut luns = &listed | &current;
         let (served, members) = (self.inventoried(), updated.clone());
         let check = move |(at, lun): (LunAddress, Arc<PreparedLun>)| {
@@ -343,8 +343,8 @@ impl Manager {
             match is_limited {
                 Ok(false) => return Ok(Fencing::Pending),
                 Ok(true) => drop(luns.remove(&place)),
-                // This gateway is not currently a member for this LUN. Keep the LUN in `luns`, so that
-                // `offline::shut_out` does the blocklisting below.
+                // This gateway is not currently among the LUN's member gateways. Keep the LUN in `luns`, so
+                // that `offline::shut_out` blocklists the outdated gateways below.
                 Err(_) => {}
             }
         }
@@ -495,7 +495,7 @@ impl Manager {
     }
 
     /// Saves a target's access rules to the group's configuration, and waits until every gateway has applied
-    /// them. Even this gateway applies them only after they are saved, so a refused change has no effect.
+    /// them. The local gateway also applies them only after the save, so a refused change has no effect.
     /// `locks` are released once the rules are saved.
     pub(super) async fn share_access(
         &self,
@@ -506,8 +506,9 @@ impl Manager {
         let group = self.own_group()?;
         let current = group.call(GroupStore::read).await?;
         let (own, mut version) = (self.configuration.current(), current.version);
-        // Edit the configuration stored in Ceph, not the active one, so that access can be revoked even if
-        // this gateway has failed to add a LUN.
+        // Start from the configuration stored in Ceph rather than the active one, so that revoking access
+        // works even if this gateway could not apply the stored configuration, for example because a LUN
+        // failed to open.
         let mut new = settings_of(&stored_of(&current)?, version, own.clone())?;
         let old = new.access(Some(name));
         if old != own.access(Some(name)) {

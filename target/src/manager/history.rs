@@ -46,8 +46,9 @@ impl Manager {
         blocking(move || view.read(&config, history)).await.map_err(|refusal| unavailable(target, refusal))
     }
 
-    /// Checks whether, under the rules `access`, an initiator would see one of `luns` at a LUN number that a
-    /// different disk had before. If so, returns the old disk's history entry and the new LUN's image path.
+    /// Checks whether the access rules `access` would show one of `luns` to an initiator under a LUN number
+    /// that previously belonged to another disk. If so, returns the old disk's history entry and the new
+    /// LUN's image path.
     async fn replaced_disk(
         &self,
         target: &IscsiName,
@@ -86,7 +87,8 @@ impl Manager {
         replaced.map_or(Ok(()), |(old, new)| Err(Refusal::conflict(old.refusal(&at.target, &new))))
     }
 
-    /// The LUN numbers of `target` that [`Self::check_history`] would refuse for `disk`.
+    /// The LUN numbers of `target` that previously belonged to a disk other than `disk`, and that
+    /// [`Self::check_history`] would therefore refuse.
     pub(super) async fn numbers_in_history(
         &self,
         target: &IscsiName,
@@ -101,16 +103,16 @@ impl Manager {
         Ok(earlier.into_keys().collect())
     }
 
-    /// Whether the rules `access` could make a LUN of `target` visible to an initiator under a new number. If
-    /// not, callers need not consult the history of LUN numbers in Ceph, so a revocation does not wait for
-    /// Ceph.
+    /// Whether the new access rules `access` could show an initiator a LUN of `target` under a number that
+    /// the current rules do not. If not, callers skip the LUN number history, so that revoking access does
+    /// not wait for Ceph.
     pub(super) fn extends_view(&self, target: &IscsiName, access: &AccessRules) -> bool {
         let view = |access: &AccessRules| View::new(access, self.served_luns(target).into_keys());
         self.access(Some(target)).is_ok_and(|old| view(access).extends(&view(&old)))
     }
 
-    /// Records in the history that `target` exports `luns` under the rules `access`, in the configuration
-    /// `config`.
+    /// Adds the `luns` of `target`, as exported under the access rules `access`, to the LUN number history in
+    /// Ceph. Does nothing unless `config` makes this server a gateway.
     async fn record_numbers(
         &self,
         config: &ServeSpec,

@@ -44,17 +44,17 @@ fn local_disk(local: &KnownDisks, target: &IscsiName, initiator: &str, number: u
     local.nexuses.get(&format!("{initiator} {target}"))?.get(&number).copied()
 }
 
-/// Returns the entries to merge into `local` from a `record` just read from Ceph. Besides other gateways'
-/// entries, these include this gateway's own if `local` lacks or contradicts them, since reinstalling the
-/// gateway or changing its portal loses the local entries.
+/// Returns the known-disk entries to merge into `local` from a `record` just read from Ceph. These are the
+/// other gateways' entries, plus any of this gateway's entries that are missing or different in `local`.
+/// Local entries are lost if the gateway is reinstalled or its portal changes.
 fn initial_entries(record: &mut KnownRecord, target: &IscsiName, local: &KnownDisks) -> InitiatorDisks {
     let mut entries = record.take_news();
     for (initiator, number, shared) in record.own_entries() {
         let disk = match local_disk(local, target, initiator, number) {
             None => shared,
             Some(disk) if disk == shared => continue,
-            // The local and shared entries disagree, and either may be newer, so force the initiator to
-            // rescan the LUN.
+            // The local record and the record in Ceph name different disks, and either could be newer, so
+            // force the initiator to rescan the LUN.
             Some(_) => UNKNOWN_DISK,
         };
         entries.entry(initiator.clone()).or_default().insert(number, disk);
@@ -126,9 +126,9 @@ impl KnownRecords {
         };
         let Some((places, server)) = manager.upgrade().and_then(found) else { return Ok(()) };
         let record = self.0.entry(target.clone()).or_insert_with(|| KnownRecord::new(target, gateway.into()));
-        // Overwrite this gateway's entries in Ceph where they differ from the local record, which drops the
-        // scans of logged-out sessions. Otherwise a tool that scanned a new disk under a guest's initiator
-        // name would let that guest write to the new disk.
+        // Overwrite this gateway's entries in Ceph where they differ from the local record. This discards
+        // rescans made by sessions that have since logged out. Otherwise, if a tool rescanned a replaced LUN
+        // using a guest's initiator name, the guest could write to the new disk without rescanning.
         let mut using = server.disks_in_use(target);
         for (initiator, number, shared) in record.own_entries() {
             if let Some(disk) = local_disk(local, target, initiator, number).filter(|disk| *disk != shared) {

@@ -59,8 +59,9 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
         return Err(VDI.error(OpenErrorKind::NotWritable, "its header counts fewer blocks than are in use"));
     }
     let used_len = u64::from(le32(&header, 0x158)) + u64::from(allocated) * u64::from(block);
-    // Report `used_len` only for the standard layout, because the caller may truncate the file to that
-    // length. An image with another block size must not be truncated, since QEMU will refuse to open it.
+    // Report `used_len` only for the standard layout (1 MiB blocks, stored after the block map), because the
+    // caller may truncate the file to that length. QEMU refuses other block sizes, so such images must be
+    // left unmodified.
     let is_usual = block == 1 << 20 && used_len >= u64::from(le32(&header, 0x154)) + map.len() as u64;
     Ok(Layout {
         size: size.checked_next_multiple_of(512),

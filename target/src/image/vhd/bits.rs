@@ -81,7 +81,7 @@ impl Bitmaps {
     }
 
     /// Sets the bits of `sectors`, whose data must already be written to the file. Calls `changed` if any bit
-    /// was clear. `of` is the number of sectors in the block; returns whether all of them are now present.
+    /// was clear. The parameter `of` is the block's sector count. Returns whether the bitmap is now full.
     pub(super) fn set(
         &self,
         (block, at): (u32, u64),
@@ -172,7 +172,7 @@ impl Bitmaps {
         self.end(taken, false);
     }
 
-    /// Marks the `taken` bitmaps dirty again after a failed flush.
+    /// Marks the bitmaps that `take_dirty` returned as dirty again, after a failed flush.
     pub(super) fn requeue(&self, taken: &[DirtyBits]) {
         self.end(taken, true);
     }

@@ -38,8 +38,8 @@ use crate::image::{
 
 /// Number of block locks: more than the threads likely to allocate blocks at the same time.
 const STRIPES: u32 = 64;
-/// Number of counters for the `Extent`s in use. Unmapping a block does not free its slot in the file while
-/// the block's counter is non-zero.
+/// Number of pin counters, which count the `Extent`s in use on each block. Unmapping a block does not free
+/// its file space while its counter is non-zero.
 const PIN_COUNTERS: usize = 1024;
 /// Maximum number of blocks that one call to `block_status` examines.
 const STATUS_BLOCKS: usize = 4096;
@@ -158,7 +158,8 @@ impl DynamicDisk {
         piece.within == 0 && piece.len >= self.shape.sectors_in(piece.block) * 512
     }
 
-    /// Whether all sectors of the block at `at` are present. Returns `None` if `read` would block.
+    /// Whether the bitmap of the block at file offset `at` is full. Loads the bitmap with `read` if the
+    /// answer is not cached, and returns `None` if that read would block.
     fn fullness(
         &self,
         block: u32,
@@ -363,8 +364,8 @@ impl Disk for DynamicDisk {
         let writes = access == Access::ReadWrite;
         match self.table.get(piece.block) {
             Some(at) if self.table.fullness(piece.block) == Fullness::Full => {
-                // If the journal has missed a change, refuse to map the range for writing. The caller then
-                // uses `write_at`, which flushes.
+                // If the journal failed to record a change, refuse to map the range for writing. The caller
+                // then uses `write_at`, which flushes.
                 if writes && self.space.try_lock().ok()?.journal.is_incomplete() {
                     return None;
                 }

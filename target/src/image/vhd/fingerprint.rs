@@ -35,8 +35,8 @@ fn samples(disk: &dyn Disk) -> Result<u32, OpenError> {
     })
 }
 
-/// The checksum of the parent ID in `header`. A fingerprint applies only while this checksum matches, so a
-/// merge, which gives the parent a new ID, invalidates the fingerprint.
+/// The checksum of the parent ID in `header`. A fingerprint stores this checksum, so that it is ignored after
+/// a merge gives the parent a new ID.
 fn id_sum(header: &Header) -> u32 {
     crc32c::crc32c(&field::<16>(header.bytes(), 40))
 }

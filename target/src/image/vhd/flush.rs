@@ -78,7 +78,8 @@ impl DynamicDisk {
         self.file.sync_data().map_err(DiskError::Write)
     }
 
-    /// Releases freed slots for reuse, now that no durable entry points at them.
+    /// Discards the file space of the `freed` blocks and returns it to the allocator. The on-disk block table
+    /// must no longer refer to that space.
     fn reuse(&self, freed: &[u64]) {
         for at in freed {
             let punched = self.file.discard(*at..*at + self.shape.slot_len());

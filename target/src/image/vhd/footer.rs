@@ -112,8 +112,8 @@ impl Footer {
         Self { bytes }
     }
 
-    /// The tag of the sidecar journal that is valid for this image. Only the footer copy at the start carries
-    /// one.
+    /// The random tag that links the image to its current sidecar journal. Only the footer copy at offset 0
+    /// is tagged.
     pub(super) fn tag(&self) -> Option<Uuid> {
         Uuid::from_slice(self.bytes.get(TAG_AT..)?.strip_prefix(TAG_MAGIC)?).ok()
     }
@@ -131,8 +131,8 @@ impl Footer {
         Self { bytes }
     }
 
-    /// Returns the stamp: a journal generation, and the number of its records whose payload is in the image.
-    /// Releases up to 0.1.1 wrote the journal tag without a stamp.
+    /// Returns the journal position (generation and record count) up to which the image contains the payload.
+    /// Releases up to 0.1.1 wrote the journal tag without a position.
     pub(super) fn stamp(&self) -> Option<(u64, u64)> {
         self.tag()?;
         Some((be64(&self.bytes, STAMP_AT), be64(&self.bytes, STAMP_AT + 8).checked_sub(1)?))

@@ -150,7 +150,8 @@ impl Header {
         Some(header)
     }
 
-    /// Atomically replaces the header at `at`, which may differ from this one only in its first sector.
+    /// Atomically replaces the on-disk header at offset `at` by writing only its first sector. The rest of
+    /// that header must already equal `self`.
     pub(super) fn replace(&self, file: &dyn BlockFile, at: u64) -> Result<(), OpenError> {
         if !at.is_multiple_of(512) {
             return Err(OpenError::unsupported(

@@ -147,8 +147,8 @@ impl Owner {
     }
 }
 
-/// Invalidates and removes the sidecar of `image`. The sync keeps it from reappearing if the storage is
-/// disconnected while the host stays up.
+/// Truncates, syncs and removes the sidecar of `image`. Without the sync, stale records could reappear if the
+/// storage is disconnected while the host stays up.
 ///
 /// # Errors
 /// Fails if the sidecar cannot be truncated or synced. It is removed regardless.
@@ -174,9 +174,9 @@ pub(super) struct Journal {
     tag: Option<Uuid>,
     oldest: u64,
     current: u64,
-    /// Changes in the current generation.
+    /// Number of changes in the current journal generation.
     changes: u64,
-    /// The last generation with a change that could not be recorded.
+    /// The latest journal generation in which a change could not be written to the sidecar.
     missed: Option<u64>,
     /// The last generation in which a block was freed.
     freed: Option<u64>,
@@ -228,7 +228,7 @@ impl Journal {
         self.enabled && !self.is_incomplete()
     }
 
-    /// Records a change whose payload is in the image.
+    /// Appends `change` to the journal. Its payload must already be written to the image.
     pub(super) fn record(&mut self, change: &Change) {
         if self.is_ready() {
             match self.append(change) {
@@ -266,8 +266,8 @@ impl Journal {
         self.stamp(self.changes)
     }
 
-    /// Notes in the footer copy that the image holds the payload of the first `records` records of the
-    /// current generation.
+    /// Writes the journal position (the current generation and the count `records`) to the image's footer
+    /// copy, to show that the image contains the payload up to that position.
     fn stamp(&self, records: u64) -> io::Result<()> {
         let Some(tag) = self.tag else { return Ok(()) };
         self.image.write_all_at(self.footer.with_stamp(tag, (self.current, records)).bytes(), 0)
@@ -284,8 +284,8 @@ impl Journal {
         file.write_all_at(&change.encode(self.current, *salt), record_offset(self.current, self.changes))
     }
 
-    /// Notes that a change could not be recorded. Recording stops until a flush has covered all changes so
-    /// far, and the existing records stay valid until then.
+    /// Marks the journal as incomplete, because a change could not be written to it. Journalling resumes once
+    /// a flush has covered all changes so far. The existing records stay valid until then.
     pub(super) fn miss(&mut self) {
         self.missed = Some(self.current);
         // Count the unrecorded change too, so that the next flush starts a new generation of records.
@@ -300,8 +300,8 @@ impl Journal {
         }
     }
 
-    /// Starts a new generation of records for a flush. If an earlier flush failed, two generations are
-    /// already live, so the current generation continues instead.
+    /// Starts a new journal generation, which separates later records from those that this flush covers.
+    /// After a failed flush, keeps the current generation instead, because at most two may be live.
     pub(super) fn begin_flush(&mut self) {
         if self.oldest == self.current && self.changes > 0 {
             self.current += 1;

@@ -318,7 +318,7 @@ fn journal_keeps_changes_made_during_a_flush() {
     journal.begin_flush();
     assert!(journal.end_flush().is_some(), "a freed place is reused only after the sidecar is synced");
     assert_eq!(live(), []);
-    // After a sidecar write fails, the journal must keep the records that the running flush does not cover.
+    // A sidecar write fails during a flush. Change 3 is newer than the flush, so its record must be kept.
     journal.record(&change(0));
     journal.begin_flush();
     journal.record(&change(3));
@@ -396,7 +396,7 @@ fn write_survives_process_kill_if_boot_id_is_unavailable() {
     assert_eq!(killed_after(&file, &lineage, 0, &[Step::Write(0..1, 1)]).content(&lineage, 0)[0], 1);
 }
 
-/// The parent has data in the range, so the child must allocate a block to hide it.
+/// The parent has data in the unmapped range, so the child must allocate a block to store zeros there.
 #[test]
 fn small_unmap_in_child_image_keeps_the_file_sparse() {
     let (file, lineage) = differencing();

@@ -161,16 +161,16 @@ impl Shape {
         self.slot_after(self.slot_len() + self.slot_after(0)) - self.slot_after(0)
     }
 
-    /// Length of a file whose last block ends at `end`. The footer follows without a gap: QEMU allocates its
-    /// next block at `end`, and that block's bitmap overwrites the footer. After a gap, the footer would show
-    /// up in that block's payload.
+    /// Length of a file whose last block ends at `end`. The footer must follow without a gap, because QEMU
+    /// allocates its next block at `end` and overwrites the footer with that block's bitmap. If there were a
+    /// gap, the old footer would appear in the new block's payload.
     pub(super) fn file_len(end: u64) -> u64 {
         end.next_multiple_of(SECTOR) + SECTOR
     }
 
-    /// Whether a file of `len` bytes holds no stale data where the next allocated block's payload will go.
-    /// `end` is the end of the last block. Stale bytes before that payload are harmless: they lie in padding,
-    /// or in the new block's bitmap, which is always written.
+    /// Whether a file of `len` bytes, whose last block ends at `end`, has room for the footer and ends before
+    /// the payload of the next block to be allocated. Stale bytes before that payload are harmless: they lie
+    /// in padding, or in the new block's bitmap, which is always written.
     pub(super) fn is_trimmed(&self, end: u64, len: u64) -> bool {
         (Self::file_len(end)..=self.slot_after(end) + self.bitmap_len).contains(&len)
     }
@@ -395,7 +395,8 @@ fn scan(shape: &Shape, table: &[u32], (areas, spaces): (&[Area], &[Range<u64>]),
     }
     scan.end = cursor;
     let tail = body_end.saturating_sub(scan.end);
-    // Windows aligns the footer to a page, so a tail of up to a bitmap plus a page is not a leak.
+    // Tolerate unused space of up to one bitmap plus 4 KiB before the footer, because Windows page-aligns the
+    // footer.
     if tail > shape.bitmap_len + 4096 {
         scan.unused += tail;
     }

@@ -109,8 +109,8 @@ fn open_dynamic(
     Ok(Arc::new(DynamicDisk::new(file, layout, space, access, backing)))
 }
 
-/// Returns whether the sidecar of a killed process holds changes that `file` lacks. With
-/// [`Access::ReadWrite`] they are applied.
+/// Returns whether a killed process left unflushed changes in the sidecar journal. With
+/// [`Access::ReadWrite`], also applies them to `file`.
 pub(super) fn take_up(
     file: &Arc<dyn BlockFile>,
     access: Access,
@@ -164,9 +164,9 @@ pub fn identity(file: &Arc<dyn BlockFile>) -> Result<Uuid, OpenError> {
     Ok(find_footer(&**file)?.footer.unique_id())
 }
 
-/// Makes the file end with a footer right after the last block, so that the payload of every new block starts
-/// as a hole. After a crash, the tail may hold payload of blocks that never got an entry. The copy at the
-/// start is valid whenever the footer at the end is not.
+/// Repairs both footers and sets the file's length to `len`, just past the last block. This removes
+/// unreferenced payload left by a crash, so that new blocks read as zero. The footer copy at offset 0 is
+/// repaired first, so that one footer is always valid.
 fn restore_footers(file: &dyn BlockFile, found: &FoundFooter, len: u64) -> io::Result<()> {
     if found.copy.as_ref() != Ok(&found.footer) {
         file.write_all_at(found.footer.bytes(), 0)?;

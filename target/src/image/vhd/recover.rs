@@ -34,8 +34,8 @@ fn failed(error: io::Error) -> OpenError {
     OpenError::io(Format::Vhd, "sidecar journal", error)
 }
 
-/// Returns whether the sidecar of a killed process holds changes that `file` lacks. With
-/// [`Access::ReadWrite`] they are applied.
+/// Returns whether a killed process left unflushed changes in the sidecar journal. With
+/// [`Access::ReadWrite`], also applies them to `file`.
 pub(super) fn take_up(
     file: &Arc<dyn BlockFile>,
     access: Access,

@@ -57,8 +57,8 @@ pub(super) struct Space {
     pub(super) changed: Vec<u32>,
     /// See [`Batch::freed`].
     pub(super) freed: Vec<u64>,
-    /// The journal shares the allocator's lock, so that a flush's `Batch` and a journal generation contain
-    /// the same changes.
+    /// The sidecar journal. It is under the allocator's lock, so that a flush can atomically collect its
+    /// `Batch` and start a new journal generation.
     pub(super) journal: Journal,
 }
 
@@ -119,8 +119,8 @@ impl Space {
         Ok(())
     }
 
-    /// Frees a slot that no durable entry points at. If the free list is full, the slot stays unused until
-    /// the file is scanned again.
+    /// Adds `slot` to the free list. The on-disk block table must no longer refer to it. If the list is full,
+    /// the slot stays unused until the file is scanned again.
     pub(super) fn release(&mut self, slot: Slot) {
         if self.free.len() < MAX_VHD_FREE_SLOTS {
             self.free.push(slot);

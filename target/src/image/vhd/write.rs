@@ -55,8 +55,8 @@ impl DynamicDisk {
         let of = self.shape.sectors_in(piece.block);
         let place = self.table.raw(piece.block);
         let change = Change { block: piece.block, old: place, new: place, sectors: sectors(piece) };
-        // Hold the `space` lock while setting the bits: a concurrent write that finds them set adds no
-        // journal record of its own, and relies on this one.
+        // Set the bits and journal the change under the `space` lock. A concurrent write that finds the bits
+        // set skips the journal, so this write's record must exist by then.
         let mut space = self.lock_space();
         let full =
             self.bits.set((piece.block, at), load, sectors(piece), of, || space.journal.record(&change));

@@ -35,7 +35,7 @@ pub(super) struct BatPages {
     /// One bit per page: whether the page has changed since the image was opened.
     changed: Vec<AtomicU64>,
     dirty: Mutex<Dirty>,
-    /// The sidecar that records each change, and the sidecar page number of this cache's first page.
+    /// The sidecar file that receives changed pages, and the offset added to page numbers in that file.
     remnant: Option<(Arc<Remnant>, u64)>,
 }
 
@@ -124,14 +124,14 @@ impl BatPages {
         }
     }
 
-    /// Also records each changed page in the sidecar, numbered from `first`.
+    /// Makes the cache copy each changed page to the sidecar file, where page `n` is stored as `first + n`.
     pub(super) fn with_sidecar(mut self, remnant: &Option<Arc<Remnant>>, first: u64) -> Self {
         self.remnant = remnant.clone().map(|remnant| (remnant, first));
         self
     }
 
-    /// Records a change in the sidecar. `old` holds the previous entries from index `changed` on. The page
-    /// must be locked.
+    /// Writes a changed page to the sidecar file. `old` holds the previous values of the modified entries,
+    /// which start at index `changed`. The page must be locked.
     fn keep(&self, page: u32, entries: &[u64; PAGE_ENTRIES], changed: usize, old: &[u64]) {
         if let Some((remnant, first)) = &self.remnant {
             remnant.keep(first + u64::from(page), entries, changed, old);
@@ -244,8 +244,8 @@ impl BatPages {
         Some(Lookup { entry, page_changed: self.is_changed(page) })
     }
 
-    /// Sets the entry at `index`, and passes `freed` to the flush that makes the change durable. Before the
-    /// first change to a page, `check` validates each of its other entries.
+    /// Sets the entry at `index`. `freed` is the file offset of a block to release once a flush has made the
+    /// change durable. Before the first change to a page, `check` validates the page's other entries.
     ///
     /// # Errors
     /// Fails, changing nothing, if the page cannot be read or `check` rejects an entry.
@@ -447,7 +447,7 @@ mod tests {
         let taken = table.take_dirty();
         assert_eq!(taken.pages.iter().copied().collect::<Vec<_>>(), [0]);
         assert_eq!(le::u64_at(&table.image(0).unwrap()[..], 40), 99 << 20 | 6);
-        // Dirty the page again while its first version is being flushed, then release both pins.
+        // Dirty the page again during the flush, which pins it twice. It is evicted only after both unpins.
         table.set(6, Entry::ZERO, Some(7), ok).unwrap();
         table.unpin(0);
         sweep();
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn bat_update_fails_if_the_page_has_another_invalid_entry() {
+    fn bat_update_fails_if_neighbouring_entry_is_invalid() {
         let table = table();
         let bad = |index: u64, _| if index == 9 { Err("bad".to_owned()) } else { Ok(()) };
         assert!(matches!(table.set(5, Entry::ZERO, None, bad), Err(ChangeError::Damaged(_))));

@@ -9,8 +9,8 @@ use crate::image::BlockFile;
 
 const CHUNK: usize = 256 << 10;
 
-/// Calls `see` with the index and value of each non-zero entry in `table`, a range of `file`, until it
-/// breaks.
+/// Calls `see` with the index and value of each non-zero BAT entry in the file range `table`. Stops if `see`
+/// returns `Break`.
 ///
 /// # Errors
 /// Fails if the file cannot be read.

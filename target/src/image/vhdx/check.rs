@@ -19,8 +19,8 @@ use super::trim::stored_len;
 use crate::image::{BlockFile, CheckReport, Environment, Format, OpenError, Severity};
 use crate::limits::MAX_VHDX_FILE_LEN;
 
-/// Checks a VHDX file. With `repair`, replays its log and truncates unreferenced space at the end. Any other
-/// repair would be a guess.
+/// Checks a VHDX file. With `repair`, replays its log and truncates unreferenced space at the end. Other
+/// damage is only reported, because the correct content is unknown.
 ///
 /// # Errors
 /// Fails if the headers, log, region table or metadata are invalid, or on an I/O error.
@@ -95,8 +95,8 @@ fn inspect(container: &Container, report: &mut CheckReport) -> Result<(), OpenEr
     })
     .map_err(|e| OpenError::io(Format::Vhdx, "block allocation table", e))?;
     blocks.end_chunk(u64::MAX);
-    // As for VHD, do not count a gap smaller than a block as leaked space, unless it is at the end of the
-    // file.
+    // Do not count a gap smaller than a block as leaked space, unless it is at the end of the file. The VHD
+    // check does the same.
     let (end, least) = (blocks.map.end(), container.shape.block_size());
     let lost = blocks.map.free_runs().filter(|run| run.end - run.start >= least || run.end == end);
     let leaked = lost.map(|run| run.end - run.start).sum::<u64>() / MIB;
@@ -115,7 +115,7 @@ struct Blocks<'a> {
 }
 
 impl Blocks<'_> {
-    /// Reports an error if a chunk before `chunk` needed a bitmap and had none.
+    /// Reports an error if a chunk before `chunk` has partially present blocks but no sector bitmap.
     fn end_chunk(&mut self, chunk: u64) {
         if let Some(without) = self.without_bitmap.take_if(|without| *without < chunk) {
             let text =

@@ -101,8 +101,8 @@ fn write_layout(
     let blocks = first_block(shape);
     let end = if metadata.fixed { blocks + shape.blocks() * shape.block_size() } else { blocks };
     file.set_len(end)?;
-    // Preallocate the log, the metadata and a small BAT, so that a full file system fails a guest's writes
-    // rather than the flush of earlier ones.
+    // Preallocate the log, the metadata and up to 1 MiB of the BAT. If the file system fills up, new writes
+    // then fail, but completed writes can still be flushed.
     file.reserve(0..blocks.min(BAT + MIB))?;
     if metadata.fixed {
         file.reserve(blocks..end)?;

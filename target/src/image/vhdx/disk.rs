@@ -28,8 +28,8 @@ use crate::limits::MAX_VHDX_FREE_PLACES;
 
 const STRIPES: usize = 256;
 
-/// Number of counters for the `Extent`s in use. It exceeds `STRIPES` so that few blocks share a counter:
-/// unmapping a block does not free its slot while its counter is non-zero.
+/// Number of pin counters, which count the `Extent`s in use on each block. Unmapping a block does not free
+/// its file space while its counter is non-zero, so this exceeds `STRIPES` to make shared counters rare.
 const PIN_COUNTERS: usize = 4096;
 
 /// Maximum number of blocks that one call to `block_status` examines.
@@ -64,11 +64,11 @@ pub(super) struct Vhdx {
     pins: Loans,
     pub(super) gate: FlushGate,
     pub(super) writer: Mutex<Writer>,
-    /// Whether the headers have been updated for this write session.
+    /// Whether the VHDX headers have been updated, as required before the first write after opening.
     pub(super) started: AtomicBool,
     /// Whether payload was written since the last sync began.
     pub(super) unsynced: Arc<AtomicBool>,
-    /// Whether a running flush has taken changed pages that are not durable yet.
+    /// Whether a flush is running. Its pages may have left the dirty set without being durable yet.
     pub(super) committing: AtomicBool,
 }
 
@@ -222,7 +222,7 @@ impl Vhdx {
         }
     }
 
-    /// Sets the BAT entry of `block`. `freed` is its previous slot, if that is released.
+    /// Sets the BAT entry of `block`. If this deallocates the block, `freed` is its old file offset.
     ///
     /// # Errors
     /// As [`Vhdx::mapping`], and also if another entry in the page is invalid. Nothing is changed.
@@ -332,7 +332,7 @@ impl Vhdx {
         }
     }
 
-    /// Pins `block` to its slot for the lifetime of `extent`. The caller holds the block's lock.
+    /// Keeps `block` at its file offset for the lifetime of `extent`. The caller holds the block's lock.
     pub(super) fn pin(&self, block: u64, extent: crate::image::Extent) -> Option<crate::image::Extent> {
         extent.pinned(&self.pins, pin_index(block))
     }

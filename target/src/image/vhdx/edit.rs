@@ -87,7 +87,8 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) 
         return refuse(format!("{size} bytes; it must be a positive multiple of {sector} up to 64 TiB"));
     }
     if size == old {
-        // Finish any interrupted shrink. Keep the data write GUID, because the disk's children refer to it.
+        // The size is unchanged, so only truncate the file, in case an earlier shrink was interrupted. Keep
+        // the data write GUID, because child images refer to it.
         begin(file, env, None)?;
         return cut(file);
     }

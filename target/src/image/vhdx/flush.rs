@@ -17,11 +17,12 @@ use crate::image::remnant::Mark;
 use crate::image::{Access, Disk, DiskError};
 use crate::limits::{MAX_VHDX_DIRTY_PAGES, MAX_VHDX_FREED};
 
-/// Maximum number of freed slots that a flush punches after its sync. The rest wait for the next flush.
+/// Maximum number of freed blocks whose file space a flush hole-punches after its sync. The rest wait for the
+/// next flush.
 const PUNCH_PER_FLUSH: usize = 16;
 
-/// Maximum number of free block slots that are hole-punched before the first write, which has to wait for
-/// this.
+/// Maximum number of free block slots that are hole-punched before the first write. Limited because the
+/// punching delays that write.
 const PUNCH_AT_START: usize = 64;
 
 /// Header and log state, used by one flush at a time.
@@ -78,10 +79,10 @@ pub(super) fn close(disk: &Vhdx) -> Result<(), DiskError> {
     }
     // Wait for the operations that passed the health check before the close.
     disk.drain();
-    // Check whether a write session was started. It cannot be half-started here, because the first write
-    // holds the writer lock while starting it.
+    // Check whether the log was started. This cannot race with the first write, which holds the writer lock
+    // while it starts the log and updates the headers.
     if disk.writer().log.is_none() {
-        // No session was started, so nothing was written.
+        // Nothing was written since the image was opened.
         return Ok(());
     }
     disk.gate.flush(|| disk.flush_now())?;
@@ -114,8 +115,8 @@ impl Vhdx {
             .map_err(DiskError::of_write)?;
         writer.log = Some(log);
         // Find the free block slots and punch holes in them now, so that the sync below makes them reusable.
-        // This cannot run twice and add duplicates to the allocator, because any later failure poisons the
-        // disk.
+        // Any failure from here on poisons the disk, so a retry cannot add the same slots to the allocator
+        // twice.
         if let Err(shared) = self.find_free_slots() {
             self.health.poison();
             writer.log = None;
@@ -160,7 +161,8 @@ impl Vhdx {
         Ok(())
     }
 
-    /// Flushes if the sidecar has failed, since only a flush then makes table changes survive a process kill.
+    /// Flushes pending BAT and bitmap changes if the sidecar file could not be written, because a process
+    /// kill would otherwise lose them.
     ///
     /// # Errors
     /// As [`crate::image::Disk::flush`].

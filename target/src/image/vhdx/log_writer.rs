@@ -55,8 +55,8 @@ impl LogWriter {
         Self { ring, log, sequence, head: 0, used: 0, live, unsynced }
     }
 
-    /// Resumes `log` after `entries`, which are listed with their positions from the tail to the newest. All
-    /// of them must be applied and synced.
+    /// Creates a writer that appends to the existing log `log`. `entries` lists the log's entries with their
+    /// ring positions, oldest first. They must all be applied and synced already.
     pub(super) fn resume(ring: Ring, log: Uuid, entries: &[(u32, EntryHeader)]) -> Self {
         let used = entries.iter().map(|(_, entry)| entry.length).sum();
         match entries.last() {
@@ -124,7 +124,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Records a completed sync of the file, which must have started after the last call on this writer.
+    /// Updates the log's state after the file was synced. The sync must have started after the last call to
+    /// this writer.
     pub(super) fn synced(&mut self) {
         while self.live.front().is_some_and(|entry| entry.stage == Stage::InPlace) {
             self.live.pop_front();

@@ -19,8 +19,8 @@ pub(super) const SIZE_MAX: u64 = 64 << 40;
 pub(super) const BLOCK_SIZES: (u64, u64) = (MIB, 256 * MIB);
 const ENTRIES_MAX: u16 = 2047;
 const ITEM_LEN_MAX: u32 = 1 << 20;
-/// Limit in bytes for inherited items in a 1 MiB region. The rest holds the table, and both the old and the
-/// new parent locator during a rebase.
+/// Maximum total bytes of metadata items that a child inherits from its parent. The rest of the 1 MiB region
+/// is kept for the table, and for the two parent locators (old and new) that exist during a rebase.
 const INHERITED_LEN_MAX: usize = 768 << 10;
 
 const IS_USER: u32 = 1;
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn child_inherits_only_metadata_with_is_virtual_disk_flag() {
+    fn child_inherits_only_virtual_disk_metadata_items() {
         let item = |id, flags, len| DiskItem { id, flags, value: vec![7; len] };
         let inherited = |items: &[DiskItem]| {
             let file = MemoryFile::with_len(2 * MIB);
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn file_parameters_item_with_is_user_flag_is_refused() {
+    fn file_parameters_marked_as_user_metadata_are_refused() {
         let error = edited(|b| le::put(b, 32 + 24, &IS_USER.to_le_bytes()));
         assert_eq!(error.field(), "file parameters");
     }

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn nonblocking_read_is_refused_for_ranges_changed_by_log() {
+    fn nonblocking_read_misses_on_ranges_changed_by_log_replay() {
         let mut buf = [9; 100];
         assert!(overlay().read_cached_at(&mut buf, 0).unwrap());
         assert!(!overlay().read_cached_at(&mut buf, 4090).unwrap());
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn overlay_reports_its_pages_as_data_and_limits_their_number() {
+    fn overlay_pages_are_not_holes_and_page_limit_is_enforced() {
         assert_eq!(overlay().next_data(45_000).unwrap(), Some(53_248..57_344));
         assert_eq!(overlay().next_data(58_000).unwrap(), None);
         let mut overlay = overlay();

@@ -91,13 +91,13 @@ pub(super) fn sidecar_for(file: &Arc<dyn BlockFile>, container: &Container) -> R
     Remnant::new(Arc::clone(file), table_pages(shape) + bitmaps).stamped_at(STAMP_AT)
 }
 
-/// The session ID stamped into `file` by a process that kept a sidecar and did not close the file.
+/// Reads the session ID that links `file` to its sidecar. It remains if the file was not closed cleanly.
 pub(in crate::image) fn stamp(file: &dyn BlockFile) -> Option<Uuid> {
     Some(remnant::read_stamp(file, STAMP_AT).ok()?.0).filter(|session| !session.is_nil())
 }
 
-/// Returns whether the sidecar of a killed process holds table changes that `file` lacks. With
-/// [`Access::ReadWrite`] they are applied.
+/// Returns whether a killed process left unflushed BAT or bitmap changes in the sidecar file. With
+/// [`Access::ReadWrite`], also applies them to `file`.
 ///
 /// # Errors
 /// Fails if the file's structures are invalid, or on an I/O error. The sidecar is kept for another attempt.
@@ -130,7 +130,7 @@ pub fn take_up(
     Ok(true)
 }
 
-/// Whether the file was closed cleanly, or the sidecar of its interrupted session is valid.
+/// Whether the image either was closed cleanly or has a valid sidecar file to recover from.
 pub(in crate::image) fn is_recoverable(
     file: &Arc<dyn BlockFile>,
     env: &dyn Environment,
@@ -185,7 +185,7 @@ impl KilledSession<'_> {
         let of_table = self.pages.partition_point(|page| *page < table_pages(&self.container.shape));
         let (table, bitmaps) = self.pages.split_at(of_table);
         let order: Vec<u64> = bitmaps.iter().chain(table.iter().rev()).copied().collect();
-        // An empty entry advances the tail, which makes room in the log.
+        // Log an empty entry first, to advance the tail and make room in the log.
         self.log_pages(&[])?;
         order.chunks(self.log.pages_max()).try_for_each(|pages| self.log_pages(pages))
     }
@@ -208,7 +208,8 @@ impl KilledSession<'_> {
         Ok(())
     }
 
-    /// File offset of a sidecar page. Bitmap pages are located through the newest version of the BAT.
+    /// The offset in the image to which sidecar page `page` must be written. Bitmap pages are located through
+    /// the newest version of the BAT.
     fn place_of(&self, page: u64) -> io::Result<u64> {
         let Container { shape, regions, reserved, .. } = self.container;
         let of_table = |page: u64| regions.bat.start + page * PAGE_LEN as u64;

@@ -74,8 +74,8 @@ impl Space {
     ) -> io::Result<u64> {
         let mut state = self.state();
         if let Some(place) = state.clean.pop() {
-            // Grow the file if necessary: a slot that held a truncated last block extends past the end of the
-            // file.
+            // Grow the file if necessary. The slot extends past the end of the file if it held the disk's
+            // last block and that block was stored only in part.
             if let Err(e) = self.grow(file, place.saturating_add(self.block_size)) {
                 state.clean.push(place);
                 return Err(e);
@@ -169,8 +169,8 @@ impl Space {
         std::mem::take(&mut self.state().punched)
     }
 
-    /// Marks slots as clean after the sync that followed their punch. Slots beyond [`MAX_VHDX_FREE_PLACES`]
-    /// are leaked, but occupy no host space.
+    /// Makes hole-punched slots reusable, once a sync has made the holes durable. Slots in excess of
+    /// [`MAX_VHDX_FREE_PLACES`] are leaked, but occupy no host space.
     pub(super) fn mark_clean(&self, places: Vec<u64>) {
         let mut state = self.state();
         let room = MAX_VHDX_FREE_PLACES.saturating_sub(state.clean.len());

@@ -156,7 +156,8 @@ fn read_cached_partial(disk: &Vhdx, buf: &mut [u8], piece: Piece, place: u64) ->
     Ok(true)
 }
 
-/// Maps a range within one block that is fully present in this file or, for a read, entirely in the parent.
+/// Maps a disk range to a host file range. The range must lie within one block, and be stored entirely in
+/// this file or, for a read, entirely in the parent.
 pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<Extent> {
     let piece =
         disk.pieces(offset, len).next().filter(|piece| piece.len == len && disk.in_range(offset, len))?;
@@ -262,7 +263,8 @@ impl Vhdx {
         let entry = if partial { Entry::partial(place) } else { Entry::present(place) };
         let given = given.and_then(|()| self.set_entry(piece.block, entry, None));
         if given.is_err() {
-            // The slot may hold data now, so it must be punched before it is reused.
+            // Return the slot to the allocator, which hole-punches it before reuse, since `fill` may have
+            // written data to it.
             self.space.release([place]);
         }
         given

@@ -124,8 +124,8 @@ impl ContentLayout {
     }
 }
 
-/// How many bytes of the file hold the data of a BAT entry, in a disk of `size` bytes. The last block may be
-/// stored without its part beyond the end of the disk.
+/// The number of bytes that the file must contain for the block or bitmap that `entry` points to. For the
+/// last block, this excludes the part beyond the virtual disk's `size`.
 pub(super) fn stored_len(shape: Shape, size: u64, index: u64, entry: Entry) -> u64 {
     match (entry.state(), shape.block_of(index)) {
         (State::FullyPresent | State::PartiallyPresent, Some(block)) => {

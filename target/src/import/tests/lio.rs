@@ -68,7 +68,7 @@ fn tpgs_with_identical_settings_are_imported_as_one_target() {
 }
 
 #[test]
-fn size_is_imported_only_for_images_that_must_be_created() {
+fn lun_size_is_imported_only_if_image_file_is_missing() {
     let setup = Host::new().read(&SAVECONFIG.replace("a.img", "new.img")).unwrap();
     assert_eq!(setup.targets[0].luns.values().map(|lun| lun.size).collect::<Vec<_>>(), [Some(1 << 20), None]);
 }
@@ -156,8 +156,8 @@ proptest! {
             for offered in (0..4).map(|at| secret(true, at)).chain([None]) {
                 let before = luns.clone().filter(|_| !required || own.is_some() && own == offered);
                 let after = view(&setup.targets[0], &name(at), offered.as_deref());
-                // With its own credentials, an initiator keeps exactly the access that it had. With other
-                // credentials, it gains none.
+                // With its own credentials, an initiator must have exactly the access that LIO gave it. With
+                // other credentials, it may also be refused.
                 prop_assert!(after == before || after.is_none() && offered != own, "{} {:?}: {:?}", at, offered, after);
             }
         }

@@ -14,8 +14,8 @@ use self::syntax::{Block, Setting};
 use super::setup::{Account, Chap, Initiator, Others, Setup, Target};
 use super::{Report, Selection, login};
 
-/// The error for a line that `tgt-admin` ignores. The line is refused, because its author may rely on it
-/// having an effect.
+/// The error message for a line that `tgt-admin` ignores. The import refuses such a line, because the user
+/// may believe that it has an effect.
 const IGNORED: &str = "is not known here, and tgt-admin ignores it; correct or remove it";
 
 /// Shell metacharacters. They matter because `tgt-admin` passes names and secrets to a shell unquoted.
@@ -226,7 +226,8 @@ fn shell_word(word: &str) -> Option<&str> {
     text.filter(|text| !text.is_empty())
 }
 
-/// The network that an `initiator-address` admits. tgt accepts any text, and some values match no initiator.
+/// Converts an `initiator-address` value to an address or network. Fails for values that tgt accepts but
+/// never matches with an initiator.
 fn network(text: &str) -> Result<String, String> {
     let plain = text.replace(['[', ']'], "");
     let unmatched = |advice: &dyn std::fmt::Display| {

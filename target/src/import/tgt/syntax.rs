@@ -137,7 +137,8 @@ fn included(pattern: &str, is_optional: bool) -> Result<Vec<PathBuf>, String> {
         glob::MatchOptions { require_literal_leading_dot: hides_dot_files, ..glob::MatchOptions::new() };
     let found = glob::glob_with(&pattern, options).map_err(|error| format!("{pattern}: {error}"))?;
     let found: Vec<_> = found.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
-    // A relative pattern without matches is an error: the missed files may hold a target's access rules.
+    // Fail if a relative pattern matches nothing. The import may be running in the wrong directory, and the
+    // files that it would skip may hold access rules.
     if found.is_empty() && path.is_relative() {
         return Err(format!("{pattern:?} matches no file from this directory; write an absolute path"));
     }

@@ -103,7 +103,7 @@ fn zeroing_frees_blocks_and_host_space() {
     disk.flush().unwrap();
     assert!(file.allocated() < taken, "no host space was freed");
     disk.close().unwrap();
-    // Closing truncated the last block's slot, so the only leak is block 1's slot in the middle of the file.
+    // Closing truncated the file to drop the freed last block, so only block 1's space is leaked.
     assert_eq!(errors_and_leaks(&file), ["1 MiB of the file are unreferenced"]);
     let entry = |index: u64| bytes_at(&*file, 3 * MIB + index * 8, 8);
     assert_eq!(entry(1), 2_u64.to_le_bytes(), "expected BAT state ZERO with offset 0");
@@ -210,7 +210,7 @@ fn nonblocking_read_succeeds_only_after_bat_page_is_cached() {
 }
 
 #[test]
-fn range_spanning_child_and_parent_has_no_host_file_mapping() {
+fn map_refuses_range_split_between_child_and_parent_image() {
     let parent = created(&options(4 * MIB, MIB));
     let disk = open(&parent);
     write(&*disk, 0, &[1; 4096]);
@@ -335,7 +335,8 @@ fn leaked_file_space_is_reused_for_new_blocks() {
     let len = file.len().unwrap();
     let disk = open(&file);
     write(&*disk, 0, &[8; 512]);
-    // The leaked slots are punched by the end of the first flush, and reusable after the second.
+    // Flush twice: the leaked space is hole-punched by the end of the first flush, and reusable after the
+    // second.
     disk.flush().unwrap();
     write(&*disk, 0, &[9; 512]);
     disk.flush().unwrap();

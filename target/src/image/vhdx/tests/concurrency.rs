@@ -189,7 +189,7 @@ fn unmapped_block_is_not_reallocated_while_its_io_is_in_flight() {
                 disk.flush().unwrap();
                 write(&*disk, MIB, &stamp(1, 1));
                 disk.flush().unwrap();
-                // If block 0 were freed too early, this write would get its slot.
+                // If block 0 were freed while its I/O is in flight, this write would reuse its file space.
                 write(&*disk, 2 * MIB, &stamp(2, 1));
             });
             give_other_thread_time();

@@ -98,7 +98,7 @@ fn failed_payload_write_leaves_block_unallocated() {
 }
 
 #[test]
-fn flush_succeeds_once_full_file_system_has_space_again() {
+fn flush_can_be_retried_after_enospc() {
     for (from, to, flush_fails) in [(MIB, 2 * MIB, true), (BAT, BAT + MIB, false)] {
         let (file, probe, disk) = probe(64);
         try_write(&*disk, 0).unwrap();
@@ -149,8 +149,9 @@ fn disk_serves_only_reads_after_metadata_write_or_sync_fails() {
     }
 }
 
+/// The first write after opening must update the log and the headers. Each case fails one of those steps.
 #[test]
-fn image_stays_valid_if_first_write_cannot_update_log_or_headers() {
+fn io_error_during_first_write_leaves_image_valid() {
     for (fault, poisons) in [
         (Fault::Write(MIB, 2 * MIB, ErrorKind::StorageFull), false),
         (Fault::Write(64 << 10, 192 << 10, ErrorKind::StorageFull), true),

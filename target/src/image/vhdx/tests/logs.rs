@@ -306,7 +306,7 @@ fn unknown_log_version_is_refused_only_if_replay_is_needed() {
     let disk = open(&file);
     write(&*disk, 0, &[3; 512]);
     disk.flush().unwrap();
-    // The file must reopen after a kill, because the write above reset the log version to 0.
+    // The write above reset the log version to 0, so opening the file after a kill must succeed.
     assert_eq!(read(&*open(&killed(&file)), 0, 512), [3; 512]);
 }
 
