@@ -72,8 +72,9 @@ impl Leaving {
         let (told, closing) = oneshot::channel();
         let (leaving, runtime) = (self.clone(), Handle::current());
         tokio::task::spawn_blocking(move || {
-            // Wait before unlocking the state directory. A command that fences an initiator may still be
-            // writing the reservation record, and the next server to open the LUN would miss that change.
+            // Wait for the LUN's remaining operations before unlocking its state directory. A command that
+            // fences an initiator may still be writing the reservation record, and the next server to open
+            // the LUN would miss that update.
             runtime.block_on(remaining.ended());
             // Retry until I/O has drained: closing with I/O in flight could lose acknowledged writes.
             let disk = loop {
@@ -85,13 +86,13 @@ impl Leaving {
             if matches!(disk, Err(ExchangeError::Work(_))) {
                 on_loss(&lun.naa.to_bytes());
             }
-            // Close the LUN too, since it still holds the image file open.
+            // Closing the disk leaves the LUN's own handle to the image file open, so close the LUN too.
             let file = lun.close();
             while gateway_of(&lun).is_some_and(GatewayLun::has_abandoned_writes) {
                 std::thread::sleep(SHUTDOWN_INTERVAL);
             }
-            // Unlock the state directory explicitly instead of on drop, because a change stuck on another
-            // disk may hold a reference to this LUN indefinitely.
+            // Unlock the state directory explicitly instead of on drop, because an administrative operation
+            // that hangs on another disk may hold a reference to this LUN indefinitely.
             lun.folder.let_go();
             let closed = if let Err(ExchangeError::Work(error)) = disk { Err(error.into()) } else { file };
             let path = lun.image().spec.path.clone();

@@ -117,8 +117,8 @@ fn disk_usage(path: &Path) -> Option<u64> {
     Some(found.stx_blocks.saturating_mul(512))
 }
 
-/// The disk space used by an image, and by its snapshots. The files in `parents` count as snapshots even if
-/// the snapshot catalog omits them.
+/// Returns the disk usage of `image` and the total disk usage of its snapshots. The snapshots are the files
+/// in the snapshot catalog plus those in `parents`.
 fn usage(image: &Path, parents: Vec<PathBuf>) -> (Option<u64>, Option<u64>) {
     let listed = Catalog::load(image).ok().flatten().unwrap_or_default().snapshots;
     let files: BTreeSet<_> = listed.iter().map(|entry| file_of(image, &entry.name)).chain(parents).collect();

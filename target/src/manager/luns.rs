@@ -210,8 +210,9 @@ impl Manager {
         }
     }
 
-    /// Begins a `Change` that adds a LUN, and returns the LUN's number. The default is the lowest free number
-    /// that is neither taken by a concurrent addition nor in `retired_numbers`.
+    /// Chooses the number for a new LUN, and locks it against concurrent administrative operations. The
+    /// default is the lowest free number that no other request is adding and that initiators do not associate
+    /// with another disk.
     async fn begin_addition(
         &self,
         target: &IscsiName,
@@ -242,8 +243,8 @@ impl Manager {
         }
     }
 
-    /// The `Scope` to lock while adding the LUN `new`. This is either its image, which another request may be
-    /// opening, or the logical unit that `same_as` names.
+    /// The object to lock against concurrent requests while adding the LUN `new`: either its image file or
+    /// the logical unit that `same_as` names.
     pub(super) fn source(&self, new: &model::NewLun) -> Option<Scope> {
         match (&new.path, &new.same_as) {
             (Some(path), _) => Some(Scope::image(path)),
@@ -281,8 +282,8 @@ impl Manager {
         };
         match adding.await {
             Ok(()) => {
-                // Logged-in sessions now see a new disk, so save which disk each initiator knows under each
-                // LUN number.
+                // Logged-in initiators can now see the new disk, so persist each initiator's mapping of LUN
+                // numbers to disks.
                 self.server.known_disks_savers().save_one().await;
                 Ok(lun)
             }
@@ -304,10 +305,10 @@ impl Manager {
         Ok(designator::record(lun, &lun.properties().identity, self.fallback_state.is_some())?)
     }
 
-    /// Builds the `LunSetup` for `lun`. When the server runs as `tgtd`, initiators identify a LUN by target
-    /// ID and LUN number, not by its stored identity. In that mode, a marker outside the state directory
-    /// records that the LUN has registrations, and a new image file counts as a different disk even if it
-    /// inherits the LUN's state.
+    /// Builds the `LunSetup` for `lun`. In `tgtd` mode, initiators identify a LUN by target ID and LUN
+    /// number, not by its stored identity. The reservation store is then wrapped to keep a marker file
+    /// outside the state directory while the LUN has registrations, and to report a replaced image file as a
+    /// different disk.
     fn setup_of(&self, lun: &PreparedLun, number: u16) -> LunSetup {
         let setup = lun.setup(number);
         let Some(root) = &self.fallback_state else { return setup };
@@ -350,7 +351,7 @@ impl Manager {
         self.change_as(named, change, change != MediumChange::Same, event, work).await
     }
 
-    /// As [`Self::change`]. If `replaces_content` is set, also invalidates the claims on the LUN.
+    /// As [`Self::change`]. If `replaces_content` is set, also invalidates cluster nodes' claims on the LUN.
     pub(crate) async fn change_as<T: Send + 'static>(
         &self,
         named: &Named,

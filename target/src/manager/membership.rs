@@ -27,8 +27,8 @@ const CEPH_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Group {
     store: GroupStore,
     pub(super) gateway: String,
-    /// Two versions of the settings that gateways share: the version in this server's local configuration at
-    /// startup, and the version last applied to the group through this server.
+    /// The group-wide settings that this server's configuration file may contain without counting as edited:
+    /// the settings at startup, and the settings last applied to the group through this server.
     pub(super) own: Mutex<[Stored; 2]>,
     pub(super) report: Mutex<Report>,
 }
@@ -57,7 +57,7 @@ pub(super) fn stored_of(revision: &Revision) -> Result<Stored, Refusal> {
     Stored::decode(revision.text.clone(), secrets).map_err(Refusal::conflict)
 }
 
-/// The server's `own` settings, with their shared part replaced by the group's `stored` version.
+/// Combines this server's local settings from `own` with the gateway group's shared settings from `stored`.
 pub(super) fn settings_of(stored: &Stored, version: u64, own: ServeSpec) -> Result<ServeSpec, Refusal> {
     let mut spec = own.with_shared(&stored.parse().map_err(Refusal::conflict)?);
     spec.ceph.has_changed = version > 1;
@@ -103,8 +103,8 @@ fn check_numbers(spec: &ServeSpec, target: &TargetSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// Writes the progress `report` of `gateway` to Ceph, and returns the current version of the group's
-/// configuration. Blocks.
+/// Writes `report` to Ceph, to publish which configuration version `gateway` has applied. Returns the group's
+/// current configuration version. Blocks.
 fn send_report(store: &GroupStore, gateway: &str, report: Report) -> Result<Head, GatewayError> {
     let (head, reports) = store.poll()?;
     let count = reports.get(gateway).map_or(0, |last| last.count.wrapping_add(1));
@@ -146,8 +146,9 @@ impl Group {
         Ok(Some(group))
     }
 
-    /// Unconditionally replaces the configuration of the group named in `file` with the file's shared part.
-    /// `flags` override the file's Ceph keys. Returns the new version. Blocks.
+    /// Overwrites a gateway group's stored configuration with the group-wide settings in `file`, which also
+    /// names the group. `flags` override the file's Ceph connection settings. Returns the new configuration
+    /// version. Blocks.
     pub(crate) fn restore(
         file: &Path,
         flags: &ClientConfig,
@@ -174,8 +175,8 @@ impl Group {
         spec.check_rbd()?;
         let new = Stored::of(&spec)?;
         new.parse()?;
-        // Check for reused LUN numbers before storing the configuration. Otherwise running gateways would
-        // remove the old LUNs, and then refuse the new ones.
+        // Before storing the configuration, check that it assigns no LUN number to a different disk. Running
+        // gateways would otherwise remove the old LUN, and then refuse to add its replacement.
         spec.ceph = CephSpec {
             client,
             gateway: Some(String::new()),
@@ -204,8 +205,8 @@ impl Group {
                 return Ok(None);
             }
             let revision = founded(self.call(GroupStore::read).await?)?;
-            // Give `new` a separate `RulesVersion`, because the LUNs opened with `spec` must keep the old
-            // version until they are closed.
+            // Give `new` its own `RulesVersion` instead of sharing that of `spec`. LUNs opened with `spec`
+            // must keep the old configuration version until they are closed.
             let mut new = settings_of(&stored_of(&revision)?, revision.version, spec.clone())?;
             new.ceph.rules = RulesVersion::default();
             self.start_with(&new, revision.head());
@@ -214,9 +215,9 @@ impl Group {
         reading.await.map_err(|it: Refusal| format!("cannot read the group's configuration: {}", it.reason))
     }
 
-    /// Writes this gateway's progress report, so that later configuration changes wait for this gateway. If
-    /// the group is new, first stores this server's settings as version 1. Call it after the LUNs have opened
-    /// successfully.
+    /// Publishes which configuration version this gateway has applied, so that later configuration changes
+    /// wait for this gateway. If the group is new, first stores this server's settings as version 1. Call it
+    /// after the LUNs have opened successfully.
     pub(crate) async fn enrol(&self, spec: &ServeSpec) -> Result<(), String> {
         if lock(&self.report).applied == 0 && !spec.targets.is_empty() {
             let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
@@ -249,9 +250,9 @@ impl Group {
         self.call(move |store| store.publish(&current, text, secrets, luns, force)).await
     }
 
-    /// Combines this server's reloaded `file` with the group's shared settings in `active`. Refuses a file
-    /// whose shared part was edited, since the operator would otherwise assume that the edit had taken
-    /// effect.
+    /// Combines the local settings from the reloaded configuration `file` with the group-wide settings from
+    /// `active`. Fails if the group-wide settings in the file were edited, rather than silently ignoring the
+    /// edit.
     pub(super) fn overlay(&self, mut file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, String> {
         let shared = Stored::of(&file)?;
         if has_shared_part(&file) && !lock(&self.own).contains(&shared) && shared != Stored::of(active)? {
@@ -261,8 +262,8 @@ impl Group {
         Ok(file.with_shared(active))
     }
 
-    /// Periodically writes this gateway's progress report, and sends each new version of the group's
-    /// configuration to `versions`. Never returns.
+    /// Periodically publishes which configuration version this gateway has applied, and sends each new
+    /// version of the group's configuration to `versions`. Never returns.
     pub(super) async fn watch(self: Arc<Self>, versions: watch::Sender<Head>) {
         loop {
             let group = self.clone();

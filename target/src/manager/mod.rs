@@ -1,8 +1,9 @@
 //! The running server's targets and LUNs, and the requests that inspect and change them.
 //!
-//! [`state::Manager`] has the inventory, and each other module adds a group of requests to it. [`model`] has
-//! their types. `changes` excludes conflicting changes. A configuration change is `temporary` until [`save`]
-//! writes it to the configuration file. Changes to the images themselves need no save.
+//! [`state::Manager`] holds the served targets and LUNs, and each other module adds a group of request
+//! handlers to it. [`model`] defines the request and response types. `changes` keeps conflicting requests
+//! from running concurrently. A configuration change is `temporary` until [`save`] writes it to the
+//! configuration file. Changes to the images themselves need no save.
 
 pub(crate) mod access;
 pub(crate) mod changes;

@@ -134,7 +134,7 @@ impl Manager {
         }
         let stalls: Vec<_> = watched.files.iter().filter_map(|file| volumes.stall(file)).collect();
         let findings: Vec<_> = watched.files.iter().filter_map(|file| file.finding()).collect();
-        // Keep the previous result until every file has been checked, unless a check has stalled.
+        // Leave the LUN's health unchanged until each of its files has been checked, unless a check hangs.
         if findings.len() < watched.files.len() && stalls.is_empty() {
             return;
         }
@@ -218,8 +218,8 @@ impl Manager {
     }
 }
 
-/// Reports the health of a LUN's NBD server. If the NBD server is lost, the result does not block I/O,
-/// because the backend then rejects requests itself.
+/// Returns the health of a LUN's NBD server. Losing the NBD server marks the LUN as failed but leaves
+/// `Finding::block` unset, because the NBD backend already rejects requests.
 fn server_finding(backend: &NbdBackend) -> Finding {
     let Some(failure) = backend.failure() else {
         let reason = "a write or flush has failed, and writes are rejected until it is reopened".into();
@@ -265,8 +265,9 @@ impl Watched {
     }
 }
 
-/// Takes the disk out of a LUN whose files were overwritten. Unless the image itself `is_intact`, the disk is
-/// dropped without a flush or close, which would write stale metadata over the new content.
+/// Detaches the disk from a LUN whose files were overwritten. If the top-level image is unaffected
+/// (`is_intact`), the disk is closed normally. Otherwise it is only dropped, because a flush or close would
+/// write stale metadata over the new content.
 fn detach(lun: Arc<PreparedLun>, health: Arc<Health>, is_intact: bool) {
     let work = move || {
         lun.disk.exchange(DETACH_TIMEOUT, |disk| match health.finding().block {

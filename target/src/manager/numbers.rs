@@ -85,8 +85,9 @@ impl Manager {
         luns.map(|(number, lun)| (*number, DiskId::of(lun))).collect()
     }
 
-    /// Fails if serving `luns` in `target` would show a logged-in initiator a different disk under a number
-    /// that it has seen. LUN masks come from `access` if it is given, and otherwise from the sessions.
+    /// Fails if serving `luns` in `target` would change the disk behind a LUN number that a logged-in
+    /// initiator has already seen. Uses the LUN masks in `access` if given, and otherwise each session's
+    /// current mask.
     pub(super) fn refuse_swap(
         &self,
         target: &IscsiName,
@@ -139,8 +140,8 @@ impl Manager {
         blocking(move || Ok(rbd::peek(&path, &ceph))).await
     }
 
-    /// If `new` would create an RBD image, checks its LUN number beforehand, since a later refusal would
-    /// leave the new image behind.
+    /// If adding `new` would create an RBD image, checks first that the LUN number may be used for a new
+    /// disk. Refusing the number after the creation would leave an unused image behind.
     pub(super) async fn refuse_number_early(
         &self,
         target: &IscsiName,

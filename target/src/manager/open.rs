@@ -44,8 +44,8 @@ impl Manager {
             Some(image) => self.open_image((target, logins), number, image.clone(), others).await?,
             None => self.open_same(target, new.same_as.as_deref().unwrap_or_default(), others)?,
         };
-        // Refuse a clone whose RBD image already existed. `ctl lun clone` cannot check that on the client
-        // side.
+        // Fail if a clone was requested but the destination RBD image already existed. The `ctl lun clone`
+        // client cannot check this itself.
         if let Some(image) =
             image.as_ref().filter(|it| is_rbd(&it.path) && it.from.is_some() && !opened.lun().created)
         {

@@ -166,9 +166,9 @@ impl Manager {
         reverted
     }
 
-    /// Rejects changes to a target's CHAP users, initiators or LUN masks on a gateway that has no `group`
-    /// setting. Ceph would still store the old access rules, and the mismatch would fail this gateway's next
-    /// start.
+    /// Rejects changes to a target's CHAP users, allowed initiators or LUN masks on a gateway without a
+    /// shared configuration (`group` is unset). Ceph would keep the old access rules, and the mismatch would
+    /// prevent this gateway from restarting.
     pub(crate) fn check_group_logins(
         &self,
         plan: &Plan,

@@ -50,7 +50,7 @@ const NO_ANSWER: &str = "the storage of a new or changed image does not respond"
 enum Use {
     /// The image is the LUN's loaded medium.
     Medium(Arc<PreparedLun>),
-    /// The LUN holds only the image's state directory, because another medium is loaded.
+    /// The LUN was created with this image and still uses its state directory, but has another medium loaded.
     State,
 }
 
@@ -221,7 +221,7 @@ impl Manager {
         *renamed = self.follow_renames(&mut old, &new).await.map_err(|refusal| unchanged(refusal.reason))?;
         let may_update = |lun: &LunAddress, settings: &LunSettings| {
             self.named(&lun.to_string()).is_ok_and(|named| {
-                // A LUN that `ctl` added in place of the configured LUN cannot be updated in place.
+                // If the configured LUN was replaced through `ctl`, do not update the replacement in place.
                 let is_configured = self.configuration.additions().lun(lun, &named.lun).is_none();
                 is_configured && self.may_update(&named, settings).is_ok()
             })
@@ -267,8 +267,8 @@ impl Manager {
                 if request.force {
                     return Ok(broken);
                 }
-                // If this server is in a gateway group, skip the renumbering check for LUNs that cannot be
-                // opened, since their identity is unknown. `open_failed` checks them later.
+                // In a gateway group, exclude LUNs that cannot be opened from the check for reused LUN
+                // numbers, since their identity is unknown. `open_failed` checks them later.
                 broken.keys().filter(|_| new.ceph.group.is_some()).for_each(|lun| drop(plan.leave_out(lun)));
                 let numbers = manager.refuse_renumbering(&plan, &new).await;
                 numbers.map(|()| broken).map_err(|refusal| Refusal::conflict(escape(refusal.reason)))
@@ -467,8 +467,9 @@ impl Manager {
         Ok(())
     }
 
-    /// Finds how the image of `wanted` is currently used, either by the LUN at address `to` or by a LUN that
-    /// the plan removes.
+    /// Finds out whether and how a served LUN already uses the image `wanted.path`, which the reload will
+    /// serve at the address `to`. Only the LUN now at `to`, or a LUN that the reload removes, may be using
+    /// the image.
     ///
     /// # Errors
     /// Fails if the image is used by another LUN that the plan keeps.
@@ -493,7 +494,8 @@ impl Manager {
         for (own, lun) in luns {
             let image = lun.image();
             let is_in = image.spec.path == path;
-            // A renamed RBD image no longer counts as using its old name.
+            // Skip LUNs that do not use this image. For an RBD LUN, ignore the original path, because the
+            // image may have been renamed.
             if !is_in && (lun.path != path || is_rbd(&path)) {
                 continue;
             }
@@ -514,7 +516,8 @@ impl Manager {
         Ok(user)
     }
 
-    /// Whether the image that `config` specifies for `lun` is the LUN's original image or its current medium.
+    /// Whether the served `lun` uses the image that `config` specifies for it, either as the image that it
+    /// was created with or as its loaded medium.
     fn has(&self, lun: &LunAddress, config: &ServeSpec) -> bool {
         let (Ok(named), Some(wanted)) = (self.named(&lun.to_string()), config.image(lun)) else {
             return false;
@@ -618,8 +621,8 @@ impl Manager {
         )))
     }
 
-    /// Carries unsaved `ctl` settings over to the plan's changed targets, unless the new configuration
-    /// changes the same setting.
+    /// Adjusts the reload `plan` to preserve unsaved target settings made with `ctl`, except settings that
+    /// the new configuration also changes.
     fn keep_temporary(&self, plan: &mut Plan, old: &ServeSpec) {
         let inventory = self.inventory();
         if old.ceph.group.is_some() {
@@ -711,8 +714,8 @@ fn unchanged(reason: String) -> Refusal {
     Refusal::conflict(format!("{reason}\nnothing was changed"))
 }
 
-/// Whether `lun` already has the image and options that it would get from the settings `wanted` after a
-/// restart.
+/// Whether the running `lun` has the image and options that `wanted` specifies, so that restarting with
+/// `wanted` would not change it.
 fn is_as(lun: &PreparedLun, wanted: &LunSettings) -> bool {
     let now = lun.image().spec.clone();
     let path = real_name(&wanted.path);

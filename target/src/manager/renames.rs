@@ -50,8 +50,8 @@ impl Manager {
                 named.lun.image().spec.path = path;
                 let record =
                     move || gateway_of(&named.lun).zip(name).map(|(lun, name)| lun.record_name(name));
-                // Ignore a failure. Its only effect is that the old image name cannot be reused for this LUN
-                // number.
+                // Ignore a failure to record the new name in Ceph. At worst, the old image name cannot be
+                // reused for this LUN number.
                 drop(tokio::task::spawn_blocking(record).await);
             }
         }

@@ -80,8 +80,8 @@ impl Manager {
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
             plan.run(lun, parents, &health, |writes_lost| server.reopened(&target, number, writes_lost))
         };
-        // Report the medium as replaced, since its content may differ from what initiators have cached. Force
-        // the change, since a cluster's LUN is always reserved.
+        // Report the medium as replaced, since its content may differ from what initiators have cached. Set
+        // `force` to proceed despite a reservation, which a LUN used by a cluster always has.
         self.change_as(
             &named,
             MediumChange::Replaced { force: true },

@@ -285,8 +285,9 @@ impl Manager {
         ])))
     }
 
-    /// The TOML keys of an added LUN. They omit `size`, and `from` for a full copy, so that a missing image
-    /// is an error instead of being recreated.
+    /// Builds the TOML table for a LUN that was added at run time. Omits `size`, so that a missing image is
+    /// an error instead of being recreated. If the image is a full copy of its source, omits `from` for the
+    /// same reason.
     fn lun_keys(&self, editor: &Editor, address: &LunAddress) -> Result<InlineTable, SaveError> {
         let lun = self.named(&address.to_string()).map_err(SaveError::Gone)?.lun;
         let number = ("number", Some(i64::from(address.number).into()));
@@ -296,7 +297,8 @@ impl Manager {
             return Ok(table([number, ("same_as", Some(origin.to_string().into()))]));
         };
         if lun.disk.chain_depth() > 1 || lun.image().spec.path != lun.path {
-            // A clone that was removed and added again still needs `from` to reach its parent.
+            // Fill in `from` if it is unset, as for a clone that was removed and added again. The clone needs
+            // this option to open its parent image.
             settings.from = settings.from.or_else(|| self.parents.golden_of(lun.image().file.clone()));
         } else {
             (settings.from, settings.from_format) = (None, None);
@@ -396,7 +398,7 @@ impl Manager {
         let named: BTreeSet<_> = spec.images().filter_map(|lun| lun.from.as_deref().map(real)).collect();
         for lun in chains {
             let clone = lun.image().spec.path.clone();
-            // `roots` collects the files whose directories are allowed to contain parent images.
+            // A parent image may be in the same directory as any file in `roots`.
             let mut roots = vec![clone.clone()];
             for parent in lun.files(&self.parents).iter().skip(1).map(|file| file.path().to_owned()) {
                 if written.contains(&parent) {
@@ -449,8 +451,8 @@ impl Manager {
     }
 }
 
-/// Whether the settings that saving `change` would overwrite are the same in the configuration file as in the
-/// active configuration.
+/// Whether the configuration `file` still matches the active configuration in the settings that saving
+/// `change` would overwrite.
 fn is_unedited(change: &Temporary, file: &ServeSpec, in_force: &ServeSpec) -> bool {
     match change {
         Temporary::TargetAdded(name) | Temporary::TargetRemoved(name) => {

@@ -14,7 +14,7 @@ use crate::volume::lun::PreparedLun;
 use crate::volume::parallel::parallel_map;
 use crate::volume::rbd;
 
-/// How long the shutdown waits for a change in progress, so that a hung change cannot keep all images open.
+/// How long the shutdown waits for running administrative operations before it closes the images anyway.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the shutdown waits for I/O on the images of removed LUNs.
@@ -34,8 +34,8 @@ impl Manager {
                 drop(lun.disk.flush());
                 lun.close()
             });
-            // Report an overwritten image as an error here, because the health monitor has already closed its
-            // disk.
+            // Report an error if another process overwrote the image. `lun.close()` does not report this,
+            // because the health monitor has already closed the disk.
             let finding = health.finding();
             let overwritten = (finding.block == Block::Everything && !lun.disk.geometry().read_only)
                 .then(|| DiskError::Write(io::Error::other(finding.reason)).into());

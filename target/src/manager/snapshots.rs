@@ -84,8 +84,8 @@ impl Member {
     }
 }
 
-/// A LUN whose I/O is paused during a snapshot transaction. Unlike a `Member`, it does not have its files
-/// replaced.
+/// A LUN that is not snapshotted itself, but whose I/O is paused during a snapshot transaction while `work`
+/// runs.
 struct Guest {
     named: Named,
     work: Box<GuestWork>,
@@ -110,7 +110,7 @@ impl Group {
         self.hung.values().next().cloned().map_or(Ok(()), Err)
     }
 
-    /// Whether this group contains every LUN that took part in the snapshot `name`.
+    /// Whether `members` includes every LUN that was snapshotted together under `name`.
     fn has_all_of(&self, name: &str) -> bool {
         let entries: Vec<_> = self.entries(name).map(|(_, entry)| entry).collect();
         let is_whole =
@@ -455,8 +455,8 @@ impl Manager {
         let later =
             |error| Refusal::failed(format!("{error}; the next snapshot command or restart cleans up"));
         let unsettled = unsettled.into_iter().map(later);
-        // After a commit, a failed cleanup is an error only for a deletion. Any other action is complete and
-        // durable by now, so a warning is enough.
+        // If the transaction committed, only warn about a failed cleanup, because the action is already
+        // complete and durable. The exception is a snapshot deletion, where a failed cleanup is an error.
         if matches!(outcome, Some(Outcome::Committed)) && !matches!(action, Action::Delete { .. }) {
             unsettled.for_each(|error| tracing::warn!("{}", error.reason));
         } else {

@@ -103,8 +103,8 @@ impl Named {
         self.address().to_string()
     }
 
-    /// The `Scope`s that a change to this LUN affects: its address, and its logical unit, which other targets
-    /// may also export.
+    /// The objects to lock for an administrative operation on this LUN: its address, and its logical unit,
+    /// which other targets may also export.
     pub(crate) fn touched(&self) -> Vec<Scope> {
         vec![Scope::Lun(self.address()), self.unit()]
     }
@@ -191,15 +191,16 @@ impl Manager {
         self.address(text).ok().filter(|address| self.failed().contains_key(address))
     }
 
-    /// Looks up a LUN by name and begins a `Change` on it.
+    /// Looks up a LUN by name, and locks it against other administrative operations until the returned
+    /// `Change` is dropped.
     pub(crate) fn begin(&self, lun: &str) -> Result<(Named, Change<'_>), Refusal> {
         let named = self.named(lun)?;
         let change = self.changes.begin(named.touched())?;
         Ok((self.still(named)?, change))
     }
 
-    /// Looks up the LUN `before` again once a `Change` has locked it. Fails if it was removed or replaced in
-    /// between.
+    /// Checks that a LUN was not removed or replaced since the lookup that returned `before`. Call it after
+    /// locking the LUN.
     pub(super) fn still(&self, before: Named) -> Result<Named, Refusal> {
         let now = self.named(&before.name())?;
         if Arc::ptr_eq(&now.lun, &before.lun) {

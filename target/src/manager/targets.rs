@@ -129,7 +129,7 @@ impl Manager {
         Ok(model::TargetChanged { name: request.name, sessions: model::SessionsEnded::default() })
     }
 
-    /// Redirects logins to a target.
+    /// Sets or clears the portal to which a target redirects logins.
     pub(crate) async fn redirect_target(
         self: Arc<Self>,
         request: model::RedirectTarget,
@@ -187,8 +187,8 @@ impl Manager {
         luns.filter(|(number, _)| numbers.contains(number)).map(|(_, lun)| lun).collect()
     }
 
-    /// Starts serving a new target with its opened LUNs, unless a concurrent removal has invalidated
-    /// `change`. [`Self::keep_ports`] must have been called. On failure the LUNs are closed.
+    /// Starts serving a new target with its opened LUNs. Fails if a concurrent removal has invalidated this
+    /// operation (`change`). [`Self::keep_ports`] must have been called. On failure the LUNs are closed.
     pub(crate) async fn serve_target(
         &self,
         mut target: ServedTarget,

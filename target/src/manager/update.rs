@@ -58,7 +58,8 @@ impl Manager {
             // state, which does not show the initiators fenced since.
             Err("it was opened read-only; remove the LUN and add it again")
         } else if changes_access && has_failed() {
-            // Refuse, because changing `read_only` reopens the image, which would clear the failure.
+            // Do not change `read_only` on a failed LUN, because reopening the image would clear the failed
+            // state.
             Err("it has failed")
         } else if changes_access && !new.read_only && new.break_children {
             Err("`break_children` applies only to a LUN that is added")

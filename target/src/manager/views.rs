@@ -190,8 +190,8 @@ impl Manager {
     ) -> Result<model::Reservations, Refusal> {
         let only = request.lun.as_deref().map(|lun| self.named(lun)).transpose()?;
         let only = only.map(|Named { target, number, .. }| (target, number));
-        // Confirm that the reservations are current even for LUNs that show no registrations, because an
-        // evicted gateway may have missed new registrations.
+        // Confirm that this gateway's copy of the reservations is current. Include LUNs that seem to have no
+        // registrations, because this gateway may have been evicted and missed new registrations.
         let mut asked = self.inventoried();
         asked.retain(|(at, _)| {
             only.as_ref().is_none_or(|(name, number)| *name == at.target && *number == at.number)

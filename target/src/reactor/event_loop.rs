@@ -35,7 +35,7 @@ const SLEEPING: u8 = 2;
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Blocking work that an event loop may run on its own thread.
+/// Blocking work that may run directly on an event loop's thread.
 pub(crate) trait Call: Send {
     /// Identifies the storage that this call accesses. While a call hangs, the loop passes further calls for
     /// the same storage to other threads.

@@ -36,7 +36,8 @@ enum Standby {
 }
 
 struct State {
-    /// While the leader makes a call: the parked event loop, and the call's storage ID.
+    /// Holds the event loop while the leader thread is in a blocking call, so that the standby thread can
+    /// take the loop over. The number identifies the storage that the call accesses.
     slot: Option<(Box<EventLoop>, u64)>,
     /// A counter that advances with every blocking call and takeover, so that the standby can detect a stuck
     /// leader.
@@ -85,7 +86,8 @@ impl Watchdog {
         state.standby = self.spawn(None).map_or_else(missing, |()| Standby::Watching);
     }
 
-    /// Runs the loop until it ends or is taken over. Returns whether this thread is now the standby.
+    /// Runs the event loop until it ends or the standby thread takes it over. Returns whether this thread is
+    /// the new standby.
     fn lead(self: &Arc<Self>, mut event_loop: Box<EventLoop>) -> bool {
         let runtime = event_loop.shared.runtime.clone();
         let _context = runtime.enter();

@@ -333,8 +333,8 @@ impl ServerHandle {
         }
     }
 
-    /// Starts draining the removed `unit`. The returned flag becomes true once `sessions` have no tasks left
-    /// on the unit, and neither its medium nor its reservations are being changed.
+    /// Starts draining a removed logical unit. The returned flag becomes true once `sessions` have no tasks
+    /// left on the unit, and no medium change or reservation update is running.
     fn leaving(
         &self,
         unit: Arc<Unit>,
@@ -369,8 +369,8 @@ impl ServerHandle {
             .await
     }
 
-    /// As [`Self::change_medium`]. If `replaces_content` is set, first renews the content identifier, which
-    /// invalidates the claims on the LUN.
+    /// As [`Self::change_medium`]. If `replaces_content` is set, first gives the LUN a new content
+    /// identifier, which invalidates cluster nodes' claims on the LUN.
     pub(crate) async fn change_medium_as<T: Send + 'static>(
         &self,
         target: &IscsiName,
@@ -385,7 +385,7 @@ impl ServerHandle {
         let Finishing { refused, finishing, resumed, answer } = unit
             .interrupt(|unit| unit.begin_change(change))
             .map_err(|refusal| ChangeError::Unit { target: target.clone(), number, refusal })?;
-        // The guard ends the change on every path, even if this future is dropped.
+        // The guard ends the medium change even on an early return, or if this future is dropped.
         let mut guard = ChangeGuard { unit: unit.clone(), change, over: false };
         unit.changing.send_replace(true);
         drop(change_lock);
@@ -487,7 +487,7 @@ impl ServerHandle {
         }
     }
 
-    /// How long a change waits for I/O to drain.
+    /// How long an administrative operation waits for I/O to drain.
     #[must_use]
     pub fn drain_timeout(&self) -> Duration {
         self.shared.settings.drain_timeout
@@ -525,7 +525,7 @@ fn find(
     Ok((served.clone(), unit.clone()))
 }
 
-/// Drains these sessions' tasks from a logical unit that is no longer visible to the sessions.
+/// Waits until `sessions` have no tasks left on `unit`, which has already been hidden from them.
 async fn leave(
     shared: Arc<Shared>,
     unit: Arc<Unit>,

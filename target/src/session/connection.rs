@@ -31,8 +31,8 @@ pub(super) struct PendingLogout {
     /// The request's tag, to recognise a retry.
     pub(super) itt: InitiatorTaskTag,
     pub(super) reason: LogoutReason,
-    /// Whether the Logout Request arrived on this connection. If so, requests that follow it here cannot
-    /// predate the logout.
+    /// Whether the Logout Request arrived on this connection. If so, any later request on this connection is
+    /// known to have been sent after the logout.
     pub(super) arrived_here: bool,
 }
 

@@ -82,7 +82,8 @@ impl Session {
         self.advance_fences();
     }
 
-    /// Advances the fences after an acknowledgement, a transmission or the loss of a connection.
+    /// Releases the responses that a response fence no longer holds back. Call it after an acknowledgement, a
+    /// transmission or the loss of a connection.
     pub(super) fn advance_fences(&mut self) {
         loop {
             match self.fences.active.take() {

@@ -83,8 +83,8 @@ pub(super) struct Leases {
 }
 
 impl Leases {
-    /// Moves the leases into `data`, so that it counts against the memory budget even if it outlives its task
-    /// and its session.
+    /// Ties these memory reservations to the lifetime of `data`, so that the data counts against the memory
+    /// budget even if it outlives its task and session.
     pub(super) fn attach(&mut self, data: &mut [Bytes]) {
         struct Leased(Bytes, #[expect(dead_code, reason = "held for its drop")] Leases);
         impl AsRef<[u8]> for Leased {

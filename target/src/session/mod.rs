@@ -103,10 +103,11 @@ pub enum SessionKind {
 pub struct SessionSettings {
     /// Commands that may be outstanding at once; the command window's size.
     pub queue_depth: u32,
-    /// Bytes of solicited write data, in transit or waiting for the medium, above which further commands get
-    /// no R2T. A LUN with no such data may still start one command, as long as the session stays within 1.5
-    /// times this limit or the server's memory budget. A command that starts below the limit solicits all of
-    /// its data, so the session can exceed it by one command.
+    /// The session's quota of solicited write data, in bytes, counting data in transit and data waiting for
+    /// the medium. Once the quota is reached, further commands get no R2T. As an exception, a LUN that uses
+    /// none of the quota may start one command. The server's memory budget bounds this exception; without a
+    /// budget, it ends at 1.5 times the quota. A command that has started solicits all of its data, even if
+    /// that exceeds the quota.
     pub solicited_bytes_max: u64,
     /// Idle time after which the target pings a connection with NOP-In.
     pub ping_interval: Duration,
@@ -185,7 +186,7 @@ pub struct Session {
     reassigned: Vec<TaskHandle>,
     fences: Fences,
     unseen: Vec<Unseen>,
-    /// Task management requests whose response is fenced.
+    /// Task management requests whose response needs an iSCSI response fence.
     fenced: FxHashSet<InitiatorTaskTag>,
     /// Task management functions that arrived ahead of earlier commands, and must abort those commands on
     /// arrival.
@@ -354,8 +355,8 @@ impl Session {
         self.connections.iter().filter(move |own| all || own.has_item()).map(|ready| ready.cid)
     }
 
-    /// Whether the initiator had received every earlier response when it sent its last command. `None` if it
-    /// has sent none since the last call.
+    /// Whether the initiator had received every earlier response when it sent its last command. `None` if no
+    /// command has arrived since this method was last called.
     pub(crate) const fn take_serial(&mut self) -> Option<bool> {
         self.serial.take()
     }
@@ -429,8 +430,8 @@ impl Session {
         }
     }
 
-    /// Takes back immediate data that the device server did not consume. It is delivered through
-    /// [`Event::DataOut`] once solicited, which may already have happened.
+    /// Stores immediate data that the device server did not consume. [`Event::DataOut`] delivers the data
+    /// once `solicit` has been called for the task, whether before or after this call.
     pub fn keep_data(&mut self, handle: TaskHandle, data: Vec<Bytes>) {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.out.put_back(data);
@@ -696,7 +697,8 @@ impl Session {
         if self.solicited_bytes < max {
             return tasks.next().map(|_| 0);
         }
-        // Without a server-wide memory budget to bound the session, stop at 1.5 times the quota.
+        // If there is no server-wide memory budget, send no R2Ts for new tasks once the solicited data
+        // reaches 1.5 times `solicited_bytes_max`.
         if self.memory.is_none() && self.solicited_bytes >= max + max / 2 {
             return None;
         }

@@ -119,9 +119,9 @@ impl Session {
         Ok(())
     }
 
-    /// Remembers a rejected CmdSN. By RFC 7143 §7.3 the request counts as not received, and the initiator
-    /// should reuse its CmdSN. Few initiators do, so the session accepts a retry with this CmdSN but does not
-    /// wait for it.
+    /// Remembers the CmdSN of a rejected request. By RFC 7143 §7.3 the request counts as not received, and
+    /// the initiator should reuse its CmdSN. Few initiators do, so the session accepts a retry with this
+    /// CmdSN, but does not delay later commands for the retry.
     fn keep_rejected(&mut self, cmd_sn: CmdSn) {
         if self.rejected.len() == limits::REJECTED_KEPT_MAX {
             self.rejected.pop_front();
@@ -213,7 +213,8 @@ impl Session {
                     self.window.reopen();
                 }
                 Some((cid, bhs, pdu, admission)) => self.execute(cid, bhs, pdu, None, admission)?,
-                // The command was rejected, or aborted while it was held.
+                // Only free the window slot: the command was rejected, or was aborted while it waited behind
+                // the CmdSN gap.
                 None => self.window.reopen(),
             }
         }

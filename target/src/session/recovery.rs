@@ -39,8 +39,9 @@ pub struct LostTask {
 }
 
 impl Session {
-    /// Whether read data may be sent from mapped pages. Those can change, so this requires that there are no
-    /// retransmissions, no data digests, and no PDU boundary within a logical block, which could tear it.
+    /// Whether read data may be sent directly from memory-mapped pages, whose content can change during the
+    /// transfer. This requires no retransmissions, no data digests, and no PDU boundary inside a logical
+    /// block, which could tear the block.
     #[must_use]
     pub fn may_lend(&self) -> bool {
         let [connection] = self.connections.as_slice() else { return false };

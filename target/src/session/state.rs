@@ -113,8 +113,8 @@ impl Session {
         }
     }
 
-    /// Whether a pending logout silently aborts this connection's commands that wait behind a CmdSN gap. A
-    /// logout for recovery keeps those commands.
+    /// Whether a pending logout discards this connection's out-of-order commands (those waiting behind a
+    /// CmdSN gap). False for a logout that removes the connection for recovery.
     pub(super) fn is_ended_by_logout(&self, cid: Cid) -> bool {
         let leaving = self.connection(cid).and_then(|connection| connection.leaving);
         leaving.is_some_and(|leaving| leaving.reason != LogoutReason::RemoveForRecovery)

@@ -122,7 +122,7 @@ impl Session {
         self.cutoffs.iter().any(|cutoff| cutoff.ends(header))
     }
 
-    /// Removes each `Cutoff` once all commands sent before its task management function have arrived.
+    /// Stops tracking each task management function once all commands sent before it have arrived.
     pub(super) fn forget_cutoffs(&mut self) {
         let due = self.window.exp_cmd_sn();
         self.cutoffs.retain(|cutoff| cutoff.before > due);

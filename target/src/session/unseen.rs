@@ -52,9 +52,10 @@ impl Session {
         }
     }
 
-    /// Whether the initiator had seen the LUN's last tracked unit attention when it sent this command. Only
-    /// the command's own ExpStatSN counts, because later commands may have acknowledged more by now. Call
-    /// this in CmdSN order: once the result is true, it stays true for later commands.
+    /// Whether the initiator sent `request` after seeing the last unit attention that signalled a possible
+    /// disk replacement on this LUN. Uses the command's ExpStatSN rather than the connection's, which later
+    /// commands may have advanced. Call this in CmdSN order: once the result is true, it stays true for later
+    /// commands.
     pub(super) fn knows_unit(&mut self, request: &ScsiRequest) -> bool {
         let Some(at) = self.unseen.iter().position(|unseen| is_same_lun(unseen.lun, request.lun)) else {
             return true;

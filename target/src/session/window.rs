@@ -25,9 +25,9 @@ const HUNG_AFTER: Duration = Duration::from_secs(2);
 /// Extra slots that open when hung commands have closed the window.
 const SPARE_SLOTS: u32 = 16;
 
-/// Number of extra slots for a session with only one LUN, used instead of `SPARE_SLOTS`. They let reservation
-/// commands through. They have no reserved memory, and are few because the initiator may fill them with more
-/// writes.
+/// Number of extra command window slots that open when a session's only LUN hangs, so that reservation
+/// commands can still be sent. Smaller than `SPARE_SLOTS`, because these slots have no reserved memory and
+/// the initiator may fill them with more writes.
 const RESERVATION_SLOTS: u32 = 2;
 
 /// Number of window updates after which the memory reserved for unsolicited data is recalculated, so that it
@@ -79,9 +79,9 @@ impl FlowControl {
         }
     }
 
-    /// Records a command with `bytes` of immediate data. Returns false if the command is for a hung LUN and
-    /// would take an extra slot meant for the session's other LUNs. Commands are never refused in a session
-    /// with one LUN, because QEMU fails a command after seven refusals.
+    /// Accounts for a command with `bytes` of immediate data, and returns whether to accept it. A command
+    /// that needs a hung LUN's storage is refused, to keep the extra window slots free for other LUNs. A
+    /// session that uses only one LUN is exempt, because QEMU fails a command after seven refusals.
     pub(super) fn admits(&mut self, command: &ScsiCommand, bytes: usize) -> bool {
         self.received +=
             if command.is_final { bytes as u64 } else { command.expected_data_transfer_length.into() };
@@ -189,8 +189,8 @@ impl Session {
         if self.flow.closed_since.take_if(|since| now >= *since + HUNG_AFTER).is_none() {
             return;
         }
-        // Mark the tasks as hung only if none has a result. Otherwise the initiator has closed the window
-        // itself, by not reading its responses.
+        // Mark the tasks as hung only if none has completed. A completed task shows that the window is full
+        // because the initiator is not reading its responses.
         if self.flow.hung.is_empty()
             && !self.tasks.is_empty()
             && !self.tasks.values().any(|task| task.has_result())

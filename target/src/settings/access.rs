@@ -51,8 +51,8 @@ impl AccessRules {
         first.and_then(|entry| entry.authentication.as_ref()).unwrap_or(&self.authentication)
     }
 
-    /// Whether a generated configuration file must set the `others` key explicitly. If unlisted initiators
-    /// were denied only by default, removing the last entry would admit everyone.
+    /// Whether a generated configuration file must set `others`, the policy for unlisted initiators. Without
+    /// that key, deleting the last initiator entry would change the policy from deny to allow.
     pub(crate) fn states_others(&self) -> bool {
         self.others != Others::Allow || !self.entries.is_empty()
     }

@@ -21,8 +21,8 @@ pub(crate) struct CephSpec {
     pub(crate) gateway: Option<String>,
     /// The name under which the gateways of a group store their shared configuration.
     pub(crate) group: Option<ImageName>,
-    /// Whether the group's configuration has changed since its first version. Once it has, a gateway must use
-    /// that configuration to serve the group's LUNs.
+    /// Whether the gateway group's stored configuration is past version 1. If so, a gateway may serve the
+    /// group's LUNs only with the stored configuration.
     pub(crate) has_changed: bool,
     pub(crate) rules: RulesVersion,
 }
@@ -32,8 +32,8 @@ pub(crate) fn group_name(text: &str) -> Result<ImageName, String> {
     text.parse().map_err(|_| format!("{text:?} is not of the form rbd:POOL/NAME or rbd:POOL/NAMESPACE/NAME"))
 }
 
-/// Checks that `force_aptpl` is set, as RBD LUNs require. Another gateway may take over at any time, so there
-/// is no restart at which reservations could be dropped.
+/// Checks that `force_aptpl` is set. RBD LUNs must always persist their reservations, because another gateway
+/// may take over at any time.
 pub(crate) fn needs_aptpl(settings: &Settings) -> Result<(), String> {
     let reason = "RBD LUNs always keep their reservations; remove --no-force-aptpl or `force_aptpl = false`";
     if settings.force_aptpl { Ok(()) } else { Err(reason.into()) }

@@ -194,8 +194,9 @@ impl ServeSpec {
         self
     }
 
-    /// Returns `new` without the targets and LUNs that would have to be opened, so that its access rules and
-    /// removals can be applied even if an image fails to open.
+    /// Returns the configuration `new` without its added targets and its added or changed LUNs. Applying the
+    /// result opens no image, so access rule changes and removals can take effect even if an image fails to
+    /// open.
     pub(crate) fn without_additions(&self, mut new: Self) -> Self {
         new.targets.retain_mut(|target| {
             let Some(old) = target.name.as_ref().and_then(|name| self.target(name)) else { return false };

@@ -154,8 +154,8 @@ impl LoginKeys {
         keys.check().map(|()| keys)
     }
 
-    /// Returns these keys with `change` applied. If `change` names a preset, all current keys are dropped
-    /// first.
+    /// Returns these login keys, overridden by those set in `change`. If `change` names a preset, all current
+    /// values are dropped first.
     pub(crate) fn changed_by(&self, change: &Self) -> Result<Self, String> {
         let mut values = if change.preset.is_some() { Map::new() } else { self.values() };
         values.extend(change.values());
@@ -184,8 +184,9 @@ impl FromStr for LoginKeys {
 mod tests {
     use super::*;
 
+    /// Selecting a preset again discards the explicit keys.
     #[test]
-    fn login_keys_override_preset_and_new_preset_resets_them() {
+    fn explicit_login_keys_override_preset() {
         let keys = |text: &str| text.parse::<LoginKeys>().unwrap();
         let first = keys("preset=tgt,max_burst_length=16K").changed_by(&keys("data_digest=require")).unwrap();
         let offer = first.offer(&Offer::target()).unwrap();

@@ -283,7 +283,7 @@ impl LunSettings {
         }
     }
 
-    /// The format that `driver` is to read.
+    /// The image's format for the QEMU driver, from the `format` option or else the file extension.
     fn qemu_format(&self) -> Option<QemuFormat> {
         match self.format {
             Some(format) => QemuFormat::named(format.name()),

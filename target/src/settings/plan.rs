@@ -139,8 +139,9 @@ fn by_name(spec: &ServeSpec) -> BTreeMap<&IscsiName, &TargetSpec> {
     spec.targets.iter().filter_map(|target| Some((target.name.as_ref()?, target))).collect()
 }
 
-/// The LUNs that differ only in options that can change in place. If an identifier moves between two LUNs,
-/// both are excluded, so that initiators never see that identifier on two disks.
+/// The LUNs whose changed options can all be applied without removing the LUN. If an identifier such as a
+/// serial number moves from one LUN to another, neither LUN qualifies, so that initiators never see the
+/// identifier on two disks.
 fn updatable(
     old: &BTreeMap<&IscsiName, &TargetSpec>,
     new: &BTreeMap<&IscsiName, &TargetSpec>,
@@ -170,7 +171,8 @@ fn images<'a>(targets: &BTreeMap<&'a IscsiName, &'a TargetSpec>) -> BTreeMap<Lun
     all.collect()
 }
 
-/// The LUNs that exist in both configurations but differ, and are not `updated`.
+/// The LUNs that must be removed and added again: those that differ between `old` and `new` and are not
+/// `updated` in place, and the `same_as` LUNs that refer to them.
 fn replaced<'a>(
     old: &BTreeMap<&'a IscsiName, &'a TargetSpec>,
     new: &BTreeMap<&'a IscsiName, &'a TargetSpec>,

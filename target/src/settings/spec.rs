@@ -39,8 +39,8 @@ const fn scope(address: SocketAddr) -> u32 {
 /// Where the control socket is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Control {
-    /// `control.sock` in the server's state directory. If each image has its own state directory, the first
-    /// LUN's directory is used.
+    /// `control.sock` in the server's state directory or, if none is configured, in the first LUN's state
+    /// directory.
     #[default]
     InState,
     /// A socket at an explicitly configured path.

@@ -38,7 +38,8 @@ impl Record for BackingFiles {
 }
 
 impl BackingFiles {
-    /// The record in the extended attribute of `image`, if it has a valid one.
+    /// Reads the list of backing files from the extended attribute of `image`. `None` if the attribute is
+    /// missing or invalid.
     pub(crate) fn attached_to(image: &File) -> Option<Self> {
         let mut bytes = vec![0; ATTRIBUTE_LEN_MAX];
         let len = fgetxattr(image, ATTRIBUTE, &mut bytes[..]).ok()?;
@@ -62,9 +63,9 @@ impl BackingFiles {
         }
     }
 
-    /// Whether the backing file `now` differs in length or modification time from the recorded file of the
-    /// same name. An unrecorded name does not count as a change, since it results from a rebase or an
-    /// external snapshot.
+    /// Whether the length or modification time in `now` differs from the values recorded for that backing
+    /// file. False if no file of that name is recorded, which is normal after a rebase or an external
+    /// snapshot.
     pub(crate) fn has_changed(&self, now: &BackingFile) -> bool {
         // tar and some file systems keep only whole seconds.
         let has_time = |old: i64| [old, old - old.rem_euclid(1000)].contains(&now.modified);

@@ -1,4 +1,5 @@
-//! A LUN's persistent state for claims: its metadata area and its content identifier.
+//! The persistent state that cluster nodes need to claim a LUN: a metadata area for the claim record, and a
+//! content identifier that changes when the LUN's content is replaced.
 
 use std::fmt::Debug;
 use std::fs::Metadata;
@@ -114,8 +115,8 @@ impl FileClaims {
         }
     }
 
-    /// Binds the current content identifier to the file `image`. If `image` is `None` or saving fails, the
-    /// LUN gets a new identifier at its next start.
+    /// Records that the current content identifier belongs to the file `image`. If `image` is `None` or
+    /// saving fails, the LUN gets a new identifier when it is next opened.
     pub(super) fn bind(&self, image: Option<ImageId>) {
         let bound = self.content().and_then(|content| match content {
             Some(content) if content.image != image => self.save(&Content { image, ..content }),

@@ -57,15 +57,16 @@ pub enum StoreError {
     Copied {
         /// The directory that holds the copied identity.
         folder: PathBuf,
-        /// A suggested new name for that directory, under which the original image can still find it.
+        /// A suggested new name for `folder`. After the rename, the state is still found for the original
+        /// image.
         aside: PathBuf,
         /// The image that the identity belongs to.
         original: PathBuf,
         /// The image that was to be served.
         image: PathBuf,
     },
-    /// The state belongs to an earlier image file, which may still need it. The earlier file was at this
-    /// image's path, or at the same relative path before the state directory was moved.
+    /// The LUN state found for this image belongs to a different file, which may still need it. That file
+    /// used to be at this image's path, or at the same relative path before the state directory was moved.
     #[error(
         "{} is not the file whose identity and reservations are in {}, and {}.lunkeep does not link it to them. If the \
          original file was moved, or this is a new disk, rename {} to {}, where the original will find it. If this is \
@@ -94,11 +95,10 @@ pub enum StoreError {
         image: PathBuf,
         /// The directory with the stale state.
         folder: PathBuf,
-        /// The directory next to the image, which records the later start.
+        /// `IMAGE.lunkeep`, which records that the image was later served with another copy of the state.
         beside: PathBuf,
     },
-    /// This start of the LUN could not be recorded next to the image, so a stale copy of the LUN's state
-    /// would go undetected.
+    /// The counter that detects stale copies of the LUN's state could not be updated in `IMAGE.lunkeep`.
     #[error(
         "{source}. Each start records a number there to detect outdated copies of the image's state: make {} writable, \
          or delete it if there is no other copy",

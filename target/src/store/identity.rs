@@ -91,9 +91,9 @@ pub struct LunIdentity {
     /// Creation time of that inode in nanoseconds since 1970, if the file system records it. Needed because
     /// inode numbers are reused. Absent in version 1.
     pub born: Option<u64>,
-    /// The previous start number, as found in `moved.json` next to the image, and the current start number.
-    /// Each start of the LUN raises the number by a random step, so two copies of the state diverge once
-    /// either is used.
+    /// The previous and current *start number*: a generation counter that detects stale copies of the LUN's
+    /// state. It grows by a random step each time the LUN is started, so two copies diverge once either is
+    /// used. The previous value is the one found in `IMAGE.lunkeep/moved.json`.
     #[serde(default)]
     pub starts: [u64; 2],
 }

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_disks_file_is_found_if_listen_addresses_overlap() {
+    fn file_lookup_matches_exact_and_wildcard_listen_addresses() {
         let folder = tempfile::tempdir().unwrap();
         let path = |portal: &str| KnownDisks::path(folder.path(), portal.parse().unwrap());
         for portal in ["127.0.0.1:1", "[::1]:2", "0.0.0.0:3"] {

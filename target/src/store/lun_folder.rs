@@ -94,9 +94,9 @@ impl StateLocation {
         checked.map_err(StoreError::host("create the state directory", &folder))
     }
 
-    /// Chooses where to store the state of `image`. A device uses `fallback`. A file uses `self` if it
-    /// already has state there. Otherwise the file uses `fallback` only if it has state there or `self` is
-    /// not writable.
+    /// Chooses between `self` and `fallback` as the location for the state of `image`. A block device uses
+    /// `fallback`. A regular file uses the first location that already has its state. If neither does, the
+    /// file uses `self` if that is writable, and otherwise `fallback`.
     pub(crate) fn or_fallback(self, image: &Path, fallback: Option<&Path>) -> Self {
         let Some(fallback) = fallback.map(|folder| Self::Folder(folder.into())) else { return self };
         let Ok(real) = image.canonicalize() else { return self };
@@ -113,17 +113,17 @@ impl StateLocation {
         }
     }
 
-    /// All LUN state directories named after the image. The path hash in their names is ignored, because
-    /// moving the server's state directory can change it. Empty for `BesideImage`, where similar names belong
-    /// to other files.
+    /// Lists the state directories `NAME-HASH.lunkeep` whose `NAME` is the image's file name. Any `HASH`
+    /// matches, because moving the server's state directory can change it. Empty for `BesideImage`, where
+    /// similar names belong to other images.
     fn renamed(&self, image: &Path) -> Vec<PathBuf> {
         let Self::Folder(folder) = self else { return Vec::new() };
         let name = format!("{}-", image.file_name().unwrap_or_default().to_string_lossy());
         folders_in(&folder.join(LUNS), &name)
     }
 
-    /// Lists the per-LUN state directories in this location, plus the siblings of `left`, the directory where
-    /// the LUN's state was last recorded.
+    /// Lists the per-LUN state directories in this location, and those in the same `luns` directory as
+    /// `left`. `left` is the last known path of the LUN's state.
     fn all(&self, left: &Path) -> Vec<PathBuf> {
         let mut luns: Vec<_> =
             left.parent().filter(|above| above.ends_with(LUNS)).map(Path::to_owned).into_iter().collect();
@@ -235,8 +235,8 @@ impl LunFolder {
         *self.identity_lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Whether this directory holds the authoritative state, which is required for writing to the image.
-    /// False for a read-only LUN.
+    /// Whether the LUN was opened for writing. Only then is this directory certain to hold the LUN's
+    /// authoritative state rather than a copy.
     #[must_use]
     pub fn counts(&self) -> bool {
         self.access == Access::ReadWrite
@@ -255,8 +255,9 @@ impl LunFolder {
         Ok(StatePaths::find(location, image)?.look(&HostFiles, access)?.map(|found| found.identity))
     }
 
-    /// Finds the state directory left by the missing file `image`, which may indicate an unmounted file
-    /// system. State next to the image is ignored, because it would have been unmounted with the image.
+    /// Finds a state directory for `image`, a file that does not exist. Such a directory suggests that the
+    /// image's file system is unmounted. State stored next to the image is ignored, because an unmount would
+    /// have hidden it too.
     ///
     /// # Errors
     /// As [`LunFolder::peek`].
@@ -273,8 +274,7 @@ impl LunFolder {
         for (place, is_own) in places {
             let Some(lookup) = follow(&HostFiles, &place)? else { continue };
             let served = lookup.image();
-            // Skip state whose recorded image exists at a different path, because the state belongs to that
-            // image.
+            // Skip a state directory that belongs to an existing image at another path.
             let is_left = served == image || is_own && !served.exists();
             if is_left && lookup.folder != beside {
                 return Ok(Some(lookup.folder));
@@ -386,8 +386,8 @@ impl LunFolder {
         location: &StateLocation,
         image: &Path,
     ) -> Result<Option<(BackingFiles, PathBuf)>, StoreError> {
-        // Treat inaccessible state as absent, because this user may be unable to read a golden image's state.
-        // For a LUN's own state, these errors are reported when the LUN is opened.
+        // Treat an inaccessible state directory as absent, because `image` may be a clone's source whose
+        // state this user cannot read. If `image` is the LUN's own image, opening the LUN reports the error.
         let image = image.canonicalize().unwrap_or_else(|_| image.into());
         let in_state = || {
             Some(StatePaths::find(location, &image).ok()?.look(&HostFiles, Access::ReadOnly).ok()??.folder)
@@ -486,7 +486,7 @@ impl LunFolder {
         kept.numbers().map_err(|reason| StoreError::Damaged { path, reason })
     }
 
-    /// Replaces the stored identifiers with `numbers`.
+    /// Replaces the stored relative target port identifiers with `numbers`.
     ///
     /// # Errors
     /// [`StoreError::Host`] if the record cannot be written.
@@ -508,16 +508,17 @@ impl LunFolder {
     }
 }
 
-/// A locked state directory for which `begin` has not yet recorded the LUN's start. Other LUNs can be opened
-/// in the meantime.
+/// A LUN's state directory that has been found and locked. Call `begin` before serving the LUN; other LUNs
+/// can be opened before that call.
 #[must_use]
 pub struct Settled<'a> {
     place: StatePaths<'a>,
     folder: LunFolder,
-    /// Random seed for the number that identifies this start of the LUN; `None` if the start is already
-    /// recorded.
+    /// Random bytes with which `begin` advances the state's generation counter (`LunIdentity::starts`).
+    /// `None` if `begin` can skip that step.
     random: Option<[u8; 8]>,
-    /// Another process has changed the image in place, so starting the LUN invalidates the claims on it.
+    /// Whether another process has modified the image in place. If so, starting the LUN invalidates cluster
+    /// nodes' claims on it.
     pub(crate) image_changed: bool,
 }
 
@@ -546,8 +547,8 @@ impl Settled<'_> {
     /// Takes the [`IdentityLock`], which lasts as long as the directory's lock.
     pub(crate) fn lock_identity(&self) -> Result<(), StoreError> {
         let LunFolder { path, identity, identity_lock, .. } = &self.folder;
-        // Ignore the `restored` marker for a read-only LUN, which only copied the marker along with the
-        // writable LUN's state.
+        // Ignore the `restored` marker file for a read-only LUN, because the file was merely copied with the
+        // rest of the writable LUN's state.
         let is_restored = path.join(RESTORED).exists() && self.folder.counts();
         let Some(lock) = IdentityLock::take(identity.naa, is_restored) else {
             let other = if is_restored {

@@ -23,7 +23,7 @@ pub struct SwapTicket(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId(pub u64);
 
-/// Notifies other gateways of a new record.
+/// A message that notifies other gateways of a new reservation record.
 #[derive(Clone, Debug)]
 pub struct Notice {
     /// The new record's version.
@@ -32,16 +32,16 @@ pub struct Notice {
     pub change: Followed,
 }
 
-/// Acknowledges a [`Notice`]. Call it once the record is in effect and no I/O that it forbids is in flight.
-/// Drop it if that cannot be achieved.
+/// A callback that acknowledges a [`Notice`]. Call it once the new reservations are enforced and no I/O that
+/// they forbid is in flight. If that cannot be achieved, drop the callback without calling it.
 pub type Confirm = Box<dyn FnOnce() + Send>;
 
-/// Receives the record changes that other gateways make.
+/// Receives the reservation changes that other gateways make.
 pub trait Follower: Debug + Send + Sync {
     /// Applies the reservation record in `notice`, without blocking.
     ///
-    /// Versions must increase. A notice that is not newer than the latest record is not applied, only
-    /// confirmed once that record is in effect.
+    /// Versions must increase. If `notice` is not newer than the latest known record, it is ignored, but
+    /// `confirm` is still called once the latest record is in effect.
     fn follow(&self, notice: Notice, confirm: Confirm);
 }
 
@@ -113,12 +113,12 @@ pub trait LunStateStore: Debug + Send + Sync {
         self.compare_and_swap_if(expected, record, wanted)
     }
 
-    /// Subscribes `follower` to changes by other gateways. A process joins after [`load`](Self::load) and
-    /// before it serves, so the store must deliver any record that was written in between.
+    /// Subscribes `follower` to reservation changes by other gateways. Called after [`load`](Self::load) and
+    /// before the LUN is served. The store must also deliver any record written between `load` and this call.
     fn join(&self, _follower: Arc<dyn Follower>) {}
 
-    /// Sends the record just written to all other members, and waits for each to confirm or time out. Returns
-    /// those that timed out. Members are all gateways that have joined, reachable or not. Blocks.
+    /// Sends the new reservation record to every other gateway that has joined, reachable or not, and waits
+    /// for each to confirm or time out. Returns the gateways that timed out. Blocks.
     ///
     /// # Errors
     /// Fails if the membership cannot be determined, or this process is not a member.
@@ -126,8 +126,8 @@ pub trait LunStateStore: Debug + Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Fences `member`: returns once none of its I/O can reach the medium, and no other member can still see
-    /// the medium's earlier content. Blocks.
+    /// Fences the gateway `member`. Returns once none of its I/O can reach the medium, and no other gateway
+    /// can still read outdated data. Blocks.
     ///
     /// # Errors
     /// Fails if that cannot be guaranteed. The command that needed the fence then does not complete with
@@ -143,7 +143,8 @@ pub trait LunStateStore: Debug + Send + Sync {
         None
     }
 
-    /// Returns when every other member has carried out `abort` or is fenced. Blocks.
+    /// Returns when every other gateway has executed the task management function `abort` or is fenced.
+    /// Blocks.
     ///
     /// # Errors
     /// As [`publish`](Self::publish).
@@ -152,14 +153,14 @@ pub trait LunStateStore: Debug + Send + Sync {
         Ok(())
     }
 
-    /// The store for whole-disk claims. With `None`, the LUN has no metadata area and its content identifier
-    /// is not persistent.
+    /// The store that supports cluster nodes' whole-disk claims on the LUN. With `None`, the LUN has no
+    /// metadata area and its content identifier is not persistent.
     fn claims(&self) -> Option<&dyn ClaimStore> {
         None
     }
 
-    /// Under `tgtd`, an identifier of the image file. It changes when this LUN state is reused for another
-    /// file.
+    /// In `tgtd` mode, an identifier of the image file. It changes when a different file inherits this LUN's
+    /// state.
     #[doc(hidden)]
     fn medium(&self) -> Option<u64> {
         None
@@ -217,8 +218,9 @@ pub trait GatewayUnit: Debug + Send + Sync {
     /// ACCESS STATE CHANGED.
     fn set_port_groups(&self, own: u16, groups: Vec<PortGroup>);
 
-    /// Reloads what the previous owner may have changed: saved parameters, claim record, content identifier
-    /// and size. Must be called before [`Ownership::access`] becomes active. Blocks.
+    /// Reloads the state that the gateway that last owned the LUN may have changed: saved parameters, claim
+    /// record, content identifier and size. Must be called before [`Ownership::access`] becomes active.
+    /// Blocks.
     ///
     /// # Errors
     /// Returns a message if any of them cannot be read. The gateway must then not become active.

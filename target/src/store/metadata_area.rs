@@ -186,8 +186,8 @@ impl Stored {
         };
         self.status = match &result {
             Ok(status) => *status,
-            // If the file could not be created, there is nothing to undo. Staying `Missing` keeps an
-            // unwritten area readable on a full file system.
+            // If the file could not be created, there is no write to undo. Keep the status `Missing`, so that
+            // the empty metadata area stays readable on a full file system.
             Err(_) if self.status == Status::Missing && self.file.is_missing() => Status::Missing,
             Err(_) => Status::InDoubt,
         };

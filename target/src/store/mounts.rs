@@ -63,8 +63,8 @@ pub(crate) fn unmounted(image: &Path) -> Option<Unmounted> {
             Some(false) if listed.iter().any(|listed| listed == point) => fstab.clone(),
             _ => marker(directory.as_deref()?, point),
         };
-        // Ignore a marker file that is older than the directory: the directory has been recreated since, so
-        // the marker does not refer to it.
+        // Ignore the marker file if the directory `point` was created after it, because the marker then
+        // describes an earlier mount point at the same path.
         let is_newer =
             |marked| point.metadata().and_then(|found| found.created()).is_ok_and(|born| born > marked);
         let counts = source == fstab || !is_newer(source.metadata().ok()?.modified().ok()?);

@@ -76,8 +76,8 @@ pub struct Replacer {
     spare: Spare,
 }
 
-/// Whether `NAME.new` may be overwritten. That is unsafe while a power cut could undo the last rename and
-/// turn the file back into `NAME`.
+/// Whether the staging file `NAME.new` may be overwritten. Until the last rename is durable, a power cut
+/// could make that file the current record (`NAME`) again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Spare {
     /// The directory must be synced first, because an earlier process may have died before syncing it.
@@ -99,7 +99,8 @@ impl Replacer {
         self.commit(files, path, record)
     }
 
-    /// Whether `NAME` and `NAME.new` both exist and are large enough for `record`.
+    /// Whether the record file `path` and its `.new` staging file both exist and are large enough for
+    /// `record`.
     pub(super) fn has_room<R: Record>(files: &impl Files, path: &Path, record: &R) -> bool {
         let fits = |path: &Path| {
             len_of(files, path).zip(allocation(path, record).ok()).is_some_and(|(len, needed)| len >= needed)

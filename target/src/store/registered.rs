@@ -24,8 +24,8 @@ pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
     root.join("registered").join(naa.to_string())
 }
 
-/// Whether the state of LUN `naa` in `folder` is a stale copy: its reservation record is older than the
-/// sequence number in the marker file.
+/// Whether `folder` holds a stale copy of the state of LUN `naa`: its reservation record has a lower sequence
+/// number than `tgtd`'s marker file for the LUN.
 #[cfg(feature = "cli")]
 pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> bool {
     use super::reservations::{FileState, file_in};

@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use super::files::descriptors::with_file;
 use crate::image::FileKey;
 
-/// Appended to the name of a record while it is replaced.
+/// The file name suffix of the backup that is kept while a record file is being replaced.
 pub(super) const RECORD_BACKUP: &str = ".old";
 
 /// `SMB2_MAGIC_NUMBER` and `CIFS_MAGIC_NUMBER` of statfs(2).

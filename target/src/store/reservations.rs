@@ -24,7 +24,7 @@ use crate::device::reservation::{Holder, Record, Registration, Reservation};
 /// An empty marker file, created after the reservation record so that the record's deletion can be detected.
 pub(super) const MARKER: &str = "has-reservations";
 
-/// The record of one LUN in one file.
+/// Stores the reservation record of one LUN in a file.
 #[derive(Debug)]
 pub struct FileState(Mutex<RecordFile<FollowedFiles>>, Option<FileClaims>);
 
@@ -143,7 +143,8 @@ impl<F: Files> RecordFile<F> {
         if self.is_marked()? {
             return Ok(());
         }
-        // Do not sync the directory for the marker file, because the next change of the record syncs it.
+        // Create the marker file without syncing the directory. The next reservation change syncs the
+        // directory.
         let marker = self.path.with_file_name(MARKER);
         self.files.write(&marker, &[]).map_err(StoreError::host("write", &marker))
     }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The ID of the gateway group configuration version whose access rules and removals this server enforces, or
-/// 0 if the group has no configuration. Clones of this handle share the value.
+/// Identifies the version of the gateway group's configuration that this server enforces, meaning that it has
+/// applied that version's access rules and its target and LUN removals. 0 if the group has no configuration.
+/// Clones of this handle share the value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RulesVersion(Arc<AtomicU64>);
 

@@ -21,8 +21,8 @@ pub(crate) struct Catalog {
     /// Oldest first.
     pub(crate) snapshots: Vec<Entry>,
     pub(crate) pending: Option<Pending>,
-    /// The IDs of committed transactions whose outcome this catalog records, and which may still be pending
-    /// in other images' catalogs. A transaction that is not listed counts as aborted.
+    /// The IDs of committed snapshot transactions for which this image is the coordinator. Other images'
+    /// catalogs may still list them as pending. A transaction that is not listed here counts as aborted.
     pub(crate) committed: Vec<u64>,
 }
 
@@ -71,8 +71,8 @@ pub(crate) enum Action {
     Revert,
     /// The snapshot's catalog entry is marked as `deleting`.
     Delete { name: String },
-    /// The snapshot's file is removed, or renamed over its merged `child`. The action counts as committed
-    /// once the snapshot's file name no longer exists.
+    /// The snapshot's file is deleted or, after `child` has been merged into it, renamed over `child`. The
+    /// action counts as committed once the snapshot's file name no longer exists.
     Remove { name: String, child: Option<PathBuf> },
 }
 
@@ -158,8 +158,8 @@ pub(crate) fn backup_prefix(series: &str) -> String {
     format!("backup-{series}-")
 }
 
-/// Whether the snapshot `name` was taken for a backup. Such a snapshot only serves to track changes until the
-/// next backup, so it is skipped by a reset, and by a revert that names no snapshot.
+/// Whether the snapshot `name` was taken for a backup. Such snapshots exist only to track changes until the
+/// next backup, so `ctl lun reset` skips them, and so does a revert without a snapshot name.
 pub(crate) fn is_backup(name: &str) -> bool {
     let is_tag = |tag: &str| tag.len() == 8 && tag.bytes().all(|digit| digit.is_ascii_hexdigit());
     let tags = name.strip_prefix("backup-").and_then(|tags| tags.split_once('-'));

@@ -55,8 +55,8 @@ pub(super) fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
     Ok(BackingFiles { files })
 }
 
-/// Loads the `BackingFiles` records of `file` from its extended attribute and its state directory. Each comes
-/// with instructions for discarding it, for use in error messages.
+/// Loads the recorded lists of backing files for `file`, from its extended attribute and its state directory.
+/// Each list comes with a hint for error messages that tells the user how to discard it.
 fn records_of(
     file: &HostFile,
     name: &Path,

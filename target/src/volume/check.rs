@@ -57,7 +57,8 @@ pub(crate) fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-/// A dry run of opening `images`, each with its LUN's name. `seen` has the identifiers already in use.
+/// A dry run of opening `images`, which are pairs of LUN name and settings. `seen` holds the identifiers that
+/// other LUNs already use.
 pub(crate) fn check_images<'a>(
     images: impl IntoIterator<Item = (String, &'a LunSettings)>,
     state: &StateLocation,

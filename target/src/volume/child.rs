@@ -76,7 +76,7 @@ pub(crate) fn create(
     displaced::refuse_earlier_clone(parent, id, path)?;
     dependents::record(parent, id, path)?;
     if let Err(error) = new.commit(existing) {
-        // Remove the `ChildRecord` again, unless another image now exists at `path` and may need it.
+        // Undo `dependents::record`, unless an image now exists at `path` and may need the record.
         if !path.exists() {
             dependents::unrecord(parent, id, path);
         }
@@ -238,8 +238,9 @@ impl Current<'_> {
         let image = real_name(self.path);
         let base = self.ancestor(|file| !snapshots::is_backup_of(&image, file))?;
         match snapshots::backed_up_image(&base).filter(|owner| !owner.exists()) {
-            // `base` is a backup snapshot of `owner`, which no longer exists. Refuse the reset, because this
-            // image could be either `owner` under a new name or a clone of that snapshot.
+            // `base` is a snapshot taken for a backup of the image `owner`, which no longer exists. Refuse
+            // the reset, because its target is ambiguous: this image may be `owner` renamed, or a clone of
+            // `base`.
             Some(owner) => Err(VolumeError::Reported(format!(
                 "{} is based on {}, which a backup has taken of the missing {}; nothing was changed. If it was renamed, rename it back",
                 self.path.display(),

@@ -249,16 +249,16 @@ impl Dependents {
                 let link = host_children::link_at(&place, format).ok().flatten();
                 linked.extend(link.filter(|link| link.ids.contains(&id)).map(|link| (place.clone(), link)));
             }
-            // The child also counts as found if one of its snapshots is, because taking a snapshot leaves the
-            // reference to this parent in the snapshot file.
+            // Also accept a snapshot of the recorded child. Once the child has been snapshotted, the file
+            // that refers to `parent` is the snapshot, not the child.
             linked.contains_key(&place)
                 || linked.keys().any(|file| snapshots::name_of(&place, file).is_some())
         };
         missing.retain(|record| !record.places.iter().any(&mut is_found));
         let key = file_at(&parent)?;
-        // Keep only real children. A copy of the parent has the same identity, but is not the file that the
-        // child opens. A child that finds no parent still counts, since a rename may have separated them. The
-        // parent itself is excluded, since during a merge it has its child's identity.
+        // Drop images that open a copy of `parent`, which has the same UUID. Keep images that find no parent
+        // at all, since a rename may have broken the link. Also drop `parent` itself, which has its child's
+        // UUID during a merge.
         linked.retain(|child, link| {
             parent_of(child, link).is_none_or(|opened| leads_to(&opened, key)) && !leads_to(child, key)
         });
@@ -266,8 +266,8 @@ impl Dependents {
     }
 }
 
-/// Refuses a VMDK extent whose descriptor has been served as a LUN, and vice versa. Initiators fenced from
-/// that LUN could otherwise reach the same data through `image`.
+/// Fails if `image` is a VMDK extent whose descriptor has been served as a LUN, or a descriptor with an
+/// extent that has been. Initiators fenced from that LUN could otherwise reach the same data through `image`.
 fn protect_vmdk_state(image: &Path) -> Result<(), DependentsError> {
     let image = real_name(image);
     if QemuFormat::of_extension(&image) != Some(QemuFormat::Vmdk) {
@@ -345,8 +345,8 @@ fn parent_of(child: &Path, link: &Link) -> Option<PathBuf> {
     files.find(|file| host_children::identity_at(file, link.format).is_ok_and(|id| link.ids.contains(&id)))
 }
 
-/// The path of a `ChildRecord` file, and where to look for the child image: at its recorded relative path and
-/// at its recorded absolute path.
+/// A recorded child image. `file` is its `ChildRecord` file, and `places` are the child's possible locations,
+/// from the recorded relative and absolute paths.
 struct Recorded {
     file: PathBuf,
     places: [PathBuf; 2],

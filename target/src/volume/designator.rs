@@ -30,8 +30,8 @@ fn marker(identity: &ChosenIdentity) -> Option<String> {
 const FORMER: &str = ".former";
 const TGTD: &str = ".tgtd";
 
-/// The state directories next to the state directory `own`, and those of the images in the directory of
-/// `image`.
+/// Lists other LUNs' state directories: the `*.lunkeep` siblings of the state directory `own` and of `image`,
+/// following any `moved.json`.
 fn neighbours(own: &Path, image: &Path) -> Vec<PathBuf> {
     let states_in = |folder: &Path| {
         let entries = folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
@@ -60,15 +60,15 @@ fn failed(image: &Path, reason: String) -> PrepareError {
 /// The state directory of an earlier LUN that initiators may mistake the new LUN for.
 struct Predecessor {
     folder: PathBuf,
-    /// Why initiators may expect this state, for the error message.
+    /// Why initiators may mistake the new LUN for the earlier LUN. Used in the error message.
     reason: &'static str,
     /// The file that associates `folder` with the new LUN. Deleting this file lets the new LUN be served
     /// without the earlier LUN's state.
     record: PathBuf,
 }
 
-/// The other state directories whose LUNs have used the NAA designator of `lun`. Empty if the designator was
-/// last used with the state directory `own`.
+/// Finds earlier LUNs that used the NAA designator configured for `lun`. Returns none if the designator was
+/// last used with `own`, the state directory of `lun` itself.
 fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> Vec<Predecessor> {
     let Some(marker) = marker(&lun.identity).filter(|marker| !own.join(marker).exists()) else {
         return Vec::new();
@@ -82,8 +82,8 @@ fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> 
     neighbours(own, image).into_iter().filter_map(marked).collect()
 }
 
-/// The state directories of `tgtd` LUNs whose storage overlaps that of `lun`. For a device, they can be found
-/// only through `tgtd`'s index.
+/// Finds the LUNs that `tgtd` has served from storage that overlaps that of `lun`. Uses `tgtd`'s index, which
+/// is the only way to find their state directories if the storage is a block device.
 #[cfg(feature = "cli")]
 fn under_tgtd(lun: &LunSettings) -> io::Result<Vec<Predecessor>> {
     use super::tgtd_index::{Disk, Index, root};

@@ -67,8 +67,8 @@ pub(crate) fn run(
     });
     if let Err(error) = replaced {
         let is_merging = |disk: &Arc<dyn Disk>| std::ptr::addr_eq(Arc::as_ptr(disk), Arc::as_ptr(&merging));
-        // Serve the original clone directly again. If that fails too, I/O keeps going through `merging` to
-        // the clone, which still has all the data.
+        // Switch the LUN back from the `merging` wrapper to the original clone. Ignore a failure, because the
+        // wrapper keeps forwarding I/O to the clone, which still has all the data.
         drop(media::exchange(lun, |disk| (Some(if is_merging(&disk) { clone } else { disk }), Ok(()))));
         return Err(VolumeError::StillClone(Box::new(error)));
     }

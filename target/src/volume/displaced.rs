@@ -50,8 +50,9 @@ pub(super) fn refuse_unmounted(image: &Path) -> Result<(), Displaced> {
     mounts::unmounted(&real_name(image)).map_or(Ok(()), |found| Err(Displaced::Unmounted(found)))
 }
 
-/// Fails if an earlier clone of `parent` at the path `child` was moved or is unmounted, because a new clone
-/// would take over its `ChildRecord`. `id` is the identity of `parent`.
+/// Fails if a clone of `parent` was created at the path `child` before, and has since been moved or
+/// unmounted. A new clone would overwrite the record that the earlier clone depends on `parent`. `id` is the
+/// UUID of `parent`.
 pub(super) fn refuse_earlier_clone(parent: &Path, id: Uuid, child: &Path) -> Result<(), Displaced> {
     let (record, parent) = (record_file(parent, id, child), parent.to_owned());
     let Ok(Some(ChildRecord { mount, .. })) = ChildRecord::load(&record) else { return Ok(()) };
@@ -64,8 +65,9 @@ pub(super) fn refuse_earlier_clone(parent: &Path, id: Uuid, child: &Path) -> Res
     Ok(())
 }
 
-/// Hard-links the `ChildRecord` of `clone` into the state directory next to the clone. No link is made if
-/// `golden` is on another file system.
+/// Hard-links the `ChildRecord` file of `clone` into the clone's `IMAGE.lunkeep`, so that the link count
+/// shows whether that directory still exists. No link is made if the parent image `golden` is on another file
+/// system.
 pub(super) fn link_record(golden: &Path, format: Format, clone: &Path) {
     let Ok(id) = host_children::identity_at(golden, format) else { return };
     let record = record_file(golden, id, clone);

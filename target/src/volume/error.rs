@@ -60,8 +60,8 @@ pub enum PrepareError {
         image: PathBuf,
         /// Its state directory.
         folder: PathBuf,
-        /// The name to which the message suggests renaming the state directory. Under that name, the state is
-        /// still found for the moved image, but not for a new image at the old path.
+        /// A suggested new name for the state directory. After the rename, the state is still found for the
+        /// moved image, but not for a new image at the old path.
         aside: PathBuf,
     },
     /// The OS provided no random bytes for an identity.

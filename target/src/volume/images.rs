@@ -129,8 +129,8 @@ pub(crate) fn open(
     open_file(&as_before(lun, before, &file)?, file, access, parents)
 }
 
-/// Checks that the locked `file` may be served as `lun`. If the LUN is writable and other images depend on
-/// the file, this fails, or returns true if `break_children` is set.
+/// Checks that the locked `file` may be served as `lun`. Returns whether the LUN is writable although other
+/// images depend on the file, which is an error unless `break_children` is set.
 pub(crate) fn admit(
     lun: &LunSpec,
     file: &Arc<HostFile>,
@@ -195,8 +195,8 @@ pub(crate) fn open_admitted(
     open_file(&lun, file, access_of(&lun), parents)
 }
 
-/// Returns `lun` with an unset format filled in from `before`, provided that `file` is still the image that
-/// `before` describes.
+/// If `lun` specifies no format, fills in the format with which the image was last served (`before`), unless
+/// the file has been replaced since.
 ///
 /// # Errors
 /// [`ImageError::File`] if the file cannot be examined.
@@ -212,7 +212,7 @@ pub(crate) fn as_before(
     Ok(LunSpec { format, ..lun.clone() })
 }
 
-/// The record by which a later start recognizes `file` as an image of `format`.
+/// Builds the `ServedImage` record that lets a restarted server recognize `file` and reuse its `format`.
 ///
 /// # Errors
 /// [`ImageError::File`] if the file's length or inode cannot be read.
@@ -280,8 +280,8 @@ fn open_builtin(
     }
     refuse_unrecovered_backing(&file, format, &lineage)?;
     let content: Arc<dyn BlockFile> = file.clone();
-    // Call `track_cache` before opening the disk. It checks whether a killed server's writes are recoverable,
-    // and opening runs crash recovery, which changes the file and removes its sidecar file.
+    // Call `track_cache` first, because it checks whether a killed server's writes are recoverable. Opening
+    // the disk runs crash recovery, which modifies the image and removes its sidecar file.
     let is_tracked = access == Access::ReadWrite;
     if is_tracked {
         file.track_cache(|| format.is_recoverable(&content, &*environment));
@@ -380,8 +380,8 @@ fn unrecovered(file: &HostFile, advice: &str) -> HostFileError {
     HostFileError::Io { path: file.path().into(), source }
 }
 
-/// Fails if the image has both unrecovered writes in its sidecar and dependent images, which applying those
-/// writes would break.
+/// Fails if recovering the pending writes in the image's sidecar file would break images that depend on this
+/// image.
 pub(crate) fn may_take_up(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
     if !take_up(file, format, Access::ReadOnly).unwrap_or(false) {
         return Ok(());

@@ -179,9 +179,9 @@ impl PreparedLun {
         drop(before);
     }
 
-    /// Records the image's backing files and, unless it is an inserted medium, its format, inode and length for
-    /// the next start. Call after a resize or replacement. A failure is only logged: without the record, the
-    /// format is detected from the content.
+    /// Records the image's backing files, format, inode and length for the next server start. For an inserted
+    /// medium, records only the backing files. Call after resizing or replacing the image. A failure is only
+    /// logged, since the format can be detected from the content.
     pub(crate) fn keep_image(&self) {
         let image = self.image().clone();
         if let Err(error) = self.keep_backing(&image) {

@@ -83,8 +83,8 @@ impl Rollback<'_> {
         open.map(|open| open.disk).map_err(VolumeError::from)
     }
 
-    /// Flushes and closes the disk. Returns its locked parents, which the caller must keep until the disk is
-    /// reopened. The error contains the disk to keep serving, if there is one.
+    /// Flushes and closes the disk. Returns its parent images, which the caller must hold to keep them locked
+    /// until the disk is reopened. On failure, the `Err` value includes the disk to keep serving, if any.
     pub(crate) fn leave<T>(&self, disk: Arc<dyn Disk>) -> Result<Vec<Member>, Exchanged<T, VolumeError>> {
         let parents = match disk.flush().map_err(VolumeError::from).and_then(|()| self.check()) {
             Ok(parents) => parents,
@@ -227,8 +227,9 @@ pub(crate) struct Fences {
 }
 
 impl Fences {
-    /// Checks that no initiator fenced from the image in `spec` could write to it as the medium of `lun`.
-    /// Call with the image locked, so that no registration can be added.
+    /// Refuses to insert the image in `spec` into `lun` as a writable medium if the image has registrations
+    /// of its own, because initiators fenced from it could then write to it. Call with the image locked, so
+    /// that no registration can be added.
     fn check(&self, lun: &PreparedLun, spec: &LunSpec) -> Result<(), VolumeError> {
         // The LUN's own image needs no check, because its reservations are already enforced.
         if spec.read_only || spec.path == lun.path {

@@ -79,11 +79,13 @@ pub(super) struct Watch {
     path: PathBuf,
     role: Role,
     /// Whether a new modification time alone counts as an overwrite. Set for the read-only files of a qcow2
-    /// LUN: different images can have equal headers, and the cached tables would then map to the wrong data.
+    /// LUN, because another qcow2 image can have an identical header, and the cached mapping tables would
+    /// then point to the wrong data.
     pub(super) trusts_time: bool,
     /// Locked for a whole check, which may hang.
     history: Mutex<History>,
-    /// The last finding, and whether the file is short of space. `None` before the first check.
+    /// The result of the last check, and whether the file can still grow while its file system is low on
+    /// space. `None` before the first check.
     result: Mutex<Option<(Finding, bool)>>,
 }
 
@@ -287,9 +289,9 @@ impl Watch {
         Ok(findings.into_iter().flatten().max_by_key(|found| (found.block, found.state)).unwrap_or_default())
     }
 
-    /// Whether another process has truncated the file. No image format shortens a served file, except to roll
-    /// back a failed extension. So `len` is remembered only if no write was in flight when it was read
-    /// (`is_settled`).
+    /// Whether another process has truncated the file, whose current length is `len`. This process shrinks a
+    /// served file only to undo a failed attempt to grow it. So `len` becomes a baseline for later checks
+    /// only if no write was in flight when it was read (`is_settled`).
     fn is_truncated(
         &self,
         len: u64,
@@ -299,7 +301,7 @@ impl Watch {
     ) -> bool {
         let [older, newer] = history.lengths.unwrap_or([len; 2]);
         let least = match self.role {
-            // A raw file only needs to cover the disk's size, and its last block may be incomplete.
+            // A raw file is not truncated while it is as long as the virtual disk, less a partial last block.
             Role::Image { is_raw: true, size, .. } => older.min(newer).clamp(size.saturating_sub(4095), size),
             _ => older.min(newer),
         };

@@ -14,8 +14,8 @@ use crate::lun::health::{Block, Finding, STALL_AFTER, State};
 pub(super) const LOW_PERCENT: u64 = 10;
 const RECOVERED_PERCENT: u64 = 12;
 
-/// How much earlier than `STALL_AFTER` a file check counts as stalled. A check starts just after a round of
-/// the health monitor, so a stall would otherwise be reported one round late.
+/// Subtracted from `STALL_AFTER` when deciding whether a file check has stalled. A check starts just after
+/// the health monitor polls, so a stall would otherwise be reported one polling interval late.
 const SLACK: Duration = Duration::from_millis(200);
 
 /// The file systems, by device number.

@@ -38,7 +38,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of characters of an image's name that are used in a backup's file names.
 const NAME_LEN_MAX: usize = 100;
 
-/// How a LUN's content is kept from changing.
+/// How a backup gets an unchanging, point-in-time image of a LUN.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Method {
     Snapshot,
@@ -272,8 +272,8 @@ impl Manager {
         })
     }
 
-    /// The configuration for restoring a backup: the active settings, with `luns` pointing at the restored
-    /// images of `disks`.
+    /// Builds the server configuration to store in a backup: the active settings, with each LUN's path
+    /// replaced by that of its restored image.
     fn restorable(
         &self,
         luns: &[Named],
@@ -336,8 +336,8 @@ impl Manager {
                     && is_backup(name)
                     && !request.keep.contains(&format!("{}/{name}", named.lun.naa))
             };
-            // Delete the newest snapshot first, because a branch must be deleted before the snapshot it is
-            // based on.
+            // Delete the newest snapshot first, because a snapshot on a side branch must be deleted before
+            // its parent.
             for name in entries.into_iter().rev().map(|entry| entry.name).filter(is_spent) {
                 if let Err(Refusal { reason, .. }) = self.delete_spent(&named, &name).await {
                     notes.push(format!("snapshot {name} stays until a later backup can delete it: {reason}"));

@@ -8,7 +8,8 @@ use crate::device::ChangeRefusal;
 use crate::lun::claims::renew_content;
 
 impl ServerHandle {
-    /// The whole-disk claim record, if any, in the metadata area of the LUN with this NAA designator.
+    /// The record of a cluster node's whole-disk claim on the LUN with this NAA designator, if the LUN's
+    /// metadata area has such a record.
     pub(crate) fn whole_disk_record(&self, naa: &[u8]) -> Option<ClaimRecord> {
         let unit =
             self.shared.topology().units().find(|unit| unit.config.device.identity.naa == naa).cloned()?;
@@ -29,14 +30,14 @@ impl ServerHandle {
         allowed.map_err(|refusal| ChangeError::Unit { target: target.clone(), number, refusal })
     }
 
-    /// Changes the content identifier of a LUN. Blocks.
+    /// Invalidates cluster nodes' claims on a LUN by giving the LUN a new content identifier. Blocks.
     pub(crate) fn end_claims(&self, target: &IscsiName, number: u16) -> Result<(), String> {
         let found = find(self.shared.topology().targets.get(target), target, number);
         renew_content(&found.map_err(|error| error.to_string())?.1).map_err(|error| error.to_string())
     }
 
-    /// Refuses a resize that would move the claim metadata in the LUN's last MiB while connected nodes may be
-    /// using it.
+    /// Refuses a resize while connected cluster nodes may be keeping claim metadata in the LUN's last MiB,
+    /// because the resize would change that region's offset.
     pub(crate) fn check_resize(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), String> {
         let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) else {
             return Ok(());

@@ -168,12 +168,12 @@ impl ServerHandle {
         self.shared.sessions.known_disks()
     }
 
-    /// The disks that the sessions of `target` may use, by initiator name.
+    /// For each initiator that is logged in to `target`, the disk that it can use under each LUN number.
     pub(crate) fn disks_in_use(&self, target: &IscsiName) -> BTreeMap<String, Disks> {
         self.shared.sessions.disks_in_use(target)
     }
 
-    /// Records the disks that initiators have used through other gateways.
+    /// Records which disk each initiator has used under each LUN number on other gateways.
     pub(crate) fn learn_disks(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
         self.shared.sessions.learn(target, news);
     }

@@ -40,7 +40,8 @@ impl ServerHandle {
         *self.shared.discovery_sources.write().unwrap_or_else(PoisonError::into_inner) = sources;
     }
 
-    /// Sets the initiators that are redirected to the gateway that owns their LUNs, from their next login on.
+    /// Sets the name patterns of single-path initiators. Their future logins are redirected to the gateway
+    /// that owns their LUNs.
     pub(crate) fn set_single_path(&self, initiators: Vec<NamePattern>) {
         *self.shared.single_path.write().unwrap_or_else(PoisonError::into_inner) = initiators;
     }
@@ -107,8 +108,8 @@ impl Excluded {
     }
 }
 
-/// Updates a session's `Grant` from the target's access rules. Returns whether those rules would still admit
-/// all of the session's connections with the same access.
+/// Updates a session's LUN permissions from the target's access rules. Returns whether the rules still admit
+/// every connection of the session with the same permissions.
 pub(super) fn readmit(session: &SessionHandle, target: &Target) -> bool {
     let mut peers = session.peers();
     if peers.is_empty() {

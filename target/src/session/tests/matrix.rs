@@ -17,8 +17,8 @@ const OTHER: Cid = Cid(2);
 const READ: u32 = 7;
 const WRITE: u32 = 8;
 
-/// A session in a given state. Its first connection has a completed read and a write that waits for data,
-/// unless reaching that state terminates them.
+/// A session set up in one of the states under test. Its first connection has a completed read and a write
+/// that waits for data, unless entering the state has ended these tasks.
 struct Case {
     name: &'static str,
     peer: Peer,

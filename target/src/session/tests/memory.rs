@@ -82,8 +82,8 @@ fn hung_lun_does_not_starve_others() {
         };
         peer.sent().into_iter().map(tag).collect()
     };
-    // The session may exceed its quota only by a bounded amount, so LUN 4 gets no R2T although it uses no
-    // quota.
+    // LUN 4 gets no R2T although it has no write data outstanding, because the session has already exceeded
+    // its write data quota by the maximum allowed.
     assert_eq!(asked(&mut peer), [0, 1, 2, 3, 6, 8]);
     peer.session.abort_task(others[0]);
     assert_eq!(asked(&mut peer), [7]);

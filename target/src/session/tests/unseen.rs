@@ -47,7 +47,7 @@ fn unit_attention_tracking_ignores_lun_addressing_method() {
 /// If the initiator never advances ExpStatSN, it is assumed to have seen the unit attention after at most
 /// `queue_depth` further commands.
 #[test]
-fn unit_attention_tracking_ends_even_without_acknowledgement() {
+fn unacknowledged_unit_attention_eventually_counts_as_seen() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
     tell(&mut peer, tasks[0], Asc::POWER_ON_RESET);
@@ -73,7 +73,7 @@ fn mode_parameters_unit_attention_needs_no_acknowledgement() {
 }
 
 #[test]
-fn unit_attention_ack_does_not_apply_to_earlier_commands() {
+fn only_commands_sent_after_unit_attention_count_as_aware_of_it() {
     for cid in [CID, Cid(2)] {
         let mut peer = Peer::normal();
         let (parameters, directory) = (ConnectionParameters::default(), Arc::new(Listing(1)));

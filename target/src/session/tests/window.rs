@@ -89,8 +89,8 @@ fn retries_of_rejected_commands_take_window_slots() {
         }));
         peer.sent();
     }
-    // Five commands run despite the queue depth of 4, because the first retry used a command window slot that
-    // had already been returned to the initiator.
+    // Five commands run despite the queue depth of 4. The first Reject freed its command's window slot, so
+    // the retry of that command runs in addition to a full window.
     assert_eq!(tasks.len(), 4 + 1);
     tasks.into_iter().for_each(|task| peer.good(task, &[]));
     peer.sent();

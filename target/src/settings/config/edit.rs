@@ -106,7 +106,7 @@ impl Editor {
 
     pub(crate) fn add_target(&mut self, keys: InlineTable) {
         if self.document.get("target").and_then(Item::as_array).is_some_and(Array::is_empty) {
-            // `toml_edit` attaches the comments at the top of the file to this key, so carry them over.
+            // Remove `target = []` but keep the comments above it, which `toml_edit` stores with the key.
             let key = self.document.remove_entry("target").map(|(key, _)| key);
             let mut comments = Table::new();
             comments.decor_mut().set_prefix(text_of(key.as_ref().and_then(|key| key.leaf_decor().prefix())));
@@ -151,8 +151,8 @@ impl Editor {
         };
         let Some(table) = table else { return };
         let (before, after) = (&old.authentication, &new.authentication);
-        // The order of users is part of the settings, so keep only the entries that are already in the right
-        // order.
+        // The order of CHAP users matters. Keep the existing entries that already match the new order, remove
+        // the other entries, and append the missing users.
         let mut wanted = after.users().iter().peekable();
         let stay: Vec<_> = before.users().iter().map(|user| wanted.next_if_eq(&user).is_some()).collect();
         let mut removed = retain(table, "chap", &stay);

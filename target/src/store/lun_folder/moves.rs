@@ -80,8 +80,8 @@ impl StatePaths<'_> {
         }
         remove_pointer(files, &self.folder)?;
         let beside = StateLocation::BesideImage.folder_of(&self.image);
-        // Call `begin` now if this image's `IMAGE.lunkeep` would otherwise be outdated or empty, because
-        // opening the next LUNs may inspect that directory.
+        // Normally the caller runs `begin` later, after opening other LUNs. Run it now if `IMAGE.lunkeep`
+        // would be outdated or empty until then, because opening those LUNs may inspect that directory.
         let is_plain = if is_new {
             !beside.exists()
         } else {
@@ -94,7 +94,8 @@ impl StatePaths<'_> {
         Ok((held, identity, !can_wait))
     }
 
-    /// Records the start of the LUN: makes its state durable, and makes all older copies of the state stale.
+    /// Prepares the LUN's state for serving by making it durable. For a writable LUN, also updates
+    /// `IMAGE.lunkeep/moved.json` if needed, so that older copies of the state are detected as stale.
     pub(super) fn begin(
         &self,
         files: &impl Files,
@@ -110,9 +111,9 @@ impl StatePaths<'_> {
         Ok(())
     }
 
-    /// Renames the state directory if it belongs to another LUN whose image was moved away from this path.
-    /// That LUN's state can still be found by its NAA designator. Returns the lock of the directory now at
-    /// the original path.
+    /// Renames `self.folder` out of the way if it holds the state of another LUN, whose image used to be at
+    /// this image's path. That state can still be found by its NAA designator. Returns the lock on
+    /// `self.folder`, which is recreated after a rename.
     fn move_foreign_state_aside(
         &self,
         files: &impl Files,
@@ -183,11 +184,11 @@ impl StatePaths<'_> {
             // Another process moved the state before we locked it.
             return Err(StoreError::InUse { image: self.image.clone(), lock: found.folder.join(LOCK) });
         }
-        // After an interrupted move, the old directory may still point here.
+        // Remove any `moved.json` that an interrupted move left in the source directory.
         remove_pointer_durably(files, &found.folder)?;
-        // Update the identity in the source directory first. Devices may be renumbered after a power cut, so
-        // the identity must already hold the device's stable name. This makes older copies of the state
-        // stale.
+        // Before copying, store the image's stable name in the source directory's identity file, because
+        // devices may be renumbered after a power cut. Also advance the generation counter (`starts`), which
+        // makes older copies of the state stale.
         let identity = self.bind_to_image(found.identity.clone())?;
         let last = identity.starts[1];
         let identity = LunIdentity { starts: [last, next_start(last, random)], ..identity };
@@ -209,8 +210,9 @@ impl StatePaths<'_> {
         Ok(new.identity)
     }
 
-    /// Copies all files of `found` into this directory. A pointer to `found` is written first, so that a
-    /// partial copy is never used. Returns the identity and the paths that were copied.
+    /// Copies the state files from `found.folder` to `self.folder`. First writes a `moved.json` that points
+    /// back to the source, so that a partial copy is never used. Returns the identity and the paths that were
+    /// copied.
     fn copy_from(
         &self,
         files: &impl Files,
@@ -257,8 +259,8 @@ impl StatePaths<'_> {
     }
 
     /// Makes `IMAGE.lunkeep/moved.json` point to `self.folder`, and returns whether the state can be found
-    /// through `IMAGE.lunkeep`. Stores a new start number in both `moved.json` and the state, so that older
-    /// copies of the state can be detected.
+    /// through `IMAGE.lunkeep`. Advances the generation counter in both `moved.json` and `identity.json`, so
+    /// that older copies of the state can be detected.
     fn write_adjacent_pointer(
         &self,
         files: &impl Files,
@@ -283,15 +285,15 @@ impl StatePaths<'_> {
             } else {
                 None
             };
-            // Write `identity.json` first. It matches the start numbers in both the old and the new
-            // `moved.json`, so a power cut between the two writes is harmless.
+            // Write `identity.json` before `moved.json`. It holds both the old and the new generation
+            // counter, so a power cut between the two writes is harmless.
             write(files, &self.folder, &identity)?;
             record::save(files, &beside.join(MOVED), &pointer)
         };
         match leave() {
             Ok(()) => Ok(true),
-            // Fail if `moved.json` could not be updated, because a stale copy of the state that matches its
-            // old start number would still be accepted.
+            // Fail if `moved.json` keeps its old generation counter, because a stale copy of the state with
+            // that counter would still be accepted. On a full file system, only warn.
             Err(error) if before != 0 && !error.is_full() => {
                 Err(StoreError::Unnumbered { folder: beside, source: Box::new(error) })
             }
@@ -324,8 +326,8 @@ fn copy_file(files: &impl Files, from: &Path, to: &Path) -> Result<bool, StoreEr
     Ok(true)
 }
 
-/// The next start number: a random step after `last`, so that another host starting from `last` is unlikely
-/// to pick the same.
+/// The next value of the state's generation counter. The increment is random, so that two hosts that both
+/// advance from `last` are unlikely to get the same value.
 fn next_start(last: u64, random: [u8; 8]) -> u64 {
     last.saturating_add((u64::from_be_bytes(random) >> 32) + 1)
 }
@@ -342,7 +344,8 @@ fn pointer_to(folder: &Path, identity: &LunIdentity) -> Moved {
     Moved { to: folder.to_string_lossy().into(), naa: Some(identity.naa), start: identity.starts[1] }
 }
 
-/// Writes a pointer to `state` into `folder`, which overrides any state in `folder`.
+/// Writes a `moved.json` into `folder` that points to `state.folder`. Any LUN state in `folder` is then
+/// ignored.
 pub(super) fn save_pointer(files: &impl Files, folder: &Path, state: &Found) -> Result<(), StoreError> {
     record::save(files, &folder.join(MOVED), &pointer_to(&state.folder, &state.identity))
 }
@@ -363,7 +366,7 @@ fn unmark_reader(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }
 
-/// Durably removes the pointer from `folder`, so that its own state applies.
+/// Durably removes `moved.json` from `folder`, so that the LUN state in `folder` itself is used.
 fn remove_pointer_durably(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     remove_pointer(files, folder)?;
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
@@ -375,7 +378,8 @@ fn remove_pointer(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
     files.remove(&path).map_err(StoreError::host("remove", &path))
 }
 
-/// Removes the identity and the `copied` files from `folder`, and with `drop_pointer` also its pointer.
+/// Removes the identity file and the `copied` files from `folder`. With `drop_pointer`, also removes
+/// `moved.json`.
 fn clear(
     files: &impl Files,
     folder: &Path,

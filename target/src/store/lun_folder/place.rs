@@ -27,7 +27,7 @@ use crate::store::files::{Files, can_make_files_in};
 use crate::store::identity::{LunIdentity, Moved, Naa};
 use crate::store::record;
 
-/// Maximum number of pointers to follow.
+/// Maximum length of a chain of `moved.json` pointers.
 const MOVES_MAX: usize = 64;
 
 /// The locations of an image and its state.
@@ -54,7 +54,7 @@ pub(super) struct Found {
     pub(super) identity: LunIdentity,
 }
 
-/// The result of following the pointers from the directory `start`.
+/// The result of looking for a LUN's state by following `moved.json` pointers from the directory `start`.
 pub(super) struct Lookup {
     start: PathBuf,
     /// Where the state is, or should be.
@@ -112,9 +112,9 @@ impl<'a> StatePaths<'a> {
         Ok(if has_pointer || is_reader_state(files, &self.folder)? { None } else { self.own(files)? })
     }
 
-    /// The state directory for a read-only LUN while the image's authoritative state is unavailable. This is
-    /// the usual directory, or `reader-NAME` next to it if the usual directory holds state that may still be
-    /// needed.
+    /// The directory in which a read-only LUN keeps separate state while the image's authoritative state is
+    /// unavailable. This is `self.folder`, or a sibling named `reader-NAME` if `self.folder` holds a writable
+    /// LUN's state.
     pub(super) fn reader_folder(&self, files: &impl Files) -> Result<PathBuf, StoreError> {
         let name = self.folder.file_name().unwrap_or_default().to_string_lossy();
         let apart = || self.folder.with_file_name(format!("reader-{name}"));
@@ -178,15 +178,17 @@ impl<'a> StatePaths<'a> {
         let folders = match away.filter(|_| naa.is_some()) {
             Some(away) => self.location.all(&away.folder),
             None if self.is_file => self.location.renamed(&self.image),
-            // Search all directories for a device, because it may have been served under another name.
+            // If the image is a device, search every state directory, because the device may have been served
+            // under another name.
             None => self.location.all(&self.folder),
         };
         let named = self.location.renamed(&self.image.canonicalize().unwrap_or_default());
         let mut found = Vec::new();
         for start in folders {
             let lookup = match follow(files, &start) {
-                // Skip this unreadable directory. Either its name shows that it belongs to another LUN, or
-                // the state will be reported as missing anyway.
+                // Skipping this unreadable directory is safe. A search by NAA designator that finds nothing
+                // ends in an error anyway. In a search by path, the directory's name shows that it belongs to
+                // another LUN.
                 Err(error) if naa.is_some() || !named.contains(&start) => {
                     tracing::warn!(
                         "{error}. Skipping it in the search for the state of {}",
@@ -202,7 +204,7 @@ impl<'a> StatePaths<'a> {
                 None => is_same(Path::new(&identity.image), &self.image),
             };
             let lookup = lookup.filter(|lookup| lookup.identity.as_ref().is_some_and(is_it));
-            // If this search follows a failed lookup, keep that lookup's starting directory in the result.
+            // Report the match as reached from the directory where the failed lookup `away` began, if any.
             let start = away.map_or(start, |away| away.start.clone());
             found.extend(lookup.map(|lookup| Lookup { start, ..lookup }));
         }
@@ -241,9 +243,9 @@ impl<'a> StatePaths<'a> {
         })
     }
 
-    /// Whether the file at `served` differs from this image and is still the image of LUN `naa`. If that
-    /// file's `IMAGE.lunkeep` is gone, the file counts as a new image, because the directory moves with the
-    /// original.
+    /// Whether LUN `naa` still has its original image at the recorded path `served`, and that is not the file
+    /// being opened. A file at `served` whose `IMAGE.lunkeep` is gone is not the original, because that
+    /// directory is expected to move with its image.
     fn is_original(&self, files: &impl Files, served: &Path, naa: Naa) -> Result<bool, StoreError> {
         match served.metadata() {
             Ok(other) if (other.dev(), other.ino()) != (self.device, self.inode) => {}
@@ -255,9 +257,9 @@ impl<'a> StatePaths<'a> {
         })
     }
 
-    /// Whether the state `found` is outdated, because the LUN has since been served with another copy. An
-    /// older start number in `moved.json` is accepted, since that file may have been restored from a backup
-    /// with the image.
+    /// Whether `found` comes from an outdated copy of the LUN's state, judging by the generation counter in
+    /// `IMAGE.lunkeep/moved.json`. An older counter in that file is accepted, since the file may have been
+    /// restored from a backup with the image.
     pub(super) fn is_stale(&self, files: &impl Files, found: &LunIdentity) -> Result<bool, StoreError> {
         let [before, last] = found.starts;
         Ok(self
@@ -265,7 +267,7 @@ impl<'a> StatePaths<'a> {
             .is_some_and(|pointer| pointer.start > before && pointer.start != last))
     }
 
-    /// The pointer in `IMAGE.lunkeep`, if it is for LUN `naa`.
+    /// Loads `IMAGE.lunkeep/moved.json`, if it exists and belongs to LUN `naa`.
     pub(super) fn pointer(&self, files: &impl Files, naa: Naa) -> Result<Option<Moved>, StoreError> {
         let pointer = StateLocation::BesideImage.folder_of(&self.image).join(MOVED);
         Ok(record::load::<Moved>(files, &pointer)?.filter(|pointer| pointer.naa == Some(naa)))
@@ -289,8 +291,8 @@ impl Lookup {
     }
 }
 
-/// Follows the pointers from the directory `start` to the state. Returns `None` if `start` has neither state
-/// nor a pointer.
+/// Follows `moved.json` pointers from the directory `start` to a LUN's state. Returns `None` if `start`
+/// contains neither LUN state nor a `moved.json`.
 pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Lookup>, StoreError> {
     let (mut folder, mut before, mut naa) = (start.to_owned(), None, None);
     let is_meant = |naa: Option<Naa>, other: Naa| naa.is_none_or(|naa| naa == other);

@@ -85,8 +85,9 @@ impl LunFolder {
         (is_there && Self::is_in_use(folder)) || IdentityLock::take(naa, true).is_none()
     }
 
-    /// Creates the state directory for the file `id`, which is about to get the canonical name `image`. No
-    /// content identifier is written, so the LUN's first start invalidates all claims.
+    /// Creates the state directory for a restored image. `id` identifies the file, and `image` is the
+    /// canonical path that it is about to get. No content identifier is written, so the LUN gets a new one
+    /// when first served, which invalidates cluster nodes' claims.
     pub(crate) fn restore(image: &Path, id: ImageId, state: RestoredState<'_>) -> Result<(), StoreError> {
         let RestoredState { naa, serial, is_new, parameters, area, is_lost } = state;
         let folder = StateLocation::BesideImage.folder_of(image);

@@ -203,7 +203,7 @@ fn switching_state_directories_keeps_latest_reservations() {
 }
 
 #[test]
-fn image_pointing_to_state_of_another_image_is_refused() {
+fn open_fails_if_state_directory_belongs_to_another_image() {
     let dir = tempfile::tempdir().unwrap();
     let (original, later) = (image(dir.path(), "one.raw"), StateLocation::Folder(dir.path().join("state")));
     naa(&StateLocation::BesideImage, &original, ONE);
@@ -279,7 +279,7 @@ fn read_only_open_copies_state_without_moving_it() {
 }
 
 #[test]
-fn state_of_read_only_lun_never_overrides_writable_state() {
+fn writable_lun_state_takes_precedence_over_read_only_lun_state() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
@@ -317,7 +317,7 @@ fn writable_open_fails_while_state_directory_is_missing() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let at = |name: &str| StateLocation::Folder(dir.path().join(name));
-    // Older state for the same path must not be used instead.
+    // Create older state for the same image path, to check that opening does not fall back to it.
     naa(&at("old"), &image, TWO);
     std::fs::remove_dir_all(dir.path().join("disk.raw.lunkeep")).unwrap();
     naa(&at("state"), &image, ONE);
@@ -542,9 +542,9 @@ fn copy_state(from: &Path, to: &Path) {
     }
 }
 
-/// The link is `IMAGE.lunkeep/moved.json`, whose restored version has an older start number.
+/// The restored `IMAGE.lunkeep/moved.json` has an older generation counter than the state that it points to.
 #[test]
-fn identity_survives_restoring_link_to_state_from_backup() {
+fn identity_survives_restoring_an_old_moved_json_file() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -573,8 +573,9 @@ fn open_fails_if_state_location_cannot_be_recorded() {
 }
 
 /// The copy has the original's `moved.json`, so both images point to the same state.
+/// The original LUN is restarted after the copy is made.
 #[test]
-fn copied_image_is_refused_even_after_original_lun_restarts() {
+fn image_copy_cannot_use_state_directory_of_original() {
     let dir = tempfile::tempdir().unwrap();
     let (original, copy) = (image(dir.path(), "one.raw"), image(dir.path(), "two.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -638,7 +639,7 @@ fn image_does_not_inherit_state_of_another_with_same_name() {
 }
 
 #[test]
-fn renaming_state_directory_resolves_copied_identity_error() {
+fn duplicate_identity_error_is_fixed_by_suggested_rename() {
     let dir = tempfile::tempdir().unwrap();
     let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));
     for folder in [&srv, &mnt] {
@@ -648,8 +649,8 @@ fn renaming_state_directory_resolves_copied_identity_error() {
     naa(&StateLocation::Folder(srv.join("state")), &old, ONE);
     std::fs::rename(srv.join("state"), mnt.join("state")).unwrap();
     let (state, new) = (StateLocation::Folder(mnt.join("state")), image(&mnt, "disk.raw"));
-    // Create an empty `IMAGE.lunkeep` to declare the new file a restored copy, although the original still
-    // exists.
+    // Create an empty `IMAGE.lunkeep`, which is how a user confirms that a new file is the same disk. Opening
+    // must still fail, because the original image exists.
     std::fs::create_dir(mnt.join("disk.raw.lunkeep")).unwrap();
     let error = open(&state, &new, TWO).unwrap_err();
     let StoreError::Copied { folder, aside, .. } = error else { panic!("{error}") };
@@ -659,7 +660,7 @@ fn renaming_state_directory_resolves_copied_identity_error() {
 }
 
 #[test]
-fn replaced_image_is_still_detected_after_read_only_open() {
+fn read_only_open_does_not_hide_that_image_was_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
     let state = StateLocation::Folder(dir.path().join("state"));

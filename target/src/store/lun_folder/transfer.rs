@@ -30,7 +30,8 @@ fn refusal(from: &Path, reason: impl Into<String>) -> StoreError {
     StoreError::host("move", from)(io::Error::other(reason.into()))
 }
 
-/// Finds the state that the directory `from` holds or points to, and checks that it may move to `place`.
+/// Finds the LUN state in the directory `from`, following any `moved.json`, and checks that the state may be
+/// transferred to `place.image`.
 fn source(from: &Path, place: &StatePaths<'_>) -> Result<Found, StoreError> {
     let from = &from.canonicalize().map_err(StoreError::host("find", from))?;
     let lookup = if from.is_dir() { follow(&HostFiles, from)? } else { None };

@@ -19,7 +19,8 @@ use crate::store::identity::Naa;
 /// The state found at one location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
-    /// A pointer to this LUN's state, which is missing. Version 1 pointers do not name the LUN.
+    /// A `moved.json` points to state that is missing. Holds the LUN's designator, which version 1 of that
+    /// file lacks.
     Away(Option<Naa>),
     /// The state of the LUN with this designator, and the image that the state belongs to.
     State(Naa, Owner),
@@ -28,15 +29,15 @@ pub(super) enum Finding {
 /// The image that a state directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// The image being opened, even if it was served from another path before.
+    /// The state belongs to the image being opened, which may have had another path before.
     Image,
-    /// The image being opened. This copy of its state is outdated, because the image was later served with
-    /// another copy.
+    /// The state belongs to the image being opened, but is outdated: the image was later served with another
+    /// copy of the state.
     Stale,
-    /// Another image, which still exists and uses this state.
+    /// The state belongs to another image, which still exists.
     Original,
-    /// An earlier file whose path mapped to the same state directory. The image being opened has no
-    /// `IMAGE.lunkeep` that links it to this state.
+    /// The state belongs to an earlier image file whose path mapped to the same state directory. The image
+    /// being opened has no `IMAGE.lunkeep` that links it to this state.
     Predecessor,
     /// The state was created by a server that opened the image read-only.
     Reader,
@@ -80,8 +81,8 @@ pub(super) fn decide<T>(findings: impl IntoIterator<Item = (T, Finding)>) -> Ver
     otherwise
 }
 
-/// Ranks the verdicts of different locations. If no location has the image's own state, the highest rank
-/// wins.
+/// The priority of a verdict. If no candidate directory holds the image's own state, `decide` returns the
+/// verdict with the highest priority.
 const fn weight<T>(verdict: &Verdict<T>) -> u8 {
     match verdict {
         Verdict::New => 0,

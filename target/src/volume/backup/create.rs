@@ -47,7 +47,8 @@ pub(crate) struct Copied {
     pub(crate) stored: u64,
 }
 
-/// Builds the backup request, which asks the server to keep the snapshot of each LUN's newest backup.
+/// Builds the backup request. For each LUN, it asks the server to keep the snapshot from which the newest
+/// backup was copied.
 pub(crate) fn request(
     directory: &Directory,
     only: &[String],

@@ -100,8 +100,9 @@ impl Directory {
         manifest::load(&self.path.join(SERIES)).map(|Series { series }| series)
     }
 
-    /// Returns the directory's series identifier. If the series file is missing or damaged, rewrites it with
-    /// the identifier from a recorded snapshot name, or else with a random one.
+    /// Returns the identifier that this backup directory uses in snapshot names. If the `SERIES` file that
+    /// stores it is missing or damaged, recovers the identifier from a manifest or generates a new one, and
+    /// rewrites the file.
     pub(super) fn ensure_series(&self) -> Result<String, BackupError> {
         let path = self.path.join(SERIES);
         match self.series() {
@@ -302,7 +303,7 @@ pub(super) fn create_private(path: &Path) -> Result<File, BackupError> {
     OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path).map_err(at(path))
 }
 
-/// As [`create_private`], with durable content and name.
+/// Creates a file with [`create_private`], writes `bytes` to it, and syncs the file and its directory.
 pub(super) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
     let mut file = create_private(path)?;
     let written = file.write_all(bytes).and_then(|()| file.sync_all());

@@ -33,7 +33,8 @@ pub(super) type OpenImage = images::OpenImage<Format>;
 const STEP: usize = 1 << 20;
 /// The unit of comparison: a multiple of every sector size.
 const PIECE: usize = 4096;
-/// The least and the most space that a backup leaves free, since served images may be on the same file system.
+/// A backup leaves 5% of its file system free, clamped to this range of bytes, since served images may be on
+/// the same file system.
 const MARGIN: (u64, u64) = (8 << 20, 1 << 30);
 
 pub(super) fn environment() -> Arc<dyn Environment> {

@@ -71,8 +71,8 @@ pub(crate) fn prune(
             needed.extend(directory.chain(backup.number, lun)?.iter().map(|link| link.number));
         }
     }
-    // A backup that is needed for one LUN must stay restorable as a whole, so also mark the base backups of
-    // its other LUNs as needed.
+    // A backup that holds a parent image for one LUN must stay restorable for all of its LUNs, so also mark
+    // every backup that it is based on as needed.
     for backup in directory.intact() {
         if needed.contains(&backup.number) {
             needed.extend(backup.luns.iter().filter_map(|lun| lun.base));
@@ -108,7 +108,7 @@ fn check_unused(directory: &Directory, removed: &BTreeSet<u64>) -> Result<(), Ba
     let (images, mut dependents) = (directory.images()?, Dependents::default());
     let own: Vec<_> = images.iter().map(|(_, path)| path.clone()).collect();
     for (_, path) in images.iter().filter(|(number, _)| removed.contains(number)) {
-        // Skip a damaged image, since no child could use it.
+        // Skip the checks for a damaged image, since no child image could use it as a parent.
         let Ok(id) = host_children::identity_at(path, Format::Vhdx) else { continue };
         let children = dependents.protect_children(path, Format::Vhdx, id, &own);
         children

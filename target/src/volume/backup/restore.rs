@@ -101,8 +101,8 @@ pub(crate) fn restore(
     let images: Vec<_> = backup.luns.iter().map(|lun| to.join(format!("{}.vhdx", lun.disk.name))).collect();
     let write = || {
         Checker::new(observer).backup(directory, number).map_err(unusable)?;
-        // Add another `EPOCH_GAP` for each later backup. It may have been taken from a restored LUN, whose
-        // epoch was already raised by that much.
+        // Raise the claim epoch by an extra `EPOCH_GAP` for each newer backup, because each may come from a
+        // LUN whose epoch an earlier restore had already raised.
         let backups = directory.next_number()?.saturating_sub(number);
         let gap = EPOCH_GAP.saturating_mul(backups.min(u32::MAX.into()))
             + HostEnvironment.unix_time().saturating_sub(backup.created);
@@ -159,8 +159,9 @@ fn restore_lun(
         let naa = Naa::generate(random.to_be_bytes());
         (naa, naa.to_string())
     } else {
-        // Update the last MiB only if the metadata area has no claim record, because under a whole-disk claim
-        // the last MiB holds user data.
+        // Raise the epoch of the LUN's claim record, which is either in the metadata area or in the disk's
+        // last MiB. If the metadata area has the record, leave the last MiB alone, because it then holds user
+        // data.
         if !skip_epochs(area.get_mut(..512).unwrap_or_default(), gap) {
             skip_epochs_in_last_mib(&*new.open()?, gap).map_err(at(path))?;
         }
@@ -173,14 +174,14 @@ fn restore_lun(
     rename(&new.path, path)
 }
 
-/// Raises the epoch if `block` is a claim record, and returns whether it is one.
+/// If `block` holds a cluster node's claim record, raises the record's epoch by up to `gap` and returns true.
 fn skip_epochs(block: &mut [u8], gap: u64) -> bool {
     let (Ok(Some(ClaimRecord { key, epoch })), Ok(len)) =
         (ClaimRecord::decode(block), block.len().try_into())
     else {
         return false;
     };
-    // Skip at most half of the remaining epochs, so that a wrong clock cannot exhaust them.
+    // Use at most half of the range left below `u32::MAX`, so that a wrong clock cannot exhaust the epochs.
     let epoch = epoch + u32::try_from(gap).unwrap_or(u32::MAX).min((u32::MAX - epoch) / 2);
     block.copy_from_slice(&ClaimRecord { key, epoch }.encode(len));
     true

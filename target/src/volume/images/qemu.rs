@@ -9,8 +9,8 @@ use crate::backend::qemu::Chain;
 use crate::image::{Access, DiskFormat, OpenErrorKind, QemuFormat, advice};
 use crate::settings::spec::LunSpec;
 
-/// Opens the image through QEMU with the mode `access`. Its files are first validated and locked for the mode
-/// `checked`, which may differ.
+/// Opens the image through QEMU. `checked` is the access mode for which its files are validated and locked,
+/// and `access` is the mode in which QEMU opens them.
 pub(super) fn open(
     lun: &LunSpec,
     format: QemuFormat,

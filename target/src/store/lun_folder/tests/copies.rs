@@ -40,7 +40,7 @@ fn stale_state_copy_is_refused() {
 }
 
 #[test]
-fn stale_state_copy_is_still_refused_after_read_only_open() {
+fn read_only_open_does_not_disable_stale_state_detection() {
     let dir = tempfile::tempdir().unwrap();
     let image = image(dir.path(), "disk.raw");
     let (path, other) = (dir.path().join("state"), dir.path().join("copy"));
@@ -111,8 +111,8 @@ fn read_only_open_succeeds_while_state_is_being_written() {
     passing.iter().for_each(|path| std::fs::write(path, "").unwrap());
     let own = dir.path().join("other");
     let goes_on = HookedFiles(|path: &Path| {
-        // Once the read-only open has begun to copy the state, finish the owner's write and delete its
-        // temporary files.
+        // Once the read-only open has begun to copy the state, simulate the writable LUN finishing its write
+        // and deleting its temporary files.
         if path.starts_with(&own) && path.parent().is_some_and(|folder| folder.join(MOVED).exists()) {
             std::fs::write(&kept, &whole).unwrap();
             passing.iter().for_each(|path| drop(std::fs::remove_file(path)));
@@ -172,8 +172,9 @@ fn newest_state_is_preferred_to_older_copy() {
     assert_eq!(identity_and_record(&state, &image, Access::ReadWrite), (Naa::generate(ONE), "newest".into()));
 }
 
+/// The first LUN has locked its state directory, but has not called `begin` yet.
 #[test]
-fn copied_identity_is_refused_while_original_lun_is_starting() {
+fn duplicate_lun_identity_is_detected_during_startup() {
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = ["one.raw", "other.raw"].map(|name| image(dir.path(), name));
     let state = StateLocation::Folder(dir.path().join("state"));
@@ -197,7 +198,7 @@ fn moved_image_keeps_identity_when_new_image_takes_its_path() {
     let old = dir.path().join("old.raw");
     move_image(&path, &old, true);
     let new = image(dir.path(), "disk.raw");
-    // Open the state of both LUNs before `begin` records the start of either LUN.
+    // Lock the state directories of both LUNs before calling `begin` on either.
     let new = LunFolder::settle(&state, &new, Access::ReadWrite, TWO).unwrap();
     let old = LunFolder::settle(&state, &old, Access::ReadWrite, TWO).unwrap();
     assert_eq!((new.identity().naa, old.identity().naa), (Naa::generate(TWO), before));
@@ -205,8 +206,9 @@ fn moved_image_keeps_identity_when_new_image_takes_its_path() {
     old.begin().unwrap();
 }
 
+/// A new image takes the path of a moved image, and an open of the new image is abandoned before `begin`.
 #[test]
-fn new_image_does_not_inherit_old_identity_after_failed_start() {
+fn aborted_open_does_not_give_new_image_the_old_lun_identity() {
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));
     let path = image(dir.path(), "disk.raw");

@@ -113,7 +113,7 @@ fn interrupted_state_directory_move_keeps_newest_state() {
 }
 
 #[test]
-fn interrupted_start_is_recoverable() {
+fn lun_identity_survives_power_cut_during_open() {
     for cut in 0.. {
         let dir = tempfile::tempdir().unwrap();
         let image = image(dir.path(), "disk.raw");
