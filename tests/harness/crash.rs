@@ -288,7 +288,7 @@ impl Record {
             .map_or(Ok(()), |wrong| Err(format!("block {wrong} changed by closing and opening")))
     }
 
-    /// Verifies a crash image whose first access is a write.
+    /// Verifies that a crash image stays consistent when it is opened and written without being read first.
     fn verify_blind(&self, format: Format, lineage: &Lineage, image: &CrashImage) -> Result<(), String> {
         let env = TestEnvironment::shared();
         let mut expected = content_apart(format, lineage, image.file.clone())?;

@@ -103,9 +103,9 @@ impl CrashFile {
         self.lock().asked_to_sync
     }
 
-    /// Calls `visit` with possible crash images, and returns their number. For every interval between two
-    /// syncs these are: each prefix whole or with one change missing, each change alone, torn writes, and
-    /// random subsets. `per_stretch` bounds the images per interval; beyond it they are sampled at random.
+    /// Calls `visit` with possible crash images, and returns their number. Of the changes between two syncs,
+    /// an image keeps the first N, the first N except one, a single change, or a random subset; writes may
+    /// also be torn. At most `per_stretch` images are sampled for each such interval.
     pub fn crash_images<B>(
         &self,
         per_stretch: usize,
@@ -161,7 +161,7 @@ pub(crate) enum Kept {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Choice {
-    /// The power fails after this many changes of the interval.
+    /// The number of changes issued between the last sync and the power failure.
     until: usize,
     /// For each change before `until`, how much of it survives.
     kept: Vec<Kept>,
@@ -247,7 +247,7 @@ pub(crate) fn apply(file: &MemoryFile, change: &Change, kept: &Kept) {
     debug_assert!(done.is_ok(), "memory refused {change:?}");
 }
 
-/// The parts of `range` that are kept, cut between sectors.
+/// The parts of `range` that survive the power cut. A torn write is split at sector boundaries.
 fn pieces(range: Range<u64>, kept: &Kept) -> Vec<Range<u64>> {
     let Kept::Sectors(bits) = kept else {
         return vec![range];

@@ -36,7 +36,7 @@ fn has_running_thread(pid: u32) -> bool {
         .any(|status| status.contains("State:\tR") || status.contains("State:\tS"))
 }
 
-/// The result of a short process.
+/// The result of a short-lived process.
 #[derive(Debug)]
 pub struct Outcome {
     /// The command line, for messages.

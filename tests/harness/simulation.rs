@@ -47,8 +47,9 @@ struct Host {
     /// The last pause, and whether the clock stops during it.
     paused: Range<u64>,
     clock_stops: bool,
-    /// The total time for which the host's clock was stopped during pauses. `ahead` is the clock's offset.
+    /// The simulation time that the host's clock has not counted: before the host started, or during pauses.
     missed: u64,
+    /// The offset added to the host's clock.
     ahead: u64,
     /// Clock drift in parts per million.
     fast: u64,
@@ -105,7 +106,8 @@ impl<E> Simulation<E> {
         self.set_going(after, None, None, event);
     }
 
-    /// Schedules an event for any incarnation of a node. It is dropped if the node is down by then.
+    /// Schedules an event for a node. The event is delivered even if the node restarts first, but is dropped
+    /// if the node is down when it is due.
     pub fn reach(&mut self, node: usize, after: impl Delay, event: impl Into<E>) {
         self.set_going(after, Some(node), None, event);
     }

@@ -86,7 +86,8 @@ impl TargetHost {
             .expect_success();
         target.kill();
         self.mount = None;
-        // Another test's mount namespace may keep the old file system alive, so a copy is mounted.
+        // Mount a copy of the backing file, because the crashed file system may still be mounted in another
+        // test's mount namespace.
         let (old, new) = (self.folder.file("host.ext4"), self.folder.file("copy.ext4"));
         run(Command::new("cp").arg("--sparse=always").args([&old, &new]), PATIENCE).expect_success();
         std::fs::rename(new, old).unwrap();

@@ -222,7 +222,8 @@ impl History {
         }
         let now = history.names.clone();
         let mut follower = Follower { folder, history, open: HashMap::new(), now, ends: HashMap::new() };
-        // A call that another thread's line interrupts comes in two parts.
+        // strace splits a call over two lines if another thread's call comes in between. Keep the first
+        // halves here, by thread.
         let mut begun: HashMap<&str, (String, usize)> = HashMap::new();
         let mut at = 0;
         for line in trace.split_inclusive('\n') {

@@ -334,7 +334,7 @@ impl Peer {
         self.login_step(0x81, isid, session, &proof).map(drop)
     }
 
-    /// The operational stage of a login, to its end.
+    /// Runs the login's operational negotiation stage until the full feature phase begins.
     ///
     /// # Errors
     /// When the target refuses with a status.

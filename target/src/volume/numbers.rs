@@ -1,4 +1,4 @@
-//! Compares the LUN numbers of a gateway's target with their [`History`].
+//! Detects LUN number reuse on a gateway, by comparing a target's LUN numbers with their [`History`].
 //!
 //! A gateway does not know the sessions of other gateways, which may be paused or down, and their initiators
 //! can be redirected to it at any time. It therefore assumes that every initiator has seen every LUN that the
@@ -24,7 +24,7 @@ use crate::settings::paths::is_rbd;
 /// A number under which an initiator sees a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Mapping {
-    /// The name of the access entry that the initiator matches, or `None` for initiators that match no entry.
+    /// The name of the initiator's entry in the target's access rules, or `None` for unlisted initiators.
     initiator: Option<String>,
     number: u16,
     lun: u16,
@@ -61,14 +61,15 @@ impl View {
         view
     }
 
-    /// Whether any initiator might see a LUN or LUN number under `self` that it does not see under `old`.
+    /// Whether changing the LUN mappings from `old` to `self` could show any initiator a new LUN or LUN
+    /// number.
     pub(crate) fn extends(&self, old: &Self) -> bool {
         let falls_back = |gone| self.mappings.iter().any(|it| may_overlap(it.initiator.as_ref(), Some(gone)));
         !self.mappings.is_subset(&old.mappings) || old.named.difference(&self.named).any(falls_back)
     }
 
-    /// Finds the history entries in `known` for which `self` has a mapping with the same LUN number and
-    /// possibly the same initiator. Returns the index of each entry, paired with that mapping.
+    /// Pairs each history entry in `known` with the mappings in `self` that have the same LUN number and may
+    /// apply to the same initiator. Returns (index into `known`, mapping) pairs.
     fn successors(&self, known: &[Binding]) -> Vec<(usize, &Mapping)> {
         let mut by_number = BTreeMap::<_, Vec<_>>::new();
         for (index, old) in known.iter().enumerate() {
@@ -77,9 +78,8 @@ impl View {
         let mut pairs = Vec::new();
         for new in &self.mappings {
             let (own, Some(seen)) = (new.initiator.as_ref(), by_number.get(&new.number)) else { continue };
-            // If this access entry is new, or an old access entry was removed, an initiator may now match a
-            // different entry than before. In that case, also compare with the history of overlapping
-            // entries.
+            // Adding or removing an access rule can change which rule an initiator matches. In that case,
+            // also check the history recorded under other rules that could match the same initiator.
             let is_new = own.is_some() && seen.iter().all(|(old, _)| *old != own);
             let moves = |old: Option<&String>| is_new || old.is_some_and(|old| !self.named.contains(old));
             let earlier = seen.iter().filter(|(old, _)| *old == own || moves(*old) && may_overlap(*old, own));
@@ -100,9 +100,9 @@ impl View {
         by_lun
     }
 
-    /// Reads the LUN number history from Ceph. With `single_path` configured, a LUN number that is not
-    /// recorded yet requires a response from every pool, unless a gateway group keeps the whole history in
-    /// the group's pool. Blocks.
+    /// Reads the LUN number history from Ceph. Blocks. With `single_path` configured, every Ceph pool must
+    /// respond before a LUN number can be considered unused, unless a gateway group keeps the whole history
+    /// in its own pool.
     pub(crate) fn read(&self, config: &ServeSpec, history: History) -> Result<Vec<Binding>, GatewayError> {
         let mut needed = self.mappings.clone();
         needed.retain(|_| !config.single_path.is_empty() && !config.ceph.has_changed);
@@ -115,8 +115,8 @@ impl View {
     /// Removes the history entries in `known` that the mappings of `self` supersede, except for those in
     /// `current`.
     fn retire(&self, known: &mut Vec<Binding>, current: &HashSet<Binding>) {
-        // An access entry does not supersede the history of initiators without an entry, since that history
-        // still applies to the remaining initiators.
+        // A mapping for a named initiator must not remove the history of unlisted initiators (`initiator` is
+        // `None`), because that history still applies to all other unlisted initiators.
         let pairs = self.successors(known).into_iter();
         let replaced =
             pairs.filter(|(index, new)| new.initiator.is_none() || known[*index].initiator.is_some());
@@ -142,8 +142,8 @@ pub(crate) fn history<P: AsRef<Path>>(
 pub(crate) enum Recording {
     /// The LUNs are about to be exported, and replace the disks that had their numbers.
     Export,
-    /// The LUNs are already exported, and those in `removed` are about to be removed. A LUN number that the
-    /// history assigns to a different disk is left unchanged, because the number may have been reused while
+    /// The LUNs are already exported, and those in `removed` are about to be removed. History entries that
+    /// refer to a different disk are not overwritten, because their LUN number may have been reused while
     /// this gateway was paused.
     Refresh { removed: Vec<u16> },
 }
@@ -200,8 +200,8 @@ pub(crate) fn may_redirect(config: &ServeSpec) -> bool {
     config.ceph.group.is_some() || !config.single_path.is_empty()
 }
 
-/// Looks up, at gateway startup, which disks were previously exported under the numbers of each LUN of
-/// `target`. Blocks.
+/// For each LUN of `target`, looks up the disks that were previously exported under the same LUN number.
+/// Called at gateway startup. Blocks.
 pub(crate) fn predecessors(
     config: &ServeSpec,
     target: &TargetSpec,

@@ -272,13 +272,13 @@ impl Opening {
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
         // A state directory beside the image disappears with the image on an unmount or a move. Record
-        // elsewhere that the image exists, so that the next start does not create a new image in its place. A
-        // separate state directory already serves that purpose.
+        // elsewhere that the image exists, so that the next start does not create a new image in its place.
+        // This is unnecessary if the state directory is not beside the image.
         let needs_traces =
             *state == StateLocation::BesideImage && (settings.size.is_some() || golden.is_some());
         let state = LunFolder::settle(state, given, access, random)?;
-        // Record the sector size now. Even if this start fails, the LUN has a stored identity, so the next
-        // start would not treat it as new and adopt the device's sector size.
+        // Record the device's sector size now, in case startup fails later. Only a new LUN adopts its
+        // device's sector size, and this LUN stops being new as soon as its identity is stored.
         if before.is_none() && image.format == Format::Raw && image.file.is_device() {
             state.keep_sector_size(disk.geometry().logical_block)?;
         }
@@ -326,8 +326,8 @@ impl Opening {
     }
 }
 
-/// Turns the `error` of an optional LUN into a `FailedLun`, and fails for any other LUN. The first LUN of a
-/// target without a configured name is never optional, because it stores the generated name.
+/// Returns a `FailedLun` for `error` if the LUN is optional, and `Err(error)` otherwise. If the target's name
+/// is generated, its first LUN is never optional, because the name is stored in that LUN's state.
 fn tolerate(target: &TargetSpec, number: u16, error: PrepareError) -> Result<FailedLun, PrepareError> {
     let has_name = target.name.is_some() || target.luns.keys().next() != Some(&number);
     match target.luns.get(&number) {
@@ -336,8 +336,8 @@ fn tolerate(target: &TargetSpec, number: u16, error: PrepareError) -> Result<Fai
     }
 }
 
-/// A LUN whose disk and state directory are open, but for which `begin` has not run yet. Until then, older
-/// copies of the state directory may still be valid.
+/// A LUN whose disk and state directory are open. `begin` completes its startup; until then, older copies of
+/// the state directory may still be valid.
 struct OpenedLun<'a> {
     spec: LunSpec,
     path: PathBuf,
@@ -353,8 +353,8 @@ struct OpenedLun<'a> {
 }
 
 impl OpenedLun<'_> {
-    /// Records the LUN's start in its state, which makes older copies of the state stale. Closes the disk on
-    /// failure.
+    /// Records in the state directory that the LUN was started, which invalidates older copies of that
+    /// directory. Closes the disk on failure.
     fn begin(self) -> Result<PreparedLun, PrepareError> {
         let (path, disk) = (self.path.clone(), self.disk.clone());
         self.commit().inspect_err(|_| log_close(&path, disk.close()))
@@ -440,8 +440,8 @@ impl OpenLun {
             Ok(lun) => Ok(Self::New(Arc::new(lun), opening.made)),
             Err(error) => {
                 opening.disks.iter().for_each(|(path, disk)| log_close(path, disk.close()));
-                // If the state is in use, another process serves the image, so do not remove it. Not every
-                // file system would show that process's lock on the image.
+                // Keep the new image if its state directory is locked, because another process then serves
+                // the image. On some file systems, that process's lock on the image itself is not visible.
                 if !matches!(error, PrepareError::Store(StoreError::InUse { .. })) {
                     opening.made.iter().for_each(Made::remove);
                 }
@@ -507,7 +507,7 @@ fn refuse_same_names(targets: Vec<PreparedTarget>) -> Result<Vec<PreparedTarget>
 }
 
 /// Assigns each target port its relative identifier, and stores it with every LUN that the port exports.
-/// Stored identifiers of former ports stay, because registrations may name them.
+/// Keeps the identifiers of removed ports, because persistent reservation registrations may refer to them.
 fn number_ports(targets: &[PreparedTarget], portals: &[PortalSpec]) -> Result<PortNumbers, PrepareError> {
     let groups: BTreeSet<_> = portals.iter().map(|portal| portal.group).collect();
     let ports_of = |target: &PreparedTarget| -> BTreeSet<TargetPort> {

@@ -46,8 +46,8 @@ pub(crate) struct Export {
     pub(crate) golden: Option<PathBuf>,
     pub(crate) identity: ChosenIdentity,
     pub(crate) physical_block: Option<u32>,
-    /// The disks that previously had this LUN's numbers; see [`LunConfig::predecessors`]. Empty for a LUN
-    /// added at runtime, because the manager then checks for LUN number reuse itself.
+    /// The disks previously exported under the same LUN number; see [`LunConfig::predecessors`]. Empty for a
+    /// LUN added at runtime, because the manager then checks for LUN number reuse itself.
     pub(crate) predecessors: Vec<Binding>,
 }
 
@@ -234,8 +234,8 @@ fn join(
     };
     let (naa, serial) = (lun.naa(), lun.serial());
     let folder = match LunFolder::without_image(directory.clone(), &spec.path, naa) {
-        // Use a different directory. `GatewayLun::join` has ruled out another user of this image, so the
-        // locked directory belongs to an image that had this name before a rename.
+        // The local state directory is locked, so use another one. `GatewayLun::join` has ruled out a second
+        // user of this image, so the lock belongs to a renamed image that used to have the same name.
         Err(StoreError::InUse { .. }) => {
             LunFolder::without_image(format!("{}+{naa}", directory.display()).into(), &spec.path, naa)
         }

@@ -16,7 +16,7 @@ use crate::store::StoreError;
 use crate::store::replace::{file_at, rename_new};
 use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of};
 
-/// An image that is not served, with its locked file.
+/// The locked file of an image that is not being served, and the directories to search for its parents.
 type Idle<'a> = (&'a Arc<HostFile>, &'a Arc<ParentFolders>);
 
 /// Resolves a transaction left pending by a crash, before the image at `path` is opened.
@@ -69,8 +69,8 @@ fn is_committed(image: &Path, pending: &Pending) -> io::Result<bool> {
             }
         },
     };
-    // Sync the coordinator's directory, so that a power cut cannot change the commit decision after an image
-    // has been recovered according to it.
+    // Sync the directory of the image whose catalog holds the commit decision, so that a power cut cannot
+    // change the decision after recovery has acted on it.
     HostFile::sync_folder_of(&coordinator).map(|()| outcome)
 }
 
@@ -151,7 +151,7 @@ fn is_unwritten(file: &Arc<HostFile>, format: Format, parents: &Arc<ParentFolder
     Ok(!is_written)
 }
 
-/// Where a last-MiB claim keeps its record.
+/// The byte offset of the claim record, for a disk that stores this record in its last MiB.
 pub(crate) fn claim_record_at(geometry: Geometry) -> Option<u64> {
     let block = u64::from(geometry.logical_block);
     Some(Layout::new(geometry.size / block, geometry.logical_block).ok()?.record() * block)

@@ -16,9 +16,9 @@ use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
 
-/// Returns `lun` with its sector size filled in, unless the size is configured or the format records it. Only
-/// a new LUN adopts its block device's sector size. A LUN with a stored identity is not new, even if `before`
-/// (the image as it was last served) is `None`.
+/// Returns `lun` with its sector size filled in, unless the size is configured or the format records it.
+/// `before` describes the image as it was last served. A block device's own sector size is used only for a
+/// new LUN, meaning one that has no stored identity yet, regardless of `before`.
 ///
 /// # Errors
 /// Fails if the LUN's state cannot be read.

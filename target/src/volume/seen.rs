@@ -42,8 +42,8 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// Adds the images and stored designators of the `served` LUNs, but not the identifiers that a reload can
-    /// change.
+    /// Marks the images and stored NAA designators of the `served` LUNs as in use. Leaves out serial numbers
+    /// and configured identifiers, which a configuration reload can change.
     pub(crate) fn stored(mut self, served: &[(String, Arc<PreparedLun>)]) -> Self {
         for (place, lun) in served {
             self.identifiers.insert(describe(lun.naa), place.clone());

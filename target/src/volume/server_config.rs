@@ -126,7 +126,8 @@ fn map(view: &LunView) -> Option<std::collections::BTreeMap<u16, u16>> {
     }
 }
 
-/// The engine's configuration of a logical unit. Its state stays in `folder` across media changes.
+/// Builds the engine's configuration of a logical unit. Reservations and mode parameters are stored in
+/// `folder`, even after the medium is changed.
 pub(crate) fn unit_config(
     disk: &Arc<SwappableDisk>,
     folder: &LunFolder,

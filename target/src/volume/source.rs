@@ -173,8 +173,8 @@ impl Request<'_> {
             qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
         }
         if format.known() == Some(Format::Qcow2) {
-            // Also look up the parent by the `FileKey` of the outermost container, because the built-in
-            // reader registers the parents of an unpacked image under that key.
+            // Fall back to the `FileKey` of the original file (`outermost`), because the backing files of an
+            // image that was unpacked to a temporary file are registered under that key.
             let files = &self.parents.files;
             let parent = files.of(file.key().map_err(at(path))?).or_else(|| files.of(outermost));
             let below = parent.map(|parent| files.chain(&parent, disk.chain_depth().saturating_sub(1)));

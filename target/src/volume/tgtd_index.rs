@@ -1,5 +1,5 @@
-//! Records the state directories that `tgtd` has used for each disk name, so that fenced initiators cannot
-//! regain access when the name is served with a different state directory.
+//! Records the state directories that `tgtd` has used for each disk name (such as a `scsi_id`). Otherwise,
+//! serving the same name with a different state directory would let fenced initiators regain access.
 //!
 //! `index/NAME/NAA-START-END` is a symbolic link to the state directory of the LUN with that stored
 //! designator. The link stays while the LUN is served or has registrations, even if another disk has taken
@@ -42,7 +42,8 @@ impl Name {
         Self { key, text: format!("LUN {number} of {target}"), bytes: 0..u64::MAX }
     }
 
-    /// The index name for a `scsi_id`. `naa` is the designator that initiators derive from it.
+    /// Builds the index key for a `scsi_id`. `naa` is the designator that initiators derive from the
+    /// `scsi_id`.
     pub(crate) fn of_id(scsi_id: &str, naa: &str) -> Self {
         Self { key: format!("id-{naa}"), text: format!("scsi_id {scsi_id}"), bytes: 0..u64::MAX }
     }
@@ -63,7 +64,8 @@ pub(crate) struct Holder {
 impl Holder {
     pub(crate) fn has_registrations(&self) -> bool {
         match &self.state {
-            // Read the state itself: the registrations may have changed through `serve` or on another host.
+            // Prefer the state directory to the `mark` file, because `serve` or another host may have changed
+            // the registrations.
             Some((folder, _)) => LunFolder::registered_in(folder).is_some(),
             None => self.mark.exists(),
         }
@@ -173,7 +175,7 @@ pub(crate) fn root() -> Option<PathBuf> {
 pub(crate) struct Disk {
     /// Identifies the file or device.
     pub(crate) key: String,
-    /// False for a device that the kernel does not identify.
+    /// False if the kernel provides no identifier for the device, in which case `key` is derived from a path.
     pub(crate) is_identified: bool,
     /// The index name for the disk's byte range in the underlying file or device.
     pub(crate) extent: Name,
@@ -196,8 +198,8 @@ impl Disk {
     }
 }
 
-/// The index key of a device that the kernel does not identify: normally a hash of `path`. If `path` is not
-/// recorded but another path to the device number `node` is, that path's key is reused.
+/// Returns the index key for a device that has no kernel-provided identifier: normally a hash of `path`. If
+/// the same device (device number `node`) is indexed only under another path, returns that path's key.
 fn key_by_name(root: &Path, path: &Path, node: u64) -> String {
     let (names, own) = (root.join("names"), format!("name-{}", hash(path.as_os_str().as_encoded_bytes())));
     if names.join(&own).is_symlink() {

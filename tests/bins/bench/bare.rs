@@ -73,7 +73,7 @@ pub(crate) fn measure(disk: &Path, load: Load, time: f64) -> Value {
     std::thread::scope(|scope| {
         let answering = scope.spawn(|| {
             let (stream, _) = listener.accept().expect("somebody comes");
-            // Ends with an error when the client disconnects with requests in flight.
+            // Ignore the result, because `answer` fails when the client disconnects with requests in flight.
             let _ =
                 answer(&stream, &File::options().read(true).write(true).open(disk).expect("the disk"), load);
             processor_time()

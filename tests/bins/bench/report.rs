@@ -116,8 +116,8 @@ pub(crate) fn table(results: &[Value], with_head: bool) -> String {
     head.into_iter().chain(rows).collect::<Vec<_>>().join("\n")
 }
 
-/// The table of required and measured ratios: one row per load and format, using the faster subject where
-/// `cache=none` is allowed.
+/// Formats the required and measured IOPS ratios to tgt, with one row per workload and format. If a workload
+/// ran both with and without `cache=none`, the faster result is shown.
 pub(crate) fn requirements(results: &[Value]) -> String {
     let mut best: Vec<&Value> = Vec::new();
     for result in results.iter().filter(|result| result["required"].is_object()) {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn clone_workload_runs_lunkeep_only_on_vhdx() {
+    fn clone_workload_skips_raw_format_for_lunkeep() {
         let flags = "--only clone-fua-randwrite-4k-qd32 --no-fio --program old=x";
         let results = results(flags, &[80.0, 40.0, 100.0], 9.0);
         let names: Vec<_> = results.iter().map(|result| text(&result["target"])).collect();

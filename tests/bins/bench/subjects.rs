@@ -198,8 +198,8 @@ fn limit(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds * 2.0) + SLACK
 }
 
-/// Runs the load generator. It takes CPU time from /proc/PID/stat, which sums all threads of the process,
-/// also those that have exited and the kernel's io_uring workers.
+/// Runs the load generator, which also reads the target's CPU time from /proc/PID/stat. That figure covers
+/// all threads, including exited threads and the kernel's io_uring workers.
 fn generate(settings: &Settings, load: &Load, url: &str, pid: Option<u32>) -> Value {
     let (seconds, warmup) = match load.cache {
         Cache::Cold => (cold_time(settings, load), 0.0),

@@ -93,7 +93,7 @@ impl Answers {
         self.epochs().last().copied().unwrap_or(0)
     }
 
-    /// The results of an epoch, without the first `skip`.
+    /// Reads the write results logged in `epoch`, starting at index `skip`.
     pub(crate) fn of(&self, epoch: u32, skip: usize) -> Vec<Answer> {
         let mut bytes = Vec::new();
         if let Ok(mut file) = File::open(self.file(epoch)) {
@@ -158,7 +158,8 @@ impl Ledger {
         }
     }
 
-    /// Checks a disk image, which must have been read after the last update.
+    /// Checks that `disk` has lost no acknowledged record. `disk` must have been read after the last call of
+    /// `update`.
     pub(crate) fn check(&self, disk: &[u8]) -> Result<(), Damage> {
         for (&[acknowledged, before], there) in self.blocks.iter().zip(Tag::all(disk)) {
             if there < acknowledged {
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn ledger_counts_successes_once_and_ignores_errors() {
+    fn acknowledged_writes_are_counted_once_and_failed_writes_ignored() {
         let folder = tempfile::tempdir().unwrap();
         let answers = Answers::new(folder.path());
         let answer = |number, error| Answer { at: u64::MAX - 1, number, error };

@@ -57,7 +57,7 @@ impl Disk {
     const READ: u16 = 0;
     const WRITE: u16 = 1;
 
-    /// "Newstyle negotiation", with NBD_OPT_EXPORT_NAME and without zeroes.
+    /// Connects with NBD's newstyle negotiation, using NBD_OPT_EXPORT_NAME and NBD_FLAG_C_NO_ZEROES.
     async fn connect(socket: &str) -> io::Result<Self> {
         let mut stream = UnixStream::connect(socket).await?;
         stream.read_exact(&mut [0; 18]).await?;

@@ -209,8 +209,8 @@ fn open(image: &Path, format: Format) -> Result<Arc<dyn Disk>, String> {
     format.open(Arc::new(file), Access::ReadWrite, &env).map_err(|e| e.to_string())
 }
 
-/// Runs a load in this process, as started by [`command`]. Returns the seconds from the first request to the
-/// end of the last.
+/// Runs a workload in the child process that [`command`] describes. Returns the seconds from the first
+/// request to the end of the last.
 ///
 /// [`Disk`] calls block, so concurrent requests are served by at most one thread per CPU: more would only
 /// contend. QEMU's driver has its own thread pool.

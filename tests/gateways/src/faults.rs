@@ -10,8 +10,8 @@ use crate::initiators::{fence_writers, read_reservations, use_disk};
 use crate::protocol::{self, Host as _};
 use crate::world::{NAMES, World};
 
-/// Time allowed for recovery. A gateway that failed to open the image retries after up to 60 s, and fences
-/// are up to 12 s apart.
+/// Time allowed for a write and a fence to succeed after the last fault. A gateway that failed to open the
+/// image retries after up to 60 s, and the test waits up to 12 s between fences.
 const RECOVERY_MAX: u64 = 180 * SECOND;
 const FOREVER: u64 = 100_000 * SECOND;
 

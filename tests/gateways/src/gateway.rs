@@ -265,9 +265,9 @@ impl Host for Rc<Server> {
         self.former_clients.borrow_mut().push(link);
     }
 
-    /// How much longer writes from the former Ceph client at `address` can reach the OSDs: `None` while the
-    /// client is in use, and zero afterwards. As in the real server, pending requests keep their client
-    /// alive.
+    /// How much longer this gateway's old Ceph client at `address` could still write to the OSDs. Returns
+    /// `None` (unknown) while the client is in use, and zero afterwards. As in the real server, pending
+    /// requests keep their client alive.
     fn linger(&self, address: &str) -> Option<Duration> {
         let is_in_use = |client: &Rc<Client>| client.address() == address && Rc::strong_count(client) > 1;
         let is_open =

@@ -1,7 +1,7 @@
-//! Sends commands through all gateways, and checks each answer, however late it comes.
+//! Simulated initiators, which send commands through all gateways and check every response, however late.
 //!
-//! The history is linearizable if each answer was true on the OSD at some time during its command, and no write
-//! lands after a later write of the same initiator.
+//! The I/O is linearizable if each response matches the OSD's data at some moment during the command, and
+//! each initiator's writes land in order.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -147,8 +147,9 @@ pub(crate) async fn read_reservations(world: Rc<World>, machines: usize) {
             let (world, record) = (&server.world, server.unit.record.get());
             // Like the real logical unit, drain the fenced writes before reporting the new reservation state.
             server.drain(record).await;
-            // Count a fence as completed once the other gateways are known to enforce it, because the real
-            // gateway then shows the new reservations in its status output without a membership check.
+            // Treat a reservation change as complete once the other gateways are known to enforce it. From
+            // then on the real gateway shows the change in its status output, without first confirming its
+            // own membership.
             if world.has(Safeguard::Confirmation) && !link.is_lost() {
                 world
                     .fenced_below

@@ -34,8 +34,8 @@ pub enum Safeguard {
     LatestMap,
     /// After blocklisting another gateway, a gateway sends the latest OSD map to all OSDs.
     SpreadMap,
-    /// A result that librbd produces without contacting an OSD is returned only after a probe request to an
-    /// OSD succeeds.
+    /// If librbd completes a request without contacting an OSD, the gateway sends a probe request to an OSD,
+    /// and responds only if the probe succeeds.
     Probe,
     /// A fence waits for the other gateways to acknowledge it.
     Acknowledgements,
@@ -43,14 +43,16 @@ pub enum Safeguard {
     FenceDrain,
     /// An owner drains its writes before it hands the LUN over.
     MoveDrain,
-    /// A gateway instance that has abandoned its in-flight writes no longer acknowledges state changes.
+    /// A gateway instance that has given up waiting for its in-flight writes stops acknowledging changes to
+    /// the LUN's shared state.
     LostInstance,
-    /// A gateway confirms that it is still in the gateway group before it sends a response based on the
-    /// reservation record.
+    /// Before a gateway sends a response that depends on the persistent reservation state, it confirms that
+    /// it is still a member of the gateway group.
     Confirmation,
-    /// A response based on the reservation record is delayed until the other gateways enforce that record.
+    /// A response that depends on the persistent reservation state is delayed until the other gateways
+    /// enforce that state too.
     Enforcement,
-    /// A gateway that rejoins is unavailable until it has loaded the current reservation record.
+    /// A gateway that rejoins is unavailable until it has loaded the current persistent reservation state.
     CatchUp,
     /// A standby may become the LUN's owner only after it has checked that it could take over.
     StandbyCheck,

@@ -26,8 +26,8 @@ const FIELDS: [&str; 6] = [
 /// How tshark writes the severity of an error.
 const ERROR: &str = "8388608";
 
-/// The captures of a lab: both storage networks, and loopback for QEMU, whose initiator runs beside the
-/// target.
+/// A lab's packet captures. They cover both storage networks, and the loopback interface, over which QEMU's
+/// initiator reaches the target.
 pub(super) struct Capture {
     parts: Vec<(Daemon, PathBuf)>,
 }

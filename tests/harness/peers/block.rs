@@ -157,7 +157,7 @@ pub(super) async fn cuts(peer: &Peer) -> Verdict {
     let lun = Lun::open(config).await.expect("the LUN can be opened");
     let device: Arc<dyn BlockDevice> = Arc::new(lun.clone());
     let mut events = lun.events();
-    // tgt reports a possible restart to every new session, so the flush after a disconnect fails.
+    // Ignore `CacheLost` errors from flushes, because tgt reports a possible restart to every new session.
     let load = Load::start(&device, SIZE, seed(&test_name()), true);
     for round in 0..if full() { 20 } else { 2 } {
         load.progress(40).await;

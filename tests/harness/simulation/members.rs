@@ -111,8 +111,8 @@ impl Members {
         Some(node)
     }
 
-    /// Schedules the stores, datagrams and timer that a node's state machine requests, and returns its
-    /// events.
+    /// Schedules the state writes, datagrams and timer that a node's state machine requests. Returns the
+    /// state machine's events.
     pub fn converse<E: From<Word>>(&mut self, sim: &mut Simulation<E>, node: usize) -> Vec<Told> {
         let member = &mut self.members[node];
         let Some(machine) = &mut member.machine else { return Vec::new() };

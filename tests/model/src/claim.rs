@@ -51,7 +51,7 @@ pub enum Reset {
     Never,
     /// Only after the winner has taken an unreserved LUN with RESERVE.
     AfterOwnReserve,
-    /// After RESERVE, and after a preemption if the claim record does not match the preempted key.
+    /// Always, unless the node preempted a reservation key whose epoch matches the claim record.
     UnlessRecorded,
 }
 
@@ -71,7 +71,8 @@ pub enum Move {
     Never,
     /// The owner drains, and the successor preempts.
     SuccessorPreempts,
-    /// The owner drains and changes its key to a parked one, which the successor preempts.
+    /// The owner drains its I/O and marks its reservation key as parked (free to take). The successor
+    /// preempts that key.
     Park,
     /// The owner drains and releases, and the successor reserves.
     Release,
@@ -328,7 +329,7 @@ impl Config {
         this.channel.push(Request::Register(key)).then_some(())
     }
 
-    /// Continues an attempt once the node holds the reservation.
+    /// Continues a claim attempt after the node has acquired the reservation, with a LUN reset if required.
     fn won(&self, state: &mut State, node: usize, attempt: Attempt) {
         let recorded = attempt.victim.is_some_and(|victim| victim.epoch == state.record);
         let reset = match self.reset {
@@ -380,8 +381,9 @@ impl Config {
             Request::Register(key) => {
                 state.registered[node] = Some(key);
                 let Some(attempt) = attempt.filter(|attempt| attempt.key == key) else { return Some(()) };
-                // If the key to preempt is from this node's previous incarnation, skip PREEMPT: registering
-                // has moved the reservation to the new key, unless another node preempted it first.
+                // Skip PREEMPT if the node is taking over the reservation that it held before its restart.
+                // REGISTER has already moved that reservation to the new key, unless another node preempted
+                // it first.
                 if attempt.victim.is_some_and(|victim| usize::from(victim.node) == node) {
                     let ours = state.holder == Some(as_u8(node));
                     self.decided(state, node, attempt, ours);

@@ -31,8 +31,9 @@ pub const WITHDRAWN: &str = "a fenced owner withdraws its registration";
 pub struct Failover {
     /// Type 7, where every registration grants access; otherwise type 3.
     pub shared: bool,
-    /// Only a verified registration proves that the claim is still held. A registration on a new path becomes
-    /// verified when the owner reads it back together with an already verified registration.
+    /// The owner accepts only a verified registration as proof that it still holds the claim. Its
+    /// registration on a new path becomes verified once the target lists it together with an already verified
+    /// one.
     pub verified_only: bool,
     /// Registrations on old paths stay verified (see `verified_only`) when the owner verifies its
     /// registration on a new path.
@@ -135,7 +136,8 @@ impl State {
         self.keys[port] == Some(Key::Live)
     }
 
-    /// The final phase of a claim that is no longer held.
+    /// How the claim ended: `Parked` if any port has the owner's parked reservation key, and otherwise
+    /// `Lost`.
     fn ended(&self) -> Phase {
         if self.keys.contains(&Some(Key::Parked)) { Phase::Parked } else { Phase::Lost }
     }

@@ -7,7 +7,7 @@
 
 use stateright::{Model, Property};
 
-/// A claim writes no record into the user's volume, and exposes all of it.
+/// The claim record never overwrites the user's volume, and the whole volume is accessible under a claim.
 pub const VOLUME_INTACT: &str = "the volume is intact";
 /// Each claim by a node of the current release has a higher epoch than the previous claim.
 pub const EPOCHS_INCREASE: &str = "epochs increase";
@@ -33,7 +33,7 @@ pub struct Layouts {
     pub metadata_area: bool,
     /// The target rejects nodes of release 0.1.0 on a whole-disk LUN.
     pub rejects_released: bool,
-    /// The target grows a last-MiB LUN only when no node is logged in.
+    /// If the LUN has the last-MiB layout, the target refuses to grow it while any node is logged in.
     pub refuses_growth: bool,
     /// A claim uses the layout encoded in the existing reservation keys.
     pub follows_keys: bool,
@@ -155,8 +155,8 @@ impl Model for Layouts {
             Action::Grow if next.size == SIZE_MAX => return None,
             Action::Grow => {
                 next.size += 1;
-                // Update the size that the 0.1.0 node sees. Either the target grows the LUN only while no
-                // node is logged in, or the user restarts the node, as the 0.1.0 manual requires.
+                // The 0.1.0 node learns the new size at once in these cases: either it was logged out during
+                // the resize, or the user restarts it, as the 0.1.0 manual requires.
                 if hidden.is_none() || self.refuses_growth {
                     next.seen[RELEASED] = next.size;
                 }

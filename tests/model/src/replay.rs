@@ -32,13 +32,15 @@ pub struct Replay {
     pub distrusts_sessions: bool,
     /// A FUA write removes the block's entry from the replay buffer.
     pub fua_removes: bool,
-    /// A flush retires only entries that were acknowledged before it was sent.
+    /// A flush removes a write from the replay buffer only if the write was acknowledged before the flush was
+    /// sent.
     pub retires_earlier_only: bool,
     /// Commands that were in flight when the target reported a cache loss are resent.
     pub resends: bool,
     /// Reads wait for the replay.
     pub holds_reads: bool,
-    /// Revalidation compares the content identifier.
+    /// When the owner revalidates its claim, it checks the LUN's content identifier to detect a snapshot
+    /// revert.
     pub checks_content: bool,
     /// A new claim starts with an empty buffer.
     pub discards: bool,
@@ -149,7 +151,7 @@ pub enum Action {
     Revalidate,
     /// The LUN is reverted to a snapshot.
     Revert,
-    /// Another node takes over, writes every block and parks.
+    /// Another node takes over the LUN, writes every block, and gives up (parks) its claim.
     TakeOver,
     /// The former owner makes a new claim.
     Reclaim,

@@ -23,7 +23,8 @@ const COORDINATORS: usize = 3;
 pub const ONE_EPOCH: &str = "one epoch, one view";
 /// At any moment, all nodes that have a view have the same one.
 pub const ONE_VIEW: &str = "one view at a time";
-/// If nodes die, the surviving members of a view can win the tiebreak with exactly half of all votes.
+/// Nodes that survive from a membership view can win the coordinator tiebreak if they hold exactly half of
+/// all votes.
 pub const GOES_ON: &str = "who has a view can go on";
 /// Reachability: one half of the nodes forms a view, and later the other half does.
 pub const HALVES: &str = "one half after the other";
@@ -48,7 +49,7 @@ pub struct Agreement {
     pub remembers: bool,
     /// Before a node excludes a peer, it waits until the peer no longer relies on its support.
     pub waits: bool,
-    /// A restarted node also waits before it excludes a peer (see `waits`).
+    /// The `waits` safeguard also applies to a node that has just restarted.
     pub waits_after_start: bool,
     /// Coordinator records are updated with COMPARE AND WRITE.
     pub compares: bool,
@@ -123,7 +124,8 @@ impl Agreement {
         record.epoch < epoch && (!self.in_common || holders & self.recorded(nodes) != 0)
     }
 
-    /// The ballot of a node's current view, if the node has enough support to act on it.
+    /// The index of the ballot that established the node's current membership view. `None` if the node has no
+    /// view, or too few votes still support it.
     fn view(&self, state: &State, node: usize) -> Option<u8> {
         let this = state.nodes[node];
         let ballot = this.ballot.filter(|_| this.agreed)?;
@@ -132,8 +134,8 @@ impl Agreement {
         (support > self.all() || (half && support == self.all())).then_some(ballot)
     }
 
-    /// Makes the peers that are not in `nodes` stop relying on the support of `node`. Called before `node`
-    /// accepts a ballot for `nodes`.
+    /// Before `node` accepts a ballot with the members `nodes`, makes the excluded peers stop counting its
+    /// vote.
     fn leave(&self, state: &mut State, node: usize, nodes: u8) {
         let (left_out, waits) = match state.nodes[node].ballot {
             Some(before) => (state.ballot(before).nodes & !nodes, self.waits),
@@ -201,7 +203,8 @@ impl Agreement {
         }
     }
 
-    /// Whether ballot `at` may overwrite a coordinator's record, to win a tie or to record a view.
+    /// Whether the ballot with index `at` may overwrite the membership record on `coordinator`. A ballot does
+    /// so to win a tiebreak, or to store an agreed view.
     fn takes(&self, state: &State, at: u8, coordinator: usize) -> bool {
         let ballot = state.ballot(at);
         let view = if ballot.agreed { Some(at) } else { ballot.view };

@@ -93,7 +93,8 @@ impl Cluster {
         Owner { mount, claim, device }
     }
 
-    /// Runs the writers while `during` runs, and then until each has synced a few more files or has failed.
+    /// Starts the writer threads and calls `during`. Then waits until they have synced a few more files or
+    /// have all exited, and returns their errors.
     fn write(
         &mut self,
         root: &Path,
@@ -214,7 +215,7 @@ fn previous_owners_unflushed_write_is_durable_after_takeover() {
 }
 
 #[test]
-fn lost_writes_end_claim_if_replay_buffer_is_disabled() {
+fn claim_process_exits_on_cache_loss_if_write_replay_is_off() {
     let Some(mut cluster) = Cluster::new(&["--replay-buffer", "0"]) else { return };
     let (mut round, mut ended) = (0, 0);
     // Repeat until enough target crashes have made `claim` exit. Not every crash loses writes: on a slow

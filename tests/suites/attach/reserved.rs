@@ -109,8 +109,9 @@ fn fenced_node_does_not_reregister() {
     nodes.target.stop();
 }
 
+/// All writes are flushed before the other node takes its reservation.
 #[test]
-fn attach_exits_cleanly_if_another_node_reserves_flushed_lun() {
+fn attach_exits_cleanly_after_another_node_reserves_the_lun() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }

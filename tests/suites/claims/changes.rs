@@ -50,10 +50,11 @@ impl World {
         self.nodes[node].machine.key().is_some_and(|key| KeyFlags::of(key).whole_disk)
     }
 
-    /// Whether the target rejects `node` because it is a 0.1.0 node without a claim and the LUN has the
-    /// whole-disk layout. Such a node can still hold the reservation, if a delayed write of a whole-disk
-    /// claim record arrived after a CLEAR. The node then cannot park the LUN, so another node has to take
-    /// over by force.
+    /// Whether the target rejects `node`: it runs release 0.1.0, has no claim, and the LUN has the whole-disk
+    /// layout.
+    ///
+    /// The node may still hold the SCSI reservation, if a delayed write of the claim record changed the
+    /// layout after a CLEAR. It then cannot hand the LUN over, so another node has to take over by force.
     pub(super) fn is_locked_out(&self, node: usize) -> bool {
         let idle = matches!(self.nodes[node].machine.phase(), Phase::Idle | Phase::Lost);
         self.is_legacy(node) && idle && is_whole_disk(&self.san.target.block(AREA))
@@ -68,7 +69,7 @@ impl World {
         }
     }
 
-    /// Picks the layout for a node that is about to claim the LUN.
+    /// Picks the `DiskLayout` (whole-disk or automatic) that `node` requests in its next claim attempt.
     pub(super) fn choose_layout(&mut self, node: usize) {
         let (floor, was_exposed) = (self.san.target.returned, self.exposed);
         (self.nodes[node].floor, self.nodes[node].was_exposed) = (floor, was_exposed);
@@ -162,7 +163,8 @@ impl World {
         this.machine.answer(id, Answer::Block(newest.unwrap_or_else(|| vec![0; BLOCK_LEN as usize])));
     }
 
-    /// Writes `new` to the first copy of the claim record that differs from it.
+    /// Overwrites the first outdated copy of the claim record with `new`. Completes the command if all copies
+    /// are up to date.
     fn write_copy(&mut self, node: usize, id: CommandId, new: &[u8]) {
         match self.nodes[node].copies.iter().find(|(_, old)| old != new).cloned() {
             Some((lba, expected)) => {
@@ -219,7 +221,8 @@ impl World {
             && self.nodes[node].content != self.san.target.content
     }
 
-    /// Whether this response completes a revalidation that finds the LUN's content replaced.
+    /// Whether `node` is revalidating its claim and, on receiving `answer`, detects that the LUN's content
+    /// was replaced.
     pub(super) fn finds_other_content(&self, node: usize, answer: &Answer) -> bool {
         let machine = &self.nodes[node].machine;
         let verifies = machine.phase() == Phase::Verifying && !machine.is_failing_over();

@@ -74,7 +74,8 @@ fn killed_node_can_reclaim_its_two_luns_in_a_different_order() {
     }
 }
 
-/// Recovery must work even while another process uses the initiator port that made the old claim.
+/// The node must reacquire its killed process's claim, even though another process now uses the initiator
+/// port from which that claim was made.
 #[test]
 fn node_recovers_claim_made_from_legacy_initiator_port() {
     let rig = two_luns();
@@ -167,7 +168,7 @@ async fn node_can_claim_lun_again_after_dropping_claim_handle() {
 }
 
 #[tokio::test]
-async fn dropped_shared_claim_leaves_no_key() {
+async fn dropped_shared_claim_leaves_no_stale_registration() {
     let rig = Rig::new();
     let options = library(&rig).mode(Mode::Shared);
     let running = options.acquire().await.unwrap();

@@ -34,7 +34,7 @@ impl Tag {
 /// State of a write.
 #[derive(Clone, Debug)]
 pub(super) enum WriteState {
-    /// The claim has permitted the write, but the node has not sent it yet.
+    /// The write has passed the node's own check of its claim, but has not been sent yet.
     Permitted(Option<Permit>),
     Sent {
         session: u64,
@@ -80,7 +80,7 @@ pub(super) struct Node {
     pub(super) reading: bool,
     /// Whether the node is waiting for ABORT TASK SET to complete before it resumes a suspended claim.
     pub(super) aborting: bool,
-    /// The LUN's holder, as found by the last attempt.
+    /// The reservation key of the LUN's holder, as reported by this node's last failed claim attempt.
     pub(super) seen: Option<Key>,
     pub(super) draining: bool,
     /// Negative control: the node ignores its registrations at other target ports.
@@ -91,9 +91,9 @@ pub(super) struct Node {
     pub(super) copies: Vec<(u64, Vec<u8>)>,
     /// The LUN's content identifier at the time the node read the claim record.
     pub(super) content: u64,
-    /// The highest epoch granted (`floor`) and whether a whole-disk claim had been granted (`was_exposed`),
-    /// both as of the start of this node's claim attempt.
+    /// The highest epoch granted to any node before this node began its claim attempt.
     pub(super) floor: u32,
+    /// Whether any node had been granted a whole-disk claim before this node began its claim attempt.
     pub(super) was_exposed: bool,
 }
 

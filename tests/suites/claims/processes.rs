@@ -54,7 +54,8 @@ impl Newest {
         }
     }
 
-    /// Asserts that no block is older than its acknowledged write. Read `image` after the acknowledgements.
+    /// Asserts that no block is older than its last acknowledged write. The caller must read `image` after
+    /// collecting the acknowledgements.
     fn check(&self, image: &[u8]) {
         for (block, tag) in &self.0 {
             let word = |at: usize| u32::from_be_bytes(image[block * 512 + at..][..4].try_into().unwrap());

@@ -98,7 +98,7 @@ fn claim_parks_lun_after_child_process_exits() {
 }
 
 #[test]
-fn claim_of_held_lun_fails_unless_it_waits_for_release() {
+fn claiming_a_busy_lun_fails_without_wait_flag() {
     let bench = Bench::new();
     let mut first = bench.start(1, &["--", "sh", "-c", "echo ready; exec sleep 60"]);
     let refused = bench.run(2, &["--", "echo", "never"]);
@@ -199,7 +199,7 @@ fn lost_claim_is_an_error_even_if_command_succeeded() {
 #[test]
 fn claim_needs_force_if_other_software_holds_reservation() {
     let bench = Bench::new();
-    // A key in Windows' format, whose bits also decode as a parked claim.
+    // A Windows reservation key that happens to look like Lunkeep's key for a parked claim.
     let key = "9a2b7f324d534654";
     bench.reservations("register", &["--key", key]);
     bench.reservations("reserve", &["--key", key, "--type", "5"]);
@@ -310,7 +310,7 @@ fn claims_handle_800_registrations() {
 }
 
 #[test]
-fn force_evicts_dead_shared_holders() {
+fn force_flag_evicts_dead_holders_of_shared_claim() {
     let bench = Bench::new();
     let hold = ["--mode", "shared", "--", "sh", "-c", "echo ready; exec sleep 5"];
     [1, 2].map(|node| bench.start(node, &hold)).iter_mut().for_each(Daemon::kill);

@@ -37,10 +37,11 @@ struct Plan {
     /// Another node takes over the LUN, and later parks it.
     rival: bool,
     sabotage: Sabotage,
-    /// Negative control: make every helper's epoch appear to be the owner's plus one, which defeats the
-    /// owner's epoch check.
+    /// Negative control: always report a helper's claim epoch as the owner's epoch plus one, so that the
+    /// owner cannot detect that another node held the LUN in between.
     trusts_any_epoch: bool,
-    /// Negative control: the owner treats a lost response as a refusal.
+    /// Negative control: if the response to a redirect request is lost, the owner assumes that the helper did
+    /// not claim the LUN, instead of asking again.
     asks_once: bool,
     /// Negative control: a takeover proceeds even if a node other than the expected holder has claimed and
     /// parked the LUN in the meantime.
@@ -320,7 +321,7 @@ impl World {
         }
     }
 
-    /// Chooses the owner's route, as the node daemon does.
+    /// Decides whether the owner sends its I/O directly or through a helper node, as the node daemon does.
     fn choose_route(&mut self, reaches: bool, free: bool) {
         let helper = config(1 + self.sim.random.index(2), None).node;
         let Some(owner) = &mut self.owner else {
@@ -377,8 +378,8 @@ impl World {
             }
             _ => {
                 // Break the link between the owner and the helper node; each notices at a different time. If
-                // the owner is still waiting for the helper's claim, only the owner notices, so the helper
-                // keeps that claim.
+                // the owner is still waiting for the helper to claim the LUN, the helper does not notice, and
+                // keeps its claim.
                 let (link, way) = (self.links, self.owner.as_ref().map(Owner::way));
                 if let Some(Way::Asking(_) | Way::Through(_) | Way::Draining(_)) = way {
                     self.sim.reach(OWNER, 0..50 * MS, Event::Broken { link });
@@ -397,8 +398,8 @@ impl World {
         let this = &mut self.nodes[helper];
         let free = matches!(this.machine.phase(), Phase::Idle | Phase::Lost);
         if !free && this.over == Some(over) {
-            // This is a repeated request from the owner. Resend the result if the helper already has the
-            // claim. Otherwise the result is sent later, on the new link.
+            // The owner has repeated its request. If the helper has already claimed the LUN, resend the
+            // result. Otherwise the result is sent on the new connection when the claim completes.
             this.link = link;
             if let (Some(key), true) = (this.machine.key(), this.machine.phase() != Phase::Claiming) {
                 let next = Continued { key, quiet: Duration::MAX };
@@ -406,8 +407,8 @@ impl World {
             }
             return;
         }
-        // If the reservation key to take over is the helper's own, the owner wants a claim with a newer
-        // epoch, so the helper must park its current claim first.
+        // A request to take over from the helper's own reservation key means that the owner needs a newer
+        // epoch. The helper must give up (park) its current claim first.
         this.leaving |= this.machine.key() == Some(over);
         if !free || self.san.ports[helper].session.is_none() || !this.requests.is_empty() {
             let result = Err(Refusal::Unreachable("busy".into()));
@@ -690,8 +691,8 @@ fn disabling_a_safeguard_violates_redirection_invariants() {
     expect_violation(title, "a helper does not fence the owner's in-flight I/O", "P2", |seed| {
         run(no_fence, seed)
     });
-    // Also set `any_parked`. Otherwise takeovers would reject a LUN that the rival has parked, which would
-    // mask the missing epoch check.
+    // Also disable the check of which node parked the LUN (`any_parked`). That check would detect the rival
+    // too, and so hide the effect of disabling the epoch check.
     let trusting = Plan { rival: true, trusts_any_epoch: true, any_parked: true, ..PLAN };
     expect_violation(title, "the owner resumes after another node held the LUN", "P1", |seed| {
         run(trusting, seed)

@@ -97,7 +97,7 @@ fn closing_a_standby_cancels_its_wait_for_the_lun() {
 }
 
 #[test]
-fn owner_survives_standby_and_target_outages() {
+fn owner_keeps_claim_after_outage_of_standby_or_target() {
     let (mut rig, runtime) = (Rig::new(), Runtime::new().unwrap());
     let mut owner = rig.start(1, &["--standby", "--patience", "120"]);
     let device = runtime.block_on(connect(&wait_for(&owner, "claimed"))).unwrap();
@@ -130,7 +130,7 @@ fn owner_survives_standby_and_target_outages() {
 }
 
 #[test]
-fn standby_takes_over_only_heartbeat_claims_of_own_cluster() {
+fn no_takeover_if_owner_never_sent_heartbeats_or_is_in_other_cluster() {
     let cases = [(&[][..], false), (&["--standby", "--cluster", "beef"], true)].map(|(flags, heartbeat)| {
         let rig = Rig::new();
         let mut owner = rig.start(1, flags);

@@ -86,7 +86,7 @@ fn wait_until_dead(pids: &[Pid]) {
 }
 
 #[test]
-fn descendants_can_write_during_grace_period() {
+fn child_processes_can_write_during_shutdown_grace_period() {
     let script = r#"
         echo socket $NBD_SOCKET
         echo shell $$
@@ -287,7 +287,7 @@ fn self_fence_ends_command_before_successor_starts() {
 
 /// With `--self-fence`, the old owner's command must be dead before the standby starts its own command.
 #[test]
-fn self_fence_kills_child_promptly_after_lun_content_reset() {
+fn self_fence_option_kills_child_process_when_lun_data_is_reset() {
     check_in_parallel([(" --self-fence=4", "dead"), ("", "runs")], |rig, (flag, expected)| {
         PROGRAMS.ctl(&rig.target, &["lun", "remove", "0"]);
         PROGRAMS.ctl(&rig.target, &["lun", "add", &format!("{},size=8M", rig.folder.name("reset.vhdx"))]);

@@ -27,7 +27,8 @@ struct Owner {
 }
 
 impl Owner {
-    /// Writes increasing numbers to the blocks of its epoch until a write fails.
+    /// Starts tasks that write increasing numbers through the owner's NBD socket until a write fails. The
+    /// claim's epoch selects the blocks.
     fn new(process: Daemon, claimed: &Value, runtime: &Runtime) -> Self {
         let epoch = usize::try_from(claimed["epoch"].as_u64().unwrap()).unwrap();
         let acknowledged = Arc::new(AtomicU64::new(0));
@@ -43,8 +44,8 @@ impl Owner {
                     }
                     last += 1;
                     acknowledged.fetch_add(1, Ordering::Relaxed);
-                    // Sleep between writes, so that a stopped owner finds new requests in its socket on
-                    // SIGCONT.
+                    // Sleep between writes, so that some are sent while the owner is suspended and are
+                    // waiting in its NBD socket when it resumes.
                     tokio::time::sleep(Duration::from_millis(2 * block as u64)).await;
                 }
             }))
@@ -52,8 +53,8 @@ impl Owner {
         Self { process, epoch, writers: (0..BLOCKS).filter_map(writer).collect(), acknowledged }
     }
 
-    /// Resumes a replaced owner, waits for its exit, and checks its blocks against `image`, which was read
-    /// after the takeover.
+    /// Resumes this former owner and waits for it to exit. Checks that `image`, read after the takeover, has
+    /// all its acknowledged writes, and that none of its writes landed later.
     fn check(mut self, image: &[u8], rig: &Rig, runtime: &Runtime) {
         self.process.signal(Signal::CONT);
         assert!(matches!(exit_code(&mut self.process), None | Some(10)), "{}", self.process);

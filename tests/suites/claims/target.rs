@@ -119,7 +119,7 @@ pub(super) struct Target {
     unit: LogicalUnit,
     sabotage: Sabotage,
     pub(super) swap: Swap,
-    /// The highest epoch granted.
+    /// The highest claim epoch granted to any node so far.
     pub(super) returned: u32,
     cleared: Cleared,
     /// Blocks by which the LUN has grown.
@@ -140,7 +140,7 @@ pub(super) struct Target {
     waits: Vec<(BTreeSet<TaskId>, Continuation)>,
     pending: BTreeMap<TaskId, PendingCommand>,
     sessions: BTreeMap<usize, u64>,
-    /// Per endpoint, the operations of earlier sessions that a login waits for.
+    /// For each (node, target port) endpoint, the tasks of old sessions that a new login must wait for.
     leftovers: BTreeMap<usize, BTreeSet<TaskId>>,
     last_session: u64,
     last_task: u64,
@@ -334,8 +334,8 @@ impl Target {
             self.resumed(resumed);
         }
         self.leftovers.insert(node, wait.clone());
-        // A real login waits only briefly for the old session's writes, so skip the wait for every second
-        // login.
+        // Skip the wait in half of the logins, because the real target waits only briefly for the old
+        // session's writes.
         if self.sabotage.login_leaves_tasks || session.is_multiple_of(2) {
             wait.clear();
         }

@@ -36,7 +36,8 @@ impl World {
             }
         }
         self.enter_path(node);
-        // Mark in-flight writes for resending: the login has aborted them, or the path failover will.
+        // Mark in-flight writes for resending. Either the login has aborted them, or the failover to the new
+        // path will abort them.
         for write in self.nodes[node].writes.values_mut() {
             if matches!(write.sending, WriteState::Sent { .. } | WriteState::Aborting) {
                 write.sending = WriteState::NeedsResend;
@@ -73,7 +74,8 @@ impl World {
             return;
         }
         match self.nodes[node].machine.phase() {
-            // Shared claims send no LUN reset, so the previous claim's writes must be aborted explicitly.
+            // Abort the previous claim's writes explicitly, because acquiring a shared claim does not reset
+            // the LUN.
             Phase::Idle | Phase::Lost if self.plan.shared && self.has_writes(node) => self.abort(node),
             Phase::Idle | Phase::Lost => {
                 let proof = self.nodes[node].seen.and_then(|key| self.proof(node, key));
@@ -206,7 +208,8 @@ impl World {
             }
             ClaimEvent::Failed(Failure::Busy { holder }) => self.nodes[node].seen = holder,
             ClaimEvent::Failed(Failure::LostRace { now }) => self.nodes[node].seen = now,
-            // This failure is expected: the target rejects a 0.1.0 node's probe on a whole-disk LUN.
+            // Expected: the target rejects a 0.1.0 node on a whole-disk LUN, so the node concludes that the
+            // target does not support claims.
             ClaimEvent::Failed(Failure::Unfit { .. }) if self.is_locked_out(node) => {}
             ClaimEvent::Failed(Failure::Unfit { reason }) => self.sim.wrong(format!("unfit: {reason}")),
             ClaimEvent::Failed(Failure::Record(error)) => self.sim.wrong(format!("record: {error}")),
@@ -238,9 +241,9 @@ impl World {
                 if !self.plan.sabotage.keeps_old_writes {
                     self.nodes[node].writes.clear();
                 }
-                // With multiple paths, a node may report its claim as lost while parking the LUN: if the
-                // response to the parking command is lost, the next owner may remove the parked key before
-                // this node rereads the keys. That is not a violation.
+                // With multiple paths, tolerate a claim loss during a planned handover (parking). If the
+                // response to the parking command is lost, the next owner may remove this node's reservation
+                // key before this node can confirm that the command succeeded.
                 let parks_over_paths = self.variant.paths.is_some() && self.nodes[node].parking;
                 if !self.plan.faults && !parks_over_paths {
                     self.sim.wrong(format!("a planned move lost the claim of node {node}"));

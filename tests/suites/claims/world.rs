@@ -119,7 +119,7 @@ pub(super) struct World {
     writes_tail: bool,
     /// For each block, the newest write that was discarded by a reset of the LUN's content.
     discarded: BTreeMap<u64, Tag>,
-    /// When the faults ended, and the nodes that have been healthy since.
+    /// The time at which fault injection ended, and the nodes that have been healthy since then.
     settled: Option<(u64, BTreeSet<usize>)>,
     /// Whether one of the nodes in `settled` has written since the faults ended.
     recovered: bool,
@@ -291,8 +291,8 @@ impl World {
         }
         let tag = Tag::decode(data);
         if self.san.target.is_cleared() {
-            // Lower the block's expected tag, because after a CLEAR an older write may overwrite acknowledged
-            // data.
+            // Accept this write even if it is older than the block's last acknowledged write, because nothing
+            // fences old writes after a CLEAR.
             self.acknowledged.entry(block).and_modify(|acknowledged| *acknowledged = tag.min(*acknowledged));
             return;
         }

@@ -68,7 +68,7 @@ fn admin_commands_fail_while_a_resource_cannot_be_stopped() {
 }
 
 #[test]
-fn failed_stop_at_cluster_shutdown_blocks_group_after_restart() {
+fn group_that_failed_to_stop_stays_blocked_after_cluster_restart() {
     let mut site = site_with_failing_stop(PROGRAMS.initiator);
     for name in ["a", "b", "c"] {
         site.node(name).signal(Signal::TERM);
@@ -127,7 +127,7 @@ fn group_stays_blocked_across_restarts_until_unblock_command() {
 }
 
 #[test]
-fn rebooting_node_with_failed_stop_unblocks_group() {
+fn group_can_move_after_reboot_of_node_that_failed_to_stop_it() {
     let mut site = site_with_failing_stop(PROGRAMS.initiator);
     expect_refusal(&site, "b", &["move", "data", "b"]);
     site.node("a").kill();
@@ -186,8 +186,9 @@ fn group_is_blocked_if_stop_and_monitor_cannot_run() {
     }
 }
 
+/// The resource group must be reported as failed, but not blocked as it is after a failed `stop`.
 #[test]
-fn missing_start_program_fails_group_without_blocking_it() {
+fn missing_resource_script_is_an_ordinary_start_failure() {
     let mut site = scripted("");
     site.boot("a");
     assert_eq!(site.wait_failed("a"), "r: it exited with code 127");

@@ -130,7 +130,7 @@ monitor = "test -e up.$LUNKEEP_NODE"
 "#;
 
 #[test]
-fn startup_probe_stops_only_active_resources() {
+fn daemon_runs_stop_at_startup_only_if_resource_is_active() {
     for (files, expected) in
         [(&[][..], "start\n"), (&["up.a"], "stop\nstart\n"), (&["up.a", "busy"], "start\n")]
     {

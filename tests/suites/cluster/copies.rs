@@ -39,8 +39,8 @@ fn cloned_cluster_cannot_claim_luns_of_original() {
     let boot = |node: &str| {
         Daemon::start(Command::new(PROGRAMS.initiator).arg("node").arg(&config).args(["--name", node]))
     };
-    // Start the cloned cluster without its node c. When the original c holds the LUN, the clone could mistake
-    // the holder for its own failed node, but must not take over.
+    // Start only nodes a and b of the cloned cluster. When the original cluster's node c holds the LUN, they
+    // could mistake it for their own missing node c. They must not take over the LUN.
     let mut copy = ["a", "b"].map(boot);
     lab.wait_for("cloned node a reports the cluster tag collision", |lab| reports_tag_collision(lab, "a"));
     for node in ["b", "c"] {

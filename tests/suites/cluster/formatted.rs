@@ -5,7 +5,7 @@ use lunkeep_tests::target::Folder;
 use super::lab::{Lab, NAMES, PROGRAMS};
 
 #[test]
-fn cluster_claims_lun_parked_under_default_cluster_tag() {
+fn cluster_can_claim_lun_last_used_by_standalone_claim_command() {
     let (mut lab, folder) = (Lab::start(""), Folder::new());
     let url = lab.spec("b").groups[0].luns[0].url.clone();
     let url = format!("iscsi://{}/{}/0", url.portal, url.target);

@@ -88,7 +88,7 @@ fn admin_commands_succeed_while_event_log_hangs() {
     wait_for("a has quorum", "a", |status| status.quorate);
     log.hang();
     ask("a", &["drain", "a", "--wait", "0"]).expect_success();
-    // Wait until b sees the drain, so that all nodes order the `undrain` after it.
+    // Wait until b has seen the `drain` command, so that all nodes treat `undrain` as the later command.
     wait_for("b sees that a is drained", "b", |status| status.nodes[0].drained);
     ask("a", &["undrain", "a"]).expect_success();
     wait_for("b sees that a is no longer drained", "b", |status| !status.nodes[0].drained);

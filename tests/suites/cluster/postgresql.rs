@@ -75,7 +75,8 @@ fn move_group(rig: &Rig, to: usize) {
 fn failovers_keep_rows_and_one_address() {
     let Some(mut rig) = Rig::start(|config| config) else { return };
     let (mut outages, mut owner) = (Vec::new(), rig.settle());
-    // Nodes that lost the resource group and have not run it since. The group is moved to each at the end.
+    // Nodes that lost the resource group and have not run it since. The test ends by checking that each of
+    // them can run the group again.
     let mut former = BTreeSet::new();
     for round in 0..if full() { 6 } else { 1 } {
         let mut faults = Fault::ALL;
@@ -112,7 +113,8 @@ fn assert_rows_kept(rig: &mut Rig) -> usize {
     commits.len()
 }
 
-/// Crashes the target's host 20 times, each followed by a move. Returns how often the group was restarted.
+/// Crashes the target's host 20 times, and moves the resource group to another node after each crash. Returns
+/// the number of group restarts caused by lost writes.
 fn crash_and_move(edit: fn(String) -> String) -> Option<usize> {
     if !full() {
         skip("", "needs --full");

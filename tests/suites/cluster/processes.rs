@@ -187,7 +187,7 @@ fn daemon_survives_binary_upgrade() {
     lab.boot_as("b", &[&program]);
     lab.wait_for("b is eligible to run the group", b_is_eligible);
     lab.install();
-    // Move to b twice, to be sure that a watchdog is started after the upgrade.
+    // Move the group to node b twice, so that b has to start a new watchdog after its binary was replaced.
     for node in ["b", "a", "b"] {
         lab.cluster("b", &["move", "data", node]).expect_success();
     }

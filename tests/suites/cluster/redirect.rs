@@ -283,7 +283,7 @@ fn repeated_redirect_request_is_idempotent() {
         let network = CutRelay::to(owner.nodes[&b].addresses[0]);
         let (next, way) =
             runtime.block_on(relay::ask(&[network.portal()], &secret, &plea, geometry())).unwrap();
-        // Drop the connection without a release, as if the response had been lost.
+        // Simulate a lost response: drop the connection without asking node b to give up its claim.
         network.cut();
         drop(way);
         ClaimKey::of(next.key).unwrap()

@@ -82,8 +82,9 @@ fn reinstalled_node_recovers_its_claim() {
     NAMES.iter().for_each(|name| lab.boot(name));
     lab.wait_for_start(1);
 
-    // Let node b park the LUN, then reinstall b and restart all nodes. The nodes must recognize b's old
-    // initiator ports as part of this cluster, although only `wishes.json` still records them.
+    // Stop the group on node b, which leaves the LUN reserved (parked) by b. Then reinstall b and restart all
+    // nodes. They must recognize b's old initiator ports as part of this cluster, although only `wishes.json`
+    // still records those ports.
     move_to(&lab, "b");
     lab.cluster("c", &["stop", "data"]).expect_success();
     let starts = lab.starts().len();
@@ -104,7 +105,7 @@ fn reinstalled_node_recovers_its_claim() {
 }
 
 #[test]
-fn desired_state_with_former_initiator_ports_round_trips() {
+fn stored_initiator_port_history_round_trips_through_json() {
     let text = include_str!("../../../fixtures/wishes-former-origins.json");
     let (stored, mut merged): (Wishes, _) = (serde_json::from_str(text).unwrap(), Wishes::default());
     assert!(merged.merge(&stored) && !merged.merge(&stored));

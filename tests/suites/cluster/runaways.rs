@@ -96,8 +96,8 @@ fn orphan_survives_restart(prefix: &[&str], cgroups: bool) -> Option<bool> {
     let (mut node, [guard, runaway]) = single.boot(prefix, 1);
     let detail = single.cgroup_support();
     assert_eq!(detail.starts_with("a cgroup for each group"), cgroups, "{detail}");
-    // Wait for the resource's `start` command to finish. While the command runs, its supervisor would kill
-    // the daemonized process when the watchdog dies.
+    // Wait for the resource's `start` command to finish. Otherwise the command's supervisor would react to
+    // the watchdog's death by killing the daemonized process, which this test needs to survive.
     single.event(Kind::Online);
     // Suspend the daemon first, so that neither it nor the watchdog reacts to the other's death. A suspended
     // watchdog would not do, because it could get SIGCONT when its parent dies (exit(3)).

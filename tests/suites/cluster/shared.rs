@@ -47,8 +47,8 @@ fn frozen_node_is_fenced_and_rejoins() {
     lab.node("b").signal(Signal::CONT);
     let again = lab.wait_for_start(3);
     assert_eq!(again.node, "b");
-    // Check that node b was fenced at the target, and so needed a new claim epoch. It would have kept its old
-    // claim if its watchdog had merely killed the group.
+    // A new claim epoch proves that node b was fenced at the target. If b's watchdog had merely killed the
+    // resource group, the epoch would be unchanged.
     let before = starts.iter().find(|start| start.node == "b").unwrap();
     assert_ne!(again.epoch, before.epoch, "{}", lab.diagnostics());
     runs_on(&lab, &NAMES);

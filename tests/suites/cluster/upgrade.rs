@@ -65,8 +65,8 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    /// Waits until all nodes agree that the group is online and that each could run it. Then checks the data,
-    /// adds a block, and returns the owner.
+    /// Waits until all nodes agree that the group is online and that every node could run it. Then verifies
+    /// the blocks written so far, writes one more, and returns the node that runs the group.
     fn settle(&mut self) -> usize {
         let owner_for = |status: Status| {
             let members = status.nodes.iter().all(|node| node.state == "member" && node.same_configuration);

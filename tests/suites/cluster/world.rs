@@ -221,9 +221,9 @@ impl World {
     fn start(&mut self, id: NodeId) {
         self.sim.start(host(id));
         let groups = self.spec.groups.iter().map(|group| Group::new(&self.spec, Arc::new(group.clone()), id));
-        // Normally restart with an empty desired state (`wishes`), to test that the node copes with losing
-        // it. Keep the state while any resource has failed to stop, because it marks that resource's group as
-        // blocked.
+        // Normally discard the node's stored desired state (`wishes`), to test that the node copes with
+        // losing it. Keep it if a resource has failed to stop, because it records that the resource's group
+        // must not start elsewhere.
         let stored = self.nodes.get(&id).filter(|_| !self.leftovers.is_empty());
         let node = Node {
             groups: groups.collect(),
@@ -546,7 +546,8 @@ impl World {
         *lun = LunState { key: Some(key.key()), proxied_owner, parked: false, ..*lun };
     }
 
-    /// Makes node `id` stop holding the claim of group `number` on the owner's behalf, if it does.
+    /// If node `id` is a helper that forwards the owner's I/O for group `number`, makes it give up that role
+    /// and its claim.
     fn recall(&mut self, id: NodeId, number: usize) {
         let ours = |key: Key| ClaimKey::of(key).is_some_and(|key| key.node == id);
         let node = self.nodes.get_mut(&id).unwrap();
@@ -676,8 +677,8 @@ impl World {
         });
         let limit = u64::try_from(self.spec.self_fence.as_micros()).unwrap() + CLAIM_LOSS_DELAY + STEP * 10;
         let shared = self.spec.groups[number].is_shared();
-        // Whether node `id` is outside the majority, while a node in the majority uses the shared LUN and can
-        // fence `id`.
+        // Whether node `id` should get fenced from a shared LUN: it is outside the majority, and a node in
+        // the majority uses the LUN and has a working path to it.
         let is_out = shared
             && !view.contains(&id)
             && view.iter().any(|other| {

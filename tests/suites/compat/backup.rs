@@ -29,7 +29,7 @@ fn backups_are_restored() {
             assert_eq!(&login(&target, 1).command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).data[8..12], b"ACME");
             target.stop();
         }
-        // The next backup must be incremental, based on the snapshot that the released server took.
+        // The next backup must be incremental, based on the snapshot that the old release took.
         let target = tools::serve(TODAY, &folder, "--disk disk.vhdx");
         let created = tools::json(TODAY.target, &folder, "backup create dir --image disk.vhdx --json");
         assert_eq!(created["luns"][0]["mode"], "incremental");

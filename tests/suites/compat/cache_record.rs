@@ -21,7 +21,7 @@ fn cache_id(target: &Target) -> Vec<u8> {
     login(target, 2).command_in(0, &[0x12, 1, 0xd4, 0, 255, 0], 255).data[20..36].to_vec()
 }
 
-/// The hash of boot, mount and inode that release 0.1.1 would store for `image`.
+/// The hash that release 0.1.1 would store for `image`. It identifies the current boot, mount and inode.
 fn identity(image: &Path) -> Option<Vec<u8>> {
     let file = image.metadata().unwrap();
     let mount = if i128::from(statfs(image).unwrap().f_type) == TMPFS_MAGIC {

@@ -159,8 +159,8 @@ fn node_and_coordinator_state_survives_upgrade() {
     }
 }
 
-/// Leaves behind the files that record how to stop two running resources, as a node does when its daemon and
-/// watchdog are killed together.
+/// Generates the fixture: the files under `started/` that record how to stop two running resources. A node
+/// leaves these behind when its daemon and watchdog are killed together.
 fn record_started(programs: Programs, folder: &Folder) {
     let commands = r#"start = "true", monitor = "true", stop = "echo $NAME >> stopped""#;
     let resources = format!(
@@ -194,8 +194,8 @@ fn node_stops_resources_started_by_older_release() {
                 record["boot"] = if rebooted { Uuid::max() } else { tools::boot_id() }.to_string().into();
                 fs::write(path, record.to_string()).unwrap();
             }
-            // The current configuration defines neither resource, so the node must take the stop commands
-            // from the stop records.
+            // The current configuration defines neither resource, so the node must read their stop commands
+            // from the files under `started/`.
             let cluster = Cluster::new(TODAY, &folder);
             let a = cluster.start("a");
             let stopped = || fs::read_to_string(folder.file("stopped")).unwrap_or_default();

@@ -96,7 +96,7 @@ fn locks_are_still_held_after_upgrade() {
         let lock = |line: &str| run(TODAY.initiator, &folder, &format!("lock {} {line}", target.url(0)));
         let list = tools::parse(&lock("--list --json").expect_success());
         assert_includes(&list[0], &tools::read_json(&folder.file("locks.json")));
-        // Each lock name must still hash to the block in which the released program stored that lock.
+        // Each lock name must still hash to the block in which the old release stored that lock.
         for (name, code) in [("whole", 11), ("part --range 19-30", 11), ("part --range 20-30", 0)] {
             let outcome = lock(&format!("{name} --no-wait --patience 0 --node 7 --state other -- true"));
             assert_eq!(outcome.code(), Some(code), "{outcome}");

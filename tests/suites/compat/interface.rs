@@ -22,8 +22,8 @@ fn assert_kept(name: &str, list: fn(Programs) -> Facts) {
     assert_kept_or(name, |_| false, list);
 }
 
-/// Asserts that the interface facts in each release's fixture `name` are still true: `list` must return each
-/// fact for the current programs, or else `still_holds` must accept it.
+/// Asserts that the current programs keep every interface item (flag, JSON field, ...) listed in each
+/// release's fixture `name`. An item passes if `list` returns it or `still_holds` accepts it.
 #[track_caller]
 fn assert_kept_or(name: &str, still_holds: fn(&str) -> bool, list: fn(Programs) -> Facts) {
     let text = |facts: Facts| facts.into_iter().map(|fact| fact + "\n").collect::<String>();
@@ -158,7 +158,7 @@ fn configuration_keys_are_accepted() {
     }
 }
 
-/// Adds every field of `value` with its type. A null says only that the field exists.
+/// Adds the path and type of every JSON field in `value` to `facts`. A null field is added without a type.
 fn fields(facts: &mut Facts, path: &str, value: &Value) {
     let kind = match value {
         Value::Object(members) => {

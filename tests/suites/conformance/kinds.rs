@@ -107,8 +107,8 @@ pub(crate) fn read_only(folder: &Folder) -> Served {
     serve(folder, "path = \"disk.raw\"\nread_only = true", false)
 }
 
-/// A LUN that is slow to erase. The ping interval is long, because the tool sleeps for a minute without
-/// answering pings, and would mistake a new session's unit attention for "still erasing".
+/// A LUN that is slow to erase. The ping interval is long, because `iscsi-test-cu` sleeps for a minute
+/// without answering pings. If it had to reconnect, it would mistake the unit attention for "still erasing".
 pub(crate) fn large(folder: &Folder) -> Served {
     serve(folder, "path = \"disk.raw\"\nsize = \"3G\"\n[limits]\nping_interval = 3600", false)
 }

@@ -385,7 +385,8 @@ fn abort_task_completes_only_after_copy_has_stopped() {
     bench.disks[1].open();
     assert_eq!(tmf_result(&mut peer, abort), 0, "function complete");
     assert_eq!(bench.disks[1].passed(), 1);
-    // Check that the copy has stopped: any remaining copy I/O would finish before this write and be counted.
+    // Check that the copy has stopped: after one more WRITE, the disk's write count must have risen by only
+    // one.
     assert_eq!(peer.write_blocks(1, 20_000, &[1; BLOCK], BLOCK).status, GOOD);
     assert_eq!(bench.disks[1].passed(), 2);
 }

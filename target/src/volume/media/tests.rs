@@ -109,7 +109,7 @@ impl Disk for Watched {
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        // A non-blocking read succeeds only while the medium is not paused.
+        // Detect whether the LUN's I/O is paused: a non-blocking read returns `false` during a pause.
         let go_on = self.medium.read_cached_at(&mut [], 0)?;
         self.flushes.lock().unwrap_or_else(PoisonError::into_inner).push(go_on);
         self.disk.flush()
@@ -144,7 +144,7 @@ fn reset(lun: &PreparedLun, parents: &Arc<ParentFolders>) -> Result<(), VolumeEr
 }
 
 #[test]
-fn grow_snapshot_and_reset_flush_before_pausing_io() {
+fn disk_is_flushed_before_io_is_paused_for_an_image_change() {
     type Change = fn(&PreparedLun, &Arc<ParentFolders>, &Path) -> Result<(), VolumeError>;
     let changes: [Change; 3] = [
         |lun, parents, _| grow(lun, parents, 2 << 20),

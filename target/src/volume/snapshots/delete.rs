@@ -245,7 +245,7 @@ impl Deletion<'_> {
     }
 
     /// Ends the merge, and reopens the LUN's chain without the `MergingDisk`. If the merge is complete, the
-    /// snapshot replaces its child, which is kept as `backup`.
+    /// snapshot file takes its child's name, and the child's old file is kept at the path `backup`.
     fn end(
         &self,
         snapshot: ParentFile,
@@ -259,7 +259,8 @@ impl Deletion<'_> {
                 return (Some(served), Err(error.into()));
             }
             let Merge { disk, child, is_served } = merge;
-            // Run one more merge step, in case a write since the last step failed to reach the snapshot.
+            // Run one more merge step, in case a recent write to the child could not be applied to the
+            // snapshot.
             let backup = backup.and_then(|backup| disk.step().map(|_| backup).map_err(VolumeError::Reported));
             let closed = served.close().and(if is_served { Ok(()) } else { disk.close() });
             drop((served, disk));

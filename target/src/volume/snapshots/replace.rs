@@ -46,7 +46,8 @@ pub(crate) fn revert(
     media::replace(lun, parents, |current, open| {
         let backup = participant.pending.backup(current.path);
         let snapshot = snapshot.map_or_else(|| current.base(), Ok)?;
-        // End the claims only once all LUNs are ready, so that they survive a revert which one LUN refuses.
+        // Invalidate the initiators' claims only once all LUNs are ready, so that the claims stay valid if
+        // any LUN refuses the revert.
         let proceed = || participant.wait_for_all().and_then(|()| end_claims());
         let open = |file, size| {
             let new = open(file, size)?;
@@ -80,15 +81,15 @@ fn unless_in_doubt(
         .map_or(Ok(new), |reason| Err(NotReplaced { error: VolumeError::Reported(reason), restored: false }))
 }
 
-/// The offset and content of the block in which a last-MiB claim keeps its record.
+/// Reads the block in the disk's last MiB that may hold a claim record. Returns its offset and content.
 fn claim_block(disk: &dyn Disk) -> Result<Option<(u64, Vec<u8>)>, DiskError> {
     let Some(at) = claim_record_at(disk.geometry()) else { return Ok(None) };
     let mut block = vec![0; disk.geometry().logical_block as usize];
     disk.read_at(&mut block, at).map(|()| Some((at, block)))
 }
 
-/// Writes the claim `record` to the last MiB of the reverted `disk`, so that no epoch is granted twice. Does
-/// nothing if the record's block contains user data.
+/// Copies the pre-revert claim `record` to the last MiB of the reverted `disk`, so that the claim epoch never
+/// goes backwards. Does nothing if that would overwrite user data.
 fn keep_epoch(disk: &dyn Disk, record: Option<ClaimRecord>) -> Result<(), DiskError> {
     let Some(record) = record else { return Ok(()) };
     let Some((at, block)) = claim_block(disk)? else { return Ok(()) };

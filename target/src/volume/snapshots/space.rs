@@ -37,7 +37,8 @@ fn shared_reserve_of(image: &Path) -> PathBuf {
     image.with_file_name(".lunkeep-reserve")
 }
 
-/// Preallocates a reserve file if `image` has snapshots or is a differencing disk, and enough space is free.
+/// Preallocates a reserve file, which can be deleted to make room when the file system is full. Does so only
+/// if `image` has snapshots or is a differencing disk, and enough space is free.
 pub(crate) fn keep_reserve(image: &Path, is_child: bool) {
     let mut path = reserve_of(image);
     if Catalog::load(image).ok().flatten().is_none_or(|catalog| catalog.snapshots.is_empty()) {

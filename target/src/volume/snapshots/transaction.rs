@@ -126,7 +126,7 @@ impl Transaction {
     }
 }
 
-/// A `Voter` for a LUN whose files the transaction changes, with the LUN's pending action.
+/// The transaction handle and pending action of a LUN whose files the transaction changes.
 pub(crate) struct Participant {
     voter: Voter,
     pub(crate) pending: Pending,

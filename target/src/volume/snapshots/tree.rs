@@ -30,8 +30,8 @@ impl Tree {
                 })
                 .find_map(|file| name_of(image, &file))
         };
-        // After `lun reset`, snapshots taken for backups are no longer in the image's parent chain. Count
-        // them as part of the image's history anyway, because they are still children of its golden image.
+        // `lun reset` drops backup snapshots from the image's parent chain. Treat them as belonging to this
+        // image anyway, because they share its golden image.
         let is_branch = |name: &&String| {
             let is_parent =
                 |file: &_| host_children::is_child(&file_of(image, name), file, *format).unwrap_or(false);

@@ -526,7 +526,7 @@ fn access_change_has_no_effect_unless_saved_in_ceph() {
 }
 
 #[test]
-fn local_target_removal_does_not_block_group_config_changes() {
+fn shared_config_can_change_after_one_gateway_removes_target() {
     let Some(site) = Site::new() else { return };
     let _gateways = (site.start("a", &site.target(&initiators(&[ONE]))), site.start("b", ""));
     site.ctl("b", &["target", "remove", &iqn_of(&site.pool)]).expect_success();
@@ -612,7 +612,7 @@ fn lun_removal_is_incomplete_while_a_write_is_in_flight() {
 
 /// While the owner is paused, the group's configuration is lost and then restored without the owner's LUN.
 #[test]
-fn access_revoke_blocklists_paused_owner_of_unconfigured_lun() {
+fn revocation_fences_paused_gateway_whose_lun_is_not_in_config() {
     let Some(site) = Site::new() else { return };
     let text = site.target(&initiators(&[ONE, TWO]));
     let (a, mut b) = (site.start("a", &text), site.start("b", ""));

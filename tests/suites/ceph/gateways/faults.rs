@@ -50,8 +50,8 @@ impl Fault {
     }
 }
 
-/// A prepared fence of `claim`. An operator is registered through the standby gateway `other`, ready to
-/// preempt the claim.
+/// The setup for fencing the holder of `claim`: a second initiator has registered through the standby gateway
+/// `other`, and is ready to preempt the reservation.
 struct Fence {
     claim: Arc<Claim>,
     active: usize,
@@ -113,8 +113,8 @@ fn fence(group: &mut Group, fault: Fault, round: usize) -> Duration {
     let load = Load::start(group, &fence.claim);
     load.wait_for_progress();
     fault.inject(group, fence.active);
-    // Vary the delay, so that the fence sometimes has to evict the gateway and sometimes races with the
-    // takeover.
+    // Vary the delay, so that the preemption sometimes has to evict the failed gateway itself, and sometimes
+    // races with a standby gateway's takeover.
     std::thread::sleep(Duration::from_millis(round as u64 * 733 % 3000));
     let began = Instant::now();
     fence.preempt(group).expect_success();

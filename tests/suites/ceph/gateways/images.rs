@@ -37,7 +37,7 @@ fn lun_moves_between_gateways_after_image_rename() {
 }
 
 #[test]
-fn migrated_image_is_refused_until_its_old_state_is_adopted() {
+fn migrated_image_is_served_only_after_lun_state_is_transferred() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
     let serial =

@@ -136,7 +136,8 @@ fn retry_of_interrupted_revert_skips_already_reverted_luns() {
             (status["targets"][0]["luns"][1]["gateway"]["owner"] == "a").then_some(())
         });
         assert_eq!(group.ctl(0, &["snapshot", "revert", "before", "--partial"])["luns"], luns);
-        // The next revert uses the gateway's copy of the shared state, so wait until that copy is current.
+        // Wait until the gateway's cached copy of the LUN's RADOS state is up to date, because the next
+        // revert uses that copy.
         wait_for("the LUN is healthy", || {
             (group.ctl(0, &["status"])["targets"][0]["luns"][1]["health"]["state"] == "ok").then_some(())
         });
@@ -220,7 +221,7 @@ fn snapshot_delete_removes_protection_only_if_set_by_a_gateway() {
     let delete = ["ctl", "--state", &group.folder.name("a"), "snapshot", "delete", "before"];
     assert!(PROGRAMS.target(delete).expect_failure().contains("is protected"));
 
-    // Forge the attribute that a gateway leaves if it is killed just after its revert.
+    // Mark the snapshot as protected by a gateway, as if the gateway had been killed just after a revert.
     let id = &group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)])[0]["id"];
     let claims = group.object().replace(".lun.", ".claims.");
     group.rados(&["setxattr", &claims, &format!("protected.{id}"), "1"]).expect_success();

@@ -82,10 +82,10 @@ fn lun_add_skips_number_that_an_initiator_has_seen() {
     assert_eq!(added["lun"], format!("{}/1", group.iqn));
 }
 
-/// A new LUN number is refused because the hung pool cannot be checked: it could hold a different image that
-/// a redirected initiator already knows by that number.
+/// With `--single-path`, a new LUN number must be checked against every pool. The hung pool could hold a
+/// different image that a redirected initiator already knows by that number.
 #[test]
-fn lun_add_fails_in_single_path_mode_while_another_pool_hangs() {
+fn lun_add_fails_if_hung_pool_prevents_lun_number_check() {
     if !full() {
         return skip("", "waits for a pool without OSDs: tests/run --full");
     }

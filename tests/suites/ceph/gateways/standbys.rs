@@ -36,7 +36,7 @@ fn evicted_gateway_does_not_report_stale_reservation_keys() {
 }
 
 #[test]
-fn standby_reports_registration_only_once_owner_enforces_it() {
+fn new_registration_is_hidden_until_active_gateway_confirms_it() {
     let Some(pool) = Pool::shared() else { return };
     let mut group = Group::on(pool, 1);
     // Add two standbys whose Ceph user cannot blocklist the owner.
@@ -149,7 +149,8 @@ fn all_standbys_report_when_no_gateway_serves_the_lun() {
     await_health(false);
 }
 
-/// The paused owner could resume and write after the entry expires, so the standby must wait.
+/// The standby must not take over, because the paused owner could resume and write once its blocklist entry
+/// expires.
 #[test]
 fn short_lived_blocklist_entry_does_not_permit_takeover() {
     if !full() {
@@ -161,8 +162,8 @@ fn short_lived_blocklist_entry_does_not_permit_takeover() {
     let address = |group: &Group, at: usize| {
         group.state()["gateways"][NAMES[at]]["instance"]["address"].as_str().unwrap().to_owned()
     };
-    // First blocklist an owner that is running. It shuts down its Ceph client in response, so the takeover
-    // can proceed even though the entry expires after the default of one hour.
+    // Control case: blocklist the owner while it is running. It reacts by shutting down its Ceph client, so a
+    // takeover is safe even with Ceph's default blocklist expiry of one hour.
     let first = address(&group, owner);
     group.pool.ceph(&["osd", "blocklist", "add", &first]);
     wait_for("the owner is evicted", || {

@@ -42,7 +42,7 @@ async fn last_mib_stays_hidden_until_migration_to_whole_disk_layout() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stale_claim_record_does_not_hide_last_mib_of_user_data() {
+async fn reformatted_lun_is_not_truncated_by_leftover_claim_record() {
     for foreign in [false, true] {
         for (block, content, size) in
             [(1, gpt_header(DATA), DATA), (1, gpt_header(SIZE), SIZE), (0, b"LUKS".into(), SIZE)]

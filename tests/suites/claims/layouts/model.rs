@@ -6,7 +6,7 @@ use lunkeep_model::layout::{EPOCHS_INCREASE, Layouts, SIZE_KEPT, VOLUME_INTACT};
 use lunkeep_model::search;
 
 #[test]
-fn layouts_never_damage_volume() {
+fn claims_never_overwrite_or_hide_user_data() {
     let outcome = search(Layouts::BASE, None);
     assert!(outcome.complete && outcome.violated.is_empty() && outcome.unseen.is_empty(), "{outcome:?}");
 }

@@ -166,7 +166,8 @@ async fn snapshot_revert_ends_claim_without_rolling_back_epoch() {
         assert!(matches!(&refused.cause, Cause::ClaimLost(why) if why.contains("replaced")), "{refused}");
         eventually("the claim is lost", || owner.status().borrow().phase == Phase::Lost).await;
         assert_eq!(bench.claim_and_park(2, Auto).await.0, 3);
-        // With the keys cleared, only the claim record holds the epoch.
+        // Clear the reservation keys, which also encode the epoch, so that it can come only from the claim
+        // record.
         bench.clear();
         bench.ctl(&["snapshot", "revert", "old"]);
         assert_eq!(bench.claim_and_park(2, Auto).await.0, 4, "{layout:?}");
@@ -175,9 +176,9 @@ async fn snapshot_revert_ends_claim_without_rolling_back_epoch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_writes_fail_after_lun_content_reset() {
-    // Use a small queue depth, so that writes wait in the initiator for the command window. Their ExpStatSN
-    // then acknowledges the reset's unit attention, so the target does not fail them with that unit
-    // attention.
+    // Use a small queue depth, so that writes are still queued in the initiator during the reset. They are
+    // then sent with an ExpStatSN that acknowledges the reset's unit attention, so that unit attention cannot
+    // be what makes them fail.
     let config = format!(
         "state = 'state'\n[limits]\nqueue_depth = 2\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n\
          [[target.lun]]\nnumber = 0\npath = 'disk.vhdx'\nsize = '{SIZE}'\n"
@@ -217,8 +218,9 @@ async fn fence_works_if_victim_key_is_given_without_flag_bits() {
     bench.open(4, EXCLUSIVE, Auto).await.take_over(rebuilt(&owner)).await.unwrap();
 }
 
+/// The write is queued before the node claims the LUN and learns that the last MiB holds the claim record.
 #[tokio::test(flavor = "multi_thread")]
-async fn write_queued_before_acquire_cannot_overwrite_claim_record() {
+async fn queued_write_cannot_overwrite_claim_record() {
     let bench = Bench::new();
     let early = Claimed::open(ClaimedConfig { early: true, ..bench.config(1, 0, EXCLUSIVE) }).await.unwrap();
     assert_eq!(early.geometry().size, SIZE);
@@ -234,7 +236,7 @@ async fn write_queued_before_acquire_cannot_overwrite_claim_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disk_content_decides_layout_on_third_party_target() {
+async fn claim_uses_last_mib_of_third_party_lun_only_if_it_is_free() {
     for (block, content, size) in [
         (0, Vec::new(), SIZE - MIB),
         (1, gpt_header(SIZE - MIB), SIZE - MIB),

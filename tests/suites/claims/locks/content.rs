@@ -17,7 +17,8 @@ pub(super) struct Content {
     pub(super) writer: Key,
     /// The writer's sequence number for this write.
     pub(super) serial: u64,
-    /// In a recovery write, the fenced node being recovered. Such a write leaves the counter unchanged.
+    /// If the block was written while recovering from a node's failure, that node's reservation key;
+    /// otherwise zero. Recovery writes leave the counter unchanged.
     pub(super) victim: Key,
 }
 

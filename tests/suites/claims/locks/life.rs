@@ -52,8 +52,8 @@ impl World {
     }
 
     pub(super) fn connected(&mut self, node: usize) {
-        // Resume the lock users whose last command had an unknown outcome. The login has terminated all
-        // earlier commands, so these users can now read their blocks back.
+        // Resume the lock holders that were waiting to learn the outcome of a command. The login has
+        // terminated all earlier commands, so it is now safe to read the data blocks back.
         for user in &mut self.nodes[node].users {
             if user.state == UserState::OutcomeUnknown {
                 user.state = UserState::Holding;
@@ -96,8 +96,8 @@ impl World {
         }
     }
 
-    /// Handles a command timeout. A lock command may stay in flight, since the state machine copes with
-    /// unknown outcomes. Any other command forces a new login.
+    /// Handles a command timeout, normally by disconnecting. Half of the time, a command of the lock state
+    /// machine is left in flight instead, and its outcome is reported as unknown.
     pub(super) fn timed_out(&mut self, node: usize, tag: u64) {
         match self.san.ports[node].outstanding.get(&tag).cloned() {
             None => {}
@@ -413,7 +413,8 @@ impl World {
         }
     }
 
-    /// Filters the data that a node reads from the lock area, to hide recovery entries in negative controls.
+    /// For negative controls, removes the recovery lock or the markers of completed recoveries from `data`,
+    /// which a node has read from the lock area.
     fn hide_recovery_entries(&self, block: u64, mut data: Vec<u8>) -> Vec<u8> {
         let first = &mut data[..BLOCK_LEN as usize];
         if block == 0 && matches!(self.missing, Missing::RecoveryLock | Missing::RecoveryMarker) {

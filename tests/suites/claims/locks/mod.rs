@@ -53,7 +53,8 @@ fn locks_are_exclusive_and_eventually_granted() {
 fn disabling_a_safeguard_violates_lock_invariants() {
     for (name, missing) in CONTROLS {
         let title = "locks: runs until the oracle misses a safeguard";
-        // These violations are rare. To save time, begin where the default run's seeds first show them.
+        // Few seeds trigger these two violations. To save time, skip ahead to the first default seed that
+        // does.
         let offset = match missing {
             Missing::Versions => 166,
             Missing::Drain => 35,

@@ -241,7 +241,8 @@ impl World {
         Bucket::decode(&self.san.target.block(AREA.0 + block)).unwrap()
     }
 
-    /// The oracle: every write that reaches the medium must be covered by a lock recorded on the medium.
+    /// Checks a write that reaches the medium. A data write must be covered by a lock in the on-disk lock
+    /// area, and a write to the lock area must not grant conflicting locks.
     fn check_write(&mut self, block: u64, data: &Bytes) {
         if block >= DATA_BLOCKS {
             let bucket = Bucket::decode(data).unwrap();

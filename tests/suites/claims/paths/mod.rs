@@ -251,8 +251,8 @@ fn restarted_node_removes_its_key_from_old_portal_group() {
     }
 }
 
-/// The second path reports a different cache identifier. An exclusive claim then replays its unflushed
-/// writes, and a shared claim fails the flush.
+/// The second path reports a different cache identifier, as if the target had lost its write cache. With an
+/// exclusive claim the node must replay its unflushed writes; with a shared claim the flush must fail.
 #[test]
 fn cache_loss_during_path_failover_is_detected() {
     for mode in MODES {

@@ -143,7 +143,8 @@ impl Rig {
         PROGRAMS.initiator([&["cluster", "--socket", &socket], arguments].concat())
     }
 
-    /// The node that runs the group, provided that `node` reports all nodes as eligible.
+    /// Asks `node` which node runs the group. Returns `None` unless the group is online and all nodes are
+    /// eligible to run it.
     fn owner(&self, node: usize) -> Option<usize> {
         let status: Status = serde_json::from_str(&self.cluster(node, &["--json", "status"]).stdout).ok()?;
         let group = status.group("database")?;
@@ -155,8 +156,8 @@ impl Rig {
         has_address(&self.machines[node].proc(), FLOATING)
     }
 
-    /// Waits until the client commits, all nodes agree on the owner, and the others have neither the address
-    /// nor the mount. Returns the owner.
+    /// Waits until the client commits a transaction, all nodes agree on the group's owner, and only the owner
+    /// has the floating IP address and the database mount. Returns the owner.
     pub(super) fn settle(&self) -> usize {
         self.wait("one node runs the group, and the others have cleaned up", || {
             self.await_commit(now());

@@ -44,7 +44,8 @@ fn access_revoke_reports_error_if_gateway_cannot_read_an_image() {
     assert!(revoke("b").expect_failure().contains("cannot check"));
     assert!(revoke("a").expect_failure().contains("there is no entry"));
 
-    // Removing d1 from the configuration must fail for the same reason, unless `--force` is given.
+    // Gateway b cannot check which gateways serve d1, so removing d1 from the configuration must also fail
+    // unless `--force` is given.
     assert!(site.apply("b", &site.target(&initiators(&[ONE]))).expect_failure().contains("cannot check"));
     assert!(revoke("b").expect_failure().contains("cannot check"));
     site.ctl("b", &["group", "apply", "--force", &site.folder.name("new.toml")]).expect_success();
@@ -109,8 +110,8 @@ fn access_stays_revoked_after_group_objects_are_lost() {
     });
 }
 
-/// After the restore and the revocation, the configuration has the same version number as the paused owner's
-/// outdated copy.
+/// The paused gateway that owns the LUN must be blocklisted even though its outdated configuration has the
+/// same version number as the new one. The numbers coincide because the configuration was lost and restored.
 #[test]
 fn access_revoke_blocklists_paused_owner_after_config_restore() {
     let Some(site) = Site::new() else { return };

@@ -137,7 +137,7 @@ fn resumed_gateway_serves_new_disk_after_lun_number_reuse() {
 /// A tool scans the new disk under a guest's initiator name and logs out. The guest still expects the old
 /// disk, so its writes must fail.
 #[test]
-fn rescan_of_replaced_disk_is_forgotten_after_logout() {
+fn rescan_by_closed_session_does_not_allow_writes_to_new_disk() {
     let Some(site) = Site::new() else { return };
     let start = |name, image| {
         Target::start(site.command(PROGRAMS.target, name, &site.target(LIMITS).replace("/d0", image)))
@@ -159,7 +159,7 @@ fn rescan_of_replaced_disk_is_forgotten_after_logout() {
 
 /// The gateway must record which disk each initiator sees as LUN 0, even while the pool of LUN 1 is stalled.
 #[test]
-fn stalled_pool_does_not_block_tracking_of_initiators() {
+fn disk_seen_by_initiator_is_recorded_while_another_pool_hangs() {
     if !full() {
         return skip("", "needs a cluster of its own: tests/run --full");
     }
