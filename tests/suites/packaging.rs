@@ -56,7 +56,7 @@ fn example_configs_are_valid() {
 }
 
 #[test]
-fn node_check_reports_same_errors_as_startup() {
+fn node_config_check_reports_same_errors_as_startup() {
     let folder = Folder::new();
     let config = r#"
         cluster = "lab"

@@ -1,6 +1,6 @@
-//! Images made by other tools, from the directory that `LUNKEEP_SAMPLES` names. Each must be served with the
-//! content listed in that directory's MANIFEST.md, or refused if it says so. Without the directory, the tests
-//! are reported as skipped.
+//! Tests with images made by other tools, from the directory that `LUNKEEP_SAMPLES` names. The directory's
+//! MANIFEST.md gives each image's expected content, or says that the image must be refused. Without the
+//! directory, the tests are reported as skipped.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -353,8 +353,8 @@ fn samples_survive_format_conversions() {
     assert_eq!(wrong, 0, "samples did not survive conversion:\n{table}");
 }
 
-/// This sample's parent is not available. With an all-zero parent in its place, only the sample's own sectors
-/// are visible.
+/// The sample's parent image is not available, so the test substitutes an all-zero parent. Sectors that the
+/// sample inherits then read as zeros.
 #[test]
 fn windows_differencing_vhd_is_readable_with_blank_parent() {
     const CHILD: &str = "dfvfs-win10-differencing-child.vhd.xz";

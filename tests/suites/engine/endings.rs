@@ -1,4 +1,4 @@
-//! Failed logins, and sessions that end with I/O in flight, must leave nothing behind.
+//! Failed logins, and sessions that end with I/O in flight, must not leak resources in the target.
 
 use std::net::TcpStream;
 
@@ -125,7 +125,7 @@ fn one_initiator_cannot_take_all_sessions() {
     drop((many, few));
 }
 
-/// The new session's commands keep waiting even after the drain timeout.
+/// The new session's commands must not start until the old write finishes, even if `drain_timeout` expires.
 #[test]
 fn new_session_waits_for_stalled_write_of_old_session() {
     let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(20));
@@ -160,7 +160,7 @@ fn logout_timeout_closes_connection() {
 }
 
 #[test]
-fn excess_data_out_fails_write_only_after_disk_io_finishes() {
+fn error_response_to_excess_data_out_waits_for_disk_write() {
     let bench = Bench::new();
     let mut peer = bench.login(ISID);
     let task = begin_write(&mut peer, 0, 0);

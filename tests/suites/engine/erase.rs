@@ -172,7 +172,7 @@ impl ParameterStore for FailingStore {
 }
 
 #[test]
-fn sanitize_keeps_data_if_its_state_cannot_be_saved() {
+fn sanitize_fails_without_erasing_if_state_cannot_be_saved() {
     let parameters = Arc::new(FailingStore::default());
     let bench = Bench::with(|config| {
         let unit = &config.targets[0].luns[0].unit;

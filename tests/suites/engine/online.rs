@@ -385,8 +385,8 @@ fn online_changes_do_not_disturb_other_io() {
             while !stop.load(Ordering::SeqCst) {
                 let data = vec![u8::try_from(round % 251).unwrap(); BLOCK];
                 let written = bystander.write_blocks(1, round % 1000, &data, BLOCK);
-                // Allow only REPORTED LUNS DATA HAS CHANGED, because this session's target is gaining and
-                // losing LUNs.
+                // The only error allowed is the unit attention REPORTED LUNS DATA HAS CHANGED, which is
+                // expected because the test adds and removes LUNs.
                 let luns_changed = written.sense_code() == Some(LUNS_CHANGED);
                 assert!(written.status == GOOD || luns_changed, "{written:?}");
                 if !luns_changed {

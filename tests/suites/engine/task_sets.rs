@@ -114,7 +114,8 @@ fn writes_on_idle_connections_resume_after_ordered_task_completes() {
     let frame = asked.command_frame(0, &rw10(0x2a, 16, 1), 0xa1, 512);
     asked.send(&frame);
     assert_no_response(&mut asked);
-    // Let the connections' initial timers expire, so that they cannot cause the wake-up.
+    // Let the connections' initial timers expire. A timer that fired later would wake its connection, and so
+    // hide a missing wake-up.
     std::thread::sleep(Duration::from_secs(3));
     bench.disks[0].open();
     assert_eq!(next_response(&mut immediate), (write, GOOD));
@@ -129,7 +130,8 @@ fn consecutive_ordered_writes_do_not_stall() {
     let bench = Bench::with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
     bench.disks[0].open();
     let mut peer = bench.login(1);
-    // Let the connection's initial timer expire, so that it cannot cause the wake-up.
+    // Let the connection's initial timer expire. If it fired later, it would wake the connection and hide a
+    // stall.
     std::thread::sleep(Duration::from_secs(3));
     for _ in 0..1000 {
         let writes = [0, 8]
@@ -235,7 +237,8 @@ fn clear_task_set_raises_unit_attention_if_tas_is_off() {
     assert_eq!(other.command_in(0, &[0; 6], 0).status, GOOD);
 }
 
-/// If aborted writes still ran, a node could delay its own fence, or a reset, by queueing writes.
+/// If aborted writes still ran, an initiator could queue many writes to delay a LUN reset, or to delay being
+/// fenced.
 #[test]
 fn aborted_queued_writes_never_start() {
     let bench = Bench::new();
@@ -291,10 +294,10 @@ fn abort_stops_blocked_unmap() {
     assert_eq!(bench.disks[0].passed(), 1);
 }
 
-/// An aborted write that outlasts the drain timeout must still release its place in the CmdSN window.
-/// Otherwise the window would shrink to zero.
+/// The LUN reset times out while it waits for the writes that it has aborted. When those writes finish, the
+/// target must still advance MaxCmdSN, or the command window would stay closed.
 #[test]
-fn writes_aborted_by_timed_out_reset_free_their_window_slots() {
+fn command_window_reopens_after_lun_reset_times_out() {
     let bench = Bench::with(|config| {
         config.settings.drain_timeout = Duration::from_millis(50);
         config.settings.session.queue_depth = 4;

@@ -76,7 +76,7 @@ fn reopen_of_replaced_image_is_refused_without_force() {
 
     lab.reopen(0, &["--force"]);
     assert_eq!(lab.read(0), Ok(3));
-    // Flushes keep failing until the initiator has seen the error and then written again.
+    // Flushes keep reporting lost writes until the initiator sends a write after a failed flush.
     assert_eq!((lab.write(0, 8), lab.flush(0), lab.flush(0)), (None, WRITES_LOST, WRITES_LOST));
     assert_eq!((lab.write(0, 9), lab.flush(0)), (None, None));
     assert_eq!(lab.get("/v1/status").json()["targets"][0]["luns"][0]["reserved"], true);
@@ -85,7 +85,7 @@ fn reopen_of_replaced_image_is_refused_without_force() {
 }
 
 #[test]
-fn earlier_flush_error_does_not_hide_later_write_loss() {
+fn flush_reports_lost_writes_even_after_earlier_flush_error() {
     let folder = Folder::new();
     let (image, backup) = (folder.file("a.raw"), folder.write("backup", vec![3; 16 << 20]));
     let mut lab = Lab::serve(&[new_disk(&folder, "a.raw")]);

@@ -333,15 +333,15 @@ fn differencing_vhdx_survives_power_cuts() {
     println!("{count} power cuts");
 }
 
-/// Zeroing part of a block that only the parent has allocates file space in the child, and updates the sector
-/// bitmap. Unlike a write, the zeroing has no payload that would be synced before the bitmap.
+/// When part of a block inherited from the parent is zeroed, the child allocates file space and updates its
+/// sector bitmap. This case differs from a write, because there is no payload to sync before the bitmap.
 #[test]
 fn zeroing_part_of_inherited_block_survives_power_cuts() {
     let (folder, child) = base_and_child(Format::Vhdx, 1 << 20, "base.vhdx", &TestEnvironment::shared());
     let zero = |at, count| Step::Zero { at, count, may_deallocate: true };
     let flush = Step::Flush;
-    // This write plants data in the file space that the first step allocates. After that space is freed, the
-    // last `zero` step reuses it, with the zeroed sector at the offset of the stale data.
+    // This write leaves stale data in sector 2 of an image block that the script then frees. The last `zero`
+    // step reuses that file space for another block, whose sector 2 must not expose the stale data.
     let write = Step::Write { at: 2, count: 1 };
     let script = [
         zero(0, 1),

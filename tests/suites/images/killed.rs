@@ -145,7 +145,7 @@ fn inject_at_each_call(fault: impl Fn(u32) -> String) {
                 }
                 let reset = args[0] == "reset" && after == of_base;
                 assert!(after == before || reset, "{what}: the image has the wrong content");
-                // Commands that preserve the disk's content must keep its children valid.
+                // A command that preserves an image's content must not invalidate that image's children.
                 if name == "child" && ["merge", "compact", "rebase", "resize"].contains(&args[0]) && !grown {
                     assert!(
                         read_all(&path("larger")) == of_larger,
@@ -158,8 +158,8 @@ fn inject_at_each_call(fault: impl Fn(u32) -> String) {
                     break;
                 }
                 faults += 1;
-                // Without `--full`, try the first calls and a growing stride of the later ones, which are
-                // mostly similar writes.
+                // Without `--full`, inject faults only at calls 1, 2, 3, 6, 12 and so on, because the later
+                // calls are mostly similar writes.
                 number += if report::full() || number < 3 { 1 } else { number };
             }
             println!("{extension} {name} {args:?}: {faults} faults");

@@ -48,7 +48,8 @@ impl Owner {
                 held.fill(0);
             }
             6 => {
-                // Zeroing less than an allocation unit punches a hole in the file where possible.
+                // Zero a single logical block and allow deallocation, which punches a hole in the file where
+                // possible.
                 disk.write_zeroes(offset, block as u64, true).unwrap();
                 held.fill(0);
             }
@@ -112,7 +113,8 @@ fn chain(format: Format, options: &CreateOptions, depth: usize) -> (Folder, Arc<
     (folder, file)
 }
 
-/// Runs rounds of random operations, closing and opening in between, and compares all content after each.
+/// Runs rounds of random operations. Reopens the image between rounds, and compares its whole content with
+/// the model after each round.
 fn run(format: Format, options: &CreateOptions, rounds: u64, steps: u64) {
     run_in_chain(format, options, 0, rounds, steps);
 }
@@ -281,7 +283,8 @@ fn concurrent_chains_match_model() {
     }
 }
 
-/// Compares requests of random sector length and alignment, across units, with a byte array.
+/// Applies the same random requests to a disk and to a byte array, and compares their content. Requests may
+/// start at any sector and span allocation units.
 #[test]
 fn random_requests_match_byte_array() {
     for (format, unit, depth) in [

@@ -389,8 +389,8 @@ pub(super) fn copy(file: &dyn BlockFile) -> MemoryFile {
     copy
 }
 
-/// A merge changes the parent's identifier. A child that has not recorded the new identifier beforehand no
-/// longer accepts the parent.
+/// A merge changes the parent's identifier, and first stores the new identifier in the child. A copy of the
+/// child from before the merge must therefore fail to open.
 #[test]
 fn negative_control_stale_child_does_not_open_after_merge() {
     for (format, unit) in [(Format::Vhd, 4096), (Format::Vhdx, MIB)] {

@@ -50,8 +50,8 @@ fn kill_and_restart(flush_before_kill: bool) -> (Option<i32>, bool) {
     )
 }
 
-/// The L2 table has a reference count of 0 after the kill, so its cluster is allocated again for data, and
-/// then overwritten with the table.
+/// After the kill, the L2 table's cluster has a reference count of 0. imago therefore allocates that cluster
+/// for new data, and then overwrites the data when it writes the L2 table.
 #[test]
 fn imago_loses_flushed_write_after_kill() {
     if !foreign::available(&["qemu-img", "qemu-io"]) {

@@ -102,7 +102,7 @@ impl Shell {
         Target::start(self.command(&format!("exec {command} --json --listen 127.0.0.1:0")))
     }
 
-    /// Checks that an initiator reads `want.raw` from each of the first `luns`, and stops the target.
+    /// Checks over iSCSI that LUNs `0..luns` each have the content of `want.raw`, and stops the target.
     #[track_caller]
     pub(super) fn assert_serves_expected(&self, target: Target, luns: u8) {
         let (wanted, mut peer) =

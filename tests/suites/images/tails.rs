@@ -1,4 +1,4 @@
-//! A raw file that ends within a sector keeps its last bytes in every command.
+//! If a raw file's length is not a multiple of the sector size, no command may lose its partial last sector.
 
 use std::fs;
 

@@ -111,9 +111,9 @@ fn negative_control_vhdx_is_not_crash_safe_without_syncs() {
     println!("{}", search(Format::Vhdx, &small(), &SLOT_REUSE, how).unwrap_err());
 }
 
-/// Sync 0 is for the log, 1 and 2 for the headers, 3 and 4 for the flushes, 5 for applying the logged pages,
-/// and 6 and 7 for the headers again. A header's content fits in one sector, which is never torn, so a
-/// missing header sync is undetectable here.
+/// The syncs are, by index: 0 for the log, 1 and 2 for the headers, 3 and 4 for the flushes, 5 for applying
+/// the logged pages, and 6 and 7 for the headers again. The test never skips a header sync, because that
+/// would do no detectable damage: a header's content fits in one sector, which is never torn.
 #[test]
 fn negative_control_vhdx_is_unsafe_if_one_sync_is_skipped() {
     let script = [

@@ -129,7 +129,8 @@ fn next_flush_syncs_twice_after_write_during_log_sync() {
     assert_eq!(run(LOG_SYNC, Syncs::Honest), (2, BTreeSet::new()));
 }
 
-/// A write that arrives during one sync relies on the following sync, which this test skips.
+/// The data of a write that arrives during a sync is made durable only by the next sync. If that next sync is
+/// skipped, a power cut can leave the sector marked present without its data.
 #[test]
 fn negative_control_skipped_sync_corrupts_concurrent_write() {
     for during in [PAYLOAD_SYNC, LOG_SYNC] {

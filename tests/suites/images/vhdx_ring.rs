@@ -215,6 +215,7 @@ fn log_wraps_safely_between_flushes() {
 
 #[test]
 fn log_wraps_safely_within_flush() {
-    // Skipping sync 5 is harmless too: it covers only in-place writes of a flush that has not completed.
+    // Like the header syncs 1 and 2, sync 5 can be skipped without data loss: it covers only in-place writes
+    // for a flush that has not completed yet.
     assert_each_sync_needed(Rounds { count: 2, pages: 130 }, &[1, 2, 5]);
 }

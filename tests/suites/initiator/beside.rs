@@ -33,7 +33,8 @@ fn number(number: u16) -> Number {
     Number::from_number(number).unwrap()
 }
 
-/// Configures LUN 0 at `portal`. The LUN locks `Slot` 0, which determines its ISID, until it is closed.
+/// Builds the settings for opening LUN 0 at `portal`. Locks this node's initiator port (ISID) with index 0
+/// until the LUN is closed.
 fn config(folder: &Folder, target: &Target, portal: std::net::SocketAddr) -> LunConfig {
     let slot = StateFolder::open(&folder.file("state")).unwrap().take_slot(Some(0)).unwrap();
     let mut engine = Config::new(slot.identity().clone()).unwrap();
@@ -111,7 +112,8 @@ fn removed_lun_does_not_block_others() {
         let (second, third) =
             (first.beside(number(1)).await.unwrap(), first.beside(number(2)).await.unwrap());
         third.submit(write(0, vec![3; 512])).await.unwrap();
-        // Flush now: the re-added LUN reports a power-on, so an unflushed write would count as lost.
+        // Flush before removing the LUN. Once added again, it reports a power-on unit attention, so the
+        // initiator would consider an unflushed write lost.
         third.submit(Io::Flush).await.unwrap();
         programs!().ctl(&target, &["lun", "remove", "2"]);
         let error = third.submit(Io::Flush).await.unwrap_err();
@@ -129,7 +131,7 @@ fn removed_lun_does_not_block_others() {
         programs!().ctl(&target, &["lun", "add", "--target", &iqn, "--number", "2", &disk]);
         event(&mut back, |event| matches!(event, Event::PathUp { .. })).await;
         assert_eq!(third.submit(Io::Read { offset: 0, len: 512 }).await.unwrap(), Bytes::from(vec![3; 512]));
-        // The session outlives the LUN that opened it.
+        // Closing `first`, which opened the shared session, must not end the session for the other LUNs.
         first.close().await;
         second.submit(Io::Flush).await.unwrap();
         drop((first, second));

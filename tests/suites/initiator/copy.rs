@@ -298,8 +298,8 @@ fn interrupted_copy_resumes_at_checkpoint() {
     fs::write(&other, vec![1; 1 << 20]).unwrap();
     let setup = Setup { folder, targets: vec![target], source };
     let state = setup.folder.name("copy.state");
-    // Interrupt after 36 of 40 MiB have been sent, which is past the first checkpoint. That checkpoint is at
-    // offset 64 MiB, but takes only 32 MiB of traffic because half of the source is holes.
+    // Interrupt the copy after its first checkpoint, which is at offset 64 MiB. Half of the source is holes,
+    // so the checkpoint comes after 32 MiB of traffic, out of 40 MiB in total.
     interrupted(&setup, &[&setup.source, &url, "--resume", &state], &relay, 36 << 20);
     let kept: Value = serde_json::from_str(&fs::read_to_string(&state).unwrap()).unwrap();
     assert_eq!(kept["flushed"], 64 << 20, "{kept:#}");

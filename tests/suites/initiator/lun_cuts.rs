@@ -235,8 +235,8 @@ fn flush_fails_if_concurrent_command_gets_power_on_attention() {
         // The relay delays both responses and delivers them together.
         let tells = move |response: &mut Lie| {
             if response.cdb.is_some_and(|cdb| cdb[..3] == [0x12, 1, ClaimSupport::PAGE]) {
-                // Zero the cache identifier in this VPD page, because it would prove that no writes were
-                // lost.
+                // Zero the write cache identifier in this vendor VPD page. If the initiator saw it unchanged,
+                // it would conclude that no writes were lost.
                 response.data.iter_mut().skip(4).for_each(|byte| *byte = 0);
             }
             let asked = response.status().is_some() && response.cdb.is_some_and(|cdb| cdb[0] == 0);
@@ -367,7 +367,8 @@ fn flush_reports_lost_writes_after_image_is_reset_to_snapshot() {
         let lun =
             Lun::open(LunConfig { lun: LunNumber::from_number(1).unwrap(), ..config(&bench) }).await.unwrap();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
-        // Each change raises a unit attention. The first two must not hide the unit attention for the reset.
+        // Each of these three commands raises a unit attention. The initiator must notice the last, for
+        // `lun reset`, although two others precede it.
         ctl(&bench, &["lun", "add", "--number", "2", &format!("{},size=1M", bench.folder.name("other.raw"))]);
         ctl(&bench, &["lun", "grow", "1", "16M"]);
         ctl(&bench, &["lun", "reset", "1"]);
@@ -457,7 +458,8 @@ fn lun_fails_if_another_initiator_uses_same_name_and_isid() {
         let fights = tokio::spawn(async move {
             loop {
                 let Ok(session) = other.login(&portal, &target).await else { continue };
-                // Log in again as soon as `lun` has replaced this session by reinstatement.
+                // Wait until `lun` logs in with the same name and ISID, which ends this session. Then log in
+                // again.
                 session.ended().await;
             }
         });

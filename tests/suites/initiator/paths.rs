@@ -125,8 +125,9 @@ fn flush_after_failover_reports_writes_lost_in_power_cut() {
     setup.target.stop();
 }
 
+/// The second path logs in for the first time while a write through the first path is still unflushed.
 #[test]
-fn flush_succeeds_after_second_path_connects_late() {
+fn connecting_second_path_does_not_make_flush_fail() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
         let paths = setup.open_and_write_over_the_first(PATIENCE).await;

@@ -22,8 +22,8 @@ use super::lun::write;
 
 const IQN: &str = "iqn.2026-11.org.example:restarts";
 const FORMATS: [&str; 3] = ["disk.raw", "disk.vhd", "disk.vhdx"];
-/// A delay long enough for the image's cache record to expire. This extended attribute lets a restarted
-/// target prove that unflushed writes survived.
+/// A delay long enough for the image's cache record to expire. The cache record is an extended attribute with
+/// which a restarted target verifies that unflushed writes survived.
 const RECORD_EXPIRY: Duration = Duration::from_millis(450);
 
 pub(super) async fn open(folder: &Folder, url: &str) -> Lun {
@@ -183,8 +183,10 @@ async fn kills_under_load_lose_nothing() {
     }
 }
 
+/// The flush must fail only if the image was replaced during the first restart, whether or not the initiator
+/// reconnected between the restarts.
 #[tokio::test(flavor = "multi_thread")]
-async fn flush_after_two_restarts_fails_only_if_image_was_replaced() {
+async fn cache_loss_detection_works_across_two_target_restarts() {
     for format in FORMATS {
         let Some(mut lab) = Lab::new(format) else { return };
         let lun = lab.written().await;
@@ -285,7 +287,7 @@ async fn flush_reports_writes_lost_before_target_restart() {
     }
 }
 
-/// Restarting the target in a new mount namespace must not count as a remount.
+/// Also checks that the flush succeeds if the target only restarts in a new mount namespace.
 #[tokio::test(flavor = "multi_thread")]
 async fn flush_fails_after_image_file_system_is_remounted() {
     for mkfs in ["mkfs.ext4", "mkfs.xfs", "mkfs.btrfs"] {
@@ -312,7 +314,8 @@ async fn flush_fails_after_image_file_system_is_remounted() {
     }
 }
 
-/// ramfs stands for any file system that the target does not know.
+/// ramfs is an example of a file system on which the target cannot verify that unflushed writes survived its
+/// restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn flush_fails_after_restart_if_image_is_on_ramfs() {
     let folder = Folder::new();
@@ -328,8 +331,9 @@ async fn flush_fails_after_restart_if_image_is_on_ramfs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flush_fails_after_writeback_error_and_restart() {
-    // Simulate eviction of the image's inode by clearing its write hint (`F_SET_RW_HINT`). A real eviction
-    // drops both the hint and the writeback error, but dropping the host's caches would disturb other tests.
+    // Simulate eviction of the image's inode from the kernel's cache by clearing its write hint
+    // (`F_SET_RW_HINT`), which is lost on eviction along with any writeback error. Forcing a real eviction
+    // would disturb other tests.
     const FORGET_HINT: &str = "import fcntl, sys; fcntl.fcntl(open(sys.argv[1]), 1036, bytes(8))";
     #[derive(Clone, Copy, Debug, PartialEq)]
     enum ErrorSeenBy {

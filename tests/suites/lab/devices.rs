@@ -1,5 +1,5 @@
-//! Block devices on the kernel's NBD driver, with the checks that the suite `attach` runs on loop devices,
-//! and the OCF agent under pacemaker.
+//! Tests LUNs attached through the kernel's NBD driver, with the same checks that the `attach` suite runs on
+//! loop devices. Also tests the OCF resource agent under Pacemaker.
 
 use std::fs;
 
@@ -13,7 +13,8 @@ use crate::lab::restarts::progress;
 
 const PROGRAMS: Programs = programs!();
 
-/// Boots a guest that has the programs, the agent and the checks in `/host`.
+/// Boots a guest whose `/host` has both Lunkeep programs, the OCF resource agent and the `device.sh` test
+/// script.
 fn boot(lab: &Lab, number: u32) -> Guest {
     let shared = lab.folder.file(&format!("node{number}/jail"));
     fs::create_dir_all(&shared).unwrap();

@@ -21,7 +21,7 @@ const TWO_GROUPS: &str = "
     done";
 
 #[test]
-fn claim_follows_lio_alua_states() {
+fn reservation_moves_to_active_path_on_lio_alua_change() {
     if !full_only() {
         return;
     }

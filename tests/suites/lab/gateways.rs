@@ -248,7 +248,7 @@ fn preempt_through_standby_gateway_fences_writer() {
         "sg_persist -n --out --reserve --param-rk=1 --prout-type=5 $D
         hammer $D 8 >/run/hammer.log 2>&1 & eventually 20 test -s /run/hammer",
     );
-    // The control: the image changes for as long as the writer is not fenced.
+    // Negative control: check that the writer changes the image before it is fenced.
     let before = content();
     wait_for(&mut writer, 1);
     assert_ne!(content(), before);

@@ -111,7 +111,7 @@ fn header_and_data_digests_work() {
 }
 
 #[test]
-fn extreme_node_settings_work() {
+fn io_works_with_extreme_open_iscsi_settings() {
     if !full_only() {
         return;
     }

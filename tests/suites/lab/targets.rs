@@ -51,8 +51,9 @@ fn discovery_and_io_work_against_lio() {
     }
 }
 
-/// With `LUNKEEP_PEER='COLUMN=iscsi://ADDRESS/TARGET/LUN'`, tests the given target instead of LIO, against
-/// that column of the interoperability table. This overwrites the LUN and clears its reservations.
+/// If `LUNKEEP_PEER='COLUMN=iscsi://ADDRESS/TARGET/LUN'` is set, tests that target instead of LIO, and
+/// compares the results with column `COLUMN` of the interoperability table. This overwrites the LUN and
+/// clears its reservations.
 #[test]
 fn lio_matches_interop_table() {
     if !full_only() {

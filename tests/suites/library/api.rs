@@ -141,7 +141,7 @@ async fn library_and_cli_claims_interoperate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn library_and_cli_standbys_interoperate() {
+async fn failover_works_between_library_and_cli_nodes() {
     let lab = Lab::new();
     let claim = lab.node(1).heartbeat(true).acquire().await.unwrap();
     let mut command = lab.command(PROGRAMS.initiator, 2);
@@ -158,7 +158,7 @@ async fn library_and_cli_standbys_interoperate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn parking_claim_keeps_reservation_and_releasing_removes_it() {
+async fn park_method_keeps_lun_reserved_but_release_does_not() {
     let lab = Lab::new();
     let outsider = lab.node(9).open().await.unwrap();
     let claim = lab.node(1).acquire().await.unwrap();
@@ -185,7 +185,7 @@ async fn claim_metadata_in_last_mib_reduces_usable_size() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn takeover_fails_if_owner_has_changed() {
+async fn takeover_fails_if_another_node_took_over_first() {
     let lab = Lab::new();
     let _first = lab.node(1).acquire().await.unwrap();
     let owner = lab.node(2).acquire().await.unwrap_err().owner().unwrap();
@@ -224,8 +224,8 @@ async fn claim_does_not_resume_after_path_timeout() {
     let error = lost(&claim).await;
     assert!(error.kind() == ErrorKind::ClaimLost && error.to_string().contains("confirmed"), "{error}");
 
-    // Restore the network while the target still has the old reservation. The lost claim must not resume, or
-    // its heartbeats would keep the standby node from taking over.
+    // Restore the network while this node still holds the reservation on the target. The claim must stay
+    // failed: if its heartbeats resumed, the standby node would never take over.
     relay.heal();
     assert_eq!(kind(claim.write(0, block(1)).await), ErrorKind::ClaimLost);
     let standby = lab.node(2).standby().await.unwrap();

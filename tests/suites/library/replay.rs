@@ -83,13 +83,14 @@ fn remove_record(image: &str) {
     _ = removexattr(image, CACHE_RECORD);
 }
 
-/// Zeroes the first MiB of the image without causing its cache identifier or content identifier to change.
+/// Zeroes the first MiB of the image in a way that the target cannot detect, so that it reports the same
+/// cache and content identifiers to initiators.
 fn lose_data_silently(image: &str) {
     punch(image);
     let mut record = [0; 42];
     if getxattr(image, CACHE_RECORD, &mut record[..]).is_ok() {
-        // Move the cache record's expiry far into the future, because the target detects only changes made
-        // after the expiry.
+        // Set the expiry time in the extended attribute far into the future, because the target detects only
+        // image changes made after that time.
         record[34..].copy_from_slice(&(1_u64 << 50).to_be_bytes());
         setxattr(image, CACHE_RECORD, &record, XattrFlags::REPLACE).unwrap();
     }
@@ -188,8 +189,8 @@ async fn shared_claim_ends_if_image_is_overwritten_while_target_is_down() {
         claim.flush().await.unwrap();
         if is_killed {
             host.target.take().unwrap().kill();
-            // Wait before overwriting the image. The next target would attribute an earlier change to a
-            // delayed write of the killed process.
+            // Wait before overwriting the image, because the restarted target assumes that a change made
+            // right after the kill was a delayed write of the killed process.
             tokio::time::sleep(Duration::from_millis(2050)).await;
         } else {
             host.target.take().unwrap().stop();
@@ -307,8 +308,8 @@ async fn idle_nbd_export_exits_when_target_loses_writes() {
         assert!(program.log().contains("lost unflushed writes"), "{program}");
         if words[0] == "claim" {
             assert!(program.output().contains("\"writes_lost\""), "{program}");
-            // Check that another node can acquire the LUN. On exit, `claim` parks the LUN: it stays reserved,
-            // but has no owner.
+            // Check that another node can acquire the LUN, which the `claim` command has left reserved but
+            // without an owner (parked).
             host.node(2).acquire().await.unwrap();
         }
     }

@@ -11,8 +11,8 @@ pub(crate) const ALL_FAULTS: (u64, u64) = (0, 16);
 pub(crate) const RESTARTS: (u64, u64) = (0, 0);
 /// The `Plan::faults` range for all faults, including frequent loss of a node's state file.
 pub(crate) const REINSTALLS: (u64, u64) = (0, 22);
-/// Selects a single fault: a node loses its state file while the member lists on the coordinator LUNs are out
-/// of date, and restarts in a partitioned cluster.
+/// The `Plan::faults` range for a single scenario: a node loses its state file and restarts in a partitioned
+/// cluster, while the coordinator (tie-breaker) LUNs hold outdated member lists.
 pub(crate) const TIES: (u64, u64) = (22, 22);
 
 impl World {
@@ -34,8 +34,8 @@ impl World {
         self.stop(node);
         let current = *self.members.durable(node);
         let backup = current.and_then(|current| self.backups.insert(node, current));
-        // Restore an old state file only in clusters without coordinator LUNs. The node cannot detect the
-        // restore, so tie-breaking on those LUNs would be unsafe.
+        // Restore an old state file only in clusters without coordinator (tie-breaker) LUNs. A tie-break
+        // would be unsafe, because the node cannot detect that its state is outdated.
         let restores = self.plan.coordinators == 0 && self.sim.random.one_in(2);
         *self.members.durable(node) = match self.plan.sabotage.skips_recovery {
             true => Some(Durable { incarnation: 0, rounds: 1 }),

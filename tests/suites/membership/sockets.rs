@@ -131,7 +131,7 @@ fn losing_first_write(portal: SocketAddr) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn coordinator_record_is_rewritten_if_lost_before_flush() {
+async fn tie_break_succeeds_if_coordinator_lun_loses_first_write() {
     survivor_wins(losing_first_write).await;
 }
 
@@ -147,8 +147,8 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     let one = start(1, &addresses, memories.path(), vec![coordinator(1)]);
     let two = start(2, &addresses, memories.path(), vec![coordinator(2)]);
     wait(&two, |snapshot| has_members(snapshot, &[1, 2])).await;
-    // Stop node 1. Node 2 must win the tie-break even if the member list on the coordinator LUN is out of
-    // date, and has only node 1 because that node started first.
+    // Stop node 1. Node 2 must win the tie-break, even though the coordinator LUN may still list node 1,
+    // which started first, as the only member.
     drop(one);
     wait(&two, |snapshot| has_members(snapshot, &[2])).await;
     assert_eq!(two.view().unwrap().grounds, Grounds::Coordinators { won: 1, of: 1 });
@@ -160,7 +160,7 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     target.stop();
 }
 
-/// The node can win again once the tie-break record on the coordinator LUN has been erased.
+/// Also checks that the node wins the tie-break once the member list on the coordinator LUN has been erased.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_lost_its_state_file_cannot_win_tie_break() {
     let folder = Folder::new();

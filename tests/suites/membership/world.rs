@@ -22,10 +22,10 @@ const CLUSTER: NonZeroU16 = NonZeroU16::MIN;
 /// Safeguards that the negative control tests disable.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sabotage {
-    /// A restarting node forgets which epochs it has used (`Durable::rounds`), but keeps its incarnation
-    /// number.
+    /// A restarting node forgets which membership epochs it has used (`Durable::rounds`), but keeps its
+    /// incarnation number.
     pub(super) forgets_rounds: bool,
-    /// Coordinators skip the comparison in COMPARE AND WRITE.
+    /// The coordinator (tie-breaker) LUNs skip the comparison in COMPARE AND WRITE, and always write.
     pub(super) blind_writes: bool,
     /// A paused node's clock stops.
     pub(super) clock_stops: bool,
@@ -72,7 +72,7 @@ enum Event {
         reply: Reply,
     },
     Fault,
-    /// Ends the faults.
+    /// Stops fault injection.
     EndFaults,
     /// The deadline for convergence in the fault-free period that began at `since`.
     Deadline {
@@ -344,8 +344,8 @@ impl World {
             Ask::Swap { .. } => Reply::Miscompare,
             _ => Reply::Block(block.clone()),
         };
-        // `race` identifies the node's tie-break attempt. A node that has restarted uses a different number,
-        // and so ignores this reply.
+        // Tag the reply with `race`, the ID of the node's tie-break attempt, so that the node ignores the
+        // reply if it has restarted meanwhile.
         self.sim.reach(node, 50..550, Event::Replied { node, race, reply });
     }
 

@@ -27,8 +27,9 @@ fn flush_fails_after_qemu_is_killed_with_unflushed_writes() {
     lab.stop();
 }
 
+/// If all writes were flushed, the target restarts QEMU by itself, but at most once a minute.
 #[test]
-fn idle_qemu_is_restarted_after_first_kill_but_not_second() {
+fn automatic_restart_of_killed_qemu_is_rate_limited() {
     if !has_qemu() {
         return;
     }
@@ -69,7 +70,8 @@ fn delayed_write_of_old_qemu_cannot_land_after_fence() {
     }
 }
 
-/// Control: a wrapper script reopens the image's descriptor, so that QEMU does not inherit the file lock.
+/// Disables the file lock's protection: a wrapper script opens the image again before it starts QEMU, so that
+/// QEMU does not inherit the target's lock.
 #[test]
 fn negative_control_write_lands_after_fence_without_file_lock() {
     if !has_qemu() || !foreign::available(&["strace"]) {
@@ -91,8 +93,9 @@ fn negative_control_write_lands_after_fence_without_file_lock() {
     assert!(rounds.any(|read| read == Ok(2)));
 }
 
-/// Delays a write of the value 2 in the old QEMU process with `strace`. Meanwhile the writer is fenced on the
-/// restarted target, and the value 3 is written. Returns the value that is read afterwards.
+/// Delays a write of the value 2 inside QEMU with `strace`, and kills the target. On a new target, a second
+/// initiator fences the writer and writes the value 3. Returns the block's value after the old QEMU has
+/// exited.
 fn read_after_late_write(folder: &Folder) -> Result<u8, Sense> {
     let image = [create(folder, "a.qcow2", "8M")];
     let mut first = std::process::Command::new(PROGRAMS.target);
@@ -212,8 +215,8 @@ fn flushed_writes_survive_full_host_file_system() {
     lab.stop();
 }
 
-/// After a failed allocation, QEMU would acknowledge a second write to the block but never store its map
-/// entry.
+/// The LUN must stay failed, because QEMU would acknowledge a retry of the failed write without ever storing
+/// the block's entry in the VDI block map.
 #[test]
 fn vdi_lun_fails_until_reopened_after_allocation_error() {
     let folder = Folder::new();

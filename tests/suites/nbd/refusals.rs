@@ -256,8 +256,9 @@ fn gzipped_image_is_reported_as_compressed_despite_format_option() {
     );
 }
 
+/// Each would have its own reservations for the same data, so even serving them in turn is refused.
 #[test]
-fn vmdk_is_not_served_under_two_names() {
+fn vmdk_and_its_extent_file_cannot_both_be_served() {
     if !has_qemu() {
         return;
     }
@@ -298,9 +299,9 @@ fn changed_backing_file_is_refused() {
     for disk in [&image, &format!("{image},ro"), &folder.name(&format!("copy.vhdx,from={image}"))] {
         assert_refused(disk, &format!("`lunkeep-target image forget --backing {image}`"));
     }
-    // The target records the backing file in both an extended attribute and `backing.json`, and either must
-    // suffice to detect the change. A renamed image has only the attribute, and a compressed image only
-    // `backing.json`.
+    // The target records the backing file's identity in an extended attribute and in `backing.json`. Check
+    // that each alone detects the changed backing file: a renamed image has only the attribute, and a gzipped
+    // image only `backing.json`.
     fs::rename(&image, folder.file("renamed.qcow2")).unwrap();
     assert_refused(&folder.name("renamed.qcow2"), "backing file");
     qemu(&folder, "gzip -k renamed.qcow2").expect_success();

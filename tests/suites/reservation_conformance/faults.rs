@@ -221,7 +221,7 @@ fn tolerates_missing_all_tg_pt_bit_in_read_full_status() {
 }
 
 #[test]
-fn tolerates_conflict_status_for_replace_lost_reservation() {
+fn suite_allows_replace_lost_reservation_to_return_conflict() {
     let conflict = on_opcode(0x5f, |pdu, cdb| {
         if cdb[1] == 8 && pdu.status().is_some() {
             pdu.set_status(0x18);
@@ -231,7 +231,7 @@ fn tolerates_conflict_status_for_replace_lost_reservation() {
 }
 
 #[test]
-fn tolerates_unsupported_type_if_target_reports_no_type_mask() {
+fn suite_allows_unsupported_reservation_type_if_tmv_is_clear() {
     let mut untold = parameter_data(2, |data| {
         if let [_, _, _, modes, types @ ..] = data.as_mut_slice() {
             *modes &= !0x80;

@@ -68,7 +68,7 @@ fn pr_command_moves_reservation() {
 }
 
 #[test]
-fn destructive_and_unknown_arguments_are_rejected() {
+fn suite_requires_destructive_flag_and_valid_case_names() {
     let served = Served::ours();
     let url = served.url(served.portals[0]);
     for arguments in [&[url.as_str()][..], &[url.as_str(), "--destructive", "--only", "no-such-case"]] {

@@ -27,8 +27,8 @@ fn lunkeep_passes_all_supported_cases() {
     assert_eq!(with_verdict(&report, "failed"), [""; 0]);
     assert_eq!(with_verdict(&report, "not_run"), [""; 0]);
     assert_eq!(outcome.code(), Some(0), "{}", outcome.stderr);
-    // A case may be "not supported" only because Lunkeep lacks the SCSI command whose access it checks, never
-    // because a reservation feature is missing.
+    // Allow the verdict "not supported" only for `matrix/` cases that test a SCSI opcode which Lunkeep does
+    // not implement. Every reservation feature must be supported.
     let lacking: BTreeSet<String> = with_verdict(&report, "not_supported")
         .into_iter()
         .filter(|case| !(case.starts_with("matrix/") && case.contains("05/20/00")))

@@ -104,7 +104,7 @@ fn preempt_drains_and_stops_copy() {
     }
 }
 
-/// The EXTENDED COPY command itself is sent to the source LUN.
+/// The EXTENDED COPY is addressed to the source LUN, and the PREEMPT AND ABORT to the destination LUN.
 #[test]
 fn preempt_and_abort_on_destination_lun_stops_copy() {
     let bench = Bench::new();

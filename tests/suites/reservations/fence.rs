@@ -113,7 +113,7 @@ fn queue_long_writes(bench: &Bench, peer: &mut Peer) {
 }
 
 #[test]
-fn preempt_rejects_queued_writes_without_waiting() {
+fn preempt_waits_for_running_writes_and_rejects_queued_writes() {
     let bench = Bench::new();
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);

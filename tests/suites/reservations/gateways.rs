@@ -39,13 +39,13 @@ use super::*;
 struct Cluster {
     record: Mutex<(Record, SwapTicket)>,
     followers: Mutex<BTreeMap<MemberId, Arc<dyn Follower>>>,
-    /// The owner of the medium.
+    /// The gateway that currently owns the shared medium.
     owner: Mutex<Option<MemberId>>,
     /// The fenced gateways. Each disk write holds this lock for reading, so that a gateway cannot be fenced
     /// in the middle of a write.
     fenced: RwLock<Vec<MemberId>>,
     medium: Arc<dyn Disk>,
-    /// How long a gateway may take to confirm a new reservation record.
+    /// How long a gateway may take to acknowledge a reservation update before it is fenced.
     confirm_timeout: Mutex<Duration>,
     /// For the negative control test: fences are reported but not enforced.
     skips_fence: AtomicBool,
@@ -334,8 +334,8 @@ fn stalled_gateway_is_fenced_before_preempt_completes() {
     assert_eq!(first_block(&cluster), [0; BLOCK]);
     a.disks[0].open();
     one.ping();
-    // The stalled write may have been either rejected or aborted. So send a new write to check that gateway A
-    // reports its port as unavailable.
+    // Check that gateway A reports its port as unavailable. Use a new write for this, because the stalled
+    // write may have been aborted rather than rejected.
     let refused = (0..4)
         .map(|_| one.write_blocks(0, 1, &[7; BLOCK], BLOCK))
         .find(|answer| answer.sense_code() == Some((2, 4, 0x0c)));

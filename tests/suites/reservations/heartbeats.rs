@@ -1,5 +1,5 @@
-//! A claim's heartbeat increments PRGENERATION. It is written to the reservation store only if other gateways
-//! share that store.
+//! A node that has claimed a LUN sends heartbeats, which increment PRGENERATION. The target persists these
+//! increments only if other gateways share its reservation store.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -85,7 +85,7 @@ fn heartbeats_are_persisted_only_if_store_is_shared() {
 }
 
 #[test]
-fn heartbeats_complete_while_reservation_write_hangs() {
+fn heartbeats_complete_while_reservation_store_hangs() {
     let store = Arc::new(Counting::default());
     let bench = bench_with(&store, None);
     let (mut one, mut two) = registered(&bench);

@@ -65,8 +65,8 @@ pub(super) fn abort_own_tasks(peer: &mut Peer) -> u8 {
     function(peer, ABORT_TASK_SET)
 }
 
-/// Node 1 holds a registrants-only reservation and has a stalled write; node 2's PREEMPT waits for it.
-/// Returns both peers, and the PREEMPT's tag and CmdSN.
+/// Gives node 1 a Write Exclusive reservation and a stalled write, and starts a PREEMPT from node 2 that
+/// waits for the write. Returns both peers, and the PREEMPT's tag and CmdSN.
 fn begin_blocked_preempt(bench: &Bench, action: u8) -> (Peer, Peer, (u32, u32)) {
     let (mut one, mut two) = bench.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
@@ -78,7 +78,7 @@ fn begin_blocked_preempt(bench: &Bench, action: u8) -> (Peer, Peer, (u32, u32)) 
     (one, two, fence)
 }
 
-/// Asserts that the fence had no effect, and that the old holder can write.
+/// Asserts that the PREEMPT had no effect: node 1 still holds the reservation and can write.
 #[track_caller]
 fn assert_not_fenced(bench: &Bench, one: &mut Peer) {
     let mut reader = bench.login(50);
@@ -90,7 +90,7 @@ fn assert_not_fenced(bench: &Bench, one: &mut Peer) {
 }
 
 #[test]
-fn abort_task_cancels_draining_fence() {
+fn abort_task_cancels_pending_preempt() {
     for action in [PREEMPT, PREEMPT_AND_ABORT] {
         let bench = Bench::new();
         let (mut one, mut two, (tag, sn)) = begin_blocked_preempt(&bench, action);
@@ -125,8 +125,9 @@ fn second_preempt_runs_after_first_preempt_is_aborted() {
     assert_write_conflicts(&mut one);
 }
 
+/// A third node sends LOGICAL UNIT RESET or CLEAR TASK SET, which must itself wait for the stalled write.
 #[test]
-fn lun_reset_by_third_node_cancels_preempt_and_waits_for_write() {
+fn lun_reset_cancels_pending_preempt() {
     for kind in [LOGICAL_UNIT_RESET, CLEAR_TASK_SET] {
         let bench = Bench::new();
         let (mut one, mut two, _) = begin_blocked_preempt(&bench, PREEMPT_AND_ABORT);
@@ -197,8 +198,9 @@ fn preempt_waits_for_write_even_if_victim_logs_out_or_aborts_it() {
     }
 }
 
+/// The PREEMPT must still wait for the node's stalled write after the node has disconnected.
 #[test]
-fn disconnected_victim_is_drained_and_stays_fenced_after_login() {
+fn preempted_node_cannot_escape_fence_by_reconnecting() {
     let bench = Bench::new();
     let (one, mut two, _) = begin_blocked_preempt(&bench, PREEMPT);
     drop(one);

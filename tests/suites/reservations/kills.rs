@@ -60,7 +60,7 @@ fn acknowledged_change_survives_kill() {
     assert!(answered > 0, "no command was ever answered");
 }
 
-/// The repair is the REPLACE LOST RESERVATION service action.
+/// I/O fails until an initiator sends the REPLACE LOST RESERVATION service action.
 #[test]
 fn corrupt_reservation_file_fails_io_until_repaired() {
     let folder = Folder::new();

@@ -258,8 +258,8 @@ fn mpathpersist_sequences_handle_path_loss_and_preemption() {
     assert_eq!(out(&mut second[0], RESERVE, TYPE, key(0), 0), CONFLICT);
     assert_eq!(out(&mut second[0], RELEASE, TYPE, key(0), 0), GOOD, "RELEASE by a non-holder must succeed");
     assert_eq!(holder(&mut second[0]), Some((TYPE, key(0))));
-    // The path that holds the reservation dies. The host's other path takes the reservation by preempting its
-    // own key, and releases it.
+    // Log out the path that holds the reservation. The host moves the reservation to its other path by
+    // preempting its own key, and then releases the reservation.
     first.remove(0).logout();
     assert_eq!(out(&mut second[0], PREEMPT, TYPE, key(0), key(0)), GOOD);
     assert_eq!(out(&mut second[0], RELEASE, TYPE, key(0), 0), GOOD);
@@ -276,8 +276,8 @@ fn mpathpersist_sequences_handle_path_loss_and_preemption() {
     assert_eq!(out(&mut second[1], PREEMPT_AND_ABORT, TYPE, key(1), key(0)), GOOD);
     assert_eq!((write(&mut back), write(&mut second[0])), (CONFLICT, CONFLICT));
     assert_eq!(holder(&mut second[1]), Some((TYPE, key(1))));
-    // The fenced host registers through a new path, and then undoes that registration, as it would on finding
-    // that its other paths have lost their key.
+    // The fenced host registers through a new path. It then unregisters, as a real host would after finding
+    // that its other paths are no longer registered.
     let mut late = path(9);
     let _ = out(&mut late, IGNORE, 0, 0, key(0));
     assert_eq!(out(&mut late, REGISTER, 0, key(0), 0), GOOD);

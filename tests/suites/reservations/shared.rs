@@ -11,8 +11,8 @@ use super::bench::{BLOCK, Bench, OTHER, Setup, TARGET};
 use super::fence::{assert_waits, begin_basic, begin_out, begin_write, response};
 use super::*;
 
-/// The relative target port identifiers of the four ports. A port gets its portal group tag if that number is
-/// free, and otherwise the lowest free number.
+/// The relative target port identifiers of the four ports. A port's identifier equals its portal group tag,
+/// unless another port has that identifier. It is then the lowest unused number.
 const PORTS: [u16; 4] = [1, 7, 2, 3];
 
 /// A bench and the same initiator port logged in through all four target ports, in the order of [`PORTS`].
@@ -205,8 +205,8 @@ fn port_numbers_survive_restart_and_reconfiguration() {
     assert_eq!(before.iter().map(|found| (found.0, found.2)).collect::<Vec<_>>(), [(1, false), (2, true)]);
     target.kill();
 
-    // Restart without target A. The image is now configured in target B, and a new target that shares it is
-    // listed first.
+    // Restart without target A. Target B now names the image file, and a new target, listed before B, exports
+    // B's LUN with `same_as`.
     let target = configured(&folder, &(same(NEW, B) + &own(B)));
     let (mut new, mut b) = (login(&target, NEW), login(&target, B));
     assert_eq!(full_status(&mut new, 0), before);

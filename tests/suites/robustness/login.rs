@@ -63,7 +63,7 @@ fn login_errors_return_correct_status_codes() {
 }
 
 #[test]
-fn non_numeric_login_value_is_rejected_without_failing_login() {
+fn login_succeeds_despite_non_numeric_max_burst_length() {
     let bench = Bench::new();
     let mut peer = Peer::connect(bench.target.portal());
     let keys = [("InitiatorName", INITIATOR), ("TargetName", &bench.iqn), ("MaxBurstLength", "many")];

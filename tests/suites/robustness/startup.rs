@@ -56,7 +56,7 @@ fn image_conflict_leaves_first_server_running() {
 }
 
 #[test]
-fn error_names_bad_key_and_line() {
+fn error_shows_unknown_config_key_and_line_number() {
     let folder = Folder::new();
     let config = folder.write(
         "lab.toml",

@@ -1,4 +1,5 @@
-//! Access rules and login keys: what each initiator gets, and their changes through `ctl`, HTTP, reload and save.
+//! Tests of initiator access rules and iSCSI login parameters, and of changing them through `ctl`, HTTP,
+//! reload and save.
 
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
 use lunkeep_common::scsi::third_party_copy::{Cscd, CscdId, ExtendedCopyList, ListIdUsage, Segment};
@@ -53,7 +54,7 @@ impl Lab {
         Door::Socket(socket).ask("POST", "/v1/access", Some(&body.to_string()))
     }
 
-    /// Logs in from 127.0.0.`host`, which is also the ISID.
+    /// Logs in from the address 127.0.0.`host`, and uses `host` as the ISID.
     fn login(&self, name: &str, host: u8) -> Result<Peer, Refused> {
         let mut peer = connect(&self.target, host);
         let keys = [("InitiatorName", name), ("TargetName", IQN), ("MaxConnections", "2")];
@@ -71,8 +72,8 @@ impl Lab {
             .is_ok()
     }
 
-    /// Asserts that no change is unsaved, and that neither a reload nor a restart without flags changes the
-    /// rules.
+    /// Asserts that all changes are saved in the configuration file: the access rules must be the same after
+    /// a reload, and after a restart without command-line flags.
     fn assert_saved(self) -> Self {
         let shown = |lab: &Self| {
             ["access show", "access show --discovery", &format!("target login {IQN}")]
@@ -304,7 +305,7 @@ fn short_chap_secret_is_refused_by_default() {
 }
 
 #[test]
-fn login_keys_apply_from_next_login() {
+fn changed_login_parameters_apply_to_new_sessions() {
     let lab = Lab::new("[target.login]\npreset = 'tgt'", &[]);
     let answer = |lab: &Lab, digests: &str| {
         let keys = [

@@ -392,7 +392,7 @@ fn pages(lab: &Lab, path: &str, count: usize) -> Vec<TcpStream> {
 }
 
 #[test]
-fn flood_of_long_polls_does_not_disconnect_running_post() {
+fn post_request_in_progress_survives_flood_of_long_polls() {
     let lab = Lab::new();
     let waiting = pages(&lab, "/v1/events?after=999&wait=60", 60);
     assert_eq!(lab.remote().ask("GET", "/metrics", None).status, 200);
@@ -508,7 +508,7 @@ fn metric_totals_survive_logout_and_lun_removal() {
 }
 
 #[test]
-fn events_report_holder_change() {
+fn events_report_change_of_reservation_holder() {
     let lab = Lab::new();
     let (mut a, mut b) = (lab.login(1), lab.login(2));
     assert_eq!((reserve(&mut a, 0, 0, 0, 0, 0xa), reserve(&mut b, 0, 0, 0, 0, 0xb)), (GOOD, GOOD));

@@ -260,8 +260,9 @@ fn snapshot_backup_is_consistent_across_luns() {
     ordered_writes_restore_consistently(&Folder::new(), ["a.vhdx", "b.vhd", "c.vhdx"], rounds);
 }
 
+/// The backup reflinks the raw LUNs and snapshots the VHDX LUN.
 #[test]
-fn reflink_and_snapshot_backup_is_consistent_across_luns() {
+fn backup_is_consistent_across_raw_and_vhdx_luns() {
     let folder = Folder::new();
     let Some(host) = xfs(&folder) else { return };
     let rounds = if report::full() { 50 } else { 2 };
@@ -269,8 +270,9 @@ fn reflink_and_snapshot_backup_is_consistent_across_luns() {
     assert_eq!(names(host.path().as_ref()), ["a.raw", "a.raw.lunkeep", "c.raw", "c.raw.lunkeep"]);
 }
 
-/// Checks that raw LUNs are paused while they are reflinked. All LUNs are raw, because the pause for another
-/// format's snapshot would block the writer and so hide a missing pause.
+/// Checks that I/O to raw LUNs is paused while they are reflinked. The test uses only raw LUNs: a LUN of
+/// another format is paused for its snapshot, which would stop the writer even if the raw LUNs were not
+/// paused.
 #[test]
 fn reflink_backup_of_raw_luns_is_consistent_across_luns() {
     let folder = Folder::new();

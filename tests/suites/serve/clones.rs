@@ -11,7 +11,7 @@ use super::control::{ctl, ctl_refused};
 use super::*;
 
 const SIZE: u64 = 8 << 20;
-/// In a golden image, block 0 and this block hold [`MARK`].
+/// A golden image holds [`MARK`] at LBA 0 and at this LBA.
 const HIGH_LBA: u32 = 16_000;
 const MARK: u8 = 0x5a;
 
@@ -52,8 +52,8 @@ fn distinct(luns: &[Value], field: &str) -> BTreeSet<String> {
     luns.iter().map(|lun| lun[field].to_string()).collect()
 }
 
-/// Checks that each of the first `count` LUNs has the golden content, and its own number in block 1. With
-/// `write`, writes that block first.
+/// Checks that each of the first `count` LUNs has the golden image's data, and that LBA 1 is filled with the
+/// LUN number plus one. If `write` is set, writes LBA 1 first.
 fn verify(target: &Target, count: usize, write: bool) {
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     for lun in 0..u8::try_from(count).unwrap() {
@@ -210,8 +210,8 @@ fn raw_clone_reflinks_on_xfs() {
     let Some(mount) = Mount::new(folder.file("xfs"), &["-o", "loop", &backing]) else { return };
     let [golden, clone] = ["g.raw", "a.raw"].map(|name| mount.name(name));
     raw_golden(&golden, SIZE);
-    // Write zeros to distinguish a reflink from a copy: a reflink shares their blocks, while a copy leaves a
-    // hole.
+    // Write zeros to the golden image, to distinguish a reflink from a copy: the zeroed range is allocated in
+    // a reflink, but is a hole in a copy.
     std::fs::File::options()
         .write(true)
         .open(&golden)

@@ -122,8 +122,9 @@ fn copy_of_parent_image_can_be_resized() {
     run(&folder, "image resize --size 16M copy.vhdx").expect_success();
 }
 
+/// `image forget` removes the missing child from the parent's list of children, which allows the resize.
 #[test]
-fn parent_resize_is_refused_until_missing_child_is_forgotten() {
+fn parent_cannot_be_resized_while_it_lists_a_missing_child() {
     let folder = image_tree("vhdx");
     let resize = "image resize --size 16M golden.vhdx";
     shell(&folder, "mkdir away; mv one.vhdx away");
@@ -135,7 +136,7 @@ fn parent_resize_is_refused_until_missing_child_is_forgotten() {
 }
 
 #[test]
-fn merge_into_parent_is_refused_if_sibling_was_overwritten() {
+fn merge_is_refused_if_other_child_of_parent_is_damaged() {
     for change in ["truncate -s 1M one.vhdx", "cp other.vhdx one.vhdx"] {
         let folder = image_tree("vhdx");
         shell(&folder, change);
@@ -143,8 +144,8 @@ fn merge_into_parent_is_refused_if_sibling_was_overwritten() {
     }
 }
 
-/// `image forget` removes missing images from a parent's list of children. It must find none after a snapshot
-/// of a child.
+/// After a child image has been snapshotted, `image forget` on the parent must report that none of the
+/// parent's recorded children is missing.
 #[test]
 fn child_image_is_not_considered_missing_after_snapshot() {
     let folder = image_tree("vhdx");
@@ -159,9 +160,10 @@ fn parent_image_cannot_be_served_writable_as_raw() {
     assert_refused(&image_tree("vhd"), "serve --check --disk base.vhd,format=raw", "is based on it");
 }
 
-/// A new image would adopt the snapshot if it were created under the name of the snapshot's original image.
+/// `image merge` must not write into a snapshot. After the image is renamed, creating a new image under the
+/// old name must be refused, because the snapshots would then appear to belong to the new image.
 #[test]
-fn snapshot_cannot_be_modified_by_merge_or_adopted_by_new_image() {
+fn snapshot_is_protected_from_merge_and_image_name_reuse() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("a.vhdx"))]);
     ctl(&target, &["snapshot", "create", "good"]);
@@ -265,8 +267,8 @@ fn child_does_not_open_after_qemu_modifies_parent_vhd() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
-    // A modified parent is detected by a fingerprint that samples its content. Test a write to a sampled
-    // range, and a write to a new block outside the samples.
+    // A child detects changes to its parent VHD with a fingerprint of parts of the parent. Test a write
+    // inside those parts, and a write to a new block outside them.
     for offset in ["4096", "5251072"] {
         let folder = image_tree("vhd");
         let write = |image: &str, at: &str| {

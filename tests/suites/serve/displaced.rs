@@ -49,7 +49,7 @@ fn moved_clone_is_not_created_again() {
     assert_creates(&folder, disk);
 }
 
-/// Serving the moved clone records its new path in the parent's list of children.
+/// The clone is served once after the move, which adds its new path to the parent's list of children.
 #[test]
 fn moved_clone_still_prevents_resize_of_its_parent() {
     let folder = Folder::new();
@@ -65,7 +65,7 @@ fn moved_clone_still_prevents_resize_of_its_parent() {
     assert!(error.contains("moved/a.vhdx is based on it"), "{error}");
 }
 
-/// The target knows of the overlay because it has served the overlay before.
+/// The overlay is served once first, which is how the target learns that it depends on the backing file.
 #[test]
 fn backing_file_in_other_directory_cannot_be_served_writable() {
     if !lunkeep_tests::foreign::available(&["qemu-img", "qemu-nbd"]) {

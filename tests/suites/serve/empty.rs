@@ -15,7 +15,7 @@ fn reported_luns(peer: &mut Peer) -> Vec<u8> {
 }
 
 #[test]
-fn session_sees_first_lun_added_and_last_removed() {
+fn session_stays_usable_while_target_has_no_luns() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--state", &folder.name("state")]);
     assert!(send_targets(&mut discovery(&target, 1).unwrap()).is_empty());

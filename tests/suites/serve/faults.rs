@@ -234,7 +234,7 @@ fn injected_disconnect_and_freeze_do_not_notify_initiator() {
     ctl(&target, &["fault", "freeze", &frozen, "--for", "86400"]);
     send(&mut b, &[0; 6], 0x81, 0, &[]);
     assert!(a.is_ready(0), "the other session must keep working");
-    // A frozen session can still be dropped, and its command never gets a response.
+    // `session kick` must disconnect even a frozen session, without a response to the pending command.
     assert_eq!(ctl(&target, &["session", "kick", &frozen])["dropped"], 1);
     assert!(b.until_closed().iter().all(|frame| frame.opcode() == opcode::ASYNC_MESSAGE));
     ctl(&target, &["fault", "freeze", "--target", IQN, "--for", "1"]);

@@ -1,5 +1,5 @@
-//! An image's format must come from the operator, never from initiators: they can write the signature of any
-//! other format.
+//! The data in an image must never change the format in which it is served, because an initiator can write
+//! the signature of any other format. Only the operator chooses the format.
 
 use super::control::{ctl, ctl_refused};
 use super::*;
@@ -53,7 +53,7 @@ fn foreign_blocks(target: &Target, read: bool) {
 }
 
 #[test]
-fn format_ignores_magic_bytes_from_initiator() {
+fn written_magic_bytes_do_not_change_image_format() {
     let folder = Folder::new();
     let again = || LUNS.map(|(name, ..)| folder.name(name));
     let target = serve(LUNS.map(|(name, options, ..)| folder.name(name) + options));
@@ -107,7 +107,7 @@ fn format_is_detected_again_after_file_is_replaced() {
 }
 
 #[test]
-fn new_medium_format_ignores_magic_bytes_from_initiator() {
+fn written_magic_bytes_do_not_change_format_of_new_medium() {
     let folder = Folder::new();
     let other = folder.write("other.raw", vec![0; 1 << 20]);
     let target = serve([format!("{},size=4M,removable", folder.name("a.vhdx"))]);
@@ -126,7 +126,7 @@ fn new_medium_format_ignores_magic_bytes_from_initiator() {
 }
 
 #[test]
-fn reinserted_medium_format_ignores_magic_bytes_from_initiator() {
+fn written_magic_bytes_do_not_change_format_of_reinserted_medium() {
     let folder = Folder::new();
     let (own, other) = (folder.name("d"), folder.write("other.raw", vec![0; 1 << 20]));
     let target = serve([format!("{own},size=4M,format=raw,removable")]);

@@ -91,7 +91,7 @@ fn fence_waits_for_hung_write() {
 
 #[test]
 fn hung_luns_do_not_affect_healthy_one() {
-    // The number of hung LUNs. With 8 writes per LUN, there are more writes than I/O threads for the LUNs'
+    // The number of hung LUNs. At 8 writes each, they have enough writes to occupy all I/O threads of their
     // shared backing device.
     const HUNG: u8 = 70;
     for engine in ENGINES {

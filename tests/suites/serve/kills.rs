@@ -1,9 +1,9 @@
 //! Kills `serve` repeatedly under load: acknowledged writes must survive, other sectors must be old or new
-//! but never torn, and the image must pass its check.
+//! but never torn, and the image must pass `image check`.
 //!
-//! SIGKILL leaves the page cache intact, so this says nothing about syncs (the power cuts of the `images`
-//! suite do). It finds data that the process held back, partial block table updates, logs that do not replay,
-//! and state that fails to load.
+//! SIGKILL leaves the page cache intact, so these tests cannot find a missing sync, unlike the power cut
+//! tests in the `images` suite. They find data that was only in process memory, partial block table updates,
+//! logs that do not replay, and state that fails to load.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,9 +32,9 @@ const PART: u64 = (16 << 20) / SECTOR as u64;
 /// The versions that a sector may hold. A version is the number of a write; 0 means never written.
 #[derive(Clone, Debug, Default)]
 struct Sector {
-    /// The last acknowledged version.
+    /// The number of the last acknowledged write to this sector.
     flushed: u64,
-    /// Later versions that were sent but not acknowledged.
+    /// The numbers of later writes that were sent but not acknowledged.
     since: Vec<u64>,
 }
 

@@ -1,5 +1,6 @@
-//! The target's side of whole-disk claims, tested with raw commands: the metadata area, the content
-//! identifier, and the refusal of incompatible claims and resizes.
+//! Target support for whole-disk claims, which store their ownership record in a separate metadata area
+//! instead of on the disk. Uses raw SCSI commands to test that area, the LUN's content identifier, and the
+//! refusal of incompatible claims and resizes.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -79,7 +80,7 @@ fn content_id(target: &Target) -> u64 {
     support.content_id
 }
 
-/// The LUN's metadata area must keep its data through every step.
+/// Also checks that none of these operations changes the data in the LUN's claim metadata area.
 #[test]
 fn content_id_changes_when_image_is_reset_or_replaced() {
     let folder = Folder::new();
@@ -192,8 +193,8 @@ fn is_probe_rejected(peer: &mut Peer, epoch: u64) -> bool {
     answer.status != CONFLICT
 }
 
-/// While the metadata area holds the record of a whole-disk claim, keys without the `WHOLE` flag cannot be
-/// registered for an exclusive or shared claim.
+/// Once a whole-disk claim is recorded in the metadata area, the target must refuse to register a reservation
+/// key that encodes an exclusive or shared claim without the `WHOLE` flag.
 #[test]
 fn legacy_claim_keys_are_rejected_after_whole_disk_claim() {
     let check = |target: &Target, is_guarded: bool| {

@@ -152,7 +152,7 @@ fn reconnected_initiator_cannot_write_swapped_lun_until_rescan() {
     }
 }
 
-/// An address that stays free between two starts: no other test has this IP address and port.
+/// Returns an IP address and port that no other test uses, so that a restarted server can bind them again.
 fn fixed_portal() -> String {
     static NEXT: AtomicU16 = AtomicU16::new(3261);
     let [_, a, b, c] = std::process::id().to_be_bytes();
@@ -160,7 +160,7 @@ fn fixed_portal() -> String {
 }
 
 #[test]
-fn disk_swapped_during_restart_rejects_writes_until_rescan() {
+fn writes_fail_until_rescan_if_target_restarts_with_other_disk() {
     for logs_out in [false, true] {
         let folder = Folder::new();
         let portal = fixed_portal();
@@ -239,8 +239,8 @@ fn lun_rescan_applies_to_other_sessions_of_same_initiator() {
         peer
     };
     let _drives = [open(2, 0), open(3, 1)];
-    // Neither of these sessions counts as a rescan of LUN 2. The first logs out, like `qemu-img info`. The
-    // second sends only INQUIRY, like `iscsi-ls`.
+    // The target must not conclude from these two sessions that the initiator has rescanned LUN 2. The first
+    // logs out again, like `qemu-img info`. The second sends only INQUIRY, like `iscsi-ls`.
     open(4, 2).logout();
     drop(scan(6, 2));
     evict();
@@ -295,8 +295,10 @@ fn disk_swap_is_detected_after_portal_list_changes() {
     assert_eq!([status, write_at_start(&folder, &[&new, &kept], "b.raw").2], [0, 2]);
 }
 
+/// The server keeps `initiators-*.json` in both its runtime and its state directory. Either copy must
+/// suffice.
 #[test]
-fn disk_swap_is_detected_if_one_copy_of_initiators_json_is_damaged() {
+fn disk_swap_is_detected_despite_one_corrupt_state_file() {
     for damaged in ["run", "state"] {
         let (folder, portal) = (Folder::new(), fixed_portal());
         let (target, peer, status) = write_at_start(&folder, &[&portal], "a.raw");

@@ -1,4 +1,4 @@
-//! An optional LUN that cannot be opened is shown as failed, and the others are served.
+//! If an optional LUN cannot be opened, the server reports it as failed and serves the other LUNs.
 
 use super::control::{ctl, ctl_refused};
 use super::*;

@@ -1,7 +1,8 @@
-//! Simulated power cuts while `serve` snapshots or resets a LUN: in every possible state the image must open
-//! with all flushed data, and read as before or after the change.
+//! Simulated power cuts while `serve` snapshots a LUN or reverts it to its parent (`lun reset`). The image
+//! must always open with all flushed data, and have its content from either before or after the operation.
 //!
-//! Unlike in `kills`, each write, length change and rename that no sync covers may be lost independently.
+//! Each unsynced write, length change and rename may be lost independently, which the `kills` module cannot
+//! simulate.
 
 use std::ops::ControlFlow;
 
@@ -19,7 +20,7 @@ const SIZE: usize = 2 << 20;
 /// One action of the initiator or `ctl`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Fills this block.
+    /// Writes one block at this LBA.
     Write(u32),
     Flush,
     /// Takes a snapshot with this name.
@@ -132,7 +133,8 @@ fn check_crash_state(format: Format, steps: &[RecordedStep], cut: &Cut) -> Resul
             Step::Flush | Step::Snapshot(_) => {}
         }
     }
-    // Each block may hold old or new data, but a LUN's reset to its parent must apply to all blocks or none.
+    // After unflushed writes, each block may hold old or new data. An interrupted `lun reset`, however, must
+    // have reverted either all blocks or none.
     let blocks = seen.chunks(BLOCK).enumerate();
     let mut wrong =
         blocks.filter(|(n, block)| !allowed.iter().any(|old| old[n * BLOCK..][..BLOCK] == **block));

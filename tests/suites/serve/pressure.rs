@@ -19,11 +19,11 @@ const OTHERS: u8 = 100;
 enum Pressure {
     /// Writes throttled by a bandwidth limit queue up more data than the memory budget allows.
     Limit,
-    /// The other LUNs hang with full queues.
+    /// All LUNs except LUN 0 hang with full queues.
     Hung,
     /// As `Hung`, but RLIMIT_NPROC allows fewer threads than there are LUNs.
     HungWithFewTasks,
-    /// The other LUNs are busy, and few descriptors are left.
+    /// All LUNs except LUN 0 are under load, and the server has few file descriptors left.
     FewDescriptors,
 }
 

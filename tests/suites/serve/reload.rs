@@ -469,8 +469,8 @@ fn serial_number_is_reusable_after_lun_is_removed_from_all_targets() {
     lab.target.stop();
 }
 
-/// `ctl` inserts another medium. A reload that changes one of the LUN's options goes back to the configured
-/// image.
+/// After `ctl` has inserted another medium, a reload changes one of the LUN's options. The LUN must then
+/// serve the image from the configuration file again.
 #[test]
 fn reload_of_changed_lun_restores_configured_medium() {
     let own = |more: &str| format!("lun = [{{ path = \"a.raw\", size = \"1M\", removable = true{more} }}]");
@@ -563,9 +563,10 @@ fn lun_shared_via_ctl_can_be_added_to_config_file() {
     }
 }
 
-/// `same_as` refers to a LUN that no longer serves the image named in the configuration file.
+/// `ctl` replaces a LUN's image. A reload must then refuse to export that LUN through a second target
+/// (`same_as`), because the configuration file still names the old image.
 #[test]
-fn reload_refuses_to_share_lun_that_ctl_replaced() {
+fn reload_refuses_to_share_lun_whose_image_differs_from_config() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
     ctl(&lab.target, &["lun", "remove", &lun]);

@@ -167,7 +167,7 @@ fn unsaved_changes_are_reported() {
 }
 
 #[test]
-fn save_is_refused_if_server_could_not_restart() {
+fn save_is_refused_if_resulting_config_would_be_invalid() {
     let lab = Lab::new();
     lab.ctl("lun remove 0");
     lab.refused("lun add @a.vhdx --number 2 --save", "twice");

@@ -73,8 +73,9 @@ fn unflushed_writes_are_recovered_in_copied_directory() {
     }
 }
 
+/// Serving the copy must leave the original's metadata sidecar in place.
 #[test]
-fn serving_copy_of_image_does_not_consume_sidecar_of_original() {
+fn original_image_is_still_recoverable_after_copy_is_served() {
     let (folder, target, mut peer) = start("vhdx");
     write(&mut peer, 0, 2);
     target.kill();
@@ -104,14 +105,14 @@ fn sidecar_is_not_applied_to_other_image_with_same_inode_number() {
 }
 
 #[test]
-fn image_with_unapplied_sidecar_cannot_be_served_read_only() {
+fn image_that_needs_crash_recovery_cannot_be_served_read_only() {
     let (folder, target, mut peer) = start("vhd");
     write(&mut peer, 0, 2);
     target.kill();
     let check = || run(&folder, "serve --check --disk lab/child.vhd,ro");
     assert!(check().expect_failure().contains("image check --repair"));
-    // Move the sidecar away so that a child image can be created. Once the image has a child, opening it to
-    // apply the sidecar must be refused.
+    // Hide the metadata sidecar while creating `top.vhd` on top of the image. `image compact` must then be
+    // refused, because applying the sidecar would modify the parent of `top.vhd`.
     shell(&folder, "mkdir away; mv lab/.lunkeep-open-* away");
     run(&folder, "image create --parent lab/child.vhd lab/top.vhd").expect_success();
     shell(&folder, "mv away/.lunkeep-open-* lab");
@@ -122,7 +123,7 @@ fn image_with_unapplied_sidecar_cannot_be_served_read_only() {
 }
 
 #[test]
-fn overlay_is_refused_if_backing_image_has_unapplied_sidecar() {
+fn overlay_is_refused_if_backing_image_needs_crash_recovery() {
     if !lunkeep_tests::foreign::available(&["qemu-img"]) {
         return;
     }

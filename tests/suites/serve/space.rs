@@ -104,8 +104,9 @@ fn fill(host: &Mount) {
     assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));
 }
 
+/// The `claim` command fails because the file system of the target's state directory is full.
 #[test]
-fn claim_fails_but_lun_stays_writable_if_state_file_system_is_full() {
+fn lun_stays_writable_after_claim_command_hits_enospc() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "4M") else { return };
     let disk = format!("{},size=8M", folder.name("a.raw"));

@@ -199,7 +199,8 @@ fn device_without_discard_is_not_thin_provisioned() {
     assert_eq!(provisioning(&mut login(&target)), (false, false));
 }
 
-/// Uses zram to simulate dm-thin: zram supports discard, but does not report that write-zeroes deallocates.
+/// Uses zram in place of dm-thin. Like dm-thin, zram supports discard, but does not advertise that a
+/// write-zeroes request can deallocate blocks.
 #[test]
 fn lbprz_is_clear_if_device_discard_does_not_guarantee_zeros() {
     let folder = Folder::new();
@@ -366,8 +367,8 @@ fn discarded_block_is_zeroed_on_reuse() {
         let freed = sysfs("mm_stat");
         write(&mut peer, 8192, 512, 512);
         flush(&mut peer);
-        // Check through zram's usage that the reused block was zeroed. Skip this for VHDX, whose blocks are
-        // zeroed in whole pages, for which zram stores nothing.
+        // Zeroing the reused image block must increase zram's memory usage. Skip this check for VHDX, because
+        // its blocks are zeroed in whole pages, for which zram stores nothing.
         assert!(format == "vhdx" || sysfs("mm_stat") > freed + MIB);
         assert_eq!(peer.read_blocks(0, 8192, 2, 512).data, [[7; 512], [0; 512]].concat(), "{format}");
         drop(peer);

@@ -56,7 +56,7 @@ fn log_is_flushed_on_exit() {
 }
 
 #[test]
-fn claim_lock_and_attach_work_while_output_pipe_is_full() {
+fn initiator_commands_work_while_output_pipe_is_full() {
     for words in [&["claim", "--json"][..], &["lock", "name"], &["attach"]] {
         let folder = Folder::new();
         let (_pipe, redirect) = full_pipe(&folder);

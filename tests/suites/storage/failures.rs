@@ -30,7 +30,8 @@ const OTHER: &Pieces = &[(MIB, 0), (0, 5), (2 * MIB + PIECE, 6)];
 /// Written to the LUN after an online command.
 const LATER_WRITE: (usize, u8) = (2 * PIECE, 7);
 
-/// Part of the error message of a command that could not record on disk whether its change was committed.
+/// Text in the error message of a command whose outcome is in doubt, because it could not record on disk
+/// whether it committed.
 const IN_DOUBT: &str = "a restart completes or undoes";
 
 const ALL: &[Format] = &[Format::Raw, Format::Vhd, Format::Vhdx];
@@ -52,9 +53,9 @@ const fn unchanged(name: &'static str, pieces: &'static Pieces) -> Image {
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
     Offline,
-    /// Runs `serve`, and stops it once it is ready. The image `disk` has a persistent registration.
+    /// Runs `serve`, and stops it once it is ready. A reservation key is registered for the image `disk`.
     Start,
-    /// Runs a `ctl` command while `disk` is served with a persistent registration.
+    /// Runs a `ctl` command while `disk` is served and has a registered reservation key.
     Online,
     /// Runs no command line. Instead, the initiator changes its registered key on `disk`.
     Register,

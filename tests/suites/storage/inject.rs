@@ -16,8 +16,8 @@ use rustix::process::{Pid, Signal, kill_process};
 pub(crate) const NAME_CALLS: &str =
     "?link,linkat,?rename,?renameat,renameat2,?unlink,unlinkat,?mkdir,mkdirat,?rmdir";
 
-/// The other file system calls. `close` is omitted, because Linux releases the descriptor even if `close`
-/// fails, and strace cannot imitate that.
+/// The file system calls that are not in `NAME_CALLS`. `close` is omitted, because Linux releases the
+/// descriptor even if `close` fails, and strace cannot imitate that.
 const OTHER_CALLS: &str = "?open,openat,statx,?stat,?lstat,?fstat,newfstatat,statfs,fstatfs,?access,faccessat,?faccessat2,?readlink,\
                            readlinkat,getdents64,read,pread64,preadv,preadv2,write,pwrite64,pwritev,pwritev2,lseek,ftruncate,fallocate,\
                            fsync,fdatasync,flock,fcntl,fchmod,fchown,copy_file_range,sendfile";
@@ -57,8 +57,8 @@ pub(crate) enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Fault {
     call: String,
-    /// The file that a `read` or `write` accesses. These two calls are counted per file, because the programs
-    /// also use them on other descriptors.
+    /// For `read` and `write`, the file on which the call fails. `number` then counts only calls on this
+    /// file, because the programs also read and write other descriptors.
     file: Option<String>,
     /// Which occurrence of the system call fails, counted per thread from 1.
     number: usize,
@@ -116,7 +116,8 @@ impl Tracer<'_> {
         strace.args(["-f", "-y", "-s0", "-o"]).arg(&self.trace);
         let mut traced = format!("-etrace={NAME_CALLS},{OTHER_CALLS}");
         if let Some(Fault { call, file, number, effect, persistent }) = self.fault {
-            // Stop the program before it sees the error, so that `during` can apply the side effect.
+            // If the fault has a side effect, suspend the program before it sees the error, so that the
+            // `during` method can apply that effect.
             let stop = if *effect == Effect::Nothing { "" } else { ":signal=STOP" };
             let onwards = if *persistent { "+" } else { "" };
             strace.arg(format!("-einject={call}:error=EIO{stop}:when={number}{onwards}"));
@@ -222,8 +223,8 @@ impl Tracer<'_> {
                 });
             }
         }
-        // On file systems with missing features, inject faults only into `fsync` and calls that change file
-        // names. The other calls are the same as with `Features::All`.
+        // If the simulated file system lacks a feature, inject faults only into `fsync` and calls that change
+        // file names. The runs with `Features::All` cover the other calls.
         let differs = |fault: &Fault| fault.changes_names() || fault.call == "fsync";
         faults.into_iter().filter(|fault| self.features == Features::All || differs(fault)).collect()
     }

@@ -23,8 +23,8 @@ fn image_locks_on_smb_exclude_local_and_remote_processes() {
         host.run(&format!("\"$TARGET\" image create mount/{name}.vhdx {how}"));
     }
     host.run(QEMU_WRITER);
-    // Closing a second descriptor must not release a file's locks. Opening `b.vhdx` reopens and closes the
-    // parent, and the snapshot reopens and closes both `a.vhdx` and the parent.
+    // Make the server open and close files that it has already locked, which must not release the locks.
+    // Opening `b.vhdx` does this to the parent, and the snapshot does it to both `a.vhdx` and the parent.
     let document = host.run(&format!(
         "start --listen {} --disk mount/a.vhdx --disk mount/b.vhdx --disk mount/r.raw",
         host.portal()
@@ -32,8 +32,8 @@ fn image_locks_on_smb_exclude_local_and_remote_processes() {
     let document: serde_json::Value = serde_json::from_str(&document).unwrap();
     host.run("\"$TARGET\" ctl --socket control.sock lun snapshot 0");
     host.client(crate::PROGRAMS.initiator, &["discover", host.portal()]);
-    // Try the server's own mount first. The second mount then shows that neither a refused open nor a
-    // reader's exit has released the server's locks.
+    // Try to open the images through the SMB mount that the server uses, and then through a second mount. The
+    // second pass shows that the opens and closes of the first pass did not release the server's locks.
     for mount in ["mount", "other"] {
         for (name, command, is_free) in [
             ("a.vhdx", WRITE, false),

@@ -151,8 +151,8 @@ fn survives_errors(line: &str, new: State) {
         let (is_new, tracer) = attempt(None);
         assert!(is_new);
         let mut faults = tracer.faults(bench.work.path());
-        // Some faults make a call change files although it fails. Inject those only in single-LUN runs,
-        // because the tracer can simulate the change for only one thread at a time.
+        // Inject faults with a side effect (a call that fails but still changes files) only in single-LUN
+        // runs, because the tracer can simulate the effect for only one thread at a time.
         faults.retain(|fault| fault.changes_files() && (luns == 1) == (fault.effect != Effect::Nothing));
         if !report::full() {
             faults = (0..2).map(|_| faults[random.index(faults.len())].clone()).collect();
@@ -201,8 +201,9 @@ fn kill_mid_revert(bench: &Bench) {
     assert_eq!(inode("c/disk.vhdx"), before[1]);
 }
 
-/// Recovery needs the snapshot catalog in LUN 0's directory, so `serve` refuses LUN 1 while that directory is
-/// missing. Recovery must also keep an image that was written after the interruption.
+/// Checks two cases after a kill during a snapshot revert. `serve` must refuse LUN 1 while LUN 0's directory,
+/// which holds the snapshot catalog, is missing. Recovery must not discard an image that was modified after
+/// the kill.
 #[test]
 fn interrupted_revert_is_recovered_safely() {
     if !traced_folder::available() {

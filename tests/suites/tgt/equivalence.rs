@@ -10,8 +10,8 @@ use lunkeep_tests::wire::Peer;
 
 use super::rig::{Rig, TARGET, has_write_cache};
 
-/// Each line is either arguments of `tgtadm` or, after `?`, a client action. `SID` is the session that `?
-/// hold` has opened.
+/// Each line has either arguments for `tgtadm` or, if it starts with `?`, an initiator action. `SID` stands
+/// for the ID of the session that the `hold` action opened.
 const CALLS: &str = "\
 -m target -o show
 --lld iscsi --op new --mode target --tid 1 -T iqn.lunkeep.no-date

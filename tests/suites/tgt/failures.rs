@@ -9,8 +9,10 @@ use lunkeep_tests::wire::{opcode, rw10};
 use super::front_end::node;
 use super::rig::Rig;
 
+/// Even if the `tgtadm` call fails, `readonly=1` must block writes, and binding a CHAP account must block
+/// unauthenticated logins.
 #[test]
-fn failed_read_only_or_chap_setup_still_restricts_access() {
+fn access_restrictions_fail_closed_on_tgtadm_errors() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.serve("disk");
@@ -36,8 +38,9 @@ fn failed_read_only_or_chap_setup_still_restricts_access() {
     node(&rig, "b");
 }
 
+/// The initiator stays logged in after `unbind`, and the new disk reuses a LUN number that it had access to.
 #[test]
-fn unbound_initiator_cannot_access_new_disk_at_old_lun_number() {
+fn revoked_initiator_cannot_access_newly_added_disk() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.disk("new");
@@ -66,7 +69,7 @@ fn adding_luns_leaves_file_descriptors_for_logins() {
     rig.ok("-m lu -o delete -t 1 -l 2");
 }
 
-/// Unbinding initiators must still work meanwhile.
+/// Revoking initiator access with `tgtadm -o unbind` must still work while the write hangs.
 #[test]
 fn target_cannot_go_offline_while_write_hangs() {
     let rig = Rig::ours();

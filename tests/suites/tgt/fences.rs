@@ -52,7 +52,8 @@ fn copy_of_reserved_disk_is_refused_even_after_directory_rename() {
     assert!(is_fenced(&rig));
 }
 
-/// Serving a blank disk under the same LUN number in between must not make `tgtd` forget the reserved disk.
+/// One LUN number is used for a reserved disk, then for a blank disk, and then for a copy of the reserved
+/// disk. `tgtd` must still remember the reservations, and refuse the copy until they are moved to it.
 #[test]
 fn copy_of_reserved_disk_is_refused_after_lun_number_reuse() {
     for blank in ["blank", "lab/disk"] {
@@ -63,8 +64,8 @@ fn copy_of_reserved_disk_is_refused_after_lun_number_reuse() {
         let blank_file = rig.disk(blank);
         rig.ok(&add(blank));
         assert!(!is_fenced(&rig));
-        // Fill the blank disk with data. `tgtd` must still accept it as this LUN, rather than take it for a
-        // copy of the reserved disk.
+        // Fill the blank disk with data and add it again. `tgtd` must not mistake it for a copy of the
+        // reserved disk.
         fill(&blank_file);
         rig.ok(DELETE);
         rig.ok(&add(blank));
@@ -77,7 +78,7 @@ fn copy_of_reserved_disk_is_refused_after_lun_number_reuse() {
 }
 
 #[test]
-fn new_disk_can_replace_deleted_disk_that_had_no_registrations() {
+fn path_of_deleted_disk_is_reusable_if_no_keys_were_registered() {
     let mut rig = lab();
     let again = |rig: &mut Rig| {
         restart(rig);
@@ -115,8 +116,8 @@ fn tgtadm_explains_how_to_discard_persisted_reservations() {
     let (_, advice) = note.split_once("To discard them").unwrap();
     let paths = Vec::from_iter(advice.split([' ', ',', '\n']).filter(|word| word.starts_with('/')));
     fs::remove_dir_all(paths[0]).unwrap();
-    // Deleting the state directory is not enough, because `tgtd` cannot know that it was not just moved. The
-    // second file named in the message must be deleted too.
+    // Deleting the state directory is not enough, because `tgtd` cannot distinguish a deleted directory from
+    // a moved one. The second path in the message must be deleted too.
     rig.refused(&add("lab/disk"), paths[1]);
     fs::remove_file(paths[1]).unwrap();
     rig.ok(&add("lab/disk"));

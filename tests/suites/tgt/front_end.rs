@@ -43,7 +43,7 @@ pub(super) fn is_fenced(rig: &Rig) -> bool {
 }
 
 #[test]
-fn fence_persists_until_image_is_replaced_by_blank_file() {
+fn reservation_persists_until_image_is_replaced_by_blank_file() {
     let mut rig = Rig::ours();
     rig.disk("disk");
     assert_eq!(rig.serve("disk"), "");
@@ -215,7 +215,8 @@ fn moving_or_copying_image_does_not_bypass_fence() {
     advice(&rig, "-m lu -o update -t 1 -l 3 --params scsi_id=ABC");
     rig.ok("-m lu -o delete -t 1 -l 3");
 
-    // Discarding the reservations for the copy, as the error suggests, leaves the original's fence in force.
+    // Delete the path that the error names, so that the copy is served without reservations. The original
+    // disk must keep its reservations.
     fs::remove_dir_all(&copied.record).unwrap();
     rig.ok("-m lu -o new -t 1 -l 1 -b new.d/copy");
     assert!(!is_fenced(&rig));
@@ -453,7 +454,8 @@ impl Drop for PidFile {
     }
 }
 
-/// `tgtd` must accept commands as soon as it has daemonized. Nothing may connect to the real tgt's socket.
+/// `tgtd` must accept commands as soon as it has daemonized. Neither our `tgtd` nor our `tgtadm` may connect
+/// to the control socket that the original tgt uses.
 #[test]
 fn tgtd_starts_and_stops_as_daemon() {
     let rig = Rig::new();

@@ -1,4 +1,5 @@
-//! A fence must persist when its disk is renamed, or moves between `tgtd` and an imported configuration.
+//! A fenced node must stay fenced when the disk is renamed, and when the operator switches between `tgtd` and
+//! `serve` with an imported configuration.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -38,8 +39,8 @@ fn refusal(rig: &Rig, arguments: &[&str]) -> String {
     run(rig.command(programs!().target).args(arguments), PATIENCE).expect_failure()
 }
 
-/// Checks that `lab.toml` is refused, and that after the `state move` suggested by the error its LUN is
-/// served with the fence intact.
+/// Checks that `serve` refuses `lab.toml`, and runs the `image state move` command that the error suggests.
+/// The LUN must then be served with the node still fenced.
 #[track_caller]
 fn needs_state_move(rig: &mut Rig) {
     let error = refusal(rig, &["serve", "--check", "lab.toml"]);
@@ -53,8 +54,9 @@ fn start_tgtd(rig: &mut Rig) {
     rig.ok("-m target -o bind -t 1 -I ALL");
 }
 
+/// A block device is reserved under `tgtd`, and the tgt configuration is then imported for `serve`.
 #[test]
-fn reserved_device_requires_state_move_command_after_import() {
+fn imported_device_is_refused_until_reservations_are_migrated() {
     for is_deleted in [false, true] {
         let mut rig = Rig::ours();
         let Some(device) = Loop::attach(&rig.disk("disk")) else {
@@ -74,8 +76,9 @@ fn reserved_device_requires_state_move_command_after_import() {
     }
 }
 
+/// The disk goes from `tgtd` (raw) to `serve` (VHDX) and back. The fenced node must stay fenced.
 #[test]
-fn fence_survives_image_conversion_between_tgtd_and_serve() {
+fn reservations_can_be_moved_to_converted_image() {
     for state in STATES {
         let mut rig = Rig::ours();
         fill(&rig.disk("a.img"));
@@ -143,7 +146,7 @@ fn reservations_of_two_disks_survive_swapping_their_names() {
 }
 
 #[test]
-fn reload_refuses_a_copy_of_a_fenced_image() {
+fn reload_refuses_to_replace_reserved_image_with_its_copy() {
     let mut rig = Rig::new();
     fs::copy(rig.disk("a"), rig.folder.file("b")).unwrap();
     configure(&rig, STATES[1], "a", NAAS[0]);
@@ -159,7 +162,8 @@ fn reload_refuses_a_copy_of_a_fenced_image() {
     needs_state_move(&mut rig);
 }
 
-/// Accepting any of these sources could unfence a node.
+/// `image state move` must refuse each of these source paths, because taking the reservations from it could
+/// unfence a node.
 #[test]
 fn state_move_command_rejects_invalid_or_stale_source() {
     let mut rig = Rig::new();

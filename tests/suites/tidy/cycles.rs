@@ -1,8 +1,8 @@
-//! No import cycle between the modules inside the target's run-time layers.
+//! Checks that there is no import cycle between the modules within each of the target's `LAYERS`.
 //!
-//! A module counts together with its submodules. Naming an item that the layer's `mod.rs` re-exports would
-//! hide an import, so it counts as an import of `mod.rs`, which in turn imports every module. Unit tests are
-//! left out.
+//! A module and its submodules are treated as one. Using an item that the layer's `mod.rs` re-exports counts
+//! as importing `mod.rs`, and hence every module of the layer, because the re-export hides the item's origin.
+//! Unit tests are not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,8 @@
-//! The import direction: a module may import only from its own layer and the layers
-//! below.
+//! Checks that each module imports only from its own layer and the layers below.
 //!
-//! An import is `crate::x`, `lunkeep_common::x`, or a `super::…::x` that reaches the crate root, in `use`
-//! lines (with groups) and in paths alike. The crate root (`lib.rs`, `main.rs`) may import everything. Macros
-//! that assemble paths from pieces would escape; the tree has none.
+//! An import is `crate::x`, `lunkeep_common::x`, or a `super::…::x` that reaches the crate root, whether in a
+//! `use` declaration (including `{…}` groups) or in any other path. The crate root (`lib.rs`, `main.rs`) may
+//! import everything. The check would miss paths that a macro assembles, but the source has no such macros.
 
 use std::collections::BTreeSet;
 
@@ -210,9 +209,9 @@ fn references(file: &SourceFile) -> Vec<Reference> {
                 while word(path) == Some("::") && word(path + 1) == Some("super") {
                     (climbed, path) = (climbed + 1, path + 2);
                 }
-                // Skip paths with too few `super`s to reach the crate root. Inside an inline module more
-                // `super`s are needed, so the remaining paths count as imports only if they name a top-level
-                // module.
+                // Skip paths with too few `super`s to reach the crate root. A path in an inline module may
+                // pass this test without reaching the root, so the loop below also checks that it names a
+                // top-level module.
                 if climbed < file.module.len() {
                     continue;
                 }

@@ -18,7 +18,8 @@ fn notice(cluster: &Cluster, index: usize) -> Notice {
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Gateway B's reservation updates keep waiting for the write on gateway A, even after the drain timeout.
+/// Gateway A receives reservation updates from B while a write is stalled on A. It must not acknowledge them
+/// until the write finishes, even after the drain timeout.
 #[test]
 fn updates_delayed_by_stalled_write_are_applied_in_order() {
     let settings = Settings { drain_timeout: Duration::from_millis(20), ..Settings::default() };
@@ -61,7 +62,7 @@ fn register_is_retried_after_race_with_other_gateway() {
     assert_eq!([keys(&mut one, 0), keys(&mut two, 0)], [[1, 2]; 2]);
 }
 
-/// Gateway A must apply B's update while it is still publishing its own update.
+/// Gateway A must apply B's reservation update while A's own `publish` call is still blocked.
 #[test]
 fn pending_register_does_not_block_register_on_other_gateway() {
     let (cluster, a, b) = gateways();
@@ -78,8 +79,8 @@ fn pending_register_does_not_block_register_on_other_gateway() {
     assert_eq!(keys(&mut one, 0), [1, 2]);
 }
 
-/// Gateway A receives an update that marks the reservations as lost. The repair is the REPLACE LOST
-/// RESERVATION service action.
+/// Gateway A receives an update that marks the reservations as lost. Writes then fail until an initiator
+/// sends REPLACE LOST RESERVATION.
 #[test]
 fn lost_reservation_state_fails_writes_until_repaired() {
     let (cluster, a, b) = gateways();

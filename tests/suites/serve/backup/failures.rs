@@ -14,8 +14,8 @@ fn traced(folder: &Folder, line: &str, (call, nth): (&str, usize), signal: &str)
     command
 }
 
-/// For each tested system call, runs `attempt((call, n))` for n = 1, 2, and so on. `attempt` injects a kill
-/// at the nth call, and ends the loop by returning true if the command finished first.
+/// For each tested system call, runs `attempt((call, n))` for n = 1, 2, and so on, until it returns true.
+/// `attempt` injects a kill at the nth call, and returns true if the command finished before that call.
 fn at_each_step(mut attempt: impl FnMut((&str, usize)) -> bool) {
     for call in if report::full() { &STEPS[..] } else { &STEPS[..1] } {
         let kills = (1..200).position(|nth| attempt((call, nth))).unwrap();
@@ -270,8 +270,8 @@ fn damaged_backup_is_not_used_as_base() {
     backup(&folder, "prune dir --remove 3");
     backup(&folder, "prune dir --keep 1");
 
-    // Unlike a flipped bit, these changes are visible in file system metadata, so `backup create` detects
-    // them without a prior `backup verify`.
+    // Damage the latest backup in ways that, unlike a flipped bit, show in file system metadata.
+    // `backup create` must notice the damage without a prior `backup verify`, and make a full backup.
     for (line, number) in [
         ("printf x | dd of=dir/4-a.vhdx bs=1 seek=4194304 conv=notrunc", 5),
         ("rm dir/5-a.vhdx dir/lunkeep-backups.json", 6),

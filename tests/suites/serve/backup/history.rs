@@ -192,10 +192,11 @@ fn prune_keeps_data_of_remaining_backups() {
     assert_refused("clone.vhdx is based on it");
 }
 
-/// A backup puts a snapshot between a clone and its golden image. If the golden image is renamed, the
-/// snapshot must be rebased instead of the clone. If the clone is renamed, `image reset` is refused.
+/// After a backup, the image chain is: golden image, snapshot, clone. If the golden image is renamed,
+/// `image rebase` must therefore be run on the snapshot, not the clone. If the clone is renamed,
+/// `image reset` is refused.
 #[test]
-fn rebase_and_reset_account_for_snapshot_left_by_backup() {
+fn image_rebase_and_reset_work_on_backed_up_clone() {
     let folder = Folder::new();
     run(&folder, "image create --size 1M gold.vhdx").expect_success();
     let (target, mut model) = (serve(&folder, &["a.vhdx,from=gold.vhdx"]), Model::new(0, 1));
