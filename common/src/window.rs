@@ -36,7 +36,7 @@ pub struct CommandWindow {
     depth: u32,
     /// The number of future command completions that must not advance MaxCmdSN, because it was already
     /// advanced for a command that the initiator then resent. See `take_beyond`.
-    beyond: u32,
+    advances_to_skip: u32,
 }
 
 impl CommandWindow {
@@ -50,7 +50,7 @@ impl CommandWindow {
             max_cmd_sn: initial.plus(depth - 1),
             ahead: HashSet::new(),
             depth,
-            beyond: 0,
+            advances_to_skip: 0,
         }
     }
 
@@ -118,13 +118,13 @@ impl CommandWindow {
     /// Records that the initiator has resent a command for which MaxCmdSN was already advanced. To avoid
     /// counting the command twice, the next completion (`reopen`) does not advance MaxCmdSN.
     pub fn take_beyond(&mut self) {
-        self.beyond = self.beyond.saturating_add(1);
+        self.advances_to_skip = self.advances_to_skip.saturating_add(1);
     }
 
     /// Advances MaxCmdSN for a completed command. The window never grows beyond `depth` commands.
     pub fn reopen(&mut self) {
-        if self.beyond > 0 {
-            self.beyond -= 1;
+        if self.advances_to_skip > 0 {
+            self.advances_to_skip -= 1;
             return;
         }
         let open = self.max_cmd_sn.next().distance_from(self.exp_cmd_sn);

@@ -22,7 +22,7 @@ use rustc_hash::FxHashMap;
 
 /// Number of command window slots guaranteed to a session with little data in flight, even if the memory pool
 /// is full.
-const SLOTS_SURE: u64 = 2;
+const GUARANTEED_SLOTS: u64 = 2;
 
 /// The kind of data that a lease's memory is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -312,7 +312,7 @@ impl Account {
         let (free, held) =
             (pool.size.saturating_sub(pool.used + state.promised), usage.held[Kind::Unsolicited.pool()]);
         let share = (free / (2 * sessions + 2)).min(free.saturating_sub(held) / 2) / bytes;
-        let sure = (SLOTS_SURE + 1).saturating_sub(held.div_ceil(bytes)).min(SLOTS_SURE);
+        let sure = (GUARANTEED_SLOTS + 1).saturating_sub(held.div_ceil(bytes)).min(GUARANTEED_SLOTS);
         let count = u32::try_from(share.max(sure)).unwrap_or(u32::MAX).min(*slots.end()).max(*slots.start());
         usage.promised = u64::from(count) * bytes;
         state.promised += usage.promised;

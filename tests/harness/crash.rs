@@ -160,7 +160,7 @@ struct Record {
 }
 
 /// The disk content of `file`, read through a separate open.
-fn content_apart(format: Format, lineage: &Lineage, file: MemoryFile) -> Result<Vec<u8>, String> {
+fn read_via_separate_open(format: Format, lineage: &Lineage, file: MemoryFile) -> Result<Vec<u8>, String> {
     let env = TestEnvironment::shared();
     let disk = format
         .open_in(Arc::new(file), Access::ReadOnly, &env, lineage)
@@ -186,7 +186,7 @@ fn run(
     let block = disk.geometry().logical_block as usize;
     let mut model = match eyes {
         Eyes::Open => content(&*disk)?,
-        Eyes::Shut => content_apart(format, lineage, before)?,
+        Eyes::Shut => read_via_separate_open(format, lineage, before)?,
     };
     let mut record = Record { block, flushed: vec![(0, model.clone())], written: BTreeMap::new() };
     for (generation, step) in script.iter().enumerate() {
@@ -229,7 +229,7 @@ fn run(
                 disk = open()?;
                 model = match eyes {
                     Eyes::Open => content(&*disk)?,
-                    Eyes::Shut => content_apart(format, lineage, left)?,
+                    Eyes::Shut => read_via_separate_open(format, lineage, left)?,
                 };
                 let after = file.changes();
                 record.allowed(after, &model).map_err(|e| format!("step {generation}, {step:?}: {e}"))?;
@@ -291,7 +291,7 @@ impl Record {
     /// Verifies that a crash image stays consistent when it is opened and written without being read first.
     fn verify_blind(&self, format: Format, lineage: &Lineage, image: &CrashImage) -> Result<(), String> {
         let env = TestEnvironment::shared();
-        let mut expected = content_apart(format, lineage, image.file.clone())?;
+        let mut expected = read_via_separate_open(format, lineage, image.file.clone())?;
         self.allowed(image.after, &expected).map_err(|e| format!("read-only: {e}"))?;
         let file: Arc<dyn BlockFile> = Arc::new(image.file.clone());
         let disk = format

@@ -80,7 +80,7 @@ pub struct FaultyRelay {
 }
 
 /// The action taken on a PDU.
-enum Fate {
+enum PduAction {
     Passes,
     IsLost,
     /// The connection is dropped after this many bytes of the PDU.
@@ -159,9 +159,9 @@ impl Pump {
                 let mut pdu: Vec<u8> = held.drain(..len).collect();
                 let fate = self.fate(&mut pdu, data_start);
                 let sent = match fate {
-                    Fate::Passes => to.write_all(&pdu),
-                    Fate::IsLost => Ok(()),
-                    Fate::Cut(at) => {
+                    PduAction::Passes => to.write_all(&pdu),
+                    PduAction::IsLost => Ok(()),
+                    PduAction::Cut(at) => {
                         drop(to.write_all(&pdu[..at]));
                         break 'stream;
                     }
@@ -184,7 +184,7 @@ impl Pump {
         (held.len() >= len).then_some((len, data_start))
     }
 
-    fn fate(&self, pdu: &mut [u8], data_start: usize) -> Fate {
+    fn fate(&self, pdu: &mut [u8], data_start: usize) -> PduAction {
         if !self.full_feature.load(Ordering::SeqCst) {
             // Detect the final Login Response: its status is success, the T bit is set, and NSG is the full
             // feature phase.
@@ -192,13 +192,13 @@ impl Pump {
             if !self.up && last {
                 self.full_feature.store(true, Ordering::SeqCst);
             }
-            return Fate::Passes;
+            return PduAction::Passes;
         }
         if self.is_taken_away(pdu) {
-            return Fate::IsLost;
+            return PduAction::IsLost;
         }
         if self.shared.calm.load(Ordering::SeqCst) {
-            return Fate::Passes;
+            return PduAction::Passes;
         }
         let Faults { damage, loss, header, cut } = self.shared.faults;
         let mut random = self.shared.random.lock().unwrap();
@@ -208,11 +208,11 @@ impl Pump {
         let count = |counter: &AtomicU64| counter.fetch_add(1, Ordering::SeqCst);
         if cut {
             count(&counts.cuts);
-            return Fate::Cut(random.index(pdu.len()));
+            return PduAction::Cut(random.index(pdu.len()));
         }
         if loss {
             count(&counts.lost);
-            return Fate::IsLost;
+            return PduAction::IsLost;
         }
         if header {
             count(&counts.headers);
@@ -224,7 +224,7 @@ impl Pump {
             let at = data_start + random.index(pdu.len() - data_start);
             pdu[at] ^= 1 << random.index(8);
         }
-        Fate::Passes
+        PduAction::Passes
     }
 
     fn is_taken_away(&self, pdu: &[u8]) -> bool {

@@ -48,16 +48,16 @@ struct Host {
     paused: Range<u64>,
     clock_stops: bool,
     /// The simulation time that the host's clock has not counted: before the host started, or during pauses.
-    missed: u64,
+    uncounted_time: u64,
     /// The offset added to the host's clock.
     ahead: u64,
     /// Clock drift in parts per million.
-    fast: u64,
+    drift_ppm: u64,
 }
 
 impl Host {
     /// How long the host's clock has been stopped during the latest pause, as of `now`.
-    fn stood_still(&self, now: u64) -> u64 {
+    fn clock_stopped_time(&self, now: u64) -> u64 {
         if self.clock_stops { now.min(self.paused.end) - self.paused.start } else { 0 }
     }
 }
@@ -90,12 +90,18 @@ impl<E> Simulation<E> {
     #[must_use]
     pub fn new(seed: u64, hosts: usize) -> Self {
         let mut random = Random::new(seed);
-        let host = |_| Host { fast: random.below(20_000), ..Host::default() };
+        let host = |_| Host { drift_ppm: random.below(20_000), ..Host::default() };
         let hosts = (0..hosts).map(host).collect();
         Self { random, now: 0, found: Findings::default(), hosts, due: BTreeMap::new(), serial: 0 }
     }
 
-    fn set_going(&mut self, after: impl Delay, node: Option<usize>, life: Option<u32>, event: impl Into<E>) {
+    fn schedule_event(
+        &mut self,
+        after: impl Delay,
+        node: Option<usize>,
+        life: Option<u32>,
+        event: impl Into<E>,
+    ) {
         let time = self.now + after.choose(&mut self.random);
         self.serial += 1;
         self.due.insert((time, self.serial), Due { node, life, event: event.into() });
@@ -103,18 +109,18 @@ impl<E> Simulation<E> {
 
     /// Schedules a global event.
     pub fn at(&mut self, after: impl Delay, event: impl Into<E>) {
-        self.set_going(after, None, None, event);
+        self.schedule_event(after, None, None, event);
     }
 
     /// Schedules an event for a node. The event is delivered even if the node restarts first, but is dropped
     /// if the node is down when it is due.
     pub fn reach(&mut self, node: usize, after: impl Delay, event: impl Into<E>) {
-        self.set_going(after, Some(node), None, event);
+        self.schedule_event(after, Some(node), None, event);
     }
 
     /// Schedules an event for the current incarnation of a node.
     pub fn own(&mut self, node: usize, after: impl Delay, event: impl Into<E>) {
-        self.set_going(after, Some(node), Some(self.hosts[node].life), event);
+        self.schedule_event(after, Some(node), Some(self.hosts[node].life), event);
     }
 
     /// Records an invariant violation. Only the first is kept.
@@ -126,9 +132,15 @@ impl<E> Simulation<E> {
     /// Starts a node, with a random host uptime.
     pub fn start(&mut self, node: usize) {
         let ahead = if self.random.one_in(2) { 0..60 * SECOND } else { 0..90 * DAY }.choose(&mut self.random);
-        let Host { life, fast, .. } = self.hosts[node];
-        self.hosts[node] =
-            Host { alive: true, life: life + 1, missed: self.now, ahead, fast, ..Host::default() };
+        let Host { life, drift_ppm, .. } = self.hosts[node];
+        self.hosts[node] = Host {
+            alive: true,
+            life: life + 1,
+            uncounted_time: self.now,
+            ahead,
+            drift_ppm,
+            ..Host::default()
+        };
     }
 
     /// Kills a node.
@@ -158,7 +170,7 @@ impl<E> Simulation<E> {
     pub fn pause(&mut self, node: usize, until: u64, clock_stops: bool) {
         if !self.is_silent(node, 0) {
             let (now, host) = (self.now, &mut self.hosts[node]);
-            host.missed += host.stood_still(now);
+            host.uncounted_time += host.clock_stopped_time(now);
             (host.paused, host.clock_stops) = (now..until, clock_stops);
         }
     }
@@ -183,8 +195,8 @@ impl<E> Simulation<E> {
     #[must_use]
     pub fn clock(&self, node: usize) -> Duration {
         let host = &self.hosts[node];
-        let seen = self.now - host.missed - host.stood_still(self.now);
-        Duration::from_micros(host.ahead + seen + seen * host.fast / 1_000_000)
+        let seen = self.now - host.uncounted_time - host.clock_stopped_time(self.now);
+        Duration::from_micros(host.ahead + seen + seen * host.drift_ppm / 1_000_000)
     }
 
     /// Advances a node's clock.

@@ -44,7 +44,7 @@ impl Tgt {
                     .envs(KEEPS_MEMORY)
                     .env("TGT_IPC_SOCKET", &socket),
             );
-            if !comes_up(&mut daemon, portal) {
+            if !wait_until_listening(&mut daemon, portal) {
                 continue;
             }
             let tgt = Self { daemon, socket, portal };
@@ -140,7 +140,7 @@ impl Tgt {
 }
 
 /// Waits until `daemon` listens on `portal`. Returns `false` if it exits, as it does when the port is taken.
-fn comes_up(daemon: &mut Daemon, portal: SocketAddr) -> bool {
+fn wait_until_listening(daemon: &mut Daemon, portal: SocketAddr) -> bool {
     let end = Instant::now() + PATIENCE;
     while daemon.is_alive() {
         if TcpStream::connect(portal).is_ok() {

@@ -202,7 +202,7 @@ pub struct Cut {
 }
 
 /// Parses a trace line by line.
-struct Follower<'a> {
+struct TraceParser<'a> {
     folder: &'a Path,
     history: History,
     /// What each open descriptor refers to.
@@ -221,7 +221,7 @@ impl History {
             history.files.push((name, file));
         }
         let now = history.names.clone();
-        let mut follower = Follower { folder, history, open: HashMap::new(), now, ends: HashMap::new() };
+        let mut follower = TraceParser { folder, history, open: HashMap::new(), now, ends: HashMap::new() };
         // strace splits a call over two lines if another thread's call comes in between. Keep the first
         // halves here, by thread.
         let mut begun: HashMap<&str, (String, usize)> = HashMap::new();
@@ -414,7 +414,7 @@ fn choices(pending: &[(usize, &Change)], most: usize, random: &mut Random) -> Ve
     all
 }
 
-impl Follower<'_> {
+impl TraceParser<'_> {
     /// Processes one complete system call from strace, `name(arguments) = result`. `at` is the trace offset
     /// at which the call ended, and `covers` is the number of events recorded before it began.
     fn call(&mut self, call: &str, at: usize, covers: usize) {

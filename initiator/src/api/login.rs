@@ -186,7 +186,7 @@ impl Login {
         let node = claimant.node.unwrap_or_else(|| NodeId::of_name(&name));
         let slot = match self.slot {
             Some(first) => wait_for_slot(&state, first.saturating_add(index)).await?,
-            None => state.take_claim_port(&claim_purpose(&name, claimant.cluster, node, url))?,
+            None => state.take_claim_port(&claim_isid_input(&name, claimant.cluster, node, url))?,
         };
         let engine = self.for_url(url).config(Identity { name, isid: slot.identity().isid })?;
         let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
@@ -292,7 +292,7 @@ impl Login {
 
 /// The bytes from which a claim's ISID is derived. Keep the format stable, or an upgrade would change each
 /// node's initiator port.
-fn claim_purpose(initiator: &IscsiName, cluster: NonZeroU16, node: NodeId, url: &Url) -> Vec<u8> {
+fn claim_isid_input(initiator: &IscsiName, cluster: NonZeroU16, node: NodeId, url: &Url) -> Vec<u8> {
     let (initiator, target) = (initiator.as_str(), url.target.as_str());
     format!("{initiator} {cluster} {} {target} {:016x}", node.number(), url.lun.0).into_bytes()
 }

@@ -230,7 +230,7 @@ async fn serve(
     end.cancel();
     let drained = tokio::select! {
         drained = serving => drained,
-        () = signals.second() => return Err(hurried()),
+        () = signals.second() => return Err(second_signal_error()),
     };
     if writes_lost.is_cancelled() {
         let message =
@@ -275,11 +275,11 @@ async fn end(all: impl Iterator<Item = Attached>, signals: &mut Signals) -> Resu
     };
     tokio::select! {
         ended = orderly => ended,
-        () = signals.second() => Err(hurried()),
+        () = signals.second() => Err(second_signal_error()),
     }
 }
 
-fn hurried() -> Failure {
+fn second_signal_error() -> Failure {
     let message = "stopped by a second signal; unflushed writes may be lost".into();
     Failure { exit: Exit::Lost, message }
 }

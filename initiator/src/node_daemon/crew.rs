@@ -72,7 +72,7 @@ pub struct Crew {
     io: watch::Sender<IoState>,
     lease: Moment,
     /// The earliest time at which `rest` may start another idle guard process.
-    rests_from: Moment,
+    next_idle_guard_at: Moment,
     life: u32,
     /// By resource index: a token that is cancelled to stop the resource.
     stops: HashMap<usize, CancellationToken>,
@@ -106,7 +106,7 @@ impl Crew {
             cleaned: mpsc::unbounded_channel(),
             io: watch::channel(IoState { confirmed: Some(Moment::MAX), resumed: Moment::ZERO }).0,
             lease: Moment::ZERO,
-            rests_from: Moment::ZERO,
+            next_idle_guard_at: Moment::ZERO,
             life: 0,
             stops: HashMap::new(),
             tasks: Vec::new(),
@@ -189,8 +189,8 @@ impl Crew {
     /// because starting a guard and moving it into its cgroup takes longer than claiming the LUNs.
     pub fn rest(&mut self, now: Moment) {
         let until = now + GUARD_REST;
-        if self.guard.is_none() && now >= self.rests_from {
-            (self.lease, self.rests_from) = (until, now + GUARD_PAUSE);
+        if self.guard.is_none() && now >= self.next_idle_guard_at {
+            (self.lease, self.next_idle_guard_at) = (until, now + GUARD_PAUSE);
             self.prepare();
         } else if self.guard.is_some() && self.lease < now + GUARD_REST / 2 {
             self.lease(until);
@@ -280,7 +280,7 @@ impl Crew {
 
     fn end_with(&mut self, cleanup: Option<Cleanup>) -> WaitForCancellationFutureOwned {
         self.life = self.life.wrapping_add(1);
-        self.rests_from = now() + GUARD_PAUSE;
+        self.next_idle_guard_at = now() + GUARD_PAUSE;
         self.tasks.drain(..).for_each(|task| task.abort());
         self.stops.clear();
         self.has_records = false;
@@ -374,7 +374,7 @@ impl ResourceTask {
         }
         stop.cancelled().await;
         let mut stopped = self.stop().await;
-        if stopped.is_ok() || self.has_left_nothing() {
+        if stopped.is_ok() || self.is_assumed_never_started() {
             stopped = stopped.and(self.forget().await);
         }
         tell(News::Stopped(place, stopped));
@@ -383,7 +383,7 @@ impl ResourceTask {
     /// Whether the resource is assumed never to have started, so that a failure of `stop` can be ignored.
     /// Requires that `start` did not succeed, and one of the following: `start` could not be executed, the
     /// failure is permanent, or there is no `monitor` command to detect a partial start.
-    fn has_left_nothing(&self) -> bool {
+    fn is_assumed_never_started(&self) -> bool {
         let unverifiable = self.start_not_run
             || self.spec.monitor.is_none()
             || self.permanent_failure.load(Ordering::Relaxed);

@@ -22,7 +22,7 @@ use rustix::process::Pid;
 use super::tree::reap;
 
 /// The file in a node's state directory that holds the cgroup name prefix of the latest daemon instance.
-const MEMO: &str = "cgroups";
+const PREFIX_FILE: &str = "cgroups";
 
 /// Creates the cgroups of one daemon's watchdog processes.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ impl Cgroups {
     /// # Errors
     /// Fails if cgroup version 2 is not mounted, not writable, or cannot kill.
     pub fn open(folder: &Path) -> Result<Self, String> {
-        let memo = folder.join(MEMO);
+        let memo = folder.join(PREFIX_FILE);
         if let Ok(prefix) = fs::read_to_string(&memo)
             && is_prefix(&prefix)
         {

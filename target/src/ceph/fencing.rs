@@ -5,7 +5,7 @@ use super::ffi::{Change, IoCtx};
 use super::{Client, Image, Result};
 
 /// Number of placement groups that are contacted concurrently.
-const VISITORS: usize = 8;
+const CONCURRENT_PG_REQUESTS: usize = 8;
 
 /// The pool that holds the data of an image.
 #[derive(Clone, Copy, Debug)]
@@ -35,13 +35,15 @@ impl Client {
         // or two whole ranges.
         let parts = self.placement_groups(pool).map_err(failed)?.next_power_of_two();
         let visit = |first| {
-            (first..parts).step_by(VISITORS).try_for_each(|part| pool.visit(part * ((1 << 31) / parts)))
+            (first..parts)
+                .step_by(CONCURRENT_PG_REQUESTS)
+                .try_for_each(|part| pool.visit(part * ((1 << 31) / parts)))
         };
         let visited = std::thread::scope(|scope| {
             let start = |first| {
                 std::thread::Builder::new().spawn_scoped(scope, move || visit(first)).map_err(|_| first)
             };
-            let threads: Vec<_> = (0..VISITORS.min(parts)).map(start).collect();
+            let threads: Vec<_> = (0..CONCURRENT_PG_REQUESTS.min(parts)).map(start).collect();
             threads.into_iter().try_for_each(|thread| match thread {
                 Ok(thread) => thread.join().unwrap_or(Err(Errno(libc::EIO))),
                 Err(first) => visit(first),

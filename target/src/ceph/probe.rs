@@ -66,7 +66,7 @@ impl Probe {
 
     /// Whether to send the fencing probe concurrently with each read, because every read will need a probe
     /// anyway.
-    pub(crate) fn accompanies_reads(&self) -> bool {
+    pub(crate) fn probes_with_every_read(&self) -> bool {
         self.locked && self.image.uncached_stripe_unit().is_none()
     }
 

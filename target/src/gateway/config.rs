@@ -69,7 +69,7 @@ impl LunConfig {
     }
 
     /// Whether `state` restricts the LUN to the gateway group that this server belongs to.
-    pub(super) fn is_named_by(&self, state: &Lun) -> bool {
+    pub(super) fn is_restricted_to_own_group(&self, state: &Lun) -> bool {
         self.group.is_some() && state.group == self.group
     }
 
@@ -84,7 +84,7 @@ impl LunConfig {
     /// `self`. A LUN becomes restricted at the group's first configuration change. Until then, gateways
     /// outside the group may serve it too.
     pub(super) fn adapted_to(&self, state: &Lun) -> Self {
-        if self.is_named_by(state) { self.in_group() } else { self.clone() }
+        if self.is_restricted_to_own_group(state) { self.in_group() } else { self.clone() }
     }
 
     /// Everything that must be equal on all gateways.

@@ -54,7 +54,7 @@ impl Host for Arc<Shared> {
 
     fn set_trouble(&self, trouble: Option<&GatewayError>) {
         match trouble {
-            Some(error) => self.complain(error),
+            Some(error) => self.record_problem(error),
             None => *lock(&self.trouble) = None,
         }
     }
@@ -67,11 +67,11 @@ impl Host for Arc<Shared> {
             return Err(GatewayError::Refused(reason.into()));
         }
         numbers::check(&object.client, &self.config, Some(&object))?;
-        group::check_followed(&object.client, &self.config)?;
+        group::check_config_is_current(&object.client, &self.config)?;
         let (link, state) = join(object, &self.config, &self.portals(), Some(previous), self.data_pool)?;
         // Check again that this gateway has applied the group's latest configuration, which may have changed
         // during the join. The first check only avoids a needless join.
-        group::check_followed(&link.object.client, &self.config)?;
+        group::check_config_is_current(&link.object.client, &self.config)?;
         self.report(format!("gateway {} has joined again", link.name));
         Ok((link, state))
     }

@@ -184,7 +184,7 @@ impl Gate {
             return result;
         };
         runtime.spawn(async move {
-            let at_once = is_read && probe.accompanies_reads();
+            let at_once = is_read && probe.probes_with_every_read();
             let confirmed = probe.confirm(request, at_once, |value| is_proven(&probe, value));
             let result = match link.lost.run_until_cancelled(confirmed).await {
                 Some(Ok(Ok(value))) => Ok(value),

@@ -347,7 +347,7 @@ impl GroupStore {
 /// A configuration change first stores the new version, and then waits for each LUN's member gateways. A
 /// gateway first becomes a member, and then calls this function before serving the LUN. So either the change
 /// waits for the gateway, or this check fails.
-pub(super) fn check_followed(client: &Client, config: &LunConfig) -> Result<()> {
+pub(super) fn check_config_is_current(client: &Client, config: &LunConfig) -> Result<()> {
     let Some(name) = config.group.as_ref().and_then(|name| name.parse().ok()) else { return Ok(()) };
     let stored = GroupStore { client: client.at(&name)?, name }.read_without_secrets()?.head();
     match stored.version {
@@ -369,7 +369,7 @@ impl GatewayLun {
 
     /// Whether the LUN admits only members of this server's gateway group. Does not block.
     pub(crate) fn is_restricted(&self) -> bool {
-        self.shared.config.is_named_by(&self.shared.state())
+        self.shared.config.is_restricted_to_own_group(&self.shared.state())
     }
 
     /// Restricts the LUN to this server's gateway group, by replacing the login settings in the LUN's state
@@ -378,7 +378,7 @@ impl GatewayLun {
     pub(crate) fn restrict_to_group(&self, members: &BTreeSet<String>) -> Result<()> {
         let (config, link) = (&self.shared.config, self.shared.link()?);
         let state = link.read()?;
-        if config.is_named_by(&state) {
+        if config.is_restricted_to_own_group(&state) {
             return Ok(());
         }
         let outsider = |name: &str| {

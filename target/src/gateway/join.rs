@@ -61,12 +61,12 @@ impl Applicant<Lun> for LunConfig {
     }
 
     fn shares_masks(&self, lun: &Lun) -> bool {
-        self.is_named_by(lun)
+        self.is_restricted_to_own_group(lun)
     }
 
     fn may_join(&self, lun: &Lun, is_rejoin: bool) -> Result<()> {
         match &lun.group {
-_ if self.is_named_by(lun) => Ok(()),
+_ if self.is_restricted_to_own_group(lun) => Ok(()),
             Some(group) => Err(GatewayError::Refused(format!(
                 "it belongs to the gateway group {group}; set `group` to that, or run `lunkeep-target image state ungroup {}`",
                 self.image

@@ -64,7 +64,7 @@ impl GatewayLun {
 
     fn start(config: LunConfig) -> Result<Self> {
         let client = Client::connect(&config.client, &config.image)?;
-        group::check_followed(&client, &config)?;
+        group::check_config_is_current(&client, &config)?;
         let block_len = config.block_len.unwrap_or(512);
         let (image, created) = origin::open(&client, &config, block_len)?;
         let image_id = image.id();
@@ -73,7 +73,7 @@ impl GatewayLun {
         let stored = object.read()?.ok_or_else(|| object.missing())?;
         // Fail if the LUN is restricted to this gateway group but the group has no stored configuration. The
         // configuration must then have been lost, and this server's local configuration must not replace it.
-        if config.is_named_by(&stored) && config.rules.get() == 0 {
+        if config.is_restricted_to_own_group(&stored) && config.rules.get() == 0 {
             return Err(group::lost());
         }
         let logical_block = config.block_len.unwrap_or(stored.block_len);
@@ -104,7 +104,7 @@ impl GatewayLun {
         numbers::claim(&object, &lun.shared.config, &lun.shared.image_id)?;
         // Check the group's configuration version again, now that this gateway is a member. Any later
         // configuration change will wait for this gateway.
-        group::check_followed(&object.client, &lun.shared.config)?;
+        group::check_config_is_current(&object.client, &lun.shared.config)?;
         Ok(lun)
     }
 

@@ -272,7 +272,7 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
     })?;
     let claims = BASE64.decode(claims.as_bytes()).map_err(refused)?;
     let (objects, _) = find(&Client::connect(config, name)?, &name.image)?;
-    refuse_twin(&objects, &image.parse().map_err(refused)?)?;
+    check_no_duplicate_identity(&objects, &image.parse().map_err(refused)?)?;
     let (version, _) = objects.attributes()?;
     let current = match objects.state.read() {
         Err(GatewayError::Damaged { .. }) => None,
@@ -307,7 +307,7 @@ pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], forc
 
 /// Fails if `source` is a different image that still exists, because multipath software would treat two
 /// images with the same identity as one disk.
-fn refuse_twin(own: &Objects, source: &ImageName) -> Result<()> {
+fn check_no_duplicate_identity(own: &Objects, source: &ImageName) -> Result<()> {
     let presence = match own.client().at(source) {
         _ if *source == own.location => return Ok(()),
         Err(error) if error.is_not_found() => return Ok(()),
@@ -399,9 +399,9 @@ pub(crate) fn prune(config: &ClientConfig, place: &ImageName, check: bool) -> Re
     }
     // Look for migration destinations only after finding the missing images, so that none is overlooked: `rbd
     // migration` creates the destination image before it removes the source.
-    let heirs = if unlisted.is_empty() { BTreeMap::new() } else { heirs(&client)? };
+    let migration_targets = if unlisted.is_empty() { BTreeMap::new() } else { migration_targets(&client)? };
     let decide = |(objects, presence): (Objects, Presence)| {
-        let kept = match (presence, heirs.get(&objects.location)) {
+        let kept = match (presence, migration_targets.get(&objects.location)) {
             (Presence::InTrash, _) => Some("the image is in the trash".into()),
             (Presence::Migrated, _) => Some("the image is being migrated".into()),
             (_, Some(heir)) => {
@@ -421,7 +421,7 @@ pub(crate) fn prune(config: &ClientConfig, place: &ImageName, check: bool) -> Re
 /// Finds possible destinations of an RBD migration: images that have no LUN state of their own, but whose
 /// metadata names a state location. The result is keyed by that location. Searches all pools that the Ceph
 /// user may read.
-fn heirs(client: &Client) -> Result<BTreeMap<ImageName, ImageName>> {
+fn migration_targets(client: &Client) -> Result<BTreeMap<ImageName, ImageName>> {
     fn or_unreadable<T: Default>(result: Result<T>) -> Result<T> {
         match result {
             Err(GatewayError::Ceph { cause: CephCause::Denied | CephCause::NotFound, .. }) => {
@@ -434,15 +434,15 @@ fn heirs(client: &Client) -> Result<BTreeMap<ImageName, ImageName>> {
         let (objects, origin) = find(place, name)?;
         Ok(origin.filter(|_| !matches!(objects.state.read(), Ok(Some(_)))))
     };
-    let mut heirs = BTreeMap::new();
+    let mut migration_targets = BTreeMap::new();
     for pool in client.pools()? {
         for place in or_unreadable(client.namespaces_of(&pool).map_err(Into::into))? {
             for name in or_unreadable(place.images().map_err(Into::into))? {
-                heirs.extend(
+                migration_targets.extend(
                     or_unreadable(origin_of(&place, &name))?.map(|origin| (origin, place.name_of(&name))),
                 );
             }
         }
     }
-    Ok(heirs)
+    Ok(migration_targets)
 }

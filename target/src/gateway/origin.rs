@@ -77,7 +77,7 @@ pub(super) fn open(client: &Client, config: &LunConfig, block_len: u32) -> Resul
 fn check(config: &LunConfig, image: &Image) -> Result<()> {
     let own = location(config, image);
     let Some(origin) = recorded(image)?.filter(|origin| *origin != own) else { return Ok(()) };
-    let doubt = match has_left_state(config, &origin) {
+    let doubt = match has_orphaned_state(config, &origin) {
         Ok(false) => return Ok(()),
         Ok(true) => "which is no longer listed".into(),
         Err(error) => format!("which cannot be examined ({error})"),
@@ -93,7 +93,7 @@ fn check(config: &LunConfig, image: &Image) -> Result<()> {
 }
 
 /// Whether the image `origin` was migrated or removed but its LUN state object still exists.
-fn has_left_state(config: &LunConfig, origin: &ImageName) -> Result<bool> {
+fn has_orphaned_state(config: &LunConfig, origin: &ImageName) -> Result<bool> {
     let client = Client::connect(&config.client, origin)?;
     Ok(match client.presence(&origin.image)? {
         Presence::Listed | Presence::InTrash => false,

@@ -74,7 +74,7 @@ impl Store {
     fn failed(&self, sequence: u64, error: &GatewayError) -> LunStateError {
         self.shared.local.following().diverge(sequence.saturating_sub(1));
         self.shared.coordinator.wake();
-        self.shared.complain(error);
+        self.shared.record_problem(error);
         store_error(&self.shared, error).into()
     }
 }

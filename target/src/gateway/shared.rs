@@ -171,7 +171,7 @@ impl Shared {
     }
 
     /// Records an error as the LUN's current problem, and logs it unless it is a repetition.
-    pub(super) fn complain(&self, error: &GatewayError) {
+    pub(super) fn record_problem(&self, error: &GatewayError) {
         let text = error.to_string();
         if lock(&self.trouble).replace(text.clone()).as_ref() != Some(&text) {
             tracing::error!(image = %self.config.image, "{text}");

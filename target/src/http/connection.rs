@@ -44,7 +44,7 @@ pub(super) enum Gate {
     /// Any client that can open the socket.
     Open,
     /// Like `Open`, but clients may not change the settings that `tgtadm` manages.
-    BesideTgtadm,
+    Tgtd,
     /// Clients that present the bearer token.
     Token,
 }
@@ -63,13 +63,13 @@ enum Rights {
 
 impl Gate {
     pub(super) const fn beside_tgtadm(self) -> Self {
-        if let Self::Open = self { Self::BesideTgtadm } else { self }
+        if let Self::Open = self { Self::Tgtd } else { self }
     }
 
     fn rights(self, head: &Parts, manager: &Manager) -> Rights {
         match self {
             Self::Open => return Rights::All,
-            Self::BesideTgtadm => return Rights::Operate,
+            Self::Tgtd => return Rights::Operate,
             Self::Token => {}
         }
         let given = head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::iscsi::logins::{LoginPlace, Logins};
+use crate::iscsi::logins::{LoginSlot, Logins};
 use crate::limits::{CONTROL_STRANGERS_MAX, CONTROL_USERS_MAX};
 use crate::manager::refusal::Refusal;
 use crate::telemetry::log_limit::LogLimit;
@@ -34,7 +34,7 @@ pub(super) struct ConnectionSlot {
     pools: Arc<ConnectionPools>,
     pub(super) peer: Option<SocketAddr>,
     pub(super) evicted: CancellationToken,
-    place: Mutex<Option<LoginPlace>>,
+    place: Mutex<Option<LoginSlot>>,
 }
 
 impl ConnectionSlot {
@@ -44,7 +44,7 @@ impl ConnectionSlot {
         Self { pools: pools.clone(), peer, evicted, place }
     }
 
-    fn place(&self) -> MutexGuard<'_, Option<LoginPlace>> {
+    fn place(&self) -> MutexGuard<'_, Option<LoginSlot>> {
         self.place.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

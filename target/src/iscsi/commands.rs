@@ -194,7 +194,7 @@ fn take_step(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, step:
             unit.complete_confirmed(session.nexus, task, completion);
         }
         Step::Done(completion) => session.complete(task, completion),
-        Step::Aborted => unit.left_medium(task),
+        Step::Aborted => unit.notify_io_ended(task),
     }
 }
 
@@ -225,7 +225,7 @@ fn start_request(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, o
             task,
             |device| device.media_done(task, result),
             |step, waits| {
-                unit.left_medium(task);
+                unit.notify_io_ended(task);
                 take_step(&session, &unit, task, step, waits);
             },
         );
@@ -260,15 +260,15 @@ impl Transport for Sessions {
             // running it.
             (None, Step::Media(_)) => {
                 let end = |device: &mut LogicalUnit| device.media_done(task, Ok(MediaReply::GivenUp));
-                unit.step(task, end, |_, _| unit.left_medium(task));
+                unit.step(task, end, |_, _| unit.notify_io_ended(task));
             }
             (None, Step::Copy(_)) => {
                 let end = |device: &mut LogicalUnit| {
                     device.copy_done(task, CopyTotals::default(), Err(Completion::good()))
                 };
-                unit.step(task, end, |_, _| unit.left_medium(task));
+                unit.step(task, end, |_, _| unit.notify_io_ended(task));
             }
-            (None, _) => unit.left_medium(task),
+            (None, _) => unit.notify_io_ended(task),
         }
     }
 }

@@ -17,9 +17,9 @@ use tokio::time::Sleep;
 use tracing::Instrument;
 
 use super::busy_poll::{BusyPoll, Next};
-use super::faults::Disturbance;
+use super::faults::InjectedConnectionFault;
 use super::login::{self, Established, LoginFailure};
-use super::logins::LoginPlace;
+use super::logins::LoginSlot;
 use super::session::{Link, SessionHandle};
 use super::shared::Shared;
 use super::trace::Route;
@@ -61,7 +61,7 @@ pub(crate) async fn serve(
     portal: usize,
     stream: TcpStream,
     peer: SocketAddr,
-    place: LoginPlace,
+    place: LoginSlot,
 ) {
     tracing::debug!(%peer, "connection accepted");
     let socket = match stream.into_std().and_then(|stream| shared.reactors.register(stream)) {
@@ -98,7 +98,7 @@ async fn log_in(
     portal: usize,
     socket: Socket,
     peer: SocketAddr,
-    place: LoginPlace,
+    place: LoginSlot,
 ) -> Result<Option<Connection>, ConnectionError> {
     socket.stream().set_nodelay(true)?;
     let route = Route { initiator: peer, target: socket.stream().local_addr()? };
@@ -180,7 +180,9 @@ impl Connection {
     async fn receive(&mut self) -> Result<(), ConnectionError> {
         let Self { shared, session, link, wire, .. } = self;
         while let Some(disturbance) = link.disturbed.now() {
-            let Disturbance::Silent(until) = disturbance else { return Err(ConnectionError::Cut) };
+            let InjectedConnectionFault::Silent(until) = disturbance else {
+                return Err(ConnectionError::Cut);
+            };
             tokio::select! {
                 // The connection was cancelled during an injected freeze. Return now, so that a command that
                 // was read just after the freeze began does not run.
@@ -245,7 +247,7 @@ impl Connection {
         tokio::select! {
             biased;
             () = link.cancel.cancelled() => {
-                if link.disturbed.now() == Some(Disturbance::Cut) {
+                if link.disturbed.now() == Some(InjectedConnectionFault::Cut) {
                     return Err(ConnectionError::Cut);
                 }
                 if session.cancel.is_cancelled() && !session.lock().is_ending() {

@@ -41,7 +41,7 @@ fn abandon(session: &Arc<SessionHandle>, shared: &Arc<Shared>, handle: TaskHandl
     }
     // Keep the task in the session, so that it can be completed below.
     ended.gone.clear();
-    let draining = task_management::drop_gone(shared, ended);
+    let draining = task_management::drop_ended_tasks(shared, ended);
     // Transport errors also use the LUN's sense format (D_SENSE).
     let completion = seen.resolve(lun).map_or_else(
         || Completion::check_condition(sense.clone()),

@@ -182,12 +182,12 @@ pub(crate) enum Injected {
 
 /// An injected delay before a command's I/O.
 #[derive(Debug)]
-pub(crate) struct Hold {
+pub(crate) struct InjectedDelay {
     delay: Duration,
     released: CancellationToken,
 }
 
-impl Hold {
+impl InjectedDelay {
     /// Waits until the delay expires or the rule is removed.
     pub(crate) async fn over(self) {
         let _ = tokio::time::timeout(self.delay, self.released.cancelled()).await;
@@ -196,7 +196,7 @@ impl Hold {
 
 /// An injected connection fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Disturbance {
+pub(crate) enum InjectedConnectionFault {
     /// Reset the connection without notice.
     Cut,
     /// Neither read nor send until this time.
@@ -205,24 +205,24 @@ pub(crate) enum Disturbance {
 
 /// A connection's injected fault. Costs one flag check while there is none.
 #[derive(Debug, Default)]
-pub(crate) struct Disturbed {
+pub(crate) struct ConnectionFaultState {
     flag: AtomicBool,
-    by: Mutex<Option<Disturbance>>,
+    by: Mutex<Option<InjectedConnectionFault>>,
 }
 
-impl Disturbed {
-    pub(crate) fn set(&self, disturbance: Disturbance) {
+impl ConnectionFaultState {
+    pub(crate) fn set(&self, disturbance: InjectedConnectionFault) {
         *self.by.lock().unwrap_or_else(PoisonError::into_inner) = Some(disturbance);
         self.flag.store(true, Ordering::Release);
     }
 
     /// The current fault, if any.
-    pub(crate) fn now(&self) -> Option<Disturbance> {
+    pub(crate) fn now(&self) -> Option<InjectedConnectionFault> {
         if !self.flag.load(Ordering::Acquire) {
             return None;
         }
         let mut by = self.by.lock().unwrap_or_else(PoisonError::into_inner);
-        if matches!(*by, Some(Disturbance::Silent(until)) if until <= Instant::now()) {
+        if matches!(*by, Some(InjectedConnectionFault::Silent(until)) if until <= Instant::now()) {
             *by = None;
             self.flag.store(false, Ordering::Release);
         }
@@ -235,7 +235,7 @@ struct State {
     rules: Vec<Rule>,
     last: u64,
     /// The delays of commands whose I/O has not started.
-    holds: BTreeMap<TaskId, Hold>,
+    holds: BTreeMap<TaskId, InjectedDelay>,
 }
 
 /// The server's fault injection rules.
@@ -324,14 +324,14 @@ impl Faults {
                 if holds.len() >= FAULT_HOLDS_MAX {
                     holds.pop_first();
                 }
-                holds.insert(command.task, Hold { delay: *delay, released: rule.released.clone() });
+                holds.insert(command.task, InjectedDelay { delay: *delay, released: rule.released.clone() });
                 None
             }
         }
     }
 
     /// Removes and returns the injected delay to apply before the I/O of `task`, if any.
-    pub(crate) fn hold(&self, task: TaskId) -> Option<Hold> {
+    pub(crate) fn hold(&self, task: TaskId) -> Option<InjectedDelay> {
         self.state().holds.remove(&task)
     }
 }
@@ -383,11 +383,14 @@ mod tests {
 
     #[test]
     fn injected_freeze_expires_but_injected_disconnect_persists() {
-        let disturbed = Disturbed::default();
+        let disturbed = ConnectionFaultState::default();
         assert_eq!(disturbed.now(), None);
-        disturbed.set(Disturbance::Silent(Instant::now()));
+        disturbed.set(InjectedConnectionFault::Silent(Instant::now()));
         assert_eq!(disturbed.now(), None);
-        disturbed.set(Disturbance::Cut);
-        assert_eq!((disturbed.now(), disturbed.now()), (Some(Disturbance::Cut), Some(Disturbance::Cut)));
+        disturbed.set(InjectedConnectionFault::Cut);
+        assert_eq!(
+            (disturbed.now(), disturbed.now()),
+            (Some(InjectedConnectionFault::Cut), Some(InjectedConnectionFault::Cut))
+        );
     }
 }

@@ -102,7 +102,7 @@ fn end_tasks(
             ended.merge(unit.abort(|unit| unit.abort_task(session.nexus, TaskId(task.0))));
         }
     }
-    task_management::drop_gone(shared, ended)
+    task_management::drop_ended_tasks(shared, ended)
 }
 
 /// Releases a cancelled session's I_T nexus, so that a new login can use it. The old session closes when its
@@ -189,7 +189,7 @@ fn detach(session: &SessionHandle, shared: &Arc<Shared>) -> Draining {
     for unit in session.view.end() {
         ended.merge(unit.abort(|unit| unit.detach(session.nexus)));
     }
-    task_management::drop_gone(shared, ended)
+    task_management::drop_ended_tasks(shared, ended)
 }
 
 /// Retains the tasks of lost connections for reassignment, and ends them when the retention time expires.

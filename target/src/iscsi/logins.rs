@@ -25,7 +25,7 @@ struct Places {
 
 /// A connection's entry in `Logins`, removed on drop.
 #[derive(Debug)]
-pub(crate) struct LoginPlace {
+pub(crate) struct LoginSlot {
     logins: Arc<Logins>,
     number: u64,
     displaced: CancellationToken,
@@ -42,12 +42,12 @@ impl Logins {
     }
 
     /// Takes a slot, evicting the oldest connection if the set is full.
-    pub(crate) fn enter(self: &Arc<Self>) -> LoginPlace {
+    pub(crate) fn enter(self: &Arc<Self>) -> LoginSlot {
         self.enter_as(CancellationToken::new())
     }
 
     /// Like `enter`, but cancels the caller's token `displaced` if this connection is evicted.
-    pub(crate) fn enter_as(self: &Arc<Self>, displaced: CancellationToken) -> LoginPlace {
+    pub(crate) fn enter_as(self: &Arc<Self>, displaced: CancellationToken) -> LoginSlot {
         let mut places = self.places();
         let number = places.next;
         places.next += 1;
@@ -56,7 +56,7 @@ impl Logins {
             let Some((_, oldest)) = places.taken.pop_first() else { break };
             oldest.cancel();
         }
-        LoginPlace { logins: self.clone(), number, displaced }
+        LoginSlot { logins: self.clone(), number, displaced }
     }
 
     /// Evicts the oldest connection. Returns false if there is none.
@@ -65,7 +65,7 @@ impl Logins {
     }
 }
 
-impl LoginPlace {
+impl LoginSlot {
     /// Completes when a newer connection evicts this one.
     pub(crate) fn displaced(&self) -> WaitForCancellationFuture<'_> {
         self.displaced.cancelled()
@@ -77,7 +77,7 @@ impl LoginPlace {
     }
 }
 
-impl Drop for LoginPlace {
+impl Drop for LoginSlot {
     fn drop(&mut self) {
         self.leave();
     }

@@ -15,9 +15,9 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::access::Grant;
-use super::faults::{Disturbance, Disturbed, Faults};
+use super::faults::{ConnectionFaultState, Faults, InjectedConnectionFault};
 use super::known_disks::{Savers, Scans};
-use super::logins::LoginPlace;
+use super::logins::LoginSlot;
 use super::single_path::Follower;
 use super::trace::{Route, Standing, Tap};
 use super::view::View;
@@ -82,7 +82,7 @@ pub(crate) struct SessionHandle {
     pub(super) has_left: AtomicBool,
     pub(super) follower: Follower,
     /// A discovery session's slot in the bounded set of such sessions, released on drop.
-    _place: Option<LoginPlace>,
+    _place: Option<LoginSlot>,
 }
 
 /// The source address and start time of a session.
@@ -115,7 +115,7 @@ pub(crate) struct Link {
     /// Becomes true once the connection is closed and its I/O has drained.
     pub(crate) closed: watch::Sender<bool>,
     /// The injected fault, if any.
-    pub(crate) disturbed: Disturbed,
+    pub(crate) disturbed: ConnectionFaultState,
     /// The connection's peer. This is the strong reference behind the `Weak` in the session's `peers`.
     pub(crate) peer: Arc<Peer>,
 }
@@ -139,7 +139,7 @@ pub(crate) struct NewSession {
     pub(crate) cancel: CancellationToken,
     /// For a discovery session, its entry in the bounded set of such sessions. The session is closed if a
     /// newer one evicts it.
-    pub(crate) place: Option<LoginPlace>,
+    pub(crate) place: Option<LoginSlot>,
     pub(crate) account: Arc<Account>,
     pub(crate) counters: Arc<SessionCounters>,
     pub(crate) faults: Arc<Faults>,
@@ -278,7 +278,7 @@ impl SessionHandle {
             is_full: AtomicBool::new(false),
             cancel: self.cancel.child_token(),
             closed: watch::Sender::new(false),
-            disturbed: Disturbed::default(),
+            disturbed: ConnectionFaultState::default(),
             peer,
         });
         machine.add_connection(connection, Instant::now());
@@ -311,7 +311,7 @@ impl SessionHandle {
     }
 
     /// Injects a fault into every connection.
-    pub(crate) fn disturb(&self, disturbance: Disturbance) {
+    pub(crate) fn disturb(&self, disturbance: InjectedConnectionFault) {
         for link in self.links().iter() {
             link.disturbed.set(disturbance);
             link.wake.notify_one();

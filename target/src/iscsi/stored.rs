@@ -64,14 +64,14 @@ pub(super) fn exports<'a>(
 /// The units whose state is to be loaded.
 pub(crate) struct LoadPlan {
     pub(super) exports: Vec<Export>,
-    pub(super) departures: u64,
+    pub(super) unit_removals: u64,
     pub(super) events: Arc<Events>,
 }
 
 /// The state that a [`LoadPlan`] loaded.
 pub(crate) struct Stored {
     pub(super) units: Vec<StoredUnit>,
-    pub(super) departures: u64,
+    pub(super) unit_removals: u64,
 }
 
 pub(super) struct StoredUnit {
@@ -84,16 +84,16 @@ pub(super) struct StoredUnit {
 
 impl LoadPlan {
     pub(crate) async fn load(self) -> Result<Stored, StartError> {
-        let Self { exports, departures, events } = self;
+        let Self { exports, unit_removals, events } = self;
         let Some((name, number)) = exports.first().map(|export| export.first.clone()) else {
-            return Ok(Stored { units: Vec::new(), departures });
+            return Ok(Stored { units: Vec::new(), unit_removals });
         };
         let load = move || exports.into_iter().map(|export| load_unit(export, &events)).collect();
         let units = Pool::for_state(Storage::default()).call(load).await.unwrap_or_else(|| {
             let source = LunStateError::NotOwner("internal error (panic) while loading its state".into());
             Err(StartError::Reservations { name, number, source })
         })?;
-        Ok(Stored { units, departures })
+        Ok(Stored { units, unit_removals })
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) fn start(
     let everywhere = on_all_gateways(session, function, scope);
     let ended = abort(session, function, scope).map(|ended| {
         notify_fast_abort(shared, session, &ended);
-        drop_gone(shared, ended)
+        drop_ended_tasks(shared, ended)
     });
     let (session, shared) = (session.clone(), shared.clone());
     shared.clone().tasks.spawn(async move {
@@ -158,7 +158,7 @@ fn notify_fast_abort(shared: &Shared, session: &SessionHandle, ended: &Ended) {
 
 /// Removes the ended tasks from their sessions, and resumes the tasks that were waiting for them. Returns the
 /// tasks to [`drain`].
-pub(super) fn drop_gone(shared: &Arc<Shared>, ended: Ended) -> Draining {
+pub(super) fn drop_ended_tasks(shared: &Arc<Shared>, ended: Ended) -> Draining {
     ended.gone.iter().for_each(|task| shared.sessions.drop_task(task));
     for (unit, resumed, waits) in ended.resumed {
         reservations::resume(&unit, resumed, waits);

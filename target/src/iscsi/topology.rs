@@ -42,7 +42,7 @@ pub(crate) struct Topology {
     groups: Vec<PortalGroupTag>,
     /// Incremented when a unit stops being served. Stored state that was being loaded at that time may be
     /// stale, and must be loaded again.
-    departures: u64,
+    unit_removals: u64,
     context: Arc<Context>,
     transport: Weak<dyn Transport>,
 }
@@ -63,7 +63,7 @@ impl Topology {
             retired,
             lost_writes,
             groups,
-            departures: 0,
+            unit_removals: 0,
             context,
             transport,
         }
@@ -136,17 +136,17 @@ impl Topology {
         for Export { unit, first: (name, number), .. } in &exports {
             // If this LUN was served before, stop its old `Unit` from changing the stored reservations, which
             // are about to be loaded.
-            if self.retired.get(&unit.device.identity.naa).is_some_and(|before| !before.give_way()) {
+            if self.retired.get(&unit.device.identity.naa).is_some_and(|before| !before.try_retire_keeper()) {
                 return Err(StartError::ReservationsChange { name: name.clone(), number: *number });
             }
         }
-        Ok(LoadPlan { exports, departures: self.departures, events: self.context.events.clone() })
+        Ok(LoadPlan { exports, unit_removals: self.unit_removals, events: self.context.events.clone() })
     }
 
     /// Whether `stored` is still valid, meaning that no logical unit was removed while it was being loaded.
     /// If it is stale, the caller must load it again with a new `LoadPlan`.
     pub(crate) const fn is_current(&self, stored: &Stored) -> bool {
-        stored.departures == self.departures
+        stored.unit_removals == self.unit_removals
     }
 
     /// The ports of targets that are to be added.
@@ -243,7 +243,7 @@ impl Topology {
     fn retire(&mut self, unit: &Arc<Unit>) -> bool {
         let last = !self.units().any(|other| Arc::ptr_eq(other, unit));
         if last {
-            self.departures += 1;
+            self.unit_removals += 1;
             // Free the previously removed units that have no reservation keys registered. Keep a unit that is
             // still referenced, because a session that has not ended yet can still register a key.
             self.retired.retain(|_, other| Arc::strong_count(other) > 1 || is_registered(other));

@@ -85,7 +85,7 @@ pub(super) fn check_served(unit: &Unit) -> Result<(), RequestError> {
 /// Replaces `error` with `NotServed` if this process no longer owns the unit. In that case the error comes
 /// from the loss of ownership, not from a storage failure.
 #[cold]
-pub(super) fn unless_lost(unit: &Unit, error: RequestError) -> RequestError {
+pub(super) fn map_ownership_loss(unit: &Unit, error: RequestError) -> RequestError {
     match error {
         RequestError::Cancelled => error,
         _ => check_served(unit).err().unwrap_or(error),

@@ -116,7 +116,7 @@ impl Manager {
     /// for the command, and sends the response, if any.
     fn finish(&self, last: impl FnOnce(&mut LogicalUnit) -> Step) {
         self.unit.with(last, |step| {
-            self.unit.left_medium(self.task);
+            self.unit.notify_io_ended(self.task);
             if let Step::Done(completion) = step {
                 self.unit.complete(self.origin.nexus, self.task, completion);
             }
@@ -410,7 +410,7 @@ impl Manager {
                         other => other,
                     };
                     let next = unit.lock().media_done(task, result);
-                    unit.left_medium(task);
+                    unit.notify_io_ended(task);
                     next
                 }
                 Step::Done(completion) if completion.status == Status::Good => return Ok(found),

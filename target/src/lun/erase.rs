@@ -67,7 +67,7 @@ impl Erasure {
 
     fn end(&self, step: impl FnOnce(&mut LogicalUnit) -> Option<(TaskId, Completion)>) {
         self.advance(step);
-        self.unit.left_medium(ERASURE);
+        self.unit.notify_io_ended(ERASURE);
     }
 
     fn advance(&self, step: impl FnOnce(&mut LogicalUnit) -> Option<(TaskId, Completion)>) {

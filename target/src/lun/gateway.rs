@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use super::claims;
 use super::notices::Pending;
 use super::reservations::resume;
-use super::unit::{Ended, Finishing, Unit};
+use super::unit::{Ended, InterruptedCommands, Unit};
 use crate::device::{AccessState, LogicalUnit, NexusId, PortGroup, Reset, Resumed};
 use crate::store::{Abort, Confirm, Follower, GatewayUnit, Notice};
 
@@ -131,7 +131,7 @@ impl Member {
     /// gateway and then written newer data.
     fn end_old_requests(&self, unit: &Arc<Unit>) -> Result<(), String> {
         let _context = self.runtime.enter();
-        let Finishing { refused, finishing, resumed, answer } = unit
+        let InterruptedCommands { refused, finishing, resumed, answer } = unit
             .interrupt(LogicalUnit::end_previous_ownership)
             .map_err(|_| "an erasure from before the last change of owner is still running")?;
         let answer = {

@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 use lunkeep_common::compare::{first_difference, is_zero};
 
-use super::admission::{Admitted, CHUNK, check_served, unless_aborted, unless_lost};
+use super::admission::{Admitted, CHUNK, check_served, map_ownership_loss, unless_aborted};
 use super::error::RequestError;
 use super::range_lock::Mode;
 use super::unit::Unit;
@@ -108,7 +108,7 @@ pub(super) async fn save(unit: &Unit, parameters: SavedParameters) -> Result<(),
     check_served(unit)?;
     let store = unit.config.parameters.clone();
     let saved = unit.state_threads.run(move || Ok(store.save(&parameters))).await?;
-    saved.map_err(|error| unless_lost(unit, error.into()))
+    saved.map_err(|error| map_ownership_loss(unit, error.into()))
 }
 
 /// Fails if the task was aborted or this process no longer serves the LUN. Called between the parts of an

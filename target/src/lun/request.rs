@@ -89,7 +89,7 @@ pub(super) async fn monitored<T, F: Future<Output = Result<T, RequestError>>>(
     let _in_flight = io.map(|io| unit.health.admit(io)).transpose()?;
     // Catch panics: a command that never completes would block its nexus, every fence and the shutdown.
     let result = match AssertUnwindSafe(work()).catch_unwind().await {
-        Ok(result) => result.map_err(|error| admission::unless_lost(unit, error)),
+        Ok(result) => result.map_err(|error| admission::map_ownership_loss(unit, error)),
         Err(_) => Err(RequestError::Panicked),
     };
     match (&result, io) {

@@ -263,5 +263,5 @@ pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, w
         Step::Aborted | Step::DataOut(_) | Step::Media(_) | Step::Erase(_) | Step::Copy(_) => {}
     }
     // Wake any abort that is waiting for this task. Aborts wait for reservation changes as they do for I/O.
-    unit.left_medium(task);
+    unit.notify_io_ended(task);
 }

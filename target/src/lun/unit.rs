@@ -114,7 +114,7 @@ pub(crate) struct Ended {
 
 /// The commands that an administrative change interrupted, grouped by how they must be handled.
 #[derive(Debug)]
-pub(crate) struct Finishing {
+pub(crate) struct InterruptedCommands {
     /// Commands to fail at once.
     pub(crate) refused: Vec<AbortedTask>,
     /// One receiver per command whose I/O must finish first.
@@ -125,7 +125,7 @@ pub(crate) struct Finishing {
     pub(crate) answer: Completion,
 }
 
-impl Finishing {
+impl InterruptedCommands {
     /// The result when no command was interrupted.
     pub(crate) fn nothing() -> Self {
         let answer = Completion::good();
@@ -235,7 +235,7 @@ impl Unit {
     /// Stops this unit from changing its reservations, so that a replacement unit can load them. Does nothing
     /// and returns false while a reservation change is in progress, since that command must get its response
     /// first.
-    pub(crate) fn give_way(&self) -> bool {
+    pub(crate) fn try_retire_keeper(&self) -> bool {
         let unit = self.lock();
         let settled = !unit.is_changing_reservations();
         if settled {
@@ -306,14 +306,14 @@ impl Unit {
     pub(crate) fn interrupt(
         self: &Arc<Self>,
         interrupt: impl FnOnce(&mut LogicalUnit) -> Result<Interrupted, ChangeRefusal>,
-    ) -> Result<Finishing, ChangeRefusal> {
+    ) -> Result<InterruptedCommands, ChangeRefusal> {
         let noted = |unit: &mut LogicalUnit| {
             let Interrupted { refused, finishing } = interrupt(unit)?;
             let finishing = finishing.into_iter().map(|task| self.drains.wait_for(task)).collect();
             self.interrupted.notify_waiters();
             let resumed = self.with_waits(unit.after_abort()).into_iter();
             let resumed = resumed.map(|(resumed, waits)| (self.clone(), resumed, waits)).collect();
-            Ok(Finishing { refused, finishing, resumed, answer: unit.interrupted() })
+            Ok(InterruptedCommands { refused, finishing, resumed, answer: unit.interrupted() })
         };
         self.with(noted, |noted| noted)
     }
@@ -399,7 +399,7 @@ impl Unit {
     }
 
     /// Notifies drains that the I/O of `task` has ended.
-    pub(crate) fn left_medium(&self, task: TaskId) {
+    pub(crate) fn notify_io_ended(&self, task: TaskId) {
         self.drains.left(task);
     }
 }

@@ -74,15 +74,15 @@ impl std::fmt::Display for Scope {
 
 /// Why a change cannot start.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NotNow {
+pub(crate) enum BeginChangeError {
     #[error("another change to {0} is in progress; nothing was changed. Check its result, then retry")]
     UnderWay(Scope),
     #[error("the server is shutting down")]
     Ending,
 }
 
-impl From<NotNow> for Refusal {
-    fn from(error: NotNow) -> Self {
+impl From<BeginChangeError> for Refusal {
+    fn from(error: BeginChangeError) -> Self {
         Self::conflict(error.to_string())
     }
 }
@@ -164,7 +164,7 @@ impl Change<'_> {
     ///
     /// # Errors
     /// Returns a conflict if an object that the change had locked has been removed.
-    pub(crate) fn stands(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_still_valid(&self) -> Result<(), Refusal> {
         let state = self.changes.state();
         let own = state.under_way.iter().find(|own| own.id == self.id);
         match own.and_then(|own| own.taken.as_ref()) {
@@ -189,7 +189,7 @@ impl Changes {
     ///
     /// # Errors
     /// Fails if a conflicting change is in progress or the server is shutting down.
-    pub(crate) fn begin(&self, touches: Vec<Scope>) -> Result<Change<'_>, NotNow> {
+    pub(crate) fn begin(&self, touches: Vec<Scope>) -> Result<Change<'_>, BeginChangeError> {
         self.begin_removal(touches, Duration::MAX)
     }
 
@@ -202,13 +202,13 @@ impl Changes {
         &self,
         touches: Vec<Scope>,
         patience: Duration,
-    ) -> Result<Change<'_>, NotNow> {
+    ) -> Result<Change<'_>, BeginChangeError> {
         let mut state = self.state();
         if state.closed {
-            return Err(NotNow::Ending);
+            return Err(BeginChangeError::Ending);
         }
-        if let Some(other) = state.in_the_way(&touches, patience) {
-            return Err(NotNow::UnderWay(other.clone()));
+        if let Some(other) = state.find_conflicting_scope(&touches, patience) {
+            return Err(BeginChangeError::UnderWay(other.clone()));
         }
         for late in &mut state.under_way {
             let taken = touches.iter().find(|own| late.touches.iter().any(|scope| own.conflicts(scope)));
@@ -226,7 +226,7 @@ impl Changes {
 
     /// Waits until no change in progress conflicts with `scope`.
     pub(crate) async fn over(&self, scope: &Scope) {
-        while self.state().in_the_way(std::slice::from_ref(scope), Duration::MAX).is_some() {
+        while self.state().find_conflicting_scope(std::slice::from_ref(scope), Duration::MAX).is_some() {
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -268,7 +268,7 @@ impl Changes {
 impl State {
     /// Returns an object that another administrative change has locked and that conflicts with the objects in
     /// `touches`. Ignores changes that have run for at least the duration `patience`.
-    fn in_the_way(&self, touches: &[Scope], patience: Duration) -> Option<&Scope> {
+    fn find_conflicting_scope(&self, touches: &[Scope], patience: Duration) -> Option<&Scope> {
         let counting = self.under_way.iter().filter(|other| other.since.elapsed() < patience);
         let mut others = counting.flat_map(|other| &other.touches);
         others.find(|other| touches.iter().any(|own| own.conflicts(other)))
@@ -327,18 +327,18 @@ mod tests {
         let goes_on = changes.begin(vec![other]).unwrap();
         assert!(changes.begin_removal(vec![touched.clone()], Duration::MAX).is_err());
         drop(changes.begin_removal(vec![touched.clone()], Duration::ZERO).unwrap());
-        assert!(hangs.stands().is_err() && goes_on.stands().is_ok());
+        assert!(hangs.check_still_valid().is_err() && goes_on.check_still_valid().is_ok());
         changes.begin(vec![touched]).unwrap();
         // Removing a LUN also invalidates an operation that is adding an alias (`same_as`) of that LUN.
         let shares = changes.begin(vec![Scope::Lun(lun("c", 1)), unit(1, "a")]).unwrap();
         drop(changes.begin_removal(vec![unit(1, "a")], Duration::ZERO).unwrap());
-        assert!(shares.stands().is_err());
+        assert!(shares.check_still_valid().is_err());
     }
 
     #[test]
     fn shutdown_rejects_new_changes() {
         let changes = Changes::default();
         changes.close(Duration::from_secs(60));
-        assert!(matches!(changes.begin(vec![Scope::Configuration]), Err(NotNow::Ending)));
+        assert!(matches!(changes.begin(vec![Scope::Configuration]), Err(BeginChangeError::Ending)));
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::changes::{self, Scope};
 use super::membership::{
-    Group, POLL, blocking, founded, lock, luns_of, refuse_no_targets, settings_of, stored_of,
+    Group, POLL, blocking, lock, luns_of, refuse_no_targets, require_configured, settings_of, stored_of,
 };
 use super::model;
 use super::refusal::Refusal;
@@ -161,7 +161,7 @@ impl Manager {
             Ok(revision) => (revision, None),
             Err(refusal) => (group.call(GroupStore::read_without_secrets).await?, Some(refusal)),
         };
-        let revision = founded(revision)?;
+        let revision = require_configured(revision)?;
         let stored = match unreadable {
             None => stored_of(&revision)?,
             Some(_) => Stored::of(&active)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use lunkeep_common::config::size;
 use lunkeep_common::name::IscsiName;
 
-use super::changes::{Change, NotNow, Scope};
+use super::changes::{BeginChangeError, Change, Scope};
 use super::claims::{self};
 use super::group::{LOCAL, UNDONE};
 use super::refusal::Refusal;
@@ -28,7 +28,7 @@ use crate::volume::error::{CloseError, VolumeError};
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::hand_over;
-use crate::volume::seen::refuse_twin;
+use crate::volume::seen::refuse_duplicate_identity;
 use crate::volume::{designator, media};
 
 /// How long a removal waits for the image to close. The disk may have much to flush, or may hang.
@@ -132,7 +132,7 @@ impl Manager {
         let wanted = request.path.as_deref().map(|path| medium_spec(path, &request)).transpose()?;
         let written = wanted.iter().filter(|wanted| !wanted.read_only);
         let _opening = self.changes.begin(written.map(|wanted| Scope::image(&wanted.path)).collect())?;
-        let mut fences = media::Fences { state: self.state.clone(), server: self.server.clone() };
+        let mut fences = media::InsertContext { state: self.state.clone(), server: self.server.clone() };
         let fallback = self.fallback_state.clone();
         let (lun, parents, leaving) = (named.lun.clone(), self.parents.clone(), self.leaving.clone());
         let finding = tokio::task::spawn_blocking(move || {
@@ -233,7 +233,7 @@ impl Manager {
             let lun = Scope::Lun(LunAddress { target: target.clone(), number });
             match self.changes.begin([lun].into_iter().chain(self.source(new)).collect()) {
                 Ok(change) if !is_there(number) => return Ok((number, change)),
-                Ok(_) | Err(NotNow::UnderWay(Scope::Lun(_))) if new.number.is_none() => {}
+                Ok(_) | Err(BeginChangeError::UnderWay(Scope::Lun(_))) if new.number.is_none() => {}
                 Err(not_now) => return Err(not_now.into()),
                 Ok(_) => {
                     return Err(Refusal::conflict(format!("target {target} has a LUN {number} already")));
@@ -271,8 +271,8 @@ impl Manager {
             self.read_known_disks(target, &luns).await;
             self.record_active(target, &self.access(Some(target))?, luns).await?;
             let _one_at_a_time = self.additions.lock().await;
-            change.map_or(Ok(()), Change::stands)?;
-            self.refuse_twin(target, number, &opened)?;
+            change.map_or(Ok(()), Change::check_still_valid)?;
+            self.refuse_duplicate_identity(target, number, &opened)?;
             self.server.serve_lun(target, self.setup_of(&lun, number)).await?;
             if let Some(own) = self.inventory().get_mut(target) {
                 own.luns.insert(number, lun.clone());
@@ -330,7 +330,7 @@ impl Manager {
     }
 
     /// Checks that `opened` shares no identifier with a LUN that is now served.
-    pub(super) fn refuse_twin(
+    pub(super) fn refuse_duplicate_identity(
         &self,
         target: &IscsiName,
         number: u16,
@@ -338,7 +338,7 @@ impl Manager {
     ) -> Result<(), Refusal> {
         let place = LunAddress { target: target.clone(), number }.to_string();
         let OpenLun::New(lun, _) = opened else { return Ok(()) };
-        Ok(refuse_twin(lun, &place, &self.served())?)
+        Ok(refuse_duplicate_identity(lun, &place, &self.served())?)
     }
 
     pub(crate) async fn change<T: Send + 'static>(

@@ -48,7 +48,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 }
 
 /// Fails if the group has no stored configuration (version 0). For callers that expect an existing group.
-pub(super) fn founded(revision: Revision) -> Result<Revision, Refusal> {
+pub(super) fn require_configured(revision: Revision) -> Result<Revision, Refusal> {
     if revision.version > 0 { Ok(revision) } else { Err(Refusal::conflict(lost().to_string())) }
 }
 
@@ -204,7 +204,7 @@ impl Group {
             if self.call(GroupStore::read_without_secrets).await?.head().id == spec.ceph.rules.get() {
                 return Ok(None);
             }
-            let revision = founded(self.call(GroupStore::read).await?)?;
+            let revision = require_configured(self.call(GroupStore::read).await?)?;
             // Give `new` its own `RulesVersion` instead of sharing that of `spec`. LUNs opened with `spec`
             // must keep the old configuration version until they are closed.
             let mut new = settings_of(&stored_of(&revision)?, revision.version, spec.clone())?;
@@ -244,7 +244,7 @@ impl Group {
         new: &Stored,
         force: bool,
     ) -> Result<Option<Head>, Refusal> {
-        let current = if lock(&self.report).applied > 0 { founded(current)? } else { current };
+        let current = if lock(&self.report).applied > 0 { require_configured(current)? } else { current };
         let (text, secrets) = (new.text.clone(), new.encoded_secrets());
         let luns = luns_of(&new.parse().map_err(Refusal::conflict)?);
         self.call(move |store| store.publish(&current, text, secrets, luns, force)).await

@@ -199,7 +199,10 @@ impl Manager {
             Watch::new(file, file.path(), Role::Extent { writer })
         });
         let mut files: Vec<_> = std::iter::successors(own, parent_of).take(depth).chain(extents).collect();
-        files.iter_mut().skip((!geometry.read_only).into()).for_each(|file| file.trusts_time = is_qcow2);
+        files
+            .iter_mut()
+            .skip((!geometry.read_only).into())
+            .for_each(|file| file.mtime_means_overwrite = is_qcow2);
         files.into_iter().map(Arc::new).collect()
     }
 

@@ -94,11 +94,11 @@ impl Manager {
         let mut served = self.served();
         let soon = others.iter().map(|(number, lun)| (format!("{target}/{number}"), lun.lun().clone()));
         served.extend(soon);
-        self.open_beside((target, logins), number, spec, served).await
+        self.open_unique_image((target, logins), number, spec, served).await
     }
 
     /// As [`Self::open_image`], but checks that the new LUN duplicates none of the LUNs in `served`.
-    pub(crate) async fn open_beside(
+    pub(crate) async fn open_unique_image(
         &self,
         (target, logins): (&IscsiName, &Logins),
         number: u16,

@@ -18,7 +18,7 @@ use std::time::Duration;
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::escape;
 
-use super::changes::{self, NotNow, Scope};
+use super::changes::{self, BeginChangeError, Scope};
 use super::model;
 use super::refusal::Refusal;
 use super::state::{Manager, Named, ServedTarget};
@@ -29,7 +29,7 @@ use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{is_rbd, is_remote, real_name};
 use crate::settings::plan::IoChange;
-use crate::settings::plan::{Plan, guards_changed};
+use crate::settings::plan::{Plan, changed_access_settings};
 use crate::settings::spec::LunAddress;
 use crate::volume::check::check_images;
 use crate::volume::error::PrepareError;
@@ -84,7 +84,7 @@ impl Manager {
         let reload = async {
             loop {
                 match self.clone().try_reload(model::Reload::default(), None).await {
-                    Err(NotNow::UnderWay(other)) => self.changes.over(&other).await,
+                    Err(BeginChangeError::UnderWay(other)) => self.changes.over(&other).await,
                     done => return done?,
                 }
             }
@@ -96,7 +96,7 @@ impl Manager {
         self: Arc<Self>,
         request: model::Reload,
         group: Option<&ServeSpec>,
-    ) -> Result<Result<model::Reloaded, Refusal>, NotNow> {
+    ) -> Result<Result<model::Reloaded, Refusal>, BeginChangeError> {
         let _alone = self.changes.begin(vec![Scope::Configuration])?;
         let mut renamed = Vec::new();
         let reading = async {
@@ -258,12 +258,12 @@ impl Manager {
         mut new: ServeSpec,
         mut plan: Plan,
     ) -> Result<model::Reloaded, Refusal> {
-        self.keep_temporary(&mut plan, old);
+        self.carry_over_unsaved(&mut plan, old);
         plan.io.iter().try_for_each(|change| self.check_io(change)).map_err(unchanged)?;
         let looking = {
             let (manager, mut plan, new) = (self.clone(), plan.clone(), new.clone());
             changes::make(async move {
-                let broken = manager.look_at_images(&plan, &new).await?;
+                let broken = manager.check_planned_images(&plan, &new).await?;
                 if request.force {
                     return Ok(broken);
                 }
@@ -295,7 +295,7 @@ impl Manager {
         self.check_own_secrets(users.into_iter().chain([(None, &discovery)]), &plan.removed_targets)
             .map_err(|refusal| unchanged(refusal.reason))?;
         let mut report = report(&plan, &new);
-        report.changed.extend(guards_changed(old, &new).map(String::from));
+        report.changed.extend(changed_access_settings(old, &new).map(String::from));
         if request.check {
             let note =
                 |(lun, failed): (_, FailedLun)| format!("LUN {lun} would not be served: {}", failed.reason);
@@ -310,7 +310,7 @@ impl Manager {
             refusal.reason.push_str("\nnothing was changed");
             refusal
         })?;
-        self.admit_by(&new, discovery);
+        self.apply_server_access(&new, discovery);
         self.configuration.additions().adopt(&plan);
         let applied = self.apply(plan, opened, old, &mut new).await;
         broken.retain(|lun, _| new.lun(lun).is_some());
@@ -327,7 +327,7 @@ impl Manager {
     }
 
     /// Applies the new discovery authentication, address lists and web token.
-    fn admit_by(&self, new: &ServeSpec, discovery: AccessRules) {
+    fn apply_server_access(&self, new: &ServeSpec, discovery: AccessRules) {
         self.set_discovery(discovery);
         self.server.set_single_path(new.single_path.clone());
         let ServeSpec { discovery, discovery_sources, single_path, web, .. } = new.clone();
@@ -344,7 +344,7 @@ impl Manager {
     ///
     /// # Errors
     /// Lists every other image that could not be served.
-    async fn look_at_images(&self, plan: &Plan, config: &ServeSpec) -> Result<FailedLuns, Refusal> {
+    async fn check_planned_images(&self, plan: &Plan, config: &ServeSpec) -> Result<FailedLuns, Refusal> {
         let (mut new, mut open, mut wrong) = (Vec::new(), Vec::new(), Vec::new());
         let mut served = self.served_where(|own| plan.keeps(own));
         let updated = plan.updated_luns.iter().map(|(lun, image)| Ok((self.named(&lun.to_string())?, image)));
@@ -394,7 +394,7 @@ impl Manager {
             let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
             let written = open.iter().map(|(lun, image)| may_write(lun, image, (&state, &parents), &served));
             wrong.extend(written.filter_map(Result::err).map(String::from));
-            let others = taken.iter().filter(|(named, wanted)| !is_as(&named.lun, wanted));
+            let others = taken.iter().filter(|(named, wanted)| !matches_settings(&named.lun, wanted));
             wrong.extend(others.map(|(named, _)| {
                 format!(
                     "{} was added by `ctl` with a different image or options than in the configuration: remove it first",
@@ -461,7 +461,7 @@ impl Manager {
                 Some((_, spec)) => Logins::new(&spec.access),
                 None => self.logins(name)?,
             };
-            let lun = self.open_beside((name, &logins), number, image.clone(), served).await?;
+            let lun = self.open_unique_image((name, &logins), number, image.clone(), served).await?;
             opened.entry(name.clone()).or_default().insert(number, lun);
         }
         Ok(())
@@ -623,7 +623,7 @@ impl Manager {
 
     /// Adjusts the reload `plan` to preserve unsaved target settings made with `ctl`, except settings that
     /// the new configuration also changes.
-    fn keep_temporary(&self, plan: &mut Plan, old: &ServeSpec) {
+    fn carry_over_unsaved(&self, plan: &mut Plan, old: &ServeSpec) {
         let inventory = self.inventory();
         if old.ceph.group.is_some() {
             // Skip changes to targets that were removed only on this gateway, so that the rest of the group's
@@ -716,7 +716,7 @@ fn unchanged(reason: String) -> Refusal {
 
 /// Whether the running `lun` has the image and options that `wanted` specifies, so that restarting with
 /// `wanted` would not change it.
-fn is_as(lun: &PreparedLun, wanted: &LunSettings) -> bool {
+fn matches_settings(lun: &PreparedLun, wanted: &LunSettings) -> bool {
     let now = lun.image().spec.clone();
     let path = real_name(&wanted.path);
     let block = lun.disk.geometry().logical_block;

@@ -13,7 +13,7 @@ use lunkeep_common::name::IscsiName;
 use serde::{Deserialize, Serialize};
 use toml_edit::{InlineTable, Value};
 
-use super::changes::{NotNow, Scope};
+use super::changes::{BeginChangeError, Scope};
 use super::refusal::Refusal;
 use super::requests::{iscsi_name, parsed};
 use super::state::Manager;
@@ -134,9 +134,9 @@ impl Manager {
                     return Ok(Saved { file: absolute(file), saved, notes: Vec::new() });
                 }
                 Ok(_) => {}
-                Err(NotNow::UnderWay(other)) => {
+                Err(BeginChangeError::UnderWay(other)) => {
                     let over = tokio::time::timeout_at(deadline, self.changes.over(&other)).await;
-                    over.map_err(|_| NotNow::UnderWay(other))?;
+                    over.map_err(|_| BeginChangeError::UnderWay(other))?;
                 }
                 Err(ending) => return Err(ending.into()),
             }

@@ -86,12 +86,12 @@ impl Member {
 
 /// A LUN that is not snapshotted itself, but whose I/O is paused during a snapshot transaction while `work`
 /// runs.
-struct Guest {
+struct PausedLun {
     named: Named,
-    work: Box<GuestWork>,
+    work: Box<PausedLunWork>,
 }
 
-type GuestWork = dyn FnOnce(&PreparedLun, Voter) -> Result<(), VolumeError> + Send + Sync;
+type PausedLunWork = dyn FnOnce(&PreparedLun, Voter) -> Result<(), VolumeError> + Send + Sync;
 
 /// The writable LUNs of a target.
 struct Group {
@@ -412,7 +412,7 @@ impl Manager {
     /// [`Voter::commit`] while that LUN's I/O is paused.
     async fn transact<W>(
         &self,
-        (members, guests): (&[Member], Vec<Guest>),
+        (members, guests): (&[Member], Vec<PausedLun>),
         action: Action,
         change: MediumChange,
         event: &str,
@@ -436,7 +436,7 @@ impl Manager {
                         })
                     });
                 let visits =
-                    guests.into_iter().map(|Guest { named, work }| {
+                    guests.into_iter().map(|PausedLun { named, work }| {
                         let voter = transaction.voter();
                         async move {
                             self.change_as(&named, change, false, event, |lun, _| work(lun, voter)).await

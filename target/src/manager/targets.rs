@@ -202,9 +202,9 @@ impl Manager {
             self.read_known_disks(&name, &target.luns).await;
             self.record_active(&name, &target.access, target.luns.clone()).await?;
             let _one_at_a_time = self.additions.lock().await;
-            change.map_or(Ok(()), Change::stands)?;
+            change.map_or(Ok(()), Change::check_still_valid)?;
             for (number, lun) in &opened {
-                self.refuse_twin(&name, *number, lun)?;
+                self.refuse_duplicate_identity(&name, *number, lun)?;
             }
             let ServedTarget { alias, luns, portal_groups, redirect, .. } = target.clone();
             let luns = luns.iter().map(|(number, lun)| lun.setup(*number)).collect();

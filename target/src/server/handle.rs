@@ -34,7 +34,7 @@ use crate::iscsi::stored::{LoadPlan, Stored};
 use crate::iscsi::target::{LunSetup, Target, TargetSetup};
 use crate::iscsi::topology::Topology;
 use crate::lun::claims::renew_content;
-use crate::lun::unit::{Finishing, Transport as _, Unit, Waits};
+use crate::lun::unit::{InterruptedCommands, Transport as _, Unit, Waits};
 use crate::lun::{gateway, reservations};
 use crate::store::{PortNumbers, TooManyPorts};
 use crate::telemetry::events::EventKind;
@@ -339,7 +339,7 @@ impl ServerHandle {
         &self,
         unit: Arc<Unit>,
         sessions: Vec<Arc<SessionHandle>>,
-        finishing: Finishing,
+        finishing: InterruptedCommands,
     ) -> watch::Receiver<bool> {
         let (ended, remaining) = watch::channel(false);
         let left = leave(self.shared.clone(), unit.clone(), sessions, finishing);
@@ -382,7 +382,7 @@ impl ServerHandle {
     ) -> Result<T, ChangeError> {
         let change_lock = self.shared.changes.lock().await;
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
-        let Finishing { refused, finishing, resumed, answer } = unit
+        let InterruptedCommands { refused, finishing, resumed, answer } = unit
             .interrupt(|unit| unit.begin_change(change))
             .map_err(|refusal| ChangeError::Unit { target: target.clone(), number, refusal })?;
         // The guard ends the medium change even on an early return, or if this future is dropped.
@@ -530,7 +530,7 @@ async fn leave(
     shared: Arc<Shared>,
     unit: Arc<Unit>,
     sessions: Vec<Arc<SessionHandle>>,
-    mut interrupted: Finishing,
+    mut interrupted: InterruptedCommands,
 ) {
     let ids: Vec<NexusId> = sessions.iter().map(|session| session.nexus).collect();
     let mut is_over = false;

@@ -78,7 +78,7 @@ impl Session {
             return Ok(());
         }
         let arrival = self.window.arrive(cmd_sn, immediate);
-        if self.is_cut_off(&pdu.header) {
+        if self.is_aborted_by_tmf(&pdu.header) {
             return self.skip(arrival);
         }
         match arrival {
@@ -206,7 +206,9 @@ impl Session {
             match self.held.remove(&cmd_sn) {
                 // Drop the held request without a response, because a later logout or task management
                 // function has aborted it (RFC 7143 §11.14, §4.2.3.3).
-                Some((cid, _, pdu, _)) if self.is_ended_by_logout(cid) || self.is_cut_off(&pdu.header) => {
+                Some((cid, _, pdu, _))
+                    if self.is_ended_by_logout(cid) || self.is_aborted_by_tmf(&pdu.header) =>
+                {
                     if let InitiatorHeader::ScsiCommand(command) = &pdu.header {
                         self.early_data.remove(&command.itt);
                     }

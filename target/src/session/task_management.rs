@@ -118,7 +118,7 @@ impl Session {
     }
 
     /// Whether this command was aborted by a task management function that was sent after it but ran first.
-    pub(super) fn is_cut_off(&self, header: &InitiatorHeader) -> bool {
+    pub(super) fn is_aborted_by_tmf(&self, header: &InitiatorHeader) -> bool {
         self.cutoffs.iter().any(|cutoff| cutoff.ends(header))
     }
 

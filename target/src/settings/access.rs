@@ -53,7 +53,7 @@ impl AccessRules {
 
     /// Whether a generated configuration file must set `others`, the policy for unlisted initiators. Without
     /// that key, deleting the last initiator entry would change the policy from deny to allow.
-    pub(crate) fn states_others(&self) -> bool {
+    pub(crate) fn needs_others_key(&self) -> bool {
         self.others != Others::Allow || !self.entries.is_empty()
     }
 

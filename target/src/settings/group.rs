@@ -213,7 +213,7 @@ impl ServeSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::plan::{Plan, guards_changed};
+    use crate::settings::plan::{Plan, changed_access_settings};
 
     const TEXT: &str = r#"
         group = "rbd:pool/space/group"
@@ -253,7 +253,7 @@ mod tests {
         let plan = Plan::between(&spec, &again, &|_, _| false).unwrap();
         assert_eq!(format!("{plan:?}"), format!("{:?}", Plan::default()));
         assert_eq!(
-            (guards_changed(&spec, &again).count(), &spec.targets[0].luns),
+            (changed_access_settings(&spec, &again).count(), &spec.targets[0].luns),
             (0, &again.targets[0].luns)
         );
 

@@ -225,7 +225,10 @@ fn same_settings(one: &TargetSpec, other: &TargetSpec) -> bool {
 
 /// The names of the server-wide access settings that differ between `old` and `new`. The new values apply to
 /// clients that connect after the reload.
-pub(crate) fn guards_changed(old: &ServeSpec, new: &ServeSpec) -> impl Iterator<Item = &'static str> {
+pub(crate) fn changed_access_settings(
+    old: &ServeSpec,
+    new: &ServeSpec,
+) -> impl Iterator<Item = &'static str> {
     let same = [
         ("[discovery]", old.discovery == new.discovery && old.discovery_sources == new.discovery_sources),
         ("single_path", old.single_path == new.single_path),

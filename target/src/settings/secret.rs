@@ -66,7 +66,7 @@ fn from_content(content: &[u8], verbatim: &[u8], source: &str, allow_short: bool
 
 /// Warns if decoding the target's mutual CHAP secret as text changed its bytes, for example by removing a
 /// byte order mark. The target's CHAP response cannot match both the raw and the decoded secret.
-pub(crate) fn warn_of_two_forms(own: &Credential) {
+pub(crate) fn warn_if_secret_was_decoded(own: &Credential) {
     if own.secret.for_login() != ChapSecret::new(own.secret.bytes()) {
         tracing::warn!(
             "the mutual CHAP secret of {:?} has a byte order mark, UTF-16 encoding or extra line ends, which some initiators will be expected to \

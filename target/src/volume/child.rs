@@ -43,7 +43,7 @@ pub(crate) fn make_whole(parent: &Path) -> Result<(), VolumeError> {
             return Ok(false);
         }
         if let (Ok(format), Access::ReadWrite) = (&format, access) {
-            images::may_take_up(&file, *format)?;
+            images::check_recovery_is_safe(&file, *format)?;
         }
         format
             .and_then(|format| images::take_up(&file, format, access))

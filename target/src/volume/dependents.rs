@@ -138,7 +138,7 @@ impl Dependents {
         known: &[PathBuf],
     ) -> Result<(), DependentsError> {
         self.protect_overlays(parent)?;
-        let Family { mut children, missing } = self.find(parent, format, id)?;
+        let ChildSearch { mut children, missing } = self.find(parent, format, id)?;
         children.retain(|child| !known.contains(child));
         if !children.is_empty() {
             return Err(DependentsError::Children(children));
@@ -225,7 +225,7 @@ impl Dependents {
         parent: &Path,
         format: Format,
         id: Uuid,
-    ) -> Result<Family, DependentsError> {
+    ) -> Result<ChildSearch, DependentsError> {
         let parent = parent.canonicalize()?;
         let mut missing = records(&parent, id)?;
         let places = missing.iter().flat_map(|record| &record.places).chain([&parent]);
@@ -262,7 +262,7 @@ impl Dependents {
         linked.retain(|child, link| {
             parent_of(child, link).is_none_or(|opened| leads_to(&opened, key)) && !leads_to(child, key)
         });
-        Ok(Family { children: linked.into_keys().collect(), missing })
+        Ok(ChildSearch { children: linked.into_keys().collect(), missing })
     }
 }
 
@@ -304,7 +304,7 @@ fn responding(folders: &BTreeSet<PathBuf>, own: &Path) -> io::Result<BTreeSet<Pa
 }
 
 /// The result of a search for an image's children.
-pub(crate) struct Family {
+pub(crate) struct ChildSearch {
     /// Canonical paths.
     pub(crate) children: Vec<PathBuf>,
     /// The `ChildRecord`s whose child is missing, is unreadable, or was replaced by another image.

@@ -206,7 +206,7 @@ pub(crate) fn as_before(
     file: &HostFile,
 ) -> Result<LunSpec, ImageError> {
     let format = match (lun.format, before) {
-        (None, Some(before)) if is_still(before, file)? => Some(before.format.into()),
+        (None, Some(before)) if is_same_image(before, file)? => Some(before.format.into()),
         (format, _) => format,
     };
     Ok(LunSpec { format, ..lun.clone() })
@@ -225,7 +225,7 @@ pub fn served(format: Format, file: &HostFile) -> Result<ServedImage, ImageError
 }
 
 /// Whether `file` is still the image that was served `before`, and was not overwritten by another one.
-fn is_still(before: &ServedImage, file: &HostFile) -> Result<bool, ImageError> {
+fn is_same_image(before: &ServedImage, file: &HostFile) -> Result<bool, ImageError> {
     let marked = before.format.may_be_in(file);
     let marked = marked.map_err(|source| HostFileError::Io { path: file.path().into(), source })?;
     let now = served(before.format, file)?;
@@ -382,7 +382,7 @@ fn unrecovered(file: &HostFile, advice: &str) -> HostFileError {
 
 /// Fails if recovering the pending writes in the image's sidecar file would break images that depend on this
 /// image.
-pub(crate) fn may_take_up(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
+pub(crate) fn check_recovery_is_safe(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
     if !take_up(file, format, Access::ReadOnly).unwrap_or(false) {
         return Ok(());
     }

@@ -221,12 +221,12 @@ pub(crate) fn may_reopen(
 
 /// The context for checking an image before it is inserted as a medium. The image may have persistent
 /// reservation registrations from when it was served as a separate LUN.
-pub(crate) struct Fences {
+pub(crate) struct InsertContext {
     pub(crate) state: StateLocation,
     pub(crate) server: ServerHandle,
 }
 
-impl Fences {
+impl InsertContext {
     /// Refuses to insert the image in `spec` into `lun` as a writable medium if the image has registrations
     /// of its own, because initiators fenced from it could then write to it. Call with the image locked, so
     /// that no registration can be added.
@@ -262,7 +262,7 @@ pub(crate) fn find(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     wanted: Option<LunSpec>,
-    fences: &Fences,
+    fences: &InsertContext,
 ) -> Result<Loadable, VolumeError> {
     let LunImage { spec: now, file, .. } = lun.image().clone();
     let is_there = file.is_none_or(|file| file.is_at(&now.path));
@@ -376,7 +376,7 @@ fn open_other(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     spec: LunSpec,
-    fences: &Fences,
+    fences: &InsertContext,
 ) -> Result<Loadable, VolumeError> {
     let (access, path) = (images::access_of(&spec), &spec.path);
     recover(path, parents)?;

@@ -17,7 +17,7 @@ use crate::store::Naa;
 ///
 /// # Errors
 /// [`PrepareError::SameImage`] or [`PrepareError::SameIdentity`] for a duplicate.
-pub(crate) fn refuse_twin(
+pub(crate) fn refuse_duplicate_identity(
     lun: &PreparedLun,
     place: &str,
     served: &[(String, Arc<PreparedLun>)],

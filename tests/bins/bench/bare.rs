@@ -125,14 +125,14 @@ fn answer(mut stream: &TcpStream, disk: &File, load: Load) -> io::Result<()> {
 }
 
 /// The client's measurements.
-struct Asked {
+struct ClientStats {
     /// Latencies in microseconds.
     times: Vec<f64>,
     elapsed: Duration,
     processor_time: Duration,
 }
 
-fn ask(mut stream: TcpStream, blocks: u64, load: Load, time: Duration) -> io::Result<Asked> {
+fn ask(mut stream: TcpStream, blocks: u64, load: Load, time: Duration) -> io::Result<ClientStats> {
     stream.set_nodelay(true)?;
     let mut received = BufReader::with_capacity(PIECE, stream.try_clone()?);
     let together = (PIECE / load.request()).clamp(1, load.depth);
@@ -167,7 +167,7 @@ fn ask(mut stream: TcpStream, blocks: u64, load: Load, time: Duration) -> io::Re
             }
         }
     }
-    Ok(Asked { times, elapsed: begun.elapsed(), processor_time: processor_time() - before })
+    Ok(ClientStats { times, elapsed: begun.elapsed(), processor_time: processor_time() - before })
 }
 
 /// CPU time used by this thread so far.
@@ -175,7 +175,7 @@ fn processor_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("no negative time")
 }
 
-impl Asked {
+impl ClientStats {
     fn in_words(mut self, load: Load, answering: Duration) -> Value {
         self.times.sort_by(f64::total_cmp);
         let at = |share: usize| self.times[(self.times.len() * share / 1000).min(self.times.len() - 1)];

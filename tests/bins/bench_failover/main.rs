@@ -77,8 +77,8 @@ fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(problem) => return fail(2, &format!("{problem} (see --help)")),
     };
-    if let Some(obstacle) = Network::obstacle() {
-        return fail(3, &obstacle);
+    if let Some(unavailable_reason) = Network::unavailable_reason() {
+        return fail(3, &unavailable_reason);
     }
     let Some(summary) = run(&arguments) else { return fail(1, "ended by a failure") };
     println!("{summary}");
@@ -146,7 +146,7 @@ fn run(arguments: &Arguments) -> Option<Summary> {
     let works = Mutex::new(works);
     thread::scope(|scope| {
         let work = || {
-            let _alarm = Alarm(&failed);
+            let _alarm = StopOnFailure(&failed);
             loop {
                 let next = works.lock().unwrap_or_else(PoisonError::into_inner).next();
                 let Some((timers, count, random)) = next else { return };
@@ -197,9 +197,9 @@ fn serve(
 }
 
 /// Stops the other clusters when one has failed.
-struct Alarm<'a>(&'a AtomicBool);
+struct StopOnFailure<'a>(&'a AtomicBool);
 
-impl Drop for Alarm<'_> {
+impl Drop for StopOnFailure<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
             self.0.store(true, Ordering::Relaxed);

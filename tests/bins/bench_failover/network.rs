@@ -47,7 +47,7 @@ pub(crate) struct Network {
 
 impl Network {
     /// The reason why network namespaces are unavailable, if they are.
-    pub(crate) fn obstacle() -> Option<String> {
+    pub(crate) fn unavailable_reason() -> Option<String> {
         let outcome = run(Command::new("unshare").args(["--net", "ip", "link", "set", "lo", "up"]), PATIENCE);
         let reason = format!("no network namespace can be made: {}", outcome.stderr.trim());
         (!outcome.success()).then_some(reason)

@@ -67,7 +67,7 @@ fn options(mut args: impl Iterator<Item = String>) -> Result<Option<Options>, St
 fn main() -> ExitCode {
     let mut args = std::env::args().skip(1).peekable();
     let done = if args.next_if(|arg| arg == "run").is_some() {
-        run::carry_out(args).map(|seconds| println!("{seconds}"))
+        run::run_workload(args).map(|seconds| println!("{seconds}"))
     } else {
         options(args).and_then(|options| match options {
             None => {

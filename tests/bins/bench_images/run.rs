@@ -49,7 +49,7 @@ pub(crate) fn rounds(load: &'static Load, options: &Options) -> Result<LoadResul
     for kind in KINDS.iter().filter(|_| load.full) {
         make(&image(kind), load, kind)?;
         if load.request < MIB {
-            in_small_pages(&image(kind))?;
+            cache_in_small_folios(&image(kind))?;
         }
     }
     let pairs: Vec<(usize, Program)> =
@@ -103,7 +103,7 @@ fn settle(image: &Path, load: &Load) -> Result<(), String> {
 
 /// Caches the image in small folios, as random reads would. Sequential writes leave large folios, on which
 /// ext4's small writes are so much slower that they would dominate both programs' results.
-fn in_small_pages(image: &Path) -> Result<(), String> {
+fn cache_in_small_folios(image: &Path) -> Result<(), String> {
     let failed = |e: std::io::Error| format!("{}: {e}", image.display());
     let mut file = std::fs::File::open(image).map_err(failed)?;
     file.sync_all().map_err(failed)?;
@@ -214,7 +214,7 @@ fn open(image: &Path, format: Format) -> Result<Arc<dyn Disk>, String> {
 ///
 /// [`Disk`] calls block, so concurrent requests are served by at most one thread per CPU: more would only
 /// contend. QEMU's driver has its own thread pool.
-pub(crate) fn carry_out(mut args: impl Iterator<Item = String>) -> Result<f64, String> {
+pub(crate) fn run_workload(mut args: impl Iterator<Item = String>) -> Result<f64, String> {
     let mut next = || args.next().ok_or("too few arguments");
     let name = next()?;
     let kind = KINDS.iter().find(|kind| kind.format.name() == name).ok_or("unknown format")?;

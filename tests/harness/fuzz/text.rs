@@ -71,9 +71,9 @@ fn value(text: &str) {
 }
 
 /// A target policy with a CHAP secret that no input knows.
-struct Guarded;
+struct UnknownSecretPolicy;
 
-impl TargetPolicy for Guarded {
+impl TargetPolicy for UnknownSecretPolicy {
     fn admit(&self, _: &LoginIdentity<'_>) -> Result<Admission, LoginRefusal> {
         let account = ChapCredentials { name: "node".into(), secret: ChapSecret::new("no input knows this") };
         Ok(Admission::chap(PortalGroupTag(1), ChapPolicy::new(vec![account], None)))
@@ -107,7 +107,7 @@ pub fn login(input: &[u8]) {
             exp_stat_sn: StatSn(0),
         };
         sent += text.len();
-        match login.handle(&Guarded, &Pdu::with_data(header, text.to_vec().into())) {
+        match login.handle(&UnknownSecretPolicy, &Pdu::with_data(header, text.to_vec().into())) {
             Ok(TargetStep::Send(response)) => {
                 assert!(!response.header.transit, "the security stage ended without a proof");
                 assert!(response.data.len() <= 8192, "a response is longer than a login allows");
@@ -116,7 +116,9 @@ pub fn login(input: &[u8]) {
             Ok(TargetStep::Complete(_)) => panic!("a login without a proof"),
             Err(failure) => {
                 assert!(failure.response.is_some());
-                assert!(login.handle(&Guarded, &Pdu::new(LoginRequest { ..last(&failure) })).is_err());
+                assert!(
+                    login.handle(&UnknownSecretPolicy, &Pdu::new(LoginRequest { ..last(&failure) })).is_err()
+                );
                 break;
             }
         }

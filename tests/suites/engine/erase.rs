@@ -40,7 +40,7 @@ fn holds_secret(path: &Path) -> bool {
 }
 
 /// Serves an image as LUN 0, fills parts of it with the secret, unmaps one of them, and runs `erase`.
-fn erased(format: Format, erase: impl FnOnce(&mut Peer)) {
+fn assert_erases_secret(format: Format, erase: impl FnOnce(&mut Peer)) {
     let folder = lunkeep_tests::target::Folder::new();
     let path = folder.file("image");
     let disk = Arc::new(GatedDisk::new(open(format, &path)));
@@ -69,7 +69,7 @@ fn erased(format: Format, erase: impl FnOnce(&mut Peer)) {
 fn sanitize_and_format_unit_remove_old_data() {
     for format in [Format::Raw, Format::Vhd, Format::Vhdx] {
         for cdb in [&BLOCK_ERASE[..], &FORMAT_UNIT] {
-            erased(format, |peer| {
+            assert_erases_secret(format, |peer| {
                 assert_eq!(peer.command_in(0, cdb, 0).status, GOOD);
                 for lba in [0, 100, 4096, 8192, 16384 - 64] {
                     assert_eq!(peer.read_blocks(0, lba, 64, 512).data, vec![0; 64 * BLOCK]);
@@ -90,7 +90,7 @@ fn sanitize_and_format_unit_remove_old_data() {
 #[test]
 fn sanitize_overwrite_fills_every_block() {
     for format in [Format::Raw, Format::Vhd, Format::Vhdx] {
-        erased(format, |peer| {
+        assert_erases_secret(format, |peer| {
             let list = [&[0x03, 0, 0, 4], &b"\xde\xad\xbe\xef"[..]].concat();
             assert_eq!(peer.command_out(0, &[0x48, 1, 0, 0, 0, 0, 0, 0, 8, 0], &list).status, GOOD);
             for lba in [0, 5000, 16384 - 64] {

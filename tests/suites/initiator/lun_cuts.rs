@@ -226,14 +226,14 @@ fn flush_fails_if_concurrent_command_gets_power_on_attention() {
         let valve = ValveRelay::to(bench.portal);
         let (armed, flushed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (waits, is_flushed, gate) = (armed.clone(), flushed.clone(), valve.clone());
-        let sees = move |request: &mut Lie| {
+        let detect_flush = move |request: &mut Lie| {
             if request.cdb.is_some_and(|cdb| matches!(cdb[0], 0x35 | 0x91)) {
                 flushed.store(true, Ordering::SeqCst);
             }
         };
         // Answer the initiator's TEST UNIT READY with a power-on unit attention while a flush is in flight.
         // The relay delays both responses and delivers them together.
-        let tells = move |response: &mut Lie| {
+        let inject_attention = move |response: &mut Lie| {
             if response.cdb.is_some_and(|cdb| cdb[..3] == [0x12, 1, ClaimSupport::PAGE]) {
                 // Zero the write cache identifier in this vendor VPD page. If the initiator saw it unchanged,
                 // it would conclude that no writes were lost.
@@ -255,7 +255,7 @@ fn flush_fails_if_concurrent_command_gets_power_on_attention() {
                 response.data = vec![0, 18, 0x70, 0, 6, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x29, 0, 0, 0, 0, 0];
             }
         };
-        let liar = Liar::to(bench.portal, Box::new(sees), Box::new(tells));
+        let liar = Liar::to(bench.portal, Box::new(detect_flush), Box::new(inject_attention));
         valve.lead_to(liar.portal());
         let lun = Lun::open(config_via(&bench, valve.portal())).await.unwrap();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
@@ -455,7 +455,7 @@ fn lun_fails_if_another_initiator_uses_same_name_and_isid() {
         let lun = Lun::open(config).await.unwrap();
         let mut events = lun.events();
         let (portal, target) = (bench.address(), bench.target_name());
-        let fights = tokio::spawn(async move {
+        let duplicate_logins = tokio::spawn(async move {
             loop {
                 let Ok(session) = other.login(&portal, &target).await else { continue };
                 // Wait until `lun` logs in with the same name and ISID, which ends this session. Then log in
@@ -467,7 +467,7 @@ fn lun_fails_if_another_initiator_uses_same_name_and_isid() {
         assert!(format!("{dead:?}").contains("another machine"), "{dead:?}");
         let error = lun.submit(Io::Flush).await.unwrap_err();
         assert!(error.to_string().contains("another machine"), "{error}");
-        fights.abort();
+        duplicate_logins.abort();
         lun.close().await;
     });
 }

@@ -143,9 +143,9 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     let portal = through(target.portal());
     let coordinator = |node| coordinator(&target, portal, node);
     let addresses = addresses(2);
-    let memories = tempfile::tempdir().unwrap();
-    let one = start(1, &addresses, memories.path(), vec![coordinator(1)]);
-    let two = start(2, &addresses, memories.path(), vec![coordinator(2)]);
+    let state_dir = tempfile::tempdir().unwrap();
+    let one = start(1, &addresses, state_dir.path(), vec![coordinator(1)]);
+    let two = start(2, &addresses, state_dir.path(), vec![coordinator(2)]);
     wait(&two, |snapshot| has_members(snapshot, &[1, 2])).await;
     // Stop node 1. Node 2 must win the tie-break, even though the coordinator LUN may still list node 1,
     // which started first, as the only member.
@@ -154,7 +154,7 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     assert_eq!(two.view().unwrap().grounds, Grounds::Coordinators { won: 1, of: 1 });
     let record = Record::decode(&std::fs::read(&disk).unwrap()[..512]).unwrap();
     assert_eq!(record.map(|record| record.nodes), Some([id(2)].into()));
-    let one = start(1, &addresses, memories.path(), vec![coordinator(1)]);
+    let one = start(1, &addresses, state_dir.path(), vec![coordinator(1)]);
     wait(&one, |snapshot| has_members(snapshot, &[1, 2])).await;
     drop((one, two));
     target.stop();

@@ -284,14 +284,14 @@ impl World {
                 }
             }
         }
-        if !moved && !self.can_move() {
+        if !moved && !self.can_progress() {
             self.wait();
         }
         self.pass_time()
     }
 
     /// Whether the simulation can make progress without advancing the clock.
-    fn can_move(&mut self) -> bool {
+    fn can_progress(&mut self) -> bool {
         // Transmit on all connections first, because the clock must not advance while a PDU waits to be sent.
         while (0..self.wires.len()).any(|at| self.transmit_up(at) || self.transmit_down(at)) {}
         self.wires.iter().any(|wire| !wire.up.is_empty() || !wire.down.is_empty())

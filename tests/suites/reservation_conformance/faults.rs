@@ -232,7 +232,7 @@ fn suite_allows_replace_lost_reservation_to_return_conflict() {
 
 #[test]
 fn suite_allows_unsupported_reservation_type_if_tmv_is_clear() {
-    let mut untold = parameter_data(2, |data| {
+    let mut clear_type_mask = parameter_data(2, |data| {
         if let [_, _, _, modes, types @ ..] = data.as_mut_slice() {
             *modes &= !0x80;
             types.fill(0);
@@ -244,7 +244,7 @@ fn suite_allows_unsupported_reservation_type_if_tmv_is_clear() {
         }
     });
     let both = move |pdu: &mut Lie| {
-        untold(pdu);
+        clear_type_mask(pdu);
         refused(pdu);
     };
     is_accepted("in/type-mask", Box::new(both));

@@ -39,7 +39,7 @@ fn formats_and_sizes(target: &Target) -> Vec<(Value, Value)> {
 }
 
 /// Writes the magic bytes of another image format to each LUN. If `read` is set, verifies them instead.
-fn foreign_blocks(target: &Target, read: bool) {
+fn write_or_verify_magic(target: &Target, read: bool) {
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     for (lun, (name, _, lba, start)) in (0..).zip(LUNS) {
         assert!(peer.is_ready(lun), "{name}");
@@ -58,7 +58,7 @@ fn written_magic_bytes_do_not_change_image_format() {
     let again = || LUNS.map(|(name, ..)| folder.name(name));
     let target = serve(LUNS.map(|(name, options, ..)| folder.name(name) + options));
     let shapes_before = formats_and_sizes(&target);
-    foreign_blocks(&target, false);
+    write_or_verify_magic(&target, false);
     target.stop();
     let end = std::fs::read(folder.file("f")).unwrap();
     assert!(end[end.len() - 512..].starts_with(VHD), "the VHDX file must end with the VHD signature");
@@ -67,7 +67,7 @@ fn written_magic_bytes_do_not_change_image_format() {
     PROGRAMS.target(["serve".to_owned(), "--check".to_owned()].into_iter().chain(check)).expect_success();
     let target = serve(again());
     assert_eq!(formats_and_sizes(&target), shapes_before);
-    foreign_blocks(&target, true);
+    write_or_verify_magic(&target, true);
 
     // Growing an image or taking a snapshot must not change the format in which it is served.
     for lun in ["0", "1", "3"] {
@@ -76,12 +76,12 @@ fn written_magic_bytes_do_not_change_image_format() {
     for lun in ["2", "4", "5"] {
         ctl(&target, &["lun", "snapshot", lun]);
     }
-    foreign_blocks(&target, false);
+    write_or_verify_magic(&target, false);
     target.kill();
     let target = serve(again());
     let formats = |shapes: &[(Value, Value)]| shapes.iter().map(|shape| shape.0.clone()).collect::<Vec<_>>();
     assert_eq!(formats(&formats_and_sizes(&target)), formats(&shapes_before));
-    foreign_blocks(&target, true);
+    write_or_verify_magic(&target, true);
     target.stop();
 }
 

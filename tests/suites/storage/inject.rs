@@ -202,7 +202,7 @@ impl Tracer<'_> {
             if !is_ours || self.features.missing().is_some_and(|(missing, _)| missing == call) {
                 continue;
             }
-            let (effects, may_last): (&[Effect], _) = match call {
+            let (effects, may_persist): (&[Effect], _) = match call {
                 "rename" | "renameat" => (&[Effect::Nothing, Effect::Unlinked, Effect::Done], true),
                 "renameat2" if arguments.contains("NOREPLACE") => (&[Effect::Nothing, Effect::Done], true),
                 "link" | "linkat" => (&[Effect::Nothing, Effect::Done], true),
@@ -212,7 +212,7 @@ impl Tracer<'_> {
                 ),
             };
             for (&effect, persistent) in
-                effects.iter().flat_map(|effect| [(effect, false), (effect, may_last)])
+                effects.iter().flat_map(|effect| [(effect, false), (effect, may_persist)])
             {
                 faults.insert(Fault {
                     call: call.into(),

@@ -42,7 +42,7 @@ fn refusal(rig: &Rig, arguments: &[&str]) -> String {
 /// Checks that `serve` refuses `lab.toml`, and runs the `image state move` command that the error suggests.
 /// The LUN must then be served with the node still fenced.
 #[track_caller]
-fn needs_state_move(rig: &mut Rig) {
+fn assert_needs_state_move(rig: &mut Rig) {
     let error = refusal(rig, &["serve", "--check", "lab.toml"]);
     rig.run_suggested(error.split('`').find(|part| part.contains("state move")).expect(&error));
     assert!(serving(rig, is_fenced));
@@ -72,7 +72,7 @@ fn imported_device_is_refused_until_reservations_are_migrated() {
         rig.kill();
         rig.folder.write("targets.conf", format!("<target {TARGET}>\nbacking-store {link}\n</target>\n"));
         rig.run_suggested("lunkeep-target import targets.conf -o lab.toml --listen 127.0.0.1:0");
-        needs_state_move(&mut rig);
+        assert_needs_state_move(&mut rig);
     }
 }
 
@@ -87,7 +87,7 @@ fn reservations_can_be_moved_to_converted_image() {
         rig.kill();
         rig.run_suggested("lunkeep-target image convert a.img a.vhdx");
         configure(&rig, state, "a.vhdx", NAAS[0]);
-        needs_state_move(&mut rig);
+        assert_needs_state_move(&mut rig);
 
         // Delete `tgtd`'s own state directory, so that it must find the reservations through the files that
         // `serve` wrote.
@@ -140,7 +140,7 @@ fn reservations_of_two_disks_survive_swapping_their_names() {
         }
         for (name, naa) in ["b", "a"].into_iter().zip(NAAS) {
             configure(&rig, state, name, naa);
-            needs_state_move(&mut rig);
+            assert_needs_state_move(&mut rig);
         }
     }
 }
@@ -159,7 +159,7 @@ fn reload_refuses_to_replace_reserved_image_with_its_copy() {
         assert!(error.contains("/lock"), "{error}");
         assert!(is_fenced(rig));
     });
-    needs_state_move(&mut rig);
+    assert_needs_state_move(&mut rig);
 }
 
 /// `image state move` must refuse each of these source paths, because taking the reservations from it could
@@ -202,6 +202,6 @@ fn old_image_is_refused_after_state_move_command() {
         });
         let error = refusal(&rig, &["serve", "--check", "--disk", "a,format=raw"]);
         assert!(error.contains("other/b"), "{error}");
-        needs_state_move(&mut rig);
+        assert_needs_state_move(&mut rig);
     }
 }

@@ -51,7 +51,7 @@ impl Identity {
 /// Removes the identity keys (names, SessionType and alias) that a later request repeats. libiscsi repeats
 /// them in the operational stage if it offered CHAP and the target chose None. Fails if a value has changed,
 /// because the new value would bypass the admission check.
-pub(super) fn without_repetition(first: &Identity, text: &Pairs) -> Result<Pairs, TargetLoginError> {
+pub(super) fn strip_repeated_identity(first: &Identity, text: &Pairs) -> Result<Pairs, TargetLoginError> {
     let name = |value: &str| IscsiName::foreign(value).ok();
     let session = if first.target.is_some() { "Normal" } else { "Discovery" };
     let mut rest = Pairs::new();
@@ -106,9 +106,9 @@ mod tests {
             ("InitiatorAlias", "node"),
             ("MaxBurstLength", "4096"),
         ]);
-        assert_eq!(without_repetition(&normal, &again).unwrap(), text(&[("MaxBurstLength", "4096")]));
+        assert_eq!(strip_repeated_identity(&normal, &again).unwrap(), text(&[("MaxBurstLength", "4096")]));
         let again = text(&[("SessionType", "Discovery")]);
-        assert_eq!(without_repetition(&identity(None), &again).unwrap(), Pairs::new());
+        assert_eq!(strip_repeated_identity(&identity(None), &again).unwrap(), Pairs::new());
     }
 
     #[test]
@@ -122,13 +122,13 @@ mod tests {
             ("SessionType", "Discovery"),
             ("InitiatorAlias", "another"),
         ] {
-            let result = without_repetition(&normal, &text(&[(key, value)]));
+            let result = strip_repeated_identity(&normal, &text(&[(key, value)]));
             assert!(matches!(result, Err(TargetLoginError::LateIdentity { .. })), "{key}={value}");
         }
         for (key, value) in
             [("TargetName", "iqn.2026-11.org.example:t"), ("TargetName", "x"), ("SessionType", "Normal")]
         {
-            let result = without_repetition(&identity(None), &text(&[(key, value)]));
+            let result = strip_repeated_identity(&identity(None), &text(&[(key, value)]));
             assert!(matches!(result, Err(TargetLoginError::LateIdentity { .. })), "discovery, {key}={value}");
         }
     }

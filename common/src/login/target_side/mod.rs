@@ -297,7 +297,7 @@ impl TargetLogin {
                 self.negotiation.receive(phase, text)?
             }
             Some(identity) => {
-                let text = identity::without_repetition(identity, text)?;
+                let text = identity::strip_repeated_identity(identity, text)?;
                 self.negotiation.receive(phase, &text)?
             }
         };

@@ -63,7 +63,7 @@ fn descriptor(out: &mut Vec<u8>, kind: u16, mut body: Vec<u8>) {
 }
 
 /// Prefixes a list with its one-byte length.
-fn counted(list: &[u8]) -> Vec<u8> {
+fn length_prefixed(list: &[u8]) -> Vec<u8> {
     let len = u8::try_from(list.len()).unwrap_or(u8::MAX);
     [&[len], list].concat()
 }
@@ -77,11 +77,11 @@ impl ThirdPartyCopy {
         let commands: Vec<u8> = self
             .commands
             .iter()
-            .flat_map(|(opcode, actions)| [vec![*opcode], counted(actions)].concat())
+            .flat_map(|(opcode, actions)| [vec![*opcode], length_prefixed(actions)].concat())
             .collect();
-        descriptor(&mut out, kind::SUPPORTED_COMMANDS, counted(&commands));
+        descriptor(&mut out, kind::SUPPORTED_COMMANDS, length_prefixed(&commands));
         descriptor(&mut out, kind::PARAMETER_DATA, self.parameter_data());
-        descriptor(&mut out, kind::SUPPORTED_DESCRIPTORS, counted(&self.descriptors));
+        descriptor(&mut out, kind::SUPPORTED_DESCRIPTORS, length_prefixed(&self.descriptors));
         let ids: Vec<u8> = self.cscd_ids.iter().flat_map(|id| id.to_be_bytes()).collect();
         let ids_len = u16::try_from(ids.len()).unwrap_or(u16::MAX).to_be_bytes();
         descriptor(&mut out, kind::SUPPORTED_CSCD_IDS, [ids_len.as_slice(), &ids].concat());

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use lunkeep_common::scsi::Asc;
 
-use super::job::{Flight, PieceState};
+use super::job::{PendingCommand, PieceState};
 use super::policy::Mode;
 use super::shape::Piece;
 use super::verdict::{Backoff, Verdict, classify};
-use super::{CommandId, Delivery, Ended, Occasion, RequestId, keeps};
+use super::{CommandId, Delivery, Ended, Occasion, RequestId, safeguard_enabled};
 use crate::block::io::{Cause, Io};
 use crate::limits::{BUSY_PAUSE_MAX, BUSY_PAUSE_MIN, TRIES_MAX};
 
@@ -18,7 +18,7 @@ impl Delivery {
     /// its request has already been handled.
     pub fn handle_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
         let deferred = ended.deferred_error();
-        self.take_end(command, ended, now);
+        self.process_command_result(command, ended, now);
         if let Some(sense) = deferred {
             self.handle_deferred_error(sense);
         }
@@ -26,18 +26,20 @@ impl Delivery {
         self.unblock();
     }
 
-    fn take_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
+    fn process_command_result(&mut self, command: CommandId, ended: Ended, now: Instant) {
         let Ok(at) = self.commands.binary_search_by_key(&command, |(command, ..)| *command) else { return };
         let Some((_, id, cost)) = self.commands.remove(at) else { return };
         self.replay.in_flight -= cost;
-        let is_suspect = self.is_suspect(command) && keeps!(self, Resend);
+        let predates_cache_loss = self.predates_cache_loss(command) && safeguard_enabled!(self, Resend);
         let is_held = self.policy.is_some() && !matches!(self.mode, Mode::Open(_));
         let can_replay = self.has_unflushed_entries();
         let block_len = self.shape.geometry.block_len;
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let place = PieceState::Sent(command);
-        let Some(index) = job.flights.iter().position(|flight| flight.place == place) else { return };
-        let Some(flight) = job.flights.get_mut(index) else { return };
+        let Some(index) = job.pending_commands.iter().position(|flight| flight.place == place) else {
+            return;
+        };
+        let Some(flight) = job.pending_commands.get_mut(index) else { return };
         flight.aborting = false;
         let read_len = match (&flight.piece, flight.reads_back) {
             (Piece::CompareAndWrite { .. }, false) => 0,
@@ -48,8 +50,10 @@ impl Delivery {
         match classify(classified, read_len, ended) {
             // Resend the command although it succeeded, because it may have run on a different logical unit,
             // or the device may since have lost its write cache.
-            Verdict::Done(_) if self.unsure || is_suspect => self.resend(id, index, true),
-            Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.unsure => {
+            Verdict::Done(_) if self.identity_unconfirmed || predates_cache_loss => {
+                self.resend(id, index, true)
+            }
+            Verdict::Failed { cause: Cause::Miscompare { .. }, .. } if self.identity_unconfirmed => {
                 self.resend(id, index, false);
             }
             // Requeue a read that completes while I/O is suspended, because this node may have been fenced.
@@ -75,7 +79,7 @@ impl Delivery {
                 }
                 let until = (backoff != Backoff::Immediate).then(|| now + pause(flight.tries));
                 flight.place = PieceState::Waiting(until);
-                note_maybe_done(flight, maybe_done && keeps!(self, ReadBack));
+                note_maybe_done(flight, maybe_done && safeguard_enabled!(self, ReadBack));
                 self.requeue(id, until);
             }
             Verdict::Attention(asc) => {
@@ -85,8 +89,8 @@ impl Delivery {
             }
             Verdict::NoWriteSame => {
                 // Redo the whole request with WRITE commands, so that it never mixes WRITE SAME and WRITE.
-                job.flights.remove(index);
-                job.flights.retain(|flight| {
+                job.pending_commands.remove(index);
+                job.pending_commands.retain(|flight| {
                     !matches!((&flight.piece, flight.place), (Piece::Zero { .. }, PieceState::Waiting(_)))
                 });
                 if !std::mem::replace(&mut job.splitter.plain_zeroes, true) {
@@ -101,7 +105,7 @@ impl Delivery {
                 // If the logical unit is gone, suspend I/O until the LUN has been probed again, because a
                 // different logical unit may take its place.
                 let absent = failure_asc == Some(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
-                self.unsure |= absent;
+                self.identity_unconfirmed |= absent;
                 self.probe_wanted |= absent || failure_asc == Some(Asc::LBA_OUT_OF_RANGE);
                 let maybe_done = maybe_done || flight.maybe_done;
                 self.failed(id, index, cause, maybe_done);
@@ -114,7 +118,9 @@ impl Delivery {
 
     /// Queues command `index` of request `id` to be sent again, because its status cannot be trusted.
     fn resend(&mut self, id: RequestId, index: usize, maybe_done: bool) {
-        let Some(flight) = self.jobs.get_mut(&id).and_then(|job| job.flights.get_mut(index)) else { return };
+        let Some(flight) = self.jobs.get_mut(&id).and_then(|job| job.pending_commands.get_mut(index)) else {
+            return;
+        };
         flight.place = PieceState::Waiting(None);
         note_maybe_done(flight, maybe_done);
         self.requeue(id, None);
@@ -122,7 +128,7 @@ impl Delivery {
 
     fn done(&mut self, id: RequestId, index: usize, data: Bytes, now: Instant) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        let Some(flight) = job.flights.get_mut(index) else { return };
+        let Some(flight) = job.pending_commands.get_mut(index) else { return };
         if flight.reads_back {
             let Piece::CompareAndWrite { expected, data: wanted, force_unit_access, .. } = &mut flight.piece
             else {
@@ -138,9 +144,9 @@ impl Delivery {
             }
             // The blocks contain the new data, so the COMPARE AND WRITE executed. Treat it as a write without
             // FUA, because the data may have been read from the cache and still need a flush.
-            (job.found_done, *force_unit_access) = (true, false);
+            (job.known_executed, *force_unit_access) = (true, false);
         }
-        let (flight, is_internal) = (job.flights.swap_remove(index), job.internal);
+        let (flight, is_internal) = (job.pending_commands.swap_remove(index), job.internal);
         if is_internal {
             self.extend_deadlines(now);
         }
@@ -174,7 +180,7 @@ impl Delivery {
 
     fn failed(&mut self, id: RequestId, index: usize, cause: Cause, maybe_done: bool) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        job.flights.remove(index);
+        job.pending_commands.remove(index);
         job.fail(cause, maybe_done);
         self.complete_if_failed(id);
     }
@@ -203,7 +209,7 @@ impl Delivery {
 
 /// Records that an earlier attempt may have executed. For COMPARE AND WRITE, the blocks must then be read to
 /// find out whether it did.
-pub(super) const fn note_maybe_done(flight: &mut Flight, maybe_done: bool) {
+pub(super) const fn note_maybe_done(flight: &mut PendingCommand, maybe_done: bool) {
     flight.maybe_done |= maybe_done;
     if maybe_done && matches!(flight.piece, Piece::CompareAndWrite { .. }) {
         flight.reads_back = true;

@@ -23,7 +23,7 @@ pub(super) enum PieceState {
 
 /// One SCSI command of a request, from its first attempt until it completes.
 #[derive(Clone, Debug)]
-pub(super) struct Flight {
+pub(super) struct PendingCommand {
     /// Byte offset within the request.
     pub(super) at: u64,
     pub(super) piece: Piece,
@@ -48,7 +48,7 @@ pub(super) struct Job {
     /// When to drop the session if ABORT TASK has not ended the request's commands.
     pub(super) give_up: Option<Instant>,
     pub(super) splitter: Splitter,
-    pub(super) flights: Vec<Flight>,
+    pub(super) pending_commands: Vec<PendingCommand>,
     /// Number of older, unfinished requests that write to the same blocks.
     pub(super) waits_for: usize,
     /// Newer requests that write to the same blocks, and so wait for this request to finish.
@@ -64,7 +64,7 @@ pub(super) struct Job {
     /// This request is a COMPARE AND WRITE that is known to have executed: it returned GOOD, or its new data
     /// was read back. If the device may then have lost its cache, the blocks are read to check that the data
     /// survived.
-    pub(super) found_done: bool,
+    pub(super) known_executed: bool,
     pub(super) failure: Option<Failure>,
     /// The caller has dropped the request.
     pub(super) abandoned: bool,
@@ -91,7 +91,7 @@ impl Job {
             deadline,
             give_up: None,
             splitter: Splitter::default(),
-            flights: Vec::new(),
+            pending_commands: Vec::new(),
             waits_for: 0,
             blocks: Vec::new(),
             changes,
@@ -99,7 +99,7 @@ impl Job {
             touched: false,
             flush_after: false,
             cached: false,
-            found_done: false,
+            known_executed: false,
             failure: None,
             abandoned: false,
             internal: false,
@@ -114,16 +114,16 @@ impl Job {
     }
 
     /// Returns the request's next SCSI command that can be sent now. Retries come before new commands.
-    pub(super) fn next(&mut self, shape: &Shape, now: Instant) -> Option<&mut Flight> {
-        let ready = |flight: &Flight| matches!(flight.place, PieceState::Waiting(until) if until.is_none_or(|at| at <= now));
-        let index = match self.flights.iter().position(ready) {
+    pub(super) fn next(&mut self, shape: &Shape, now: Instant) -> Option<&mut PendingCommand> {
+        let ready = |flight: &PendingCommand| matches!(flight.place, PieceState::Waiting(until) if until.is_none_or(|at| at <= now));
+        let index = match self.pending_commands.iter().position(ready) {
             Some(index) => index,
             None => {
                 let (at, piece) = self.begin(shape)?;
                 // If this COMPARE AND WRITE already executed before the device restarted, read its blocks
                 // back first to see whether the write survived.
-                let doubtful = self.found_done && matches!(piece, Piece::CompareAndWrite { .. });
-                self.flights.push(Flight {
+                let doubtful = self.known_executed && matches!(piece, Piece::CompareAndWrite { .. });
+                self.pending_commands.push(PendingCommand {
                     at,
                     piece,
                     place: PieceState::Waiting(None),
@@ -133,10 +133,10 @@ impl Job {
                     aborting: false,
                     covers: 0,
                 });
-                self.flights.len() - 1
+                self.pending_commands.len() - 1
             }
         };
-        self.flights.get_mut(index)
+        self.pending_commands.get_mut(index)
     }
 
     /// Whether the request needs a final SYNCHRONIZE CACHE to be durable. This depends on the commands
@@ -144,7 +144,7 @@ impl Job {
     /// was confirmed by reading its blocks back also needs the flush, because the read may have come from the
     /// cache.
     fn flushes_after(&self, shape: &Shape) -> bool {
-        self.io.is_durable() && (self.cached || self.found_done) && shape.geometry.volatile_cache
+        self.io.is_durable() && (self.cached || self.known_executed) && shape.geometry.volatile_cache
     }
 
     fn begin(&mut self, shape: &Shape) -> Option<(u64, Piece)> {
@@ -153,7 +153,7 @@ impl Job {
             return Some((at, piece));
         }
         let flushes = self.flushes_after(shape);
-        if !self.flights.is_empty() || self.flush_after || !flushes {
+        if !self.pending_commands.is_empty() || self.flush_after || !flushes {
             return None;
         }
         self.flush_after = true;
@@ -162,16 +162,16 @@ impl Job {
 
     /// Whether [`Job::next`] would return a command to send.
     pub(super) fn has_next(&self, shape: &Shape, now: Instant) -> bool {
-        let ready = |flight: &Flight| matches!(flight.place, PieceState::Waiting(until) if until.is_none_or(|at| at <= now));
+        let ready = |flight: &PendingCommand| matches!(flight.place, PieceState::Waiting(until) if until.is_none_or(|at| at <= now));
         let flushes = self.flushes_after(shape);
-        let flush = self.flights.is_empty() && !self.flush_after && flushes;
-        self.flights.iter().any(ready) || !self.splitter.is_over() || flush
+        let flush = self.pending_commands.is_empty() && !self.flush_after && flushes;
+        self.pending_commands.iter().any(ready) || !self.splitter.is_over() || flush
     }
 
     /// Whether all of the request's commands have completed, including any final flush.
     pub(super) fn is_done(&self, shape: &Shape) -> bool {
         let flushes = self.flushes_after(shape);
-        self.splitter.is_over() && self.flights.is_empty() && (self.flush_after || !flushes)
+        self.splitter.is_over() && self.pending_commands.is_empty() && (self.flush_after || !flushes)
     }
 
     /// Stores the data from one READ command at byte offset `at` of the request's result.
@@ -203,18 +203,18 @@ impl Job {
         }
         self.flush_after = false;
         // Drop the queued commands, because the restarted request generates them again.
-        self.flights.retain(|flight| !matches!(flight.place, PieceState::Waiting(_)));
-        let is_swap = |flight: &Flight| matches!(flight.piece, Piece::CompareAndWrite { .. });
-        self.found_done |= matches!(self.io, Io::CompareAndWrite { .. });
+        self.pending_commands.retain(|flight| !matches!(flight.place, PieceState::Waiting(_)));
+        let is_swap = |flight: &PendingCommand| matches!(flight.piece, Piece::CompareAndWrite { .. });
+        self.known_executed |= matches!(self.io, Io::CompareAndWrite { .. });
         // Do not reissue a COMPARE AND WRITE that is still in flight, because the duplicate would miscompare.
-        if !self.flights.iter().any(is_swap) {
+        if !self.pending_commands.iter().any(is_swap) {
             self.splitter.rewind();
         }
     }
 
     /// Whether any of the request's commands is, or may be, in flight at the target.
     pub(super) fn is_in_flight(&self) -> bool {
-        self.flights.iter().any(|flight| !matches!(flight.place, PieceState::Waiting(_)))
+        self.pending_commands.iter().any(|flight| !matches!(flight.place, PieceState::Waiting(_)))
     }
 
     /// Marks the request as failed with `cause`. A request that has already failed keeps its original cause.
@@ -228,7 +228,7 @@ impl Job {
     /// command may have executed.
     fn drop_waiting(&mut self) {
         let mut maybe_done = false;
-        self.flights.retain(|flight| {
+        self.pending_commands.retain(|flight| {
             let waits = matches!(flight.place, PieceState::Waiting(_));
             maybe_done |= waits && flight.maybe_done;
             !waits
@@ -240,8 +240,10 @@ impl Job {
 
     /// Builds the request's error. Commands still in flight count as possibly executed.
     pub(super) fn error(&self, cause: Cause, maybe_done: bool) -> IoError {
-        let doubt =
-            maybe_done || self.touched || self.is_in_flight() || self.flights.iter().any(|f| f.maybe_done);
+        let doubt = maybe_done
+            || self.touched
+            || self.is_in_flight()
+            || self.pending_commands.iter().any(|f| f.maybe_done);
         // Report a cache loss as `Outcome::Unknown`. `NotDone` means "safe to retry", and a retried flush
         // would succeed and hide the loss.
         let lost = matches!(cause, Cause::CacheLost);

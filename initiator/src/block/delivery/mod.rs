@@ -82,16 +82,17 @@ use shape::Piece;
 
 /// Whether the given `tests::Safeguard` is enabled. Always true, except in a negative control test that
 /// disables that safeguard.
-macro_rules! keeps {
+macro_rules! safeguard_enabled {
     ($delivery:expr, $safeguard:ident) => {{
         #[cfg(test)]
-        let keeps = $delivery.without != Some($crate::block::delivery::tests::Safeguard::$safeguard);
+        let safeguard_enabled =
+            $delivery.without != Some($crate::block::delivery::tests::Safeguard::$safeguard);
         #[cfg(not(test))]
-        let keeps = true;
-        keeps
+        let safeguard_enabled = true;
+        safeguard_enabled
     }};
 }
-use keeps;
+use safeguard_enabled;
 
 /// Identifies a request. Chosen by the submitter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -139,7 +140,7 @@ pub struct Delivery {
     probe_wanted: bool,
     /// The logical unit at this LUN may have been replaced. Nothing is sent until a probe has checked its
     /// identity.
-    unsure: bool,
+    identity_unconfirmed: bool,
     give_up: bool,
     /// Why there is no session.
     reason: Reason,
@@ -184,7 +185,7 @@ impl Delivery {
             deadlines: VecDeque::new(),
             timers: BTreeSet::new(),
             probe_wanted: false,
-            unsure: false,
+            identity_unconfirmed: false,
             give_up: false,
             reason: std::sync::Arc::new(NoSessionYet),
             cache: Cache::default(),
@@ -236,7 +237,7 @@ impl Delivery {
             for before in &self.changing {
                 if let Some(older) = self.jobs.get_mut(before)
                     && older.overlaps(&job.changes)
-                    && keeps!(self, Order)
+                    && safeguard_enabled!(self, Order)
                 {
                     older.blocks.push(id);
                     job.waits_for += 1;
@@ -279,7 +280,7 @@ impl Delivery {
     /// session. The session must have the same initiator port and target portal group as the previous
     /// session, so that the login has terminated the old SCSI tasks.
     pub fn handle_up(&mut self, shape: Shape, now: Instant) {
-        (self.shape, self.unsure) = (shape, false);
+        (self.shape, self.identity_unconfirmed) = (shape, false);
         self.link = Link::Up;
         self.handle_login();
         self.queue_all();
@@ -290,9 +291,11 @@ impl Delivery {
     /// The login has terminated the previous session's commands, so they can now be retried.
     pub fn handle_login(&mut self) {
         for job in self.jobs.values_mut() {
-            for flight in job.flights.iter_mut().filter(|flight| flight.place == PieceState::Orphaned) {
+            for flight in
+                job.pending_commands.iter_mut().filter(|flight| flight.place == PieceState::Orphaned)
+            {
                 flight.place = PieceState::Waiting(None);
-                note_maybe_done(flight, keeps!(self, ReadBack));
+                note_maybe_done(flight, safeguard_enabled!(self, ReadBack));
             }
             if job.failure.is_some() {
                 job.fail(Cause::Closed, false);
@@ -303,18 +306,18 @@ impl Delivery {
     /// Updates the device's capabilities and marks its identity as confirmed, after the device was probed
     /// again without a new login.
     pub fn handle_shape(&mut self, shape: Shape) {
-        (self.shape, self.unsure) = (shape, false);
+        (self.shape, self.identity_unconfirmed) = (shape, false);
     }
 
     /// Marks the device's identity as confirmed, after a probe that could not read its other properties.
     pub const fn handle_same(&mut self) {
-        self.unsure = false;
+        self.identity_unconfirmed = false;
     }
 
     /// Notifies the queue that no logical unit exists at this LUN. Queued requests fail with `cause`, and
     /// nothing is sent until a probe finds the device.
     pub fn handle_absence(&mut self, cause: Cause) {
-        self.unsure = true;
+        self.identity_unconfirmed = true;
         let mut ids: Vec<_> = self.jobs.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
@@ -329,7 +332,7 @@ impl Delivery {
     /// [`Delivery::handle_shape`], [`Delivery::handle_same`] and [`Delivery::handle_up`].
     #[must_use]
     pub const fn is_unsure(&self) -> bool {
-        self.unsure
+        self.identity_unconfirmed
     }
 
     /// Notifies the queue that the session was lost. Its commands may keep executing until the next login.
@@ -342,14 +345,15 @@ impl Delivery {
         self.commands.clear();
         self.replay.in_flight = 0;
         self.drop_internal_jobs();
-        if keeps!(self, Sessions) {
+        if safeguard_enabled!(self, Sessions) {
             self.start_replay();
         }
         self.aborts.clear();
         self.give_up = false;
         let mut over = Vec::new();
         for (&id, job) in &mut self.jobs {
-            for flight in job.flights.iter_mut().filter(|flight| matches!(flight.place, PieceState::Sent(_)))
+            for flight in
+                job.pending_commands.iter_mut().filter(|flight| matches!(flight.place, PieceState::Sent(_)))
             {
                 flight.place = PieceState::Orphaned;
                 flight.aborting = false;
@@ -374,7 +378,7 @@ impl Delivery {
     fn abort_job(&mut self, id: RequestId, now: Instant) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let mut asked = false;
-        for flight in job.flights.iter_mut().filter(|flight| !flight.aborting) {
+        for flight in job.pending_commands.iter_mut().filter(|flight| !flight.aborting) {
             if let PieceState::Sent(command) = flight.place {
                 flight.aborting = true;
                 asked = true;
@@ -412,7 +416,7 @@ impl Delivery {
         while let Some(&(at, id)) = self.timers.first().filter(|(at, _)| *at <= now) {
             self.timers.remove(&(at, id));
             let Some(job) = self.jobs.get_mut(&id) else { continue };
-            let stuck = job.flights.iter().any(|flight| flight.aborting);
+            let stuck = job.pending_commands.iter().any(|flight| flight.aborting);
             if stuck && job.give_up.is_some_and(|at| at <= now) {
                 self.give_up = true;
             }
@@ -432,7 +436,7 @@ impl Delivery {
     }
 
     fn expire(&mut self, id: RequestId, now: Instant) {
-        if !keeps!(self, Deadline) {
+        if !safeguard_enabled!(self, Deadline) {
             return;
         }
         let Some(job) = self.jobs.get_mut(&id) else { return };
@@ -468,7 +472,7 @@ impl Delivery {
         let most = self.limits.commands.min(COMMANDS_MAX);
         while let Mode::Open(leave) = &self.mode
             && self.link == Link::Up
-            && !self.unsure
+            && !self.identity_unconfirmed
             && self.commands.len() < most
             && leave.as_ref().is_none_or(|leave| leave())
         {

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 
-use super::{CommandId, Delivery, Occasion, keeps};
+use super::{CommandId, Delivery, Occasion, safeguard_enabled};
 use crate::block::io::{Event, Io, is_restart};
 
 impl Delivery {
@@ -29,7 +29,7 @@ impl Delivery {
         let replaces =
             [Asc::REPORTED_LUNS_CHANGED, Asc::INQUIRY_DATA_CHANGED, Asc::DEVICE_IDENTIFIER_CHANGED];
         let reshapes = [Asc::CAPACITY_DATA_CHANGED, Asc::MODE_PARAMETERS_CHANGED];
-        self.unsure |= restarts || replaces.contains(&asc);
+        self.identity_unconfirmed |= restarts || replaces.contains(&asc);
         // If the target has a write cache ID, let the next probe decide whether the restart lost the cache:
         // the ID changes if it did. Waiting is safe, because I/O is suspended until that probe.
         let deferred = restarts && self.cache.id.is_some() && asc != Asc::MEDIUM_MAY_HAVE_CHANGED;
@@ -47,9 +47,9 @@ impl Delivery {
             self.lose_cache();
         }
         if let Some(on) = on.filter(|_| restarts || resets.contains(&asc)) {
-            self.recheck(on, now);
+            self.abort_commands_before(on, now);
         }
-        self.probe_wanted |= self.unsure || reshapes.contains(&asc);
+        self.probe_wanted |= self.identity_unconfirmed || reshapes.contains(&asc);
         if !reshapes.contains(&asc) && !deferred {
             self.events.push_back(Event::UnitAttention { asc });
         }
@@ -108,11 +108,11 @@ impl Delivery {
 
     /// Makes the next flush fail if any writes are unflushed, and restarts partly completed requests.
     pub(super) fn lose_writes(&mut self) {
-        if !keeps!(self, Cache) {
+        if !safeguard_enabled!(self, Cache) {
             return;
         }
         let lost = self.cache.handle_loss();
-        if !keeps!(self, Survivors) {
+        if !safeguard_enabled!(self, Survivors) {
             self.cache.handle_flush(self.cache.acknowledged());
         }
         for job in self.jobs.values_mut() {
@@ -124,8 +124,8 @@ impl Delivery {
 
     /// Aborts the commands that were sent before a reset, which may have terminated them without returning a
     /// status (SAM-5 §5.3.3). `on` is the command whose unit attention reported the reset.
-    fn recheck(&mut self, on: CommandId, now: Instant) {
-        if !keeps!(self, Recheck) {
+    fn abort_commands_before(&mut self, on: CommandId, now: Instant) {
+        if !safeguard_enabled!(self, Recheck) {
             return;
         }
         let mut ids: Vec<_> =

@@ -29,7 +29,7 @@ use super::policy::Mode;
 use super::replay_buffer::{Content, ReplayBuffer};
 use super::shape::{Piece, check};
 use super::witnesses::Witnesses;
-use super::{CommandId, Delivery, RequestId, keeps};
+use super::{CommandId, Delivery, RequestId, safeguard_enabled};
 use crate::block::io::{Cause, Event, Io};
 use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
 
@@ -164,7 +164,7 @@ impl Delivery {
         let bytes = |lba: u64, len: u64| lba * block_len..lba * block_len + len;
         let blocks = |lba: u64, count: u32| bytes(lba, u64::from(count) * block_len);
         let position = self.cache.handle_change(cost(piece));
-        let (removes, buffer) = (keeps!(self, Supersede), &mut self.replay.buffer);
+        let (removes, buffer) = (safeguard_enabled!(self, Supersede), &mut self.replay.buffer);
         match piece {
             Piece::Write { lba, data, force_unit_access: false }
             | Piece::CompareAndWrite { lba, data, force_unit_access: false, .. } => {
@@ -186,7 +186,7 @@ impl Delivery {
     /// Handles a successful flush of the writes up to sequence number `covers`, and drops the replay buffer
     /// entries that are now durable.
     pub(super) fn retire(&mut self, covers: u64) {
-        let until = if keeps!(self, Covers) { covers } else { u64::MAX };
+        let until = if safeguard_enabled!(self, Covers) { covers } else { u64::MAX };
         let replay = &mut self.replay;
         replay.buffer.retire(replay.lost_at, until);
         replay.witnesses.flushed(covers);
@@ -213,13 +213,13 @@ impl Delivery {
     }
 
     /// Whether a command was sent before the last possible cache loss, which may have undone its effect.
-    pub(super) const fn is_suspect(&self, command: CommandId) -> bool {
+    pub(super) const fn predates_cache_loss(&self, command: CommandId) -> bool {
         command.0 <= self.replay.suspect
     }
 
     /// Starts a replay after a possible cache loss. Returns false if replay is off.
     pub(super) fn start_replay(&mut self) -> bool {
-        if keeps!(self, Witnesses) {
+        if safeguard_enabled!(self, Witnesses) {
             self.replay.witnesses.suspect();
         }
         if !self.replays() {
@@ -270,7 +270,9 @@ impl Delivery {
         };
         // Ignore these errors: `start_internal_jobs` reissues the request, unless this node loses ownership
         // of the LUN.
-        if self.unsure || matches!(cause, Cause::Deadline | Cause::Lost(_) | Cause::ReservationConflict) {
+        if self.identity_unconfirmed
+            || matches!(cause, Cause::Deadline | Cause::Lost(_) | Cause::ReservationConflict)
+        {
             return;
         }
         if let Io::Read { offset, len } = *io {
@@ -316,7 +318,7 @@ impl Delivery {
             _ if job.internal => false,
             _ if self.replay.witnesses.is_verifying() => true,
             // Wait during a replay, and also while the last writes of a failed replay are still in flight.
-            _ if (*active || jobs.first().is_some_and(is_write)) && keeps!(self, Hold) => true,
+            _ if (*active || jobs.first().is_some_and(is_write)) && safeguard_enabled!(self, Hold) => true,
             Io::Read { .. } | Io::CompareAndWrite { .. } if *inherited => true,
             Io::Read { .. } | Io::Flush => false,
             Io::CompareAndWrite { .. } => job.changes.iter().any(|range| buffer.overlaps(range)),

@@ -128,7 +128,7 @@ impl Roaming {
         let scout = Initiator::new(scout);
         let (mut events, mut pause) = (self.lun.events(), RETRY_MIN);
         loop {
-            let best = self.improve(&scout).await;
+            let best = self.move_to_optimized_port(&scout).await;
             let retry = sleep(pause);
             tokio::pin!(retry);
             pause = if best { RETRY_MIN } else { (pause * 2).min(RETRY_MAX) };
@@ -148,7 +148,7 @@ impl Roaming {
 
     /// Moves the session to an active/optimized target port, if such a port responds. Returns true if the
     /// session does not need to move.
-    async fn improve(&self, scout: &Initiator) -> bool {
+    async fn move_to_optimized_port(&self, scout: &Initiator) -> bool {
         let (engine, target, portals) = &*self.config;
         let groups = match self.lun.run(&ReportTargetPortGroups).await {
             Ok(groups) => groups,

@@ -339,7 +339,7 @@ impl Task {
             unit.touched = false;
             let waits = unit.waiting.first().map(|(until, _)| *until);
             self.due = [self.due, unit.core.poll_time(), unit.again, waits].into_iter().flatten().min();
-            if unit.is_over() {
+            if unit.is_closed_and_idle() {
                 self.remove(id);
             }
         }
@@ -397,8 +397,8 @@ impl Task {
                 *probe = UnitProbe::new(unit.wanted());
             }
             let after = unit.as_ref().map(|unit| unit.core.last_command());
-            let answer = probe.go_on(wire, after);
-            if let (Some(Err(_)), Some(unit), true) = (&answer, unit, probe.is_wanted_one()) {
+            let answer = probe.advance_probe(wire, after);
+            if let (Some(Err(_)), Some(unit), true) = (&answer, unit, probe.has_expected_identity()) {
                 unit.core.handle_same();
             }
             let goes_on = answer.is_none();
@@ -523,7 +523,7 @@ impl Task {
                     let portal = wire.info.portal.clone();
                     self.lose(Error::Lost { portal, cause });
                 } else if let Some((id, owner)) = wire.owners.remove(&ticket) {
-                    self.take_end(id, owner, (ticket, result), now);
+                    self.handle_command_result(id, owner, (ticket, result), now);
                 }
             }
             SessionEvent::Management { ticket, result } => {
@@ -551,7 +551,7 @@ impl Task {
     }
 
     /// Passes a command's result to the code that issued the command, as identified by `owner`.
-    fn take_end(
+    fn handle_command_result(
         &mut self,
         id: UnitId,
         owner: Owner,

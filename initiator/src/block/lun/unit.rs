@@ -52,7 +52,7 @@ pub(super) struct Unit {
     /// Whether this LUN is in the session task's list of LUNs with pending work.
     pub(super) touched: bool,
     /// Whether this LUN is in the session task's round-robin queue for sending commands.
-    in_turn: bool,
+    in_send_queue: bool,
     shared: Arc<Shared>,
 }
 
@@ -97,7 +97,7 @@ impl Unit {
             room: room.clone(),
             taken: 0,
             touched: false,
-            in_turn: false,
+            in_send_queue: false,
             shared: shared.clone(),
         };
         unit.core.set_policy(policy);
@@ -125,14 +125,14 @@ impl Unit {
 
     /// Adds the unit to the send queue if it may have a command, unless it is there already.
     pub(super) fn queue(&mut self, turns: &mut VecDeque<UnitId>) {
-        if self.core.is_ready() && !std::mem::replace(&mut self.in_turn, true) {
+        if self.core.is_ready() && !std::mem::replace(&mut self.in_send_queue, true) {
             turns.push_back(self.id);
         }
     }
 
     /// Returns this LUN's next SCSI command. The caller must have removed the LUN from the send queue.
     pub(super) fn next_command(&mut self, now: Instant) -> Option<(CommandId, Request)> {
-        self.in_turn = false;
+        self.in_send_queue = false;
         self.core.poll_command(now).map(|(command, _, request)| (command, request))
     }
 
@@ -203,7 +203,7 @@ impl Unit {
     }
 
     /// Whether this unit is closed and idle, and can be removed.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_closed_and_idle(&self) -> bool {
         self.closing && self.core.is_idle()
     }
 

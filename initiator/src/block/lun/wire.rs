@@ -141,7 +141,7 @@ impl UnitProbe {
 
     /// Sends the probe's next command, or returns the result if the probe has finished. `after` is the ID of
     /// the LUN's most recently issued I/O command.
-    pub(super) fn go_on(
+    pub(super) fn advance_probe(
         &mut self,
         wire: &mut Wire,
         after: Option<CommandId>,
@@ -164,7 +164,7 @@ impl UnitProbe {
             ProbeStep::Wait(_) => None,
             ProbeStep::Done(shape) => {
                 let designator = self.probe.designator().to_owned();
-                Some(match identity.as_ref().filter(|_| !self.is_wanted_one()) {
+                Some(match identity.as_ref().filter(|_| !self.has_expected_identity()) {
                     None => {
                         let (support, news) = (self.probe.support(), self.probe.take_news());
                         let cache_id = support.and_then(|support| support.cache_id);
@@ -196,7 +196,7 @@ impl UnitProbe {
     }
 
     /// Whether the probe confirmed the expected identity, even if it failed later.
-    pub(super) fn is_wanted_one(&self) -> bool {
+    pub(super) fn has_expected_identity(&self) -> bool {
         let found = [self.probe.identity(), self.probe.designator()];
         self.wanted.identity.as_deref().is_some_and(|wanted| found.contains(&wanted))
     }
@@ -309,7 +309,7 @@ async fn probe_units(
     let mut probes: Vec<_> = units.into_iter().map(UnitProbe::new).collect();
     let (mut found, mut failed) = (Vec::new(), Vec::new());
     loop {
-        probes.retain_mut(|probe| match probe.go_on(&mut wire, None) {
+        probes.retain_mut(|probe| match probe.advance_probe(&mut wire, None) {
             None => true,
             Some(answer) => {
                 match answer {

@@ -172,7 +172,7 @@ impl Cache {
 
     /// Whether flushes must wait for a disconnected path that has unflushed writes. Only that path's next
     /// login can show whether a device restart lost the writes.
-    pub(super) fn awaits(&self) -> bool {
+    pub(super) fn must_wait_for_reconnect(&self) -> bool {
         let open = |path: &PathState| !path.up && path.resolved < self.restarts && path.last > self.flushed;
         !self.lost && self.paths.iter().any(open)
     }
@@ -180,7 +180,7 @@ impl Cache {
     /// Stops waiting for disconnected paths. If a restart may have lost their unflushed writes, those writes
     /// count as lost.
     pub(super) fn give_up(&mut self) {
-        self.lost |= self.awaits();
+        self.lost |= self.must_wait_for_reconnect();
     }
 
     /// Records a successful flush of the writes up to sequence number `covers`. `known` is the restart count
@@ -191,7 +191,7 @@ impl Cache {
         {
             path.suspect = false;
         }
-        if self.suspect().is_some() || self.awaits() {
+        if self.suspect().is_some() || self.must_wait_for_reconnect() {
             return Flushed::InDoubt;
         }
         self.flushed = self.flushed.max(covers);

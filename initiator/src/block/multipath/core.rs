@@ -472,7 +472,7 @@ impl Core {
             }
             self.cache.handle_down(path);
         }
-        if self.cache.awaits() { None } else { self.choose(&[]) }
+        if self.cache.must_wait_for_reconnect() { None } else { self.choose(&[]) }
     }
 
     fn choose(&mut self, changes: &[Range<u64>]) -> Option<PathId> {

@@ -89,7 +89,7 @@ pub(super) async fn run(
     if let Some(device) = &mut device {
         let detached = tokio::select! {
             detached = device.detach() => detached,
-            () = signals.second() => return Err(hurried()),
+            () = signals.second() => return Err(second_signal_error()),
         };
         result = result.and_then(|code| detached.map(|()| code));
     }
@@ -97,7 +97,7 @@ pub(super) async fn run(
     let lost = matches!(&result, Err(failure) if failure.exit == Exit::ClaimLost);
     tokio::select! {
         _ = serving => {}
-        () = signals.second() => if !lost { return Err(hurried()) },
+        () = signals.second() => if !lost { return Err(second_signal_error()) },
     }
     if writes_lost.is_cancelled() {
         // Report the lost writes, unless `result` already reports the end of the claim. The loss may have
@@ -128,7 +128,7 @@ fn export(arguments: &Arguments, lun: &Claimed) -> Result<(Place, Server), Failu
 }
 
 /// Builds the error for a failure to park (give up) the claim, which leaves the LUN reserved for this node.
-fn stays(why: &str) -> Failure {
+fn still_reserved_error(why: &str) -> Failure {
     let message =
         format!("{why}; unflushed writes may be lost, and the LUN stays reserved for this node's next claim");
     Failure { exit: Exit::Lost, message }
@@ -151,8 +151,8 @@ fn lost_writes(reporter: &Reporter, stopped: &str) -> Failure {
     Failure { exit: Exit::ClaimLost, message }
 }
 
-fn hurried() -> Failure {
-    stays("interrupted by a second signal")
+fn second_signal_error() -> Failure {
+    still_reserved_error("interrupted by a second signal")
 }
 
 /// If this node holds the claim, flushes the LUN and gives up (parks) the claim. First waits for any claim
@@ -185,9 +185,9 @@ pub(super) async fn leave(
     tokio::select! {
         left = timeout(arguments.patience(), leaves) => match left {
             Ok(left) => left?,
-            Err(_) => return Err(stays("the target could not be reached to park the LUN")),
+            Err(_) => return Err(still_reserved_error("the target could not be reached to park the LUN")),
         },
-        () = signals.second() => return Err(hurried()),
+        () = signals.second() => return Err(second_signal_error()),
     }
     Ok(())
 }
@@ -228,7 +228,7 @@ impl Disk<'_> {
             outcome = job.wait(signals) => match outcome {
                 Outcome::Finished => None,
                 Outcome::Expired(reason) => Some(End::Expired(reason)),
-                Outcome::Abandoned => return Err(hurried()),
+                Outcome::Abandoned => return Err(second_signal_error()),
             },
             end = self.ended(granted) => Some(end),
         };

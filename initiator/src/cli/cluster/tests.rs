@@ -7,7 +7,7 @@ use super::*;
 use crate::node_daemon::status::ShareStatus;
 
 /// Builds a cluster status with one resource group, which is in `state` on its only node.
-fn told(quorate: bool, state: &str) -> Status {
+fn status_with_group(quorate: bool, state: &str) -> Status {
     let share = ShareStatus {
         name: "a".into(),
         state: if state == "down" { "away" } else { state }.into(),
@@ -68,7 +68,7 @@ async fn stop_command_succeeds_only_once_the_group_is_confirmed_down() {
     for (state, quorate, ends, exit) in table {
         let command = Command::Stop { group: "data".into(), wait: Wait { seconds: 1 } };
         let line = |answer: serde_json::Result<String>| answer.unwrap() + "\n";
-        let status = line(serde_json::to_string(&told(quorate, state)));
+        let status = line(serde_json::to_string(&status_with_group(quorate, state)));
         let answers = vec![line(serde_json::to_string(&Reply::Done)), status];
         let result = ask_node(command, answers, ends).await;
         assert_eq!(result.as_ref().err().map(|failure| failure.exit), exit, "{state}: {result:?}");

@@ -142,7 +142,7 @@ fn interrupted() -> ExitCode {
     130.into()
 }
 
-fn hurried() -> Failure {
+fn second_signal_error() -> Failure {
     let message = "stopped by a second signal; unflushed writes may be lost, and other nodes must fence this node to get the lock";
     Failure { exit: Exit::Lost, message: message.into() }
 }
@@ -320,7 +320,7 @@ async fn hold(
         outcome = job.wait(signals) => match outcome {
             Outcome::Finished => (None, false),
             Outcome::Expired(reason) => (Some(lost(&reason)), false),
-            Outcome::Abandoned => (Some(hurried()), true),
+            Outcome::Abandoned => (Some(second_signal_error()), true),
         },
         () = lock.ended() => (Some(lost("this node was fenced")), false),
         () = writes_lost.cancelled() => (None, false),
@@ -343,7 +343,7 @@ async fn hold(
     };
     let Some(flushed) = flushed else {
         std::mem::forget(lock);
-        return Ok(Held::Kept(failure.unwrap_or_else(hurried)));
+        return Ok(Held::Kept(failure.unwrap_or_else(second_signal_error)));
     };
     // Release the lock in the background. `leave` later waits for the release to complete.
     drop(lock);

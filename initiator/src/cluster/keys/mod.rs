@@ -9,7 +9,7 @@ use lunkeep_common::scsi::persistent::Key;
 
 pub use departure::{Departure, Evidence, Membership};
 pub use lunkeep_common::claim_format::{ClaimKey, KeyFlags, KeyKind, NodeId, named, who};
-pub(crate) use peers::is_handed_over;
+pub(crate) use peers::is_parked_by_cli;
 pub use peers::{Origin, Peers};
 
 /// Whether two keys belong to the same claim. Ignores flag bits, because a key rebuilt from a node number and

@@ -44,7 +44,7 @@ fn checksum(name: &IscsiName) -> u32 {
 
 /// Whether `claim` is a key that the `lunkeep-initiator claim` command left when it gave up (parked) the LUN.
 /// By default, that command derives the key's node ID from the initiator name, which is taken from `port`.
-pub(crate) fn is_handed_over(claim: ClaimKey, port: &AnyTransportId) -> bool {
+pub(crate) fn is_parked_by_cli(claim: ClaimKey, port: &AnyTransportId) -> bool {
     let AnyTransportId::Iscsi(port) = port else { return false };
     let (TransportId::Port(InitiatorPort { name, .. }) | TransportId::Device(name)) = port;
     claim.kind == KeyKind::Parked && claim.node == NodeId::of_name(name)

@@ -198,7 +198,7 @@ impl Direct {
             },
             Wakeup::Time => self.machine.handle_time(now())?,
         }
-        self.close_what_is_lost();
+        self.close_lost_connections();
         Ok(())
     }
 
@@ -247,7 +247,9 @@ impl Direct {
 
     /// Handles an error on a connection. Fails if the error ends the session.
     fn lose(&mut self, at: usize, cause: LostCause) -> Result<(), LostCause> {
-        let Some(link) = self.links.get(at).filter(|_| cause.is_of_a_connection()) else { return Err(cause) };
+        let Some(link) = self.links.get(at).filter(|_| cause.affects_one_connection()) else {
+            return Err(cause);
+        };
         if self.machine.lose_connection(link.cid, now()).is_err() {
             return Err(cause);
         }
@@ -257,7 +259,7 @@ impl Direct {
     }
 
     /// Drops the sockets of connections that the state machine counts as lost.
-    fn close_what_is_lost(&mut self) {
+    fn close_lost_connections(&mut self) {
         let (before, machine) = (self.links.len(), &self.machine);
         self.links.retain(|link| machine.connection_state(link.cid).is_open());
         if self.links.len() < before {

@@ -154,7 +154,7 @@ pub enum LostCause {
 
 impl LostCause {
     /// Whether the error affects only one connection, which a session may survive.
-    pub(super) const fn is_of_a_connection(&self) -> bool {
+    pub(super) const fn affects_one_connection(&self) -> bool {
         matches!(self, Self::Io(_) | Self::Session(SessionError::Closed | SessionError::Frame(_)))
     }
 }

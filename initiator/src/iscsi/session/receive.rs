@@ -217,7 +217,7 @@ impl FullFeature {
         self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
         let (itt, recovers) = (header.itt, self.recovers());
         if recovers {
-            self.reveal_status(cid, header.stat_sn);
+            self.note_next_stat_sn(cid, header.stat_sn);
         }
         let (max_burst, outstanding) =
             (self.parameters.max_burst_length, self.parameters.max_outstanding_r2t);
@@ -255,7 +255,7 @@ impl FullFeature {
             };
         }
         if self.recovers() {
-            self.reveal_status(cid, header.stat_sn);
+            self.note_next_stat_sn(cid, header.stat_sn);
         }
         if header.ttt != TargetTransferTag::RESERVED {
             let answer = nop(header.lun, InitiatorTaskTag::RESERVED, header.ttt);

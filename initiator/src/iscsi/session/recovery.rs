@@ -288,7 +288,7 @@ impl FullFeature {
     }
 
     /// Records the target's next StatSN, and requests any missing ones before it.
-    pub(super) fn reveal_status(&mut self, cid: Cid, next: StatSn) {
+    pub(super) fn note_next_stat_sn(&mut self, cid: Cid, next: StatSn) {
         if let Some(link) = self.link_mut(cid) {
             link.reveal(next);
         }

@@ -75,17 +75,17 @@ impl Link {
     /// The control socket's path. It goes through `/proc/self/fd`, so that it fits in a socket address
     /// however long the directory's path is.
     pub(super) fn control(&self) -> PathBuf {
-        format!("/proc/self/fd/{}/.{}", self.folder.as_raw_fd(), self.name_sum("sock")).into()
+        format!("/proc/self/fd/{}/.{}", self.folder.as_raw_fd(), self.hashed_file_name("sock")).into()
     }
 
     /// Where nbdfuse is mounted while a loop device is being set up.
     pub(super) fn mount_point(&self) -> PathBuf {
-        self.path.with_file_name(format!(".{}", self.name_sum("fuse")))
+        self.path.with_file_name(format!(".{}", self.hashed_file_name("fuse")))
     }
 
     /// Builds a file name from `suffix` and a hash of the symbolic link's name. Unlike `id`, the result is
     /// stable across reboots, so files left by an earlier boot can be found.
-    fn name_sum(&self, suffix: &str) -> String {
+    fn hashed_file_name(&self, suffix: &str) -> String {
         let sum = Sha256::digest(self.path.file_name().unwrap_or_default().as_bytes());
         format!("lunkeep-{}.{suffix}", HEXLOWER.encode(&sum[..8]))
     }

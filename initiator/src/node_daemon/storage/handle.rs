@@ -109,7 +109,7 @@ impl Storage {
             holds: false,
             redirects,
             shared: spec.is_shared(),
-            loans: 0,
+            proxy_claim_count: 0,
             dying: false,
             end: CancellationToken::new(),
         };

@@ -52,8 +52,9 @@ impl Task {
         };
         let said = say(&mut stream, &reply).await;
         let (Ok((claimed, key)), Some(to)) = (result, NodeId::new(plea.node)) else { return };
-        self.loans += 1;
-        let (loan, unit_events, end) = (self.loans, self.unit_events.clone(), CancellationToken::new());
+        self.proxy_claim_count += 1;
+        let (loan, unit_events, end) =
+            (self.proxy_claim_count, self.unit_events.clone(), CancellationToken::new());
         let geometry = claimed.geometry();
         let export = Export {
             name: String::new(),
@@ -139,11 +140,11 @@ impl Task {
     pub(super) async fn returned(&mut self, number: usize, loan: u64) {
         let this = |unit: &super::Unit| unit.loan.as_ref().is_some_and(|known| known.number == loan);
         if self.units.get(number).is_some_and(this) {
-            self.end_loan(number).await;
+            self.end_proxy_claim(number).await;
         }
     }
 
-    pub(super) async fn end_loan(&mut self, number: usize) {
+    pub(super) async fn end_proxy_claim(&mut self, number: usize) {
         self.leave_unit(number).await;
         self.report_proxy_claims();
     }

@@ -192,7 +192,7 @@ struct Task {
     redirects: bool,
     shared: bool,
     /// Number of times that this node has agreed to forward another node's I/O.
-    loans: u64,
+    proxy_claim_count: u64,
     /// The group's programs are being killed, and will not be restarted.
     dying: bool,
     /// Cancelled to fail all requests to the group's exports.
@@ -347,7 +347,7 @@ impl Task {
             }
             // This node held the LUN as a helper, and has been preempted by the group's owner or a third
             // node. Stop forwarding the owner's I/O.
-            UnitEvent::Claim(Event::Lost(_)) if unit.loan.is_some() => self.end_loan(number).await,
+            UnitEvent::Claim(Event::Lost(_)) if unit.loan.is_some() => self.end_proxy_claim(number).await,
             UnitEvent::Claim(_) => {}
             UnitEvent::Wanted(action) => self.perform(number, action),
             UnitEvent::Answered(over, answer) => self.helped(number, over, answer),

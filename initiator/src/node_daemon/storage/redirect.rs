@@ -61,7 +61,7 @@ impl Task {
                 unit.set_monitor(None);
                 // If the target is still unreachable, fail without trying to claim the LUN. The attempt would
                 // block, and so delay redirecting the I/O through a helper node.
-                let claimed = unit.claimed.clone().filter(is_back);
+                let claimed = unit.claimed.clone().filter(can_reclaim);
                 tokio::spawn(async move {
                     let result = match claimed {
                         Some(claimed) => reclaim(claimed, over, content_id, &history).await,
@@ -184,7 +184,7 @@ impl Task {
     /// Switches back to the direct path once several consecutive checks have found it up, to avoid flapping.
     pub(super) fn look(&mut self, number: usize) {
         let Some(unit) = self.units.get_mut(number) else { return };
-        unit.looks = if unit.claimed.as_ref().is_some_and(is_back) { unit.looks + 1 } else { 0 };
+        unit.looks = if unit.claimed.as_ref().is_some_and(can_reclaim) { unit.looks + 1 } else { 0 };
         if let (PATH_LOOKS.., Some(device)) = (unit.looks, &unit.device) {
             device.path_is_back();
         }
@@ -223,7 +223,7 @@ async fn answers(way: &dyn BlockDevice) -> bool {
 
 /// Whether this node can try to reclaim the LUN from a helper node: it has a session to the target again, and
 /// its previous claim has ended.
-fn is_back(claimed: &Claimed) -> bool {
+fn can_reclaim(claimed: &Claimed) -> bool {
     let phase = claimed.status().borrow().phase;
     claimed.lun().session().is_some() && matches!(phase, Phase::Idle | Phase::Lost)
 }

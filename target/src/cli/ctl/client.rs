@@ -55,12 +55,12 @@ pub(in crate::cli) enum Failure {
     },
     /// The response is malformed.
     #[error("invalid response from the server: {0}")]
-    Nonsense(String),
+    MalformedResponse(String),
 }
 
 impl Failure {
     pub(in crate::cli) fn invalid_response(error: impl Display) -> Self {
-        Self::Nonsense(error.to_string())
+        Self::MalformedResponse(error.to_string())
     }
 
     pub(in crate::cli) const fn exit(&self) -> Exit {
@@ -71,12 +71,12 @@ impl Failure {
             | Self::File { .. }
             | Self::Refused(_)
             | Self::Cut { .. }
-            | Self::Nonsense(_) => Exit::Failure,
+            | Self::MalformedResponse(_) => Exit::Failure,
         }
     }
 
     /// Whether the server is not running.
-    pub(super) const fn is_absence(&self) -> bool {
+    pub(super) const fn is_server_down(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Cut { .. })
     }
 }
@@ -134,7 +134,7 @@ impl Client {
         }
         Err(match serde_json::from_slice::<Body>(&body) {
             Ok(Body { error }) => Failure::Refused(error),
-            Err(_) => Failure::Nonsense(format!("status {status}")),
+            Err(_) => Failure::MalformedResponse(format!("status {status}")),
         })
     }
 }
@@ -150,6 +150,6 @@ mod tests {
         let forbidden = told(io::ErrorKind::PermissionDenied);
         let text = forbidden.to_string();
         assert!(text.contains("/run/x.sock") && text.contains("the user who runs the server"), "{text}");
-        assert!(!text.contains("running?") && !forbidden.is_absence(), "{text}");
+        assert!(!text.contains("running?") && !forbidden.is_server_down(), "{text}");
     }
 }

@@ -62,7 +62,7 @@ pub struct CtlArgs {
 const EVENTS_WAIT: u64 = 30;
 
 /// Delay between attempts to reconnect to the server.
-const ABSENCE_PAUSE: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Environment variable with the control socket.
 const VARIABLE: &str = "LUNKEEP_CONTROL";
@@ -273,10 +273,10 @@ impl CtlContext {
     /// request the URL path `restarted` instead of `path`.
     fn fetch_again<A: DeserializeOwned>(&self, path: &str, restarted: &str) -> Result<A, Failure> {
         let mut answer = self.fetch(path);
-        if answer.as_ref().is_err_and(Failure::is_absence) {
+        if answer.as_ref().is_err_and(Failure::is_server_down) {
             output::note("lost the connection to the server; retrying");
-            while answer.as_ref().is_err_and(Failure::is_absence) {
-                std::thread::sleep(ABSENCE_PAUSE);
+            while answer.as_ref().is_err_and(Failure::is_server_down) {
+                std::thread::sleep(RECONNECT_DELAY);
                 answer = self.fetch(restarted);
             }
         }

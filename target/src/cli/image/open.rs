@@ -50,7 +50,7 @@ impl Opened {
     }
 
     /// Opens the disk for maintenance that preserves its content.
-    pub(super) fn disk_for_upkeep(&self) -> Result<Arc<dyn Disk>, OpenError> {
+    pub(super) fn disk_for_maintenance(&self) -> Result<Arc<dyn Disk>, OpenError> {
         self.format.open_for_upkeep(self.content(), &self.environment, &self.lineage)
     }
 }
@@ -146,7 +146,7 @@ pub(super) fn open(
     let (file, environment) = (host.clone(), Arc::new(HostEnvironment));
     let opened = Opened { file, host, format, environment, lineage, folders, key };
     if access == Access::ReadWrite {
-        images::may_take_up(&opened.host, format).map_err(|error| failed(error.to_string()))?;
+        images::check_recovery_is_safe(&opened.host, format).map_err(|error| failed(error.to_string()))?;
         // A killed server may have acknowledged writes that it did not flush. Recover them before modifying
         // the image.
         images::take_up(&opened.host, format, access).map_err(|error| {

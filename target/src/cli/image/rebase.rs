@@ -37,7 +37,7 @@ pub(super) struct RebaseArgs {
 
 /// Rejects a parent whose chain contains the image. Call before taking the image's write lock, which would
 /// prevent opening that chain.
-fn refuse_circle(args: &RebaseArgs) -> Result<(), String> {
+fn check_no_parent_cycle(args: &RebaseArgs) -> Result<(), String> {
     let image = args.image.open(Access::ReadOnly)?;
     let parent =
         open(&args.parent, None, Access::ReadOnly, &args.image.parents).map_err(|refused| refused.message)?;
@@ -56,7 +56,7 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     let failed = |e: &dyn std::fmt::Display| image.failed(e);
     let of_parent = |e: &dyn std::fmt::Display| format!("{}: {e}", args.parent.display());
     make_whole(&args.parent)?;
-    refuse_circle(args)?;
+    check_no_parent_cycle(args)?;
     let opened = image.open(Access::ReadWrite)?;
     let format = opened.format;
     let info = format.inspect(&opened.file).map_err(|e| failed(&e))?;
@@ -99,7 +99,7 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     dependents::record(&args.parent, id, &image.path).map_err(|e| e.to_string())?;
     let mut taken = 0;
     if !args.unchecked {
-        let disk = opened.disk_for_upkeep().map_err(|e| match e.kind() {
+        let disk = opened.disk_for_maintenance().map_err(|e| match e.kind() {
             OpenErrorKind::ParentNeeded => {
                 failed(&format_args!("{e}. Without the old parent only --unsafe is possible"))
             }

@@ -157,7 +157,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
         if folder_of(&parent).canonicalize().map_err(failed)?
             != folder_of(&path).canonicalize().map_err(failed)?
         {
-            name_parent_from(&path, &opened, &lock, &lineage)
+            update_parent_locator(&path, &opened, &lock, &lineage)
                 .map_err(|e| format!("{}: {e}", parent.display()))?;
         }
         if let Some(file) = lock.host_file().map_err(failed)? {
@@ -178,7 +178,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
 }
 
 /// Rewrites the parent locator of `file`, if any, so that it is valid after `file` is renamed to `path`.
-fn name_parent_from(
+fn update_parent_locator(
     path: &Path,
     opened: &Opened,
     file: &Arc<dyn BlockFile>,

@@ -250,7 +250,7 @@ pub(super) fn compact(args: &CompactArgs, stop: &AtomicBool) -> Result<(), Strin
     let before = sizes();
     let opened = image.open(Access::ReadWrite)?;
     // Open the image with all its parents, so that a broken chain fails before compaction starts.
-    let disk = opened.disk_for_upkeep().map_err(|e| image.failed(e))?;
+    let disk = opened.disk_for_maintenance().map_err(|e| image.failed(e))?;
     if !disk.geometry().thin {
         return Err(image.failed(match opened.format {
             Format::Raw => {

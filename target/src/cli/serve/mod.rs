@@ -279,7 +279,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<Group>, args: Launch) -> 
     let alive = service.as_ref().map(|service| {
         let luns = manager.luns();
         service.ready(&format!("LUNs served: {luns}"));
-        tokio::spawn(stay_alive(service.clone(), manager.clone()))
+        tokio::spawn(feed_watchdog(service.clone(), manager.clone()))
     });
     signals.next().await;
     if let Some(service) = &service {
@@ -316,7 +316,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<Group>, args: Launch) -> 
 
 /// Pings the service manager's watchdog as long as the runtime schedules tasks and the LUN list can be
 /// locked.
-async fn stay_alive(service: Arc<ServiceManager>, manager: Arc<Manager>) {
+async fn feed_watchdog(service: Arc<ServiceManager>, manager: Arc<Manager>) {
     let Some(pace) = service.pace() else { return };
     loop {
         tokio::time::sleep(pace).await;

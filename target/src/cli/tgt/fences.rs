@@ -192,7 +192,7 @@ impl Store {
             )));
         }
         let lost = others.iter().find(|holder| holder.has_registrations());
-        lost.map_or(Ok(()), |lost| self.may_follow(&self.disk.extent, lost, &lost.mark))
+        lost.map_or(Ok(()), |lost| self.check_name_reuse(&self.disk.extent, lost, &lost.mark))
     }
 
     /// Checks that serving this backing store as `name` does not bypass the reservations of another disk that
@@ -200,12 +200,12 @@ impl Store {
     pub(super) fn may_take(&self, name: &Name) -> io::Result<()> {
         // Skip disks that are still served: they have only changed their LUN number.
         let fenced = self.others(name)?.into_iter().find(|it| it.has_registrations() && !it.is_served());
-        fenced.map_or(Ok(()), |fenced| self.may_follow(name, &fenced, &self.index(name).folder()))
+        fenced.map_or(Ok(()), |fenced| self.check_name_reuse(name, &fenced, &self.index(name).folder()))
     }
 
     /// Checks that this backing store may reuse `name`, whose previous disk (`fenced`) still has
     /// registrations. The error message advises the user to delete the path `record` to override this check.
-    fn may_follow(&self, name: &Name, fenced: &Holder, record: &Path) -> io::Result<()> {
+    fn check_name_reuse(&self, name: &Name, fenced: &Holder, record: &Path) -> io::Result<()> {
         if self.is_another_disk(name)? {
             return Ok(());
         }

@@ -23,7 +23,7 @@ use crate::store::{LunFolder, StateLocation};
 pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> {
     let Ok(Some(identity)) = LunFolder::peek(state, path, Access::ReadWrite) else { return Ok(false) };
     let served = ImageId { inode: identity.inode, born: identity.born };
-    if !path.is_file() || is_near(path, served)? || !is_blank(path, u64::MAX)? {
+    if !path.is_file() || is_in_same_directory(path, served)? || !is_blank(path, u64::MAX)? {
         return Ok(false);
     }
     let folder = state.folder_of(path);
@@ -44,7 +44,7 @@ pub(super) fn state_by_other_name(path: &Path) -> Option<PathBuf> {
 
 /// Whether the file with identity `id` is still at `path` or elsewhere in the same directory, from where it
 /// could be renamed back.
-fn is_near(path: &Path, id: ImageId) -> io::Result<bool> {
+fn is_in_same_directory(path: &Path, id: ImageId) -> io::Result<bool> {
     let is_it = |path: &Path| {
         let found = path.metadata().map(|found| ImageId::of(&found));
         found

@@ -219,18 +219,18 @@ impl LogicalUnit {
     pub fn copy_reads(&mut self, task: TaskId, totals: CopyTotals) -> bool {
         self.copies.progress(task, totals);
         self.tasks.set_changing(task, false);
-        self.copy_goes_on(task)
+        self.copy_may_continue(task)
     }
 
     /// Returns whether the copy may start its next write. If so, `task` counts as a write in flight, which
     /// aborts wait for, until the next call to this method, `copy_reads` or [`LogicalUnit::copy_done`].
     pub fn copy_writes(&mut self, task: TaskId) -> bool {
-        let goes_on = self.copy_goes_on(task);
+        let goes_on = self.copy_may_continue(task);
         self.tasks.set_changing(task, goes_on);
         goes_on
     }
 
-    fn copy_goes_on(&mut self, task: TaskId) -> bool {
+    fn copy_may_continue(&mut self, task: TaskId) -> bool {
         let Some((nexus, rule)) = self.tasks.on_medium(task) else { return false };
         // Stop early, so that a fence, a medium change or a LUN removal need not wait for the whole copy.
         let leaving = self.nexuses.get(&nexus).is_none_or(|attached| attached.leaving);

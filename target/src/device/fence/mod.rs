@@ -181,7 +181,7 @@ impl LogicalUnit {
         (!record.registrations.is_empty()).then(relation)
     }
 
-    /// Whether a TARGET COLD RESET from this nexus would leave the reservations of other nexuses intact.
+    /// Whether a TARGET COLD RESET from this nexus would end only a reservation that it holds, if any.
     #[must_use]
     pub fn power_on_is_harmless(&self, id: NexusId) -> bool {
         let record = self.reservations.record();

@@ -269,7 +269,7 @@ impl<H: Host + Clone> Coordinator<H> {
             return match self.activate().await {
                 Err(error) if !error.is_fatal() => {
                     self.set_fitness(Some(error.clone()));
-                    self.pass_on(attributes).await.and(Err(error))
+                    self.reassign_after_failure(attributes).await.and(Err(error))
                 }
                 result => result,
             };
@@ -296,7 +296,7 @@ impl<H: Host + Clone> Coordinator<H> {
     }
 
     /// Gives a LUN that could not be activated to another gateway, if there is one that can take it.
-    async fn pass_on(&mut self, attributes: &Attributes) -> Result<()> {
+    async fn reassign_after_failure(&mut self, attributes: &Attributes) -> Result<()> {
         let own = self.link.name();
         let mut placement = self.placement(attributes);
         placement.candidates.retain(|candidate| candidate.name != own);

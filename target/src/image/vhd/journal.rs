@@ -177,7 +177,7 @@ pub(super) struct Journal {
     /// Number of changes in the current journal generation.
     changes: u64,
     /// The latest journal generation in which a change could not be written to the sidecar.
-    missed: Option<u64>,
+    incomplete_generation: Option<u64>,
     /// The last generation in which a block was freed.
     freed: Option<u64>,
     warned: bool,
@@ -196,7 +196,7 @@ impl Journal {
             oldest: 0,
             current: 0,
             changes: 0,
-            missed: None,
+            incomplete_generation: None,
             freed: None,
             warned: false,
         }
@@ -208,7 +208,7 @@ impl Journal {
 
     /// Whether a change could not be recorded, so that only a flush makes it survive a kill.
     pub(super) fn is_incomplete(&self) -> bool {
-        self.is_live(self.missed)
+        self.is_live(self.incomplete_generation)
     }
 
     /// Changes since the last flush began.
@@ -287,7 +287,7 @@ impl Journal {
     /// Marks the journal as incomplete, because a change could not be written to it. Journalling resumes once
     /// a flush has covered all changes so far. The existing records stay valid until then.
     pub(super) fn miss(&mut self) {
-        self.missed = Some(self.current);
+        self.incomplete_generation = Some(self.current);
         // Count the unrecorded change too, so that the next flush starts a new generation of records.
         self.changes += 1;
     }

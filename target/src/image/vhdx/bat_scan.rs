@@ -9,7 +9,7 @@ use crate::image::BlockFile;
 
 const CHUNK: usize = 256 << 10;
 
-/// Calls `see` with the index and value of each non-zero BAT entry in the file range `table`. Stops if `see`
+/// Calls `visit_entry` with the index and value of each non-zero BAT entry in the file range `table`. Stops if `visit_entry`
 /// returns `Break`.
 ///
 /// # Errors
@@ -17,7 +17,7 @@ const CHUNK: usize = 256 << 10;
 pub(super) fn scan(
     file: &dyn BlockFile,
     table: Range<u64>,
-    mut see: impl FnMut(u64, Entry) -> ControlFlow<()>,
+    mut visit_entry: impl FnMut(u64, Entry) -> ControlFlow<()>,
 ) -> io::Result<()> {
     let mut buf = vec![0; CHUNK];
     let mut at = table.start;
@@ -36,7 +36,7 @@ pub(super) fn scan(
             file.read_exact_at(buf, at)?;
             for (index, entry) in ((at - table.start) / 8..).zip(buf.as_chunks().0) {
                 let entry = Entry(u64::from_le_bytes(*entry));
-                if entry.0 != 0 && see(index, entry).is_break() {
+                if entry.0 != 0 && visit_entry(index, entry).is_break() {
                     return Ok(());
                 }
             }

@@ -81,7 +81,7 @@ pub(super) struct Watch {
     /// Whether a new modification time alone counts as an overwrite. Set for the read-only files of a qcow2
     /// LUN, because another qcow2 image can have an identical header, and the cached mapping tables would
     /// then point to the wrong data.
-    pub(super) trusts_time: bool,
+    pub(super) mtime_means_overwrite: bool,
     /// Locked for a whole check, which may hang.
     history: Mutex<History>,
     /// The result of the last check, and whether the file can still grow while its file system is low on
@@ -131,7 +131,7 @@ fn is_gone(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::STALE | Errno::NOTDIR))
 }
 
-fn open_to_look(path: &Path) -> io::Result<File> {
+fn open_for_stat(path: &Path) -> io::Result<File> {
     // O_NONBLOCK avoids a hang if the path is now a FIFO. O_SYNC makes an SMB client query the server instead
     // of reusing a handle.
     let flags = OFlags::NONBLOCK | OFlags::SYNC;
@@ -171,7 +171,7 @@ impl Watch {
             key: file.key().ok()?,
             path: path.into(),
             role,
-            trusts_time: false,
+            mtime_means_overwrite: false,
             history,
             result,
         })
@@ -334,7 +334,8 @@ impl Watch {
         if let Some(before) = before {
             // A new modification time alone does not prove an overwrite (`touch -m`, `fallocate
             // --dig-holes`), and failing the LUN would discard its unflushed writes.
-            if same_sample == Some(false) || (is_local && !is_raw && (len != before.len || self.trusts_time))
+            if same_sample == Some(false)
+                || (is_local && !is_raw && (len != before.len || self.mtime_means_overwrite))
             {
                 // Keep serving a raw image, since it has no cached metadata that could be stale.
                 let block = if is_raw { Block::Nothing } else { Block::Everything };
@@ -359,7 +360,7 @@ impl Watch {
         let look_up = |path: &Path| match file_system {
             // Open the path again: while a deleted file is open, the SMB client serves stat(2) from its
             // cache.
-            FileSystem::Smb => stat(&open_to_look(path)?, BASIC),
+            FileSystem::Smb => stat(&open_for_stat(path)?, BASIC),
             _ => Ok(rustix::fs::statx(CWD, path, AtFlags::empty(), BASIC)?),
         };
         match look_up(&self.path) {
@@ -399,7 +400,7 @@ impl Watch {
             return false;
         }
         if history.successor != Some((named.stx_ino, true)) {
-            let theirs = open_to_look(&self.path).and_then(|other| sample(&other, own.stx_size));
+            let theirs = open_for_stat(&self.path).and_then(|other| sample(&other, own.stx_size));
             let is_copy =
                 theirs.is_ok_and(|theirs| sample(file, own.stx_size).is_ok_and(|ours| ours == theirs));
             history.successor = Some((named.stx_ino, is_copy));

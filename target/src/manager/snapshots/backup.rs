@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Guest, LUNS_MAX, Member};
+use super::{LUNS_MAX, Member, PausedLun};
 use crate::backend::file::{HostEnvironment, bounded, host_children};
 use crate::backend::nbd::NbdBackend;
 use crate::device::MediumChange;
 use crate::image::{BlockFile as _, Disk as _, DiskFormat, Environment as _, Format};
 use crate::lun::health::State;
-use crate::manager::changes::{Change, NotNow, Scope};
+use crate::manager::changes::{BeginChangeError, Change, Scope};
 use crate::manager::refusal::Refusal;
 use crate::manager::state::{Manager, Named};
 use crate::server::ServerHandle;
@@ -107,9 +107,9 @@ impl Manager {
                         return Ok((luns, change));
                     }
                 }
-                Err(NotNow::UnderWay(other)) => {
+                Err(BeginChangeError::UnderWay(other)) => {
                     let over = tokio::time::timeout_at(deadline, self.changes.over(&other)).await;
-                    over.map_err(|_| NotNow::UnderWay(other))?;
+                    over.map_err(|_| BeginChangeError::UnderWay(other))?;
                 }
                 Err(ending) => return Err(ending.into()),
             }
@@ -219,7 +219,7 @@ impl Manager {
                 Method::Reflink => {
                     let copy = freeze::copy_of(&named.lun, name);
                     let work = Box::new(move |lun: &_, voter| freeze::reflink(lun, &copy, &voter));
-                    guests.push(Guest { named: named.clone(), work });
+                    guests.push(PausedLun { named: named.clone(), work });
                 }
                 Method::Snapshot => {
                     settle(&named.lun.path)?;

@@ -9,7 +9,7 @@ use lunkeep_common::scsi::Asc;
 
 use super::sessions::closed_by;
 use super::{ChangeError, ServerHandle, Which, find};
-use crate::iscsi::faults::{Disturbance, Fault, FaultStatus, TooManyFaults};
+use crate::iscsi::faults::{Fault, FaultStatus, InjectedConnectionFault, TooManyFaults};
 use crate::iscsi::session::SessionHandle;
 use crate::store::LunStateError;
 use crate::telemetry::events::EventKind;
@@ -92,17 +92,17 @@ impl ServerHandle {
     /// is an I_T nexus loss. Returns the number of sessions.
     #[must_use]
     pub fn disconnect(&self, which: &Which) -> usize {
-        self.disturb(which, Disturbance::Cut, "connections dropped")
+        self.disturb(which, InjectedConnectionFault::Cut, "connections dropped")
     }
 
     /// Stops reading and sending on every connection of these sessions for `time`. I/O in flight continues.
     /// Returns the number of sessions.
     #[must_use]
     pub fn freeze(&self, which: &Which, time: Duration) -> usize {
-        self.disturb(which, Disturbance::Silent(Instant::now() + time), "connections frozen")
+        self.disturb(which, InjectedConnectionFault::Silent(Instant::now() + time), "connections frozen")
     }
 
-    fn disturb(&self, which: &Which, disturbance: Disturbance, text: &str) -> usize {
+    fn disturb(&self, which: &Which, disturbance: InjectedConnectionFault, text: &str) -> usize {
         let sessions = self.which(which);
         for session in &sessions {
             session.disturb(disturbance);
@@ -133,7 +133,7 @@ impl ServerHandle {
     async fn lose_power(&self, only_aptpl: bool) -> Result<usize, FaultError> {
         let sessions = self.shared.sessions.all();
         for session in &sessions {
-            session.disturb(Disturbance::Cut);
+            session.disturb(InjectedConnectionFault::Cut);
             session.cancel.cancel();
         }
         let deadline = Instant::now() + self.shared.settings.drain_timeout;

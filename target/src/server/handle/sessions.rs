@@ -12,7 +12,7 @@ use super::{ChangeError, Remaining, ServerHandle};
 use crate::iscsi::known_disks::Savers;
 use crate::iscsi::session::SessionHandle;
 use crate::limits::LOGOUT_SECONDS;
-use crate::lun::unit::Finishing;
+use crate::lun::unit::InterruptedCommands;
 use crate::store::known_disks::{Disks, KnownDisks};
 use crate::telemetry::events::EventKind;
 
@@ -141,13 +141,17 @@ impl ServerHandle {
         let mut remaining = Remaining(sessions.iter().map(|session| session.closed.subscribe()).collect());
         let others: usize = held.iter().map(|(_, others)| others.len()).sum();
         let mut elsewhere = Remaining(
-            held.into_iter().map(|(unit, others)| self.leaving(unit, others, Finishing::nothing())).collect(),
+            held.into_iter()
+                .map(|(unit, others)| self.leaving(unit, others, InterruptedCommands::nothing()))
+                .collect(),
         );
         let ended = self.end_sessions(sessions, within).await;
         // Also wait for reservation records that are being written, because the write can outlast its command
         // and its session.
         let writing = units.into_iter().filter(|unit| unit.lock().is_changing_reservations());
-        elsewhere.0.extend(writing.map(|unit| self.leaving(unit, Vec::new(), Finishing::nothing())));
+        elsewhere
+            .0
+            .extend(writing.map(|unit| self.leaving(unit, Vec::new(), InterruptedCommands::nothing())));
         remaining.0.extend(elsewhere.0.iter().cloned());
         let waited = tokio::time::timeout(self.shared.settings.drain_timeout, elsewhere.ended()).await;
         let is_over = waited.is_ok();

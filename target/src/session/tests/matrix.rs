@@ -40,7 +40,7 @@ const STATES: [&str; 9] = [
 ];
 
 /// The session states without a connection. Only a timeout or a login can change them.
-const UNSEEN: [&str; 2] = ["Q4 FAILED, level 2", "Q1 FREE, level 0"];
+const CONNECTIONLESS_STATES: [&str; 2] = ["Q4 FAILED, level 2", "Q1 FREE, level 0"];
 
 fn session(level: u8, kind: SessionKind) -> Peer {
     let mut peer = Peer::new(kind, |parameters, _, _| {
@@ -317,12 +317,12 @@ fn events(case: &Case) -> Vec<(String, Input)> {
         ("an opcode that there is not".into(), Input::Opcode(0x1c)),
         ("an opcode of a target".into(), Input::Opcode(0x21)),
     ]);
-    events.extend(silent_events());
+    events.extend(non_pdu_events());
     events
 }
 
 /// The test inputs that are not PDUs, and so also apply to a session without a connection.
-fn silent_events() -> Vec<(String, Input)> {
+fn non_pdu_events() -> Vec<(String, Input)> {
     let lose = |case: &mut Case| {
         let lost = case.peer.session.remove_connection(case.from, case.peer.now);
         assert!(lost.len() <= 1);
@@ -459,13 +459,14 @@ fn sent(pdu: &TargetPdu) -> String {
 #[test]
 fn every_state_answers_every_event() {
     let mut table = String::new();
-    for name in STATES.into_iter().chain(UNSEEN) {
+    for name in STATES.into_iter().chain(CONNECTIONLESS_STATES) {
         let case = state(name);
         writeln!(table, "\n{name} [{}]", states(&case)).unwrap();
-        let names = if UNSEEN.contains(&name) { silent_events() } else { events(&case) };
+        let names = if CONNECTIONLESS_STATES.contains(&name) { non_pdu_events() } else { events(&case) };
         for (at, (event, _)) in names.iter().enumerate() {
             let mut case = state(name);
-            let mut list = if UNSEEN.contains(&name) { silent_events() } else { events(&case) };
+            let mut list =
+                if CONNECTIONLESS_STATES.contains(&name) { non_pdu_events() } else { events(&case) };
             let answer = play(&mut case, list.swap_remove(at).1);
             writeln!(table, "  {event:44} -> {answer}").unwrap();
         }
@@ -485,7 +486,7 @@ fn matrix_covers_all_pdus_and_states() {
         .collect();
     let all = (0..).zip(KINDS).flat_map(|(pdu, kinds)| (0..kinds).map(move |kind| (pdu, kind)));
     assert_eq!(have, all.collect());
-    let cases: Vec<_> = STATES.into_iter().chain(UNSEEN).map(state).collect();
+    let cases: Vec<_> = STATES.into_iter().chain(CONNECTIONLESS_STATES).map(state).collect();
     for connection in ConnectionState::ALL {
         let seen = cases.iter().any(|case| case.peer.session.connection_state(CID) == connection);
         assert!(seen, "no case is in {connection}");

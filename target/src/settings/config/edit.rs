@@ -171,7 +171,7 @@ impl Editor {
         for (selector, entry) in new.entries.iter().filter(|(selector, _)| !is_same(selector)) {
             push(table, "initiator", write::entry(selector, entry, secret), None);
         }
-        if old.others != new.others || new.states_others() {
+        if old.others != new.others || new.needs_others_key() {
             set(table, "others", Some(new.others.name().into()));
         }
         if old.sources != new.sources {

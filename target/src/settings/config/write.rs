@@ -25,7 +25,7 @@ pub(crate) fn list(items: impl IntoIterator<Item: Into<Value>>) -> Option<Value>
 pub(crate) fn access(rules: &AccessRules, secret: &mut NameSecret<'_>) -> Vec<(&'static str, Option<Value>)> {
     let [users, mutual] = chap(&rules.authentication, "", secret);
     let entries = list(rules.entries.iter().map(|(selector, own)| entry(selector, own, secret)));
-    let others = rules.states_others().then(|| rules.others.name().into());
+    let others = rules.needs_others_key().then(|| rules.others.name().into());
     vec![
         users,
         mutual,

@@ -33,7 +33,7 @@ fn lun(folder: &Path, name: &str, parents: &Arc<ParentFolders>) -> Arc<PreparedL
 }
 
 /// A file whose close(2) blocks until the returned peer has read all its data.
-fn closes_late() -> (HostFile, TcpStream) {
+fn file_with_blocking_close() -> (HostFile, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let (far, _) = listener.accept().unwrap();
@@ -50,7 +50,7 @@ fn hung_close_of_old_image_does_not_hold_image_mutex() {
     let lun = lun(folder.path(), "a.raw", &parents);
     let path = folder.path().join("b.raw");
     let other = LunImage { spec: spec(folder.path(), "b.raw"), format: Format::Raw.into(), file: None };
-    let (file, mut far) = closes_late();
+    let (file, mut far) = file_with_blocking_close();
     lun.image().file = Some(Arc::new(file));
     let changed = lun.clone();
     let inserting = thread::spawn(move || changed.set_image(other));

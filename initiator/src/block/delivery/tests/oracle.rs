@@ -38,7 +38,7 @@ pub(super) struct Oracle {
 }
 
 /// The blocks that a write changes, with their new values.
-pub(super) fn puts(io: &Io) -> Vec<(usize, u64)> {
+pub(super) fn written_blocks(io: &Io) -> Vec<(usize, u64)> {
     match io {
         Io::Write { offset, data, .. } | Io::CompareAndWrite { offset, data, .. } => {
             let first = usize::try_from(*offset).unwrap() / BLOCK;
@@ -90,7 +90,7 @@ impl Oracle {
                 let first = usize::try_from(*offset).unwrap() / BLOCK;
                 for (block, chunk) in (first..).zip(data.chunks(BLOCK)) {
                     let value = u64::from_be_bytes(chunk.try_into().unwrap());
-                    if !was_there(&device.log[block], value, record.submitted, at) {
+                    if !block_held_value(&device.log[block], value, record.submitted, at) {
                         wrong.push(format!("block {block}: {value} was read, and was not there"));
                     }
                 }
@@ -116,7 +116,7 @@ impl Oracle {
                 }
             }
             (_, Ok(_)) => {
-                for (block, value) in puts(&record.io) {
+                for (block, value) in written_blocks(&record.io) {
                     let written = |entry: &&Entry| entry.value == value && !entry.reverted;
                     let Some(entry) = device.log[block].iter().rev().find(written) else {
                         wrong.push(format!("block {block}: {value} was acknowledged and never written"));
@@ -136,10 +136,10 @@ impl Oracle {
     }
 
     /// Runs the final checks at the end of the simulation.
-    pub(super) fn judge(&mut self, device: &Device) {
+    pub(super) fn check_final_state(&mut self, device: &Device) {
         let mut writes: HashMap<u64, &Record> = HashMap::new();
         for record in self.records.values() {
-            writes.extend(puts(&record.io).into_iter().map(|(_, value)| (value, record)));
+            writes.extend(written_blocks(&record.io).into_iter().map(|(_, value)| (value, record)));
             if record.answered.is_none() {
                 self.wrong.push(format!("{:?} was never answered", record.io));
             }
@@ -172,7 +172,7 @@ impl Oracle {
 }
 
 /// Whether a block held `value` at any time from `from` to `to`.
-fn was_there(log: &[Entry], value: u64, from: Instant, to: Instant) -> bool {
+fn block_held_value(log: &[Entry], value: u64, from: Instant, to: Instant) -> bool {
     log.iter().enumerate().any(|(index, entry)| {
         let until = log.get(index + 1).map(|next| next.at);
         entry.value == value && entry.at <= to && until.is_none_or(|until| until >= from)

@@ -9,7 +9,7 @@ use lunkeep_common::scsi::{Asc, Cdb, Sense, SenseKey, Status};
 
 use super::super::{ClaimKind, Delivery, Ended, Reaction, RequestId};
 use super::medium::{self, BLOCK, BLOCKS, Device};
-use super::oracle::puts;
+use super::oracle::written_blocks;
 use super::world::{self, Faults, Without, World};
 use super::{FAULTS, LOSSES, Safeguard, broken, seeds};
 use crate::block::io::{Cause, Event, Io, IoError};
@@ -21,7 +21,7 @@ const CRASHES: Faults = Faults { restart: 12, ..FAULTS };
 /// Tracks the acknowledged and the durable value of each block, to detect stale reads and lost writes. Each
 /// write stores a larger number, so a smaller value is older.
 #[derive(Debug, Default)]
-pub(super) struct Promises {
+pub(super) struct ReplayChecker {
     acknowledged: [u64; BLOCKS],
     durable: [u64; BLOCKS],
     /// The pending requests, each with a copy of `acknowledged` from when it was submitted.
@@ -29,7 +29,7 @@ pub(super) struct Promises {
     violations: Vec<&'static str>,
 }
 
-impl Promises {
+impl ReplayChecker {
     pub(super) fn submitted(&mut self, id: RequestId, io: &Io) {
         self.pending.insert(id, (io.clone(), self.acknowledged));
     }
@@ -53,7 +53,7 @@ impl Promises {
                     .for_each(|(durable, value)| *durable = value.max(*durable));
             }
             (_, Ok(_)) => {
-                for (block, value) in puts(&io) {
+                for (block, value) in written_blocks(&io) {
                     self.acknowledged[block] = value;
                     if io.is_durable() {
                         self.durable[block] = value;
@@ -79,7 +79,7 @@ fn simulate(seed: u64, faults: Faults, without: Without) -> (World, Vec<&'static
     // A third of the runs have a tiny replay buffer, which is always full.
     world.claim(if seed.is_multiple_of(3) { 4 * REPLAY_ENTRY_LEN } else { 1 << 20 });
     world.run();
-    let mut violations = world.promises.take().unwrap().violations;
+    let mut violations = world.replay_checker.take().unwrap().violations;
     violations.dedup();
     (world, violations)
 }

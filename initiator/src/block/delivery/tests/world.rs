@@ -12,7 +12,7 @@ use super::super::{
 };
 use super::medium::{BLOCK, BLOCKS, Device, check, status};
 use super::oracle::Oracle;
-use super::replay::Promises;
+use super::replay::ReplayChecker;
 use super::{Safeguard, broken};
 use crate::block::io::{Geometry, Io};
 use crate::iscsi::commands::Request;
@@ -116,7 +116,7 @@ pub(super) struct World {
     pub(super) cuts: u64,
     pub(super) restarts: u64,
     /// Additional checks that apply when replay is on.
-    pub(super) promises: Option<Promises>,
+    pub(super) replay_checker: Option<ReplayChecker>,
     /// Restarts that interrupted a replay.
     pub(super) interrupted_replays: u64,
 }
@@ -188,7 +188,7 @@ impl World {
             left: requests,
             cuts: 0,
             restarts: 0,
-            promises: None,
+            replay_checker: None,
             interrupted_replays: 0,
         };
         for user in 0..6 {
@@ -200,7 +200,7 @@ impl World {
     /// Enables write replay with a buffer of `limit` bytes, as claiming the LUN exclusively does.
     pub(super) fn claim(&mut self, limit: u64) {
         self.core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit, checks_content: false });
-        self.promises = Some(Promises::default());
+        self.replay_checker = Some(ReplayChecker::default());
     }
 
     fn hits(&mut self, one_in: u64) -> bool {
@@ -241,13 +241,13 @@ impl World {
                 _ => break,
             }
         }
-        self.oracle.judge(&self.device);
+        self.oracle.check_final_state(&self.device);
     }
 
     /// Performs the pending actions of `Delivery` and `Reconnect`.
     fn drain(&mut self) {
-        if let Some(promises) = &mut self.promises {
-            promises.check_storage(&self.device);
+        if let Some(replay_checker) = &mut self.replay_checker {
+            replay_checker.check_storage(&self.device);
         }
         while self.session.is_none()
             && let Some(_portal) = self.reconnect.poll_try(self.now)
@@ -285,7 +285,7 @@ impl World {
         while let Some((id, result)) = self.core.poll_answer() {
             let limit = LIMITS.request + LIMITS.abort;
             self.oracle.answered(id, &result, &self.device, self.now, limit);
-            self.promises.iter_mut().for_each(|promises| promises.completed(id, &result));
+            self.replay_checker.iter_mut().for_each(|replay_checker| replay_checker.completed(id, &result));
             if let Some(user) = self.users.remove(&id) {
                 self.plan(MS * 10, SimEvent::Submit(user));
             }
@@ -349,7 +349,7 @@ impl World {
         let io = self.any_request();
         let id = RequestId(self.left);
         self.oracle.submitted(id, &io, self.now);
-        self.promises.iter_mut().for_each(|promises| promises.submitted(id, &io));
+        self.replay_checker.iter_mut().for_each(|replay_checker| replay_checker.submitted(id, &io));
         self.users.insert(id, user);
         self.core.submit(id, io, self.now);
         if self.hits(self.faults.abandon) {
@@ -387,7 +387,7 @@ impl World {
             _ => {
                 // With replay enabled, send COMPARE AND WRITE to the same blocks as ordinary writes, so that
                 // it overlaps unflushed data.
-                let block = if self.promises.is_some() { first } else { 11 };
+                let block = if self.replay_checker.is_some() { first } else { 11 };
                 let expected = Bytes::copy_from_slice(&self.device.now[block].0.to_be_bytes());
                 let data = tags(1);
                 Io::CompareAndWrite { offset: (block * BLOCK) as u64, expected, data }
@@ -488,7 +488,7 @@ impl World {
         } else {
             self.device.tasks.clear();
         }
-        if self.promises.is_some() && self.hits(3) {
+        if self.replay_checker.is_some() && self.hits(3) {
             // Drop the unit attentions, as if the responses that carried them were lost with an earlier
             // session.
             self.device.attentions.clear();

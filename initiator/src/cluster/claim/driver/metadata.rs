@@ -18,8 +18,8 @@ use crate::iscsi::engine::Error;
 
 /// How many times a node that joins a shared LUN polls for the on-disk claim record. The node that reserved
 /// the LUN may not have written it yet.
-const MARK_WAITS: u32 = 20;
-const MARK_PAUSE: Duration = Duration::from_millis(100);
+const RECORD_POLLS_MAX: u32 = 20;
+const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const MOVED: &str = "other nodes share the LUN, but its last MiB has no claim metadata, so it may have been resized under them. Stop \
                      them first; if the LUN was never resized, join once with `claim URL --mode shared --layout last-mib -- true`";
@@ -154,13 +154,13 @@ impl Metadata {
         basis: Basis,
         metadata_area: bool,
     ) -> Result<Result<Bytes, Answer>, Error> {
-        for _ in 0..MARK_WAITS {
+        for _ in 0..RECORD_POLLS_MAX {
             let (mut found, block) = examine(layout, |blocks| self.read(blocks)).await?;
             found.metadata_area = metadata_area;
             if !found.may_have_moved(basis) {
                 return Ok(found.usable(basis).map(|()| block).map_err(|by| Answer::Occupied { by }));
             }
-            tokio::time::sleep(MARK_PAUSE).await;
+            tokio::time::sleep(RECORD_POLL_INTERVAL).await;
         }
         Ok(Err(Answer::Failed(MOVED.into())))
     }

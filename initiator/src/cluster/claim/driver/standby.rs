@@ -116,7 +116,7 @@ impl Claimed {
                 report(waiting);
             }
             match owner {
-                Some(owner) => dead = self.falls_silent(owner, timeout).await.then_some(owner),
+                Some(owner) => dead = self.wait_for_heartbeat_loss(owner, timeout).await.then_some(owner),
                 None => sleep(RETRY).await,
             }
             if dead.is_none() {
@@ -132,7 +132,7 @@ impl Claimed {
 
     /// Returns true once the heartbeats of `owner` stop. Returns false if `owner` no longer holds the
     /// reservation, or if a poll fails, since the target may then have restarted.
-    async fn falls_silent(&self, owner: Key, limit: Duration) -> bool {
+    async fn wait_for_heartbeat_loss(&self, owner: Key, limit: Duration) -> bool {
         use ReservationType::{ExclusiveAccess, WriteExclusive};
         let mut detector = FailureDetector::new(limit.saturating_add(random_delay(limit)));
         loop {

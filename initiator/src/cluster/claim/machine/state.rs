@@ -536,7 +536,7 @@ impl Machine {
         let Some(answer) = self.failing_over(step, answer) else { return };
         match self.phase {
             Phase::Claiming => self.claiming(step, answer),
-            Phase::Owned | Phase::Verifying => self.defending(step, answer),
+            Phase::Owned | Phase::Verifying => self.handle_owner_result(step, answer),
             Phase::Draining => self.leaving(step, answer),
             Phase::Idle | Phase::Lost => {}
         }
@@ -544,7 +544,7 @@ impl Machine {
 
     /// Handles the results of the commands with which an owner checks its reservation, or fences another
     /// node from a shared LUN.
-    fn defending(&mut self, step: Step, answer: Answer) {
+    fn handle_owner_result(&mut self, step: Step, answer: Answer) {
         match (step, answer) {
             (Step::Abandon, _) | (_, Answer::InformationLost) => self.lose(Loss::ReservationGone),
             (Step::Watch, Answer::Status(status)) => {

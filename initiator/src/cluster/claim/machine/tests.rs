@@ -711,7 +711,7 @@ fn shared_claim_fails_while_lun_has_an_exclusive_owner() {
 
 /// Lets two state machines race to claim the LUN. They use different initiator ports, but the same node
 /// number and so the same key. The first wins. Returns the second's events and the number of LUN resets.
-fn twins(knows_port: bool) -> (Vec<Event>, u32) {
+fn race_with_same_node_id(knows_port: bool) -> (Vec<Event>, u32) {
     let mut bench = Bench::new();
     let number = |at: u16| if knows_port { machine(7).at(port(at)) } else { machine(7) };
     let (mut first, mut second) = (number(1), number(2));
@@ -735,9 +735,13 @@ fn twins(knows_port: bool) -> (Vec<Event>, u32) {
 
 #[test]
 fn reservation_with_same_key_on_another_port_is_not_treated_as_ours() {
-    let (events, resets) = twins(true);
+    let (events, resets) = race_with_same_node_id(true);
     assert!(matches!(events[..], [Event::Failed(_)]) && resets == 1, "{events:?}");
-    assert_eq!(twins(false).1, 2, "control: without the port check, both nodes must reset the LUN");
+    assert_eq!(
+        race_with_same_node_id(false).1,
+        2,
+        "control: without the port check, both nodes must reset the LUN"
+    );
 }
 
 #[test]

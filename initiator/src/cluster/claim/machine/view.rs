@@ -8,7 +8,7 @@ use lunkeep_common::scsi::persistent::{
 };
 
 use super::state::Mode;
-use crate::cluster::keys::{ClaimKey, KeyKind, Peers, is_handed_over};
+use crate::cluster::keys::{ClaimKey, KeyKind, Peers, is_parked_by_cli};
 
 /// The cluster tag of `lunkeep-initiator claim` and the library, unless another is given.
 pub(crate) const DEFAULT_CLUSTER: NonZeroU16 = NonZeroU16::new(0x1ee7).unwrap();
@@ -191,13 +191,14 @@ impl View {
         let (ours, others): (Vec<_>, Vec<_>) = claims
             .filter(|(_, claim)| claim.cluster == cluster)
             .partition(|(one, claim)| peers.have(claim.node, &one.transport_id));
-        let mut others = others.into_iter().filter(|(one, claim)| !is_handed_over(*claim, &one.transport_id));
+        let mut others =
+            others.into_iter().filter(|(one, claim)| !is_parked_by_cli(*claim, &one.transport_id));
         let namesake = others.next().filter(|_| ours.is_empty());
         let namesake = namesake.map(|(one, _)| Namesake { key: one.key, port: one.transport_id.to_string() });
         let offered = status.registrants.iter().any(|one| {
             let claim = self.claim(one.key).filter(|claim| claim.cluster == DEFAULT_CLUSTER);
             one.holds.is_some_and(|kind| !kind.is_all_registrants())
-                && claim.is_some_and(|claim| is_handed_over(claim, &one.transport_id))
+                && claim.is_some_and(|claim| is_parked_by_cli(claim, &one.transport_id))
         });
         Self { namesake, offered, ..self }
     }

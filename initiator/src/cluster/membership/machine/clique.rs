@@ -59,7 +59,7 @@ mod tests {
 
     /// Returns the members that node `me` proposes in a cluster of `count` nodes. The links in `cut` are
     /// down, and the nodes in `strangers` are not in the current view.
-    fn wish(me: u16, count: u16, cut: &[(u16, u16)], strangers: &[u16]) -> Vec<u16> {
+    fn proposed_members(me: u16, count: u16, cut: &[(u16, u16)], strangers: &[u16]) -> Vec<u16> {
         let has = |a: NodeId, b: NodeId| cut.contains(&(a.number(), b.number()));
         let nodes = (1..=count).map(node).filter(|&to| !has(node(me), to) && !has(to, node(me))).collect();
         let priority =
@@ -70,18 +70,28 @@ mod tests {
 
     #[test]
     fn nodes_propose_the_same_members_when_some_links_are_down() {
-        assert_eq!(wish(1, 3, &[], &[]), [1, 2, 3]);
+        assert_eq!(proposed_members(1, 3, &[], &[]), [1, 2, 3]);
         // The link between nodes 1 and 3 is down. Node 2 reaches both, and must choose the same set as node
         // 1.
-        assert_eq!((wish(1, 3, &[(1, 3)], &[]), wish(2, 3, &[(3, 1)], &[])), (vec![1, 2], vec![1, 2]));
+        assert_eq!(
+            (proposed_members(1, 3, &[(1, 3)], &[]), proposed_members(2, 3, &[(3, 1)], &[])),
+            (vec![1, 2], vec![1, 2])
+        );
         // Node 1 is linked only to node 4, so even node 4 must exclude it.
         let cut = [(1, 2), (1, 3), (1, 5)];
-        assert_eq!((wish(2, 5, &cut, &[]), wish(4, 5, &cut, &[])), (vec![2, 3, 4, 5], vec![2, 3, 4, 5]));
+        assert_eq!(
+            (proposed_members(2, 5, &cut, &[]), proposed_members(4, 5, &cut, &[])),
+            (vec![2, 3, 4, 5], vec![2, 3, 4, 5])
+        );
     }
 
     #[test]
     fn partly_connected_new_node_does_not_displace_a_member() {
-        assert_eq!(wish(2, 3, &[(1, 3)], &[1]), [2, 3]);
-        assert_eq!(wish(2, 5, &[(1, 3), (4, 3)], &[1, 4, 5]), [2, 3, 5], "new nodes displaced a member");
+        assert_eq!(proposed_members(2, 3, &[(1, 3)], &[1]), [2, 3]);
+        assert_eq!(
+            proposed_members(2, 5, &[(1, 3), (4, 3)], &[1, 4, 5]),
+            [2, 3, 5],
+            "new nodes displaced a member"
+        );
     }
 }

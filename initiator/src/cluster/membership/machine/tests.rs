@@ -20,7 +20,7 @@ struct Node {
     machine: Machine,
     busy_until: Duration,
     /// `handle_timeout` must be called now, because a datagram was received.
-    looks: bool,
+    timeout_due: bool,
     /// The number of members in the node's latest view.
     view: usize,
 }
@@ -53,7 +53,8 @@ fn machine(node: NodeId) -> Machine {
 
 impl Cluster {
     fn start(batches: bool) -> Self {
-        let node = |node| Node { machine: machine(node), busy_until: Duration::ZERO, looks: false, view: 0 };
+        let node =
+            |node| Node { machine: machine(node), busy_until: Duration::ZERO, timeout_due: false, view: 0 };
         let nodes = ids().map(node).collect();
         let mut cluster = Self { now: Duration::ZERO, nodes, in_flight: BTreeMap::new(), sent: 0, batches };
         (0..cluster.nodes.len()).for_each(|node| cluster.pump(node));
@@ -80,19 +81,19 @@ impl Cluster {
 
     fn run(&mut self, until: Duration) {
         while self.now < until {
-            let looks = self.nodes.iter().enumerate().map(|(number, node)| {
-                let due = if node.looks { self.now } else { node.machine.poll_timeout() };
+            let timeout_due = self.nodes.iter().enumerate().map(|(number, node)| {
+                let due = if node.timeout_due { self.now } else { node.machine.poll_timeout() };
                 (due.max(node.busy_until), number)
             });
-            let (looks, number) = looks.min().unwrap();
+            let (timeout_due, number) = timeout_due.min().unwrap();
             let arrives = self.in_flight.first_key_value().map(|(&key, _)| key);
-            match arrives.filter(|(at, _)| *at < looks || (*at == looks && self.batches)) {
+            match arrives.filter(|(at, _)| *at < timeout_due || (*at == timeout_due && self.batches)) {
                 Some(key) => self.arrive(key),
                 None => {
-                    self.now = self.now.max(looks);
+                    self.now = self.now.max(timeout_due);
                     let node = &mut self.nodes[number];
                     node.machine.handle_timeout(self.now);
-                    (node.busy_until, node.looks) = (self.now + EVALUATION, false);
+                    (node.busy_until, node.timeout_due) = (self.now + EVALUATION, false);
                     self.pump(number);
                 }
             }
@@ -109,7 +110,7 @@ impl Cluster {
         }
         node.machine.handle_datagram(self.now, 0, &datagram);
         assert_eq!(node.machine.poll_transmit(), None, "decisions wait for the timeout");
-        node.looks |= node.machine.poll_timeout() <= self.now;
+        node.timeout_due |= node.machine.poll_timeout() <= self.now;
         self.pump(to);
     }
 }

@@ -27,7 +27,7 @@ impl Group {
             // that node may still be running the group. This applies even if a helper node held the claim on
             // its behalf.
             && self.last.is_none_or(|last| situation.members.contains_key(&last) || self.is_gone(now, last, situation))
-            && !self.expects_better(now, situation);
+            && !self.waits_for_preferred_node(now, situation);
         if !due {
             return None;
         }
@@ -45,8 +45,10 @@ impl Group {
 
     /// Whether to wait for a preferred node. This applies only shortly after startup, when the whole cluster
     /// may be starting.
-    fn expects_better(&self, now: Moment, situation: &Situation) -> bool {
-        let young = self.born.is_none_or(|born| now.saturating_sub(born) < self.join_wait);
+    fn waits_for_preferred_node(&self, now: Moment, situation: &Situation) -> bool {
+        let young = self
+            .first_planned_at
+            .is_none_or(|first_planned_at| now.saturating_sub(first_planned_at) < self.join_wait);
         if self.spec.is_shared() {
             return false;
         }
@@ -86,7 +88,7 @@ impl Group {
             Isolated::Run => Duration::ZERO,
             Isolated::Stop => self.self_fence + self.self_fence / 10 + FENCE_SLACK,
         };
-        let since = self.absent.get(&node).copied().or(self.born);
+        let since = self.absent.get(&node).copied().or(self.first_planned_at);
         situation.quorate && since.is_some_and(|since| now.saturating_sub(since) >= wait)
     }
 

@@ -80,7 +80,7 @@ pub(super) struct Leftovers {
     request: Option<CleanupRequest>,
     failed: Option<FailedStop>,
     /// Whether the operator has cleared the group's failures since the stop failed.
-    pardoned: bool,
+    failures_cleared: bool,
     /// An operator has overridden this node's failed stop with `unblock`. Other nodes may now start the
     /// group, but this node may not.
     waived: bool,
@@ -107,7 +107,7 @@ impl Leftovers {
     }
 
     pub(super) fn pardon(&mut self) {
-        self.pardoned = self.failed.is_some();
+        self.failures_cleared = self.failed.is_some();
     }
 
     /// Whether a failed stop on this node prevents other nodes from starting the group.
@@ -137,7 +137,7 @@ impl Group {
     /// Requests a clean-up of leftover resources while this node does not hold the group. The group is not
     /// claimed until [`Group::killed`] is called.
     pub(crate) fn clean(&mut self) {
-        let pardoned = std::mem::take(&mut self.leftovers.pardoned);
+        let failures_cleared = std::mem::take(&mut self.leftovers.failures_cleared);
         let waived = self.leftovers.waived;
         // Decide which failed `stop` commands get one last attempt instead of further retries. A resource
         // with plain commands and no `monitor` cannot be probed, so assume that it has stopped if the
@@ -147,7 +147,8 @@ impl Group {
             Some(resource) => !can_block(resource) || (waived && resource.monitor.is_none()),
             None => waived,
         };
-        let failed = self.leftovers.failed.iter().filter(|_| pardoned).flat_map(|failed| &failed.resources);
+        let failed =
+            self.leftovers.failed.iter().filter(|_| failures_cleared).flat_map(|failed| &failed.resources);
         let abandon = failed.filter(gives_up).cloned().collect();
         self.leftovers.request =
             Some(CleanupRequest { abandon, assume_started: self.leftovers.is_blocking() });
@@ -182,7 +183,7 @@ impl Group {
             }
         });
         self.leftovers.failed = failed;
-        self.leftovers.pardoned &= self.leftovers.failed.is_some();
+        self.leftovers.failures_cleared &= self.leftovers.failed.is_some();
         if self.leftovers.failed.is_some() && !self.leftovers.cleaning {
             self.emit(EventKind::GivenUp, None, "it stays off this node until its resources have stopped");
             if let Stage::Killing { again } = &mut self.stage {
@@ -285,9 +286,10 @@ impl Group {
     /// Retries a failed stop when the retry is due. Returns true if resources may still be active on this
     /// node, in which case it must not claim the group.
     pub(super) fn plan_cleanup(&mut self, now: Moment) -> bool {
-        let Leftovers { cleaning, failed, pardoned, newly_waived, killing_since, .. } = &mut self.leftovers;
+        let Leftovers { cleaning, failed, failures_cleared, newly_waived, killing_since, .. } =
+            &mut self.leftovers;
         *killing_since = matches!(self.stage, Stage::Killing { .. }).then(|| killing_since.unwrap_or(now));
-        let is_due = |failed: &FailedStop| *pardoned || *newly_waived || now >= failed.retry_at;
+        let is_due = |failed: &FailedStop| *failures_cleared || *newly_waived || now >= failed.retry_at;
         if failed.as_ref().is_some_and(is_due) && !*cleaning && self.stage == Stage::Away {
             self.clean();
         }

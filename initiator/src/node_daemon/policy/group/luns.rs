@@ -30,7 +30,7 @@ impl Group {
             self.stage = Stage::Up;
             self.epoch = Some(epoch);
             (self.confirmed, self.suspended, self.path) = (now, false, true);
-            self.proven = self.failures.clone();
+            self.failures_at_confirmation = self.failures.clone();
             self.seen = None;
             self.trouble = None;
             let from =
@@ -65,14 +65,16 @@ impl Group {
                         "the LUN is in use with key {}, which does not belong to this cluster",
                         Key(held.key)
                     );
-                    self.kept_out(now, &who, mode)
+                    self.handle_foreign_holder(now, &who, mode)
                 }
             },
             Refusal::Namesake(who) => {
                 let who = format!("{who} (a copy of a cluster needs its own `cluster` name and LUNs)");
-                self.kept_out(now, &who, "")
+                self.handle_foreign_holder(now, &who, "")
             }
-            Refusal::Forgotten => self.kept_out(now, "the target has lost the LUN's reservations", mode),
+            Refusal::Forgotten => {
+                self.handle_foreign_holder(now, "the target has lost the LUN's reservations", mode)
+            }
             Refusal::Raced => "another node claimed it first".to_owned(),
             Refusal::Unreachable(reason) => {
                 self.path = false;
@@ -96,7 +98,7 @@ impl Group {
     }
 
     /// Handles a LUN that an initiator outside the cluster holds.
-    fn kept_out(&mut self, now: Moment, who: &str, mode: &str) -> String {
+    fn handle_foreign_holder(&mut self, now: Moment, who: &str, mode: &str) -> String {
         self.claim_at = now + STRANGER_PAUSE;
         let command = |lun: &LunSettings| {
             let url = quoted(&url::format(&lun.url.portal, lun.url.target.as_given(), lun.url.lun));
@@ -121,7 +123,7 @@ impl Group {
     pub(crate) fn confirmed(&mut self, now: Moment) {
         self.confirmed = now;
         self.detour.confirmed();
-        self.proven = self.failures.clone();
+        self.failures_at_confirmation = self.failures.clone();
         if std::mem::take(&mut self.suspended) && self.stage == Stage::Up {
             self.emit(EventKind::Resumed, None, "");
         }
@@ -176,7 +178,7 @@ impl Group {
             self.claim_at = now + CLAIM_PAUSE;
             // Forget the resource failures since the claim was last confirmed, because the loss of the disk
             // may have caused them.
-            self.failures = self.proven.clone();
+            self.failures = self.failures_at_confirmation.clone();
             (0..self.spec.resources.len()).for_each(|place| self.resources.hold_back(place, Moment::ZERO));
             self.emit(event, None, self.names.substitute(reason));
             self.kill(why, false);

@@ -128,7 +128,7 @@ pub(crate) struct Group {
     self_fence: Duration,
     join_wait: Duration,
     quorum_times: quorum::QuorumTimes,
-    born: Option<Moment>,
+    first_planned_at: Option<Moment>,
     stage: Stage,
     epoch: Option<u32>,
     resources: Resources,
@@ -137,7 +137,7 @@ pub(crate) struct Group {
     /// A snapshot of `failures`, taken when the target last confirmed this node's claim. It is restored if
     /// the node loses the claim or the target loses writes, so that resource failures caused by the loss are
     /// not counted.
-    proven: Failures,
+    failures_at_confirmation: Failures,
     pardons: Option<u32>,
     trouble: Option<String>,
     /// Whether there is a session to every LUN.
@@ -152,7 +152,7 @@ pub(crate) struct Group {
     confirmed: Moment,
     /// When the daemon last stalled or the group was last killed unexpectedly. The claim may have been lost
     /// unnoticed at that time, so no resource starts until the target has confirmed it again.
-    doubted: Moment,
+    claim_uncertain_at: Moment,
     /// The time of the last `plan`.
     planned: Moment,
     /// When the node last had quorum.
@@ -200,11 +200,11 @@ impl Group {
             self_fence: cluster.self_fence,
             join_wait: cluster.join_wait,
             quorum_times: quorum::QuorumTimes::of(cluster),
-            born: None,
+            first_planned_at: None,
             stage: Stage::Away,
             epoch: None,
             failures: Failures::default(),
-            proven: Failures::default(),
+            failures_at_confirmation: Failures::default(),
             pardons: None,
             trouble: None,
             path: false,
@@ -213,7 +213,7 @@ impl Group {
             stuck: None,
             detour: RedirectState::default(),
             confirmed: Moment::ZERO,
-            doubted: Moment::ZERO,
+            claim_uncertain_at: Moment::ZERO,
             planned: Moment::ZERO,
             quorate: Moment::ZERO,
             wants: None,
@@ -341,7 +341,7 @@ impl Group {
             _ => return,
         };
         let spec = Arc::clone(&self.spec);
-        let sure = self.confirmed >= self.doubted;
+        let sure = self.confirmed >= self.claim_uncertain_at;
         while let Some(step) = self.resources.next(&spec.resources, up, sure, now) {
             if let Step::Start(resource) = step {
                 self.emit(EventKind::Starting, Some(resource), "");

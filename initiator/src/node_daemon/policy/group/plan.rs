@@ -31,7 +31,7 @@ impl Group {
             Stage::Up if now >= self.lease() => {
                 self.kill("it has neither quorum nor a confirmed claim", false);
             }
-            Stage::Up if self.is_succeeded(situation) => self.lost(now, "another node has a later claim"),
+            Stage::Up if self.has_newer_owner(situation) => self.lost(now, "another node has a later claim"),
             Stage::Up => self.stay(now, situation, &placement),
             Stage::Killing { again: true } if placement.owner != Some(self.me) => {
                 self.kill("it is no longer assigned to this node", false);
@@ -46,10 +46,10 @@ impl Group {
 
     fn observe(&mut self, now: Moment, situation: &Situation) {
         let Situation { quorate, members, wishes, .. } = situation;
-        self.born.get_or_insert(now);
+        self.first_planned_at.get_or_insert(now);
         let slept = now.saturating_sub(self.planned) > self.self_fence / 2;
         if slept {
-            self.doubted = now;
+            self.claim_uncertain_at = now;
         }
         if slept || !*quorate {
             // Restart the takeover delay for all absent nodes. While this node was stalled or lacked quorum,
@@ -71,7 +71,7 @@ impl Group {
         }
         let pardons = wishes.pardons(&self.spec.name);
         if self.pardons.replace(pardons).is_some_and(|before| before != pardons) {
-            (self.failures, self.proven) = (Failures::default(), Failures::default());
+            (self.failures, self.failures_at_confirmation) = (Failures::default(), Failures::default());
             self.leftovers.pardon();
             self.trouble = None;
             self.claim_at = now;
@@ -110,7 +110,7 @@ impl Group {
 
     /// Whether another node reports a newer claim on the group. While this node has no path to the target, it
     /// can learn of a takeover only from the reports.
-    fn is_succeeded(&self, situation: &Situation) -> bool {
+    fn has_newer_owner(&self, situation: &Situation) -> bool {
         let later = |share: &Share| share.phase.holds() && share.epoch > self.epoch;
         let others = self.others(situation);
         self.suspended && !self.spec.is_shared() && others.into_iter().any(|(_, share)| later(share))

@@ -125,7 +125,7 @@ impl Group {
     /// Records one failure after all of the group's processes were killed unexpectedly. The failure is
     /// forgotten if this node turns out to have lost its claim on the LUNs.
     fn count_kill(&mut self, now: Moment) {
-        (self.online, self.doubted) = (None, now);
+        (self.online, self.claim_uncertain_at) = (None, now);
         match self.failures.record(now, &self.spec) {
             Verdict::Restart(at) => {
                 (0..self.spec.resources.len()).for_each(|place| self.resources.hold_back(place, at));

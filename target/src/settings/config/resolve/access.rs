@@ -78,7 +78,8 @@ impl Resolver<'_> {
     pub(super) fn authentication(&mut self, users: &[At<Chap>], mutual: Option<&At<Chap>>) -> Authentication {
         let before = self.problems.len();
         let credentials: Vec<_> = users.iter().filter_map(|user| self.credential(user)).collect();
-        let own = mutual.and_then(|mutual| self.credential(mutual)).inspect(secret::warn_of_two_forms);
+        let own =
+            mutual.and_then(|mutual| self.credential(mutual)).inspect(secret::warn_if_secret_was_decoded);
         let at = mutual.or(users.last()).map(|chap| chap.get_ref().user.span());
         match at {
             Some(at) if self.problems.len() == before => {
