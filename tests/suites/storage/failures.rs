@@ -19,7 +19,7 @@ use lunkeep_tests::{report, scratch, traced_folder};
 
 use crate::PROGRAMS;
 use crate::images::{MIB, PIECE, Pieces, check_content, write};
-use crate::inject::{Effect, Fault, Features, Tracer};
+use crate::inject::{Effect, Features, Tracer};
 
 const EMPTY: &Pieces = &[];
 const BASE: &Pieces = &[(0, 1), (MIB, 2)];
