@@ -3,6 +3,8 @@
 //!
 //! They are ordinary files named by the parent's identity, so they survive copies, archives and a rename of
 //! the parent. Each child has its own file, because several processes may clone one parent at a time.
+//!
+//! Records under a [`directory_key`] name a directory to search, not a child that must exist.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -17,6 +19,13 @@ use super::lun_folder::make_folder;
 use super::record::{self, Record, hex};
 
 pub(crate) const FOLDER: &str = "lunkeep-children";
+
+/// The key, in place of an identity, for the directories in which `parent` has had children. It derives from
+/// the file name, because a merge changes an image's identity, and raw and qcow2 images have none.
+pub(crate) fn directory_key(parent: &Path) -> Uuid {
+    let hash = Sha256::digest(parent.file_name().unwrap_or_default().as_encoded_bytes());
+    Uuid::from_bytes(std::array::from_fn(|index| hash[index]))
+}
 
 /// Where a child was created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

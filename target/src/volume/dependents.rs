@@ -183,14 +183,12 @@ impl Dependents {
         if overlays.is_empty() { Ok(()) } else { Err(DependentsError::Children(overlays)) }
     }
 
-    /// The qcow2, VMDK and VDI images that have `image` as their backing file, in its own directory or one
-    /// recorded in its extended attributes.
-    fn overlays(&mut self, image: &Path, any_name: bool) -> io::Result<Vec<PathBuf>> {
+    /// The qcow2, VMDK and VDI images that have `image` as their backing file, in its own directory or a
+    /// recorded one.
+    fn overlays(&mut self, image: &Path, any_name: bool) -> Result<Vec<PathBuf>, DependentsError> {
         let image = image.canonicalize()?;
         let mut own = Vec::new();
-        for folder in
-            responding(&host_children::noted_folders(&image)?.into_iter().collect(), folder_of(&image))?
-        {
+        for folder in responding(&recorded_directories(&image)?, folder_of(&image))? {
             let all = match self.overlays.entry((folder.clone(), any_name)) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(host_children::overlays(&folder, any_name)?),
@@ -229,8 +227,7 @@ impl Dependents {
         let parent = parent.canonicalize()?;
         let mut missing = records(&parent, id)?;
         let places = missing.iter().flat_map(|record| &record.places).chain([&parent]);
-        let folders =
-            places.map(|place| folder_of(place).to_owned()).chain(host_children::noted_folders(&parent)?);
+        let folders = places.map(|place| folder_of(place).to_owned()).chain(recorded_directories(&parent)?);
         let folders = responding(&folders.collect(), folder_of(&parent))?;
         let mut linked = BTreeMap::new();
         for folder in folders {
@@ -377,7 +374,33 @@ pub(super) fn record_file(parent: &Path, id: Uuid, child: &Path) -> PathBuf {
 
 /// Records that `child` is about to be based on `parent`, whose identity is `id`.
 pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreError> {
-    host_children::note_folder(parent, folder_of(&real_name(child)));
+    record_directory(&real_name(parent), folder_of(&real_name(child)))?;
+    save_record(parent, id, child)
+}
+
+/// Records that `directory` may contain children of `parent`. This covers children without a record of their
+/// own: overlays, merged children and the middle of a chain. Both paths are canonical.
+pub(crate) fn record_directory(parent: &Path, directory: &Path) -> Result<(), StoreError> {
+    host_children::note_folder(parent, directory);
+    if folder_of(parent) == directory || !parent.is_file() {
+        return Ok(());
+    }
+    let (key, (folder, record)) = (children::directory_key(parent), record_of(parent, directory));
+    let file = record.file(&folder, key);
+    if ChildRecord::load(&file).is_ok_and(|saved| saved == Some(record)) {
+        return Ok(());
+    }
+    // Another process may save the same record at this moment, and rename the staging file first.
+    save_record(parent, key, directory).or_else(|error| if file.exists() { Ok(()) } else { Err(error) })
+}
+
+/// The directories that [`record_directory`] has recorded for the canonical path `parent`.
+fn recorded_directories(parent: &Path) -> Result<BTreeSet<PathBuf>, DependentsError> {
+    let records = records(parent, children::directory_key(parent))?.into_iter();
+    Ok(records.flat_map(|record| record.places).chain(host_children::noted_folders(parent)?).collect())
+}
+
+fn save_record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreError> {
     let (folder, record) = record_of(parent, child);
     let file = record.file(&folder, id);
     let is_first = !folder_of(&file).exists();
@@ -413,7 +436,7 @@ pub(super) fn record_chain(image: &Arc<HostFile>, depth: usize, format: DiskForm
         let (image, child, parent) = (real_name(image.path()), child.clone(), parent.clone());
         let records = parent.with_file_name(children::FOLDER);
         let add = move |_: &Path| {
-            host_children::note_folder(&parent, folder_of(&child));
+            record_directory(&parent, folder_of(&child)).map_err(io::Error::other)?;
             let is_own = child == image || snapshots::name_of(&image, &child).is_some();
             let id = format.builtin().and_then(|format| host_children::identity_at(&parent, format).ok());
             let id = id.filter(|id| is_own && !record_file(&parent, *id, &image).exists());

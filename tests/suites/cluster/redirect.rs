@@ -319,7 +319,7 @@ fn redirection_survives_helper_and_owner_death() {
 fn group_move_aborts_blocked_requests() {
     let lab = Lab::relayed("path_wait = \"200ms\"\npath_lost = \"move\"");
     let first_start = lab.starts()[0].clone();
-    // Imitates a process that is blocked on /dev/nbd0, which the kernel keeps alive until its I/O completes.
+    // Imitates a process that is blocked on /dev/nbd0. Such a process cannot exit until its I/O completes.
     let Some(waits) = Frozen::new(first_start.pid) else { return };
     let Client { runtime, device } = Client::new(&first_start.socket);
     let write =

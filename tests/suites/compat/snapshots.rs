@@ -95,3 +95,21 @@ fn recorded_child_images_and_lun_numbers_survive_upgrade() {
         assert!(outcome.stderr.contains("child.vhdx is based on it"), "{outcome}");
     }
 }
+
+#[test]
+fn recorded_child_directories_survive_upgrade() {
+    let archives = fixture::archives("child-directories", |programs, folder| {
+        fs::create_dir(folder.file("other")).unwrap();
+        for line in [
+            "image create disk.vhdx --size 4M",
+            "image create other/child.vhdx --parent disk.vhdx",
+            "image merge other/child.vhdx --parent-dir .",
+        ] {
+            run(programs.target, folder, line).expect_success();
+        }
+    });
+    for archive in archives {
+        let outcome = run(TODAY.target, &archive.unpack(), "image resize --size 8M disk.vhdx");
+        assert!(outcome.stderr.contains("child.vhdx is based on it"), "{outcome}");
+    }
+}

@@ -115,6 +115,44 @@ fn parent_stays_protected_after_files_are_moved_or_copied() {
     }
 }
 
+/// Checks that `parent` in `lab` stays protected when `lab` is moved or copied, until `lab/vm` is deleted.
+fn assert_protected_after_moves(folder: &Folder, parent: &str) {
+    let resize = format!("image resize --size 16M new/{parent}");
+    for line in ["mv lab new", "mv new old; cp -r old new; rm -r old"] {
+        shell(folder, line);
+        assert_refused(folder, &resize, "is based on it");
+    }
+    shell(folder, "rm -r new/vm");
+    run(folder, &resize).expect_success();
+}
+
+#[test]
+fn parent_of_merged_child_stays_protected_after_move() {
+    let folder = Folder::new();
+    shell(&folder, "mkdir -p lab/vm");
+    run(&folder, "image create --size 8M lab/g.vhdx").expect_success();
+    run(&folder, "image create --parent lab/g.vhdx lab/vm/c.vhdx").expect_success();
+    // A child that another program has created has no record.
+    shell(&folder, "rm -r lab/lunkeep-children");
+    run(&folder, "image merge --parent-dir lab lab/vm/c.vhdx").expect_success();
+    assert_protected_after_moves(&folder, "g.vhdx");
+}
+
+#[test]
+fn backing_file_of_served_overlay_stays_protected_after_move() {
+    if !foreign::available(&["qemu-img", "qemu-nbd"]) {
+        return;
+    }
+    for options in ["", ",ro"] {
+        let folder = Folder::new();
+        shell(&folder, "mkdir -p lab/vm; truncate -s 8M lab/base.raw");
+        shell(&folder, "qemu-img create -f qcow2 -b ../base.raw -F raw lab/vm/top.qcow2");
+        let disk = folder.name("lab/vm/top.qcow2") + options;
+        Target::serve(PROGRAMS, ["--disk", &disk, "--parent-dir", &folder.name("lab")]).stop();
+        assert_protected_after_moves(&folder, "base.raw");
+    }
+}
+
 #[test]
 fn copy_of_parent_image_can_be_resized() {
     let folder = image_tree("vhdx");

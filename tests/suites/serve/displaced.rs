@@ -42,7 +42,7 @@ fn moved_clone_is_not_created_again() {
         shell(&folder, afresh);
         assert_creates(&folder, disk);
     }
-    shell(&folder, "test lab/a.vhdx.lunkeep/child.json -ef lunkeep-children/*.json");
+    shell(&folder, "find lunkeep-children -samefile lab/a.vhdx.lunkeep/child.json | grep -q .");
     shell(&folder, "mkdir old; mv lab old; mkdir lab");
     assert_refuses(&folder, disk, "was moved");
     run(&folder, "image forget gold.vhdx").expect_success();

@@ -348,8 +348,8 @@ impl ParentSource for HostParents {
     }
 }
 
-/// Resolves `relative` from `folder`, matching each missing component ignoring case. Returns `None` if there
-/// is no such file.
+/// Resolves `relative` from `folder`, ignoring case for components without an exact match. Returns `None`
+/// if there is no such file.
 fn walk(folder: &Path, relative: &Path) -> Option<PathBuf> {
     let mut at = folder.to_owned();
     for part in relative.components() {

@@ -135,6 +135,8 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
             parent.display()
         )));
     }
+    dependents::record_directory(&real_name(&parent), folder_of(&real_name(&path)))
+        .map_err(|e| image.failed(e))?;
     let merged = work::with_progress(info.virtual_size, stop, |progress| {
         merge::merge(
             opened.format,
