@@ -407,7 +407,12 @@ impl World {
     fn keys(&mut self, node: usize, keys: Vec<Key>) -> Vec<Key> {
         match self.missing {
             // Return a stale list, as if the node had read the registered keys before it read the lock area.
-            Missing::ReadOrder => std::mem::replace(&mut self.nodes[node].old_keys, keys),
+            // Keep the node's own key current, or the node would only conclude that it has been fenced.
+            Missing::ReadOrder => {
+                let this = &mut self.nodes[node];
+                let old = std::mem::replace(&mut this.old_keys, keys.clone());
+                keys.into_iter().filter(|key| *key == this.key || old.contains(key)).collect()
+            }
             Missing::Fence => keys.into_iter().filter(|key| !self.departed.contains(key)).collect(),
             _ => keys,
         }
