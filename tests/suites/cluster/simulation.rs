@@ -172,6 +172,40 @@ fn takeover_after_isolation_waits_for_old_owners_watchdog() {
     assert_eq!(simulate(20_285_220, Without::Nothing).wrong, None);
 }
 
+/// Regression seed: a resource fails at the moment when another resource that depends on it is started.
+#[test]
+fn dependency_failure_during_start_is_not_an_ordering_violation() {
+    let found = simulate_with(1_707_155_637_290_112_954, Without::Nothing, &SIZES[..1], inject_fault);
+    assert_eq!(found.wrong, None);
+}
+
+/// Freezes and isolates a node while it joins a shared claim, so that it registers after the others have
+/// fenced it. Random faults rarely hit this window.
+fn isolate_joining_node(seed: u64, without: Without) -> Findings {
+    let mut world = World::new(seed, 3, 1, without);
+    let joining = (0..100).find_map(|_| {
+        world.run(Duration::from_millis(50));
+        world.joining(0)
+    });
+    if let Some(id) = joining {
+        world.sim.found.count("isolated");
+        world.fail_daemon(id, false);
+        world.set_partition(id, 1);
+        world.run(Duration::from_secs(8));
+        world.recover_daemon(id);
+        world.run(Duration::from_secs(10));
+    }
+    world.sim.found
+}
+
+#[test]
+fn node_isolated_while_joining_shared_claim_does_not_run_group() {
+    let total = check_invariants("clusters", "isolated while joining", [40, 1_000], |seed| {
+        isolate_joining_node(seed, Without::Nothing)
+    });
+    assert!(total["isolated"] > 0, "no run had a shared group");
+}
+
 #[test]
 fn disabled_safeguards_cause_violations() {
     let title = "clusters: runs until the oracle misses a safeguard";
@@ -183,7 +217,7 @@ fn disabled_safeguards_cause_violations() {
         simulate(seed, Without::TakeoverWait)
     });
     expect_violation(title, "no membership check when joining a shared claim", "safety", |seed| {
-        simulate(seed, Without::MembershipCheck)
+        isolate_joining_node(seed, Without::MembershipCheck)
     });
 }
 

@@ -430,11 +430,6 @@ impl World {
                 Event::Completion { id, group: number, completion: Completion::Lost },
             );
         }
-        if break_now && let Some(&resource) = instance.running.iter().next() {
-            instance.running.remove(&resource);
-            let completion = Completion::Failed { resource, generation: instance.generation };
-            self.sim.own(host(id), 0, Event::Completion { id, group: number, completion });
-        }
         group.plan(now, situation);
         if let Some(abandon) = group.poll_cleanup() {
             self.sim.own(
@@ -453,6 +448,12 @@ impl World {
             self.act(id, number, action);
         }
         while self.nodes.get_mut(&id).unwrap().groups[number].poll_notice().is_some() {}
+        // Fail the resource last, because the actions above were decided without knowledge of the failure.
+        let instance = &mut self.nodes.get_mut(&id).unwrap().instances[number];
+        if break_now && let Some(resource) = instance.running.pop_first() {
+            let completion = Completion::Failed { resource, generation: instance.generation };
+            self.sim.own(host(id), 0, Event::Completion { id, group: number, completion });
+        }
     }
 
     fn act(&mut self, id: NodeId, number: usize, action: Action) {
@@ -505,6 +506,13 @@ impl World {
             }
         };
         self.sim.own(host(id), 0..5 * STEP, Event::Completion { id, group: number, completion });
+    }
+
+    /// A node that has requested a shared claim for group `number` and does not hold it yet.
+    pub(crate) fn joining(&self, number: usize) -> Option<NodeId> {
+        let is_joining =
+            |id: &NodeId| !self.nodes[id].groups[number].is_away() && !self.has_shared_claim(*id, number);
+        self.ids().into_iter().find(is_joining).filter(|_| self.spec.groups[number].is_shared())
     }
 
     fn has_shared_claim(&self, id: NodeId, number: usize) -> bool {
