@@ -70,6 +70,14 @@ fn claim_invariants_hold_if_claim_record_write_arrives_late() {
     assert_eq!(run_variant(EXCLUSIVE, with_layouts(1, None), 11_000_068).wrong, None);
 }
 
+/// Regression seeds: a stale write is admitted after a CLEAR. In the first run it lands while the next claim
+/// waits for it. In the second it overwrites a write whose acknowledgement is still in transit.
+#[test]
+fn oracle_accepts_writes_admitted_after_clear() {
+    assert_eq!(run_variant(EXCLUSIVE, Variant::default(), 11_820_249_915_983_844_145).wrong, None);
+    assert_eq!(run_variant(EXCLUSIVE, with_layouts(0, None), 2_420_036_294_034_791_913).wrong, None);
+}
+
 #[test]
 fn disabling_a_whole_disk_safeguard_violates_invariants() {
     let title = "whole-disk claims: runs until the oracle misses a safeguard";

@@ -122,6 +122,8 @@ pub(super) struct Target {
     /// The highest claim epoch granted to any node so far.
     pub(super) returned: u32,
     cleared: Cleared,
+    /// The data of writes that were admitted after a CLEAR. They may land until the next claim is granted.
+    pub(super) unfenced_writes: BTreeSet<Bytes>,
     /// Blocks by which the LUN has grown.
     grown: u64,
     /// The content identifier.
@@ -202,6 +204,7 @@ impl Target {
             swap: |_, there, expected, new| (there == expected).then(|| new.to_vec()),
             returned: 0,
             cleared: Cleared::No,
+            unfenced_writes: BTreeSet::new(),
             grown: 0,
             content: 0,
             claims: (false, false),
@@ -436,6 +439,9 @@ impl Target {
     fn apply_step(&mut self, task: TaskId, step: Step) {
         match step {
             Step::Media(op) => {
+                if let (MediaOp::Write { data, .. }, true) = (&op, self.is_cleared()) {
+                    self.unfenced_writes.insert(data.concat().into());
+                }
                 self.running.insert(task, op);
                 self.effects.push(Effect::MediaStarted { task });
             }

@@ -195,6 +195,7 @@ impl World {
         match event {
             ClaimEvent::Owned { epoch } => {
                 self.check_grant(node, epoch);
+                self.san.target.unfenced_writes.clear();
                 self.nodes[node].parking = false;
                 if !self.epochs.insert(epoch) {
                     self.sim.wrong(format!("P3: epoch {epoch} was returned twice, now to node {node}"));

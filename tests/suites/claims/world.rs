@@ -108,6 +108,8 @@ pub(super) struct World {
     members: Members,
     views: BTreeSet<u64>,
     acknowledged: BTreeMap<u64, Tag>,
+    /// The last write that reached each block.
+    landed: BTreeMap<u64, Tag>,
     epochs: BTreeSet<u32>,
     incarnations: u32,
     /// The epochs of the claims that have been fenced.
@@ -117,7 +119,8 @@ pub(super) struct World {
     /// A whole-disk claim was granted.
     exposed: bool,
     writes_tail: bool,
-    /// For each block, the newest write that was discarded by a reset of the LUN's content.
+    /// For each block, the newest write that was discarded by a reset of the LUN's content, or overwritten by
+    /// an older write after a CLEAR.
     discarded: BTreeMap<u64, Tag>,
     /// The time at which fault injection ended, and the nodes that have been healthy since then.
     settled: Option<(u64, BTreeSet<usize>)>,
@@ -145,6 +148,7 @@ pub(super) fn run_variant(plan: Plan, variant: Variant, seed: u64) -> Findings {
         members: Members::new(plan.nodes, 2),
         views: BTreeSet::new(),
         acknowledged: BTreeMap::new(),
+        landed: BTreeMap::new(),
         epochs: BTreeSet::new(),
         incarnations: 0,
         fenced: BTreeSet::new(),
@@ -290,10 +294,16 @@ impl World {
             return self.check_record(block, record);
         }
         let tag = Tag::decode(data);
-        if self.san.target.is_cleared() {
+        let overwritten = self.landed.insert(block, tag).unwrap_or_default();
+        if self.san.target.is_cleared() || self.san.target.unfenced_writes.contains(data) {
             // Accept this write even if it is older than the block's last acknowledged write, because nothing
             // fences old writes after a CLEAR.
             self.acknowledged.entry(block).and_modify(|acknowledged| *acknowledged = tag.min(*acknowledged));
+            // The overwritten write's acknowledgement may still be in transit.
+            if overwritten > tag {
+                let discarded = self.discarded.entry(block).or_default();
+                *discarded = overwritten.max(*discarded);
+            }
             return;
         }
         if self.fenced.contains(&tag.epoch) {
