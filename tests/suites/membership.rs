@@ -95,6 +95,14 @@ fn reinstalled_nodes_rejoin_without_split_brain() {
     }
 }
 
+/// Regression seed: two nodes form views that never reach the coordinator. One is then reinstalled behind a
+/// partition, and finds the coordinator blank.
+#[test]
+fn reinstall_with_blank_coordinator_causes_no_split_brain() {
+    let plan = Plan { timing: Timing::DEFAULT, faults: TIES, ..TWO_NODES };
+    assert_eq!(run(plan, 14_849_004_090_903_287_401).wrong, None);
+}
+
 #[test]
 fn negative_control_voting_right_after_reinstall_causes_split_brain() {
     let sabotage = Sabotage { skips_recovery: true, ..NONE };

@@ -55,7 +55,7 @@ pub enum Standing {
     Holds {
         /// The held mode.
         mode: Mode,
-        /// Liveness probe: set by a waiter, cleared by the owner.
+        /// Liveness probe: set by a waiter, cleared by the holder.
         asked: bool,
         /// The number of liveness probes that the holder has acknowledged, modulo 4. It lets a waiter see the
         /// acknowledgement even if another waiter has already set `asked` again.

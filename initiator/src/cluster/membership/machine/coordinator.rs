@@ -13,6 +13,11 @@
 //! just fails.
 //!
 //! If all nodes in a record are gone for good, an operator must zero the block.
+//!
+//! A node without state *surveys* the coordinators. Finding them unused does not prove that no view exists,
+//! because a majority forms views even if it cannot record them. So the survey also increments a counter on a
+//! majority of the coordinators, and the counter selects a range of epochs above all earlier ones. It is
+//! stored as a record of all voters with an epoch of round zero, which any proposal may replace.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
@@ -20,13 +25,17 @@ use std::num::NonZeroU16;
 use bytes::{Buf, BufMut, TryGetError};
 
 use super::identity::SURVEY_EPOCH;
-use super::state::Proposal;
+use super::state::{Proposal, epoch};
 use crate::cluster::keys::NodeId;
 use crate::limits::{COORDINATOR_ROUNDS_MAX, NODES_MAX};
 
 const MAGIC: &[u8; 8] = b"LKCOORD1";
 /// The encoded length of a record. It fits the smallest block, of 512 bytes.
 const LEN: usize = 24 + 2 * NODES_MAX;
+/// The rounds in each survey's range of epochs. They must last until a view is recorded.
+const ROUNDS_PER_SURVEY: u64 = 1 << 15;
+/// Keeps rounds well below 2^21, where the versions of operators' commands stop increasing with them.
+const SURVEYS_MAX: u64 = 32;
 
 /// The content of a coordinator LUN's first block: the set of nodes whose proposal was last written there.
 ///
@@ -108,7 +117,7 @@ pub struct Verdict {
     pub epoch: u64,
     /// The number of coordinator LUNs that store the proposal.
     pub won: u16,
-    /// The highest epoch read from any coordinator LUN, or zero.
+    /// The highest epoch read from any coordinator LUN or allocated by a survey, or zero.
     pub newest: u64,
 }
 
@@ -160,6 +169,10 @@ pub struct Race {
     at: u8,
     rounds: u32,
     swap: Option<(Vec<u8>, Vec<u8>)>,
+    /// The counter value that a survey tries to store.
+    survey_number: u64,
+    /// A survey writes only after it has found a majority unused, so that retries do not use up the counter.
+    survey_writes: bool,
     yielding: bool,
     yielded: bool,
     verdict: Verdict,
@@ -178,6 +191,8 @@ impl Race {
             at: 0,
             rounds: 0,
             swap: None,
+            survey_number: 1,
+            survey_writes: false,
             yielding: false,
             yielded: false,
             verdict,
@@ -225,7 +240,7 @@ impl Race {
         let Proposal { epoch, nodes, last_view, .. } = &self.proposal;
         self.verdict.newest = self.verdict.newest.max(record.as_ref().map_or(0, |record| record.epoch));
         if *epoch == SURVEY_EPOCH {
-            return self.next(record.is_none());
+            return self.survey(block, record);
         }
         if let Some(record) = record {
             if record.cluster != self.cluster {
@@ -248,15 +263,42 @@ impl Race {
                 return;
             }
         }
+        self.replace(block, *epoch);
+    }
+
+    /// Increments the survey counter in `block`, unless the coordinator has recorded a view.
+    fn survey(&mut self, block: &[u8], record: Option<Record>) {
+        let next = record.as_ref().map_or(1, |record| record.epoch.saturating_add(1));
+        if next > SURVEYS_MAX || record.is_some_and(|record| record.cluster != self.cluster) {
+            self.next(false);
+        } else if next > self.survey_number {
+            // Start again, because a majority of the coordinators must store the same number.
+            (self.survey_number, self.at, self.verdict.won) = (next, 0, 0);
+        } else if self.survey_writes {
+            self.replace(block, self.survey_number);
+        } else {
+            self.next(true);
+        }
+    }
+
+    fn replace(&mut self, block: &[u8], epoch: u64) {
         let block_len = u32::try_from(block.len()).unwrap_or_default();
-        let new = Record { cluster: self.cluster, epoch: *epoch, nodes: nodes.clone() }.encode(block_len);
-        self.swap = Some((block.to_vec(), new));
+        let new = Record { cluster: self.cluster, epoch, nodes: self.proposal.nodes.clone() };
+        self.swap = Some((block.to_vec(), new.encode(block_len)));
     }
 
     fn next(&mut self, won: bool) {
         self.verdict.won += u16::from(won);
         self.at += 1;
         self.rounds = 0;
+        if self.proposal.epoch == SURVEY_EPOCH && 2 * self.verdict.won > u16::from(self.coordinators) {
+            if self.survey_writes {
+                let first = epoch(self.survey_number * ROUNDS_PER_SURVEY, 0);
+                self.verdict.newest = self.verdict.newest.max(first);
+            } else {
+                (self.survey_writes, self.at, self.verdict.won) = (true, 0, 0);
+            }
+        }
     }
 }
 
@@ -350,6 +392,35 @@ mod tests {
             assert_eq!(run(&mut blocks, self::proposal(5, &[1], false)).0.won, 1);
             assert_eq!(run(&mut blocks, proposal).0.won, won, "{why}");
         }
+    }
+
+    #[test]
+    fn each_survey_allocates_higher_epochs_until_a_view_is_recorded() {
+        let survey = || proposal(SURVEY_EPOCH, &[1, 2], false);
+        let mut blocks = vec![vec![0; 512]; 3];
+        for (number, unreachable) in [(1, 0), (2, 1), (3, 2)] {
+            let saved = std::mem::take(&mut blocks[unreachable]);
+            let (verdict, _) = run(&mut blocks, survey());
+            assert_eq!((verdict.won, verdict.newest), (2, number << 27));
+            blocks[unreachable] = saved;
+        }
+        assert_eq!(run(&mut blocks, proposal(epoch(1, 2), &[2], false)).0.won, 2);
+        assert_eq!(run(&mut blocks, survey()).0.won, 0);
+    }
+
+    #[test]
+    fn survey_of_a_minority_allocates_no_epochs() {
+        let mut blocks = vec![vec![0; 512], Vec::new(), Vec::new()];
+        let (verdict, _) = run(&mut blocks, proposal(SURVEY_EPOCH, &[1, 2], false));
+        assert_eq!((verdict.won, verdict.newest), (1, 0));
+        assert_eq!(blocks[0], [0; 512]);
+    }
+
+    #[test]
+    fn survey_fails_once_the_counter_is_used_up() {
+        let mut blocks = vec![vec![0; 512]];
+        let won = (0..40).map(|_| run(&mut blocks, proposal(SURVEY_EPOCH, &[1, 2], false)).0.won);
+        assert_eq!(won.sum::<u16>(), 32);
     }
 
     #[test]

@@ -14,10 +14,9 @@
 //! **Epochs.** A node without state does not know which ballots it accepted. Majorities are still exclusive,
 //! because a starting node waits until the leases of its previous incarnation have expired. Coordinators,
 //! however, order ties by epoch. Where ties are possible, the node therefore votes only after it has learned
-//! the highest epoch from peers with half of the votes, which overlap every majority, or has found the
-//! coordinators unused. Until then it stores zero rounds.
+//! the highest epoch from peers with half of the votes, which overlap every majority, or has allocated
+//! higher epochs on unused coordinators ([`super::coordinator`]). Until then it stores zero rounds.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::config::{Config, Timing};
@@ -28,7 +27,7 @@ use super::view::Incarnation;
 use super::wire::Heard;
 use crate::cluster::keys::NodeId;
 
-/// A reserved epoch that turns a `Proposal` into a read-only check for blank coordinator LUNs.
+/// A reserved epoch that turns a `Proposal` into a survey of the coordinator LUNs.
 pub(super) const SURVEY_EPOCH: u64 = 0;
 
 /// Progress of the identity check with one peer. The check examines what the peer remembers about this node's
@@ -143,7 +142,7 @@ impl Machine {
     }
 
     /// Returns whether this node may vote. A node without stored state must first learn the highest
-    /// membership epoch from its peers, or find the coordinator LUNs still blank. Until then, this queries
+    /// membership epoch from its peers, or find the coordinator LUNs still unused. Until then, this queries
     /// the LUNs periodically.
     pub(super) fn recover_epochs(&mut self) -> bool {
         let Some(survey_at) = self.survey_at else { return true };
@@ -154,14 +153,14 @@ impl Machine {
         }
         if self.now >= survey_at && self.racing.is_none() {
             self.racing = Some(SURVEY_EPOCH);
-            let nodes = BTreeSet::new();
+            let nodes = self.config.nodes.keys().copied().filter(|&node| self.votes_of(node) > 0).collect();
             self.races.push_back(Proposal { epoch: SURVEY_EPOCH, nodes, agreed: false, last_view: None });
         }
         false
     }
 
-    /// Handles the result of the query for blank coordinator LUNs; `verdict.won` is their number. If a
-    /// majority is blank, this node may vote. Otherwise the query is repeated later.
+    /// Handles the result of the query for unused coordinator LUNs; `verdict.won` is their number. If a
+    /// majority is unused, this node may vote. Otherwise the query is repeated later.
     pub(super) fn surveyed(&mut self, verdict: Verdict) {
         if 2 * verdict.won > u16::from(self.config.coordinators) {
             self.finish_recovery();

@@ -41,8 +41,8 @@ pub struct Transmit {
 /// A proposed membership view, to be written to the coordinator (tie-breaker) LUNs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The proposed view's epoch. If zero, nothing is written, and `Verdict::won` reports how many
-    /// coordinator LUNs are still blank.
+    /// The proposed view's epoch. Zero requests a survey, which allocates epochs on coordinator LUNs that
+    /// have not recorded a view yet.
     pub epoch: u64,
     /// The voting members.
     pub nodes: BTreeSet<NodeId>,
@@ -85,7 +85,7 @@ pub struct Machine {
     /// When this incarnation began.
     pub(super) started: Duration,
     pub(super) checks: BTreeMap<NodeId, Check>,
-    /// When to check next whether the coordinator LUNs are still blank. `Some` while this node may not vote,
+    /// When to check next whether the coordinator LUNs are still unused. `Some` while this node may not vote,
     /// because it does not know the highest membership epoch yet.
     pub(super) survey_at: Option<Duration>,
     /// The last datagram received was an identity probe that needs a reply.
