@@ -27,6 +27,7 @@ const TWO_NODES: Plan = Plan {
     nodes: 2,
     nonvoters: 0,
     coordinators: 1,
+    coordinators_up_at: 0,
     timing: Timing::AGGRESSIVE,
     faults: ALL_FAULTS,
     until: UNTIL,
@@ -95,12 +96,17 @@ fn reinstalled_nodes_rejoin_without_split_brain() {
     }
 }
 
-/// Regression seed: two nodes form views that never reach the coordinator. One is then reinstalled behind a
-/// partition, and finds the coordinator blank.
+/// The nodes form views that never reach the coordinators. One node is then reinstalled behind a partition,
+/// and finds the coordinators blank.
 #[test]
-fn reinstall_with_blank_coordinator_causes_no_split_brain() {
-    let plan = Plan { timing: Timing::DEFAULT, faults: TIES, ..TWO_NODES };
-    assert_eq!(run(plan, 14_849_004_090_903_287_401).wrong, None);
+fn reinstall_with_blank_coordinators_causes_no_split_brain() {
+    let plan = Plan { timing: Timing::DEFAULT, faults: TIES, coordinators_up_at: 6_000 * MS, ..TWO_NODES };
+    for (nodes, coordinators, runs) in [(2, 1, [20, 3_000]), (2, 3, [5, 3_000]), (4, 3, [2, 1_000])] {
+        let row = format!("{nodes} nodes, {coordinators} blank coordinators");
+        check_invariants("membership with lost state", &row, runs, |seed| {
+            run(Plan { nodes, coordinators, ..plan }, seed)
+        });
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The initiator's membership protocol over simulated networks.
 
 use bytes::Bytes;
-use lunkeep_initiator::cluster::membership::{Config, Durable, Event as Told, Machine, Secret};
+use lunkeep_initiator::cluster::membership::{Config, Durable, Event as MemberEvent, Machine, Secret};
 
 use super::network::Network;
 use super::{MS, Simulation};
@@ -113,7 +113,7 @@ impl Members {
 
     /// Schedules the state writes, datagrams and timer that a node's state machine requests. Returns the
     /// state machine's events.
-    pub fn converse<E: From<Word>>(&mut self, sim: &mut Simulation<E>, node: usize) -> Vec<Told> {
+    pub fn converse<E: From<Word>>(&mut self, sim: &mut Simulation<E>, node: usize) -> Vec<MemberEvent> {
         let member = &mut self.members[node];
         let Some(machine) = &mut member.machine else { return Vec::new() };
         while let Some(durable) = machine.poll_store() {

@@ -42,6 +42,8 @@ pub(super) struct Plan {
     /// How many of the last nodes have no vote.
     pub(super) nonvoters: u16,
     pub(super) coordinators: u8,
+    /// The coordinators are unreachable from the start until this time.
+    pub(super) coordinators_up_at: u64,
     pub(super) timing: Timing,
     /// The faults to inject, as an inclusive range of fault numbers. `World::fault` defines the numbers.
     pub(super) faults: (u64, u64),
@@ -332,7 +334,8 @@ impl World {
 
     fn serve_coordinator(&mut self, node: usize, race: u64, ask: Ask) {
         let (Ask::Read { coordinator } | Ask::Swap { coordinator, .. }) = ask else { return };
-        if self.unreachable.get(&(node, coordinator)).is_some_and(|&until| until > self.sim.now) {
+        let until = self.unreachable.get(&(node, coordinator)).copied().unwrap_or(0);
+        if until.max(self.plan.coordinators_up_at) > self.sim.now {
             return;
         }
         let block = &mut self.coordinators[usize::from(coordinator)];
