@@ -109,6 +109,13 @@ fn reinstall_with_blank_coordinators_causes_no_split_brain() {
     }
 }
 
+/// Regression seed: both nodes lose their tie-breaks, and then reconnect.
+#[test]
+fn halves_merge_after_both_lose_the_tie_break() {
+    let plan = Plan { coordinators: 3, timing: Timing::DEFAULT, faults: REINSTALLS, ..TWO_NODES };
+    assert_eq!(run(plan, 1_196_180_468_277_085_933).wrong, None);
+}
+
 #[test]
 fn negative_control_voting_right_after_reinstall_causes_split_brain() {
     let sabotage = Sabotage { skips_recovery: true, ..NONE };

@@ -353,12 +353,13 @@ impl Machine {
     }
 
     /// The earliest time to propose the members `desired`. This node waits one failure timeout after
-    /// accepting an identical proposal, and after losing a tie-break.
+    /// accepting an identical proposal, and after losing its tie-break. Other proposals do not wait: a lost
+    /// tie-break is retried continuously, and would keep two reconnected halves from ever merging.
     fn not_before(&self, desired: &Members) -> Duration {
         let limit = self.config.timing.limit();
         let under_way = self.ballot.status != BallotStatus::Withdrawn && self.ballot.members == *desired;
-        let again = if under_way { self.accepted_at + limit } else { Duration::ZERO };
-        again.max(self.lost_race.map_or(Duration::ZERO, |at| at + limit))
+        let last_attempt = self.accepted_at.max(self.lost_race.unwrap_or_default());
+        if under_way { last_attempt + limit } else { Duration::ZERO }
     }
 
     /// The delay before this node proposes a view. Delays are staggered, current members first and then by
