@@ -225,7 +225,8 @@ impl<E> Iterator for Simulation<E> {
             if host.paused.end <= time {
                 return Some(due.event);
             }
-            self.due.insert((host.paused.end, serial), due);
+            // The event waits in the paused process's socket, and is lost if that process is killed.
+            self.due.insert((host.paused.end, serial), Due { life: Some(host.life), ..due });
         }
         None
     }
