@@ -116,6 +116,16 @@ fn halves_merge_after_both_lose_the_tie_break() {
     assert_eq!(run(plan, 1_196_180_468_277_085_933).wrong, None);
 }
 
+/// Regression seeds: the coordinators hold a higher epoch than the reinstalled node's first view; they hold
+/// the same epoch; and a peer knows the node's old incarnation only from a state fragment.
+#[test]
+fn cluster_regains_failover_after_reinstall() {
+    for (nodes, coordinators, seed) in [(2, 3, 443), (2, 3, 1685), (3, 0, 443)] {
+        let plan = Plan { nodes, coordinators, timing: Timing::DEFAULT, faults: REINSTALLS, ..TWO_NODES };
+        assert_eq!(run(plan, seed).wrong, None, "{nodes} nodes, seed {seed}");
+    }
+}
+
 #[test]
 fn negative_control_voting_right_after_reinstall_causes_split_brain() {
     let sabotage = Sabotage { skips_recovery: true, ..NONE };

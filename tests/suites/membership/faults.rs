@@ -44,7 +44,7 @@ impl World {
         self.reinstalled.insert(node);
         self.sim.found.count("reinstalls");
         // Delay the restart, so that the datagrams that the node sent before the reinstall arrive first.
-        self.dead.insert(node);
+        self.installing.insert(node);
         self.sim.at(100 * MS..600 * MS, Event::Reinstalled { node });
     }
 

@@ -11,7 +11,8 @@ use std::num::NonZeroU16;
 use bytes::Bytes;
 use lunkeep_initiator::cluster::keys::NodeId;
 use lunkeep_initiator::cluster::membership::{
-    Ask, Config, Durable, Event as MemberEvent, Grounds, Incarnation, Machine, Race, Reply, Timing, View,
+    Ask, Config, Durable, Event as MemberEvent, Grounds, Incarnation, Machine, Race, Record, Reply, Timing,
+    View,
 };
 use lunkeep_tests::simulation::members::{Members, Word};
 use lunkeep_tests::simulation::runs::Findings;
@@ -112,6 +113,8 @@ pub(super) struct World {
     settled: u64,
     /// Nodes that must stay down.
     dead: BTreeSet<usize>,
+    /// Nodes that are down because they are being reinstalled.
+    installing: BTreeSet<usize>,
     halved: bool,
     /// Nodes that have lost their state file, and so may reuse membership epochs.
     reinstalled: BTreeSet<usize>,
@@ -134,6 +137,7 @@ pub(super) fn run(plan: Plan, seed: u64) -> Findings {
         side: None,
         settled: 0,
         dead: BTreeSet::new(),
+        installing: BTreeSet::new(),
         halved: false,
         reinstalled: BTreeSet::new(),
         backups: BTreeMap::new(),
@@ -175,7 +179,7 @@ impl World {
             Event::Start { node } => self.start(node),
             Event::Reinstall { node } => self.split_and_reinstall(node),
             Event::Reinstalled { node } => {
-                self.dead.remove(&node);
+                self.installing.remove(&node);
                 self.start(node);
             }
             Event::Asked { node, race, ask } => self.serve_coordinator(node, race, ask),
@@ -201,7 +205,10 @@ impl World {
     }
 
     fn start(&mut self, node: usize) {
-        if self.members.machine(node).is_some() || self.dead.contains(&node) {
+        if self.members.machine(node).is_some()
+            || self.dead.contains(&node)
+            || self.installing.contains(&node)
+        {
             return;
         }
         let Plan { nodes: count, nonvoters, coordinators, timing, sabotage, .. } = self.plan;
@@ -370,7 +377,18 @@ impl World {
                     .is_some_and(|text| text.starts_with(&states_published))
             })
         };
-        let recovered = together && side.iter().all(knows);
+        // After a reinstall, a coordinator may hold a higher epoch than the view. The nodes must overtake it,
+        // or one half could not survive the other.
+        let first_nonvoter = self.plan.nodes - self.plan.nonvoters;
+        let voters: BTreeSet<_> =
+            view.members.keys().copied().filter(|id| id.number() < first_nonvoter).collect();
+        let is_newer = |block: &Vec<u8>| {
+            Record::decode(block)
+                .unwrap()
+                .is_some_and(|it| it.epoch > view.epoch || (it.epoch == view.epoch && it.nodes != voters))
+        };
+        let outdated = || view.grounds == Grounds::Majority && self.coordinators.iter().any(is_newer);
+        let recovered = together && side.iter().all(knows) && !outdated();
         if recovered {
             self.sim.found.took("nodes converge", self.sim.now - self.settled);
         }

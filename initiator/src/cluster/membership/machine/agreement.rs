@@ -300,10 +300,15 @@ impl Machine {
             return;
         }
         let of = u16::from(self.config.coordinators);
-        if matches!(self.ballot.status, BallotStatus::Agreed(_)) {
+        if let BallotStatus::Agreed(grounds) = self.ballot.status {
             // This was not a tie-break, but a write of an agreed membership view to the coordinator LUNs.
             // Retry later if any of them was not updated.
             self.record_at = (verdict.won < of).then(|| self.now + self.config.timing.limit() * 5);
+            // A reinstalled node has forgotten the epochs with which it won tie-breaks. Until a newer view
+            // replaces that record, the other half cannot take over.
+            if grounds == Grounds::Majority && verdict.newest > verdict.epoch {
+                self.outdated = Some(verdict.epoch);
+            }
         } else if self.ballot.status == BallotStatus::Accepted && 2 * verdict.won > of {
             self.install(Grounds::Coordinators { won: verdict.won, of });
         } else {
@@ -329,7 +334,9 @@ impl Machine {
         }
         let view = self.latest_members();
         let desired = self.desired_members(&view);
-        let agreed = matches!(self.ballot.status, BallotStatus::Agreed(_)) && self.ballot.members == desired;
+        let agreed = matches!(self.ballot.status, BallotStatus::Agreed(_))
+            && self.ballot.members == desired
+            && self.outdated != Some(self.ballot.epoch);
         let supports = |node: &NodeId| self.peers.get(node).is_none_or(|peer| self.is_supported_by(peer));
         if (agreed && desired.keys().all(supports)) || !self.may_have_quorum(self.votes(&desired)) {
             self.desired = None;

@@ -246,8 +246,12 @@ impl Race {
             if record.cluster != self.cluster {
                 return self.next(false);
             }
-            if record.epoch == *epoch && record.nodes == *nodes {
-                return self.next(true);
+            if record.epoch == *epoch {
+                if record.nodes == *nodes {
+                    return self.next(true);
+                }
+                // A reinstalled proposer has reused this epoch. Report the record as newer, to get a new one.
+                self.verdict.newest = self.verdict.newest.max(epoch.saturating_add(1));
             }
             let later =
                 last_view.as_ref().filter(|(view, of)| *view > record.epoch && !record.nodes.is_disjoint(of));

@@ -127,6 +127,8 @@ pub struct Machine {
     pub(super) lost_race: Option<Duration>,
     /// When to write the current membership view to the coordinator LUNs that do not store it yet.
     pub(super) record_at: Option<Duration>,
+    /// The epoch of a view that must be proposed again, because the coordinators hold a higher epoch.
+    pub(super) outdated: Option<u64>,
     /// The cached result of [`Machine::lease`], which is read far more often than it changes.
     lease_until: Option<Duration>,
     announced: Option<u64>,
@@ -200,6 +202,7 @@ impl Machine {
             racing: None,
             lost_race: None,
             record_at: None,
+            outdated: None,
             lease_until: None,
             announced: None,
             lapsed_at: None,
@@ -384,6 +387,9 @@ impl Machine {
             Body::Heartbeat(heartbeat) | Body::Probe(heartbeat) => {
                 self.check_record(from, heartbeat.heard.get(&me).copied())
             }
+            // Only a heartbeat may raise the peer's incarnation. Our heartbeats omit a peer that has sent
+            // none, so after a reinstall it could not learn why it is ignored.
+            Body::Fragment(_) if incarnation != known.incarnation => return false,
             Body::Fragment(_) => false,
         };
         let Some(peer) = self.peers.get_mut(&from) else { return false };
