@@ -56,7 +56,7 @@ pub(super) fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
 }
 
 /// Loads the recorded lists of backing files for `file`, from its extended attribute and its state directory.
-/// Each list comes with a hint for error messages that tells the user how to discard it.
+/// Each list comes with instructions for discarding it, for use in error messages.
 fn records_of(
     file: &HostFile,
     name: &Path,
