@@ -23,7 +23,17 @@ pub(crate) const FOLDER: &str = "lunkeep-children";
 /// The key, in place of an identity, for the directories in which `parent` has had children. It derives from
 /// the file name, because a merge changes an image's identity, and raw and qcow2 images have none.
 pub(crate) fn directory_key(parent: &Path) -> Uuid {
-    let hash = Sha256::digest(parent.file_name().unwrap_or_default().as_encoded_bytes());
+    name_key("", parent)
+}
+
+/// The key for the qcow2 and VMDK overlays of `parent`, which refer to it only by name.
+pub(crate) fn overlay_key(parent: &Path) -> Uuid {
+    name_key("overlay/", parent)
+}
+
+fn name_key(prefix: &str, parent: &Path) -> Uuid {
+    let name = parent.file_name().unwrap_or_default().as_encoded_bytes();
+    let hash = Sha256::new_with_prefix(prefix).chain_update(name).finalize();
     Uuid::from_bytes(std::array::from_fn(|index| hash[index]))
 }
 

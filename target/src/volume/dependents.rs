@@ -3,9 +3,10 @@
 //! Only a child stores the link, so children are found by reading the files in the parent's directory and in
 //! the directories that its [records](ChildRecord) name. Children that are open also hold a lock on the parent.
 
+mod records;
+
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -14,15 +15,13 @@ use std::sync::Arc;
 use rustix::fs::{Access, access};
 use uuid::Uuid;
 
-use crate::backend::file::new_file::imitate;
-use crate::backend::file::{
-    HostEnvironment, HostFile, HostFileError, ParentFolders, bounded, host_children, host_parents,
-};
+use self::records::{Recorded, recorded_directories, records};
+pub(crate) use self::records::{record, record_chain, record_directory, record_file, unrecord};
+use crate::backend::file::{HostEnvironment, HostFile, HostFileError, bounded, host_children, host_parents};
 use crate::image::advice::shell;
-use crate::image::{BlockFile, DiskFormat, Environment, Format, Link, OpenErrorKind, QemuFormat};
-use crate::settings::paths::{folder_of, real_name, relative};
+use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind, QemuFormat};
+use crate::settings::paths::{folder_of, real_name};
 use crate::store::children::{self, ChildRecord};
-use crate::store::mounts::is_mount_point;
 use crate::store::replace::{file_at, leads_to};
 use crate::store::{LunFolder, StateLocation, StoreError, snapshots};
 
@@ -36,10 +35,12 @@ pub(crate) enum DependentsError {
     Children(Vec<PathBuf>),
     #[error(
         "{} recorded as based on it and cannot be found or read. After a deletion, run `lunkeep-target \
-         image forget {}`; after a move, first record the new place with `image rebase --parent`",
+         image forget {}`; after a move, first serve the child in its new place",
         subject(children), shell(&parent.to_string_lossy())
     )]
     Missing { parent: PathBuf, children: Vec<PathBuf> },
+    #[error("{} recorded as based on it, and this user lacks the permission to check that", subject(.0))]
+    Denied(Vec<PathBuf>),
     #[error("it is snapshot {name} of {}", image.display())]
     Snapshot { name: String, image: PathBuf },
     #[error("{} has the same extent files, and would change too", .0.display())]
@@ -138,17 +139,9 @@ impl Dependents {
         known: &[PathBuf],
     ) -> Result<(), DependentsError> {
         self.protect_overlays(parent)?;
-        let ChildSearch { mut children, missing } = self.find(parent, format, id)?;
-        children.retain(|child| !known.contains(child));
-        if !children.is_empty() {
-            return Err(DependentsError::Children(children));
-        }
-        let children: Vec<_> = missing.into_iter().map(|Recorded { places: [_, path], .. }| path).collect();
-        if children.is_empty() {
-            Ok(())
-        } else {
-            Err(DependentsError::Missing { parent: parent.into(), children })
-        }
+        let mut search = self.find(parent, format, id)?;
+        search.children.retain(|child| !known.contains(child));
+        search.require_none(parent)
     }
 
     /// Checks that QEMU can write to `image` without breaking another image that is based on it or shares its
@@ -172,15 +165,50 @@ impl Dependents {
     }
 
     fn protect_overlays(&mut self, image: &Path) -> Result<(), DependentsError> {
-        let mut overlays = self.overlays(image, false)?;
         let image = real_name(image);
+        let mut names = vec![image.clone()];
         if QemuFormat::of_extension(&image) == Some(QemuFormat::Vmdk) {
-            let descriptors = host_children::descriptors(folder_of(&image))?;
-            for (descriptor, _) in descriptors.iter().filter(|(_, extents)| extents.contains(&image)) {
-                overlays.extend(self.overlays(descriptor, false)?);
+            let descriptors = host_children::descriptors(folder_of(&image))?.into_iter();
+            let own = descriptors.filter(|(_, extents)| extents.contains(&image));
+            names.extend(own.map(|(descriptor, _)| real_name(&descriptor)));
+        }
+        for name in names {
+            let overlays = self.overlays(&name, false)?;
+            if !overlays.is_empty() {
+                return Err(DependentsError::Children(overlays));
+            }
+            self.recorded_overlays(&name)?.require_none(&name)?;
+        }
+        Ok(())
+    }
+
+    /// The overlays in `folder`, each with its backing file. See [`host_children::overlays`].
+    fn overlays_in(&mut self, folder: &Path, any_name: bool) -> io::Result<&[(PathBuf, PathBuf)]> {
+        Ok(match self.overlays.entry((folder.into(), any_name)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(host_children::overlays(folder, any_name)?),
+        })
+    }
+
+    /// Looks for the overlays that have been served with the canonical path `image` as their backing file.
+    fn recorded_overlays(&mut self, image: &Path) -> Result<ChildSearch, DependentsError> {
+        let (mut children, mut missing) = (BTreeSet::new(), Vec::new());
+        for record in records(image, children::overlay_key(image))? {
+            let folders = record.places.iter().map(|place| folder_of(place).to_owned()).collect();
+            let mut backing = HashMap::new();
+            for folder in responding(&folders, folder_of(image))? {
+                backing.extend(self.overlays_in(&folder, true)?.iter().cloned());
+            }
+            let places = record.places.each_ref().map(|place| real_name(place));
+            // In a copied tree, an overlay with an absolute link still uses the original backing file.
+            let uses_copy = backing.get(&places[0]).is_some_and(|file| file.file_name() == image.file_name());
+            match places.into_iter().find(|place| backing.get(place).is_some_and(|file| file == image)) {
+                Some(child) => drop(children.insert(child)),
+                None if uses_copy => {}
+                None => missing.push(record),
             }
         }
-        if overlays.is_empty() { Ok(()) } else { Err(DependentsError::Children(overlays)) }
+        Ok(ChildSearch { children: children.into_iter().collect(), missing })
     }
 
     /// The qcow2, VMDK and VDI images that have `image` as their backing file, in its own directory or a
@@ -189,10 +217,7 @@ impl Dependents {
         let image = image.canonicalize()?;
         let mut own = Vec::new();
         for folder in responding(&recorded_directories(&image)?, folder_of(&image))? {
-            let all = match self.overlays.entry((folder.clone(), any_name)) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new.insert(host_children::overlays(&folder, any_name)?),
-            };
+            let all = self.overlays_in(&folder, any_name)?;
             own.extend(
                 all.iter().filter(|(_, backing)| *backing == image).map(|(overlay, _)| overlay.clone()),
             );
@@ -238,20 +263,21 @@ impl Dependents {
             let disks = disks.iter().filter(|(_, link)| link.ids.contains(&id));
             linked.extend(disks.map(|(path, link)| (real_name(path), link.clone())));
         }
-        let mut is_found = |place: &PathBuf| {
-            let place = real_name(place);
-            // Examine the recorded path directly, because the directory scan skips files with a raw image's
-            // extension.
+        // Examine the recorded paths directly, because the directory scan skips files with a raw image's
+        // extension.
+        for place in missing.iter().flat_map(|record| &record.places).map(|place| real_name(place)) {
             if !linked.contains_key(&place) && place.is_file() {
                 let link = host_children::link_at(&place, format).ok().flatten();
-                linked.extend(link.filter(|link| link.ids.contains(&id)).map(|link| (place.clone(), link)));
+                linked.extend(link.filter(|link| link.ids.contains(&id)).map(|link| (place, link)));
             }
-            // Also accept a snapshot of the recorded child. Once the child has been snapshotted, the file
-            // that refers to `parent` is the snapshot, not the child.
+        }
+        // Once a child has been snapshotted, the file that refers to `parent` is the snapshot.
+        let is_among = |linked: &BTreeMap<PathBuf, Link>, place: &Path| {
+            let place = real_name(place);
             linked.contains_key(&place)
                 || linked.keys().any(|file| snapshots::name_of(&place, file).is_some())
         };
-        missing.retain(|record| !record.places.iter().any(&mut is_found));
+        missing.retain(|Recorded { places: [relative, _], .. }| !is_among(&linked, relative));
         let key = file_at(&parent)?;
         // Drop images that open a copy of `parent`, which has the same UUID. Keep images that find no parent
         // at all, since a rename may have broken the link. Also drop `parent` itself, which has its child's
@@ -259,6 +285,9 @@ impl Dependents {
         linked.retain(|child, link| {
             parent_of(child, link).is_none_or(|opened| leads_to(&opened, key)) && !leads_to(child, key)
         });
+        // In a copied tree, the absolute path leads to the original's child, which says nothing about where
+        // the copy's child is.
+        missing.retain(|Recorded { places: [_, absolute], .. }| !is_among(&linked, absolute));
         Ok(ChildSearch { children: linked.into_keys().collect(), missing })
     }
 }
@@ -308,6 +337,26 @@ pub(crate) struct ChildSearch {
     missing: Vec<Recorded>,
 }
 
+impl ChildSearch {
+    /// Fails if `parent` has children, or may have.
+    fn require_none(self, parent: &Path) -> Result<(), DependentsError> {
+        if !self.children.is_empty() {
+            return Err(DependentsError::Children(self.children));
+        }
+        let denied = self.missing.iter().filter_map(|record| record.places.iter().find(|at| is_denied(at)));
+        let denied: Vec<_> = denied.cloned().collect();
+        if !denied.is_empty() {
+            return Err(DependentsError::Denied(denied));
+        }
+        let children: Vec<_> = self.missing.iter().map(Recorded::expected_path).collect();
+        if children.is_empty() {
+            Ok(())
+        } else {
+            Err(DependentsError::Missing { parent: parent.into(), children })
+        }
+    }
+}
+
 /// The format and identity by which children refer to `file`, even if it is opened as a raw disk. `None` if
 /// `file` cannot be the parent of a differencing disk.
 fn identity(file: &Arc<HostFile>, format: Format) -> io::Result<Option<(Format, Uuid)>> {
@@ -342,133 +391,23 @@ fn parent_of(child: &Path, link: &Link) -> Option<PathBuf> {
     files.find(|file| host_children::identity_at(file, link.format).is_ok_and(|id| link.ids.contains(&id)))
 }
 
-/// A recorded child image. `file` is its `ChildRecord` file, and `places` are the child's possible locations,
-/// from the recorded relative and absolute paths.
-struct Recorded {
-    file: PathBuf,
-    places: [PathBuf; 2],
-}
-
-fn records(parent: &Path, id: Uuid) -> Result<Vec<Recorded>, StoreError> {
-    let (folder, mut records) = (folder_of(parent), Vec::new());
-    for file in ChildRecord::files(folder, id)? {
-        if let Some(ChildRecord { relative, absolute, .. }) = ChildRecord::load(&file)? {
-            records.push(Recorded { file, places: [folder.join(relative), absolute] });
-        }
-    }
-    Ok(records)
-}
-
-fn record_of(parent: &Path, child: &Path) -> (PathBuf, ChildRecord) {
-    let (folder, absolute) = (folder_of(&real_name(parent)).to_owned(), real_name(child));
-    let relative = relative(&absolute, &folder);
-    let mount = absolute.ancestors().skip(1).find(|folder| is_mount_point(folder)).map(Path::to_owned);
-    (folder, ChildRecord { relative, absolute, mount })
-}
-
-/// The path of the `ChildRecord` file for `child`, which need not exist. `id` is the UUID of `parent`.
-pub(super) fn record_file(parent: &Path, id: Uuid, child: &Path) -> PathBuf {
-    let (folder, record) = record_of(parent, child);
-    record.file(&folder, id)
-}
-
-/// Records that `child` is about to be based on `parent`, whose identity is `id`.
-pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreError> {
-    record_directory(&real_name(parent), folder_of(&real_name(child)))?;
-    save_record(parent, id, child)
-}
-
-/// Records that `directory` may contain children of `parent`. This covers children without a record of their
-/// own: overlays, merged children and the middle of a chain. Both paths are canonical.
-pub(crate) fn record_directory(parent: &Path, directory: &Path) -> Result<(), StoreError> {
-    host_children::note_folder(parent, directory);
-    if folder_of(parent) == directory || !parent.is_file() {
-        return Ok(());
-    }
-    let (key, (folder, record)) = (children::directory_key(parent), record_of(parent, directory));
-    let file = record.file(&folder, key);
-    if ChildRecord::load(&file).is_ok_and(|saved| saved == Some(record)) {
-        return Ok(());
-    }
-    // Another process may save the same record at this moment, and rename the staging file first.
-    save_record(parent, key, directory).or_else(|error| if file.exists() { Ok(()) } else { Err(error) })
-}
-
-/// The directories that [`record_directory`] has recorded for the canonical path `parent`.
-fn recorded_directories(parent: &Path) -> Result<BTreeSet<PathBuf>, DependentsError> {
-    let records = records(parent, children::directory_key(parent))?.into_iter();
-    Ok(records.flat_map(|record| record.places).chain(host_children::noted_folders(parent)?).collect())
-}
-
-fn save_record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreError> {
-    let (folder, record) = record_of(parent, child);
-    let file = record.file(&folder, id);
-    let is_first = !folder_of(&file).exists();
-    match record.save(&folder, id) {
-        // Every user of the parent must be able to read the record, whatever this user's umask.
-        Ok(()) => {
-            let models = [Some((&*file, parent)), is_first.then_some((folder_of(&file), &*folder))];
-            for (new, model) in models.into_iter().flatten() {
-                File::open(new).iter().for_each(|new| imitate(new, model));
-            }
-            Ok(())
-        }
-        // Continue without a record, because golden images are often in a directory that their users cannot
-        // write to.
-        Err(StoreError::Host { source, .. })
-            if matches!(source.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
-        {
-            tracing::info!(%source, "cannot record {} next to its parent", child.display());
-            Ok(())
-        }
-        saved => saved,
-    }
-}
-
-/// Records each parent-child link in the open chain of `image` that crosses directories. The records may be
-/// missing if the files were moved, copied or made by another program. A failure is only logged.
-pub(super) fn record_chain(image: &Arc<HostFile>, depth: usize, format: DiskFormat, parents: &ParentFolders) {
-    let paths: Vec<_> = parents.files.chain(image, depth).iter().map(|file| real_name(file.path())).collect();
-    for (child, parent) in paths.iter().zip(paths.iter().skip(1)) {
-        if folder_of(child) == folder_of(parent) {
-            continue;
-        }
-        let (image, child, parent) = (real_name(image.path()), child.clone(), parent.clone());
-        let records = parent.with_file_name(children::FOLDER);
-        let add = move |_: &Path| {
-            record_directory(&parent, folder_of(&child)).map_err(io::Error::other)?;
-            let is_own = child == image || snapshots::name_of(&image, &child).is_some();
-            let id = format.builtin().and_then(|format| host_children::identity_at(&parent, format).ok());
-            let id = id.filter(|id| is_own && !record_file(&parent, *id, &image).exists());
-            id.map_or(Ok(()), |id| record(&parent, id, &image).map_err(io::Error::other))
-        };
-        if let Err(error) = bounded::call(&records, add).flatten() {
-            tracing::warn!(%error, "cannot record a child in {}", records.display());
-        }
-    }
-}
-
-/// Removes the `ChildRecord` of a `child` that is no longer based on `parent`. Errors are ignored: at worst,
-/// a leftover record causes operations to be refused needlessly.
-pub(crate) fn unrecord(parent: &Path, id: Uuid, child: &Path) {
-    drop(ChildRecord::remove(&record_file(parent, id, child)));
-}
-
-/// Removes the records of children that cannot be found, and returns those children's recorded paths. A
-/// record is kept if this user lacks permission to read the child.
+/// Removes the records of children that cannot be found, and returns those children's paths.
+/// `identity` is given for a VHD or VHDX. A record is kept if this user lacks permission to read the child.
 pub(crate) fn forget_missing(
     parent: &Path,
-    format: Format,
-    id: Uuid,
+    identity: Option<(Format, Uuid)>,
 ) -> Result<Vec<PathBuf>, DependentsError> {
-    let is_denied = |place: &PathBuf| {
-        access(place, Access::READ_OK).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
-    };
-    let missing = Dependents::default().find(parent, format, id)?.missing;
-    let missing = missing.into_iter().filter(|record| !record.places.iter().any(is_denied));
-    missing
-        .map(|Recorded { file, places: [_, path] }| Ok(ChildRecord::remove(&file).map(|()| path)?))
-        .collect()
+    let mut dependents = Dependents::default();
+    let mut missing = dependents.recorded_overlays(&real_name(parent))?.missing;
+    if let Some((format, id)) = identity {
+        missing.extend(dependents.find(parent, format, id)?.missing);
+    }
+    let missing = missing.into_iter().filter(|record| !record.places.iter().any(|place| is_denied(place)));
+    missing.map(|record| Ok(ChildRecord::remove(&record.file).map(|()| record.expected_path())?)).collect()
+}
+
+fn is_denied(path: &Path) -> bool {
+    access(path, Access::READ_OK).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
 
 /// Gives the recovered image in `file` a new identity, so that its children refuse to open. Writes alone do

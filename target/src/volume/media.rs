@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::backing::refuse_changed;
 use super::child::{self, Current, NotReplaced};
-use super::dependents::Dependents;
+use super::dependents::{Dependents, record_chain};
 use super::error::{VolumeError, at};
 use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
@@ -391,6 +391,7 @@ fn open_other(
     });
     let open = open?;
     refuse_changed((&open.file, open.format, &*open.disk), &fences.state, parents)?;
+    record_chain(&open.file, open.disk.chain_depth(), open.format, parents);
     Ok(Loadable::Other(LunSpec { format: Some(open.format), ..spec }, open))
 }
 

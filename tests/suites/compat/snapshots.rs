@@ -113,3 +113,17 @@ fn recorded_child_directories_survive_upgrade() {
         assert!(outcome.stderr.contains("child.vhdx is based on it"), "{outcome}");
     }
 }
+
+#[test]
+fn overlay_records_survive_upgrade() {
+    let archives = fixture::archives("overlay-records", |programs, folder| {
+        folder.write("base.raw", vec![0; 1 << 20]);
+        run("qemu-img", folder, "create -f qcow2 -b base.raw -F raw top.qcow2").expect_success();
+        serve(programs, folder, "--disk top.qcow2,ro").stop();
+        fs::remove_file(folder.file("top.qcow2")).unwrap();
+    });
+    for archive in archives {
+        let outcome = run(TODAY.target, &archive.unpack(), "image resize --size 8M base.raw");
+        assert!(outcome.stderr.contains("top.qcow2 is recorded as based on it"), "{outcome}");
+    }
+}

@@ -123,6 +123,7 @@ fn suggested_commands_for_unwritable_images_work() {
     for name in ["c.vmdk", "b.vdi", "a.vmdk"] {
         if name == "a.vmdk" {
             fs::remove_file(folder.file("c.vmdk")).unwrap();
+            fs::remove_dir_all(folder.file("lunkeep-children")).unwrap();
         }
         let error = refusal(&["--disk", &folder.name(name)]);
         let disks: Vec<_> =

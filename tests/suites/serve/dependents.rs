@@ -123,6 +123,7 @@ fn assert_protected_after_moves(folder: &Folder, parent: &str) {
         assert_refused(folder, &resize, "is based on it");
     }
     shell(folder, "rm -r new/vm");
+    run(folder, &format!("image forget new/{parent}")).expect_success();
     run(folder, &resize).expect_success();
 }
 
@@ -151,6 +152,98 @@ fn backing_file_of_served_overlay_stays_protected_after_move() {
         Target::serve(PROGRAMS, ["--disk", &disk, "--parent-dir", &folder.name("lab")]).stop();
         assert_protected_after_moves(&folder, "base.raw");
     }
+}
+
+#[test]
+fn backing_file_stays_protected_when_overlay_moves_alone() {
+    if !foreign::available(&["qemu-img", "qemu-nbd"]) {
+        return;
+    }
+    for (base, format, overlay, options) in [
+        ("raw", "qcow2", "vm/top.qcow2", ""),
+        ("qcow2", "qcow2", "top.qcow2", ",ro"),
+        ("vhdx", "qcow2", "vm/top.disk", ",format=qcow2"),
+        ("vmdk", "vmdk", "vm/top.vmdk", ",ro"),
+    ] {
+        let folder = Folder::new();
+        shell(&folder, &format!("mkdir vm away; qemu-img create -f {base} base.{base} 8M"));
+        shell(&folder, &format!("qemu-img create -f {format} -b $PWD/base.{base} -F {base} {overlay}"));
+        let disk = folder.name(overlay) + options;
+        Target::serve(PROGRAMS, ["--disk", &disk, "--parent-dir", &folder.name(".")]).stop();
+        let (serve, forget) =
+            (format!("serve --check --disk base.{base}"), format!("image forget base.{base}"));
+        run(&folder, &forget).expect_success();
+        assert_refused(&folder, &serve, &format!("{overlay} is based on it"));
+        shell(&folder, &format!("mv {overlay} away"));
+        assert_refused(&folder, &serve, &format!("{overlay} is recorded as based on it"));
+        run(&folder, &forget).expect_success();
+        run(&folder, &serve).expect_success();
+    }
+}
+
+#[test]
+fn parent_of_inserted_medium_is_protected() {
+    let folder = Folder::new();
+    shell(&folder, "mkdir vm");
+    run(&folder, "image create --size 8M g.vhdx").expect_success();
+    run(&folder, "image create --parent g.vhdx c.vhdx").expect_success();
+    shell(&folder, "mv c.vhdx vm; rm -r lunkeep-children");
+    let disk = folder.name("a.raw") + ",size=1M,removable";
+    let target = Target::serve(PROGRAMS, ["--disk", &disk, "--parent-dir", &folder.name(".")]);
+    ctl(&target, &["lun", "eject", "0"]);
+    ctl(&target, &["lun", "insert", "0", &folder.name("vm/c.vhdx")]);
+    target.stop();
+    assert_refused(&folder, "image resize --size 16M g.vhdx", "c.vhdx is based on it");
+}
+
+#[test]
+fn parent_in_copied_tree_stays_protected_when_its_child_moves() {
+    let folder = Folder::new();
+    shell(&folder, "mkdir -p lab/vm away");
+    run(&folder, "image create --size 8M lab/g.vhdx").expect_success();
+    run(&folder, "image create --parent lab/g.vhdx lab/vm/c.vhdx").expect_success();
+    shell(&folder, "cp -r lab copy; mv copy/vm/c.vhdx away");
+    let resize = "image resize --size 16M copy/g.vhdx";
+    assert_refused(&folder, resize, "copy/vm/c.vhdx is recorded");
+    run(&folder, "image forget copy/g.vhdx").expect_success();
+    run(&folder, resize).expect_success();
+    assert_refused(&folder, "image resize --size 16M lab/g.vhdx", "is based on it");
+}
+
+#[test]
+fn child_record_follows_merge_with_replace() {
+    let folder = image_tree("vhdx");
+    run(&folder, "image merge --replace --break-children one.vhdx").expect_success();
+    assert!(run(&folder, "image forget base.vhdx").expect_success().contains("no recorded child is missing"));
+    shell(&folder, "mkdir away; mv one.vhdx away");
+    assert_refused(&folder, "image resize --size 16M base.vhdx", "one.vhdx is recorded");
+}
+
+#[test]
+fn child_is_not_created_if_outdated_directory_record_cannot_be_replaced() {
+    let folder = Folder::new();
+    shell(&folder, "mkdir gold vm deep");
+    run(&folder, "image create --size 8M gold/g.vhdx").expect_success();
+    run(&folder, "image create --parent gold/g.vhdx vm/one.vhdx").expect_success();
+    // The move outdates the relative paths. A directory in place of a staging file makes the save fail.
+    shell(&folder, "mv gold deep; for record in deep/gold/lunkeep-children/*; do mkdir $record.new; done");
+    assert_refused(&folder, "image create --parent deep/gold/g.vhdx vm/two.vhdx", "lunkeep-children");
+}
+
+#[test]
+fn permission_errors_do_not_leave_parent_unprotected() {
+    let folder = image_tree("vhdx");
+    // Without capabilities, root is subject to file permissions too.
+    let error_of = |line: &str| {
+        let mut command = Command::new("setpriv");
+        command.args(rustix::process::geteuid().is_root().then_some("--bounding-set=-all"));
+        command.arg(PROGRAMS.target).args(line.split(' ')).current_dir(folder.path());
+        process::run(&mut command, PATIENCE).expect_failure()
+    };
+    shell(&folder, "chmod 0 golden.vhdx; chmod 555 lunkeep-children");
+    assert!(error_of("image resize --size 16M base.vhdx").contains("lacks the permission"));
+    assert!(error_of("image create --parent other.vhdx new.vhdx").contains("lunkeep-children"));
+    shell(&folder, "chmod 755 lunkeep-children; test ! -e new.vhdx");
 }
 
 #[test]

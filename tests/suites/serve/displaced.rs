@@ -78,6 +78,7 @@ fn backing_file_in_other_directory_cannot_be_served_writable() {
         Target::start(serve(&folder, &format!("--parent-dir gold --disk lab/a.qcow2{options}"))).stop();
         assert_refuses(&folder, &base, "lab/a.qcow2 is based on it");
         shell(&folder, "rm -r lab");
+        run(&folder, &format!("image forget {base}")).expect_success();
         Target::start(serve(&folder, &format!("--disk {base}"))).stop();
     }
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::OutputArgs;
 use super::open::Opened;
 use crate::backend::file::{HostFile, host_children};
-use crate::image::{Format, decide};
+use crate::image::Format;
 use crate::store::replace::probe;
 use crate::volume::dependents::{self, Dependents, DependentsError};
 
@@ -67,10 +67,17 @@ pub(super) fn forget(ForgetArgs { path, backing, output }: &ForgetArgs) -> Resul
         let text = "its backing files are not checked until it is next served writable";
         return output.say(&json!({ "file": path }), failed(&text));
     }
-    let file = HostFile::unlocked(probe(path).map_err(|e| failed(&e))?, path);
-    let format = decide(&file, path, None).map_err(|e| failed(&e))?;
-    let id = host_children::identity_at(path, format).map_err(|e| failed(&e))?;
-    let forgotten = dependents::forget_missing(path, format, id).map_err(|e| failed(&e))?;
+    let identity = [Format::Vhdx, Format::Vhd]
+        .into_iter()
+        .find_map(|format| Some((format, host_children::identity_at(path, format).ok()?)));
+    let forgotten = dependents::forget_missing(path, identity).map_err(|e| failed(&e))?;
+    // The records of overlays outlive a deleted backing file, so a missing file is not always a mistake.
+    if forgotten.is_empty() {
+        probe(path).map_err(|e| failed(&e))?;
+        if let (None, Some(named @ (Format::Vhd | Format::Vhdx))) = (identity, Format::of_extension(path)) {
+            host_children::identity_at(path, named).map_err(|e| failed(&e))?;
+        }
+    }
     let lines: Vec<_> = forgotten.iter().map(|child| format!("{}: forgotten", child.display())).collect();
     let text = if lines.is_empty() { failed(&"no recorded child is missing") } else { lines.join("\n") };
     output.say(&json!({ "file": path, "forgotten": forgotten }), text)

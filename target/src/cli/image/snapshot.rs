@@ -1,11 +1,12 @@
 //! `image snapshot`, `reset` and `merge`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use clap::Args;
 use serde_json::json;
+use uuid::Uuid;
 
 use super::dependents::ChildrenArgs;
 use super::open::Opened;
@@ -156,16 +157,15 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     dependents::unrecord(&parent, id, &path);
     if args.replace {
         let failed = |e: std::io::Error| format!("{}: {e}", parent.display());
-        if folder_of(&parent).canonicalize().map_err(failed)?
-            != folder_of(&path).canonicalize().map_err(failed)?
-        {
-            update_parent_locator(&path, &opened, &lock, &lineage)
-                .map_err(|e| format!("{}: {e}", parent.display()))?;
-        }
+        let grandparent = prepare_rename((&parent, &path), &opened, &lock, &lineage)
+            .map_err(|e| format!("{}: {e}", parent.display()))?;
         if let Some(file) = lock.host_file().map_err(failed)? {
             imitate(&file, &path);
         }
         replace(&path, opened.key, None, |swap| swap.install(&parent)).map_err(|e| image.failed(e))?;
+        if let Some((grandparent, id)) = grandparent {
+            dependents::unrecord(&grandparent, id, &parent);
+        }
         drop(lock);
         args.output.say(
             &json!({ "file": image.path, "merged": image.path, "parent": parent }),
@@ -179,18 +179,25 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     }
 }
 
-/// Rewrites the parent locator of `file`, if any, so that it is valid after `file` is renamed to `path`.
-fn update_parent_locator(
-    path: &Path,
+/// Updates the parent locator and the child record of `file` for its rename from `old` to `new`. Returns the
+/// path and identity of its parent, if it has one.
+fn prepare_rename(
+    (old, new): (&Path, &Path),
     opened: &Opened,
     file: &Arc<dyn BlockFile>,
     lineage: &Lineage,
-) -> Result<(), String> {
+) -> Result<Option<(PathBuf, Uuid)>, String> {
     let (ancestors, _) = chain::ancestors(opened.format, file, lineage);
-    let Some(parent) = ancestors.first() else { return Ok(()) };
+    let Some(parent) = ancestors.first() else { return Ok(None) };
     let id = opened.format.identity(&parent.file).map_err(|e| e.to_string())?;
     let parent = Path::new(&parent.label);
-    let record = host_parents::record(parent, folder_of(path), id).map_err(|e| e.to_string())?;
-    dependents::record(parent, id, path).map_err(|e| e.to_string())?;
-    opened.format.set_parent(file, &record, &opened.environment).map_err(|e| e.to_string())
+    let changes_directory = real_name(folder_of(old)) != real_name(folder_of(new));
+    if changes_directory || dependents::record_file(parent, id, old).exists() {
+        dependents::record(parent, id, new).map_err(|e| e.to_string())?;
+    }
+    if changes_directory {
+        let locator = host_parents::record(parent, folder_of(new), id).map_err(|e| e.to_string())?;
+        opened.format.set_parent(file, &locator, &opened.environment).map_err(|e| e.to_string())?;
+    }
+    Ok(Some((parent.into(), id)))
 }
