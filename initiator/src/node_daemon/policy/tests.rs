@@ -468,6 +468,19 @@ fn error_for_lost_reservations_suggests_a_recovery_command() {
 }
 
 #[test]
+fn recovery_command_is_withdrawn_once_a_member_runs_the_group() {
+    let (cluster, now) = (cluster(""), Duration::from_secs(5));
+    let mut group = planned(&cluster, now);
+    group.refused(now, &Refusal::Namesake("node 2".into()));
+    group.plan(now, &situation("..."));
+    assert!(group.share(now).trouble.unwrap().contains("--force"));
+    let mut running = situation(".o.");
+    running.members.get_mut(&node(2)).unwrap().groups.get_mut("g").unwrap().epoch = Some(2);
+    group.plan(now, &running);
+    assert_eq!(group.share(now).trouble, None);
+}
+
+#[test]
 fn node_does_not_allow_preemption_of_a_disk_it_is_using() {
     let (cluster, now) = (cluster(""), Duration::from_secs(100));
     let kind = crate::cluster::keys::KeyKind::Exclusive;

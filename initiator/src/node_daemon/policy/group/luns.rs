@@ -10,6 +10,9 @@ use crate::node_daemon::policy::{EventKind, Moment, Verdict};
 use crate::node_daemon::settings::LunSettings;
 use crate::supervisor::quoted;
 
+/// Introduces the command that takes a LUN from a foreign holder.
+pub(super) const HANDOVER_ADVICE: &str = "if it is no longer in use, hand it over with";
+
 impl Group {
     /// Records whether every LUN has a session. An error gives the reason why a LUN has none.
     pub(crate) fn path(&mut self, path: Result<(), String>) {
@@ -113,8 +116,7 @@ impl Group {
             format!("`lunkeep-initiator claim {url}{chap} --cluster {tag:x}{mode} --force -- true`")
         };
         let commands: Vec<_> = self.spec.luns.iter().map(command).collect();
-        let trouble =
-            format!("{who}; if it is no longer in use, hand it over with {}", commands.join(" and "));
+        let trouble = format!("{who}; {HANDOVER_ADVICE} {}", commands.join(" and "));
         self.trouble = Some(trouble.clone());
         trouble
     }

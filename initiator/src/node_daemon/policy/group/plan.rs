@@ -84,6 +84,8 @@ impl Group {
             // Another node now holds the group, so stop asking the previous holder for permission to preempt
             // its claim.
             self.wants = None;
+            // The suggested command would now fence a healthy member.
+            self.trouble.take_if(|trouble| trouble.contains(super::luns::HANDOVER_ADVICE));
             (self.last, self.predecessor) = (Some(node), Some(node));
             self.seen = Some(ClaimKey { cluster: self.cluster, node, kind: KeyKind::Exclusive, epoch }.key());
         }
