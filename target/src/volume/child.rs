@@ -74,9 +74,9 @@ pub(crate) fn create(
     let file = new.file();
     let id = host_children::identity_at(parent, format).map_err(at(parent))?;
     displaced::refuse_earlier_clone(parent, id, path)?;
-    dependents::record(parent, id, path)?;
+    dependents::record_new(parent, id, path)?;
     if let Err(error) = new.commit(existing) {
-        // Undo `dependents::record`, unless an image now exists at `path` and may need the record.
+        // Remove the record, unless an image now exists at `path` and may need it.
         if !path.exists() {
             dependents::unrecord(parent, id, path);
         }
@@ -105,11 +105,13 @@ fn build(
     if found != format {
         return Err(VolumeError::ParentFormat { path: parent.into(), found, child: format });
     }
-    let file: Arc<dyn BlockFile> = Arc::new(file);
+    let host = Arc::new(file);
+    let file: Arc<dyn BlockFile> = host.clone();
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let disk =
         format.open_in(Arc::clone(&file), Access::ReadOnly, &environment, &lineage).map_err(at(parent))?;
     may_have_child(parent, format, disk.chain_depth())?;
+    dependents::record_ancestors(&parents.files.chain(&host, disk.chain_depth()));
     let geometry = disk.geometry();
     let size = size.unwrap_or(geometry.size);
     // Hyper-V requires a VHD child to have its parent's size. Enforce that only for new children, so that a

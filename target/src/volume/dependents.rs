@@ -16,7 +16,9 @@ use rustix::fs::{Access, access};
 use uuid::Uuid;
 
 use self::records::{Recorded, recorded_directories, records};
-pub(crate) use self::records::{record, record_chain, record_directory, record_file, unrecord};
+pub(crate) use self::records::{
+    record, record_ancestors, record_chain, record_directory, record_file, record_new, unrecord,
+};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, bounded, host_children, host_parents};
 use crate::image::advice::shell;
 use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind, QemuFormat};
@@ -34,8 +36,8 @@ pub(crate) enum DependentsError {
     #[error("{} based on it", subject(.0))]
     Children(Vec<PathBuf>),
     #[error(
-        "{} recorded as based on it and cannot be found or read. After a deletion, run `lunkeep-target \
-         image forget {}`; after a move, first serve the child in its new place",
+        "{} recorded as based on it and cannot be found or read as its child. If a child or its parent \
+         has moved, first link and serve the child again. Then run `lunkeep-target image forget {}`",
         subject(children), shell(&parent.to_string_lossy())
     )]
     Missing { parent: PathBuf, children: Vec<PathBuf> },
@@ -193,7 +195,11 @@ impl Dependents {
     /// Looks for the overlays that have been served with the canonical path `image` as their backing file.
     fn recorded_overlays(&mut self, image: &Path) -> Result<ChildSearch, DependentsError> {
         let (mut children, mut missing) = (BTreeSet::new(), Vec::new());
-        for record in records(image, children::overlay_key(image))? {
+        let (names, mut all) = (backing_names(image)?, Vec::new());
+        for name in &names {
+            all.extend(records(name, children::overlay_key(name))?);
+        }
+        for record in all {
             let folders = record.places.iter().map(|place| folder_of(place).to_owned()).collect();
             let mut backing = HashMap::new();
             for folder in responding(&folders, folder_of(image))? {
@@ -202,7 +208,8 @@ impl Dependents {
             let places = record.places.each_ref().map(|place| real_name(place));
             // In a copied tree, an overlay with an absolute link still uses the original backing file.
             let uses_copy = backing.get(&places[0]).is_some_and(|file| file.file_name() == image.file_name());
-            match places.into_iter().find(|place| backing.get(place).is_some_and(|file| file == image)) {
+            match places.into_iter().find(|place| backing.get(place).is_some_and(|file| names.contains(file)))
+            {
                 Some(child) => drop(children.insert(child)),
                 None if uses_copy => {}
                 None => missing.push(record),
@@ -290,6 +297,22 @@ impl Dependents {
         missing.retain(|Recorded { places: [_, absolute], .. }| !is_among(&linked, absolute));
         Ok(ChildSearch { children: linked.into_keys().collect(), missing })
     }
+}
+
+/// The paths under which the overlays of `image` may be recorded: its own, and those that it had before a
+/// rename. A former path that now leads to another file is left out, since `image` may be a copy of that file.
+fn backing_names(image: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let mut names = BTreeSet::from([image.to_owned()]);
+    let Ok(key) = file_at(image) else { return Ok(names) };
+    for former in host_children::backing_paths(image)? {
+        let name = former.file_name().unwrap_or_default();
+        let folders = responding(&[folder_of(&former).to_owned()].into(), folder_of(image))?;
+        let paths = folders.into_iter().map(|folder| folder.join(name));
+        names.extend(
+            paths.filter(|path| path.try_exists().is_ok_and(|exists| !exists) || leads_to(path, key)),
+        );
+    }
+    Ok(names)
 }
 
 /// Fails if `image` is a VMDK extent whose descriptor has been served as a LUN, or a descriptor with an

@@ -162,12 +162,11 @@ impl Opening {
                     failed.push((at, number, tolerate(target, number, error.into())?));
                 } else {
                     let admitted = designator::refuse_fenced(lun, &spec.state, false);
+                    self.made = None;
                     match admitted.and_then(|()| self.lun(lun, &spec.state, &place)) {
                         Ok(lun) => opened.push((at, number, lun)),
                         Err(error) => {
-                            self.disks
-                                .drain(before..)
-                                .for_each(|(path, disk)| log_close(&path, disk.close()));
+                            self.roll_back_lun(before, &error);
                             failed.push((at, number, tolerate(target, number, error)?));
                         }
                     }
@@ -233,6 +232,17 @@ impl Opening {
             }
         }
         Ok(targets)
+    }
+
+    /// Cleans up after a LUN that could not be opened: closes the disks from index `first` on, and deletes the
+    /// image that was created for it.
+    fn roll_back_lun(&mut self, first: usize, error: &PrepareError) {
+        self.disks.drain(first..).for_each(|(path, disk)| log_close(&path, disk.close()));
+        // Keep the new image if its state directory is locked, because another process then serves the image.
+        // On some file systems, that process's lock on the image itself is not visible.
+        if !matches!(error, PrepareError::Store(StoreError::InUse { .. })) {
+            self.made.iter().for_each(Made::remove);
+        }
     }
 
     fn lun<'a>(
@@ -439,12 +449,7 @@ impl OpenLun {
         match opened {
             Ok(lun) => Ok(Self::New(Arc::new(lun), opening.made)),
             Err(error) => {
-                opening.disks.iter().for_each(|(path, disk)| log_close(path, disk.close()));
-                // Keep the new image if its state directory is locked, because another process then serves
-                // the image. On some file systems, that process's lock on the image itself is not visible.
-                if !matches!(error, PrepareError::Store(StoreError::InUse { .. })) {
-                    opening.made.iter().for_each(Made::remove);
-                }
+                opening.roll_back_lun(0, &error);
                 Err(error)
             }
         }

@@ -123,7 +123,9 @@ fn overlay_records_survive_upgrade() {
         fs::remove_file(folder.file("top.qcow2")).unwrap();
     });
     for archive in archives {
-        let outcome = run(TODAY.target, &archive.unpack(), "image resize --size 8M base.raw");
+        let folder = archive.unpack();
+        fs::rename(folder.file("base.raw"), folder.file("new.raw")).unwrap();
+        let outcome = run(TODAY.target, &folder, "image resize --size 8M new.raw");
         assert!(outcome.stderr.contains("top.qcow2 is recorded as based on it"), "{outcome}");
     }
 }

@@ -181,6 +181,62 @@ fn backing_file_stays_protected_when_overlay_moves_alone() {
     }
 }
 
+/// Creates `lab/gold/base.raw` and its overlay `lab/vm/top.qcow2`, and serves the overlay once.
+fn served_overlay() -> Option<Folder> {
+    let folder = foreign::available(&["qemu-img"]).then(Folder::new)?;
+    shell(&folder, "mkdir -p lab/gold lab/vm; truncate -s 8M lab/gold/base.raw");
+    shell(&folder, "qemu-img create -f qcow2 -b ../gold/base.raw -F raw lab/vm/top.qcow2");
+    let disk = folder.name("lab/vm/top.qcow2") + ",ro";
+    Target::serve(PROGRAMS, ["--disk", &disk, "--parent-dir", &folder.name("lab")]).stop();
+    Some(folder)
+}
+
+#[test]
+fn renamed_backing_file_stays_protected() {
+    for (change, parent) in [
+        ("mv lab/gold/base.raw lab/gold/new.raw", "lab/gold/new.raw"),
+        ("mv lab/gold/base.raw new.raw", "new.raw"),
+        ("ln lab/gold/base.raw new.raw", "new.raw"),
+        ("mv lab/gold/base.raw lab/gold/new.raw; cp -a lab copy; rm -r lab", "copy/gold/new.raw"),
+    ] {
+        let Some(folder) = served_overlay() else { return };
+        shell(&folder, "cp -a lab/gold/base.raw lab/gold/copy.raw");
+        run(&folder, "image resize --size 16M lab/gold/copy.raw").expect_success();
+        shell(&folder, change);
+        assert_refused(&folder, &format!("image resize --size 16M {parent}"), "top.qcow2 is ");
+    }
+}
+
+#[test]
+fn refused_lun_leaves_no_blank_backing_file() {
+    let Some(folder) = served_overlay() else { return };
+    shell(&folder, "mv lab/gold/base.raw old.raw");
+    assert_refused(&folder, "serve --listen 127.0.0.1:0 --disk lab/gold/base.raw,size=8M", "top.qcow2 is ");
+    assert!(!folder.file("lab/gold/base.raw").exists());
+}
+
+#[test]
+fn moved_child_stays_recorded_when_its_name_is_reused() {
+    let folder = image_tree("vhdx");
+    let create = "image create --parent other.vhdx child.vhdx";
+    run(&folder, create).expect_success();
+    shell(&folder, "mkdir away; mv child.vhdx away");
+    run(&folder, create).expect_success();
+    assert_refused(&folder, "image merge child.vhdx", "an earlier file of that name");
+    run(&folder, "image forget other.vhdx").expect_success();
+    run(&folder, "image merge child.vhdx").expect_success();
+}
+
+#[test]
+fn copied_child_is_recorded_when_it_gets_a_child() {
+    for line in ["create --parent copy/golden.vhdx copy/new.vhdx", "snapshot copy/golden.vhdx"] {
+        let folder = image_tree("vhdx");
+        shell(&folder, "mkdir copy; cp golden.vhdx copy");
+        run(&folder, &format!("image {line} --parent-dir .")).expect_success();
+        assert_refused(&folder, "image merge golden.vhdx", "copy/golden.");
+    }
+}
+
 #[test]
 fn parent_of_inserted_medium_is_protected() {
     let folder = Folder::new();
@@ -234,16 +290,20 @@ fn child_is_not_created_if_outdated_directory_record_cannot_be_replaced() {
 fn permission_errors_do_not_leave_parent_unprotected() {
     let folder = image_tree("vhdx");
     // Without capabilities, root is subject to file permissions too.
-    let error_of = |line: &str| {
+    let unprivileged = |line: &str| {
         let mut command = Command::new("setpriv");
         command.args(rustix::process::geteuid().is_root().then_some("--bounding-set=-all"));
         command.arg(PROGRAMS.target).args(line.split(' ')).current_dir(folder.path());
-        process::run(&mut command, PATIENCE).expect_failure()
+        process::run(&mut command, PATIENCE)
     };
+    let error_of = |line| unprivileged(line).expect_failure();
     shell(&folder, "chmod 0 golden.vhdx; chmod 555 lunkeep-children");
     assert!(error_of("image resize --size 16M base.vhdx").contains("lacks the permission"));
     assert!(error_of("image create --parent other.vhdx new.vhdx").contains("lunkeep-children"));
-    shell(&folder, "chmod 755 lunkeep-children; test ! -e new.vhdx");
+    shell(&folder, "test ! -e new.vhdx; mkdir vm; chmod 555 .");
+    let created = unprivileged("image create --parent other.vhdx vm/new.vhdx");
+    shell(&folder, "chmod 755 . lunkeep-children");
+    assert!(created.success() && created.stderr.contains("cannot record vm/new.vhdx"), "{created}");
 }
 
 #[test]

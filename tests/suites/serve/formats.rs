@@ -196,6 +196,7 @@ fn backing_file_of_served_qcow2_cannot_be_resized() {
     target.stop();
     std::fs::write(&base, vec![1; 1 << 20]).unwrap();
     std::fs::remove_file(&image).unwrap();
+    PROGRAMS.target(["image", "forget", &folder.name("base.raw")]).expect_success();
     PROGRAMS.target(resize).expect_success();
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
+use super::dependents::warn_if_unrecorded;
 use super::open::ParentArgs;
 use super::work;
 use crate::backend::file::ParentFolders;
@@ -24,5 +25,7 @@ pub(super) fn create(
 ) -> Result<u64, String> {
     let folders = ParentFolders::new(&parents.parent_dir)?;
     let proceed = || work::unless_stopped(stop, path);
-    Ok(child::create(path, format, parent, like, &folders, existing, proceed)?.0)
+    let (size, _) = child::create(path, format, parent, like, &folders, existing, proceed)?;
+    warn_if_unrecorded(parent, format, path);
+    Ok(size)
 }

@@ -9,6 +9,7 @@ use serde_json::json;
 use super::OutputArgs;
 use super::open::Opened;
 use crate::backend::file::{HostFile, host_children};
+use crate::cli::output;
 use crate::image::Format;
 use crate::store::replace::probe;
 use crate::volume::dependents::{self, Dependents, DependentsError};
@@ -45,6 +46,18 @@ impl ChildrenArgs {
 pub(super) fn break_children(opened: &Opened) -> Result<(), String> {
     dependents::break_children(&opened.host, opened.format)
         .map_err(|error| format!("{}: {error}", opened.host.path().display()))
+}
+
+/// Prints a warning if `child` could not be recorded next to `parent`.
+pub(super) fn warn_if_unrecorded(parent: &Path, format: Format, child: &Path) {
+    let id = host_children::identity_at(parent, format);
+    if id.is_ok_and(|id| !dependents::record_file(parent, id, child).exists()) {
+        output::note(format_args!(
+            "cannot record {} in the directory of {}, so a change of that file may not be refused",
+            child.display(),
+            parent.display()
+        ));
+    }
 }
 
 /// Remove missing children from a parent image's list of children, so that the parent can be modified again

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use clap::Args;
 use serde_json::json;
 
-use super::dependents::{ChildrenArgs, break_children};
+use super::dependents::{ChildrenArgs, break_children, warn_if_unrecorded};
 use super::open::open;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
@@ -97,6 +97,7 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
         break_children(&opened)?;
     }
     dependents::record(&args.parent, id, &image.path).map_err(|e| e.to_string())?;
+    warn_if_unrecorded(&args.parent, format, &image.path);
     let mut taken = 0;
     if !args.unchecked {
         let disk = opened.disk_for_maintenance().map_err(|e| match e.kind() {

@@ -66,6 +66,35 @@ pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreE
     save_record(parent, id, child)
 }
 
+/// Records a `child` that does not exist yet. If its name is recorded already, the earlier child may have been
+/// moved away, so that one stays recorded as missing.
+pub(crate) fn record_new(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreError> {
+    if record_file(parent, id, child).exists() && !child.exists() {
+        let mut earlier = child.as_os_str().to_owned();
+        earlier.push(" (an earlier file of that name)");
+        update_record(parent, id, earlier.as_ref())?;
+    }
+    record(parent, id, child)
+}
+
+/// Records the directories of the open `chain`, which is about to get a child. A failure is only logged.
+pub(crate) fn record_ancestors(chain: &[Arc<HostFile>]) {
+    for pair in chain.windows(2) {
+        let (child, parent) = (real_name(pair[0].path()), real_name(pair[1].path()));
+        if folder_of(&child) != folder_of(&parent) {
+            try_to_record(&parent, move |parent| record_directory(parent, folder_of(&child)));
+        }
+    }
+}
+
+/// Calls `save` with `parent`, and logs a warning if it fails or hangs.
+fn try_to_record(parent: &Path, save: impl FnOnce(&Path) -> Result<(), StoreError> + Send + 'static) {
+    let (records, parent) = (parent.with_file_name(children::FOLDER), parent.to_owned());
+    if let Err(error) = bounded::call(&records, move |_| save(&parent).map_err(io::Error::other)).flatten() {
+        tracing::warn!(%error, "cannot record a child in {}", records.display());
+    }
+}
+
 /// Records that `directory` may contain children of `parent`. This covers children without a record of their
 /// own: copies, merged children and the middle of a chain. Both paths are canonical.
 pub(crate) fn record_directory(parent: &Path, directory: &Path) -> Result<(), StoreError> {
@@ -131,21 +160,17 @@ pub(crate) fn record_chain(image: &Arc<HostFile>, depth: usize, format: DiskForm
             continue;
         }
         let image = real_name(image.path());
-        let records = parent.with_file_name(children::FOLDER);
-        let add = move |_: &Path| {
-            record_directory(&parent, folder_of(&child)).map_err(io::Error::other)?;
+        try_to_record(&parent, move |parent| {
+            record_directory(parent, folder_of(&child))?;
             if is_overlay {
-                return update_record(&parent, children::overlay_key(&parent), &child)
-                    .map_err(io::Error::other);
+                host_children::note_backing_path(parent);
+                return update_record(parent, children::overlay_key(parent), &child);
             }
             let is_own = child == image || snapshots::name_of(&image, &child).is_some();
-            let id = format.builtin().and_then(|format| host_children::identity_at(&parent, format).ok());
-            let id = id.filter(|id| is_own && !record_file(&parent, *id, &image).exists());
-            id.map_or(Ok(()), |id| record(&parent, id, &image).map_err(io::Error::other))
-        };
-        if let Err(error) = bounded::call(&records, add).flatten() {
-            tracing::warn!(%error, "cannot record a child in {}", records.display());
-        }
+            let id = format.builtin().and_then(|format| host_children::identity_at(parent, format).ok());
+            let id = id.filter(|id| is_own && !record_file(parent, *id, &image).exists());
+            id.map_or(Ok(()), |id| record(parent, id, &image))
+        });
     }
 }
 
