@@ -70,6 +70,13 @@ fn claim_invariants_hold_if_claim_record_write_arrives_late() {
     assert_eq!(run_variant(EXCLUSIVE, with_layouts(1, None), 11_000_068).wrong, None);
 }
 
+/// Regression seed: a node's own stale key at another target port has a different disk layout than the key of
+/// the node that shares the LUN.
+#[test]
+fn stale_key_with_other_layout_does_not_block_shared_claims() {
+    assert_eq!(run_variant(SHARED, with_layouts(1, None), 168_378_137_635_625_838).wrong, None);
+}
+
 /// Regression seeds: a stale write is admitted after a CLEAR. In the first run it lands while the next claim
 /// waits for it. In the second it overwrites a write whose acknowledgement is still in transit.
 #[test]

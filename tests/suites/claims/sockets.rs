@@ -285,6 +285,11 @@ fn fenced_node_cannot_write_or_lock() {
         assert_eq!((first_byte(&first, 1).await, first.keys().await.unwrap().len()), (2, 1));
         // Fencing is idempotent.
         first.fence(proof(victim)).await.unwrap();
+        // A fence that is still pending when the claim is parked must return.
+        let both = async { tokio::join!(first.fence(proof(victim)), first.park()) };
+        let (fenced, parked) = tokio::time::timeout(Duration::from_secs(60), both).await.unwrap();
+        assert!(matches!(fenced, Ok(()) | Err(ClaimError::Phase(_))), "{fenced:?}");
+        parked.unwrap();
         drop((first, second));
         target.stop();
     });

@@ -104,7 +104,8 @@ impl World {
     }
 
     fn proof(&mut self, node: usize, key: Key) -> Option<Departure> {
-        if self.plan.members {
+        // An interrupted CLEAR leaves the administrator's key, which only a forced claim removes.
+        if self.plan.members && ClaimKey::of(key).is_some() {
             return self.members.machine(node)?.departure(self.sim.clock(node), key);
         }
         self.suspects(key).then(|| Departure::new(key, Evidence::View { epoch: 1 }))

@@ -313,6 +313,26 @@ fn owner_without_lun_path_stops_group_when_another_node_takes_over() {
 }
 
 #[test]
+fn fenced_member_without_path_leaves_shared_group() {
+    let worlds = (0..40).map(|seed| World::new(seed, 3, 1, Without::Nothing));
+    let mut seen = 0;
+    for mut world in worlds.filter(|world| world.spec.groups[0].is_shared()) {
+        seen += 1;
+        world.run(Duration::from_secs(12));
+        let node = world.online(0)[0];
+        world.failed_paths.insert((node, 0));
+        // Long enough to be fenced, but not for the watchdog to act.
+        world.fail_daemon(node, false);
+        world.run(Duration::from_millis(1500));
+        world.recover_daemon(node);
+        world.run(world.spec.groups[0].path_wait + Duration::from_secs(2));
+        assert!(!world.online(0).contains(&node), "{}", world.state(0));
+        assert_eq!(world.sim.found.wrong, None);
+    }
+    assert!(seen > 0);
+}
+
+#[test]
 fn failing_group_backs_off() {
     let mut world = World::new(1, 3, 1, Without::Nothing);
     for id in world.ids() {

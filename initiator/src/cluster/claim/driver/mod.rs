@@ -196,7 +196,7 @@ impl Claimed {
     ///
     /// # Errors
     /// [`ClaimError::Lost`] if this node's claim is lost first, and [`ClaimError::Phase`] if it holds no
-    /// shared claim.
+    /// shared claim or parks it first.
     pub async fn fence(&self, departure: Departure) -> Result<(), ClaimError> {
         self.call(|reply| Message::Fence(departure, reply)).await
     }

@@ -74,7 +74,8 @@ pub(super) struct Task {
     /// sent yet.
     early: bool,
     leaving: Option<(Option<Successor>, Reply<()>)>,
-    fences: VecDeque<(Departure, Reply<()>)>,
+    /// The replies to the state machine's pending fences, in the same order.
+    fences: VecDeque<Reply<()>>,
 }
 
 impl Task {
@@ -258,12 +259,10 @@ impl Task {
                     drop(reply.send(Err(ClaimError::Phase(phase))));
                 }
             }
-            Message::Fence(departure, reply) => {
-                self.fences.push_back((departure, reply));
-                if self.fences.len() == 1 {
-                    self.fence();
-                }
-            }
+            Message::Fence(departure, reply) => match self.machine.fence(&departure) {
+                Ok(()) => self.fences.push_back(reply),
+                Err(phase) => drop(reply.send(Err(ClaimError::Phase(phase)))),
+            },
         }
     }
 
@@ -317,17 +316,6 @@ impl Task {
             // If the claim is suspended, a request to give it up (park it) waits until the reservation has
             // been checked again.
             _ => {}
-        }
-    }
-
-    /// Starts the next queued request to fence a node. If the state machine rejects a request, fails it and
-    /// tries the following one.
-    fn fence(&mut self) {
-        while let Some((departure, _)) = self.fences.front() {
-            let Err(phase) = self.machine.fence(departure) else { return };
-            if let Some((_, reply)) = self.fences.pop_front() {
-                drop(reply.send(Err(ClaimError::Phase(phase))));
-            }
         }
     }
 
@@ -407,16 +395,18 @@ impl Task {
             drop(reply.send(left));
         }
         match event {
-            Event::Fenced { victim } => {
-                if self.fences.front().is_some_and(|(departure, _)| departure.victim() == *victim)
-                    && let Some((_, reply)) = self.fences.pop_front()
-                {
+            Event::Fenced { .. } => {
+                if let Some(reply) = self.fences.pop_front() {
                     drop(reply.send(Ok(())));
                 }
-                self.fence();
+            }
+            Event::Parked { .. } => {
+                for reply in self.fences.drain(..) {
+                    drop(reply.send(Err(ClaimError::Phase(Phase::Idle))));
+                }
             }
             Event::Lost(loss) => {
-                for (_, reply) in self.fences.drain(..) {
+                for reply in self.fences.drain(..) {
                     drop(reply.send(Err(ClaimError::Lost(*loss))));
                 }
             }

@@ -95,6 +95,7 @@ impl Machine {
             // Continue after a conflict, which means that either the victim's key or ours is gone.
             // `Step::Confirm` checks our key later.
             (Step::Purge, Answer::Good | Answer::Conflict) => self.purge(),
+            (Step::PurgeOwn, Answer::Good) => self.withdraw(Failure::LostRace { now: None }),
             (Step::ReadRecord, Answer::Block(block)) => self.choose_epoch(block),
             // Read the registrations again, because nodes with a different disk layout may have joined while
             // we were changing our reservation key.
@@ -442,7 +443,13 @@ impl Machine {
         let is_leftover =
             |key: &Key| self.flags.whole_disk && self.left_elsewhere(view).any(|own| own == *key);
         if view.keys.iter().any(|key| other_layout(key) && !is_leftover(key)) {
-            return self.withdraw(Failure::LostRace { now: None });
+            // A stale key of this node at another target port would make every later attempt choose its
+            // layout, and no other node removes the key of a live node.
+            let stale = self.left_elsewhere(view).find(|&key| !self.is_parked(key));
+            return match stale {
+                Some(key) => self.preempt(Step::PurgeOwn, key),
+                None => self.withdraw(Failure::LostRace { now: None }),
+            };
         }
         // Remember that we have joined the all-registrants reservation (denoted by key zero), so that the
         // claim attempt resumes at this step after a reconnect.

@@ -107,6 +107,7 @@ pub(super) enum Step {
     Reset,
     Survey,
     Purge,
+    PurgeOwn,
     ReadRecord,
     ChangeEpoch,
     WriteRecord,
@@ -157,6 +158,15 @@ pub(super) struct Attempt {
     pub(super) rounds: u32,
 }
 
+/// A request to fence another node from a shared LUN.
+#[derive(Clone, Copy, Debug)]
+struct Fence {
+    /// The key that the caller named.
+    victim: Key,
+    /// The key to preempt: `victim`, with the flag bits last seen on the LUN.
+    registered: Key,
+}
+
 /// The node that a claim is handed over to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Successor {
@@ -193,10 +203,9 @@ pub struct Machine {
     pub(super) fit: bool,
     pub(super) drained: bool,
     pub(super) successor: Option<Successor>,
-    /// In a shared claim, the key of the node to fence.
-    pub(super) victim: Option<Key>,
-    /// The victim's key as registered on the LUN. Its flag bits may differ from those of `victim`.
-    victim_registered: Option<Key>,
+    /// In a shared claim, the pending fences. Only the first is in progress, so the response to one fence is
+    /// never taken for the result of another.
+    fences: VecDeque<Fence>,
     connected: bool,
     queued: Option<Command>,
     outstanding: Option<(CommandId, Command)>,
@@ -227,8 +236,7 @@ impl Machine {
             fit: false,
             drained: false,
             successor: None,
-            victim: None,
-            victim_registered: None,
+            fences: VecDeque::new(),
             connected: true,
             queued: None,
             outstanding: None,
@@ -359,6 +367,7 @@ impl Machine {
         self.phase = Phase::Claiming;
         self.key = None;
         self.path.reset();
+        self.fences.clear();
         self.attempt = Attempt { proof, directly, ..Attempt::default() };
         self.send(Step::Ready, Command::TestUnitReady);
         Ok(())
@@ -373,7 +382,8 @@ impl Machine {
         }
     }
 
-    /// Fences another node that shares the LUN. [`Event::Fenced`] or [`Event::Lost`] follows.
+    /// Fences another node that shares the LUN. Requests run in order, and each yields [`Event::Fenced`]
+    /// unless the claim is lost or parked first.
     ///
     /// # Errors
     /// Returns the current phase if no shared claim is held.
@@ -381,9 +391,9 @@ impl Machine {
         if !self.is_shared() || !matches!(self.phase, Phase::Owned | Phase::Verifying) {
             return Err(self.phase);
         }
-        (self.victim, self.victim_registered) = (Some(departure.victim()), None);
+        self.fences.push_back(Fence { victim: departure.victim(), registered: departure.victim() });
         if self.phase == Phase::Owned && self.step == Step::Rest {
-            self.send_fence();
+            self.send_pending_fence();
         }
         Ok(())
     }
@@ -573,38 +583,34 @@ impl Machine {
             }
             (Step::FenceLook, Answer::Status(status)) => {
                 let view = self.view(&status);
-                let is_victim = |key: &Key| self.victim.is_some_and(|victim| same_claim(*key, victim));
-                let registered = view.keys.iter().copied().find(is_victim);
-                let tried = std::mem::replace(&mut self.victim_registered, registered).or(self.victim);
-                match self.victim.take() {
-                    _ if !self.holds(&view) => self.lose_to(&view),
-                    Some(victim) if registered.is_some() => {
-                        self.victim = Some(victim);
-                        if registered != tried {
-                            self.send_fence();
-                        }
-                    }
-                    Some(victim) => self.events.push_back(Event::Fenced { victim }),
-                    None => {}
-                }
+                if self.holds(&view) { self.check_fence(&view) } else { self.lose_to(&view) }
             }
             // A failed command says nothing about the reservation, so wait for the next periodic check.
             _ => {}
         }
     }
 
-    /// Starts fencing another node, if that was requested while a command was outstanding.
+    /// Starts the oldest pending fence, if any.
     fn send_pending_fence(&mut self) {
-        if self.victim.is_some() {
-            self.send_fence();
+        if let (Some(own), Some(fence)) = (self.key, self.fences.front()) {
+            let kind = self.config.mode.kind();
+            self.send(Step::Fence, Command::PreemptAndAbort { own, victim: fence.registered, kind });
         }
     }
 
-    fn send_fence(&mut self) {
-        if let (Some(own), Some(victim)) = (self.key, self.victim_registered.or(self.victim)) {
-            let kind = self.config.mode.kind();
-            self.send(Step::Fence, Command::PreemptAndAbort { own, victim, kind });
+    /// Completes the fence in progress if `view` no longer lists its victim.
+    fn check_fence(&mut self, view: &View) {
+        let Some(fence) = self.fences.front_mut() else { return };
+        match view.keys.iter().copied().find(|&key| same_claim(key, fence.victim)) {
+            // The preemption had no effect. The next periodic check repeats it.
+            Some(key) if key == fence.registered => return,
+            Some(key) => fence.registered = key,
+            None => {
+                self.events.push_back(Event::Fenced { victim: fence.victim });
+                self.fences.pop_front();
+            }
         }
+        self.send_pending_fence();
     }
 
     pub(super) fn view(&self, status: &Registrations) -> View {
@@ -666,7 +672,6 @@ impl Machine {
     pub(super) fn lose(&mut self, loss: Loss) {
         self.gate.close();
         self.phase = Phase::Lost;
-        self.victim = None;
         self.rest();
         self.events.push_back(Event::Lost(loss));
     }

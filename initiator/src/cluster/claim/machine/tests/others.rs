@@ -399,3 +399,36 @@ fn claim_with_duplicate_node_id_fails_without_registering() {
     let registers = |sent: &Command| matches!(sent, Command::RegisterAndIgnore { .. });
     assert!(!bench.sent.iter().any(registers), "the failed claim registered a key");
 }
+
+#[test]
+fn fence_requested_during_another_fence_gets_its_own_preemption() {
+    let victims = [key(2, KeyKind::Shared, 1), key(3, KeyKind::Shared, 1)];
+    let mut bench = Bench::used(&[(2, victims[0])], Some((None, SHARED)));
+    let mut node = of_mode(1, Mode::Shared { incarnation: 1 });
+    bench.acquire(&mut node);
+    node.fence(&departed(victims[0])).unwrap();
+    let (id, preempt) = node.poll_command().unwrap();
+    node.answer(id, bench.unit.run(1, &preempt));
+    let (id, read_status) = node.poll_command().unwrap();
+    let delayed = bench.unit.run(1, &read_status);
+
+    bench.unit.registered.insert(3, victims[1]);
+    node.fence(&departed(victims[1])).unwrap();
+    node.answer(id, delayed);
+    assert_eq!(bench.run(&mut node), victims.map(|victim| Event::Fenced { victim }));
+    assert_eq!(Vec::from_iter(bench.unit.registered.keys()), [&1]);
+}
+
+#[test]
+fn pending_fence_does_not_outlast_its_claim() {
+    let other = key(2, KeyKind::Shared, 1);
+    let mut bench = Bench::used(&[(2, other)], Some((None, SHARED)));
+    let mut node = of_mode(1, Mode::Shared { incarnation: 1 });
+    bench.acquire(&mut node);
+    node.fence(&departed(other)).unwrap();
+    bench.park(&mut node);
+    node.set_incarnation(2);
+    bench.acquire(&mut node);
+    node.watch();
+    assert_eq!(bench.run(&mut node), [Event::StillOurs]);
+}
