@@ -179,6 +179,12 @@ fn dependency_failure_during_start_is_not_an_ordering_violation() {
     assert_eq!(found.wrong, None);
 }
 
+/// Regression seed: the daemon freezes with a start pending, and the watchdog kills the resource's dependency.
+#[test]
+fn watchdog_kill_cancels_pending_starts() {
+    assert_eq!(simulate(13_745_410_352_141_909_021, Without::Nothing).wrong, None);
+}
+
 /// Freezes and isolates a node while it joins a shared claim, so that it registers after the others have
 /// fenced it. Random faults rarely hit this window.
 fn isolate_joining_node(seed: u64, without: Without) -> Findings {

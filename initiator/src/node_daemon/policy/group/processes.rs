@@ -1,7 +1,7 @@
 //! Handles the events of a group's resources, and their failures.
 
 use super::cleanup::can_block;
-use super::{Group, Stage};
+use super::{Action, Group, Stage};
 use crate::node_daemon::policy::{EventKind, Moment, ResourceState, Verdict};
 
 impl Group {
@@ -87,6 +87,8 @@ impl Group {
     pub(crate) fn killed(&mut self, now: Moment) {
         let count = self.spec.resources.len();
         (self.leftovers.cleaning, self.leftovers.retrying) = (false, false);
+        // Pending starts and stops were planned for the resources that were running.
+        self.actions.retain(|action| !matches!(action, Action::Start { .. } | Action::Stop { .. }));
         match self.stage {
             Stage::Killing { again: true } => {
                 (0..count).for_each(|place| self.resources.set(place, ResourceState::Stopped));
