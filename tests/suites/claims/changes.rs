@@ -4,7 +4,8 @@
 //! without a layout represents a node of release 0.1.0.
 
 use lunkeep_initiator::cluster::claim::{
-    Answer, ClaimRecord, Command, CommandId, DiskLayout, KeyFlags, LastMib, Phase, RecordSite,
+    Answer, ClaimKey, ClaimRecord, Command, CommandId, DiskLayout, KeyFlags, KeyKind, LastMib, Phase,
+    RecordSite,
 };
 use lunkeep_initiator::cluster::claim_wire::{self, RecordPlace};
 use lunkeep_initiator::iscsi::commands::Completion;
@@ -58,6 +59,25 @@ impl World {
     pub(super) fn is_locked_out(&self, node: usize) -> bool {
         let idle = matches!(self.nodes[node].machine.phase(), Phase::Idle | Phase::Lost);
         self.is_legacy(node) && idle && is_whole_disk(&self.san.target.block(AREA))
+    }
+
+    /// Whether the keys on a shared LUN disagree about its layout, with each other or with the claim record,
+    /// and their nodes cannot remove them. A CLEAR during a conversion can cause that. Claims are then
+    /// refused until an administrator removes the keys.
+    pub(super) fn has_layout_conflict(&self) -> bool {
+        let Some((_, healthy)) = &self.settled else { return false };
+        let nodes = |whole_disk| {
+            let keys = self.san.target.keys().into_iter();
+            keys.filter(move |&key| KeyFlags::of(key).whole_disk == whole_disk)
+                .filter_map(ClaimKey::of)
+                .filter(|claim| claim.kind == KeyKind::Shared)
+                .map(|claim| usize::from(claim.node.number()))
+        };
+        if is_whole_disk(&self.san.target.block(AREA)) {
+            return nodes(false).next().is_some();
+        }
+        let stays = |node| !healthy.contains(&node) || self.is_legacy(node);
+        nodes(false).any(stays) && nodes(true).any(stays)
     }
 
     pub(super) fn start_layouts(&mut self) {

@@ -65,6 +65,10 @@ impl World {
         if self.plan.sabotage.ignores_permits || self.sim.random.one_in(2) {
             return self.san.administer(vec![SessionRequest::Reset]);
         }
+        self.clear_reservations();
+    }
+
+    pub(super) fn clear_reservations(&mut self) {
         let key = Key(0x0bad);
         let register = BasicList { service_action_key: key, activate_persist: true, ..BasicList::default() };
         let clear = BasicList { key, ..BasicList::default() };

@@ -77,6 +77,12 @@ fn stale_key_with_other_layout_does_not_block_shared_claims() {
     assert_eq!(run_variant(SHARED, with_layouts(1, None), 168_378_137_635_625_838).wrong, None);
 }
 
+#[test]
+fn clear_resolves_layout_conflict_left_by_failed_node() {
+    let found = run_variant(SHARED, with_layouts(1, None), 6_654_196_182_220_414_737);
+    assert_eq!((found["layout conflicts"], found.wrong), (1, None));
+}
+
 /// Regression seeds: a stale write is admitted after a CLEAR. In the first run it lands while the next claim
 /// waits for it. In the second it overwrites a write whose acknowledgement is still in transit.
 #[test]

@@ -7,6 +7,7 @@ use lunkeep_common::claim_format::{ClaimSupport, Layout};
 use lunkeep_common::name::{InitiatorPort, Isid, PortalGroupTag, TargetPort};
 use lunkeep_common::pdu::scsi_command::TaskAttribute;
 use lunkeep_common::scsi::Status;
+use lunkeep_common::scsi::persistent::Key;
 use lunkeep_initiator::iscsi::commands::{Request, Transfer};
 use lunkeep_target::device::reservation::Record;
 use lunkeep_target::device::{
@@ -247,6 +248,10 @@ impl Target {
     /// Whether the LUN is unreserved after an administrator's CLEAR.
     pub(super) fn is_cleared(&self) -> bool {
         self.cleared == Cleared::Yes
+    }
+
+    pub(super) fn keys(&self) -> Vec<Key> {
+        self.unit.reservation_record().registrations.values().map(|registration| registration.key).collect()
     }
 
     pub(super) fn holder(&self) -> String {

@@ -240,6 +240,7 @@ impl World {
             }
             ClaimEvent::Lost(_) => {
                 self.sim.found.count("lost");
+                self.nodes[node].draining = false;
                 if !self.plan.sabotage.keeps_old_writes {
                     self.nodes[node].writes.clear();
                 }
@@ -314,7 +315,9 @@ impl World {
             (block, write.tag)
         } else {
             // Under a shared claim, give each node its own block, because this simulation uses no locks.
-            let block = if self.plan.shared { node as u64 } else { self.sim.random.below(blocks) };
+            // Skip the block of the claim record.
+            let own = node as u64 + u64::from(node as u64 >= DATA_BLOCKS);
+            let block = if self.plan.shared { own } else { self.sim.random.below(blocks) };
             if this.writes.contains_key(&block) {
                 if !this.reading {
                     this.reading = true;

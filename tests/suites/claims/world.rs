@@ -275,6 +275,11 @@ impl World {
             Event::Abandon { .. } => {}
             Event::Fault => self.fault(),
             Event::EndFaults => self.end_faults(),
+            Event::Deadline if self.sim.found["layout conflicts"] == 0 && self.has_layout_conflict() => {
+                self.sim.found.count("layout conflicts");
+                self.clear_reservations();
+                self.sim.at(RECOVERY_TIMEOUT, Event::Deadline);
+            }
             Event::Deadline => {
                 let phases: Vec<_> =
                     self.nodes.iter().map(|node| (node.machine.phase(), node.seen)).collect();

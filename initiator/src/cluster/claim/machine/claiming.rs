@@ -443,13 +443,7 @@ impl Machine {
         let is_leftover =
             |key: &Key| self.flags.whole_disk && self.left_elsewhere(view).any(|own| own == *key);
         if view.keys.iter().any(|key| other_layout(key) && !is_leftover(key)) {
-            // A stale key of this node at another target port would make every later attempt choose its
-            // layout, and no other node removes the key of a live node.
-            let stale = self.left_elsewhere(view).find(|&key| !self.is_parked(key));
-            return match stale {
-                Some(key) => self.preempt(Step::PurgeOwn, key),
-                None => self.withdraw(Failure::LostRace { now: None }),
-            };
+            return self.layout_conflict(view);
         }
         // Remember that we have joined the all-registrants reservation (denoted by key zero), so that the
         // claim attempt resumes at this step after a reconnect.
@@ -459,6 +453,26 @@ impl Machine {
         self.attempt.strangers =
             self.strangers(view).chain(parked.take(CLAIM_TIDIED_MAX)).chain(own).collect();
         if self.attempt.strangers.is_empty() && self.layout.is_none() { self.own() } else { self.purge() }
+    }
+
+    /// Fails a shared claim because another key has a different disk layout.
+    fn layout_conflict(&mut self, view: &View) {
+        let shares = |key: &Key| self.config.known(*key).is_some_and(|known| known.kind == KeyKind::Shared);
+        // A stale key of this node at another target port would decide the layout of every later attempt,
+        // and no other node removes the key of a live node.
+        let stale = self.left_elsewhere(view).find(shares);
+        let same_layout =
+            |key| Some(key) != self.key && KeyFlags::of(key).whole_disk == self.flags.whole_disk;
+        if let Some(key) = stale {
+            self.preempt(Step::PurgeOwn, key);
+        } else if view.keys.iter().copied().filter(shares).any(same_layout) {
+            // The other nodes' keys conflict with each other, so neither layout would succeed.
+            let reason = "the registered keys disagree about the LUN's layout; if this persists and no node \
+                uses the LUN, run `claim URL --force -- true`";
+            self.withdraw(Failure::Command { reason: reason.into() });
+        } else {
+            self.withdraw(Failure::LostRace { now: None });
+        }
     }
 
     /// The keys that earlier runs or attempts of this node left registered at other target ports. Commands

@@ -432,3 +432,20 @@ fn pending_fence_does_not_outlast_its_claim() {
     node.watch();
     assert_eq!(bench.run(&mut node), [Event::StillOurs]);
 }
+
+#[test]
+fn conflicting_layouts_are_reported_and_resolved_by_forced_claim() {
+    let whole_disk = ClaimKey::of(key(3, KeyKind::Shared, 1)).unwrap().key_with(KeyFlags::new(true, false));
+    let mut bench = Bench::used(&[(2, key(2, KeyKind::Shared, 1)), (3, whole_disk)], Some((None, SHARED)));
+    let (mut shared, mut forced) = (of_mode(1, Mode::Shared { incarnation: 1 }), machine(4));
+    shared.set_layout(DiskLayout::Auto);
+    forced.set_layout(DiskLayout::Auto);
+    let events = bench.acquire(&mut shared);
+    let [Event::Failed(failure)] = &events[..] else { panic!("{events:?}") };
+    assert!(failure.to_string().contains("--force"), "{failure}");
+
+    assert_eq!(bench.take_over(&mut forced, Key(0)), [Event::Owned { epoch: 1 }]);
+    bench.park(&mut forced);
+    shared.set_incarnation(2);
+    assert_eq!(bench.acquire(&mut shared), [Event::Owned { epoch: 2 }]);
+}
