@@ -312,7 +312,8 @@ fn verify_round_trip(sample: &Sample, image: &Path, folder: &Path) -> Result<Str
         if read_by_qemu && foreign::find("qemu-img").is_some() {
             let mut compare = foreign::command("qemu-img");
             compare.args(["compare", "-f", qemu_from, "-F", qemu]).args([&from, &to]);
-            let compared = lunkeep_tests::process::run(&mut compare, lunkeep_tests::target::TOOL_LIMIT);
+            // Comparing the largest sample, of 127 GiB, takes QEMU minutes on a busy host.
+            let compared = lunkeep_tests::process::run(&mut compare, lunkeep_tests::target::TOOL_LIMIT * 10);
             if !compared.success() {
                 return Err(format!("{name}, as QEMU reads it: {compared}"));
             }

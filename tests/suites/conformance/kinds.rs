@@ -107,10 +107,9 @@ pub(crate) fn read_only(folder: &Folder) -> Served {
     serve(folder, "path = \"disk.raw\"\nread_only = true", false)
 }
 
-/// A LUN that is slow to erase. The ping interval is long, because `iscsi-test-cu` sleeps for a minute
-/// without answering pings. If it had to reconnect, it would mistake the unit attention for "still erasing".
+/// A LUN that is slow to erase.
 pub(crate) fn large(folder: &Folder) -> Served {
-    serve(folder, "path = \"disk.raw\"\nsize = \"3G\"\n[limits]\nping_interval = 3600", false)
+    serve(folder, "path = \"disk.raw\"\nsize = \"3G\"", false)
 }
 
 fn serve(folder: &Folder, lun: &str, chap: bool) -> Served {
@@ -121,6 +120,9 @@ fn serve(folder: &Folder, lun: &str, chap: bool) -> Served {
     if chap {
         config += &format!("[[target.chap]]\nuser = \"{USER}\"\nsecret_env = \"SECRET\"\n");
     }
+    // If an erase is slow, `iscsi-test-cu` sleeps for a minute without answering pings. After a reconnect it
+    // would mistake the unit attention for "still erasing".
+    config += "[limits]\nping_interval = 3600\n";
     let config = folder.write("lunkeep.toml", config);
     Served::Lunkeep { target: Target::configured(programs!(), &config, &[("SECRET", SECRET)]), chap }
 }
