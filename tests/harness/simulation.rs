@@ -67,7 +67,8 @@ struct Due<E> {
     /// The node that receives the event. If `life` is set, only that incarnation of the node receives it.
     node: Option<usize>,
     life: Option<u32>,
-    event: E,
+    /// Boxed, because the queue moves its entries on each insertion and removal.
+    event: Box<E>,
 }
 
 /// A run with events of type `E`. Iterating yields them in time order.
@@ -104,7 +105,7 @@ impl<E> Simulation<E> {
     ) {
         let time = self.now + after.choose(&mut self.random);
         self.serial += 1;
-        self.due.insert((time, self.serial), Due { node, life, event: event.into() });
+        self.due.insert((time, self.serial), Due { node, life, event: Box::new(event.into()) });
     }
 
     /// Schedules a global event.
@@ -218,12 +219,12 @@ impl<E> Iterator for Simulation<E> {
     fn next(&mut self) -> Option<E> {
         while let Some(((time, serial), due)) = self.due.pop_first() {
             self.now = time;
-            let Some(host) = due.node.map(|node| &self.hosts[node]) else { return Some(due.event) };
+            let Some(host) = due.node.map(|node| &self.hosts[node]) else { return Some(*due.event) };
             if !host.alive || due.life.is_some_and(|life| life != host.life) {
                 continue;
             }
             if host.paused.end <= time {
-                return Some(due.event);
+                return Some(*due.event);
             }
             // The event waits in the paused process's socket, and is lost if that process is killed.
             self.due.insert((host.paused.end, serial), Due { life: Some(host.life), ..due });
