@@ -16,7 +16,6 @@ use std::fmt::Write as _;
 
 use lunkeep_model::claim::{Bounds, Config, Kind, Move, P1, P2, P3, P4, Reset, Unknown};
 use lunkeep_model::coordinator::{ONE_SIDE, Race};
-use lunkeep_model::search;
 use lunkeep_tests::report::{full, skip, table as report};
 
 const BOUNDS: Bounds = Bounds { epochs: 3, writes: 2, cuts: 1, restarts: 1, crashes: 0 };
@@ -191,7 +190,7 @@ fn check_rows(rows: &[Row]) -> (String, Vec<String>) {
     let (mut table, mut wrong) = (String::new(), Vec::new());
     for Row { name, config, breaks } in rows {
         let exhaustive = breaks.is_empty() || full();
-        let outcome = search(config.clone(), (!exhaustive).then_some(*breaks));
+        let outcome = config.clone().search((!exhaustive).then_some(*breaks));
         let breaks: BTreeSet<_> = breaks.iter().copied().collect();
         let _ = writeln!(table, "{name}\t{}\t{:?}", outcome.states, outcome.violated);
         let empty = breaks.is_empty() && !outcome.unseen.is_empty();
@@ -248,7 +247,7 @@ fn coordinator_race_has_one_winner() {
         let mut race = Race::base();
         change(&mut race);
         let exhaustive = holds || full();
-        let outcome = search(race, (!exhaustive).then_some(&[ONE_SIDE]));
+        let outcome = race.search((!exhaustive).then_some(&[ONE_SIDE]));
         let _ = writeln!(table, "{name}\t{}\t{:?}", outcome.states, outcome.violated);
         assert!(
             outcome.complete == exhaustive && (!holds || outcome.unseen.is_empty()),

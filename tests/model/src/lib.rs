@@ -34,10 +34,30 @@ pub struct Outcome {
     pub example: Option<String>,
 }
 
-/// Searches the state space of `model`. With `until`, it stops once all of those properties are violated, and
-/// does not count as complete.
-#[must_use]
-pub fn search<M>(model: M, until: Option<&[&'static str]>) -> Outcome
+// A public generic function would be compiled in the calling crate, without optimisation.
+macro_rules! impl_search {
+    ($($model:ty),*) => {$(
+        impl $model {
+            /// Searches the state space. With `until`, it stops once all of those properties are violated,
+            /// and does not count as complete.
+            #[must_use]
+            pub fn search(self, until: Option<&[&'static str]>) -> Outcome {
+                search(self, until)
+            }
+        }
+    )*};
+}
+
+impl_search!(
+    claim::Config,
+    coordinator::Race,
+    failover::Failover,
+    layout::Layouts,
+    replay::Replay,
+    views::Agreement
+);
+
+fn search<M>(model: M, until: Option<&[&'static str]>) -> Outcome
 where
     M: Model + Send + Sync + 'static,
     M::State: Clone + Hash + PartialEq + Send + Sync + std::fmt::Debug + 'static,

@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 
 use lunkeep_model::failover::{FENCE_HOLDS, Failover, KEPT, ORDER, WITHDRAWN};
-use lunkeep_model::search;
 use lunkeep_tests::report::{full, table as report};
 
 /// A negative control: its name, the function that disables a safeguard, the property that must then fail,
@@ -25,13 +24,13 @@ fn properties_hold_only_with_all_safeguards_enabled() {
     let mut table = String::new();
     for shared in [false, true] {
         let base = Failover::base(shared, if full() { 6 } else { 4 });
-        let outcome = search(base.clone(), None);
+        let outcome = base.clone().search(None);
         let _ = writeln!(table, "base\tshared: {shared}\t{}", outcome.states);
         assert!(outcome.complete && outcome.violated.is_empty() && outcome.unseen.is_empty(), "{outcome:#?}");
         for (name, change, fails, _) in CONTROLS.into_iter().filter(|control| shared || !control.3) {
             let mut model = base.clone();
             change(&mut model);
-            let outcome = search(model, Some(&[fails]));
+            let outcome = model.search(Some(&[fails]));
             let _ = writeln!(table, "{name}\tshared: {shared}\t{}\t{:?}", outcome.states, outcome.violated);
             assert!(outcome.violated.contains(fails), "{name}, shared: {shared}: {outcome:#?}");
         }

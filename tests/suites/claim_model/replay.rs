@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 
 use lunkeep_model::replay::{CONTAINED, DURABLE, FRESH, Replay};
-use lunkeep_model::search;
 use lunkeep_tests::report::{full, table as report};
 
 /// A negative control: its name, the function that disables a safeguard, and the property that must then
@@ -23,13 +22,13 @@ const CONTROLS: [Control; 7] = [
 #[test]
 fn properties_hold_only_with_all_safeguards_enabled() {
     let base = if full() { Replay::base(4, 3) } else { Replay::base(3, 2) };
-    let outcome = search(base.clone(), None);
+    let outcome = base.clone().search(None);
     let mut table = format!("base\t{}\n", outcome.states);
     assert!(outcome.complete && outcome.violated.is_empty() && outcome.unseen.is_empty(), "{outcome:#?}");
     for (name, change, fails) in CONTROLS {
         let mut model = base.clone();
         change(&mut model);
-        let outcome = search(model, Some(&[fails]));
+        let outcome = model.search(Some(&[fails]));
         let _ = writeln!(table, "{name}\t{}\t{:?}", outcome.states, outcome.violated);
         assert!(outcome.violated.contains(fails), "{name}: {outcome:#?}");
     }

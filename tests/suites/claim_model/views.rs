@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 
-use lunkeep_model::search;
 use lunkeep_model::views::{Agreement, GOES_ON, ONE_EPOCH, ONE_VIEW};
 use lunkeep_tests::report::{full, table as report};
 
@@ -35,7 +34,7 @@ fn view_agreement_is_consistent_and_completes() {
     }
     let mut table = String::new();
     for (name, model) in rows {
-        let outcome = search(model, None);
+        let outcome = model.search(None);
         let _ = writeln!(table, "{name}\t{}\t{:?}", outcome.states, outcome.violated);
         assert!(
             outcome.complete && outcome.violated.is_empty() && outcome.unseen.is_empty(),
@@ -62,7 +61,7 @@ fn disabling_a_safeguard_breaks_view_agreement() {
     let mut table = String::new();
     for (name, mut model, change, breaks) in rows {
         change(&mut model);
-        let outcome = search(model, Some(&[breaks]));
+        let outcome = model.search(Some(&[breaks]));
         let _ = writeln!(table, "{name}\t{}\t{:?}", outcome.states, outcome.violated);
         assert!(outcome.violated.contains(breaks), "{name}: {outcome:#?}");
     }

@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 
 use lunkeep_model::layout::{EPOCHS_INCREASE, Layouts, SIZE_KEPT, VOLUME_INTACT};
-use lunkeep_model::search;
 
 #[test]
 fn claims_never_overwrite_or_hide_user_data() {
-    let outcome = search(Layouts::BASE, None);
+    let outcome = Layouts::BASE.search(None);
     assert!(outcome.complete && outcome.violated.is_empty() && outcome.unseen.is_empty(), "{outcome:?}");
 }
 
@@ -22,7 +21,7 @@ fn disabling_a_safeguard_violates_invariants() {
         (Layouts { metadata_area: false, ..base }, EPOCHS_INCREASE),
         (Layouts { follows_keys: false, ..base }, SIZE_KEPT),
     ] {
-        let outcome = search(model, None);
+        let outcome = model.search(None);
         assert!(outcome.violated.is_superset(&BTreeSet::from([property])), "{model:?}: {outcome:?}");
     }
 }
