@@ -185,6 +185,12 @@ fn watchdog_kill_cancels_pending_starts() {
     assert_eq!(simulate(13_745_410_352_141_909_021, Without::Nothing).wrong, None);
 }
 
+/// Regression seed: a fenced owner without a path rejoins after its successor has left the view.
+#[test]
+fn fenced_owner_may_stay_paused_while_successor_is_isolated() {
+    assert_eq!(simulate(5_821_711_043_562_411_197, Without::Nothing).wrong, None);
+}
+
 /// Freezes and isolates a node while it joins a shared claim, so that it registers after the others have
 /// fenced it. Random faults rarely hit this window.
 fn isolate_joining_node(seed: u64, without: Without) -> Findings {

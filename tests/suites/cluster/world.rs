@@ -695,9 +695,10 @@ impl World {
                 uses && !self.failed_paths.contains(&(*other, number))
             });
         let holds = if shared { !is_out && self.has_shared_claim(id, number) } else { owner == Some(id) };
-        // A member without a path learns that its claim has ended only if a new owner reports it. Until then
-        // its I/O is paused, and `path_wait` applies.
-        let is_paused = owner.is_none() && view.contains(&id) && self.failed_paths.contains(&(id, number));
+        // A member without a path learns that its claim has ended only if a new owner in the same view
+        // reports it. Until then its I/O is paused, and `path_wait` applies.
+        let is_reported = owner.is_some_and(|owner| view.contains(&owner));
+        let is_paused = !is_reported && view.contains(&id) && self.failed_paths.contains(&(id, number));
         let instance = &mut self.nodes.get_mut(&id).unwrap().instances[number];
         let stale = !holds && !is_paused && !instance.running.is_empty();
         instance.stale_since = if stale { instance.stale_since.or(Some(self.sim.now)) } else { None };
