@@ -196,14 +196,23 @@ pub(crate) async fn blocklist<M: Member>(
     linger: impl Fn(&str) -> Option<Duration>,
 ) -> Result<()> {
     let addresses = &state.to_blocklist;
+    let required = |address: &str| linger(address).unwrap_or(LASTING_ENTRY_MIN);
     for address in addresses {
+        // Leave a former owner's short-lived entry alone. Adding it again does not extend it, and cancels a
+        // removal by the administrator that the monitors have not committed yet.
+        if state.lock_holders.contains(address) {
+            let left = link.blocklisted_for(address).await?;
+            if !left.is_zero() && left < required(address) {
+                continue;
+            }
+        }
         link.blocklist(address, BLOCKLIST_TIME).await?;
     }
     // Fail if a former owner's blocklist entry expires too soon. The administrator must replace the entry,
     // because replacing it automatically is unsafe: a gateway could pause just before removing the
     // short-lived entry, resume later, and remove the long-lived replacement instead.
     for address in addresses.intersection(&state.lock_holders) {
-        if link.blocklisted_for(address).await? < linger(address).unwrap_or(LASTING_ENTRY_MIN) {
+        if link.blocklisted_for(address).await? < required(address) {
             return Err(GatewayError::ShortBlocklistEntry(address.clone()));
         }
     }

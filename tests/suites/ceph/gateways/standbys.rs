@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use lunkeep_tests::ceph::Pool;
+use lunkeep_tests::ceph::{Cluster, Pool};
 use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::report::{full, skip};
 use rustix::process::Signal;
@@ -66,6 +66,8 @@ fn new_registration_is_hidden_until_active_gateway_confirms_it() {
         assert_eq!(reported(&group, standby), json!([0, false, true]));
     }
     group.gateway(0).daemon().signal(Signal::CONT);
+    // The first session has not answered the target's pings meanwhile, so it may have been dropped.
+    let mut peer = session(&group, 1);
     let answer =
         wait_for("READ KEYS", || Some(peer.command_in(0, &read_keys, 16)).filter(|it| it.status == 0));
     assert_eq!(answer.data[8..], 7_u64.to_be_bytes());
@@ -156,8 +158,8 @@ fn short_lived_blocklist_entry_does_not_permit_takeover() {
     if !full() {
         return skip("", "waits for a failed takeover: tests/run --full");
     }
-    let Some(pool) = Pool::shared() else { return };
-    let mut group = Group::on(pool, 2);
+    let Some(cluster) = Cluster::start(&[]) else { return };
+    let mut group = Group::on(cluster.pool(), 2);
     let owner = group.pin();
     let address = |group: &Group, at: usize| {
         group.state()["gateways"][NAMES[at]]["instance"]["address"].as_str().unwrap().to_owned()
@@ -178,6 +180,13 @@ fn short_lived_blocklist_entry_does_not_permit_takeover() {
     group.gateway(other).daemon().signal(Signal::CONT);
     group.gateway(other).wait_for_log(&format!("ceph osd blocklist rm {paused}"));
     assert!(!session(&group, other).is_ready(0));
+    // The gateway must not keep adding the entry, because that cancels a concurrent removal.
+    let epoch = || cluster.ceph(&["osd", "dump"]).lines().next().unwrap().to_owned();
+    wait_for("the OSD map stops changing", || {
+        let before = epoch();
+        std::thread::sleep(std::time::Duration::from_secs(4));
+        (epoch() == before).then_some(())
+    });
     group.pool.ceph(&["osd", "blocklist", "rm", &paused]);
     group.take(owner).kill();
     assert_eq!(group.settled(), other);
