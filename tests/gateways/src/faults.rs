@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::ceph::{OSDS, add_entry};
+use crate::ceph::{OSDS, State, add_entry};
 use crate::executor::{MS, SECOND};
 use crate::gateway::{Server, supervise};
 use crate::initiators::{fence_writers, read_reservations, use_disk};
@@ -157,6 +157,35 @@ async fn disturb_ceph(world: &Rc<World>) {
         inject(world, fault, 0, time);
         world.executor.sleep(time + time / 5 + 2 * SECOND + world.below(10 * SECOND)).await;
     }
+}
+
+async fn request_move(world: &World, machine: usize) -> Option<State> {
+    let link = world.server(machine)?.current()?;
+    protocol::update(&*link, |state| state.request_move(NAMES[machine])).await.ok()
+}
+
+/// Requests a move to the current owner while it drains I/O for a move to another gateway.
+pub(crate) async fn cancel_move(world: Rc<World>) {
+    for machine in 0..2 {
+        world.executor.spawn(None, supervise(world.clone(), machine));
+    }
+    world.executor.spawn(None, use_disk(world.clone(), OSDS - 1, 2));
+    world.executor.sleep(20 * SECOND).await;
+    let is_active = |machine: usize| world.ceph.state.borrow().active() == Some(NAMES[machine]);
+    let (owner, other) = if is_active(0) { (0, 1) } else { (1, 0) };
+    world.ceph.osds[OSDS - 1].stalled_until.set(world.now() + 3 * SECOND);
+    world.executor.sleep(SECOND).await;
+    request_move(&world, other).await;
+    world.executor.sleep(SECOND).await;
+    if request_move(&world, owner).await.is_some_and(|state| state.is_owner(NAMES[owner])) {
+        world.count("cancelled moves");
+        let end = world.now() + 10 * SECOND;
+        world.executor.until(|| is_active(other) || world.now() > end).await;
+        if !is_active(owner) {
+            world.violation("moved: the LUN is not on the requested gateway");
+        }
+    }
+    world.executor.stop();
 }
 
 pub(crate) async fn scenario(world: Rc<World>) {

@@ -81,3 +81,12 @@ pub fn run(seed: u64, without: Option<Safeguard>) -> Outcome {
     world.executor.run();
     world.finish()
 }
+
+/// Cancels a move of the LUN between two gateways, and checks that the LUN stays on its owner.
+#[must_use]
+pub fn cancel_move(seed: u64) -> Outcome {
+    let world = world::World::new(seed, None);
+    world.executor.spawn(None, faults::cancel_move(world.clone()));
+    world.executor.run();
+    world.finish()
+}

@@ -33,6 +33,16 @@ fn io_is_linearizable_and_fencing_works_under_all_faults() {
 }
 
 #[test]
+fn move_to_current_owner_cancels_move_in_progress() {
+    let mut cancelled = false;
+    for outcome in (0..20).map(lunkeep_gateway_simulation::cancel_move) {
+        assert_eq!(outcome.wrong, None);
+        cancelled |= outcome.counts.contains_key("cancelled moves");
+    }
+    assert!(cancelled);
+}
+
+#[test]
 fn disabling_a_safeguard_violates_invariants() {
     for (safeguard, promise) in [
         (Safeguard::CompareAndSwap, "linearizable"),

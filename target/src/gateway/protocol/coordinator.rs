@@ -378,13 +378,15 @@ impl<H: Host + Clone> Coordinator<H> {
         self.host.hold(&self.link);
         self.holding_since = Some(self.host.now());
         self.close_image().await?;
-        let instance =
-            |state: &StateOf<H::Member>| Some(state.gateways.get(successor)?.instance.as_ref()?.id);
-        let chosen = instance(&self.state);
+        let premises = |state: &StateOf<H::Member>| {
+            let instance = state.gateways.get(successor).and_then(|gateway| gateway.instance.as_ref());
+            (instance.map(|instance| instance.id), state.preferred.clone())
+        };
+        let chosen = premises(&self.state);
         self.modify(|state, own| {
-            // Keep the LUN on this gateway if the successor stopped or restarted while I/O was draining,
-            // since the successor may no longer be eligible to own it.
-            if instance(state) != chosen {
+            // Keep the LUN on this gateway and choose again if, while I/O was draining, the successor stopped
+            // or restarted, or `ctl gateway move` named another gateway.
+            if premises(state) != chosen {
                 return state.assign(Some(own));
             }
             state.assign(Some(successor));
