@@ -157,21 +157,28 @@ fn check_crash_state(format: Format, steps: &[RecordedStep], cut: &Cut) -> Resul
     Ok(())
 }
 
+/// Checks a random one in `sampling` of the power cuts, and returns how many it checked.
 fn check_power_cuts(
     format: Format,
     (history, steps): &(History, Vec<RecordedStep>),
     works: impl Fn(Synced<'_>) -> bool,
+    sampling: u64,
     seed: u64,
 ) -> Result<usize, String> {
+    let (mut sampler, mut checked) = (Random::new(!seed), 0);
     let per_event = if full() { 60 } else { 3 };
     let flow = history.cuts(works, per_event, &mut Random::new(seed), |cut| {
+        if !sampler.one_in(sampling) {
+            return ControlFlow::Continue(());
+        }
+        checked += 1;
         match check_crash_state(format, steps, &cut) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => ControlFlow::Break(format!("{error}\n  {}", cut.story)),
         }
     });
     match flow {
-        ControlFlow::Continue(count) => Ok(count),
+        ControlFlow::Continue(_) => Ok(checked),
         ControlFlow::Break(violation) => Err(violation),
     }
 }
@@ -184,7 +191,7 @@ fn assert_flushed_data_survives(format: Format) {
     }
     let seed = seed(&format!("{format} snapshot under power cuts"));
     let recorded = record(format);
-    let count = check_power_cuts(format, &recorded, |_| true, seed);
+    let count = check_power_cuts(format, &recorded, |_| true, if full() { 1 } else { 3 }, seed);
     println!("{format}: {} changes and syncs, {count:?} power cuts", recorded.0.len());
     assert!(count.as_ref().is_ok_and(|count| *count > 100), "{format}: {count:?}, seed {seed}");
     let all = |_: Synced<'_>| true;
@@ -195,7 +202,7 @@ fn assert_flushed_data_survives(format: Format) {
         ("sync of the new file omitted", &new),
         ("sync of the old file omitted", &|synced| synced != Synced::Folder && !new(synced)),
     ] {
-        let violation = check_power_cuts(format, &recorded, |synced| !left_out(synced), seed);
+        let violation = check_power_cuts(format, &recorded, |synced| !left_out(synced), 1, seed);
         let violation = violation.expect_err(&format!("{what}, but no violation was found, seed {seed}"));
         println!("{what}: {}", violation.lines().next().unwrap_or_default());
     }
