@@ -10,6 +10,7 @@ use lunkeep_target::image::{
 use lunkeep_tests::chain::Folder;
 use lunkeep_tests::crash::{content, stamp};
 use lunkeep_tests::crash_file::{CrashFile, Syncs};
+use lunkeep_tests::report::full_only;
 use lunkeep_tests::test_environment::TestEnvironment;
 
 use super::operations::{ignore_progress, image, read, search, verify};
@@ -83,6 +84,9 @@ fn negative_control_block_moves_are_unsafe_without_syncs() {
 /// Compaction must sync the moved blocks before it updates the block table.
 #[test]
 fn negative_control_compaction_is_unsafe_if_one_sync_is_skipped() {
+    if !full_only() {
+        return;
+    }
     for (format, unit) in FORMATS {
         let without = |remainder| check_compaction(format, unit, Syncs::AllBut { divisor: 1000, remainder });
         assert!((0..30).any(|number| without(number).is_err()), "{format}");

@@ -15,6 +15,7 @@ use lunkeep_tests::crash::{content, stamp};
 use lunkeep_tests::crash_file::{CrashFile, Syncs};
 use lunkeep_tests::faulty_file::{FaultyFile, Operation};
 use lunkeep_tests::random::Random;
+use lunkeep_tests::report::full_only;
 use lunkeep_tests::test_environment::TestEnvironment;
 
 const MIB: u64 = 1 << 20;
@@ -168,6 +169,9 @@ fn negative_control_vhd_growth_is_unsafe_without_syncs() {
 /// before the command returns. When shrinking, the new size must be durable before the file is truncated.
 #[test]
 fn negative_control_fixed_vhdx_resize_is_unsafe_without_syncs() {
+    if !full_only() {
+        return;
+    }
     for (format, options, size) in resize_cases() {
         if format != Format::Vhdx || options.allocation != Allocation::Fixed {
             continue;

@@ -69,6 +69,9 @@ const CHAP: &str = r#"
 
 #[test]
 fn chap_accepts_only_correct_credentials() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = chap_target(&lab);
     boot(&lab).run_within(CHAP, PATIENCE * 4);

@@ -3,7 +3,7 @@
 
 use lunkeep_tests::lab::Lab;
 use lunkeep_tests::process::PATIENCE;
-use lunkeep_tests::report::{full, skip};
+use lunkeep_tests::report::{full, full_only, skip};
 
 /// Runs `script` in a guest that has two disks of 64 MiB as `$D` (VHDX) and `$E` (raw).
 fn with_two_disks(script: &str) {
@@ -21,6 +21,9 @@ fn with_two_disks(script: &str) {
 
 #[test]
 fn sg3_utils_parse_all_pages() {
+    if !full_only() {
+        return;
+    }
     with_two_disks(
         r#"
         for disk in $D $E; do

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use lunkeep_initiator::Claim;
 use lunkeep_tests::ceph::{Cluster, Pool};
 use lunkeep_tests::network::Side;
-use lunkeep_tests::report::{full, skip, table};
+use lunkeep_tests::report::{full, full_only, skip, table};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -226,6 +226,9 @@ fn write_lands_after_fence(group: &mut Group, sabotage: impl FnOnce(&Group, &Fen
 /// Negative control for the fencing tests.
 #[test]
 fn fenced_write_reaches_image_if_blocklist_or_drain_is_bypassed() {
+    if !full_only() {
+        return;
+    }
     let Some(mut group) = Group::with_network() else { return };
     // Allocate the RADOS objects first. The first write to an object also updates the RBD object map, and
     // that update would block the stale write that this test needs to get through.
