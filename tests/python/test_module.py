@@ -1,7 +1,13 @@
 """Tests of the Python module and its fixtures. The suite `packaging` runs them."""
 
 import os
+import resource
+import select
 import signal
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import lunkeep
 import pytest
@@ -56,9 +62,71 @@ def test_stop_cleans_up_and_reports_crash():
     with lunkeep.Target() as target:
         assert target.directory.exists()
     assert not target.directory.exists()
-    with pytest.raises(lunkeep.Error, match="no JSON answer"):
+    with pytest.raises(lunkeep.Error, match="has been stopped"):
         target.disks[0].reservations()
 
     with pytest.raises(lunkeep.Error, match="exited with -9"), lunkeep.Target() as target:
         os.kill(target.request("GET", "/v1/status")["pid"], signal.SIGKILL)
     assert not target.directory.exists()
+
+
+def test_image_keeps_reservations_after_stop(tmp_path):
+    image = tmp_path / "own.raw"
+    image.write_bytes(bytes(1 << 20))
+    with lunkeep.Target(options=["--state", str(tmp_path / "state")]) as target:
+        url = target.add_image(image).url
+        for line in ["pr register --key a1 --aptpl", "pr reserve --key a1 --type 1"]:
+            target.run_initiator("a", *line.split(), url).check_returncode()
+    (tmp_path / "data").write_bytes(b"x" * 512)
+    for _ in range(2):
+        with lunkeep.Target() as target:
+            url = target.add_image(image).url
+            assert target.run_initiator("b", "write", "-i", str(tmp_path / "data"), url).returncode == 7
+
+
+def test_relative_paths_start_at_current_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    lunkeep.Target(options=["--disk", "own.raw,size=1M"]).stop()
+    assert (tmp_path / "own.raw").stat().st_size == 1 << 20
+
+
+def test_snapshot_of_concurrently_added_disks():
+    with lunkeep.Target(format="vhdx") as target, ThreadPoolExecutor() as pool:
+        added = pool.map(lambda _: target.add_disk(format="vhdx").number, range(3))
+        assert sorted(added) == [1, 2, 3]
+        target.request("POST", "/v1/snapshots", name="s")
+        assert len(list(target.directory.glob("*.s.vhdx"))) == 4
+        assert "lunkeep_" in target.request("GET", "/metrics")
+
+
+def test_initiator_timeout_is_an_error(lunkeep_target, lunkeep_disk):
+    with pytest.raises(lunkeep.Error, match="timed out"):
+        lunkeep_target.run_initiator("a", "claim", lunkeep_disk.url, "--", "sleep", "600", timeout=0.5)
+
+
+def test_target_starts_with_many_open_files():
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (2048, limits[1]))
+    files = [os.open(os.devnull, os.O_RDONLY) for _ in range(1024)]
+    try:
+        with lunkeep.Target() as target:
+            assert target.disks[0].reservations().type is None
+    finally:
+        for file in files:
+            os.close(file)
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def test_killed_interpreter_leaves_nothing_behind():
+    script = "import lunkeep; t = lunkeep.Target(); print(t.request('GET', '/v1/status')['pid'], t.directory); input()"
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-uc", script], stdin=pipe, stdout=pipe, text=True) as python:
+        pid, directory = python.stdout.readline().strip().split(" ", 1)
+        process = os.pidfd_open(int(pid))
+        python.kill()
+    assert select.select([process], [], [], 60)[0]
+    os.close(process)
+    for _ in range(600):
+        if os.path.exists(directory):
+            time.sleep(0.1)
+    assert not os.path.exists(directory)

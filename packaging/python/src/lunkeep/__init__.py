@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import importlib.metadata
+import itertools
 import json
 import os
 import select
@@ -11,8 +13,9 @@ import shutil
 import socket
 import subprocess
 import tempfile
+import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -21,7 +24,17 @@ from urllib.parse import urlencode
 __all__ = ["Disk", "Error", "Registration", "Reservations", "Target", "program"]
 
 _TIMEOUT = 120  # Seconds for the target to start, answer or stop.
+_GRACE = 10  # Seconds between SIGTERM and SIGKILL.
 _DEFAULT_SIZE = 64 << 20
+_Format = Literal["raw", "vhd", "vhdx"]
+
+# `read` returns when the interpreter's end of the pipe closes. PR_SET_PDEATHSIG would fire when a thread ends.
+_WATCHDOG = f"""
+read -r _
+kill "$1"
+for _ in $(seq {_GRACE}); do kill -0 "$1" && sleep 1; done && kill -9 "$1"
+rm -rf -- "$2"
+"""
 
 
 class Error(Exception):
@@ -39,6 +52,9 @@ def program(name: Literal["lunkeep-target", "lunkeep-initiator"]) -> Path:
         for file in files:
             if file.name == name and (path := Path(str(file.locate()))).exists():
                 return path.resolve()
+        # `pip install --target` records the wrong path.
+        if files and (path := Path(__file__).parent.parent / "bin" / name).exists():
+            return path.resolve()
     if found := shutil.which(name, path=directory):
         return Path(found).absolute()
     raise Error(f"{name} is not in {directory or 'the lunkeep package or PATH'}")
@@ -105,8 +121,8 @@ class Disk:
 
         "delay" needs `milliseconds`. "error" needs `answer`: sense data such as "3/11/00", "busy",
         "task-set-full" or "reservation-conflict". `operation` ("read", "write", "flush", "reservation",
-        "other" or an opcode such as "0x2a") and `initiator` select the commands. The first `after` of
-        them pass, and the next `times` are affected.
+        "other" or an opcode such as "0x2a") and `initiator` (an IQN) select the commands. The first
+        `after` of them pass, and the next `times` are affected.
         """
         fault = self.target.request(
             "POST",
@@ -124,38 +140,66 @@ class Disk:
 
 
 class Target:
-    """A lunkeep-target process with one thin raw disk of `size` bytes as LUN 0.
+    """A lunkeep-target process with one thin disk of `size` bytes as LUN 0.
 
-    `options` are further flags of `lunkeep-target serve`. Images and state are in a temporary
+    `options` are further flags of `lunkeep-target serve`. The disks that it creates are in a temporary
     directory, which `stop` deletes. Use it as a context manager.
     """
 
     def __init__(
-        self, size: int = _DEFAULT_SIZE, *, name: str = "iqn.2026-11.org.example:test", options: Sequence[str] = ()
+        self,
+        size: int = _DEFAULT_SIZE,
+        *,
+        format: _Format = "raw",
+        name: str = "iqn.2026-11.org.example:test",
+        options: Sequence[str] = (),
     ) -> None:
-        command = [str(program("lunkeep-target")), "serve", "--json", "--allow-faults", "--iqn", name]
-        command += ["--listen", "127.0.0.1:0", "--state", "state", "--disk", f"0.raw,size={size}", *options]
-        self.directory = Path(tempfile.mkdtemp(prefix="lunkeep-"))
+        if isinstance(options, str):
+            raise TypeError("options must be a list of arguments, not a string")
         self._last_log: str | None = None
-        # An empty LUNKEEP_RUNTIME_DIR hides this server from the user's own `ctl` commands.
-        environment = {**os.environ, "LUNKEEP_RUNTIME_DIR": ""}
-        with open(self.directory / "log", "wb") as log:
-            self._process = subprocess.Popen(
-                command, cwd=self.directory, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log
-            )
-        self._discard = weakref.finalize(self, _discard, self._process, self.directory)
-        output = self._process.stdout
-        line = output.readline() if output and select.select([output], [], [], _TIMEOUT)[0] else b""
-        if not line:
-            reason = self.log
-            self._discard()
-            raise Error(f"the target did not start: {reason}")
-        served = json.loads(line)
+        self._lock = threading.Lock()
+        self._file_numbers = itertools.count(1)
+        with contextlib.ExitStack() as cleanup:
+            try:
+                # --disk would take a comma in the path for the start of its options.
+                parent = "/tmp" if "," in tempfile.gettempdir() else None
+                self.directory = Path(tempfile.mkdtemp(prefix="lunkeep-", dir=parent))
+                cleanup.callback(shutil.rmtree, self.directory, ignore_errors=True)
+                # No --state: the state of a user's image must stay beside it, and outlive this directory.
+                disk = f"{self.directory}/0.{format},size={size},format={format}"
+                served = self._start(["--iqn", name, "--disk", disk, *options], cleanup)
+            except OSError as error:
+                raise Error(f"the target did not start: {error}") from error
+            self._discard = weakref.finalize(self, cleanup.pop_all().close)
         self._socket: str = served["control"]
         self.name: str = served["targets"][0]["name"]
         self.portal: str = served["portals"][0]["listen"]
         """ADDRESS:PORT"""
         self.disks = [Disk(self, lun["number"], Path(lun["path"])) for lun in served["targets"][0]["luns"]]
+
+    def _start(self, options: Sequence[str], cleanup: contextlib.ExitStack) -> Any:
+        """Start the process, and return its description of what it serves."""
+        command = [str(program("lunkeep-target")), "serve", "--json", "--allow-faults", "--listen", "127.0.0.1:0"]
+        # An empty LUNKEEP_RUNTIME_DIR hides this server from the user's own `ctl` commands.
+        environment = {**os.environ, "LUNKEEP_RUNTIME_DIR": ""}
+        with open(self.directory / "log", "wb") as log:
+            self._process = subprocess.Popen(
+                [*command, *options], env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log
+            )
+        cleanup.enter_context(self._process)
+        cleanup.callback(self._process.kill)
+        cleanup.enter_context(_watchdog(self._process.pid, self.directory))
+        output = self._process.stdout
+        assert output is not None
+        # select() cannot wait for descriptors above 1023.
+        poll = select.poll()
+        poll.register(output, select.POLLIN)
+        line = output.readline().decode(errors="replace") if poll.poll(_TIMEOUT * 1000) else ""
+        with contextlib.suppress(ValueError):
+            if (served := json.loads(line)).get("control"):
+                return served
+        reason = self.log + line or f"its log is empty; is {self.directory.parent} full?"
+        raise Error(f"the target did not start: {reason}")
 
     def __enter__(self) -> Target:  # noqa: PYI034 (typing.Self needs Python 3.11)
         return self
@@ -174,21 +218,24 @@ class Target:
         self,
         size: int = _DEFAULT_SIZE,
         *,
-        format: Literal["raw", "vhd", "vhdx"] = "raw",
+        format: _Format = "raw",
         block_size: int | None = None,
     ) -> Disk:
         """Create a thin disk of `size` bytes, and serve it as the next LUN."""
-        path = self.directory / f"{len(self.disks)}.{format}"
+        path = self.directory / f"{next(self._file_numbers)}.{format}"
         return self._add(path, size=size, format=format, block_size=block_size)
 
     def add_image(self, path: str | os.PathLike[str], *, read_only: bool = False) -> Disk:
-        """Serve an existing image as the next LUN. `stop` does not delete it."""
+        """Serve an existing image as the next LUN. `stop` keeps it, with its reservations."""
         return self._add(Path(path).absolute(), read_only=read_only)
 
     def _add(self, path: Path, **options: object) -> Disk:
-        added = self.request("POST", "/v1/luns", target=self.name, path=str(path), **options)
-        self.disks.append(Disk(self, int(added["lun"].rpartition("/")[2]), path))
-        return self.disks[-1]
+        with self._lock:
+            added = self.request("POST", "/v1/luns", target=self.name, path=path, **options)
+            disk = Disk(self, int(added["lun"].rpartition("/")[2]), path)
+            # The number may have belonged to a LUN that was removed through `request`.
+            self.disks[:] = [*(other for other in self.disks if other.number != disk.number), disk]
+        return disk
 
     def remove_fault(self, number: int) -> None:
         """Remove a fault, and release the commands that it delays."""
@@ -203,13 +250,27 @@ class Target:
         self.request("POST", "/v1/faults/power-cycle", only_aptpl=only_aptpl)
 
     def run_initiator(self, node: str, *arguments: str, timeout: float = _TIMEOUT) -> subprocess.CompletedProcess[str]:
-        """Run lunkeep-initiator and capture its output. Each `node` is an initiator with its own name."""
+        """Run lunkeep-initiator and capture its text output. Each `node` is an initiator with its own name."""
         environment = {**os.environ, "LUNKEEP_INITIATOR_STATE": str(self.directory / f"initiator-{node}")}
         command = [str(program("lunkeep-initiator")), *arguments]
-        return subprocess.run(command, env=environment, timeout=timeout, text=True, capture_output=True, check=False)
+        pipe = subprocess.PIPE
+        try:
+            with subprocess.Popen(command, env=environment, stdout=pipe, stderr=pipe, errors="backslashreplace") as run:
+                try:
+                    with _watchdog(run.pid):
+                        stdout, stderr = run.communicate(timeout=timeout)
+                finally:
+                    _terminate(run)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise Error(f"lunkeep-initiator: {error}") from error
+        return subprocess.CompletedProcess(command, run.returncode, stdout, stderr)
 
     def request(self, method: Literal["GET", "POST"], route: str, /, **parameters: object) -> Any:
-        """Call any route of the control API, and return its JSON. Parameters that are None are left out."""
+        """Call any route of the control API, and return its JSON or text. Parameters that are None are left out."""
+        if not self._discard.alive:
+            raise Error(f"{method} {route}: the target has been stopped")
+        if not route.startswith("/"):
+            raise Error(f"{method} {route}: a route starts with a slash, as in /v1/status")
         given = {key: value for key, value in parameters.items() if value is not None}
         connection = http.client.HTTPConnection("lunkeep")
         try:
@@ -220,11 +281,13 @@ class Target:
                 query = {key: json.dumps(value) if isinstance(value, bool) else value for key, value in given.items()}
                 connection.request(method, f"{route}?{urlencode(query)}" if query else route)
             else:
-                connection.request(method, route, json.dumps(given), {"Content-Type": "application/json"})
+                text = json.dumps(given, default=os.fspath)
+                connection.request(method, route, text, {"Content-Type": "application/json"})
             response = connection.getresponse()
-            body = json.load(response)
+            is_json = response.status >= 400 or response.headers.get_content_type() == "application/json"
+            body: Any = json.load(response) if is_json else response.read().decode()
         except (OSError, ValueError, http.client.HTTPException) as error:
-            raise Error(f"{method} {route}: no JSON answer from the target: {error}") from error
+            raise Error(f"{method} {route}: no valid answer from the target: {error}") from error
         finally:
             connection.close()
         if response.status >= 400:
@@ -247,7 +310,22 @@ class Target:
             raise Error(f"the target {'did not stop' if code is None else f'exited with {code}'}: {self.log}")
 
 
-def _discard(process: subprocess.Popen[bytes], directory: Path) -> None:
-    with process:
+@contextlib.contextmanager
+def _watchdog(pid: int, directory: Path | str = "") -> Iterator[None]:
+    """Stop the process and delete `directory` if the interpreter dies inside this block."""
+    command = ["/bin/sh", "-c", _WATCHDOG, "lunkeep-watchdog", str(pid), str(directory)]
+    null = subprocess.DEVNULL
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=null, stderr=null, start_new_session=True) as shell:
+        try:
+            yield
+        finally:
+            shell.kill()
+
+
+def _terminate(process: subprocess.Popen[str]) -> None:
+    """Give the initiator time to stop its command and remove its socket, then kill it."""
+    if process.poll() is None:
+        process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.communicate(timeout=_GRACE)
         process.kill()
-    shutil.rmtree(directory, ignore_errors=True)
