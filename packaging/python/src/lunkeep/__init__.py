@@ -227,7 +227,12 @@ class Target:
 
     def add_image(self, path: str | os.PathLike[str], *, read_only: bool = False) -> Disk:
         """Serve an existing image as the next LUN. `stop` keeps it, with its reservations."""
-        return self._add(Path(path).absolute(), read_only=read_only)
+        try:
+            return self._add(Path(path).absolute(), read_only=read_only)
+        except Error as error:
+            if "cannot create the state directory" in str(error):
+                raise Error(f'{error}; choose another with Target(options=["--state", DIR])') from None
+            raise
 
     def _add(self, path: Path, **options: object) -> Disk:
         with self._lock:
