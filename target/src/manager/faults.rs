@@ -153,9 +153,9 @@ fn effect(asked: &model::AddFault) -> Result<FaultEffect, Refusal> {
         ("delay", Some(time), None) => Ok(FaultEffect::Delay(Duration::from_millis(time))),
         ("error", None, Some(answer)) => self::answer(answer).map(FaultEffect::Answer),
         ("drop", None, None) => Ok(FaultEffect::Drop),
-        ("delay" | "error" | "drop", ..) => {
-            Err(Refusal::malformed("`milliseconds` requires `delay`, and `answer` requires `error`"))
-        }
+        ("delay" | "error" | "drop", ..) => Err(Refusal::malformed(
+            "`delay` needs `milliseconds` and `error` needs `answer`; no other effect takes them",
+        )),
         (other, ..) => {
             Err(Refusal::malformed(format!("unknown effect {other:?}: expected `delay`, `error` or `drop`")))
         }
