@@ -29,6 +29,7 @@ mod images {
     mod vhd_cases;
     mod vhd_file;
     mod vhd_journal;
+    mod vhd_write_id;
     mod vhdx_crashes;
     mod vhdx_malformed;
     mod vhdx_overlap;

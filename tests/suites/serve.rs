@@ -68,6 +68,8 @@ mod stalls;
 mod storage;
 #[path = "serve/trace.rs"]
 mod trace;
+#[path = "serve/unknown_children.rs"]
+mod unknown_children;
 #[path = "serve/unresponsive.rs"]
 mod unresponsive;
 

@@ -283,13 +283,17 @@ impl Lineage {
 pub struct Backing {
     disk: Arc<dyn Disk>,
     size: u64,
+    pub(super) label: String,
     pub(super) file_len: u64,
+    /// The write ID of a VHD's parent; nil for other formats.
+    pub(super) write_id: Uuid,
 }
 
 impl Backing {
     fn new(child: Format, parent: &ParentFile, disk: Arc<dyn Disk>) -> Result<Self, OpenError> {
         let file_len = parent.file.len().map_err(|error| OpenError::io(child, "parent", error))?;
-        Ok(Self { size: disk.geometry().size, disk, file_len })
+        let write_id = if child == Format::Vhd { super::vhd::write_id(&*parent.file)? } else { Uuid::nil() };
+        Ok(Self { size: disk.geometry().size, disk, label: parent.label.clone(), file_len, write_id })
     }
 
     /// The parent's disk.

@@ -14,7 +14,7 @@ use super::environment::foretold;
 use super::tools::{self, Progress};
 use super::{
     Access, BlockFile, Disk, DiskError, Environment, FileKey, Format, Lineage, OpenError, ParentFile,
-    ParentFiles, ParentSource,
+    ParentFiles, ParentSource, vhd,
 };
 
 /// Why a merge did not complete. It can be retried.
@@ -120,6 +120,9 @@ pub(crate) fn prepare(
         format.resize(&parent.file, size, &next_env).map_err(MergeError::Grow)?;
     }
     format.set_identity(&parent.file, next, env)?;
+    if heir && format == Format::Vhd {
+        vhd::inherit_write_id(&*parent.file, &**file)?;
+    }
     Ok(open_parent()?)
 }
 

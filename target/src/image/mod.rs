@@ -21,6 +21,7 @@ pub mod environment;
 #[doc(hidden)]
 pub mod error;
 mod extent;
+mod first_write;
 #[doc(hidden)]
 pub mod flush_gate;
 #[doc(hidden)]

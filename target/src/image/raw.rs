@@ -8,6 +8,7 @@ use std::io::IoSlice;
 use std::sync::Arc;
 
 use super::Health;
+use super::first_write::FirstWrite;
 use super::{
     Access, Allocation, BlockFile, BlockStatus, CheckReport, CreateError, CreateOptions, Deallocation, Disk,
     DiskError, Environment, Extent, FileSize, FlushGate, Format, Geometry, ImageInfo, Lineage, OpenError,
@@ -199,6 +200,7 @@ pub(super) struct RawDisk {
     discard_zeroes: bool,
     health: Health,
     gate: FlushGate,
+    pub(super) first_write: FirstWrite,
 }
 
 impl RawDisk {
@@ -211,6 +213,7 @@ impl RawDisk {
             discard_zeroes: true,
             health: Health::new(access),
             gate: FlushGate::default(),
+            first_write: FirstWrite::default(),
         }
     }
 }
@@ -243,16 +246,19 @@ impl Disk for RawDisk {
     }
 
     fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
-        if self.health.allows(access) { self.file.extent(offset, len) } else { None }
+        let is_ready = access == Access::ReadOnly || !self.first_write.is_pending();
+        if is_ready && self.health.allows(access) { self.file.extent(offset, len) } else { None }
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
         self.health.writable()?;
+        self.first_write.apply(&*self.file)?;
         self.file.write_all_vectored_at(bufs, offset).map_err(DiskError::of_write)
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
         self.health.writable()?;
+        self.first_write.apply(&*self.file)?;
         let range = offset..offset.saturating_add(len);
         if may_deallocate && !self.keeps_space {
             self.file.punch_hole(range)

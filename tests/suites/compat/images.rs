@@ -11,15 +11,20 @@ use super::tools::{self, TODAY, assert_content, flush, login, run, serve, write_
 
 #[test]
 fn vhdx_snapshot_chain_opens() {
-    check_chain("vhdx");
+    check_chain("chain-vhdx", "vhdx");
 }
 
 #[test]
 fn vhd_snapshot_chain_opens() {
-    check_chain("vhd");
+    check_chain("chain-vhd", "vhd");
 }
 
-fn check_chain(format: &str) {
+#[test]
+fn vhd_snapshot_chain_with_write_ids_opens() {
+    check_chain("vhd-write-id", "vhd");
+}
+
+fn check_chain(name: &str, format: &str) {
     let disk = format!("disk.{format}");
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, &format!("--disk {disk},size=8M"));
@@ -32,7 +37,7 @@ fn check_chain(format: &str) {
         write_pattern(&mut login(&target, 1), 5);
         target.stop();
     };
-    for archive in fixture::archives(&format!("chain-{format}"), record) {
+    for archive in fixture::archives(name, record) {
         let folder = archive.unpack();
         let expect = |seeds: &[u8]| {
             run(TODAY.target, &folder, &format!("image check {disk}")).expect_success();

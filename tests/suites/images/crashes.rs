@@ -5,13 +5,13 @@ use lunkeep_target::image::{CreateOptions, Format, MemoryFile};
 use lunkeep_tests::crash::{Search, Step, random_script, search};
 use lunkeep_tests::crash_file::Syncs;
 use lunkeep_tests::random::{Random, seed};
-use lunkeep_tests::test_environment::TestEnvironment;
 
 use super::vhd_file::VhdFile;
 
 fn image(format: Format, options: &CreateOptions) -> MemoryFile {
     let file = MemoryFile::default();
-    format.create(&file, options, &*TestEnvironment::shared()).unwrap();
+    // The search must not draw the same GUIDs again, or a VHD would keep its write ID.
+    format.create(&file, options, &*super::operations::env_skipping_guids(100)).unwrap();
     file
 }
 
@@ -79,8 +79,8 @@ fn vhd_power_cut_never_exposes_stale_data_in_unwritten_sectors() {
 #[test]
 fn negative_control_vhd_bitmap_update_is_unsafe_without_data_sync() {
     let script = [Step::Write { at: 8, count: 1 }, Step::Flush, Step::Write { at: 20, count: 1 }];
-    // Skip sync 1, which precedes the bitmap write. Sync 0 is part of opening the image.
-    for (syncs, good) in [(Syncs::Honest, true), (Syncs::AllBut { divisor: 100, remainder: 1 }, false)] {
+    // Skip sync 3, which precedes the bitmap write. The open and the write ID take the first three.
+    for (syncs, good) in [(Syncs::Honest, true), (Syncs::AllBut { divisor: 100, remainder: 3 }, false)] {
         let how = Search { syncs, per_stretch: 2000, seed: 1 };
         let found = search(Format::Vhd, &partial_vhd(), &script, how);
         assert_eq!(found.is_ok(), good, "{syncs:?}: {found:?}");
@@ -119,8 +119,8 @@ fn negative_control_vhd_is_not_crash_safe_without_syncs() {
 #[test]
 fn negative_control_vhd_flush_is_unsafe_if_either_sync_is_skipped() {
     let script = [Step::Write { at: 0, count: 16 }, Step::Flush, Step::Write { at: 20, count: 1 }];
-    // Skip each of the flush's syncs in turn. Sync 0 is part of opening the image.
-    for number in [1, 2] {
+    // Skip each of the flush's syncs in turn. The open and the write ID take the first three.
+    for number in [3, 4] {
         let syncs = Syncs::AllBut { divisor: 100, remainder: number };
         let how = Search { syncs, per_stretch: 2000, seed: 1 };
         let violation = search(Format::Vhd, &small_vhd(), &script, how).unwrap_err();

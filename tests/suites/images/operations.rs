@@ -325,7 +325,7 @@ fn merge_into(
 
 /// A test environment that skips the first `count` GUIDs of its sequence, because existing images may have
 /// them.
-fn env_skipping_guids(count: usize) -> Arc<dyn Environment> {
+pub(super) fn env_skipping_guids(count: usize) -> Arc<dyn Environment> {
     let env = TestEnvironment::shared();
     for _ in 0..count {
         env.random_guid().unwrap();

@@ -93,7 +93,9 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
             "its earlier writes are in {snapshot}, the snapshot of a backup, and would be lost; rebase that file instead"
         )));
     }
-    if args.unchecked && !is_same_parent && args.children.allow_change(&opened.host, format)? {
+    if args.unchecked && !is_same_parent {
+        args.children.allow_change(&opened.host, format)?;
+        // Also if no child was found, because some cannot be recorded.
         break_children(&opened)?;
     }
     dependents::record(&args.parent, id, &image.path).map_err(|e| e.to_string())?;

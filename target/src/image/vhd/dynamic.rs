@@ -3,7 +3,7 @@
 //! VHD has no log, so crash safety depends on write ordering:
 //!
 //! * A new block gets a slot in the file that no durable entry refers to. Its bitmap and payload are written
-//!   before the in-memory table points at it. WRITE syncs nothing.
+//!   before the in-memory table points at it. Only the first WRITE syncs, to renew the write ID.
 //! * A flush syncs (file growth, bitmaps, payload), writes the changed table entries, and syncs again.
 //!   Without new blocks one sync is enough, and none if nothing has changed. An entry is 4 bytes within one
 //!   sector, so it is written atomically.
@@ -31,6 +31,7 @@ use super::layout::{Layout, Shape};
 use super::space::Space;
 use super::table::{Fullness, Table};
 use crate::image::chain::Backing;
+use crate::image::first_write::FirstWrite;
 use crate::image::io_slices::IoCursor;
 use crate::image::{
     Access, BlockFile, BlockStatus, Disk, DiskError, Extent, FlushGate, Geometry, Health, Loans, Storage,
@@ -64,6 +65,7 @@ pub(super) struct DynamicDisk {
     pub(super) backing: Option<Backing>,
     /// End offset of the header, table and locators.
     metadata_end: u64,
+    first_write: FirstWrite,
 }
 
 /// The part of a request that lies in one block.
@@ -83,6 +85,7 @@ impl DynamicDisk {
         space: Space,
         access: Access,
         backing: Option<Backing>,
+        first_write: FirstWrite,
     ) -> Self {
         let shape = layout.shape;
         let geometry = Geometry {
@@ -107,6 +110,7 @@ impl DynamicDisk {
             bits: Bitmaps::new(shape.bitmap_len),
             backing,
             metadata_end: layout.metadata_end,
+            first_write,
         }
     }
 
@@ -296,6 +300,13 @@ impl DynamicDisk {
         }
     }
 
+    fn begin_write(&self) -> Result<(), DiskError> {
+        // Holding a block lock makes `close` wait for the footers.
+        let _shared = self.first_write.is_pending().then(|| self.lock_shared(0));
+        self.health.writable()?;
+        self.first_write.apply(&*self.file)
+    }
+
     pub(super) fn metadata_end(&self) -> u64 {
         self.metadata_end
     }
@@ -362,6 +373,9 @@ impl Disk for DynamicDisk {
         let piece = self.pieces(offset, len).next().filter(|piece| piece.len == len)?;
         let _shared = self.stripe(piece.block)?.try_read().ok().filter(|_| self.health.allows(access))?;
         let writes = access == Access::ReadWrite;
+        if writes && self.first_write.is_pending() {
+            return None;
+        }
         match self.table.get(piece.block) {
             Some(at) if self.table.fullness(piece.block) == Fullness::Full => {
                 // If the journal failed to record a change, refuse to map the range for writing. The caller
@@ -379,6 +393,7 @@ impl Disk for DynamicDisk {
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
+        self.begin_write()?;
         let mut cursor = IoCursor::new(bufs);
         for piece in self.pieces(offset, cursor.remaining()) {
             self.write_piece(&piece, &cursor.take(piece.len))?;
@@ -387,7 +402,7 @@ impl Disk for DynamicDisk {
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
-        self.health.writable()?;
+        self.begin_write()?;
         for piece in self.pieces(offset, len) {
             self.zero_piece(&piece, may_deallocate)?;
         }

@@ -1,14 +1,18 @@
-//! Detects that another program has written to the parent of a differencing disk.
+//! Detects that the parent of a differencing disk has been written.
 //!
-//! Writes do not change a VHD's unique ID, and copying changes its modification time. So a child records
-//! samples of its parent's content, and the length of its file, which grows with each new block. Hashing all
+//! Writes do not change a VHD's unique ID, and copying changes its modification time. So a child records its
+//! parent's write ID, which Lunkeep renews before it writes. To notice other programs, the child also records
+//! samples of the parent's content, and the length of its file, which grows with each new block. Hashing all
 //! of the parent would make snapshots and clones slow.
 //!
 //! ```text
-//! big-endian: 0 u32 CRC-32C of the parent's unique ID, 4 u32 CRC-32C of the samples, 8 u64 file length
+//! big-endian: 0 u32 CRC-32C of the parent's unique ID,
+//!             4 u32 CRC-32C of its write ID (unless nil) and the samples, 8 u64 file length
 //! ```
 
 use std::sync::Arc;
+
+use uuid::Uuid;
 
 use super::bytes::{be32, be64, field};
 use super::header::Header;
@@ -24,10 +28,15 @@ const SAMPLE_LEN: u64 = 4096;
 /// Tolerated growth of the parent file in bytes, because restoring its footer may lengthen it slightly.
 const SLACK: u64 = 64 << 10;
 
-fn samples(disk: &dyn Disk) -> Result<u32, OpenError> {
+pub(in crate::image) fn write_id(file: &dyn BlockFile) -> Result<Uuid, OpenError> {
+    Ok(find_footer(file)?.footer.write_id())
+}
+
+fn content_sum(disk: &dyn Disk, write_id: Uuid) -> Result<u32, OpenError> {
+    let start = if write_id.is_nil() { 0 } else { crc32c::crc32c(write_id.as_bytes()) };
     let size = disk.geometry().size;
     let spread = (1..SAMPLES).map(|n| (size / SAMPLES * n / SAMPLE_LEN * SAMPLE_LEN, SAMPLE_LEN));
-    [(0, HEAD)].into_iter().chain(spread).try_fold(0, |sum, (offset, len)| {
+    [(0, HEAD)].into_iter().chain(spread).try_fold(start, |sum, (offset, len)| {
         let mut bytes = vec![0; usize::try_from(len.min(size - offset)).unwrap_or(0)];
         let read = disk.read_at(&mut bytes, offset);
         read.map_err(|error| OpenError::io(Format::Vhd, "parent", std::io::Error::other(error)))?;
@@ -49,25 +58,52 @@ pub(crate) fn record_parent(
 ) -> Result<(), OpenError> {
     let found = find_footer(file)?;
     let (header, at) = (Layout::load(file, &found)?.header, found.footer.data_offset());
+    let len = parent_file.len().map_err(|error| OpenError::io(Format::Vhd, "parent", error))?;
+    let header = with_fingerprint(&header, parent, len, write_id(&**parent_file)?)?;
+    header.filter(|_| at.is_multiple_of(512)).map_or(Ok(()), |header| header.replace(file, at))
+}
+
+/// Returns the offset and content of the sector that adds a fingerprint to `header`, which is at `at`.
+/// Children from other programs and earlier releases have none.
+pub(super) fn add_missing(
+    header: &Header,
+    at: u64,
+    parent: &Backing,
+) -> Result<Option<(u64, Vec<u8>)>, OpenError> {
+    // A second parent ID means that a merge may still be changing the parent.
+    if recorded(header).is_some() || header.parent_ids().len() > 1 || !at.is_multiple_of(512) {
+        return Ok(None);
+    }
+    let header = with_fingerprint(header, &**parent.disk(), parent.file_len, parent.write_id)?;
+    Ok(header.map(|header| (at, field::<512>(header.bytes(), 0).to_vec())))
+}
+
+fn with_fingerprint(
+    header: &Header,
+    parent: &dyn Disk,
+    file_len: u64,
+    write_id: Uuid,
+) -> Result<Option<Header>, OpenError> {
     // Do not record the length of a parent that is itself a differencing disk, because a rebase or a merge
     // can grow its file without changing its content.
-    let len = if parent.chain_depth() == 1 { parent_file.len() } else { Ok(u64::MAX) };
-    let len = len.map_err(|error| OpenError::io(Format::Vhd, "parent", error))?;
-    let sums = [id_sum(&header), samples(parent)?].map(u32::to_be_bytes).concat();
-    let header = header.with_fingerprint(&[&sums[..], &len.to_be_bytes()].concat());
-    header.filter(|_| at.is_multiple_of(512)).map_or(Ok(()), |header| header.replace(file, at))
+    let len = if parent.chain_depth() == 1 { file_len } else { u64::MAX };
+    let sums = [id_sum(header), content_sum(parent, write_id)?].map(u32::to_be_bytes).concat();
+    Ok(header.with_fingerprint(&[&sums[..], &len.to_be_bytes()].concat()))
+}
+
+fn recorded(header: &Header) -> Option<&[u8]> {
+    header.fingerprint().filter(|bytes| be32(bytes, 0) == id_sum(header))
 }
 
 /// Checks `parent` against the fingerprint in its child's `header`. Passes if there is no valid fingerprint.
 pub(super) fn check(header: &Header, parent: &Backing) -> Result<(), OpenError> {
-    let Some(bytes) = header.fingerprint().filter(|bytes| be32(bytes, 0) == id_sum(header)) else {
-        return Ok(());
-    };
-    if parent.file_len <= be64(bytes, 8).saturating_add(SLACK) && be32(bytes, 4) == samples(&**parent.disk())?
+    let Some(bytes) = recorded(header) else { return Ok(()) };
+    if parent.file_len <= be64(bytes, 8).saturating_add(SLACK)
+        && be32(bytes, 4) == content_sum(&**parent.disk(), parent.write_id)?
     {
         return Ok(());
     }
-    let detail = "it has been modified since this child was created";
+    let detail = format!("{} has been modified since this child was created", parent.label);
     Err(OpenError::new(OpenErrorKind::ParentNeeded, Some(Format::Vhd), "parent", detail)
         .advise("restore it, or accept its new content with `image rebase --unsafe`"))
 }

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use super::footer::Footer;
 use super::layout::FoundFooter;
+use crate::image::first_write::FirstWrite;
 use crate::image::raw::RawDisk;
 use crate::image::{Access, BlockFile, Disk, Format, Geometry, OpenError};
 
@@ -20,11 +22,12 @@ pub(super) fn size(found: &FoundFooter) -> Result<u64, OpenError> {
     Ok(size)
 }
 
-/// Opens a fixed disk.
+/// Opens a fixed disk. Its first write replaces the footer with `renewed`.
 pub(super) fn open(
     file: Arc<dyn BlockFile>,
     found: &FoundFooter,
     access: Access,
+    renewed: Option<Footer>,
 ) -> Result<Arc<dyn Disk>, OpenError> {
     let geometry = Geometry {
         size: size(found)?,
@@ -34,5 +37,12 @@ pub(super) fn open(
         thin: false,
         read_only: access == Access::ReadOnly,
     };
-    Ok(Arc::new(RawDisk::fixed(file, geometry, access)))
+    let mut disk = RawDisk::fixed(file, geometry, access);
+    // There is no copy of the footer, so it is replaced only if that takes a single sector.
+    let at = found.body_end();
+    if let Some(footer) = renewed.filter(|_| at.is_multiple_of(512)) {
+        let bytes = footer.bytes().iter().zip(at..found.len).map(|(byte, _)| *byte);
+        disk.first_write = FirstWrite::new(vec![(at, bytes.collect())]);
+    }
+    Ok(Arc::new(disk))
 }

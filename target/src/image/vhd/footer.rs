@@ -28,6 +28,8 @@ const CREATOR: [u8; 12] = *b"win \0\x01\0\0Wi2k";
 const TAG_AT: usize = 488;
 /// Offset of the journal position (generation and record count), which is stored just before the journal tag.
 const STAMP_AT: usize = TAG_AT - 16;
+/// Offset of the [write ID](Footer::write_id), just before the journal position.
+const WRITE_ID_AT: usize = STAMP_AT - 16;
 const TAG_MAGIC: &[u8; 8] = b"lunkvhdj";
 
 const CHECKSUM_AT: usize = 64;
@@ -144,10 +146,24 @@ impl Footer {
         Self { bytes }.with_tag(Some(tag))
     }
 
+    /// A Lunkeep extension that changes with the first write after each open, like the data write GUID of a
+    /// VHDX. The unique ID must stay, because hypervisors identify the disk by it.
+    pub(super) fn write_id(&self) -> Uuid {
+        Uuid::from_bytes(field(&self.bytes, WRITE_ID_AT))
+    }
+
+    pub(super) fn with_write_id(&self, id: Uuid) -> Self {
+        self.with_id_at(WRITE_ID_AT, id)
+    }
+
     /// Returns a copy with the unique ID `id`.
     pub(super) fn with_unique_id(&self, id: Uuid) -> Self {
+        self.with_id_at(68, id)
+    }
+
+    fn with_id_at(&self, at: usize, id: Uuid) -> Self {
         let mut bytes = self.bytes;
-        put(&mut bytes, 68, id.as_bytes());
+        put(&mut bytes, at, id.as_bytes());
         let sum = checksum(&bytes, CHECKSUM_AT);
         put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
         Self { bytes }

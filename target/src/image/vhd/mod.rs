@@ -39,6 +39,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::first_write::FirstWrite;
 use super::pack::PackError;
 use super::tools::Progress;
 use super::{
@@ -47,9 +48,11 @@ use super::{
 };
 use dynamic::DynamicDisk;
 pub(crate) use fingerprint::record_parent;
-use footer::Kind;
+pub(super) use fingerprint::write_id;
+use footer::{Footer, Kind};
 use journal::Journal;
 use layout::{FooterLocation, FoundFooter, Layout, Shape, find_footer};
+pub(super) use rebase::inherit_write_id;
 pub(super) use recover::{is_recoverable, stamp};
 use space::Space;
 
@@ -80,16 +83,28 @@ pub fn open(
         )
         .advise("start and shut that machine down first, or open the disk read-only"));
     }
+    let renewed = match access {
+        Access::ReadWrite => renewed_footer(&found.footer, &**env)?,
+        Access::ReadOnly => None,
+    };
     match found.footer.kind()? {
-        Kind::Fixed => fixed::open(file, &found, access),
-        Kind::Dynamic | Kind::Differencing => open_dynamic(file, &found, access, (env, lineage)),
+        Kind::Fixed => fixed::open(file, &found, access, renewed),
+        Kind::Dynamic | Kind::Differencing => open_dynamic(file, &found, access, renewed, (env, lineage)),
     }
+}
+
+/// Returns `footer` with a new write ID, or `None` for maintenance that must keep the children valid. Such
+/// maintenance presets the content GUID to the image's identity.
+fn renewed_footer(footer: &Footer, env: &dyn Environment) -> Result<Option<Footer>, OpenError> {
+    let id = env.content_guid().map_err(|e| OpenError::io(Format::Vhd, "write ID", e))?;
+    Ok((id != footer.unique_id()).then(|| footer.with_write_id(id)))
 }
 
 fn open_dynamic(
     file: Arc<dyn BlockFile>,
     found: &FoundFooter,
     access: Access,
+    renewed: Option<Footer>,
     (env, lineage): (&Arc<dyn Environment>, &Lineage),
 ) -> Result<Arc<dyn Disk>, OpenError> {
     let layout = Layout::load(&*file, found)?;
@@ -104,9 +119,17 @@ fn open_dynamic(
         Access::ReadOnly => found.len,
     };
     let (shape, end) = (layout.shape, layout.scan.end);
-    let journal = Journal::new(Arc::clone(&file), &found.footer, env);
-    let space = Space::new(shape, found.footer.clone(), (end, len), &layout.scan.gaps, journal);
-    Ok(Arc::new(DynamicDisk::new(file, layout, space, access, backing)))
+    let mut sectors = Vec::new();
+    if let Some(footer) = &renewed {
+        sectors.extend([len - footer::FOOTER_LEN as u64, 0].map(|at| (at, footer.bytes().to_vec())));
+        if let Some(parent) = &backing {
+            sectors.extend(fingerprint::add_missing(&layout.header, footer.data_offset(), parent)?);
+        }
+    }
+    let footer = renewed.unwrap_or_else(|| found.footer.clone());
+    let journal = Journal::new(Arc::clone(&file), &footer, env);
+    let space = Space::new(shape, footer, (end, len), &layout.scan.gaps, journal);
+    Ok(Arc::new(DynamicDisk::new(file, layout, space, access, backing, FirstWrite::new(sectors))))
 }
 
 /// Returns whether a killed process left unflushed changes in the sidecar journal. With

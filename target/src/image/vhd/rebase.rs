@@ -66,8 +66,21 @@ pub(super) fn expect_parent(file: &dyn BlockFile, now: Uuid, next: Uuid) -> Resu
 
 /// Sets the disk's unique ID.
 pub(super) fn set_identity(file: &dyn BlockFile, id: Uuid) -> Result<(), OpenError> {
+    update_footer(file, |footer| footer.with_unique_id(id))
+}
+
+/// Gives `heir` the write ID of `file`, so that it matches the fingerprints in the children of `file`.
+pub(in crate::image) fn inherit_write_id(
+    heir: &dyn BlockFile,
+    file: &dyn BlockFile,
+) -> Result<(), OpenError> {
+    let id = find_footer(file)?.footer.write_id();
+    update_footer(heir, |footer| footer.with_write_id(id))
+}
+
+fn update_footer(file: &dyn BlockFile, update: impl FnOnce(&Footer) -> Footer) -> Result<(), OpenError> {
     let found = find_footer(file)?;
-    let footer = found.footer.with_unique_id(id);
+    let footer = update(&found.footer);
     if found.footer.kind()? == Kind::Fixed {
         file.write_all_at(footer.bytes(), found.body_end()).map_err(failed)?;
         return file.sync_data().map_err(failed);

@@ -78,7 +78,9 @@ pub(super) fn undo_shrink(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), Op
     }
     let mut there = [0; FOOTER_LEN];
     file.read_exact_at(&mut there, size).map_err(failed)?;
-    if there != *found.footer.with_size(size).bytes() {
+    // The disk may have been written since, which renews its write ID.
+    let left = Footer::parse(there).map(|left| left.with_write_id(found.footer.write_id()));
+    if left != Ok(found.footer.with_size(size)) {
         return Ok(());
     }
     file.write_all_at(&[0; FOOTER_LEN], size).map_err(failed)

@@ -211,8 +211,9 @@ impl Deletion<'_> {
 
         let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
         let content: Arc<dyn BlockFile> = child.clone();
-        let parent =
-            merge::prepare(format, &content, &snapshot, true, &environment).map_err(at(child.path()))?;
+        // The served image is written during the merge, so the result must not keep its identity.
+        let parent = merge::prepare(format, &content, &snapshot, !is_served, &environment)
+            .map_err(at(child.path()))?;
         // Open each file of the chain on top of its already open parent, because the snapshot is locked for
         // writing and cannot be opened again.
         let open =
