@@ -14,7 +14,7 @@ pub(crate) fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// The canonical path of an image, which need not exist yet.
+/// The canonical path of an image. Neither the image nor its directory need exist.
 pub(crate) fn real_name(path: &Path) -> PathBuf {
     if is_rbd(path) {
         return path.into();
@@ -24,8 +24,9 @@ pub(crate) fn real_name(path: &Path) -> PathBuf {
         return url.map_or_else(|_| path.into(), |url| url.resolved().to_string().into());
     }
     path.canonicalize().unwrap_or_else(|_| {
-        let folder = folder_of(path).canonicalize().unwrap_or_default();
-        folder.join(path.file_name().unwrap_or_default())
+        let path = absolute(path);
+        let resolve = |folder: &Path| Some(folder.canonicalize().ok()?.join(path.strip_prefix(folder).ok()?));
+        path.ancestors().skip(1).find_map(resolve).unwrap_or(path)
     })
 }
 

@@ -549,3 +549,13 @@ fn snapshot_delete_error_names_served_clone_that_depends_on_it() {
     ctl(&target, &["snapshot", "delete", "first"]);
     ctl(&target, &["lun", "add", &folder.name("clone.vhdx")]);
 }
+
+#[test]
+fn merge_works_inside_moved_directory() {
+    let (old, new) = (Folder::new(), Folder::new());
+    run(&old, "image create --size 8M base.vhdx").expect_success();
+    run(&old, "image create --parent base.vhdx child.vhdx").expect_success();
+    shell(&new, &format!("mv '{}'/* .", old.path().display()));
+    drop(old);
+    run(&new, "image merge child.vhdx").expect_success();
+}
