@@ -66,6 +66,18 @@ fn snapshot_revert_and_delete_work_on_full_file_system() {
 }
 
 #[test]
+fn unwritten_lun_reverts_on_full_file_system() {
+    let folder = Folder::new();
+    let Some(host) = Mount::tmpfs(&folder, "48M") else { return };
+    let target = serve(&host);
+    let mut filler = std::fs::File::create(host.name("filler")).unwrap();
+    ctl(&target, &["snapshot", "create", "s"]);
+    assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));
+    ctl(&target, &["snapshot", "revert", "s"]);
+    target.stop();
+}
+
+#[test]
 fn resetting_clone_works_on_full_file_system() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "48M") else { return };

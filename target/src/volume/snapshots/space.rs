@@ -14,8 +14,8 @@ use crate::settings::paths::folder_of;
 use crate::store::snapshots::Catalog;
 use crate::volume::error::Shortage;
 
-/// The size of a reserve file: enough for one LUN's snapshot catalog and a new differencing disk.
-const RESERVE: u64 = 4 << 20;
+/// The size of a reserve file: 4 MiB for an empty VHDX child, and room for the LUN's catalog and state.
+const RESERVE: u64 = 5 << 20;
 
 /// Space that a merge leaves for its metadata and for other writers.
 const MARGIN: u64 = 8 << 20;
