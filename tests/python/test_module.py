@@ -130,3 +130,23 @@ def test_killed_interpreter_leaves_nothing_behind():
         if os.path.exists(directory):
             time.sleep(0.1)
     assert not os.path.exists(directory)
+
+
+def test_forked_child_leaves_target_running():
+    script = """
+import lunkeep, os, sys
+with lunkeep.Target() as target:
+    os.waitpid(os.fork() or sys.exit(), 0)
+    print(target.disks[0].reservations().generation)
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "0\n"
+
+
+def test_second_reader_needs_own_state(lunkeep_target, tmp_path):
+    image = tmp_path / "own.raw"
+    image.write_bytes(bytes(4096))
+    lunkeep_target.add_image(image, read_only=True)
+    with lunkeep.Target() as second, pytest.raises(lunkeep.Error, match=r"Target\(options"):
+        second.add_image(image, read_only=True)
+    with lunkeep.Target(options=["--state", str(tmp_path / "state")]) as second:
+        assert second.add_image(image, read_only=True).number == 1

@@ -157,6 +157,7 @@ class Target:
         if isinstance(options, str):
             raise TypeError("options must be a list of arguments, not a string")
         self._last_log: str | None = None
+        self._owner = os.getpid()
         self._lock = threading.Lock()
         self._file_numbers = itertools.count(1)
         with contextlib.ExitStack() as cleanup:
@@ -170,7 +171,7 @@ class Target:
                 served = self._start(["--iqn", name, "--disk", disk, *options], cleanup)
             except OSError as error:
                 raise Error(f"the target did not start: {error}") from error
-            self._discard = weakref.finalize(self, cleanup.pop_all().close)
+            self._discard = weakref.finalize(self, _discard, cleanup.pop_all(), self._owner)
         self._socket: str = served["control"]
         self.name: str = served["targets"][0]["name"]
         self.portal: str = served["portals"][0]["listen"]
@@ -230,8 +231,8 @@ class Target:
         try:
             return self._add(Path(path).absolute(), read_only=read_only)
         except Error as error:
-            if "cannot create the state directory" in str(error):
-                raise Error(f'{error}; choose another with Target(options=["--state", DIR])') from None
+            if "cannot create the state directory" in str(error) or (read_only and ".lunkeep/lock" in str(error)):
+                raise Error(f'{error}; keep the state elsewhere with Target(options=["--state", DIR])') from None
             raise
 
     def _add(self, path: Path, **options: object) -> Disk:
@@ -301,7 +302,7 @@ class Target:
 
     def stop(self) -> None:
         """Stop the target and delete its directory. Raises `Error` unless it exits cleanly."""
-        if not self._discard.alive:
+        if not self._discard.alive or os.getpid() != self._owner:
             return
         try:
             self._process.terminate()
@@ -313,6 +314,12 @@ class Target:
             self._discard()
         if code != 0:
             raise Error(f"the target {'did not stop' if code is None else f'exited with {code}'}: {self.log}")
+
+
+def _discard(cleanup: contextlib.ExitStack, owner: int) -> None:
+    # A forked child inherits the finalizer, but the target belongs to its parent.
+    if os.getpid() == owner:
+        cleanup.close()
 
 
 @contextlib.contextmanager
