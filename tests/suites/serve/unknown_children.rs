@@ -8,13 +8,16 @@ use super::*;
 const LBA: u32 = 10_600;
 
 fn write(folder: &Folder, image: &str, byte: u8) {
+    serve_and_write(folder, image, byte).stop();
+}
+
+fn serve_and_write(folder: &Folder, image: &str, byte: u8) -> Target {
     let target = Target::serve(PROGRAMS, ["--disk", &folder.name(image)]);
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     // TEST UNIT READY consumes the power-on unit attention.
     peer.command_in(0, &[0; 6], 0);
     assert_eq!(peer.write_blocks(0, LBA, &[byte; 512], 512).status, 0);
-    drop(peer);
-    target.stop();
+    target
 }
 
 /// Creates a child of `parent` in another directory, and removes its record. Returns the command that reads it.
@@ -70,6 +73,39 @@ fn child_is_refused_after_unsafe_rebase_of_parent() {
         image("rebase --unsafe --parent a.* p.*");
         assert_refused(&folder, &digest);
     }
+}
+
+#[test]
+fn accepting_a_changed_parent_needs_break_children() {
+    for format in ["vhdx", "vhd"] {
+        let folder = Folder::new();
+        let image = |line: &str| run(&folder, &format!("image {}", line.replace('*', format)));
+        image("create --size 8M a.*").expect_success();
+        shell(&folder, &format!("mkdir copy; cp a.{format} copy"));
+        image("create --parent a.* p.*").expect_success();
+        image("create --parent p.* child.*").expect_success();
+        image("rebase --unsafe --parent a.* p.*").expect_success();
+        image("digest child.*").expect_success();
+
+        write(&folder, &format!("copy/a.{format}"), 1);
+        shell(&folder, &format!("cp copy/a.{format} ."));
+        assert!(image("rebase --unsafe --parent a.* p.*").stderr.contains("is based on it"));
+        image("rebase --unsafe --parent a.* p.* --break-children").expect_success();
+        assert_refused(&folder, &format!("image digest child.{format}"));
+    }
+}
+
+#[test]
+fn child_is_refused_after_sidecar_is_applied_to_parent() {
+    let folder = Folder::new();
+    run(&folder, "image create --size 8M a.vhd").expect_success();
+    run(&folder, "image create --parent a.vhd p.vhd").expect_success();
+    serve_and_write(&folder, "p.vhd", 1).kill();
+    shell(&folder, "mkdir copy far; cp a.vhd p.vhd copy");
+    run(&folder, "image create --parent copy/p.vhd copy/child.vhd").expect_success();
+    shell(&folder, "mv copy/child.vhd far; rm -r copy");
+    Target::serve(PROGRAMS, ["--disk", &folder.name("p.vhd")]).stop();
+    assert_refused(&folder, "image digest --parent-dir . far/child.vhd");
 }
 
 /// Initiators may write during the merge, so its result must not pass for the earlier image.

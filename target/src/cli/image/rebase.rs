@@ -93,7 +93,11 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
             "its earlier writes are in {snapshot}, the snapshot of a backup, and would be lost; rebase that file instead"
         )));
     }
-    if args.unchecked && !is_same_parent {
+    // A VHD keeps its identity when it is written.
+    let is_same_content = is_same_parent
+        && (format != Format::Vhd
+            || vhd::accepts_parent(&*opened.file, &*parent.file, &*base).map_err(|e| failed(&e))?);
+    if args.unchecked && !is_same_content {
         args.children.allow_change(&opened.host, format)?;
         // Also if no child was found, because some cannot be recorded.
         break_children(&opened)?;

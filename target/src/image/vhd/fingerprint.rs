@@ -95,12 +95,25 @@ fn recorded(header: &Header) -> Option<&[u8]> {
     header.fingerprint().filter(|bytes| be32(bytes, 0) == id_sum(header))
 }
 
+fn matches(header: &Header, parent: &dyn Disk, file_len: u64, write_id: Uuid) -> Result<bool, OpenError> {
+    let Some(bytes) = recorded(header) else { return Ok(true) };
+    Ok(file_len <= be64(bytes, 8).saturating_add(SLACK) && be32(bytes, 4) == content_sum(parent, write_id)?)
+}
+
+/// Whether `parent`, which is in `parent_file`, would pass [`check`] for the child in `file`.
+pub(crate) fn accepts_parent(
+    file: &dyn BlockFile,
+    parent_file: &dyn BlockFile,
+    parent: &dyn Disk,
+) -> Result<bool, OpenError> {
+    let header = Layout::load(file, &find_footer(file)?)?.header;
+    let found = find_footer(parent_file)?;
+    matches(&header, parent, found.len, found.footer.write_id())
+}
+
 /// Checks `parent` against the fingerprint in its child's `header`. Passes if there is no valid fingerprint.
 pub(super) fn check(header: &Header, parent: &Backing) -> Result<(), OpenError> {
-    let Some(bytes) = recorded(header) else { return Ok(()) };
-    if parent.file_len <= be64(bytes, 8).saturating_add(SLACK)
-        && be32(bytes, 4) == content_sum(&**parent.disk(), parent.write_id)?
-    {
+    if matches(header, &**parent.disk(), parent.file_len, parent.write_id)? {
         return Ok(());
     }
     let detail = format!("{} has been modified since this child was created", parent.label);

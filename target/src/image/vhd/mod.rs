@@ -47,8 +47,8 @@ use super::{
     Format, ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord,
 };
 use dynamic::DynamicDisk;
-pub(crate) use fingerprint::record_parent;
 pub(super) use fingerprint::write_id;
+pub(crate) use fingerprint::{accepts_parent, record_parent};
 use footer::{Footer, Kind};
 use journal::Journal;
 use layout::{FooterLocation, FoundFooter, Layout, Shape, find_footer};

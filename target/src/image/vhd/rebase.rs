@@ -78,7 +78,10 @@ pub(in crate::image) fn inherit_write_id(
     update_footer(heir, |footer| footer.with_write_id(id))
 }
 
-fn update_footer(file: &dyn BlockFile, update: impl FnOnce(&Footer) -> Footer) -> Result<(), OpenError> {
+pub(super) fn update_footer(
+    file: &dyn BlockFile,
+    update: impl FnOnce(&Footer) -> Footer,
+) -> Result<(), OpenError> {
     let found = find_footer(file)?;
     let footer = update(&found.footer);
     if found.footer.kind()? == Kind::Fixed {

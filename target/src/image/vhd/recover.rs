@@ -16,6 +16,7 @@ use super::bitmap;
 use super::footer::Kind;
 use super::journal::{self, Change, Owner, Records};
 use super::layout::{FoundFooter, Layout, Shape, UNALLOCATED, find_footer};
+use super::rebase::update_footer;
 use crate::image::{Access, BlockFile, Environment, Format, OpenError};
 
 /// The combined changes of one block.
@@ -48,6 +49,8 @@ pub(super) fn take_up(
         if let Some((shape, blocks)) = &pending {
             tracing::info!(blocks = blocks.len(), "recovering unflushed writes of a VHD that was not closed");
             apply(file, shape, blocks).map_err(failed)?;
+            let id = env.content_guid().map_err(failed)?;
+            update_footer(file, |footer| footer.with_write_id(id))?;
         }
         journal::remove(file, &*sidecar).map_err(failed)?;
     }
