@@ -590,7 +590,10 @@ fn interrupted_vhd_shrink_can_be_retried() {
     let error = shrink("--size=1M").unwrap_err();
     assert!(error.contains("data at byte 2097152"), "wrong error for a different size: {error}");
     shrink("--size=2M").unwrap();
-    assert!(std::fs::read(&path).unwrap() == shrunk);
+    // The footers differ in their write ID and their checksum, which is at offset 64.
+    let retried = std::fs::read(&path).unwrap();
+    assert!(retried.len() == shrunk.len() && retried[..at + 64] == shrunk[..at + 64]);
+    execute(&["digest"], &[&path]).unwrap();
 }
 
 #[test]
