@@ -20,7 +20,7 @@ fn serve_and_write(folder: &Folder, image: &str, byte: u8) -> Target {
     target
 }
 
-/// Creates a child of `parent` in another directory, and removes its record. Returns the command that reads it.
+/// Creates an unrecorded child of `parent` in another directory. Returns the command that reads it.
 fn unknown_child(folder: &Folder, parent: &str) -> String {
     run(folder, &format!("image create --parent {parent} child-{parent}")).expect_success();
     shell(folder, &format!("mkdir far; cp child-{parent} far; rm child-{parent}"));
