@@ -384,6 +384,36 @@ fn merge_is_repeatable_after_power_cut() {
     }
 }
 
+/// The footer from before the resize remains between two blocks, where compaction truncates the file.
+#[test]
+fn grown_vhd_keeps_its_size_after_power_cut_in_compact() {
+    let (env, format) = (TestEnvironment::shared(), Format::Vhd);
+    let file: Arc<dyn BlockFile> = Arc::new(MemoryFile::default());
+    format.create(&*file, &CreateOptions::dynamic(5 * MIB), &*env).unwrap();
+    let open = || format.open(Arc::clone(&file), Access::ReadWrite, &env).unwrap();
+    let write = |disk: &dyn Disk, at| disk.write_at(&[IoSlice::new(&[1; 512])], at).unwrap();
+    let disk = open();
+    for at in [0, 2 * MIB, 4 * MIB] {
+        write(&*disk, at);
+    }
+    disk.close().unwrap();
+    format.resize(&file, 6 * MIB, &env).unwrap();
+    let disk = open();
+    write(&*disk, 5 * MIB);
+    disk.write_zeroes(0, 2 * MIB, true).unwrap();
+    let expected = content(&*disk).unwrap();
+    disk.close().unwrap();
+
+    let crashing = Arc::new(CrashFile::new(&copy(&*file), Syncs::Honest));
+    format.compact(&(Arc::clone(&crashing) as _), &env, &mut ignore_progress).unwrap();
+    assert!(crashing.len().unwrap() < file.len().unwrap());
+    search(&crashing, |image| {
+        let found = read(format, &(Arc::new(image) as _), &Lineage::none(), Access::ReadWrite)?;
+        if found == expected { Ok(()) } else { Err(format!("other content, of {} bytes", found.len())) }
+    })
+    .unwrap();
+}
+
 /// Copies `file` into memory.
 pub(super) fn copy(file: &dyn BlockFile) -> MemoryFile {
     let mut bytes = vec![0; usize::try_from(file.len().unwrap()).unwrap()];

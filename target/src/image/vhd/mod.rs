@@ -196,11 +196,28 @@ fn restore_footers(file: &dyn BlockFile, found: &FoundFooter, len: u64) -> io::R
         file.sync_data()?;
     }
     if found.place != FooterLocation::End || found.len != len {
-        file.set_len(len)?;
-        file.write_all_at(found.footer.bytes(), len - footer::FOOTER_LEN as u64)?;
+        move_footer(file, &found.footer, len)?;
         file.sync_data()?;
     }
     Ok(())
+}
+
+/// Sets the file's length to `len`, with `footer` at its end. The footer copy at offset 0 must be valid.
+fn move_footer(file: &dyn BlockFile, footer: &Footer, len: u64) -> io::Result<()> {
+    let (at, mut old) = (len - footer::FOOTER_LEN as u64, [0; footer::FOOTER_LEN]);
+    if len < file.len()? {
+        file.read_exact_at(&mut old, at)?;
+    }
+    if lunkeep_common::compare::is_zero(&old) {
+        // This may be a hole, and truncating first frees the space to fill it.
+        file.set_len(len)?;
+        file.write_all_at(footer.bytes(), at)
+    } else {
+        // This may be an outdated footer. At the end of the file, it would override the copy after a crash.
+        file.write_all_at(footer.bytes(), at)?;
+        file.sync_data()?;
+        file.set_len(len)
+    }
 }
 
 /// Creates a VHD in an empty file and syncs it.

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::footer::{FOOTER_LEN, Footer, Kind};
 use super::header::{HEADER_LEN, Header, Locator, MAX_LOCATOR_TEXT, locator_texts};
 use super::layout::{FoundFooter, Layout, Shape, UNALLOCATED, find_footer};
-use super::repair_tail;
+use super::{move_footer, repair_tail};
 use crate::image::{BlockFile, Format, OpenError, ParentRecord};
 
 type Text = ([u8; 4], Vec<u8>);
@@ -119,9 +119,7 @@ fn write_temporary_header(
 ) -> Result<u64, OpenError> {
     let (locators, at) = consecutive_locators(texts, end_of(layout));
     let len = Shape::file_len(at + HEADER_LEN as u64);
-    // Move the trailing footer. This is crash-safe, because the footer copy at offset 0 stays valid.
-    file.set_len(len).map_err(failed)?;
-    file.write_all_at(found.footer.bytes(), len - FOOTER_LEN as u64).map_err(failed)?;
+    move_footer(file, &found.footer, len).map_err(failed)?;
     write(file, &layout.header.with_parent(parent, &locators), at, &locators, texts)?;
     Ok(at)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::footer::{FOOTER_LEN, Footer, Kind};
 use super::layout::{FoundFooter, Layout, Shape, UNALLOCATED, find_footer};
-use super::{fixed, repair_tail};
+use super::{fixed, move_footer, repair_tail};
 use crate::image::{BlockFile, Format, OpenError};
 use crate::limits::MAX_VHD_BLOCKS;
 
@@ -142,9 +142,7 @@ fn move_table(
     let at = layout.scan.end.max(layout.metadata_end).next_multiple_of(512);
     let end = at + u64::from(entries) * 4;
     let len = Shape::file_len(end);
-    // Move the trailing footer. This is crash-safe, because the footer copy at offset 0 stays valid.
-    file.set_len(len).map_err(failed)?;
-    file.write_all_at(found.footer.bytes(), len - FOOTER_LEN as u64).map_err(failed)?;
+    move_footer(file, &found.footer, len).map_err(failed)?;
     let mut table: Vec<u8> = layout.table.iter().flat_map(|place| place.to_be_bytes()).collect();
     table.resize(usize::try_from(u64::from(entries) * 4).unwrap_or(0), 0xff);
     file.write_all_at(&table, at).map_err(failed)?;
