@@ -123,7 +123,9 @@ fn interrupted_commands_leave_image_valid() {
             disk.close().unwrap();
         }
     }
-    target(&["check"], &image);
+    // Exit code 3 reports the blocks that an interrupted `compact` has freed but not yet reclaimed.
+    let check = lunkeep_tests::programs!().target(["image", "check", image.to_str().unwrap()]);
+    assert!(matches!(check.code(), Some(0 | 3)), "{check}");
 }
 
 #[test]
