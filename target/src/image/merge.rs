@@ -81,10 +81,21 @@ pub fn merge(
     progress: Progress<'_>,
 ) -> Result<(), MergeError> {
     let disk = prepare(format, file, &parent, heir, env)?;
-    let child =
-        format.open_in(Arc::clone(file), Access::ReadOnly, env, &through(parent, Arc::clone(&disk)))?;
+    let child = format.open_in(
+        Arc::clone(file),
+        Access::ReadOnly,
+        env,
+        &through(parent.clone(), Arc::clone(&disk)),
+    )?;
     tools::merge(&*child, &*disk, progress)?;
-    disk.close().map_err(MergeError::Close)
+    disk.close().map_err(MergeError::Close)?;
+    if !heir && format == Format::Vhd {
+        // The child remains, and must notice later writes to its parent.
+        let lineage = Lineage::new(parent.parents);
+        let merged = format.open_in(Arc::clone(&parent.file), Access::ReadOnly, env, &lineage)?;
+        vhd::record_parent(&**file, &parent.file, &*merged)?;
+    }
+    Ok(())
 }
 
 /// Returns a `Lineage` that supplies the already open `disk` as the child's parent.

@@ -24,6 +24,11 @@ fn vhd_snapshot_chain_with_write_ids_opens() {
     check_chain("vhd-write-id", "vhd");
 }
 
+#[test]
+fn vhd_snapshot_chain_with_write_times_opens() {
+    check_chain("vhd-write-time", "vhd");
+}
+
 fn check_chain(name: &str, format: &str) {
     let disk = format!("disk.{format}");
     let record = |programs: Programs, folder: &Folder| {

@@ -316,11 +316,12 @@ fn merge_into(
     base: Arc<dyn BlockFile>,
     child: &Arc<dyn BlockFile>,
     env: &Arc<dyn Environment>,
+    progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
 ) -> Result<(), merge::MergeError> {
     let key = |inode| FileKey { device: 1, inode };
     let parent =
         ParentFile { file: base, key: key(1), label: "base".to_owned(), parents: Arc::new(NoParent) };
-    merge::merge(pair.format, (child, key(2)), parent, false, env, &mut ignore_progress)
+    merge::merge(pair.format, (child, key(2)), parent, false, env, progress)
 }
 
 /// A test environment that skips the first `count` GUIDs of its sequence, because existing images may have
@@ -342,7 +343,7 @@ fn verify_interrupted_merge(pair: &Pair, base: MemoryFile, child: &MemoryFile) -
     if read(pair.format, &child, &folder.lineage("child"), Access::ReadOnly)? != pair.reads {
         return Err("the child reads as something else".to_owned());
     }
-    merge_into(pair, Arc::clone(&base), &child, &env).map_err(|e| e.to_string())?;
+    merge_into(pair, Arc::clone(&base), &child, &env, &mut ignore_progress).map_err(|e| e.to_string())?;
     let report = pair.format.check(&base, false, &env).map_err(|e| e.to_string())?;
     let whole = read(pair.format, &base, &Lineage::none(), Access::ReadOnly)?;
     if report.is_sound() && whole == pair.reads {
@@ -364,20 +365,26 @@ fn merge_is_repeatable_after_power_cut() {
     ] {
         let pair = pair(format, unit, allocation, more);
         let env = env_skipping_guids(20);
-        // The merge updates the child before it writes to the parent. Check power cuts in each of these two
-        // phases.
+        // The merge updates the child before and after it writes to the parent. Check power cuts in each of
+        // these phases.
         let child = Arc::new(CrashFile::new(&pair.child, Syncs::Honest));
         let base = Arc::new(CrashFile::new(&pair.base, Syncs::Honest));
         let shared: Arc<dyn BlockFile> = Arc::clone(&child) as _;
-        merge_into(&pair, Arc::clone(&base) as _, &shared, &env).unwrap();
+        let mut during_copy = None;
+        let mut progress = |_| {
+            during_copy.get_or_insert_with(|| (child.changes(), child.now()));
+            ControlFlow::Continue(())
+        };
+        merge_into(&pair, Arc::clone(&base) as _, &shared, &env, &mut progress).unwrap();
+        let (changes, updated_child) = during_copy.unwrap();
         let flow = child.crash_images(100, &mut Random::new(1), |image| {
-            match verify_interrupted_merge(&pair, pair.base.clone(), &image.file) {
+            let base = if image.after > changes { base.now() } else { pair.base.clone() };
+            match verify_interrupted_merge(&pair, base, &image.file) {
                 Ok(()) => ControlFlow::Continue(()),
                 Err(e) => ControlFlow::Break(format!("{e}, after {}: {}", image.after, image.story)),
             }
         });
         assert!(matches!(flow, ControlFlow::Continue(_)), "{format}: {flow:?}");
-        let updated_child = copy(&*shared);
         let count = search(&base, |image| verify_interrupted_merge(&pair, image, &updated_child));
         println!("{format}: {count:?}");
         assert!(count.is_ok(), "{format}: {count:?}");
@@ -432,7 +439,7 @@ fn negative_control_stale_child_does_not_open_after_merge() {
         let env = env_skipping_guids(20);
         let base = Arc::new(pair.base.clone());
         let child: Arc<dyn BlockFile> = Arc::new(pair.child.clone());
-        merge_into(&pair, Arc::clone(&base) as _, &child, &env).unwrap();
+        merge_into(&pair, Arc::clone(&base) as _, &child, &env, &mut ignore_progress).unwrap();
         let untold = verify_interrupted_merge(&pair, (*base).clone(), &pair.child).unwrap_err();
         assert!(untold.contains("is not the parent"), "{untold}");
         let disk: Arc<dyn Disk> = format.open(base, Access::ReadOnly, &env).unwrap();

@@ -3,11 +3,14 @@
 use std::io::{ErrorKind, IoSlice};
 use std::sync::Arc;
 
-use lunkeep_target::image::{Access, BlockFile, CreateOptions, Disk, Format, MemoryFile, OpenErrorKind};
+use lunkeep_target::image::{
+    Access, BlockFile, CreateOptions, Disk, Environment, Format, MemoryFile, OpenErrorKind,
+};
 use lunkeep_tests::chain::Folder;
 use lunkeep_tests::crash_file::{CrashFile, Syncs};
 use lunkeep_tests::faulty_file::{FaultyFile, Operation};
 use lunkeep_tests::test_environment::TestEnvironment;
+use uuid::Uuid;
 
 use super::operations::{copy, search};
 
@@ -48,6 +51,41 @@ fn inherited(parent: MemoryFile, child: &MemoryFile) -> Option<u8> {
     let mut sector = [0; 512];
     disk.read_at(&mut sector, AT).unwrap();
     Some(sector[0])
+}
+
+/// A [`TestEnvironment`] whose clock is ahead by a number of seconds.
+#[derive(Debug)]
+struct ShiftedClock(TestEnvironment, i64);
+
+impl Environment for ShiftedClock {
+    fn random_guid(&self) -> std::io::Result<Uuid> {
+        self.0.random_guid()
+    }
+
+    fn unix_time(&self) -> u64 {
+        self.0.unix_time().saturating_add_signed(self.1)
+    }
+}
+
+fn clock(seconds: i64) -> Arc<dyn Environment> {
+    Arc::new(ShiftedClock(TestEnvironment::default(), seconds))
+}
+
+#[test]
+fn child_without_fingerprint_refuses_parent_written_later() {
+    // The times are relative to the parent's modification time as the child records it.
+    let cases =
+        [(0, -1, Some(1)), (0, 0, Some(1)), (0, 1, None), (-9, 0, Some(1)), (9, 9, Some(1)), (9, 10, None)];
+    for options in [CreateOptions::dynamic(SIZE), CreateOptions::fixed(SIZE)] {
+        for (created, written, expected) in cases {
+            let (folder, parent) = (Folder::default(), Arc::new(MemoryFile::default()));
+            Format::Vhd.create(&*parent, &options, &*super::operations::env_skipping_guids(20)).unwrap();
+            folder.put("parent", parent.clone());
+            let child = folder.child_of(Format::Vhd, "parent", None, &clock(created));
+            write(&*Format::Vhd.open(parent.clone(), Access::ReadWrite, &clock(written)).unwrap(), AT);
+            assert_eq!(inherited(copy(&*parent), &child), expected, "created {created}, written {written}");
+        }
+    }
 }
 
 #[test]

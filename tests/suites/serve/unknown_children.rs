@@ -108,6 +108,22 @@ fn child_is_refused_after_sidecar_is_applied_to_parent() {
     assert_refused(&folder, "image digest --parent-dir . far/child.vhd");
 }
 
+#[test]
+fn merged_child_is_refused_after_parent_is_written() {
+    for parent in ["p.vhdx", "p.vhd"] {
+        let folder = Folder::new();
+        run(&folder, &format!("image create --size 8M {parent}")).expect_success();
+        write(&folder, parent, 1);
+        let digest = unknown_child(&folder, parent);
+        run(&folder, &digest.replace("digest", "merge")).expect_success();
+        run(&folder, &digest).expect_success();
+        shell(&folder, "mv far moved");
+        run(&folder, &format!("image forget {parent}")).expect_success();
+        write(&folder, parent, 2);
+        assert_refused(&folder, &digest.replace("far", "moved"));
+    }
+}
+
 /// Initiators may write during the merge, so its result must not pass for the earlier image.
 #[test]
 fn child_is_refused_after_served_parent_is_merged() {

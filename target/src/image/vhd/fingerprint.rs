@@ -3,7 +3,8 @@
 //! Writes do not change a VHD's unique ID, and copying changes its modification time. So a child records its
 //! parent's write ID, which Lunkeep renews before it writes. To notice other programs, the child also records
 //! samples of the parent's content, and the length of its file, which grows with each new block. Hashing all
-//! of the parent would make snapshots and clones slow.
+//! of the parent would make snapshots and clones slow. A child without a fingerprint is checked against the
+//! time in the write ID instead.
 //!
 //! ```text
 //! big-endian: 0 u32 CRC-32C of the parent's unique ID,
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::bytes::{be32, be64, field};
+use super::footer::{Footer, seconds_since_2000};
 use super::header::Header;
 use super::layout::{Layout, find_footer};
 use crate::image::chain::Backing;
@@ -95,8 +97,24 @@ fn recorded(header: &Header) -> Option<&[u8]> {
     header.fingerprint().filter(|bytes| be32(bytes, 0) == id_sum(header))
 }
 
-fn matches(header: &Header, parent: &dyn Disk, file_len: u64, write_id: Uuid) -> Result<bool, OpenError> {
-    let Some(bytes) = recorded(header) else { return Ok(true) };
+/// Whether Lunkeep renewed the parent's `write_id` after the child was created or last rebased.
+fn is_written_since_link(child: &Footer, header: &Header, write_id: Uuid) -> bool {
+    // Zero means that the creator recorded no time.
+    let linked = child.created().max(header.parent_modified());
+    // A parent that is about to replace the child inherits its unique ID and write ID.
+    let is_heir = header.parent_ids().contains(&child.unique_id());
+    let written = write_id.get_timestamp().map(|time| seconds_since_2000(time.to_unix().0));
+    linked != 0 && !is_heir && written.is_some_and(|written| written > linked)
+}
+
+fn matches(
+    child: &Footer,
+    header: &Header,
+    parent: &dyn Disk,
+    file_len: u64,
+    write_id: Uuid,
+) -> Result<bool, OpenError> {
+    let Some(bytes) = recorded(header) else { return Ok(!is_written_since_link(child, header, write_id)) };
     Ok(file_len <= be64(bytes, 8).saturating_add(SLACK) && be32(bytes, 4) == content_sum(parent, write_id)?)
 }
 
@@ -106,14 +124,15 @@ pub(crate) fn accepts_parent(
     parent_file: &dyn BlockFile,
     parent: &dyn Disk,
 ) -> Result<bool, OpenError> {
-    let header = Layout::load(file, &find_footer(file)?)?.header;
+    let child = find_footer(file)?;
+    let header = Layout::load(file, &child)?.header;
     let found = find_footer(parent_file)?;
-    matches(&header, parent, found.len, found.footer.write_id())
+    matches(&child.footer, &header, parent, found.len, found.footer.write_id())
 }
 
-/// Checks `parent` against the fingerprint in its child's `header`. Passes if there is no valid fingerprint.
-pub(super) fn check(header: &Header, parent: &Backing) -> Result<(), OpenError> {
-    if matches(header, &**parent.disk(), parent.file_len, parent.write_id)? {
+/// Fails if `parent` has changed since the child with this footer and header was linked to it.
+pub(super) fn check(child: &Footer, header: &Header, parent: &Backing) -> Result<(), OpenError> {
+    if matches(child, header, &**parent.disk(), parent.file_len, parent.write_id)? {
         return Ok(());
     }
     let detail = format!("{} has been modified since this child was created", parent.label);

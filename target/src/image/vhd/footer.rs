@@ -9,7 +9,7 @@
 //! ```
 //! The raw bytes are kept, so that rewriting a footer preserves whatever another program stored in it.
 
-use uuid::Uuid;
+use uuid::{Builder, Uuid};
 
 use super::bytes::{be16, be32, be64, checksum, field, put};
 use super::geometry::Chs;
@@ -105,6 +105,11 @@ impl Footer {
         &self.bytes
     }
 
+    /// The creation time as a VHD timestamp.
+    pub(super) fn created(&self) -> u32 {
+        be32(&self.bytes, 24)
+    }
+
     /// Returns a copy with the dynamic header at `offset`.
     pub(super) fn with_data_offset(&self, offset: u64) -> Self {
         let mut bytes = self.bytes;
@@ -150,6 +155,14 @@ impl Footer {
     /// VHDX. The unique ID must stay, because hypervisors identify the disk by it.
     pub(super) fn write_id(&self) -> Uuid {
         Uuid::from_bytes(field(&self.bytes, WRITE_ID_AT))
+    }
+
+    /// Returns a copy with a new write ID, which includes the time (RFC 9562 section 5.7).
+    pub(super) fn with_new_write_id(&self, random: Uuid, unix_time: u64) -> Self {
+        let millis = unix_time.saturating_mul(1000);
+        self.with_write_id(
+            Builder::from_unix_timestamp_millis(millis, &field(random.as_bytes(), 6)).into_uuid(),
+        )
     }
 
     pub(super) fn with_write_id(&self, id: Uuid) -> Self {

@@ -186,6 +186,11 @@ impl Header {
         &self.bytes
     }
 
+    /// The parent's modification time when it was linked, as a VHD timestamp.
+    pub(super) fn parent_modified(&self) -> u32 {
+        be32(&self.bytes, 56)
+    }
+
     /// File offset of the block table.
     pub(super) fn table_offset(&self) -> u64 {
         be64(&self.bytes, 16)

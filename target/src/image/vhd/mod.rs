@@ -97,7 +97,7 @@ pub fn open(
 /// maintenance presets the content GUID to the image's identity.
 fn renewed_footer(footer: &Footer, env: &dyn Environment) -> Result<Option<Footer>, OpenError> {
     let id = env.content_guid().map_err(|e| OpenError::io(Format::Vhd, "write ID", e))?;
-    Ok((id != footer.unique_id()).then(|| footer.with_write_id(id)))
+    Ok((id != footer.unique_id()).then(|| footer.with_new_write_id(id, env.unix_time())))
 }
 
 fn open_dynamic(
@@ -113,7 +113,7 @@ fn open_dynamic(
         Some(link) => Some(lineage.open_parent(&link, env)?),
         None => None,
     };
-    backing.iter().try_for_each(|parent| fingerprint::check(&layout.header, parent))?;
+    backing.iter().try_for_each(|parent| fingerprint::check(&found.footer, &layout.header, parent))?;
     let len = match access {
         Access::ReadWrite => repair_tail(&*file, found, &layout)?,
         Access::ReadOnly => found.len,

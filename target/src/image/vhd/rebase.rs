@@ -64,9 +64,9 @@ pub(super) fn expect_parent(file: &dyn BlockFile, now: Uuid, next: Uuid) -> Resu
     layout.header.with_parent_ids(now, next).replace(file, found.footer.data_offset())
 }
 
-/// Sets the disk's unique ID.
+/// Sets the disk's unique ID, and clears the write ID that belonged to the old one.
 pub(super) fn set_identity(file: &dyn BlockFile, id: Uuid) -> Result<(), OpenError> {
-    update_footer(file, |footer| footer.with_unique_id(id))
+    update_footer(file, |footer| footer.with_unique_id(id).with_write_id(Uuid::nil()))
 }
 
 /// Gives `heir` the write ID of `file`, so that it matches the fingerprints in the children of `file`.

@@ -50,7 +50,7 @@ pub(super) fn take_up(
             tracing::info!(blocks = blocks.len(), "recovering unflushed writes of a VHD that was not closed");
             apply(file, shape, blocks).map_err(failed)?;
             let id = env.content_guid().map_err(failed)?;
-            update_footer(file, |footer| footer.with_write_id(id))?;
+            update_footer(file, |footer| footer.with_new_write_id(id, env.unix_time()))?;
         }
         journal::remove(file, &*sidecar).map_err(failed)?;
     }
