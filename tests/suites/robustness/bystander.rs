@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use lunkeep_tests::programs;
 use lunkeep_tests::random::Random;
 use lunkeep_tests::target::{Folder, Target};
-use lunkeep_tests::wire::Peer;
+use lunkeep_tests::wire::{INITIATOR, Peer};
 
 /// Limit on the process's peak resident memory: the sessions' data budget plus its own needs.
 const MEMORY: u64 = 400 << 20;
@@ -18,7 +18,9 @@ const MEMORY: u64 = 400 << 20;
 pub(super) const LUN: u8 = 0;
 
 /// The LUN of the bystander, the well-behaved session that must stay unaffected.
-const BYSTANDERS_LUN: u8 = 1;
+pub(super) const BYSTANDERS_LUN: u8 = 1;
+
+const BYSTANDER: &str = "iqn.2024-01.invalid.lunkeep:bystander";
 
 const BLOCK: usize = 512;
 
@@ -36,11 +38,25 @@ impl Bench {
     /// Starts the target and the bystander session.
     pub(super) fn new() -> Self {
         let folder = Folder::new();
-        let disks = ["a.vhdx", "b.vhdx"].map(|name| format!("{},size=64M", folder.name(name)));
-        let target = Target::serve(programs!(), ["--disk", &disks[0], "--disk", &disks[1]]);
+        // A mutated PDU can be a valid write or reset, so the peers must have no right to the bystander's
+        // LUN, nor to TARGET COLD RESET, which ends all sessions (RFC 7143 §11.5.1).
+        let config = format!(
+            r#"
+            portal = [{{ listen = "127.0.0.1:0" }}]
+            reservations = {{ cold_reset = "nobody" }}
+
+            [[target]]
+            name = "iqn.2024-01.invalid.lunkeep:robustness"
+            lun = [{{ path = "a.vhdx", size = "64M" }}, {{ path = "b.vhdx", size = "64M" }}]
+            initiator = [{{ name = "{INITIATOR}", luns = [{LUN}] }}]
+            others = "allow"
+            "#
+        );
+        let target = Target::configured(programs!(), &folder.write("target.toml", config), &[]);
         let iqn = target.iqn();
         let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let mut peer = Peer::login(target.portal(), &iqn, 0x7777);
+        let mut peer =
+            Peer::login_with(target.portal(), &iqn, 0x7777, &[("InitiatorName", BYSTANDER)]).expect("login");
         assert!(peer.is_ready(BYSTANDERS_LUN));
         let (stops, counts) = (Arc::clone(&stop), Arc::clone(&rounds));
         let bystander = Some(thread::spawn(move || work(peer, &stops, &counts)));
@@ -107,7 +123,8 @@ fn work(mut peer: Peer, stop: &AtomicBool, rounds: &AtomicU64) {
         assert_eq!(written.status, 0, "the bystander's write: {written:02x?}");
         let blocks = u16::try_from(data.len() / BLOCK).expect("few blocks");
         let read = peer.read_blocks(BYSTANDERS_LUN, lba, blocks, 512);
-        assert!(read.status == 0 && read.data == data, "the bystander's read failed or returned wrong data");
+        assert_eq!(read.status, 0, "the bystander's read: {:02x?}", read.sense_code());
+        assert!(read.data == data, "the bystander's read returned wrong data");
         rounds.fetch_add(1, Ordering::SeqCst);
     }
     peer.logout();

@@ -4,7 +4,7 @@ use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report::test_name;
 use lunkeep_tests::wire::{Frame, Peer, opcode, rw10};
 
-use super::bystander::{Bench, LUN};
+use super::bystander::{BYSTANDERS_LUN, Bench, LUN};
 
 const CRC: [(&str, &str); 2] = [("HeaderDigest", "CRC32C"), ("DataDigest", "CRC32C")];
 
@@ -205,6 +205,34 @@ fn garbage_text_is_answered_or_rejected() {
         if let Some(answer) = peer.receive() {
             assert!([opcode::TEXT_RESPONSE, opcode::REJECT].contains(&answer.opcode()), "{answer:02x?}");
         }
+    }
+    bench.finish();
+}
+
+#[test]
+fn resets_and_writes_do_not_reach_masked_lun() {
+    let mut bench = Bench::new();
+    let mut peer = bench.peer(1);
+    assert_eq!(peer.write_blocks(BYSTANDERS_LUN, 0, &[5; 512], 512).sense_code(), Some((5, 0x25, 0)));
+    // Functions and responses of RFC 7143 §11.5.1 and §11.6.1.
+    let (complete, no_lun, unauthorized) = (0, 2, 6);
+    for (name, function, response) in [
+        ("CLEAR TASK SET", 4, no_lun),
+        ("LOGICAL UNIT RESET", 5, no_lun),
+        ("TARGET WARM RESET", 6, complete),
+        ("TARGET COLD RESET", 7, unauthorized),
+    ] {
+        let frame = Frame::new(opcode::TASK_MANAGEMENT | 0x40)
+            .flags(0x80 | function)
+            .put(9, &[BYSTANDERS_LUN])
+            .word(16, u32::from(function))
+            .word(20, u32::MAX)
+            .word(24, peer.cmd_sn)
+            .word(28, peer.exp_stat_sn);
+        peer.send(&frame);
+        assert_eq!(peer.expect(opcode::TASK_MANAGEMENT_RESPONSE).bhs[2], response, "{name}");
+        peer.ping();
+        bench.assert_bystander_progress();
     }
     bench.finish();
 }
