@@ -8,6 +8,8 @@ mod administration;
 mod api;
 #[path = "serve/backup.rs"]
 mod backup;
+#[path = "serve/changed_parents.rs"]
+mod changed_parents;
 #[path = "serve/clones.rs"]
 mod clones;
 #[path = "serve/control.rs"]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::nbd::NbdBackend;
 use super::request::Request;
-use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Loans, Storage};
+use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Loans, Storage, VhdLayer};
 
 /// How often a swap checks whether extents are still in use.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -401,6 +401,10 @@ impl Disk for SwappableDisk {
 
     fn holds(&self, offset: u64, len: u64) -> Result<(bool, u64), DiskError> {
         self.enter().disk()?.holds(offset, len)
+    }
+
+    fn vhd_layer(&self) -> Option<Arc<VhdLayer>> {
+        self.enter().disk().ok()?.vhd_layer()
     }
 
     fn chain_depth(&self) -> usize {

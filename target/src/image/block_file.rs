@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{Extent, Loan};
 
@@ -22,6 +23,15 @@ pub enum Deallocation {
     },
     /// Cannot free space.
     Unsupported,
+}
+
+/// The host's metadata that changes when a file is written or replaced.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct FileVersion {
+    /// Modification time since the Unix epoch.
+    pub(crate) modified: Duration,
+    pub(crate) inode: u64,
 }
 
 /// A host file or device with positioned I/O. All methods take `&self` and may run concurrently.
@@ -70,6 +80,22 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
     fn storage(&self) -> super::Storage {
         super::Storage::default()
     }
+
+    /// Returns `None` if the storage keeps no modification time.
+    #[doc(hidden)]
+    fn version(&self) -> io::Result<Option<FileVersion>> {
+        Ok(None)
+    }
+
+    /// The checksum that was last cached for this file under `key`.
+    #[doc(hidden)]
+    fn cached_checksum(&self, _key: u64) -> Option<u64> {
+        None
+    }
+
+    /// Caches a checksum outside the file's content, if possible.
+    #[doc(hidden)]
+    fn cache_checksum(&self, _key: u64, _sum: u64) {}
 
     /// Whether [`BlockFile::extent`] can succeed at all. Must not block.
     fn has_extents(&self) -> bool {

@@ -11,6 +11,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use uuid::Uuid;
 
@@ -159,7 +160,7 @@ impl Lineage {
     /// [`OpenErrorKind::ParentNeeded`] if no file matches, or the error from opening the parent.
     pub fn open_parent(&self, link: &Link, env: &Arc<dyn Environment>) -> Result<Backing, OpenError> {
         let FoundParent { parent, lineage } = self.find(link)?;
-        Backing::new(link.format, &parent, self.open(link, (&parent, &lineage), env)?)
+        Backing::new(link.format, &*parent.file, &parent.label, self.open(link, (&parent, &lineage), env)?)
     }
 
     /// Opens `parent` with the caller's `open` function, which allows the parent's format to differ from the
@@ -175,7 +176,7 @@ impl Lineage {
         // Call `shared` only to notify the `ParentSource` which file was chosen as the parent.
         drop(self.source.as_ref().and_then(|source| source.shared(parent.key)));
         let disk = open().map_err(|e| parent_error(child, parent, &e))?;
-        Backing::new(child, parent, disk)
+        Backing::new(child, &*parent.file, &parent.label, disk)
     }
 
     /// Checks that the chain stays within `MAX_CHAIN_DEPTH` if `depth` more files are added.
@@ -287,13 +288,27 @@ pub struct Backing {
     pub(super) file_len: u64,
     /// The write ID of a VHD's parent; nil for other formats.
     pub(super) write_id: Uuid,
+    /// The file's modification time since the Unix epoch, if it has one.
+    pub(super) modified: Option<Duration>,
 }
 
 impl Backing {
-    fn new(child: Format, parent: &ParentFile, disk: Arc<dyn Disk>) -> Result<Self, OpenError> {
-        let file_len = parent.file.len().map_err(|error| OpenError::io(child, "parent", error))?;
-        let write_id = if child == Format::Vhd { super::vhd::write_id(&*parent.file)? } else { Uuid::nil() };
-        Ok(Self { size: disk.geometry().size, disk, label: parent.label.clone(), file_len, write_id })
+    /// Describes `disk`, which is stored in `file`, as the parent of an image in the format `child`.
+    pub(crate) fn new(
+        child: Format,
+        file: &dyn BlockFile,
+        label: impl fmt::Display,
+        disk: Arc<dyn Disk>,
+    ) -> Result<Self, OpenError> {
+        let failed = |error| OpenError::io(child, "parent", error);
+        Ok(Self {
+            size: disk.geometry().size,
+            disk,
+            label: label.to_string(),
+            file_len: file.len().map_err(failed)?,
+            write_id: if child == Format::Vhd { super::vhd::write_id(file)? } else { Uuid::nil() },
+            modified: file.version().map_err(failed)?.map(|version| version.modified),
+        })
     }
 
     /// The parent's disk.

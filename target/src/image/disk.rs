@@ -4,8 +4,9 @@ use std::any::Any;
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::num::NonZeroU128;
+use std::sync::Arc;
 
-use super::{Access, Extent, Loan};
+use super::{Access, Extent, Loan, VhdLayer};
 
 /// Size, block sizes and capabilities of a virtual disk. They are constant while the disk is open, except in
 /// `backend::SwappableDisk`, whose underlying disk can be replaced.
@@ -217,6 +218,12 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// The number of files in the chain, including this one.
     fn chain_depth(&self) -> usize {
         1
+    }
+
+    /// The top file of the chain, if it is a VHD.
+    #[doc(hidden)]
+    fn vhd_layer(&self) -> Option<Arc<VhdLayer>> {
+        None
     }
 
     /// Flushes and shuts the image down cleanly. Later operations fail.

@@ -33,6 +33,12 @@ pub trait Environment: Send + Sync + fmt::Debug {
         self.random_guid()
     }
 
+    /// Like [`Environment::content_guid`], for the time until the image is closed.
+    #[doc(hidden)]
+    fn provisional_guid(&self) -> io::Result<Uuid> {
+        self.content_guid().map(super::provisional::provisional)
+    }
+
     /// The host's boot ID, or nil if it has none.
     fn boot_id(&self) -> Uuid {
         Uuid::nil()
@@ -61,6 +67,10 @@ impl Environment for PresetContentGuid {
     }
 
     fn content_guid(&self) -> io::Result<Uuid> {
+        Ok(self.content)
+    }
+
+    fn provisional_guid(&self) -> io::Result<Uuid> {
         Ok(self.content)
     }
 

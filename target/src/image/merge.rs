@@ -9,8 +9,12 @@ use std::fmt;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
+use uuid::Uuid;
+
+use super::chain::Backing;
 use super::copy::CopyError;
 use super::environment::foretold;
+use super::provisional::{is_provisional, provisional};
 use super::tools::{self, Progress};
 use super::{
     Access, BlockFile, Disk, DiskError, Environment, FileKey, Format, Lineage, OpenError, ParentFile,
@@ -89,11 +93,13 @@ pub fn merge(
     )?;
     tools::merge(&*child, &*disk, progress)?;
     disk.close().map_err(MergeError::Close)?;
+    finish(format, file, &parent.file, heir, env)?;
     if !heir && format == Format::Vhd {
         // The child remains, and must notice later writes to its parent.
         let lineage = Lineage::new(parent.parents);
         let merged = format.open_in(Arc::clone(&parent.file), Access::ReadOnly, env, &lineage)?;
-        vhd::record_parent(&**file, &parent.file, &*merged)?;
+        let merged = Backing::new(format, &*parent.file, &parent.label, merged)?;
+        vhd::record_parent(&**file, vhd::fingerprint(&merged, vhd::Checksum::Now, &|| false)?)?;
     }
     Ok(())
 }
@@ -113,7 +119,11 @@ pub(crate) fn prepare(
     env: &Arc<dyn Environment>,
 ) -> Result<Arc<dyn Disk>, MergeError> {
     let lineage = Lineage::new(Arc::clone(&parent.parents));
-    let next = if heir { format.identity(file)? } else { env.random_guid().map_err(MergeError::Random)? };
+    // The children of a VHD detect a partly merged copy by its checksum.
+    let next = match format {
+        Format::Vhdx => provisional(env.random_guid().map_err(MergeError::Random)?),
+        _ => final_identity(format, file, heir, &**env)?,
+    };
     let now = format.identity(&parent.file)?;
     let next_env = foretold(env, next);
     let open_parent = || format.open_in(Arc::clone(&parent.file), Access::ReadWrite, &next_env, &lineage);
@@ -135,6 +145,32 @@ pub(crate) fn prepare(
         vhd::inherit_write_id(&*parent.file, &**file)?;
     }
     Ok(open_parent()?)
+}
+
+/// The last part of [`merge`]: replaces a provisional identity of the closed `parent`.
+pub(crate) fn finish(
+    format: Format,
+    file: &Arc<dyn BlockFile>,
+    parent: &Arc<dyn BlockFile>,
+    heir: bool,
+    env: &Arc<dyn Environment>,
+) -> Result<(), MergeError> {
+    let now = format.identity(parent)?;
+    if is_provisional(now) {
+        let next = final_identity(format, file, heir, &**env)?;
+        format.expect_parent(file, now, next, env)?;
+        format.set_identity(parent, next, env)?;
+    }
+    Ok(())
+}
+
+fn final_identity(
+    format: Format,
+    file: &Arc<dyn BlockFile>,
+    heir: bool,
+    env: &dyn Environment,
+) -> Result<Uuid, MergeError> {
+    if heir { Ok(format.identity(file)?) } else { env.random_guid().map_err(MergeError::Random) }
 }
 
 /// Reads and rewrites the sector of `child` at the offset where `parent` ends, to allocate that sector in the

@@ -43,6 +43,7 @@ pub mod merge;
 #[doc(hidden)]
 pub mod pack;
 pub(crate) mod padded_file;
+mod provisional;
 #[doc(hidden)]
 pub mod qcow2;
 pub(crate) mod qemu;
@@ -61,6 +62,8 @@ pub mod vhd;
 pub mod vhdx;
 pub(crate) mod vmdk;
 
+#[doc(hidden)]
+pub use block_file::FileVersion;
 pub use block_file::{BlockFile, Deallocation};
 pub use chain::{FileKey, Lineage, Link, ParentFile, ParentFiles, ParentSource};
 pub use copy::{CopyError, copy};
@@ -78,9 +81,12 @@ pub use health::Health;
 pub use loan::{Loan, Loans};
 pub use measure::FileSize;
 pub use memory_file::MemoryFile;
+pub(crate) use provisional::is_provisional;
 pub(crate) use qemu::{DiskFormat, QemuFormat};
 #[doc(hidden)]
 pub use remnant::Remnant;
 pub use report::{CheckReport, Finding, ImageInfo, ParentInfo, Severity};
 #[doc(hidden)]
 pub use storage::Storage;
+#[doc(hidden)]
+pub use vhd::Layer as VhdLayer;

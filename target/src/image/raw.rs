@@ -12,7 +12,7 @@ use super::first_write::FirstWrite;
 use super::{
     Access, Allocation, BlockFile, BlockStatus, CheckReport, CreateError, CreateOptions, Deallocation, Disk,
     DiskError, Environment, Extent, FileSize, FlushGate, Format, Geometry, ImageInfo, Lineage, OpenError,
-    Severity, Storage,
+    Severity, Storage, VhdLayer,
 };
 
 /// The smallest allocation unit of file systems and devices. Smaller ranges are zeroed, not freed.
@@ -201,6 +201,8 @@ pub(super) struct RawDisk {
     health: Health,
     gate: FlushGate,
     pub(super) first_write: FirstWrite,
+    /// Set for a fixed VHD.
+    pub(super) layer: Option<Arc<VhdLayer>>,
 }
 
 impl RawDisk {
@@ -214,6 +216,7 @@ impl RawDisk {
             health: Health::new(access),
             gate: FlushGate::default(),
             first_write: FirstWrite::default(),
+            layer: None,
         }
     }
 }
@@ -310,6 +313,10 @@ impl Disk for RawDisk {
             Some(data) => (BlockStatus::Mapped, data.end.div_ceil(block).saturating_mul(block)),
         };
         Ok((status, until.saturating_sub(offset).clamp(block.min(len), len)))
+    }
+
+    fn vhd_layer(&self) -> Option<Arc<VhdLayer>> {
+        self.layer.clone()
     }
 
     fn close(&self) -> Result<(), DiskError> {

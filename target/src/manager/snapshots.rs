@@ -554,7 +554,8 @@ impl Manager {
         group.select(&name)?;
         let mut dependents = Dependents::default();
         let plan = |member: &Member| {
-            delete::plan(member, &name, &mut dependents).map_err(|reason| member.refused(reason))
+            delete::plan(member, &name, &mut dependents, &self.parents)
+                .map_err(|reason| member.refused(reason))
         };
         let plans = group.members.iter().map(plan).collect::<Result<Vec<_>, _>>()?;
         let merges: Vec<_> = group.members.iter().map(|member| &*member.named.lun).zip(&plans).collect();

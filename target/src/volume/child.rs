@@ -5,13 +5,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lunkeep_common::text::escape;
+use uuid::Uuid;
 
+use super::dependents::Dependents;
 use super::error::{VolumeError, at};
 use super::{dependents, displaced, images};
 use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, host_parents};
 use crate::image::advice::shell;
-use crate::image::{Access, BlockFile, ChildOptions, Environment, Format, chain, decide, vhd, vhdx};
+use crate::image::vhd::Checksum;
+use crate::image::{
+    Access, BlockFile, ChildOptions, Environment, Format, chain, decide, is_provisional, vhd, vhdx,
+};
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::settings::paths::real_name;
 use crate::store::snapshots;
@@ -50,7 +55,36 @@ pub(crate) fn make_whole(parent: &Path) -> Result<(), VolumeError> {
             .map_err(|source| VolumeError::Recovery { path: parent.into(), source: Box::new(source) })
     };
     // Take the write lock only if recovery is needed, so that other readers are not an obstacle.
-    if take_up(Access::ReadOnly)? { take_up(Access::ReadWrite).map(drop) } else { Ok(()) }
+    if take_up(Access::ReadOnly)? {
+        take_up(Access::ReadWrite)?;
+    }
+    // A copy does not need this, and `parent_identity` refuses a child if it fails.
+    let _ = finalize_identity(parent);
+    Ok(())
+}
+
+/// Replaces the provisional identity of a VHDX that was not closed, unless an image depends on it.
+fn finalize_identity(path: &Path) -> Option<()> {
+    host_children::identity_at(path, Format::Vhdx).ok().filter(|id| is_provisional(*id))?;
+    // A guest can write a VHDX header to a raw disk.
+    let file = Arc::new(HostFile::open(path, Access::ReadWrite).ok()?);
+    let format =
+        decide(&*file, path, None).ok().filter(|_| Format::of_extension(path) != Some(Format::Raw))?;
+    Dependents::default().protect(&file, format).ok().filter(|()| format == Format::Vhdx)?;
+    dependents::break_children(&file, format).ok()
+}
+
+/// The identity that a new child records for `parent`, which is in `file`.
+///
+/// # Errors
+/// Fails if the identity is unreadable or provisional.
+pub(crate) fn parent_identity(
+    parent: &Path,
+    format: Format,
+    file: &Arc<dyn BlockFile>,
+) -> Result<Uuid, VolumeError> {
+    let id = format.identity(file).map_err(at(parent))?;
+    if is_provisional(id) { Err(VolumeError::UnclosedParent(parent.into())) } else { Ok(id) }
 }
 
 /// Creates `path` as a child of `parent`, after opening the parent's whole chain. Returns the disk size and
@@ -69,7 +103,7 @@ pub(crate) fn create(
     existing: Existing,
     proceed: impl FnOnce() -> Result<(), VolumeError>,
 ) -> Result<(u64, Arc<HostFile>), VolumeError> {
-    let (size, new) = build(path, format, parent, (size, block_size), parents, existing)?;
+    let (size, new) = build(path, format, parent, (size, block_size), parents, existing, Checksum::Now)?;
     proceed()?;
     let file = new.file();
     let id = host_children::identity_at(parent, format).map_err(at(parent))?;
@@ -93,6 +127,7 @@ fn build(
     (size, block_size): (Option<u64>, Option<u64>),
     parents: &Arc<ParentFolders>,
     existing: Existing,
+    checksum: Checksum,
 ) -> Result<(u64, NewFile), VolumeError> {
     snapshots::refuse_deleted(parent).map_err(VolumeError::Reported)?;
     make_whole(parent)?;
@@ -125,7 +160,7 @@ fn build(
         };
         return Err(VolumeError::ChildSize { size, parent: geometry.size, format, rule });
     }
-    let id = format.identity(&file).map_err(at(parent))?;
+    let id = parent_identity(parent, format, &file)?;
     let folder =
         path.parent().filter(|p| !p.as_os_str().is_empty()).map_or(PathBuf::from("."), Path::to_owned);
     let record = host_parents::record(parent, &folder, id).map_err(at(parent))?;
@@ -136,6 +171,14 @@ fn build(
         logical_sector: geometry.logical_block,
         physical_sector: geometry.physical_block,
     };
+    let fingerprint = || {
+        vhd::fingerprint(
+            &chain::Backing::new(format, &*file, parent.display(), disk.clone())?,
+            checksum,
+            &|| false,
+        )
+    };
+    let fingerprint = (format == Format::Vhd).then(fingerprint).transpose().map_err(at(parent))?;
     host_children::note_folder(parent, &folder);
     let new = NewFile::beside(path)?;
     let created = match format {
@@ -143,8 +186,8 @@ fn build(
         _ => format.create_child(&*new.file(), &options, &HostEnvironment),
     };
     created.map_err(at(path))?;
-    if format == Format::Vhd {
-        vhd::record_parent(&*new.file(), &file, &*disk).map_err(at(path))?;
+    if let Some(fingerprint) = fingerprint {
+        vhd::record_parent(&*new.file(), fingerprint).map_err(at(path))?;
     }
     Ok((size, new))
 }
@@ -178,6 +221,7 @@ impl Current<'_> {
     pub(crate) fn snapshot<T>(
         &self,
         base: &Path,
+        checksum: Checksum,
         proceed: impl FnOnce() -> Result<(), VolumeError>,
         open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
@@ -188,7 +232,11 @@ impl Current<'_> {
         self.file.share().map_err(at(self.path))?;
         let child = |swap: &mut Swap| {
             swap.back_up().map_err(at(base))?;
-            let child = build(self.path, self.format, base, (None, None), self.parents, Existing::Replace)?;
+            if (self.format, checksum) == (Format::Vhd, Checksum::Later) {
+                self.file.sync_modified().map_err(at(base))?;
+            }
+            let child =
+                build(self.path, self.format, base, (None, None), self.parents, Existing::Replace, checksum)?;
             proceed().map(|()| child)
         };
         self.replace(Some(base), child, open)
@@ -215,7 +263,8 @@ impl Current<'_> {
         let content: Arc<dyn BlockFile> = self.file.clone();
         let info = self.format.inspect(&content).map_err(at(self.path))?;
         let like = (Some(info.virtual_size), info.block_size);
-        let child = build(self.path, self.format, parent, like, self.parents, Existing::Replace)?;
+        let child =
+            build(self.path, self.format, parent, like, self.parents, Existing::Replace, Checksum::Now)?;
         proceed()?;
         self.replace(keep, |_| Ok(child), open)
     }

@@ -10,7 +10,7 @@ use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
 use crate::image::{
     Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, DiskFormat, Environment, FileKey,
-    Format, Lineage, OpenError, QemuFormat, chain, qcow2, raw,
+    Format, Lineage, OpenError, QemuFormat, chain, qcow2, raw, vhd,
 };
 use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
@@ -193,6 +193,14 @@ pub(crate) fn open_admitted(
         tracing::warn!(image = %lun.path.display(), "the images that were based on this one no longer open");
     }
     open_file(&lun, file, access_of(&lun), parents)
+        .inspect(|image| try_complete_fingerprint(&lun.path, &*image.disk))
+}
+
+/// Records the checksum of a VHD's parent. The image works without it, and the next start tries again.
+pub(super) fn try_complete_fingerprint(path: &Path, disk: &dyn Disk) {
+    if let Err(error) = vhd::complete_fingerprint(disk) {
+        tracing::warn!(image = %path.display(), %error, "cannot record the checksum of the parent");
+    }
 }
 
 /// If `lun` specifies no format, fills in the format with which the image was last served (`before`), unless

@@ -4,6 +4,7 @@
 //! together. [`transaction`] applies a change to all LUNs or none, [`replace`] and [`delete`] change one LUN,
 //! and [`recovery`](super::recovery) resolves interrupted transactions.
 
+mod checksums;
 pub(crate) mod delete;
 pub(crate) mod replace;
 pub(crate) mod space;

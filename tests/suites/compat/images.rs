@@ -29,6 +29,11 @@ fn vhd_snapshot_chain_with_write_times_opens() {
     check_chain("vhd-write-time", "vhd");
 }
 
+#[test]
+fn vhd_snapshot_chain_with_checksums_opens() {
+    check_chain("vhd-checksum", "vhd");
+}
+
 fn check_chain(name: &str, format: &str) {
     let disk = format!("disk.{format}");
     let record = |programs: Programs, folder: &Folder| {

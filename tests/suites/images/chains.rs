@@ -371,9 +371,9 @@ fn negative_control_child_flush_is_unsafe_if_either_sync_is_skipped() {
             Step::Flush,
             Step::Write { at: units + 1, count: 1 },
         ];
-        // The index of the flush's first sync. It follows four syncs for a VHD (the open, two footers and
-        // the fingerprint), or three for a VHDX (the first log entry and the two headers).
-        let first = if format == Format::Vhd { 4 } else { 3 };
+        // The index of the flush's first sync. It follows those for the open and two footers of a VHD, or
+        // for the first log entry and two headers of a VHDX.
+        let first = 3;
         let lineage = folder.lineage(name);
         let per_stretch = if format == Format::Vhd { 2000 } else { 60 };
         for missing in [Some(first), Some(first + 1), None] {

@@ -3,7 +3,7 @@
 
 use std::io::{self, IoSlice};
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use lunkeep_target::image::{
     Access, Allocation, BlockFile, CreateOptions, Disk, Environment, FileKey, Format, Lineage, MemoryFile,
@@ -251,7 +251,7 @@ fn map_and_compact_skip_empty_blocks() {
         }
         for name in ["base", "child"] {
             let Some(file) = folder.file(name) else { continue };
-            let disk = format.open_in(file, Access::ReadWrite, &env, &folder.lineage(name)).unwrap();
+            let disk = format.open_for_upkeep(file, &env, &folder.lineage(name)).unwrap();
             let disk = CountingDisk::new(disk);
             let mut runs = Vec::new();
             tools::map(&disk, |extent| runs.push((extent.mapped, extent.own))).unwrap();
@@ -353,6 +353,22 @@ fn verify_interrupted_merge(pair: &Pair, base: MemoryFile, child: &MemoryFile) -
     }
 }
 
+/// The number of changes to the base, and its content, when a merge syncs the child for the last time.
+fn base_at_last_child_sync(pair: &Pair) -> (usize, MemoryFile) {
+    let (base, child) =
+        (Arc::new(CrashFile::new(&pair.base, Syncs::Honest)), FaultyFile::new(pair.child.clone()));
+    let last = Arc::new(Mutex::new(None));
+    let (watched, seen) = (Arc::clone(&base), Arc::clone(&last));
+    child.fail(move |operation| {
+        if matches!(operation, Operation::Sync) {
+            *seen.lock().unwrap() = Some((watched.changes(), watched.now()));
+        }
+        None
+    });
+    merge_into(pair, base, &(Arc::new(child) as _), &env_skipping_guids(20), &mut ignore_progress).unwrap();
+    last.lock().unwrap().take().unwrap()
+}
+
 #[test]
 fn merge_is_repeatable_after_power_cut() {
     for (format, unit, allocation, more) in [
@@ -365,8 +381,9 @@ fn merge_is_repeatable_after_power_cut() {
     ] {
         let pair = pair(format, unit, allocation, more);
         let env = env_skipping_guids(20);
-        // The merge updates the child before and after it writes to the parent. Check power cuts in each of
-        // these phases.
+        // The merge updates the child before and after it writes to the parent, and then gives a VHDX parent
+        // its final identity. Check power cuts in each of these phases.
+        let (copied, merged_base) = base_at_last_child_sync(&pair);
         let child = Arc::new(CrashFile::new(&pair.child, Syncs::Honest));
         let base = Arc::new(CrashFile::new(&pair.base, Syncs::Honest));
         let shared: Arc<dyn BlockFile> = Arc::clone(&child) as _;
@@ -378,17 +395,37 @@ fn merge_is_repeatable_after_power_cut() {
         merge_into(&pair, Arc::clone(&base) as _, &shared, &env, &mut progress).unwrap();
         let (changes, updated_child) = during_copy.unwrap();
         let flow = child.crash_images(100, &mut Random::new(1), |image| {
-            let base = if image.after > changes { base.now() } else { pair.base.clone() };
+            let base = if image.after > changes { merged_base.clone() } else { pair.base.clone() };
             match verify_interrupted_merge(&pair, base, &image.file) {
                 Ok(()) => ControlFlow::Continue(()),
                 Err(e) => ControlFlow::Break(format!("{e}, after {}: {}", image.after, image.story)),
             }
         });
         assert!(matches!(flow, ControlFlow::Continue(_)), "{format}: {flow:?}");
-        let count = search(&base, |image| verify_interrupted_merge(&pair, image, &updated_child));
-        println!("{format}: {count:?}");
-        assert!(count.is_ok(), "{format}: {count:?}");
+        let final_child = child.now();
+        let flow = base.crash_images(300, &mut Random::new(1), |image| {
+            let child = if image.after > copied { &final_child } else { &updated_child };
+            match verify_interrupted_merge(&pair, image.file, child) {
+                Ok(()) => ControlFlow::Continue(()),
+                Err(e) => ControlFlow::Break(format!("{e}, after {}: {}", image.after, image.story)),
+            }
+        });
+        assert!(matches!(flow, ControlFlow::Continue(_)), "{format}: {flow:?}");
     }
+}
+
+#[test]
+fn partly_merged_vhdx_has_an_identity_of_its_own() {
+    let pair = pair(Format::Vhdx, MIB, Allocation::Dynamic, 0);
+    let [base, child] = [&pair.base, &pair.child].map(|file| Arc::new(file.clone()) as Arc<dyn BlockFile>);
+    let identity = || Format::Vhdx.identity(&base).unwrap();
+    let (before, mut during) = (identity(), None);
+    let mut progress = |_| {
+        during = Some(identity());
+        ControlFlow::Continue(())
+    };
+    merge_into(&pair, Arc::clone(&base), &child, &env_skipping_guids(20), &mut progress).unwrap();
+    assert!(![before, identity()].contains(&during.unwrap()));
 }
 
 /// The footer from before the resize remains between two blocks, where compaction truncates the file.

@@ -5,13 +5,13 @@ use super::dependents::{run, shell};
 use super::*;
 
 /// A block that the fingerprint of an 8 MiB VHD does not sample.
-const LBA: u32 = 10_600;
+pub(super) const LBA: u32 = 10_600;
 
-fn write(folder: &Folder, image: &str, byte: u8) {
+pub(super) fn write(folder: &Folder, image: &str, byte: u8) {
     serve_and_write(folder, image, byte).stop();
 }
 
-fn serve_and_write(folder: &Folder, image: &str, byte: u8) -> Target {
+pub(super) fn serve_and_write(folder: &Folder, image: &str, byte: u8) -> Target {
     let target = Target::serve(PROGRAMS, ["--disk", &folder.name(image)]);
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     // TEST UNIT READY consumes the power-on unit attention.
@@ -31,7 +31,7 @@ fn unknown_child(folder: &Folder, parent: &str) -> String {
 }
 
 #[track_caller]
-fn assert_refused(folder: &Folder, digest: &str) {
+pub(super) fn assert_refused(folder: &Folder, digest: &str) {
     let outcome = run(folder, digest);
     assert!(outcome.code() == Some(1) && outcome.stderr.contains("has been modified"), "{outcome}");
 }

@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use rustix::fs::{FallocateFlags, NFS_SUPER_MAGIC, OFlags, fcntl_getfl, fcntl_setfl, fdatasync, fstatfs};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev};
@@ -23,12 +23,13 @@ use self::cache_record::CacheState;
 use self::device::Device;
 use self::direct::Direct;
 use super::{host_lock, lock_holder};
-use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey, Storage};
+use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey, FileVersion, Storage};
 use crate::store::claims::ImageId;
 use crate::store::files::followed::current_path;
 use crate::store::replace::is_smb;
 
 mod cache_record;
+mod checksum_cache;
 mod device;
 mod direct;
 mod mount;
@@ -345,6 +346,15 @@ impl HostFile {
     pub(crate) fn sector_size(&self) -> Option<u32> {
         self.device.as_ref().map(|device| device.sector)
     }
+
+    /// Makes the modification time final and durable, which `fdatasync` does not.
+    pub(crate) fn sync_modified(&self) -> io::Result<()> {
+        // An SMB server updates the time some seconds after a write, unless the client has set it.
+        if is_smb(fstatfs(&self.file)) {
+            drop(self.file.set_modified(self.file.metadata()?.modified()?));
+        }
+        self.file.sync_all()
+    }
 }
 
 impl Drop for HostFile {
@@ -391,6 +401,20 @@ impl BlockFile for HostFile {
 
     fn storage(&self) -> Storage {
         Storage { id: NonZeroU64::new(self.device_number), is_direct: self.direct.alignment().is_some() }
+    }
+
+    fn version(&self) -> io::Result<Option<FileVersion>> {
+        let found = self.file.metadata()?;
+        let modified = found.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+        Ok(found.is_file().then(|| FileVersion { modified, inode: found.ino() }))
+    }
+
+    fn cached_checksum(&self, key: u64) -> Option<u64> {
+        checksum_cache::get(&self.file, key)
+    }
+
+    fn cache_checksum(&self, key: u64, sum: u64) {
+        checksum_cache::set(&self.file, key, sum);
     }
 
     fn has_extents(&self) -> bool {

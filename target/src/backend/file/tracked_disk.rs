@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::HostFile;
-use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Storage};
+use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Storage, VhdLayer};
 
 #[derive(Debug)]
 pub(crate) struct TrackedDisk {
@@ -126,6 +126,10 @@ impl Disk for TrackedDisk {
 
     fn holds(&self, offset: u64, len: u64) -> Result<(bool, u64), DiskError> {
         self.disk.holds(offset, len)
+    }
+
+    fn vhd_layer(&self) -> Option<Arc<VhdLayer>> {
+        self.disk.vhd_layer()
     }
 
     fn chain_depth(&self) -> usize {

@@ -1,7 +1,7 @@
 //! `image rebase`.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
 use serde_json::json;
@@ -13,7 +13,7 @@ use super::{OutputArgs, bytes, work};
 use crate::backend::file::host_parents;
 use crate::image::{Access, Format, OpenErrorKind, chain, rebase, vhd};
 use crate::store::snapshots::backed_up_image;
-use crate::volume::child::{make_whole, may_have_child};
+use crate::volume::child::{make_whole, may_have_child, parent_identity};
 use crate::volume::dependents;
 
 /// Change the parent of a differencing disk. Blocks that differ between the parents are copied into the disk first, so its
@@ -80,7 +80,11 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
             geometry.size, geometry.logical_block, info.virtual_size, info.logical_sector
         )));
     }
-    let id = format.identity(&parent.file).map_err(|e| of_parent(&e))?;
+    let id = parent_identity(&args.parent, format, &parent.file)?;
+    let backing = chain::Backing::new(format, &*parent.file, args.parent.display(), base.clone())
+        .map_err(|e| of_parent(&e))?;
+    let fingerprint = || vhd::fingerprint(&backing, vhd::Checksum::Now, &|| stop.load(Ordering::Relaxed));
+    let fingerprint = (format == Format::Vhd).then(fingerprint).transpose().map_err(|e| of_parent(&e))?;
     let folder = image.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let record = host_parents::record(&args.parent, folder, id).map_err(|e| of_parent(&e))?;
     let is_same_parent =
@@ -95,8 +99,7 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     }
     // A VHD keeps its identity when it is written.
     let is_same_content = is_same_parent
-        && (format != Format::Vhd
-            || vhd::accepts_parent(&*opened.file, &*parent.file, &*base).map_err(|e| failed(&e))?);
+        && (format != Format::Vhd || vhd::accepts_parent(&*opened.file, &backing).map_err(|e| failed(&e))?);
     if args.unchecked && !is_same_content {
         args.children.allow_change(&opened.host, format)?;
         // Also if no child was found, because some cannot be recorded.
@@ -117,10 +120,11 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
         disk.close().map_err(|e| failed(&e))?;
         taken = done.map_err(|e| failed(&e))?;
     }
-    format.set_parent(&opened.file, &record, &opened.environment).map_err(|e| failed(&e))?;
-    if format == Format::Vhd {
-        vhd::record_parent(&*opened.file, &parent.file, &*base).map_err(|e| failed(&e))?;
-    }
+    let relinked = match format {
+        Format::Vhd => vhd::relink(&*opened.file, &record, fingerprint),
+        _ => format.set_parent(&opened.file, &record, &opened.environment),
+    };
+    relinked.map_err(|e| failed(&e))?;
     if let Some(old) = before.first().filter(|_| !is_same_parent)
         && let Ok(old_id) = format.identity(&old.file)
     {

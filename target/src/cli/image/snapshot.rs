@@ -14,7 +14,7 @@ use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
 use crate::backend::file::host_parents;
 use crate::backend::file::new_file::{can_be_renamed, folder_of, imitate, replace};
-use crate::image::{Access, BlockFile, Lineage, chain, merge};
+use crate::image::{Access, BlockFile, Format, Lineage, chain, merge, vhd};
 use crate::settings::paths::real_name;
 use crate::volume::child::{Current, may_have_child, parent_has_moved, snapshot_path};
 use crate::volume::dependents::{self, Dependents};
@@ -45,11 +45,12 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result<(), Str
     // parent.
     let format = opened.format;
     let disk = opened.disk(Access::ReadWrite).map_err(|e| image.failed(e))?;
+    vhd::complete_fingerprint(&*disk).map_err(|e| image.failed(e))?;
     disk.close().map_err(|e| image.failed(e))?;
     may_have_child(&path, format, disk.chain_depth())?;
     let proceed = || work::unless_stopped(stop, &path);
     let size = current(&path, &opened)
-        .snapshot(&base, proceed, |_, size| Ok(size))
+        .snapshot(&base, vhd::Checksum::Now, proceed, |_, size| Ok(size))
         .map_err(|failed| failed.error)?;
     let children = format.identity(&opened.file).ok().map(|id| Dependents::default().find(&base, format, id));
     let mut children = children.and_then(Result::ok).map(|family| family.children).unwrap_or_default();
@@ -73,7 +74,7 @@ fn current<'a>(path: &'a Path, opened: &'a Opened) -> Current<'a> {
     Current { path, format: opened.format, file: &opened.host, parents: &opened.folders }
 }
 
-/// Discard all changes in a differencing disk, reverting it to its parent. Takes constant time
+/// Discard all changes in a differencing disk, reverting it to its parent
 #[derive(Clone, Debug, Args)]
 pub(super) struct ResetArgs {
     #[command(flatten)]
@@ -197,7 +198,11 @@ fn prepare_rename(
     }
     if changes_directory {
         let locator = host_parents::record(parent, folder_of(new), id).map_err(|e| e.to_string())?;
-        opened.format.set_parent(file, &locator, &opened.environment).map_err(|e| e.to_string())?;
+        let relinked = match opened.format {
+            Format::Vhd => vhd::set_parent_path(&**file, &locator),
+            format => format.set_parent(file, &locator, &opened.environment),
+        };
+        relinked.map_err(|e| e.to_string())?;
     }
     Ok(Some((parent.into(), id)))
 }

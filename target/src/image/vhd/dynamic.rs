@@ -27,7 +27,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 
 use super::bitmap;
 use super::bits::Bitmaps;
+use super::layer::{Layer, ParentLink};
 use super::layout::{Layout, Shape};
+use super::parent_check::add_samples;
 use super::space::Space;
 use super::table::{Fullness, Table};
 use crate::image::chain::Backing;
@@ -66,6 +68,7 @@ pub(super) struct DynamicDisk {
     /// End offset of the header, table and locators.
     metadata_end: u64,
     first_write: FirstWrite,
+    layer: Arc<Layer>,
 }
 
 /// The part of a request that lies in one block.
@@ -84,7 +87,7 @@ impl DynamicDisk {
         layout: Layout,
         space: Space,
         access: Access,
-        backing: Option<Backing>,
+        link: Option<ParentLink>,
         first_write: FirstWrite,
     ) -> Self {
         let shape = layout.shape;
@@ -97,6 +100,8 @@ impl DynamicDisk {
             read_only: access == Access::ReadOnly,
         };
         Self {
+            backing: link.as_ref().map(|link| link.parent.clone()),
+            layer: Layer::new(Arc::clone(&file), link),
             file,
             geometry,
             shape,
@@ -108,7 +113,6 @@ impl DynamicDisk {
             unsynced: Arc::default(),
             pins: Loans::new(PIN_COUNTERS),
             bits: Bitmaps::new(shape.bitmap_len),
-            backing,
             metadata_end: layout.metadata_end,
             first_write,
         }
@@ -304,6 +308,11 @@ impl DynamicDisk {
         // Holding a block lock makes `close` wait for the footers.
         let _shared = self.first_write.is_pending().then(|| self.lock_shared(0));
         self.health.writable()?;
+        if self.first_write.is_pending()
+            && let Err(error) = add_samples(&self.layer)
+        {
+            tracing::warn!(%error, "cannot record the fingerprint of a parent VHD");
+        }
         self.first_write.apply(&*self.file)
     }
 
@@ -450,7 +459,12 @@ impl Disk for DynamicDisk {
         1 + self.backing.as_ref().map_or(0, |backing| backing.disk().chain_depth())
     }
 
+    fn vhd_layer(&self) -> Option<Arc<Layer>> {
+        Some(Arc::clone(&self.layer))
+    }
+
     fn close(&self) -> Result<(), DiskError> {
+        self.layer.close();
         let state = match self.health.access() {
             Access::ReadOnly => self.health.readable(),
             Access::ReadWrite => self.health.writable(),

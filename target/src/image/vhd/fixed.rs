@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::footer::Footer;
+use super::layer::Layer;
 use super::layout::FoundFooter;
 use crate::image::first_write::FirstWrite;
 use crate::image::raw::RawDisk;
@@ -37,7 +38,8 @@ pub(super) fn open(
         thin: false,
         read_only: access == Access::ReadOnly,
     };
-    let mut disk = RawDisk::fixed(file, geometry, access);
+    let mut disk = RawDisk::fixed(Arc::clone(&file), geometry, access);
+    disk.layer = Some(Layer::new(file, None));
     // There is no copy of the footer, so it is replaced only if that takes a single sector.
     let at = found.body_end();
     if let Some(footer) = renewed.filter(|_| at.is_multiple_of(512)) {

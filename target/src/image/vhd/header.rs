@@ -11,6 +11,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, utf8_percent_
 use uuid::Uuid;
 
 use super::bytes::{be16, be32, be64, checksum, field, put};
+use super::fingerprint::{FINGERPRINT_LEN, Fingerprint};
 use super::footer::seconds_since_2000;
 use crate::image::{BlockFile, Format, OpenError, ParentInfo, ParentRecord};
 
@@ -25,7 +26,7 @@ const CHECKSUM_AT: usize = 36;
 const SECOND_ID_AT: usize = 496;
 /// Location of the parent's [fingerprint](super::fingerprint). Like `SECOND_ID_AT`, it follows the parent
 /// name's terminator.
-const FINGERPRINT: std::ops::Range<usize> = 476..492;
+const FINGERPRINT_AT: usize = 448;
 const LOCATORS: std::ops::Range<usize> = 576..768;
 const LOCATOR_LEN: usize = 24;
 /// The supported locator platforms, most preferred first. `Mac `, a binary alias record, is not supported.
@@ -122,7 +123,8 @@ impl Header {
 
     /// Returns a copy that accepts both parent IDs, `now` and `next`. Only the first sector differs.
     pub(super) fn with_parent_ids(&self, now: Uuid, next: Uuid) -> Self {
-        let mut header = self.clone();
+        // The parent's content is about to change.
+        let mut header = self.with_fingerprint(None);
         put(&mut header.bytes, 40, next.as_bytes());
         // Terminate the parent name before the second ID. This truncates a long name, but the locators still
         // hold the full path.
@@ -132,27 +134,32 @@ impl Header {
         header
     }
 
-    fn name_ends_before(&self, offset: usize) -> bool {
-        self.bytes.get(64..offset).unwrap_or_default().chunks(2).any(|unit| unit == [0, 0])
+    pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
+        Fingerprint::decode(&field(&self.bytes, FINGERPRINT_AT), self.parent_id())
     }
 
-    pub(super) fn fingerprint(&self) -> Option<&[u8]> {
-        self.bytes.get(FINGERPRINT).filter(|_| self.name_ends_before(FINGERPRINT.start))
-    }
-
-    /// Returns a copy of the header that stores the parent's content `fingerprint`, or `None` if the parent's
-    /// name leaves no room for it.
-    pub(super) fn with_fingerprint(&self, fingerprint: &[u8]) -> Option<Self> {
-        self.fingerprint()?;
+    /// Returns a copy with the parent's fingerprint replaced or removed. Like the second parent ID, a
+    /// fingerprint truncates a long name.
+    pub(super) fn with_fingerprint(&self, fingerprint: Option<Fingerprint>) -> Self {
         let mut header = self.clone();
-        put(&mut header.bytes, FINGERPRINT.start, fingerprint);
-        header.seal();
-        Some(header)
+        let needs_name = self.locators().next().is_none() && be16(&self.bytes, FINGERPRINT_AT - 2) != 0;
+        if !needs_name && fingerprint != self.fingerprint() {
+            let bytes = fingerprint.map_or([0; FINGERPRINT_LEN], |new| new.encode(self.parent_id()));
+            put(&mut header.bytes, FINGERPRINT_AT - 2, &[0, 0]);
+            put(&mut header.bytes, FINGERPRINT_AT, &bytes);
+            header.seal();
+        }
+        header
     }
 
     /// Atomically replaces the on-disk header at offset `at` by writing only its first sector. The rest of
     /// that header must already equal `self`.
     pub(super) fn replace(&self, file: &dyn BlockFile, at: u64) -> Result<(), OpenError> {
+        self.write_first_sector(file, at)?;
+        file.sync_data().map_err(|e| OpenError::io(Format::Vhd, "dynamic header", e))
+    }
+
+    pub(super) fn write_first_sector(&self, file: &dyn BlockFile, at: u64) -> Result<(), OpenError> {
         if !at.is_multiple_of(512) {
             return Err(OpenError::unsupported(
                 Format::Vhd,
@@ -162,9 +169,7 @@ impl Header {
             .advise("convert the image"));
         }
         let first = self.bytes.get(..512).unwrap_or_default();
-        file.write_all_at(first, at)
-            .and_then(|()| file.sync_data())
-            .map_err(|e| OpenError::io(Format::Vhd, "dynamic header", e))
+        file.write_all_at(first, at).map_err(|e| OpenError::io(Format::Vhd, "dynamic header", e))
     }
 
     fn fill(&mut self, table_offset: u64, entries: u32, block_size: u32) {

@@ -16,6 +16,7 @@ mod bitmap;
 mod bits;
 mod bytes;
 mod check;
+mod checksum;
 mod create;
 mod dynamic;
 mod fingerprint;
@@ -25,8 +26,10 @@ mod footer;
 mod geometry;
 mod header;
 mod journal;
+mod layer;
 mod layout;
 mod pack;
+mod parent_check;
 mod rebase;
 mod recover;
 mod resize;
@@ -46,13 +49,17 @@ use super::{
     Access, BlockFile, CheckReport, ChildOptions, CreateError, CreateOptions, Disk, Environment, FileSize,
     Format, ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord,
 };
+pub(crate) use checksum::{checksum, keep_checksum};
 use dynamic::DynamicDisk;
-pub(super) use fingerprint::write_id;
-pub(crate) use fingerprint::{accepts_parent, record_parent};
 use footer::{Footer, Kind};
 use journal::Journal;
+pub use layer::Layer;
+use layer::ParentLink;
 use layout::{FooterLocation, FoundFooter, Layout, Shape, find_footer};
+pub(super) use parent_check::write_id;
+pub(crate) use parent_check::{Checksum, accepts_parent, complete_fingerprint, fingerprint, record_parent};
 pub(super) use rebase::inherit_write_id;
+pub(crate) use rebase::{relink, set_parent_path};
 pub(super) use recover::{is_recoverable, stamp};
 use space::Space;
 
@@ -113,7 +120,9 @@ fn open_dynamic(
         Some(link) => Some(lineage.open_parent(&link, env)?),
         None => None,
     };
-    backing.iter().try_for_each(|parent| fingerprint::check(&found.footer, &layout.header, parent))?;
+    backing
+        .iter()
+        .try_for_each(|parent| parent_check::check((&*file, &found.footer, &layout.header), parent))?;
     let len = match access {
         Access::ReadWrite => repair_tail(&*file, found, &layout)?,
         Access::ReadOnly => found.len,
@@ -122,14 +131,12 @@ fn open_dynamic(
     let mut sectors = Vec::new();
     if let Some(footer) = &renewed {
         sectors.extend([len - footer::FOOTER_LEN as u64, 0].map(|at| (at, footer.bytes().to_vec())));
-        if let Some(parent) = &backing {
-            sectors.extend(fingerprint::add_missing(&layout.header, footer.data_offset(), parent)?);
-        }
     }
     let footer = renewed.unwrap_or_else(|| found.footer.clone());
+    let link = backing.map(|parent| ParentLink::new(parent, layout.header.clone(), footer.data_offset()));
     let journal = Journal::new(Arc::clone(&file), &footer, env);
     let space = Space::new(shape, footer, (end, len), &layout.scan.gaps, journal);
-    Ok(Arc::new(DynamicDisk::new(file, layout, space, access, backing, FirstWrite::new(sectors))))
+    Ok(Arc::new(DynamicDisk::new(file, layout, space, access, link, FirstWrite::new(sectors))))
 }
 
 /// Returns whether a killed process left unflushed changes in the sidecar journal. With
@@ -273,7 +280,7 @@ pub fn set_parent(
     parent: &ParentRecord,
     _env: &Arc<dyn Environment>,
 ) -> Result<(), OpenError> {
-    rebase::set_parent(&**file, parent)
+    relink(&**file, parent, None)
 }
 
 /// Makes the child in `file` accept both its parent's current identity, `now`, and its future one, `next`.

@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use uuid::Uuid;
 
+use super::fingerprint::Fingerprint;
 use super::footer::{FOOTER_LEN, Footer, Kind};
 use super::header::{HEADER_LEN, Header, Locator, MAX_LOCATOR_TEXT, locator_texts};
 use super::layout::{FoundFooter, Layout, Shape, UNALLOCATED, find_footer};
@@ -25,8 +26,12 @@ fn to_u64(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX / 2)
 }
 
-/// Points the disk at `parent`.
-pub(super) fn set_parent(file: &dyn BlockFile, parent: &ParentRecord) -> Result<(), OpenError> {
+/// Points the disk at `parent`. The `fingerprint` is replaced in the same step.
+pub(crate) fn relink(
+    file: &dyn BlockFile,
+    parent: &ParentRecord,
+    fingerprint: Option<Fingerprint>,
+) -> Result<(), OpenError> {
     let found = find_footer(file)?;
     let refuse = |field, detail: String| Err(OpenError::unsupported(Format::Vhd, field, detail));
     if found.footer.has_saved_state() {
@@ -47,14 +52,21 @@ pub(super) fn set_parent(file: &dyn BlockFile, parent: &ParentRecord) -> Result<
     repair_tail(file, &found, &layout)?;
     let found = find_footer(file)?;
 
-    let header_at = write_temporary_header(file, &found, &layout, parent, &texts)?;
+    let header =
+        |locators: &[Locator]| layout.header.with_parent(parent, locators).with_fingerprint(fingerprint);
+    let header_at = write_temporary_header(file, &found, &layout, header, &texts)?;
     write_footers(file, &found.footer.with_data_offset(header_at))?;
-    write_final_header(file, &found, &layout, parent, &texts)?;
+    write_final_header(file, &found, &layout, header, &texts)?;
     write_footers(file, &found.footer)?;
 
     let found = find_footer(file)?;
     let layout = Layout::load(file, &found)?;
     repair_tail(file, &found, &layout).map(|_| ())
+}
+
+/// Changes the paths of the disk's parent, and keeps its fingerprint.
+pub(crate) fn set_parent_path(file: &dyn BlockFile, parent: &ParentRecord) -> Result<(), OpenError> {
+    relink(file, parent, Layout::load(file, &find_footer(file)?)?.header.fingerprint())
 }
 
 /// Makes the disk accept both its parent's current identity, `now`, and its future one, `next`.
@@ -114,13 +126,13 @@ fn write_temporary_header(
     file: &dyn BlockFile,
     found: &FoundFooter,
     layout: &Layout,
-    parent: &ParentRecord,
+    header: impl Fn(&[Locator]) -> Header,
     texts: &[Text],
 ) -> Result<u64, OpenError> {
     let (locators, at) = consecutive_locators(texts, end_of(layout));
     let len = Shape::file_len(at + HEADER_LEN as u64);
     move_footer(file, &found.footer, len).map_err(failed)?;
-    write(file, &layout.header.with_parent(parent, &locators), at, &locators, texts)?;
+    write(file, &header(&locators), at, &locators, texts)?;
     Ok(at)
 }
 
@@ -130,7 +142,7 @@ fn write_final_header(
     file: &dyn BlockFile,
     found: &FoundFooter,
     layout: &Layout,
-    parent: &ParentRecord,
+    header: impl Fn(&[Locator]) -> Header,
     texts: &[Text],
 ) -> Result<(), OpenError> {
     let home = found.footer.data_offset();
@@ -150,7 +162,7 @@ fn write_final_header(
     let locators: Option<Vec<Locator>> = texts.iter().map(&mut fit).collect();
     // If the parent's path names do not fit in earlier gaps, leave them after the last block.
     let locators = locators.unwrap_or_else(|| consecutive_locators(texts, end).0);
-    write(file, &layout.header.with_parent(parent, &locators), home, &locators, texts)
+    write(file, &header(&locators), home, &locators, texts)
 }
 
 /// The first multiple of 512 with `len` free bytes before `end`.

@@ -14,7 +14,7 @@ use super::header::Headers;
 use super::log_entry::{PageImage, Ring};
 use super::log_writer::LogWriter;
 use crate::image::remnant::Mark;
-use crate::image::{Access, Disk, DiskError};
+use crate::image::{Access, Disk, DiskError, is_provisional};
 use crate::limits::{MAX_VHDX_DIRTY_PAGES, MAX_VHDX_FREED};
 
 /// Maximum number of freed blocks whose file space a flush hole-punches after its sync. The rest wait for the
@@ -82,8 +82,8 @@ pub(super) fn close(disk: &Vhdx) -> Result<(), DiskError> {
     // Check whether the log was started. This cannot race with the first write, which holds the writer lock
     // while it starts the log and updates the headers.
     if disk.writer().log.is_none() {
-        // Nothing was written since the image was opened.
-        return Ok(());
+        // Nothing was written since the image was opened, but a crash may have left its identity provisional.
+        return disk.mark_closed(&mut disk.writer());
     }
     disk.gate.flush(|| disk.flush_now())?;
     disk.end_session()
@@ -106,7 +106,7 @@ impl Vhdx {
         };
         let guid = || self.env.random_guid().map_err(DiskError::Write);
         let (name, file_write) = (guid()?, guid()?);
-        let data_write = self.env.content_guid().map_err(DiskError::Write)?;
+        let data_write = self.env.provisional_guid().map_err(DiskError::Write)?;
         let number = u64::try_from(guid()?.as_u128() & u128::from(u64::MAX >> 2)).unwrap_or(0).max(1);
         let mut log = LogWriter::new(ring, name, number);
         let file = self.file.as_ref();
@@ -345,7 +345,7 @@ impl Vhdx {
             self.write_in_place(&mut writer)?;
             while self.space.punch(file, PUNCH_PER_FLUSH) {}
             self.sync(&mut writer)?;
-            writer.headers.update(file, |header| header.log = Uuid::nil()).map_err(|e| self.poison(e))?;
+            self.mark_closed(&mut writer)?;
             writer.log = None;
             if let Some(remnant) = &self.remnant {
                 remnant.end();
@@ -356,6 +356,18 @@ impl Vhdx {
             tracing::warn!(%error, "cannot truncate the unused end of a VHDX file");
         }
         Ok(())
+    }
+
+    /// Removes the log from the headers, and replaces a provisional identity.
+    fn mark_closed(&self, writer: &mut Writer) -> Result<(), DiskError> {
+        let old = writer.headers.current().data_write;
+        let new = if is_provisional(old) { self.env.content_guid().map_err(DiskError::Write)? } else { old };
+        if writer.log.is_none() && (new == old || self.health.is_poisoned()) {
+            return Ok(());
+        }
+        let closed =
+            writer.headers.update(&*self.file, |header| (header.log, header.data_write) = (Uuid::nil(), new));
+        closed.map_err(|e| self.poison(e))
     }
 
     /// Handles a failed metadata write. Any error other than a full file system poisons the disk.

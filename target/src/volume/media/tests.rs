@@ -136,7 +136,9 @@ fn watch(lun: &PreparedLun, writer: Writer) -> Arc<Mutex<Vec<bool>>> {
 }
 
 fn snapshot(lun: &PreparedLun, parents: &Arc<ParentFolders>, base: &Path) -> Result<(), VolumeError> {
-    replace(lun, parents, |current, open| current.snapshot(base, || Ok(()), open))
+    replace(lun, parents, |current, open| {
+        current.snapshot(base, crate::image::vhd::Checksum::Later, || Ok(()), open)
+    })
 }
 
 fn reset(lun: &PreparedLun, parents: &Arc<ParentFolders>) -> Result<(), VolumeError> {

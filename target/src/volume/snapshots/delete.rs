@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::checksums::Checksums;
 use super::space::{self, Need};
 use super::transaction::Participant;
 use super::{Progress, Volume};
@@ -19,7 +20,7 @@ use crate::backend::file::{
     HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk, host_children,
 };
 use crate::image::tools::Part;
-use crate::image::{Access, BlockFile, Disk, Environment, ParentFile, chain, merge};
+use crate::image::{Access, BlockFile, Disk, Environment, ParentFile, chain, merge, vhd};
 use crate::settings::spec::LunSpec;
 use crate::store::snapshots::{Action, Catalog, Pending, file_of};
 use crate::volume::dependents::Dependents;
@@ -34,11 +35,17 @@ pub(crate) struct Plan {
     snapshot: PathBuf,
     /// The only file that reads from the snapshot.
     child: Option<PathBuf>,
+    checksums: Checksums,
 }
 
 /// Plans the deletion. The snapshot may have at most one child, which must be the LUN's image or another of
 /// its snapshots. Other open images that use the snapshot are detected later, by their locks.
-pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> Result<Plan, VolumeError> {
+pub(crate) fn plan(
+    volume: &Volume,
+    name: &str,
+    dependents: &mut Dependents,
+    parents: &Arc<ParentFolders>,
+) -> Result<Plan, VolumeError> {
     let Volume { image, format, catalog, .. } = volume;
     let snapshot = file_of(image, name);
 
@@ -65,7 +72,9 @@ pub(crate) fn plan(volume: &Volume, name: &str, dependents: &mut Dependents) -> 
     if found.permissions().readonly() || found.nlink() > 1 && !children.is_empty() {
         return Err(VolumeError::Protected(snapshot));
     }
-    Ok(Plan { name: name.into(), snapshot, child: children.pop().map(|(file, _)| file) })
+    let child = children.pop().map(|(file, _)| file);
+    let checksums = Checksums::take(volume, child.as_deref(), parents)?;
+    Ok(Plan { name: name.into(), snapshot, child, checksums })
 }
 
 /// Fails if a snapshot that `plans` would merge into is also an ancestor of another served LUN, such as a
@@ -143,6 +152,8 @@ pub(crate) fn run(
 ) -> Result<(), VolumeError> {
     let (image, file) = media::writable(lun)?;
     media::named(&image, &file)?;
+    // A pending checksum could not be verified after the merge.
+    vhd::complete_fingerprint(&*lun.disk)?;
     let path = &image.spec.path;
     let deletion = Deletion { lun, plan, rollback: Rollback { image: &image, file: &file, parents } };
     let Deletion { plan, rollback, .. } = &deletion;
@@ -230,6 +241,7 @@ impl Deletion<'_> {
             true => open_image((&snapshot.file, &parent))?,
             false => open(content.clone(), Access::ReadOnly, (&snapshot.file, &parent))?,
         };
+        plan.checksums.keep(child.path(), &*merged);
         let disk = Arc::new(MergingDisk::new(merged.clone(), parent, Part::Own));
         let served: Arc<dyn Disk> = match depth {
             None => self.rollback.open()?,
@@ -238,6 +250,7 @@ impl Deletion<'_> {
                 let mut top = (content, merged);
                 for ancestor in ancestors.into_iter().rev() {
                     top = (ancestor.file.clone(), open(ancestor.file, Access::ReadOnly, (&top.0, &top.1))?);
+                    plan.checksums.keep(ancestor.label.as_ref(), &*top.1);
                 }
                 open_image((&top.0, &top.1))?
             }
@@ -265,6 +278,17 @@ impl Deletion<'_> {
             let backup = backup.and_then(|backup| disk.step().map(|_| backup).map_err(VolumeError::Reported));
             let closed = served.close().and(if is_served { Ok(()) } else { disk.close() });
             drop((served, disk));
+            let backup = closed.map_err(VolumeError::from).and(backup).and_then(|backup| {
+                // The served image gets its final identity when it is closed.
+                if !is_served {
+                    let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
+                        (child.clone(), Arc::new(HostEnvironment));
+                    merge::finish(rollback.image.format, &content, &snapshot.file, true, &environment)
+                        .map_err(at(child.path()))?;
+                }
+                Ok(backup)
+            });
+            let heir = snapshot.key;
             // Dropping this closure unlocks the snapshot.
             let install = move |swap: &mut new_file::Swap| {
                 swap.install(&self.plan.snapshot)?;
@@ -273,10 +297,10 @@ impl Deletion<'_> {
                 let open = || images::open(&image.spec.current(), None, Access::ReadWrite, parents);
                 is_served.then(open).transpose().map_err(io::Error::other)
             };
-            let replaced = closed.map_err(VolumeError::from).and(backup).map_err(io::Error::other);
-            let replaced = replaced.and_then(move |backup| {
+            let replaced = backup.map_err(io::Error::other).and_then(move |backup| {
                 new_file::replace(child.path(), child.key()?, Some(&backup), install)
             });
+            self.plan.checksums.keep_all(heir, rollback.parents);
             match replaced {
                 Ok(Some(new)) => {
                     new.file.inherit_cache_id(rollback.file);

@@ -8,10 +8,10 @@ use lunkeep_common::claim_format::ClaimRecord;
 
 use super::transaction::Participant;
 use crate::backend::file::ParentFolders;
-use crate::image::{Disk, DiskError};
+use crate::image::{Disk, DiskError, vhd};
 use crate::volume::child::NotReplaced;
 use crate::volume::error::VolumeError;
-use crate::volume::images::OpenImage;
+use crate::volume::images::{OpenImage, try_complete_fingerprint};
 use crate::volume::lun::PreparedLun;
 use crate::volume::media;
 use crate::volume::recovery::claim_record_at;
@@ -21,13 +21,18 @@ pub(crate) fn create(
     parents: &Arc<ParentFolders>,
     participant: Participant,
 ) -> Result<(), VolumeError> {
+    // The image cannot be changed once it is a snapshot.
+    vhd::complete_fingerprint(&*lun.disk)?;
     media::replace(lun, parents, |current, open| {
         let base = participant.pending.backup(current.path);
         let open = |file, size| commit(&participant, open(file, size)?);
-        let new = unless_in_doubt(&participant, current.snapshot(&base, || Ok(()), open))?;
+        let new =
+            unless_in_doubt(&participant, current.snapshot(&base, vhd::Checksum::Later, || Ok(()), open))?;
         new.file.inherit_cache_id(current.file);
         Ok(new)
-    })
+    })?;
+    try_complete_fingerprint(&lun.path, &*lun.disk);
+    Ok(())
 }
 
 /// Reverts the LUN to `snapshot`, or to its base image if that is `None`. The `end_claims` callback

@@ -1,0 +1,210 @@
+//! Detects that the parent of a differencing disk has been written.
+//!
+//! Writes do not change a VHD's unique ID, and copying changes its modification time. So a child records a
+//! [`Fingerprint`]. The parent's write ID, its length and samples of its content reveal most changes at once,
+//! and its [`checksum`] reveals the rest. A child without a fingerprint can only be checked by times.
+
+use std::io;
+
+use uuid::Uuid;
+
+use super::checksum::{checksum, keep_checksum, stamp};
+use super::fingerprint::{Content, Fingerprint};
+use super::footer::{Footer, seconds_since_2000};
+use super::header::Header;
+use super::layer::{Layer, ParentLink};
+use super::layout::{Layout, find_footer};
+use crate::image::chain::Backing;
+use crate::image::{BlockFile, Disk, Format, OpenError, OpenErrorKind};
+
+/// Bytes sampled at the start of the disk: enough for the partition table and the superblock of a partition
+/// at 1 MiB.
+const HEAD: u64 = (1 << 20) + (128 << 10);
+const SAMPLES: u64 = 64;
+const SAMPLE_LEN: u64 = 4096;
+/// Tolerated growth of the parent file in bytes, because restoring its footer may lengthen it slightly.
+const SLACK: u64 = 64 << 10;
+
+/// When a new child gets its parent's checksum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Checksum {
+    Now,
+    /// With [`complete_fingerprint`], because I/O is paused. Until then, the parent must keep its stamp.
+    Later,
+}
+
+fn failed(error: io::Error) -> OpenError {
+    OpenError::io(Format::Vhd, "parent", error)
+}
+
+pub(in crate::image) fn write_id(file: &dyn BlockFile) -> Result<Uuid, OpenError> {
+    Ok(find_footer(file)?.footer.write_id())
+}
+
+/// The fingerprint of `parent` without its checksum.
+fn sample(parent: &Backing) -> Result<Fingerprint, OpenError> {
+    let (disk, write_id) = (parent.disk(), parent.write_id);
+    let mut samples = if write_id.is_nil() { 0 } else { crc32c::crc32c(write_id.as_bytes()) };
+    let size = disk.geometry().size;
+    let spread = (1..SAMPLES).map(|n| (size / SAMPLES * n / SAMPLE_LEN * SAMPLE_LEN, SAMPLE_LEN));
+    for (offset, len) in [(0, HEAD)].into_iter().chain(spread) {
+        let mut bytes = vec![0; usize::try_from(len.min(size - offset)).unwrap_or(0)];
+        disk.read_at(&mut bytes, offset).map_err(|error| failed(io::Error::other(error)))?;
+        samples = crc32c::crc32c_append(samples, &bytes);
+    }
+    // Do not record the length of a parent that is itself a differencing disk, because a rebase or a merge
+    // can grow its file without changing its content.
+    let file_len = if disk.chain_depth() == 1 { parent.file_len } else { u64::MAX };
+    Ok(Fingerprint { samples, file_len, content: None })
+}
+
+/// Takes the fingerprint of `parent`. Fails once `is_cancelled` returns true.
+pub(crate) fn fingerprint(
+    parent: &Backing,
+    when: Checksum,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<Fingerprint, OpenError> {
+    let disk = &**parent.disk();
+    let stamp = stamp(disk)?;
+    let is_due = when == Checksum::Now || stamp.is_none();
+    let checksum = is_due.then(|| checksum(disk, is_cancelled)).transpose()?;
+    Ok(Fingerprint {
+        content: Some(Content { stamp: stamp.unwrap_or_default(), checksum }),
+        ..sample(parent)?
+    })
+}
+
+/// Stores `fingerprint` in the closed child in `file`.
+pub(crate) fn record_parent(file: &dyn BlockFile, fingerprint: Fingerprint) -> Result<(), OpenError> {
+    let found = find_footer(file)?;
+    let header = Layout::load(file, &found)?.header;
+    header.with_fingerprint(Some(fingerprint)).replace(file, found.footer.data_offset())
+}
+
+/// Stores `fingerprint` in an open child. Does not sync, which could hide a writeback error from a flush.
+fn store(layer: &Layer, link: &ParentLink, fingerprint: Fingerprint) -> Result<(), OpenError> {
+    let mut header = link.header();
+    if !layer.is_closed() {
+        let updated = header.with_fingerprint(Some(fingerprint));
+        updated.write_first_sector(&*layer.file, link.header_at)?;
+        *header = updated;
+    }
+    Ok(())
+}
+
+/// Gives a child from another program or release the part of a fingerprint that is quick to take.
+pub(super) fn add_samples(layer: &Layer) -> Result<(), OpenError> {
+    let Some(link) = layer.link.as_ref().filter(|link| link.header_at.is_multiple_of(512)) else {
+        return Ok(());
+    };
+    let header = link.header().clone();
+    // A second parent ID means that a merge may still be changing the parent.
+    if header.fingerprint().is_some() || header.parent_ids().len() > 1 {
+        return Ok(());
+    }
+    store(layer, link, sample(&link.parent)?)
+}
+
+/// Records the parent's checksum and current stamp in `disk`, if that is a writable VHD child. I/O may
+/// continue meanwhile, but no merge may be running. Closing the disk cancels this.
+pub(crate) fn complete_fingerprint(disk: &dyn Disk) -> Result<(), OpenError> {
+    let Some(layer) = disk.vhd_layer().filter(|_| !disk.geometry().read_only) else { return Ok(()) };
+    let Some(link) = layer.link.as_ref().filter(|link| link.header_at.is_multiple_of(512)) else {
+        return Ok(());
+    };
+    let (old, parent) = (link.header().fingerprint(), &link.parent);
+    let content = old.and_then(|old| old.content);
+    let (stamp, is_cancelled) = (stamp(&**parent.disk())?.unwrap_or_default(), || layer.is_closed());
+    match content {
+        Some(Content { stamp: known, checksum: Some(_) }) if known == stamp => Ok(()),
+        Some(content) if !has_content(&**parent.disk(), content)? => Err(modified(parent)),
+        Some(Content { checksum: Some(_), .. }) => {
+            // The new stamp only saves reading the parent again.
+            drop(store(&layer, link, fingerprint(parent, Checksum::Now, &is_cancelled)?));
+            Ok(())
+        }
+        _ => store(&layer, link, fingerprint(parent, Checksum::Now, &is_cancelled)?),
+    }
+}
+
+fn has_content(parent: &dyn Disk, content: Content) -> Result<bool, OpenError> {
+    let stamp = stamp(parent)?;
+    match content.checksum {
+        Some(sum) if stamp == Some(content.stamp) => {
+            keep_checksum(parent, sum);
+            Ok(true)
+        }
+        Some(sum) => Ok(checksum(parent, &|| false)? == sum),
+        // A library user's own storage has no times, which leaves the write ID and the samples.
+        None if stamp.is_none() => Ok(parent.storage().id.is_none()),
+        None => Ok(stamp.is_some_and(|stamp| stamp.portable == content.stamp.portable)),
+    }
+}
+
+/// Whether the times show that `parent` was last written before the child was created or rebased.
+fn predates_link((file, footer, header): Child<'_>, parent: &Backing) -> Result<bool, OpenError> {
+    // Releases without write IDs did not keep a parent's modification time, and their chains must open.
+    let Some(opened) = parent.write_id.get_timestamp().filter(|_| parent.write_id.get_version_num() == 7)
+    else {
+        return Ok(true);
+    };
+    let ids = header.parent_ids();
+    // A merge has checked the parent before it changed the file. It may pass on the child's own write ID.
+    if ids.len() > 1 && parent.write_id == footer.write_id() {
+        return Ok(true);
+    }
+    let (opened, linked) =
+        (seconds_since_2000(opened.to_unix().0), footer.created().max(header.parent_modified()));
+    let times = parent.modified.zip(file.version().map_err(failed)?).filter(|_| ids.len() == 1);
+    let Some((modified, child)) = times.filter(|_| opened <= linked) else { return Ok(opened <= linked) };
+    let [parent_second, child_second] =
+        [modified, child.modified].map(|time| seconds_since_2000(time.as_secs()));
+    // VHD times are whole seconds, so the files' times decide the order within the second of the link. That of
+    // the child may be later only if the parent was already locked when that second began.
+    let is_ordered = modified <= child.modified && (opened < linked || child_second <= linked);
+    Ok(parent_second < linked || parent_second == linked && is_ordered)
+}
+
+/// A child's file, footer and header.
+type Child<'a> = (&'a dyn BlockFile, &'a Footer, &'a Header);
+
+fn refusal(detail: String) -> OpenError {
+    OpenError::new(OpenErrorKind::ParentNeeded, Some(Format::Vhd), "parent", detail)
+        .advise("restore it, or accept its present content with `image rebase --unsafe`")
+}
+
+fn modified(parent: &Backing) -> OpenError {
+    refusal(format!("{} has been modified since this child was created", parent.label))
+}
+
+/// Fails if `parent` has changed since `child` was linked to it.
+pub(super) fn check(child: Child<'_>, parent: &Backing) -> Result<(), OpenError> {
+    let by_time = |is_unchanged: bool| {
+        is_unchanged.then_some(()).ok_or_else(|| {
+            refusal(format!(
+                "{} has been modified or copied, and this child has no checksum to verify it",
+                parent.label
+            ))
+        })
+    };
+    let Some(recorded) = child.2.fingerprint() else { return by_time(predates_link(child, parent)?) };
+    if parent.file_len > recorded.file_len.saturating_add(SLACK)
+        || sample(parent)?.samples != recorded.samples
+    {
+        return Err(modified(parent));
+    }
+    let Some(content) = recorded.content else { return Ok(()) };
+    match (has_content(&**parent.disk(), content)?, content.checksum) {
+        (false, Some(_)) => Err(modified(parent)),
+        (is_unchanged, _) => by_time(is_unchanged),
+    }
+}
+
+/// Whether `parent` would pass [`check`] for the child in `file`.
+pub(crate) fn accepts_parent(file: &dyn BlockFile, parent: &Backing) -> Result<bool, OpenError> {
+    let found = find_footer(file)?;
+    match check((file, &found.footer, &Layout::load(file, &found)?.header), parent) {
+        Err(error) if error.kind() == OpenErrorKind::ParentNeeded => Ok(false),
+        checked => checked.map(|()| true),
+    }
+}

@@ -1,0 +1,276 @@
+//! Tests that a child refuses a parent that was changed or replaced without getting a new identity.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::time::{Duration, UNIX_EPOCH};
+
+use lunkeep_tests::foreign;
+
+use super::control::ctl;
+use super::dependents::{run, shell};
+use super::unknown_children::{LBA, assert_refused, serve_and_write, write};
+use super::*;
+
+/// Offset, length and checksum offset of the structures in a VHD child.
+type Structure = (u64, usize, usize);
+const HEADER: Structure = (512, 1024, 36);
+
+fn image(folder: &Folder, line: &str) -> String {
+    run(folder, &format!("image {line}")).expect_success()
+}
+
+fn serve(folder: &Folder, image: &str) -> Target {
+    Target::serve(PROGRAMS, ["--disk", &folder.name(image)])
+}
+
+/// Overwrites an allocated sector, which changes neither the samples nor the file's length.
+fn write_with_qemu(folder: &Folder, image: &str, byte: u8) {
+    shell(folder, &format!("qemu-io -f vpc -c 'write -P {byte} {} 512' {image}", LBA * 512));
+}
+
+fn open(folder: &Folder, name: &str) -> File {
+    File::options().read(true).write(true).open(folder.file(name)).unwrap()
+}
+
+fn patch(file: &File, (start, len, sum_at): Structure, at: usize, new: &[u8]) {
+    let mut bytes = vec![0; len];
+    file.read_exact_at(&mut bytes, start).unwrap();
+    bytes[at..][..new.len()].copy_from_slice(new);
+    bytes[sum_at..][..4].fill(0);
+    let sum = !bytes.iter().map(|byte| u32::from(*byte)).sum::<u32>();
+    bytes[sum_at..][..4].copy_from_slice(&sum.to_be_bytes());
+    file.write_all_at(&bytes, start).unwrap();
+}
+
+fn patch_footers(file: &File, at: usize, new: &[u8]) {
+    for start in [0, file.metadata().unwrap().len() - 512] {
+        patch(file, (start, 512, 64), at, new);
+    }
+}
+
+/// Creates `p.vhd` with data, and its child `c.vhd`.
+fn pair() -> Folder {
+    let folder = Folder::new();
+    image(&folder, "create --size 8M p.vhd");
+    write(&folder, "p.vhd", 1);
+    image(&folder, "create --parent p.vhd c.vhd");
+    folder
+}
+
+/// Checks that `child` refuses `parent` exactly while its content differs, also in a copy without times.
+#[track_caller]
+fn assert_detects_qemu(folder: &Folder, parent: &str, child: &str) {
+    let digest = |directory| format!("image digest {directory}/{child}");
+    let before = run(folder, &digest(".")).expect_success();
+    shell(folder, "mkdir same changed; cp *.vhd same");
+    write_with_qemu(folder, parent, 2);
+    shell(folder, "cp *.vhd changed");
+    assert_refused(folder, &digest("."));
+    assert_refused(folder, &digest("changed"));
+    assert_eq!(run(folder, &digest("same")).expect_success()[..64], before[..64]);
+    write_with_qemu(folder, parent, 1);
+    assert_eq!(run(folder, &digest(".")).expect_success(), before);
+}
+
+#[test]
+fn child_detects_any_write_by_qemu() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    let long = format!("{}.vhd", "p".repeat(210));
+    for (parent, options) in [("p.vhd", ""), ("p.vhd", " --fixed"), (&long, "")] {
+        let folder = Folder::new();
+        image(&folder, &format!("create --size 8M {parent}{options}"));
+        write_with_qemu(&folder, parent, 1);
+        image(&folder, &format!("create --parent {parent} c.vhd"));
+        assert_detects_qemu(&folder, parent, "c.vhd");
+    }
+}
+
+#[test]
+fn image_commands_keep_the_checksum() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    for line in
+        ["reset c.vhd", "snapshot c.vhd", "merge c.vhd", "compact p.vhd", "rebase --parent p.vhd c.vhd"]
+    {
+        let folder = pair();
+        image(&folder, line);
+        assert_detects_qemu(&folder, "p.vhd", "c.vhd");
+    }
+}
+
+#[test]
+fn online_snapshot_records_the_checksum() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    let folder = Folder::new();
+    image(&folder, "create --size 8M d.vhd");
+    let target = serve_and_write(&folder, "d.vhd", 1);
+    ctl(&target, &["snapshot", "create", "s"]);
+    target.kill();
+    assert_detects_qemu(&folder, "d.s.vhd", "d.vhd");
+}
+
+#[test]
+fn serving_an_earlier_releases_child_records_the_checksum() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    let folder = pair();
+    image(&folder, "create --parent c.vhd top.vhd");
+    patch_footers(&open(&folder, "p.vhd"), 456, &[0; 16]);
+    for child in ["c.vhd", "top.vhd"] {
+        patch(&open(&folder, child), HEADER, 448, &[0; 44]);
+    }
+    serve(&folder, "top.vhd").stop();
+    assert_detects_qemu(&folder, "p.vhd", "top.vhd");
+}
+
+#[test]
+fn pending_checksum_needs_the_parents_time() {
+    let folder = pair();
+    patch(&open(&folder, "c.vhd"), HEADER, 464, b"\0\0\0\0\0\0\0\0lks0");
+    shell(&folder, "mkdir a b; cp *.vhd a; cp -p *.vhd b");
+    assert_refused(&folder, "image digest a/c.vhd");
+    serve(&folder, "b/c.vhd").stop();
+    shell(&folder, "cp b/*.vhd a");
+    image(&folder, "digest a/c.vhd");
+}
+
+/// After a power cut, a pending checksum relies on the modification time, which `fdatasync` leaves out.
+#[test]
+fn online_snapshot_syncs_the_parents_time() {
+    if !foreign::available(&["strace"]) {
+        return;
+    }
+    let folder = Folder::new();
+    image(&folder, "create --size 8M d.vhd");
+    let (disk, trace) = (folder.name("d.vhd"), folder.name("trace"));
+    let mut command = foreign::command("strace");
+    command.args(["-D", "-f", "-q", "-o", &trace, "-P", &disk, "-e", "trace=fsync", PROGRAMS.target]);
+    command.args(["serve", "--json", "--listen", "127.0.0.1:0", "--disk", &disk]);
+    let target = Target::start(command);
+    ctl(&target, &["snapshot", "create", "s"]);
+    target.stop();
+    assert!(std::fs::read_to_string(trace).unwrap().contains("fsync("));
+}
+
+#[test]
+fn merge_into_another_directory_keeps_the_checksum() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    let folder = pair();
+    shell(&folder, "mkdir far");
+    image(&folder, "create --parent-dir . --parent p.vhd far/middle.vhd");
+    image(&folder, "create --parent-dir . --parent far/middle.vhd top.vhd");
+    image(&folder, "merge --parent-dir . --replace top.vhd");
+    assert_detects_qemu(&folder, "p.vhd", "top.vhd");
+}
+
+#[test]
+fn unchanged_parent_is_read_once() {
+    const DATA: u64 = 64 << 20;
+    let folder = Folder::new();
+    shell(&folder, &format!("head -c {DATA} /dev/urandom >d.raw"));
+    image(&folder, "convert d.raw d.vhd");
+    let bytes_read = |commands: &[&str]| {
+        let mut target = serve(&folder, "d.vhd");
+        for line in commands {
+            ctl(&target, &format!("snapshot {line}").split(' ').collect::<Vec<_>>());
+        }
+        let io = std::fs::read_to_string(format!("/proc/{}/io", target.daemon().id())).unwrap();
+        target.stop();
+        io.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
+    };
+    assert!(bytes_read(&["create a"]) > DATA);
+    write(&folder, "d.vhd", 1);
+    for commands in [&["create b", "create c"][..], &["delete a"], &["revert b"]] {
+        assert!(bytes_read(commands) < DATA, "{commands:?}");
+    }
+    // The checksum that the merge has kept must equal that of the merged file.
+    shell(&folder, "touch d.b.vhd");
+    assert!(bytes_read(&[]) > DATA);
+    assert!(bytes_read(&[]) < DATA);
+}
+
+#[test]
+fn child_without_fingerprint_is_checked_by_times() {
+    /// Unix time of the start of the test cases, and of VHD's epoch.
+    const START: u64 = 1_700_000_000;
+    const EPOCH: u64 = 946_684_800;
+    let folder = pair();
+    let (parent, child) = (open(&folder, "p.vhd"), open(&folder, "c.vhd"));
+    patch(&child, HEADER, 448, &[0; 44]);
+    // Hyper-V does not record the parent's time.
+    patch(&child, HEADER, 56, &[0; 4]);
+    // Milliseconds: the parent was opened and last written, the child was created and last written.
+    for (opened, written, created, child_written, is_accepted) in [
+        (0, 500, Some(1000), 9000, true),
+        (0, 500, Some(600), 600, true),
+        (0, 1500, Some(1600), 9000, true),
+        (0, 500, Some(400), 400, false),
+        (0, 500, Some(400), 9000, false),
+        (0, 5000, Some(2000), 9000, false),
+        (0, 500, None, 9000, false),
+    ] {
+        let millis = |after: u64| START * 1000 + after;
+        patch_footers(&parent, 456, &millis(opened).to_be_bytes()[2..]);
+        let stored = created.map_or(0, |created| millis(created) / 1000 - EPOCH);
+        patch_footers(&child, 24, &stored.to_be_bytes()[4..]);
+        for (file, time) in [(&parent, written), (&child, child_written)] {
+            file.set_modified(UNIX_EPOCH + Duration::from_millis(millis(time))).unwrap();
+        }
+        println!("written {written}, created {created:?}, child written {child_written}");
+        if is_accepted {
+            image(&folder, "digest c.vhd");
+        } else {
+            assert_refused(&folder, "image digest c.vhd");
+        }
+    }
+    image(&folder, "rebase --unsafe --parent p.vhd c.vhd");
+    image(&folder, "digest c.vhd");
+}
+
+#[test]
+fn copies_of_a_served_image_are_not_interchangeable() {
+    for parent in ["p.vhdx", "p.vhd"] {
+        let folder = Folder::new();
+        image(&folder, &format!("create --size 8M {parent}"));
+        write(&folder, parent, 1);
+        let target = serve(&folder, parent);
+        let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
+        peer.command_in(0, &[0; 6], 0);
+        for byte in [2, 3, 4] {
+            assert_eq!(peer.write_blocks(0, LBA, &[byte; 512], 512).status, 0);
+            shell(&folder, &format!("mkdir {byte}; cp -a {parent} {byte}"));
+        }
+        drop(peer);
+        target.stop();
+        for directory in [".", "3"] {
+            image(&folder, &format!("create --parent {directory}/{parent} {directory}/c-{parent}"));
+            image(&folder, &format!("digest {directory}/c-{parent}"));
+            shell(&folder, &format!("cp -a 2/{parent} {directory}"));
+            assert_refused(&folder, &format!("image digest {directory}/c-{parent}"));
+        }
+    }
+}
+
+#[test]
+fn unclosed_vhdx_is_no_parent_while_it_cannot_be_written() {
+    let folder = Folder::new();
+    image(&folder, "create --size 8M p.vhdx");
+    write(&folder, "p.vhdx", 1);
+    serve_and_write(&folder, "p.vhdx", 2).kill();
+    let reader = serve(&folder, "p.vhdx,ro");
+    let outcome = run(&folder, "image create --parent p.vhdx c.vhdx");
+    assert!(outcome.code() == Some(1) && outcome.stderr.contains("was not closed"), "{outcome}");
+    reader.stop();
+    let target = serve(&folder, "p.vhdx");
+    ctl(&target, &["snapshot", "create", "s"]);
+    target.stop();
+    image(&folder, "compare p.vhdx p.s.vhdx");
+}
