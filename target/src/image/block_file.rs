@@ -27,8 +27,10 @@ pub enum Deallocation {
 
 /// The host's metadata that changes when a file is written or replaced.
 #[doc(hidden)]
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileVersion {
+    /// Creation time since the Unix epoch, if the file system keeps one.
+    pub(crate) created: Option<Duration>,
     /// Modification time since the Unix epoch.
     pub(crate) modified: Duration,
     pub(crate) inode: u64,

@@ -286,7 +286,8 @@ pub struct Backing {
     size: u64,
     pub(super) label: String,
     pub(super) file_len: u64,
-    /// The write ID of a VHD's parent; nil for other formats.
+    /// The unique ID and the write ID of a VHD's parent; nil for other formats.
+    pub(super) id: Uuid,
     pub(super) write_id: Uuid,
     /// The file's modification time since the Unix epoch, if it has one.
     pub(super) modified: Option<Duration>,
@@ -301,12 +302,14 @@ impl Backing {
         disk: Arc<dyn Disk>,
     ) -> Result<Self, OpenError> {
         let failed = |error| OpenError::io(child, "parent", error);
+        let (id, write_id) = if child == Format::Vhd { super::vhd::ids(file)? } else { Default::default() };
         Ok(Self {
             size: disk.geometry().size,
             disk,
             label: label.to_string(),
             file_len: file.len().map_err(failed)?,
-            write_id: if child == Format::Vhd { super::vhd::write_id(file)? } else { Uuid::nil() },
+            id,
+            write_id,
             modified: file.version().map_err(failed)?.map(|version| version.modified),
         })
     }

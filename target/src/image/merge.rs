@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::chain::Backing;
 use super::copy::CopyError;
 use super::environment::foretold;
-use super::provisional::{is_provisional, provisional};
+use super::provisional::provisional;
 use super::tools::{self, Progress};
 use super::{
     Access, BlockFile, Disk, DiskError, Environment, FileKey, Format, Lineage, OpenError, ParentFile,
@@ -84,23 +84,23 @@ pub fn merge(
     env: &Arc<dyn Environment>,
     progress: Progress<'_>,
 ) -> Result<(), MergeError> {
+    let lineage = Lineage::new(Arc::clone(&parent.parents));
+    let read_parent = || format.open_in(Arc::clone(&parent.file), Access::ReadOnly, env, &lineage);
+    let read_child =
+        |disk| format.open_in(Arc::clone(file), Access::ReadOnly, env, &through(parent.clone(), disk));
+    // This will be the parent's checksum, and takes less reading now.
+    let checksum = || vhd::checksum(&*read_child(read_parent()?)?, &|| false);
+    let checksum = (format == Format::Vhd).then(checksum).transpose()?;
     let disk = prepare(format, file, &parent, heir, env)?;
-    let child = format.open_in(
-        Arc::clone(file),
-        Access::ReadOnly,
-        env,
-        &through(parent.clone(), Arc::clone(&disk)),
-    )?;
-    tools::merge(&*child, &*disk, progress)?;
+    tools::merge(&*read_child(Arc::clone(&disk))?, &*disk, progress)?;
     disk.close().map_err(MergeError::Close)?;
+    let Some(checksum) = checksum else { return finish(format, file, &parent.file, heir, env) };
+    // The child gets the checksum before other programs can open the parent again.
+    let merged = Backing::new(format, &*parent.file, &parent.label, read_parent()?)?;
+    vhd::keep_checksum(&**merged.disk(), checksum);
+    vhd::record_parent(&**file, vhd::fingerprint(&merged, vhd::Checksum::Now, &|| false)?)?;
     finish(format, file, &parent.file, heir, env)?;
-    if !heir && format == Format::Vhd {
-        // The child remains, and must notice later writes to its parent.
-        let lineage = Lineage::new(parent.parents);
-        let merged = format.open_in(Arc::clone(&parent.file), Access::ReadOnly, env, &lineage)?;
-        let merged = Backing::new(format, &*parent.file, &parent.label, merged)?;
-        vhd::record_parent(&**file, vhd::fingerprint(&merged, vhd::Checksum::Now, &|| false)?)?;
-    }
+    vhd::keep_checksum(&*read_parent()?, checksum);
     Ok(())
 }
 
@@ -126,28 +126,39 @@ pub(crate) fn prepare(
     };
     let now = format.identity(&parent.file)?;
     let next_env = foretold(env, next);
-    let open_parent = || format.open_in(Arc::clone(&parent.file), Access::ReadWrite, &next_env, &lineage);
+    let open_parent = || format.open_for_upkeep(Arc::clone(&parent.file), env, &lineage);
     let through = |disk: &Arc<dyn Disk>| through(parent.clone(), Arc::clone(disk));
     let disk = open_parent()?;
     // Open the child before modifying the parent, so that an unrelated parent is refused first.
     let size = format.open_in(Arc::clone(file), Access::ReadOnly, env, &through(&disk))?.geometry().size;
-    let grows = disk.geometry().size < size;
+    let old_size = disk.geometry().size;
+    let grows = old_size < size;
     if grows {
         store_boundary_sector(&*format.open_for_upkeep(Arc::clone(file), env, &through(&disk))?, &*disk)?;
     }
     disk.close().map_err(MergeError::Close)?;
     format.expect_parent(file, now, next, env)?;
-    if grows {
-        format.resize(&parent.file, size, &next_env).map_err(MergeError::Grow)?;
-    }
-    format.set_identity(&parent.file, next, env)?;
-    if heir && format == Format::Vhd {
-        vhd::inherit_write_id(&*parent.file, &**file)?;
+    let grow = || {
+        if grows { format.resize(&parent.file, size, &next_env).map_err(MergeError::Grow) } else { Ok(()) }
+    };
+    if format == Format::Vhd {
+        let old = vhd::ids(&*parent.file)?;
+        vhd::set_ids(&*parent.file, (next, vhd::MERGING))?;
+        grow().inspect_err(|_| {
+            if format.inspect(&parent.file).is_ok_and(|info| info.virtual_size == old_size) {
+                drop(vhd::set_ids(&*parent.file, old));
+            }
+        })?;
+        // Copies from before earlier writes have the old ID too.
+        format.expect_parent(file, next, next, env)?;
+    } else {
+        grow()?;
+        format.set_identity(&parent.file, next, env)?;
     }
     Ok(open_parent()?)
 }
 
-/// The last part of [`merge`]: replaces a provisional identity of the closed `parent`.
+/// The last part of [`merge`]: marks the closed `parent` as complete.
 pub(crate) fn finish(
     format: Format,
     file: &Arc<dyn BlockFile>,
@@ -156,7 +167,10 @@ pub(crate) fn finish(
     env: &Arc<dyn Environment>,
 ) -> Result<(), MergeError> {
     let now = format.identity(parent)?;
-    if is_provisional(now) {
+    if format == Format::Vhd {
+        // An heir must match the fingerprints in the children of `file`.
+        vhd::set_ids(&**parent, if heir { vhd::ids(&**file)? } else { (now, Uuid::nil()) })?;
+    } else {
         let next = final_identity(format, file, heir, &**env)?;
         format.expect_parent(file, now, next, env)?;
         format.set_identity(parent, next, env)?;

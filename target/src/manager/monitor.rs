@@ -187,7 +187,7 @@ impl Manager {
             writer: (!geometry.read_only).then(|| health.clone()),
         };
         let own = image.file.as_ref().and_then(|file| Watch::new(file, &image.spec.path, role));
-        let is_qcow2 = image.format.known() == Some(Format::Qcow2);
+        let format = image.format.known();
         drop(image);
         let parent_of = |child: &Watch| {
             let parent = self.parents.files.of(child.key)?;
@@ -199,10 +199,12 @@ impl Manager {
             Watch::new(file, file.path(), Role::Extent { writer })
         });
         let mut files: Vec<_> = std::iter::successors(own, parent_of).take(depth).chain(extents).collect();
-        files
-            .iter_mut()
-            .skip((!geometry.read_only).into())
-            .for_each(|file| file.mtime_means_overwrite = is_qcow2);
+        let first = match format {
+            Some(Format::Qcow2) => (!geometry.read_only).into(),
+            Some(Format::Vhd) => 1,
+            _ => files.len(),
+        };
+        files.iter_mut().skip(first).for_each(|file| file.mtime_means_overwrite = true);
         files.into_iter().map(Arc::new).collect()
     }
 

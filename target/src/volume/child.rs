@@ -15,7 +15,8 @@ use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_childr
 use crate::image::advice::shell;
 use crate::image::vhd::Checksum;
 use crate::image::{
-    Access, BlockFile, ChildOptions, Environment, Format, chain, decide, is_provisional, vhd, vhdx,
+    Access, BlockFile, ChildOptions, Disk, Environment, Format, Lineage, OpenError, OpenErrorKind, chain,
+    decide, is_provisional, vhd, vhdx,
 };
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::settings::paths::real_name;
@@ -84,7 +85,41 @@ pub(crate) fn parent_identity(
     file: &Arc<dyn BlockFile>,
 ) -> Result<Uuid, VolumeError> {
     let id = format.identity(file).map_err(at(parent))?;
-    if is_provisional(id) { Err(VolumeError::UnclosedParent(parent.into())) } else { Ok(id) }
+    if is_provisional(id) || format == Format::Vhd && vhd::is_merging(&**file) {
+        Err(VolumeError::UnclosedParent(parent.into()))
+    } else {
+        Ok(id)
+    }
+}
+
+/// Fails if `disk`, at `path`, is a VHD snapshot with another checksum than its catalog has recorded.
+pub(crate) fn refuse_changed_snapshot(path: &Path, disk: &dyn Disk) -> Result<(), VolumeError> {
+    if disk.vhd_layer().is_none() {
+        return Ok(());
+    }
+    let identity = host_children::identity_at(path, Format::Vhd).map_err(at(path))?.to_string();
+    for (_, catalog, name) in snapshots::owners(path)? {
+        if let Some(sum) =
+            catalog.entry(&name).filter(|entry| entry.identity == identity).and_then(|entry| entry.checksum)
+            && vhd::checksum(disk, &|| false).map_err(at(path))? != sum
+        {
+            return Err(VolumeError::ChangedSnapshot(path.into()));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a parent of the VHD in `file` has changed. Damage to the VHD itself is not reported.
+pub(crate) fn refuse_changed_parent(
+    format: Format,
+    file: Arc<dyn BlockFile>,
+    lineage: &Lineage,
+) -> Result<(), OpenError> {
+    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+    match (format == Format::Vhd).then(|| format.open_in(file, Access::ReadOnly, &environment, lineage)) {
+        Some(Err(error)) if error.kind() == OpenErrorKind::ParentNeeded => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Creates `path` as a child of `parent`, after opening the parent's whole chain. Returns the disk size and
@@ -146,6 +181,7 @@ fn build(
     let disk =
         format.open_in(Arc::clone(&file), Access::ReadOnly, &environment, &lineage).map_err(at(parent))?;
     may_have_child(parent, format, disk.chain_depth())?;
+    refuse_changed_snapshot(parent, &*disk)?;
     dependents::record_ancestors(&parents.files.chain(&host, disk.chain_depth()));
     let geometry = disk.geometry();
     let size = size.unwrap_or(geometry.size);
@@ -249,6 +285,8 @@ impl Current<'_> {
         proceed: impl FnOnce() -> Result<(), VolumeError>,
         open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
+        let lineage = self.parents.lineage(self.file).map_err(at(self.path))?;
+        refuse_changed_parent(self.format, self.file.clone(), &lineage).map_err(at(self.path))?;
         self.revert(&self.base()?, None, proceed, open)
     }
 

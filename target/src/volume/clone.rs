@@ -136,6 +136,9 @@ impl Golden {
         if let DiskFormat::Builtin(format) = source.format {
             images::refuse_unrecovered_backing(&source.file, format, &source.lineage)?;
         }
+        if source.file.is_at(&self.path) {
+            child::refuse_changed_snapshot(&self.path, &*source.disk)?;
+        }
         Ok(source)
     }
 

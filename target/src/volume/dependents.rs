@@ -21,7 +21,7 @@ pub(crate) use self::records::{
 };
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, bounded, host_children, host_parents};
 use crate::image::advice::shell;
-use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind, QemuFormat};
+use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind, QemuFormat, vhd};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::children::{self, ChildRecord};
 use crate::store::replace::{file_at, leads_to};
@@ -43,6 +43,8 @@ pub(crate) enum DependentsError {
     Missing { parent: PathBuf, children: Vec<PathBuf> },
     #[error("{} recorded as based on it, and this user lacks the permission to check that", subject(.0))]
     Denied(Vec<PathBuf>),
+    #[error("its child has no checksum of it, and would refuse the changed file. First run `lunkeep-target image rebase --parent {} {}`", shell(&parent.to_string_lossy()), shell(&child.to_string_lossy()))]
+    NoChecksum { parent: PathBuf, child: PathBuf },
     #[error("it is snapshot {name} of {}", image.display())]
     Snapshot { name: String, image: PathBuf },
     #[error("{} has the same extent files, and would change too", .0.display())]
@@ -108,6 +110,22 @@ impl Dependents {
         self.protect_children(file.path(), format, id, &[])?;
         protect_backup(file.path())?;
         protect_snapshot(file.path(), id, |_| false)
+    }
+
+    /// Checks that the known children of `parent` stay valid if its file changes but its content does not.
+    pub(crate) fn protect_rewrite(&mut self, parent: &Path, format: Format) -> Result<(), DependentsError> {
+        if format != Format::Vhd {
+            return Ok(());
+        }
+        let (file, id) = (host_children::unlocked(parent)?, host_children::identity_at(parent, format)?);
+        let relies_on_time = |child: &PathBuf| {
+            host_children::unlocked(child)
+                .is_ok_and(|child| vhd::relies_on_time(&*child, &*file).unwrap_or(false))
+        };
+        // A child that is missed only refuses the parent, so a failed search is no obstacle.
+        let child =
+            self.find(parent, format, id).into_iter().flat_map(|found| found.children).find(relies_on_time);
+        child.map_or(Ok(()), |child| Err(DependentsError::NoChecksum { parent: parent.into(), child }))
     }
 
     /// Checks that `child` may be merged into `parent`, whose identity is `id`.

@@ -71,6 +71,10 @@ impl Rollback<'_> {
         let lineage = self.parents.lineage(self.file).map_err(at(path))?;
         let content: Arc<dyn BlockFile> = self.file.clone();
         let (ancestors, broken) = chain::ancestors(self.image.format, &content, &lineage);
+        // The served disk must stay linked to the parents that it has open.
+        let lineage = self.parents.separate().lineage(self.file).map_err(at(path))?;
+        let broken =
+            broken.or_else(|| child::refuse_changed_parent(self.image.format, content, &lineage).err());
         broken.map_or(Ok(ancestors), |error| Err(VolumeError::Unchanged(Box::new(at(path)(error)))))
     }
 

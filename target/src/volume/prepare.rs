@@ -252,7 +252,10 @@ impl Opening {
         place: &str,
     ) -> Result<OpenedLun<'a>, PrepareError> {
         let (spec, golden) = (&sector_size::of_new(settings, state), settings.golden());
-        recover(&spec.path, &self.parents)?;
+        if recover(&spec.path, &self.parents)? {
+            // Directory scans for earlier LUNs may list files that recovery has removed or renamed.
+            self.seen.dependents = Default::default();
+        }
         state.check(&spec.path)?;
         refuse_to_replace(settings, state)?;
         golden.iter().for_each(|golden| self.parents.allow_golden(&golden.path));

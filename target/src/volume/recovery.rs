@@ -20,16 +20,18 @@ use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of};
 type Idle<'a> = (&'a Arc<HostFile>, &'a Arc<ParentFolders>);
 
 /// Resolves a transaction left pending by a crash, before the image at `path` is opened.
-pub(crate) fn recover(path: &Path, parents: &Arc<ParentFolders>) -> Result<(), PrepareError> {
+/// Returns whether there was one.
+pub(crate) fn recover(path: &Path, parents: &Arc<ParentFolders>) -> Result<bool, PrepareError> {
     let image = real_name(path);
-    let Some(pending) = Catalog::load(&image)?.and_then(|catalog| catalog.pending) else { return Ok(()) };
+    let Some(pending) = Catalog::load(&image)?.and_then(|catalog| catalog.pending) else { return Ok(false) };
     // Lock the image first, because another server may be in the middle of the transaction. Fall back to the
     // image's backup path: on a file system without hard links, the file briefly exists only there.
     let locked = [image.clone(), pending.backup(&image)].into_iter().find(|path| path.exists());
-    let Some(locked) = locked else { return Ok(()) };
+    let Some(locked) = locked else { return Ok(false) };
     let file = Arc::new(HostFile::open(&locked, Access::ReadWrite).map_err(ImageError::from)?);
     tracing::warn!(image = %image.display(), "recovering from an interrupted snapshot operation");
-    Ok(resolve(&image, Some((&file, parents)))?)
+    resolve(&image, Some((&file, parents)))?;
+    Ok(true)
 }
 
 /// Like [`recover`], for an image that this process serves. Fails if recovery would have to replace the
@@ -79,7 +81,15 @@ fn complete(image: &Path, pending: &Pending, catalog: &mut Catalog) -> io::Resul
     match pending.action.clone() {
         Action::Create { name, luns, created } if found(&backup)?.is_some() => {
             let identity = host_children::identity_at(&backup, pending.format)?.to_string();
-            catalog.snapshots.push(Entry { name, set: pending.id, luns, created, identity, deleting: false });
+            catalog.snapshots.push(Entry {
+                name,
+                set: pending.id,
+                luns,
+                created,
+                identity,
+                deleting: false,
+                checksum: None,
+            });
             return Ok(());
         }
         Action::Create { .. } | Action::Revert => {}

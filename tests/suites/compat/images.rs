@@ -34,6 +34,42 @@ fn vhd_snapshot_chain_with_checksums_opens() {
     check_chain("vhd-checksum", "vhd");
 }
 
+#[test]
+fn interrupted_vhd_merge_is_finished() {
+    let record = |programs: Programs, folder: &Folder| {
+        run(programs.target, folder, "image create --size 8M base.vhd").expect_success();
+        let target = serve(programs, folder, "--disk disk.vhd,from=base.vhd");
+        write_pattern(&mut login(&target, 1), 1);
+        target.stop();
+        run("prlimit", folder, &format!("--fsize=1000000 {} image merge disk.vhd", programs.target))
+            .expect_failure();
+    };
+    for archive in fixture::archives("vhd-merging", record) {
+        let folder = archive.unpack();
+        assert_eq!(&fs::read(folder.file("base.vhd")).unwrap()[456..472], b"LUNKEEP: MERGING");
+        run(TODAY.target, &folder, "image merge disk.vhd").expect_success();
+        assert_content(&serve(TODAY, &folder, "--disk base.vhd,ro"), &[1]);
+    }
+}
+
+#[test]
+fn vhd_snapshot_matches_checksum_in_catalog() {
+    let record = |programs: Programs, folder: &Folder| {
+        let target = serve(programs, folder, "--disk disk.vhd,size=8M");
+        programs.ctl(&target, &["snapshot", "create", "a"]);
+        write_pattern(&mut login(&target, 1), 1);
+        programs.ctl(&target, &["snapshot", "create", "b"]);
+        programs.ctl(&target, &["snapshot", "revert", "a"]);
+        target.stop();
+    };
+    for archive in fixture::archives("snapshot-checksum", record) {
+        let folder = archive.unpack();
+        let target = serve(TODAY, &folder, "--disk disk.vhd");
+        TODAY.ctl(&target, &["snapshot", "revert", "b"]);
+        assert_content(&target, &[1]);
+    }
+}
+
 fn check_chain(name: &str, format: &str) {
     let disk = format!("disk.{format}");
     let record = |programs: Programs, folder: &Folder| {

@@ -195,6 +195,24 @@ fn changes_to_parent_images_are_detected() {
 }
 
 #[test]
+fn write_to_a_vhd_parent_fails_the_lun() {
+    let folder = Folder::new();
+    let mut lab = Lab::serve(&[new_disk(&folder, "a.vhd")]);
+    assert_eq!(lab.write(0, 7), None);
+    lab.ctl(&["lun", "snapshot", "0", "--name", "base"]).expect_success();
+    std::thread::sleep(TWO_ROUNDS);
+    let parent = open(&folder.file("a.base.vhd"));
+    parent.write_all_at(&[1; 512], 1_500_000).unwrap();
+    lab.await_health(0, "failed", "a.base.vhd was modified");
+    assert_eq!(lab.read(0), Err(READ_ERROR));
+    let error = lab.ctl(&["lun", "reopen", "0", "--force"]).stderr;
+    assert!(error.contains("has been modified since"), "{error}");
+    parent.write_all_at(&[0; 512], 1_500_000).unwrap();
+    lab.ctl(&["lun", "reopen", "0", "--force"]).expect_success();
+    lab.await_health(0, "ok", "");
+}
+
+#[test]
 fn image_changes_by_target_itself_keep_lun_healthy() {
     let folder = Folder::new();
     let media = [folder.write("one.raw", vec![1; 1 << 20]), folder.write("two.raw", vec![2; 2 << 20])];

@@ -353,20 +353,46 @@ fn verify_interrupted_merge(pair: &Pair, base: MemoryFile, child: &MemoryFile) -
     }
 }
 
-/// The number of changes to the base, and its content, when a merge syncs the child for the last time.
-fn base_at_last_child_sync(pair: &Pair) -> (usize, MemoryFile) {
-    let (base, child) =
-        (Arc::new(CrashFile::new(&pair.base, Syncs::Honest)), FaultyFile::new(pair.child.clone()));
-    let last = Arc::new(Mutex::new(None));
-    let (watched, seen) = (Arc::clone(&base), Arc::clone(&last));
-    child.fail(move |operation| {
+/// Cuts the power at each change that a merge makes to the child, or else to the base. The other file is as
+/// it was at its last sync before that change.
+fn check_merge(pair: &Pair, cuts_child: bool) {
+    let (cut, other) = if cuts_child { (&pair.child, &pair.base) } else { (&pair.base, &pair.child) };
+    let states = Arc::new(Mutex::new(Vec::new()));
+    let (crashing, synced) =
+        (Arc::new(CrashFile::new(cut, Syncs::Honest)), Arc::new(FaultyFile::new(other.clone())));
+    let (counted, watched, seen) = (Arc::clone(&crashing), Arc::downgrade(&synced), Arc::clone(&states));
+    synced.fail(move |operation| {
         if matches!(operation, Operation::Sync) {
-            *seen.lock().unwrap() = Some((watched.changes(), watched.now()));
+            seen.lock().unwrap().push((counted.changes(), watched.upgrade().unwrap().content()));
         }
         None
     });
-    merge_into(pair, base, &(Arc::new(child) as _), &env_skipping_guids(20), &mut ignore_progress).unwrap();
-    last.lock().unwrap().take().unwrap()
+    let [base, child]: [Arc<dyn BlockFile>; 2] =
+        if cuts_child { [synced, crashing.clone()] } else { [crashing.clone(), synced] };
+    merge_into(pair, base, &child, &env_skipping_guids(20), &mut ignore_progress).unwrap();
+    let states = states.lock().unwrap();
+    let flow = crashing.crash_images(if cuts_child { 100 } else { 300 }, &mut Random::new(1), |image| {
+        let other =
+            states.iter().rfind(|(changes, _)| *changes < image.after).map_or(other, |(_, file)| file);
+        let (base, child) = if cuts_child { (other, &image.file) } else { (&image.file, other) };
+        match verify_interrupted_merge(pair, base.clone(), child) {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(e) => ControlFlow::Break(format!("{e}, after {}: {}", image.after, image.story)),
+        }
+    });
+    assert!(matches!(flow, ControlFlow::Continue(_)), "{}, cuts child {cuts_child}: {flow:?}", pair.format);
+}
+
+#[test]
+fn repeated_merge_survives_power_cuts() {
+    for (format, unit) in [(Format::Vhd, 4096), (Format::Vhdx, MIB)] {
+        let pair = pair(format, unit, Allocation::Dynamic, 0);
+        let [base, child] = [&pair.base, &pair.child].map(|file| Arc::new(file.clone()));
+        let env = env_skipping_guids(90);
+        merge_into(&pair, base.clone(), &(child.clone() as _), &env, &mut |_| ControlFlow::Break(()))
+            .unwrap_err();
+        check_merge(&Pair { base: (*base).clone(), child: (*child).clone(), ..pair }, true);
+    }
 }
 
 #[test]
@@ -380,37 +406,8 @@ fn merge_is_repeatable_after_power_cut() {
         (Format::Vhdx, MIB, Allocation::Fixed, 2 * MIB),
     ] {
         let pair = pair(format, unit, allocation, more);
-        let env = env_skipping_guids(20);
-        // The merge updates the child before and after it writes to the parent, and then gives a VHDX parent
-        // its final identity. Check power cuts in each of these phases.
-        let (copied, merged_base) = base_at_last_child_sync(&pair);
-        let child = Arc::new(CrashFile::new(&pair.child, Syncs::Honest));
-        let base = Arc::new(CrashFile::new(&pair.base, Syncs::Honest));
-        let shared: Arc<dyn BlockFile> = Arc::clone(&child) as _;
-        let mut during_copy = None;
-        let mut progress = |_| {
-            during_copy.get_or_insert_with(|| (child.changes(), child.now()));
-            ControlFlow::Continue(())
-        };
-        merge_into(&pair, Arc::clone(&base) as _, &shared, &env, &mut progress).unwrap();
-        let (changes, updated_child) = during_copy.unwrap();
-        let flow = child.crash_images(100, &mut Random::new(1), |image| {
-            let base = if image.after > changes { merged_base.clone() } else { pair.base.clone() };
-            match verify_interrupted_merge(&pair, base, &image.file) {
-                Ok(()) => ControlFlow::Continue(()),
-                Err(e) => ControlFlow::Break(format!("{e}, after {}: {}", image.after, image.story)),
-            }
-        });
-        assert!(matches!(flow, ControlFlow::Continue(_)), "{format}: {flow:?}");
-        let final_child = child.now();
-        let flow = base.crash_images(300, &mut Random::new(1), |image| {
-            let child = if image.after > copied { &final_child } else { &updated_child };
-            match verify_interrupted_merge(&pair, image.file, child) {
-                Ok(()) => ControlFlow::Continue(()),
-                Err(e) => ControlFlow::Break(format!("{e}, after {}: {}", image.after, image.story)),
-            }
-        });
-        assert!(matches!(flow, ControlFlow::Continue(_)), "{format}: {flow:?}");
+        check_merge(&pair, true);
+        check_merge(&pair, false);
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use lunkeep_tests::foreign;
 
-use super::control::ctl;
+use super::control::{ctl, ctl_refused};
 use super::dependents::{run, shell};
 use super::unknown_children::{LBA, assert_refused, serve_and_write, write};
 use super::*;
@@ -273,4 +273,122 @@ fn unclosed_vhdx_is_no_parent_while_it_cannot_be_written() {
     ctl(&target, &["snapshot", "create", "s"]);
     target.stop();
     image(&folder, "compare p.vhdx p.s.vhdx");
+}
+
+#[test]
+fn partly_merged_vhd_cannot_be_written_or_swapped() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    let folder = Folder::new();
+    image(&folder, "create --size 8M p.vhd");
+    shell(&folder, "mkdir older; cp p.vhd older; qemu-io -f vpc -c 'write 0 512' p.vhd");
+    image(&folder, "create --parent p.vhd c.vhd");
+    write(&folder, "c.vhd", 1);
+    let before = image(&folder, "digest c.vhd");
+    // The parent cannot grow by the child's block.
+    shell(&folder, &format!("! prlimit --fsize=3000000 {} image merge c.vhd", PROGRAMS.target));
+    shell(&folder, "cp c.vhd older; ! qemu-io -f vpc -c 'write -P 9 0 512' p.vhd");
+    assert_refused(&folder, "image digest older/c.vhd");
+    assert!(run(&folder, "image reset c.vhd").stderr.contains("Finish the merge"));
+    assert_eq!(image(&folder, "digest c.vhd"), before);
+    image(&folder, "merge c.vhd");
+    assert_detects_qemu(&folder, "p.vhd", "c.vhd");
+}
+
+#[test]
+fn qemu_opens_the_result_of_an_online_merge() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    let folder = Folder::new();
+    image(&folder, "create --size 8M d.vhd");
+    let target = serve_and_write(&folder, "d.vhd", 1);
+    ctl(&target, &["snapshot", "create", "a"]);
+    ctl(&target, &["snapshot", "create", "b"]);
+    for (name, result) in [("a", "d.b.vhd"), ("b", "d.vhd")] {
+        ctl(&target, &["snapshot", "delete", name]);
+        shell(&folder, &format!("cp {result} copy; qemu-io -f vpc -c 'read -P 1 {} 512' copy", LBA * 512));
+    }
+}
+
+#[test]
+fn commands_do_not_adopt_a_replaced_parent() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    let folder = pair();
+    shell(&folder, "cp p.vhd other");
+    write_with_qemu(&folder, "other", 2);
+    let target = serve(&folder, "c.vhd");
+    shell(&folder, "mv other p.vhd");
+    for command in [&["lun", "reset", "0"][..], &["lun", "grow", "0", "16M"], &["lun", "detach", "0"]] {
+        let error = ctl_refused(&target, command);
+        assert!(error.contains("has been modified") && error.contains("nothing was changed"), "{error}");
+    }
+    target.kill();
+    assert_refused(&folder, "image reset c.vhd");
+}
+
+#[test]
+fn changed_snapshot_without_a_child_is_refused() {
+    if !foreign::available(&["qemu-io"]) {
+        return;
+    }
+    let folder = Folder::new();
+    image(&folder, "create --size 8M d.vhd");
+    let target = serve(&folder, "d.vhd");
+    ctl(&target, &["snapshot", "create", "a"]);
+    target.stop();
+    let target = serve_and_write(&folder, "d.vhd", 1);
+    ctl(&target, &["snapshot", "create", "b"]);
+    ctl(&target, &["snapshot", "revert", "a"]);
+    shell(&folder, "cp d.b.vhd saved");
+    write_with_qemu(&folder, "d.b.vhd", 2);
+    let clone = folder.name("clone.vhdx");
+    for command in [&["snapshot", "revert", "b"][..], &["lun", "clone", "0", &clone, "--snapshot", "b"]] {
+        let error = ctl_refused(&target, command);
+        assert!(error.contains("modified since that snapshot"), "{error}");
+    }
+    shell(&folder, "mv saved d.b.vhd");
+    ctl(&target, &["snapshot", "revert", "b"]);
+}
+
+#[test]
+fn checksum_overrides_the_write_id() {
+    let folder = pair();
+    // A merge by release 0.1.1 keeps the content, but not the write ID.
+    patch_footers(&open(&folder, "p.vhd"), 456, &[0; 16]);
+    image(&folder, "digest c.vhd");
+}
+
+#[test]
+fn compact_is_refused_until_the_child_has_a_checksum() {
+    let folder = pair();
+    patch(&open(&folder, "c.vhd"), HEADER, 448, &[0; 44]);
+    assert!(run(&folder, "image compact p.vhd").stderr.contains("image rebase --parent p.vhd"));
+    for line in ["rebase --parent p.vhd c.vhd", "compact p.vhd", "digest c.vhd"] {
+        image(&folder, line);
+    }
+}
+
+#[test]
+fn parent_is_verified_on_a_frozen_file_system() {
+    let folder = Folder::new();
+    let Some(host) = lunkeep_tests::mount::Mount::ext4(&folder, &folder.name("device")) else { return };
+    let golden = host.name("p.vhd");
+    image(&folder, &format!("create --size 8M {golden}"));
+    let clone = format!("c.vhd,from={golden}");
+    serve(&folder, &clone).stop();
+    shell(&folder, &format!("touch {golden}"));
+    let frozen = host.freeze();
+    std::thread::scope(|scope| {
+        // A server that blocks on the file system cannot be killed, so thaw that before waiting for it.
+        let (sender, started) = std::sync::mpsc::channel();
+        let (folder, clone) = (&folder, &clone);
+        scope.spawn(move || drop(sender.send(serve_and_write(folder, clone, 1))));
+        let target = started.recv_timeout(PATIENCE);
+        drop(frozen);
+        target.expect("the clone is not served").stop();
+    });
 }

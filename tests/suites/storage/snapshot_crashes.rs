@@ -10,7 +10,7 @@ use std::time::Duration;
 use lunkeep_target::image::Format;
 use lunkeep_tests::process::{PATIENCE, run};
 use lunkeep_tests::random::{Random, seed};
-use lunkeep_tests::target::Folder;
+use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{report, traced_folder};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -159,6 +159,35 @@ fn survives_errors(line: &str, new: State) {
         }
         faults.iter().for_each(|fault| drop(attempt(Some(fault))));
     }
+}
+
+/// The first LUN's search for children sees the files that recovery of the second one removes.
+#[test]
+fn restart_recovers_second_lun_in_a_directory() {
+    if !traced_folder::available() {
+        return;
+    }
+    let (folder, scratch) = (Folder::new(), Folder::new());
+    let disks = ["a.vhdx", "b.vhdx"].map(|name| format!("--disk={},size=8M", folder.name(name)));
+    let mut target = Target::serve(PROGRAMS, &disks);
+    PROGRAMS.ctl(&target, &["lun", "snapshot", "1", "--name", "s"]);
+    let (process, socket) = (target.daemon().id(), target.document()["control"].as_str().unwrap().to_owned());
+    let has_backup = || {
+        fs::read_dir(folder.path())
+            .unwrap()
+            .any(|entry| entry.unwrap().file_name().to_string_lossy().contains("-old-"))
+    };
+    delayed(process.into(), "unlink,unlinkat", None, Duration::from_secs(1), &scratch.file("trace"), || {
+        thread::scope(|scope| {
+            scope.spawn(|| PROGRAMS.target(["ctl", "--socket", &socket, "snapshot", "delete", "s"]));
+            eventually("the snapshot has replaced the image", || !folder.file("b.s.vhdx").exists());
+            kill(process);
+        });
+    });
+    target.kill();
+    assert!(has_backup());
+    Target::serve(PROGRAMS, &disks).stop();
+    assert!(!has_backup());
 }
 
 macro_rules! cases {

@@ -45,7 +45,7 @@ pub fn beside(path: &Path, format: Format, file: &Arc<dyn BlockFile>) -> Vec<Pat
     found
 }
 
-fn unlocked(path: &Path) -> io::Result<Arc<dyn BlockFile>> {
+pub(crate) fn unlocked(path: &Path) -> io::Result<Arc<dyn BlockFile>> {
     Ok(Arc::new(HostFile::unlocked(probe(path)?, path)))
 }
 

@@ -406,7 +406,8 @@ impl BlockFile for HostFile {
     fn version(&self) -> io::Result<Option<FileVersion>> {
         let found = self.file.metadata()?;
         let modified = found.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-        Ok(found.is_file().then(|| FileVersion { modified, inode: found.ino() }))
+        let created = found.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        Ok(found.is_file().then(|| FileVersion { created, modified, inode: found.ino() }))
     }
 
     fn cached_checksum(&self, key: u64) -> Option<u64> {

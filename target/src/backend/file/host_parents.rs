@@ -58,6 +58,12 @@ impl ParentFolders {
         Ok(Arc::new(Self { folders, ..Self::default() }))
     }
 
+    /// Returns a copy that finds the same files, but neither shares nor records open parents with `self`.
+    pub(crate) fn separate(&self) -> Arc<Self> {
+        let goldens = self.goldens.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Arc::new(Self { folders: self.folders.clone(), goldens: goldens.into(), ..Self::default() })
+    }
+
     /// Allows the golden image `golden` as a parent regardless of its location. Its own parents may be in the
     /// same directory as `golden`.
     pub(crate) fn allow_golden(&self, golden: &Path) {
@@ -338,7 +344,9 @@ impl ParentSource for HostParents {
 
     fn shared(&self, key: FileKey) -> Option<Arc<dyn Disk>> {
         self.folders.files.link(self.child, key);
-        self.folders.open.lock().unwrap_or_else(PoisonError::into_inner).get(&key)?.upgrade()
+        let disk = self.folders.open.lock().unwrap_or_else(PoisonError::into_inner).get(&key)?.upgrade();
+        // An overwritten VHD keeps its identity, but the open disk's tables may be outdated.
+        disk.filter(|disk| disk.vhd_layer().is_none_or(|layer| layer.is_unmodified()))
     }
 
     fn share(&self, key: FileKey, parent: &Arc<dyn Disk>) {

@@ -14,7 +14,7 @@ use crate::backend::file::host_parents;
 use crate::image::{Access, Format, OpenErrorKind, chain, rebase, vhd};
 use crate::store::snapshots::backed_up_image;
 use crate::volume::child::{make_whole, may_have_child, parent_identity};
-use crate::volume::dependents;
+use crate::volume::dependents::{self, Dependents};
 
 /// Change the parent of a differencing disk. Blocks that differ between the parents are copied into the disk first, so its
 /// content is preserved even if the command is interrupted
@@ -104,6 +104,9 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
         args.children.allow_change(&opened.host, format)?;
         // Also if no child was found, because some cannot be recorded.
         break_children(&opened)?;
+    }
+    if !args.unchecked {
+        Dependents::default().protect_rewrite(&image.path, opened.format).map_err(|e| image.failed(e))?;
     }
     dependents::record(&args.parent, id, &image.path).map_err(|e| e.to_string())?;
     warn_if_unrecorded(&args.parent, format, &image.path);

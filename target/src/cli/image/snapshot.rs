@@ -122,6 +122,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     let path = image.real()?;
     let parent = current(&path, &opened).parent()?;
     let info = opened.format.inspect(&opened.file).map_err(|e| image.failed(e))?;
+    Dependents::default().protect_rewrite(&image.path, opened.format).map_err(|e| image.failed(e))?;
     let file = opened.folders.writable(&parent).map_err(|e| e.to_string())?;
     let id = opened.format.identity(&file.file).map_err(|e| format!("{}: {e}", parent.display()))?;
     args.children.allow(

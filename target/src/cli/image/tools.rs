@@ -13,6 +13,7 @@ use super::open::{Opened, ParentArgs, SourceArgs, open};
 use super::{OutputArgs, bytes, work};
 use crate::cli::output;
 use crate::image::{Access, DiskFormat, Format, chain, qcow2, tools};
+use crate::volume::dependents::Dependents;
 use crate::volume::source::Source;
 
 /// An image that a command works on.
@@ -249,6 +250,7 @@ pub(super) fn compact(args: &CompactArgs, stop: &AtomicBool) -> Result<(), Strin
     };
     let before = sizes();
     let opened = image.open(Access::ReadWrite)?;
+    Dependents::default().protect_rewrite(&image.path, opened.format).map_err(|e| image.failed(e))?;
     // Open the image with all its parents, so that a broken chain fails before compaction starts.
     let disk = opened.disk_for_maintenance().map_err(|e| image.failed(e))?;
     if !disk.geometry().thin {

@@ -42,7 +42,7 @@ pub(super) fn stamp(disk: &dyn Disk) -> Result<Option<Stamp>, OpenError> {
         (_, Some(sum)) => Some(Stamp { portable: sum, local: sum }),
         (Some(link), None) => stamp(&**link.parent.disk())?,
     };
-    let Some((parent, version)) = parent.zip(layer.file.version().map_err(failed)?) else { return Ok(None) };
+    let Some((parent, version)) = parent.zip(layer.version) else { return Ok(None) };
     let (found, time) = (find_footer(&*layer.file)?, version.modified);
     let values = [found.len, time.as_secs(), time.subsec_nanos().into(), parent.portable];
     let portable = hash(found.footer.bytes(), &values);
@@ -51,7 +51,7 @@ pub(super) fn stamp(disk: &dyn Disk) -> Result<Option<Stamp>, OpenError> {
 
 /// The checksum of the layer's parent, as verified when the layer was opened.
 fn recorded(layer: &Layer) -> Option<u64> {
-    layer.link.as_ref()?.header().fingerprint()?.content?.checksum
+    layer.link.as_ref()?.fingerprint()?.content?.checksum
 }
 
 /// Returns the checksum of `disk`, which nobody may be writing. Fails once `is_cancelled` returns true.
@@ -69,9 +69,23 @@ pub(crate) fn checksum(disk: &dyn Disk, is_cancelled: &dyn Fn() -> bool) -> Resu
     };
     let sum = inherited.wrapping_add(difference(disk, parent, is_cancelled).map_err(failed)?);
     if let Some((layer, stamp)) = cache {
+        if !layer.is_unmodified() {
+            return Err(failed("another process has modified the file"));
+        }
         layer.file.cache_checksum(stamp.local, sum);
     }
     Ok(sum)
+}
+
+/// The checksum of the ancestor at `index` in the chain of `disk`, where 0 is its parent.
+pub(crate) fn ancestor_checksum(disk: &dyn Disk, index: usize) -> Result<Option<u64>, OpenError> {
+    let layer = disk.vhd_layer();
+    let Some(link) = layer.as_ref().and_then(|layer| layer.link.as_ref()) else { return Ok(None) };
+    match (index, layer.as_deref().and_then(recorded)) {
+        (0, None) => checksum(&**link.parent.disk(), &|| false).map(Some),
+        (0, sum) => Ok(sum),
+        _ => ancestor_checksum(&**link.parent.disk(), index - 1),
+    }
 }
 
 /// Caches `sum`, which the caller knows to be the checksum of `disk`.

@@ -17,6 +17,8 @@ const PENDING: [u8; 4] = *b"lks0";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
+    /// The unique ID of the disk that it was taken of.
+    pub(super) parent: Uuid,
     pub(super) samples: u32,
     pub(super) file_len: u64,
     pub(super) content: Option<Content>,
@@ -47,11 +49,11 @@ impl Fingerprint {
             PENDING => Some(Content { stamp, checksum: None }),
             _ => None,
         };
-        let fingerprint = Self { samples: be32(bytes, 32), file_len: be64(bytes, 36), content };
+        let fingerprint = Self { parent, samples: be32(bytes, 32), file_len: be64(bytes, 36), content };
         (be32(bytes, 28) == crc32c::crc32c(parent.as_bytes())).then_some(fingerprint)
     }
 
-    pub(super) fn encode(&self, parent: Uuid) -> [u8; FINGERPRINT_LEN] {
+    pub(super) fn encode(&self) -> [u8; FINGERPRINT_LEN] {
         let mut bytes = [0; FINGERPRINT_LEN];
         if let Some(Content { stamp, checksum }) = self.content {
             put(
@@ -61,7 +63,7 @@ impl Fingerprint {
             );
             put(&mut bytes, 24, if checksum.is_some() { &COMPLETE } else { &PENDING });
         }
-        put(&mut bytes, 28, &crc32c::crc32c(parent.as_bytes()).to_be_bytes());
+        put(&mut bytes, 28, &crc32c::crc32c(self.parent.as_bytes()).to_be_bytes());
         put(&mut bytes, 32, &self.samples.to_be_bytes());
         put(&mut bytes, 36, &self.file_len.to_be_bytes());
         bytes

@@ -37,6 +37,15 @@ const FIXED_OFFSET: u64 = u64::MAX;
 /// 2000-01-01T00:00:00Z in seconds since 1970.
 const EPOCH: u64 = 946_684_800;
 
+/// The write ID of a disk into which its child is being merged. The child cannot verify such a parent, so the
+/// footer's checksum is inverted to keep other programs from opening it.
+pub(in crate::image) const MERGING: Uuid = Uuid::from_bytes(*b"LUNKEEP: MERGING");
+
+fn footer_checksum(bytes: &[u8; FOOTER_LEN]) -> u32 {
+    let sum = checksum(bytes, CHECKSUM_AT);
+    if field(bytes, WRITE_ID_AT) == MERGING.into_bytes() { !sum } else { sum }
+}
+
 /// Converts Unix time to a VHD timestamp.
 pub(super) fn seconds_since_2000(unix_time: u64) -> u32 {
     u32::try_from(unix_time.saturating_sub(EPOCH)).unwrap_or(u32::MAX)
@@ -71,8 +80,14 @@ impl Footer {
         if !bytes.starts_with(COOKIE) {
             return Err(Fault::NoCookie);
         }
-        let (stored, computed) = (be32(&bytes, CHECKSUM_AT), checksum(&bytes, CHECKSUM_AT));
+        let (stored, computed) = (be32(&bytes, CHECKSUM_AT), footer_checksum(&bytes));
         if stored == computed { Ok(Self { bytes }) } else { Err(Fault::Checksum { stored, computed }) }
+    }
+
+    fn sealed(mut bytes: [u8; FOOTER_LEN]) -> Self {
+        let sum = footer_checksum(&bytes);
+        put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
+        Self { bytes }
     }
 
     /// A footer for a new file.
@@ -95,9 +110,7 @@ impl Footer {
         put(&mut bytes, 56, &Chs::for_size(size).to_bytes());
         put(&mut bytes, 60, &code.to_be_bytes());
         put(&mut bytes, 68, id.as_bytes());
-        let sum = checksum(&bytes, CHECKSUM_AT);
-        put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
-        Self { bytes }
+        Self::sealed(bytes)
     }
 
     /// The bytes, as they were read.
@@ -114,9 +127,7 @@ impl Footer {
     pub(super) fn with_data_offset(&self, offset: u64) -> Self {
         let mut bytes = self.bytes;
         put(&mut bytes, 16, &offset.to_be_bytes());
-        let sum = checksum(&bytes, CHECKSUM_AT);
-        put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
-        Self { bytes }
+        Self::sealed(bytes)
     }
 
     /// The random tag that links the image to its current sidecar journal. Only the footer copy at offset 0
@@ -133,9 +144,7 @@ impl Footer {
             None if self.tag().is_some() => put(&mut bytes, STAMP_AT, &[0; FOOTER_LEN - STAMP_AT]),
             None => {}
         }
-        let sum = checksum(&bytes, CHECKSUM_AT);
-        put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
-        Self { bytes }
+        Self::sealed(bytes)
     }
 
     /// Returns the journal position (generation and record count) up to which the image contains the payload.
@@ -177,9 +186,7 @@ impl Footer {
     fn with_id_at(&self, at: usize, id: Uuid) -> Self {
         let mut bytes = self.bytes;
         put(&mut bytes, at, id.as_bytes());
-        let sum = checksum(&bytes, CHECKSUM_AT);
-        put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
-        Self { bytes }
+        Self::sealed(bytes)
     }
 
     /// Returns a copy with the current size and geometry set for `size` bytes. The original size is kept.
@@ -190,9 +197,7 @@ impl Footer {
         // Replace the creator too. If it is Virtual PC or QEMU, readers take the size from the CHS geometry,
         // which cannot express every size.
         put(&mut bytes, 28, &CREATOR);
-        let sum = checksum(&bytes, CHECKSUM_AT);
-        put(&mut bytes, CHECKSUM_AT, &sum.to_be_bytes());
-        Self { bytes }
+        Self::sealed(bytes)
     }
 
     /// Returns the disk type, or an error if the version or type is unknown.

@@ -123,8 +123,8 @@ impl Header {
 
     /// Returns a copy that accepts both parent IDs, `now` and `next`. Only the first sector differs.
     pub(super) fn with_parent_ids(&self, now: Uuid, next: Uuid) -> Self {
-        // The parent's content is about to change.
-        let mut header = self.with_fingerprint(None);
+        // A single ID means that the parent has taken it, and that its content is about to change.
+        let mut header = self.with_fingerprint(self.fingerprint().filter(|_| now != next));
         put(&mut header.bytes, 40, next.as_bytes());
         // Terminate the parent name before the second ID. This truncates a long name, but the locators still
         // hold the full path.
@@ -135,7 +135,9 @@ impl Header {
     }
 
     pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
-        Fingerprint::decode(&field(&self.bytes, FINGERPRINT_AT), self.parent_id())
+        self.parent_ids()
+            .into_iter()
+            .find_map(|id| Fingerprint::decode(&field(&self.bytes, FINGERPRINT_AT), id))
     }
 
     /// Returns a copy with the parent's fingerprint replaced or removed. Like the second parent ID, a
@@ -144,7 +146,7 @@ impl Header {
         let mut header = self.clone();
         let needs_name = self.locators().next().is_none() && be16(&self.bytes, FINGERPRINT_AT - 2) != 0;
         if !needs_name && fingerprint != self.fingerprint() {
-            let bytes = fingerprint.map_or([0; FINGERPRINT_LEN], |new| new.encode(self.parent_id()));
+            let bytes = fingerprint.map_or([0; FINGERPRINT_LEN], |new| new.encode());
             put(&mut header.bytes, FINGERPRINT_AT - 2, &[0, 0]);
             put(&mut header.bytes, FINGERPRINT_AT, &bytes);
             header.seal();

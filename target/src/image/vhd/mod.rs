@@ -49,16 +49,19 @@ use super::{
     Access, BlockFile, CheckReport, ChildOptions, CreateError, CreateOptions, Disk, Environment, FileSize,
     Format, ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord,
 };
-pub(crate) use checksum::{checksum, keep_checksum};
+pub(crate) use checksum::{ancestor_checksum, checksum, keep_checksum};
 use dynamic::DynamicDisk;
+pub(super) use footer::MERGING;
 use footer::{Footer, Kind};
 use journal::Journal;
 pub use layer::Layer;
 use layer::ParentLink;
 use layout::{FooterLocation, FoundFooter, Layout, Shape, find_footer};
-pub(super) use parent_check::write_id;
-pub(crate) use parent_check::{Checksum, accepts_parent, complete_fingerprint, fingerprint, record_parent};
-pub(super) use rebase::inherit_write_id;
+pub(super) use parent_check::ids;
+pub(crate) use parent_check::{
+    Checksum, accepts_parent, complete_fingerprint, fingerprint, is_merging, record_parent, relies_on_time,
+};
+pub(super) use rebase::set_ids;
 pub(crate) use rebase::{relink, set_parent_path};
 pub(super) use recover::{is_recoverable, stamp};
 use space::Space;
@@ -80,7 +83,7 @@ pub fn open(
         file.sync_data().map_err(|e| OpenError::io(Format::Vhd, "file", e))?;
         recover::take_up(&file, access, env)?;
     }
-    let found = find_footer(&*file)?;
+    let mut found = find_footer(&*file)?;
     if access == Access::ReadWrite && found.footer.has_saved_state() {
         return Err(OpenError::new(
             OpenErrorKind::NotWritable,
@@ -94,6 +97,11 @@ pub fn open(
         Access::ReadWrite => renewed_footer(&found.footer, &**env)?,
         Access::ReadOnly => None,
     };
+    // The result of a merge into the served image is complete once it has replaced that image.
+    if renewed.is_some() && found.footer.write_id() == MERGING {
+        rebase::set_identity(&*file, found.footer.unique_id())?;
+        found = find_footer(&*file)?;
+    }
     match found.footer.kind()? {
         Kind::Fixed => fixed::open(file, &found, access, renewed),
         Kind::Dynamic | Kind::Differencing => open_dynamic(file, &found, access, renewed, (env, lineage)),

@@ -1,16 +1,18 @@
 //! Detects that the parent of a differencing disk has been written.
 //!
 //! Writes do not change a VHD's unique ID, and copying changes its modification time. So a child records a
-//! [`Fingerprint`]. The parent's write ID, its length and samples of its content reveal most changes at once,
-//! and its [`checksum`] reveals the rest. A child without a fingerprint can only be checked by times.
+//! [`Fingerprint`], in which the parent's [`checksum`] decides. Until it has that, the parent's write ID, its
+//! length and samples of its content must match. A child without a fingerprint can only be checked by times.
 
 use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
 use uuid::Uuid;
 
 use super::checksum::{checksum, keep_checksum, stamp};
 use super::fingerprint::{Content, Fingerprint};
-use super::footer::{Footer, seconds_since_2000};
+use super::footer::{Footer, MERGING, seconds_since_2000};
 use super::header::Header;
 use super::layer::{Layer, ParentLink};
 use super::layout::{Layout, find_footer};
@@ -37,8 +39,29 @@ fn failed(error: io::Error) -> OpenError {
     OpenError::io(Format::Vhd, "parent", error)
 }
 
-pub(in crate::image) fn write_id(file: &dyn BlockFile) -> Result<Uuid, OpenError> {
-    Ok(find_footer(file)?.footer.write_id())
+/// The disk's unique ID and write ID.
+pub(in crate::image) fn ids(file: &dyn BlockFile) -> Result<(Uuid, Uuid), OpenError> {
+    find_footer(file).map(|found| (found.footer.unique_id(), found.footer.write_id()))
+}
+
+/// Whether a merge into the disk has not finished.
+pub(crate) fn is_merging(file: &dyn BlockFile) -> bool {
+    ids(file).is_ok_and(|(_, write_id)| write_id == MERGING)
+}
+
+/// The VHD time at which Lunkeep opened a disk to write it, if its write ID has one.
+fn opened_at(write_id: Uuid) -> Option<u32> {
+    let time = write_id.get_timestamp().filter(|_| write_id.get_version_num() == 7)?;
+    Some(seconds_since_2000(time.to_unix().0))
+}
+
+/// Whether `child` would refuse `parent` after a change to its file that keeps the content.
+pub(crate) fn relies_on_time(child: &dyn BlockFile, parent: &dyn BlockFile) -> Result<bool, OpenError> {
+    let header = Layout::load(child, &find_footer(child)?)?.header;
+    Ok(match header.fingerprint() {
+        Some(fingerprint) => fingerprint.content.is_some_and(|content| content.checksum.is_none()),
+        None => header.parent_ids().len() == 1 && opened_at(ids(parent)?.1).is_some(),
+    })
 }
 
 /// The fingerprint of `parent` without its checksum.
@@ -55,7 +78,7 @@ fn sample(parent: &Backing) -> Result<Fingerprint, OpenError> {
     // Do not record the length of a parent that is itself a differencing disk, because a rebase or a merge
     // can grow its file without changing its content.
     let file_len = if disk.chain_depth() == 1 { parent.file_len } else { u64::MAX };
-    Ok(Fingerprint { samples, file_len, content: None })
+    Ok(Fingerprint { parent: parent.id, samples, file_len, content: None })
 }
 
 /// Takes the fingerprint of `parent`. Fails once `is_cancelled` returns true.
@@ -97,25 +120,24 @@ pub(super) fn add_samples(layer: &Layer) -> Result<(), OpenError> {
     let Some(link) = layer.link.as_ref().filter(|link| link.header_at.is_multiple_of(512)) else {
         return Ok(());
     };
-    let header = link.header().clone();
-    // A second parent ID means that a merge may still be changing the parent.
-    if header.fingerprint().is_some() || header.parent_ids().len() > 1 {
+    if link.fingerprint().is_some() || link.parent.write_id == MERGING {
         return Ok(());
     }
     store(layer, link, sample(&link.parent)?)
 }
 
 /// Records the parent's checksum and current stamp in `disk`, if that is a writable VHD child. I/O may
-/// continue meanwhile, but no merge may be running. Closing the disk cancels this.
+/// continue meanwhile. Closing the disk cancels this.
 pub(crate) fn complete_fingerprint(disk: &dyn Disk) -> Result<(), OpenError> {
     let Some(layer) = disk.vhd_layer().filter(|_| !disk.geometry().read_only) else { return Ok(()) };
     let Some(link) = layer.link.as_ref().filter(|link| link.header_at.is_multiple_of(512)) else {
         return Ok(());
     };
-    let (old, parent) = (link.header().fingerprint(), &link.parent);
+    let (old, parent) = (link.fingerprint(), &link.parent);
     let content = old.and_then(|old| old.content);
     let (stamp, is_cancelled) = (stamp(&**parent.disk())?.unwrap_or_default(), || layer.is_closed());
     match content {
+        _ if parent.write_id == MERGING => Ok(()),
         Some(Content { stamp: known, checksum: Some(_) }) if known == stamp => Ok(()),
         Some(content) if !has_content(&**parent.disk(), content)? => Err(modified(parent)),
         Some(Content { checksum: Some(_), .. }) => {
@@ -144,25 +166,21 @@ fn has_content(parent: &dyn Disk, content: Content) -> Result<bool, OpenError> {
 /// Whether the times show that `parent` was last written before the child was created or rebased.
 fn predates_link((file, footer, header): Child<'_>, parent: &Backing) -> Result<bool, OpenError> {
     // Releases without write IDs did not keep a parent's modification time, and their chains must open.
-    let Some(opened) = parent.write_id.get_timestamp().filter(|_| parent.write_id.get_version_num() == 7)
-    else {
-        return Ok(true);
-    };
+    let Some(opened) = opened_at(parent.write_id) else { return Ok(true) };
     let ids = header.parent_ids();
     // A merge has checked the parent before it changed the file. It may pass on the child's own write ID.
     if ids.len() > 1 && parent.write_id == footer.write_id() {
         return Ok(true);
     }
-    let (opened, linked) =
-        (seconds_since_2000(opened.to_unix().0), footer.created().max(header.parent_modified()));
+    let linked = footer.created().max(header.parent_modified());
     let times = parent.modified.zip(file.version().map_err(failed)?).filter(|_| ids.len() == 1);
     let Some((modified, child)) = times.filter(|_| opened <= linked) else { return Ok(opened <= linked) };
-    let [parent_second, child_second] =
-        [modified, child.modified].map(|time| seconds_since_2000(time.as_secs()));
+    let second = |time: Duration| seconds_since_2000(time.as_secs());
     // VHD times are whole seconds, so the files' times decide the order within the second of the link. That of
     // the child may be later only if the parent was already locked when that second began.
-    let is_ordered = modified <= child.modified && (opened < linked || child_second <= linked);
-    Ok(parent_second < linked || parent_second == linked && is_ordered)
+    let is_after = |time| modified <= time && (opened < linked || second(time) <= linked);
+    let is_ordered = is_after(child.modified) || child.created.is_some_and(is_after);
+    Ok(second(modified) < linked || second(modified) == linked && is_ordered)
 }
 
 /// A child's file, footer and header.
@@ -174,7 +192,11 @@ fn refusal(detail: String) -> OpenError {
 }
 
 fn modified(parent: &Backing) -> OpenError {
-    refusal(format!("{} has been modified since this child was created", parent.label))
+    let link = |layer: Arc<Layer>| layer.link.as_ref().map(ParentLink::fingerprint);
+    // The checksum also covers ancestors that their own children cannot verify.
+    let or_ancestor =
+        if parent.disk().vhd_layer().and_then(link) == Some(None) { " or one of its parents" } else { "" };
+    refusal(format!("{}{or_ancestor} has been modified since this child was created", parent.label))
 }
 
 /// Fails if `parent` has changed since `child` was linked to it.
@@ -187,9 +209,16 @@ pub(super) fn check(child: Child<'_>, parent: &Backing) -> Result<(), OpenError>
             ))
         })
     };
-    let Some(recorded) = child.2.fingerprint() else { return by_time(predates_link(child, parent)?) };
-    if parent.file_len > recorded.file_len.saturating_add(SLACK)
-        || sample(parent)?.samples != recorded.samples
+    let Some(recorded) = child.2.fingerprint().filter(|recorded| recorded.parent == parent.id) else {
+        return by_time(predates_link(child, parent)?);
+    };
+    // Under the recorded stamp, the samples can still reveal a write whose time was reset.
+    let stamp = stamp(&**parent.disk())?;
+    let is_sampled =
+        recorded.content.is_none_or(|content| content.checksum.is_none() || Some(content.stamp) == stamp);
+    if is_sampled
+        && (parent.file_len > recorded.file_len.saturating_add(SLACK)
+            || sample(parent)?.samples != recorded.samples)
     {
         return Err(modified(parent));
     }

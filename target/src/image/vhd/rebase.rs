@@ -78,16 +78,12 @@ pub(super) fn expect_parent(file: &dyn BlockFile, now: Uuid, next: Uuid) -> Resu
 
 /// Sets the disk's unique ID, and clears the write ID that belonged to the old one.
 pub(super) fn set_identity(file: &dyn BlockFile, id: Uuid) -> Result<(), OpenError> {
-    update_footer(file, |footer| footer.with_unique_id(id).with_write_id(Uuid::nil()))
+    set_ids(file, (id, Uuid::nil()))
 }
 
-/// Gives `heir` the write ID of `file`, so that it matches the fingerprints in the children of `file`.
-pub(in crate::image) fn inherit_write_id(
-    heir: &dyn BlockFile,
-    file: &dyn BlockFile,
-) -> Result<(), OpenError> {
-    let id = find_footer(file)?.footer.write_id();
-    update_footer(heir, |footer| footer.with_write_id(id))
+/// Sets the disk's unique ID and its write ID.
+pub(in crate::image) fn set_ids(file: &dyn BlockFile, (id, write_id): (Uuid, Uuid)) -> Result<(), OpenError> {
+    update_footer(file, |footer| footer.with_unique_id(id).with_write_id(write_id))
 }
 
 pub(super) fn update_footer(

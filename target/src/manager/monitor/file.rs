@@ -80,7 +80,7 @@ pub(super) struct Watch {
     role: Role,
     /// Whether a new modification time alone counts as an overwrite. Set for the read-only files of a qcow2
     /// LUN, because another qcow2 image can have an identical header, and the cached mapping tables would
-    /// then point to the wrong data.
+    /// then point to the wrong data. Also set for the parents of a VHD, whose headers a write need not change.
     pub(super) mtime_means_overwrite: bool,
     /// Locked for a whole check, which may hang.
     history: Mutex<History>,

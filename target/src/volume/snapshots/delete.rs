@@ -73,6 +73,9 @@ pub(crate) fn plan(
         return Err(VolumeError::Protected(snapshot));
     }
     let child = children.pop().map(|(file, _)| file);
+    if let Some(child) = child.as_ref().filter(|child| *child != image) {
+        dependents.protect_rewrite(child, *format).map_err(at(child))?;
+    }
     let checksums = Checksums::take(volume, child.as_deref(), parents)?;
     Ok(Plan { name: name.into(), snapshot, child, checksums })
 }

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
 
 const ATTRIBUTE: &str = "user.lunkeep.checksum";
+const ATTRIBUTE_TIMEOUT: Duration = Duration::from_millis(500);
 const MEMORY_ENTRIES: usize = 1 << 16;
 /// The coarsest resolution of modification times, that of FAT.
 const TIME_RESOLUTION: Duration = Duration::from_secs(2);
@@ -34,8 +35,6 @@ pub(super) fn set(file: &File, key: u64, sum: u64) {
     if let Some(age) = coarse.and_then(|found| found.modified().ok()?.elapsed().ok()) {
         std::thread::sleep(TIME_RESOLUTION.saturating_sub(age));
     }
-    if fsetxattr(file, ATTRIBUTE, [key, sum].map(u64::to_be_bytes).as_flattened(), XattrFlags::empty())
-        .is_err()
     {
         let mut memory = memory();
         if memory.len() >= MEMORY_ENTRIES {
@@ -43,4 +42,12 @@ pub(super) fn set(file: &File, key: u64, sum: u64) {
         }
         memory.insert(key, sum);
     }
+    // Setting the attribute blocks on a frozen file system, which must stay readable.
+    let (Ok(file), (done, finished)) = (file.try_clone(), mpsc::channel::<()>()) else { return };
+    drop(std::thread::Builder::new().spawn(move || {
+        let _ =
+            fsetxattr(file, ATTRIBUTE, [key, sum].map(u64::to_be_bytes).as_flattened(), XattrFlags::empty());
+        drop(done);
+    }));
+    let _ = finished.recv_timeout(ATTRIBUTE_TIMEOUT);
 }
