@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::provisional::{OPEN, provisional};
+
 /// The mode in which an image is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
@@ -36,7 +38,7 @@ pub trait Environment: Send + Sync + fmt::Debug {
     /// Like [`Environment::content_guid`], for the time until the image is closed.
     #[doc(hidden)]
     fn provisional_guid(&self) -> io::Result<Uuid> {
-        self.content_guid().map(super::provisional::provisional)
+        self.content_guid().map(|id| provisional(id, OPEN))
     }
 
     /// The host's boot ID, or nil if it has none.

@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::chain::Backing;
 use super::copy::CopyError;
 use super::environment::foretold;
-use super::provisional::provisional;
+use super::provisional::{MERGING, is_merging, provisional};
 use super::tools::{self, Progress};
 use super::{
     Access, BlockFile, Disk, DiskError, Environment, FileKey, Format, Lineage, OpenError, ParentFile,
@@ -121,7 +121,7 @@ pub(crate) fn prepare(
     let lineage = Lineage::new(Arc::clone(&parent.parents));
     // The children of a VHD detect a partly merged copy by its checksum.
     let next = match format {
-        Format::Vhdx => provisional(env.random_guid().map_err(MergeError::Random)?),
+        Format::Vhdx => provisional(env.random_guid().map_err(MergeError::Random)?, MERGING),
         _ => final_identity(format, file, heir, &**env)?,
     };
     let now = format.identity(&parent.file)?;
@@ -141,19 +141,21 @@ pub(crate) fn prepare(
     let grow = || {
         if grows { format.resize(&parent.file, size, &next_env).map_err(MergeError::Grow) } else { Ok(()) }
     };
-    if format == Format::Vhd {
-        let old = vhd::ids(&*parent.file)?;
-        vhd::set_ids(&*parent.file, (next, vhd::MERGING))?;
-        grow().inspect_err(|_| {
-            if format.inspect(&parent.file).is_ok_and(|info| info.virtual_size == old_size) {
-                drop(vhd::set_ids(&*parent.file, old));
-            }
-        })?;
+    let is_vhd = format == Format::Vhd;
+    let write_id = is_vhd.then(|| vhd::ids(&*parent.file)).transpose()?.unwrap_or_default().1;
+    let set_ids = |id, write_id| match format {
+        Format::Vhd => vhd::set_ids(&*parent.file, (id, write_id)),
+        _ => format.set_identity(&parent.file, id, env),
+    };
+    set_ids(next, vhd::MERGING)?;
+    grow().inspect_err(|_| {
+        if format.inspect(&parent.file).is_ok_and(|info| info.virtual_size == old_size) {
+            drop(set_ids(now, write_id));
+        }
+    })?;
+    if is_vhd {
         // Copies from before earlier writes have the old ID too.
         format.expect_parent(file, next, next, env)?;
-    } else {
-        grow()?;
-        format.set_identity(&parent.file, next, env)?;
     }
     Ok(open_parent()?)
 }
@@ -176,6 +178,14 @@ pub(crate) fn finish(
         format.set_identity(parent, next, env)?;
     }
     Ok(())
+}
+
+/// Whether a merge into `file` has not finished, so that it is valid only under its child.
+pub(crate) fn is_unfinished(format: Format, file: &Arc<dyn BlockFile>) -> bool {
+    match format {
+        Format::Vhd => vhd::ids(&**file).is_ok_and(|(_, write_id)| write_id == vhd::MERGING),
+        _ => format.identity(file).is_ok_and(is_merging),
+    }
 }
 
 fn final_identity(

@@ -208,6 +208,25 @@ pub(crate) fn refuse_deleted(file: &Path) -> Result<(), String> {
     }
 }
 
+/// Fails if recovery from an interrupted snapshot or revert may still remove or rename `file`.
+pub(crate) fn refuse_pending(file: &Path) -> Result<(), String> {
+    let Ok(file) = file.canonicalize() else { return Ok(()) };
+    let own = Catalog::load(&file).ok().flatten().map(|catalog| (file.clone(), catalog));
+    let owners = owners(&file).into_iter().flatten().map(|(image, catalog, _)| (image, catalog));
+    for (image, catalog) in own.into_iter().chain(owners) {
+        if let Some(pending @ Pending { action: Action::Create { .. } | Action::Revert, .. }) =
+            catalog.pending
+            && (image == file || pending.backup(&image) == file)
+        {
+            return Err(format!(
+                "a snapshot operation on {} has not finished; if it was interrupted, serve that image once",
+                image.display()
+            ));
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

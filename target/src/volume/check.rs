@@ -117,6 +117,9 @@ pub(super) fn check_lun(
             .map_err(ImageError::from)?;
         let lun = LunSpec { format: Some(image.format), ..lun.clone() };
         images::admit(&lun, &image.file, &mut seen.dependents, settings.break_children)?;
+        if lun.read_only {
+            images::verify(image)?;
+        }
     }
     let kept = LunFolder::peek(state, &lun.path, access)?;
     if let Some(kept) = &kept {

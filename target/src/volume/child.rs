@@ -9,14 +9,14 @@ use uuid::Uuid;
 
 use super::dependents::Dependents;
 use super::error::{VolumeError, at};
-use super::{dependents, displaced, images};
+use super::{altered, dependents, displaced, images};
 use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, host_parents};
 use crate::image::advice::shell;
 use crate::image::vhd::Checksum;
 use crate::image::{
-    Access, BlockFile, ChildOptions, Disk, Environment, Format, Lineage, OpenError, OpenErrorKind, chain,
-    decide, is_provisional, vhd, vhdx,
+    Access, BlockFile, ChildOptions, Environment, Format, Lineage, OpenError, OpenErrorKind, chain, decide,
+    is_provisional, vhd, vhdx,
 };
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::settings::paths::real_name;
@@ -84,29 +84,9 @@ pub(crate) fn parent_identity(
     format: Format,
     file: &Arc<dyn BlockFile>,
 ) -> Result<Uuid, VolumeError> {
+    altered::refuse_partly_merged(parent, format, file)?;
     let id = format.identity(file).map_err(at(parent))?;
-    if is_provisional(id) || format == Format::Vhd && vhd::is_merging(&**file) {
-        Err(VolumeError::UnclosedParent(parent.into()))
-    } else {
-        Ok(id)
-    }
-}
-
-/// Fails if `disk`, at `path`, is a VHD snapshot with another checksum than its catalog has recorded.
-pub(crate) fn refuse_changed_snapshot(path: &Path, disk: &dyn Disk) -> Result<(), VolumeError> {
-    if disk.vhd_layer().is_none() {
-        return Ok(());
-    }
-    let identity = host_children::identity_at(path, Format::Vhd).map_err(at(path))?.to_string();
-    for (_, catalog, name) in snapshots::owners(path)? {
-        if let Some(sum) =
-            catalog.entry(&name).filter(|entry| entry.identity == identity).and_then(|entry| entry.checksum)
-            && vhd::checksum(disk, &|| false).map_err(at(path))? != sum
-        {
-            return Err(VolumeError::ChangedSnapshot(path.into()));
-        }
-    }
-    Ok(())
+    if is_provisional(id) { Err(VolumeError::UnclosedParent(parent.into())) } else { Ok(id) }
 }
 
 /// Fails if a parent of the VHD in `file` has changed. Damage to the VHD itself is not reported.
@@ -138,6 +118,7 @@ pub(crate) fn create(
     existing: Existing,
     proceed: impl FnOnce() -> Result<(), VolumeError>,
 ) -> Result<(u64, Arc<HostFile>), VolumeError> {
+    snapshots::refuse_pending(parent).map_err(VolumeError::Reported)?;
     let (size, new) = build(path, format, parent, (size, block_size), parents, existing, Checksum::Now)?;
     proceed()?;
     let file = new.file();
@@ -181,7 +162,7 @@ fn build(
     let disk =
         format.open_in(Arc::clone(&file), Access::ReadOnly, &environment, &lineage).map_err(at(parent))?;
     may_have_child(parent, format, disk.chain_depth())?;
-    refuse_changed_snapshot(parent, &*disk)?;
+    altered::refuse_changed_snapshot(parent, &*disk)?;
     dependents::record_ancestors(&parents.files.chain(&host, disk.chain_depth()));
     let geometry = disk.geometry();
     let size = size.unwrap_or(geometry.size);

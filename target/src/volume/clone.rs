@@ -136,9 +136,7 @@ impl Golden {
         if let DiskFormat::Builtin(format) = source.format {
             images::refuse_unrecovered_backing(&source.file, format, &source.lineage)?;
         }
-        if source.file.is_at(&self.path) {
-            child::refuse_changed_snapshot(&self.path, &*source.disk)?;
-        }
+        super::altered::refuse(&source.file, source.format, &*source.disk)?;
         Ok(source)
     }
 

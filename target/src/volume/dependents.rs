@@ -113,14 +113,20 @@ impl Dependents {
     }
 
     /// Checks that the known children of `parent` stay valid if its file changes but its content does not.
-    pub(crate) fn protect_rewrite(&mut self, parent: &Path, format: Format) -> Result<(), DependentsError> {
+    /// On SMB, only the `file` that holds a write lock can be read.
+    pub(crate) fn protect_rewrite(
+        &mut self,
+        parent: &Path,
+        format: Format,
+        file: &Arc<dyn BlockFile>,
+    ) -> Result<(), DependentsError> {
         if format != Format::Vhd {
             return Ok(());
         }
-        let (file, id) = (host_children::unlocked(parent)?, host_children::identity_at(parent, format)?);
+        let id = format.identity(file).map_err(io::Error::other)?;
         let relies_on_time = |child: &PathBuf| {
             host_children::unlocked(child)
-                .is_ok_and(|child| vhd::relies_on_time(&*child, &*file).unwrap_or(false))
+                .is_ok_and(|child| vhd::relies_on_time(&*child, &**file).unwrap_or(false))
         };
         // A child that is missed only refuses the parent, so a failed search is no obstacle.
         let child =

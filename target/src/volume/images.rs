@@ -192,8 +192,21 @@ pub(crate) fn open_admitted(
         }
         tracing::warn!(image = %lun.path.display(), "the images that were based on this one no longer open");
     }
-    open_file(&lun, file, access_of(&lun), parents)
-        .inspect(|image| try_complete_fingerprint(&lun.path, &*image.disk))
+    let image = open_file(&lun, file, access_of(&lun), parents)?;
+    verify(&image)?;
+    Ok(image)
+}
+
+/// Checks a newly opened image that is read-only, or records the checksum of a writable VHD's parent.
+pub(super) fn verify(OpenImage { format, disk, file }: &OpenImage) -> Result<(), ImageError> {
+    if disk.geometry().read_only {
+        super::altered::refuse(file, *format, &**disk).map_err(|error| HostFileError::Io {
+            path: file.path().into(),
+            source: io::Error::other(error),
+        })?;
+    }
+    try_complete_fingerprint(file.path(), &**disk);
+    Ok(())
 }
 
 /// Records the checksum of a VHD's parent. The image works without it, and the next start tries again.

@@ -394,6 +394,7 @@ fn open_other(
         images::open_file(&spec, file, access, parents)
     });
     let open = open?;
+    images::verify(&open)?;
     refuse_changed((&open.file, open.format, &*open.disk), &fences.state, parents)?;
     record_chain(&open.file, open.disk.chain_depth(), open.format, parents);
     Ok(Loadable::Other(LunSpec { format: Some(open.format), ..spec }, open))

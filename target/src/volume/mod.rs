@@ -4,6 +4,7 @@
 //! [`clone`] create images from others. [`media`], [`snapshots`] and [`detach`] change the image of a served LUN.
 //! [`dependents`] refuses changes to an image that others are based on.
 
+pub(crate) mod altered;
 pub(crate) mod backing;
 #[cfg(feature = "cli")]
 pub(crate) mod backup;

@@ -297,6 +297,26 @@ fn partly_merged_vhd_cannot_be_written_or_swapped() {
 }
 
 #[test]
+fn partly_merged_parent_is_not_read_alone() {
+    for (format, limit) in [("vhd", 1_000_000), ("vhdx", 5_000_000)] {
+        let folder = Folder::new();
+        image(&folder, &format!("create --size 8M p.{format}"));
+        write(&folder, &format!("c.{format},from={}", folder.name(&format!("p.{format}"))), 1);
+        shell(&folder, &format!("! prlimit --fsize={limit} {} image merge c.{format}", PROGRAMS.target));
+        for line in [
+            "image convert p.X a.raw",
+            "serve --listen 127.0.0.1:0 --disk p.X,ro",
+            "serve --listen 127.0.0.1:0 --disk a.raw,from=p.X",
+        ] {
+            let outcome = run(&folder, &line.replace('X', format));
+            assert!(outcome.stderr.contains("Finish the merge"), "{outcome}");
+        }
+        image(&folder, &format!("merge c.{format}"));
+        image(&folder, &format!("convert p.{format} a.raw"));
+    }
+}
+
+#[test]
 fn qemu_opens_the_result_of_an_online_merge() {
     if !foreign::available(&["qemu-io"]) {
         return;
@@ -346,7 +366,12 @@ fn changed_snapshot_without_a_child_is_refused() {
     shell(&folder, "cp d.b.vhd saved");
     write_with_qemu(&folder, "d.b.vhd", 2);
     let clone = folder.name("clone.vhdx");
-    for command in [&["snapshot", "revert", "b"][..], &["lun", "clone", "0", &clone, "--snapshot", "b"]] {
+    let read_only = folder.name("d.b.vhd,ro");
+    for command in [
+        &["snapshot", "revert", "b"][..],
+        &["lun", "add", &read_only],
+        &["lun", "clone", "0", &clone, "--snapshot", "b"],
+    ] {
         let error = ctl_refused(&target, command);
         assert!(error.contains("modified since that snapshot"), "{error}");
     }

@@ -241,6 +241,13 @@ fn interrupted_revert_is_recovered_safely() {
     let bench = Bench::new(3);
     kill_mid_revert(&bench);
     let (image, away) = (bench.work.name("b/disk.vhd"), Folder::new());
+    // Recovery will discard the image, so nothing may build on it.
+    let child = bench.work.name("b/child.vhd");
+    for line in [["image", "create", "--parent", &image, &child], ["image", "resize", "--size", "1G", &image]]
+    {
+        let refused = PROGRAMS.target(line);
+        assert!(refused.stderr.contains("has not finished"), "{refused}");
+    }
     fs::rename(bench.work.file("a"), away.file("a")).unwrap();
     let refused = PROGRAMS.target(["serve", "--listen", "127.0.0.1:0", "--disk", &image]);
     assert!(refused.stderr.contains("disk.vhdx.lunkeep-snapshots, which is missing"), "{refused}");

@@ -70,7 +70,8 @@ pub(super) fn has_hidden_holder(file: &File) -> bool {
 /// The PIDs that `/proc/locks` lists for `inode`. The result may be incomplete: the kernel omits other hosts
 /// and PID namespaces, and skips an entry if an earlier one is removed between two reads.
 fn listed_holders(inode: u64) -> Vec<u32> {
-    parse_lock_holders(&fs::read_to_string("/proc/locks").unwrap_or_default(), inode)
+    let read = |_| parse_lock_holders(&fs::read_to_string("/proc/locks").unwrap_or_default(), inode);
+    (0..3).map(read).find(|holders| !holders.is_empty()).unwrap_or_default()
 }
 
 /// The processes with a lock on inode `inode`, from the text of `/proc/locks` (proc_locks(5)).

@@ -22,6 +22,7 @@ use crate::image::{
 };
 use crate::store::replace::{file_at, leads_to};
 use crate::store::snapshots::refuse_deleted;
+use crate::volume::altered::refuse_partly_merged;
 use crate::volume::sector_size;
 use crate::volume::source::{Source, Space};
 
@@ -76,6 +77,9 @@ impl Input {
         }
         refuse_deleted(from)?;
         let source = args.source.read(from, (args.input_format, "-f "), scratch, stop)?;
+        if let Some(format) = source.format.builtin() {
+            refuse_partly_merged(from, format, &(source.file.clone() as _))?;
+        }
         let disk = source.disk.clone();
         Ok(Self {
             geometry: source.geometry(sector_size::as_served(from)),

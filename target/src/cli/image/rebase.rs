@@ -12,7 +12,7 @@ use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
 use crate::backend::file::host_parents;
 use crate::image::{Access, Format, OpenErrorKind, chain, rebase, vhd};
-use crate::store::snapshots::backed_up_image;
+use crate::store::snapshots::{backed_up_image, refuse_pending};
 use crate::volume::child::{make_whole, may_have_child, parent_identity};
 use crate::volume::dependents::{self, Dependents};
 
@@ -55,6 +55,10 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     let image = &args.image;
     let failed = |e: &dyn std::fmt::Display| image.failed(e);
     let of_parent = |e: &dyn std::fmt::Display| format!("{}: {e}", args.parent.display());
+    // An unsafe rebase may be needed before recovery can run.
+    if !args.unchecked {
+        refuse_pending(&args.parent)?;
+    }
     make_whole(&args.parent)?;
     check_no_parent_cycle(args)?;
     let opened = image.open(Access::ReadWrite)?;
@@ -106,7 +110,9 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
         break_children(&opened)?;
     }
     if !args.unchecked {
-        Dependents::default().protect_rewrite(&image.path, opened.format).map_err(|e| image.failed(e))?;
+        Dependents::default()
+            .protect_rewrite(&image.path, opened.format, &opened.file)
+            .map_err(|e| image.failed(e))?;
     }
     dependents::record(&args.parent, id, &image.path).map_err(|e| e.to_string())?;
     warn_if_unrecorded(&args.parent, format, &image.path);

@@ -16,6 +16,7 @@ use crate::backend::file::host_parents;
 use crate::backend::file::new_file::{can_be_renamed, folder_of, imitate, replace};
 use crate::image::{Access, BlockFile, Format, Lineage, chain, merge, vhd};
 use crate::settings::paths::real_name;
+use crate::store::snapshots::refuse_pending;
 use crate::volume::child::{Current, may_have_child, parent_has_moved, snapshot_path};
 use crate::volume::dependents::{self, Dependents};
 
@@ -39,6 +40,7 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result<(), Str
     let image = &args.image;
     let opened = image.open(Access::ReadWrite)?;
     let path = image.real()?;
+    refuse_pending(&path)?;
     let base = snapshot_path(&path, args.name.as_deref())?;
     args.children.allow_change(&opened.host, opened.format)?;
     // Open and close the disk to replay any log left by a crash. The image cannot be written once it is a
@@ -89,6 +91,7 @@ pub(super) fn reset(args: &ResetArgs, stop: &AtomicBool) -> Result<(), String> {
     let image = &args.image;
     let opened = image.open(Access::ReadWrite)?;
     let path = image.real()?;
+    refuse_pending(&path)?;
     let current = current(&path, &opened);
     let parent = current.base()?;
     args.children.allow_change(&opened.host, opened.format)?;
@@ -120,9 +123,12 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     let image = &args.image;
     let opened = image.open(Access::ReadWrite)?;
     let path = image.real()?;
+    refuse_pending(&path)?;
     let parent = current(&path, &opened).parent()?;
     let info = opened.format.inspect(&opened.file).map_err(|e| image.failed(e))?;
-    Dependents::default().protect_rewrite(&image.path, opened.format).map_err(|e| image.failed(e))?;
+    Dependents::default()
+        .protect_rewrite(&image.path, opened.format, &opened.file)
+        .map_err(|e| image.failed(e))?;
     let file = opened.folders.writable(&parent).map_err(|e| e.to_string())?;
     let id = opened.format.identity(&file.file).map_err(|e| format!("{}: {e}", parent.display()))?;
     args.children.allow(

@@ -13,6 +13,7 @@ use super::open::{Opened, ParentArgs, SourceArgs, open};
 use super::{OutputArgs, bytes, work};
 use crate::cli::output;
 use crate::image::{Access, DiskFormat, Format, chain, qcow2, tools};
+use crate::store::snapshots::refuse_pending;
 use crate::volume::dependents::Dependents;
 use crate::volume::source::Source;
 
@@ -192,6 +193,7 @@ pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String>
     // The children need not be invalidated: a resize only adds or removes zeros, so any child that still
     // opens afterwards has unchanged content.
     args.children.allow_change(&opened.host, opened.format)?;
+    refuse_pending(&image.path)?;
     if let (true, NewSize::Absolute(size)) = (args.shrink, args.size) {
         opened.format.undo_shrink(&opened.file, size).map_err(|e| failed(&e))?;
     }
@@ -250,7 +252,9 @@ pub(super) fn compact(args: &CompactArgs, stop: &AtomicBool) -> Result<(), Strin
     };
     let before = sizes();
     let opened = image.open(Access::ReadWrite)?;
-    Dependents::default().protect_rewrite(&image.path, opened.format).map_err(|e| image.failed(e))?;
+    Dependents::default()
+        .protect_rewrite(&image.path, opened.format, &opened.file)
+        .map_err(|e| image.failed(e))?;
     // Open the image with all its parents, so that a broken chain fails before compaction starts.
     let disk = opened.disk_for_maintenance().map_err(|e| image.failed(e))?;
     if !disk.geometry().thin {

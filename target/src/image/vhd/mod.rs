@@ -59,7 +59,7 @@ use layer::ParentLink;
 use layout::{FooterLocation, FoundFooter, Layout, Shape, find_footer};
 pub(super) use parent_check::ids;
 pub(crate) use parent_check::{
-    Checksum, accepts_parent, complete_fingerprint, fingerprint, is_merging, record_parent, relies_on_time,
+    Checksum, accepts_parent, complete_fingerprint, fingerprint, record_parent, relies_on_time,
 };
 pub(super) use rebase::set_ids;
 pub(crate) use rebase::{relink, set_parent_path};
@@ -173,10 +173,12 @@ fn link_of(file: &dyn BlockFile, found: &FoundFooter, layout: &Layout) -> Result
     if found.footer.kind()? != Kind::Differencing {
         return Ok(None);
     }
+    let mut ids = layout.header.parent_ids();
+    ids.dedup();
     Ok(Some(Link {
         format: Format::Vhd,
         names: layout.header.parent_names(file),
-        ids: layout.header.parent_ids(),
+        ids,
         size: layout.shape.size,
         logical_block: 512,
     }))

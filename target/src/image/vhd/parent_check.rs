@@ -44,11 +44,6 @@ pub(in crate::image) fn ids(file: &dyn BlockFile) -> Result<(Uuid, Uuid), OpenEr
     find_footer(file).map(|found| (found.footer.unique_id(), found.footer.write_id()))
 }
 
-/// Whether a merge into the disk has not finished.
-pub(crate) fn is_merging(file: &dyn BlockFile) -> bool {
-    ids(file).is_ok_and(|(_, write_id)| write_id == MERGING)
-}
-
 /// The VHD time at which Lunkeep opened a disk to write it, if its write ID has one.
 fn opened_at(write_id: Uuid) -> Option<u32> {
     let time = write_id.get_timestamp().filter(|_| write_id.get_version_num() == 7)?;

@@ -20,6 +20,7 @@ use super::trim::ContentLayout;
 use super::{MIB, transfer};
 use crate::image::OpenErrorKind;
 use crate::image::chain::Backing;
+use crate::image::provisional::is_merging;
 use crate::image::{
     Access, BlockFile, BlockStatus, Disk, DiskError, Environment, FlushGate, Format, Geometry, Health,
     Lineage, Loans, OpenError, Remnant, Storage,
@@ -133,6 +134,15 @@ impl Vhdx {
             Access::ReadOnly => Arc::clone(&container.view),
             Access::ReadWrite => {
                 next = recover(&file, &mut container, env)?;
+                // A writable open abandons a merge whose child is lost.
+                let old = container.headers.current().data_write;
+                if is_merging(old) {
+                    let failed = |e| OpenError::io(Format::Vhdx, "headers", e);
+                    let new = env.content_guid().map_err(failed)?;
+                    if new != old {
+                        container.headers.update(&*file, |header| header.data_write = new).map_err(failed)?;
+                    }
+                }
                 file
             }
         };

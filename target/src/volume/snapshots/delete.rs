@@ -20,7 +20,7 @@ use crate::backend::file::{
     HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk, host_children,
 };
 use crate::image::tools::Part;
-use crate::image::{Access, BlockFile, Disk, Environment, ParentFile, chain, merge, vhd};
+use crate::image::{Access, BlockFile, Disk, Environment, Format, ParentFile, chain, merge, vhd};
 use crate::settings::spec::LunSpec;
 use crate::store::snapshots::{Action, Catalog, Pending, file_of};
 use crate::volume::dependents::Dependents;
@@ -74,7 +74,8 @@ pub(crate) fn plan(
     }
     let child = children.pop().map(|(file, _)| file);
     if let Some(child) = child.as_ref().filter(|child| *child != image) {
-        dependents.protect_rewrite(child, *format).map_err(at(child))?;
+        let file = host_children::unlocked(child).map_err(at(child))?;
+        dependents.protect_rewrite(child, *format, &file).map_err(at(child))?;
     }
     let checksums = Checksums::take(volume, child.as_deref(), parents)?;
     Ok(Plan { name: name.into(), snapshot, child, checksums })
@@ -282,11 +283,12 @@ impl Deletion<'_> {
             let closed = served.close().and(if is_served { Ok(()) } else { disk.close() });
             drop((served, disk));
             let backup = closed.map_err(VolumeError::from).and(backup).and_then(|backup| {
-                // The served image gets its final identity when it is closed.
-                if !is_served {
+                // A served VHD has no checksum of the snapshot, which is therefore finished only when it is
+                // opened in the image's place.
+                if !is_served || rollback.image.format != Format::Vhd {
                     let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
                         (child.clone(), Arc::new(HostEnvironment));
-                    merge::finish(rollback.image.format, &content, &snapshot.file, true, &environment)
+                    merge::finish(rollback.image.format, &content, &snapshot.file, !is_served, &environment)
                         .map_err(at(child.path()))?;
                 }
                 Ok(backup)
