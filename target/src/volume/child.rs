@@ -84,7 +84,7 @@ pub(crate) fn parent_identity(
     format: Format,
     file: &Arc<dyn BlockFile>,
 ) -> Result<Uuid, VolumeError> {
-    altered::refuse_partly_merged(parent, format, file)?;
+    altered::refuse_partly_merged(format, file).map_err(at(parent))?;
     let id = format.identity(file).map_err(at(parent))?;
     if is_provisional(id) { Err(VolumeError::UnclosedParent(parent.into())) } else { Ok(id) }
 }
@@ -162,7 +162,7 @@ fn build(
     let disk =
         format.open_in(Arc::clone(&file), Access::ReadOnly, &environment, &lineage).map_err(at(parent))?;
     may_have_child(parent, format, disk.chain_depth())?;
-    altered::refuse_changed_snapshot(parent, &*disk)?;
+    altered::refuse_changed_snapshot(parent, &*disk).map_err(at(parent))?;
     dependents::record_ancestors(&parents.files.chain(&host, disk.chain_depth()));
     let geometry = disk.geometry();
     let size = size.unwrap_or(geometry.size);

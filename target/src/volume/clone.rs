@@ -136,7 +136,8 @@ impl Golden {
         if let DiskFormat::Builtin(format) = source.format {
             images::refuse_unrecovered_backing(&source.file, format, &source.lineage)?;
         }
-        super::altered::refuse(&source.file, source.format, &*source.disk)?;
+        super::altered::refuse(&source.file, source.format, &*source.disk)
+            .map_err(super::error::at(&self.path))?;
         Ok(source)
     }
 

@@ -168,10 +168,6 @@ pub(crate) enum VolumeError {
     RawParent(PathBuf),
     #[error("{} was not closed after it was last written, so it cannot be a parent. Serve it writable once, or use a copy from `image convert`", .0.display())]
     UnclosedParent(PathBuf),
-    #[error("{} holds a part of its child's data. Finish the merge by repeating its command; if the child is lost, serve this image writable once", .0.display())]
-    PartlyMerged(PathBuf),
-    #[error("{} has been modified since that snapshot was taken; restore it, or copy its present content with `image convert`", .0.display())]
-    ChangedSnapshot(PathBuf),
     #[error("{} has {MAX_CHAIN_DEPTH} files in its chain already; merge some of them first", .0.display())]
     ChainTooLong(PathBuf),
     #[error("{} is a {found} image and cannot be the parent of a {child} image: the formats must match", path.display())]

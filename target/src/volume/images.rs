@@ -200,10 +200,8 @@ pub(crate) fn open_admitted(
 /// Checks a newly opened image that is read-only, or records the checksum of a writable VHD's parent.
 pub(super) fn verify(OpenImage { format, disk, file }: &OpenImage) -> Result<(), ImageError> {
     if disk.geometry().read_only {
-        super::altered::refuse(file, *format, &**disk).map_err(|error| HostFileError::Io {
-            path: file.path().into(),
-            source: io::Error::other(error),
-        })?;
+        super::altered::refuse(file, *format, &**disk)
+            .map_err(|source| HostFileError::Io { path: file.path().into(), source })?;
     }
     try_complete_fingerprint(file.path(), &**disk);
     Ok(())

@@ -78,7 +78,8 @@ impl Input {
         refuse_deleted(from)?;
         let source = args.source.read(from, (args.input_format, "-f "), scratch, stop)?;
         if let Some(format) = source.format.builtin() {
-            refuse_partly_merged(from, format, &(source.file.clone() as _))?;
+            refuse_partly_merged(format, &(source.file.clone() as _))
+                .map_err(|error| format!("{}: {error}", from.display()))?;
         }
         let disk = source.disk.clone();
         Ok(Self {

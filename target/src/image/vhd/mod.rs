@@ -42,6 +42,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::chain::Backing;
 use super::first_write::FirstWrite;
 use super::pack::PackError;
 use super::tools::Progress;
@@ -128,6 +129,19 @@ fn open_dynamic(
         Some(link) => Some(lineage.open_parent(&link, env)?),
         None => None,
     };
+    build_dynamic(file, (found, layout), access, renewed, backing, env)
+}
+
+/// Keeps its copies of footers and headers off the stack while [`open_dynamic`] recurses through a chain.
+#[inline(never)]
+fn build_dynamic(
+    file: Arc<dyn BlockFile>,
+    (found, layout): (&FoundFooter, Layout),
+    access: Access,
+    renewed: Option<Footer>,
+    backing: Option<Backing>,
+    env: &Arc<dyn Environment>,
+) -> Result<Arc<dyn Disk>, OpenError> {
     backing
         .iter()
         .try_for_each(|parent| parent_check::check((&*file, &found.footer, &layout.header), parent))?;
