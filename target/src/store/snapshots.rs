@@ -47,7 +47,7 @@ pub(crate) struct Entry {
     /// Whether the snapshot is being deleted. Its file may be partly merged, and is then valid only when read
     /// through its child.
     pub(crate) deleting: bool,
-    /// The checksum of a VHD that a revert has left behind, and that no child may be left to verify.
+    /// The checksum of a VHD snapshot, recorded when a revert removes it from the image's chain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) checksum: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! Refuses to read an image whose content is known not to be a state that the disk has had.
+//! Rejects partly merged images and modified snapshots.
 
 use std::io;
 use std::path::Path;

@@ -311,6 +311,10 @@ fn partly_merged_parent_is_not_read_alone() {
             let outcome = run(&folder, &line.replace('X', format));
             assert!(outcome.stderr.contains("Finish the merge"), "{outcome}");
         }
+        // The error's remedy for a lost child.
+        shell(&folder, &format!("mkdir alone; cp p.{format} alone"));
+        serve(&folder, &format!("alone/p.{format}")).stop();
+        image(&folder, &format!("convert alone/p.{format} b.raw"));
         image(&folder, &format!("merge c.{format}"));
         image(&folder, &format!("convert p.{format} a.raw"));
     }

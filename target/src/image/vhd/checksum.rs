@@ -54,7 +54,8 @@ fn recorded(layer: &Layer) -> Option<u64> {
     layer.link.as_ref()?.fingerprint()?.content?.checksum
 }
 
-/// Returns the checksum of `disk`, which nobody may be writing. Fails once `is_cancelled` returns true.
+/// Returns the checksum of `disk`. The caller must prevent concurrent writes. Fails once `is_cancelled`
+/// returns true.
 pub(crate) fn checksum(disk: &dyn Disk, is_cancelled: &dyn Fn() -> bool) -> Result<u64, OpenError> {
     let (layer, stamp) = (disk.vhd_layer(), stamp(disk)?);
     let cache = layer.as_ref().zip(stamp);
