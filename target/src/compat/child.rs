@@ -29,7 +29,7 @@ pub fn create(
     proceed: impl FnOnce() -> Result<(), String>,
 ) -> Result<(u64, Arc<HostFile>), String> {
     let proceed = || proceed().map_err(VolumeError::Reported);
-    Ok(child::create(path, format, parent, like, parents, existing, proceed)?)
+    Ok(child::create(path, format, parent, like, parents, existing, (&|| false, proceed))?)
 }
 
 pub fn snapshot_path(image: &Path, name: Option<&str>) -> Result<PathBuf, String> {

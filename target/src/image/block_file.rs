@@ -8,6 +8,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use uuid::Uuid;
+
 use super::{Extent, Loan};
 
 /// How the storage frees space.
@@ -34,6 +36,16 @@ pub struct FileVersion {
     /// Modification time since the Unix epoch.
     pub(crate) modified: Duration,
     pub(crate) inode: u64,
+}
+
+/// What shows, besides its length, that another process has modified a file.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangeCheck {
+    /// A new modification time.
+    Time,
+    /// A new modification time together with new headers.
+    Headers,
 }
 
 /// A host file or device with positioned I/O. All methods take `&self` and may run concurrently.
@@ -86,6 +98,18 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
     /// Returns `None` if the storage keeps no modification time.
     #[doc(hidden)]
     fn version(&self) -> io::Result<Option<FileVersion>> {
+        Ok(None)
+    }
+
+    /// If the file is open read-only, makes its reads fail while it differs from its present state.
+    #[doc(hidden)]
+    fn guard_reads(&self, _check: ChangeCheck) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// The checksum that was recorded for this VHD as a snapshot, given its unique ID and write ID.
+    #[doc(hidden)]
+    fn snapshot_checksum(&self, _ids: (Uuid, Uuid)) -> io::Result<Option<u64>> {
         Ok(None)
     }
 

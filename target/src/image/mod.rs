@@ -9,6 +9,7 @@ pub(crate) mod advice;
 pub mod block_file;
 #[doc(hidden)]
 pub mod chain;
+mod checksum;
 pub(crate) mod content;
 #[doc(hidden)]
 pub mod copy;
@@ -56,12 +57,14 @@ pub mod remnant;
 pub mod report;
 mod storage;
 pub mod tools;
+pub(crate) mod unclosed_parent;
 #[doc(hidden)]
 pub mod vhd;
 #[doc(hidden)]
 pub mod vhdx;
 pub(crate) mod vmdk;
 
+pub(crate) use block_file::ChangeCheck;
 #[doc(hidden)]
 pub use block_file::FileVersion;
 pub use block_file::{BlockFile, Deallocation};
@@ -72,6 +75,7 @@ pub use disk::{BlockStatus, Disk, DiskError, Geometry};
 pub use environment::{Access, Environment};
 pub use error::{CreateError, OpenError, OpenErrorKind};
 pub use extent::Extent;
+pub(crate) use extent::FileState;
 #[doc(hidden)]
 pub use flush_gate::FlushGate;
 pub use format::{Format, decide};

@@ -199,12 +199,12 @@ impl Manager {
             Watch::new(file, file.path(), Role::Extent { writer })
         });
         let mut files: Vec<_> = std::iter::successors(own, parent_of).take(depth).chain(extents).collect();
-        let first = match format {
-            Some(Format::Qcow2) => (!geometry.read_only).into(),
-            Some(Format::Vhd) => 1,
-            _ => files.len(),
-        };
-        files.iter_mut().skip(first).for_each(|file| file.mtime_means_overwrite = true);
+        if format == Some(Format::Qcow2) {
+            files
+                .iter_mut()
+                .skip((!geometry.read_only).into())
+                .for_each(|file| file.mtime_means_overwrite = true);
+        }
         files.into_iter().map(Arc::new).collect()
     }
 

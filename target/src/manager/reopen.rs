@@ -19,6 +19,7 @@ use crate::device::MediumChange;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::spec::LunSpec;
+use crate::store::StateLocation;
 use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
 use crate::volume::images::{self, OpenImage};
@@ -68,7 +69,10 @@ impl Manager {
         named.refuse_rbd("it reconnects by itself when Ceph is available again")?;
         let health = self.health_of(&named)?;
         let (lun, parents, checked) = (named.lun.clone(), self.parents.clone(), health.clone());
-        let planning = tokio::task::spawn_blocking(move || plan(&lun, &parents, &checked, request.force));
+        let (state, fallback) = (self.state.clone(), self.fallback_state.clone());
+        let planning = tokio::task::spawn_blocking(move || {
+            plan(&lun, state.or_fallback(&lun.path, fallback.as_deref()), &parents, &checked, request.force)
+        });
         let plan = planning.await.map_err(|error| Refusal::failed(error.to_string()))?;
         let refused = |reason: &dyn Display| Refusal::conflict(format!("{}: {reason}", named.name()));
         let plan = plan.map_err(|error| refused(&error))?;
@@ -96,6 +100,7 @@ impl Manager {
 
 struct Plan {
     spec: LunSpec,
+    state: StateLocation,
     /// The new file at the image's path, if the image was replaced. It is opened before the old file is
     /// closed, so that a failure leaves the old file readable.
     other: Option<OpenImage>,
@@ -109,6 +114,7 @@ struct Plan {
 /// Plans the reopen, running every check that is possible while the old image is still open.
 fn plan(
     lun: &PreparedLun,
+    state: StateLocation,
     parents: &Arc<ParentFolders>,
     health: &Health,
     force: bool,
@@ -125,7 +131,7 @@ fn plan(
             return Err(ReopenError::NeedsForce(Objection::Healthy));
         }
         // Treat the content as replaced, since the NBD server may now export a different disk.
-        return Ok(Plan { spec, other: None, size: None, replaces_content: true });
+        return Ok(Plan { spec, state, other: None, size: None, replaces_content: true });
     }
     // Check extents and backing files here. Unlike VHD and VHDX parents they have no identifier, so reopening
     // would not detect that they were replaced.
@@ -144,8 +150,10 @@ fn plan(
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(path));
     // Check the files for damage now, because the health monitor may not have detected it yet, or QEMU may
     // have died before the monitor's check.
+    let modified = lun.files(parents).iter().find_map(|file| file.check_unchanged().err());
     let damage =
         lun.disk.with_nbd(NbdBackend::check_files).and_then(Result::err).map(|error| error.to_string());
+    let damage = damage.or(modified.map(|error| error.to_string()));
     let damage =
         Some(health.finding()).filter(|it| it.block == Block::Everything).map(|it| it.reason).or(damage);
     let objection = if is_other {
@@ -161,12 +169,13 @@ fn plan(
         return Err(ReopenError::NeedsForce(objection));
     }
     if is_other {
-        let other = images::open_admitted(&spec, None, parents, &mut Dependents::default(), false);
+        let other = images::open_admitted(&spec, None, &state, parents, &mut Dependents::default(), false);
         let other = other.map_err(VolumeError::from)?;
         return Ok(Plan {
             size: Some(other.disk.geometry().size),
             other: Some(other),
             spec,
+            state,
             replaces_content: true,
         });
     }
@@ -184,7 +193,7 @@ fn plan(
             return Err(at(path)(error).into());
         }
     }
-    Ok(Plan { spec, other: None, size, replaces_content })
+    Ok(Plan { spec, state, other: None, size, replaces_content })
 }
 
 impl Plan {
@@ -197,7 +206,7 @@ impl Plan {
         health: &Health,
         reopened: impl FnOnce(bool),
     ) -> Result<(), VolumeError> {
-        let Self { spec, other, .. } = self;
+        let Self { spec, state, other, .. } = self;
         let work = |old: Option<Arc<dyn Disk>>| {
             let is_overwritten = health.finding().block == Block::Everything;
             let old = old.filter(|_| !is_overwritten);
@@ -207,11 +216,12 @@ impl Plan {
                 // Discard the sidecar file, since its metadata may point at data that never reached the disk.
                 file.drop_companion();
             }
+            let was_closed = file.is_none();
             drop(file);
             let writes_lost = !spec.read_only && (!is_clean || other.is_some());
             let opened = match other {
                 None if lun.format == DiskFormat::Nbd => nbd::connect(&spec).map_err(VolumeError::from),
-                _ => other.map_or_else(|| open_uncached(&spec, parents), Ok).map(
+                _ => other.map_or_else(|| open_uncached(&spec, was_closed, &state, parents), Ok).map(
                     |OpenImage { format, disk, file }| {
                         let spec = lun.image().spec.clone();
                         lun.set_image(LunImage { spec, format, file: Some(file) });
@@ -235,7 +245,12 @@ impl Plan {
 
 /// Opens the image, first dropping its page cache if it is writable. After a failed writeback Linux keeps the
 /// pages cached and marks them clean, so they would be read back as if they were durable.
-fn open_uncached(spec: &LunSpec, parents: &Arc<ParentFolders>) -> Result<OpenImage, VolumeError> {
+fn open_uncached(
+    spec: &LunSpec,
+    was_closed: bool,
+    state: &StateLocation,
+    parents: &Arc<ParentFolders>,
+) -> Result<OpenImage, VolumeError> {
     let access = images::access_of(spec);
     let file = Arc::new(HostFile::open(&spec.path, access)?);
     if let Some(descriptor) = file.descriptor().upgrade().filter(|_| access == Access::ReadWrite) {
@@ -243,5 +258,11 @@ fn open_uncached(spec: &LunSpec, parents: &Arc<ParentFolders>) -> Result<OpenIma
         let dropped = file.sync_data().and_then(|()| Ok(fadvise(&*descriptor, 0, None, Advice::DontNeed)?));
         dropped.map_err(at(&spec.path))?;
     }
-    Ok(images::open_file(spec, file, access, parents)?)
+    // An image that an earlier attempt has left unlocked may have children by now.
+    if was_closed {
+        images::admit(spec, &file, &mut Dependents::default(), false)?;
+    }
+    let image = images::open_file(spec, file, access, parents)?;
+    images::verify(&image, state, parents)?;
+    Ok(image)
 }

@@ -509,13 +509,6 @@ impl Manager {
             )));
         }
         group.select(&name)?;
-        for member in &mut group.members {
-            let snapshot = file_of(&member.image, &name);
-            member
-                .volume
-                .record_checksums(&member.named.lun, &snapshot)
-                .map_err(|reason| member.refused(reason))?;
-        }
         self.revert(&group, Some(&name), request.force).await?;
         Ok(group.changed(name))
     }

@@ -81,8 +81,11 @@ impl Manager {
         let read_only = new.read_only;
         if read_only != named.lun.image().spec.read_only {
             let (server, target, number) = (self.server.clone(), named.target.clone(), named.number);
+            let (state, fallback) = (self.state.clone(), self.fallback_state.clone());
             let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
-                media::set_read_only(lun, parents, read_only).map(|()| server.follow_access(&target, number))
+                let state = state.or_fallback(&lun.path, fallback.as_deref());
+                media::set_read_only(lun, &state, parents, read_only)
+                    .map(|()| server.follow_access(&target, number))
             };
             let event = if read_only { "made read-only" } else { "made writable" };
             self.change(named, MediumChange::Same, event, work).await?;

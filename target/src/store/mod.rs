@@ -52,6 +52,7 @@ pub(crate) mod replace;
 pub mod reservations;
 pub(crate) mod rules_version;
 pub(crate) mod runtime;
+pub(crate) mod snapshot_checksums;
 pub(crate) mod snapshots;
 
 pub use audit::AuditTrail;

@@ -47,9 +47,6 @@ pub(crate) struct Entry {
     /// Whether the snapshot is being deleted. Its file may be partly merged, and is then valid only when read
     /// through its child.
     pub(crate) deleting: bool,
-    /// The checksum of a VHD snapshot, recorded when a revert removes it from the image's chain.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) checksum: Option<u64>,
 }
 
 /// A transaction that may have changed the files of the image.
@@ -98,15 +95,7 @@ impl Catalog {
 
     /// Loads the catalog, or returns `None` if the image has none.
     pub(crate) fn load(image: &Path) -> Result<Option<Self>, StoreError> {
-        match record::load(&HostFiles, &Self::path(image)) {
-            Err(StoreError::Host { source, .. })
-                if matches!(source.kind(), ErrorKind::InvalidFilename | ErrorKind::NotADirectory)
-                    || source.kind() == ErrorKind::PermissionDenied && !image.exists() =>
-            {
-                Ok(None)
-            }
-            loaded => loaded,
-        }
+        load_beside(image, SUFFIX)
     }
 
     pub(crate) fn save(&self, image: &Path) -> Result<(), StoreError> {
@@ -130,7 +119,20 @@ impl Catalog {
     }
 }
 
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+/// Loads the record whose name is that of `image` followed by `suffix`, if there is one.
+pub(super) fn load_beside<R: Record>(image: &Path, suffix: &str) -> Result<Option<R>, StoreError> {
+    match record::load(&HostFiles, &with_suffix(image, suffix)) {
+        Err(StoreError::Host { source, .. })
+            if matches!(source.kind(), ErrorKind::InvalidFilename | ErrorKind::NotADirectory)
+                || source.kind() == ErrorKind::PermissionDenied && !image.exists() =>
+        {
+            Ok(None)
+        }
+        loaded => loaded,
+    }
+}
+
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()
@@ -181,15 +183,21 @@ pub(crate) fn backed_up_image(file: &Path) -> Option<PathBuf> {
     (own.len() < parts.len()).then(|| file.with_file_name(own.join(".")))
 }
 
-/// The images whose catalog may list `file` as a snapshot, each with that catalog and the snapshot's name.
-pub(crate) fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, StoreError> {
-    let Ok(file) = file.canonicalize() else { return Ok(Vec::new()) };
+/// The images of which `file` could be a snapshot, judging by its name, each with that snapshot's name.
+pub(super) fn possible_owners(file: &Path) -> Vec<(PathBuf, String)> {
+    let Ok(file) = file.canonicalize() else { return Vec::new() };
     let (whole, (_, extension)) = (file.file_name().unwrap_or_default().to_string_lossy(), split(&file));
     let stems = whole.match_indices('.').map(|(at, _)| whole.split_at(at).0);
+    let images = stems
+        .flat_map(|stem| [format!("{stem}{extension}"), stem.into()])
+        .map(|image| file.with_file_name(image));
+    images.filter_map(|image| name_of(&image, &file).map(|name| (image, name))).collect()
+}
+
+/// The images whose catalog may list `file` as a snapshot, each with that catalog and the snapshot's name.
+pub(crate) fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, StoreError> {
     let mut owners = Vec::new();
-    for image in stems.flat_map(|stem| [format!("{stem}{extension}"), stem.into()]) {
-        let image = file.with_file_name(image);
-        let Some(name) = name_of(&image, &file) else { continue };
+    for (image, name) in possible_owners(file) {
         owners.extend(Catalog::load(&image)?.map(|catalog| (image, catalog, name)));
     }
     Ok(owners)

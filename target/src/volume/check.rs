@@ -118,7 +118,7 @@ pub(super) fn check_lun(
         let lun = LunSpec { format: Some(image.format), ..lun.clone() };
         images::admit(&lun, &image.file, &mut seen.dependents, settings.break_children)?;
         if lun.read_only {
-            images::verify(image)?;
+            images::verify(image, state, parents)?;
         }
     }
     let kept = LunFolder::peek(state, &lun.path, access)?;

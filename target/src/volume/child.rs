@@ -7,7 +7,6 @@ use std::sync::Arc;
 use lunkeep_common::text::escape;
 use uuid::Uuid;
 
-use super::dependents::Dependents;
 use super::error::{VolumeError, at};
 use super::{altered, dependents, displaced, images};
 use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
@@ -16,7 +15,7 @@ use crate::image::advice::shell;
 use crate::image::vhd::Checksum;
 use crate::image::{
     Access, BlockFile, ChildOptions, Environment, Format, Lineage, OpenError, OpenErrorKind, chain, decide,
-    is_provisional, vhd, vhdx,
+    unclosed_parent, vhd, vhdx,
 };
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::settings::paths::real_name;
@@ -59,52 +58,47 @@ pub(crate) fn make_whole(parent: &Path) -> Result<(), VolumeError> {
     if take_up(Access::ReadOnly)? {
         take_up(Access::ReadWrite)?;
     }
-    // A copy does not need this, and `parent_identity` refuses a child if it fails.
-    let _ = finalize_identity(parent);
     Ok(())
-}
-
-/// Replaces the provisional identity of a VHDX that was not closed, unless an image depends on it.
-fn finalize_identity(path: &Path) -> Option<()> {
-    host_children::identity_at(path, Format::Vhdx).ok().filter(|id| is_provisional(*id))?;
-    // A guest can write a VHDX header to a raw disk.
-    let file = Arc::new(HostFile::open(path, Access::ReadWrite).ok()?);
-    let format =
-        decide(&*file, path, None).ok().filter(|_| Format::of_extension(path) != Some(Format::Raw))?;
-    Dependents::default().protect(&file, format).ok().filter(|()| format == Format::Vhdx)?;
-    dependents::break_children(&file, format).ok()
 }
 
 /// The identity that a new child records for `parent`, which is in `file`.
 ///
 /// # Errors
-/// Fails if the identity is unreadable or provisional.
+/// Fails if the identity is unreadable, or a merge into the parent is unfinished.
 pub(crate) fn parent_identity(
     parent: &Path,
     format: Format,
     file: &Arc<dyn BlockFile>,
 ) -> Result<Uuid, VolumeError> {
     altered::refuse_partly_merged(format, file).map_err(at(parent))?;
-    let id = format.identity(file).map_err(at(parent))?;
-    if is_provisional(id) { Err(VolumeError::UnclosedParent(parent.into())) } else { Ok(id) }
+    format.identity(file).map_err(at(parent))
 }
 
-/// Fails if a parent of the VHD in `file` has changed. Damage to the VHD itself is not reported.
+/// Fails if a parent of the image in `file` has changed. Damage to the image itself is not reported.
 pub(crate) fn refuse_changed_parent(
     format: Format,
     file: Arc<dyn BlockFile>,
     lineage: &Lineage,
 ) -> Result<(), OpenError> {
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
-    match (format == Format::Vhd).then(|| format.open_in(file, Access::ReadOnly, &environment, lineage)) {
-        Some(Err(error)) if error.kind() == OpenErrorKind::ParentNeeded => Err(error),
+    let error = match format {
+        Format::Vhd => format.open_in(file, Access::ReadOnly, &environment, lineage).err(),
+        _ => format
+            .link(&file)
+            .ok()
+            .flatten()
+            .filter(|link| unclosed_parent::recorded(&link.ids).is_some())
+            .and_then(|link| lineage.open_parent(&link, &environment).err()),
+    };
+    match error {
+        Some(error) if error.kind() == OpenErrorKind::ParentNeeded => Err(error),
         _ => Ok(()),
     }
 }
 
 /// Creates `path` as a child of `parent`, after opening the parent's whole chain. Returns the disk size and
-/// the file, which stays locked until dropped. `proceed` is called once the file is complete, before it gets
-/// its final name.
+/// the file, which stays locked until dropped. `is_cancelled` is polled while the parent is read. `proceed`
+/// is called once the file is complete, before it gets its final name.
 ///
 /// # Errors
 /// Fails if the parent is unusable, the format or size does not match it, `proceed` fails, or the file cannot
@@ -116,10 +110,11 @@ pub(crate) fn create(
     (size, block_size): (Option<u64>, Option<u64>),
     parents: &Arc<ParentFolders>,
     existing: Existing,
-    proceed: impl FnOnce() -> Result<(), VolumeError>,
+    (is_cancelled, proceed): (&dyn Fn() -> bool, impl FnOnce() -> Result<(), VolumeError>),
 ) -> Result<(u64, Arc<HostFile>), VolumeError> {
     snapshots::refuse_pending(parent).map_err(VolumeError::Reported)?;
-    let (size, new) = build(path, format, parent, (size, block_size), parents, existing, Checksum::Now)?;
+    let (size, new) =
+        build(path, format, parent, (size, block_size), parents, existing, (Checksum::Now, is_cancelled))?;
     proceed()?;
     let file = new.file();
     let id = host_children::identity_at(parent, format).map_err(at(parent))?;
@@ -143,7 +138,7 @@ fn build(
     (size, block_size): (Option<u64>, Option<u64>),
     parents: &Arc<ParentFolders>,
     existing: Existing,
-    checksum: Checksum,
+    (checksum, is_cancelled): (Checksum, &dyn Fn() -> bool),
 ) -> Result<(u64, NewFile), VolumeError> {
     snapshots::refuse_deleted(parent).map_err(VolumeError::Reported)?;
     make_whole(parent)?;
@@ -162,7 +157,7 @@ fn build(
     let disk =
         format.open_in(Arc::clone(&file), Access::ReadOnly, &environment, &lineage).map_err(at(parent))?;
     may_have_child(parent, format, disk.chain_depth())?;
-    altered::refuse_changed_snapshot(parent, &*disk).map_err(at(parent))?;
+    altered::refuse_changed_snapshot(&*disk).map_err(at(parent))?;
     dependents::record_ancestors(&parents.files.chain(&host, disk.chain_depth()));
     let geometry = disk.geometry();
     let size = size.unwrap_or(geometry.size);
@@ -188,14 +183,16 @@ fn build(
         logical_sector: geometry.logical_block,
         physical_sector: geometry.physical_block,
     };
+    let failed = |error| if is_cancelled() { VolumeError::Cancelled(path.into()) } else { at(parent)(error) };
     let fingerprint = || {
         vhd::fingerprint(
             &chain::Backing::new(format, &*file, parent.display(), disk.clone())?,
             checksum,
-            &|| false,
+            is_cancelled,
         )
     };
-    let fingerprint = (format == Format::Vhd).then(fingerprint).transpose().map_err(at(parent))?;
+    let fingerprint = (format == Format::Vhd).then(fingerprint).transpose().map_err(failed)?;
+    let linkage = unclosed_parent::linkage(format, &file, &*disk, is_cancelled).map_err(failed)?;
     host_children::note_folder(parent, &folder);
     let new = NewFile::beside(path)?;
     let created = match format {
@@ -205,6 +202,9 @@ fn build(
     created.map_err(at(path))?;
     if let Some(fingerprint) = fingerprint {
         vhd::record_parent(&*new.file(), fingerprint).map_err(at(path))?;
+    }
+    if linkage.is_some() {
+        vhdx::relink(&(new.file() as _), &options.parent, linkage, &environment).map_err(at(path))?;
     }
     Ok((size, new))
 }
@@ -233,13 +233,13 @@ impl From<VolumeError> for NotReplaced {
 
 impl Current<'_> {
     /// Keeps the image under the name `base`, and creates a child of `base` at the image's path. `proceed` is
-    /// called before the child is renamed, and `open` afterwards with the child's file and size. If either
+    /// polled until the child is renamed, and `open` is then called with the child's file and size. If either
     /// fails, the snapshot is undone.
     pub(crate) fn snapshot<T>(
         &self,
         base: &Path,
         checksum: Checksum,
-        proceed: impl FnOnce() -> Result<(), VolumeError>,
+        proceed: impl Fn() -> Result<(), VolumeError>,
         open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
         // Check before any rename: a device node cannot be replaced.
@@ -252,15 +252,22 @@ impl Current<'_> {
             if (self.format, checksum) == (Format::Vhd, Checksum::Later) {
                 self.file.sync_modified().map_err(at(base))?;
             }
-            let child =
-                build(self.path, self.format, base, (None, None), self.parents, Existing::Replace, checksum)?;
+            let child = build(
+                self.path,
+                self.format,
+                base,
+                (None, None),
+                self.parents,
+                Existing::Replace,
+                (checksum, &|| proceed().is_err()),
+            )?;
             proceed().map(|()| child)
         };
         self.replace(Some(base), child, open)
     }
 
-    /// Discards the image's changes by replacing it with an empty child of `self.base()`. `proceed` and
-    /// `open` are as for [`snapshot`](Self::snapshot).
+    /// Discards the image's changes by replacing it with an empty child of `self.base()`. `proceed` is
+    /// called before the rename, and `open` as for [`snapshot`](Self::snapshot).
     pub(crate) fn reset<T>(
         &self,
         proceed: impl FnOnce() -> Result<(), VolumeError>,
@@ -282,8 +289,15 @@ impl Current<'_> {
         let content: Arc<dyn BlockFile> = self.file.clone();
         let info = self.format.inspect(&content).map_err(at(self.path))?;
         let like = (Some(info.virtual_size), info.block_size);
-        let child =
-            build(self.path, self.format, parent, like, self.parents, Existing::Replace, Checksum::Now)?;
+        let child = build(
+            self.path,
+            self.format,
+            parent,
+            like,
+            self.parents,
+            Existing::Replace,
+            (Checksum::Now, &|| false),
+        )?;
         proceed()?;
         self.replace(keep, |_| Ok(child), open)
     }

@@ -95,9 +95,18 @@ impl Golden {
         let (image, golden) = (lun.path.display(), self.path.display());
         let file = if source.can_be_parent(format, &options) {
             let size = (Some(options.size), None);
-            child::create(&lun.path, format, &self.path, size, parents, Existing::Keep, || Ok(()))
-                .map_err(failed)?
-                .1
+            let is_cancelled = || CANCELLED.load(Ordering::Relaxed);
+            child::create(
+                &lun.path,
+                format,
+                &self.path,
+                size,
+                parents,
+                Existing::Keep,
+                (&is_cancelled, || Ok(())),
+            )
+            .map_err(failed)?
+            .1
         } else {
             let new = NewFile::beside(&lun.path)?;
             let file = new.file();

@@ -166,8 +166,6 @@ pub(crate) enum VolumeError {
     OtherDriver { path: PathBuf, format: DiskFormat },
     #[error("{} is a raw image, which cannot have a differencing disk; convert it to VHDX for snapshots", .0.display())]
     RawParent(PathBuf),
-    #[error("{} was not closed after it was last written, so it cannot be a parent. Serve it writable once, or use a copy from `image convert`", .0.display())]
-    UnclosedParent(PathBuf),
     #[error("{} has {MAX_CHAIN_DEPTH} files in its chain already; merge some of them first", .0.display())]
     ChainTooLong(PathBuf),
     #[error("{} is a {found} image and cannot be the parent of a {child} image: the formats must match", path.display())]

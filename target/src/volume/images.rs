@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::dependents::{self, Dependents};
+use super::{altered, backing, snapshot_checksums};
 use crate::backend::file::mount_options::{self, Hazard};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
@@ -12,11 +13,11 @@ use crate::image::{
     Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, DiskFormat, Environment, FileKey,
     Format, Lineage, OpenError, QemuFormat, chain, qcow2, raw, vhd,
 };
-use crate::settings::paths::folder_of;
+use crate::settings::paths::{folder_of, real_name};
 use crate::settings::spec::LunSpec;
-use crate::store::ServedImage;
 use crate::store::files::can_make_files_in;
 use crate::store::snapshots::refuse_deleted;
+use crate::store::{ServedImage, StateLocation};
 
 mod mistakes;
 mod qemu;
@@ -177,6 +178,7 @@ fn format_of(lun: &LunSpec, file: &HostFile, access: Access) -> Result<DiskForma
 pub(crate) fn open_admitted(
     lun: &LunSpec,
     before: Option<&ServedImage>,
+    state: &StateLocation,
     parents: &Arc<ParentFolders>,
     dependents: &mut Dependents,
     break_children: bool,
@@ -193,17 +195,27 @@ pub(crate) fn open_admitted(
         tracing::warn!(image = %lun.path.display(), "the images that were based on this one no longer open");
     }
     let image = open_file(&lun, file, access_of(&lun), parents)?;
-    verify(&image)?;
+    verify(&image, state, parents)?;
     Ok(image)
 }
 
-/// Checks a newly opened image that is read-only, or records the checksum of a writable VHD's parent.
-pub(super) fn verify(OpenImage { format, disk, file }: &OpenImage) -> Result<(), ImageError> {
+/// Checks that neither a newly opened image nor its backing files were altered, and records the checksums for
+/// later checks. Every image that a LUN opens by name must pass this.
+pub(crate) fn verify(
+    OpenImage { format, disk, file }: &OpenImage,
+    state: &StateLocation,
+    parents: &Arc<ParentFolders>,
+) -> Result<(), ImageError> {
+    backing::refuse_changed((file, *format, &**disk), state, parents)?;
     if disk.geometry().read_only {
-        super::altered::refuse(file, *format, &**disk)
+        altered::refuse(file, *format, &**disk)
             .map_err(|source| HostFileError::Io { path: file.path().into(), source })?;
+    } else if *format == Format::Vhd {
+        try_complete_fingerprint(file.path(), &**disk);
+        if let Err(error) = snapshot_checksums::update(&real_name(file.path()), &**disk, parents) {
+            tracing::warn!(image = %file.path().display(), %error, "cannot record the checksums of the snapshots");
+        }
     }
-    try_complete_fingerprint(file.path(), &**disk);
     Ok(())
 }
 
@@ -299,6 +311,10 @@ fn open_builtin(
     }
     refuse_unrecovered_backing(&file, format, &lineage)?;
     let content: Arc<dyn BlockFile> = file.clone();
+    // A raw image has no cached metadata, so it always reads as the file does.
+    if access == Access::ReadOnly && format != Format::Raw {
+        chain::guard_reads(format, &content).map_err(failed)?;
+    }
     // Call `track_cache` first, because it checks whether a killed server's writes are recoverable. Opening
     // the disk runs crash recovery, which modifies the image and removes its sidecar file.
     let is_tracked = access == Access::ReadWrite;
@@ -307,6 +323,7 @@ fn open_builtin(
     }
     let disk = match (format, lun.logical_block) {
         (Format::Raw, Some(block)) => raw::open_with_blocks(content, access, block),
+        (Format::Vhdx, _) if is_tracked => open_writable_vhdx(&file, &environment, &lineage),
         _ => format.open_in(content, access, &environment, &lineage),
     };
     let disk = disk.inspect_err(|_| file.revoke_cache_id()).map_err(failed)?;
@@ -325,6 +342,28 @@ fn open_builtin(
         }
         _ => Ok(OpenImage { format: format.into(), disk, file }),
     }
+}
+
+/// Opens a VHDX, and adds the checksum of an unclosed parent to a child from another program or release.
+fn open_writable_vhdx(
+    file: &Arc<HostFile>,
+    environment: &Arc<dyn Environment>,
+    lineage: &Lineage,
+) -> Result<Arc<dyn Disk>, OpenError> {
+    let (format, content): (_, Arc<dyn BlockFile>) = (Format::Vhdx, file.clone());
+    let open = || format.open_in(content.clone(), Access::ReadWrite, environment, lineage);
+    let warn = |error: OpenError| {
+        tracing::warn!(image = %file.path().display(), %error, "cannot record the checksum of the parent");
+    };
+    // Opening validates and recovers the file, which must precede any other change.
+    let disk = open()?;
+    let Ok(Some((id, checksum))) = lineage.missing_checksum(&content, environment).map_err(warn) else {
+        return Ok(disk);
+    };
+    disk.close().map_err(|error| OpenError::io(format, "file", io::Error::other(error)))?;
+    drop(disk);
+    format.expect_parent(&content, id, checksum, environment).unwrap_or_else(warn);
+    open()
 }
 
 /// Whether `file` is named `.iso` or has an ISO 9660 volume descriptor, which follows 32 KiB of system area.

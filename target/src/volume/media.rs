@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backing::refuse_changed;
 use super::child::{self, Current, NotReplaced};
 use super::dependents::{Dependents, record_chain};
 use super::error::{VolumeError, at};
@@ -253,7 +252,7 @@ pub(crate) enum Loadable {
     /// The current image, unchanged.
     Same,
     /// The current image, to be reopened with other options.
-    Again(LunSpec),
+    Again(LunSpec, StateLocation),
     /// Another image, already open.
     Other(LunSpec, OpenImage),
 }
@@ -291,7 +290,7 @@ pub(crate) fn find(
     } else {
         may_reopen(lun, parents, &spec)?;
         fences.check(lun, &spec)?;
-        Ok(Loadable::Again(spec))
+        Ok(Loadable::Again(spec, fences.state.clone()))
     }
 }
 
@@ -306,7 +305,7 @@ pub(crate) fn load(
 ) -> Result<(), VolumeError> {
     match found {
         Loadable::Same => Ok(()),
-        Loadable::Again(spec) => reopen(lun, parents, spec),
+        Loadable::Again(spec, state) => reopen(lun, &state, parents, spec),
         Loadable::Other(spec, open) => insert(lun, spec, open),
     }
 }
@@ -317,6 +316,7 @@ pub(crate) fn load(
 /// Fails if the image was replaced or cannot be flushed, or as [`load`].
 pub(crate) fn set_read_only(
     lun: &PreparedLun,
+    state: &StateLocation,
     parents: &Arc<ParentFolders>,
     read_only: bool,
 ) -> Result<(), VolumeError> {
@@ -330,22 +330,28 @@ pub(crate) fn set_read_only(
     may_reopen(lun, parents, &spec)?;
     // Flush now, so that `reopen` pauses I/O for less time. It flushes again and reports any error.
     drop(lun.disk.flush());
-    reopen(lun, parents, spec)
+    reopen(lun, state, parents, spec)
 }
 
 /// Reopens the current image with `spec`.
 ///
 /// # Errors
 /// As [`load`].
-fn reopen(lun: &PreparedLun, parents: &Arc<ParentFolders>, spec: LunSpec) -> Result<(), VolumeError> {
+fn reopen(
+    lun: &PreparedLun,
+    state: &StateLocation,
+    parents: &Arc<ParentFolders>,
+    spec: LunSpec,
+) -> Result<(), VolumeError> {
     if let Some(name) = stale_name(lun, parents) {
         let name = name.display();
         return Err(VolumeError::Reported(format!("{name} no longer leads to the file that the LUN reads")));
     }
     lun.disk.with_nbd(NbdBackend::check_files).transpose()?;
+    lun.files(parents).iter().try_for_each(|file| file.check_unchanged())?;
     let before = lun.image().spec.clone();
     let open = |spec: &LunSpec| {
-        images::open_admitted(spec, None, parents, &mut Dependents::default(), false)
+        images::open_admitted(spec, None, state, parents, &mut Dependents::default(), false)
             .map_err(VolumeError::from)
     };
     let work = |disk: Arc<dyn Disk>| {
@@ -394,8 +400,7 @@ fn open_other(
         images::open_file(&spec, file, access, parents)
     });
     let open = open?;
-    images::verify(&open)?;
-    refuse_changed((&open.file, open.format, &*open.disk), &fences.state, parents)?;
+    images::verify(&open, &fences.state, parents)?;
     record_chain(&open.file, open.disk.chain_depth(), open.format, parents);
     Ok(Loadable::Other(LunSpec { format: Some(open.format), ..spec }, open))
 }

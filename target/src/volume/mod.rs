@@ -33,6 +33,7 @@ pub(crate) mod recovery;
 pub(crate) mod sector_size;
 pub(crate) mod seen;
 pub(crate) mod server_config;
+mod snapshot_checksums;
 pub(crate) mod snapshots;
 pub(crate) mod source;
 mod swapped;

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex};
 
 use lunkeep_common::name::{IscsiName, TargetPort};
 
-use super::backing::refuse_changed;
 use super::check::{check_lun, place_of, refuse_to_replace, sources};
 use super::designator;
 use super::error::PrepareError;
@@ -273,6 +272,7 @@ impl Opening {
         let image = images::open_admitted(
             &spec,
             before.as_ref(),
+            state,
             &self.parents,
             &mut self.seen.dependents,
             settings.break_children,
@@ -280,8 +280,6 @@ impl Opening {
         let disk = Arc::new(SwappableDisk::new(image.disk).physical_block(settings.physical_block));
         self.disks.push((spec.path.clone(), Arc::clone(&disk)));
         sector_size::check_physical(settings, disk.geometry())?;
-        refuse_changed((&image.file, image.format, &*disk), state, &self.parents)
-            .map_err(images::ImageError::from)?;
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(PrepareError::Random)?;
         // A state directory beside the image disappears with the image on an unmount or a move. Record

@@ -81,15 +81,7 @@ fn complete(image: &Path, pending: &Pending, catalog: &mut Catalog) -> io::Resul
     match pending.action.clone() {
         Action::Create { name, luns, created } if found(&backup)?.is_some() => {
             let identity = host_children::identity_at(&backup, pending.format)?.to_string();
-            catalog.snapshots.push(Entry {
-                name,
-                set: pending.id,
-                luns,
-                created,
-                identity,
-                deleting: false,
-                checksum: None,
-            });
+            catalog.snapshots.push(Entry { name, set: pending.id, luns, created, identity, deleting: false });
             return Ok(());
         }
         Action::Create { .. } | Action::Revert => {}

@@ -13,7 +13,7 @@ pub(crate) mod tree;
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
@@ -21,7 +21,7 @@ use super::error::VolumeError;
 use super::lun::{LunImage, PreparedLun};
 use crate::backend::MergingDisk;
 use crate::backend::file::{ParentFolders, host_children};
-use crate::image::{Disk as _, Format, vhd};
+use crate::image::{Disk as _, Format};
 use crate::store::snapshots::{Catalog, Entry, file_of, is_backup_of, name_of};
 
 /// A served image with its parents and snapshots.
@@ -59,28 +59,9 @@ impl Volume {
                 continue;
             };
             let (identity, created) = (identity.to_string(), found.mtime().try_into().unwrap_or(0));
-            catalog.snapshots.push(Entry {
-                name,
-                set: 0,
-                luns: 1,
-                created,
-                identity,
-                deleting: false,
-                checksum: None,
-            });
+            catalog.snapshots.push(Entry { name, set: 0, luns: 1, created, identity, deleting: false });
         }
         Ok(Self { image, format, chain, depth, catalog })
-    }
-
-    /// Adds the checksums of the snapshots that a revert to `snapshot` removes from the chain of `lun`.
-    pub(crate) fn record_checksums(&mut self, lun: &PreparedLun, snapshot: &Path) -> Result<(), VolumeError> {
-        for (index, file) in self.chain.iter().take_while(|file| *file != snapshot).enumerate() {
-            let mut entries = self.catalog.snapshots.iter_mut().filter(|entry| !entry.deleting);
-            if let Some(entry) = entries.find(|entry| file_of(&self.image, &entry.name) == *file) {
-                entry.checksum = vhd::ancestor_checksum(&*lun.disk, index)?;
-            }
-        }
-        Ok(())
     }
 
     /// The image's nearest ancestor that is not a snapshot taken for a backup.

@@ -1,9 +1,14 @@
 //! Images: snapshot chains, and a dynamic disk with its metadata sidecar after `kill -9`.
 
 use std::fs;
+use std::io::IoSlice;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 
+use lunkeep_target::image::{Access, CreateOptions, Format, MemoryFile};
+use lunkeep_tests::chain;
 use lunkeep_tests::target::{Folder, Programs};
+use lunkeep_tests::test_environment::TestEnvironment;
 use uuid::Uuid;
 
 use super::fixture;
@@ -53,7 +58,7 @@ fn interrupted_vhd_merge_is_finished() {
 }
 
 #[test]
-fn vhd_snapshot_matches_checksum_in_catalog() {
+fn vhd_snapshot_matches_recorded_checksum() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, "--disk disk.vhd,size=8M");
         programs.ctl(&target, &["snapshot", "create", "a"]);
@@ -64,9 +69,58 @@ fn vhd_snapshot_matches_checksum_in_catalog() {
     };
     for archive in fixture::archives("snapshot-checksum", record) {
         let folder = archive.unpack();
+        assert!(folder.file("disk.vhd.lunkeep-checksums").exists());
         let target = serve(TODAY, &folder, "--disk disk.vhd");
         TODAY.ctl(&target, &["snapshot", "revert", "b"]);
         assert_content(&target, &[1]);
+    }
+}
+
+#[test]
+fn child_of_unclosed_vhdx_refuses_an_earlier_copy() {
+    let record = |programs: Programs, folder: &Folder| {
+        let target = serve(programs, folder, "--disk served.vhdx,size=8M");
+        let mut peer = login(&target, 1);
+        for (pattern, copy) in [(1, "earlier"), (2, "base.vhdx")] {
+            write_pattern(&mut peer, pattern);
+            flush(&mut peer);
+            fs::copy(folder.file("served.vhdx"), folder.file(copy)).unwrap();
+        }
+        drop(peer);
+        target.stop();
+        run(programs.target, folder, "image create --parent base.vhdx disk.vhdx").expect_success();
+    };
+    for archive in fixture::archives("vhdx-unclosed-parent", record) {
+        let folder = archive.unpack();
+        let target = serve(TODAY, &folder, "--disk disk.vhdx");
+        assert_content(&target, &[1, 2]);
+        target.stop();
+        fs::copy(folder.file("earlier"), folder.file("base.vhdx")).unwrap();
+        assert!(
+            run(TODAY.target, &folder, "image digest disk.vhdx")
+                .expect_failure()
+                .contains("has been modified")
+        );
+    }
+}
+
+#[test]
+fn library_creates_a_child_before_closing_the_parent() {
+    for format in [Format::Vhdx, Format::Vhd] {
+        let (environment, folder) = (TestEnvironment::shared(), chain::Folder::default());
+        let file = Arc::new(MemoryFile::default());
+        format.create(&*file, &CreateOptions::dynamic(8 << 20), &*environment).unwrap();
+        let parent = format.open(file.clone(), Access::ReadWrite, &environment).unwrap();
+        parent.write_at(&[IoSlice::new(&[1; 4096])], 0).unwrap();
+        parent.flush().unwrap();
+        folder.put("parent", file);
+        let child = Arc::new(folder.child_of(format, "parent", None, &environment));
+        parent.close().unwrap();
+
+        let child = format.open_in(child, Access::ReadOnly, &environment, &folder.lineage("child")).unwrap();
+        let mut data = [0; 4096];
+        child.read_at(&mut data, 0).unwrap();
+        assert_eq!(data, [1; 4096]);
     }
 }
 

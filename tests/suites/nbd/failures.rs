@@ -466,3 +466,29 @@ fn lun_fails_and_refuses_reopen_if_backing_file_is_modified() {
         lab.target.kill();
     }
 }
+
+#[test]
+fn forced_reopen_refuses_a_changed_backing_file() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    folder.write("base.raw", vec![1; MIB]);
+    for line in [
+        "touch -d 2001-01-01 base.raw",
+        "cp -a base.raw saved",
+        "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2",
+    ] {
+        qemu(&folder, line).expect_success();
+    }
+    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
+    assert_eq!(lab.write(0, 7), None);
+    lab.stop();
+    let lab = Lab::serve(&[folder.name("a.qcow2")]);
+    folder.write("base.raw", vec![2; MIB]);
+    let reopen = || lab.ctl(&["lun", "reopen", "0", "--force"]);
+    assert!(reopen().expect_failure().contains("Restore that file"));
+    qemu(&folder, "cp -a saved base.raw").expect_success();
+    reopen().expect_success();
+    lab.target.kill();
+}

@@ -23,6 +23,13 @@ fn serve(folder: &Folder, image: &str) -> Target {
     Target::serve(PROGRAMS, ["--disk", &folder.name(image)])
 }
 
+fn login(target: &Target) -> Peer {
+    let mut peer = Peer::login(target.portal(), &target.iqn(), 2);
+    // TEST UNIT READY consumes the power-on unit attention.
+    peer.command_in(0, &[0; 6], 0);
+    peer
+}
+
 /// Overwrites an allocated sector, which changes neither the samples nor the file's length.
 fn write_with_qemu(folder: &Folder, image: &str, byte: u8) {
     shell(folder, &format!("qemu-io -f vpc -c 'write -P {byte} {} 512' {image}", LBA * 512));
@@ -242,8 +249,7 @@ fn copies_of_a_served_image_are_not_interchangeable() {
         image(&folder, &format!("create --size 8M {parent}"));
         write(&folder, parent, 1);
         let target = serve(&folder, parent);
-        let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-        peer.command_in(0, &[0; 6], 0);
+        let mut peer = login(&target);
         for byte in [2, 3, 4] {
             assert_eq!(peer.write_blocks(0, LBA, &[byte; 512], 512).status, 0);
             shell(&folder, &format!("mkdir {byte}; cp -a {parent} {byte}"));
@@ -260,15 +266,46 @@ fn copies_of_a_served_image_are_not_interchangeable() {
 }
 
 #[test]
-fn unclosed_vhdx_is_no_parent_while_it_cannot_be_written() {
+fn unclosed_vhdx_is_verified_by_checksum() {
     let folder = Folder::new();
     image(&folder, "create --size 8M p.vhdx");
     write(&folder, "p.vhdx", 1);
-    serve_and_write(&folder, "p.vhdx", 2).kill();
+    let target = serve_and_write(&folder, "p.vhdx", 2);
+    shell(&folder, "mkdir far earlier; cp -a p.vhdx earlier");
+    assert_eq!(login(&target).write_blocks(0, LBA, &[3; 512], 512).status, 0);
+    target.kill();
+    // An unrecorded child that was made without write access.
     let reader = serve(&folder, "p.vhdx,ro");
-    let outcome = run(&folder, "image create --parent p.vhdx c.vhdx");
-    assert!(outcome.code() == Some(1) && outcome.stderr.contains("was not closed"), "{outcome}");
+    image(&folder, "create --parent p.vhdx first.vhdx");
+    shell(&folder, "cp first.vhdx earlier; rm -r first.vhdx lunkeep-children");
     reader.stop();
+    serve(&folder, &format!("c.vhdx,from={}", folder.name("p.vhdx"))).stop();
+    for lines in [
+        &[][..],
+        &["reset c.vhdx"],
+        &["rebase --parent p.vhdx c.vhdx"],
+        &[
+            "create --parent-dir . --parent p.vhdx far/middle.vhdx",
+            "rebase --parent-dir . --parent far/middle.vhdx c.vhdx",
+            "merge --parent-dir . --replace c.vhdx",
+        ],
+    ] {
+        lines.iter().for_each(|line| drop(image(&folder, line)));
+        image(&folder, "compare p.vhdx c.vhdx");
+        shell(&folder, "cp c.vhdx earlier");
+        assert_refused(&folder, "image digest earlier/c.vhdx");
+        assert_refused(&folder, "image reset earlier/c.vhdx");
+    }
+    shell(&folder, "cp p.vhdx earlier");
+    image(&folder, "compare p.vhdx earlier/c.vhdx");
+    image(&folder, "compare p.vhdx earlier/first.vhdx");
+}
+
+#[test]
+fn snapshot_of_an_unclosed_vhdx_opens() {
+    let folder = Folder::new();
+    image(&folder, "create --size 8M p.vhdx");
+    serve_and_write(&folder, "p.vhdx", 2).kill();
     let target = serve(&folder, "p.vhdx");
     ctl(&target, &["snapshot", "create", "s"]);
     target.stop();
@@ -311,6 +348,7 @@ fn partly_merged_parent_is_not_read_alone() {
             let outcome = run(&folder, &line.replace('X', format));
             assert!(outcome.stderr.contains("Finish the merge"), "{outcome}");
         }
+        assert!(run(&folder, &format!("image check p.{format}")).stdout.contains("Finish the merge"));
         // The error's remedy for a lost child.
         shell(&folder, &format!("mkdir alone; cp p.{format} alone"));
         serve(&folder, &format!("alone/p.{format}")).stop();
@@ -379,6 +417,7 @@ fn changed_snapshot_without_a_child_is_refused() {
         let error = ctl_refused(&target, command);
         assert!(error.contains("modified since that snapshot"), "{error}");
     }
+    assert!(run(&folder, "image check d.b.vhd").stdout.contains("modified since that snapshot"));
     shell(&folder, "mv saved d.b.vhd");
     ctl(&target, &["snapshot", "revert", "b"]);
 }
@@ -420,4 +459,150 @@ fn parent_is_verified_on_a_frozen_file_system() {
         drop(frozen);
         target.expect("the clone is not served").stop();
     });
+}
+
+/// Overwrites the sector that is filled with `old`, as a program would that knows nothing of the format.
+fn overwrite_sector(folder: &Folder, name: &str, old: u8, new: u8) {
+    let bytes = std::fs::read(folder.file(name)).unwrap();
+    let sector = bytes.chunks(512).position(|sector| sector == [old; 512]).unwrap();
+    open(folder, name).write_all_at(&[new; 512], sector as u64 * 512).unwrap();
+}
+
+/// Removes the write IDs and fingerprints, which release 0.1.1 does not store.
+fn as_from_earlier_release(folder: &Folder, images: &[&str]) {
+    for file in images.iter().map(|name| open(folder, name)) {
+        patch_footers(&file, 456, &[0; 16]);
+        patch(&file, HEADER, 448, &[0; 44]);
+    }
+    shell(folder, "rm -f *.lunkeep-checksums");
+}
+
+#[test]
+fn first_start_protects_a_side_branch_from_an_earlier_release() {
+    let folder = Folder::new();
+    let target = serve(&folder, "d.vhd,size=8M");
+    ctl(&target, &["snapshot", "create", "a"]);
+    assert_eq!(login(&target).write_blocks(0, LBA, &[1; 512], 512).status, 0);
+    ctl(&target, &["snapshot", "create", "b"]);
+    ctl(&target, &["snapshot", "revert", "a", "--force"]);
+    target.stop();
+    image(&folder, "create --parent d.b.vhd clone.vhd");
+    as_from_earlier_release(&folder, &["d.vhd", "d.a.vhd", "d.b.vhd", "clone.vhd"]);
+    serve(&folder, "d.vhd").kill();
+
+    overwrite_sector(&folder, "d.b.vhd", 1, 2);
+    let target = serve(&folder, "d.vhd");
+    assert!(ctl_refused(&target, &["snapshot", "revert", "b"]).contains("modified since that snapshot"));
+    assert_refused(&folder, "image digest clone.vhd");
+    overwrite_sector(&folder, "d.b.vhd", 2, 1);
+    image(&folder, "digest clone.vhd");
+    ctl(&target, &["snapshot", "revert", "b"]);
+}
+
+#[test]
+fn first_start_protects_offline_snapshots_from_an_earlier_release() {
+    let folder = Folder::new();
+    for byte in [1, 2] {
+        write(&folder, "d.vhd,size=8M", byte);
+        image(&folder, "snapshot d.vhd");
+    }
+    image(&folder, "create --parent d.2.vhd sibling.vhd");
+    as_from_earlier_release(&folder, &["d.vhd", "d.1.vhd", "d.2.vhd", "sibling.vhd"]);
+    serve(&folder, "d.vhd").stop();
+    overwrite_sector(&folder, "d.2.vhd", 2, 3);
+    assert_refused(&folder, "image digest sibling.vhd");
+    overwrite_sector(&folder, "d.2.vhd", 3, 2);
+    image(&folder, "digest d.vhd");
+    // The later snapshot hides this sector.
+    overwrite_sector(&folder, "d.1.vhd", 1, 3);
+    assert_refused(&folder, "image digest d.vhd");
+    assert_refused(&folder, "image create --parent d.1.vhd clone.vhd");
+
+    // Without its children, it is an ordinary image.
+    shell(&folder, "rm d.vhd d.2.vhd sibling.vhd");
+    image(&folder, "forget d.1.vhd");
+    write(&folder, "d.1.vhd", 4);
+    image(&folder, "create --parent d.1.vhd clone.vhd");
+}
+
+#[test]
+fn any_writable_open_records_the_checksum() {
+    use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
+    use lunkeep_target::image::{Access, Environment, Format};
+    use std::sync::Arc;
+
+    let folder = pair();
+    as_from_earlier_release(&folder, &["p.vhd", "c.vhd"]);
+    let file = HostFile::open(&folder.file("c.vhd"), Access::ReadWrite).unwrap();
+    let lineage = ParentFolders::new(&[]).unwrap().lineage(&file).unwrap();
+    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+    Format::Vhd.open_in(Arc::new(file), Access::ReadWrite, &environment, &lineage).unwrap().close().unwrap();
+    overwrite_sector(&folder, "p.vhd", 1, 2);
+    assert_refused(&folder, "image digest c.vhd");
+}
+
+#[test]
+fn no_read_returns_data_of_an_overwritten_parent() {
+    for (format, served) in [("vhd", "c.X"), ("vhdx", "c.X"), ("vhd", "p.X,ro"), ("vhdx", "p.X,ro")] {
+        // Short reads use the page cache at once; long ones go to io_uring or a thread.
+        for (first, blocks) in [(LBA, 1), (8192, 4096)] {
+            let (folder, named) = (Folder::new(), |text: &str| text.replace('X', format));
+            write(&folder, &named("p.X,size=8M"), 1);
+            shell(&folder, &named("cp p.X saved; cp p.X new.X"));
+            write(&folder, &named("new.X"), 2);
+            image(&folder, &named("create --parent p.X c.X"));
+            let target = serve(&folder, &named(served));
+            let mut peer = login(&target);
+            let before = peer.read_blocks(0, first, blocks, 512);
+            assert_eq!(before.data[(LBA - first) as usize * 512], 1);
+
+            shell(&folder, &named("dd if=new.X of=p.X bs=1M conv=notrunc"));
+            assert_ne!(peer.read_blocks(0, first, blocks, 512).status, 0, "{served} {format} {blocks}");
+            shell(&folder, &named("cp saved p.X"));
+            drop(peer);
+            ctl(&target, &["lun", "reopen", "0", "--force"]);
+            let mut peer = login(&target);
+            let mut reads = (0..4).map(|_| peer.read_blocks(0, first, blocks, 512));
+            assert!(reads.find(|read| read.status == 0).unwrap().data == before.data);
+        }
+    }
+}
+
+#[test]
+fn touched_vhdx_parent_stays_readable() {
+    let folder = Folder::new();
+    write(&folder, "p.vhdx,size=8M", 1);
+    image(&folder, "create --parent p.vhdx c.vhdx");
+    let target = serve(&folder, "c.vhdx");
+    let mut peer = login(&target);
+    for (year, first, blocks) in [(2001, LBA, 1), (2002, 8192, 4096)] {
+        shell(&folder, &format!("touch -d {year}-01-01 p.vhdx"));
+        assert_eq!(peer.read_blocks(0, first, blocks, 512).data[(LBA - first) as usize * 512], 1);
+    }
+}
+
+#[test]
+fn read_only_image_fails_after_a_write_that_keeps_its_headers() {
+    for name in ["d.vhd", "d.vhdx"] {
+        let folder = Folder::new();
+        write(&folder, &format!("{name},size=8M"), 1);
+        serve_and_write(&folder, name, 2).kill();
+        let target = serve(&folder, &format!("{name},ro"));
+        let mut peer = login(&target);
+        assert_eq!(peer.read_blocks(0, LBA, 1, 512).data, [2; 512]);
+        overwrite_sector(&folder, name, 2, 1);
+        assert_ne!(peer.read_blocks(0, LBA, 1, 512).status, 0);
+    }
+}
+
+#[test]
+fn reopen_refuses_an_image_that_got_a_child_while_it_was_closed() {
+    let folder = pair();
+    let target = serve(&folder, "c.vhd");
+    let reopen = ["lun", "reopen", "0", "--force"];
+    overwrite_sector(&folder, "p.vhd", 1, 2);
+    assert!(ctl_refused(&target, &reopen).contains("has been modified"));
+    overwrite_sector(&folder, "p.vhd", 2, 1);
+    image(&folder, "create --parent c.vhd top.vhd");
+    assert!(ctl_refused(&target, &reopen).contains("top.vhd"));
 }

@@ -134,6 +134,7 @@ impl<'a> Lab<'a> {
                 name.starts_with('.')
                     || name.ends_with(".lunkeep")
                     || name.contains("-snapshots")
+                    || name.contains("-checksums")
                     || name.ends_with("-reserve")
             };
             let mut names: Vec<_> = names.filter(|name| !is_state(name)).collect();

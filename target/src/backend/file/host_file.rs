@@ -18,21 +18,25 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use rustix::fs::{FallocateFlags, NFS_SUPER_MAGIC, OFlags, fcntl_getfl, fcntl_setfl, fdatasync, fstatfs};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev};
 use smallvec::SmallVec;
+use uuid::Uuid;
 
 use self::cache_record::CacheState;
 use self::device::Device;
 use self::direct::Direct;
+use self::read_guard::ReadGuard;
 use super::{host_lock, lock_holder};
-use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey, FileVersion, Storage};
+use crate::image::{Access, BlockFile, ChangeCheck, Deallocation, Extent, FileKey, FileVersion, Storage};
 use crate::store::claims::ImageId;
 use crate::store::files::followed::current_path;
 use crate::store::replace::is_smb;
+use crate::store::snapshot_checksums;
 
 mod cache_record;
 mod checksum_cache;
 mod device;
 mod direct;
 mod mount;
+pub(crate) mod read_guard;
 mod sidecar;
 mod sys;
 mod zeroing;
@@ -150,6 +154,7 @@ pub struct HostFile {
     is_on_nfs: bool,
     writeback_failed: AtomicBool,
     cache: CacheState,
+    read_guard: OnceLock<ReadGuard>,
 }
 
 impl HostFile {
@@ -250,6 +255,7 @@ impl HostFile {
             is_on_nfs: false,
             writeback_failed: AtomicBool::new(false),
             cache: CacheState::default(),
+            read_guard: OnceLock::new(),
             path: path.to_owned(),
             key: OnceLock::new(),
             device: None,
@@ -347,6 +353,21 @@ impl HostFile {
         self.device.as_ref().map(|device| device.sector)
     }
 
+    /// Fails if another process has modified the file since [`BlockFile::guard_reads`].
+    pub(crate) fn check_unchanged(&self) -> io::Result<()> {
+        match self.read_guard.get() {
+            Some(guard) if !guard.is_unchanged(&self.file)? => {
+                Err(io::Error::other(format!("{} was modified by another process", self.path.display())))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a new modification time alone makes reads fail.
+    pub(crate) fn is_guarded_by_time(&self) -> bool {
+        self.read_guard.get().is_some_and(ReadGuard::is_by_time)
+    }
+
     /// Makes the modification time final and durable, which `fdatasync` does not.
     pub(crate) fn sync_modified(&self) -> io::Result<()> {
         // An SMB server updates the time some seconds after a write, unless the client has set it.
@@ -372,13 +393,14 @@ impl BlockFile for HostFile {
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        if let Some(alignment) = self.direct.alignment() {
+        let read = if let Some(alignment) = self.direct.alignment() {
             direct::read(&self.file, alignment, buf, offset)
         } else if self.is_on_ramfs() {
             self.read_around_holes(buf, offset)
         } else {
             self.file.read_exact_at(buf, offset)
-        }
+        };
+        self.check_unchanged().and(read)
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
@@ -389,7 +411,9 @@ impl BlockFile for HostFile {
         let len = buf.len();
         match preadv2(&self.file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
             // A short read is a partial miss or the end of the file. The blocking read handles both.
-            Ok(n) => Ok(n == len),
+            Ok(n) => {
+                Ok(n == len && self.read_guard.get().is_none_or(|guard| guard.expected().matches(&self.file)))
+            }
             Err(Errno::AGAIN | Errno::INTR) => Ok(false),
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
                 self.cannot_read_without_waiting.store(true, Ordering::Relaxed);
@@ -410,6 +434,22 @@ impl BlockFile for HostFile {
         Ok(found.is_file().then(|| FileVersion { created, modified, inode: found.ino() }))
     }
 
+    fn guard_reads(&self, check: ChangeCheck) -> io::Result<()> {
+        // On SMB, the lock is mandatory, and the modification time may change long after a write.
+        let is_exempt = self.is_device()
+            || fcntl_getfl(&self.file)?.contains(OFlags::RDWR)
+            || is_smb(fstatfs(&self.file));
+        if !is_exempt {
+            let guard = ReadGuard::new(&self.file, check)?;
+            self.read_guard.get_or_init(|| guard);
+        }
+        Ok(())
+    }
+
+    fn snapshot_checksum(&self, (id, write_id): (Uuid, Uuid)) -> io::Result<Option<u64>> {
+        snapshot_checksums::find(&self.path, &id.to_string(), !write_id.is_nil()).map_err(io::Error::other)
+    }
+
     fn cached_checksum(&self, key: u64) -> Option<u64> {
         checksum_cache::get(&self.file, key)
     }
@@ -425,8 +465,10 @@ impl BlockFile for HostFile {
     fn extent(&self, offset: u64, len: u64) -> Option<Extent> {
         let alignment = self.direct.alignment().unwrap_or(1);
         let is_aligned = (offset | len).is_multiple_of(alignment as u64);
-        (self.has_extents && is_aligned)
-            .then(|| Extent::new(self.file.clone(), self.device_number, offset, alignment))
+        let expected = self.read_guard.get().map(ReadGuard::expected);
+        (self.has_extents && is_aligned).then(|| {
+            Extent::new(self.file.clone(), self.device_number, offset, alignment).expecting(expected)
+        })
     }
 
     fn set_direct_io(&self, block: Option<u32>) -> io::Result<()> {
@@ -487,6 +529,9 @@ impl BlockFile for HostFile {
                 Ok(Some(Arc::new(Self::unlocked(file, &path))))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                Err(io::Error::new(error.kind(), format!("its sidecar {}: {error}", path.display())))
+            }
             Err(error) => Err(error),
         }
     }
@@ -575,7 +620,8 @@ impl BlockFile for HostFile {
     }
 
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
-        self.data_in(offset..self.len()?)
+        let data = self.data_in(offset..self.len()?);
+        self.check_unchanged().and(data)
     }
 }
 

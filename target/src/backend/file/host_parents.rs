@@ -345,8 +345,15 @@ impl ParentSource for HostParents {
     fn shared(&self, key: FileKey) -> Option<Arc<dyn Disk>> {
         self.folders.files.link(self.child, key);
         let disk = self.folders.open.lock().unwrap_or_else(PoisonError::into_inner).get(&key)?.upgrade();
-        // An overwritten VHD keeps its identity, but the open disk's tables may be outdated.
-        disk.filter(|disk| disk.vhd_layer().is_none_or(|layer| layer.is_unmodified()))
+        // An overwritten parent may keep its identity, but the open disk's tables are then outdated.
+        let files = &self.folders.files;
+        disk.filter(|_| {
+            files
+                .handles(key)
+                .iter()
+                .chain(&files.dependencies(key))
+                .all(|file| file.check_unchanged().is_ok())
+        })
     }
 
     fn share(&self, key: FileKey, parent: &Arc<dyn Disk>) {

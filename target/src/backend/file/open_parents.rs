@@ -65,6 +65,16 @@ impl OpenParents {
             .collect()
     }
 
+    /// Every open handle of the parent `key`.
+    pub(super) fn handles(&self, key: FileKey) -> Vec<Arc<HostFile>> {
+        self.lock()
+            .files
+            .iter()
+            .filter(|(known, _)| *known == key)
+            .filter_map(|(_, file)| file.upgrade())
+            .collect()
+    }
+
     /// The open parent of `child`.
     pub(crate) fn of(&self, child: FileKey) -> Option<Arc<HostFile>> {
         let inner = self.lock();

@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::open::{ParentArgs, open};
 use crate::cli::output;
 use crate::image::{Access, CheckReport, Format, OpenErrorKind, Severity};
+use crate::volume::altered;
 
 /// Check an image for damage
 #[derive(Debug, Args)]
@@ -69,17 +70,22 @@ pub(super) fn check(args: &CheckArgs) -> CheckExit {
             return if refused.unsupported { CheckExit::Unsupported } else { CheckExit::Failed };
         }
     };
-    let report = match opened.format.check_in(&opened.file, args.repair, &opened.environment, &opened.lineage)
+    let mut report =
+        match opened.format.check_in(&opened.file, args.repair, &opened.environment, &opened.lineage) {
+            Ok(report) => report,
+            Err(e) => {
+                output::error(format_args!("{}: {e}", path.display()));
+                return match e.kind() {
+                    OpenErrorKind::Unsupported | OpenErrorKind::ParentNeeded => CheckExit::Unsupported,
+                    _ => CheckExit::Failed,
+                };
+            }
+        };
+    if let Ok(disk) = opened.disk(Access::ReadOnly)
+        && let Err(error) = altered::refuse(&opened.host, opened.format.into(), &*disk)
     {
-        Ok(report) => report,
-        Err(e) => {
-            output::error(format_args!("{}: {e}", path.display()));
-            return match e.kind() {
-                OpenErrorKind::Unsupported | OpenErrorKind::ParentNeeded => CheckExit::Unsupported,
-                _ => CheckExit::Failed,
-            };
-        }
-    };
+        report.found(Severity::Error, error.to_string());
+    }
     if args.json {
         match serde_json::to_string_pretty(&Document { file: path, format: opened.format, report: &report }) {
             Ok(text) => output::line(text),

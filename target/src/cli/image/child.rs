@@ -25,7 +25,8 @@ pub(super) fn create(
 ) -> Result<u64, String> {
     let folders = ParentFolders::new(&parents.parent_dir)?;
     let proceed = || work::unless_stopped(stop, path);
-    let (size, _) = child::create(path, format, parent, like, &folders, existing, proceed)?;
+    let (size, _) =
+        child::create(path, format, parent, like, &folders, existing, (&|| proceed().is_err(), proceed))?;
     warn_if_unrecorded(parent, format, path);
     Ok(size)
 }

@@ -11,7 +11,7 @@ use super::open::open;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
 use crate::backend::file::host_parents;
-use crate::image::{Access, Format, OpenErrorKind, chain, rebase, vhd};
+use crate::image::{Access, Format, OpenErrorKind, chain, rebase, unclosed_parent, vhd, vhdx};
 use crate::store::snapshots::{backed_up_image, refuse_pending};
 use crate::volume::child::{make_whole, may_have_child, parent_identity};
 use crate::volume::dependents::{self, Dependents};
@@ -87,12 +87,15 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     let id = parent_identity(&args.parent, format, &parent.file)?;
     let backing = chain::Backing::new(format, &*parent.file, args.parent.display(), base.clone())
         .map_err(|e| of_parent(&e))?;
-    let fingerprint = || vhd::fingerprint(&backing, vhd::Checksum::Now, &|| stop.load(Ordering::Relaxed));
+    let is_cancelled = || stop.load(Ordering::Relaxed);
+    let linkage =
+        unclosed_parent::linkage(format, &parent.file, &*base, &is_cancelled).map_err(|e| of_parent(&e))?;
+    let fingerprint = || vhd::fingerprint(&backing, vhd::Checksum::Now, &is_cancelled);
     let fingerprint = (format == Format::Vhd).then(fingerprint).transpose().map_err(|e| of_parent(&e))?;
     let folder = image.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let record = host_parents::record(&args.parent, folder, id).map_err(|e| of_parent(&e))?;
-    let is_same_parent =
-        format.link(&opened.file).is_ok_and(|link| link.is_some_and(|link| link.ids.contains(&id)));
+    let accepted = format.link(&opened.file).ok().flatten().map(|link| link.ids).unwrap_or_default();
+    let is_same_parent = accepted.contains(&id);
     let (before, _) = chain::ancestors(format, &opened.file, &opened.lineage);
     let backups =
         before.iter().map(|member| &member.label).take_while(|file| backed_up_image(file.as_ref()).is_some());
@@ -101,8 +104,9 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
             "its earlier writes are in {snapshot}, the snapshot of a backup, and would be lost; rebase that file instead"
         )));
     }
-    // A VHD keeps its identity when it is written.
+    // The identity of a VHD, or of a VHDX that was not closed, does not determine its content.
     let is_same_content = is_same_parent
+        && unclosed_parent::recorded(&accepted).is_none_or(|old| Some(old) == linkage)
         && (format != Format::Vhd || vhd::accepts_parent(&*opened.file, &backing).map_err(|e| failed(&e))?);
     if args.unchecked && !is_same_content {
         args.children.allow_change(&opened.host, format)?;
@@ -131,6 +135,7 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     }
     let relinked = match format {
         Format::Vhd => vhd::relink(&*opened.file, &record, fingerprint),
+        Format::Vhdx => vhdx::relink(&opened.file, &record, linkage, &opened.environment),
         _ => format.set_parent(&opened.file, &record, &opened.environment),
     };
     relinked.map_err(|e| failed(&e))?;

@@ -14,7 +14,7 @@ use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
 use crate::backend::file::host_parents;
 use crate::backend::file::new_file::{can_be_renamed, folder_of, imitate, replace};
-use crate::image::{Access, BlockFile, Format, Lineage, chain, merge, vhd};
+use crate::image::{Access, BlockFile, Format, Lineage, chain, merge, unclosed_parent, vhd, vhdx};
 use crate::settings::paths::real_name;
 use crate::store::snapshots::refuse_pending;
 use crate::volume::child::{Current, may_have_child, parent_has_moved, snapshot_path};
@@ -207,7 +207,10 @@ fn prepare_rename(
         let locator = host_parents::record(parent, folder_of(new), id).map_err(|e| e.to_string())?;
         let relinked = match opened.format {
             Format::Vhd => vhd::set_parent_path(&**file, &locator),
-            format => format.set_parent(file, &locator, &opened.environment),
+            _ => vhdx::link(file).and_then(|link| {
+                let checksum = link.and_then(|link| unclosed_parent::recorded(&link.ids));
+                vhdx::relink(file, &locator, checksum, &opened.environment)
+            }),
         };
         relinked.map_err(|e| e.to_string())?;
     }

@@ -1,31 +1,25 @@
-//! The checksum of a disk's whole content, which detects writes by programs that ignore the write ID.
-//!
-//! It is the wrapping sum of the XXH64 hashes of the non-zero sectors, each seeded with its offset. So it does
-//! not depend on how the chain stores the data, and that of a differencing disk follows from its parent's and
-//! its own sectors. A CRC would not do: it is the same for all sectors that end with their own CRC.
+//! The [checksum](crate::image::checksum) of a VHD, which detects writes by programs that ignore the write ID.
 //!
 //! Checksums are cached under a [`Stamp`], so a file is read again only after it was modified or copied.
 
 use std::hash::Hasher as _;
 use std::io;
-use std::time::{Duration, Instant};
+use std::path::Path;
 
-use lunkeep_common::compare::is_zero;
 use twox_hash::XxHash64;
+use uuid::Uuid;
 
 use super::fingerprint::Stamp;
+use super::footer::MERGING;
 use super::layer::Layer;
 use super::layout::find_footer;
 use crate::image::chain::Backing;
-use crate::image::{BlockStatus, Disk, DiskError, Format, OpenError};
+use crate::image::checksum::{ReadParent, difference};
+use crate::image::{Disk, Format, OpenError};
 
-/// Bytes read at a time.
-const STEP: usize = 1 << 20;
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
-
-fn hash(footer: &[u8], values: &[u64]) -> u64 {
+fn hash(bytes: &[u8], values: &[u64]) -> u64 {
     let mut hasher = XxHash64::with_seed(0);
-    hasher.write(footer);
+    hasher.write(bytes);
     values.iter().for_each(|value| hasher.write(&value.to_be_bytes()));
     hasher.finish()
 }
@@ -46,7 +40,9 @@ pub(super) fn stamp(disk: &dyn Disk) -> Result<Option<Stamp>, OpenError> {
     let (found, time) = (find_footer(&*layer.file)?, version.modified);
     let values = [found.len, time.as_secs(), time.subsec_nanos().into(), parent.portable];
     let portable = hash(found.footer.bytes(), &values);
-    Ok(Some(Stamp { portable, local: hash(&[], &[portable, version.inode, parent.local]) }))
+    // The creation time tells apart two files that have had the same inode number.
+    let created = version.created.unwrap_or_default().as_nanos().to_be_bytes();
+    Ok(Some(Stamp { portable, local: hash(&created, &[portable, version.inode, parent.local]) }))
 }
 
 /// The checksum of the layer's parent, as verified when the layer was opened.
@@ -68,7 +64,9 @@ pub(crate) fn checksum(disk: &dyn Disk, is_cancelled: &dyn Fn() -> bool) -> Resu
         (None, Some(parent)) => checksum(&**parent.disk(), is_cancelled)?,
         (None, None) => 0,
     };
-    let sum = inherited.wrapping_add(difference(disk, parent, is_cancelled).map_err(failed)?);
+    let read_parent = parent.map(|parent| |bytes: &mut [u8], offset| parent.read(bytes, offset));
+    let read_parent = read_parent.as_ref().map(|read| read as ReadParent<'_>);
+    let sum = inherited.wrapping_add(difference(disk, read_parent, is_cancelled).map_err(failed)?);
     if let Some((layer, stamp)) = cache {
         if !layer.is_unmodified() {
             return Err(failed("another process has modified the file"));
@@ -78,15 +76,51 @@ pub(crate) fn checksum(disk: &dyn Disk, is_cancelled: &dyn Fn() -> bool) -> Resu
     Ok(sum)
 }
 
-/// The checksum of the ancestor at `index` in the chain of `disk`, where 0 is its parent.
-pub(crate) fn ancestor_checksum(disk: &dyn Disk, index: usize) -> Result<Option<u64>, OpenError> {
-    let layer = disk.vhd_layer();
-    let Some(link) = layer.as_ref().and_then(|layer| layer.link.as_ref()) else { return Ok(None) };
-    match (index, layer.as_deref().and_then(recorded)) {
-        (0, None) => checksum(&**link.parent.disk(), &|| false).map(Some),
-        (0, sum) => Ok(sum),
-        _ => ancestor_checksum(&**link.parent.disk(), index - 1),
+/// Whether `disk` is a snapshot with another checksum than was recorded for it.
+pub(crate) fn is_changed_snapshot(disk: &dyn Disk) -> Result<bool, OpenError> {
+    let Some(layer) = disk.vhd_layer() else { return Ok(false) };
+    let footer = find_footer(&*layer.file)?.footer;
+    match layer.file.snapshot_checksum((footer.unique_id(), footer.write_id())).map_err(failed)? {
+        Some(sum) if footer.write_id() != MERGING => Ok(checksum(disk, &|| false)? != sum),
+        _ => Ok(false),
     }
+}
+
+/// An open parent in a VHD chain.
+pub(crate) struct Ancestor {
+    parent: Backing,
+    /// The checksum that its child has recorded.
+    recorded: Option<u64>,
+}
+
+impl Ancestor {
+    pub(crate) fn path(&self) -> &Path {
+        self.parent.label.as_ref()
+    }
+
+    pub(crate) const fn id(&self) -> Uuid {
+        self.parent.id
+    }
+
+    /// False without a write ID, because it may then have further children from an earlier release.
+    pub(crate) const fn is_verified_by_children(&self) -> bool {
+        self.recorded.is_some() && !self.parent.write_id.is_nil()
+    }
+
+    pub(crate) fn checksum(&self) -> Result<u64, OpenError> {
+        self.recorded.map_or_else(|| checksum(&**self.parent.disk(), &|| false), Ok)
+    }
+}
+
+/// The ancestors of `disk`, nearest first, without partly merged ones. Empty unless it is a VHD.
+pub(crate) fn ancestors(disk: &dyn Disk) -> Vec<Ancestor> {
+    let parent_of = |disk: &dyn Disk| {
+        let layer = disk.vhd_layer()?;
+        Some(Ancestor { parent: layer.link.as_ref()?.parent.clone(), recorded: recorded(&layer) })
+    };
+    std::iter::successors(parent_of(disk), |child| parent_of(&**child.parent.disk()))
+        .filter(|ancestor| ancestor.parent.write_id != MERGING)
+        .collect()
 }
 
 /// Caches `sum`, which the caller knows to be the checksum of `disk`.
@@ -96,49 +130,4 @@ pub(crate) fn keep_checksum(disk: &dyn Disk, sum: u64) {
     {
         layer.file.cache_checksum(stamp.local, sum);
     }
-}
-
-/// The checksum of `disk` minus that of `parent`.
-fn difference(
-    disk: &dyn Disk,
-    parent: Option<&Backing>,
-    is_cancelled: &dyn Fn() -> bool,
-) -> Result<u64, DiskError> {
-    let (size, mut buffer) = (disk.geometry().size, vec![0; STEP]);
-    let (mut at, mut sum, mut logged) = (0, 0u64, Instant::now());
-    while at < size {
-        let (differs, len) = match parent {
-            Some(_) => disk.holds(at, size - at)?,
-            None => {
-                disk.block_status(at, size - at).map(|(status, len)| (status == BlockStatus::Mapped, len))?
-            }
-        };
-        let end = at + len;
-        for offset in (at..end).step_by(STEP).take_while(|_| differs) {
-            if is_cancelled() {
-                return Err(DiskError::Read(io::ErrorKind::Interrupted.into()));
-            }
-            if logged.elapsed() >= LOG_INTERVAL {
-                tracing::info!(percent = offset * 100 / size, "computing the checksum of a parent VHD");
-                logged = Instant::now();
-            }
-            let bytes = &mut buffer[..usize::try_from(end - offset).unwrap_or(STEP).min(STEP)];
-            disk.read_at(bytes, offset)?;
-            sum = sum.wrapping_add(sum_sectors(bytes, offset));
-            if let Some(parent) = parent {
-                parent.read(bytes, offset)?;
-                sum = sum.wrapping_sub(sum_sectors(bytes, offset));
-            }
-        }
-        at = end;
-    }
-    Ok(sum)
-}
-
-fn sum_sectors(bytes: &[u8], offset: u64) -> u64 {
-    if is_zero(bytes) {
-        return 0;
-    }
-    let sectors = bytes.chunks(512).zip((offset..).step_by(512)).filter(|(sector, _)| !is_zero(sector));
-    sectors.map(|(sector, at)| XxHash64::oneshot(at, sector)).fold(0, u64::wrapping_add)
 }

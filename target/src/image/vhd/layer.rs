@@ -50,7 +50,7 @@ impl Layer {
     }
 
     /// Whether no file of the chain has been modified since it was opened.
-    pub(crate) fn is_unmodified(&self) -> bool {
+    pub(super) fn is_unmodified(&self) -> bool {
         let parent = self.link.as_ref().and_then(|link| link.parent.disk().vhd_layer());
         self.file.version().ok().flatten() == self.version
             && parent.is_none_or(|parent| parent.is_unmodified())

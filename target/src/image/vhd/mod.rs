@@ -50,7 +50,7 @@ use super::{
     Access, BlockFile, CheckReport, ChildOptions, CreateError, CreateOptions, Disk, Environment, FileSize,
     Format, ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord,
 };
-pub(crate) use checksum::{ancestor_checksum, checksum, keep_checksum};
+pub(crate) use checksum::{Ancestor, ancestors, checksum, is_changed_snapshot, keep_checksum};
 use dynamic::DynamicDisk;
 pub(super) use footer::MERGING;
 use footer::{Footer, Kind};
@@ -154,11 +154,19 @@ fn build_dynamic(
     if let Some(footer) = &renewed {
         sectors.extend([len - footer::FOOTER_LEN as u64, 0].map(|at| (at, footer.bytes().to_vec())));
     }
+    let adopts_parent = renewed.is_some()
+        && layout.header.fingerprint().is_none()
+        && backing.as_ref().is_some_and(|parent| parent.modified.is_some());
     let footer = renewed.unwrap_or_else(|| found.footer.clone());
     let link = backing.map(|parent| ParentLink::new(parent, layout.header.clone(), footer.data_offset()));
     let journal = Journal::new(Arc::clone(&file), &footer, env);
     let space = Space::new(shape, footer, (end, len), &layout.scan.gaps, journal);
-    Ok(Arc::new(DynamicDisk::new(file, layout, space, access, link, FirstWrite::new(sectors))))
+    let disk = Arc::new(DynamicDisk::new(file, layout, space, access, link, FirstWrite::new(sectors)));
+    // Storage without modification times gets only samples, because each open would read the whole parent.
+    if adopts_parent && let Err(error) = complete_fingerprint(&*disk) {
+        tracing::warn!(%error, "cannot record the checksum of a parent VHD");
+    }
+    Ok(disk)
 }
 
 /// Returns whether a killed process left unflushed changes in the sidecar journal. With

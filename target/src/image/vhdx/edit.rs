@@ -338,7 +338,20 @@ pub fn set_parent(
     parent: &ParentRecord,
     env: &Arc<dyn Environment>,
 ) -> Result<(), OpenError> {
-    replace_locator(file, env, |_| ParentLocator::new(parent))
+    relink(file, parent, None, env)
+}
+
+/// Points the child in `file` at `parent`, with the linkage that holds the parent's `checksum`, if any.
+pub(crate) fn relink(
+    file: &Arc<dyn BlockFile>,
+    parent: &ParentRecord,
+    checksum: Option<Uuid>,
+    env: &Arc<dyn Environment>,
+) -> Result<(), OpenError> {
+    let locator = ParentLocator::new(parent);
+    replace_locator(file, env, |_| {
+        checksum.map(|sum| locator.with_linkages(parent.id, sum)).unwrap_or(locator)
+    })
 }
 
 fn replace_locator(

@@ -13,6 +13,7 @@ use super::disk::Vhdx;
 use super::header::Headers;
 use super::log_entry::{PageImage, Ring};
 use super::log_writer::LogWriter;
+use crate::image::provisional::after_close;
 use crate::image::remnant::Mark;
 use crate::image::{Access, Disk, DiskError, is_provisional};
 use crate::limits::{MAX_VHDX_DIRTY_PAGES, MAX_VHDX_FREED};
@@ -362,6 +363,8 @@ impl Vhdx {
     fn mark_closed(&self, writer: &mut Writer) -> Result<(), DiskError> {
         let old = writer.headers.current().data_write;
         let new = if is_provisional(old) { self.env.content_guid().map_err(DiskError::Write)? } else { old };
+        // Maintenance presets `new` to `old`.
+        let new = if new != old && writer.log.is_some() { after_close(old) } else { new };
         if writer.log.is_none() && (new == old || self.health.is_poisoned()) {
             return Ok(());
         }

@@ -7,6 +7,7 @@ use super::bat::State;
 use super::bat_scan::scan;
 use super::container::Container;
 use super::metadata::Metadata;
+use crate::image::provisional::{is_closed, is_merging, is_provisional};
 use crate::image::{BlockFile, Format, ImageInfo, Link, OpenError, ParentInfo};
 
 /// Describes a VHDX file without changing it or opening its parent.
@@ -74,6 +75,14 @@ pub fn link(file: &Arc<dyn BlockFile>) -> Result<Option<Link>, OpenError> {
 /// Fails if the file's structures are unreadable or invalid.
 pub fn identity(file: &Arc<dyn BlockFile>) -> Result<uuid::Uuid, OpenError> {
     Ok(Container::read(file)?.headers.current().data_write)
+}
+
+/// Whether the last writer did not close the file, so that copies with other content may share its identity.
+pub(in crate::image) fn is_unclosed(file: &Arc<dyn BlockFile>) -> Result<bool, OpenError> {
+    let headers = Container::read(file)?.headers;
+    let (id, has_log) = (headers.current().data_write, !headers.current().log.is_nil());
+    // Other programs leave only their log. So do a killed compaction and a merge.
+    Ok(is_provisional(id) || has_log && !is_closed(id) && !is_merging(id))
 }
 
 pub(super) fn link_of(metadata: &Metadata) -> Option<Link> {

@@ -5,6 +5,7 @@ use uuid::Uuid;
 
 use super::{guid, le};
 use crate::image::ParentRecord;
+use crate::image::provisional::{after_close, is_provisional};
 
 /// A differencing disk's reference to its parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,7 +32,14 @@ impl ParentLocator {
             format!(".\\{}", windows(&parent.relative))
         };
         let entries = [("parent_linkage", format!("{{{}}}", parent.id)), ("relative_path", relative)];
-        Self { entries: entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect() }
+        let locator =
+            Self { entries: entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect() };
+        // A library user may create the child before closing the parent.
+        if is_provisional(parent.id) {
+            locator.with_linkages(parent.id, after_close(parent.id))
+        } else {
+            locator
+        }
     }
 
     /// Decodes a locator, or returns why it is invalid.

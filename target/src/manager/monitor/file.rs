@@ -4,9 +4,8 @@
 //! although the file has not.
 
 use std::fs::{File, OpenOptions};
-use std::hash::{DefaultHasher, Hasher};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -14,9 +13,9 @@ use rustix::fs::{AtFlags, CWD, FileType, OFlags, SeekFrom, Statx, StatxFlags, St
 use rustix::io::Errno;
 
 use super::volume::LOW_PERCENT;
-use crate::backend::Buffer;
 use crate::backend::file::HostFile;
 use crate::backend::file::host_file::is_silly_name;
+use crate::backend::file::host_file::read_guard::hash_headers;
 use crate::image::FileKey;
 use crate::lun::health::{Block, Finding, Health, State};
 use crate::store::files::followed::current_path;
@@ -28,10 +27,6 @@ const BASIC: StatxFlags = StatxFlags::TYPE
     .union(StatxFlags::NLINK)
     .union(StatxFlags::SIZE)
     .union(StatxFlags::BTIME);
-
-/// Where the sampled blocks are: a VHD header or a partition table, and the two VHDX headers, which every
-/// writer updates.
-const SAMPLES: [u64; 3] = [0, 64 << 10, 128 << 10];
 
 /// A file's role in its LUN.
 pub(super) enum Role {
@@ -80,7 +75,7 @@ pub(super) struct Watch {
     role: Role,
     /// Whether a new modification time alone counts as an overwrite. Set for the read-only files of a qcow2
     /// LUN, because another qcow2 image can have an identical header, and the cached mapping tables would
-    /// then point to the wrong data. Also set for the parents of a VHD, whose headers a write need not change.
+    /// then point to the wrong data. Also set for any other file whose reads then fail.
     pub(super) mtime_means_overwrite: bool,
     /// Locked for a whole check, which may hang.
     history: Mutex<History>,
@@ -138,18 +133,6 @@ fn open_for_stat(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path)
 }
 
-/// A hash of the sampled blocks within the first `len` bytes.
-fn sample(file: &File, len: u64) -> io::Result<u64> {
-    // With `cache=none` the descriptor has O_DIRECT, which needs aligned memory and whole blocks.
-    let (mut hasher, mut block) = (DefaultHasher::new(), Buffer::aligned(4096, 4096));
-    for offset in SAMPLES.into_iter().filter(|offset| *offset < len) {
-        let wanted = usize::try_from(len - offset).unwrap_or(usize::MAX);
-        let read = file.read_at(&mut block, offset)?;
-        hasher.write(&block[..read.min(wanted)]);
-    }
-    Ok(hasher.finish())
-}
-
 fn is_same_file(own: &Statx, named: &Statx, file_system: FileSystem) -> bool {
     let id = |stat: &Statx| (stat.stx_dev_major, stat.stx_dev_minor, stat.stx_ino);
     let born = |stat: &Statx| (stat.stx_mask & StatxFlags::BTIME.bits() != 0).then(|| time(stat.stx_btime));
@@ -171,7 +154,7 @@ impl Watch {
             key: file.key().ok()?,
             path: path.into(),
             role,
-            mtime_means_overwrite: false,
+            mtime_means_overwrite: file.is_guarded_by_time(),
             history,
             result,
         })
@@ -325,9 +308,10 @@ impl Watch {
         if before.is_some_and(|before| (before.len, before.mtime) == (len, mtime)) {
             return Ok(());
         }
-        let same_sample =
-            before.map(|before| sample(file, before.len).map(|now| now == before.sample)).transpose()?;
-        let content = Content { version, len, mtime, sample: sample(file, len)? };
+        let same_sample = before
+            .map(|before| hash_headers(file, before.len).map(|now| now == before.sample))
+            .transpose()?;
+        let content = Content { version, len, mtime, sample: hash_headers(file, len)? };
         if self.write_version() != now {
             return Ok(());
         }
@@ -400,9 +384,9 @@ impl Watch {
             return false;
         }
         if history.successor != Some((named.stx_ino, true)) {
-            let theirs = open_for_stat(&self.path).and_then(|other| sample(&other, own.stx_size));
+            let theirs = open_for_stat(&self.path).and_then(|other| hash_headers(&other, own.stx_size));
             let is_copy =
-                theirs.is_ok_and(|theirs| sample(file, own.stx_size).is_ok_and(|ours| ours == theirs));
+                theirs.is_ok_and(|theirs| hash_headers(file, own.stx_size).is_ok_and(|ours| ours == theirs));
             history.successor = Some((named.stx_ino, is_copy));
         }
         history.successor.is_some_and(|(_, is_copy)| is_copy)
@@ -412,6 +396,7 @@ impl Watch {
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::FileExt as _;
     use std::time::{Duration, Instant};
 
     use super::*;

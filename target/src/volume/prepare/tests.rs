@@ -232,8 +232,15 @@ fn dry_run_reports_locked_images_and_writable_parents() {
     drop(open_all(&own(&["parent.vhdx,size=4M"])).unwrap());
     let [parent, path] = ["parent.vhdx", "child.vhdx"].map(|name| folder.path().join(name));
     let parents = ParentFolders::new(&[]).unwrap();
-    let child =
-        child::create(&path, Format::Vhdx, &parent, (None, None), &parents, Existing::Keep, || Ok(()));
+    let child = child::create(
+        &path,
+        Format::Vhdx,
+        &parent,
+        (None, None),
+        &parents,
+        Existing::Keep,
+        (&|| false, || Ok(())),
+    );
     drop(child.unwrap());
     check(&own(&["parent.vhdx,ro", "child.vhdx"])).unwrap();
     assert!(error(&own(&["parent.vhdx", "child.vhdx"])).contains("child.vhdx is based on it"));

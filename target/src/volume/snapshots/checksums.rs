@@ -6,22 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::Volume;
-use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
-use crate::image::{Access, Disk, Environment, FileKey, Format, vhd};
+use crate::backend::file::ParentFolders;
+use crate::image::{Disk, FileKey, Format, vhd};
 use crate::volume::error::{VolumeError, at};
+use crate::volume::snapshot_checksums::open;
 
 /// The path, inode and checksum of each snapshot, oldest first.
 pub(super) struct Checksums(Vec<(PathBuf, FileKey, u64)>);
-
-fn open(path: &Path, parents: &Arc<ParentFolders>) -> Result<(FileKey, Arc<dyn Disk>), VolumeError> {
-    let (file, environment): (_, Arc<dyn Environment>) =
-        (HostFile::open(path, Access::ReadOnly)?, Arc::new(HostEnvironment));
-    let (key, lineage) = (file.key().map_err(at(path))?, parents.lineage(&file).map_err(at(path))?);
-    Ok((
-        key,
-        Format::Vhd.open_in(Arc::new(file), Access::ReadOnly, &environment, &lineage).map_err(at(path))?,
-    ))
-}
 
 impl Checksums {
     /// Takes the checksums of the `child` that will be merged, and of the snapshots between it and the image.
@@ -35,7 +26,7 @@ impl Checksums {
         };
         let later = volume.chain.iter().rev().map(PathBuf::as_path).skip_while(|path| *path != child).skip(1);
         let take = |path: &Path| {
-            let (key, disk) = open(path, parents)?;
+            let (key, disk) = open(path, parents).map_err(at(path))?;
             Ok((path.into(), key, vhd::checksum(&*disk, &|| false).map_err(at(path))?))
         };
         once(child).chain(later).map(take).collect::<Result<_, _>>().map(Self)
