@@ -348,7 +348,7 @@ mod generate;
     must("read_only", Flag, "Whether the LUN rejects writes"),
     may("size", Number(u64::MAX), "Size in bytes; null if the LUN could not be opened"),
     may("snapshot_usage", Number(u64::MAX), "Host disk space used by the LUN's snapshots, in bytes; null in the same cases as `disk_usage`"),
-    may("stale_name", Text, "For read-only LUNs: the path of an image, backing file or extent file that was moved, deleted or replaced while open"),
+    may("stale_name", Text, "For read-only LUNs: the path of an image, backing file or extent file that was moved, deleted or replaced while open, or of the image if one of them was overwritten"),
     must("state", Text, "`ok`, `low_space`, `stalled` or `failed`"),
     must("target", Text, "The target"),
 ]};

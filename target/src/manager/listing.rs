@@ -17,7 +17,7 @@ use crate::image::{BlockFile as _, Disk as _};
 use crate::lun::health::State;
 use crate::store::snapshots::{Catalog, file_of, name_of};
 use crate::volume::lun::PreparedLun;
-use crate::volume::names::stale_name;
+use crate::volume::names::{check_unmodified, stale_name};
 
 /// How long a listing waits for a file system.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -142,7 +142,8 @@ impl Manager {
             if let Some(key) = file.and_then(|file| file.key().ok()) {
                 // Keep a reference to the LUN only if it is read-only. A writable LUN's files must not be
                 // held open, since a snapshot may be replacing them.
-                let reader = lun.disk.geometry().read_only.then(|| lun.clone());
+                let reader =
+                    lun.disk.geometry().read_only.then(|| (lun.clone(), health.finding().overwritten));
                 devices.entry(key.device).or_default().push((at.clone(), reader, path.clone(), own));
             }
             let geometry = lun.disk.geometry();
@@ -162,13 +163,17 @@ impl Manager {
             };
             luns.insert(at, listed);
         }
-        let measure = |images: Vec<(_, Option<Arc<PreparedLun>>, PathBuf, _)>| {
+        let measure = |images: Vec<(_, Option<_>, PathBuf, _)>| {
             let parents = self.parents.clone();
             let all = move || {
                 let images = images.into_iter();
                 images
                     .map(|(at, lun, path, own)| {
-                        (at, usage(&path, own), lun.and_then(|lun| stale_name(&lun, &parents)))
+                        let stale = |(lun, is_overwritten): (Arc<PreparedLun>, bool)| {
+                            let is_modified = is_overwritten || check_unmodified(&lun, &parents).is_err();
+                            stale_name(&lun, &parents).or_else(|| is_modified.then(|| path.clone()))
+                        };
+                        (at, usage(&path, own), lun.and_then(stale))
                     })
                     .collect::<Vec<_>>()
             };

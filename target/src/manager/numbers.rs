@@ -14,6 +14,7 @@ use super::membership::blocking;
 use super::refusal::Refusal;
 use super::state::{DiskId, Luns, Manager};
 use crate::image::{Access as Mode, Disk as _};
+use crate::lun::health::Block;
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{ServeSpec, TargetSpec};
@@ -35,6 +36,7 @@ impl DiskId {
             naa: Some(lun.naa),
             file,
             block: (file.is_some() || is_remote(&lun.path)).then(|| lun.disk.geometry().logical_block),
+            is_overwritten: false,
         }
     }
 
@@ -44,11 +46,12 @@ impl DiskId {
             return self.path == other.path;
         }
         let same_blocks = self.block.zip(other.block).is_none_or(|(own, other)| own == other);
-        self.naa == other.naa && self.may_be_in(other.file) && same_blocks
+        self.naa == other.naa && self.may_share_file(other) && same_blocks
     }
 
-    fn may_be_in(&self, file: Option<ImageId>) -> bool {
-        self.file.zip(file).is_none_or(|(own, other)| own == other)
+    fn may_share_file(&self, other: &Self) -> bool {
+        self.is_overwritten == other.is_overwritten
+            && self.file.zip(other.file).is_none_or(|(own, other)| own == other)
     }
 }
 
@@ -80,9 +83,12 @@ impl Manager {
     }
 
     pub(super) fn served_disks(&self, target: &IscsiName) -> Luns {
-        let inventory = self.inventory();
-        let luns = inventory.get(target).into_iter().flat_map(|own| &own.luns);
-        luns.map(|(number, lun)| (*number, DiskId::of(lun))).collect()
+        let describe = |(number, lun): (u16, Arc<PreparedLun>)| {
+            let finding = self.server.health(target, number).map(|health| health.finding());
+            let is_overwritten = finding.is_some_and(|it| it.overwritten && it.block == Block::Everything);
+            (number, DiskId { is_overwritten, ..DiskId::of(&lun) })
+        };
+        self.served_luns(target).into_iter().map(describe).collect()
     }
 
     /// Fails if serving `luns` in `target` would change the disk behind a LUN number that a logged-in
@@ -152,12 +158,7 @@ impl Manager {
         if !may_create || self.peek_rbd(&new.path).await?.is_some() {
             return Ok(());
         }
-        self.refuse_number(
-            target,
-            number,
-            DiskId { path: new.path.clone(), naa: None, file: None, block: None },
-        )
-        .await
+        self.refuse_number(target, number, DiskId { path: new.path.clone(), ..DiskId::default() }).await
     }
 
     /// The LUN numbers under which initiators may have seen a disk other than the image at `path`.
@@ -167,14 +168,14 @@ impl Manager {
         path: Option<&Path>,
     ) -> Result<BTreeSet<u16>, Refusal> {
         let path = path.filter(|path| is_remote(path) || path.exists()).map(real_name).unwrap_or_default();
-        let mut new = DiskId { file: file_at(&path), path, naa: None, block: None };
+        let mut new = DiskId { file: file_at(&path), path, ..DiskId::default() };
         if is_rbd(&new.path) {
             new.naa = self.peek_rbd(&new.path).await?;
         }
         // Compare RBD images by NAA designator, since the image name may now belong to a different image.
         let is_same = |old: &DiskId| match is_rbd(&new.path) {
             true => old.is(&new),
-            false => old.path == new.path && old.may_be_in(new.file),
+            false => old.path == new.path && old.may_share_file(&new),
         };
         let mut retired = self.numbers_in_history(target, &new).await?;
         // Also avoid the numbers of removed LUNs that are still in a LUN mask. The mask would expose the new
@@ -216,7 +217,13 @@ impl Manager {
             };
             Some((
                 address.number,
-                DiskId { file: file_at(&path), path, naa, block: config.image(address)?.block_size },
+                DiskId {
+                    file: file_at(&path),
+                    path,
+                    naa,
+                    block: config.image(address)?.block_size,
+                    is_overwritten: false,
+                },
             ))
         };
         let of_target = |(name, spec): (&IscsiName, &TargetSpec)| {

@@ -14,17 +14,17 @@ use super::model;
 use super::refusal::Refusal;
 use super::state::Manager;
 use crate::backend::file::{HostFile, ParentFolders};
-use crate::backend::nbd::NbdBackend;
 use crate::device::MediumChange;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::spec::LunSpec;
 use crate::store::StateLocation;
+use crate::volume::child::refuse_changed_parent;
 use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
-use crate::volume::names::stale_name;
+use crate::volume::names::{check_unmodified, stale_name};
 use crate::volume::nbd;
 use crate::volume::recovery::settle;
 
@@ -150,10 +150,7 @@ fn plan(
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(path));
     // Check the files for damage now, because the health monitor may not have detected it yet, or QEMU may
     // have died before the monitor's check.
-    let modified = lun.files(parents).iter().find_map(|file| file.check_unchanged().err());
-    let damage =
-        lun.disk.with_nbd(NbdBackend::check_files).and_then(Result::err).map(|error| error.to_string());
-    let damage = damage.or(modified.map(|error| error.to_string()));
+    let damage = check_unmodified(lun, parents).err().map(|error| error.to_string());
     let damage =
         Some(health.finding()).filter(|it| it.block == Block::Everything).map(|it| it.reason).or(damage);
     let objection = if is_other {
@@ -188,10 +185,13 @@ fn plan(
     // the disk stays open.
     if let Some((file, format)) = file.zip(format.builtin()).filter(|_| lun.disk.chain_depth() > 1) {
         let lineage = parents.lineage(&file).map_err(at(path))?;
-        let content: Arc<dyn BlockFile> = file;
+        let content: Arc<dyn BlockFile> = file.clone();
         if let (_, Some(error)) = chain::ancestors(format, &content, &lineage) {
             return Err(at(path)(error).into());
         }
+        // The served disk must stay linked to the parents that it has open.
+        let lineage = parents.separate().lineage(&file).map_err(at(path))?;
+        refuse_changed_parent(format, content, &lineage).map_err(at(path))?;
     }
     Ok(Plan { spec, state, other: None, size, replaces_content })
 }

@@ -349,7 +349,7 @@ impl BusyImages {
 }
 
 /// Identifies a disk, to detect that a LUN number is reused for a different disk.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct DiskId {
     pub(super) path: PathBuf,
     /// `None` for an image that has no identity yet, or whose identity was not read.
@@ -359,6 +359,8 @@ pub(super) struct DiskId {
     pub(super) file: Option<ImageId>,
     /// The logical block size, if it is known.
     pub(super) block: Option<u32>,
+    /// Another process has overwritten a file of the disk, so opening it again gives another disk.
+    pub(super) is_overwritten: bool,
 }
 
 pub(super) type Luns = BTreeMap<u16, DiskId>;

@@ -13,11 +13,10 @@ use super::dependents::{Dependents, record_chain};
 use super::error::{VolumeError, at};
 use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
-use super::names::stale_name;
+use super::names::{check_unmodified, stale_name};
 use super::recovery::recover;
 use crate::backend::Exchanged;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
-use crate::backend::nbd::NbdBackend;
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
 use crate::server::ServerHandle;
@@ -187,10 +186,16 @@ pub(crate) fn is_child(lun: &PreparedLun) -> bool {
     lun.disk.chain_depth() > 1
 }
 
+fn refuse_stale(name: Option<PathBuf>) -> Result<(), VolumeError> {
+    let refusal =
+        |name: PathBuf| format!("{} no longer leads to the file that the LUN reads", name.display());
+    name.map_or(Ok(()), |name| Err(VolumeError::Reported(refusal(name))))
+}
+
 /// Checks that the LUN's image can be reopened with `spec`, as far as possible while it is in use.
 ///
 /// # Errors
-/// Fails if the image or a parent has moved, or its format or block size contradicts `spec`.
+/// Fails if the image or a parent has moved or changed, or its format or block size contradicts `spec`.
 pub(crate) fn may_reopen(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
@@ -204,6 +209,12 @@ pub(crate) fn may_reopen(
     }
     if let Ok(image) = &image.builtin() {
         Rollback { image, file, parents }.check()?;
+    }
+    // A read-only image may be replaced as a whole.
+    if file.is_at(path) {
+        refuse_stale(stale_name(lun, parents))?;
+        check_unmodified(lun, parents)
+            .map_err(|error| VolumeError::Reported(format!("{error}; use `ctl lun reopen` first")))?;
     }
     let format = spec.format.unwrap_or(image.format);
     if !format.may_be_in(&**file).map_err(at(path))? {
@@ -343,12 +354,8 @@ fn reopen(
     parents: &Arc<ParentFolders>,
     spec: LunSpec,
 ) -> Result<(), VolumeError> {
-    if let Some(name) = stale_name(lun, parents) {
-        let name = name.display();
-        return Err(VolumeError::Reported(format!("{name} no longer leads to the file that the LUN reads")));
-    }
-    lun.disk.with_nbd(NbdBackend::check_files).transpose()?;
-    lun.files(parents).iter().try_for_each(|file| file.check_unchanged())?;
+    refuse_stale(stale_name(lun, parents))?;
+    check_unmodified(lun, parents)?;
     let before = lun.image().spec.clone();
     let open = |spec: &LunSpec| {
         images::open_admitted(spec, None, state, parents, &mut Dependents::default(), false)

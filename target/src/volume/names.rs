@@ -4,6 +4,7 @@
 //! files and extents are known only by name, and any symbolic link in that name may have been changed.
 
 use std::ffi::OsStr;
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,8 +12,15 @@ use std::sync::Arc;
 use super::backing::parent_name;
 use super::lun::PreparedLun;
 use crate::backend::file::{HostFile, ParentFolders};
+use crate::backend::nbd::NbdBackend;
 use crate::image::Format;
 use crate::image::qemu::extent_names;
+
+/// Fails if another process has modified a file that the LUN only reads, or truncated one of QEMU's. Blocks.
+pub(crate) fn check_unmodified(lun: &PreparedLun, parents: &ParentFolders) -> io::Result<()> {
+    lun.disk.with_nbd(NbdBackend::check_files).transpose()?;
+    lun.files(parents).iter().try_for_each(|file| file.check_unchanged())
+}
 
 /// Checks that the paths of the LUN's image, backing files and extents still refer to the open files. Returns
 /// the first path that does not. Blocks.

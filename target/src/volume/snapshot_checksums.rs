@@ -35,27 +35,30 @@ fn of_ancestor(ancestor: &vhd::Ancestor) -> Result<SnapshotChecksum, ChecksumErr
     Ok(SnapshotChecksum { identity: ancestor.id().to_string(), checksum: ancestor.checksum()? })
 }
 
-/// Adds the missing checksums of the snapshots of `image`, which is open for writing as `disk`, and removes
-/// obsolete ones.
+/// Adds the missing checksums of the snapshots of `image`, which is open for writing as `disk`. Keeps those of
+/// missing snapshots, which may return.
 pub(super) fn update(
     image: &Path,
     disk: &dyn Disk,
     parents: &Arc<ParentFolders>,
 ) -> Result<(), ChecksumError> {
-    let (old, mut new) = (SnapshotChecksums::load(image)?, SnapshotChecksums::default());
+    let old = SnapshotChecksums::load(image)?;
+    let mut new = old.clone();
     let mut branches = Catalog::load(image)?.unwrap_or_default().snapshots;
     for ancestor in vhd::ancestors(disk) {
         let Some(name) = name_of(image, ancestor.path()) else { continue };
         branches.retain(|entry| entry.name != name);
-        if !ancestor.is_verified_by_children() {
+        if ancestor.is_verified_by_children() {
+            new.snapshots.remove(&name);
+        } else {
             new.snapshots.insert(name, of_ancestor(&ancestor)?);
         }
     }
     for entry in branches.into_iter().filter(|entry| !entry.deleting) {
         let (file, identity) = (file_of(image, &entry.name), entry.identity);
-        if let Some(known) = old.get(&entry.name, &identity) {
-            new.snapshots.insert(entry.name, known.clone());
-        } else if host_children::identity_at(&file, Format::Vhd).is_ok_and(|id| id.to_string() == identity) {
+        if old.get(&entry.name, &identity).is_none()
+            && host_children::identity_at(&file, Format::Vhd).is_ok_and(|id| id.to_string() == identity)
+        {
             match open(&file, parents).and_then(|(_, disk)| Ok(vhd::checksum(&*disk, &|| false)?)) {
                 Ok(checksum) => {
                     drop(new.snapshots.insert(entry.name, SnapshotChecksum { identity, checksum }))
@@ -83,4 +86,10 @@ pub(super) fn before_revert(image: &Path, disk: &dyn Disk, snapshot: &Path) -> R
     let mut checksums = SnapshotChecksums::load(image)?;
     checksums.snapshots.extend(removed);
     Ok(checksums.save(image)?)
+}
+
+/// Removes the checksum of the deleted snapshot `name`.
+pub(super) fn remove(image: &Path, name: &str) -> Result<(), StoreError> {
+    let mut checksums = SnapshotChecksums::load(image)?;
+    checksums.snapshots.remove(name).map_or(Ok(()), |_| checksums.save(image))
 }

@@ -95,12 +95,16 @@ fn child_of_unclosed_vhdx_refuses_an_earlier_copy() {
         let target = serve(TODAY, &folder, "--disk disk.vhdx");
         assert_content(&target, &[1, 2]);
         target.stop();
+        // These remove the log, which is the only sign that release 0.1.1 did not close the file.
+        for line in ["check --repair base.vhdx", "compact base.vhdx", "create --parent base.vhdx later.vhdx"]
+        {
+            run(TODAY.target, &folder, &format!("image {line}")).expect_success();
+        }
         fs::copy(folder.file("earlier"), folder.file("base.vhdx")).unwrap();
-        assert!(
-            run(TODAY.target, &folder, "image digest disk.vhdx")
-                .expect_failure()
-                .contains("has been modified")
-        );
+        for child in ["disk.vhdx", "later.vhdx"] {
+            let error = run(TODAY.target, &folder, &format!("image digest {child}")).expect_failure();
+            assert!(error.contains("has been modified"), "{error}");
+        }
     }
 }
 

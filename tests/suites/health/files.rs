@@ -178,6 +178,7 @@ fn changes_to_parent_images_are_detected() {
     fs::copy(folder.file("a.base.vhdx"), folder.file("saved")).unwrap();
     fs::remove_file(folder.file("a.base.vhdx")).unwrap();
     open(&folder.file("b.base.vhdx")).write_all_at(&[1; 4096], 64 << 10).unwrap();
+    let written = folder.file("c.base.vhd").metadata().unwrap().modified().unwrap();
     replace(&folder.file("c.base.vhd"), &folder.file("c.base.vhd"));
 
     lab.await_health(0, "failed", "a.base.vhdx was deleted");
@@ -190,6 +191,9 @@ fn changes_to_parent_images_are_detected() {
 
     lab.await_health(1, "failed", "b.base.vhdx was modified");
     assert_eq!(lab.read(1), Err(READ_ERROR));
+    // A VHD with other content can have the same headers.
+    lab.await_health(2, "failed", "replaced by another file");
+    open(&folder.file("c.base.vhd")).set_modified(written).unwrap();
     lab.await_health(2, "ok", "replaced by a copy");
     lab.stop_with_failure();
 }

@@ -30,7 +30,7 @@ fn serve(folder: &Folder, disks: &[&str]) -> Target {
     Target::start(command)
 }
 
-fn socket(target: &Target) -> &str {
+pub(super) fn socket(target: &Target) -> &str {
     target.document()["control"].as_str().unwrap()
 }
 

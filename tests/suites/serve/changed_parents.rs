@@ -388,6 +388,8 @@ fn commands_do_not_adopt_a_replaced_parent() {
         let error = ctl_refused(&target, command);
         assert!(error.contains("has been modified") && error.contains("nothing was changed"), "{error}");
     }
+    assert!(ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("has been modified"));
+    assert_eq!(login(&target).read_blocks(0, LBA, 1, 512).data, [1; 512]);
     target.kill();
     assert_refused(&folder, "image reset c.vhd");
 }
@@ -600,9 +602,31 @@ fn reopen_refuses_an_image_that_got_a_child_while_it_was_closed() {
     let folder = pair();
     let target = serve(&folder, "c.vhd");
     let reopen = ["lun", "reopen", "0", "--force"];
-    overwrite_sector(&folder, "p.vhd", 1, 2);
-    assert!(ctl_refused(&target, &reopen).contains("has been modified"));
-    overwrite_sector(&folder, "p.vhd", 2, 1);
+    // The saved state flag prevents only a writable open.
+    patch_footers(&open(&folder, "c.vhd"), 84, &[1]);
+    assert!(ctl_refused(&target, &reopen).contains("saved state"));
+    patch_footers(&open(&folder, "c.vhd"), 84, &[0]);
     image(&folder, "create --parent c.vhd top.vhd");
     assert!(ctl_refused(&target, &reopen).contains("top.vhd"));
+}
+
+#[test]
+fn changed_side_branch_is_neither_merged_nor_forgotten() {
+    let folder = Folder::new();
+    let target = serve(&folder, "d.vhd,size=8M");
+    for (name, byte) in [("a", 1), ("b", 2), ("c", 3)] {
+        assert_eq!(login(&target).write_blocks(0, LBA, &[byte; 512], 512).status, 0);
+        ctl(&target, &["snapshot", "create", name]);
+    }
+    ctl(&target, &["snapshot", "revert", "a", "--force"]);
+    patch_footers(&open(&folder, "d.c.vhd"), 456, &[0; 16]);
+    overwrite_sector(&folder, "d.c.vhd", 3, 4);
+    assert!(ctl_refused(&target, &["snapshot", "delete", "b"]).contains("modified since that snapshot"));
+
+    shell(&folder, "mv d.c.vhd away");
+    ctl(&target, &["snapshot", "create", "e"]);
+    target.stop();
+    serve(&folder, "d.vhd").stop();
+    shell(&folder, "mv away d.c.vhd");
+    assert_refused(&folder, "image create --parent d.c.vhd clone.vhd");
 }

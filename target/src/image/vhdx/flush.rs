@@ -362,9 +362,14 @@ impl Vhdx {
     /// Removes the log from the headers, and replaces a provisional identity.
     fn mark_closed(&self, writer: &mut Writer) -> Result<(), DiskError> {
         let old = writer.headers.current().data_write;
-        let new = if is_provisional(old) { self.env.content_guid().map_err(DiskError::Write)? } else { old };
+        let new = if writer.headers.is_unclosed() {
+            self.env.content_guid().map_err(DiskError::Write)?
+        } else {
+            old
+        };
         // Maintenance presets `new` to `old`.
-        let new = if new != old && writer.log.is_some() { after_close(old) } else { new };
+        let new =
+            if new != old && is_provisional(old) && writer.log.is_some() { after_close(old) } else { new };
         if writer.log.is_none() && (new == old || self.health.is_poisoned()) {
             return Ok(());
         }

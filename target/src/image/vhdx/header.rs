@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::le;
 use crate::image::BlockFile;
+use crate::image::provisional::{OPEN, after_close, is_closed, is_merging, is_provisional, provisional};
 
 /// Length of a header in bytes.
 pub(super) const HEADER_LEN: usize = 4096;
@@ -94,9 +95,24 @@ pub(super) struct Headers {
     slot: usize,
     /// Why the other copy is invalid, if it is.
     other: Option<String>,
+    /// The data write GUID, if its writer did not close the file.
+    unclosed: Option<Uuid>,
 }
 
 impl Headers {
+    fn new(current: Header, slot: usize, other: Option<String>) -> Self {
+        let id = current.data_write;
+        // Other programs leave only their log. So do a killed compaction and a merge.
+        let is_left = !current.log.is_nil() && !is_closed(id) && !is_merging(id);
+        let unclosed = (is_left || is_provisional(current.file_write)).then_some(id);
+        Self { current, slot, other, unclosed }
+    }
+
+    /// Whether copies with other content may have the same data write GUID.
+    pub(super) fn is_unclosed(&self) -> bool {
+        is_provisional(self.current.data_write) || self.unclosed == Some(self.current.data_write)
+    }
+
     /// Reads both copies. The outer error is an I/O error; the inner one explains why no header is usable.
     pub(super) fn read(file: &dyn BlockFile) -> io::Result<Result<Self, String>> {
         let mut found = Vec::with_capacity(2);
@@ -117,10 +133,10 @@ impl Headers {
                 a.sequence
             )),
             // Several programs write two identical headers; either can be used.
-            (Ok(a), Ok(b)) if a.sequence >= b.sequence => Ok(Self { current: a, slot: 0, other: None }),
-            (Ok(_), Ok(b)) => Ok(Self { current: b, slot: 1, other: None }),
-            (Ok(a), Err(e)) => Ok(Self { current: a, slot: 0, other: Some(e) }),
-            (Err(e), Ok(b)) => Ok(Self { current: b, slot: 1, other: Some(e) }),
+            (Ok(a), Ok(b)) if a.sequence >= b.sequence => Ok(Self::new(a, 0, None)),
+            (Ok(_), Ok(b)) => Ok(Self::new(b, 1, None)),
+            (Ok(a), Err(e)) => Ok(Self::new(a, 0, Some(e))),
+            (Err(e), Ok(b)) => Ok(Self::new(b, 1, Some(e))),
             (Err(a), Err(b)) => Err(format!("neither is valid: first: {a}; second: {b}")),
         }
     }
@@ -150,6 +166,12 @@ impl Headers {
         for _ in 0..2 {
             let mut next = self.current.clone();
             change(&mut next);
+            // Recovery removes the log but keeps the identity, so the file write GUID carries the mark.
+            if self.unclosed == Some(next.data_write) {
+                next.file_write = provisional(next.file_write, OPEN);
+            } else if is_provisional(next.file_write) {
+                next.file_write = after_close(next.file_write);
+            }
             next.sequence = next.sequence.checked_add(1).ok_or_else(|| {
                 io::Error::new(io::ErrorKind::InvalidData, "the header's sequence number is exhausted")
             })?;
@@ -157,7 +179,7 @@ impl Headers {
             let offset = HEADER_OFFSETS.get(slot).copied().unwrap_or_default();
             file.write_all_at(&next.encode(), offset)?;
             file.sync_data()?;
-            *self = Self { current: next, slot, other: None };
+            *self = Self { current: next, slot, other: None, unclosed: self.unclosed };
         }
         Ok(())
     }

@@ -7,7 +7,6 @@ use super::bat::State;
 use super::bat_scan::scan;
 use super::container::Container;
 use super::metadata::Metadata;
-use crate::image::provisional::{is_closed, is_merging, is_provisional};
 use crate::image::{BlockFile, Format, ImageInfo, Link, OpenError, ParentInfo};
 
 /// Describes a VHDX file without changing it or opening its parent.
@@ -79,10 +78,7 @@ pub fn identity(file: &Arc<dyn BlockFile>) -> Result<uuid::Uuid, OpenError> {
 
 /// Whether the last writer did not close the file, so that copies with other content may share its identity.
 pub(in crate::image) fn is_unclosed(file: &Arc<dyn BlockFile>) -> Result<bool, OpenError> {
-    let headers = Container::read(file)?.headers;
-    let (id, has_log) = (headers.current().data_write, !headers.current().log.is_nil());
-    // Other programs leave only their log. So do a killed compaction and a merge.
-    Ok(is_provisional(id) || has_log && !is_closed(id) && !is_merging(id))
+    Ok(Container::read(file)?.headers.is_unclosed())
 }
 
 pub(super) fn link_of(metadata: &Metadata) -> Option<Link> {

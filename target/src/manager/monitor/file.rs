@@ -378,9 +378,13 @@ impl Watch {
     }
 
     /// Whether this file is a parent image, and its replacement has the same length and headers, as after a
-    /// restore from backup. Child images will accept such a replacement when they are reopened.
+    /// restore from backup. Where headers do not identify the content, it must also have the same modification time.
     fn is_copy(&self, file: &File, own: &Statx, named: &Statx, history: &mut History) -> bool {
         if !matches!(self.role, Role::Parent) || own.stx_size != named.stx_size {
+            return false;
+        }
+        let modified = |found: io::Result<std::fs::Metadata>| found.and_then(|found| found.modified()).ok();
+        if self.mtime_means_overwrite && modified(file.metadata()) != modified(self.path.metadata()) {
             return false;
         }
         if history.successor != Some((named.stx_ino, true)) {

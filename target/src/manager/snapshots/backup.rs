@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use super::{LUNS_MAX, Member, PausedLun};
 use crate::backend::file::{HostEnvironment, bounded, host_children};
-use crate::backend::nbd::NbdBackend;
 use crate::device::MediumChange;
 use crate::image::{BlockFile as _, Disk as _, DiskFormat, Environment as _, Format};
 use crate::lun::health::State;
@@ -27,7 +26,7 @@ use crate::volume::backup::model::{BackupReleased, BackupRequest, Frozen, Frozen
 use crate::volume::backup::{config, freeze};
 use crate::volume::child;
 use crate::volume::lun::{LunImage, gateway_of};
-use crate::volume::names::stale_name;
+use crate::volume::names::{check_unmodified, stale_name};
 use crate::volume::parallel::parallel_map;
 use crate::volume::recovery::settle;
 use crate::volume::snapshots::replace;
@@ -140,7 +139,7 @@ impl Manager {
         if spec.read_only || (format != Format::Vhd && format != Format::Vhdx) {
             let (lun, parents) = (named.lun.clone(), self.parents.clone());
             let stale = bounded::call(&spec.path, move |_| {
-                lun.disk.with_nbd(NbdBackend::check_files).transpose().map(|_| stale_name(&lun, &parents))
+                check_unmodified(&lun, &parents).map(|()| stale_name(&lun, &parents))
             });
             if let Some(name) = stale.flatten().map_err(|error| error.to_string())? {
                 return Err(format!("{} no longer leads to the file that it reads", name.display()));

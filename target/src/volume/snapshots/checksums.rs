@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::Volume;
 use crate::backend::file::ParentFolders;
 use crate::image::{Disk, FileKey, Format, vhd};
+use crate::volume::altered::refuse_changed_snapshot;
 use crate::volume::error::{VolumeError, at};
 use crate::volume::snapshot_checksums::open;
 
@@ -27,6 +28,7 @@ impl Checksums {
         let later = volume.chain.iter().rev().map(PathBuf::as_path).skip_while(|path| *path != child).skip(1);
         let take = |path: &Path| {
             let (key, disk) = open(path, parents).map_err(at(path))?;
+            refuse_changed_snapshot(&*disk).map_err(at(path))?;
             Ok((path.into(), key, vhd::checksum(&*disk, &|| false).map_err(at(path))?))
         };
         once(child).chain(later).map(take).collect::<Result<_, _>>().map(Self)

@@ -25,10 +25,10 @@ use crate::settings::spec::LunSpec;
 use crate::store::snapshots::{Action, Catalog, Pending, file_of};
 use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
-use crate::volume::images;
 use crate::volume::lun::PreparedLun;
 use crate::volume::media::{self, Rollback};
 use crate::volume::recovery::settle;
+use crate::volume::{images, snapshot_checksums};
 
 pub(crate) struct Plan {
     name: String,
@@ -184,7 +184,10 @@ pub(crate) fn run(
     match merge {
         Some(merge) => deletion.end(snapshot, merge, merged.map(|()| removal.backup(path))),
         None => merged.and_then(|()| std::fs::remove_file(&plan.snapshot).map_err(at(&plan.snapshot))),
-    }
+    }?;
+    // A checksum that remains is harmless, because it applies only to that snapshot's identity.
+    drop(snapshot_checksums::remove(path, &plan.name));
+    Ok(())
 }
 
 fn locking_failed(error: HostFileError) -> VolumeError {
