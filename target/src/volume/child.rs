@@ -81,14 +81,16 @@ pub(crate) fn refuse_changed_parent(
     lineage: &Lineage,
 ) -> Result<(), OpenError> {
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+    let link = |file: &Arc<dyn BlockFile>| format.link(file).ok().flatten();
+    let has_checksum =
+        |file: &_| link(file).is_some_and(|link| unclosed_parent::recorded(&link.ids).is_some());
+    let ancestors = || chain::ancestors(format, &file, lineage).0;
     let error = match format {
         Format::Vhd => format.open_in(file, Access::ReadOnly, &environment, lineage).err(),
-        _ => format
-            .link(&file)
-            .ok()
-            .flatten()
-            .filter(|link| unclosed_parent::recorded(&link.ids).is_some())
-            .and_then(|link| lineage.open_parent(&link, &environment).err()),
+        Format::Vhdx if has_checksum(&file) || ancestors().iter().any(|it| has_checksum(&it.file)) => {
+            link(&file).and_then(|link| lineage.open_parent(&link, &environment).err())
+        }
+        _ => None,
     };
     match error {
         Some(error) if error.kind() == OpenErrorKind::ParentNeeded => Err(error),

@@ -630,3 +630,17 @@ fn changed_side_branch_is_neither_merged_nor_forgotten() {
     shell(&folder, "mv away d.c.vhd");
     assert_refused(&folder, "image create --parent d.c.vhd clone.vhd");
 }
+
+#[test]
+fn refused_reopen_keeps_a_replaced_grandparent_open() {
+    let folder = Folder::new();
+    write(&folder, "p.vhdx,size=8M", 1);
+    serve_and_write(&folder, "p.vhdx", 2).kill();
+    image(&folder, "create --parent p.vhdx c.vhdx");
+    image(&folder, "snapshot c.vhdx");
+    let target = serve(&folder, "c.vhdx");
+    shell(&folder, "cp p.vhdx other; mv other p.vhdx");
+    overwrite_sector(&folder, "p.vhdx", 2, 3);
+    assert!(ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("has been modified"));
+    assert_eq!(login(&target).read_blocks(0, LBA, 1, 512).data, [2; 512]);
+}
