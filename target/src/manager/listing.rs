@@ -65,7 +65,7 @@ pub(crate) struct ListedLun {
     /// Host disk space used by the LUN's snapshots, in bytes; null in the same cases as `disk_usage`.
     pub(crate) snapshot_usage: Option<u64>,
     /// For read-only LUNs: the path of an image, backing file or extent file that was moved, deleted or
-    /// replaced while open.
+    /// replaced while open, or of the image if one of them was overwritten.
     pub(crate) stale_name: Option<PathBuf>,
     /// The image from which the LUN was cloned.
     pub(crate) golden: Option<PathBuf>,

@@ -186,12 +186,13 @@ fn plan(
     if let Some((file, format)) = file.zip(format.builtin()).filter(|_| lun.disk.chain_depth() > 1) {
         let lineage = parents.lineage(&file).map_err(at(path))?;
         let content: Arc<dyn BlockFile> = file.clone();
-        if let (_, Some(error)) = chain::ancestors(format, &content, &lineage) {
+        let (ancestors, broken) = chain::ancestors(format, &content, &lineage);
+        if let Some(error) = broken {
             return Err(at(path)(error).into());
         }
         // The served disk must stay linked to the parents that it has open.
         let lineage = parents.separate().lineage(&file).map_err(at(path))?;
-        refuse_changed_parent(format, content, &lineage).map_err(at(path))?;
+        refuse_changed_parent(format, content, &ancestors, &lineage).map_err(at(path))?;
     }
     Ok(Plan { spec, state, other: None, size, replaces_content })
 }

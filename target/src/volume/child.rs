@@ -78,16 +78,16 @@ pub(crate) fn parent_identity(
 pub(crate) fn refuse_changed_parent(
     format: Format,
     file: Arc<dyn BlockFile>,
+    ancestors: &[chain::Member],
     lineage: &Lineage,
 ) -> Result<(), OpenError> {
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let link = |file: &Arc<dyn BlockFile>| format.link(file).ok().flatten();
     let has_checksum =
         |file: &_| link(file).is_some_and(|link| unclosed_parent::recorded(&link.ids).is_some());
-    let ancestors = || chain::ancestors(format, &file, lineage).0;
     let error = match format {
         Format::Vhd => format.open_in(file, Access::ReadOnly, &environment, lineage).err(),
-        Format::Vhdx if has_checksum(&file) || ancestors().iter().any(|it| has_checksum(&it.file)) => {
+        Format::Vhdx if has_checksum(&file) || ancestors.iter().any(|it| has_checksum(&it.file)) => {
             link(&file).and_then(|link| lineage.open_parent(&link, &environment).err())
         }
         _ => None,
@@ -276,7 +276,8 @@ impl Current<'_> {
         open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
     ) -> Result<T, NotReplaced> {
         let lineage = self.parents.lineage(self.file).map_err(at(self.path))?;
-        refuse_changed_parent(self.format, self.file.clone(), &lineage).map_err(at(self.path))?;
+        // Creating the new child verifies the older ancestors.
+        refuse_changed_parent(self.format, self.file.clone(), &[], &lineage).map_err(at(self.path))?;
         self.revert(&self.base()?, None, proceed, open)
     }
 

@@ -71,8 +71,8 @@ impl Rollback<'_> {
         let (ancestors, broken) = chain::ancestors(self.image.format, &content, &lineage);
         // The served disk must stay linked to the parents that it has open.
         let lineage = self.parents.separate().lineage(self.file).map_err(at(path))?;
-        let broken =
-            broken.or_else(|| child::refuse_changed_parent(self.image.format, content, &lineage).err());
+        let broken = broken
+            .or_else(|| child::refuse_changed_parent(self.image.format, content, &ancestors, &lineage).err());
         broken.map_or(Ok(ancestors), |error| Err(VolumeError::Unchanged(Box::new(at(path)(error)))))
     }
 

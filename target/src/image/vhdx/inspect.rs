@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::bat::State;
 use super::bat_scan::scan;
 use super::container::Container;
+use super::header::Headers;
 use super::metadata::Metadata;
 use crate::image::{BlockFile, Format, ImageInfo, Link, OpenError, ParentInfo};
 
@@ -78,7 +79,11 @@ pub fn identity(file: &Arc<dyn BlockFile>) -> Result<uuid::Uuid, OpenError> {
 
 /// Whether the last writer did not close the file, so that copies with other content may share its identity.
 pub(in crate::image) fn is_unclosed(file: &Arc<dyn BlockFile>) -> Result<bool, OpenError> {
-    Ok(Container::read(file)?.headers.is_unclosed())
+    match Headers::read(&**file) {
+        Ok(Ok(headers)) => Ok(headers.is_unclosed()),
+        // Reading all structures gives the usual error for a damaged file.
+        _ => Ok(Container::read(file)?.headers.is_unclosed()),
+    }
 }
 
 pub(super) fn link_of(metadata: &Metadata) -> Option<Link> {
