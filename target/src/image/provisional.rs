@@ -1,6 +1,6 @@
 //! Provisional identities, which a VHDX has while it is being written.
 //!
-//! Copies taken during that time share the identity but not the content, so it is not enough for a child.
+//! Copies taken during that time share the identity but not the content, so a child also needs a checksum.
 //! Closing the image gives it a final identity.
 
 use uuid::Uuid;

@@ -40,7 +40,7 @@ pub(super) fn stamp(disk: &dyn Disk) -> Result<Option<Stamp>, OpenError> {
     let (found, time) = (find_footer(&*layer.file)?, version.modified);
     let values = [found.len, time.as_secs(), time.subsec_nanos().into(), parent.portable];
     let portable = hash(found.footer.bytes(), &values);
-    // The creation time tells apart two files that have had the same inode number.
+    // Include the creation time, because the file system reuses inode numbers.
     let created = version.created.unwrap_or_default().as_nanos().to_be_bytes();
     Ok(Some(Stamp { portable, local: hash(&created, &[portable, version.inode, parent.local]) }))
 }

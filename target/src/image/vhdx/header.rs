@@ -102,7 +102,7 @@ pub(super) struct Headers {
 impl Headers {
     fn new(current: Header, slot: usize, other: Option<String>) -> Self {
         let id = current.data_write;
-        // Other programs leave only their log. So do a killed compaction and a merge.
+        // An active log indicates an unclean close, unless a compaction or merge started it.
         let is_left = !current.log.is_nil() && !is_closed(id) && !is_merging(id);
         let unclosed = (is_left || is_provisional(current.file_write)).then_some(id);
         Self { current, slot, other, unclosed }

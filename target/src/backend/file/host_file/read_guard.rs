@@ -2,7 +2,7 @@
 //! such as `cp`.
 //!
 //! Linux updates the modification time before it copies a write's data (`file_modified`), so a check after
-//! each read notices every write that the read can have seen.
+//! each read detects a local `write` that began after the file was opened.
 
 use std::fs::File;
 use std::hash::{DefaultHasher, Hasher as _};
