@@ -80,6 +80,7 @@ fn child_metadata(options: &ChildOptions, disk_id: Uuid) -> Result<Metadata, Cre
         logical_sector: Some(options.logical_sector),
         physical_sector: Some(options.physical_sector),
     };
+    super::writers::expire(options.parent.id);
     let parent = Some(ParentLocator::new(&options.parent));
     Ok(Metadata { parent, ..metadata(&like, disk_id)? })
 }

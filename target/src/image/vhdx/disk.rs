@@ -65,8 +65,9 @@ pub(super) struct Vhdx {
     pins: Loans,
     pub(super) gate: FlushGate,
     pub(super) writer: Mutex<Writer>,
-    /// Whether the VHDX headers have been updated, as required before the first write after opening.
-    pub(super) started: AtomicBool,
+    /// Whether the VHDX headers have been updated, as required before the first write after the image was
+    /// opened or got a child.
+    pub(super) started: Arc<AtomicBool>,
     /// Whether payload was written since the last sync began.
     pub(super) unsynced: Arc<AtomicBool>,
     /// Whether a flush is running. Its pages may have left the dirty set without being durable yet.
@@ -183,7 +184,7 @@ impl Vhdx {
             pins: Loans::new(PIN_COUNTERS),
             gate: FlushGate::default(),
             writer: Mutex::new(Writer::new(container.headers, container.ring, len)),
-            started: AtomicBool::new(false),
+            started: Arc::default(),
             unsynced: Arc::default(),
             file,
         })

@@ -348,6 +348,7 @@ pub(crate) fn relink(
     checksum: Option<Uuid>,
     env: &Arc<dyn Environment>,
 ) -> Result<(), OpenError> {
+    super::writers::expire(parent.id);
     let locator = ParentLocator::new(parent);
     replace_locator(file, env, |_| {
         checksum.map(|sum| locator.with_linkages(parent.id, sum)).unwrap_or(locator)

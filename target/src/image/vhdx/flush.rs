@@ -13,6 +13,7 @@ use super::disk::Vhdx;
 use super::header::Headers;
 use super::log_entry::{PageImage, Ring};
 use super::log_writer::LogWriter;
+use super::writers;
 use crate::image::provisional::after_close;
 use crate::image::remnant::Mark;
 use crate::image::{Access, Disk, DiskError, is_provisional};
@@ -102,9 +103,12 @@ impl Vhdx {
         }
         let mut writer = self.writer();
         self.health.writable()?;
-        let (Some(ring), None) = (writer.ring, &writer.log) else {
+        let Some(ring) = writer.ring.filter(|_| !self.started.load(Ordering::Acquire)) else {
             return Ok(());
         };
+        if writer.log.is_some() {
+            return self.renew_identity(&mut writer);
+        }
         let guid = || self.env.random_guid().map_err(DiskError::Write);
         let (name, file_write) = (guid()?, guid()?);
         let data_write = self.env.provisional_guid().map_err(DiskError::Write)?;
@@ -142,7 +146,15 @@ impl Vhdx {
         if let Some(remnant) = &self.remnant {
             remnant.begin(Mark { session: name, boot: self.env.boot_id(), flush: number });
         }
-        self.started.store(true, Ordering::Release);
+        writers::register(data_write, &self.started);
+        Ok(())
+    }
+
+    /// Makes the children that were created during this session refuse the image.
+    fn renew_identity(&self, writer: &mut Writer) -> Result<(), DiskError> {
+        let id = self.env.provisional_guid().map_err(DiskError::Write)?;
+        writer.headers.update(&*self.file, |header| header.data_write = id).map_err(|e| self.poison(e))?;
+        writers::register(id, &self.started);
         Ok(())
     }
 

@@ -67,6 +67,7 @@ mod space;
 mod transfer;
 mod trim;
 mod unmap;
+mod writers;
 
 #[cfg(test)]
 mod tests;
