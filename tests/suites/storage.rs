@@ -12,6 +12,8 @@ mod inject;
 mod life;
 #[path = "storage/locks.rs"]
 mod locks;
+#[path = "storage/overwritten.rs"]
+mod overwritten;
 #[path = "storage/snapshot_crashes.rs"]
 mod snapshot_crashes;
 #[path = "storage/snapshots.rs"]

@@ -181,7 +181,9 @@ impl Request<'_> {
             let chain = [vec![file.clone()], below.unwrap_or_default()].concat();
             check_chain(&chain, &current.name, &StateLocation::BesideImage)?;
         }
-        let stamps = Stamps::of(self.parents.files.dependencies(outermost).into_iter().chain([file.clone()]));
+        // A block device may be copied while it is mounted.
+        let own = Some(file.clone()).filter(|file| !file.is_device());
+        let stamps = Stamps::of(self.parents.files.dependencies(outermost).into_iter().chain(own));
         Ok(Source { disk, format, file, lineage, containers, stamps })
     }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdin, Command};
 
 use lunkeep_tests::lab::{Guest, Lab, Said};
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, Outcome, PATIENCE, run};
 use lunkeep_tests::target::Folder;
 use lunkeep_tests::{foreign, report};
 
@@ -104,14 +104,18 @@ impl Host {
     /// Runs an initiator that can reach the portal, and returns its output.
     #[track_caller]
     pub(crate) fn client(&mut self, program: &str, arguments: &[&str]) -> String {
+        let outcome = self.try_client(program, arguments);
+        assert!(outcome.success(), "{outcome}\n{}", self.try_run("tail -n 5 ./*.log").text);
+        outcome.stdout
+    }
+
+    pub(crate) fn try_client(&mut self, program: &str, arguments: &[&str]) -> Outcome {
         let program = foreign::find(program).unwrap_or_else(|| program.into());
         let (mut command, folder) = match self {
             Self::Local { folder, .. } => (Command::new(program), &*folder),
             Self::Guest { lab, .. } => (lab.command(program), &lab.folder),
         };
         command.env("LUNKEEP_INITIATOR_STATE", folder.file("initiator")).args(arguments);
-        let outcome = run(&mut command, PATIENCE * 2);
-        assert!(outcome.success(), "{outcome}\n{}", self.try_run("tail -n 5 ./*.log").text);
-        outcome.stdout
+        run(&mut command, PATIENCE * 2)
     }
 }

@@ -15,7 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use rustix::fs::{FallocateFlags, NFS_SUPER_MAGIC, OFlags, fcntl_getfl, fcntl_setfl, fdatasync, fstatfs};
+use rustix::fs::{
+    FallocateFlags, NFS_SUPER_MAGIC, OFlags, SeekFrom, fcntl_getfl, fcntl_setfl, fdatasync, fstatfs, seek,
+};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev};
 use smallvec::SmallVec;
 use uuid::Uuid;
@@ -356,9 +358,7 @@ impl HostFile {
     /// Fails if another process has modified the file since [`BlockFile::guard_reads`].
     pub(crate) fn check_unchanged(&self) -> io::Result<()> {
         match self.read_guard.get() {
-            Some(guard) if !guard.is_unchanged(&self.file)? => {
-                Err(io::Error::other(format!("{} was modified by another process", self.path.display())))
-            }
+            Some(guard) if !guard.is_unchanged(&self.file)? => Err(read_guard::modified(&self.path)),
             _ => Ok(()),
         }
     }
@@ -388,7 +388,11 @@ impl BlockFile for HostFile {
     fn len(&self) -> io::Result<u64> {
         match &self.device {
             Some(device) => Ok(device.len()),
-            None => self.file.metadata().map(|m| m.len()),
+            None => match self.file.metadata()? {
+                // An unlocked block device has no `Device`.
+                found if found.file_type().is_block_device() => Ok(seek(&self.file, SeekFrom::End(0))?),
+                found => Ok(found.len()),
+            },
         }
     }
 
@@ -411,9 +415,7 @@ impl BlockFile for HostFile {
         let len = buf.len();
         match preadv2(&self.file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
             // A short read is a partial miss or the end of the file. The blocking read handles both.
-            Ok(n) => {
-                Ok(n == len && self.read_guard.get().is_none_or(|guard| guard.expected().matches(&self.file)))
-            }
+            Ok(n) => Ok(n == len && self.read_guard.get().is_none_or(|guard| guard.is_untouched(&self.file))),
             Err(Errno::AGAIN | Errno::INTR) => Ok(false),
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
                 self.cannot_read_without_waiting.store(true, Ordering::Relaxed);
@@ -435,11 +437,7 @@ impl BlockFile for HostFile {
     }
 
     fn guard_reads(&self, check: ChangeCheck) -> io::Result<()> {
-        // On SMB, the lock is mandatory, and the modification time may change long after a write.
-        let is_exempt = self.is_device()
-            || fcntl_getfl(&self.file)?.contains(OFlags::RDWR)
-            || is_smb(fstatfs(&self.file));
-        if !is_exempt {
+        if !fcntl_getfl(&self.file)?.contains(OFlags::RDWR) {
             let guard = ReadGuard::new(&self.file, check)?;
             self.read_guard.get_or_init(|| guard);
         }

@@ -1,4 +1,4 @@
-//! The size and capabilities of a block device.
+//! The size, capabilities and write statistics of a block device.
 //!
 //! On a block device `fallocate(PUNCH_HOLE)` is a write-zeroes request that may deallocate and `ZERO_RANGE`
 //! is one that must not; neither is a discard (`blkdev_fallocate` in Linux). dm-thin has no write-zeroes and
@@ -7,7 +7,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt as _, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -29,12 +29,10 @@ pub(super) struct Device {
 
 impl Device {
     pub(super) fn of(file: &File, path: &Path, access: Access) -> io::Result<Self> {
-        let number = file.metadata()?.rdev();
-        let sysfs = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
         Ok(Self {
             len: AtomicU64::new(seek(file, SeekFrom::End(0))?),
             sector: ioctl_blksszget(file)?,
-            deallocation: deallocation(&sysfs),
+            deallocation: deallocation(&sysfs_of(file)?),
             _backing: BackingLock::take(path, access)?,
         })
     }
@@ -62,9 +60,67 @@ impl Device {
     }
 }
 
+fn sysfs_of(device: &File) -> io::Result<PathBuf> {
+    let number = device.metadata()?.rdev();
+    Ok(format!("/sys/dev/block/{}:{}", major(number), minor(number)).into())
+}
+
+/// The sysfs directory of the whole disk.
+fn disk_of(sysfs: &Path) -> PathBuf {
+    if sysfs.join("partition").exists() { sysfs.join("..") } else { sysfs.to_owned() }
+}
+
+/// Detects writes and discards that reach a device from this host, by its I/O statistics.
+#[derive(Debug)]
+pub(super) struct WriteCounter {
+    stat: File,
+    initial: [u64; 2],
+}
+
+impl WriteCounter {
+    /// Returns `None` if the statistics are turned off, or sysfs is not available.
+    pub(super) fn open(device: &File) -> io::Result<Option<Self>> {
+        let sysfs = sysfs_of(device)?;
+        // Device mapper may keep statistics although this flag is 0.
+        let is_off = fs::read(disk_of(&sysfs).join("queue/iostats")).is_ok_and(|flag| flag.starts_with(b"0"));
+        if is_off && !sysfs.join("dm").exists() {
+            return Ok(None);
+        }
+        let stat = match File::open(sysfs.join("stat")) {
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) =>
+            {
+                return Ok(None);
+            }
+            stat => stat?,
+        };
+        Self::count_buffered(device);
+        Ok(Some(Self { initial: Self::read(&stat)?, stat }))
+    }
+
+    /// Sends buffered writes to the device, so that they are counted.
+    pub(super) fn count_buffered(device: &File) {
+        // A read-only device may reject the flush.
+        drop(device.sync_data());
+    }
+
+    pub(super) fn is_unchanged(&self) -> io::Result<bool> {
+        Ok(Self::read(&self.stat)? == self.initial)
+    }
+
+    /// The sectors written and discarded (`Documentation/block/stat.rst` in Linux).
+    fn read(stat: &File) -> io::Result<[u64; 2]> {
+        let mut bytes = [0; 512];
+        let len = stat.read_at(&mut bytes, 0)?;
+        let text = String::from_utf8_lossy(&bytes[..len]);
+        Ok([6, 13]
+            .map(|index| text.split_whitespace().nth(index).and_then(|it| it.parse().ok()).unwrap_or(0)))
+    }
+}
+
 /// Reads the queue limits in a device's sysfs directory. Without sysfs, deallocation counts as unsupported.
 fn deallocation(sysfs: &Path) -> Deallocation {
-    let disk = if sysfs.join("partition").exists() { sysfs.join("..") } else { sysfs.to_owned() };
+    let disk = disk_of(sysfs);
     let limit = |name: &str| {
         let text = fs::read_to_string(disk.join("queue").join(name)).unwrap_or_default();
         text.trim().parse::<u64>().unwrap_or(0)
