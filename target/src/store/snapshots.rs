@@ -15,6 +15,10 @@ use crate::image::Format;
 
 const SUFFIX: &str = ".lunkeep-snapshots";
 
+/// In `Catalog::committed`, states that the image has a checksum file. No transaction has this ID, and release
+/// 0.1.1 keeps it, whereas it would refuse a new field.
+const HAS_CHECKSUMS: u64 = 0;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Catalog {
@@ -106,6 +110,21 @@ impl Catalog {
     pub(crate) fn update(image: &Path, change: impl FnOnce(&mut Self)) -> Result<(), StoreError> {
         let mut catalog = Self::load(image)?.unwrap_or_default();
         change(&mut catalog);
+        catalog.save(image)
+    }
+
+    pub(super) fn has_checksums(&self) -> bool {
+        self.committed.contains(&HAS_CHECKSUMS)
+    }
+
+    /// Records whether `image` has a checksum file. The caller holds the lock on the image.
+    pub(super) fn set_has_checksums(image: &Path, has_checksums: bool) -> Result<(), StoreError> {
+        let mut catalog = Self::load(image)?.unwrap_or_default();
+        if catalog.has_checksums() == has_checksums {
+            return Ok(());
+        }
+        catalog.committed.retain(|id| *id != HAS_CHECKSUMS);
+        catalog.committed.extend(has_checksums.then_some(HAS_CHECKSUMS));
         catalog.save(image)
     }
 

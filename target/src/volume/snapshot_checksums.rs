@@ -69,7 +69,7 @@ pub(super) fn update(
             }
         }
     }
-    if new == old { Ok(()) } else { Ok(new.save(image)?) }
+    Ok(new.replace(&old, image)?)
 }
 
 /// Adds the checksums of the snapshots that a revert to `snapshot` removes from the chain of `disk`.
@@ -83,13 +83,15 @@ pub(super) fn before_revert(image: &Path, disk: &dyn Disk, snapshot: &Path) -> R
     if removed.is_empty() {
         return Ok(());
     }
-    let mut checksums = SnapshotChecksums::load(image)?;
-    checksums.snapshots.extend(removed);
-    Ok(checksums.save(image)?)
+    let old = SnapshotChecksums::load(image)?;
+    let mut new = old.clone();
+    new.snapshots.extend(removed);
+    Ok(new.replace(&old, image)?)
 }
 
 /// Removes the checksum of the deleted snapshot `name`.
 pub(super) fn remove(image: &Path, name: &str) -> Result<(), StoreError> {
-    let mut checksums = SnapshotChecksums::load(image)?;
-    checksums.snapshots.remove(name).map_or(Ok(()), |_| checksums.save(image))
+    let old = SnapshotChecksums::load(image)?;
+    let mut new = old.clone();
+    new.snapshots.remove(name).map_or(Ok(()), |_| new.replace(&old, image))
 }

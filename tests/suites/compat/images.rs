@@ -74,6 +74,12 @@ fn vhd_snapshot_matches_recorded_checksum() {
         TODAY.ctl(&target, &["snapshot", "revert", "b"]);
         assert_content(&target, &[1]);
     }
+    for archive in fixture::archives("snapshot-checksum-mark", record) {
+        let folder = archive.unpack();
+        fs::remove_file(folder.file("disk.vhd.lunkeep-checksums")).unwrap();
+        let refused = run(TODAY.target, &folder, "image create --parent disk.b.vhd clone.vhd");
+        assert!(refused.stderr.contains("forget --checksums"), "{refused}");
+    }
 }
 
 #[test]
@@ -125,6 +131,31 @@ fn library_creates_a_child_before_closing_the_parent() {
         let mut data = [0; 4096];
         child.read_at(&mut data, 0).unwrap();
         assert_eq!(data, [1; 4096]);
+    }
+}
+
+#[test]
+fn library_child_refuses_later_changes_to_its_open_vhdx_parent() {
+    for (unmaps, closes) in [(false, false), (false, true), (true, true)] {
+        let (environment, folder) = (TestEnvironment::shared(), chain::Folder::default());
+        let (format, file) = (Format::Vhdx, Arc::new(MemoryFile::default()));
+        format.create(&*file, &CreateOptions::dynamic(8 << 20), &*environment).unwrap();
+        let parent = format.open(file.clone(), Access::ReadWrite, &environment).unwrap();
+        parent.write_at(&[IoSlice::new(&[1; 4096])], 0).unwrap();
+        folder.put("parent", file);
+        let early = folder.child_of(format, "parent", None, &environment);
+        if unmaps { parent.discard(0, 8 << 20) } else { parent.write_at(&[IoSlice::new(&[2; 4096])], 0) }
+            .unwrap();
+        let late = folder.child_of(format, "parent", None, &environment);
+        if closes { parent.close() } else { parent.flush() }.unwrap();
+
+        let open = |child: MemoryFile| {
+            format.open_in(Arc::new(child), Access::ReadOnly, &environment, &folder.lineage("child"))
+        };
+        assert_eq!(open(early).unwrap_err().kind(), lunkeep_target::image::OpenErrorKind::ParentNeeded);
+        let mut data = [9; 4096];
+        open(late).unwrap().read_at(&mut data, 0).unwrap();
+        assert_eq!(data, [if unmaps { 0 } else { 2 }; 4096]);
     }
 }
 

@@ -470,13 +470,13 @@ fn overwrite_sector(folder: &Folder, name: &str, old: u8, new: u8) {
     open(folder, name).write_all_at(&[new; 512], sector as u64 * 512).unwrap();
 }
 
-/// Removes the write IDs and fingerprints, which release 0.1.1 does not store.
+/// Removes the write IDs, fingerprints and checksums, which release 0.1.1 does not store.
 fn as_from_earlier_release(folder: &Folder, images: &[&str]) {
     for file in images.iter().map(|name| open(folder, name)) {
         patch_footers(&file, 456, &[0; 16]);
         patch(&file, HEADER, 448, &[0; 44]);
     }
-    shell(folder, "rm -f *.lunkeep-checksums");
+    image(folder, &format!("forget --checksums {}", images[0]));
 }
 
 #[test]
@@ -643,4 +643,38 @@ fn refused_reopen_keeps_a_replaced_grandparent_open() {
     overwrite_sector(&folder, "p.vhdx", 2, 3);
     assert!(ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("has been modified"));
     assert_eq!(login(&target).read_blocks(0, LBA, 1, 512).data, [2; 512]);
+}
+
+#[test]
+fn lost_checksums_are_not_recorded_again_until_they_are_forgotten() {
+    let folder = Folder::new();
+    let target = serve(&folder, "d.vhd,size=8M");
+    ctl(&target, &["snapshot", "create", "a"]);
+    assert_eq!(login(&target).write_blocks(0, LBA, &[1; 512], 512).status, 0);
+    ctl(&target, &["snapshot", "create", "b"]);
+    ctl(&target, &["snapshot", "revert", "a", "--force"]);
+    target.stop();
+    shell(&folder, "rm d.vhd.lunkeep-checksums");
+    overwrite_sector(&folder, "d.b.vhd", 1, 2);
+
+    let target = serve_and_write(&folder, "d.vhd", 3);
+    ctl(&target, &["snapshot", "create", "c"]);
+    let revert = ["snapshot", "revert", "b", "--force"];
+    assert!(ctl_refused(&target, &revert).contains("forget --checksums"));
+    assert!(run(&folder, "image create --parent d.b.vhd clone.vhd").stderr.contains("forget --checksums"));
+    assert_eq!(login(&target).read_blocks(0, LBA, 1, 512).data, [3; 512]);
+    target.stop();
+
+    image(&folder, "forget --checksums d.vhd");
+    let target = serve(&folder, "d.vhd");
+    overwrite_sector(&folder, "d.b.vhd", 2, 1);
+    assert!(ctl_refused(&target, &revert).contains("modified since that snapshot"));
+
+    // Deleting the last snapshot with a checksum removes the file, which must not count as a loss.
+    ctl(&target, &["snapshot", "create", "e"]);
+    for name in ["b", "a", "c"] {
+        ctl(&target, &["snapshot", "delete", name]);
+    }
+    assert!(!folder.file("d.vhd.lunkeep-checksums").exists());
+    ctl(&target, &["snapshot", "revert", "e", "--force"]);
 }

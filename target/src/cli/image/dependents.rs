@@ -11,7 +11,9 @@ use super::open::Opened;
 use crate::backend::file::{HostFile, host_children};
 use crate::cli::output;
 use crate::image::Format;
+use crate::settings::paths::real_name;
 use crate::store::replace::probe;
+use crate::store::snapshot_checksums::SnapshotChecksums;
 use crate::volume::dependents::{self, Dependents, DependentsError};
 
 /// The option for modifying an image that has child images.
@@ -69,15 +71,27 @@ pub(super) struct ForgetArgs {
     /// children
     #[arg(long)]
     backing: bool,
+    /// Forget the recorded checksums of a VHD's snapshots, instead of missing children
+    #[arg(long, conflicts_with = "backing")]
+    checksums: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
 
-pub(super) fn forget(ForgetArgs { path, backing, output }: &ForgetArgs) -> Result<(), String> {
+pub(super) fn forget(ForgetArgs { path, backing, checksums, output }: &ForgetArgs) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     if *backing {
         crate::volume::backing::forget(path).map_err(|e| failed(&e))?;
         let text = "its backing files are not checked until it is next served writable";
+        return output.say(&json!({ "file": path }), failed(&text));
+    }
+    if *checksums {
+        let text = if SnapshotChecksums::forget(&real_name(path)).map_err(|e| failed(&e))? {
+            "the checksums of its snapshots are recorded again when it is next served writable"
+        } else {
+            probe(path).map_err(|e| failed(&e))?;
+            "it has no snapshot checksums"
+        };
         return output.say(&json!({ "file": path }), failed(&text));
     }
     let identity = [Format::Vhdx, Format::Vhd]
