@@ -105,13 +105,10 @@ impl Oracle {
                 }
             }
             (Io::Flush, Err(IoError { cause: Cause::CacheLost, .. })) => {
-                for (acknowledged, now) in self.acknowledged.iter_mut().zip(&device.now) {
-                    *acknowledged = (*acknowledged).min(now.1);
-                }
-                let now = device.now;
-                for other in self.records.values_mut().filter(|other| other.answered.is_none()) {
-                    for (covers, now) in other.covers.iter_mut().zip(&now) {
-                        *covers = (*covers).min(now.1);
+                let pending = self.records.values_mut().filter(|other| other.answered.is_none());
+                for versions in pending.map(|other| &mut other.covers).chain([&mut self.acknowledged]) {
+                    for (version, log) in versions.iter_mut().zip(&device.log) {
+                        *version = surviving_version(log, *version);
                     }
                 }
             }
@@ -169,6 +166,12 @@ impl Oracle {
             }
         }
     }
+}
+
+/// Returns `version`, or the older one to which a cache loss has since reverted the block. A later write does
+/// not bring the lost version back.
+fn surviving_version(log: &[Entry], version: u64) -> u64 {
+    log.iter().map(|entry| entry.version).skip_while(|other| *other != version).min().unwrap_or(version)
 }
 
 /// Whether a block held `value` at any time from `from` to `to`.
