@@ -58,6 +58,8 @@ mod pressure;
 mod reload;
 #[path = "serve/removals.rs"]
 mod removals;
+#[path = "serve/renamed.rs"]
+mod renamed;
 #[path = "serve/save.rs"]
 mod save;
 #[path = "serve/sidecars.rs"]

@@ -255,6 +255,12 @@ impl LunFolder {
         Ok(StatePaths::find(location, image)?.look(&HostFiles, access)?.map(|found| found.identity))
     }
 
+    /// Whether `image` has never been served writable under its present name.
+    pub(crate) fn is_new(location: &StateLocation, image: &Path) -> bool {
+        let found = StatePaths::find(location, image).and_then(|place| place.load(&HostFiles));
+        found.is_ok_and(|found| found.is_none_or(|found| found.folder.join(READER).exists()))
+    }
+
     /// Finds a state directory for `image`, a file that does not exist. Such a directory suggests that the
     /// image's file system is unmounted. State stored next to the image is ignored, because an unmount would
     /// have hidden it too.

@@ -11,7 +11,7 @@ use super::error::PrepareError;
 use super::images::{self, ImageError, OpenImage};
 use super::seen::Seen;
 use super::source::Source;
-use super::{displaced, nbd, sector_size, swapped};
+use super::{displaced, nbd, renamed, sector_size, swapped};
 use crate::backend::file::{HostFileError, ParentFolders};
 use crate::settings::address::{self, ControlError};
 use crate::settings::ceph;
@@ -108,6 +108,9 @@ pub(super) fn check_lun(
     let access = images::access_of(lun);
     seen.image(place, &lun.path)?;
     swapped::refuse(&lun.path, state)?;
+    if !lun.read_only {
+        renamed::refuse(&lun.path, state)?;
+    }
     let before = LunFolder::peek_image(state, &lun.path, access)?;
     let lun = &sector_size::resolve(lun, before.as_ref(), state, access)?;
     let image = images::check(lun, before.as_ref(), parents)?;

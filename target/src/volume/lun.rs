@@ -179,7 +179,7 @@ impl PreparedLun {
         drop(before);
     }
 
-    /// Records the image's backing files, format, inode and length for the next server start. For an inserted
+    /// Records the image's backing files, name, format, inode and length for the next start. For an inserted
     /// medium, records only the backing files. Call after resizing or replacing the image. A failure is only
     /// logged, since the format can be detected from the content.
     pub(crate) fn keep_image(&self) {
@@ -188,6 +188,9 @@ impl PreparedLun {
             tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
         }
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
+        if !image.spec.read_only && self.folder.counts() {
+            file.note_served_as(self.naa, &self.path);
+        }
         let kept = match image.format.known() {
             Some(format) => images::served(format, &file)
                 .map_err(PrepareError::from)

@@ -22,7 +22,7 @@ use super::recovery::recover;
 use super::seen::Seen;
 use super::server_config::{WRITE_THROUGH, unit_config};
 use super::snapshots::space;
-use super::{dependents, displaced, nbd, probe, sector_size, swapped};
+use super::{dependents, displaced, nbd, probe, renamed, sector_size, swapped};
 #[cfg(feature = "cli")]
 use super::{numbers, rbd};
 use crate::backend::SwappableDisk;
@@ -262,6 +262,9 @@ impl Opening {
         let created = self.made.is_some();
         self.seen.image(place, &spec.path)?;
         swapped::refuse(&spec.path, state)?;
+        if !created && !spec.read_only {
+            renamed::refuse(&spec.path, state)?;
+        }
         // Read the state, then open the image, and only then create missing state. Damaged state is thus
         // found before the image is touched, and an image that cannot be opened gets no state.
         let access = images::access_of(spec);

@@ -39,6 +39,7 @@ mod device;
 mod direct;
 mod mount;
 pub(crate) mod read_guard;
+pub(crate) mod served_as;
 mod sidecar;
 mod sys;
 mod zeroing;

@@ -1,0 +1,125 @@
+//! Tests that an image keeps its fence when it gets another name and its `.lunkeep` does not.
+
+use super::control::{ctl, ctl_refused};
+use super::dependents::{run, shell};
+use super::*;
+
+const RESERVATION_CONFLICT: u8 = 0x18;
+
+fn login(target: &Target, isid: u16) -> Peer {
+    let mut peer = Peer::login(target.portal(), &target.iqn(), isid);
+    peer.is_ready(0);
+    peer
+}
+
+fn serve(folder: &Folder, disk: &str, flags: &[&str]) -> Target {
+    Target::serve(PROGRAMS, [&["--disk", &folder.name(disk)], flags].concat())
+}
+
+/// Creates `a.vhdx` with a Write Exclusive reservation.
+fn reserve(folder: &Folder, flags: &[&str]) {
+    let target = serve(folder, "a.vhdx,size=8M", flags);
+    let mut holder = login(&target, 1);
+    // REGISTER AND IGNORE EXISTING KEY, then RESERVE.
+    for action in [6, 1] {
+        let keys = [1u64, 1, 0].map(u64::to_be_bytes).concat();
+        assert_eq!(holder.command_out(0, &[0x5f, action, 1, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
+    }
+    holder.logout();
+    target.stop();
+}
+
+fn write_status(target: &Target) -> u8 {
+    login(target, 2).write_blocks(0, 0, &[1; 512], 512).status
+}
+
+/// Checks that `image` is refused, and that the error's command restores the fence.
+#[track_caller]
+fn assert_keeps_fence(folder: &Folder, image: &str, flags: &[&str]) {
+    let disk = folder.name(image);
+    let start = [&["serve", "--listen", "127.0.0.1:0", "--disk", &disk], flags].concat();
+    let error = refused(&[&start[..], &["--check"]].concat(), 1);
+    assert!(error.contains("reservations under the name"), "{error}");
+    let error = refused(&start, 1);
+    let advice = error.split('`').find_map(|part| part.strip_prefix("lunkeep-target ")).unwrap();
+    PROGRAMS.target(advice.split(' ')).expect_success();
+    assert_eq!(write_status(&serve(folder, image, flags)), RESERVATION_CONFLICT);
+}
+
+fn remove_attribute(folder: &Folder, image: &str) {
+    rustix::fs::removexattr(folder.file(image), "user.lunkeep.lun").unwrap();
+}
+
+#[test]
+fn moved_or_linked_image_is_refused() {
+    // The third is what `mv` does between file systems.
+    for command in ["mv a.vhdx sub/b.vhdx", "ln a.vhdx sub/b.vhdx", "cp -a a.vhdx sub/b.vhdx; rm a.vhdx"] {
+        for has_state in [false, true] {
+            let folder = Folder::new();
+            let state = ["--state", &folder.name("state")];
+            let flags = if has_state { &state[..] } else { &[] };
+            reserve(&folder, flags);
+            shell(&folder, &format!("mkdir sub; {command}"));
+            assert_keeps_fence(&folder, "sub/b.vhdx", flags);
+        }
+    }
+}
+
+#[test]
+fn renamed_image_without_attribute_is_refused() {
+    for command in ["mv", "ln"] {
+        let folder = Folder::new();
+        reserve(&folder, &[]);
+        remove_attribute(&folder, "a.vhdx");
+        shell(&folder, &format!("{command} a.vhdx b.vhdx"));
+        assert_keeps_fence(&folder, "b.vhdx", &[]);
+    }
+}
+
+#[test]
+fn image_renamed_after_offline_change_is_refused() {
+    for commands in [&["snapshot a.vhdx"][..], &["snapshot a.vhdx", "reset a.vhdx"]] {
+        let folder = Folder::new();
+        reserve(&folder, &[]);
+        for command in commands {
+            run(&folder, &format!("image {command}")).expect_success();
+        }
+        shell(&folder, "mv a.vhdx b.vhdx");
+        assert_keeps_fence(&folder, "b.vhdx", &[]);
+    }
+}
+
+#[test]
+fn serving_renamed_image_read_only_does_not_lift_the_refusal() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "mv a.vhdx b.vhdx");
+    serve(&folder, "b.vhdx,ro", &[]).stop();
+    assert_keeps_fence(&folder, "b.vhdx", &[]);
+}
+
+#[test]
+fn renamed_image_is_not_added_or_inserted() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "mv a.vhdx b.vhdx");
+    let (target, image) = (serve(&folder, "drive.vhdx,size=8M,removable", &[]), folder.name("b.vhdx"));
+    ctl(&target, &["lun", "eject", "0"]);
+    for command in [&["lun", "add", &image][..], &["lun", "insert", "0", &image]] {
+        assert!(ctl_refused(&target, command).contains("reservations under the name"), "{command:?}");
+    }
+}
+
+#[test]
+fn copy_and_image_without_registrations_become_new_luns() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "cp -a a.vhdx copy.vhdx");
+    let target = serve(&folder, "copy.vhdx", &[]);
+    assert_eq!(write_status(&target), 0);
+    target.stop();
+    shell(&folder, "mv copy.vhdx other.vhdx");
+    assert_eq!(write_status(&serve(&folder, "other.vhdx", &[])), 0);
+    shell(&folder, "mv a.vhdx b.vhdx; rm -r a.vhdx.lunkeep");
+    assert_eq!(write_status(&serve(&folder, "b.vhdx", &[])), 0);
+}
