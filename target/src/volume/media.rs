@@ -15,6 +15,7 @@ use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
 use super::names::{check_unmodified, stale_name};
 use super::recovery::recover;
+use super::renamed;
 use crate::backend::Exchanged;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::image::chain::{self, Member};
@@ -88,7 +89,14 @@ impl Rollback<'_> {
     /// Flushes and closes the disk. Returns its parent images, which the caller must hold to keep them locked
     /// until the disk is reopened. On failure, the `Err` value includes the disk to keep serving, if any.
     pub(crate) fn leave<T>(&self, disk: Arc<dyn Disk>) -> Result<Vec<Member>, Exchanged<T, VolumeError>> {
-        let parents = match disk.flush().map_err(VolumeError::from).and_then(|()| self.check()) {
+        // Reopening a parent would make its present content the reference for later checks.
+        let open = self.parents.files.chain(self.file, disk.chain_depth());
+        let checked =
+            disk.flush().map_err(VolumeError::from).and_then(|()| self.check()).and_then(|parents| {
+                let unmodified = open.into_iter().try_for_each(|file| file.check_unchanged());
+                unmodified.map(|()| parents).map_err(|error| VolumeError::Unchanged(Box::new(error.into())))
+            });
+        let parents = match checked {
             Ok(parents) => parents,
             Err(error) => return Err((Some(disk), Err(error))),
         };
@@ -249,6 +257,7 @@ impl InsertContext {
         if spec.read_only || spec.path == lun.path {
             return Ok(());
         }
+        renamed::refuse(&spec.path, &self.state)?;
         let kept = LunFolder::peek_reservations(&self.state, &spec.path);
         let Some((naa, record)) = kept? else { return Ok(()) };
         if record.registrations.is_empty() && !self.server.has_registrations(&naa.to_bytes()) {

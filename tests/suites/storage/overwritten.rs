@@ -64,6 +64,14 @@ fn check_device(host: Option<Host>, storage: &str) {
     }
 }
 
+/// Puts `parent.FORMAT` on a loop device, with a node of the test's own, and serves a child of it.
+fn serve_child_of_device(host: &mut Host, format: &str) -> Server {
+    host.run(&format!("prepare loop; load 0 --size 8M --format {format} --fixed"));
+    host.run(&format!("cp -a \"$(realpath mount/disk)\" backing/parent.{format}"));
+    host.run(&format!("\"$TARGET\" image create --parent backing/parent.{format} backing/child.{format}"));
+    Server::start(host, &format!("backing/child.{format}"))
+}
+
 fn check_share(storage: &str) {
     let Some(mut host) = Host::guest().filter(|_| foreign::available(&["qemu-io"])) else { return };
     let host = &mut host;
@@ -85,6 +93,46 @@ fn check_share(storage: &str) {
 #[test]
 fn loop_device() {
     check_device(Host::local(), "loop");
+}
+
+#[test]
+fn changes_refuse_a_written_parent_device() {
+    let Some(mut host) = Host::local().filter(|_| foreign::available(&["qemu-io"])) else { return };
+    let host = &mut host;
+    let server = serve_child_of_device(host, "vhdx");
+    // This changes data of the fixed VHDX, and no header.
+    host.run("echo changed | dd of=backing/parent.vhdx bs=1M seek=8 conv=notrunc status=none");
+    for command in ["snapshot create a", "lun grow 0 16M"] {
+        let ctl = format!("\"$TARGET\" ctl --socket {} {command}", server.0["control"]);
+        let error = host.run(&format!("if {ctl} 2>&1; then exit 1; fi"));
+        assert!(error.contains("modified by another process"), "{command}: {error}");
+    }
+    server.assert_read_fails(host);
+}
+
+/// Runs in a guest, because the setting outlives the loop device's use.
+#[test]
+fn write_is_detected_after_statistics_are_turned_off() {
+    let Some(mut host) = Host::guest().filter(|_| foreign::available(&["qemu-io"])) else { return };
+    let host = &mut host;
+    host.run("modprobe loop");
+    let server = serve_child_of_device(host, "vhd");
+    server.assert_reads(host, 0);
+    host.run("echo 0 >\"/sys/block/$(basename \"$(realpath mount/disk)\")/queue/iostats\"");
+    host.run(&overwrite("backing/parent.vhd"));
+    server.assert_read_fails(host);
+}
+
+/// Runs in a guest, because clones are recorded in `/dev`.
+#[test]
+fn clone_finds_renumbered_golden_device() {
+    let Some(mut host) = Host::guest().filter(|_| foreign::available(&["qemu-io"])) else { return };
+    let host = &mut host;
+    host.run("modprobe loop; prepare loop; load 0 --size 8M --format vhd --fixed");
+    for _ in 0..2 {
+        Server::start(host, "clone.vhd,from=mount/disk").assert_reads(host, 0);
+        host.run("stop TERM 0; ln -sfn \"$(losetup --find --show backing/disk)\" mount/disk");
+    }
 }
 
 #[test]

@@ -13,6 +13,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::io;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::UNIX_EPOCH;
@@ -321,10 +322,11 @@ impl ParentSource for HostParents {
     fn find<'a>(&'a self, name: &str, below: &'a [FileKey]) -> ParentFiles<'a> {
         let files = candidates(&self.folder, &self.allowed, name);
         // Also try golden images with the same file name, in case the parent has moved since the child was
-        // created.
+        // created. A device node may even have another name after a reboot.
         let last = name.trim().rsplit(['/', '\\']).next().unwrap_or_default();
         let goldens = self.folders.goldens.lock().unwrap_or_else(PoisonError::into_inner);
-        let moved: Vec<_> = goldens.iter().filter(|golden| golden.ends_with(last)).cloned().map(Ok).collect();
+        let may_be_parent = |golden: &&PathBuf| golden.ends_with(last) || is_device_path(golden);
+        let moved: Vec<_> = goldens.iter().filter(may_be_parent).cloned().map(Ok).collect();
         drop(goldens);
         // Stop searching at the first directory that hangs, because a later directory may hold a stale copy
         // of the parent.
@@ -361,6 +363,11 @@ impl ParentSource for HostParents {
         open.retain(|_, disk| disk.strong_count() > 0);
         open.insert(key, Arc::downgrade(parent));
     }
+}
+
+/// Whether `path` is a block device in `/dev`. Other paths are not examined, as their file system may hang.
+fn is_device_path(path: &Path) -> bool {
+    path.starts_with("/dev") && path.metadata().is_ok_and(|found| found.file_type().is_block_device())
 }
 
 /// Resolves `relative` from `folder`, ignoring case for components without an exact match. Returns `None`

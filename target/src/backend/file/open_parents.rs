@@ -13,10 +13,11 @@ pub(crate) struct OpenParents(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The opened files, oldest first. If a parent was opened more than once, its children share the oldest
-    /// handle.
+    /// The opened files, oldest first.
     files: Vec<(FileKey, Weak<HostFile>)>,
-    parent_of: HashMap<FileKey, FileKey>,
+    /// Each child's parent, and the handle that was opened for that child. It is closed again if the child
+    /// shares an open disk, which has the oldest handle.
+    parent_of: HashMap<FileKey, (FileKey, Weak<HostFile>)>,
     /// Each image, paired with each parent or extent that was opened for it.
     references: HashSet<(FileKey, FileKey)>,
 }
@@ -33,7 +34,7 @@ impl OpenParents {
         files.retain(|(_, file)| file.strong_count() > 0);
         if files.len() < before {
             let open: HashSet<_> = files.iter().map(|(key, _)| key).collect();
-            parent_of.retain(|_, parent| open.contains(parent));
+            parent_of.retain(|_, (parent, _)| open.contains(parent));
             references.retain(|(_, file)| open.contains(file));
         }
         references.insert((image, key));
@@ -42,7 +43,9 @@ impl OpenParents {
 
     /// Records that `parent` is the parent of `child`.
     pub(super) fn link(&self, child: FileKey, parent: FileKey) {
-        self.lock().parent_of.insert(child, parent);
+        let mut inner = self.lock();
+        let newest = inner.files.iter().rfind(|(key, _)| *key == parent).map(|(_, file)| file.clone());
+        inner.parent_of.insert(child, (parent, newest.unwrap_or_default()));
     }
 
     /// Returns `image` followed by its open parents, up to `depth` files in total.
@@ -78,7 +81,8 @@ impl OpenParents {
     /// The open parent of `child`.
     pub(crate) fn of(&self, child: FileKey) -> Option<Arc<HostFile>> {
         let inner = self.lock();
-        let parent = inner.parent_of.get(&child)?;
-        inner.files.iter().filter(|(key, _)| key == parent).find_map(|(_, file)| file.upgrade())
+        let (parent, own) = inner.parent_of.get(&child)?;
+        let mut handles = inner.files.iter().filter(|(key, _)| key == parent);
+        own.upgrade().or_else(|| handles.find_map(|(_, file)| file.upgrade()))
     }
 }

@@ -70,9 +70,16 @@ fn disk_of(sysfs: &Path) -> PathBuf {
     if sysfs.join("partition").exists() { sysfs.join("..") } else { sysfs.to_owned() }
 }
 
+fn has_statistics(sysfs: &Path) -> bool {
+    let is_off = fs::read(disk_of(sysfs).join("queue/iostats")).is_ok_and(|flag| flag.starts_with(b"0"));
+    // Device mapper may keep statistics although this flag is 0.
+    !is_off || sysfs.join("dm").exists()
+}
+
 /// Detects writes and discards that reach a device from this host, by its I/O statistics.
 #[derive(Debug)]
 pub(super) struct WriteCounter {
+    sysfs: PathBuf,
     stat: File,
     initial: [u64; 2],
 }
@@ -81,9 +88,7 @@ impl WriteCounter {
     /// Returns `None` if the statistics are turned off, or sysfs is not available.
     pub(super) fn open(device: &File) -> io::Result<Option<Self>> {
         let sysfs = sysfs_of(device)?;
-        // Device mapper may keep statistics although this flag is 0.
-        let is_off = fs::read(disk_of(&sysfs).join("queue/iostats")).is_ok_and(|flag| flag.starts_with(b"0"));
-        if is_off && !sysfs.join("dm").exists() {
+        if !has_statistics(&sysfs) {
             return Ok(None);
         }
         let stat = match File::open(sysfs.join("stat")) {
@@ -95,7 +100,12 @@ impl WriteCounter {
             stat => stat?,
         };
         Self::count_buffered(device);
-        Ok(Some(Self { initial: Self::read(&stat)?, stat }))
+        Ok(Some(Self { initial: Self::read(&stat)?, stat, sysfs }))
+    }
+
+    /// Whether the statistics are still turned on.
+    pub(super) fn is_counting(&self) -> bool {
+        has_statistics(&self.sysfs)
     }
 
     /// Sends buffered writes to the device, so that they are counted.

@@ -97,8 +97,9 @@ impl ReadGuard {
             return self.has_same_count();
         }
         let is_close = |time: &i64| Duration::from_nanos(time.abs_diff(now.modified)) <= SMB_TIME_DELAY;
-        let may_be_touched =
-            now.len == self.len && self.smb_times.is_none_or(|times| times.iter().any(is_close));
+        let may_be_touched = now.len == self.len
+            && self.smb_times.is_none_or(|times| times.iter().any(is_close))
+            && self.counter.as_ref().is_none_or(WriteCounter::is_counting);
         let Some(headers) = self.headers.filter(|_| may_be_touched) else { return Ok(false) };
         let is_settled = self.age_of(now.modified) >= SETTLE_TIME;
         if self.counter.is_some() {
