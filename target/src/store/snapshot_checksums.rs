@@ -1,11 +1,11 @@
 //! The checksums of an image's VHD snapshots that no child verifies: `IMAGE.lunkeep-checksums`.
 //!
 //! They are not in the catalog, because that omits the snapshots of `image snapshot`, and earlier releases
-//! must be able to read it.
+//! must be able to read it. The catalog has a mark for each checksum, which reveals a lost or outdated file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,12 @@ const SUFFIX: &str = ".lunkeep-checksums";
 #[serde(deny_unknown_fields)]
 pub(crate) struct SnapshotChecksums {
     /// By the snapshot's name.
-    pub(crate) snapshots: BTreeMap<String, SnapshotChecksum>,
+    snapshots: BTreeMap<String, SnapshotChecksum>,
+    /// The marks in the catalog whose checksum the file lacks.
+    #[serde(skip)]
+    lost: BTreeSet<u32>,
+    #[serde(skip)]
+    image: PathBuf,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,49 +41,74 @@ impl Record for SnapshotChecksums {
     const VERSION: u32 = 1;
 }
 
+fn mark(name: &str, identity: &str) -> u32 {
+    crc32c::crc32c(format!("{name}/{identity}").as_bytes())
+}
+
 impl SnapshotChecksums {
-    /// Loads the record, which is empty if the image has none. Fails if the file has been lost.
+    /// Loads the record, which is empty if the image has none.
     pub(crate) fn load(image: &Path) -> Result<Self, StoreError> {
-        let is_expected = || Ok::<_, StoreError>(Catalog::load(image)?.is_some_and(|it| it.has_checksums()));
-        // Ask before and after, because the image's server may create or remove the file meanwhile.
-        let was_expected = is_expected()?;
-        match load_beside(image, SUFFIX)? {
-            None if was_expected && is_expected()? => {
-                let source = io::Error::other(format!(
-                    "it is missing; restore it, or accept the snapshots' present content with `image forget \
-                     --checksums {}`",
-                    image.display()
-                ));
-                Err(StoreError::Host { action: "read", path: with_suffix(image, SUFFIX), source })
-            }
-            found => Ok(found.unwrap_or_default()),
-        }
+        // Read the marks before and after, because the image's server may change the file meanwhile.
+        let before = Catalog::marks(image)?;
+        let found: Self = load_beside(image, SUFFIX)?.unwrap_or_default();
+        let lost = &(&before & &Catalog::marks(image)?) - &found.marks();
+        Ok(Self { lost, image: image.into(), ..found })
     }
 
-    /// Replaces the stored record `old`, or removes the file if `self` is empty. The caller holds the lock on
-    /// the image.
-    pub(crate) fn replace(&self, old: &Self, image: &Path) -> Result<(), StoreError> {
-        let (path, is_empty) = (with_suffix(image, SUFFIX), self.snapshots.is_empty());
-        if !is_empty && self != old {
-            record::save(&HostFiles, &path, self)?;
-        }
-        Catalog::set_has_checksums(image, !is_empty)?;
-        if is_empty && path.exists() {
+    fn marks(&self) -> BTreeSet<u32> {
+        let known = self.snapshots.iter().map(|(name, known)| mark(name, &known.identity));
+        known.chain(self.lost.iter().copied()).collect()
+    }
+
+    /// Changes the stored record, and removes the file if it becomes empty. The caller holds the lock on the
+    /// image.
+    pub(crate) fn update<E: From<StoreError>>(
+        image: &Path,
+        change: impl FnOnce(&mut Self) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let old = Self::load(image)?;
+        let mut new = old.clone();
+        change(&mut new)?;
+        let path = with_suffix(image, SUFFIX);
+        // A crash between these steps must not leave a mark without its checksum.
+        Catalog::set_marks(image, &(&Catalog::marks(image)? & &new.marks()))?;
+        if new.snapshots.is_empty() && path.exists() {
             std::fs::remove_file(&path).map_err(StoreError::host("remove", &path))?;
+        } else if new.snapshots != old.snapshots {
+            record::save(&HostFiles, &path, &new)?;
         }
-        Ok(())
+        Ok(Catalog::set_marks(image, &new.marks())?)
     }
 
     /// Empties the record, even if it is lost or damaged. Returns false if the image has none.
     pub(crate) fn forget(image: &Path) -> Result<bool, StoreError> {
-        if Self::load(image).is_ok_and(|known| known.snapshots.is_empty()) {
+        if Self::load(image).is_ok_and(|known| known.marks().is_empty()) {
             return Ok(false);
         }
+        Catalog::set_marks(image, &BTreeSet::new())?;
         record::save(&HostFiles, &with_suffix(image, SUFFIX), &Self::default()).map(|()| true)
     }
 
-    pub(crate) fn get(&self, name: &str, identity: &str) -> Option<&SnapshotChecksum> {
-        self.snapshots.get(name).filter(|known| known.identity == identity)
+    /// The checksum of a snapshot, if one was recorded. Fails if it has been lost.
+    pub(crate) fn get(&self, name: &str, identity: &str) -> Result<Option<u64>, StoreError> {
+        if self.lost.contains(&mark(name, identity)) {
+            let source = io::Error::other(format!(
+                "it is missing, or older than snapshot {name}; restore it, or accept the snapshots' present content \
+                 with `image forget --checksums {}`",
+                self.image.display()
+            ));
+            return Err(StoreError::Host { action: "read", path: with_suffix(&self.image, SUFFIX), source });
+        }
+        Ok(self.snapshots.get(name).filter(|known| known.identity == identity).map(|known| known.checksum))
+    }
+
+    pub(crate) fn insert(&mut self, name: String, checksum: SnapshotChecksum) {
+        self.snapshots.insert(name, checksum);
+    }
+
+    pub(crate) fn remove(&mut self, name: &str, identity: &str) {
+        self.snapshots.remove(name);
+        self.lost.remove(&mark(name, identity));
     }
 }
 
@@ -88,9 +118,9 @@ pub(crate) fn find(file: &Path, identity: &str, has_write_id: bool) -> Result<Op
         // A former snapshot may be served writable, which gives it a write ID.
         let is_listed = |catalog: Catalog| image.exists() && catalog.entry(&name).is_some();
         if (!has_write_id || Catalog::load(&image)?.is_some_and(is_listed))
-            && let Some(known) = SnapshotChecksums::load(&image)?.get(&name, identity)
+            && let Some(checksum) = SnapshotChecksums::load(&image)?.get(&name, identity)?
         {
-            return Ok(Some(known.checksum));
+            return Ok(Some(checksum));
         }
     }
     Ok(None)

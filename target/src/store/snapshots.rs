@@ -3,6 +3,7 @@
 //! The catalog is stored next to the image, not in the state directory, because the snapshot files are too,
 //! and because it is needed when a crash has left no file under the image's name.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -15,9 +16,9 @@ use crate::image::Format;
 
 const SUFFIX: &str = ".lunkeep-snapshots";
 
-/// In `Catalog::committed`, states that the image has a checksum file. No transaction has this ID, and release
-/// 0.1.1 keeps it, whereas it would refuse a new field.
-const HAS_CHECKSUMS: u64 = 0;
+/// The lowest transaction ID. Smaller numbers in `Catalog::committed` are the marks of snapshots that have a
+/// checksum. Release 0.1.1 keeps them, whereas it would refuse a new field.
+pub(crate) const FIRST_TRANSACTION: u64 = 1 << 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -113,19 +114,21 @@ impl Catalog {
         catalog.save(image)
     }
 
-    pub(super) fn has_checksums(&self) -> bool {
-        self.committed.contains(&HAS_CHECKSUMS)
+    /// The marks of the snapshots of `image` that have a checksum.
+    pub(super) fn marks(image: &Path) -> Result<BTreeSet<u32>, StoreError> {
+        let committed = Self::load(image)?.unwrap_or_default().committed;
+        Ok(committed.into_iter().filter_map(|id| id.try_into().ok()).collect())
     }
 
-    /// Records whether `image` has a checksum file. The caller holds the lock on the image.
-    pub(super) fn set_has_checksums(image: &Path, has_checksums: bool) -> Result<(), StoreError> {
-        let mut catalog = Self::load(image)?.unwrap_or_default();
-        if catalog.has_checksums() == has_checksums {
+    /// Replaces the marks. The caller holds the lock on the image.
+    pub(super) fn set_marks(image: &Path, marks: &BTreeSet<u32>) -> Result<(), StoreError> {
+        if Self::marks(image)? == *marks {
             return Ok(());
         }
-        catalog.committed.retain(|id| *id != HAS_CHECKSUMS);
-        catalog.committed.extend(has_checksums.then_some(HAS_CHECKSUMS));
-        catalog.save(image)
+        Self::update(image, |catalog| {
+            catalog.committed.retain(|id| *id >= FIRST_TRANSACTION);
+            catalog.committed.extend(marks.iter().copied().map(u64::from));
+        })
     }
 
     pub(crate) fn entry(&self, name: &str) -> Option<&Entry> {

@@ -4,11 +4,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use uuid::Uuid;
+
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, host_children};
 use crate::image::{Access, Disk, Environment, FileKey, Format, OpenError, vhd};
 use crate::store::StoreError;
 use crate::store::snapshot_checksums::{SnapshotChecksum, SnapshotChecksums};
-use crate::store::snapshots::{Catalog, file_of, name_of};
+use crate::store::snapshots::{Catalog, Entry, file_of, name_of};
 
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
@@ -42,34 +44,43 @@ pub(super) fn update(
     disk: &dyn Disk,
     parents: &Arc<ParentFolders>,
 ) -> Result<(), ChecksumError> {
-    let old = SnapshotChecksums::load(image)?;
-    let mut new = old.clone();
-    let mut branches = Catalog::load(image)?.unwrap_or_default().snapshots;
-    for ancestor in vhd::ancestors(disk) {
-        let Some(name) = name_of(image, ancestor.path()) else { continue };
-        branches.retain(|entry| entry.name != name);
-        if ancestor.is_verified_by_children() {
-            new.snapshots.remove(&name);
-        } else {
-            new.snapshots.insert(name, of_ancestor(&ancestor)?);
+    SnapshotChecksums::update(image, |known| {
+        let mut branches = Catalog::load(image)?.unwrap_or_default().snapshots;
+        for ancestor in vhd::ancestors(disk) {
+            let Some(name) = name_of(image, ancestor.path()) else { continue };
+            branches.retain(|entry| entry.name != name);
+            if ancestor.is_verified_by_children() {
+                known.remove(&name, &ancestor.id().to_string());
+            } else {
+                known.insert(name, of_ancestor(&ancestor)?);
+            }
         }
-    }
-    for entry in branches.into_iter().filter(|entry| !entry.deleting) {
-        let (file, identity) = (file_of(image, &entry.name), entry.identity);
-        if old.get(&entry.name, &identity).is_none()
-            && host_children::identity_at(&file, Format::Vhd).is_ok_and(|id| id.to_string() == identity)
-        {
-            match open(&file, parents).and_then(|(_, disk)| Ok(vhd::checksum(&*disk, &|| false)?)) {
-                Ok(checksum) => {
-                    drop(new.snapshots.insert(entry.name, SnapshotChecksum { identity, checksum }))
-                }
-                Err(error) => {
-                    tracing::warn!(snapshot = %file.display(), %error, "cannot record its checksum")
+        for Entry { name, identity, .. } in branches.into_iter().filter(|entry| !entry.deleting) {
+            let file = file_of(image, &name);
+            if host_children::identity_at(&file, Format::Vhd).is_ok_and(|id| id.to_string() == identity) {
+                match missing_checksum(known.get(&name, &identity), &file, parents) {
+                    Ok(Some(checksum)) => known.insert(name, SnapshotChecksum { identity, checksum }),
+                    Ok(None) => {}
+                    Err(error) => {
+                        tracing::warn!(snapshot = %file.display(), %error, "cannot record its checksum")
+                    }
                 }
             }
         }
+        Ok(())
+    })
+}
+
+/// Computes the checksum of the snapshot `file`, unless one has been `recorded`.
+fn missing_checksum(
+    recorded: Result<Option<u64>, StoreError>,
+    file: &Path,
+    parents: &Arc<ParentFolders>,
+) -> Result<Option<u64>, ChecksumError> {
+    if recorded?.is_some() {
+        return Ok(None);
     }
-    Ok(new.replace(&old, image)?)
+    Ok(Some(vhd::checksum(&*open(file, parents)?.1, &|| false)?))
 }
 
 /// Adds the checksums of the snapshots that a revert to `snapshot` removes from the chain of `disk`.
@@ -83,15 +94,16 @@ pub(super) fn before_revert(image: &Path, disk: &dyn Disk, snapshot: &Path) -> R
     if removed.is_empty() {
         return Ok(());
     }
-    let old = SnapshotChecksums::load(image)?;
-    let mut new = old.clone();
-    new.snapshots.extend(removed);
-    Ok(new.replace(&old, image)?)
+    SnapshotChecksums::update(image, |known| {
+        removed.into_iter().for_each(|(name, checksum)| known.insert(name, checksum));
+        Ok(())
+    })
 }
 
-/// Removes the checksum of the deleted snapshot `name`.
-pub(super) fn remove(image: &Path, name: &str) -> Result<(), StoreError> {
-    let old = SnapshotChecksums::load(image)?;
-    let mut new = old.clone();
-    new.snapshots.remove(name).map_or(Ok(()), |_| new.replace(&old, image))
+/// Removes the checksum of a deleted snapshot.
+pub(super) fn remove(image: &Path, name: &str, identity: Uuid) -> Result<(), StoreError> {
+    SnapshotChecksums::update(image, |known| {
+        known.remove(name, &identity.to_string());
+        Ok(())
+    })
 }

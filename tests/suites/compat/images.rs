@@ -115,6 +115,24 @@ fn child_of_unclosed_vhdx_refuses_an_earlier_copy() {
 }
 
 #[test]
+fn attribute_names_the_lun_and_path_of_an_image() {
+    let record =
+        |programs: Programs, folder: &Folder| serve(programs, folder, "--disk disk.raw,size=1M").stop();
+    for archive in fixture::archives("lun-attribute", |programs, folder| drop(record(programs, folder))) {
+        let folder = archive.unpack();
+        let attribute = || {
+            let mut value = vec![0; 4096];
+            let len =
+                rustix::fs::getxattr(folder.file("disk.raw"), "user.lunkeep.lun", &mut value[..]).unwrap();
+            String::from_utf8_lossy(&value[..len]).into_owned()
+        };
+        let (old, here) = (attribute(), folder.path().canonicalize().unwrap());
+        serve(TODAY, &folder, "--disk disk.raw").stop();
+        assert_eq!(attribute(), old.replace(&fixture::origin(&folder), here.to_str().unwrap()));
+    }
+}
+
+#[test]
 fn library_creates_a_child_before_closing_the_parent() {
     for format in [Format::Vhdx, Format::Vhd] {
         let (environment, folder) = (TestEnvironment::shared(), chain::Folder::default());

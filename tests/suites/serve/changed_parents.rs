@@ -678,3 +678,38 @@ fn lost_checksums_are_not_recorded_again_until_they_are_forgotten() {
     assert!(!folder.file("d.vhd.lunkeep-checksums").exists());
     ctl(&target, &["snapshot", "revert", "e", "--force"]);
 }
+
+#[test]
+fn outdated_checksum_file_does_not_let_a_changed_snapshot_pass() {
+    let folder = Folder::new();
+    let target = serve(&folder, "d.vhd,size=8M");
+    ctl(&target, &["snapshot", "create", "a"]);
+    for (name, byte) in [("b", 1), ("c", 2)] {
+        shell(&folder, "test ! -e d.vhd.lunkeep-checksums || cp d.vhd.lunkeep-checksums older");
+        assert_eq!(login(&target).write_blocks(0, LBA, &[byte; 512], 512).status, 0);
+        ctl(&target, &["snapshot", "create", name]);
+        ctl(&target, &["snapshot", "revert", "a", "--force"]);
+    }
+    target.stop();
+    shell(&folder, "cp older d.vhd.lunkeep-checksums");
+    overwrite_sector(&folder, "d.c.vhd", 2, 3);
+
+    let target = serve(&folder, "d.vhd");
+    assert!(ctl_refused(&target, &["snapshot", "revert", "c", "--force"]).contains("older than snapshot c"));
+    ctl(&target, &["snapshot", "revert", "b", "--force"]);
+}
+
+#[test]
+fn lun_stays_open_if_a_change_finds_its_checksum_file_lost() {
+    let folder = Folder::new();
+    let target = serve_and_write(&folder, "d.vhd,size=8M", 1);
+    ctl(&target, &["snapshot", "create", "a"]);
+    ctl(&target, &["snapshot", "create", "b"]);
+    target.stop();
+    as_from_earlier_release(&folder, &["d.vhd", "d.b.vhd", "d.a.vhd"]);
+
+    let target = serve(&folder, "d.vhd");
+    shell(&folder, "rm d.vhd.lunkeep-checksums");
+    assert!(ctl_refused(&target, &["lun", "grow", "0", "16M"]).contains("forget --checksums"));
+    assert_eq!(login(&target).read_blocks(0, LBA, 1, 512).data, [1; 512]);
+}

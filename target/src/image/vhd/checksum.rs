@@ -15,7 +15,7 @@ use super::layer::Layer;
 use super::layout::find_footer;
 use crate::image::chain::Backing;
 use crate::image::checksum::{ReadParent, difference};
-use crate::image::{Disk, Format, OpenError};
+use crate::image::{Disk, Format, OpenError, OpenErrorKind};
 
 fn hash(bytes: &[u8], values: &[u64]) -> u64 {
     let mut hasher = XxHash64::with_seed(0);
@@ -80,7 +80,10 @@ pub(crate) fn checksum(disk: &dyn Disk, is_cancelled: &dyn Fn() -> bool) -> Resu
 pub(crate) fn is_changed_snapshot(disk: &dyn Disk) -> Result<bool, OpenError> {
     let Some(layer) = disk.vhd_layer() else { return Ok(false) };
     let footer = find_footer(&*layer.file)?.footer;
-    match layer.file.snapshot_checksum((footer.unique_id(), footer.write_id())).map_err(failed)? {
+    let unverifiable = |error: io::Error| {
+        OpenError::new(OpenErrorKind::ParentNeeded, Some(Format::Vhd), "checksum", error.to_string())
+    };
+    match layer.file.snapshot_checksum((footer.unique_id(), footer.write_id())).map_err(unverifiable)? {
         Some(sum) if footer.write_id() != MERGING => Ok(checksum(disk, &|| false)? != sum),
         _ => Ok(false),
     }

@@ -10,6 +10,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use uuid::Uuid;
+
 use super::checksums::Checksums;
 use super::space::{self, Need};
 use super::transaction::Participant;
@@ -32,6 +34,7 @@ use crate::volume::{images, snapshot_checksums};
 
 pub(crate) struct Plan {
     name: String,
+    id: Uuid,
     snapshot: PathBuf,
     /// The only file that reads from the snapshot.
     child: Option<PathBuf>,
@@ -78,7 +81,7 @@ pub(crate) fn plan(
         dependents.protect_rewrite(child, *format, &file).map_err(at(child))?;
     }
     let checksums = Checksums::take(volume, child.as_deref(), parents)?;
-    Ok(Plan { name: name.into(), snapshot, child, checksums })
+    Ok(Plan { name: name.into(), id, snapshot, child, checksums })
 }
 
 /// Fails if a snapshot that `plans` would merge into is also an ancestor of another served LUN, such as a
@@ -186,7 +189,7 @@ pub(crate) fn run(
         None => merged.and_then(|()| std::fs::remove_file(&plan.snapshot).map_err(at(&plan.snapshot))),
     }?;
     // A checksum that remains is harmless, because it applies only to that snapshot's identity.
-    drop(snapshot_checksums::remove(path, &plan.name));
+    drop(snapshot_checksums::remove(path, &plan.name, plan.id));
     Ok(())
 }
 

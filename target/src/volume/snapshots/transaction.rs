@@ -16,7 +16,7 @@ use std::time::Duration;
 use super::Volume;
 use crate::settings::paths::{folder_of, relative};
 use crate::store::StoreError;
-use crate::store::snapshots::{Action, Catalog, Pending};
+use crate::store::snapshots::{Action, Catalog, FIRST_TRANSACTION, Pending};
 use crate::volume::error::VolumeError;
 use crate::volume::recovery::settle;
 
@@ -76,7 +76,7 @@ impl Transaction {
     /// Creates a transaction for `members` LUNs. `coordinator` is the first volume, whose catalog records the
     /// outcome for all volumes.
     pub(crate) fn new(coordinator: Option<&Volume>, members: usize) -> Result<Arc<Self>, getrandom::Error> {
-        let (id, (state, changed)) = (getrandom::u64()?.max(1), Default::default());
+        let (id, (state, changed)) = (getrandom::u64()?.max(FIRST_TRANSACTION), Default::default());
         Ok(Arc::new(Self {
             id,
             coordinator: coordinator.map(|volume| volume.image.clone()),
