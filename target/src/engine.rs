@@ -9,9 +9,13 @@ pub use medium::Medium;
 
 pub use crate::server::{
     ChangeError, FaultError, LoggedOut, LunStatus, Remaining, RemovedLun, RemovedTarget, Server,
-    ServerHandle, ServerTotals, SessionStatus, ShutdownReport, StartError, TargetSettings, TargetStatus,
-    Which, config, counters, events, faults, shape_of, trace,
+    ServerHandle, ServerTotals, SessionSelector, SessionStatus, ShutdownReport, StartError, TargetSettings,
+    TargetStatus, config, counters, events, faults, shape_of, trace,
 };
+
+// Released names.
+#[doc(hidden)]
+pub use self::SessionSelector as Which;
 
 /// Now in [`backend`](crate::backend).
 pub mod medium {

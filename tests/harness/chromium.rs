@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::process::{Daemon, PATIENCE};
+use super::process::{Daemon, TIMEOUT};
 
 /// Names under which the browser is installed.
 const PROGRAMS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
@@ -55,7 +55,7 @@ impl Browser {
         let url = line.split("ws://").nth(1).expect("a URL");
         let (address, path) = url.split_once('/').expect("a path");
         let mut stream = TcpStream::connect(address).expect("the browser's port");
-        stream.set_read_timeout(Some(PATIENCE)).expect("socket option");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("socket option");
         // RFC 6455: any 16-byte key is valid. The response is ignored.
         let request = format!(
             "GET /{path} HTTP/1.1\r\nHost: {address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
@@ -111,7 +111,7 @@ impl Browser {
     /// On timeout.
     #[track_caller]
     pub fn wait(&mut self, expression: &str) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while self.evaluate(&format!("Boolean({expression})"))["result"]["value"] != true {
             assert!(
                 Instant::now() < end,

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::foreign;
-use super::process::{self, PATIENCE};
+use super::process::{self, TIMEOUT};
 
 /// How one test ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl SuiteResult {
 
 /// Names of all suites, as `FAMILY.SUITE`.
 pub fn suites() -> Vec<String> {
-    let listed = process::run(foreign::command("iscsi-test-cu").arg("-l"), PATIENCE);
+    let listed = process::run(foreign::command("iscsi-test-cu").arg("-l"), TIMEOUT);
     suites_of(&listed.stdout)
 }
 

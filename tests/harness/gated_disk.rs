@@ -9,7 +9,7 @@ use std::time::Duration;
 use lunkeep_target::image::{BlockStatus, Disk, DiskError, Geometry};
 
 /// Timeout for waiting on I/O. It is generous, because only a failing test reaches it.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -72,7 +72,7 @@ impl GatedDisk {
     /// On timeout.
     pub fn await_read(&self) {
         let counts = self.counts.lock().unwrap();
-        let come = self.changed.wait_timeout_while(counts, PATIENCE, |counts| counts.readers == 0).unwrap();
+        let come = self.changed.wait_timeout_while(counts, TIMEOUT, |counts| counts.readers == 0).unwrap();
         assert!(!come.1.timed_out(), "waiting for a read: {:?}", *come.0);
     }
 
@@ -93,7 +93,7 @@ impl GatedDisk {
     pub fn await_writes(&self, count: usize) {
         let counts = self.counts.lock().unwrap();
         let enough =
-            self.changed.wait_timeout_while(counts, PATIENCE, |counts| counts.waiting < count).unwrap();
+            self.changed.wait_timeout_while(counts, TIMEOUT, |counts| counts.waiting < count).unwrap();
         assert!(!enough.1.timed_out(), "waiting for {count} writes: {:?}", *enough.0);
     }
 

@@ -16,7 +16,7 @@ use std::process::{ChildStdin, Command};
 
 use super::foreign;
 use super::network;
-use super::process::{Daemon, PATIENCE, run};
+use super::process::{Daemon, TIMEOUT, run};
 use super::report;
 use super::target::{Folder, Programs, Target};
 
@@ -118,7 +118,7 @@ impl Lab {
     /// Runs `lunkeep-initiator` in the lab's network to completion, and returns its output.
     #[track_caller]
     pub fn initiator<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> String {
-        run(self.initiator_command().args(arguments), PATIENCE * 2).expect_success()
+        run(self.initiator_command().args(arguments), TIMEOUT * 2).expect_success()
     }
 
     /// A `lunkeep-initiator` command in the lab's network, with its state in the lab's directory.
@@ -165,7 +165,7 @@ impl Lab {
     }
 
     fn ip(&self, arguments: &[&str]) {
-        run(self.command("ip").args(arguments), PATIENCE).expect_success();
+        run(self.command("ip").args(arguments), TIMEOUT).expect_success();
     }
 
     /// The version of `package` in the guest image, for test reports.
@@ -203,11 +203,11 @@ fn image(guests: u64) -> Result<PathBuf, String> {
     if room < guests * GUEST_MEMORY {
         return Err(format!("/dev/shm has room for {} of {guests} guests", room / GUEST_MEMORY));
     }
-    let namespace = run(Command::new("unshare").args(["--net", "--pid", "--fork", "true"]), PATIENCE);
+    let namespace = run(Command::new("unshare").args(["--net", "--pid", "--fork", "true"]), TIMEOUT);
     if !namespace.success() {
         return Err(format!("no namespace can be made: {}", namespace.stderr.trim()));
     }
-    let outcome = run(Command::new(script("build")).arg("--check"), PATIENCE);
+    let outcome = run(Command::new(script("build")).arg("--check"), TIMEOUT);
     if !outcome.success() {
         return Err(outcome.stderr.trim().to_owned());
     }

@@ -18,7 +18,7 @@ const WORKERS: u64 = 4;
 const SLOTS: u64 = 8;
 
 /// How long to wait for progress before failing the test.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A load that runs until [`Load::end`].
 pub struct Load {
@@ -72,7 +72,7 @@ impl Load {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, reached).await.expect("the load goes on");
+        tokio::time::timeout(TIMEOUT, reached).await.expect("the load goes on");
     }
 
     /// Waits for `time`, during which the load must keep making progress.
@@ -101,7 +101,7 @@ impl Load {
         let mut all = Vec::new();
         for worker in self.workers {
             all.extend(
-                tokio::time::timeout(PATIENCE, worker).await.expect("worker hung").expect("worker failed"),
+                tokio::time::timeout(TIMEOUT, worker).await.expect("worker hung").expect("worker failed"),
             );
         }
         all
@@ -182,7 +182,7 @@ pub async fn event(events: &mut broadcast::Receiver<Event>, wanted: impl Fn(&Eve
             }
         }
     };
-    tokio::time::timeout(PATIENCE, found).await.expect("an event")
+    tokio::time::timeout(TIMEOUT, found).await.expect("an event")
 }
 
 /// Checks that the device starts with `expected`.

@@ -4,12 +4,12 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::process::{self, Outcome, PATIENCE};
+use crate::process::{self, Outcome, TIMEOUT};
 use crate::report;
 use crate::target::Folder;
 
 fn run(program: &str, arguments: &[&str]) -> Outcome {
-    process::run(Command::new(program).args(arguments), PATIENCE)
+    process::run(Command::new(program).args(arguments), TIMEOUT)
 }
 
 /// A file system that is unmounted when this is dropped.
@@ -43,7 +43,7 @@ impl Mount {
             return None;
         }
         let options = ["-q", "-b", "4096", "-O", "^has_journal", "-E", "lazy_itable_init=0", backing];
-        process::run(crate::foreign::command("mkfs.ext4").args(options), PATIENCE).expect_success();
+        process::run(crate::foreign::command("mkfs.ext4").args(options), TIMEOUT).expect_success();
         Self::new(folder.file("ext4"), &["-o", "loop,errors=continue", backing])
     }
 

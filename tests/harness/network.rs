@@ -20,7 +20,7 @@ use std::process::{ChildStdin, Command};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::ceph::Cluster;
-use super::process::{self, Daemon, PATIENCE};
+use super::process::{self, Daemon, TIMEOUT};
 use super::{foreign, report};
 
 /// One of the two networks.
@@ -83,7 +83,7 @@ impl Namespace {
     #[track_caller]
     fn ip(&self, arguments: &str) {
         let ip = foreign::find("ip").expect("ip");
-        process::run(self.command(ip).args(arguments.split(' ')), PATIENCE).expect_success();
+        process::run(self.command(ip).args(arguments.split(' ')), TIMEOUT).expect_success();
     }
 }
 
@@ -104,7 +104,7 @@ impl Network {
         if !foreign::available(&["ip", "unshare", "nsenter"]) {
             return None;
         }
-        if !process::run(foreign::command("unshare").args(["--net", "true"]), PATIENCE).success() {
+        if !process::run(foreign::command("unshare").args(["--net", "true"]), TIMEOUT).success() {
             report::skip("", "only root can make network namespaces");
             return None;
         }
@@ -180,7 +180,6 @@ impl Host {
     fn set_link(&self, side: Side, setting: &[&str]) {
         let mut command = foreign::command("nsenter");
         command.arg(format!("--net={}", self.hub)).arg(foreign::find("ip").expect("ip"));
-        process::run(command.args(["link", "set", &self.link(side)]).args(setting), PATIENCE)
-            .expect_success();
+        process::run(command.args(["link", "set", &self.link(side)]).args(setting), TIMEOUT).expect_success();
     }
 }

@@ -148,7 +148,7 @@ impl Peer {
 async fn order<O: Operation>(lun: &Lun, operation: &O) -> Result<O::Output, Error> {
     for _ in 0..16 {
         match lun.run(operation).await {
-            Err(Error::Command { error, .. }) if error.is_news() => {}
+            Err(Error::Command { error, .. }) if error.is_attention_or_deferred() => {}
             other => return other,
         }
     }

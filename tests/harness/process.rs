@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Timeout for expected output. It is long, because only a failing test waits for all of it.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a signal. After SIGSTOP, waits until the process has stopped: the kernel delivers the signal to one
 /// thread, and the others keep running until that thread is scheduled.
@@ -19,7 +19,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Fails if kill(2) fails.
 pub fn send_signal(pid: u32, signal: Signal) -> rustix::io::Result<()> {
     kill_process(i32::try_from(pid).ok().and_then(Pid::from_raw).expect("process id"), signal)?;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while signal == Signal::STOP && has_running_thread(pid) {
         assert!(Instant::now() < deadline, "process {pid} did not stop");
         thread::sleep(Duration::from_millis(1));
@@ -212,10 +212,10 @@ impl Log {
 /// Waits for the exit of a process that is not a child of this one.
 ///
 /// # Panics
-/// If it still exists after [`PATIENCE`].
+/// If it still exists after [`TIMEOUT`].
 #[track_caller]
 pub fn wait_for_end_of(process: i32) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while Path::new(&format!("/proc/{process}")).exists() {
         assert!(Instant::now() < end, "process {process} goes on");
         thread::sleep(Duration::from_millis(5));
@@ -273,10 +273,10 @@ impl Daemon {
     /// Waits until `find` returns a value for the lines of standard output.
     ///
     /// # Panics
-    /// If the process ends or [`PATIENCE`] passes first.
+    /// If the process ends or [`TIMEOUT`] passes first.
     #[track_caller]
     pub fn wait_for_output<T>(&self, find: impl FnMut(&[String]) -> Option<T>) -> T {
-        self.stdout.wait(PATIENCE, find).unwrap_or_else(|| panic!("did not become ready: {self}"))
+        self.stdout.wait(TIMEOUT, find).unwrap_or_else(|| panic!("did not become ready: {self}"))
     }
 
     /// As [`Daemon::wait_for_output`], but returns `None` if the process ends or `limit` passes first.
@@ -287,11 +287,11 @@ impl Daemon {
     /// Waits until a line of standard error contains `text`, and returns that line.
     ///
     /// # Panics
-    /// If the process ends or [`PATIENCE`] passes first.
+    /// If the process ends or [`TIMEOUT`] passes first.
     #[track_caller]
     pub fn wait_for_log(&self, text: &str) -> String {
         let find = |lines: &[String]| lines.iter().find(|line| line.contains(text)).cloned();
-        self.stderr.wait(PATIENCE, find).unwrap_or_else(|| panic!("no line with `{text}`: {self}"))
+        self.stderr.wait(TIMEOUT, find).unwrap_or_else(|| panic!("no line with `{text}`: {self}"))
     }
 
     /// Whether the process still runs. If it has exited, also collects its remaining output.
@@ -385,12 +385,12 @@ mod tests {
     fn run_distinguishes_timeout_from_nonzero_exit() {
         let hung = run(&mut shell("echo begun; exec sleep 60"), Duration::from_millis(200));
         assert!(hung.status.is_none() && hung.stdout == "begun\n", "{hung}");
-        assert_eq!(run(&mut shell("exit 3"), PATIENCE).code(), Some(3));
+        assert_eq!(run(&mut shell("exit 3"), TIMEOUT).code(), Some(3));
     }
 
     #[test]
     fn large_output_does_not_block() {
-        let outcome = run(&mut shell("head -c 1000000 /dev/zero | tr '\\0' x; echo late >&2"), PATIENCE);
+        let outcome = run(&mut shell("head -c 1000000 /dev/zero | tr '\\0' x; echo late >&2"), TIMEOUT);
         assert_eq!((outcome.stdout.len(), outcome.stderr.as_str()), (1_000_000, "late\n"));
     }
 
@@ -409,7 +409,7 @@ mod tests {
     fn output_is_complete_after_exit() {
         for _ in 0..20 {
             let mut daemon = Daemon::start(&mut shell("seq 1 2000 >&2; echo last words >&2; exit 4"));
-            assert_eq!(daemon.wait(PATIENCE).and_then(|status| status.code()), Some(4));
+            assert_eq!(daemon.wait(TIMEOUT).and_then(|status| status.code()), Some(4));
             assert!(daemon.log().ends_with("last words"));
         }
     }

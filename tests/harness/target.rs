@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::process::{self, Daemon, Outcome, PATIENCE};
+use super::process::{self, Daemon, Outcome, TIMEOUT};
 
 /// Paths of the programs under test, which Cargo builds for a suite. Create it with [`crate::programs!`].
 #[derive(Clone, Copy, Debug)]
@@ -34,12 +34,12 @@ macro_rules! programs {
 impl Programs {
     /// Runs `lunkeep-target` to completion.
     pub fn target<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Outcome {
-        process::run(Command::new(self.target).args(arguments), PATIENCE * 2)
+        process::run(Command::new(self.target).args(arguments), TIMEOUT * 2)
     }
 
     /// Runs `lunkeep-initiator` to completion.
     pub fn initiator<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Outcome {
-        process::run(Command::new(self.initiator).args(arguments), PATIENCE * 2)
+        process::run(Command::new(self.initiator).args(arguments), TIMEOUT * 2)
     }
 
     /// Runs `lunkeep-target ctl`, which must succeed, and returns its JSON response.
@@ -141,7 +141,7 @@ impl Target {
         self.assert_healthy();
         self.finished = true;
         self.daemon.signal(signal);
-        let status = self.daemon.wait(PATIENCE);
+        let status = self.daemon.wait(TIMEOUT);
         assert_eq!(
             status.and_then(|status| status.code()),
             Some(0),

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use crate::foreign;
 use crate::mount::Mount;
-use crate::process::{PATIENCE, run};
+use crate::process::{TIMEOUT, run};
 use crate::report;
 use crate::target::{Folder, Programs, Target};
 
@@ -31,7 +31,7 @@ impl TargetHost {
         }
         let (folder, flags) = (Folder::new(), flags.iter().map(ToString::to_string).collect());
         let options = ["-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", &folder.name("host.ext4"), "1G"];
-        run(foreign::command("mkfs.ext4").args(options), PATIENCE).expect_success();
+        run(foreign::command("mkfs.ext4").args(options), TIMEOUT).expect_success();
         let mut host = Self { target: None, mount: None, folder, programs, flags, listen: listen.into() };
         host.mount = Some(host.mount()?);
         Some(host)
@@ -40,7 +40,7 @@ impl TargetHost {
     fn mount(&self) -> Option<Mount> {
         // Use `losetup`, because `mount -o loop` queries every loop device and would hang on a device that is
         // waiting for I/O from this target.
-        let losetup = |words: &[&str]| run(foreign::command("losetup").args(words), PATIENCE);
+        let losetup = |words: &[&str]| run(foreign::command("losetup").args(words), TIMEOUT);
         let attached = losetup(&["--find", "--show", &self.folder.name("host.ext4")]);
         if !attached.success() {
             report::skip("", &format!("no loop device: {}", attached.stderr.trim()));
@@ -82,14 +82,14 @@ impl TargetHost {
         let mut target = self.target.take().expect("the target runs");
         target.daemon().signal(Signal::STOP);
         // Without -f this is EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH.
-        run(foreign::command("xfs_io").args(["-x", "-c", "shutdown", &self.name("")]), PATIENCE)
+        run(foreign::command("xfs_io").args(["-x", "-c", "shutdown", &self.name("")]), TIMEOUT)
             .expect_success();
         target.kill();
         self.mount = None;
         // Mount a copy of the backing file, because the crashed file system may still be mounted in another
         // test's mount namespace.
         let (old, new) = (self.folder.file("host.ext4"), self.folder.file("copy.ext4"));
-        run(Command::new("cp").arg("--sparse=always").args([&old, &new]), PATIENCE).expect_success();
+        run(Command::new("cp").arg("--sparse=always").args([&old, &new]), TIMEOUT).expect_success();
         std::fs::rename(new, old).unwrap();
         std::fs::remove_dir(self.folder.file("host")).unwrap();
         self.mount = Some(self.mount().expect("the file system recovers"));

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::foreign;
-use super::process::{Daemon, PATIENCE, run};
+use super::process::{Daemon, TIMEOUT, run};
 
 /// The name under which [`Tgt`] serves its one target.
 pub const IQN: &str = "iqn.2024-01.invalid.lunkeep:tgt";
@@ -135,13 +135,13 @@ impl Tgt {
     pub fn admin(&self, arguments: &[&str]) -> String {
         let mut command: Command = foreign::command("tgtadm");
         command.args(["-C", "1"]).args(arguments).env("TGT_IPC_SOCKET", &self.socket);
-        run(&mut command, PATIENCE).expect_success()
+        run(&mut command, TIMEOUT).expect_success()
     }
 }
 
 /// Waits until `daemon` listens on `portal`. Returns `false` if it exits, as it does when the port is taken.
 fn wait_until_listening(daemon: &mut Daemon, portal: SocketAddr) -> bool {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while daemon.is_alive() {
         if TcpStream::connect(portal).is_ok() {
             return true;

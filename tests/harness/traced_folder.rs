@@ -121,7 +121,7 @@ impl Recording {
     /// On timeout, or if the trace is malformed.
     #[must_use]
     pub fn finish(self, id: u32) -> History {
-        let until = std::time::Instant::now() + process::PATIENCE;
+        let until = std::time::Instant::now() + process::TIMEOUT;
         while !self.ended(id) {
             assert!(std::time::Instant::now() < until, "the trace of {id} does not end");
             std::thread::sleep(Duration::from_millis(5));

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use sha2::{Digest as _, Sha256};
 
 /// Timeout for a response. It is long, because only a failing test waits for all of it.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The default initiator name.
 pub const INITIATOR: &str = "iqn.2024-01.invalid.lunkeep:peer";
@@ -206,8 +206,8 @@ impl Peer {
     /// # Panics
     /// If the timeouts cannot be set.
     pub fn over(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(PATIENCE)).expect("socket option");
-        stream.set_write_timeout(Some(PATIENCE)).expect("socket option");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("socket option");
+        stream.set_write_timeout(Some(TIMEOUT)).expect("socket option");
         stream.set_nodelay(true).expect("socket option");
         Self {
             stream,
@@ -435,7 +435,7 @@ impl Peer {
                 .stream
                 .peek(&mut [0])
                 .map_or_else(|error| error.kind() == io::ErrorKind::WouldBlock, |_| false);
-            self.stream.set_read_timeout(Some(PATIENCE)).expect("socket option");
+            self.stream.set_read_timeout(Some(TIMEOUT)).expect("socket option");
             let frame = if quiet { None } else { self.receive() };
             match frame {
                 Some(frame) => frames.push(frame),
@@ -516,7 +516,7 @@ impl Peer {
     /// # Panics
     /// If the connection stays open.
     pub fn until_closed(&mut self) -> Vec<Frame> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         let mut frames = Vec::new();
         while let Some(frame) = self.receive() {
             frames.push(frame);

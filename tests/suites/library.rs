@@ -10,7 +10,7 @@ mod library {
 use std::process::Command;
 
 use lunkeep_initiator::Options;
-use lunkeep_tests::process::{self, Outcome, PATIENCE};
+use lunkeep_tests::process::{self, Outcome, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs, Target};
 
@@ -61,7 +61,7 @@ impl Lab {
     /// Runs `lunkeep-initiator claim URL` with these arguments.
     fn claim(&self, node: u16, arguments: &[&str]) -> Outcome {
         let mut command = self.command(PROGRAMS.initiator, node);
-        process::run(command.args(["claim", &self.url]).args(arguments), PATIENCE)
+        process::run(command.args(["claim", &self.url]).args(arguments), TIMEOUT)
     }
 
     /// The `state` that `claim --status` reports.

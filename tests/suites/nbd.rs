@@ -21,7 +21,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use lab::*;
-use lunkeep_tests::process::{Daemon, Outcome, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, run};
 use lunkeep_tests::random::Random;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::wire::Peer;
@@ -40,7 +40,7 @@ fn has_qemu() -> bool {
 fn qemu(folder: &Folder, line: &str) -> Outcome {
     let mut words = line.split(' ');
     let mut command = foreign::command(words.next().unwrap());
-    run(command.args(words).current_dir(folder.path()), PATIENCE)
+    run(command.args(words).current_dir(folder.path()), TIMEOUT)
 }
 
 /// Creates an empty image, whose extension is its format, and returns its path.
@@ -92,7 +92,7 @@ fn qemu_of(target: &mut Target) -> Pid {
 
 #[track_caller]
 fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !is_done() {
         assert!(Instant::now() < end, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(5));

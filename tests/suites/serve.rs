@@ -85,7 +85,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use lunkeep_tests::process::{Daemon, Outcome, PATIENCE};
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::wire::Peer;
@@ -162,7 +162,7 @@ fn serve_prints_login_commands_and_exits_on_sigterm() {
         assert!(text.contains(part), "{part}: {text}");
     }
     daemon.signal(Signal::TERM);
-    assert_eq!(daemon.wait(PATIENCE).and_then(|status| status.code()), Some(0), "{daemon}");
+    assert_eq!(daemon.wait(TIMEOUT).and_then(|status| status.code()), Some(0), "{daemon}");
 }
 
 /// In each case, the shutdown must save acknowledged but unflushed writes to the image.

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::wire::{Answer, Peer};
@@ -82,12 +82,12 @@ fn assert_fences(holder: &mut Peer, other: &mut Peer) {
 
 fn mkfifo(path: &Path) {
     drop(std::fs::remove_file(path));
-    run(Command::new("mkfifo").arg(path), PATIENCE).expect_success();
+    run(Command::new("mkfifo").arg(path), TIMEOUT).expect_success();
 }
 
 fn eventually(mut condition: impl FnMut() -> bool) {
     let pause = Duration::from_millis(20);
-    let mut tries = 0..PATIENCE.as_millis() / pause.as_millis();
+    let mut tries = 0..TIMEOUT.as_millis() / pause.as_millis();
     while !condition() {
         assert!(tries.next().is_some(), "the condition never held");
         std::thread::sleep(pause);

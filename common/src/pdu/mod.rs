@@ -73,13 +73,17 @@ pub use r2t::R2t;
 pub use reject::{Reject, RejectReason};
 pub use scsi_command::{ScsiCommand, TaskAttribute};
 pub use scsi_response::{Residual, ScsiResponse, ServiceResponse};
-pub use segment::{Data, Lent, Pages, Segment};
+pub use segment::{Data, MappedRange, Pages, Segment};
 pub use snack::{SnackKind, SnackRequest};
 pub use task_management::{
     TaskManagementFunction, TaskManagementRequest, TaskManagementResponse, TaskManagementResult,
 };
 pub use text::{TextRequest, TextResponse};
 pub use wire::WirePdu;
+
+// Released names.
+#[doc(hidden)]
+pub use self::MappedRange as Lent;
 
 /// Length of the basic header segment.
 pub const BHS_LEN: usize = 48;

@@ -7,6 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+// Released names.
+#[doc(hidden)]
+pub use self::MappedRange as Lent;
+
 /// A data segment that can be sent.
 pub trait Data: Clone {
     /// Its length in bytes.
@@ -55,7 +59,7 @@ pub trait Pages: Debug + Send + Sync {
 
 /// A range of mapped pages.
 #[derive(Clone, Debug)]
-pub struct Lent {
+pub struct MappedRange {
     pages: Arc<dyn Pages>,
     range: Range<usize>,
 }
@@ -66,7 +70,7 @@ pub enum Segment {
     /// A buffer in memory.
     Bytes(Bytes),
     /// Mapped file pages.
-    Lent(Lent),
+    Lent(MappedRange),
 }
 
 impl Default for Segment {
@@ -99,7 +103,7 @@ impl Segment {
     /// Creates a segment from the first `len` bytes of mapped pages.
     #[must_use]
     pub fn lent(pages: Arc<dyn Pages>, len: usize) -> Self {
-        Self::Lent(Lent { pages, range: 0..len })
+        Self::Lent(MappedRange { pages, range: 0..len })
     }
 
     /// A subrange, which must be in bounds.
@@ -107,10 +111,10 @@ impl Segment {
     pub fn slice(&self, range: Range<usize>) -> Self {
         match self {
             Self::Bytes(bytes) => Self::Bytes(bytes.slice(range)),
-            Self::Lent(Lent { pages, range: all }) => {
+            Self::Lent(MappedRange { pages, range: all }) => {
                 let range = all.start + range.start..all.start + range.end;
                 debug_assert!(range.end <= all.end);
-                Self::Lent(Lent { pages: pages.clone(), range })
+                Self::Lent(MappedRange { pages: pages.clone(), range })
             }
         }
     }
@@ -119,7 +123,9 @@ impl Segment {
     pub fn truncate(&mut self, len: usize) {
         match self {
             Self::Bytes(bytes) => bytes.truncate(len),
-            Self::Lent(Lent { range, .. }) => range.end = range.end.min(range.start.saturating_add(len)),
+            Self::Lent(MappedRange { range, .. }) => {
+                range.end = range.end.min(range.start.saturating_add(len))
+            }
         }
     }
 
@@ -130,7 +136,7 @@ impl Segment {
     pub fn read(self) -> io::Result<Bytes> {
         match self {
             Self::Bytes(bytes) => Ok(bytes),
-            Self::Lent(Lent { pages, range }) => pages.read(range),
+            Self::Lent(MappedRange { pages, range }) => pages.read(range),
         }
     }
 }

@@ -180,8 +180,13 @@ impl Sense {
     /// Whether this is a unit attention (SAM-5 §5.14) or a deferred error. The command was then not executed
     /// and can be retried.
     #[must_use]
-    pub fn is_news(&self) -> bool {
+    pub fn is_attention_or_deferred(&self) -> bool {
         self.deferred || self.key == SenseKey::UnitAttention
+    }
+
+    #[doc(hidden)]
+    pub fn is_news(&self) -> bool {
+        self.is_attention_or_deferred()
     }
 
     /// The three sense key specific bytes, if any.
@@ -384,7 +389,7 @@ mod tests {
         {
             assert_eq!((sense.encode(format)[0], earlier.encode(format)[0]), (current, deferred));
         }
-        assert!(earlier.is_news() && !sense.is_news());
+        assert!(earlier.is_attention_or_deferred() && !sense.is_attention_or_deferred());
         assert_eq!(earlier.to_string(), "deferred error 03/0c/00 WRITE ERROR");
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use lunkeep_common::scsi::persistent::Key;
 
-use crate::cluster::keys::{ClaimKey, Departure, Evidence, who};
+use crate::cluster::keys::{ClaimKey, EvictionProof, Evidence, who};
 
 /// Another node's claim on a LUN, from [`Error::owner`](super::Error::owner) or
 /// [`Claim::peers`](super::Claim::peers).
@@ -40,8 +40,8 @@ impl Owner {
         self.0.0
     }
 
-    pub(super) fn departure(self) -> Departure {
-        Departure::new(self.0, Evidence::Operator { reason: "requested by the application".into() })
+    pub(super) fn departure(self) -> EvictionProof {
+        EvictionProof::new(self.0, Evidence::Operator { reason: "requested by the application".into() })
     }
 }
 

@@ -39,9 +39,13 @@ pub use lun::{Lun, LunConfig, OpenError};
 #[doc(hidden)]
 pub use crate::compat::block::*;
 #[doc(inline)]
-pub use delivery::{Leave, Limits, Occasion, Policy, Reaction, ReconnectLimits};
+pub use delivery::{IoGate, Limits, Policy, PolicyEvent, Reaction, ReconnectLimits};
 #[doc(inline)]
 pub use io::{Cause, Event, Geometry, Io, IoError, Outcome};
+
+// Released names.
+#[doc(hidden)]
+pub use self::{IoGate as Leave, PolicyEvent as Occasion};
 
 /// The future of a request. Dropping it asks the provider to abort the request. The request's buffers stay
 /// allocated until the abort has finished.

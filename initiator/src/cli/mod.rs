@@ -174,7 +174,7 @@ fn start_log() {
 fn run(command: Command) -> Result<ExitCode, Failure> {
     let mut builder = match command {
         Command::Guard { cgroup } => return node::run_guard(cgroup),
-        Command::Warden => return node::run_warden(),
+        Command::Warden => return node::run_subreaper(),
         Command::Supervise => return job::run_supervisor(),
         // The benchmark's sessions never wait for each other, so a second thread would only add context
         // switches.
@@ -206,7 +206,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Command::Node(arguments) => return node::run(&arguments).await,
             Command::Generate { what } => generate::run(&what),
             Command::Guard { cgroup } => return node::run_guard(cgroup),
-            Command::Warden => return node::run_warden(),
+            Command::Warden => return node::run_subreaper(),
             Command::Supervise => return job::run_supervisor(),
         };
         done.map(|()| Exit::Success.into())

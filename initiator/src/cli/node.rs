@@ -15,7 +15,7 @@ use super::signals::Signals;
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::daemon::{self, control_socket};
 use crate::node_daemon::settings::{ClusterSettings, PathLost};
-use crate::node_daemon::{guard, needs, settings};
+use crate::node_daemon::{guard, preflight, settings};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -49,10 +49,10 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         output::note(format_args!("note: {note}"));
     }
     let folder = folder(&cluster, node, arguments.state.as_deref())?;
-    let mut in_use = needs::check(&cluster, node, &folder, arguments.name.is_some())?;
+    let mut in_use = preflight::check(&cluster, node, &folder, arguments.name.is_some())?;
     if arguments.check {
         if let Some(address) = cluster.metrics(node) {
-            in_use.extend(needs::check_metrics(address, arguments.name.is_some())?);
+            in_use.extend(preflight::check_metrics(address, arguments.name.is_some())?);
         }
         for address in in_use {
             output::note(format_args!(
@@ -96,8 +96,9 @@ pub(super) fn run_guard(cgroup: Option<PathBuf>) -> Result<ExitCode, Failure> {
 }
 
 /// Runs the subreaper process, outside the tokio runtime that other subcommands use.
-pub(super) fn run_warden() -> Result<ExitCode, Failure> {
-    guard::warden().map_err(|error| Failure::local(format!("the subreaper of a program failed: {error}")))?;
+pub(super) fn run_subreaper() -> Result<ExitCode, Failure> {
+    guard::run_subreaper()
+        .map_err(|error| Failure::local(format!("the subreaper of a program failed: {error}")))?;
     Ok(Exit::Success.into())
 }
 

@@ -129,12 +129,12 @@ impl ControlServer {
     /// Passes a command to the daemon, which must not accept it after `end`.
     async fn submit(&self, command: AdminCommand, client: OwnedFd, end: Instant) -> Result<Kept, String> {
         let (reply, mut answer) = oneshot::channel();
-        let told = async {
+        let exchange = async {
             self.commands.send(PendingCommand { command, client, reply }).await.ok()?;
             (&mut answer).await.ok()
         };
-        if let Ok(told) = timeout_at(end, told).await {
-            return told.unwrap_or_else(|| Err("this node is shutting down".into()));
+        if let Ok(exchange) = timeout_at(end, exchange).await {
+            return exchange.unwrap_or_else(|| Err("this node is shutting down".into()));
         }
         answer.close();
         // Check for a reply once more, in case the daemon accepted the command just as the timeout expired.

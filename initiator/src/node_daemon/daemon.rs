@@ -3,8 +3,8 @@
 //!
 //! ```text
 //! membership ──views, reports──>┐                     ┌──> Storage (a task for each group): claims, sockets
-//! control socket ──commands────>├ Daemon { Group... } ┼──> Crew: resources, through the group's guard
-//! crews, storage ──events──────>┘                     └──> reports, status, event log
+//! control socket ──commands────>├ Daemon { Group... } ┼──> ResourceRunner: resources, through the group's
+//! guard runners, storage ──events──────>┘                     └──> reports, status, event log
 //! ```
 
 mod orders;
@@ -23,23 +23,25 @@ use zeroize::Zeroizing;
 
 use super::cleanup;
 use super::control::{ControlServer, PendingCommand};
-use super::crew::{self, Crew};
+use super::desired_state::Keeper;
 use super::guard::{Cgroups, Guards, Listener, Record};
 use super::journal::Journal;
 use super::metrics::Exporter;
 use super::policy::Block;
 use super::policy::group::Group;
-use super::policy::{Absent, Action, Cleaned, EventKind, Moment, Place, Report, Situation, Standing, Wishes};
+use super::policy::{
+    Absent, Action, Cleaned, DesiredState, EventKind, Moment, Place, Report, Situation, Standing,
+};
+use super::runner::{self, ResourceRunner};
 use super::settings::{ClusterSettings, PathLost, secrets};
 use super::sockets::{Sockets, SocketsError};
 use super::status::Status;
 use super::storage::{self, Storage, StorageContext};
 use super::watchdog::Watchdog;
-use super::wishes::Keeper;
 use super::{ocf, relay};
-use crate::cluster::keys::{Departure, Evidence, NodeId, Origin, Peers};
+use crate::cluster::keys::{EvictionProof, Evidence, NodeId, Origin, Peers};
 use crate::cluster::membership::driver::{
-    CoordinatorUnit, Member, MemberConfig, Memory, MemoryError, Snapshot, now,
+    CoordinatorUnit, Member, MemberConfig, Snapshot, StateFile, StateFileError, now,
 };
 use crate::cluster::membership::{Config, Event, Incarnation, PeerState, Secret, Timing, View};
 use crate::iscsi::engine::Initiator;
@@ -79,9 +81,9 @@ impl EndError {
     }
 }
 
-impl From<MemoryError> for EndError {
-    fn from(error: MemoryError) -> Self {
-        Self::of(&error, matches!(error, MemoryError::Corrupt { .. } | MemoryError::Renumbered { .. }))
+impl From<StateFileError> for EndError {
+    fn from(error: StateFileError) -> Self {
+        Self::of(&error, matches!(error, StateFileError::Corrupt { .. } | StateFileError::Renumbered { .. }))
     }
 }
 
@@ -105,7 +107,7 @@ impl From<SocketsError> for EndError {
 
 struct Slot {
     group: Group,
-    crew: Crew,
+    runner: ResourceRunner,
     /// `None` if this node may not run the group.
     storage: Option<Storage>,
     /// The identity checksums of the group's disks, from [`storage::StorageEvent::Disk`].
@@ -132,10 +134,10 @@ struct Daemon {
     checksum: u32,
     /// The report that was last published.
     report: Report,
-    /// The fingerprint of this node's initiator ports; see [`Wishes::origins`].
+    /// The fingerprint of this node's initiator ports; see [`DesiredState::origins`].
     origin: Origin,
     peers: Peers,
-    wishes: Wishes,
+    wishes: DesiredState,
     keeper: Keeper,
     watchdog: Option<Watchdog>,
     status: watch::Sender<Status>,
@@ -155,7 +157,7 @@ pub(crate) async fn serve(
     std::fs::create_dir_all(&folder).map_err(|error| at(&folder, &error))?;
     // Lock the membership state file first: another daemon of this node may be running even if its socket was
     // removed.
-    let memory = Memory::open(&membership_memory(&folder), node)?;
+    let memory = StateFile::open(&membership_memory(&folder), node)?;
     let loading = spawn_blocking(move || {
         ocf::load_timeouts(&mut cluster, node);
         Arc::new(cluster)
@@ -170,7 +172,7 @@ pub(crate) async fn serve(
     let journal = Arc::new(Journal::open(&log, &cluster.name_of(node)).map_err(|error| at(&log, &error))?);
     let sockets = Sockets::make(&folder, &std::env::temp_dir())?;
 
-    let (crews_in, mut crews) = mpsc::unbounded_channel();
+    let (crews_in, mut runners) = mpsc::unbounded_channel();
     let (storage_in, mut storage) = mpsc::unbounded_channel();
     let place = StorageContext {
         cluster: Arc::clone(&cluster),
@@ -216,7 +218,7 @@ pub(crate) async fn serve(
         slots.push(Slot {
             storage: there.then(start),
             group: Group::new(&cluster, Arc::clone(&group), node).with_boot(&Record::this_boot()),
-            crew: Crew::for_group(
+            runner: ResourceRunner::for_group(
                 number,
                 group,
                 Some(&folder),
@@ -272,7 +274,7 @@ pub(crate) async fn serve(
         None,
         format!("{kept}, process {}", std::process::id()),
     );
-    let result = daemon.event_loop(&mut ends, &mut events, &mut crews, &mut storage, &mut orders).await;
+    let result = daemon.event_loop(&mut ends, &mut events, &mut runners, &mut storage, &mut orders).await;
     // After a second shutdown signal, wait only briefly for the groups to stop. The guard processes finish
     // stopping the resources even if the daemon exits.
     let patience = if matches!(result, Err(EndError::Hurried)) { FENCE_SLACK } else { Duration::MAX };
@@ -290,7 +292,7 @@ impl Daemon {
         &mut self,
         ends: &mut mpsc::Receiver<()>,
         events: &mut broadcast::Receiver<Event>,
-        crews: &mut UnboundedReceiver<(usize, u32, crew::News)>,
+        runners: &mut UnboundedReceiver<(usize, u32, runner::ResourceEvent)>,
         storage: &mut UnboundedReceiver<(usize, storage::StorageEvent)>,
         orders: &mut mpsc::Receiver<PendingCommand>,
     ) -> Result<(), EndError> {
@@ -316,7 +318,7 @@ impl Daemon {
                 changed = self.snapshots.changed() => if changed.is_err() {
                     return Err(EndError::Local("the membership service has stopped".into()));
                 },
-                Some((group, life, news)) = crews.recv() => self.on_resource_event(group, life, news),
+                Some((group, life, news)) = runners.recv() => self.on_resource_event(group, life, news),
                 Some((group, news)) = storage.recv() => self.on_storage_event(group, news),
                 Some(asked) = orders.recv() => self.order(asked),
                 Some(()) = ends.recv() => {
@@ -379,9 +381,9 @@ impl Daemon {
     }
 
     async fn kill(&mut self) {
-        self.slots.iter().filter_map(|slot| slot.storage.as_ref()).for_each(Storage::let_go);
+        self.slots.iter().filter_map(|slot| slot.storage.as_ref()).for_each(Storage::begin_kill);
         // Kill the groups in parallel, so that an unkillable process in one group does not delay the others.
-        let ends: Vec<_> = self.slots.iter_mut().map(|slot| tokio::spawn(slot.crew.end())).collect();
+        let ends: Vec<_> = self.slots.iter_mut().map(|slot| tokio::spawn(slot.runner.end())).collect();
         for end in ends {
             drop(end.await);
         }
@@ -392,8 +394,8 @@ impl Daemon {
     }
 
     fn collect_cleanups(&mut self) {
-        for Slot { group, crew, .. } in &mut self.slots {
-            while let Some(outcome) = crew.poll_cleaned() {
+        for Slot { group, runner, .. } in &mut self.slots {
+            while let Some(outcome) = runner.poll_cleaned() {
                 log_cleanup(&self.journal, &group.spec().name, &outcome);
                 group.cleaned(now(), &outcome);
             }
@@ -466,32 +468,35 @@ impl Daemon {
         self.peers.learn(older.chain(known).collect());
     }
 
-    fn on_resource_event(&mut self, group: usize, life: u32, news: crew::News) {
+    fn on_resource_event(&mut self, group: usize, life: u32, news: runner::ResourceEvent) {
         self.collect_cleanups();
-        let Some(Slot { group, crew, .. }) = self.slots.get_mut(group) else { return };
-        if life != crew.life() {
+        let Some(Slot { group, runner, .. }) = self.slots.get_mut(group) else { return };
+        if life != runner.life() {
             return;
         }
         let now = now();
         match news {
-            crew::News::Started(resource, Err(reason)) | crew::News::Broke(resource, reason)
-                if crew.has_failed_permanently(resource) =>
+            runner::ResourceEvent::Started(resource, Err(reason))
+            | runner::ResourceEvent::Broke(resource, reason)
+                if runner.has_failed_permanently(resource) =>
             {
                 group.failed(now, resource, &reason, true);
             }
-            crew::News::Started(resource, result) => group.started(now, resource, result),
-            crew::News::Broke(resource, reason) => group.broke(now, resource, &reason),
-            crew::News::Stopped(resource, result) => group.stopped(now, resource, result),
-            crew::News::Killed if crew.has_records() => group.abandoned(now, "its watchdog has exited"),
-            crew::News::Killed => {
-                crew.bereaved();
+            runner::ResourceEvent::Started(resource, result) => group.started(now, resource, result),
+            runner::ResourceEvent::Broke(resource, reason) => group.broke(now, resource, &reason),
+            runner::ResourceEvent::Stopped(resource, result) => group.stopped(now, resource, result),
+            runner::ResourceEvent::Killed if runner.has_records() => {
+                group.abandoned(now, "its watchdog has exited")
+            }
+            runner::ResourceEvent::Killed => {
+                runner.bereaved();
                 group.killed(now);
             }
         }
     }
 
     fn on_storage_event(&mut self, group: usize, news: storage::StorageEvent) {
-        let Some(Slot { group, crew, disks, .. }) = self.slots.get_mut(group) else { return };
+        let Some(Slot { group, runner, disks, .. }) = self.slots.get_mut(group) else { return };
         let now = now();
         match news {
             storage::StorageEvent::Path(path) => group.path(path),
@@ -500,7 +505,7 @@ impl Daemon {
                 self.journal.record(EventKind::ClaimTook, Some(&group.spec().name), None, took);
                 environment.extend(names(&self.cluster, self.me, &group.spec().name));
                 environment.push(("LUNKEEP_EPOCH".to_owned(), epoch.to_string()));
-                crew.supply(environment);
+                runner.supply(environment);
                 group.claimed(now, epoch, self.member.view().is_some());
             }
             storage::StorageEvent::Refused(refusal) => group.refused(now, &refusal),
@@ -549,8 +554,8 @@ impl Daemon {
     fn report(&self, now: Moment) -> Report {
         let shares = self.slots.iter().filter_map(|Slot { group, storage, .. }| {
             let share = group.share(now);
-            let told = storage.is_some() || share.disowns.is_some();
-            told.then(|| (group.spec().name.clone(), share))
+            let is_reported = storage.is_some() || share.disowns.is_some();
+            is_reported.then(|| (group.spec().name.clone(), share))
         });
         Report {
             standing: self.standing,
@@ -574,7 +579,7 @@ impl Daemon {
         let mut situation = self.situation(now);
         let mut overtaken = Vec::new();
         for slot in &mut self.slots {
-            let Slot { group, crew, storage, .. } = slot;
+            let Slot { group, runner, storage, .. } = slot;
             let Some(storage) = storage else {
                 group.answer(&situation);
                 continue;
@@ -584,9 +589,9 @@ impl Daemon {
                 self.keeper.keep(&self.wishes, None);
             }
             if let Some(request) = group.poll_cleanup() {
-                crew.clean(&names(&self.cluster, self.me, &group.spec().name), request);
+                runner.clean(&names(&self.cluster, self.me, &group.spec().name), request);
             }
-            if crew.is_stuck(now) {
+            if runner.is_stuck(now) {
                 group.unguarded(now);
             }
             let spec = Arc::clone(group.spec());
@@ -596,8 +601,8 @@ impl Daemon {
             // Renew the guard process's lease before executing any actions, because resources can start only
             // under a valid lease.
             if !group.is_away() {
-                crew.lease(group.lease());
-                crew.observe_claim(now, group.confirmed_at());
+                runner.lease(group.lease());
+                runner.observe_claim(now, group.confirmed_at());
             }
             while let Some(notice) = group.poll_event() {
                 let resource = notice.resource.and_then(|place| spec.resources.get(place));
@@ -611,19 +616,19 @@ impl Daemon {
                             let proof =
                                 self.view.as_ref().and_then(|view| view.departure(self.cluster.tag, key));
                             let reason = "its node no longer uses it".to_owned();
-                            proof.unwrap_or_else(|| Departure::new(key, Evidence::Cluster { reason }))
+                            proof.unwrap_or_else(|| EvictionProof::new(key, Evidence::Cluster { reason }))
                         }));
-                        crew.prepare();
+                        runner.prepare();
                     }
-                    Action::Start { resource } => crew.start(resource),
-                    Action::Stop { resource } => crew.stop(resource),
+                    Action::Start { resource } => runner.start(resource),
+                    Action::Stop { resource } => runner.stop(resource),
                     Action::Kill { again } => {
-                        crew.kill();
+                        runner.kill();
                         if !again {
-                            storage.let_go();
+                            storage.begin_kill();
                         }
                     }
-                    Action::Release => storage.release(crew.end()),
+                    Action::Release => storage.release(runner.end()),
                     Action::Redirect { helper } => storage.redirect(helper),
                     Action::Recall => storage.recall(),
                     Action::Fence { node } => {
@@ -632,10 +637,10 @@ impl Daemon {
                     }
                 }
             }
-            if crew.is_stuck(now) {
+            if runner.is_stuck(now) {
                 // Shut down an idle guard process that is hung. A hung guard with running resources was
                 // already handled by `Group::unguarded` above.
-                tokio::spawn(crew.end());
+                tokio::spawn(runner.end());
             }
         }
         let voice = self.voice();
@@ -660,7 +665,7 @@ impl Daemon {
         // Start guard processes in advance for the groups that are not running here. Do this last, so that it
         // delays nothing urgent.
         let away = self.slots.iter_mut().filter(|slot| slot.storage.is_some() && slot.group.is_away());
-        away.filter(|_| self.standing == Standing::Ready).for_each(|slot| slot.crew.rest(now));
+        away.filter(|_| self.standing == Standing::Ready).for_each(|slot| slot.runner.rest(now));
     }
 
     /// Publishes this node's report if it has changed.
@@ -669,14 +674,14 @@ impl Daemon {
         if report == self.report {
             return;
         }
-        let told = self.member.set_state(report.bytes().into());
+        let published = self.member.set_state(report.bytes().into());
         // If the report is too long, retry with a short form that keeps the states but omits the error texts.
         let shortened = || {
             let mut short = report.in_short();
             short.wishes.drop_cleared_blocks(self.me);
             short.bytes()
         };
-        if let Err(error) = told.or_else(|_| self.member.set_state(shortened().into())) {
+        if let Err(error) = published.or_else(|_| self.member.set_state(shortened().into())) {
             tracing::error!(%error, "cannot publish this node's state");
         }
         self.report = report;
@@ -713,7 +718,7 @@ fn member_config(
     cluster: &ClusterSettings,
     node: NodeId,
     secret: Secret,
-    memory: Memory,
+    memory: StateFile,
     coordinators: Vec<CoordinatorUnit>,
 ) -> MemberConfig {
     let count = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use super::control::ControlServer;
 use super::journal::{Journal, event_name};
-use super::policy::{EventKind, Fitness, ResourceState};
+use super::policy::{Eligibility, EventKind, ResourceState};
 use super::status::{BLOCKED, NodeStatus, Status, UNKNOWN};
 use crate::limits::{CONTROL_CLIENTS_MAX, CONTROL_LIMIT};
 
@@ -178,7 +178,11 @@ fn groups(text: &mut Text, status: &Status) {
         for node in &group.nodes {
             let drained = status.nodes.iter().any(|known| known.name == node.name && known.drained);
             let labels = [("group", group.name.as_str()), ("node", &node.name)];
-            text.value("group_eligible", &labels, u8::from(node.fitness == Fitness::Able.name() && !drained));
+            text.value(
+                "group_eligible",
+                &labels,
+                u8::from(node.fitness == Eligibility::Able.name() && !drained),
+            );
         }
     }
     text.head("resource_running", "gauge", "1 while the resource runs on the group's node.");

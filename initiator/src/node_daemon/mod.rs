@@ -6,7 +6,7 @@
 //! agent, ocf         conventions of OCF agents and systemd
 //! policy  (pure)     placement, and each group's state machine
 //! storage            the LUNs of a group: sessions, claims, sockets for its resources
-//! crew               its resources: started, watched and stopped through the group's guard
+//! runner               its resources: started, watched and stopped through the group's guard
 //! guard              a process for each group, which kills and stops its resources when the daemon is silent
 //! cleanup, watchdog  stopping what a guard or an earlier daemon has left; resetting the node if that fails
 //! status, journal    the cluster's state, and the event log
@@ -20,18 +20,18 @@
 pub(crate) mod agent;
 mod cleanup;
 pub(crate) mod control;
-pub(crate) mod crew;
 pub(crate) mod daemon;
+mod desired_state;
 pub(crate) mod guard;
 pub(crate) mod journal;
 mod metrics;
-pub(crate) mod needs;
 pub(crate) mod ocf;
 pub(crate) mod policy;
+pub(crate) mod preflight;
 pub(crate) mod relay;
+pub(crate) mod runner;
 pub(crate) mod settings;
 mod sockets;
 pub(crate) mod status;
 pub(crate) mod storage;
 mod watchdog;
-mod wishes;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::nbd::NbdBackend;
 use super::request::Request;
-use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Loans, Storage, VhdLayer};
+use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, PinCounts, Storage, VhdLayer};
 
 /// How often a swap checks whether extents are still in use.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -42,7 +42,7 @@ pub struct SwappableDisk {
     changed: Condvar,
     /// Tracks the extents that `Disk::map` has returned and that are still in use. A disk swap waits for
     /// them.
-    pins: Loans,
+    pins: PinCounts,
     has_extents: AtomicBool,
     /// Whether the current or last disk is an NBD export.
     is_nbd: AtomicBool,
@@ -120,7 +120,7 @@ impl SwappableDisk {
         Self {
             state: Mutex::new(state),
             changed: Condvar::new(),
-            pins: Loans::new(1),
+            pins: PinCounts::new(1),
             has_extents,
             is_nbd,
             submitted: Arc::default(),

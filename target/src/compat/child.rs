@@ -16,7 +16,7 @@ pub fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), 
 }
 
 pub fn make_whole(parent: &Path) -> Result<(), String> {
-    Ok(child::make_whole(parent)?)
+    Ok(child::recover_parent(parent)?)
 }
 
 pub fn create(

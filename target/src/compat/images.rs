@@ -9,7 +9,7 @@ use crate::backend::file::{HostFile, ParentFolders};
 use crate::image::{Access, DiskFormat, FileKey, Format, OpenError, OpenErrorKind};
 use crate::store::ServedImage;
 use crate::volume::images;
-pub use crate::volume::images::{ImageError, served, take_up};
+pub use crate::volume::images::{ImageError, recover_unflushed as take_up, served};
 
 pub type OpenImage = images::OpenImage<Format>;
 

@@ -29,11 +29,11 @@ pub mod facts {
 
     use super::prepare::Prepared;
     use crate::cli::serve::facts;
-    pub use crate::cli::serve::facts::{Doors, PortalFacts};
+    pub use crate::cli::serve::facts::{Endpoints as Doors, PortalFacts};
     use crate::image::{DiskFormat, Format};
     use crate::settings::spec::{Authentication, PortalSpec};
 
-    pub type Facts = facts::Facts<Format>;
+    pub type Facts = facts::ServerInfo<Format>;
     pub type TargetFacts = facts::TargetFacts<Format>;
     pub type LunFacts = facts::LunFacts<Format>;
 
@@ -121,7 +121,7 @@ pub mod config {
 }
 
 pub mod control {
-    pub use crate::manager::refusal::Refusal;
+    pub use crate::manager::refusal::ApiError as Refusal;
     pub use crate::manager::state::Manager;
 
     pub mod media {}
@@ -140,7 +140,7 @@ pub mod control {
     }
 
     pub mod refusal {
-        pub use crate::manager::refusal::{Body, Refusal};
+        pub use crate::manager::refusal::{ApiError as Refusal, Body};
     }
 
     pub mod routes {

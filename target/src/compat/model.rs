@@ -6,6 +6,13 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::manager::model::*;
 
+// Released names.
+#[doc(hidden)]
+pub use self::{
+    EventsQuery as EventsAsked, HistoryQuery as HistoryAsked, ReservationsQuery as ReservationsAsked,
+    TraceQuery as TraceAsked,
+};
+
 /// `POST /v1/luns`: add a LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]

@@ -16,8 +16,8 @@ use crate::image::Format;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::spec::{Access, Authentication};
 use crate::store::{LunFolder, Naa, PortNumbers, StateLocation};
+use crate::volume::created::CreatedImage;
 pub use crate::volume::error::{CloseError, PrepareError};
-use crate::volume::made::Made;
 use crate::volume::{lun as current, prepare};
 
 pub type LunImage = current::LunImage<Format>;
@@ -61,7 +61,7 @@ pub struct PreparedLun {
 
 #[derive(Debug)]
 pub enum OpenLun {
-    New(Arc<PreparedLun>, Option<Made>),
+    New(Arc<PreparedLun>, Option<CreatedImage>),
     Shared(Arc<PreparedLun>),
 }
 
@@ -245,7 +245,7 @@ mod tests {
         let current = prepared.into_current();
         assert!(Arc::ptr_eq(&current.targets[0].luns[&0], &current.targets[1].luns[&0]));
         assert!(current.close().is_empty());
-        kept.folder.let_go();
+        kept.folder.release_lock();
         assert!(Prepared::open(&spec).unwrap().close().is_empty());
     }
 }

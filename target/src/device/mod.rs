@@ -58,10 +58,10 @@ pub use access_state::AccessState;
 #[doc(hidden)]
 pub use access_state::PortGroup;
 pub use config::{CommandLimits, Identity, InvalidShape, LogicalUnitConfig, MediumShape, TaskLimits};
-pub use copy::{Copy, CopyPass, CopyTotals, Leg};
+pub use copy::{Copy, CopyIo, CopyPass, CopyTotals};
 pub(crate) use erase::ERASURE;
 pub use erase::{Erase, OverwritePattern, Progress};
-pub use fence::{Fence, FenceFailure, Followed, Recorded, ReservationEvent, ReservationSetup, Resumed};
+pub use fence::{Fence, FenceFailure, Recorded, RemoteChange, ReservationEvent, ReservationSetup, Resumed};
 pub(crate) use identity::ChosenIdentity;
 pub use media::{MediaFailure, MediaOp, MediaReply};
 pub use nexus::{ExportPort, Nexus};
@@ -71,6 +71,10 @@ pub(crate) use properties::Properties;
 pub use step::{Command, Completion, NexusId, Step, TaskId};
 pub use task_set::{Aborted, AbortedTask};
 pub use unit::{LogicalUnit, Reset};
+
+// Released names.
+#[doc(hidden)]
+pub use self::{CopyIo as Leg, RemoteChange as Followed};
 
 /// Whether a CDB may read or set the timestamp: MAINTENANCE IN and MAINTENANCE OUT (SPC-4 §6.38, §6.46).
 #[must_use]

@@ -22,7 +22,7 @@ use super::sync::run_blocking;
 use super::{GatewayError, numbers, origin};
 use crate::ceph::{Client, ClientConfig, ImageName, Presence};
 use crate::device::reservation::Record;
-use crate::device::{Followed, Nexus, ReservationEvent};
+use crate::device::{Nexus, RemoteChange, ReservationEvent};
 use crate::store::record::{self, Fault};
 
 type Result<T> = std::result::Result<T, GatewayError>;
@@ -343,7 +343,7 @@ fn lose_reservations(state: &mut State) -> Result<()> {
     state.set_reservations(
         0,
         &Record::lost(),
-        &Followed { event, attentions: Vec::new(), abort: Vec::new() },
+        &RemoteChange { event, attentions: Vec::new(), abort: Vec::new() },
     );
     Ok(())
 }

@@ -14,10 +14,10 @@ use super::resets;
 use super::shared::Shared;
 use super::state::State;
 use super::sync::{lock, run_blocking};
-use crate::device::Followed;
+use crate::device::RemoteChange;
 use crate::device::reservation::Record;
 use crate::store::{
-    Abort, ClaimStore, Follower, LunStateError, LunStateStore, MemberId, Notice, StoreError, SwapTicket,
+    Abort, ClaimStore, Follower, LunStateError, LunStateStore, MemberId, Notice, StoreError, Version,
 };
 
 /// Passes the reservation record in `state` to the local logical unit. Only one update is in progress at a
@@ -40,7 +40,7 @@ pub(super) fn follow(shared: &Arc<Shared>, link: &Link, state: &State) -> Result
         attempt.applied = Some(sequence);
         drop(attempt);
     };
-    follower.follow(Notice { ticket: SwapTicket(sequence), change }, Box::new(confirm));
+    follower.follow(Notice { ticket: Version(sequence), change }, Box::new(confirm));
     Ok(())
 }
 
@@ -85,7 +85,7 @@ pub(super) fn store_error(shared: &Shared, error: &GatewayError) -> StoreError {
 }
 
 impl LunStateStore for Store {
-    fn load(&self) -> std::result::Result<(Record, SwapTicket), LunStateError> {
+    fn load(&self) -> std::result::Result<(Record, Version), LunStateError> {
         self.shared.local.following().loaded = true;
         let loaded = self.shared.link().and_then(|link| {
             let state = link.read()?;
@@ -96,22 +96,22 @@ impl LunStateStore for Store {
         });
         let (record, sequence) = loaded.map_err(|error| store_error(&self.shared, &error))?;
         self.shared.local.following().applied = sequence;
-        Ok((record, SwapTicket(sequence)))
+        Ok((record, Version(sequence)))
     }
 
     /// Always fails. Only a simulated power loss calls this method, and a power loss on one gateway must not
     /// change the reservations on the other gateways.
-    fn compare_and_swap(&self, _: SwapTicket, _: &Record) -> std::result::Result<SwapTicket, LunStateError> {
+    fn compare_and_swap(&self, _: Version, _: &Record) -> std::result::Result<Version, LunStateError> {
         Err(LunStateError::NotOwner("the reservations of an RBD LUN change only by SCSI commands".into()))
     }
 
     fn commit(
         &self,
-        expected: SwapTicket,
+        expected: Version,
         record: &Record,
-        change: &Followed,
+        change: &RemoteChange,
         wanted: &dyn Fn() -> bool,
-    ) -> std::result::Result<Option<SwapTicket>, LunStateError> {
+    ) -> std::result::Result<Option<Version>, LunStateError> {
         let not_member = |error: GatewayError| LunStateError::NotOwner(error.to_string());
         let link = self.shared.link().map_err(not_member)?;
         let (mut found, mut given_up) = (expected.0, false);
@@ -124,7 +124,7 @@ impl LunStateStore for Store {
             Ok(())
         });
         match stored {
-            Ok(state) => Ok(Some(SwapTicket(state.sequence()))),
+            Ok(state) => Ok(Some(Version(state.sequence()))),
             Err(_) if given_up => Ok(None),
             Err(GatewayError::Contended) => Err(LunStateError::Replaced { expected: expected.0, found }),
             Err(error @ GatewayError::NotMember) => Err(not_member(error)),
@@ -149,8 +149,8 @@ impl LunStateStore for Store {
             .map_err(|error| self.failed(notice.ticket.0, &error))
     }
 
-    fn enforced(&self) -> Option<SwapTicket> {
-        Some(SwapTicket(self.shared.link().map_or(0, |link| link.enforced.load(Ordering::SeqCst))))
+    fn enforced(&self) -> Option<Version> {
+        Some(Version(self.shared.link().map_or(0, |link| link.enforced.load(Ordering::SeqCst))))
     }
 
     fn publish_abort(&self, abort: Abort) -> std::result::Result<(), LunStateError> {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::protocol::{self, Gateway, LunData, UnknownFields};
 use crate::device::reservation::{Record, Registration};
-use crate::device::{Followed, Nexus, PortGroup, ReservationEvent};
+use crate::device::{Nexus, PortGroup, RemoteChange, ReservationEvent};
 use crate::store::reservations::{Kept, KeptRegistration};
 use crate::store::{Naa, parameters, record};
 
@@ -121,12 +121,12 @@ impl State {
 
 impl Lun {
     /// Replaces the reservation record.
-    pub(super) fn set_reservations(&mut self, by: u64, record: &Record, change: &Followed) {
+    pub(super) fn set_reservations(&mut self, by: u64, record: &Record, change: &RemoteChange) {
         let sequence = self.sequence() + 1;
         self.reservations = Kept::new(self.naa, sequence, record);
         let kept =
             |nexus: &Nexus, key| KeptRegistration::new(nexus, Registration { key, all_target_ports: false });
-        let Followed { event, attentions, abort } = change;
+        let RemoteChange { event, attentions, abort } = change;
         self.changes.retain(|change| !(change.attentions.is_empty() && change.abort.is_empty()));
         self.changes.drain(..self.changes.len().saturating_sub(CHANGES_MAX - 1));
         self.changes.push(Change {
@@ -152,7 +152,7 @@ impl Lun {
 
     /// Merges all reservation changes after `sequence` into a single change, which carries their combined
     /// side effects and the current reservation record.
-    pub(super) fn changes_after(&self, sequence: u64) -> Result<Followed, String> {
+    pub(super) fn changes_after(&self, sequence: u64) -> Result<RemoteChange, String> {
         let last = self.changes.last().ok_or("it lacks the last reservation change")?;
         let (mut removed, mut attentions, mut abort) = (Vec::new(), Vec::new(), Vec::new());
         for change in self.changes.iter().filter(|change| change.sequence > sequence) {
@@ -176,6 +176,6 @@ impl Lun {
             aborted: 0,
             record: Arc::new(self.reservations.to_record()?),
         };
-        Ok(Followed { event, attentions, abort })
+        Ok(RemoteChange { event, attentions, abort })
     }
 }

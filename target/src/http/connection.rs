@@ -27,7 +27,7 @@ use super::routes::{ROUTES, Route};
 use super::slot::ConnectionSlot;
 use crate::limits::CONTROL_BODY_LEN_MAX;
 use crate::manager::changes;
-use crate::manager::refusal::{Body, Refusal};
+use crate::manager::refusal::{ApiError, Body};
 use crate::manager::state::Manager;
 
 /// Time allowed for the request header.
@@ -139,7 +139,7 @@ async fn answer_to(
     manager: Arc<Manager>,
     slot: &ConnectionSlot,
     rights: Rights,
-) -> Result<Response<Full<Bytes>>, Refusal> {
+) -> Result<Response<Full<Bytes>>, ApiError> {
     let user = (rights != Rights::Public).then_some(slot);
     let path = head.uri.path();
     let page = PAGES.iter().find(|page| page.path == path);
@@ -148,16 +148,16 @@ async fn answer_to(
     if !public && user.is_none() {
         let reason =
             "authentication required: send the header `Authorization: Bearer TOKEN` with the server's token";
-        return Err(Refusal { status: StatusCode::UNAUTHORIZED, reason: reason.into() });
+        return Err(ApiError { status: StatusCode::UNAUTHORIZED, reason: reason.into() });
     }
     if let Some(page) = page.filter(|_| head.method == Method::GET) {
         return Ok(show(page, &manager));
     }
     let Some(route) = of_path.iter().find(|route| route.method == head.method) else {
         return Err(match methods_of(path).as_str() {
-            "" => Refusal::absent(format!("there is no {path}")),
+            "" => ApiError::absent(format!("there is no {path}")),
             methods => {
-                Refusal { status: StatusCode::METHOD_NOT_ALLOWED, reason: format!("{path} takes {methods}") }
+                ApiError { status: StatusCode::METHOD_NOT_ALLOWED, reason: format!("{path} takes {methods}") }
             }
         });
     };
@@ -166,14 +166,14 @@ async fn answer_to(
     // reveals what initiators send.
     if matches!(rights, Rights::Public | Rights::Read) && (is_change || path == TRACE) {
         let reason = "this token is read-only".into();
-        return Err(Refusal { status: StatusCode::FORBIDDEN, reason });
+        return Err(ApiError { status: StatusCode::FORBIDDEN, reason });
     }
     if slot.peer.is_some() && path.starts_with(BACKUPS) {
         let reason = "backups are made through the control socket".into();
-        return Err(Refusal { status: StatusCode::FORBIDDEN, reason });
+        return Err(ApiError { status: StatusCode::FORBIDDEN, reason });
     }
     if rights == Rights::Operate && is_change && !OPERATIONS.iter().any(|allowed| path.starts_with(allowed)) {
-        return Err(Refusal::conflict(
+        return Err(ApiError::conflict(
             "this server is a tgtd; change its targets, LUNs and access rules with tgtadm",
         ));
     }
@@ -191,7 +191,7 @@ async fn answer_to(
     if let Some(user) = user {
         user.admit();
     }
-    let value = done.map_err(|error| Refusal::failed(error.to_string()))??;
+    let value = done.map_err(|error| ApiError::failed(error.to_string()))??;
     Ok(respond(StatusCode::OK, &value))
 }
 
@@ -214,7 +214,7 @@ async fn change(
     manager: Arc<Manager>,
     question: Value,
     peer: Option<SocketAddr>,
-) -> Result<Value, Refusal> {
+) -> Result<Value, ApiError> {
     let (peer, request) =
         (peer.map_or("local".into(), |peer| peer.to_string()), redacted(&question).to_string());
     let done = changes::make((route.run)(manager, question)).await;
@@ -231,44 +231,44 @@ fn methods_of(path: &str) -> String {
 }
 
 /// Reads the query or body and validates it against the route's schema.
-async fn question(route: &Route, head: &Parts, body: Incoming) -> Result<Value, Refusal> {
+async fn question(route: &Route, head: &Parts, body: Incoming) -> Result<Value, ApiError> {
     let received = tokio::time::timeout(BODY_TIME, Limited::new(body, CONTROL_BODY_LEN_MAX).collect());
     let body = match received.await {
         Ok(Ok(body)) => body.to_bytes(),
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            return Err(Refusal {
+            return Err(ApiError {
                 status: StatusCode::PAYLOAD_TOO_LARGE,
                 reason: format!("the body is longer than {CONTROL_BODY_LEN_MAX} bytes"),
             });
         }
-        Ok(Err(error)) => return Err(Refusal::malformed(format!("the body: {error}"))),
-        Err(_) => return Err(Refusal::malformed("timed out waiting for the request body")),
+        Ok(Err(error)) => return Err(ApiError::malformed(format!("the body: {error}"))),
+        Err(_) => return Err(ApiError::malformed("timed out waiting for the request body")),
     };
     let query = head.uri.query().unwrap_or_default();
     if route.method == Method::GET {
         if !body.is_empty() {
-            return Err(Refusal::malformed(
+            return Err(ApiError::malformed(
                 "a GET request takes no body: pass parameters in the query string",
             ));
         }
         let asked = route.question.parameters(query);
-        return asked.map_err(|error| Refusal::malformed(format!("the parameters: {error}")));
+        return asked.map_err(|error| ApiError::malformed(format!("the parameters: {error}")));
     }
     if !query.is_empty() {
-        return Err(Refusal::malformed("a POST request takes no query string: pass parameters in the body"));
+        return Err(ApiError::malformed("a POST request takes no query string: pass parameters in the body"));
     }
     let body = match body.is_empty() {
         true => json!({}),
         false => serde_json::from_slice(&body)
-            .map_err(|error| Refusal::malformed(format!("the body is not JSON: {error}")))?,
+            .map_err(|error| ApiError::malformed(format!("the body is not JSON: {error}")))?,
     };
     match route.question.check(&body) {
         Ok(()) => Ok(body),
-        Err(error) => Err(Refusal::malformed(format!("the body: {error}"))),
+        Err(error) => Err(ApiError::malformed(format!("the body: {error}"))),
     }
 }
 
-fn refused(refusal: &Refusal, path: &str) -> Response<Full<Bytes>> {
+fn refused(refusal: &ApiError, path: &str) -> Response<Full<Bytes>> {
     let mut response = respond(refusal.status, &Body { error: refusal.reason.clone() });
     let header = match refusal.status {
         StatusCode::UNAUTHORIZED => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),

@@ -11,14 +11,14 @@ use serde_json::Value;
 use super::schema::Schema;
 use super::schemas as s;
 use crate::manager::access::model as access;
-use crate::manager::refusal::Refusal;
+use crate::manager::refusal::ApiError;
 use crate::manager::snapshots::model as snapshots;
 use crate::manager::state::Manager;
 use crate::manager::{connections, detach, gateways, group, health, io, listing, model, save};
 use crate::volume::backup::model as backup;
 
 /// The future that a handler returns.
-pub type Answer = Pin<Box<dyn Future<Output = Result<Value, Refusal>> + Send>>;
+pub type Answer = Pin<Box<dyn Future<Output = Result<Value, ApiError>> + Send>>;
 
 /// An endpoint and its handler.
 #[derive(Clone, Debug)]
@@ -75,18 +75,18 @@ pub(super) const BACKUPS: &str = "/v1/backups/";
 pub static ROUTES: &[Route] = &[
     Route {
         public: true,
-        ..route!(GET "/health" health(HEALTH_ASKED: health::HealthAsked) -> HEALTH: health::ServerHealth,
+        ..route!(GET "/health" health(HEALTH_ASKED: health::HealthQuery) -> HEALTH: health::ServerHealth,
             "Whether the server is up and its LUNs are healthy")
     },
     route!(GET "/v1/status" status(NOTHING: model::Nothing) -> STATUS: health::Status, "Show targets and LUNs"),
     route!(GET "/v1/sessions" sessions(NOTHING: model::Nothing) -> SESSIONS: model::Sessions, "List sessions"),
-    route!(GET "/v1/sessions/trace" trace(TRACE_ASKED: model::TraceAsked) -> TRACE: model::Trace,
+    route!(GET "/v1/sessions/trace" trace(TRACE_ASKED: model::TraceQuery) -> TRACE: model::Trace,
         "Trace the PDUs of a session; the first request starts the trace"),
-    route!(GET "/v1/reservations" reservations(RESERVATIONS_ASKED: model::ReservationsAsked) -> RESERVATIONS: model::Reservations,
+    route!(GET "/v1/reservations" reservations(RESERVATIONS_ASKED: model::ReservationsQuery) -> RESERVATIONS: model::Reservations,
         "List registrations and reservation holders"),
-    route!(GET "/v1/reservations/history" history(HISTORY_ASKED: model::HistoryAsked) -> HISTORY: model::History,
+    route!(GET "/v1/reservations/history" history(HISTORY_ASKED: model::HistoryQuery) -> HISTORY: model::History,
         "Show the reservation history of a LUN"),
-    route!(GET "/v1/events" events(EVENTS_ASKED: model::EventsAsked) -> EVENTS: model::Events,
+    route!(GET "/v1/events" events(EVENTS_ASKED: model::EventsQuery) -> EVENTS: model::Events,
         "List recent events, optionally waiting for new ones"),
     route!(POST "/v1/reload" reload(RELOAD: model::Reload) -> RELOADED: model::Reloaded,
         "Reload the configuration and apply the differences"),
@@ -100,11 +100,11 @@ pub static ROUTES: &[Route] = &[
         "List the connections of all sessions"),
     route!(POST "/v1/connections/close" close_connection(CLOSE_CONNECTION: connections::CloseConnection) -> CONNECTIONS_CLOSED: connections::ConnectionsClosed,
         "Close a connection or a session at once"),
-    route!(GET "/v1/access" show_access(ACCESS_ASKED: access::AccessAsked) -> ACCESS_RULES: access::AccessRules,
+    route!(GET "/v1/access" show_access(ACCESS_ASKED: access::AccessQuery) -> ACCESS_RULES: access::AccessRules,
         "Show who may log in to a target or to discovery"),
     route!(POST "/v1/access" change_access(CHANGE_ACCESS: access::ChangeAccess) -> ACCESS_CHANGED: access::AccessChanged,
         "Change the initiators, addresses and CHAP accounts of a target or of discovery"),
-    route!(GET "/v1/targets/login" show_login(LOGIN_ASKED: access::LoginAsked) -> TARGET_LOGIN: access::TargetLogin,
+    route!(GET "/v1/targets/login" show_login(LOGIN_ASKED: access::LoginQuery) -> TARGET_LOGIN: access::TargetLogin,
         "Show the login keys that a target offers"),
     route!(POST "/v1/targets/login" change_login(TARGET_LOGIN: access::TargetLogin) -> TARGET_LOGIN: access::TargetLogin,
         "Change the login keys that a target offers"),
@@ -116,7 +116,7 @@ pub static ROUTES: &[Route] = &[
         "Redirect logins to a target to another portal"),
     route!(POST "/v1/targets/remove" remove_target(REMOVE_TARGET: model::RemoveTarget) -> TARGET_CHANGED: model::TargetChanged,
         "Remove a target and ask its initiators to log out"),
-    route!(GET "/v1/luns" list_luns(LUNS_ASKED: listing::LunsAsked) -> LUN_LIST: listing::LunList,
+    route!(GET "/v1/luns" list_luns(LUNS_ASKED: listing::LunsQuery) -> LUN_LIST: listing::LunList,
         "List LUNs with the space that they use, and golden images with their clones"),
     route!(POST "/v1/luns" add_lun(ADD_LUN: model::AddLun) -> LUN_CHANGED: model::LunChanged, "Add a LUN"),
     route!(POST "/v1/luns/remove" remove_lun(LUN_NAME: model::LunName) -> LUN_REMOVED: model::LunRemoved,
@@ -138,7 +138,7 @@ pub static ROUTES: &[Route] = &[
         "Eject the medium of a removable LUN"),
     route!(POST "/v1/luns/insert" insert_medium(INSERT_MEDIUM: model::InsertMedium) -> LUN_CHANGED: model::LunChanged,
         "Insert a medium into a removable LUN"),
-    route!(GET "/v1/snapshots" snapshots(SNAPSHOTS_ASKED: snapshots::SnapshotsAsked) -> TARGET_SNAPSHOTS: snapshots::TargetSnapshots,
+    route!(GET "/v1/snapshots" snapshots(SNAPSHOTS_ASKED: snapshots::SnapshotsQuery) -> TARGET_SNAPSHOTS: snapshots::TargetSnapshots,
         "List snapshots, with the progress of merges"),
     route!(POST "/v1/snapshots" create_snapshot(CREATE_SNAPSHOT: snapshots::CreateSnapshot) -> SNAPSHOT_CHANGED: snapshots::SnapshotChanged,
         "Snapshot all writable LUNs of a target at one instant"),
@@ -176,12 +176,12 @@ pub static ROUTES: &[Route] = &[
         "For testing: simulate power loss"),
 ];
 
-fn typed<T: DeserializeOwned>(value: Value) -> Result<T, Refusal> {
-    serde_json::from_value(value).map_err(|error| Refusal::malformed(error.to_string()))
+fn typed<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
+    serde_json::from_value(value).map_err(|error| ApiError::malformed(error.to_string()))
 }
 
-fn value(answer: impl Serialize) -> Result<Value, Refusal> {
-    serde_json::to_value(answer).map_err(|error| Refusal::failed(error.to_string()))
+fn value(answer: impl Serialize) -> Result<Value, ApiError> {
+    serde_json::to_value(answer).map_err(|error| ApiError::failed(error.to_string()))
 }
 
 fn again<T: DeserializeOwned + Serialize>(value: Value) -> Result<Value, serde_json::Error> {
@@ -199,8 +199,8 @@ mod tests {
     fn documented_routes_match_the_route_table() {
         let page =
             std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/control.md")).unwrap();
-        let told = page.lines().filter_map(|line| line.strip_prefix("| `"));
-        let told: Vec<(String, String)> = told
+        let documented = page.lines().filter_map(|line| line.strip_prefix("| `"));
+        let documented: Vec<(String, String)> = documented
             .filter_map(|line| line.split_once('`').map(|(route, rest)| (route.to_owned(), rest.to_owned())))
             .filter(|(route, _)| {
                 (route.starts_with("GET /") && ROUTES.iter().any(|own| route.ends_with(own.path)))
@@ -209,8 +209,8 @@ mod tests {
             .collect();
         let own: Vec<String> =
             ROUTES.iter().map(|route| format!("{} {}", route.method, route.path)).collect();
-        assert_eq!(told.iter().map(|(route, _)| route.clone()).collect::<Vec<_>>(), own);
-        for (route, (_, rest)) in ROUTES.iter().zip(told) {
+        assert_eq!(documented.iter().map(|(route, _)| route.clone()).collect::<Vec<_>>(), own);
+        for (route, (_, rest)) in ROUTES.iter().zip(documented) {
             for field in route.question.fields {
                 assert!(rest.contains(&format!("`{}`", field.name)), "{}: {}", route.path, field.name);
             }

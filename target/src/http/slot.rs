@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::iscsi::logins::{LoginSlot, Logins};
 use crate::limits::{CONTROL_STRANGERS_MAX, CONTROL_USERS_MAX};
-use crate::manager::refusal::Refusal;
+use crate::manager::refusal::ApiError;
 use crate::telemetry::log_limit::LogLimit;
 
 /// State shared by the connections of one listener.
@@ -62,7 +62,7 @@ impl ConnectionSlot {
     }
 
     /// Logs a refused request, subject to the rate limit.
-    pub(super) fn log(&self, refusal: &Refusal, admitted: bool) {
+    pub(super) fn log(&self, refusal: &ApiError, admitted: bool) {
         let [unauthenticated, authenticated] = &self.pools.refusals;
         let limit = if admitted { authenticated } else { unauthenticated };
         if let Some(left_out) = limit.admit(Instant::now()) {

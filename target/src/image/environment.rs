@@ -27,7 +27,8 @@ pub trait Environment: Send + Sync + fmt::Debug {
     fn random_guid(&self) -> io::Result<Uuid>;
 
     /// Returns the new GUID for an image whose content is about to change, such as a VHDX's data write GUID.
-    /// Child images identify their parent by this GUID. It is random, unless it was preset with `foretold`.
+    /// Child images identify their parent by this GUID. It is random, unless it was preset with
+    /// `with_content_guid`.
     ///
     /// # Errors
     /// As [`Environment::random_guid`].
@@ -53,8 +54,13 @@ pub trait Environment: Send + Sync + fmt::Debug {
 /// Wraps `inner` so that `content_guid` returns the fixed GUID `content`, which the image's children already
 /// accept as their parent's ID.
 #[must_use]
-pub fn foretold(inner: &Arc<dyn Environment>, content: Uuid) -> Arc<dyn Environment> {
+pub fn with_content_guid(inner: &Arc<dyn Environment>, content: Uuid) -> Arc<dyn Environment> {
     Arc::new(PresetContentGuid { inner: Arc::clone(inner), content })
+}
+
+#[doc(hidden)]
+pub fn foretold(inner: &Arc<dyn Environment>, content: Uuid) -> Arc<dyn Environment> {
+    with_content_guid(inner, content)
 }
 
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::loan::{Loans, PinGuard};
+use super::loan::{PinCounts, PinGuard};
 
 /// The length and modification time of a host file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl Extent {
 
     /// Increments the pin counter at index `place` in `loans`; dropping the extent decrements it. Returns
     /// `None` if the extent already holds the maximum of two pins, as with a disk that is wrapped twice.
-    pub(crate) fn pinned(mut self, loans: &Loans, place: usize) -> Option<Self> {
+    pub(crate) fn pinned(mut self, loans: &PinCounts, place: usize) -> Option<Self> {
         *self.pins.iter_mut().find(|pin| pin.is_none())? = Some(loans.hold(place));
         Some(self)
     }

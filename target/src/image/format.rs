@@ -12,7 +12,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use uuid::Uuid;
 
-use super::environment::foretold;
+use super::environment::with_content_guid;
 use super::pack::PackError;
 use super::tools::Progress;
 
@@ -74,7 +74,7 @@ struct FormatOps {
 }
 
 struct SidecarOps {
-    take_up: RecoverFn,
+    recover_unflushed: RecoverFn,
     is_recoverable: IsRecoverableFn,
     stamp: fn(&dyn BlockFile) -> Option<Uuid>,
 }
@@ -119,7 +119,7 @@ static VHD: FormatOps = FormatOps {
         expect_parent: vhd::expect_parent,
     }),
     sidecar: Some(SidecarOps {
-        take_up: vhd::take_up,
+        recover_unflushed: vhd::recover_unflushed,
         is_recoverable: vhd::is_recoverable,
         stamp: vhd::stamp,
     }),
@@ -145,7 +145,7 @@ static VHDX: FormatOps = FormatOps {
         expect_parent: vhdx::expect_parent,
     }),
     sidecar: Some(SidecarOps {
-        take_up: vhdx::take_up,
+        recover_unflushed: vhdx::recover_unflushed,
         is_recoverable: vhdx::is_recoverable,
         stamp: vhdx::stamp,
     }),
@@ -246,7 +246,7 @@ impl Format {
         lineage: &Lineage,
     ) -> Result<Arc<dyn Disk>, OpenError> {
         let env = match &self.ops().chain {
-            Some(chain) => foretold(env, (chain.identity)(&file)?),
+            Some(chain) => with_content_guid(env, (chain.identity)(&file)?),
             None => Arc::clone(env),
         };
         self.open_in(file, Access::ReadWrite, &env, lineage)
@@ -258,13 +258,23 @@ impl Format {
     ///
     /// # Errors
     /// Fails on an I/O error or if the metadata is too damaged.
+    pub fn recover_unflushed(
+        self,
+        file: &Arc<dyn BlockFile>,
+        access: Access,
+        env: &Arc<dyn Environment>,
+    ) -> Result<bool, OpenError> {
+        self.ops().sidecar.as_ref().map_or(Ok(false), |ops| (ops.recover_unflushed)(file, access, env))
+    }
+
+    #[doc(hidden)]
     pub fn take_up(
         self,
         file: &Arc<dyn BlockFile>,
         access: Access,
         env: &Arc<dyn Environment>,
     ) -> Result<bool, OpenError> {
-        self.ops().sidecar.as_ref().map_or(Ok(false), |ops| (ops.take_up)(file, access, env))
+        self.recover_unflushed(file, access, env)
     }
 
     /// Whether opening `file` recovers all the metadata that a killed process had only in memory. Changes

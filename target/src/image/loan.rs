@@ -1,4 +1,4 @@
-//! Pin counts ([`Loans`]) for ranges that must not move in the file while I/O accesses them directly.
+//! Pin counts ([`PinCounts`]) for ranges that must not move in the file while I/O accesses them directly.
 //!
 //! [`Loan`] exists only for callers of `Disk::lend`, and holds a copy of the data.
 
@@ -9,6 +9,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use lunkeep_common::pdu::Pages;
+
+// Released names.
+#[doc(hidden)]
+pub use self::PinCounts as Loans;
 
 /// A borrowed range of a file's pages, released on drop.
 #[derive(Debug)]
@@ -35,7 +39,7 @@ impl Loan {
 
     /// Increments pin counter `place` of `loans` until the loan is dropped.
     #[must_use]
-    pub fn within(mut self, loans: &Loans, place: usize) -> Self {
+    pub fn within(mut self, loans: &PinCounts, place: usize) -> Self {
         let [inner, outer] = &mut self.held;
         *(if inner.is_none() { inner } else { outer }) = Some(loans.hold(place));
         self
@@ -75,9 +79,9 @@ impl Pages for Copied {
 
 /// A shared array of pin counts.
 #[derive(Clone, Debug)]
-pub struct Loans(Arc<[AtomicUsize]>);
+pub struct PinCounts(Arc<[AtomicUsize]>);
 
-impl Loans {
+impl PinCounts {
     /// Creates `places` counters, all zero.
     #[must_use]
     pub fn new(places: usize) -> Self {
@@ -102,7 +106,7 @@ impl Loans {
 /// A pin, which decrements its counter on drop.
 #[derive(Debug)]
 pub(super) struct PinGuard {
-    loans: Loans,
+    loans: PinCounts,
     place: usize,
 }
 

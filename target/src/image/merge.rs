@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::chain::Backing;
 use super::copy::CopyError;
-use super::environment::foretold;
+use super::environment::with_content_guid;
 use super::provisional::{MERGING, is_merging, provisional};
 use super::tools::{self, Progress};
 use super::{
@@ -125,7 +125,7 @@ pub(crate) fn prepare(
         _ => final_identity(format, file, heir, &**env)?,
     };
     let now = format.identity(&parent.file)?;
-    let next_env = foretold(env, next);
+    let next_env = with_content_guid(env, next);
     let open_parent = || format.open_for_upkeep(Arc::clone(&parent.file), env, &lineage);
     let through = |disk: &Arc<dyn Disk>| through(parent.clone(), Arc::clone(disk));
     let disk = open_parent()?;

@@ -52,9 +52,9 @@ pub mod raw;
 #[doc(hidden)]
 pub mod rebase;
 #[doc(hidden)]
-pub mod remnant;
-#[doc(hidden)]
 pub mod report;
+#[doc(hidden)]
+pub mod sidecar;
 mod storage;
 pub mod tools;
 pub(crate) mod unclosed_parent;
@@ -82,15 +82,19 @@ pub use format::{Format, decide};
 #[doc(hidden)]
 pub use health::Health;
 #[doc(hidden)]
-pub use loan::{Loan, Loans};
+pub use loan::{Loan, PinCounts};
 pub use measure::FileSize;
 pub use memory_file::MemoryFile;
 pub(crate) use provisional::is_provisional;
 pub(crate) use qemu::{DiskFormat, QemuFormat};
-#[doc(hidden)]
-pub use remnant::Remnant;
 pub use report::{CheckReport, Finding, ImageInfo, ParentInfo, Severity};
+#[doc(hidden)]
+pub use sidecar::MetadataSidecar;
 #[doc(hidden)]
 pub use storage::Storage;
 #[doc(hidden)]
 pub use vhd::Layer as VhdLayer;
+
+// Released names.
+#[doc(hidden)]
+pub use self::{MetadataSidecar as Remnant, PinCounts as Loans, sidecar as remnant};

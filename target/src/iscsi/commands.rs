@@ -120,7 +120,7 @@ fn inject_fault(session: &Arc<SessionHandle>, request: &ScsiRequest, seen: &View
 /// locked, so a concurrent LUN change waits and then raises the unit attention again.
 fn begin_report_luns(session: &Arc<SessionHandle>, request: &ScsiRequest, task: TaskId) {
     let seen = session.view.hold();
-    seen.units.values().for_each(|unit| unit.lock().inventory_told(session.nexus));
+    seen.units.values().for_each(|unit| unit.lock().clear_inventory_change(session.nexus));
     let Some(unit) = seen.resolve(request.lun) else {
         let answer = absent::answer(request.lun, &request.cdb, &seen.inventory);
         drop(seen);

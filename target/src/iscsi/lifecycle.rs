@@ -82,7 +82,7 @@ async fn close_if_over(session: &SessionHandle, shared: &Arc<Shared>) -> bool {
     if !session.closed.send_replace(true) {
         tracing::info!(initiator = %session.initiator, "session ended");
         let target = session.target.as_ref().map(|port| port.name.to_string()).unwrap_or_default();
-        shared.events.tell(EventKind::Session, target, &session.initiator, "session ended");
+        shared.events.record(EventKind::Session, target, &session.initiator, "session ended");
     }
     true
 }

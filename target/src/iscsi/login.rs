@@ -291,7 +291,7 @@ async fn begin(
                 shared.counters.sessions_begun.fetch_add(1, Ordering::Relaxed);
                 let target = session.target.as_ref().map(|port| port.name.to_string()).unwrap_or_default();
                 let text = if target.is_empty() { "discovery session began" } else { "session began" };
-                shared.events.tell(EventKind::Session, target, &session.initiator, text);
+                shared.events.record(EventKind::Session, target, &session.initiator, text);
                 return Ok((session, link));
             }
             Admission::Full(refusal) => return Err(refusal),
@@ -317,7 +317,7 @@ fn warn_of_duplicate(shared: &Shared, old: &SessionHandle, peer: IpAddr) {
         if let Some(left_out) = shared.failures.admit(now) {
             tracing::warn!(left_out, "{warning}");
         }
-        shared.events.tell(EventKind::Session, name, &old.initiator, warning);
+        shared.events.record(EventKind::Session, name, &old.initiator, warning);
     }
 }
 

@@ -44,7 +44,7 @@ pub(super) fn follow(shared: &Arc<Shared>, session: &Arc<SessionHandle>, route: 
             follower.answers_busy.store(!is_stranded, Ordering::Relaxed);
             if !reported && (is_stranded || is_new && split_since.is_some()) {
                 tracing::warn!(initiator = %session.initiator, target = %port.name, "{SPLIT}");
-                events.tell(EventKind::Session, &port.name, &session.initiator, SPLIT);
+                events.record(EventKind::Session, &port.name, &session.initiator, SPLIT);
                 reported = true;
             }
             is_new = false;

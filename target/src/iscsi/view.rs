@@ -135,7 +135,7 @@ impl View {
             attach(unit, id, nexus, grant.protects(*number));
         }
         for unit in units.values() {
-            unit.lock().tell_inventory_changed(id);
+            unit.lock().report_inventory_change(id);
         }
         let kept: Vec<_> = units.values().map(Arc::as_ptr).collect();
         let gone = seen.units.iter().filter(|(_, unit)| !kept.contains(&Arc::as_ptr(unit)));

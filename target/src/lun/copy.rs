@@ -31,7 +31,7 @@ use super::unit::Unit;
 use crate::device::copy::copy_aborted;
 use crate::device::copy::pieces::{self, Piece};
 use crate::device::{
-    Completion, Copy, CopyPass, CopyTotals, Leg, LogicalUnit, MediaFailure, MediaOp, MediaReply, NexusId,
+    Completion, Copy, CopyIo, CopyPass, CopyTotals, LogicalUnit, MediaFailure, MediaOp, MediaReply, NexusId,
     Step, TaskId,
 };
 use crate::limits::{COPY_CHUNK, WRITE_SAME_LEN_MAX};
@@ -297,10 +297,10 @@ impl Manager {
     }
 
     /// Performs one write to the copy's destination, unless the command was aborted or fenced.
-    async fn write(&mut self, to: &Operand, leg: Leg) -> Result<(), Stop> {
+    async fn write(&mut self, to: &Operand, leg: CopyIo) -> Result<(), Stop> {
         // Wait for the rate limit before calling `copy_writes`. After that call, a fence must wait for this
         // command, so throttling would delay the fence.
-        let bytes = if let Leg::Write { data, .. } = &leg { data.len() as u64 } else { 0 };
+        let bytes = if let CopyIo::Write { data, .. } = &leg { data.len() as u64 } else { 0 };
         self.throttle(to, bytes).await?;
         let goes_on = self.unit.lock().copy_writes(self.task);
         if !goes_on {
@@ -338,10 +338,10 @@ impl Manager {
                 valid.map_err(|sense| Stop::Source(Completion::check_condition(sense)))?;
             }
             let (leg, moved) = match found {
-                ReadResult::Hole(len) => (Leg::Zero { offset: destination + at, len }, len),
+                ReadResult::Hole(len) => (CopyIo::Zero { offset: destination + at, len }, len),
                 ReadResult::Data(data) => {
                     let len = data.len() as u64;
-                    (Leg::Write { offset: destination + at, data }, len)
+                    (CopyIo::Write { offset: destination + at, data }, len)
                 }
             };
             self.write(to, leg).await?;
@@ -355,7 +355,7 @@ impl Manager {
         while done < len {
             self.may_read()?;
             let part = (len - done).min(WRITE_SAME_LEN_MAX.into());
-            self.write(to, Leg::Zero { offset: offset + done, len: part }).await?;
+            self.write(to, CopyIo::Zero { offset: offset + done, len: part }).await?;
             done += part;
         }
         Ok(())
@@ -366,7 +366,7 @@ impl Manager {
     async fn read(&self, from: &Operand, offset: u64, len: u64, granule: u64) -> Result<ReadResult, Stop> {
         let granule = u32::try_from(granule).unwrap_or(COPY_CHUNK);
         self.throttle(from, len.min(COPY_CHUNK.into())).await?;
-        match self.leg(from, Leg::Read { offset, len, granule }).await {
+        match self.leg(from, CopyIo::Read { offset, len, granule }).await {
             Ok(Some(MediaReply::Data(data))) if !data.is_empty() => Ok(ReadResult::Data(data)),
             Ok(Some(MediaReply::Hole(len))) if len > 0 => Ok(ReadResult::Hole(len)),
             Ok(_) => {
@@ -394,10 +394,10 @@ impl Manager {
     ///
     /// # Errors
     /// Returns the completion that an equivalent command would get.
-    async fn leg(&self, operand: &Operand, leg: Leg) -> Result<Option<MediaReply>, Completion> {
+    async fn leg(&self, operand: &Operand, leg: CopyIo) -> Result<Option<MediaReply>, Completion> {
         let task = self.unit.context.internal_task();
         let unit = &operand.unit;
-        let mut step = unit.lock().begin_leg(task, &operand.pass, leg);
+        let mut step = unit.lock().begin_copy_io(task, &operand.pass, leg);
         let mut found = None;
         loop {
             step = match step {

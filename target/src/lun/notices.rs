@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::device::TaskId;
 use crate::device::reservation::Record;
-use crate::store::{Confirm, SwapTicket};
+use crate::store::{Confirm, Version};
 
 /// After losing a compare-and-swap to another gateway, how long a command waits for that gateway's
 /// reservation record to arrive.
@@ -17,7 +17,7 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct Pending {
     /// The internal task that applies the reservation record to the logical unit.
     pub(super) task: TaskId,
-    pub(super) ticket: SwapTicket,
+    pub(super) ticket: Version,
     pub(super) record: Arc<Record>,
     /// Callbacks that acknowledge this reservation record once it is applied. Includes the callbacks of older
     /// records that arrived out of order.
@@ -44,7 +44,7 @@ impl Notices {
 
     /// The reservation record from another gateway that `task` is applying, or `None` if `task` is an
     /// initiator's command.
-    pub(super) fn of(&self, task: TaskId) -> Option<(SwapTicket, Arc<Record>)> {
+    pub(super) fn of(&self, task: TaskId) -> Option<(Version, Arc<Record>)> {
         self.lock().iter().find(|own| own.task == task).map(|own| (own.ticket, own.record.clone()))
     }
 
@@ -56,7 +56,7 @@ impl Notices {
 
     /// Blocks for up to [`ARRIVAL_TIMEOUT`], until a reservation record newer than version `ticket` has
     /// arrived.
-    pub(super) fn await_newer(&self, ticket: SwapTicket) {
+    pub(super) fn await_newer(&self, ticket: Version) {
         let is_missing =
             |pending: &mut VecDeque<Pending>| pending.back().is_none_or(|last| last.ticket.0 <= ticket.0);
         drop(self.arrived.wait_timeout_while(self.lock(), ARRIVAL_TIMEOUT, is_missing));

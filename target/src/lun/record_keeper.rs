@@ -10,9 +10,9 @@ use super::config::ReservationConfig;
 use super::notices::Notices;
 use super::reports::Reports;
 use crate::device::reservation::Record;
-use crate::device::{AccessState, FenceFailure, Followed, ReservationEvent, TaskId};
+use crate::device::{AccessState, FenceFailure, RemoteChange, ReservationEvent, TaskId};
 use crate::image::Storage;
-use crate::store::{LunStateError, Notice, SwapTicket};
+use crate::store::{LunStateError, Notice, Version};
 use crate::telemetry::events::Events;
 
 /// Minimum time allowed for writing the reservation record, even if draining I/O has used up `drain_timeout`.
@@ -26,7 +26,7 @@ pub(crate) struct RecordKeeper {
     pub(super) place: String,
     pub(crate) reports: Arc<Reports>,
     /// A cached copy of the stored reservation record, with its version. This lock is never held during I/O.
-    stored: Mutex<(SwapTicket, Record)>,
+    stored: Mutex<(Version, Record)>,
     pub(super) notices: Notices,
     /// The task ID and deadline of the most recent fencing command, such as PREEMPT.
     pub(super) fence: Mutex<Option<(TaskId, Instant)>>,
@@ -73,11 +73,11 @@ impl RecordKeeper {
         }
     }
 
-    fn stored(&self) -> MutexGuard<'_, (SwapTicket, Record)> {
+    fn stored(&self) -> MutexGuard<'_, (Version, Record)> {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn ticket(&self) -> SwapTicket {
+    pub(super) fn ticket(&self) -> Version {
         self.stored().0
     }
 
@@ -124,7 +124,7 @@ impl RecordKeeper {
     }
 
     /// Updates the cached reservation record after a change from another gateway has been applied.
-    pub(super) fn followed(&self, ticket: SwapTicket, record: Record) {
+    pub(super) fn followed(&self, ticket: Version, record: Record) {
         *self.stored() = (ticket, record);
     }
 
@@ -132,9 +132,9 @@ impl RecordKeeper {
     /// reach the medium.
     fn persist(
         &self,
-        (expected, previous): (SwapTicket, Record),
+        (expected, previous): (Version, Record),
         record: &Record,
-        change: Followed,
+        change: RemoteChange,
         timing: &Timing,
         written: &dyn Fn(),
     ) -> Result<(), FenceFailure> {
@@ -181,7 +181,7 @@ impl RecordKeeper {
 
     /// Rolls the stored reservation record back to `previous`, after a write finished too late and its
     /// command had already failed. Blocks.
-    fn undo(&self, late: (SwapTicket, Record), previous: Record, event: ReservationEvent) {
+    fn undo(&self, late: (Version, Record), previous: Record, event: ReservationEvent) {
         // Skip the rollback if the previous reservations were lost. They would be stored as an empty record,
         // which gives all initiators access. The late REPLACE LOST RESERVATION gives only its sender access,
         // so keep its result.
@@ -190,7 +190,7 @@ impl RecordKeeper {
         }
         let event =
             ReservationEvent { record: Arc::new(previous.clone()), removed: Vec::new(), aborted: 0, ..event };
-        let change = Followed { event, attentions: Vec::new(), abort: Vec::new() };
+        let change = RemoteChange { event, attentions: Vec::new(), abort: Vec::new() };
         if self.persist(late, &previous, change, &Timing::new(), &|| ()).is_err() {
             tracing::error!(lun = %self.place, "cannot undo a late write of the reservation record: until the next change, a restart may apply the failed command");
         }
@@ -201,7 +201,7 @@ impl RecordKeeper {
     pub(super) fn keep(
         &self,
         persist: Option<Record>,
-        change: Followed,
+        change: RemoteChange,
         timing: &Timing,
         written: &dyn Fn(),
     ) -> Result<(), FenceFailure> {
@@ -249,7 +249,7 @@ mod tests {
             aborted: 0,
             record: Arc::new(record.clone()),
         };
-        let change = Followed { event, attentions: Vec::new(), abort: Vec::new() };
+        let change = RemoteChange { event, attentions: Vec::new(), abort: Vec::new() };
         assert_eq!(keeper.keep(Some(record.clone()), change.clone(), &Timing::new(), &|| ()), Ok(()));
         keeper.retire();
         let later = Record { generation: 2, ..record.clone() };

@@ -12,7 +12,7 @@ use super::config::ReservationConfig;
 use crate::device::reservation::{Holder, Record};
 use crate::device::{FenceFailure, ReservationEvent};
 use crate::image::Storage;
-use crate::store::{LunStateStore, SwapTicket};
+use crate::store::{LunStateStore, Version};
 use crate::telemetry::events::{Event, EventKind, Events};
 
 /// Per-unit limit on reservation changes whose reports are delayed until all gateways enforce them.
@@ -32,10 +32,10 @@ pub(crate) struct Reports {
 /// The reservation changes that are not reported yet because some gateway may not enforce them, oldest first.
 #[derive(Debug, Default)]
 struct Pending {
-    events: VecDeque<(SwapTicket, ReservationEvent)>,
+    events: VecDeque<(Version, ReservationEvent)>,
     /// Pairs of a version that not all gateways enforce yet, and the older reservation record that status
     /// queries return in the meantime.
-    records: VecDeque<(SwapTicket, Arc<Record>)>,
+    records: VecDeque<(Version, Arc<Record>)>,
     is_polling: bool,
 }
 
@@ -65,7 +65,7 @@ impl Reports {
     }
 
     /// Makes status queries return the reservation record `record` until all gateways enforce `version`.
-    pub(super) fn show_until(&self, version: SwapTicket, record: Arc<Record>) {
+    pub(super) fn show_until(&self, version: Version, record: Arc<Record>) {
         if version.0 <= self.enforced() {
             return;
         }
@@ -84,7 +84,7 @@ impl Reports {
 
     /// Queues a successful reservation change, to be reported once all gateways enforce `version`. Returns
     /// without waiting for the gateways.
-    pub(super) async fn succeeded(self: &Arc<Self>, version: SwapTicket, event: ReservationEvent) {
+    pub(super) async fn succeeded(self: &Arc<Self>, version: Version, event: ReservationEvent) {
         {
             let events = &mut self.pending().events;
             if events.len() == PENDING_MAX {

@@ -24,7 +24,7 @@ use super::reports::log_change;
 use super::unit::{FenceWaits, Unit, Waits};
 use crate::device::reservation::Record;
 use crate::device::{
-    Fence, FenceFailure, Followed, LogicalUnit, Recorded, ReservationEvent, Resumed, Step, TaskId,
+    Fence, FenceFailure, LogicalUnit, Recorded, RemoteChange, ReservationEvent, Resumed, Step, TaskId,
 };
 
 /// Starts draining the I/O of the nexuses that a command such as PREEMPT fences. `waits` lists that I/O, and
@@ -101,7 +101,7 @@ impl Recording {
 pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
     let Recorded { persist, aborted, event, attentions, abort } = change;
     aborted.all().for_each(|task| unit.drop_task(task));
-    let change = Followed { event, attentions, abort };
+    let change = RemoteChange { event, attentions, abort };
     let recording = Recording { unit: unit.clone(), task, _running: unit.context.tasks.token() };
     let is_shared = unit.keeper.config.store.is_shared();
     let is_heartbeat = is_shared && is_heartbeat(&change.event, unit.lock().reservation_record());

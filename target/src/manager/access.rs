@@ -7,10 +7,10 @@ use std::sync::Arc;
 use lunkeep_common::name::IscsiName;
 
 use self::model::{
-    AccessAsked, AccessChanged, Account, ChangeAccess, Initiator, LoginAsked, MappedLun, TargetLogin,
+    AccessChanged, AccessQuery, Account, ChangeAccess, Initiator, LoginQuery, MappedLun, TargetLogin,
 };
 use super::changes::Scope;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed, secret_file};
 use super::state::{Manager, ServedTarget};
 use super::targets::all_ended;
@@ -29,13 +29,13 @@ use crate::volume::server_config::{authentication, login_policy};
 
 impl Manager {
     /// A target's current settings, without its LUNs.
-    pub(super) fn target_spec(&self, name: &IscsiName) -> Result<TargetSpec, Refusal> {
+    pub(super) fn target_spec(&self, name: &IscsiName) -> Result<TargetSpec, ApiError> {
         let spec = self.inventory().get(name).map(ServedTarget::spec);
-        spec.ok_or_else(|| Refusal::absent(format!("there is no target {name}")))
+        spec.ok_or_else(|| ApiError::absent(format!("there is no target {name}")))
     }
 
     /// The access rules of `target`, or of discovery sessions if `target` is `None`.
-    pub(super) fn access(&self, target: Option<&IscsiName>) -> Result<AccessRules, Refusal> {
+    pub(super) fn access(&self, target: Option<&IscsiName>) -> Result<AccessRules, ApiError> {
         target.map_or_else(|| Ok(self.discovery().clone()), |name| Ok(self.target_spec(name)?.access))
     }
 
@@ -43,8 +43,8 @@ impl Manager {
         &self,
         access: &AccessRules,
         keys: &LoginKeys,
-    ) -> Result<LoginPolicy, Refusal> {
-        login_policy(access, keys, &self.configuration.active().settings).map_err(Refusal::malformed)
+    ) -> Result<LoginPolicy, ApiError> {
+        login_policy(access, keys, &self.configuration.active().settings).map_err(ApiError::malformed)
     }
 
     /// Puts the settings of `spec` in force, apart from its LUNs and portal groups.
@@ -53,7 +53,7 @@ impl Manager {
         name: &IscsiName,
         spec: TargetSpec,
         again: bool,
-    ) -> Result<Excluded, Refusal> {
+    ) -> Result<Excluded, ApiError> {
         let TargetSpec { alias, access, login, redirect, .. } = spec;
         let policy = self.login_policy(&access, &login)?;
         if self.extends_view(name, &access) {
@@ -73,9 +73,9 @@ impl Manager {
         *own = access;
     }
 
-    fn subject(&self, target: Option<&str>, discovery: bool) -> Result<Option<IscsiName>, Refusal> {
+    fn subject(&self, target: Option<&str>, discovery: bool) -> Result<Option<IscsiName>, ApiError> {
         match (target, discovery) {
-            (Some(_), true) => Err(Refusal::malformed("specify at most one of `target` and `discovery`")),
+            (Some(_), true) => Err(ApiError::malformed("specify at most one of `target` and `discovery`")),
             (None, true) => Ok(None),
             (target, false) => self.target(target).map(Some),
         }
@@ -83,8 +83,8 @@ impl Manager {
 
     pub(crate) async fn show_access(
         self: Arc<Self>,
-        request: AccessAsked,
-    ) -> Result<model::AccessRules, Refusal> {
+        request: AccessQuery,
+    ) -> Result<model::AccessRules, ApiError> {
         let target = self.subject(request.target.as_deref(), request.discovery)?;
         let rules = self.access(target.as_ref())?;
         let (chap, mutual_chap) = accounts(&rules.authentication);
@@ -101,7 +101,7 @@ impl Manager {
     pub(crate) async fn change_access(
         self: Arc<Self>,
         request: ChangeAccess,
-    ) -> Result<AccessChanged, Refusal> {
+    ) -> Result<AccessChanged, ApiError> {
         let target = self.subject(request.target.as_deref(), request.discovery)?;
         let under_way =
             self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
@@ -135,14 +135,14 @@ impl Manager {
             let (luns, advice) =
                 (self.served_disks(&name), "Remove the old disk on the initiator and use --force");
             let allowed = self.refuse_swap(&name, Some(&new), &luns);
-            allowed.map_err(|reason| Refusal::conflict(format!("{reason}. {advice}")))?;
+            allowed.map_err(|reason| ApiError::conflict(format!("{reason}. {advice}")))?;
             if self.extends_view(&name, &new) {
                 self.check_history(&name, &new, &luns, advice).await?;
             }
         }
         if self.configuration.group.is_some() {
             if request.within.is_some() {
-                return Err(Refusal::conflict("`within` cannot be set for a group of gateways"));
+                return Err(ApiError::conflict("`within` cannot be set for a group of gateways"));
             }
             changed.notes.extend(self.share_access(&name, new, (under_way, users)).await?);
             let note = "each gateway has ended the sessions that this excludes; they are not counted";
@@ -168,12 +168,12 @@ impl Manager {
         old: &AccessRules,
         target: Option<&IscsiName>,
         request: &ChangeAccess,
-    ) -> Result<(AccessRules, Vec<String>), Refusal> {
+    ) -> Result<(AccessRules, Vec<String>), ApiError> {
         let (mut new, mut notes) = (old.clone(), Vec::new());
         let allow_short = self.configuration.active().allow_short_secrets;
         let names_entries = !request.set_initiators.is_empty() || !request.remove_initiators.is_empty();
         if target.is_none() && (names_entries || request.others.is_some()) {
-            return Err(Refusal::malformed(
+            return Err(ApiError::malformed(
                 "discovery has no list of initiators: each finds the targets that it may log in to",
             ));
         }
@@ -185,7 +185,7 @@ impl Manager {
             let selector = selector(entry.name.as_deref(), &entry.from)?;
             new.entries
                 .remove(&selector)
-                .ok_or_else(|| Refusal::absent(format!("there is no entry for {selector}")))?;
+                .ok_or_else(|| ApiError::absent(format!("there is no entry for {selector}")))?;
         }
         let failed = self.failed_luns().into_keys().filter(|lun| Some(&lun.target) == target);
         let mut numbers: Vec<u16> = failed.map(|lun| lun.number).collect();
@@ -195,17 +195,17 @@ impl Manager {
             let users =
                 entry.chap.iter().map(|user| credential(user, allow_short)).collect::<Result<_, _>>()?;
             let mutual = entry.mutual_chap.as_ref().map(|own| credential(own, allow_short)).transpose()?;
-            let authentication = Some(Authentication::chap(users, mutual).map_err(Refusal::malformed)?);
+            let authentication = Some(Authentication::chap(users, mutual).map_err(ApiError::malformed)?);
             let authentication = authentication.filter(|own| *own != Authentication::None);
             notes.extend(selector.note());
             let entry = Entry { grant: grant(entry, &numbers)?, authentication };
             let dropped = new.entries.remove(&selector).and_then(|old| dropped_restriction(&old, &entry));
             if let Some(what) = dropped.filter(|_| !request.force) {
-                return Err(Refusal::conflict(format!(
+                return Err(ApiError::conflict(format!(
                     "the entry for {selector} would lose its {what}; repeat those options, or use --force"
                 )));
             }
-            new.insert(selector, entry).map_err(Refusal::conflict)?;
+            new.insert(selector, entry).map_err(ApiError::conflict)?;
         }
         if names_entries && new.others != Others::Deny {
             notes.push(format!(
@@ -226,20 +226,20 @@ impl Manager {
         Ok((new, notes))
     }
 
-    pub(crate) async fn show_login(self: Arc<Self>, request: LoginAsked) -> Result<TargetLogin, Refusal> {
+    pub(crate) async fn show_login(self: Arc<Self>, request: LoginQuery) -> Result<TargetLogin, ApiError> {
         let name = self.target(request.target.as_deref())?;
         let login = self.target_spec(&name)?.login.in_force(&self.configuration.active().settings.offer);
-        Ok(TargetLogin { target: Some(name.to_string()), login: login.map_err(Refusal::failed)? })
+        Ok(TargetLogin { target: Some(name.to_string()), login: login.map_err(ApiError::failed)? })
     }
 
     /// Changes a target's login keys. Existing sessions keep the values that they negotiated.
-    pub(crate) async fn change_login(self: Arc<Self>, request: TargetLogin) -> Result<TargetLogin, Refusal> {
+    pub(crate) async fn change_login(self: Arc<Self>, request: TargetLogin) -> Result<TargetLogin, ApiError> {
         let name = self.target(request.target.as_deref())?;
         let _under_way = self.changes.begin(vec![Scope::Settings(name.clone())])?;
         let mut spec = self.target_spec(&name)?;
-        spec.login = spec.login.changed_by(&request.login).map_err(Refusal::malformed)?;
+        spec.login = spec.login.changed_by(&request.login).map_err(ApiError::malformed)?;
         self.set_target(&name, spec, false).await?;
-        self.clone().show_login(LoginAsked { target: Some(name.to_string()) }).await
+        self.clone().show_login(LoginQuery { target: Some(name.to_string()) }).await
     }
 }
 
@@ -253,39 +253,41 @@ fn dropped_restriction(old: &Entry<Authentication>, new: &Entry<Authentication>)
     ["CHAP users", "LUN mask", "write protection"].get(dropped).copied()
 }
 
-fn selector(name: Option<&str>, from: &[String]) -> Result<Selector, Refusal> {
+fn selector(name: Option<&str>, from: &[String]) -> Result<Selector, ApiError> {
     if name.is_none() && from.is_empty() {
-        return Err(Refusal::malformed("an entry needs `name` or `from`; `others` applies to everyone else"));
+        return Err(ApiError::malformed(
+            "an entry needs `name` or `from`; `others` applies to everyone else",
+        ));
     }
     let from = from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?;
     Ok(Selector { name: name.map(iscsi_name).transpose()?, from })
 }
 
 /// Builds the `Grant` for an access entry, and validates it against the target's LUN `numbers`.
-fn grant(entry: &Initiator, numbers: &[u16]) -> Result<Grant, Refusal> {
+fn grant(entry: &Initiator, numbers: &[u16]) -> Result<Grant, ApiError> {
     let luns: Option<LunMap> =
         entry.luns.as_ref().map(|all| all.iter().map(|own| (own.number, own.lun)).collect());
     if luns.as_ref().map(LunMap::len) != entry.luns.as_ref().map(Vec::len) {
-        return Err(Refusal::malformed("a number appears twice in `luns`"));
+        return Err(ApiError::malformed("a number appears twice in `luns`"));
     }
     let read_only = match entry.read_only {
         true => ReadOnly::All,
         false => ReadOnly::Luns(entry.read_only_luns.iter().copied().collect()),
     };
     let (grant, exists) = (Grant { luns, read_only }, |number| numbers.contains(&number));
-    grant.check_read_only(exists).map_err(Refusal::conflict)?;
+    grant.check_read_only(exists).map_err(ApiError::conflict)?;
     match grant.map_problems(exists).first() {
-        Some((what, help)) => Err(Refusal::conflict(format!("{what}; {help}"))),
+        Some((what, help)) => Err(ApiError::conflict(format!("{what}; {help}"))),
         None => Ok(grant),
     }
 }
 
-fn credential(account: &Account, allow_short: bool) -> Result<Credential, Refusal> {
-    Credential::check_name(&account.user).map_err(Refusal::malformed)?;
+fn credential(account: &Account, allow_short: bool) -> Result<Credential, ApiError> {
+    Credential::check_name(&account.user).map_err(ApiError::malformed)?;
     let secret = match (&account.secret, &account.secret_file) {
-        (Some(text), None) => secret::text(text, allow_short).map_err(Refusal::malformed)?,
+        (Some(text), None) => secret::text(text, allow_short).map_err(ApiError::malformed)?,
         (None, Some(path)) => secret_file(path, allow_short)?,
-        _ => return Err(Refusal::malformed("specify exactly one of `secret` and `secret_file`")),
+        _ => return Err(ApiError::malformed("specify exactly one of `secret` and `secret_file`")),
     };
     Ok(Credential { name: account.user.clone(), secret })
 }
@@ -294,11 +296,11 @@ fn changed_accounts(
     old: &Authentication,
     request: &ChangeAccess,
     allow_short: bool,
-) -> Result<Authentication, Refusal> {
+) -> Result<Authentication, ApiError> {
     let mut users = old.users().to_vec();
     for name in &request.remove_chap {
         let at = users.iter().position(|user| user.name == *name);
-        users.remove(at.ok_or_else(|| Refusal::absent(format!("there is no CHAP user {name:?}")))?);
+        users.remove(at.ok_or_else(|| ApiError::absent(format!("there is no CHAP user {name:?}")))?);
     }
     for account in &request.set_chap {
         let new = credential(account, allow_short)?;
@@ -308,7 +310,7 @@ fn changed_accounts(
         }
     }
     if users.is_empty() && !old.users().is_empty() && !request.force {
-        return Err(Refusal::conflict(
+        return Err(ApiError::conflict(
             "without its last CHAP user, logins need no authentication; use --force for that",
         ));
     }
@@ -316,7 +318,7 @@ fn changed_accounts(
         Some(account) => Some(credential(account, allow_short)?),
         None => old.mutual().filter(|_| !request.remove_mutual_chap).cloned(),
     };
-    Authentication::chap(users, mutual).map_err(Refusal::conflict)
+    Authentication::chap(users, mutual).map_err(ApiError::conflict)
 }
 
 /// The users and the mutual credential, without secrets.

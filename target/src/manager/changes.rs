@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use lunkeep_common::name::IscsiName;
 
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunAddress;
 use crate::store::Naa;
@@ -81,7 +81,7 @@ pub(crate) enum BeginChangeError {
     Ending,
 }
 
-impl From<BeginChangeError> for Refusal {
+impl From<BeginChangeError> for ApiError {
     fn from(error: BeginChangeError) -> Self {
         Self::conflict(error.to_string())
     }
@@ -164,12 +164,12 @@ impl Change<'_> {
     ///
     /// # Errors
     /// Returns a conflict if an object that the change had locked has been removed.
-    pub(crate) fn check_still_valid(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_still_valid(&self) -> Result<(), ApiError> {
         let state = self.changes.state();
         let own = state.under_way.iter().find(|own| own.id == self.id);
         match own.and_then(|own| own.taken.as_ref()) {
             None => Ok(()),
-            Some(taken) => Err(Refusal::conflict(format!("{taken} was removed in the meantime"))),
+            Some(taken) => Err(ApiError::conflict(format!("{taken} was removed in the meantime"))),
         }
     }
 }

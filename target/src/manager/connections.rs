@@ -6,7 +6,7 @@ use lunkeep_common::name::{Cid, Tsih};
 use serde::{Deserialize, Serialize};
 
 use super::model::Nothing;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::Manager;
 
 /// The connections that are logged in.
@@ -57,7 +57,7 @@ pub(crate) struct ConnectionsClosed {
 }
 
 impl Manager {
-    pub(crate) async fn connections(self: Arc<Self>, _: Nothing) -> Result<Connections, Refusal> {
+    pub(crate) async fn connections(self: Arc<Self>, _: Nothing) -> Result<Connections, ApiError> {
         let all = self.server.connections().into_iter().map(|own| Connection {
             session: own.tsih.0,
             connection: own.cid.0,
@@ -73,14 +73,14 @@ impl Manager {
     pub(crate) async fn close_connection(
         self: Arc<Self>,
         request: CloseConnection,
-    ) -> Result<ConnectionsClosed, Refusal> {
+    ) -> Result<ConnectionsClosed, ApiError> {
         let CloseConnection { session, connection } = request;
         match (self.server.close_connections(Tsih(session), connection.map(Cid)).await, connection) {
             (Some((connections, true)), _) => Ok(ConnectionsClosed { connections }),
-            (Some(_), _) => Err(Refusal::failed("the connection is closed, but its I/O has not completed")),
-            (None, None) => Err(Refusal::absent(format!("there is no session {session}"))),
+            (Some(_), _) => Err(ApiError::failed("the connection is closed, but its I/O has not completed")),
+            (None, None) => Err(ApiError::absent(format!("there is no session {session}"))),
             (None, Some(cid)) => {
-                Err(Refusal::absent(format!("there is no connection {cid} of session {session}")))
+                Err(ApiError::absent(format!("there is no connection {cid} of session {session}")))
             }
         }
     }

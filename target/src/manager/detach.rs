@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::Job;
 use super::model::LunChanged;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::Manager;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
@@ -29,24 +29,24 @@ pub(crate) struct DetachLun {
 }
 
 impl Manager {
-    pub(crate) async fn detach_lun(self: Arc<Self>, request: DetachLun) -> Result<LunChanged, Refusal> {
+    pub(crate) async fn detach_lun(self: Arc<Self>, request: DetachLun) -> Result<LunChanged, ApiError> {
         if request.cancel {
             let named = self.named(&request.lun)?;
             if !self.changes.cancel_job(&Job::Detach(named.lun.naa)).await {
-                return Err(Refusal::conflict(format!("LUN {} is not being detached", named.name())));
+                return Err(ApiError::conflict(format!("LUN {} is not being detached", named.name())));
             }
             if !media::is_child(&named.lun) {
-                return Err(Refusal::conflict(format!("LUN {} has been detached already", named.name())));
+                return Err(ApiError::conflict(format!("LUN {} has been detached already", named.name())));
             }
             return Ok(named.changed());
         }
         let (named, change) = self.begin(&request.lun)?;
         named.refuse_rbd("use `rbd flatten`")?;
-        let (image, _) = media::writable(&named.lun).map_err(Refusal::conflict)?;
+        let (image, _) = media::writable(&named.lun).map_err(ApiError::conflict)?;
         settle(&image.spec.path)?;
-        let volume = Volume::load(&named.lun, &self.parents).map_err(Refusal::conflict)?;
+        let volume = Volume::load(&named.lun, &self.parents).map_err(ApiError::conflict)?;
         detach::check(&named.lun, &volume).map_err(|error| {
-            Refusal::conflict(format!("LUN {}: {error}; nothing was changed", named.name()))
+            ApiError::conflict(format!("LUN {}: {error}; nothing was changed", named.name()))
         })?;
         // Delete the snapshots taken by backups, which would still depend on the golden image.
         for entry in volume.catalog.snapshots.iter().rev().filter(|entry| is_backup(&entry.name)) {

@@ -8,12 +8,12 @@ use lunkeep_common::name::Tsih;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::requests::iscsi_name;
 use super::state::{Manager, Named};
 use crate::device::Completion;
 use crate::server::faults::{Fault, FaultEffect, FaultOperation, FaultStatus};
-use crate::server::{FaultError, Which};
+use crate::server::{FaultError, SessionSelector};
 use crate::settings::spec::LunAddress;
 
 /// Injectable statuses that have no sense data.
@@ -28,23 +28,23 @@ impl Manager {
         self.configuration.active().faults
     }
 
-    fn faults_allowed(&self) -> Result<(), Refusal> {
+    fn faults_allowed(&self) -> Result<(), ApiError> {
         if self.are_faults_allowed() {
             return Ok(());
         }
-        Err(Refusal::conflict(
+        Err(ApiError::conflict(
             "fault injection is disabled: start `serve` with --allow-faults, or set `faults = true` in its configuration",
         ))
     }
 
     /// Lists the injected faults.
-    pub(crate) async fn faults(self: Arc<Self>, _: model::Nothing) -> Result<model::Faults, Refusal> {
-        let faults = self.server.faults().iter().map(told).collect();
+    pub(crate) async fn faults(self: Arc<Self>, _: model::Nothing) -> Result<model::Faults, ApiError> {
+        let faults = self.server.faults().iter().map(describe).collect();
         Ok(model::Faults { allowed: self.are_faults_allowed(), faults })
     }
 
     /// Injects a command fault.
-    pub(crate) async fn add_fault(self: Arc<Self>, asked: model::AddFault) -> Result<model::Fault, Refusal> {
+    pub(crate) async fn add_fault(self: Arc<Self>, asked: model::AddFault) -> Result<model::Fault, ApiError> {
         self.faults_allowed()?;
         let lun = asked.lun.as_deref().map(|lun| self.named(lun)).transpose()?;
         let fault = Fault {
@@ -58,18 +58,18 @@ impl Manager {
         };
         let number = self.server.add_fault(fault)?;
         let all = self.server.faults();
-        let added = all.iter().find(|fault| fault.number == number).map(told);
-        added.ok_or_else(|| Refusal::conflict("it was removed immediately"))
+        let added = all.iter().find(|fault| fault.number == number).map(describe);
+        added.ok_or_else(|| ApiError::conflict("it was removed immediately"))
     }
 
     /// Removes one fault, or all of them.
     pub(crate) async fn remove_faults(
         self: Arc<Self>,
         asked: model::RemoveFaults,
-    ) -> Result<model::FaultsRemoved, Refusal> {
+    ) -> Result<model::FaultsRemoved, ApiError> {
         let removed = self.server.remove_faults(asked.fault);
         match asked.fault {
-            Some(number) if removed == 0 => Err(Refusal::absent(format!("there is no fault {number}"))),
+            Some(number) if removed == 0 => Err(ApiError::absent(format!("there is no fault {number}"))),
             _ => Ok(model::FaultsRemoved { removed }),
         }
     }
@@ -78,12 +78,12 @@ impl Manager {
     pub(crate) async fn force_attention(
         self: Arc<Self>,
         asked: model::ForceAttention,
-    ) -> Result<model::SessionsHit, Refusal> {
+    ) -> Result<model::SessionsHit, ApiError> {
         self.faults_allowed()?;
         let Named { target, number, .. } = self.named(&asked.lun)?;
         let initiator = asked.initiator.as_deref().map(iscsi_name).transpose()?;
         let [code, qualifier] = hexadecimal(&asked.code).ok_or_else(|| {
-            Refusal::malformed(format!("invalid ASC/ASCQ {:?}: expected a value such as 29/00", asked.code))
+            ApiError::malformed(format!("invalid ASC/ASCQ {:?}: expected a value such as 29/00", asked.code))
         })?;
         let asc = Asc { code, qualifier };
         let sessions = self.server.force_attention(&(target, number), initiator.as_ref(), asc)?;
@@ -94,7 +94,7 @@ impl Manager {
     pub(crate) async fn disconnect(
         self: Arc<Self>,
         asked: model::WhichSessions,
-    ) -> Result<model::SessionsHit, Refusal> {
+    ) -> Result<model::SessionsHit, ApiError> {
         self.faults_allowed()?;
         let which = self.which(asked.session, asked.target.as_deref())?;
         Ok(model::SessionsHit { sessions: self.server.disconnect(&which) })
@@ -104,7 +104,7 @@ impl Manager {
     pub(crate) async fn freeze(
         self: Arc<Self>,
         asked: model::FreezeSessions,
-    ) -> Result<model::SessionsHit, Refusal> {
+    ) -> Result<model::SessionsHit, ApiError> {
         self.faults_allowed()?;
         let which = self.which(asked.session, asked.target.as_deref())?;
         let time = Duration::from_secs(asked.seconds);
@@ -115,28 +115,32 @@ impl Manager {
     pub(crate) async fn power_cycle(
         self: Arc<Self>,
         asked: model::PowerCycle,
-    ) -> Result<model::SessionsHit, Refusal> {
+    ) -> Result<model::SessionsHit, ApiError> {
         self.faults_allowed()?;
         let outage = Duration::from_secs(asked.seconds.unwrap_or(0));
         Ok(model::SessionsHit { sessions: self.server.power_cycle(outage, asked.only_aptpl).await? })
     }
 
     /// Selects an existing session or target. Exactly one of the two must be given.
-    pub(crate) fn which(&self, session: Option<u16>, target: Option<&str>) -> Result<Which, Refusal> {
+    pub(crate) fn which(
+        &self,
+        session: Option<u16>,
+        target: Option<&str>,
+    ) -> Result<SessionSelector, ApiError> {
         match (session, target) {
             (Some(tsih), None) => {
                 if !self.server.sessions().iter().any(|session| session.tsih.0 == tsih) {
-                    return Err(Refusal::absent(format!("there is no session {tsih}")));
+                    return Err(ApiError::absent(format!("there is no session {tsih}")));
                 }
-                Ok(Which::Session(Tsih(tsih)))
+                Ok(SessionSelector::Session(Tsih(tsih)))
             }
-            (None, Some(target)) => Ok(Which::Target(self.target(Some(target))?)),
-            _ => Err(Refusal::malformed("specify exactly one of `session` and `target`")),
+            (None, Some(target)) => Ok(SessionSelector::Target(self.target(Some(target))?)),
+            _ => Err(ApiError::malformed("specify exactly one of `session` and `target`")),
         }
     }
 }
 
-impl From<FaultError> for Refusal {
+impl From<FaultError> for ApiError {
     fn from(error: FaultError) -> Self {
         match error {
             FaultError::Absent(error) => error.into(),
@@ -148,22 +152,22 @@ impl From<FaultError> for Refusal {
     }
 }
 
-fn effect(asked: &model::AddFault) -> Result<FaultEffect, Refusal> {
+fn effect(asked: &model::AddFault) -> Result<FaultEffect, ApiError> {
     match (asked.effect.as_str(), asked.milliseconds, asked.answer.as_deref()) {
         ("delay", Some(time), None) => Ok(FaultEffect::Delay(Duration::from_millis(time))),
         ("error", None, Some(answer)) => self::answer(answer).map(FaultEffect::Answer),
         ("drop", None, None) => Ok(FaultEffect::Drop),
-        ("delay" | "error" | "drop", ..) => Err(Refusal::malformed(
+        ("delay" | "error" | "drop", ..) => Err(ApiError::malformed(
             "`delay` needs `milliseconds` and `error` needs `answer`; no other effect takes them",
         )),
         (other, ..) => {
-            Err(Refusal::malformed(format!("unknown effect {other:?}: expected `delay`, `error` or `drop`")))
+            Err(ApiError::malformed(format!("unknown effect {other:?}: expected `delay`, `error` or `drop`")))
         }
     }
 }
 
 /// Parses an injected completion: `KEY/ASC/ASCQ` in hexadecimal, or a status name.
-fn answer(text: &str) -> Result<Completion, Refusal> {
+fn answer(text: &str) -> Result<Completion, ApiError> {
     if let Some((_, status)) = STATUSES.iter().find(|(name, _)| *name == text) {
         return Ok(Completion::without_data(*status));
     }
@@ -173,19 +177,19 @@ fn answer(text: &str) -> Result<Completion, Refusal> {
     });
     sense.map(Completion::check_condition).ok_or_else(|| {
         let names: Vec<_> = STATUSES.iter().map(|(name, _)| *name).collect();
-        Refusal::malformed(format!(
+        ApiError::malformed(format!(
             "invalid answer {text:?}: expected KEY/ASC/ASCQ, such as 3/11/00, or {}",
             names.join(", ")
         ))
     })
 }
 
-fn operation(text: &str) -> Result<FaultOperation, Refusal> {
+fn operation(text: &str) -> Result<FaultOperation, ApiError> {
     let named = FaultOperation::NAMED.iter().find(|(name, _)| *name == text).map(|(_, operation)| *operation);
     let code = || u8::from_str_radix(text.strip_prefix("0x")?, 16).ok().map(FaultOperation::Opcode);
     named.or_else(code).ok_or_else(|| {
         let names: Vec<_> = FaultOperation::NAMED.iter().map(|(name, _)| *name).collect();
-        Refusal::malformed(format!(
+        ApiError::malformed(format!(
             "unknown operation {text:?}: expected {}, or an operation code such as 0x2a",
             names.join(", ")
         ))
@@ -199,7 +203,7 @@ fn hexadecimal<const N: usize>(text: &str) -> Option<[u8; N]> {
 }
 
 /// Converts a fault to its API form.
-fn told(FaultStatus { number, fault, met, over }: &FaultStatus) -> model::Fault {
+fn describe(FaultStatus { number, fault, met, over }: &FaultStatus) -> model::Fault {
     let effect = match &fault.effect {
         FaultEffect::Delay(time) => format!("delay of {} ms", time.as_millis()),
         FaultEffect::Drop => "no answer".into(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::Manager;
 use crate::device::AccessState;
 use crate::gateway::LunStatus;
@@ -96,7 +96,7 @@ impl LunGateway {
 }
 
 impl Manager {
-    pub(crate) async fn gateways(self: Arc<Self>, _: model::Nothing) -> Result<Gateways, Refusal> {
+    pub(crate) async fn gateways(self: Arc<Self>, _: model::Nothing) -> Result<Gateways, ApiError> {
         Ok(self.known_gateways())
     }
 
@@ -123,21 +123,21 @@ impl Manager {
         Gateways { gateways: all.into_values().collect() }
     }
 
-    pub(crate) async fn move_lun(self: Arc<Self>, request: MoveLun) -> Result<Gateways, Refusal> {
+    pub(crate) async fn move_lun(self: Arc<Self>, request: MoveLun) -> Result<Gateways, ApiError> {
         let named = self.named(&request.lun)?;
         if group_status(&named.lun).is_none() {
-            return Err(Refusal::conflict(format!("LUN {} is not in a gateway group", named.name())));
+            return Err(ApiError::conflict(format!("LUN {} is not in a gateway group", named.name())));
         }
         let address = LunAddress { target: named.target, number: named.number };
         self.change_groups(vec![(address, named.lun)], move |lun| lun.move_to(&request.gateway)).await
     }
 
-    pub(crate) async fn drain_gateway(self: Arc<Self>, request: DrainGateway) -> Result<Gateways, Refusal> {
+    pub(crate) async fn drain_gateway(self: Arc<Self>, request: DrainGateway) -> Result<Gateways, ApiError> {
         let knows = |status: LunStatus| status.gateways.iter().any(|it| it.name == request.gateway);
         let mut luns = self.inventoried();
         luns.retain(|(_, lun)| group_status(lun).is_some_and(knows));
         if luns.is_empty() {
-            return Err(Refusal::absent(format!("there is no gateway {}", request.gateway)));
+            return Err(ApiError::absent(format!("there is no gateway {}", request.gateway)));
         }
         self.change_groups(luns, move |lun| lun.drain(&request.gateway, !request.off)).await
     }
@@ -147,16 +147,16 @@ impl Manager {
         &self,
         luns: Vec<(LunAddress, Arc<PreparedLun>)>,
         change: impl Fn(&crate::gateway::GatewayLun) -> Result<(), String> + Send + Sync + 'static,
-    ) -> Result<Gateways, Refusal> {
+    ) -> Result<Gateways, ApiError> {
         let change = move |(address, lun): (LunAddress, Arc<PreparedLun>)| {
             change(gateway_of(&lun)?).err().map(|error| format!("LUN {address}: {error}"))
         };
         let results = tokio::task::spawn_blocking(move || parallel_map(luns, change)).await;
-        let results = results.map_err(|error| Refusal::failed(error.to_string()))?;
+        let results = results.map_err(|error| ApiError::failed(error.to_string()))?;
         match results.into_iter().flatten().collect::<Vec<_>>().as_slice() {
             [] => Ok(self.known_gateways()),
-            [only] => Err(Refusal::conflict(only)),
-            [first, others @ ..] => Err(Refusal::conflict(format!("{first} (and {} more)", others.len()))),
+            [only] => Err(ApiError::conflict(only)),
+            [first, others @ ..] => Err(ApiError::conflict(format!("{first} (and {} more)", others.len()))),
         }
     }
 }

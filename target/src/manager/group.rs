@@ -19,7 +19,7 @@ use super::membership::{
     Group, POLL, blocking, lock, luns_of, refuse_no_targets, require_configured, settings_of, stored_of,
 };
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::Manager;
 use super::temporary::Temporary;
 use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision};
@@ -100,8 +100,8 @@ enum Fencing {
 }
 
 impl Manager {
-    fn own_group(&self) -> Result<&Group, Refusal> {
-        let none = || Refusal::conflict("this server has its own configuration; set `group` to share one");
+    fn own_group(&self) -> Result<&Group, ApiError> {
+        let none = || ApiError::conflict("this server has its own configuration; set `group` to share one");
         self.configuration.group.as_deref().ok_or_else(none)
     }
 
@@ -135,7 +135,7 @@ impl Manager {
                         if report.tried == version { report.failures.saturating_add(1) } else { 1 };
                     *lock(&group.report) = match result {
                         Ok(applied) => Report::of_applied(applied),
-                        Err(Refusal { reason, .. }) => {
+                        Err(ApiError { reason, .. }) => {
                             let reason = reason.trim_end_matches("\nnothing was changed").replace('\n', " ");
                             if report.error.as_ref() != Some(&reason) {
                                 tracing::error!(version, %reason, "the group's configuration was not fully applied");
@@ -155,7 +155,7 @@ impl Manager {
         following.await
     }
 
-    async fn apply_revision(self: &Arc<Self>, group: &Group) -> Result<Head, Refusal> {
+    async fn apply_revision(self: &Arc<Self>, group: &Group) -> Result<Head, ApiError> {
         let mut active = self.configuration.current();
         let (revision, unreadable) = match group.call(GroupStore::read).await {
             Ok(revision) => (revision, None),
@@ -166,7 +166,7 @@ impl Manager {
             None => stored_of(&revision)?,
             Some(_) => Stored::of(&active)
                 .and_then(|own| own.with_text(&revision.text))
-                .map_err(Refusal::conflict)?,
+                .map_err(ApiError::conflict)?,
         };
         let new = settings_of(&stored, revision.version, active.clone())?;
         self.follow_renames(&mut active, &new).await?;
@@ -193,12 +193,12 @@ impl Manager {
     /// Fails while I/O is still outstanding on a removed LUN, or writes are outstanding on a LUN that this
     /// gateway has stopped serving. A new configuration version counts as applied only after that I/O has
     /// ended.
-    fn refuse_abandoned_writes(&self) -> Result<(), Refusal> {
+    fn refuse_abandoned_writes(&self) -> Result<(), ApiError> {
         let served = self.inventoried().into_iter().map(|(_, lun)| lun);
         let served = served.filter(|lun| gateway_of(lun).is_some_and(GatewayLun::has_abandoned_writes));
         match served.chain(self.leaving.wait(Instant::now())).next() {
             Some(lun) => {
-                Err(Refusal::failed(format!("earlier I/O to {} has not completed", lun.path.display())))
+                Err(ApiError::failed(format!("earlier I/O to {} has not completed", lun.path.display())))
             }
             None => Ok(()),
         }
@@ -213,7 +213,7 @@ impl Manager {
 
     /// Marks this server's LUNs so that only gateways in `group` may serve them. Fails while a gateway
     /// outside the group is serving one of them.
-    async fn restrict_luns(&self, group: &Group) -> Result<(), Refusal> {
+    async fn restrict_luns(&self, group: &Group) -> Result<(), ApiError> {
         let mut luns = self.inventoried();
         luns.retain(|(_, lun)| gateway_of(lun).is_some_and(|lun| !lun.is_restricted()));
         if luns.is_empty() {
@@ -239,7 +239,7 @@ impl Manager {
     pub(crate) async fn show_group(
         self: Arc<Self>,
         _: model::Nothing,
-    ) -> Result<GroupConfiguration, Refusal> {
+    ) -> Result<GroupConfiguration, ApiError> {
         let (revision, (_, reports)) =
             self.own_group()?.call(|store| Ok((store.read()?, store.poll()?))).await?;
         let member = |(name, report): (String, Report)| GroupMember {
@@ -255,34 +255,34 @@ impl Manager {
     pub(crate) async fn apply_group(
         self: Arc<Self>,
         request: ApplyGroup,
-    ) -> Result<model::Reloaded, Refusal> {
+    ) -> Result<model::Reloaded, ApiError> {
         let (group, ApplyGroup { file, check, force }) = (self.own_group()?, request);
         if !file.is_absolute() {
-            return Err(Refusal::malformed(format!("{} is not an absolute path", file.display())));
+            return Err(ApiError::malformed(format!("{} is not an absolute path", file.display())));
         }
         let current = group.call(GroupStore::read).await?;
         let (active, stored) = (self.configuration.current(), stored_of(&current)?);
         if !file.is_file() {
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "{} is not a regular file that the server can read",
                 file.display()
             )));
         }
-        let loaded = stored.load(&file, active.allow_short_secrets).map_err(Refusal::conflict)?;
+        let loaded = stored.load(&file, active.allow_short_secrets).map_err(ApiError::conflict)?;
         if let Some(other) = loaded.ceph.group.as_ref().filter(|_| loaded.ceph.group != active.ceph.group) {
-            return Err(Refusal::conflict(format!("{} is for another group, {other}", file.display())));
+            return Err(ApiError::conflict(format!("{} is for another group, {other}", file.display())));
         }
         if let Some(base) = base_version(&file).filter(|base| *base != current.version) {
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "{} was made from version {base}, but the group has version {}; repeat the edit on `ctl group show`",
                 file.display(),
                 current.version
             )));
         }
-        refuse_no_targets(&file, &loaded, force || active.targets.is_empty()).map_err(Refusal::conflict)?;
+        refuse_no_targets(&file, &loaded, force || active.targets.is_empty()).map_err(ApiError::conflict)?;
         let new = active.with_shared(&loaded);
-        new.check_rbd().map_err(Refusal::conflict)?;
-        let shared = Stored::of(&new).map_err(Refusal::conflict)?;
+        new.check_rbd().map_err(ApiError::conflict)?;
+        let shared = Stored::of(&new).map_err(ApiError::conflict)?;
         let mut report = self.reload_shared(&new, model::Reload { check: true, force }).await?;
         report.notes = loaded.notes;
         if !check {
@@ -304,13 +304,13 @@ impl Manager {
         current: Revision,
         new: &Stored,
         force: bool,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, ApiError> {
         // Parse the new configuration first, since every gateway must be able to start with it.
-        new.parse().map_err(Refusal::conflict)?;
+        new.parse().map_err(ApiError::conflict)?;
         self.restrict_luns(group).await?;
         let version = group.publish(current, new, force).await?.map(|head| head.version);
         version
-            .ok_or_else(|| Refusal::conflict("another change to the group came first; nothing was changed"))
+            .ok_or_else(|| ApiError::conflict("another change to the group came first; nothing was changed"))
     }
 
     /// Blocklists every gateway that could still write under a configuration older than `version`. For a LUN
@@ -322,7 +322,7 @@ impl Manager {
         reports: &BTreeMap<String, Report>,
         version: u64,
         force: bool,
-    ) -> Result<Fencing, Refusal> {
+    ) -> Result<Fencing, ApiError> {
         let updated = reports.iter().filter(|(_, report)| report.applied >= version);
         let updated: BTreeSet<_> = updated.map(|(name, _)| name.clone()).collect();
         let outdated = reports.keys().find(|name| !updated.contains(*name)).cloned();
@@ -387,8 +387,13 @@ impl Manager {
 
     /// Waits until all running gateways have applied `version`. Returns a warning for each gateway that is
     /// down or paused and has not applied it. `force` is passed to [`Self::fence_outdated`].
-    async fn await_gateways(&self, group: &Group, version: u64, force: bool) -> Result<Vec<String>, Refusal> {
-        let incomplete = |causes: String| Refusal::failed(format!("version {version} {STORED}: {causes}"));
+    async fn await_gateways(
+        &self,
+        group: &Group,
+        version: u64,
+        force: bool,
+    ) -> Result<Vec<String>, ApiError> {
+        let incomplete = |causes: String| ApiError::failed(format!("version {version} {STORED}: {causes}"));
         let poll = async || group.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
         let ((_, mut last), since) = (poll().await?, Instant::now());
         let (mut failures_before, mut reported_at) = (BTreeMap::new(), BTreeMap::new());
@@ -455,7 +460,7 @@ impl Manager {
         &self,
         changes: Vec<Temporary>,
         check: bool,
-    ) -> Result<(Vec<String>, Vec<String>), Refusal> {
+    ) -> Result<(Vec<String>, Vec<String>), ApiError> {
         let group = self.own_group()?;
         let current = group.call(GroupStore::read).await?;
         if check || changes.is_empty() {
@@ -468,7 +473,7 @@ impl Manager {
         let mut new = self.configuration.current();
         changes.iter().try_for_each(|change| self.record(change, &mut new))?;
         let version =
-            self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
+            self.publish(group, current, &Stored::of(&new).map_err(ApiError::conflict)?, false).await?;
         changes.iter().for_each(|change| self.adopt(change, &new));
         drop(under_way);
         let notes = self.await_gateways(group, version, false).await?;
@@ -482,13 +487,13 @@ impl Manager {
         &self,
         change: Temporary,
         undo: impl Future<Output = &'static str>,
-    ) -> Result<Vec<String>, Refusal> {
+    ) -> Result<Vec<String>, ApiError> {
         if self.configuration.group.is_none() || !self.temporary().contains(&change) {
             return Ok(Vec::new());
         }
         match self.save_to_group(vec![change], false).await {
             Err(refusal) if !refusal.reason.contains(STORED) => {
-                Err(Refusal { reason: format!("{}; {}", refusal.reason, undo.await), ..refusal })
+                Err(ApiError { reason: format!("{}; {}", refusal.reason, undo.await), ..refusal })
             }
             saved => saved.map(|(_, notes)| notes),
         }
@@ -502,7 +507,7 @@ impl Manager {
         name: &IscsiName,
         access: AccessRules,
         locks: impl Sized,
-    ) -> Result<Vec<String>, Refusal> {
+    ) -> Result<Vec<String>, ApiError> {
         let group = self.own_group()?;
         let current = group.call(GroupStore::read).await?;
         let (own, mut version) = (self.configuration.current(), current.version);
@@ -515,25 +520,25 @@ impl Manager {
             refuse_outdated(group, &current)?;
         }
         let old =
-            old.ok_or_else(|| Refusal::conflict(format!("the group has no target {name}; see `ctl save`")))?;
+            old.ok_or_else(|| ApiError::conflict(format!("the group has no target {name}; see `ctl save`")))?;
         if old != access {
             new.set_access(Some(name), access);
             version =
-                self.publish(group, current, &Stored::of(&new).map_err(Refusal::conflict)?, false).await?;
+                self.publish(group, current, &Stored::of(&new).map_err(ApiError::conflict)?, false).await?;
         }
         drop(locks);
         self.await_gateways(group, version, false).await
     }
 
     /// Fails unless the group's latest version is in force on every gateway.
-    pub(super) async fn await_group(&self) -> Result<(), Refusal> {
+    pub(super) async fn await_group(&self) -> Result<(), ApiError> {
         let Some(group) = &self.configuration.group else { return Ok(()) };
         let current = group.call(GroupStore::read).await?;
         self.await_gateways(group, current.version, false).await.map(drop)
     }
 
     /// Applies an unsaved `ctl` change to `spec`.
-    fn record(&self, change: &Temporary, spec: &mut ServeSpec) -> Result<(), Refusal> {
+    fn record(&self, change: &Temporary, spec: &mut ServeSpec) -> Result<(), ApiError> {
         match change {
             Temporary::TargetAdded(name) | Temporary::TargetRemoved(name) => {
                 spec.targets.retain(|target| target.name.as_ref() != Some(name));
@@ -556,7 +561,7 @@ impl Manager {
                 let served = self.named(&lun.to_string())?.lun;
                 let added = self.configuration.additions().lun(lun, &served).flatten().cloned();
                 let added =
-                    added.ok_or_else(|| Refusal::conflict(format!("a group cannot share LUN {lun}")))?;
+                    added.ok_or_else(|| ApiError::conflict(format!("a group cannot share LUN {lun}")))?;
                 // Omit the creation options, so that a missing image is an error and is not created again.
                 spec.put_lun(
                     lun,
@@ -578,17 +583,17 @@ impl Manager {
         Ok(())
     }
 
-    fn limited(&self, lun: &LunAddress, image: LunSettings) -> Result<LunSource, Refusal> {
+    fn limited(&self, lun: &LunAddress, image: LunSettings) -> Result<LunSource, ApiError> {
         let limits = self.server.io_status(&lun.target, lun.number)?.limits;
         Ok(LunSource::Image(LunSettings { iops: limits.iops, bandwidth: limits.bandwidth, ..image }))
     }
 }
 
-fn refuse_outdated(group: &Group, current: &Revision) -> Result<(), Refusal> {
+fn refuse_outdated(group: &Group, current: &Revision) -> Result<(), ApiError> {
     if lock(&group.report).id == current.head().id {
         return Ok(());
     }
-    Err(Refusal::conflict("this gateway has not applied the group's latest version; see `ctl group show`"))
+    Err(ApiError::conflict("this gateway has not applied the group's latest version; see `ctl group show`"))
 }
 
 fn has_reported(name: &str, before: &BTreeMap<String, Report>, now: &BTreeMap<String, Report>) -> bool {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::gateways::LunGateway;
 use super::io::{LunIoStatus, Memory};
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::{Manager, Named};
 use crate::image::Disk as _;
 use crate::lun::health::{Health, Io, Report, State};
@@ -21,7 +21,7 @@ use crate::volume::lun::PreparedLun;
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct HealthAsked {
+pub(crate) struct HealthQuery {
     /// Return HTTP 503 if a LUN is stalled or failed, or if this gateway could not apply its group's
     /// configuration.
     strict: bool,
@@ -158,7 +158,7 @@ impl Manager {
     /// Serves `/health`. The status code is 200 unless the client sets `strict`: a liveness probe that
     /// restarted the server for one failed LUN would interrupt the healthy LUNs, and lose the data of an open
     /// but deleted image.
-    pub(crate) async fn health(self: Arc<Self>, asked: HealthAsked) -> Result<ServerHealth, Refusal> {
+    pub(crate) async fn health(self: Arc<Self>, asked: HealthQuery) -> Result<ServerHealth, ApiError> {
         let states = self.with_health().into_iter().map(|(.., health)| health.report().state);
         let unopened = (!self.failed().is_empty()).then_some(State::Failed);
         let worst = states.chain(unopened).max().unwrap_or_default();
@@ -169,7 +169,7 @@ impl Manager {
                 true => format!("a LUN is {}", worst.label()),
                 false => "the group's configuration is not fully applied; see `ctl group show`".into(),
             };
-            return Err(Refusal { status: StatusCode::SERVICE_UNAVAILABLE, reason });
+            return Err(ApiError { status: StatusCode::SERVICE_UNAVAILABLE, reason });
         }
         let status = match (self.server.is_draining(), is_degraded) {
             (true, _) => "draining",
@@ -192,9 +192,9 @@ impl Manager {
             .collect()
     }
 
-    pub(crate) fn health_of(&self, named: &Named) -> Result<Arc<Health>, Refusal> {
+    pub(crate) fn health_of(&self, named: &Named) -> Result<Arc<Health>, ApiError> {
         let health = self.server.health(&named.target, named.number);
-        health.ok_or_else(|| Refusal::absent(format!("there is no LUN {}", named.name())))
+        health.ok_or_else(|| ApiError::absent(format!("there is no LUN {}", named.name())))
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use lunkeep_common::name::IscsiName;
 
 use super::membership::blocking;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::{DiskId, Luns, Manager};
 use crate::gateway::history::Binding;
 use crate::settings::access::AccessRules;
@@ -20,8 +20,8 @@ use crate::volume::numbers::{self, Recording, View};
 
 type Served = BTreeMap<u16, Arc<PreparedLun>>;
 
-fn unavailable(target: &IscsiName, refusal: Refusal) -> Refusal {
-    Refusal {
+fn unavailable(target: &IscsiName, refusal: ApiError) -> ApiError {
+    ApiError {
         reason: format!("cannot use the history of the LUN numbers of {target}: {}", refusal.reason),
         ..refusal
     }
@@ -39,7 +39,7 @@ impl Manager {
         target: &IscsiName,
         mut paths: Vec<PathBuf>,
         view: View,
-    ) -> Result<Vec<Binding>, Refusal> {
+    ) -> Result<Vec<Binding>, ApiError> {
         paths.extend(self.served_luns(target).values().map(|lun| lun.path.clone()));
         let config = self.configuration.active();
         let Some(history) = numbers::history(&config.ceph, target, paths) else { return Ok(Vec::new()) };
@@ -54,7 +54,7 @@ impl Manager {
         target: &IscsiName,
         access: &AccessRules,
         luns: &Luns,
-    ) -> Result<Option<(Binding, PathBuf)>, Refusal> {
+    ) -> Result<Option<(Binding, PathBuf)>, ApiError> {
         let recorded = luns.iter().filter(|(_, lun)| is_rbd(&lun.path)).map(|(number, _)| *number);
         let paths = luns.values().map(|lun| lun.path.clone()).collect();
         let known = self.read_history(target, paths, View::new(access, recorded)).await?;
@@ -73,18 +73,18 @@ impl Manager {
         access: &AccessRules,
         luns: &Luns,
         advice: &str,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         match self.replaced_disk(target, access, luns).await? {
-            Some((old, new)) => Err(Refusal::conflict(format!("{}. {advice}", old.conflict(target, &new)))),
+            Some((old, new)) => Err(ApiError::conflict(format!("{}. {advice}", old.conflict(target, &new)))),
             None => Ok(()),
         }
     }
 
     /// As [`Self::check_history`], for a configured LUN that is being opened after an earlier attempt failed.
-    pub(super) async fn check_configured(&self, at: &LunAddress, lun: &PreparedLun) -> Result<(), Refusal> {
+    pub(super) async fn check_configured(&self, at: &LunAddress, lun: &PreparedLun) -> Result<(), ApiError> {
         let (access, luns) = (self.access(Some(&at.target))?, Luns::from([(at.number, DiskId::of(lun))]));
         let replaced = self.replaced_disk(&at.target, &access, &luns).await?;
-        replaced.map_or(Ok(()), |(old, new)| Err(Refusal::conflict(old.refusal(&at.target, &new))))
+        replaced.map_or(Ok(()), |(old, new)| Err(ApiError::conflict(old.refusal(&at.target, &new))))
     }
 
     /// The LUN numbers of `target` that previously belonged to a disk other than `disk`, and that
@@ -93,7 +93,7 @@ impl Manager {
         &self,
         target: &IscsiName,
         disk: &DiskId,
-    ) -> Result<BTreeSet<u16>, Refusal> {
+    ) -> Result<BTreeSet<u16>, ApiError> {
         let access = self.access(Some(target))?;
         let known = self.read_history(target, vec![disk.path.clone()], View::new(&access, [])).await?;
         let masked = access.entries.values().flat_map(|entry| &entry.grant.luns).flat_map(BTreeMap::values);
@@ -119,7 +119,7 @@ impl Manager {
         (target, access): (&IscsiName, &AccessRules),
         luns: Served,
         reason: Recording,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         if config.ceph.gateway.is_none() {
             return Ok(());
         }
@@ -145,7 +145,7 @@ impl Manager {
     }
 
     /// Calls `record_numbers` for every served target.
-    pub(super) async fn record_all(&self, config: &ServeSpec) -> Result<(), Refusal> {
+    pub(super) async fn record_all(&self, config: &ServeSpec) -> Result<(), ApiError> {
         let targets: Vec<_> = self.inventory().values().cloned().collect();
         for target in targets {
             let reason = Recording::Refresh { removed: Vec::new() };
@@ -160,7 +160,7 @@ impl Manager {
         target: &IscsiName,
         access: &AccessRules,
         luns: Served,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         self.record_numbers(&self.configuration.active(), (target, access), luns, Recording::Export).await
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use lunkeep_common::name::IscsiName;
 use serde::{Deserialize, Serialize};
 
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::Manager;
 use crate::server::config::IoLimits;
 use crate::settings::io::{Cache, LunIo};
@@ -53,7 +53,7 @@ pub(crate) struct Memory {
 }
 
 impl Manager {
-    pub(crate) async fn limit_lun(self: Arc<Self>, request: LunLimits) -> Result<LunLimits, Refusal> {
+    pub(crate) async fn limit_lun(self: Arc<Self>, request: LunLimits) -> Result<LunLimits, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let now = self.server.io_status(&named.target, named.number)?.limits;
         let iops = request.iops.map_or(now.iops, NonZeroU64::new);
@@ -64,7 +64,7 @@ impl Manager {
 
     /// Sets the I/O limits of a newly added LUN. A `same_as` LUN has no settings of its own, and keeps the
     /// original LUN's limits.
-    pub(crate) fn limit_new(&self, target: &IscsiName, number: u16, io: LunIo) -> Result<(), Refusal> {
+    pub(crate) fn limit_new(&self, target: &IscsiName, number: u16, io: LunIo) -> Result<(), ApiError> {
         if io.limits != IoLimits::default() {
             self.server.set_io_limits(target, number, io.limits)?;
         }
@@ -102,7 +102,7 @@ impl Manager {
 
     /// Applies only the I/O settings that differ between `old` and `new`, so that a limit set by `ctl` stays
     /// until that limit changes in the configuration file.
-    pub(crate) async fn change_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), Refusal> {
+    pub(crate) async fn change_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), ApiError> {
         let named = self.named(&lun.to_string())?;
         let mut limits = self.server.io_status(&lun.target, lun.number)?.limits;
         if old.is_none_or(|old| old.limits.iops != new.limits.iops) {
@@ -117,11 +117,11 @@ impl Manager {
     }
 }
 
-async fn set_cache(lun: &Arc<PreparedLun>, cache: Cache) -> Result<(), Refusal> {
+async fn set_cache(lun: &Arc<PreparedLun>, cache: Cache) -> Result<(), ApiError> {
     let lun = lun.clone();
     let switching = tokio::task::spawn_blocking(move || lun.set_cache(cache));
     switching
         .await
-        .map_err(|error| Refusal::failed(error.to_string()))?
-        .map_err(|error| Refusal::conflict(error.to_string()))
+        .map_err(|error| ApiError::failed(error.to_string()))?
+        .map_err(|error| ApiError::conflict(error.to_string()))
 }

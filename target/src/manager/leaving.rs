@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use crate::backend::ExchangeError;
 use crate::gateway::GatewayLun;
 use crate::server::Remaining;
@@ -47,13 +47,13 @@ impl Leaving {
     ///
     /// # Errors
     /// Returns a conflict if `path` is such an image.
-    pub(crate) fn refuse(&self, path: &Path) -> Result<(), Refusal> {
+    pub(crate) fn refuse(&self, path: &Path) -> Result<(), ApiError> {
         let path = real_name(path);
         let luns = self.lock().clone();
         if luns.iter().all(|lun| lun.path != path && lun.image().spec.path != path) {
             return Ok(());
         }
-        Err(Refusal::conflict(format!(
+        Err(ApiError::conflict(format!(
             "{} is not closed yet: its I/O has not completed, or its storage does not respond. The log reports when it is closed",
             path.display()
         )))
@@ -69,7 +69,7 @@ impl Leaving {
         on_loss: impl FnOnce(&[u8]) + Send + 'static,
     ) -> oneshot::Receiver<Result<(), CloseError>> {
         self.lock().push(lun.clone());
-        let (told, closing) = oneshot::channel();
+        let (notify, closing) = oneshot::channel();
         let (leaving, runtime) = (self.clone(), Handle::current());
         tokio::task::spawn_blocking(move || {
             // Wait for the LUN's remaining operations before unlocking its state directory. A command that
@@ -93,13 +93,13 @@ impl Leaving {
             }
             // Unlock the state directory explicitly instead of on drop, because an administrative operation
             // that hangs on another disk may hold a reference to this LUN indefinitely.
-            lun.folder.let_go();
+            lun.folder.release_lock();
             let closed = if let Err(ExchangeError::Work(error)) = disk { Err(error.into()) } else { file };
             let path = lun.image().spec.path.clone();
             leaving.lock().retain(|other| !Arc::ptr_eq(other, &lun));
             // Drop the LUN before sending the result, so that the receiver can reopen the image immediately.
             drop(lun);
-            match told.send(closed) {
+            match notify.send(closed) {
                 Ok(()) => {}
                 Err(Ok(())) => tracing::info!("pending I/O has finished: {} is closed", path.display()),
                 Err(Err(error)) => tracing::error!("{}: {error}", path.display()),

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::Job;
 use super::model::Nothing;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::Manager;
 use crate::image::{BlockFile as _, Disk as _};
 use crate::lun::health::State;
@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct LunsAsked {
+pub(crate) struct LunsQuery {
     /// List only this target's LUNs.
     pub(crate) target: Option<String>,
 }
@@ -126,7 +126,7 @@ fn usage(image: &Path, parents: Vec<PathBuf>) -> (Option<u64>, Option<u64>) {
 }
 
 impl Manager {
-    pub(crate) async fn list_luns(self: Arc<Self>, request: LunsAsked) -> Result<LunList, Refusal> {
+    pub(crate) async fn list_luns(self: Arc<Self>, request: LunsQuery) -> Result<LunList, ApiError> {
         let only = request.target.as_deref().map(|target| self.target(Some(target))).transpose()?;
         let (mut luns, mut devices) = (BTreeMap::new(), HashMap::<_, Vec<_>>::new());
         for (at, lun, health) in self.with_health() {
@@ -209,8 +209,8 @@ impl Manager {
         Ok(LunList { luns: luns.into_values().collect(), golden_images })
     }
 
-    pub(crate) async fn list_targets(self: Arc<Self>, _: Nothing) -> Result<TargetList, Refusal> {
-        let all = self.clone().list_luns(LunsAsked { target: None }).await?.luns;
+    pub(crate) async fn list_targets(self: Arc<Self>, _: Nothing) -> Result<TargetList, ApiError> {
+        let all = self.clone().list_luns(LunsQuery { target: None }).await?.luns;
         let targets = self.server.targets().into_iter().map(|target| {
             let luns = || all.iter().filter(|lun| lun.target == target.name.as_str());
             ListedTarget {

@@ -10,7 +10,7 @@ use lunkeep_common::name::IscsiName;
 use super::changes::{BeginChangeError, Change, Scope};
 use super::claims::{self};
 use super::group::{LOCAL, UNDONE};
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::requests::{free_number, lun_settings, medium_spec};
 use super::state::{DiskId, Manager, Named};
 use super::temporary::Temporary;
@@ -39,7 +39,7 @@ impl Manager {
     pub(crate) async fn add_lun(
         self: Arc<Self>,
         request: model::AddLun,
-    ) -> Result<model::LunChanged, Refusal> {
+    ) -> Result<model::LunChanged, ApiError> {
         let target = self.target(request.target.as_deref())?;
         let image = lun_settings(&request.lun)?;
         let io = image.as_ref().map(LunSettings::io).unwrap_or_default();
@@ -69,7 +69,7 @@ impl Manager {
     pub(crate) async fn remove_lun(
         self: Arc<Self>,
         request: model::LunName,
-    ) -> Result<model::LunRemoved, Refusal> {
+    ) -> Result<model::LunRemoved, ApiError> {
         if let Some(address) = self.failed_at(&request.lun) {
             let _under_way = self.changes.begin(vec![Scope::Lun(address.clone())])?;
             self.failed().remove(&address);
@@ -86,7 +86,7 @@ impl Manager {
     pub(crate) async fn grow_lun(
         self: Arc<Self>,
         request: model::GrowLun,
-    ) -> Result<model::LunChanged, Refusal> {
+    ) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let size = request.size;
         let access = gateway_of(&named.lun).map(|lun| lun.status().access);
@@ -94,10 +94,10 @@ impl Manager {
             self.server.grow(&named.target, named.number, size).await?;
             return Ok(named.changed());
         }
-        named.lun.image().builtin().map_err(Refusal::conflict)?;
+        named.lun.image().builtin().map_err(ApiError::conflict)?;
         may_grow(&named.lun, size)?;
         let resizable = self.server.check_resize(&named.target, named.number, size);
-        resizable.map_err(|reason| Refusal::conflict(format!("{}: {reason}", named.name())))?;
+        resizable.map_err(|reason| ApiError::conflict(format!("{}: {reason}", named.name())))?;
         if access.is_some() {
             return rbd::grow_elsewhere(&named, size).await;
         }
@@ -116,7 +116,7 @@ impl Manager {
     pub(crate) async fn eject_medium(
         self: Arc<Self>,
         request: model::ForceLun,
-    ) -> Result<model::LunChanged, Refusal> {
+    ) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         self.server.eject(&named.target, named.number, request.force).await?;
         Ok(named.changed())
@@ -126,7 +126,7 @@ impl Manager {
     pub(crate) async fn insert_medium(
         self: Arc<Self>,
         request: model::InsertMedium,
-    ) -> Result<model::LunChanged, Refusal> {
+    ) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         self.server.may_load(&named.target, named.number)?;
         let wanted = request.path.as_deref().map(|path| medium_spec(path, &request)).transpose()?;
@@ -139,9 +139,9 @@ impl Manager {
             wanted.iter().try_for_each(|wanted| leaving.refuse(&wanted.path))?;
             let path = wanted.as_ref().map_or_else(|| lun.image().spec.path.clone(), |it| it.path.clone());
             fences.state = fences.state.or_fallback(&path, fallback.as_deref());
-            media::find(&lun, &parents, wanted, &fences).map_err(Refusal::conflict)
+            media::find(&lun, &parents, wanted, &fences).map_err(ApiError::conflict)
         });
-        let found = finding.await.map_err(|error| Refusal::failed(error.to_string()))??;
+        let found = finding.await.map_err(|error| ApiError::failed(error.to_string()))??;
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::load(lun, parents, found);
         self.change(&named, MediumChange::Loaded, "medium changed", work).await?;
         Ok(named.changed())
@@ -159,7 +159,7 @@ impl Manager {
     }
 
     /// Closes the images of removed LUNs, continuing after errors.
-    pub(super) async fn close_all(&self, luns: Vec<Arc<PreparedLun>>) -> Result<(), Refusal> {
+    pub(super) async fn close_all(&self, luns: Vec<Arc<PreparedLun>>) -> Result<(), ApiError> {
         let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
         let close = |lun: Arc<PreparedLun>| {
             let path = lun.image().spec.path.clone();
@@ -180,11 +180,11 @@ impl Manager {
             };
             failed.push(format!("{}: it is no longer served, but {reason}", path.display()));
         }
-        if failed.is_empty() { Ok(()) } else { Err(Refusal::failed(failed.join("; "))) }
+        if failed.is_empty() { Ok(()) } else { Err(ApiError::failed(failed.join("; "))) }
     }
 
     /// Removes a LUN, and closes its image unless another target exports it. Returns whether it was closed.
-    pub(crate) async fn end_lun(&self, named: Named) -> Result<bool, Refusal> {
+    pub(crate) async fn end_lun(&self, named: Named) -> Result<bool, ApiError> {
         self.record_removal(&named.target, vec![named.number]).await;
         hand_over(vec![named.lun.clone()]).await;
         self.remember_numbers();
@@ -217,7 +217,7 @@ impl Manager {
         &self,
         target: &IscsiName,
         new: &model::NewLun,
-    ) -> Result<(u16, Change<'_>), Refusal> {
+    ) -> Result<(u16, Change<'_>), ApiError> {
         let is_there = |number: u16| {
             let is_served = self.inventory().get(target).is_some_and(|own| own.luns.contains_key(&number));
             is_served || self.failed().contains_key(&LunAddress { target: target.clone(), number })
@@ -236,7 +236,7 @@ impl Manager {
                 Ok(_) | Err(BeginChangeError::UnderWay(Scope::Lun(_))) if new.number.is_none() => {}
                 Err(not_now) => return Err(not_now.into()),
                 Ok(_) => {
-                    return Err(Refusal::conflict(format!("target {target} has a LUN {number} already")));
+                    return Err(ApiError::conflict(format!("target {target} has a LUN {number} already")));
                 }
             }
             passed.insert(number);
@@ -260,7 +260,7 @@ impl Manager {
         number: u16,
         opened: OpenLun,
         change: Option<&Change<'_>>,
-    ) -> Result<Arc<PreparedLun>, Refusal> {
+    ) -> Result<Arc<PreparedLun>, ApiError> {
         let lun = opened.lun().clone();
         let groups = self.inventory().get(target).map(|own| own.portal_groups.clone()).unwrap_or_default();
         let adding = async {
@@ -300,7 +300,7 @@ impl Manager {
         target: &IscsiName,
         number: u16,
         lun: &PreparedLun,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         lun.keep_number(target, number);
         Ok(designator::record(lun, &lun.properties().identity, self.fallback_state.is_some())?)
     }
@@ -316,7 +316,7 @@ impl Manager {
         let store = Arc::new(MarkedState {
             is_synced: false.into(),
             store: reservations.store.clone(),
-            mark: lun.folder.counts().then(|| mark_of(root, lun.naa)),
+            mark: lun.folder.is_authoritative().then(|| mark_of(root, lun.naa)),
             file: DiskId::of(lun).file.unwrap_or_default(),
         });
         let reservations = ReservationConfig { store, ..reservations.clone() };
@@ -335,7 +335,7 @@ impl Manager {
         target: &IscsiName,
         number: u16,
         opened: &OpenLun,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let place = LunAddress { target: target.clone(), number }.to_string();
         let OpenLun::New(lun, _) = opened else { return Ok(()) };
         Ok(refuse_duplicate_identity(lun, &place, &self.served())?)
@@ -347,7 +347,7 @@ impl Manager {
         change: MediumChange,
         event: &str,
         work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, VolumeError> + Send + 'static,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, ApiError> {
         self.change_as(named, change, change != MediumChange::Same, event, work).await
     }
 
@@ -359,7 +359,7 @@ impl Manager {
         replaces_content: bool,
         event: &str,
         work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, VolumeError> + Send + 'static,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, ApiError> {
         let (lun, parents, busy) = (named.lun.clone(), self.parents.clone(), self.busy.clone());
         let health = self.health_of(named)?;
         let (server, LunAddress { target, number }) = (self.server.clone(), named.address());
@@ -389,17 +389,17 @@ impl Manager {
 ///
 /// # Errors
 /// Fails if `size` is smaller than the LUN or not a multiple of the block size.
-fn may_grow(lun: &PreparedLun, size: u64) -> Result<(), Refusal> {
+fn may_grow(lun: &PreparedLun, size: u64) -> Result<(), ApiError> {
     let geometry = lun.disk.geometry();
     if size < geometry.size {
-        return Err(Refusal::conflict(format!(
+        return Err(ApiError::conflict(format!(
             "it has {} bytes, and can only grow while it is served: initiators may have data beyond the new end. To \
              shrink it, remove the LUN, use `image resize`, and add it again",
             geometry.size
         )));
     }
     if !size.is_multiple_of(geometry.logical_block.into()) {
-        return Err(Refusal::malformed(format!(
+        return Err(ApiError::malformed(format!(
             "{size} bytes are not a multiple of its blocks of {} bytes",
             geometry.logical_block
         )));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use crate::ceph::ClientConfig;
 use crate::gateway::GatewayError;
 use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision, lost};
@@ -39,29 +39,29 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, GatewayError> + Send + 'static,
-) -> Result<T, Refusal> {
+) -> Result<T, ApiError> {
     match timeout(CEPH_TIMEOUT, tokio::task::spawn_blocking(work)).await {
-        Ok(Ok(done)) => done.map_err(|error| Refusal::conflict(error.to_string())),
-        Ok(Err(error)) => Err(Refusal::failed(error.to_string())),
-        Err(_) => Err(Refusal::failed(GatewayError::Timeout.to_string())),
+        Ok(Ok(done)) => done.map_err(|error| ApiError::conflict(error.to_string())),
+        Ok(Err(error)) => Err(ApiError::failed(error.to_string())),
+        Err(_) => Err(ApiError::failed(GatewayError::Timeout.to_string())),
     }
 }
 
 /// Fails if the group has no stored configuration (version 0). For callers that expect an existing group.
-pub(super) fn require_configured(revision: Revision) -> Result<Revision, Refusal> {
-    if revision.version > 0 { Ok(revision) } else { Err(Refusal::conflict(lost().to_string())) }
+pub(super) fn require_configured(revision: Revision) -> Result<Revision, ApiError> {
+    if revision.version > 0 { Ok(revision) } else { Err(ApiError::conflict(lost().to_string())) }
 }
 
-pub(super) fn stored_of(revision: &Revision) -> Result<Stored, Refusal> {
+pub(super) fn stored_of(revision: &Revision) -> Result<Stored, ApiError> {
     let secrets = revision.secrets.as_deref().map(String::as_str);
-    Stored::decode(revision.text.clone(), secrets).map_err(Refusal::conflict)
+    Stored::decode(revision.text.clone(), secrets).map_err(ApiError::conflict)
 }
 
 /// Combines this server's local settings from `own` with the gateway group's shared settings from `stored`.
-pub(super) fn settings_of(stored: &Stored, version: u64, own: ServeSpec) -> Result<ServeSpec, Refusal> {
-    let mut spec = own.with_shared(&stored.parse().map_err(Refusal::conflict)?);
+pub(super) fn settings_of(stored: &Stored, version: u64, own: ServeSpec) -> Result<ServeSpec, ApiError> {
+    let mut spec = own.with_shared(&stored.parse().map_err(ApiError::conflict)?);
     spec.ceph.has_changed = version > 1;
-    spec.check_rbd().map_err(Refusal::conflict)?;
+    spec.check_rbd().map_err(ApiError::conflict)?;
     Ok(spec)
 }
 
@@ -122,7 +122,7 @@ impl Group {
             return Ok(None);
         };
         let failed =
-            |refusal: Refusal| format!("cannot read the configuration of group {name}: {}", refusal.reason);
+            |refusal: ApiError| format!("cannot read the configuration of group {name}: {}", refusal.reason);
         let (client, place) = (spec.ceph.client.clone(), name.clone());
         let own = Stored::of(spec)?;
         let (sender, result) = mpsc::channel();
@@ -131,7 +131,7 @@ impl Group {
             .spawn(move || drop(sender.send(read())))
             .map_err(|error| error.to_string())?;
         let read = result.recv_timeout(CEPH_TIMEOUT).unwrap_or(Err(GatewayError::Timeout));
-        let (revision, store) = read.map_err(|error| failed(Refusal::conflict(error.to_string())))?;
+        let (revision, store) = read.map_err(|error| failed(ApiError::conflict(error.to_string())))?;
         let group =
             Self { store, gateway, own: Mutex::new([own.clone(), own.clone()]), report: Mutex::default() };
         if revision.version > 0 {
@@ -212,7 +212,7 @@ impl Group {
             self.start_with(&new, revision.head());
             Ok(Some(new))
         };
-        reading.await.map_err(|it: Refusal| format!("cannot read the group's configuration: {}", it.reason))
+        reading.await.map_err(|it: ApiError| format!("cannot read the group's configuration: {}", it.reason))
     }
 
     /// Publishes which configuration version this gateway has applied, so that later configuration changes
@@ -233,7 +233,7 @@ impl Group {
     pub(super) async fn call<T: Send + 'static>(
         &self,
         work: impl FnOnce(&GroupStore) -> Result<T, GatewayError> + Send + 'static,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, ApiError> {
         let store = self.store.clone();
         blocking(move || work(&store)).await
     }
@@ -243,10 +243,10 @@ impl Group {
         current: Revision,
         new: &Stored,
         force: bool,
-    ) -> Result<Option<Head>, Refusal> {
+    ) -> Result<Option<Head>, ApiError> {
         let current = if lock(&self.report).applied > 0 { require_configured(current)? } else { current };
         let (text, secrets) = (new.text.clone(), new.encoded_secrets());
-        let luns = luns_of(&new.parse().map_err(Refusal::conflict)?);
+        let luns = luns_of(&new.parse().map_err(ApiError::conflict)?);
         self.call(move |store| store.publish(&current, text, secrets, luns, force)).await
     }
 

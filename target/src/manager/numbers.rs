@@ -11,7 +11,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use lunkeep_common::name::IscsiName;
 
 use super::membership::blocking;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::{DiskId, Luns, Manager};
 use crate::image::{Access as Mode, Disk as _};
 use crate::lun::health::Block;
@@ -132,16 +132,16 @@ impl Manager {
         target: &IscsiName,
         number: u16,
         disk: DiskId,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let advice = "Choose another number, or remove the old disk on the initiators and use --force";
         let luns = Luns::from([(number, disk)]);
         self.refuse_swap(target, None, &luns)
-            .map_err(|reason| Refusal::conflict(format!("{reason}. {advice}")))?;
+            .map_err(|reason| ApiError::conflict(format!("{reason}. {advice}")))?;
         self.check_history(target, &self.access(Some(target))?, &luns, advice).await
     }
 
     /// The identity of the RBD image at `path`, if it has one.
-    async fn peek_rbd(&self, path: &Path) -> Result<Option<Naa>, Refusal> {
+    async fn peek_rbd(&self, path: &Path) -> Result<Option<Naa>, ApiError> {
         let (path, ceph) = (path.to_owned(), self.configuration.active().ceph.clone());
         blocking(move || Ok(rbd::peek(&path, &ceph))).await
     }
@@ -153,7 +153,7 @@ impl Manager {
         target: &IscsiName,
         number: u16,
         new: &LunSettings,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let may_create = is_rbd(&new.path) && (new.size.is_some() || new.from.is_some());
         if !may_create || self.peek_rbd(&new.path).await?.is_some() {
             return Ok(());
@@ -166,7 +166,7 @@ impl Manager {
         &self,
         target: &IscsiName,
         path: Option<&Path>,
-    ) -> Result<BTreeSet<u16>, Refusal> {
+    ) -> Result<BTreeSet<u16>, ApiError> {
         let path = path.filter(|path| is_remote(path) || path.exists()).map(real_name).unwrap_or_default();
         let mut new = DiskId { file: file_at(&path), path, ..DiskId::default() };
         if is_rbd(&new.path) {
@@ -245,7 +245,7 @@ impl Manager {
         self: &Arc<Self>,
         plan: &Plan,
         config: &ServeSpec,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let command = if config.ceph.group.is_some() { "group apply" } else { "reload" };
         let advice = format!(
             "Give each LUN its present number with `number = N`, or remove the old disk on the initiators and use \
@@ -258,7 +258,7 @@ impl Manager {
                 && let Some(format) = new.format.filter(|format| format.name() != named.lun.format.name())
                 && real_name(&new.path) == named.lun.path
             {
-                return Err(Refusal::conflict(format!(
+                return Err(ApiError::conflict(format!(
                     "LUN {address} would be another disk with the format {format}. Remove it on the initiators and \
                      use `ctl {command} --force`"
                 )));
@@ -266,11 +266,11 @@ impl Manager {
         }
         let (manager, copies) = (self.clone(), (plan.clone(), config.clone()));
         let finding = tokio::task::spawn_blocking(move || manager.disks_after(&copies.0, &copies.1));
-        for (name, luns) in finding.await.map_err(|error| Refusal::failed(error.to_string()))? {
+        for (name, luns) in finding.await.map_err(|error| ApiError::failed(error.to_string()))? {
             let mut specs = plan.changed_targets.iter().chain(&plan.added_targets);
             let new = specs.find(|(changed, _)| *changed == name).map(|(_, spec)| &spec.access);
             let allowed = self.refuse_swap(&name, new, &luns);
-            allowed.map_err(|reason| Refusal::conflict(format!("{reason}. {advice}")))?;
+            allowed.map_err(|reason| ApiError::conflict(format!("{reason}. {advice}")))?;
             let shows_more = plan.added_luns.iter().any(|(lun, _)| lun.target == name)
                 || plan.added_targets.iter().any(|(added, _)| *added == name)
                 || new.is_some_and(|new| self.extends_view(&name, new));

@@ -7,7 +7,7 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun as WireLun;
 
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::requests::lun_settings;
 use super::state::Manager;
 use crate::settings::ceph;
@@ -22,9 +22,9 @@ use crate::volume::rbd::{Export, Logins};
 
 impl Manager {
     /// The login restrictions of a served target.
-    pub(crate) fn logins(&self, target: &IscsiName) -> Result<Logins, Refusal> {
+    pub(crate) fn logins(&self, target: &IscsiName) -> Result<Logins, ApiError> {
         let found = self.inventory().get(target).map(|own| Logins::new(&own.access));
-        found.ok_or_else(|| Refusal::absent(format!("there is no target {target}")))
+        found.ok_or_else(|| ApiError::absent(format!("there is no target {target}")))
     }
 
     /// Opens LUN `number` of `target`. It must not duplicate a served LUN, nor any of `others`, which are
@@ -35,9 +35,9 @@ impl Manager {
         number: u16,
         new: &model::NewLun,
         others: &BTreeMap<u16, OpenLun>,
-    ) -> Result<OpenLun, Refusal> {
+    ) -> Result<OpenLun, ApiError> {
         if number > WireLun::NUMBER_MAX {
-            return Err(Refusal::malformed(format!("LUN numbers go from 0 to {}", WireLun::NUMBER_MAX)));
+            return Err(ApiError::malformed(format!("LUN numbers go from 0 to {}", WireLun::NUMBER_MAX)));
         }
         let image = lun_settings(new)?;
         let opened = match &image {
@@ -50,7 +50,7 @@ impl Manager {
             image.as_ref().filter(|it| is_rbd(&it.path) && it.from.is_some() && !opened.lun().created)
         {
             opened.give_up();
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "{} exists already; serve it without `from`, for example with `ctl lun add`",
                 image.path.display()
             )));
@@ -66,17 +66,17 @@ impl Manager {
         target: &IscsiName,
         same_as: &str,
         others: &BTreeMap<u16, OpenLun>,
-    ) -> Result<OpenLun, Refusal> {
+    ) -> Result<OpenLun, ApiError> {
         let named = self.named(same_as)?;
         if gateway_of(&named.lun).is_some() {
-            return Err(Refusal::conflict(ceph::no_same_as(named.name())));
+            return Err(ApiError::conflict(ceph::no_same_as(named.name())));
         }
         let taken = self
             .inventory()
             .get(target)
             .is_some_and(|own| own.luns.values().any(|lun| Arc::ptr_eq(lun, &named.lun)));
         if taken || others.values().any(|other| Arc::ptr_eq(other.lun(), &named.lun)) {
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "target {target} exports {same_as} already: an initiator would see it as two disks"
             )));
         }
@@ -90,7 +90,7 @@ impl Manager {
         number: u16,
         spec: LunSettings,
         others: &BTreeMap<u16, OpenLun>,
-    ) -> Result<OpenLun, Refusal> {
+    ) -> Result<OpenLun, ApiError> {
         let mut served = self.served();
         let soon = others.iter().map(|(number, lun)| (format!("{target}/{number}"), lun.lun().clone()));
         served.extend(soon);
@@ -104,7 +104,7 @@ impl Manager {
         number: u16,
         spec: LunSettings,
         served: Vec<(String, Arc<PreparedLun>)>,
-    ) -> Result<OpenLun, Refusal> {
+    ) -> Result<OpenLun, ApiError> {
         let place = LunAddress { target: target.clone(), number }.to_string();
         if is_rbd(&spec.path) {
             let export = Export {
@@ -126,6 +126,6 @@ impl Manager {
             designator::refuse_fenced(&spec, &state, fallback.is_some())?;
             Ok(OpenLun::open_image(&spec, &state, &parents, &place, &served)?)
         });
-        opening.await.map_err(|error| Refusal::failed(error.to_string()))?
+        opening.await.map_err(|error| ApiError::failed(error.to_string()))?
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use lunkeep_common::name::IscsiName;
 
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::{Manager, Named};
 use crate::backend::Backend;
 use crate::backend::file::ParentFolders;
@@ -37,8 +37,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(35);
 
 impl Named {
     /// Fails if this is an RBD LUN. For commands that support only image files.
-    pub(crate) fn refuse_rbd(&self, advice: &str) -> Result<(), Refusal> {
-        let refusal = |_| Err(Refusal::conflict(format!("{} is an RBD LUN: {advice}", self.name())));
+    pub(crate) fn refuse_rbd(&self, advice: &str) -> Result<(), ApiError> {
+        let refusal = |_| Err(ApiError::conflict(format!("{} is an RBD LUN: {advice}", self.name())));
         gateway_of(&self.lun).map_or(Ok(()), refusal)
     }
 }
@@ -51,9 +51,9 @@ impl Manager {
         export: Export,
         place: String,
         served: &[(String, Arc<PreparedLun>)],
-    ) -> Result<OpenLun, Refusal> {
+    ) -> Result<OpenLun, ApiError> {
         if let Some((first, _)) = served.iter().find(|(_, lun)| lun.image().spec.path == spec.path) {
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "{} is given twice, as {first} and as {place}; an RBD image can back only one LUN",
                 spec.path.display()
             )));
@@ -62,7 +62,7 @@ impl Manager {
             self.refuse_old_name(golden).await?;
         }
         let in_force = self.configuration.active();
-        ceph::needs_aptpl(&in_force.settings).map_err(Refusal::conflict)?;
+        ceph::needs_aptpl(&in_force.settings).map_err(ApiError::conflict)?;
         let (ceph, bound) = (self.configuration.active().ceph.clone(), self.portals.clone());
         let (state, leaving) = (self.state.clone(), self.leaving.clone());
         let opening = tokio::task::spawn_blocking(move || {
@@ -81,9 +81,9 @@ impl Manager {
         // Time out, because a hung open would block later changes to the group's configuration. A LUN that
         // opens after the timeout is closed again.
         let Ok(opened) = tokio::time::timeout(OPEN_TIMEOUT, opening).await else {
-            return Err(Refusal::failed(format!("{place}: Ceph or the state directory does not respond")));
+            return Err(ApiError::failed(format!("{place}: Ceph or the state directory does not respond")));
         };
-        opened.map_err(|error| Refusal::failed(error.to_string()))?
+        opened.map_err(|error| ApiError::failed(error.to_string()))?
     }
 
     /// Reverts those of `luns` that are RBD images and have the snapshot `name`, and returns their numbers.
@@ -93,7 +93,7 @@ impl Manager {
         name: &str,
         may_be_partial: bool,
         force: bool,
-    ) -> Result<Vec<u16>, Refusal> {
+    ) -> Result<Vec<u16>, ApiError> {
         let instance = |named: &Named| Some((named.number, gateway_of(&named.lun)?.instance()?));
         let mut instances: BTreeMap<_, _> = luns.iter().filter_map(instance).collect();
         let mut having = Vec::new();
@@ -108,7 +108,7 @@ impl Manager {
             }
         }
         if !having.is_empty() && !may_be_partial {
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "snapshot {name} is partial: it was not taken of all LUNs at one instant. Use --partial to revert only the LUNs that have it"
             )));
         }
@@ -142,13 +142,13 @@ impl Manager {
         instance: Option<String>,
         name: &str,
         force: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let (lun, snapshot) = (named.lun.clone(), name.to_owned());
         let taken =
             tokio::task::spawn_blocking(move || gateway_of(&lun).map_or(Ok(()), GatewayLun::take_over));
-        let taken = taken.await.map_err(|error| Refusal::failed(error.to_string()))?;
+        let taken = taken.await.map_err(|error| ApiError::failed(error.to_string()))?;
         taken.map_err(|reason| {
-            Refusal::conflict(format!("{} must move to this gateway for a revert: {reason}", named.name()))
+            ApiError::conflict(format!("{} must move to this gateway for a revert: {reason}", named.name()))
         })?;
         let work = move |lun: &PreparedLun, _: &Arc<ParentFolders>| {
             gateway_of(lun)
@@ -160,7 +160,7 @@ impl Manager {
         // Unprotect the RBD snapshots only after I/O has resumed, since unprotecting may wait for unrelated
         // pools.
         let release = |lun: &GatewayLun| lun.release_snapshots().map_err(|error| error.to_string());
-        if let Err(Refusal { reason, .. }) = maintain(named.lun.clone(), release).await {
+        if let Err(ApiError { reason, .. }) = maintain(named.lun.clone(), release).await {
             tracing::warn!(lun = named.name(), reason, "snapshot {name} is still protected");
         }
         reverted
@@ -174,7 +174,7 @@ impl Manager {
         plan: &Plan,
         name: &IscsiName,
         access: &AccessRules,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let mut shared = self.inventoried();
         shared.retain(|(at, lun)| at.target == *name && gateway_of(lun).is_some());
         let ceph = &self.configuration.active().ceph;
@@ -183,12 +183,12 @@ impl Manager {
         }
         let (old, new) = (self.logins(name)?, Logins::new(access));
         if !old.admits_the_same(&new) {
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "the CHAP users and allowed initiators of {name} must be equal on all gateways; to change them, set `group` on all gateways, or stop them"
             )));
         }
         match shared.iter().find(|(at, _)| plan.keeps(at) && old.masks(at.number) != new.masks(at.number)) {
-            Some((at, _)) => Err(Refusal::conflict(format!(
+            Some((at, _)) => Err(ApiError::conflict(format!(
                 "the initiators that see LUN {at} must be equal on all gateways; to change them, set `group` on all gateways, or remove the LUN from them"
             ))),
             None => Ok(()),
@@ -199,47 +199,48 @@ impl Manager {
 async fn maintain<T: Send + 'static>(
     lun: Arc<PreparedLun>,
     work: impl FnOnce(&GatewayLun) -> Result<T, String> + Send + 'static,
-) -> Result<T, Refusal> {
+) -> Result<T, ApiError> {
     let working = tokio::task::spawn_blocking(move || {
-        let gateway = gateway_of(&lun).ok_or_else(|| Refusal::failed("the LUN is not an RBD LUN"))?;
-        work(gateway).map_err(Refusal::conflict)
+        let gateway = gateway_of(&lun).ok_or_else(|| ApiError::failed("the LUN is not an RBD LUN"))?;
+        work(gateway).map_err(ApiError::conflict)
     });
     let Ok(done) = tokio::time::timeout(MAINTENANCE_TIMEOUT, working).await else {
-        return Err(Refusal::failed(format!("{}. The change may still be made", GatewayError::Timeout)));
+        return Err(ApiError::failed(format!("{}. The change may still be made", GatewayError::Timeout)));
     };
-    done.map_err(|error| Refusal::failed(error.to_string()))?
+    done.map_err(|error| ApiError::failed(error.to_string()))?
 }
 
 /// Fails unless this gateway's copy of a LUN's reservations is up to date, and all gateways enforce the
 /// latest change.
-pub(super) async fn confirm_reservations(named: Named) -> Result<(), Refusal> {
+pub(super) async fn confirm_reservations(named: Named) -> Result<(), ApiError> {
     let Some(confirmation) = named.lun.unit.reservations.ownership.confirmation() else { return Ok(()) };
     if tokio::time::timeout(CONFIRMATION_TIMEOUT, confirmation).await == Ok(true) {
         return Ok(());
     }
-    Err(Refusal::failed(format!(
+    Err(ApiError::failed(format!(
         "the reservations of LUN {} are not confirmed by all its gateways; see `ctl status`",
         named.name()
     )))
 }
 
 /// Fails if the LUN has an unfinished revert to `snapshot`. `None` matches any snapshot.
-fn refuse_reverting(named: &Named, snapshot: Option<&str>) -> Result<(), Refusal> {
+fn refuse_reverting(named: &Named, snapshot: Option<&str>) -> Result<(), ApiError> {
     let unfinished = gateway_of(&named.lun).and_then(GatewayLun::reverting);
     match unfinished.filter(|name| snapshot.is_none_or(|snapshot| snapshot == name)) {
-        Some(name) => {
-            Err(Refusal::conflict(format!("the revert of {} to snapshot {name} has not ended", named.name())))
-        }
+        Some(name) => Err(ApiError::conflict(format!(
+            "the revert of {} to snapshot {name} has not ended",
+            named.name()
+        ))),
         None => Ok(()),
     }
 }
 
 /// Grows a LUN that another gateway owns.
-pub(crate) async fn grow_elsewhere(named: &Named, size: u64) -> Result<model::LunChanged, Refusal> {
+pub(crate) async fn grow_elsewhere(named: &Named, size: u64) -> Result<model::LunChanged, ApiError> {
     refuse_reverting(named, None)?;
     let resize = move |image: &Image| Ok(Backend::resize(image, size).wait());
     let resized = maintain(named.lun.clone(), move |lun| lun.modify(resize)).await?;
-    resized.map_err(|error| Refusal::conflict(format!("{}: {error}", named.name())))?;
+    resized.map_err(|error| ApiError::conflict(format!("{}: {error}", named.name())))?;
     // Wait until the owner publishes the new size, so that a later relative resize starts from it.
     let deadline = tokio::time::Instant::now() + SIZE_TIMEOUT;
     while named.changed().size < size && tokio::time::Instant::now() < deadline {
@@ -249,7 +250,7 @@ pub(crate) async fn grow_elsewhere(named: &Named, size: u64) -> Result<model::Lu
 }
 
 /// Removes the snapshot `name` from those of `luns` that are RBD images and have it. Returns their numbers.
-pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str) -> Result<Vec<u16>, Refusal> {
+pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str) -> Result<Vec<u16>, ApiError> {
     let mut numbers = Vec::new();
     for named in luns.into_iter().filter(|named| gateway_of(&named.lun).is_some()) {
         refuse_reverting(&named, Some(name))?;
@@ -258,7 +259,7 @@ pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str) -> Result<Vec<
             Ok(removed) => numbers.extend(removed.then_some(named.number)),
             Err(refusal) if numbers.is_empty() => return Err(refusal),
             Err(refusal) => {
-                return Err(Refusal::failed(format!(
+                return Err(ApiError::failed(format!(
                     "{}; it was deleted from LUNs {numbers:?}",
                     refusal.reason
                 )));
@@ -269,15 +270,15 @@ pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str) -> Result<Vec<
 }
 
 /// Creates an RBD snapshot. The default name is the lowest unused number.
-pub(crate) async fn snapshot(named: &Named, name: Option<String>) -> Result<model::Snapshot, Refusal> {
+pub(crate) async fn snapshot(named: &Named, name: Option<String>) -> Result<model::Snapshot, ApiError> {
     let (lun, path) = (named.lun.clone(), named.lun.image().spec.path.clone());
     let is_invalid =
         |name: &&String| name.is_empty() || name.contains(['/', '@']) || name.contains(char::is_control);
     if let Some(name) = name.as_ref().filter(is_invalid) {
-        return Err(Refusal::malformed(format!("{name:?} cannot be the name of an RBD snapshot")));
+        return Err(ApiError::malformed(format!("{name:?} cannot be the name of an RBD snapshot")));
     }
     if lun.disk.geometry().read_only {
-        return Err(Refusal::conflict(format!("{} is served read-only", path.display())));
+        return Err(ApiError::conflict(format!("{} is served read-only", path.display())));
     }
     refuse_reverting(named, None)?;
     let create = move |image: &Image| {

@@ -9,7 +9,7 @@ use crate::volume::error::PrepareError;
 
 /// An error with its HTTP status.
 #[derive(Clone, Debug)]
-pub struct Refusal {
+pub struct ApiError {
     /// The HTTP status.
     pub status: StatusCode,
     /// The error message.
@@ -24,7 +24,7 @@ pub struct Body {
     pub error: String,
 }
 
-impl Refusal {
+impl ApiError {
     /// 400: the request is invalid.
     pub fn malformed(reason: impl Into<String>) -> Self {
         Self { status: StatusCode::BAD_REQUEST, reason: reason.into() }
@@ -46,7 +46,7 @@ impl Refusal {
     }
 }
 
-impl From<ChangeError> for Refusal {
+impl From<ChangeError> for ApiError {
     fn from(error: ChangeError) -> Self {
         let reason = error.to_string();
         match error {
@@ -62,19 +62,19 @@ impl From<ChangeError> for Refusal {
     }
 }
 
-impl From<PrepareError> for Refusal {
+impl From<PrepareError> for ApiError {
     fn from(error: PrepareError) -> Self {
         Self::conflict(error.to_string())
     }
 }
 
-impl From<StoreError> for Refusal {
+impl From<StoreError> for ApiError {
     fn from(error: StoreError) -> Self {
         Self::failed(error.to_string())
     }
 }
 
-impl From<TooManyPorts> for Refusal {
+impl From<TooManyPorts> for ApiError {
     fn from(error: TooManyPorts) -> Self {
         Self::conflict(error.to_string())
     }

@@ -20,7 +20,7 @@ use lunkeep_common::text::escape;
 
 use super::changes::{self, BeginChangeError, Scope};
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::{Manager, Named, ServedTarget};
 use super::targets::all_ended;
 use crate::image::Disk as _;
@@ -64,7 +64,7 @@ fn lines(reasons: &[String]) -> String {
 
 impl Manager {
     /// Rereads and applies the configuration.
-    pub(crate) async fn reload(self: Arc<Self>, request: model::Reload) -> Result<model::Reloaded, Refusal> {
+    pub(crate) async fn reload(self: Arc<Self>, request: model::Reload) -> Result<model::Reloaded, ApiError> {
         self.try_reload(request, None).await?
     }
 
@@ -74,13 +74,13 @@ impl Manager {
         self: &Arc<Self>,
         group: &ServeSpec,
         request: model::Reload,
-    ) -> Result<model::Reloaded, Refusal> {
+    ) -> Result<model::Reloaded, ApiError> {
         self.clone().try_reload(request, Some(group)).await?
     }
 
     /// As [`Self::reload`], but waits for conflicting changes: the sender of a signal cannot be asked to
     /// retry.
-    pub(crate) async fn reload_when_possible(self: Arc<Self>) -> Result<model::Reloaded, Refusal> {
+    pub(crate) async fn reload_when_possible(self: Arc<Self>) -> Result<model::Reloaded, ApiError> {
         let reload = async {
             loop {
                 match self.clone().try_reload(model::Reload::default(), None).await {
@@ -96,7 +96,7 @@ impl Manager {
         self: Arc<Self>,
         request: model::Reload,
         group: Option<&ServeSpec>,
-    ) -> Result<Result<model::Reloaded, Refusal>, BeginChangeError> {
+    ) -> Result<Result<model::Reloaded, ApiError>, BeginChangeError> {
         let _alone = self.changes.begin(vec![Scope::Configuration])?;
         let mut renamed = Vec::new();
         let reading = async {
@@ -147,10 +147,10 @@ impl Manager {
     }
 
     /// Serves a configured LUN that could not be opened before.
-    pub(super) async fn open_failed(&self, address: &LunAddress) -> Result<model::LunChanged, Refusal> {
+    pub(super) async fn open_failed(&self, address: &LunAddress) -> Result<model::LunChanged, ApiError> {
         let config = self.configuration.current();
         if let Some(image) = config.image(address).filter(|image| !is_remote(&image.path)) {
-            probe::check(image, &self.state).map_err(|error| Refusal::conflict(error.to_string()))?;
+            probe::check(image, &self.state).map_err(|error| ApiError::conflict(error.to_string()))?;
         }
         let image = config.image(address).map(|image| Scope::image(&image.path));
         let _under_way =
@@ -176,12 +176,12 @@ impl Manager {
     }
 
     /// The images that the reload `plan` will open, as `Scope`s to lock against concurrent changes.
-    async fn images_touched_by(&self, plan: &Plan) -> Result<Vec<Scope>, Refusal> {
+    async fn images_touched_by(&self, plan: &Plan) -> Result<Vec<Scope>, ApiError> {
         let paths: Vec<_> = images_of(plan).map(|(.., image)| image.path.clone()).collect();
         let finding =
             tokio::task::spawn_blocking(move || paths.iter().map(|path| Scope::image(path)).collect());
         match tokio::time::timeout(CHECK_TIMEOUT, finding).await {
-            Ok(found) => found.map_err(|error| Refusal::failed(error.to_string())),
+            Ok(found) => found.map_err(|error| ApiError::failed(error.to_string())),
             Err(_) => Err(unchanged(NO_ANSWER.into())),
         }
     }
@@ -212,7 +212,7 @@ impl Manager {
         self: &Arc<Self>,
         group: Option<&ServeSpec>,
         renamed: &mut Vec<(LunAddress, PathBuf)>,
-    ) -> Result<(ServeSpec, ServeSpec, Plan), Refusal> {
+    ) -> Result<(ServeSpec, ServeSpec, Plan), ApiError> {
         let mut old = self.configuration.current();
         let new = match group {
             Some(group) => old.clone().with_shared(group),
@@ -238,10 +238,10 @@ impl Manager {
         Ok((old, new, plan))
     }
 
-    async fn read_file(self: &Arc<Self>, active: &ServeSpec) -> Result<ServeSpec, Refusal> {
+    async fn read_file(self: &Arc<Self>, active: &ServeSpec) -> Result<ServeSpec, ApiError> {
         let reader = self.clone();
         let reading = tokio::task::spawn_blocking(move || (reader.configuration.read)());
-        let read = reading.await.map_err(|error| Refusal::failed(error.to_string()))?;
+        let read = reading.await.map_err(|error| ApiError::failed(error.to_string()))?;
         let file = self.configuration.named(read.map_err(unchanged)?);
         match &self.configuration.group {
             Some(group) if file.ceph.group == active.ceph.group => {
@@ -257,7 +257,7 @@ impl Manager {
         old: &ServeSpec,
         mut new: ServeSpec,
         mut plan: Plan,
-    ) -> Result<model::Reloaded, Refusal> {
+    ) -> Result<model::Reloaded, ApiError> {
         self.carry_over_unsaved(&mut plan, old);
         plan.io.iter().try_for_each(|change| self.check_io(change)).map_err(unchanged)?;
         let looking = {
@@ -271,13 +271,13 @@ impl Manager {
                 // numbers, since their identity is unknown. `open_failed` checks them later.
                 broken.keys().filter(|_| new.ceph.group.is_some()).for_each(|lun| drop(plan.leave_out(lun)));
                 let numbers = manager.refuse_renumbering(&plan, &new).await;
-                numbers.map(|()| broken).map_err(|refusal| Refusal::conflict(escape(refusal.reason)))
+                numbers.map(|()| broken).map_err(|refusal| ApiError::conflict(escape(refusal.reason)))
             })
         };
         // Spawned so that the timeout fires even if the check blocks on a file.
         let looked = match tokio::time::timeout(CHECK_TIMEOUT, tokio::spawn(looking)).await {
-            Ok(looked) => looked.map_err(|error| Refusal::failed(error.to_string()))?,
-            Err(_) => Err(Refusal::conflict(NO_ANSWER)),
+            Ok(looked) => looked.map_err(|error| ApiError::failed(error.to_string()))?,
+            Err(_) => Err(ApiError::conflict(NO_ANSWER)),
         };
         let mut broken = FailedLuns::new();
         for (lun, failed) in looked.map_err(|refusal| unchanged(refusal.reason))? {
@@ -344,11 +344,11 @@ impl Manager {
     ///
     /// # Errors
     /// Lists every other image that could not be served.
-    async fn check_planned_images(&self, plan: &Plan, config: &ServeSpec) -> Result<FailedLuns, Refusal> {
+    async fn check_planned_images(&self, plan: &Plan, config: &ServeSpec) -> Result<FailedLuns, ApiError> {
         let (mut new, mut open, mut wrong) = (Vec::new(), Vec::new(), Vec::new());
         let mut served = self.served_where(|own| plan.keeps(own));
         let updated = plan.updated_luns.iter().map(|(lun, image)| Ok((self.named(&lun.to_string())?, image)));
-        let updated = updated.collect::<Result<Vec<_>, Refusal>>()?;
+        let updated = updated.collect::<Result<Vec<_>, ApiError>>()?;
         let mut unchanged = served.clone();
         unchanged.retain(|(_, lun)| !updated.iter().any(|(named, _)| Arc::ptr_eq(&named.lun, lun)));
         let mut seen = Seen::configured(&unchanged);
@@ -422,9 +422,9 @@ impl Manager {
             }
             (wrong, broken)
         });
-        let (more, broken) = looking.await.map_err(|error| Refusal::failed(error.to_string()))?;
+        let (more, broken) = looking.await.map_err(|error| ApiError::failed(error.to_string()))?;
         wrong.extend(more);
-        if wrong.is_empty() { Ok(broken) } else { Err(Refusal::conflict(lines(&wrong))) }
+        if wrong.is_empty() { Ok(broken) } else { Err(ApiError::conflict(lines(&wrong))) }
     }
 
     /// Finds the LUNs that the reload would add, but whose address is taken by a LUN added with `ctl`.
@@ -436,7 +436,7 @@ impl Manager {
     }
 
     /// Opens the images of the LUNs that the reload adds, except images that a served LUN still uses.
-    async fn open_all(&self, plan: &Plan) -> Result<Opened, Refusal> {
+    async fn open_all(&self, plan: &Plan) -> Result<Opened, ApiError> {
         let mut opened = Opened::new();
         match self.open_into(plan, &mut opened).await {
             Ok(()) => Ok(opened),
@@ -447,7 +447,7 @@ impl Manager {
         }
     }
 
-    async fn open_into(&self, plan: &Plan, opened: &mut Opened) -> Result<(), Refusal> {
+    async fn open_into(&self, plan: &Plan, opened: &mut Opened) -> Result<(), ApiError> {
         for (name, number, image) in images_of(plan) {
             if self.in_use(image, plan, (name, number))?.is_some() {
                 continue;
@@ -478,7 +478,7 @@ impl Manager {
         wanted: &LunSettings,
         plan: &Plan,
         to: (&IscsiName, u16),
-    ) -> Result<Option<Use>, Refusal> {
+    ) -> Result<Option<Use>, ApiError> {
         let path = real_name(&wanted.path);
         let inventory = self.inventory();
         let luns_of = |(name, target): (&IscsiName, &ServedTarget)| {
@@ -533,10 +533,10 @@ impl Manager {
         mut opened: Opened,
         old: &ServeSpec,
         new: &mut ServeSpec,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let (wanted, mut gone) = (new.clone(), Vec::new());
         let mut failed = Vec::new();
-        let mut fails = |what: &(dyn Display + Sync), done: Result<(), Refusal>| {
+        let mut fails = |what: &(dyn Display + Sync), done: Result<(), ApiError>| {
             let refusal = done.err();
             failed.extend(refusal.as_ref().map(|refusal| format!("{what}: {}", refusal.reason)));
             refusal.is_some()
@@ -615,7 +615,7 @@ impl Manager {
         if failed.is_empty() {
             return Ok(());
         }
-        Err(Refusal::failed(format!(
+        Err(ApiError::failed(format!(
             "the configuration was applied except for the following; fix it and reload again:\n{}",
             lines(&failed)
         )))
@@ -644,7 +644,7 @@ impl Manager {
         }
     }
 
-    async fn set(&self, name: &IscsiName, spec: &TargetSpec) -> Result<(), Refusal> {
+    async fn set(&self, name: &IscsiName, spec: &TargetSpec) -> Result<(), ApiError> {
         let is_unsettled = self.configuration.unsettled().contains(name);
         let excluded = self.set_target(name, spec.clone(), is_unsettled).await?;
         all_ended(self.server.end_excluded(excluded, None).await).map(drop)
@@ -655,7 +655,7 @@ impl Manager {
         name: &IscsiName,
         spec: &TargetSpec,
         mut luns: BTreeMap<u16, OpenLun>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let logins = Logins::new(&spec.access);
         for (number, source) in &spec.luns {
             if let (LunSource::Image(image), false) = (source, luns.contains_key(number)) {
@@ -677,7 +677,12 @@ impl Manager {
     }
 
     /// Adds a LUN to an existing target as `config` describes it, using `early` if it is already open.
-    async fn put(&self, lun: &LunAddress, config: &ServeSpec, early: Option<OpenLun>) -> Result<(), Refusal> {
+    async fn put(
+        &self,
+        lun: &LunAddress,
+        config: &ServeSpec,
+        early: Option<OpenLun>,
+    ) -> Result<(), ApiError> {
         let open = match early {
             None => self.open_configured(lun, config).await?,
             early => early,
@@ -691,7 +696,7 @@ impl Manager {
         &self,
         lun: &LunAddress,
         config: &ServeSpec,
-    ) -> Result<Option<OpenLun>, Refusal> {
+    ) -> Result<Option<OpenLun>, ApiError> {
         let (target, others) = (&lun.target, BTreeMap::new());
         Ok(Some(match config.lun(lun) {
             _ if self.named(&lun.to_string()).is_ok() => return Ok(None),
@@ -702,7 +707,7 @@ impl Manager {
                 self.open_same(target, &origin.to_string(), &others)?
             }
             _ => {
-                return Err(Refusal::conflict(
+                return Err(ApiError::conflict(
                     "the LUN named in `same_as` is missing or has a different image",
                 ));
             }
@@ -710,8 +715,8 @@ impl Manager {
     }
 }
 
-fn unchanged(reason: String) -> Refusal {
-    Refusal::conflict(format!("{reason}\nnothing was changed"))
+fn unchanged(reason: String) -> ApiError {
+    ApiError::conflict(format!("{reason}\nnothing was changed"))
 }
 
 /// Whether the running `lun` has the image and options that `wanted` specifies, so that restarting with

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::Manager;
 use crate::settings::ceph::snapshot_of;
 use crate::settings::lun::LunSettings;
@@ -13,14 +13,14 @@ use crate::settings::spec::LunAddress;
 use crate::volume::lun::{PreparedLun, gateway_of};
 
 /// Whether `path` names the image that `lun` serves.
-async fn is_named(lun: Arc<PreparedLun>, path: &Path) -> Result<bool, Refusal> {
+async fn is_named(lun: Arc<PreparedLun>, path: &Path) -> Result<bool, ApiError> {
     let Some(name) = path.to_str().and_then(|path| path.parse().ok()) else { return Ok(false) };
     let asking =
         tokio::task::spawn_blocking(move || gateway_of(&lun).map_or(Ok(false), |lun| lun.is_named(name)));
     asking
         .await
-        .map_err(|error| Refusal::failed(error.to_string()))?
-        .map_err(|error| Refusal::conflict(error.to_string()))
+        .map_err(|error| ApiError::failed(error.to_string()))?
+        .map_err(|error| ApiError::conflict(error.to_string()))
 }
 
 impl Manager {
@@ -30,7 +30,7 @@ impl Manager {
         &self,
         old: &mut ServeSpec,
         new: &ServeSpec,
-    ) -> Result<Vec<(LunAddress, PathBuf)>, Refusal> {
+    ) -> Result<Vec<(LunAddress, PathBuf)>, ApiError> {
         let mut renamed = Vec::new();
         for (address, lun) in self.inventoried() {
             let (Some(before), Some(after)) = (old.image(&address), new.image(&address)) else { continue };
@@ -59,13 +59,13 @@ impl Manager {
 
     /// Fails if the clone source `golden`, an RBD snapshot, uses the old name of a served image that has been
     /// renamed.
-    pub(super) async fn refuse_old_name(&self, golden: &Path) -> Result<(), Refusal> {
+    pub(super) async fn refuse_old_name(&self, golden: &Path) -> Result<(), ApiError> {
         let Some((image, _)) = snapshot_of(golden) else { return Ok(()) };
         let path = PathBuf::from(image.to_string());
         for (address, lun) in self.inventoried() {
             let has_name = lun.image().spec.path == path;
             if has_name && !is_named(lun, &path).await? {
-                return Err(Refusal::conflict(format!(
+                return Err(ApiError::conflict(format!(
                     "the image of LUN {address} is no longer named {image}; put its new name into the configuration, or \
                      clone rbd:POOL/NEW-NAME@SNAPSHOT"
                 )));

@@ -11,7 +11,7 @@ use std::time::Duration;
 use rustix::fs::{Advice, fadvise};
 
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::Manager;
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::device::MediumChange;
@@ -61,7 +61,7 @@ impl Manager {
     pub(crate) async fn reopen_lun(
         self: Arc<Self>,
         request: model::ForceLun,
-    ) -> Result<model::LunChanged, Refusal> {
+    ) -> Result<model::LunChanged, ApiError> {
         if let Some(address) = self.failed_at(&request.lun) {
             return self.open_failed(&address).await;
         }
@@ -73,8 +73,8 @@ impl Manager {
         let planning = tokio::task::spawn_blocking(move || {
             plan(&lun, state.or_fallback(&lun.path, fallback.as_deref()), &parents, &checked, request.force)
         });
-        let plan = planning.await.map_err(|error| Refusal::failed(error.to_string()))?;
-        let refused = |reason: &dyn Display| Refusal::conflict(format!("{}: {reason}", named.name()));
+        let plan = planning.await.map_err(|error| ApiError::failed(error.to_string()))?;
+        let refused = |reason: &dyn Display| ApiError::conflict(format!("{}: {reason}", named.name()));
         let plan = plan.map_err(|error| refused(&error))?;
         if let Some(size) = plan.size {
             self.server.check_resize(&named.target, named.number, size).map_err(|reason| refused(&reason))?;

@@ -6,40 +6,40 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun as WireLun;
 
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use crate::server::config::Redirect;
 use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::paths::is_remote;
 use crate::settings::secret;
 use crate::settings::spec::{Authentication, Credential, LunSpec, Secret, redirect_to};
 
-pub(crate) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, Refusal> {
-    text.parse().map_err(|error: T::Err| Refusal::malformed(error.to_string()))
+pub(crate) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, ApiError> {
+    text.parse().map_err(|error: T::Err| ApiError::malformed(error.to_string()))
 }
 
-pub(crate) fn iscsi_name(text: &str) -> Result<IscsiName, Refusal> {
-    IscsiName::foreign(text).map_err(|error| Refusal::malformed(error.to_string()))
+pub(crate) fn iscsi_name(text: &str) -> Result<IscsiName, ApiError> {
+    IscsiName::foreign(text).map_err(|error| ApiError::malformed(error.to_string()))
 }
 
-pub(crate) fn block_size(bytes: Option<u32>) -> Result<Option<u32>, Refusal> {
+pub(crate) fn block_size(bytes: Option<u32>) -> Result<Option<u32>, ApiError> {
     match bytes {
         None | Some(512 | 4096) => Ok(bytes),
-        Some(other) => Err(Refusal::malformed(format!("the block size must be 512 or 4096, not {other}"))),
+        Some(other) => Err(ApiError::malformed(format!("the block size must be 512 or 4096, not {other}"))),
     }
 }
 
-pub(crate) fn absolute(path: &Path) -> Result<(), Refusal> {
+pub(crate) fn absolute(path: &Path) -> Result<(), ApiError> {
     if path.is_absolute() {
         Ok(())
     } else {
-        Err(Refusal::malformed(format!("{} is not an absolute path", path.display())))
+        Err(ApiError::malformed(format!("{} is not an absolute path", path.display())))
     }
 }
 
 /// The spec of a medium to insert into an existing LUN.
-pub(crate) fn medium_spec(path: &Path, asked: &model::InsertMedium) -> Result<LunSpec, Refusal> {
+pub(crate) fn medium_spec(path: &Path, asked: &model::InsertMedium) -> Result<LunSpec, ApiError> {
     if is_remote(path) {
-        return Err(Refusal::malformed(
+        return Err(ApiError::malformed(
             "an RBD image or NBD export cannot be a removable medium; serve it with `lun add`",
         ));
     }
@@ -55,55 +55,55 @@ pub(crate) fn medium_spec(path: &Path, asked: &model::InsertMedium) -> Result<Lu
     })
 }
 
-pub(crate) fn redirect(asked: &model::Redirect) -> Result<Redirect, Refusal> {
-    let to = redirect_to(&asked.to).map_err(Refusal::malformed)?;
+pub(crate) fn redirect(asked: &model::Redirect) -> Result<Redirect, ApiError> {
+    let to = redirect_to(&asked.to).map_err(ApiError::malformed)?;
     Ok(Redirect { to, permanent: asked.permanent })
 }
 
 /// The number that was asked for, or the lowest that is free.
-pub(crate) fn free_number(wanted: Option<u16>, taken: impl Fn(u16) -> bool) -> Result<u16, Refusal> {
+pub(crate) fn free_number(wanted: Option<u16>, taken: impl Fn(u16) -> bool) -> Result<u16, ApiError> {
     let free = || (0..=WireLun::NUMBER_MAX).find(|number| !taken(*number));
-    wanted.or_else(free).ok_or_else(|| Refusal::conflict("the target has reached its LUN limit"))
+    wanted.or_else(free).ok_or_else(|| ApiError::conflict("the target has reached its LUN limit"))
 }
 
-pub(crate) fn secret_file(path: &Path, allow_short: bool) -> Result<Secret, Refusal> {
+pub(crate) fn secret_file(path: &Path, allow_short: bool) -> Result<Secret, ApiError> {
     absolute(path)?;
     // Accept only a regular file: reading a pipe would block until it has a writer, and delay other changes.
     if path.metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(Refusal::conflict(format!("{} is not a regular file", path.display())));
+        return Err(ApiError::conflict(format!("{} is not a regular file", path.display())));
     }
-    secret::file(path, allow_short).map_err(Refusal::conflict)
+    secret::file(path, allow_short).map_err(ApiError::conflict)
 }
 
 pub(crate) fn authentication(
     request: &model::AddTarget,
     allow_short: bool,
-) -> Result<Authentication, Refusal> {
+) -> Result<Authentication, ApiError> {
     let users = match (&request.chap_user, &request.chap_secret_file) {
         (None, None) => Vec::new(),
         (Some(name), Some(path)) => {
             vec![Credential { name: name.clone(), secret: secret_file(path, allow_short)? }]
         }
-        _ => return Err(Refusal::malformed("`chap_user` and `chap_secret_file` must be given together")),
+        _ => return Err(ApiError::malformed("`chap_user` and `chap_secret_file` must be given together")),
     };
-    Authentication::chap(users, None).map_err(Refusal::malformed)
+    Authentication::chap(users, None).map_err(ApiError::malformed)
 }
 
 /// The settings of a new LUN; `None` if it is `same_as` another.
-pub(crate) fn lun_settings(new: &model::NewLun) -> Result<Option<LunSettings>, Refusal> {
+pub(crate) fn lun_settings(new: &model::NewLun) -> Result<Option<LunSettings>, ApiError> {
     let path = match (&new.path, &new.same_as, new.options.values().next()) {
         (Some(path), None, _) => path,
         (None, Some(_), None) => return Ok(None),
         (None, Some(_), Some((option, _))) => {
-            return Err(Refusal::malformed(format!("`{}` cannot be combined with `same_as`", option.key)));
+            return Err(ApiError::malformed(format!("`{}` cannot be combined with `same_as`", option.key)));
         }
-        _ => return Err(Refusal::malformed("specify exactly one of `path` and `same_as`")),
+        _ => return Err(ApiError::malformed("specify exactly one of `path` and `same_as`")),
     };
     let mut lun = LunSettings::of(path);
     for (option, text) in new.options.values() {
-        (option.set)(&mut lun, &text).map_err(Refusal::malformed)?;
+        (option.set)(&mut lun, &text).map_err(ApiError::malformed)?;
     }
-    lun.validate().map_err(|(_, reason)| Refusal::malformed(reason))?;
+    lun.validate().map_err(|(_, reason)| ApiError::malformed(reason))?;
     let paths = lun.options().filter(|(option, _)| option.kind == Kind::Path).map(|(_, text)| text.into());
     paths.chain([path.clone()]).filter(|path| !is_remote(path)).try_for_each(|path| absolute(&path))?;
     Ok(Some(lun))

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use toml_edit::{InlineTable, Value};
 
 use super::changes::{BeginChangeError, Scope};
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed};
 use super::state::Manager;
 use super::temporary::Temporary;
@@ -76,7 +76,7 @@ enum SaveError {
     #[error("the LUN that {0} exports was removed")]
     NoOrigin(LunAddress),
     #[error("{}", .0.reason)]
-    Gone(Refusal),
+    Gone(ApiError),
     #[error(transparent)]
     Edit(#[from] EditError),
 }
@@ -96,7 +96,7 @@ enum Conflict {
     ParentOutside { clone: PathBuf, parent: PathBuf },
 }
 
-impl From<SaveError> for Refusal {
+impl From<SaveError> for ApiError {
     fn from(error: SaveError) -> Self {
         Self::conflict(error.to_string())
     }
@@ -109,13 +109,13 @@ impl Manager {
         self
     }
 
-    pub(crate) async fn save(self: Arc<Self>, request: Save) -> Result<Saved, Refusal> {
+    pub(crate) async fn save(self: Arc<Self>, request: Save) -> Result<Saved, ApiError> {
         if let Some(group) = self.configuration.current().ceph.group {
             let (saved, notes) = self.save_to_group(self.selected(&request)?, request.check).await?;
             return Ok(Saved { file: group.to_string().into(), saved, notes });
         }
         let file = self.configuration.file.as_deref().ok_or_else(|| {
-            Refusal::conflict(
+            ApiError::conflict(
                 "the server was started without a configuration file, so changes cannot be saved",
             )
         })?;
@@ -143,7 +143,7 @@ impl Manager {
         }
     }
 
-    fn selected(&self, request: &Save) -> Result<Vec<Temporary>, Refusal> {
+    fn selected(&self, request: &Save) -> Result<Vec<Temporary>, ApiError> {
         let mut changes = self.temporary();
         changes.retain(|change| !matches!(change, Temporary::Medium(_)));
         let added = self.configuration.additions().clone();
@@ -154,7 +154,7 @@ impl Manager {
         match (&request.lun, &request.target) {
             (None, None) => changes.retain(|change| !request.discovery || *change == Temporary::Access(None)),
             _ if request.discovery => {
-                return Err(Refusal::malformed("`discovery` excludes `lun` and `target`"));
+                return Err(ApiError::malformed("`discovery` excludes `lun` and `target`"));
             }
             (None, Some(name)) => {
                 let name = iscsi_name(name)?;
@@ -175,7 +175,7 @@ impl Manager {
                 });
             }
             (Some(_), Some(_)) => {
-                return Err(Refusal::malformed("specify at most one of `lun` and `target`"));
+                return Err(ApiError::malformed("specify at most one of `lun` and `target`"));
             }
         }
         Ok(changes)

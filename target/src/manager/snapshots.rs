@@ -16,7 +16,7 @@ use self::model::{SnapshotChanged, SnapshotFile, TargetSnapshot};
 use super::changes::{self, Change, Job};
 use super::model::{ForceLun, LunChanged, Snapshot, SnapshotLun};
 use super::rbd;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::{Manager, Named};
 use crate::backend::file::bounded::{self, Call};
 use crate::backend::file::{HostEnvironment, ParentFolders};
@@ -54,12 +54,12 @@ impl Deref for Member {
 }
 
 impl Member {
-    fn load(named: Named, parents: &ParentFolders) -> Result<Self, Refusal> {
-        Ok(Self { volume: Volume::load(&named.lun, parents).map_err(Refusal::conflict)?, named })
+    fn load(named: Named, parents: &ParentFolders) -> Result<Self, ApiError> {
+        Ok(Self { volume: Volume::load(&named.lun, parents).map_err(ApiError::conflict)?, named })
     }
 
     /// Checks that a writable LUN can have snapshots.
-    fn check(named: &Named) -> Result<(), Refusal> {
+    fn check(named: &Named) -> Result<(), ApiError> {
         let LunImage { spec, format, file } = named.lun.image().clone();
         let reason = match file {
             _ if gateway_of(&named.lun).is_some() => {
@@ -73,14 +73,14 @@ impl Member {
             _ if spec.path != named.lun.path => "has an inserted medium".into(),
             _ => return Ok(()),
         };
-        Err(Refusal::conflict(format!(
+        Err(ApiError::conflict(format!(
             "LUN {} {reason}; nothing was changed. A target's snapshot needs every LUN to be a VHDX or VHD file, or read-only",
             named.name()
         )))
     }
 
-    fn refused(&self, reason: impl std::fmt::Display) -> Refusal {
-        Refusal::conflict(format!("LUN {}: {reason}; nothing was changed", self.named.name()))
+    fn refused(&self, reason: impl std::fmt::Display) -> ApiError {
+        ApiError::conflict(format!("LUN {}: {reason}; nothing was changed", self.named.name()))
     }
 }
 
@@ -98,15 +98,15 @@ struct Group {
     target: IscsiName,
     members: Vec<Member>,
     /// One error for each writable LUN that cannot have snapshots, and so is not in `members`.
-    excluded: Vec<Refusal>,
+    excluded: Vec<ApiError>,
     hung: Hung,
 }
 
 /// The writable LUNs whose snapshots are unknown because their storage hangs, by number.
-type Hung = BTreeMap<u16, Refusal>;
+type Hung = BTreeMap<u16, ApiError>;
 
 impl Group {
-    fn refuse_hung(&self) -> Result<(), Refusal> {
+    fn refuse_hung(&self) -> Result<(), ApiError> {
         self.hung.values().next().cloned().map_or(Ok(()), Err)
     }
 
@@ -140,13 +140,13 @@ impl Group {
 
     /// Keeps only the LUNs that have the snapshot `name`. Fails if the snapshot belongs to a different disk
     /// that had the same file name.
-    fn select(&mut self, name: &str) -> Result<(), Refusal> {
+    fn select(&mut self, name: &str) -> Result<(), ApiError> {
         if !self.has_all_of(name) {
             self.refuse_hung()?;
         }
         self.members.retain(|member| member.catalog.entry(name).is_some());
         if self.members.is_empty() {
-            return Err(Refusal::absent(format!("target {} has no snapshot {name}", self.target)));
+            return Err(ApiError::absent(format!("target {} has no snapshot {name}", self.target)));
         }
         match self.members.iter().find(|member| Tree::of(member).is_foreign(name)) {
             Some(member) => Err(member.refused(format_args!(
@@ -192,14 +192,14 @@ impl Manager {
         let calls: Vec<_> = luns.map(start).collect();
         let failed = |(named, call): (Named, Call<()>)| {
             let reason = format!("LUN {}: cannot read the snapshots of {}", named.name(), call.wait().err()?);
-            Some((named.number, Refusal::conflict(reason)))
+            Some((named.number, ApiError::conflict(reason)))
         };
         calls.into_iter().filter_map(failed).collect()
     }
 
     /// Collects the target's writable LUNs that are not `hung`. If `settles` is set, first resolves any
     /// snapshot transactions left pending by an error. Blocks.
-    fn group(&self, target: IscsiName, hung: Hung, settles: bool) -> Result<Group, Refusal> {
+    fn group(&self, target: IscsiName, hung: Hung, settles: bool) -> Result<Group, ApiError> {
         let (mut members, mut excluded) = (Vec::new(), Vec::new());
         for named in self.writable_luns(&target).into_iter().filter(|named| !hung.contains_key(&named.number))
         {
@@ -217,38 +217,38 @@ impl Manager {
     }
 
     /// Collects the target's writable LUNs for a read-only request, without resolving pending transactions.
-    fn inspect(&self, target: IscsiName) -> Result<Group, Refusal> {
+    fn inspect(&self, target: IscsiName) -> Result<Group, ApiError> {
         let hung = self.hung(&target);
         self.group(target, hung, false)
     }
 
     /// The errors of a target's writable LUNs that could not be opened.
-    pub(super) fn unopened(&self, target: &IscsiName) -> impl Iterator<Item = Refusal> {
+    pub(super) fn unopened(&self, target: &IscsiName) -> impl Iterator<Item = ApiError> {
         let failed =
             self.failed_luns().into_iter().filter(move |(at, lun)| at.target == *target && !lun.read_only);
         failed.map(|(at, lun)| lun.refusal(&at))
     }
 
-    fn begin_group(&self, target: Option<&str>) -> Result<(Group, Change<'_>), Refusal> {
+    fn begin_group(&self, target: Option<&str>) -> Result<(Group, Change<'_>), ApiError> {
         let target = self.target(target)?;
         let touched = self.touched(&target);
         // Check for hung LUNs before locking the target, so that waiting for them blocks no other change.
         let hung = self.hung(&target);
         let change = self.changes.begin(touched.clone())?;
         if self.touched(&target) != touched {
-            return Err(Refusal::conflict(format!("the LUNs of target {target} have just changed; retry")));
+            return Err(ApiError::conflict(format!("the LUNs of target {target} have just changed; retry")));
         }
         let group = self.group(target, hung, true)?;
         if group.members.len() > LUNS_MAX {
-            return Err(Refusal::conflict(format!("a snapshot covers at most {LUNS_MAX} LUNs")));
+            return Err(ApiError::conflict(format!("a snapshot covers at most {LUNS_MAX} LUNs")));
         }
         Ok((group, change))
     }
 
     pub(crate) async fn snapshots(
         self: Arc<Self>,
-        request: model::SnapshotsAsked,
-    ) -> Result<model::TargetSnapshots, Refusal> {
+        request: model::SnapshotsQuery,
+    ) -> Result<model::TargetSnapshots, ApiError> {
         let targets = match request.target {
             Some(target) => vec![self.target(Some(&target))?],
             None => self.inventory().keys().cloned().collect(),
@@ -258,10 +258,10 @@ impl Manager {
                 let group = self.inspect(target)?;
                 group.refuse_hung().map(|()| self.describe(&group))
             });
-            let groups = groups.collect::<Result<Vec<_>, Refusal>>()?;
+            let groups = groups.collect::<Result<Vec<_>, ApiError>>()?;
             Ok(model::TargetSnapshots { snapshots: groups.into_iter().flatten().collect() })
         };
-        tokio::task::spawn_blocking(list).await.map_err(|error| Refusal::failed(error.to_string()))?
+        tokio::task::spawn_blocking(list).await.map_err(|error| ApiError::failed(error.to_string()))?
     }
 
     fn describe(&self, group: &Group) -> Vec<TargetSnapshot> {
@@ -304,24 +304,24 @@ impl Manager {
     pub(crate) async fn create_snapshot(
         self: Arc<Self>,
         request: model::CreateSnapshot,
-    ) -> Result<SnapshotChanged, Refusal> {
+    ) -> Result<SnapshotChanged, ApiError> {
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
         group.refuse_hung()?;
         group.excluded.drain(..).next().map_or(Ok(()), Err)?;
         if group.members.is_empty() {
-            return Err(Refusal::conflict(format!("target {} has no writable LUN", group.target)));
+            return Err(ApiError::conflict(format!("target {} has no writable LUN", group.target)));
         }
         let is_free =
             |name: &String| group.members.iter().all(|member| !file_of(&member.image, name).exists());
         let name = request.name.or_else(|| (1u32..).map(|n| n.to_string()).find(is_free)).unwrap_or_default();
         if group.entries(&name).next().is_some() {
-            return Err(Refusal::conflict(format!("target {} has a snapshot {name} already", group.target)));
+            return Err(ApiError::conflict(format!("target {} has a snapshot {name} already", group.target)));
         }
         self.create(&group, &name).await?;
         Ok(group.changed(name))
     }
 
-    async fn create(&self, group: &Group, name: &str) -> Result<(), Refusal> {
+    async fn create(&self, group: &Group, name: &str) -> Result<(), ApiError> {
         for member in &group.members {
             child::may_have_child(&member.image, member.format, member.named.lun.disk.chain_depth())
                 .and_then(|()| child::snapshot_path(&member.image, Some(name)))
@@ -342,8 +342,8 @@ impl Manager {
     }
 
     /// Builds a `Group` with this LUN as its only member. The LUN's image must be a writable file.
-    fn alone(&self, named: Named) -> Result<Group, Refusal> {
-        let (image, _) = media::writable(&named.lun).map_err(Refusal::conflict)?;
+    fn alone(&self, named: Named) -> Result<Group, ApiError> {
+        let (image, _) = media::writable(&named.lun).map_err(ApiError::conflict)?;
         settle(&image.spec.path)?;
         let target = named.target.clone();
         Ok(Group {
@@ -354,28 +354,28 @@ impl Manager {
         })
     }
 
-    pub(crate) async fn snapshot_lun(self: Arc<Self>, request: SnapshotLun) -> Result<Snapshot, Refusal> {
+    pub(crate) async fn snapshot_lun(self: Arc<Self>, request: SnapshotLun) -> Result<Snapshot, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         if gateway_of(&named.lun).is_some() {
             return rbd::snapshot(&named, request.name).await;
         }
-        let parent = media::may_snapshot(&named.lun, request.name.as_deref()).map_err(Refusal::conflict)?;
+        let parent = media::may_snapshot(&named.lun, request.name.as_deref()).map_err(ApiError::conflict)?;
         let LunChanged { lun, path, .. } = named.changed();
         self.create(&self.alone(named)?, &name_of(&path, &parent).unwrap_or_default()).await?;
         Ok(Snapshot { lun, path, parent, children: Vec::new() })
     }
 
     /// Discards a LUN's changes since its parent image.
-    pub(crate) async fn reset_lun(self: Arc<Self>, request: ForceLun) -> Result<LunChanged, Refusal> {
+    pub(crate) async fn reset_lun(self: Arc<Self>, request: ForceLun) -> Result<LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         named.refuse_rbd("use `lun snapshot` and `snapshot revert`, or make a new clone")?;
-        named.lun.image().builtin().map_err(Refusal::conflict)?;
+        named.lun.image().builtin().map_err(ApiError::conflict)?;
         let changed = named.changed();
         if !media::is_child(&named.lun)
             || Member::load(named.clone(), &self.parents)?.chosen_parent().is_none()
         {
             let path = changed.path.display();
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "{path} is not a differencing disk, or only because of a backup, so it has no parent to reset to"
             )));
         }
@@ -384,7 +384,7 @@ impl Manager {
     }
 
     /// Reverts to the snapshot `name`, or to each image's parent if `name` is `None`.
-    async fn revert(&self, group: &Group, name: Option<&str>, force: bool) -> Result<(), Refusal> {
+    async fn revert(&self, group: &Group, name: Option<&str>, force: bool) -> Result<(), ApiError> {
         let mut work = Vec::new();
         for member in &group.members {
             let (server, target, number) = (self.server.clone(), group.target.clone(), member.named.number);
@@ -417,7 +417,7 @@ impl Manager {
         change: MediumChange,
         event: &str,
         work: impl IntoIterator<Item = W>,
-    ) -> Result<(), Refusal>
+    ) -> Result<(), ApiError>
     where
         W: FnOnce(&PreparedLun, &Arc<ParentFolders>, Participant) -> Result<(), VolumeError> + Send + 'static,
     {
@@ -426,7 +426,7 @@ impl Manager {
             space::use_reserves(&volumes.iter().map(|volume| &*volume.image).collect::<Vec<_>>());
         }
         let transaction = Transaction::new(volumes.first().copied(), volumes.len() + guests.len())
-            .map_err(|error| Refusal::failed(error.to_string()))?;
+            .map_err(|error| ApiError::failed(error.to_string()))?;
         let mut errors = match transaction.prepare(&volumes, &action) {
             Ok(participants) => {
                 let changes =
@@ -446,14 +446,14 @@ impl Manager {
                 let (changed, visited) = join(join_all(changes), join_all(visits)).await;
                 changed.into_iter().chain(visited).filter_map(Result::err).collect()
             }
-            Err(error) => vec![Refusal::from(error)],
+            Err(error) => vec![ApiError::from(error)],
         };
         let (outcome, unsettled) = transaction.end(&volumes);
         members
             .iter()
             .for_each(|member| space::keep_reserve(&member.image, media::is_child(&member.named.lun)));
         let later =
-            |error| Refusal::failed(format!("{error}; the next snapshot command or restart cleans up"));
+            |error| ApiError::failed(format!("{error}; the next snapshot command or restart cleans up"));
         let unsettled = unsettled.into_iter().map(later);
         // If the transaction committed, only warn about a failed cleanup, because the action is already
         // complete and durable. The exception is a snapshot deletion, where a failed cleanup is an error.
@@ -464,7 +464,7 @@ impl Manager {
         }
         // Report the root cause first.
         errors.sort_by_key(|error| error.reason.contains(ABORTED));
-        let Some(Refusal { status, .. }) = errors.first().cloned() else { return Ok(()) };
+        let Some(ApiError { status, .. }) = errors.first().cloned() else { return Ok(()) };
         let reasons =
             errors.iter().enumerate().filter(|(at, error)| *at == 0 || !error.reason.ends_with(ABORTED));
         let mut reasons: Vec<&str> = reasons.map(|(_, error)| &*error.reason).collect();
@@ -476,13 +476,13 @@ impl Manager {
             (Some(Outcome::Committed), _) => Some("the operation took effect on all LUNs"),
             _ => Some("the operation took effect on no LUN"),
         });
-        Err(Refusal { status, reason: reasons.join("; ") })
+        Err(ApiError { status, reason: reasons.join("; ") })
     }
 
     pub(crate) async fn revert_snapshot(
         self: Arc<Self>,
         request: model::RevertSnapshot,
-    ) -> Result<SnapshotChanged, Refusal> {
+    ) -> Result<SnapshotChanged, ApiError> {
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
         // If no image file has a snapshot of this name, look for an RBD snapshot. A snapshot never spans both
         // image files and RBD LUNs.
@@ -499,12 +499,12 @@ impl Manager {
         }
         let name = request.name.or_else(|| group.members.iter().find_map(|member| member.chosen()));
         let name =
-            name.ok_or_else(|| Refusal::absent(format!("target {} has no current snapshot", group.target)))?;
+            name.ok_or_else(|| ApiError::absent(format!("target {} has no current snapshot", group.target)))?;
         if group.entries(&name).any(|(_, entry)| entry.deleting) {
-            return Err(Refusal::conflict(format!("snapshot {name} is being deleted")));
+            return Err(ApiError::conflict(format!("snapshot {name} is being deleted")));
         }
         if let Some(reason) = group.why_partial(&name).filter(|_| !request.partial) {
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "snapshot {name} is partial: {reason}. Use --partial to revert only the LUNs that have it"
             )));
         }
@@ -516,7 +516,7 @@ impl Manager {
     pub(crate) async fn delete_snapshot(
         self: Arc<Self>,
         model::DeleteSnapshot { target, name }: model::DeleteSnapshot,
-    ) -> Result<SnapshotChanged, Refusal> {
+    ) -> Result<SnapshotChanged, ApiError> {
         let (group, change) = self.begin_group(target.as_deref())?;
         // Refuse while any LUN of the target is not open, since that LUN may have the snapshot too.
         self.unopened(&group.target).next().map_or(Ok(()), Err)?;
@@ -537,7 +537,7 @@ impl Manager {
         named: Named,
         change: &Change<'_>,
         name: &str,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let group = self.alone(named)?;
         if group.entries(name).next().is_none() {
             return Ok(());
@@ -550,7 +550,7 @@ impl Manager {
         mut group: Group,
         change: &Change<'_>,
         name: String,
-    ) -> Result<SnapshotChanged, Refusal> {
+    ) -> Result<SnapshotChanged, ApiError> {
         group.select(&name)?;
         let mut dependents = Dependents::default();
         let plan = |member: &Member| {
@@ -561,7 +561,7 @@ impl Manager {
         let merges: Vec<_> = group.members.iter().map(|member| &*member.named.lun).zip(&plans).collect();
         delete::check_readers(&merges, &self.served(), &self.parents)
             .and_then(|()| delete::check_space(&merges, &self.parents))
-            .map_err(|reason| Refusal::conflict(format!("{reason}; nothing was changed")))?;
+            .map_err(|reason| ApiError::conflict(format!("{reason}; nothing was changed")))?;
         let progress = change.report_progress(Job::Merge(group.target.clone(), name.clone()));
         change.narrow(group.members.iter().flat_map(|member| member.named.touched()).collect());
         let work = plans.into_iter().map(|plan| {
@@ -580,13 +580,13 @@ impl Manager {
     pub(crate) async fn cancel_merge(
         self: Arc<Self>,
         model::DeleteSnapshot { target, name }: model::DeleteSnapshot,
-    ) -> Result<SnapshotChanged, Refusal> {
+    ) -> Result<SnapshotChanged, ApiError> {
         let target = self.target(target.as_deref())?;
         if !self.changes.cancel_job(&Job::Merge(target.clone(), name.clone())).await {
-            return Err(Refusal::conflict(format!("snapshot {name} of {target} is not being merged")));
+            return Err(ApiError::conflict(format!("snapshot {name} of {target} is not being merged")));
         }
         let event = format!("merge of snapshot {name} cancelled");
-        self.server.events().tell(EventKind::Configuration, &target, "", event);
+        self.server.events().record(EventKind::Configuration, &target, "", event);
         let mut group = self.inspect(target)?;
         group.members.retain(|member| member.catalog.entry(&name).is_some());
         Ok(group.changed(name))
@@ -602,7 +602,7 @@ impl Manager {
                 let names: BTreeSet<_> =
                     entries.filter(|entry| entry.deleting).map(|entry| &entry.name).collect();
                 for name in names {
-                    if let Err(Refusal { reason, .. }) = self.resume_merge(&target, name).await {
+                    if let Err(ApiError { reason, .. }) = self.resume_merge(&target, name).await {
                         tracing::warn!(%target, "cannot finish deleting snapshot {name}: {reason}");
                     }
                 }
@@ -611,7 +611,7 @@ impl Manager {
         changes::make(resume).await;
     }
 
-    async fn resume_merge(&self, target: &IscsiName, name: &str) -> Result<SnapshotChanged, Refusal> {
+    async fn resume_merge(&self, target: &IscsiName, name: &str) -> Result<SnapshotChanged, ApiError> {
         let (mut group, change) = self.begin_group(Some(target.as_str()))?;
         // Resume only on the LUNs that were deleting the snapshot. Other LUNs may have a snapshot of the same
         // name that must be kept.

@@ -18,7 +18,7 @@ use super::claims::Claims;
 use super::configuration::{Configuration, Reader};
 use super::leaving::Leaving;
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed};
 use crate::backend::file::ParentFolders;
 use crate::image::Disk;
@@ -120,8 +120,8 @@ impl Named {
 }
 
 impl FailedLun {
-    pub(super) fn refusal(&self, address: &LunAddress) -> Refusal {
-        Refusal::conflict(format!("LUN {address} is not served: {}. `lun reopen` tries again", self.reason))
+    pub(super) fn refusal(&self, address: &LunAddress) -> ApiError {
+        ApiError::conflict(format!("LUN {address} is not served: {}. `lun reopen` tries again", self.reason))
     }
 }
 
@@ -193,7 +193,7 @@ impl Manager {
 
     /// Looks up a LUN by name, and locks it against other administrative operations until the returned
     /// `Change` is dropped.
-    pub(crate) fn begin(&self, lun: &str) -> Result<(Named, Change<'_>), Refusal> {
+    pub(crate) fn begin(&self, lun: &str) -> Result<(Named, Change<'_>), ApiError> {
         let named = self.named(lun)?;
         let change = self.changes.begin(named.touched())?;
         Ok((self.still(named)?, change))
@@ -201,12 +201,12 @@ impl Manager {
 
     /// Checks that a LUN was not removed or replaced since the lookup that returned `before`. Call it after
     /// locking the LUN.
-    pub(super) fn still(&self, before: Named) -> Result<Named, Refusal> {
+    pub(super) fn still(&self, before: Named) -> Result<Named, ApiError> {
         let now = self.named(&before.name())?;
         if Arc::ptr_eq(&now.lun, &before.lun) {
             return Ok(now);
         }
-        Err(Refusal::conflict(format!("another LUN was just added as {}; nothing was changed", now.name())))
+        Err(ApiError::conflict(format!("another LUN was just added as {}; nothing was changed", now.name())))
     }
 
     /// The `Scope`s that removing a target affects: the target and each of its logical units.
@@ -219,22 +219,22 @@ impl Manager {
     }
 
     /// Looks up a target by name; without a name, the only target.
-    pub(crate) fn target(&self, name: Option<&str>) -> Result<IscsiName, Refusal> {
+    pub(crate) fn target(&self, name: Option<&str>) -> Result<IscsiName, ApiError> {
         let inventory = self.inventory();
         match name {
             Some(name) => {
                 let name = iscsi_name(name)?;
                 let there = inventory.contains_key(&name);
-                if there { Ok(name) } else { Err(Refusal::absent(format!("there is no target {name}"))) }
+                if there { Ok(name) } else { Err(ApiError::absent(format!("there is no target {name}"))) }
             }
             None => {
                 let mut names = inventory.keys();
                 match (names.next(), names.next()) {
                     (Some(only), None) => Ok(only.clone()),
                     (None, _) => {
-                        Err(Refusal::malformed("no target is served; add one with `ctl target add`"))
+                        Err(ApiError::malformed("no target is served; add one with `ctl target add`"))
                     }
-                    _ => Err(Refusal::malformed(format!(
+                    _ => Err(ApiError::malformed(format!(
                         "{} targets are served: specify one, as TARGET/NUMBER or by name",
                         inventory.len()
                     ))),
@@ -243,7 +243,7 @@ impl Manager {
         }
     }
 
-    fn address(&self, text: &str) -> Result<LunAddress, Refusal> {
+    fn address(&self, text: &str) -> Result<LunAddress, ApiError> {
         match text.parse::<u16>() {
             Ok(number) => Ok(LunAddress { target: self.target(None)?, number }),
             Err(_) => {
@@ -253,13 +253,13 @@ impl Manager {
         }
     }
 
-    pub(crate) fn named(&self, text: &str) -> Result<Named, Refusal> {
+    pub(crate) fn named(&self, text: &str) -> Result<Named, ApiError> {
         let address = self.address(text)?;
         let LunAddress { target, number } = address.clone();
         let lun = self.inventory().get(&target).and_then(|own| own.luns.get(&number)).cloned();
         let lun = lun.ok_or_else(|| match self.failed().get(&address) {
             Some(failed) => failed.refusal(&address),
-            None => Refusal::absent(format!("target {target} has no LUN {number}")),
+            None => ApiError::absent(format!("target {target} has no LUN {number}")),
         })?;
         Ok(Named { target, number, lun })
     }
@@ -295,7 +295,7 @@ impl Manager {
         target: &IscsiName,
         groups: &PortalGroups,
         luns: impl IntoIterator<Item = &'a Arc<PreparedLun>>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         for lun in luns {
             let known = lun.folder.port_numbers()?;
             let served = self.server.ports_in(target, groups);

@@ -8,7 +8,7 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use super::changes::{Change, Scope};
 use super::group::{LOCAL, UNDONE};
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::requests::{authentication, free_number, iscsi_name, lun_settings, parsed, redirect};
 use super::state::{DiskId, Manager, ServedTarget};
 use super::temporary::Temporary;
@@ -32,7 +32,7 @@ impl Manager {
     pub(crate) async fn logout(
         self: Arc<Self>,
         request: model::Logout,
-    ) -> Result<model::SessionsEnded, Refusal> {
+    ) -> Result<model::SessionsEnded, ApiError> {
         let which = self.which(request.session, request.target.as_deref())?;
         all_ended(self.server.request_logout(&which, request.within).await)
     }
@@ -41,16 +41,16 @@ impl Manager {
     pub(crate) async fn add_target(
         self: Arc<Self>,
         request: model::AddTarget,
-    ) -> Result<model::TargetChanged, Refusal> {
+    ) -> Result<model::TargetChanged, ApiError> {
         let name = iscsi_name(&request.name)?;
         let sources = request.luns.iter().filter_map(|new| self.source(new));
         let change =
             self.changes.begin([Scope::Target(name.clone())].into_iter().chain(sources).collect())?;
         if self.inventory().contains_key(&name) {
-            return Err(Refusal::conflict(format!("target {name} exists already")));
+            return Err(ApiError::conflict(format!("target {name} exists already")));
         }
         if self.configuration.group.is_some() && self.configuration.active().target(&name).is_some() {
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "the group still has target {name}; restart this gateway to serve it again, or remove it from all with `ctl save`"
             )));
         }
@@ -61,7 +61,7 @@ impl Manager {
             Sources(request.allow_from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?);
         access.others = request.others.as_deref().map_or(Ok(access.others), parsed)?;
         let login = request.login.clone().unwrap_or_default();
-        login.check().map_err(Refusal::malformed)?;
+        login.check().map_err(ApiError::malformed)?;
         let notes: Vec<_> =
             access.credentials().filter_map(Credential::note).chain(name::note(&name)).collect();
         self.check_own_secrets([(Some(&name), &access)], &[])?;
@@ -70,19 +70,19 @@ impl Manager {
             groups => PortalGroups::Only(groups.iter().copied().map(PortalGroupTag).collect()),
         };
         let redirect = request.redirect.as_ref().map(redirect).transpose()?;
-        let alias = request.alias.as_deref().map(alias).transpose().map_err(Refusal::malformed)?;
+        let alias = request.alias.as_deref().map(alias).transpose().map_err(ApiError::malformed)?;
         let mut opened: BTreeMap<u16, OpenLun> = BTreeMap::new();
         let options = request
             .luns
             .iter()
             .map(|new| Ok(lun_settings(new)?.map(|lun| lun.io()).unwrap_or_default()))
-            .collect::<Result<Vec<_>, Refusal>>()?;
+            .collect::<Result<Vec<_>, ApiError>>()?;
         let (mut numbers, logins) = (Vec::new(), Logins::new(&access));
         for new in &request.luns {
             let number = free_number(new.number, |number| opened.contains_key(&number))?;
             if opened.contains_key(&number) {
                 opened.into_values().for_each(OpenLun::give_up);
-                return Err(Refusal::malformed(format!("LUN {number} appears twice")));
+                return Err(ApiError::malformed(format!("LUN {number} appears twice")));
             }
             numbers.push(number);
             match self.open((&name, &logins), number, new, &opened).await {
@@ -133,7 +133,7 @@ impl Manager {
     pub(crate) async fn redirect_target(
         self: Arc<Self>,
         request: model::RedirectTarget,
-    ) -> Result<model::TargetRedirected, Refusal> {
+    ) -> Result<model::TargetRedirected, ApiError> {
         let name = self.target(Some(&request.name))?;
         let _under_way = self.changes.begin(vec![Scope::Settings(name.clone())])?;
         let redirect = request.redirect.as_ref().map(redirect).transpose()?;
@@ -148,7 +148,7 @@ impl Manager {
     pub(crate) async fn remove_target(
         self: Arc<Self>,
         request: model::RemoveTarget,
-    ) -> Result<model::TargetChanged, Refusal> {
+    ) -> Result<model::TargetChanged, ApiError> {
         let name = self.target(Some(&request.name))?;
         let _under_way = self.changes.begin_removal(self.touched(&name), self.server.drain_timeout())?;
         let sessions = self.end_target(&name, request.within).await?;
@@ -160,7 +160,7 @@ impl Manager {
         &self,
         name: &IscsiName,
         within: Option<u16>,
-    ) -> Result<model::SessionsEnded, Refusal> {
+    ) -> Result<model::SessionsEnded, ApiError> {
         hand_over(self.served_where(|lun| lun.target == *name).into_iter().map(|(_, lun)| lun).collect())
             .await;
         self.record_removal(name, self.served_luns(name).into_keys().collect()).await;
@@ -194,7 +194,7 @@ impl Manager {
         mut target: ServedTarget,
         opened: BTreeMap<u16, OpenLun>,
         change: Option<&Change<'_>>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         target.luns = opened.iter().map(|(number, lun)| (*number, lun.lun().clone())).collect();
         let name = target.name.clone();
         let adding = async {
@@ -213,7 +213,7 @@ impl Manager {
             self.server.serve_target(setup).await?;
             self.inventory().insert(name, target);
             self.monitor.wake();
-            Ok::<_, Refusal>(())
+            Ok::<_, ApiError>(())
         };
         let added = adding.await;
         if added.is_err() {
@@ -228,7 +228,7 @@ impl Manager {
         &self,
         new: impl IntoIterator<Item = (Option<&'a IscsiName>, &'a AccessRules)>,
         gone: &[IscsiName],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let discovery = self.discovery().clone();
         let inventory = self.inventory();
         let stay = inventory.iter().filter(|(name, _)| !gone.contains(name));
@@ -238,7 +238,7 @@ impl Manager {
             rules.insert(name, access);
         }
         let all = || rules.values().flat_map(|access| access.authentications());
-        all().try_for_each(|one| one.check_own_secret(all())).map_err(Refusal::conflict)
+        all().try_for_each(|one| one.check_own_secret(all())).map_err(ApiError::conflict)
     }
 }
 
@@ -246,10 +246,10 @@ impl Manager {
 ///
 /// # Errors
 /// Fails if sessions remain: their I/O in flight can still reach a medium.
-pub(crate) fn all_ended(ended: LoggedOut) -> Result<model::SessionsEnded, Refusal> {
+pub(crate) fn all_ended(ended: LoggedOut) -> Result<model::SessionsEnded, ApiError> {
     match ended.remaining {
         0 => Ok(sessions_ended(ended)),
-        remaining => Err(Refusal::failed(format!("{remaining} {NOT_ENDED}"))),
+        remaining => Err(ApiError::failed(format!("{remaining} {NOT_ENDED}"))),
     }
 }
 

@@ -7,7 +7,7 @@ use data_encoding::HEXLOWER;
 use lunkeep_common::name::Tsih;
 
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::Manager;
 use super::trace::pdu_text;
 use super::views::{holder_name, type_name};
@@ -18,13 +18,13 @@ use crate::store::audit::timestamp;
 
 impl Manager {
     /// Returns recent PDUs; the first request starts the trace.
-    pub(crate) async fn trace(self: Arc<Self>, asked: model::TraceAsked) -> Result<model::Trace, Refusal> {
+    pub(crate) async fn trace(self: Arc<Self>, asked: model::TraceQuery) -> Result<model::Trace, ApiError> {
         let wait = Duration::from_secs(asked.wait.unwrap_or(0).min(EVENTS_WAIT_MAX));
         let after = asked.after.unwrap_or(0);
         let traced = self.server.trace(Tsih(asked.session), after, wait).await;
-        let traced = traced.map_err(|error| Refusal::conflict(error.to_string()))?;
+        let traced = traced.map_err(|error| ApiError::conflict(error.to_string()))?;
         let traced =
-            traced.ok_or_else(|| Refusal::absent(format!("there is no session {}", asked.session)))?;
+            traced.ok_or_else(|| ApiError::absent(format!("there is no session {}", asked.session)))?;
         let mut last = traced.last;
         let (mut pdus, mut len) = (Vec::new(), 0);
         for pdu in &traced.pdus {
@@ -33,13 +33,13 @@ impl Manager {
                 break;
             }
             last = pdu.number;
-            pdus.push(told(pdu, asked.data));
+            pdus.push(describe(pdu, asked.data));
         }
         Ok(model::Trace { pdus, last, ended: traced.ended })
     }
 }
 
-fn told(pdu: &TracedPdu, data: bool) -> model::TracedPdu {
+fn describe(pdu: &TracedPdu, data: bool) -> model::TracedPdu {
     let micros = pdu.time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
     model::TracedPdu {
         number: pdu.number,

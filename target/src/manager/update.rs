@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::model;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::requests::lun_settings;
 use super::state::{Manager, Named};
 use crate::backend::file::ParentFolders;
@@ -20,9 +20,9 @@ impl Manager {
     pub(crate) async fn update_lun(
         self: Arc<Self>,
         request: model::UpdateLun,
-    ) -> Result<model::LunChanged, Refusal> {
+    ) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
-        let refused = |reason: &str| Refusal::conflict(format!("{}: {reason}", named.name()));
+        let refused = |reason: &str| ApiError::conflict(format!("{}: {reason}", named.name()));
         let old = self.configuration.additions().lun(&named.address(), &named.lun).flatten().cloned();
         let old = old.ok_or_else(|| {
             refused("its options are those of the configuration or of another LUN; change them there")
@@ -31,7 +31,7 @@ impl Manager {
         let new = model::NewLun { path: Some(old.path.clone()), options, ..model::NewLun::default() };
         let new = lun_settings(&new)?.unwrap_or_default();
         if let Some(option) = old.differences(&new).find(|option| option.effect != Effect::Update) {
-            return Err(Refusal::malformed(format!("`{}` cannot be updated", option.key)));
+            return Err(ApiError::malformed(format!("`{}` cannot be updated", option.key)));
         }
         self.may_update(&named, &new).map_err(refused)?;
         self.update(&named, &new).await?;
@@ -53,7 +53,7 @@ impl Manager {
             Err("another medium is loaded")
         } else if !new.removable && is_ejected() {
             Err("its medium is ejected")
-        } else if changes_access && !lun.folder.counts() {
+        } else if changes_access && !lun.folder.is_authoritative() {
             // A LUN that was opened read-only must not become writable. It may be using a stale copy of its
             // state, which does not show the initiators fenced since.
             Err("it was opened read-only; remove the LUN and add it again")
@@ -69,7 +69,7 @@ impl Manager {
     }
 
     /// Applies the `new` options, which [`Self::may_update`] has accepted.
-    pub(super) async fn update(&self, named: &Named, new: &LunSettings) -> Result<(), Refusal> {
+    pub(super) async fn update(&self, named: &Named, new: &LunSettings) -> Result<(), ApiError> {
         let (old, properties) = (named.lun.properties(), named.lun.properties_by(new));
         self.refuse_taken(named, &properties)?;
         if properties.identity.naa != old.identity.naa {
@@ -109,7 +109,7 @@ impl Manager {
     }
 
     /// Checks that no other LUN uses any of the identifiers in `properties`.
-    fn refuse_taken(&self, named: &Named, properties: &Properties) -> Result<(), Refusal> {
+    fn refuse_taken(&self, named: &Named, properties: &Properties) -> Result<(), ApiError> {
         let mut others = self.served();
         others.retain(|(_, other)| !Arc::ptr_eq(other, &named.lun));
         let mut seen = Seen::configured(&others);

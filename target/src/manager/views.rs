@@ -11,7 +11,7 @@ use super::gateways::LunGateway;
 use super::health::{self, LunHealth};
 use super::model;
 use super::rbd::confirm_reservations;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::state::{Manager, Named};
 use super::targets::sessions_ended;
 use crate::device::Nexus;
@@ -37,7 +37,7 @@ impl Manager {
     }
 
     /// Reports the targets and LUNs.
-    pub(crate) async fn status(self: Arc<Self>, _: model::Nothing) -> Result<health::Status, Refusal> {
+    pub(crate) async fn status(self: Arc<Self>, _: model::Nothing) -> Result<health::Status, ApiError> {
         self.await_reports().await;
         let targets = self.server.targets();
         self.look_for_claims(&targets).await;
@@ -157,7 +157,7 @@ impl Manager {
     }
 
     /// Lists the sessions.
-    pub(crate) async fn sessions(self: Arc<Self>, _: model::Nothing) -> Result<model::Sessions, Refusal> {
+    pub(crate) async fn sessions(self: Arc<Self>, _: model::Nothing) -> Result<model::Sessions, ApiError> {
         let sessions = self.server.sessions().into_iter().map(|session| {
             let totals = session.totals;
             let failed =
@@ -186,8 +186,8 @@ impl Manager {
     /// Lists the registrations and reservation holder of each LUN.
     pub(crate) async fn reservations(
         self: Arc<Self>,
-        request: model::ReservationsAsked,
-    ) -> Result<model::Reservations, Refusal> {
+        request: model::ReservationsQuery,
+    ) -> Result<model::Reservations, ApiError> {
         let only = request.lun.as_deref().map(|lun| self.named(lun)).transpose()?;
         let only = only.map(|Named { target, number, .. }| (target, number));
         // Confirm that this gateway's copy of the reservations is current. Include LUNs that seem to have no
@@ -228,8 +228,8 @@ impl Manager {
     /// Reads a LUN's reservation audit trail.
     pub(crate) async fn history(
         self: Arc<Self>,
-        request: model::HistoryAsked,
-    ) -> Result<model::History, Refusal> {
+        request: model::HistoryQuery,
+    ) -> Result<model::History, ApiError> {
         let named = self.named(&request.lun)?;
         confirm_reservations(named.clone()).await?;
         if let Some(reports) = self.server.reports(&named.target, named.number) {
@@ -238,8 +238,8 @@ impl Manager {
         let (trail, limit) = (named.lun.folder.audit_trail(), request.limit.unwrap_or(HISTORY_DEFAULT));
         let reading = tokio::task::spawn_blocking(move || trail.last(limit)).await;
         let lines = reading
-            .map_err(|error| Refusal::failed(error.to_string()))?
-            .map_err(|error| Refusal::failed(format!("the audit trail cannot be read: {error}")))?;
+            .map_err(|error| ApiError::failed(error.to_string()))?
+            .map_err(|error| ApiError::failed(format!("the audit trail cannot be read: {error}")))?;
         let entry = |line: &serde_json::Value| -> Option<model::HistoryEntry> {
             let text = |name: &str| line.get(name)?.as_str().map(str::to_owned);
             let number = |name: &str| line.get(name)?.as_u64();
@@ -267,8 +267,8 @@ impl Manager {
     /// Lists recent events, optionally waiting for one.
     pub(crate) async fn events(
         self: Arc<Self>,
-        request: model::EventsAsked,
-    ) -> Result<model::Events, Refusal> {
+        request: model::EventsQuery,
+    ) -> Result<model::Events, ApiError> {
         self.await_reports().await;
         let events = self.server.events();
         let after = request.after.unwrap_or(0);
@@ -295,9 +295,9 @@ impl Manager {
     }
 
     /// Starts or ends draining.
-    pub(crate) async fn drain(self: Arc<Self>, request: model::Drain) -> Result<model::Drained, Refusal> {
+    pub(crate) async fn drain(self: Arc<Self>, request: model::Drain) -> Result<model::Drained, ApiError> {
         if request.off && request.within.is_some() {
-            return Err(Refusal::malformed("`within` cannot be combined with `off`"));
+            return Err(ApiError::malformed("`within` cannot be combined with `off`"));
         }
         let sessions = if request.off {
             self.server.end_drain();

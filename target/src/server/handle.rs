@@ -41,7 +41,7 @@ use crate::telemetry::events::EventKind;
 
 pub use faults::FaultError;
 pub use io::{IoStatus, MemoryStatus};
-pub use sessions::{LoggedOut, RemovedTarget, Which};
+pub use sessions::{LoggedOut, RemovedTarget, SessionSelector};
 pub(crate) use settings::Excluded;
 pub use settings::TargetSettings;
 pub use status::{LunStatus, ServerTotals, SessionStatus, TargetStatus};
@@ -251,7 +251,7 @@ impl ServerHandle {
         topology.units().for_each(gateway::join);
         drop(topology);
         tracing::info!(target = %name, "target added");
-        self.shared.events.tell(EventKind::Configuration, &name, "", "target added");
+        self.shared.events.record(EventKind::Configuration, &name, "", "target added");
         Ok(())
     }
 
@@ -283,7 +283,7 @@ impl ServerHandle {
         }
         tracing::info!(%target, lun = lun.number, "LUN added");
         let lun = format!("{target}/{}", lun.number);
-        self.shared.events.tell(EventKind::Configuration, lun, "", "LUN added");
+        self.shared.events.record(EventKind::Configuration, lun, "", "LUN added");
         Ok(())
     }
 
@@ -324,7 +324,7 @@ impl ServerHandle {
         drop(change_lock);
         tracing::info!(%target, lun = number, "LUN removed");
         let lun = format!("{target}/{number}");
-        self.shared.events.tell(EventKind::Configuration, lun, "", "LUN removed");
+        self.shared.events.record(EventKind::Configuration, lun, "", "LUN removed");
         let remaining = Remaining(vec![self.leaving(unit, sessions, finishing)]);
         let waited = self.shared.settings.drain_timeout;
         match tokio::time::timeout(waited, remaining.clone().ended()).await {
@@ -415,7 +415,7 @@ impl ServerHandle {
         let (result, ended) = worked.await.map_err(|error| failed(error.to_string()))?;
         let result = result.map_err(failed)?;
         let lun = format!("{target}/{number}");
-        self.shared.events.tell(EventKind::Configuration, lun, "", event);
+        self.shared.events.record(EventKind::Configuration, lun, "", event);
         ended.map_err(|source| ChangeError::Shape { target: target.clone(), number, source })?;
         Ok(result)
     }
@@ -470,7 +470,7 @@ impl ServerHandle {
             device.set_write_cache(!new.write_through);
         }
         drop(device);
-        self.shared.events.tell(
+        self.shared.events.record(
             EventKind::Configuration,
             format!("{target}/{number}"),
             "",

@@ -8,10 +8,15 @@ mod run;
 pub(crate) use handle::Excluded;
 pub use handle::{
     ChangeError, FaultError, IoStatus, LoggedOut, LunStatus, MemoryStatus, Remaining, RemovedLun,
-    RemovedTarget, ServerHandle, ServerTotals, SessionStatus, TargetSettings, TargetStatus, Which, shape_of,
+    RemovedTarget, ServerHandle, ServerTotals, SessionSelector, SessionStatus, TargetSettings, TargetStatus,
+    shape_of,
 };
 pub use run::{Server, ShutdownReport};
 
 pub use crate::iscsi::error::StartError;
 pub use crate::iscsi::{faults, trace};
 pub use crate::telemetry::{counters, events};
+
+// Released names.
+#[doc(hidden)]
+pub use self::SessionSelector as Which;

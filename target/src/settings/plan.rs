@@ -199,9 +199,9 @@ fn replaced<'a>(
     for (name, target) in new {
         for (number, source) in &target.luns {
             let LunSource::SameAs(origin) = source else { continue };
-            let anew = !stays(&origin.target, origin.number)
+            let is_reopened = !stays(&origin.target, origin.number)
                 || direct.iter().any(|(name, number)| **name == origin.target && *number == origin.number);
-            if anew && stays(name, *number) {
+            if is_reopened && stays(name, *number) {
                 replaced.insert((*name, *number));
             }
         }

@@ -146,7 +146,8 @@ fn folder_for(folder: &Path, image: &Path) -> PathBuf {
     folder.join(LUNS).join(format!("{name}-{hash}.lunkeep"))
 }
 
-/// The open state directory of one LUN. It stays locked until it is dropped or [released](LunFolder::let_go).
+/// The open state directory of one LUN. It stays locked until it is dropped or
+/// [released](LunFolder::release_lock).
 #[derive(Debug)]
 pub struct LunFolder {
     path: PathBuf,
@@ -229,17 +230,27 @@ impl LunFolder {
     }
 
     /// Releases the lock. Nothing may be saved to the directory afterwards.
-    pub fn let_go(&self) {
+    pub fn release_lock(&self) {
         // If this fails, closing the file releases the lock.
         let _ = self.lock.unlock();
         *self.identity_lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
+    #[doc(hidden)]
+    pub fn let_go(&self) {
+        self.release_lock();
+    }
+
     /// Whether the LUN was opened for writing. Only then is this directory certain to hold the LUN's
     /// authoritative state rather than a copy.
     #[must_use]
-    pub fn counts(&self) -> bool {
+    pub fn is_authoritative(&self) -> bool {
         self.access == Access::ReadWrite
+    }
+
+    #[doc(hidden)]
+    pub fn counts(&self) -> bool {
+        self.is_authoritative()
     }
 
     /// The identity that [`LunFolder::settle`] would find, or `None` if it would create one. Creates and
@@ -555,7 +566,7 @@ impl Settled<'_> {
         let LunFolder { path, identity, identity_lock, .. } = &self.folder;
         // Ignore the `restored` marker file for a read-only LUN, because the file was merely copied with the
         // rest of the writable LUN's state.
-        let is_restored = path.join(RESTORED).exists() && self.folder.counts();
+        let is_restored = path.join(RESTORED).exists() && self.folder.is_authoritative();
         let Some(lock) = IdentityLock::take(identity.naa, is_restored) else {
             let other = if is_restored {
                 "the LUN that it was restored from, or another restore"

@@ -12,11 +12,15 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use super::claims::{ClaimStore, MemoryClaims};
 use super::error::StoreError;
 use crate::device::reservation::Record;
-use crate::device::{AccessState, Followed, PortGroup};
+use crate::device::{AccessState, PortGroup, RemoteChange};
+
+// Released names.
+#[doc(hidden)]
+pub use self::Version as SwapTicket;
 
 /// The version of a reservation record, for compare-and-swap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SwapTicket(pub u64);
+pub struct Version(pub u64);
 
 /// Identifies a gateway from when it joins until it leaves or is fenced. A gateway that rejoins gets a new
 /// ID.
@@ -27,9 +31,9 @@ pub struct MemberId(pub u64);
 #[derive(Clone, Debug)]
 pub struct Notice {
     /// The new record's version.
-    pub ticket: SwapTicket,
+    pub ticket: Version,
     /// The reservation change, with the unit attentions and aborts that it causes.
-    pub change: Followed,
+    pub change: RemoteChange,
 }
 
 /// A callback that acknowledges a [`Notice`]. Call it once the new reservations are enforced and no I/O that
@@ -65,7 +69,7 @@ pub trait LunStateStore: Debug + Send + Sync {
     ///
     /// # Errors
     /// [`LunStateError::Damaged`] if a record exists but is invalid. It must never be treated as empty.
-    fn load(&self) -> Result<(Record, SwapTicket), LunStateError>;
+    fn load(&self) -> Result<(Record, Version), LunStateError>;
 
     /// Durably replaces the record if its version is `expected`, and returns the new version. Blocks.
     ///
@@ -73,7 +77,7 @@ pub trait LunStateStore: Debug + Send + Sync {
     /// [`LunStateError::Replaced`] if the version differs, or [`LunStateError::NotOwner`] if this process was
     /// fenced; nothing was written. After any other error, [`LunStateStore::load`] may find either record at
     /// the next start.
-    fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError>;
+    fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError>;
 
     /// Like [`compare_and_swap`](Self::compare_and_swap), for a caller that may cancel while the store is
     /// blocked. The store calls `wanted` just before it replaces the record. If that returns false, it leaves
@@ -83,10 +87,10 @@ pub trait LunStateStore: Debug + Send + Sync {
     /// As [`compare_and_swap`](Self::compare_and_swap).
     fn compare_and_swap_if(
         &self,
-        expected: SwapTicket,
+        expected: Version,
         record: &Record,
         wanted: &dyn Fn() -> bool,
-    ) -> Result<Option<SwapTicket>, LunStateError> {
+    ) -> Result<Option<Version>, LunStateError> {
         wanted().then(|| self.compare_and_swap(expected, record)).transpose()
     }
 
@@ -105,11 +109,11 @@ pub trait LunStateStore: Debug + Send + Sync {
     #[doc(hidden)]
     fn commit(
         &self,
-        expected: SwapTicket,
+        expected: Version,
         record: &Record,
-        _change: &Followed,
+        _change: &RemoteChange,
         wanted: &dyn Fn() -> bool,
-    ) -> Result<Option<SwapTicket>, LunStateError> {
+    ) -> Result<Option<Version>, LunStateError> {
         self.compare_and_swap_if(expected, record, wanted)
     }
 
@@ -139,7 +143,7 @@ pub trait LunStateStore: Debug + Send + Sync {
     /// The latest version of the reservation record that all other gateways are known to enforce, or `None`
     /// if the store does not track that. Must not block.
     #[doc(hidden)]
-    fn enforced(&self) -> Option<SwapTicket> {
+    fn enforced(&self) -> Option<Version> {
         None
     }
 
@@ -246,7 +250,7 @@ pub enum LunStateError {
         /// What is wrong with it.
         error: StoreError,
         /// The version to pass to `compare_and_swap` to replace the damaged record.
-        ticket: SwapTicket,
+        ticket: Version,
     },
     /// An I/O error, or a record from a newer version.
     #[error(transparent)]
@@ -278,23 +282,23 @@ impl Ownership for AlwaysOwner {
 
 /// A reservation store in memory only.
 #[derive(Debug, Default)]
-pub struct MemoryState(Mutex<(Record, SwapTicket)>, MemoryClaims);
+pub struct MemoryState(Mutex<(Record, Version)>, MemoryClaims);
 
 impl LunStateStore for MemoryState {
     fn is_shared(&self) -> bool {
         false
     }
 
-    fn load(&self) -> Result<(Record, SwapTicket), LunStateError> {
+    fn load(&self) -> Result<(Record, Version), LunStateError> {
         Ok(self.0.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
-    fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError> {
+    fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if kept.1 != expected {
             return Err(LunStateError::Replaced { expected: expected.0, found: kept.1.0 });
         }
-        *kept = (record.clone(), SwapTicket(expected.0 + 1));
+        *kept = (record.clone(), Version(expected.0 + 1));
         Ok(kept.1)
     }
 

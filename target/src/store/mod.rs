@@ -65,8 +65,12 @@ pub use lun_folder::{LunFolder, Settled, StateLocation};
 pub use lun_state::{Abort, Confirmation, GatewayUnit};
 pub use lun_state::{
     AlwaysOwner, Confirm, Follower, LunStateError, LunStateStore, MemberId, MemoryState, Notice, Ownership,
-    SwapTicket,
+    Version,
 };
 pub use parameters::{FileParameters, MemoryParameters, ParameterStore};
 pub use ports::{PortNumbers, TooManyPorts};
 pub use reservations::FileState;
+
+// Released names.
+#[doc(hidden)]
+pub use self::Version as SwapTicket;

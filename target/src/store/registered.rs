@@ -15,7 +15,7 @@ use super::error::StoreError;
 use super::files::HostFiles;
 use super::identity::Naa;
 use super::lun_folder::make_folder;
-use super::lun_state::{LunStateError, LunStateStore, SwapTicket};
+use super::lun_state::{LunStateError, LunStateStore, Version};
 use crate::device::reservation::Record;
 
 /// The path of the marker file that exists while the LUN `naa` has registrations. The reservation record's
@@ -67,7 +67,7 @@ impl MarkedState {
 
     /// Stores `version` as the marker file's length. A failure is only logged, because the reservation record
     /// is already in effect.
-    fn set_version(&self, version: SwapTicket) {
+    fn set_version(&self, version: Version) {
         let Some(mark) = &self.mark else { return };
         if let Err(error) = open(mark).and_then(|file| file.set_len(version.0).and_then(|()| file.sync_all()))
         {
@@ -87,7 +87,7 @@ impl LunStateStore for MarkedState {
         false
     }
 
-    fn load(&self) -> Result<(Record, SwapTicket), LunStateError> {
+    fn load(&self) -> Result<(Record, Version), LunStateError> {
         let loaded = self.store.load();
         match &loaded {
             Ok((record, _)) if record.registrations.is_empty() => self.clear(),
@@ -97,16 +97,16 @@ impl LunStateStore for MarkedState {
         loaded
     }
 
-    fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError> {
+    fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
         Ok(self.compare_and_swap_if(expected, record, &|| true)?.unwrap_or(expected))
     }
 
     fn compare_and_swap_if(
         &self,
-        expected: SwapTicket,
+        expected: Version,
         record: &Record,
         wanted: &dyn Fn() -> bool,
-    ) -> Result<Option<SwapTicket>, LunStateError> {
+    ) -> Result<Option<Version>, LunStateError> {
         if !record.registrations.is_empty() {
             self.set()?;
         }

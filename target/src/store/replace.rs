@@ -133,11 +133,12 @@ impl Replacement {
     /// Fails if the names cannot be restored. The message says where the old file is.
     pub(crate) fn roll_back(&self) -> io::Result<()> {
         let (path, backup) = (self.path.display(), self.backup.display());
-        let told = |error: io::Error, text: String| io::Error::new(error.kind(), format!("{text} ({error})"));
+        let with_context =
+            |error: io::Error, text: String| io::Error::new(error.kind(), format!("{text} ({error})"));
         let backed_up = match file_at(&self.backup) {
             Ok(found) => found == self.old,
             Err(error) if error.kind() == ErrorKind::NotFound => false,
-            Err(error) => return Err(told(error, format!("the data of {path} may be in {backup}"))),
+            Err(error) => return Err(with_context(error, format!("the data of {path} may be in {backup}"))),
         };
         if !backed_up {
             return Ok(());
@@ -145,7 +146,7 @@ impl Replacement {
         let restored = match (file_at(&self.path), &self.new) {
             (Ok(found), _) if found == self.old => {
                 let left = || format!("{backup} remains as a second name of {path}; remove it");
-                return fs::remove_file(&self.backup).map_err(|error| told(error, left()));
+                return fs::remove_file(&self.backup).map_err(|error| with_context(error, left()));
             }
             (Ok(found), Some((from, new))) if found == *new => {
                 add_name(&self.path, from).and_then(|linked| take_name(&self.backup, &self.path, linked))
@@ -153,7 +154,7 @@ impl Replacement {
             _ => rename_new(&self.backup, &self.path),
         };
         restored.map_err(|error| {
-            told(error, format!("the data of {path} is in {backup}, which could not be renamed back"))
+            with_context(error, format!("the data of {path} is in {backup}, which could not be renamed back"))
         })
     }
 }

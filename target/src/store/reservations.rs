@@ -16,7 +16,7 @@ use super::error::StoreError;
 use super::files::Files;
 use super::files::followed::FollowedFiles;
 use super::identity::Naa;
-use super::lun_state::{LunStateError, LunStateStore, SwapTicket};
+use super::lun_state::{LunStateError, LunStateStore, Version};
 use super::record::{self, Replacer};
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Registration, Reservation};
@@ -55,20 +55,20 @@ impl LunStateStore for FileState {
         false
     }
 
-    fn load(&self) -> Result<(Record, SwapTicket), LunStateError> {
+    fn load(&self) -> Result<(Record, Version), LunStateError> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).load()
     }
 
-    fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError> {
+    fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).swap(expected, record)
     }
 
     fn compare_and_swap_if(
         &self,
-        expected: SwapTicket,
+        expected: Version,
         record: &Record,
         wanted: &dyn Fn() -> bool,
-    ) -> Result<Option<SwapTicket>, LunStateError> {
+    ) -> Result<Option<Version>, LunStateError> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).swap_if(expected, record, wanted)
     }
 
@@ -94,17 +94,17 @@ impl<F: Files> RecordFile<F> {
         Self { files, path, naa, kept: None, replacer: Replacer::default(), damaged: false }
     }
 
-    pub(super) fn load(&mut self) -> Result<(Record, SwapTicket), LunStateError> {
+    pub(super) fn load(&mut self) -> Result<(Record, Version), LunStateError> {
         match self.read() {
-            Ok(None) => Ok((Record::default(), SwapTicket::default())),
+            Ok(None) => Ok((Record::default(), Version::default())),
             Ok(Some((kept, found))) => {
-                let ticket = SwapTicket(kept.sequence);
+                let ticket = Version(kept.sequence);
                 self.kept = Some(kept);
                 Ok((found, ticket))
             }
             Err(error @ StoreError::Damaged { .. }) => {
                 self.damaged = true;
-                Err(LunStateError::Damaged { error, ticket: SwapTicket::default() })
+                Err(LunStateError::Damaged { error, ticket: Version::default() })
             }
             Err(error) => Err(error.into()),
         }
@@ -154,20 +154,16 @@ impl<F: Files> RecordFile<F> {
         Ok(self.files.read(&marker).map_err(StoreError::host("read", &marker))?.is_some())
     }
 
-    pub(super) fn swap(
-        &mut self,
-        expected: SwapTicket,
-        record: &Record,
-    ) -> Result<SwapTicket, LunStateError> {
+    pub(super) fn swap(&mut self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
         self.swap_if(expected, record, &|| true).map(|ticket| ticket.unwrap_or(expected))
     }
 
     fn swap_if(
         &mut self,
-        expected: SwapTicket,
+        expected: Version,
         record: &Record,
         wanted: &dyn Fn() -> bool,
-    ) -> Result<Option<SwapTicket>, LunStateError> {
+    ) -> Result<Option<Version>, LunStateError> {
         let found = self.kept.as_ref().map_or(0, |kept| kept.sequence);
         if found != expected.0 {
             return Err(LunStateError::Replaced { expected: expected.0, found });
@@ -181,7 +177,7 @@ impl<F: Files> RecordFile<F> {
             self.restore_previous();
             return Err(error.into());
         }
-        let ticket = SwapTicket(new.sequence);
+        let ticket = Version(new.sequence);
         self.kept = Some(new);
         self.damaged = false;
         Ok(Some(ticket))

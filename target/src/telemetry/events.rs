@@ -106,7 +106,7 @@ impl Events {
     }
 
     /// Adds an event with the current time.
-    pub fn tell(
+    pub fn record(
         &self,
         kind: EventKind,
         subject: impl ToString,
@@ -115,6 +115,17 @@ impl Events {
     ) {
         let (subject, initiator, text) = (subject.to_string(), initiator.to_string(), text.to_string());
         self.add(Event { number: 0, time: SystemTime::now(), kind, initiator, subject, text, holder: None });
+    }
+
+    #[doc(hidden)]
+    pub fn tell(
+        &self,
+        kind: EventKind,
+        subject: impl ToString,
+        initiator: impl ToString,
+        text: impl ToString,
+    ) {
+        self.record(kind, subject, initiator, text);
     }
 
     /// The retained events after number `after`, oldest first.
@@ -158,7 +169,7 @@ mod tests {
             tokio::spawn(async move { events.wait(EVENTS_KEPT_MAX as u64 + 1).await })
         };
         for n in 1..=EVENTS_KEPT_MAX + 2 {
-            events.tell(EventKind::Session, "", "", n);
+            events.record(EventKind::Session, "", "", n);
         }
         waiting.await.unwrap();
         let all = events.after(0);

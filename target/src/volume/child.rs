@@ -40,23 +40,23 @@ pub(crate) fn may_have_child(image: &Path, format: Format, depth: usize) -> Resu
 ///
 /// # Errors
 /// Fails if the file cannot be opened or recovered.
-pub(crate) fn make_whole(parent: &Path) -> Result<(), VolumeError> {
-    let take_up = |access| {
+pub(crate) fn recover_parent(parent: &Path) -> Result<(), VolumeError> {
+    let recover_unflushed = |access| {
         let file = Arc::new(HostFile::open(parent, access)?);
         let format = decide(&*file, parent, None);
-        if format.is_err() && !file.was_left() {
+        if format.is_err() && !file.has_sidecar() {
             return Ok(false);
         }
         if let (Ok(format), Access::ReadWrite) = (&format, access) {
             images::check_recovery_is_safe(&file, *format)?;
         }
         format
-            .and_then(|format| images::take_up(&file, format, access))
+            .and_then(|format| images::recover_unflushed(&file, format, access))
             .map_err(|source| VolumeError::Recovery { path: parent.into(), source: Box::new(source) })
     };
     // Take the write lock only if recovery is needed, so that other readers are not an obstacle.
-    if take_up(Access::ReadOnly)? {
-        take_up(Access::ReadWrite)?;
+    if recover_unflushed(Access::ReadOnly)? {
+        recover_unflushed(Access::ReadWrite)?;
     }
     Ok(())
 }
@@ -143,7 +143,7 @@ fn build(
     (checksum, is_cancelled): (Checksum, &dyn Fn() -> bool),
 ) -> Result<(u64, NewFile), VolumeError> {
     snapshots::refuse_deleted(parent).map_err(VolumeError::Reported)?;
-    make_whole(parent)?;
+    recover_parent(parent)?;
     let file = HostFile::open(parent, Access::ReadOnly)?;
     let lineage = parents.lineage(&file).map_err(at(parent))?;
     // When the child replaces an existing image, the parent is known to have `format`. Otherwise detect the

@@ -85,7 +85,7 @@ impl Golden {
         }
         let failed = |reason: VolumeError| self.failed(lun, reason);
         if !self.check_container(lun, parents)? {
-            child::make_whole(&self.path).map_err(failed)?;
+            child::recover_parent(&self.path).map_err(failed)?;
         }
         let source = self.open(lun, parents).map_err(failed)?;
         let geometry = source.geometry(lun.logical_block);

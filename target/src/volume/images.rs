@@ -188,7 +188,7 @@ pub(crate) fn open_admitted(
     if admit(&lun, &file, dependents, break_children)? {
         let failed = |source| ImageError::Open { path: lun.path.clone(), source };
         if let Some(format) = format_of(&lun, &file, Access::ReadWrite)?.builtin() {
-            take_up(&file, format, Access::ReadWrite).map_err(failed)?;
+            recover_unflushed(&file, format, Access::ReadWrite).map_err(failed)?;
             dependents::break_children(&file, format)
                 .map_err(|source| HostFileError::Io { path: lun.path.clone(), source })?;
         }
@@ -307,7 +307,7 @@ fn open_builtin(
             );
         }
         find_sidecar(&file, format, access).map_err(failed)?;
-        file.allow_companion(true);
+        file.allow_sidecar(true);
     }
     refuse_unrecovered_backing(&file, format, &lineage)?;
     let content: Arc<dyn BlockFile> = file.clone();
@@ -377,17 +377,17 @@ fn is_iso(file: &HostFile) -> bool {
 /// if `access` allows writing.
 ///
 /// # Errors
-/// As [`Format::take_up`].
-pub fn take_up(file: &Arc<HostFile>, format: Format, access: Access) -> Result<bool, OpenError> {
+/// As [`Format::recover_unflushed`].
+pub fn recover_unflushed(file: &Arc<HostFile>, format: Format, access: Access) -> Result<bool, OpenError> {
     find_sidecar(file, format, access)?;
-    if !file.was_left() {
+    if !file.has_sidecar() {
         return Ok(false);
     }
     let content: Arc<dyn BlockFile> = file.clone();
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
-    file.allow_companion(true);
-    let left = format.take_up(&content, access, &environment);
-    file.allow_companion(false);
+    file.allow_sidecar(true);
+    let left = format.recover_unflushed(&content, access, &environment);
+    file.allow_sidecar(false);
     left
 }
 
@@ -395,9 +395,9 @@ pub fn take_up(file: &Arc<HostFile>, format: Format, access: Access) -> Result<b
 /// them.
 fn refuse_unrecovered(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
     let image = file.path().display();
-    match take_up(file, format, Access::ReadOnly) {
+    match recover_unflushed(file, format, Access::ReadOnly) {
         Ok(true) => return Err(unrecovered(file, "Apply them with `image check --repair`")),
-        Ok(false) if file.was_left() || format.stamp(&**file).is_none() => {}
+        Ok(false) if file.has_sidecar() || format.stamp(&**file).is_none() => {}
         Ok(false) => {
             tracing::warn!(%image, "the image was not closed and has no sidecar, so it holds only flushed writes")
         }
@@ -430,7 +430,7 @@ pub(crate) fn refuse_unrecovered_backing(
 
 /// The error for an image whose sidecar contains writes that have not been applied yet.
 fn unrecovered(file: &HostFile, advice: &str) -> HostFileError {
-    let sidecar = file.companion_path().unwrap_or_default();
+    let sidecar = file.sidecar_path().unwrap_or_default();
     let source = io::Error::other(format!(
         "a killed `serve` has left unflushed writes in {}. {advice}, or delete that file to discard them",
         sidecar.display()
@@ -441,7 +441,7 @@ fn unrecovered(file: &HostFile, advice: &str) -> HostFileError {
 /// Fails if recovering the pending writes in the image's sidecar file would break images that depend on this
 /// image.
 pub(crate) fn check_recovery_is_safe(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
-    if !take_up(file, format, Access::ReadOnly).unwrap_or(false) {
+    if !recover_unflushed(file, format, Access::ReadOnly).unwrap_or(false) {
         return Ok(());
     }
     Dependents::default().protect(file, format).map_err(|error| {
@@ -457,15 +457,15 @@ fn find_sidecar(file: &Arc<HostFile>, format: Format, access: Access) -> Result<
     if format.stamp(&**file).is_none() || file.is_device() {
         return Ok(());
     }
-    if !file.was_left() {
+    if !file.has_sidecar() {
         let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
             (file.clone(), Arc::new(HostEnvironment));
-        file.allow_companion(true);
-        let matches = || format.take_up(&content, Access::ReadOnly, &environment).unwrap_or(false);
+        file.allow_sidecar(true);
+        let matches = || format.recover_unflushed(&content, Access::ReadOnly, &environment).unwrap_or(false);
         if let Err(error) = file.adopt_sidecar(matches) {
             tracing::warn!(image = %file.path().display(), %error, "cannot look for the sidecar");
         }
-        file.allow_companion(false);
+        file.allow_sidecar(false);
     }
     if access == Access::ReadWrite {
         file.copy_adopted_sidecar()

@@ -188,7 +188,7 @@ impl PreparedLun {
             tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
         }
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
-        if !image.spec.read_only && self.folder.counts() {
+        if !image.spec.read_only && self.folder.is_authoritative() {
             file.note_served_as(self.naa, &self.path);
         }
         let kept = match image.format.known() {

@@ -295,7 +295,7 @@ pub(crate) fn find(
     let path = wanted.path.canonicalize().map_err(at(&wanted.path))?;
     // Force the medium read-only if the LUN was opened read-only, because such a LUN does not persist its
     // reservations.
-    let read_only = wanted.read_only || !lun.folder.counts();
+    let read_only = wanted.read_only || !lun.folder.is_authoritative();
     if path != now.path {
         return open_other(lun, parents, LunSpec { path, read_only, ..wanted }, fences);
     }

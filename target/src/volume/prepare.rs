@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex};
 use lunkeep_common::name::{IscsiName, TargetPort};
 
 use super::check::{check_lun, place_of, refuse_to_replace, sources};
+use super::created::CreatedImage;
 use super::designator;
 use super::error::PrepareError;
 use super::images::{self, ImageError};
 use super::lun::{FailedLun, FailedLuns, LunImage, Prepared, PreparedLun, PreparedTarget};
-use super::made::Made;
 use super::parallel::parallel_map;
 use super::recovery::recover;
 use super::seen::Seen;
@@ -89,7 +89,7 @@ struct Opening {
     notes: Vec<String>,
     disks: Vec<(PathBuf, Arc<SwappableDisk>)>,
     /// The last image that was created.
-    made: Option<Made>,
+    made: Option<CreatedImage>,
     failed: FailedLuns,
 }
 
@@ -240,7 +240,7 @@ impl Opening {
         // Keep the new image if its state directory is locked, because another process then serves the image.
         // On some file systems, that process's lock on the image itself is not visible.
         if !matches!(error, PrepareError::Store(StoreError::InUse { .. })) {
-            self.made.iter().for_each(Made::remove);
+            self.made.iter().for_each(CreatedImage::remove);
         }
     }
 
@@ -258,7 +258,7 @@ impl Opening {
         state.check(&spec.path)?;
         refuse_to_replace(settings, state)?;
         golden.iter().for_each(|golden| self.parents.allow_golden(&golden.path));
-        self.made = Made::make(spec, settings, state, &self.parents)?;
+        self.made = CreatedImage::make(spec, settings, state, &self.parents)?;
         let created = self.made.is_some();
         self.seen.image(place, &spec.path)?;
         swapped::refuse(&spec.path, state)?;
@@ -426,8 +426,8 @@ impl OpenedLun<'_> {
 /// A LUN that is open and about to be served.
 #[derive(Debug)]
 pub(crate) enum OpenLun {
-    /// A newly opened LUN. `Made` is present if its image was just created.
-    New(Arc<PreparedLun>, Option<Made>),
+    /// A newly opened LUN. `CreatedImage` is present if its image was just created.
+    New(Arc<PreparedLun>, Option<CreatedImage>),
     /// Already served by another target.
     Shared(Arc<PreparedLun>),
 }
@@ -472,7 +472,7 @@ impl OpenLun {
         if let Self::New(lun, made) = self {
             log_close(&lun.path, lun.close());
             drop(lun);
-            made.iter().for_each(Made::remove);
+            made.iter().for_each(CreatedImage::remove);
         }
     }
 }

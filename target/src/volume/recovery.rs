@@ -131,7 +131,7 @@ fn undo(image: &Path, pending: &Pending, idle: Option<Idle<'_>>) -> io::Result<(
             );
             return Ok(());
         }
-        file.allow_companion(path == image);
+        file.allow_sidecar(path == image);
         file.drop_companion();
         // Remove the file first, because renaming over it can destroy both files on SMB.
         fs::remove_file(&path)?;

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::random::Random;
 use rustix::fs::{Advice, fadvise};
 
@@ -78,7 +78,7 @@ impl Images {
     pub(crate) fn with_clone<T>(&self, parent: &Path, measure: impl FnOnce(&Path) -> T) -> T {
         let clone = self.dir.join(CLONE);
         let mut create = Command::new(&self.converter);
-        run(create.args(["image", "create", "--parent"]).args([parent, &clone]), PATIENCE).expect_success();
+        run(create.args(["image", "create", "--parent"]).args([parent, &clone]), TIMEOUT).expect_success();
         let result = measure(&clone);
         self.remove_clone(parent).unwrap_or_else(|error| panic!("{}: {error}", clone.display()));
         result
@@ -91,7 +91,7 @@ impl Images {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             removed => removed?,
         }
-        run(Command::new(&self.converter).args(["image", "forget"]).arg(parent), PATIENCE).expect_success();
+        run(Command::new(&self.converter).args(["image", "forget"]).arg(parent), TIMEOUT).expect_success();
         // Sync now, so that the next measurement does not wait for the file system to commit the deletion.
         sync(&self.dir)
     }
@@ -169,7 +169,7 @@ fn resident(path: &Path) -> io::Result<u64> {
     let fincore = foreign::find("fincore");
     let fincore = fincore.ok_or_else(|| io::Error::other("fincore is missing (Debian: util-linux-extra)"))?;
     let mut command = Command::new(fincore);
-    let text = run(command.args(["--bytes", "--noheadings", "--output", "RES"]).arg(path), PATIENCE);
+    let text = run(command.args(["--bytes", "--noheadings", "--output", "RES"]).arg(path), TIMEOUT);
     text.expect_success().trim().parse().map_err(io::Error::other)
 }
 

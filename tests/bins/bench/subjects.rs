@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 use lunkeep_tests::target::Target;
 use lunkeep_tests::tgt::Tgt;
 use serde_json::Value;
@@ -145,12 +145,12 @@ impl Subject {
         let image = images.prepare(self.format, load.cache, settings.size(load.cache));
         let mut daemon = Daemon::start(&mut build.serve(settings, &image));
         let document =
-            daemon.find_output(PATIENCE, |lines| serde_json::from_str::<Value>(&lines.join("\n")).ok());
+            daemon.find_output(TIMEOUT, |lines| serde_json::from_str::<Value>(&lines.join("\n")).ok());
         if document.is_some_and(|document| document.get("portals").is_some()) {
-            daemon.interrupt(PATIENCE);
+            daemon.interrupt(TIMEOUT);
             return Ok(());
         }
-        daemon.wait(PATIENCE);
+        daemon.wait(TIMEOUT);
         Err(format!("{}{}", daemon.log(), daemon.output()))
     }
 

@@ -13,7 +13,7 @@ use lunkeep_initiator::node::daemon::control_socket;
 use lunkeep_initiator::node::journal::Record;
 use lunkeep_initiator::node::policy::Kind;
 use lunkeep_initiator::node::status::Status;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::random::Random;
 use lunkeep_tests::target::{Folder, Target};
 use rustix::process::Signal;
@@ -221,7 +221,7 @@ impl Cluster {
 
     #[track_caller]
     fn wait<T>(&mut self, what: &str, mut find: impl FnMut(&mut Self) -> Option<T>) -> T {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             if let Some(found) = find(self) {
                 return found;

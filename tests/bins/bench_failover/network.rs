@@ -6,7 +6,7 @@
 use std::ffi::OsStr;
 use std::process::{ChildStdin, Command};
 
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 
 /// The target's IP address.
 pub(crate) const TARGET: &str = "10.31.0.1";
@@ -36,7 +36,7 @@ impl Namespace {
     }
 
     fn ip(&self, line: &str) {
-        run(self.command("ip").args(line.split(' ')), PATIENCE).expect_success();
+        run(self.command("ip").args(line.split(' ')), TIMEOUT).expect_success();
     }
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct Network {
 impl Network {
     /// The reason why network namespaces are unavailable, if they are.
     pub(crate) fn unavailable_reason() -> Option<String> {
-        let outcome = run(Command::new("unshare").args(["--net", "ip", "link", "set", "lo", "up"]), PATIENCE);
+        let outcome = run(Command::new("unshare").args(["--net", "ip", "link", "set", "lo", "up"]), TIMEOUT);
         let reason = format!("no network namespace can be made: {}", outcome.stderr.trim());
         (!outcome.success()).then_some(reason)
     }

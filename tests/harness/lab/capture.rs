@@ -7,7 +7,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use super::Lab;
-use crate::process::{Daemon, PATIENCE, run};
+use crate::process::{Daemon, TIMEOUT, run};
 use crate::{foreign, report};
 
 /// The capture of each network stops after this many packets, of at most 64 KiB each.
@@ -59,7 +59,7 @@ impl Capture {
     pub(super) fn check(self) {
         for (mut daemon, file) in self.parts {
             daemon.signal(Signal::INT);
-            assert!(daemon.wait(PATIENCE).is_some(), "tcpdump does not end: {daemon}");
+            assert!(daemon.wait(TIMEOUT).is_some(), "tcpdump does not end: {daemon}");
             let log = daemon.log();
             if !log.contains("\n0 packets dropped by kernel") {
                 report::skip("packet capture", "packets were lost between the kernel and tcpdump");
@@ -79,7 +79,7 @@ fn decoded(file: &Path) -> String {
     let mut command = Command::new(foreign::find("tshark").expect("tshark not found"));
     command.args(["-n", "-d", "tcp.port==3260,iscsi", "-o", "tcp.check_checksum:false", "-Y", "iscsi"]);
     command.args(["-T", "fields"]).args(FIELDS.iter().flat_map(|field| ["-e", field])).arg("-r").arg(file);
-    run(&mut command, PATIENCE * 4).expect_success()
+    run(&mut command, TIMEOUT * 4).expect_success()
 }
 
 /// The protocol errors in a decoded capture; empty if there are none.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::process::{Daemon, PATIENCE};
+use crate::process::{Daemon, TIMEOUT};
 
 /// Prefix of the agent's own lines.
 const MARK: &str = "@@lab ";
@@ -49,7 +49,7 @@ impl Guest {
         let ready = format!("{MARK}ready");
         // Kernel output may precede the marker on the same line.
         let find = |lines: &[String]| lines.iter().any(|line| line.ends_with(&ready)).then_some(());
-        let found = self.daemon.find_output(PATIENCE * 2, find);
+        let found = self.daemon.find_output(TIMEOUT * 2, find);
         assert!(found.is_some(), "guest {} did not boot: {}", self.number, self.daemon);
         self
     }
@@ -57,7 +57,7 @@ impl Guest {
     /// As [`Guest::run_within`], with a limit of one minute.
     #[track_caller]
     pub fn run(&mut self, script: &str) -> String {
-        self.run_within(script, PATIENCE)
+        self.run_within(script, TIMEOUT)
     }
 
     /// Runs a bash script that must succeed, and returns its output. `limit` bounds the time without output
@@ -72,7 +72,7 @@ impl Guest {
     #[track_caller]
     pub fn attempt(&mut self, script: &str) -> Said {
         self.begin(script);
-        self.end(PATIENCE)
+        self.end(TIMEOUT)
     }
 
     /// Starts a script. The next call must be one that waits for its end.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use super::{A, Guest, IQN, Lab, script};
-use crate::process::{PATIENCE, run};
+use crate::process::{TIMEOUT, run};
 use crate::report;
 
 /// Sends one command to QEMU's monitor at port `$0`, which responds once the machine and its disks are set
@@ -30,7 +30,7 @@ pub fn host(number: u32) -> String {
 impl Lab {
     /// Whether QEMU guests can run; if not, the test is reported as skipped.
     pub fn has_qemu(&self) -> bool {
-        let outcome = run(Command::new(script("build-qemu")).arg("--check"), PATIENCE);
+        let outcome = run(Command::new(script("build-qemu")).arg("--check"), TIMEOUT);
         if !outcome.success() {
             report::skip("", outcome.stderr.trim());
         }
@@ -40,7 +40,7 @@ impl Lab {
     /// Makes the root disk of a guest for [`Lab::boot_from_lun`], a raw image.
     pub fn root_disk(&self) -> PathBuf {
         let file = self.folder.file("root.img");
-        run(Command::new(script("root")).arg(&file), PATIENCE).expect_success();
+        run(Command::new(script("root")).arg(&file), TIMEOUT).expect_success();
         file
     }
 
@@ -77,6 +77,6 @@ impl Lab {
     /// Sends a command to the QEMU monitor at `port`.
     pub fn order(&self, port: u32, order: &str) {
         let port = port.to_string();
-        run(self.command("bash").args(["-c", MONITOR, &port, order]), PATIENCE).expect_success();
+        run(self.command("bash").args(["-c", MONITOR, &port, order]), TIMEOUT).expect_success();
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use lunkeep_tests::process::{Daemon, Outcome, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, run};
 use lunkeep_tests::target::{Folder, TOOL_LIMIT, Target};
 use lunkeep_tests::{foreign, programs};
 use rustix::process::Signal;
@@ -65,7 +65,7 @@ impl Attached {
     #[track_caller]
     pub(crate) fn stop(mut self) {
         self.daemon.signal(Signal::INT);
-        let status = self.daemon.wait(PATIENCE);
+        let status = self.daemon.wait(TIMEOUT);
         assert_eq!(status.and_then(|status| status.code()), Some(0), "{}", self.daemon);
         assert!(!self.daemon.log().contains("panicked at"), "{}", self.daemon);
         assert!(!self.socket().exists(), "the socket is left");

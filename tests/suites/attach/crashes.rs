@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use lunkeep_initiator::Options;
 use lunkeep_tests::mount::Mount;
 use lunkeep_tests::network::Network;
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 use lunkeep_tests::target::{Folder, Programs};
 use lunkeep_tests::target_host::TargetHost;
 use lunkeep_tests::{foreign, programs, report};
@@ -52,7 +52,7 @@ fn write_file(root: &Path, name: &str) -> io::Result<()> {
 }
 
 fn wait_until(what: &str, holds: impl Fn() -> bool) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < end, "timed out waiting for: {what}");
         thread::sleep(Duration::from_millis(5));
@@ -69,7 +69,7 @@ impl Cluster {
         let mut host = TargetHost::new(PROGRAMS, "127.0.0.1:0", &["--log", "warn"])?;
         let options =
             ["-q", "-b4096", "-E", "lazy_itable_init=0,lazy_journal_init=0", &host.name("disk.raw"), "128M"];
-        run(foreign::command("mkfs.ext4").args(options), PATIENCE).expect_success();
+        run(foreign::command("mkfs.ext4").args(options), TIMEOUT).expect_success();
         File::open(host.name("disk.raw")).unwrap().sync_all().unwrap();
         host.serve(DISK);
         Some(Self { host, folder: Folder::new(), flags, synced: Vec::new(), _network: network })
@@ -82,7 +82,7 @@ impl Cluster {
         command.args(["claim", &self.host.target().url(0), "--json", "--node", &node, "--device", &device]);
         let claim = Daemon::start(command.arg("--state").arg(self.folder.file(&node)).args(self.flags));
         claim.wait_for_output(|lines| lines.iter().find(|line| line.contains("\"claimed\"")).map(drop));
-        let fsck = |flags: &[&str]| run(foreign::command("e2fsck").args(flags).arg(&device), PATIENCE);
+        let fsck = |flags: &[&str]| run(foreign::command("e2fsck").args(flags).arg(&device), TIMEOUT);
         fsck(&["-p", "-E", "journal_only"]).expect_success();
         fsck(&["-fn"]).expect_success();
         let mount = Mount::new(self.folder.file(&format!("mount-{round}")), &[&device]).unwrap();
@@ -160,11 +160,11 @@ impl Cluster {
 impl Owner {
     /// Returns the claim's exit code and its events.
     fn unmount_and_stop(mut self) -> (Option<i32>, String) {
-        run(foreign::command("umount").arg(self.mount.path()), PATIENCE).expect_success();
+        run(foreign::command("umount").arg(self.mount.path()), TIMEOUT).expect_success();
         if self.claim.is_alive() {
             self.claim.signal(Signal::TERM);
         }
-        (self.claim.wait(PATIENCE).and_then(|status| status.code()), self.claim.output())
+        (self.claim.wait(TIMEOUT).and_then(|status| status.code()), self.claim.output())
     }
 }
 
@@ -227,7 +227,7 @@ fn claim_process_exits_on_cache_loss_if_write_replay_is_off() {
         assert!(cluster.write(&root, &format!("a{round}"), |_| {}).is_empty());
         cluster.crash_after_checkpoint(&owner);
         let failed = !cluster.write(&root, &format!("b{round}"), |_| {}).is_empty();
-        assert!(!failed || owner.claim.wait(PATIENCE).is_some(), "{}", owner.claim);
+        assert!(!failed || owner.claim.wait(TIMEOUT).is_some(), "{}", owner.claim);
         let (code, events) = owner.unmount_and_stop();
         let expected = Some(if failed { 10 } else { 0 });
         assert_eq!((code, events.contains("\"writes_lost\"")), (expected, failed), "round {round}: {events}");

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use lunkeep_tests::cut_relay::CutRelay;
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::target::Folder;
 
 use super::bench::{Attached, qemu_io, serve};
@@ -43,7 +43,7 @@ fn assert_survives_disconnect(cut: impl Fn(&CutRelay)) {
         std::thread::sleep(std::time::Duration::from_millis(300));
         relay.heal();
     }
-    let status = client.wait(PATIENCE * 2);
+    let status = client.wait(TIMEOUT * 2);
     let said = format!("{client}");
     let bad = ["failed", "error", "Pattern"].iter().any(|word| said.contains(word));
     assert!(status.is_some_and(|status| status.success()) && !bad, "{said}");

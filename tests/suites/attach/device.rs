@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use lunkeep_tests::agents::Agents;
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::target::{Folder, Programs};
 use lunkeep_tests::{foreign, programs, report};
 
@@ -22,7 +22,7 @@ fn check_in(folder: &Folder, name: &str, prepare: impl FnOnce(&mut Command)) {
         return;
     }
     let usable = |device| fs::File::options().write(true).open(Path::new("/dev").join(device)).is_ok();
-    let isolated = run(Command::new("unshare").args(["--net", "--mount", "true"]), PATIENCE).success();
+    let isolated = run(Command::new("unshare").args(["--net", "--mount", "true"]), TIMEOUT).success();
     if !(isolated && usable("fuse") && usable("loop-control")) {
         return report::skip("", "needs root, namespaces, FUSE and loop devices");
     }
@@ -38,7 +38,7 @@ fn check_in(folder: &Folder, name: &str, prepare: impl FnOnce(&mut Command)) {
     command.env("TARGET", PROGRAMS.target).env("INITIATOR", PROGRAMS.initiator);
     command.env("AGENT", foreign::root().join("packaging/ocf/claim"));
     prepare(&mut command);
-    run(&mut command, PATIENCE * 4).expect_success();
+    run(&mut command, TIMEOUT * 4).expect_success();
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use lunkeep_tests::cut_relay::CutRelay;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, programs};
 
@@ -66,7 +66,7 @@ fn load(uri: &str, rounds: usize) -> Daemon {
 
 #[track_caller]
 fn assert_client_succeeds(mut client: Daemon) {
-    let status = client.wait(PATIENCE * 2);
+    let status = client.wait(TIMEOUT * 2);
     let said = format!("{}{}", client.output(), client.log());
     let bad = ["failed", "error", "Pattern"].iter().any(|word| said.contains(word));
     assert!(status.is_some_and(|status| status.success()) && !bad, "{said}");
@@ -204,7 +204,7 @@ fn initially_down_portal_group_is_used_once_reachable() {
     let attached = Attached::to(&setup.folder, &setup.urls[0], &more);
     qemu_io(&attached.uri(), &["write -P 1 0 1M"]);
     setup.relays[1].heal();
-    let (end, before) = (Instant::now() + PATIENCE, setup.relays[1].passed());
+    let (end, before) = (Instant::now() + TIMEOUT, setup.relays[1].passed());
     while setup.relays[1].passed() < before + (4 << 20) {
         assert!(Instant::now() < end, "the second path is not used");
         qemu_io(&attached.uri(), &["write -P 2 0 4M", "read -P 2 0 4M"]);

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, programs};
 use rustix::process::Signal;
@@ -128,7 +128,7 @@ fn sigterm_flushes_and_exits() {
     let mut attached = Attached::to(&folder, &target.url(0), &[]);
     qemu_io(&attached.uri(), &["write -P 0x77 0 1M"]);
     attached.daemon().signal(Signal::TERM);
-    let status = attached.daemon().wait(PATIENCE);
+    let status = attached.daemon().wait(TIMEOUT);
     assert_eq!(status.and_then(|status| status.code()), Some(0), "{}", attached.daemon());
     target.kill();
     assert!(std::fs::read(folder.file("disk.raw")).unwrap()[..1 << 20].iter().all(|byte| *byte == 0x77));

@@ -1,6 +1,6 @@
 //! Multipath access to a LUN with persistent reservations.
 
-use lunkeep_tests::process::{Outcome, PATIENCE};
+use lunkeep_tests::process::{Outcome, TIMEOUT};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, programs};
 use rustix::process::Signal;
@@ -102,7 +102,7 @@ fn fenced_node_does_not_reregister() {
     assert_eq!(nodes.registered("abc1"), 0);
     // The final flush is rejected too.
     attached.daemon().signal(Signal::INT);
-    let status = attached.daemon().wait(PATIENCE);
+    let status = attached.daemon().wait(TIMEOUT);
     assert_eq!(status.and_then(|status| status.code()), Some(7), "{}", attached.daemon());
     let log = attached.daemon().log();
     assert!(log.contains("LUN 0: flush"), "{log}");

@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::process::Command;
 
 use lunkeep_tests::ceph::{Cluster, Pool};
-use lunkeep_tests::process::{self, Daemon, Outcome, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::target::{Folder, Programs};
 use lunkeep_tests::{programs, report};
 use rustix::process::Signal;
@@ -21,7 +21,7 @@ fn command(arguments: &[&str]) -> Command {
 }
 
 fn image(ceph: &Cluster, arguments: &[&str]) -> Outcome {
-    process::run(command(arguments).args(ceph.flags()), PATIENCE * 2)
+    process::run(command(arguments).args(ceph.flags()), TIMEOUT * 2)
 }
 
 #[track_caller]
@@ -84,7 +84,7 @@ fn info_agrees_with_rbd_tool() {
     pool.rbd(&["snap", "create", "--no-progress", &pool.spec("a@monday")]);
     let info = |user: &str| {
         let mut command = command(&["info", "--json", &pool.image("a")]);
-        process::run(command.env("CEPH_CONF", pool.conf()).env("CEPH_ARGS", format!("--id {user}")), PATIENCE)
+        process::run(command.env("CEPH_CONF", pool.conf()).env("CEPH_ARGS", format!("--id {user}")), TIMEOUT)
     };
     let expected = json!({
         "file": pool.image("a"), "format": "rbd", "virtual_size": 10 * MIB, "block_size": MIB, "exclusive_lock": true, "lock_owner": null,
@@ -153,7 +153,7 @@ fn partial_copy_has_temporary_name() {
     let raw = folder.write("full.raw", vec![7; 128 << 20]).display().to_string();
     let fails = |mut daemon: Daemon, message| {
         daemon.signal(Signal::CONT);
-        assert_eq!(daemon.wait(PATIENCE * 2).and_then(|status| status.code()), Some(1), "{daemon}");
+        assert_eq!(daemon.wait(TIMEOUT * 2).and_then(|status| status.code()), Some(1), "{daemon}");
         daemon.wait_for_log(message);
     };
     let Some(daemon) = suspended_conversion(&pool, &raw) else { return };
@@ -200,7 +200,7 @@ fn connection_errors_name_the_cause() {
         (&["--ceph-conf", &conf], "the Ceph pool \"absent\" does not exist".into()),
         (&["--ceph-conf", &unreachable], format!("no Ceph monitor answers at {monitor}")),
     ] {
-        assert_fails(&process::run(command(&["info", "rbd:absent/a"]).args(arguments), PATIENCE), &message);
+        assert_fails(&process::run(command(&["info", "rbd:absent/a"]).args(arguments), TIMEOUT), &message);
     }
 }
 
@@ -213,7 +213,7 @@ fn unloadable_librados_affects_only_rbd_images() {
     let info = |image: &str| {
         process::run(
             command(&["info", image, "--ceph-conf", &conf]).env("LD_LIBRARY_PATH", folder.path()),
-            PATIENCE,
+            TIMEOUT,
         )
     };
     info(raw.to_str().unwrap()).expect_success();

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use lunkeep_tests::process::{self, Outcome, PATIENCE};
+use lunkeep_tests::process::{self, Outcome, TIMEOUT};
 use lunkeep_tests::target::Folder;
 use lunkeep_tests::{foreign, report};
 
@@ -100,7 +100,7 @@ fn compile(api: &str) -> Option<Outcome> {
     let folder = Folder::new();
     let file = folder.write("check.c", translate(api));
     foreign::available(&["cc"]).then(|| {
-        process::run(foreign::command("cc").args(["-fsyntax-only", "-I"]).arg(headers).arg(file), PATIENCE)
+        process::run(foreign::command("cc").args(["-fsyntax-only", "-I"]).arg(headers).arg(file), TIMEOUT)
     })
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lunkeep_tests::foreign;
 use lunkeep_tests::network::{Host, Network, Side};
-use lunkeep_tests::process::{self, PATIENCE};
+use lunkeep_tests::process::{self, TIMEOUT};
 
 #[test]
 fn link_cut_isolates_one_host() {
@@ -17,8 +17,8 @@ fn link_cut_isolates_one_host() {
     };
     a.cut(Side::Storage);
     b.cut(Side::Front);
-    assert!(reaches(&b, PATIENCE));
+    assert!(reaches(&b, TIMEOUT));
     assert!(!reaches(&a, Duration::from_secs(2)));
     a.heal(Side::Storage);
-    assert!(reaches(&a, PATIENCE));
+    assert!(reaches(&a, TIMEOUT));
 }

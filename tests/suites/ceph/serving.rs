@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::process::Command;
 
 use lunkeep_tests::ceph::{Pool, USER};
-use lunkeep_tests::process::{self, Outcome, PATIENCE};
+use lunkeep_tests::process::{self, Outcome, TIMEOUT};
 use lunkeep_tests::target::{Folder, Programs, Target};
 use serde_json::{Value, json};
 
@@ -45,7 +45,7 @@ impl Site {
     }
 
     fn run(&self, arguments: &[&str]) -> Outcome {
-        process::run(&mut self.command(arguments), PATIENCE * 2)
+        process::run(&mut self.command(arguments), TIMEOUT * 2)
     }
 
     fn serve(&self, tables: &str) -> Target {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lunkeep_common::pdu::InitiatorHeader;
 use lunkeep_initiator::{Disk, Options};
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::relay::{Passed, Relay};
 use lunkeep_tests::report::{full, table};
 use lunkeep_tests::slow_relay::SlowRelay;
@@ -42,7 +42,7 @@ async fn keeps_claim(writes: bool, len: u64) {
     let rig = Rig::new();
     let link = SlowRelay::to(rig.target.portal(), 20);
     let options = Options::new(&url(&rig, link.portal())).state_dir(rig.folder.file("owner")).node(1);
-    let claim = options.heartbeat(true).path_timeout(PATIENCE).acquire().await.unwrap();
+    let claim = options.heartbeat(true).path_timeout(TIMEOUT).acquire().await.unwrap();
     let standby = rig.start(2, &["--standby"]);
     assert_eq!(wait_for(&standby, "waiting")["replaceable"], true);
     transfer(&claim, writes, len, if full() { 64 * MIB } else { 16 * MIB }).await;

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use lunkeep_initiator::{ErrorKind, Mode, Options};
-use lunkeep_tests::process::{Daemon, Outcome, PATIENCE};
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::target::{Folder, Target};
 use rustix::process::Signal;
 
@@ -36,7 +36,7 @@ fn command(rig: &Rig, words: &[&str], more: &[&str]) -> Command {
 }
 
 fn run(rig: &Rig, words: &[&str], more: &[&str]) -> Outcome {
-    lunkeep_tests::process::run(&mut command(rig, words, more), PATIENCE)
+    lunkeep_tests::process::run(&mut command(rig, words, more), TIMEOUT)
 }
 
 fn write(rig: &Rig, more: &[&str]) -> Option<i32> {

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use lunkeep_tests::process::{Daemon, Outcome, PATIENCE, wait_for_end_of};
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, wait_for_end_of};
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::tgt::Tgt;
 use lunkeep_tests::{foreign, programs};
@@ -115,8 +115,8 @@ fn claiming_a_busy_lun_fails_without_wait_flag() {
     let mut third = Daemon::start(Command::new(PROGRAMS.initiator).args(words));
     third.wait_for_log("waiting for node 1, epoch 1");
     first.signal(Signal::TERM);
-    assert_eq!(first.wait(PATIENCE).and_then(|status| status.code()), Some(143), "{first}");
-    assert_eq!(third.wait(PATIENCE).and_then(|status| status.code()), Some(0), "{third}");
+    assert_eq!(first.wait(TIMEOUT).and_then(|status| status.code()), Some(143), "{first}");
+    assert_eq!(third.wait(TIMEOUT).and_then(|status| status.code()), Some(0), "{third}");
     assert_eq!(third.output(), "2");
     bench.target.stop();
 }
@@ -138,7 +138,7 @@ fn lost_claim_kills_process_tree() {
 
     let second = bench.run(2, &["--force", "--", "true"]);
     assert!(second.success(), "{second}");
-    assert_eq!(first.wait(PATIENCE).and_then(|status| status.code()), Some(10), "{first}");
+    assert_eq!(first.wait(TIMEOUT).and_then(|status| status.code()), Some(10), "{first}");
     assert!(first.log().contains("the claim was lost, and the command was stopped"), "{first}");
     assert!(!runs(), "the command's child is still running");
     bench.target.stop();
@@ -154,7 +154,7 @@ fn repeated_sigint_terminates_initiator_while_target_hangs() {
     let mut claim = bench.start(1, &["--patience", "600", "--", "sh", "-c", writes]);
     claim.wait_for_output(|lines| lines.iter().any(|line| line.contains("wrote 512")).then_some(()));
     bench.target.daemon().signal(Signal::STOP);
-    let ended = claim.interrupt(PATIENCE);
+    let ended = claim.interrupt(TIMEOUT);
     bench.target.daemon().signal(Signal::CONT);
     assert_eq!(ended.and_then(|status| status.code()), Some(6), "{claim}");
     assert!(claim.log().contains("the LUN stays reserved for this node"), "{claim}");
@@ -176,7 +176,7 @@ fn single_sigterm_does_not_interrupt_parking_of_lun() {
     // Wait long enough that the process would have exited if it did not wait for the target.
     assert_eq!(claim.wait(Duration::from_millis(500)), None, "{claim}");
     bench.target.daemon().signal(Signal::CONT);
-    assert_eq!(claim.wait(PATIENCE).and_then(|status| status.code()), Some(3), "{claim}");
+    assert_eq!(claim.wait(TIMEOUT).and_then(|status| status.code()), Some(3), "{claim}");
     assert_eq!(bench.state()["state"], "parked");
     bench.target.stop();
 }
@@ -191,7 +191,7 @@ fn lost_claim_is_an_error_even_if_command_succeeded() {
     std::fs::write(&go, "").unwrap();
     bench.run(2, &["--force", "--", "true"]).expect_success();
     claim.signal(Signal::CONT);
-    assert_eq!(claim.wait(PATIENCE).and_then(|status| status.code()), Some(10), "{claim}");
+    assert_eq!(claim.wait(TIMEOUT).and_then(|status| status.code()), Some(10), "{claim}");
     assert!(claim.log().contains("the claim was lost"), "{claim}");
     bench.target.stop();
 }
@@ -263,7 +263,7 @@ fn exclusive_claim_succeeds_only_after_shared_holders_exit() {
     assert!(refused.code() == Some(7) && refused.stderr.contains("shared by node 1"), "{refused}");
     for node in &mut nodes {
         node.signal(Signal::TERM);
-        assert_eq!(node.wait(PATIENCE).and_then(|status| status.code()), Some(143), "{node}");
+        assert_eq!(node.wait(TIMEOUT).and_then(|status| status.code()), Some(143), "{node}");
     }
     assert_eq!(bench.state()["state"], "parked");
     assert!(bench.run(3, &["--", "true"]).success());

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use lunkeep_common::scsi::persistent::Key;
 use lunkeep_initiator::block::io::{Cause, Io, IoError, Outcome};
 use lunkeep_initiator::cluster::claim::{
-    ClaimKey, Command, CommandId, Departure, Event as ClaimEvent, Evidence, Failure, Layout, Machine, Phase,
+    ClaimKey, Command, CommandId, Event as ClaimEvent, EvictionProof, Evidence, Failure, Layout, Machine,
+    Phase,
 };
 use lunkeep_initiator::cluster::claim_wire::{self, RecordPlace};
-use lunkeep_initiator::cluster::redirect::{Action, Continued, Owner, Refusal, RequestId, Way, WayId};
+use lunkeep_initiator::cluster::redirect::{Action, Continued, Owner, Refusal, RequestId, Route, RouteId};
 use lunkeep_initiator::iscsi::commands::{Operation, Write as WriteBlocks};
 use lunkeep_target::device::Completion;
 use lunkeep_tests::simulation::runs::{Findings, check_invariants, expect_violation};
@@ -90,7 +91,7 @@ enum Event {
     Replied {
         link: u64,
         id: RequestId,
-        way: WayId,
+        way: RouteId,
         answer: Answer,
     },
     Broken {
@@ -106,14 +107,14 @@ impl From<SanEvent> for Event {
 
 #[derive(Debug)]
 struct Request {
-    way: WayId,
+    way: RouteId,
     io: Io,
     sent: bool,
 }
 
 enum Purpose {
     Claim(CommandId, Command),
-    Write(RequestId, WayId),
+    Write(RequestId, RouteId),
     Aborted,
 }
 
@@ -234,7 +235,7 @@ impl World {
                 (0..=RIVAL).for_each(|node| self.sim.wake(node));
             }
             Event::Deadline => {
-                let way = self.owner.as_ref().map(Owner::way);
+                let way = self.owner.as_ref().map(Owner::route);
                 let phases: Vec<_> = self.nodes.iter().map(|node| node.machine.phase()).collect();
                 self.sim.wrong(format!("L: {} writes wait: {way:?}, {phases:?}", self.writes.len()));
             }
@@ -252,7 +253,7 @@ impl World {
                 let now = self.time();
                 if let (true, Some(owner)) = (link == self.links, &mut self.owner) {
                     owner.asked(result, now);
-                    if let Way::Through(_) = owner.way() {
+                    if let Route::Through(_) = owner.route() {
                         self.sim.found.count("redirected");
                         // Drop the requests queued on the owner's own path, since they now go to the helper.
                         self.nodes[OWNER].requests.clear();
@@ -270,7 +271,7 @@ impl World {
                 if let (true, Some(owner)) = (link == self.links, &mut self.owner) {
                     // Messages in transit on the old link are lost.
                     self.links += 1;
-                    if let Way::Asking(_) = owner.way() {
+                    if let Route::Asking(_) = owner.route() {
                         self.sim.found.count("answers lost");
                         let reason = "the connection broke".to_owned();
                         let refusal =
@@ -311,7 +312,7 @@ impl World {
             let begun = match rival.over.take() {
                 Some(over) => {
                     let evidence = Evidence::Operator { reason: "a simulation".into() };
-                    rival.machine.take_over(&Departure::new(over, evidence))
+                    rival.machine.take_over(&EvictionProof::new(over, evidence))
                 }
                 None => rival.machine.acquire(),
             };
@@ -330,13 +331,14 @@ impl World {
             }
             return;
         };
-        match owner.way() {
-            Way::Direct if !reaches => owner.redirect(helper),
-            Way::Through(_) | Way::None if reaches && free => owner.path_is_back(),
-            Way::None => owner.redirect(helper),
+        match owner.route() {
+            Route::Direct if !reaches => owner.redirect(helper),
+            Route::Through(_) | Route::None if reaches && free => owner.path_is_back(),
+            Route::None => owner.redirect(helper),
             _ => {}
         }
-        if let (Way::Returning, true, true, Some(over)) = (owner.way(), reaches, free, self.nodes[OWNER].over)
+        if let (Route::Returning, true, true, Some(over)) =
+            (owner.route(), reaches, free, self.nodes[OWNER].over)
         {
             self.nodes[OWNER].over = None;
             self.continue_claim(OWNER, over);
@@ -380,11 +382,11 @@ impl World {
                 // Break the link between the owner and the helper node; each notices at a different time. If
                 // the owner is still waiting for the helper to claim the LUN, the helper does not notice, and
                 // keeps its claim.
-                let (link, way) = (self.links, self.owner.as_ref().map(Owner::way));
-                if let Some(Way::Asking(_) | Way::Through(_) | Way::Draining(_)) = way {
+                let (link, way) = (self.links, self.owner.as_ref().map(Owner::route));
+                if let Some(Route::Asking(_) | Route::Through(_) | Route::Draining(_)) = way {
                     self.sim.reach(OWNER, 0..50 * MS, Event::Broken { link });
                 }
-                if let Some(Way::Through(helper) | Way::Draining(helper)) = way {
+                if let Some(Route::Through(helper) | Route::Draining(helper)) = way {
                     let helper = usize::from(helper.number());
                     self.sim.reach(helper, 0..1_000 * MS, Event::StopHelping { helper, link });
                 }
@@ -422,7 +424,7 @@ impl World {
     /// does.
     fn continue_claim(&mut self, node: usize, over: Key) {
         let evidence = Evidence::Cluster { reason: "its owner is there".into() };
-        let departure = Departure::new(over, evidence);
+        let departure = EvictionProof::new(over, evidence);
         let departure = if self.plan.any_parked { departure } else { departure.directly() };
         self.nodes[node].machine.take_over(&departure).unwrap();
     }
@@ -435,8 +437,8 @@ impl World {
         let Some(mut owner) = self.owner.take() else { return };
         while let Some(dispatch) = owner.poll_dispatch() {
             let request = Request { way: dispatch.way, io: dispatch.io, sent: false };
-            match owner.way() {
-                Way::Through(helper) | Way::Draining(helper) => {
+            match owner.route() {
+                Route::Through(helper) | Route::Draining(helper) => {
                     let (helper, link, id) = (usize::from(helper.number()), self.links, dispatch.id);
                     self.sim.reach(helper, 50..350, Event::Forwarded { helper, link, id, request });
                 }
@@ -601,7 +603,7 @@ impl World {
     }
 
     /// Delivers a request's result to the owner.
-    fn reply(&mut self, node: usize, id: RequestId, way: WayId, answer: Answer) {
+    fn reply(&mut self, node: usize, id: RequestId, way: RouteId, answer: Answer) {
         let now = self.time();
         if node == OWNER {
             self.owner.as_mut().unwrap().answered(way, id, answer, now);

@@ -9,7 +9,7 @@ use lunkeep_common::scsi::Lun as LunNumber;
 use lunkeep_common::scsi::persistent::{Key, TransportId};
 use lunkeep_initiator::block::{BlockDevice, Cause, Io, IoError, LunConfig};
 use lunkeep_initiator::cluster::claim::{
-    ClaimKey, Departure, Event, Evidence, Failure, KeyKind, Layout, Loss, Mode, NodeId, Phase, Successor,
+    ClaimKey, Event, EvictionProof, Evidence, Failure, KeyKind, Layout, Loss, Mode, NodeId, Phase, Successor,
 };
 use lunkeep_initiator::cluster::claimed::{ClaimError, Claimed, ClaimedConfig};
 use lunkeep_initiator::cluster::lock::Bucket;
@@ -84,8 +84,8 @@ fn holder(result: Result<u32, ClaimError>) -> Key {
     }
 }
 
-fn proof(victim: Key) -> Departure {
-    Departure::new(victim, Evidence::Operator { reason: "a test".into() })
+fn proof(victim: Key) -> EvictionProof {
+    EvictionProof::new(victim, Evidence::Operator { reason: "a test".into() })
 }
 
 fn with_target(test: impl AsyncFnOnce(LunAddress, Target)) {

@@ -10,7 +10,7 @@ use lunkeep_initiator::cluster::claim::{Mode, NodeId};
 use lunkeep_initiator::cluster::claimed::{ClaimOptions, Claimed, ClaimedConfig, StandbyEvent};
 use lunkeep_initiator::iscsi::engine::{Config, Identity};
 use lunkeep_tests::cut_relay::CutRelay;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::runtime::Runtime;
@@ -63,7 +63,7 @@ fn heartbeats_continue_during_slow_io() {
         assert!(writes.join_all().await.iter().all(Result::is_ok));
         delay("flush", "1");
         owner.park().await.unwrap();
-        assert_eq!(tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap().unwrap(), 2);
+        assert_eq!(tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap().unwrap(), 2);
         let seen = seen.lock().unwrap().clone();
         assert!(matches!(seen[..], [StandbyEvent::Waiting { replaceable: true, .. }]), "{seen:?}");
 
@@ -73,7 +73,7 @@ fn heartbeats_continue_during_slow_io() {
         });
         drop(standby);
         let replaced =
-            tokio::time::timeout(PATIENCE, waiting).await.expect("a dropped claim sends no heartbeats");
+            tokio::time::timeout(TIMEOUT, waiting).await.expect("a dropped claim sends no heartbeats");
         assert_eq!(replaced.unwrap().unwrap(), 3);
     });
 }
@@ -85,13 +85,13 @@ fn closing_a_standby_cancels_its_wait_for_the_lun() {
         let (owner, standby) = (open(&rig, 1).await, open(&rig, 2).await);
         owner.acquire().await.unwrap();
         let (waits, mut waiting) = tokio::sync::mpsc::unbounded_channel();
-        let result = standby.stand_by_with(PATIENCE, |event| waits.send(event).unwrap());
+        let result = standby.stand_by_with(TIMEOUT, |event| waits.send(event).unwrap());
         let close = async {
             waiting.recv().await;
             standby.close().await;
         };
         let (result, ()) =
-            tokio::time::timeout(PATIENCE, async { tokio::join!(result, close) }).await.unwrap();
+            tokio::time::timeout(TIMEOUT, async { tokio::join!(result, close) }).await.unwrap();
         result.unwrap_err();
     });
 }

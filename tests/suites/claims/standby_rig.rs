@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lunkeep_initiator::block::{BlockDevice, Geometry};
 use lunkeep_initiator::nbd::Remote;
-use lunkeep_tests::process::{Daemon, Outcome, PATIENCE};
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use serde_json::Value;
@@ -49,7 +49,7 @@ impl Rig {
     }
 
     pub(super) fn run(&self, node: u32, more: &[&str]) -> Outcome {
-        lunkeep_tests::process::run(&mut self.command(&self.target.url(0), node, more), PATIENCE)
+        lunkeep_tests::process::run(&mut self.command(&self.target.url(0), node, more), TIMEOUT)
     }
 
     /// Starts `claim --json` without a command.
@@ -85,7 +85,7 @@ pub(super) fn wait_for(node: &Daemon, name: &str) -> Value {
 
 #[track_caller]
 pub(super) fn exit_code(node: &mut Daemon) -> Option<i32> {
-    node.wait(PATIENCE).unwrap_or_else(|| panic!("still running: {node}")).code()
+    node.wait(TIMEOUT).unwrap_or_else(|| panic!("still running: {node}")).code()
 }
 
 /// Connects to the NBD socket of a `claimed` event.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use lunkeep_initiator::block::Io;
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{Daemon, PATIENCE, run, send_signal};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run, send_signal};
 use lunkeep_tests::valve_relay::{Valve, ValveRelay};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -78,7 +78,7 @@ fn is_running(pid: Pid) -> bool {
 
 #[track_caller]
 fn wait_until_dead(pids: &[Pid]) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while pids.iter().copied().any(is_running) {
         assert!(Instant::now() < end, "{pids:?} still run");
         std::thread::sleep(Duration::from_millis(10));
@@ -150,8 +150,7 @@ fn lock_is_held_while_descendants_run() {
     let mut holder = start(&rig, "lock name --grace 600", &format!("{STUBBORN} exit 3"));
     let workers = workers(&holder);
     wait_until_dead(&[pid(&holder, "shell")]);
-    let next =
-        || run(&mut command(&rig, &rig.target.url(0), "next", "lock name --no-wait", "true"), PATIENCE);
+    let next = || run(&mut command(&rig, &rig.target.url(0), "next", "lock name --no-wait", "true"), TIMEOUT);
     assert_eq!(next().code(), Some(11));
     workers.into_iter().for_each(|worker| kill_process(worker, Signal::KILL).unwrap());
     assert_eq!(exit_code(&mut holder), Some(3), "{holder}");
@@ -223,7 +222,7 @@ fn process_tree_is_killed_if_initiator_stays_suspended() {
             // No other node took over, so the holder parked the LUN or released the lock before it exited.
             // The next `claim` or `lock` must therefore succeed.
             let next = if tool.starts_with("lock") { "lock name --no-wait" } else { "claim" };
-            run(&mut command(rig, &rig.target.url(0), "next", next, "true"), PATIENCE).expect_success();
+            run(&mut command(rig, &rig.target.url(0), "next", next, "true"), TIMEOUT).expect_success();
         },
     );
 }

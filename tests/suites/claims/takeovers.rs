@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lunkeep_initiator::block::Io;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::report::{full, table};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -73,7 +73,7 @@ impl Owner {
 }
 
 fn until<T>(nodes: &[Daemon], mut find: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     loop {
         if let Some(found) = find() {
             return found;

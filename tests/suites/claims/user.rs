@@ -4,8 +4,8 @@
 use lunkeep_common::scsi::Status;
 use lunkeep_common::scsi::persistent::{BasicList, Key};
 use lunkeep_initiator::cluster::claim::{
-    Answer, ClaimKey, Command, CommandId, Departure, Event as ClaimEvent, Evidence, Failure, KeyKind, Layout,
-    Permit, Phase,
+    Answer, ClaimKey, Command, CommandId, Event as ClaimEvent, EvictionProof, Evidence, Failure, KeyKind,
+    Layout, Permit, Phase,
 };
 use lunkeep_initiator::cluster::claim_wire::{self, RecordPlace};
 use lunkeep_initiator::iscsi::commands::{
@@ -103,12 +103,12 @@ impl World {
         self.pump(node);
     }
 
-    fn proof(&mut self, node: usize, key: Key) -> Option<Departure> {
+    fn proof(&mut self, node: usize, key: Key) -> Option<EvictionProof> {
         // An interrupted CLEAR leaves the administrator's key, which only a forced claim removes.
         if self.plan.members && ClaimKey::of(key).is_some() {
             return self.members.machine(node)?.departure(self.sim.clock(node), key);
         }
-        self.suspects(key).then(|| Departure::new(key, Evidence::View { epoch: 1 }))
+        self.suspects(key).then(|| EvictionProof::new(key, Evidence::View { epoch: 1 }))
     }
 
     /// Whether the node may have a write in flight.
@@ -127,7 +127,10 @@ impl World {
             && self.suspects(victim)
         {
             assert!(
-                self.nodes[node].machine.fence(&Departure::new(victim, Evidence::View { epoch: 1 })).is_ok()
+                self.nodes[node]
+                    .machine
+                    .fence(&EvictionProof::new(victim, Evidence::View { epoch: 1 }))
+                    .is_ok()
             );
         }
     }

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use lunkeep_tests::agents::Agents;
-use lunkeep_tests::process::{self, Daemon, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 use lunkeep_tests::report::skip;
 use rustix::process::Signal;
 
@@ -230,7 +230,7 @@ fn resource_commands_run_with_configured_user_env_and_cwd() {
     site.wait_online("a");
     site.cluster("a", &["stop", "data"]).expect_success();
     let expected = "echo $(id -u nobody) $(id nobody) nobody ~nobody hello";
-    let expected = process::run(Command::new("sh").args(["-c", expected]), PATIENCE).expect_success();
+    let expected = process::run(Command::new("sh").args(["-c", expected]), TIMEOUT).expect_success();
     for file in ["start", "stop"] {
         assert_eq!(std::fs::read_to_string(shared.path().join(file)).unwrap(), expected);
     }

@@ -1,7 +1,7 @@
 //! If a resource cannot be stopped, its resource group is blocked from starting on any node. The `cleanup`
 //! module tests the setting that lets the group move anyway.
 
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use rustix::process::Signal;
 
 use super::cleanup::MARKER;
@@ -74,7 +74,7 @@ fn group_that_failed_to_stop_stays_blocked_after_cluster_restart() {
         site.node(name).signal(Signal::TERM);
     }
     for name in ["a", "b", "c"] {
-        site.node(name).wait(PATIENCE).unwrap();
+        site.node(name).wait(TIMEOUT).unwrap();
     }
     ["b", "c"].iter().for_each(|name| site.boot(name));
     wait_blocked(&site, "c", "absent");
@@ -88,7 +88,7 @@ fn daemon_exits_with_1_if_stop_fails_without_quorum() {
     }
     site.wait_for("the loss of quorum", |site| site.events("a").contains("\"no_view\""));
     site.node("a").signal(Signal::TERM);
-    assert_eq!(site.node("a").wait(PATIENCE).unwrap().code(), Some(1));
+    assert_eq!(site.node("a").wait(TIMEOUT).unwrap().code(), Some(1));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn group_stays_blocked_across_restarts_until_unblock_command() {
     let mut site = site_with_failing_stop(PROGRAMS.initiator);
     for name in ["a", "b", "c"] {
         site.node(name).signal(Signal::TERM);
-        site.node(name).wait(PATIENCE).unwrap();
+        site.node(name).wait(TIMEOUT).unwrap();
     }
     site.edit("join_wait = \"20s\"", "join_wait = \"0s\"");
     ["b", "c"].iter().for_each(|name| site.boot(name));

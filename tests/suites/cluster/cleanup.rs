@@ -1,7 +1,7 @@
 //! A resource's `stop` command must run whenever its node loses the resource group, for any reason. Also
 //! covers a failing `stop`.
 
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use rustix::process::Signal;
 
 use super::lab::{PROGRAMS, is_alive};
@@ -229,6 +229,6 @@ fn watchdog_device_is_not_fed_after_failed_resource_stop() {
     std::fs::remove_file(site.folder.file("busy")).unwrap();
     site.cluster("a", &["start", "data"]).expect_success();
     site.node("a").signal(Signal::TERM);
-    assert!(site.node("a").wait(PATIENCE).unwrap().success());
+    assert!(site.node("a").wait(TIMEOUT).unwrap().success());
     assert_eq!(site.read("device").trim_start_matches('.'), "V");
 }

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use lunkeep_initiator::node::status::Status;
-use lunkeep_tests::process::{self, Daemon, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 
 use super::lab::{Lab, NAMES, PROGRAMS, online};
 
@@ -13,7 +13,7 @@ fn status(lab: &Lab, node: &str) -> Option<Status> {
     let socket = lab.clone_state_dir().join("test").join(node).join("control.sock");
     let mut command = Command::new(PROGRAMS.initiator);
     command.args(["cluster", "--json", "--socket"]).arg(socket).arg("status");
-    serde_json::from_str(&process::run(&mut command, PATIENCE * 2).stdout).ok()
+    serde_json::from_str(&process::run(&mut command, TIMEOUT * 2).stdout).ok()
 }
 
 /// Whether `node` of the cloned cluster reports that another cluster uses the same cluster tag. Panics if the

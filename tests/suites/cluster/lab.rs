@@ -14,7 +14,7 @@ use lunkeep_initiator::node::config;
 use lunkeep_initiator::node::spec::ClusterSpec;
 use lunkeep_initiator::node::status::{GroupStatus, Status};
 use lunkeep_tests::cut_relay::CutRelay;
-use lunkeep_tests::process::{self, Daemon, Outcome, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs, Target};
 
@@ -208,7 +208,7 @@ impl Lab {
     pub(crate) fn cluster(&self, node: &str, arguments: &[&str]) -> Outcome {
         let mut command = Command::new(PROGRAMS.initiator);
         command.arg("cluster").arg("--socket").arg(self.file(node, "control.sock")).args(arguments);
-        process::run(&mut command, PATIENCE * 2)
+        process::run(&mut command, TIMEOUT * 2)
     }
 
     pub(crate) fn status(&self, node: &str) -> Option<Status> {
@@ -224,7 +224,7 @@ impl Lab {
 
     #[track_caller]
     pub(crate) fn wait_for(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while !holds(self) {
             assert!(Instant::now() < end, "timed out waiting for: {what}\n{}", self.diagnostics());
             std::thread::sleep(Duration::from_millis(50));

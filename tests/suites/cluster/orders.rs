@@ -9,7 +9,7 @@ use lunkeep_initiator::cluster::keys::NodeId;
 use lunkeep_initiator::node::policy::Wishes;
 use lunkeep_initiator::node::status::Status;
 use lunkeep_target::image::BlockFile as _;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::target::Folder;
 use lunkeep_tests::traced_folder::{self, Cut, Recording};
@@ -55,7 +55,7 @@ fn acknowledged_drain_command_survives_power_loss() {
     PROGRAMS.initiator(["cluster", "--socket", &socket, "drain", "a"]).expect_success();
     let confirmed = recording.now();
     node.signal(Signal::TERM);
-    assert!(node.wait(PATIENCE).unwrap().success(), "{node}");
+    assert!(node.wait(TIMEOUT).unwrap().success(), "{node}");
     let seed = seed("orders");
     let judge = |cut: Cut| match cut.moments.end > confirmed && !is_drained(&cut) {
         true => ControlFlow::Break(cut.story),
@@ -78,7 +78,7 @@ fn admin_commands_succeed_while_event_log_hangs() {
         PROGRAMS.initiator([&["cluster", "--socket", &socket], arguments].concat())
     };
     let wait_for = |what: &str, node: &str, is: fn(&Status) -> bool| {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while !serde_json::from_str(&ask(node, &["--json", "status"]).stdout).is_ok_and(|status| is(&status))
         {
             assert!(Instant::now() < end, "timed out waiting for: {what}");
@@ -94,7 +94,7 @@ fn admin_commands_succeed_while_event_log_hangs() {
     wait_for("b sees that a is no longer drained", "b", |status| !status.nodes[0].drained);
     for node in &mut nodes {
         node.signal(Signal::TERM);
-        assert!(node.wait(PATIENCE).unwrap().success(), "{node}");
+        assert!(node.wait(TIMEOUT).unwrap().success(), "{node}");
     }
 }
 
@@ -112,12 +112,12 @@ fn commands_are_refused_without_quorum() {
     // in the meantime.
     assert!(!state.join(FILE).exists());
     node.signal(Signal::TERM);
-    assert!(node.wait(PATIENCE).unwrap().success(), "{node}");
+    assert!(node.wait(TIMEOUT).unwrap().success(), "{node}");
 }
 
 #[track_caller]
 fn wait_for(file: &Path, text: &str) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !std::fs::read_to_string(file).is_ok_and(|content| content.contains(text)) {
         assert!(Instant::now() < end, "no {text} in {}", file.display());
         std::thread::sleep(Duration::from_millis(20));

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::report::{skip, table};
 use lunkeep_tests::target::{Folder, Target};
 use rustix::process::Signal;
@@ -88,7 +88,7 @@ fn group_survives_hanging_event_log() {
     std::fs::remove_file(&log).unwrap();
     let mut hanging = HangingLog::at(&log);
     lab.boot("b");
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !hanging.take() {
         assert!(Instant::now() < end, "b wrote nothing to its event log");
         std::thread::sleep(Duration::from_millis(20));
@@ -149,7 +149,7 @@ fn move_drain_and_failback_relocate_the_group() {
     // On a clean shutdown the node hands over its group first. The group fails back when the node returns.
     let count = lab.starts().len();
     lab.node("a").signal(Signal::TERM);
-    let status = lab.node("a").wait(PATIENCE).unwrap();
+    let status = lab.node("a").wait(TIMEOUT).unwrap();
     assert!(status.success(), "{}", lab.diagnostics());
     assert_eq!(lab.wait_for_start(count).node, "b");
     lab.boot("a");
@@ -176,7 +176,7 @@ fn failover_skips_node_that_cannot_start_watchdog() {
     assert_eq!(lab.wait_for_start(1).node, "c");
     assert!(lab.diagnostics().contains("cannot start the watchdog"), "{}", lab.diagnostics());
     lab.node("b").signal(Signal::TERM);
-    assert!(lab.node("b").wait(PATIENCE).unwrap().success());
+    assert!(lab.node("b").wait(TIMEOUT).unwrap().success());
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn node_does_not_use_replaced_disk_until_daemon_restarts() {
         || Daemon::start(Command::new(PROGRAMS.initiator).arg("node").arg(&file).args(["--name", "a"]));
     let node = boot();
     let wait_for_start = |times: usize| {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             let trace = std::fs::read_to_string(folder.file("trace")).unwrap_or_default();
             if let Some(line) = trace.lines().nth(times - 1) {
@@ -235,7 +235,7 @@ fn node_does_not_use_replaced_disk_until_daemon_restarts() {
     target.kill();
     let target = serve("restored.raw");
     let socket = folder.name("state/one/a/control.sock");
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     // The node's status must tell the operator to restart the daemons. The node must not use the new disk,
     // which could belong to another resource group.
     while !PROGRAMS

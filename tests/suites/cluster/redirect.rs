@@ -13,7 +13,7 @@ use lunkeep_initiator::cluster::membership::Secret;
 use lunkeep_initiator::nbd::Remote;
 use lunkeep_initiator::node::relay::{self, Plea};
 use lunkeep_tests::cut_relay::CutRelay;
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, skip, table};
 use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
@@ -262,7 +262,7 @@ fn io_stays_redirected_if_direct_path_fails_during_failback() {
     lab.wait_for("a pauses I/O to drain its requests", |_| answer(Duration::from_millis(500)).is_err());
     lab.relay.cut();
     assert!(!last.is_finished(), "{}", lab.diagnostics());
-    let answer = answer(PATIENCE);
+    let answer = answer(TIMEOUT);
     answer.unwrap_or_else(|_| panic!("no answer: {}", lab.diagnostics())).unwrap();
     runtime.block_on(last).unwrap().unwrap();
     assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
@@ -328,7 +328,7 @@ fn group_move_aborts_blocked_requests() {
     lab.relay.silence();
     // The write must get an NBD error reply, because the kernel does not fail a request just because the
     // connection closes.
-    let answer = runtime.block_on(async { timeout(PATIENCE, write()).await });
+    let answer = runtime.block_on(async { timeout(TIMEOUT, write()).await });
     let error = answer.unwrap_or_else(|_| panic!("no answer: {}", lab.diagnostics())).unwrap_err();
     assert!(matches!(error.cause, Cause::ClaimLost(_)), "{error}");
     assert_eq!(lab.starts().len(), 1, "{}", lab.diagnostics());

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use lunkeep_initiator::node::policy::Wishes;
-use lunkeep_tests::process::{self, Daemon, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 use lunkeep_tests::target::Programs;
 use rustix::process::Signal;
 
@@ -12,7 +12,7 @@ use super::lab::{Lab, NAMES, PROGRAMS, is_alive, online, sockets};
 use super::upgrade::last_release;
 
 fn copy(from: &Path, to: &Path) {
-    process::run(Command::new("cp").arg("-a").args([from, to]), PATIENCE).expect_success();
+    process::run(Command::new("cp").arg("-a").args([from, to]), TIMEOUT).expect_success();
 }
 
 fn erase(lab: &Lab, node: &str) {
@@ -130,7 +130,7 @@ fn cloned_node_is_refused() {
 
     // Try twice: the clone must be refused even though each start raises its incarnation number.
     for _ in 0..2 {
-        let outcome = process::run(&mut clone(&config, "a"), PATIENCE);
+        let outcome = process::run(&mut clone(&config, "a"), TIMEOUT);
         assert_eq!(outcome.status.and_then(|status| status.code()), Some(2), "{}", outcome.stderr);
         assert!(outcome.stderr.contains("another machine is running as this node"), "{}", outcome.stderr);
     }
@@ -139,7 +139,7 @@ fn cloned_node_is_refused() {
 
     // Follow the error message: "To replace it, stop it and start this one again."
     lab.node("a").signal(Signal::TERM);
-    lab.node("a").wait(PATIENCE).unwrap();
+    lab.node("a").wait(TIMEOUT).unwrap();
     let mut replacement = Daemon::start(&mut clone(&top, "a"));
     let move_to = |lab: &Lab, node: &str| {
         let starts = lab.starts().len();
@@ -153,7 +153,7 @@ fn cloned_node_is_refused() {
     lab.wait_for_start(1);
     move_to(&lab, "a");
     replacement.signal(Signal::TERM);
-    replacement.wait(PATIENCE).unwrap();
+    replacement.wait(TIMEOUT).unwrap();
 
     // Follow the error message: "To add this machine as a new node, give it its own [[node]] and an empty
     // state directory."

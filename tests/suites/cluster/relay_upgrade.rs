@@ -13,7 +13,7 @@ fn redirection_works_across_releases() {
     let programs = [released.initiator, PROGRAMS.initiator];
     for (name, program) in ["a", "b"].into_iter().zip(programs) {
         lab.node(name).signal(Signal::TERM);
-        lab.node(name).wait(lunkeep_tests::process::PATIENCE).unwrap();
+        lab.node(name).wait(lunkeep_tests::process::TIMEOUT).unwrap();
         lab.boot_as(name, &[program]);
         lab.wait_for("the node is back", |lab| {
             let group = lab.status(name).and_then(|status| status.group("data").cloned());

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use lunkeep_initiator::node::journal::Record;
 use lunkeep_initiator::node::policy::Kind;
-use lunkeep_tests::process::{Daemon, PATIENCE, send_signal};
+use lunkeep_tests::process::{Daemon, TIMEOUT, send_signal};
 use lunkeep_tests::programs;
 use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Programs, Target};
@@ -54,7 +54,7 @@ impl SingleNode {
         let config = self.folder.name("lone.toml");
         let words = [prefix, &[PROGRAMS.initiator, "node", &config, "--name", "a"]].concat();
         let node = Daemon::start(Command::new(words[0]).args(&words[1..]));
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             let trace = std::fs::read_to_string(self.folder.file("trace")).unwrap_or_default();
             if let Some(line) = trace.lines().nth(times - 1) {
@@ -68,7 +68,7 @@ impl SingleNode {
 
     /// Waits for the node's first event of this kind, and returns its detail.
     fn event(&self, kind: Kind) -> String {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             let log = std::fs::read_to_string(self.folder.file("state/lone/a/events.jsonl")).unwrap();
             let mut records = log.lines().filter_map(|line| serde_json::from_str::<Record>(line).ok());
@@ -123,7 +123,7 @@ fn wait_until_stopped(process: u32) {
     let is_running = |thread: std::fs::DirEntry| {
         std::fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| !stat.contains(") T "))
     };
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten().any(is_running) {
         assert!(Instant::now() < end, "{process} does not stop");
         std::thread::sleep(Duration::from_millis(5));
@@ -132,7 +132,7 @@ fn wait_until_stopped(process: u32) {
 
 #[track_caller]
 fn wait_for_exit(process: u32) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while is_alive(process) {
         assert!(Instant::now() < end, "{process} is left");
         std::thread::sleep(Duration::from_millis(20));
@@ -188,7 +188,7 @@ fn stop_waits_for_descendants() {
     wait_for_exit(wrapper);
     assert_eq!(node.wait(Duration::from_millis(300)), None, "{node}");
     single.folder.write("go", "");
-    assert!(node.wait(PATIENCE).is_some_and(|status| status.success()), "{node}");
+    assert!(node.wait(TIMEOUT).is_some_and(|status| status.success()), "{node}");
     assert!(single.folder.file("saved").exists() && !is_alive(worker));
 }
 

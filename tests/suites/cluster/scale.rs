@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::report::{full, skip, table};
 use lunkeep_tests::target::{Folder, Target};
 use serde_json::Value;
@@ -74,7 +74,7 @@ impl Cluster {
     fn kill(&mut self, nodes: &[usize]) {
         let mut daemons: Vec<_> = nodes.iter().map(|node| self.nodes.remove(node).unwrap()).collect();
         daemons.iter_mut().for_each(|daemon| daemon.signal(rustix::process::Signal::KILL));
-        daemons.iter_mut().for_each(|daemon| assert!(daemon.wait(PATIENCE).is_some()));
+        daemons.iter_mut().for_each(|daemon| assert!(daemon.wait(TIMEOUT).is_some()));
     }
 
     fn read(&self, name: &str) -> String {
@@ -125,7 +125,7 @@ impl Cluster {
             if let Some(both) = view.zip(groups) {
                 break both;
             }
-            if start.elapsed() > PATIENCE * 2 {
+            if start.elapsed() > TIMEOUT * 2 {
                 let logs = self
                     .nodes
                     .iter()

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use lunkeep_initiator::node::status::{GroupStatus, Status};
-use lunkeep_tests::process::{self, Daemon, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::report::{full, skip, table};
 use lunkeep_tests::target::{Folder, Programs, Target};
@@ -70,7 +70,7 @@ impl Cluster {
         let socket = self.folder.file("state/test").join(node).join("control.sock");
         let mut command = Command::new(PROGRAMS.initiator);
         command.arg("cluster").arg("--socket").arg(socket).args(["--json", "status"]);
-        serde_json::from_str(&process::run(&mut command, PATIENCE).stdout).ok()
+        serde_json::from_str(&process::run(&mut command, TIMEOUT).stdout).ok()
     }
 
     /// Whether all running nodes agree that they are the only members, and that each group is online on a
@@ -96,7 +96,7 @@ impl Cluster {
     /// Waits until the cluster is healthy, and returns the status of its groups.
     #[track_caller]
     fn wait_until_healthy(&self) -> Vec<GroupStatus> {
-        let end = Instant::now() + 2 * PATIENCE;
+        let end = Instant::now() + 2 * TIMEOUT;
         while !self.is_healthy() {
             assert!(Instant::now() < end, "not in time:\n{}", self.diagnostics());
             std::thread::sleep(Duration::from_millis(100));

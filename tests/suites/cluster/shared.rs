@@ -1,6 +1,6 @@
 //! A group that runs on three nodes at once.
 
-use lunkeep_tests::process::{self, Daemon, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 use rustix::process::Signal;
 
 use super::lab::{Lab, NAMES};
@@ -41,9 +41,9 @@ fn frozen_node_is_fenced_and_rejoins() {
     // The cluster has already fenced node b, the lock's holder. Node a must therefore get the lock without
     // fencing b itself.
     let mut next = lab.lock("a", &["table", "--wait", "60", "--patience", "0", "--", "true"]);
-    process::run(&mut next, PATIENCE * 2).expect_success();
+    process::run(&mut next, TIMEOUT * 2).expect_success();
     holder.signal(Signal::CONT);
-    assert_eq!(holder.wait(PATIENCE).and_then(|status| status.code()), Some(10), "{holder}");
+    assert_eq!(holder.wait(TIMEOUT).and_then(|status| status.code()), Some(10), "{holder}");
     lab.node("b").signal(Signal::CONT);
     let again = lab.wait_for_start(3);
     assert_eq!(again.node, "b");
@@ -57,5 +57,5 @@ fn frozen_node_is_fenced_and_rejoins() {
     lab.cluster("a", &["drain", "c"]).expect_success();
     runs_on(&lab, &["a", "b"]);
     lab.node("a").signal(Signal::TERM);
-    assert!(lab.node("a").wait(PATIENCE).unwrap().success(), "{}", lab.diagnostics());
+    assert!(lab.node("a").wait(TIMEOUT).unwrap().success(), "{}", lab.diagnostics());
 }

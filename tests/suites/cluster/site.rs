@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use lunkeep_initiator::node::status::{ShareStatus, Status};
-use lunkeep_tests::process::{self, Daemon, Outcome, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::target::{Folder, Target};
 
 use super::lab::{PROGRAMS, online, sockets};
@@ -66,12 +66,12 @@ impl Site {
     }
 
     pub(crate) fn check(&self) -> Outcome {
-        process::run(self.command("a", PROGRAMS.initiator).arg("--check"), PATIENCE)
+        process::run(self.command("a", PROGRAMS.initiator).arg("--check"), TIMEOUT)
     }
 
     /// Runs a shell command in the nodes' namespaces.
     pub(crate) fn shell(&self, line: &str) -> String {
-        process::run(Command::new("env").args(&self.prefix).args(["sh", "-c", line]), PATIENCE)
+        process::run(Command::new("env").args(&self.prefix).args(["sh", "-c", line]), TIMEOUT)
             .expect_success()
     }
 
@@ -92,7 +92,7 @@ impl Site {
         let source = self.folder.write("script", format!("#!/bin/sh\n{text}\n"));
         // Create the executable with `install`. If the test process wrote it, a concurrently forked child
         // could inherit the open descriptor and cause ETXTBSY.
-        process::run(Command::new("install").arg("-D").arg(source).arg(self.folder.file(name)), PATIENCE)
+        process::run(Command::new("install").arg("-D").arg(source).arg(self.folder.file(name)), TIMEOUT)
             .expect_success();
     }
 
@@ -146,7 +146,7 @@ impl Site {
 
     #[track_caller]
     pub(crate) fn wait_for(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while !holds(self) {
             let diagnostics =
                 || self.nodes.iter().map(|(name, node)| format!("{}{node}\n", self.events(name)));

@@ -5,7 +5,7 @@ use std::process::{ChildStdin, Command};
 use std::time::{Duration, Instant};
 
 use lunkeep_initiator::node::status::Status;
-use lunkeep_tests::process::{self, Daemon, Outcome, PATIENCE, send_signal};
+use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT, send_signal};
 use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Target};
 use rustix::process::Signal;
@@ -42,7 +42,7 @@ impl Frozen {
         command.args(["--mount", "sh", "-c", FREEZE]).arg(mount.path()).arg(pid.to_string());
         let (keeper, input) = Daemon::with_input(&mut command);
         let frozen =
-            keeper.find_output(PATIENCE, |lines| lines.iter().any(|line| line == "frozen").then_some(()));
+            keeper.find_output(TIMEOUT, |lines| lines.iter().any(|line| line == "frozen").then_some(()));
         if frozen.is_none() {
             skip("", &format!("needs root and the freezer of cgroups of version 1: {}", keeper.log()));
             return None;
@@ -54,7 +54,7 @@ impl Frozen {
 impl Drop for Frozen {
     fn drop(&mut self) {
         self.input = None;
-        let _ = self.keeper.wait(PATIENCE);
+        let _ = self.keeper.wait(TIMEOUT);
     }
 }
 
@@ -139,7 +139,7 @@ impl SingleNode {
 
     #[track_caller]
     fn wait_for(&self, what: &str, holds: impl Fn(&Self) -> bool) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while !holds(self) {
             assert!(Instant::now() < end, "not in time: {what}: {}", self.node);
             std::thread::sleep(Duration::from_millis(20));
@@ -227,7 +227,7 @@ fn restarted_node_kills_old_processes_even_if_one_is_unkillable() {
         // to the death of another.
         let all =
             format!("grep -l ^lunkeep $(sed 's,.*,/proc/&/comm,' {prefix}*/cgroup.procs) | cut -d/ -f3");
-        let all = process::run(Command::new("sh").args(["-c", &all]), PATIENCE).expect_success();
+        let all = process::run(Command::new("sh").args(["-c", &all]), TIMEOUT).expect_success();
         let mut all: Vec<u32> = all.split_whitespace().map(|id| id.parse().unwrap()).collect();
         // Kill children before their parents, because the kernel resumes a stopped process group when its
         // parent exits.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lunkeep_initiator::node::status::Status;
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::Programs;
 use rustix::process::Signal;
@@ -45,11 +45,11 @@ fn build(release: &str, commit: &str) -> Option<PathBuf> {
     let archive = source.join("source.tar");
     let mut git = Command::new("git");
     git.current_dir(foreign::root()).args(["archive", commit, "--output"]).arg(&archive);
-    if foreign::find("git").is_none() || !run(&mut git, PATIENCE).success() {
+    if foreign::find("git").is_none() || !run(&mut git, TIMEOUT).success() {
         skip("", &format!("needs a git checkout that has commit {commit}"));
         return None;
     }
-    run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive), PATIENCE).expect_success();
+    run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive), TIMEOUT).expect_success();
     let mut cargo = Command::new(env!("CARGO"));
     cargo.current_dir(&source).args(["build", "--locked", "--bins", "--target-dir", ".build"]);
     run(&mut cargo, Duration::from_secs(3600)).expect_success();
@@ -94,7 +94,7 @@ impl Upgrade {
     fn move_group(&mut self, to: usize, via: usize) {
         let mut command = Command::new(self.programs[to]);
         command.arg("cluster").arg("--socket").arg(self.lab.file(NAMES[via], "control.sock"));
-        run(command.args(["move", "data", NAMES[to]]), PATIENCE * 2).expect_success();
+        run(command.args(["move", "data", NAMES[to]]), TIMEOUT * 2).expect_success();
         assert_eq!(self.settle(), to, "{}", self.lab.diagnostics());
     }
 
@@ -104,7 +104,7 @@ impl Upgrade {
         self.move_group(node, (node + 1) % NAMES.len());
         let (name, starts) = (NAMES[node], self.lab.starts().len());
         self.lab.node(name).signal(signal);
-        let status = self.lab.node(name).wait(PATIENCE).expect("the daemon ends");
+        let status = self.lab.node(name).wait(TIMEOUT).expect("the daemon ends");
         assert_eq!(status.success(), signal == Signal::TERM, "{}", self.lab.diagnostics());
         let next = self.lab.wait_for_start(starts);
         assert!(next.node != name && next.epoch > self.epoch, "{}", self.lab.diagnostics());

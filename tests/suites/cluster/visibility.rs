@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use lunkeep_tests::http::Door;
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::lab::Lab;
@@ -24,7 +24,7 @@ fn metrics_show_failover_and_failure() {
     lab.node("b").kill();
     lab.edit("b", "name = \"b\"\n", &format!("name = \"b\"\nmetrics = \"{address}\"\n"));
     lab.boot("b");
-    assert_eq!(lab.node("b").wait(PATIENCE).unwrap().code(), Some(1));
+    assert_eq!(lab.node("b").wait(TIMEOUT).unwrap().code(), Some(1));
     lab.node("b").wait_for_log(&format!("cannot listen on {address} (`metrics`)"));
     drop(occupant);
     lab.boot("b");

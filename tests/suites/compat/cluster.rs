@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use lunkeep_initiator::cluster::membership::Record;
 use lunkeep_initiator::node::journal;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::target::{Folder, Programs, Target};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -73,7 +73,7 @@ impl<'a> Cluster<'a> {
     /// The first status of node `a` that satisfies `wanted`.
     #[track_caller]
     pub(super) fn wait(&self, wanted: impl Fn(&Value) -> bool) -> Value {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             let outcome = run(self.programs.initiator, self.folder, &Self::line("status"));
             if let Some(status) = serde_json::from_str(&outcome.stdout).ok().filter(&wanted) {
@@ -99,7 +99,7 @@ impl<'a> Cluster<'a> {
 #[track_caller]
 pub(super) fn stop(mut node: Daemon) {
     node.signal(Signal::TERM);
-    assert!(node.wait(PATIENCE).is_some_and(|status| status.success()), "{node}");
+    assert!(node.wait(TIMEOUT).is_some_and(|status| status.success()), "{node}");
 }
 
 fn record(programs: Programs, folder: &Folder) {

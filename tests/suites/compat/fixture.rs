@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use lunkeep_tests::process::{self, PATIENCE};
+use lunkeep_tests::process::{self, TIMEOUT};
 use lunkeep_tests::target::{Folder, Programs};
 
 /// Each archive has a file of this name, which holds the path of the directory where the fixture was
@@ -74,5 +74,5 @@ fn tar(mode: &[&str], archive: &Path, folder: &Folder, rest: &[&str]) {
         .arg("-C")
         .arg(folder.path())
         .args(rest);
-    process::run(&mut command, PATIENCE).expect_success();
+    process::run(&mut command, TIMEOUT).expect_success();
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use lunkeep_tests::http::Door;
-use lunkeep_tests::process::{self, PATIENCE};
+use lunkeep_tests::process::{self, TIMEOUT};
 use lunkeep_tests::target::{Folder, Programs};
 use serde_json::Value;
 
@@ -149,7 +149,7 @@ fn configuration_keys_are_accepted() {
         } else {
             tools::command(TODAY.target, &folder, "serve config.toml --check")
         };
-        process::run(command.envs(secrets), PATIENCE).expect_success();
+        process::run(command.envs(secrets), TIMEOUT).expect_success();
     };
     for name in ["target.toml", "target-env.toml", "target-ceph.toml", "node.toml"] {
         // Pass an empty `write` callback, because these fixtures are not generated. A release has its own

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use lunkeep_tests::process::{self, Outcome, PATIENCE};
+use lunkeep_tests::process::{self, Outcome, TIMEOUT};
 use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::wire::Peer;
@@ -26,7 +26,7 @@ pub(super) fn command(program: &str, folder: &Folder, line: &str) -> Command {
 }
 
 pub(super) fn run(program: &str, folder: &Folder, line: &str) -> Outcome {
-    process::run(&mut command(program, folder, line), PATIENCE)
+    process::run(&mut command(program, folder, line), TIMEOUT)
 }
 
 /// The JSON documents that a successful command prints.

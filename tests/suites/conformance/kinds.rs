@@ -1,6 +1,6 @@
 //! The LUNs that `iscsi-test-cu` runs against.
 
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::tgt::Tgt;
 use lunkeep_tests::{foreign, programs, tgt};
@@ -72,7 +72,7 @@ impl Kind {
         if self.name == QCOW2 {
             let mut create = foreign::command("qemu-img");
             create.args(["create", "-f", "qcow2", &folder.name("disk.qcow2"), "256M"]);
-            run(&mut create, PATIENCE).expect_success();
+            run(&mut create, TIMEOUT).expect_success();
         }
         match self.server {
             Server::Lunkeep { lun, chap } => serve(folder, lun, chap),

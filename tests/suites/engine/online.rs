@@ -7,7 +7,7 @@ use std::thread;
 
 use lunkeep_common::name::Tsih;
 use lunkeep_target::device::MediumChange;
-use lunkeep_target::engine::{ChangeError, LoggedOut, Medium, RemovedLun, ServerHandle, Which};
+use lunkeep_target::engine::{ChangeError, LoggedOut, Medium, RemovedLun, ServerHandle, SessionSelector};
 
 use super::*;
 
@@ -460,8 +460,9 @@ fn session_that_logs_out_on_request_is_not_dropped() {
     let bench = Bench::new();
     let (mut peer, mut other) = (bench.login(1), bench.login(2));
     let (handle, tsih) = (bench.handle(), Tsih(peer.tsih));
-    let asked =
-        bench.runtime.spawn(async move { handle.request_logout(&Which::Session(tsih), Some(60)).await });
+    let asked = bench
+        .runtime
+        .spawn(async move { handle.request_logout(&SessionSelector::Session(tsih), Some(60)).await });
     let message = peer.expect(opcode::ASYNC_MESSAGE);
     assert_eq!(
         (message.bhs[36], &message.bhs[42..44]),

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lunkeep_tests::http::{Door, Reply};
-use lunkeep_tests::process::{Outcome, PATIENCE};
+use lunkeep_tests::process::{Outcome, TIMEOUT};
 use lunkeep_tests::target::Target;
 use lunkeep_tests::wire::{Answer, Peer};
 use rustix::process::Signal;
@@ -58,7 +58,7 @@ impl Lab {
     /// Waits until the LUN is in `state` with a reason that contains `reason`, or with none if that is empty.
     #[track_caller]
     pub(crate) fn await_health(&self, lun: u8, state: &str, reason: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let health = self.health(lun);
             let found = health["reason"].as_str().unwrap_or_default();
@@ -113,7 +113,7 @@ impl Lab {
 
 /// Waits for a server that was signalled to exit with `code`, and returns its log.
 pub(crate) fn await_exit(mut target: Target, code: i32) -> String {
-    let status = target.daemon().wait(PATIENCE);
+    let status = target.daemon().wait(TIMEOUT);
     let log = target.log();
     target.kill();
     assert_eq!(status.and_then(|status| status.code()), Some(code), "{log}");

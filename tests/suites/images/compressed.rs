@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use lunkeep_tests::mount::Mount;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::target::Folder;
 use lunkeep_tests::{foreign, programs};
 use rustix::process::Signal;
@@ -218,7 +218,7 @@ fn signal_during_decompression_leaves_no_file() {
             if let Some(file) = unpacked() {
                 break file;
             }
-            assert!(start.elapsed() < PATIENCE, "{daemon}");
+            assert!(start.elapsed() < TIMEOUT, "{daemon}");
             std::thread::sleep(Duration::from_millis(10));
         };
         assert!(file.nlink() == 0 && file.blocks() * 512 < 1 << 20, "{file:?}");
@@ -226,7 +226,7 @@ fn signal_during_decompression_leaves_no_file() {
             daemon.wait_for_log("decompressing the golden image: ");
         }
         daemon.signal(signal);
-        assert!(daemon.wait(PATIENCE).is_some_and(|status| !status.success()), "{daemon}");
+        assert!(daemon.wait(TIMEOUT).is_some_and(|status| !status.success()), "{daemon}");
         assert_eq!(shell.names(), before);
     }
 }

@@ -99,7 +99,7 @@ fn record_changes(folder: &Path, args: &[String]) -> History {
 fn run_recorded(recording: Recording, args: &[String]) -> History {
     let mut command = recording.command(lunkeep_tests::programs!().target);
     let mut process = Daemon::start(command.arg("image").args(args));
-    let status = process.wait(lunkeep_tests::process::PATIENCE).expect("the command did not exit");
+    let status = process.wait(lunkeep_tests::process::TIMEOUT).expect("the command did not exit");
     assert!(status.success(), "{args:?}: {}", process.log());
     let id = process.id();
     recording.finish(id)

@@ -139,7 +139,7 @@ fn error_names_missing_qemu_package() {
             .args(["image", "convert"])
             .args([shell.at(name), shell.at("a.raw")])
             .env("PATH", shell.at("none"));
-        let error = process::run(&mut convert, process::PATIENCE).expect_failure();
+        let error = process::run(&mut convert, process::TIMEOUT).expect_failure();
         assert!(error.contains("qemu-utils") && error.contains(name), "{error}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use lunkeep_tests::process::{Outcome, PATIENCE, run};
+use lunkeep_tests::process::{Outcome, TIMEOUT, run};
 use lunkeep_tests::target::Folder;
 use lunkeep_tests::{foreign, programs};
 
@@ -41,7 +41,7 @@ fn convert_pads_last_sector_like_qemu() {
     }
     if foreign::available(&["qemu-img"]) {
         let copy = folder.name("qemu.raw");
-        run(foreign::command("qemu-img").args(["convert", "-f", "raw", &source, &copy]), PATIENCE)
+        run(foreign::command("qemu-img").args(["convert", "-f", "raw", &source, &copy]), TIMEOUT)
             .expect_success();
         assert!(fs::read(copy).unwrap() == content);
     }

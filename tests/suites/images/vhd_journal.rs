@@ -41,7 +41,7 @@ fn version_1_journal_is_replayed_unless_host_rebooted() {
         let sidecar =
             folder.write(&format!(".lunkeep-open-{}", fs::metadata(&child).unwrap().ino()), JOURNAL);
         let file = HostFile::open(&child, Access::ReadWrite).unwrap();
-        file.allow_companion(true);
+        file.allow_sidecar(true);
         let lineage = ParentFolders::new(&[]).unwrap().lineage(&file).unwrap();
         let env: Arc<dyn Environment> = Arc::new(FixedBootId(boot));
         let disk = Format::Vhd.open_in(Arc::new(file), Access::ReadWrite, &env, &lineage).unwrap();

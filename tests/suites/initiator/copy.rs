@@ -5,7 +5,7 @@ use std::path::Path;
 
 use lunkeep_tests::content::{assert_same, sparse_disk};
 use lunkeep_tests::cut_relay::CutRelay;
-use lunkeep_tests::process::{Daemon, Outcome, PATIENCE};
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report::test_name;
@@ -219,7 +219,7 @@ fn offloaded_copy_is_redone_after_target_power_loss() {
         serde_json::from_str::<Value>(&programs!().target(all).expect_success()).unwrap()
     };
     let until_met = |times: u64| {
-        let end = std::time::Instant::now() + PATIENCE;
+        let end = std::time::Instant::now() + TIMEOUT;
         while ctl(&["list"])["faults"][0]["met"].as_u64() < Some(times) {
             assert!(std::time::Instant::now() < end, "{}", ctl(&["list"]));
         }
@@ -237,7 +237,7 @@ fn offloaded_copy_is_redone_after_target_power_loss() {
     let mut peer = Peer::login(target.portal(), &target.iqn(), 9);
     assert!(peer.is_ready(1));
     assert_eq!(peer.write_blocks(1, 0, &[0xee; 512], 512).status, 0);
-    assert_eq!(copy.wait(PATIENCE).and_then(|status| status.code()), Some(0), "{copy}");
+    assert_eq!(copy.wait(TIMEOUT).and_then(|status| status.code()), Some(0), "{copy}");
     assert_eq!(peer.read_blocks(1, 0, 1, 512).data, [0; 512]);
     drop(peer);
     target.stop();
@@ -270,7 +270,7 @@ fn interrupted(setup: &Setup, arguments: &[&str], relay: &CutRelay, after: u64) 
         std::thread::yield_now();
     }
     relay.cut();
-    let status = copy.wait(PATIENCE).expect("the copy did not exit");
+    let status = copy.wait(TIMEOUT).expect("the copy did not exit");
     assert_eq!(status.code(), Some(6), "{copy}");
     relay.heal();
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use lunkeep_initiator::block::{BlockDevice, Io};
 use lunkeep_target::EmbeddedTarget;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::target::Folder;
 
@@ -54,7 +54,7 @@ async fn example_program_serves_until_stdin_closes() {
     let (folder, url) = (Folder::new(), example.wait_for_output(|lines| lines.first().cloned()));
     assert_eq!(open(&folder, &url).await.geometry().size, 64 << 20);
     drop(input);
-    assert!(example.wait(PATIENCE).is_some_and(|status| status.success()), "{example}");
+    assert!(example.wait(TIMEOUT).is_some_and(|status| status.success()), "{example}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::programs;
 use serde_json::Value;
 
@@ -99,5 +99,5 @@ fn bench_exits_with_error_when_target_is_killed() {
         assert!(load.is_alive(), "{load}");
     }
     target.kill();
-    assert_eq!(load.wait(PATIENCE).and_then(|status| status.code()), Some(6), "{load}");
+    assert_eq!(load.wait(TIMEOUT).and_then(|status| status.code()), Some(6), "{load}");
 }

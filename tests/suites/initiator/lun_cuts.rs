@@ -30,7 +30,7 @@ use super::bench::{Bench, SIZE, Served, TargetMode, with_each_target};
 use super::lun::{config, write};
 
 /// Timeout for expected events.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a verified workload on the whole LUN.
 fn load(lun: &Lun, seed: u64, restarts: bool) -> Load {
@@ -136,7 +136,7 @@ fn load_survives_target_kills() {
 fn load_survives_clean_restarts() {
     run_load_across_restarts(false, |target| {
         target.daemon().signal(Signal::TERM);
-        let status = target.daemon().wait(PATIENCE);
+        let status = target.daemon().wait(TIMEOUT);
         assert_eq!(status.and_then(|status| status.code()), Some(0), "{}", target.log());
     });
 }
@@ -208,7 +208,7 @@ fn flush_reports_cache_loss_even_if_first_reconnect_fails() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, is_cut).await.expect("the initiator did not log in again");
+        tokio::time::timeout(TIMEOUT, is_cut).await.expect("the initiator did not log in again");
         valve.set(Valve::Open);
         event(&mut events, |event| matches!(event, Event::PathUp { .. })).await;
         let error = lun.submit(Io::Flush).await.unwrap_err();
@@ -242,7 +242,7 @@ fn flush_fails_if_concurrent_command_gets_power_on_attention() {
             let asked = response.status().is_some() && response.cdb.is_some_and(|cdb| cdb[0] == 0);
             if asked && waits.swap(false, Ordering::SeqCst) {
                 let since = Instant::now();
-                while !is_flushed.load(Ordering::SeqCst) && since.elapsed() < PATIENCE {
+                while !is_flushed.load(Ordering::SeqCst) && since.elapsed() < TIMEOUT {
                     std::thread::sleep(Duration::from_millis(1));
                 }
                 gate.set(Valve::Silent);
@@ -283,7 +283,7 @@ fn read_fails_immediately_after_medium_is_ejected() {
             (read, lun.run(&TestUnitReady).await)
         };
         let (read, ready) =
-            tokio::time::timeout(PATIENCE / 4, asked).await.expect("commands hung without a medium");
+            tokio::time::timeout(TIMEOUT / 4, asked).await.expect("commands hung without a medium");
         assert!(matches!(read.cause, Cause::Device { .. }), "{read}");
         assert!(ready.is_err());
         lun.close().await;
@@ -345,10 +345,10 @@ fn command_times_out_while_lun_identity_cannot_be_checked() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, is_refused)
+        tokio::time::timeout(TIMEOUT, is_refused)
             .await
             .expect("the initiator did not recheck the LUN's identity");
-        let answer = tokio::time::timeout(PATIENCE / 4, lun.run(&TestUnitReady)).await;
+        let answer = tokio::time::timeout(TIMEOUT / 4, lun.run(&TestUnitReady)).await;
         let error = answer.expect("the command hung instead of timing out").unwrap_err();
         assert!(error.to_string().contains("identify the LUN"), "{error}");
         busy.store(false, Ordering::SeqCst);
@@ -392,7 +392,7 @@ fn requests_time_out_during_network_outage() {
         relay.set(Valve::Silent);
         let under_way = lun.submit(write(0, vec![1; 512]));
         event(&mut events, |event| matches!(event, Event::PathLost { .. })).await;
-        let error = tokio::time::timeout(PATIENCE, under_way).await.unwrap().unwrap_err();
+        let error = tokio::time::timeout(TIMEOUT, under_way).await.unwrap().unwrap_err();
         assert!(matches!(error.cause, Cause::Lost(_)), "{error}");
         assert_eq!(error.outcome, Outcome::Unknown, "wrong outcome for a sent write: {error}");
         let error = lun.submit(write(0, vec![2; 512])).await.unwrap_err();
@@ -427,7 +427,7 @@ fn dropping_request_future_sends_abort_task() {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            tokio::time::timeout(PATIENCE, seen).await.expect("the expected PDU was not sent");
+            tokio::time::timeout(TIMEOUT, seen).await.expect("the expected PDU was not sent");
         };
         until(|header| matches!(header, InitiatorHeader::ScsiCommand(command) if command.cdb[0] == 0x8a))
             .await;

@@ -11,7 +11,7 @@ use lunkeep_initiator::block::{BlockDevice, Cause, Event, Io};
 use lunkeep_initiator::iscsi::engine::Config;
 use lunkeep_initiator::iscsi::engine::state::StateFolder;
 use lunkeep_tests::load::event;
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::valve_relay::{Valve, ValveRelay};
@@ -99,7 +99,7 @@ async fn path(paths: &Multipath, index: usize, is: impl Fn(&PathInfo) -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, comes).await.expect("the path");
+    tokio::time::timeout(TIMEOUT, comes).await.expect("the path");
 }
 
 /// Asserts that the next flush reports a lost cache, and that the one after it succeeds.
@@ -130,7 +130,7 @@ fn flush_after_failover_reports_writes_lost_in_power_cut() {
 fn connecting_second_path_does_not_make_flush_fail() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
-        let paths = setup.open_and_write_over_the_first(PATIENCE).await;
+        let paths = setup.open_and_write_over_the_first(TIMEOUT).await;
         setup.relays[1].set(Valve::Open);
         path(&paths, 1, |path| path.up).await;
         paths.submit(Io::Flush).await.unwrap();
@@ -143,7 +143,7 @@ fn connecting_second_path_does_not_make_flush_fail() {
 fn flush_waits_until_path_with_unflushed_writes_reconnects() {
     let setup = TwoGroups::new();
     Runtime::new().unwrap().block_on(async {
-        let paths = setup.open_and_write_over_the_first(PATIENCE).await;
+        let paths = setup.open_and_write_over_the_first(TIMEOUT).await;
         setup.relays[0].set(Valve::Closed);
         setup.relays[1].set(Valve::Open);
         path(&paths, 1, |path| path.up).await;
@@ -178,7 +178,7 @@ fn flush_reports_loss_if_write_cache_was_enabled_after_open() {
     let setup = TwoGroups::new();
     setup.set_write_cache(false);
     Runtime::new().unwrap().block_on(async {
-        let paths = setup.open(PATIENCE).await;
+        let paths = setup.open(TIMEOUT).await;
         assert!(!paths.geometry().volatile_cache);
         let mut events = paths.events();
         setup.set_write_cache(true);
@@ -213,7 +213,7 @@ fn io_fails_over_when_lun_is_removed_from_one_path() {
     let target = two_targets(&folder);
     let ctl = |arguments: &[&str]| programs!().ctl(&target, arguments);
     Runtime::new().unwrap().block_on(async {
-        let paths = open(&folder, TARGETS.map(|name| (target.portal(), name)), PATIENCE).await;
+        let paths = open(&folder, TARGETS.map(|name| (target.portal(), name)), TIMEOUT).await;
         let content = async || paths.submit(Io::Read { offset: 0, len: 512 }).await.unwrap();
         paths.submit(write(0, vec![1; 512])).await.unwrap();
         ctl(&["lun", "remove", LUNS[0]]);
@@ -239,7 +239,7 @@ fn inflight_write_is_retried_on_other_path_after_lun_removal() {
         let ctl = |arguments: &[&str]| programs!().ctl(&target, arguments);
         Runtime::new().unwrap().block_on(async {
             let places = [(relay.portal(), TARGETS[0]), (target.portal(), TARGETS[1])];
-            let paths = open(&folder, places, PATIENCE).await;
+            let paths = open(&folder, places, TIMEOUT).await;
             ctl(&["fault", "drop", "--operation", "write", "--times", "1"]);
             let answer = paths.submit(write(0, vec![1; 512]));
             while ctl(&["fault", "list"])["faults"][0]["met"] != 1 {}
@@ -276,7 +276,7 @@ fn timed_out_write_does_not_block_failover_after_lun_removal() {
         ctl(&["lun", "remove", LUNS[0]]);
         relay.set(Valve::Open);
         let written = async { while paths.submit(write(0, vec![2; 512])).await.is_err() {} };
-        tokio::time::timeout(PATIENCE, written).await.expect("writes did not resume on the other path");
+        tokio::time::timeout(TIMEOUT, written).await.expect("writes did not resume on the other path");
         paths.close().await;
     });
     target.stop();

@@ -13,7 +13,7 @@ use lunkeep_initiator::iscsi::engine::{Config, url};
 use lunkeep_initiator::nbd::Remote;
 use lunkeep_tests::load::{Load, event, verify};
 use lunkeep_tests::mount::Mount;
-use lunkeep_tests::process::{self, Daemon, Outcome, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::valve_relay::{Valve, ValveRelay};
 use lunkeep_tests::{foreign, programs, random, report};
@@ -38,7 +38,7 @@ pub(super) async fn open(folder: &Folder, url: &str) -> Lun {
 }
 
 fn run(program: &str, arguments: &[&str]) -> Outcome {
-    process::run(foreign::command(program).args(arguments), PATIENCE)
+    process::run(foreign::command(program).args(arguments), TIMEOUT)
 }
 
 /// A target that keeps its address across restarts.

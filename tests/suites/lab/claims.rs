@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use lunkeep_tests::lab::{Guest, Lab};
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::report::{full, full_only, skip};
 use lunkeep_tests::target::Target;
 
@@ -28,10 +28,10 @@ fn count(lab: &Lab, number: u32, disk: &str, target: Target) -> u32 {
     let mut guest = lab.claim_for_guest(number, &["--force"], "").ready();
     assert!(guest.run("dmesg").contains("EXT4-fs (vda): recovery complete"), "{}", guest.run("dmesg"));
     let there = guest.run("append /records count").trim().parse().unwrap();
-    guest.run_within("mount -o remount,ro /", PATIENCE);
+    guest.run_within("mount -o remount,ro /", TIMEOUT);
     guest.kill();
     target.stop();
-    run(Command::new("/sbin/fsck.ext4").args(["-f", "-n", disk]), PATIENCE).expect_success();
+    run(Command::new("/sbin/fsck.ext4").args(["-f", "-n", disk]), TIMEOUT).expect_success();
     there
 }
 

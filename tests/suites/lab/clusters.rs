@@ -3,7 +3,7 @@
 //! kernel's lock manager).
 
 use lunkeep_tests::lab::{IQN, Lab};
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, skip};
 
 use crate::lab::restarts::progress;
@@ -30,9 +30,9 @@ fn pacemaker_fences_and_fails_over() {
             eventually 170 condition || {{ crm_mon -1; tail -n 40 /run/corosync.log /run/pacemaker.log; false; }}"
         )
     };
-    first.run_within(&wait("crm_mon -1 | grep -q 'Online: \\[ node1 node2 \\]'"), PATIENCE * 3);
+    first.run_within(&wait("crm_mon -1 | grep -q 'Online: \\[ node1 node2 \\]'"), TIMEOUT * 3);
     first.run(&format!("cluster {disk} configure"));
-    first.run_within(&wait("mountpoint /mnt/lab"), PATIENCE * 3);
+    first.run_within(&wait("mountpoint /mnt/lab"), TIMEOUT * 3);
     let keys = first.run("sg_persist --in --read-keys $(disk 0)");
     assert!(keys.contains("2 registered reservation keys"), "{keys}");
     first.run("records write /mnt/lab 2 >/run/log 2>&1 & eventually 20 test -s /run/acknowledged");
@@ -40,7 +40,7 @@ fn pacemaker_fences_and_fails_over() {
     let acknowledged: u64 = first.run("cat /run/acknowledged").trim().parse().unwrap();
     first.kill();
 
-    second.run_within(&wait("mountpoint /mnt/lab"), PATIENCE * 3);
+    second.run_within(&wait("mountpoint /mnt/lab"), TIMEOUT * 3);
     let keys = second.run("sg_persist --in --read-keys $(disk 0)");
     assert!(keys.contains("1 registered reservation key"), "the dead node is still registered: {keys}");
     let there: u64 = second.run("records count /mnt/lab").trim().parse().unwrap();
@@ -48,7 +48,7 @@ fn pacemaker_fences_and_fails_over() {
         there >= acknowledged && acknowledged > 0,
         "found {there} of {acknowledged} acknowledged records"
     );
-    second.run_within("pkill -KILL pacemakerd; umount /mnt/lab; fsck.ext4 -f -n $(disk 0)", PATIENCE);
+    second.run_within("pkill -KILL pacemakerd; umount /mnt/lab; fsck.ext4 -f -n $(disk 0)", TIMEOUT);
     target.stop();
 }
 
@@ -70,7 +70,7 @@ fn gfs2_survives_node_failure() {
     for guest in [&mut first, &mut second] {
         guest.run_within(
             &format!("mount -t gfs2 {disk} /mnt/lab || {{ tail -n 20 /run/corosync.log /var/log/dlm_controld/*; false; }}"),
-            PATIENCE * 3,
+            TIMEOUT * 3,
         );
         guest.run(
             "mkdir /mnt/lab/$NAME
@@ -86,7 +86,7 @@ fn gfs2_survives_node_failure() {
 
     // This read needs a lock that the dead node holds, so it waits until the node is fenced and its journal
     // is replayed.
-    let there = second.run_within("records count /mnt/lab/node1", PATIENCE * 3);
+    let there = second.run_within("records count /mnt/lab/node1", TIMEOUT * 3);
     assert!(
         there.trim().parse::<u64>().unwrap() >= acknowledged,
         "found only {there} of {acknowledged} acknowledged records"

@@ -4,7 +4,7 @@
 use std::fs;
 
 use lunkeep_tests::lab::{Guest, IQN, Lab};
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, full_only, skip};
 use lunkeep_tests::target::Programs;
 use lunkeep_tests::{foreign, programs};
@@ -45,7 +45,7 @@ fn kernel_nbd_passes_device_checks() {
             "cd $(mktemp -d)
             TARGET=/host/lunkeep-target INITIATOR=/host/lunkeep-initiator AGENT=/host/claim DRIVER=nbd SILENCE=10 /host/device.sh {check}"
         );
-        guest.run_within(&script, PATIENCE * 3);
+        guest.run_within(&script, TIMEOUT * 3);
     }
 }
 
@@ -72,15 +72,15 @@ fn pacemaker_fails_over_without_stonith() {
             eventually 170 condition || {{ crm_mon -1; tail -n 40 /run/pacemaker.log; false; }}"
         )
     };
-    first.run_within(&wait("crm_mon -1 | grep -q 'Online: \\[ node1 node2 \\]'"), PATIENCE * 3);
+    first.run_within(&wait("crm_mon -1 | grep -q 'Online: \\[ node1 node2 \\]'"), TIMEOUT * 3);
     first.run(&format!("cluster {url} claim"));
-    first.run_within(&wait("mountpoint /mnt/lab"), PATIENCE * 3);
+    first.run_within(&wait("mountpoint /mnt/lab"), TIMEOUT * 3);
     first.run("records write /mnt/lab 2 >/run/log 2>&1 & eventually 20 test -s /run/acknowledged");
     progress(&mut first, 100);
     let acknowledged: u64 = first.run("cat /run/acknowledged").trim().parse().unwrap();
     first.kill();
 
-    second.run_within(&wait("mountpoint /mnt/lab"), PATIENCE * 3);
+    second.run_within(&wait("mountpoint /mnt/lab"), TIMEOUT * 3);
     let there: u64 = second.run("records count /mnt/lab").trim().parse().unwrap();
     assert!(
         there >= acknowledged && acknowledged > 0,
@@ -88,7 +88,7 @@ fn pacemaker_fails_over_without_stonith() {
     );
     second.run(&format!("lunkeep-initiator claim {url} --status | grep 'node 2,'"));
     second.run("crm_resource -r storage --meta -p target-role -v Stopped");
-    second.run_within(&wait("! test -L /dev/lunkeep/disk"), PATIENCE * 3);
+    second.run_within(&wait("! test -L /dev/lunkeep/disk"), TIMEOUT * 3);
     second
         .run(&format!("lunkeep-initiator claim {url} --wait --device /dev/new -- fsck.ext4 -f -n /dev/new"));
     target.stop();

@@ -2,7 +2,7 @@
 
 use lunkeep_tests::foreign;
 use lunkeep_tests::lab::Lab;
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 use lunkeep_tests::report::full_only;
 use rustix::process::Signal;
 
@@ -53,7 +53,7 @@ fn reservation_moves_to_active_path_on_lio_alua_change() {
                 "-c",
                 &steps[1],
             ]);
-            let outcome = run(&mut client, PATIENCE);
+            let outcome = run(&mut client, TIMEOUT);
             assert!(outcome.success() && !outcome.stdout.contains("failed"), "{outcome}\n{claim}");
             pattern += 1;
             // Wait until there is only one registration, and the reservation is held through the active
@@ -68,7 +68,7 @@ fn reservation_moves_to_active_path_on_lio_alua_change() {
             ));
         }
         claim.signal(Signal::TERM);
-        assert_eq!(claim.wait(PATIENCE).and_then(|status| status.code()), Some(143), "{claim}");
+        assert_eq!(claim.wait(TIMEOUT).and_then(|status| status.code()), Some(143), "{claim}");
     }
     guest.run("! dmesg | grep -E 'BUG|WARNING'");
 }

@@ -1,7 +1,7 @@
 //! `fence_scsi` fences a node that has writes in flight: they stop, and none of them lands later.
 
 use lunkeep_tests::lab::{Guest, Lab};
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, skip};
 
 /// Size of the area that both nodes write, in MiB.
@@ -69,7 +69,7 @@ TXT
     // A reservation survives a power cut only if it was made with APTPL.
     target.kill();
     target = lab.serve(["--disk", &disk, "--no-force-aptpl"]);
-    let keys = other.run_within("eventually 50 sg_turs $D; sg_persist --in --read-keys $D", PATIENCE);
+    let keys = other.run_within("eventually 50 sg_turs $D; sg_persist --in --read-keys $D", TIMEOUT);
     assert_eq!(keys.contains("0x2"), !aptpl.is_empty(), "{keys}");
     assert!(!keys.contains("0x1\n"), "{keys}");
     if !aptpl.is_empty() {

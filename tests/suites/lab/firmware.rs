@@ -10,7 +10,7 @@ use std::process::Command;
 
 use lunkeep_tests::foreign;
 use lunkeep_tests::lab::{A, IQN, Lab, host};
-use lunkeep_tests::process::{Outcome, PATIENCE, run};
+use lunkeep_tests::process::{Outcome, TIMEOUT, run};
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::Target;
 
@@ -55,7 +55,7 @@ fn serve(lab: &Lab, disk: &str) -> Target {
 
 /// Runs the lab's QEMU until the machine powers off.
 fn boot(lab: &Lab, arguments: &[&str]) -> Outcome {
-    let parts = run(Command::new(foreign::root().join("tests/lab/build-qemu")).arg("--check"), PATIENCE);
+    let parts = run(Command::new(foreign::root().join("tests/lab/build-qemu")).arg("--check"), TIMEOUT);
     let parts = PathBuf::from(parts.expect_success().trim());
     let libraries = ["lib", "usr/lib"].map(|folder| parts.join(folder).join("x86_64-linux-gnu"));
     let mut command = lab.command(parts.join("lib64/ld-linux-x86-64.so.2"));
@@ -67,7 +67,7 @@ fn boot(lab: &Lab, arguments: &[&str]) -> Outcome {
     }
     command.args("-M q35,graphics=off -accel tcg -m 256M -nodefaults -no-user-config".split(' '));
     command.args("-no-reboot -display none -serial stdio".split(' '));
-    run(command.args(arguments), PATIENCE * 5)
+    run(command.args(arguments), TIMEOUT * 5)
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn ovmf_boots_grub_and_writes() {
         boot(&lab, &["-drive", &code, "-drive", &variables, "-netdev", "user,id=net", "-device", &card]);
     assert!(outcome.success() && outcome.stdout.contains("/iSCSI("), "{outcome}");
     target.stop();
-    let saved = run(foreign::command("mcopy").args(["-i", &disk, "::/EFI/debian/grubenv", "-"]), PATIENCE);
+    let saved = run(foreign::command("mcopy").args(["-i", &disk, "::/EFI/debian/grubenv", "-"]), TIMEOUT);
     assert!(saved.expect_success().contains("\nbooted=yes\n"), "{outcome}");
 }
 
@@ -135,7 +135,6 @@ fn make_system_partition(lab: &Lab, disk: &str, grub: &Path) {
     fs::copy(grub, efi.join("BOOT/BOOTX64.EFI")).unwrap();
     lab.folder.write("EFI/debian/grub.cfg", "set booted=yes\nsave_env booted\nhalt\n");
     lab.folder.write("EFI/debian/grubenv", format!("{:#<1024}", "# GRUB Environment Block\n"));
-    run(foreign::command("mformat").args(["-C", "-T", "131072", "-i", disk, "::"]), PATIENCE)
-        .expect_success();
-    run(foreign::command("mcopy").args(["-s", "-i", disk]).arg(efi).arg("::"), PATIENCE).expect_success();
+    run(foreign::command("mformat").args(["-C", "-T", "131072", "-i", disk, "::"]), TIMEOUT).expect_success();
+    run(foreign::command("mcopy").args(["-s", "-i", disk]).arg(efi).arg("::"), TIMEOUT).expect_success();
 }

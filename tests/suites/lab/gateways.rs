@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lunkeep_tests::ceph::Cluster;
 use lunkeep_tests::lab::{A, B, Guest, IQN, Lab};
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, full_only, skip, table};
 use lunkeep_tests::target::Target;
 use rustix::process::{Pid, Signal, kill_process};
@@ -82,7 +82,7 @@ fn await_owner(guest: &mut Guest, owner: &str) {
             settled() {{ [[ $(multipathd show paths raw format '/dev/%d %T' | sort) == \"$wanted\" ]]; }}
             eventually 100 settled || {{ multipath -ll; dmesg | tail -n 40; false; }}"
         ),
-        PATIENCE * 2,
+        TIMEOUT * 2,
     );
 }
 
@@ -92,7 +92,7 @@ fn start_writing(guest: &mut Guest) {
         mkdir /mnt/lab
         mount /dev/mapper/mpatha /mnt/lab
         records write /mnt/lab 4 >/run/log 2>&1 &",
-        PATIENCE * 2,
+        TIMEOUT * 2,
     );
     guest.run(PROBE);
     progress(guest, 40);
@@ -109,7 +109,7 @@ fn check_file_system(guest: &mut Guest) {
         records check /mnt/lab
         umount /mnt/lab
         ! dmesg | grep -E 'EXT4-fs (error|warning)|dev dm-|on dev dm'",
-        PATIENCE * 2,
+        TIMEOUT * 2,
     );
 }
 
@@ -120,7 +120,7 @@ fn check_gateway_failover(lab: &Lab, variables: &[(&str, &str)], handler: &str) 
         |through: &Target, name| lunkeep_tests::programs!().ctl(through, &["gateway", "move", "0", name]);
     move_to(&a, "a");
     let mut guest = lab.boot_with(1, variables);
-    guest.run_within(MULTIPATH, PATIENCE * 2);
+    guest.run_within(MULTIPATH, TIMEOUT * 2);
     await_owner(&mut guest, A);
     let map = guest.run("multipath -ll");
     assert!(map.contains("prio=50") && map.contains("prio=1 ") && map.contains(handler), "{map}");
@@ -170,7 +170,7 @@ fn multipath_io_resumes_without_errors_after_ceph_outages() {
     let (a, b) = (gateway(&lab, &ceph, "a"), gateway(&lab, &ceph, "b"));
     lunkeep_tests::programs!().ctl(&a, &["gateway", "move", "0", "a"]);
     let mut guest = lab.boot_with(1, &[("UDEV", "all")]);
-    guest.run_within(MULTIPATH, PATIENCE * 2);
+    guest.run_within(MULTIPATH, TIMEOUT * 2);
     await_owner(&mut guest, A);
     start_writing(&mut guest);
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use lunkeep_tests::foreign;
 use lunkeep_tests::lab::{A, Guest, IQN, Lab};
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::Target;
 
@@ -46,9 +46,9 @@ fn busy_guest(lab: &Lab, portal: &str, lun: u16, other: u16) -> (Guest, String) 
             mkdir /mnt/lab
             mount $(disk {lun} {portal}) /mnt/lab"
         ),
-        PATIENCE * 2,
+        TIMEOUT * 2,
     );
-    let disks = guest.run_within(DESCRIBE, PATIENCE * 2);
+    let disks = guest.run_within(DESCRIBE, TIMEOUT * 2);
     guest.run("records write /mnt/lab 4 >/run/log 2>&1 &");
     progress(&mut guest, 50);
     (guest, disks)
@@ -68,9 +68,9 @@ fn assert_guest_unaffected(mut guest: Guest, before: &str, portal: &str, lun: u1
         eventually 50 test -e /run/records
         [[ $(wc -l </run/log) == 1 ]] || { cat /run/log; false; }
         for device in /sys/block/sd*; do echo 1 >$device/device/rescan; done",
-        PATIENCE * 2,
+        TIMEOUT * 2,
     );
-    assert_eq!(guest.run_within(DESCRIBE, PATIENCE * 2), before);
+    assert_eq!(guest.run_within(DESCRIBE, TIMEOUT * 2), before);
     guest.run_within(
         &format!(
             "umount /mnt/lab
@@ -82,9 +82,9 @@ fn assert_guest_unaffected(mut guest: Guest, before: &str, portal: &str, lun: u1
             records check /mnt/lab
             ! dmesg | grep -E 'I/O error|EXT4-fs (error|warning)'"
         ),
-        PATIENCE * 2,
+        TIMEOUT * 2,
     );
-    assert_eq!(guest.run_within(DESCRIBE, PATIENCE * 2), before);
+    assert_eq!(guest.run_within(DESCRIBE, TIMEOUT * 2), before);
 }
 
 fn disk(path: &Path, mib: u64) -> String {
@@ -95,7 +95,7 @@ fn disk(path: &Path, mib: u64) -> String {
 #[test]
 fn mounted_file_system_survives_migration_from_tgt() {
     let Some(lab) = lab(1).filter(|_| foreign::available(&["tgtd", "tgtadm"])) else { return };
-    if !run(lab.command("perl").args(["-MConfig::General", "-e1"]), PATIENCE).success() {
+    if !run(lab.command("perl").args(["-MConfig::General", "-e1"]), TIMEOUT).success() {
         return skip("", "tgt-admin needs libconfig-general-perl");
     }
     // LUNs are numbered in file name order, so the file system's disk becomes LUN 2. Both files are raw,
@@ -120,15 +120,15 @@ fn mounted_file_system_survives_migration_from_tgt() {
     };
     let portal = format!("{A}:3260");
     let mut tgtd = Daemon::start(tool("tgtd").args(["-f", "--iscsi", &format!("portal={portal}")]));
-    let is_up = || run(tool("tgtadm").args(["--op", "show", "--mode", "sys"]), PATIENCE).success();
+    let is_up = || run(tool("tgtadm").args(["--op", "show", "--mode", "sys"]), TIMEOUT).success();
     assert!(
         (0..600).any(|_| is_up() || {
-            std::thread::sleep(PATIENCE / 600);
+            std::thread::sleep(TIMEOUT / 600);
             false
         }),
         "{tgtd}"
     );
-    run(tool("tgt-admin").args(["--execute", "--conf"]).arg(&conf), PATIENCE).expect_success();
+    run(tool("tgt-admin").args(["--execute", "--conf"]).arg(&conf), TIMEOUT).expect_success();
 
     let (guest, before) = busy_guest(&lab, A, 2, 1);
     for link in [
@@ -178,7 +178,7 @@ group.enable = True
 RTSRoot().save_to_file('{jail}/saveconfig.json')
 END"
         ),
-        PATIENCE * 2,
+        TIMEOUT * 2,
     );
     let (mut guest, before) = busy_guest(&lab, PORTAL, 3, 0);
     assert!(before.contains("scsi-36001405abd0100000000000000000000"), "{before}");
@@ -186,7 +186,7 @@ END"
 
     lio.run("python3 -c 'import rtslib_fb; rtslib_fb.RTSRoot().clear_existing(confirm=True)'; sync");
     lio.kill();
-    run(lab.command("ip").args(["address", "add", &format!("{PORTAL}/24"), "dev", "lab-a"]), PATIENCE)
+    run(lab.command("ip").args(["address", "add", &format!("{PORTAL}/24"), "dev", "lab-a"]), TIMEOUT)
         .expect_success();
     let target = serve(&lab);
     guest.run("ip neigh flush all");

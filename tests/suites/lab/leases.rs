@@ -2,7 +2,7 @@
 //! lease expires.
 
 use lunkeep_tests::lab::Lab;
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, skip};
 
 #[test]
@@ -42,7 +42,7 @@ TXT
     // SANLK_ACQUIRE_IDLIVE: the owner is alive.
     assert!(refused.code != 0 && refused.text.contains("acquire done -243"), "{refused:?}");
     first.kill();
-    second.run_within("eventually 150 hold /bin/true", PATIENCE * 3);
+    second.run_within("eventually 150 hold /bin/true", TIMEOUT * 3);
     second.run("quiet_kernel");
     target.stop();
 }

@@ -1,7 +1,7 @@
 //! Login with open-iscsi: CHAP, digests, and extreme values of its node settings.
 
 use lunkeep_tests::lab::{A, Guest, IQN, Lab};
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, full_only};
 
 /// A target with CHAP and optional mutual CHAP, for normal sessions and discovery.
@@ -74,7 +74,7 @@ fn chap_accepts_only_correct_credentials() {
     }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = chap_target(&lab);
-    boot(&lab).run_within(CHAP, PATIENCE * 4);
+    boot(&lab).run_within(CHAP, TIMEOUT * 4);
     target.stop();
 }
 
@@ -88,7 +88,7 @@ fn boot(lab: &Lab) -> Guest {
 fn with_a_disk(script: &str) {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let target = lab.serve(["--disk", &lab.folder.name("disk.vhdx,size=64M")]);
-    boot(&lab).run_within(script, PATIENCE * 4);
+    boot(&lab).run_within(script, TIMEOUT * 4);
     target.stop();
 }
 

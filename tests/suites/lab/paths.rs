@@ -1,7 +1,7 @@
 //! Two paths to a LUN under dm-multipath: each is cut in turn, and the file system sees no error.
 
 use lunkeep_tests::lab::{A, B, Guest, IQN, Lab};
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, full_only, skip};
 
 use crate::lab::restarts::progress;
@@ -54,7 +54,7 @@ fn check_path_failover(lab: &Lab, variables: &[(&str, &str)], inspect: impl FnOn
         "#
     ));
     let mut guest = lab.boot_with(1, variables);
-    let said = guest.run_within(MULTIPATH, PATIENCE * 2);
+    let said = guest.run_within(MULTIPATH, TIMEOUT * 2);
     assert!(said.contains("prio=50") && said.contains("status=active"), "{said}");
     inspect(&mut guest, &said);
     guest.run(
@@ -72,10 +72,10 @@ fn check_path_failover(lab: &Lab, variables: &[(&str, &str)], inspect: impl FnOn
     progress(&mut guest, 100);
     for network in ['a', 'b'] {
         lab.cut(1, network);
-        guest.run_within(&paths(1), PATIENCE);
+        guest.run_within(&paths(1), TIMEOUT);
         progress(&mut guest, 100);
         lab.mend(1, network);
-        guest.run_within(&paths(2), PATIENCE);
+        guest.run_within(&paths(2), TIMEOUT);
         progress(&mut guest, 100);
     }
     guest.run(

@@ -2,7 +2,7 @@
 //! acknowledged is lost.
 
 use lunkeep_tests::lab::{Guest, Lab};
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::full;
 
 /// Waits until the guest's workload has written and synced `more` additional test records.
@@ -14,7 +14,7 @@ pub(crate) fn progress(guest: &mut Guest, more: u32) {
             beyond() {{ (($(acknowledged) >= goal)); }}
             eventually 110 beyond"
         ),
-        PATIENCE * 2,
+        TIMEOUT * 2,
     );
 }
 

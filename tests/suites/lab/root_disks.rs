@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use lunkeep_tests::lab::{A, Guest, IQN, Lab, host};
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::report::{full, skip};
 
 /// The number of the last test record that the guest has written and synced, according to its console.
@@ -60,10 +60,10 @@ fn root_disk_takeover_fences_old_host() {
         assert_eq!(next.run(count).trim(), there.to_string());
         owner = next;
     }
-    owner.run_within("mount -o remount,ro /", PATIENCE);
+    owner.run_within("mount -o remount,ro /", TIMEOUT);
     owner.kill();
     target.stop();
     let raw = lab.folder.name("back.img");
     lab.target(["image", "convert", &image, &raw]);
-    run(Command::new("/sbin/fsck.ext4").args(["-f", "-n", &raw]), PATIENCE).expect_success();
+    run(Command::new("/sbin/fsck.ext4").args(["-f", "-n", &raw]), TIMEOUT).expect_success();
 }

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use lunkeep_tests::lab::Lab;
 use lunkeep_tests::peers;
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 use lunkeep_tests::report::{full, full_only, table};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -41,7 +41,7 @@ fn discovery_and_io_work_against_lio() {
     lab.initiator(["read", "--length", "8M", "--output", &to, &url]);
     assert!(std::fs::read(&to).unwrap() == content, "the data read from LIO differs from the data written");
     // Verify LIO's backing file too.
-    let sum = run(Command::new("md5sum").arg(&from), PATIENCE).expect_success();
+    let sum = run(Command::new("md5sum").arg(&from), TIMEOUT).expect_success();
     let there = guest.run("head -c 8M /run/disk.img | md5sum");
     assert_eq!(sum.split_whitespace().next(), there.split_whitespace().next());
     assert!(!lab.initiator(["pr", "keys", &url]).contains("0x"));
@@ -70,7 +70,7 @@ fn lio_matches_interop_table() {
     let mut command = lab.command(std::env::current_exe().unwrap());
     command.args(["--exact", "lab::targets::lio_matches_interop_table", "--nocapture"]);
     command.env("LUNKEEP_PEER", format!("LIO=iscsi://{URL}"));
-    let said = run(&mut command, PATIENCE * if full() { 10 } else { 4 }).expect_success();
+    let said = run(&mut command, TIMEOUT * if full() { 10 } else { 4 }).expect_success();
     assert!(said.contains("1 passed"), "{said}");
     guest.run("! dmesg | grep -E 'BUG|WARNING'");
 }
@@ -115,14 +115,14 @@ fn standby_takes_over_lio_lun_only_after_owner_fails() {
     second.signal(Signal::STOP);
     assert_eq!(event(&third, "claimed")["epoch"], 3);
     second.signal(Signal::CONT);
-    assert_eq!(second.wait(PATIENCE).and_then(|status| status.code()), Some(10), "{second}");
+    assert_eq!(second.wait(TIMEOUT).and_then(|status| status.code()), Some(10), "{second}");
     third.signal(Signal::TERM);
-    assert_eq!(third.wait(PATIENCE).and_then(|status| status.code()), Some(0), "{third}");
+    assert_eq!(third.wait(TIMEOUT).and_then(|status| status.code()), Some(0), "{third}");
 
-    let refused = run(lab.initiator_command().args(["read", &url, "--output", "/dev/null"]), PATIENCE);
+    let refused = run(lab.initiator_command().args(["read", &url, "--output", "/dev/null"]), TIMEOUT);
     assert!(refused.code() == Some(7) && refused.stderr.contains("--release"), "{refused}");
     let early =
-        run(lab.initiator_command().args(["claim", &url, "--wait", "--early", "--", "true"]), PATIENCE);
+        run(lab.initiator_command().args(["claim", &url, "--wait", "--early", "--", "true"]), TIMEOUT);
     assert!(early.code() == Some(7) && early.stderr.contains("--early needs the LUN's size"), "{early}");
     lab.initiator(["claim", &url, "--layout", "last-mib", "--", "true"]);
     let migrated: Value =
@@ -138,7 +138,7 @@ fn standby_takes_over_lio_lun_only_after_owner_fails() {
 fn run_conformance(lab: &Lab, url: &str) {
     let mut command = lab.initiator_command();
     command.args(["conformance", "reservations", url, "--destructive", "--json"]);
-    let outcome = run(&mut command, PATIENCE * 15);
+    let outcome = run(&mut command, TIMEOUT * 15);
     assert!(matches!(outcome.code(), Some(0 | 8)), "{outcome}");
     let report: Value = serde_json::from_str(&outcome.stdout).unwrap();
     let count = |verdict: &str| report["totals"][verdict].as_u64().unwrap();
@@ -169,7 +169,7 @@ fn mutual_chap_with_lio_needs_correct_credentials() {
     let info = |user: &str, own: &str, more: &[&str]| {
         let url = format!("iscsi://{URL}");
         let arguments = [&["info", &url, "--chap-user", user, "--chap-secret-file", own], more].concat();
-        run(lab.initiator_command().args(arguments), PATIENCE)
+        run(lab.initiator_command().args(arguments), TIMEOUT)
     };
     info("alice", &right, &[]).expect_success();
     info("alice", &right, &["--target-user", "lio", "--target-secret-file", &target]).expect_success();

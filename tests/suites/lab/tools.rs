@@ -2,7 +2,7 @@
 //! the medium.
 
 use lunkeep_tests::lab::Lab;
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, full_only, skip};
 
 /// Runs `script` in a guest that has two disks of 64 MiB as `$D` (VHDX) and `$E` (raw).
@@ -11,7 +11,7 @@ fn with_two_disks(script: &str) {
     let disks = ["d.vhdx", "e.img"].map(|name| lab.folder.name(&format!("{name},size=64M")));
     let target = lab.serve(["--disk", &disks[0], "--disk", &disks[1]]);
     let said =
-        lab.boot(1).run_within(&format!("login\nD=$(disk 0) E=$(disk 1)\n{script}\nlogout"), PATIENCE * 2);
+        lab.boot(1).run_within(&format!("login\nD=$(disk 0) E=$(disk 1)\n{script}\nlogout"), TIMEOUT * 2);
     // sg3-utils print these words for responses that they cannot parse.
     for complaint in ["malformed", "truncated", "too short", "bad response", "unexpected", "fails"] {
         assert!(!said.to_lowercase().contains(complaint), "`{complaint}`: {said}");

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 
 use lunkeep_tests::lab::{A, IQN, Lab};
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, full_only};
 
 /// The file's disk usage in bytes.
@@ -130,7 +130,7 @@ fn ext4_and_xfs_work_on_4k_blocks() {
         done
         logout
         quiet_kernel",
-        PATIENCE * 2,
+        TIMEOUT * 2,
     );
     target.stop();
 }
@@ -174,7 +174,7 @@ fn many_luns_keep_their_identity() {
             quiet_kernel",
             list.join(" ")
         ),
-        PATIENCE * 3,
+        TIMEOUT * 3,
     );
     target.stop();
 }
@@ -212,7 +212,7 @@ fn many_sessions_share_one_lun() {
             logout
             quiet_kernel"
         ),
-        PATIENCE * 3,
+        TIMEOUT * 3,
     );
     target.stop();
 }
@@ -237,7 +237,7 @@ fn fio_verifies_all_block_sizes() {
             logout
             quiet_kernel"
         ),
-        PATIENCE * 5,
+        TIMEOUT * 5,
     );
     target.stop();
 }

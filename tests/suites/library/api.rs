@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lunkeep_initiator::{Claim, DiskLayout, Error, ErrorKind, Mode, Options};
 use lunkeep_tests::cut_relay::CutRelay;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::target::Folder;
 use tokio::time::timeout;
 
@@ -20,7 +20,7 @@ fn kind<T: std::fmt::Debug>(result: Result<T, Error>) -> ErrorKind {
 }
 
 async fn lost(claim: &Claim) -> Error {
-    timeout(PATIENCE, claim.lost()).await.expect("the claim ends")
+    timeout(TIMEOUT, claim.lost()).await.expect("the claim ends")
 }
 
 /// A relay to the target, and the LUN's URL through it.
@@ -98,7 +98,7 @@ async fn all_chap_secret_sources_work() {
     }
     let mut example = lab.command(env!("CARGO_BIN_EXE_example-read_write"), 2);
     example.arg(lab.url.replace("//", "//me@")).env("LUNKEEP_CHAP_SECRET", SECRET);
-    lunkeep_tests::process::run(&mut example, PATIENCE).expect_success();
+    lunkeep_tests::process::run(&mut example, TIMEOUT).expect_success();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,7 +153,7 @@ async fn failover_works_between_library_and_cli_nodes() {
 
     let standby = lab.node(3).standby_timeout(Duration::from_millis(250)).standby().await.unwrap();
     program.kill();
-    let claim = timeout(PATIENCE, tokio::spawn(standby.wait())).await.unwrap().unwrap().unwrap();
+    let claim = timeout(TIMEOUT, tokio::spawn(standby.wait())).await.unwrap().unwrap().unwrap();
     assert_eq!(claim.epoch(), 3);
 }
 
@@ -229,7 +229,7 @@ async fn claim_does_not_resume_after_path_timeout() {
     relay.heal();
     assert_eq!(kind(claim.write(0, block(1)).await), ErrorKind::ClaimLost);
     let standby = lab.node(2).standby().await.unwrap();
-    assert_eq!(timeout(PATIENCE, standby.wait()).await.unwrap().unwrap().epoch(), 2);
+    assert_eq!(timeout(TIMEOUT, standby.wait()).await.unwrap().unwrap().epoch(), 2);
     drop(claim);
 }
 
@@ -244,7 +244,7 @@ async fn isid_is_reusable_after_claim_fails_or_ends() {
     first.close().await;
     let standby = one.standby().await.unwrap();
     second.park().await.unwrap();
-    let third = timeout(PATIENCE, standby.wait()).await.unwrap().unwrap();
+    let third = timeout(TIMEOUT, standby.wait()).await.unwrap().unwrap();
     third.park().await.unwrap();
     assert_eq!(two.acquire().await.unwrap().epoch(), 4);
 }
@@ -262,7 +262,7 @@ async fn acquire_fails_when_target_disappears() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     relay.cut();
-    let error = timeout(PATIENCE, attempt).await.unwrap().unwrap().unwrap_err();
+    let error = timeout(TIMEOUT, attempt).await.unwrap().unwrap().unwrap_err();
     assert!(
         error.kind() == ErrorKind::Unreachable && error.to_string().contains("may be reserved"),
         "{error}"

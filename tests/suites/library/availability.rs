@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lunkeep_initiator::ErrorKind;
 use lunkeep_tests::cut_relay::CutRelay;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::target::Folder;
 use rustix::process::Signal;
 use tokio::time::timeout;
@@ -29,9 +29,9 @@ async fn draining_target_is_reported_as_unreachable() {
     };
     let [mut interrupted, mut waiting] = [3, 4].map(start);
     interrupted.signal(Signal::TERM);
-    assert!(!interrupted.wait(PATIENCE).unwrap().success(), "{interrupted}");
+    assert!(!interrupted.wait(TIMEOUT).unwrap().success(), "{interrupted}");
     PROGRAMS.ctl(&lab.target, &["drain", "--off"]);
-    assert!(waiting.wait(PATIENCE).unwrap().success(), "{waiting}");
+    assert!(waiting.wait(TIMEOUT).unwrap().success(), "{waiting}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,11 +45,11 @@ async fn standby_node_can_wait_until_target_is_reachable() {
     let mut standby = Box::pin(options.standby());
     assert!(timeout(Duration::from_millis(600), &mut standby).await.is_err());
     relay.heal();
-    assert_eq!(timeout(PATIENCE, standby).await.unwrap().unwrap().wait().await.unwrap().epoch(), 1);
+    assert_eq!(timeout(TIMEOUT, standby).await.unwrap().unwrap().wait().await.unwrap().epoch(), 1);
 
     let misspelt = lab.node_at(2, &lab.url.replace("/0", "x/0")).wait_for_target(Duration::MAX);
     assert_eq!(
-        timeout(PATIENCE, misspelt.standby()).await.unwrap().unwrap_err().kind(),
+        timeout(TIMEOUT, misspelt.standby()).await.unwrap().unwrap_err().kind(),
         ErrorKind::LoginRefused
     );
 }

@@ -1,6 +1,6 @@
 //! Runs the programs in `initiator/examples`.
 
-use lunkeep_tests::process::{self, Daemon, PATIENCE};
+use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 use rustix::process::Signal;
 
 use crate::{Lab, SIZE};
@@ -11,7 +11,7 @@ const FAILOVER: &str = include_str!("../../../initiator/examples/failover.rs");
 fn read_write_example_reads_back_its_block() {
     let lab = Lab::new();
     let mut command = lab.command(env!("CARGO_BIN_EXE_example-read_write"), 1);
-    let output = process::run(command.arg(&lab.url), PATIENCE).expect_success();
+    let output = process::run(command.arg(&lab.url), TIMEOUT).expect_success();
     assert_eq!(output, format!("{SIZE} bytes in blocks of 512\nhello, disk\n"));
     assert!(lab.folder.file("node-1/slot-0.lock").exists(), "the state directory was not used");
 }
@@ -20,7 +20,7 @@ fn read_write_example_reads_back_its_block() {
 fn fencing_example_rejects_old_owner() {
     let lab = Lab::new();
     let mut command = lab.command(env!("CARGO_BIN_EXE_example-fencing"), 1);
-    let output = process::run(command.arg(&lab.url), PATIENCE).expect_success();
+    let output = process::run(command.arg(&lab.url), TIMEOUT).expect_success();
     for text in ["node 2: cannot claim the LUN", "epoch 2 follows 1", "node 1: write: ", "data of node 2"] {
         assert!(output.contains(text), "{text}: {output}");
     }
@@ -55,15 +55,15 @@ fn failover_example_keeps_its_counter_across_takeovers() {
     b.signal(Signal::STOP);
     wait_for_writes(&c, 2);
     b.signal(Signal::CONT);
-    assert_eq!(b.wait(PATIENCE).unwrap().code(), Some(1));
+    assert_eq!(b.wait(TIMEOUT).unwrap().code(), Some(1));
     assert!(b.log().contains("ClaimLost"), "{}", b.log());
 
     let mut restarted = start(1);
     c.signal(Signal::INT);
-    assert!(c.wait(PATIENCE).unwrap().success(), "{}", c.log());
+    assert!(c.wait(TIMEOUT).unwrap().success(), "{}", c.log());
     wait_for_writes(&restarted, 2);
     restarted.signal(Signal::INT);
-    assert!(restarted.wait(PATIENCE).unwrap().success(), "{}", restarted.log());
+    assert!(restarted.wait(TIMEOUT).unwrap().success(), "{}", restarted.log());
     assert_eq!(lab.state(), "parked");
 
     let all = [&a, &b, &c, &restarted].map(counts).concat();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use lunkeep_initiator::block::{BlockDevice as _, ExtentKind};
 use lunkeep_initiator::cluster::claim::Phase;
 use lunkeep_initiator::{Claim, Disk, ErrorKind, Mode, Options};
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::report;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::valve_relay::ValveRelay;
@@ -151,7 +151,7 @@ async fn assert_claim_lost(claim: &Claim) {
     assert_eq!(claim.read(0, 4096).await.unwrap_err().kind(), ErrorKind::ClaimLost);
     let mut status = claim.claimed().status();
     let lost = status.wait_for(|status| status.phase == Phase::Lost);
-    tokio::time::timeout(PATIENCE, lost).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, lost).await.unwrap().unwrap();
 }
 
 /// The test removes the extended attribute with which the target would detect the overwritten image, so the
@@ -227,7 +227,7 @@ async fn claim_ends_if_served_image_is_truncated() {
     write(&claim, 0, 1).await;
     claim.flush().await.unwrap();
     let content = || fs::read(host.folder.file("disk.raw.lunkeep/content.json")).unwrap();
-    let (before, end) = (content(), Instant::now() + PATIENCE);
+    let (before, end) = (content(), Instant::now() + TIMEOUT);
     File::create(host.folder.file("disk.raw")).unwrap();
     while content() == before {
         assert!(Instant::now() < end, "the content identifier has not changed");
@@ -301,7 +301,7 @@ async fn idle_nbd_export_exits_when_target_loses_writes() {
             .unwrap();
         host.lose_writes();
         assert_eq!(
-            program.wait(PATIENCE).and_then(|status| status.code()),
+            program.wait(TIMEOUT).and_then(|status| status.code()),
             Some(code),
             "{words:?}: {program}"
         );
@@ -371,7 +371,7 @@ fn claim_ends_when_its_lun_is_removed() {
         if replaced {
             ctl(&["lun", "add", &other("other.raw"), "--number", "0", "--force"]);
         }
-        assert_eq!(claim.wait(PATIENCE).and_then(|status| status.code()), Some(10), "{claim}");
+        assert_eq!(claim.wait(TIMEOUT).and_then(|status| status.code()), Some(10), "{claim}");
     }
 }
 
@@ -385,6 +385,6 @@ fn attach_command_exits_when_image_is_replaced() {
         let mut attach = Daemon::start(&mut command);
         attach.wait_for_output(|lines| lines.first().map(drop));
         host.restart(restore);
-        assert_eq!(attach.wait(PATIENCE).and_then(|status| status.code()), Some(6), "{attach}");
+        assert_eq!(attach.wait(TIMEOUT).and_then(|status| status.code()), Some(6), "{attach}");
     }
 }

@@ -12,7 +12,7 @@ use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::Lun;
 use lunkeep_initiator::cluster::keys::NodeId;
 use lunkeep_initiator::cluster::member::{CoordinatorUnit, Member, MemberConfig, Memory, Snapshot};
-use lunkeep_initiator::cluster::membership::{Config, Grounds, Record, Secret, Timing};
+use lunkeep_initiator::cluster::membership::{Config, QuorumBasis, Record, Secret, Timing};
 use lunkeep_initiator::iscsi::engine::{Config as InitiatorConfig, Identity, Initiator};
 use lunkeep_tests::liar::{Liar, Lie};
 use lunkeep_tests::programs;
@@ -151,7 +151,7 @@ async fn survivor_wins(through: fn(SocketAddr) -> SocketAddr) {
     // which started first, as the only member.
     drop(one);
     wait(&two, |snapshot| has_members(snapshot, &[2])).await;
-    assert_eq!(two.view().unwrap().grounds, Grounds::Coordinators { won: 1, of: 1 });
+    assert_eq!(two.view().unwrap().grounds, QuorumBasis::Coordinators { won: 1, of: 1 });
     let record = Record::decode(&std::fs::read(&disk).unwrap()[..512]).unwrap();
     assert_eq!(record.map(|record| record.nodes), Some([id(2)].into()));
     let one = start(1, &addresses, state_dir.path(), vec![coordinator(1)]);

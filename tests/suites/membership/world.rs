@@ -11,8 +11,8 @@ use std::num::NonZeroU16;
 use bytes::Bytes;
 use lunkeep_initiator::cluster::keys::NodeId;
 use lunkeep_initiator::cluster::membership::{
-    Ask, Config, Durable, Event as MemberEvent, Grounds, Incarnation, Machine, Race, Record, Reply, Timing,
-    View,
+    Config, CoordinatorRequest, Durable, Event as MemberEvent, Incarnation, Machine, QuorumBasis, Race,
+    Record, Reply, Timing, View,
 };
 use lunkeep_tests::simulation::members::{Members, Word};
 use lunkeep_tests::simulation::runs::Findings;
@@ -67,7 +67,7 @@ enum Event {
     Asked {
         node: usize,
         race: u64,
-        ask: Ask,
+        ask: CoordinatorRequest,
     },
     Replied {
         node: usize,
@@ -298,7 +298,7 @@ impl World {
                     Some(_) => {}
                     None => {
                         self.sim.found.count("views");
-                        if let Grounds::Coordinators { .. } = view.grounds {
+                        if let QuorumBasis::Coordinators { .. } = view.grounds {
                             self.sim.found.count("views of halves");
                         }
                         self.views.insert(view.epoch, view);
@@ -319,14 +319,14 @@ impl World {
         let Some((race, running)) = &self.nodes[node].race else { return };
         let (race, ask) = (*race, running.poll());
         match ask {
-            Ask::Done(verdict) => {
+            CoordinatorRequest::Done(verdict) => {
                 self.nodes[node].race = None;
                 let now = self.sim.clock(node);
                 if let Some(machine) = self.members.machine_mut(node) {
                     machine.raced(now, verdict);
                 }
             }
-            Ask::Yield => {
+            CoordinatorRequest::Yield => {
                 let after = u64::try_from(self.plan.timing.limit().as_micros()).unwrap();
                 self.sim.own(node, after, Event::Replied { node, race, reply: Reply::Good });
             }
@@ -339,19 +339,24 @@ impl World {
         }
     }
 
-    fn serve_coordinator(&mut self, node: usize, race: u64, ask: Ask) {
-        let (Ask::Read { coordinator } | Ask::Swap { coordinator, .. }) = ask else { return };
+    fn serve_coordinator(&mut self, node: usize, race: u64, ask: CoordinatorRequest) {
+        let (CoordinatorRequest::Read { coordinator } | CoordinatorRequest::Swap { coordinator, .. }) = ask
+        else {
+            return;
+        };
         let until = self.unreachable.get(&(node, coordinator)).copied().unwrap_or(0);
         if until.max(self.plan.coordinators_up_at) > self.sim.now {
             return;
         }
         let block = &mut self.coordinators[usize::from(coordinator)];
         let reply = match ask {
-            Ask::Swap { expected, new, .. } if *block == expected || self.plan.sabotage.blind_writes => {
+            CoordinatorRequest::Swap { expected, new, .. }
+                if *block == expected || self.plan.sabotage.blind_writes =>
+            {
                 *block = new;
                 Reply::Good
             }
-            Ask::Swap { .. } => Reply::Miscompare,
+            CoordinatorRequest::Swap { .. } => Reply::Miscompare,
             _ => Reply::Block(block.clone()),
         };
         // Tag the reply with `race`, the ID of the node's tie-break attempt, so that the node ignores the
@@ -387,7 +392,7 @@ impl World {
                 .unwrap()
                 .is_some_and(|it| it.epoch > view.epoch || (it.epoch == view.epoch && it.nodes != voters))
         };
-        let outdated = || view.grounds == Grounds::Majority && self.coordinators.iter().any(is_newer);
+        let outdated = || view.grounds == QuorumBasis::Majority && self.coordinators.iter().any(is_newer);
         let recovered = together && side.iter().all(knows) && !outdated();
         if recovered {
             self.sim.found.took("nodes converge", self.sim.now - self.settled);

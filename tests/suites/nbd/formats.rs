@@ -163,7 +163,7 @@ fn read_only_qcow2_needs_no_qemu() {
             .env("PATH", folder.path());
         command
     };
-    assert!(run(&mut serve(&image), PATIENCE).expect_failure().contains("qemu-utils"));
+    assert!(run(&mut serve(&image), TIMEOUT).expect_failure().contains("qemu-utils"));
     let target = Target::start(serve(&format!("{image},ro")));
     target.wait_for_log("without `ro` it is writable");
     target.stop();

@@ -27,7 +27,7 @@ impl Server {
     /// Accepts a client, and gives it an export of 1 MiB with structured replies.
     fn accept(listener: &UnixListener, flags: u16) -> Self {
         let mut server = Self(listener.accept().unwrap().0);
-        server.0.set_read_timeout(Some(PATIENCE)).unwrap();
+        server.0.set_read_timeout(Some(TIMEOUT)).unwrap();
         server.put(&[b"NBDMAGICIHAVEOPT\0\x01"]);
         server.take(4);
         for _ in 0..8 {

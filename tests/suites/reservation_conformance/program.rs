@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use lunkeep_tests::process::{Outcome, PATIENCE, run};
+use lunkeep_tests::process::{Outcome, TIMEOUT, run};
 use lunkeep_tests::programs;
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ fn pr(served: &Served, action: &str, slot: &str, arguments: &[&str]) -> Outcome 
     let url = served.url(served.portals[0]);
     let mut command = Command::new(programs!().initiator);
     command.args(["pr", action, &url, "--state", &state, "--slot", slot]).args(arguments);
-    run(&mut command, PATIENCE)
+    run(&mut command, TIMEOUT)
 }
 
 fn json(outcome: Outcome) -> Value {
@@ -76,7 +76,7 @@ fn suite_requires_destructive_flag_and_valid_case_names() {
         command
             .args(["conformance", "reservations", "--state", &served.folder.name("state")])
             .args(arguments);
-        let outcome = run(&mut command, PATIENCE);
+        let outcome = run(&mut command, TIMEOUT);
         assert_eq!(outcome.code(), Some(2), "{outcome}");
     }
 }
@@ -87,7 +87,7 @@ fn table_command_formats_json_report() {
     let (outcome, _) = served.run_suite(served.portals[0], &["--only", "register"]);
     served.folder.write("ours.json", &outcome.stdout);
     let column = format!("ours={}", served.folder.name("ours.json"));
-    let table = run(Command::new(programs!().initiator).args(["conformance", "table", &column]), PATIENCE);
+    let table = run(Command::new(programs!().initiator).args(["conformance", "table", &column]), TIMEOUT);
     let table = table.expect_success();
     assert!(table.contains("| register |") && table.contains("| failed | 0 |"), "{table}");
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lunkeep_tests::process::{Outcome, PATIENCE, run};
+use lunkeep_tests::process::{Outcome, TIMEOUT, run};
 use lunkeep_tests::target::Folder;
 use lunkeep_tests::{foreign, programs};
 use serde_json::Value;
@@ -84,8 +84,8 @@ impl Served {
     fn start(folder: Folder, portals: Vec<SocketAddr>, target: &'static str, lun: u16, start: &str) -> Self {
         let script = folder.write("start.sh", format!("{KILL}{start}"));
         let served = Self { folder, portals, target, lun, script };
-        run(Command::new("sh").arg(&served.script), PATIENCE).expect_success();
-        let end = Instant::now() + PATIENCE;
+        run(Command::new("sh").arg(&served.script), TIMEOUT).expect_success();
+        let end = Instant::now() + TIMEOUT;
         while TcpStream::connect(served.portals[0]).is_err() {
             assert!(Instant::now() < end, "the target does not listen: {}", served.log());
             std::thread::sleep(Duration::from_millis(20));

@@ -8,7 +8,7 @@ use lunkeep_common::claim_format::Layout;
 use lunkeep_target::device::reservation::Record;
 use lunkeep_target::image::Disk;
 use lunkeep_target::server::config::ReservationConfig;
-use lunkeep_target::store::{ClaimStore, LunStateError, LunStateStore, MemoryState, StoreError, SwapTicket};
+use lunkeep_target::store::{ClaimStore, LunStateError, LunStateStore, MemoryState, StoreError, Version};
 use lunkeep_tests::gated_disk::GatedDisk;
 use lunkeep_tests::wire::{Frame, Peer, opcode, rw10, rw16};
 
@@ -389,11 +389,11 @@ fn timed_out_preempt_does_not_undo_concurrent_register() {
 struct GatedArea(MemoryState, Arc<GatedDisk>);
 
 impl LunStateStore for GatedArea {
-    fn load(&self) -> Result<(Record, SwapTicket), LunStateError> {
+    fn load(&self) -> Result<(Record, Version), LunStateError> {
         self.0.load()
     }
 
-    fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError> {
+    fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
         self.0.compare_and_swap(expected, record)
     }
 

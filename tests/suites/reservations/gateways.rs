@@ -27,7 +27,7 @@ use lunkeep_target::engine::config::{ReservationConfig, Settings};
 use lunkeep_target::image::{BlockStatus, Disk, DiskError, Geometry};
 use lunkeep_target::store::{
     ClaimStore, Follower, GatewayUnit, LunStateError, LunStateStore, MemberId, MemoryParameters, MemoryState,
-    Notice, Ownership, SwapTicket,
+    Notice, Ownership, Version,
 };
 
 use super::bench::{BLOCK, Bench, Setup, memory_disk};
@@ -37,7 +37,7 @@ use super::*;
 /// The state shared by all gateways.
 #[derive(Debug)]
 struct Cluster {
-    record: Mutex<(Record, SwapTicket)>,
+    record: Mutex<(Record, Version)>,
     followers: Mutex<BTreeMap<MemberId, Arc<dyn Follower>>>,
     /// The gateway that currently owns the shared medium.
     owner: Mutex<Option<MemberId>>,
@@ -123,11 +123,11 @@ impl Ownership for Gateway {
 }
 
 impl LunStateStore for Gateway {
-    fn load(&self) -> Result<(Record, SwapTicket), LunStateError> {
+    fn load(&self) -> Result<(Record, Version), LunStateError> {
         Ok(self.cluster.record.lock().unwrap().clone())
     }
 
-    fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError> {
+    fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
         if self.is_fenced() {
             return Err(LunStateError::NotOwner("it was fenced".into()));
         }
@@ -139,7 +139,7 @@ impl LunStateStore for Gateway {
         if kept.1 != expected {
             return Err(LunStateError::Replaced { expected: expected.0, found: kept.1.0 });
         }
-        *kept = (record.clone(), SwapTicket(expected.0 + 1));
+        *kept = (record.clone(), Version(expected.0 + 1));
         Ok(kept.1)
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lunkeep_target::device::reservation::Record;
 use lunkeep_target::engine::config::ReservationConfig;
-use lunkeep_target::store::{AuditTrail, LunStateError, LunStateStore, MemoryState, SwapTicket};
+use lunkeep_target::store::{AuditTrail, LunStateError, LunStateStore, MemoryState, Version};
 
 use super::bench::{Bench, Setup};
 use super::fence::{assert_waits, begin_basic, begin_write, response};
@@ -34,11 +34,11 @@ struct Counting {
 }
 
 impl LunStateStore for Counting {
-    fn load(&self) -> Result<(Record, SwapTicket), LunStateError> {
+    fn load(&self) -> Result<(Record, Version), LunStateError> {
         self.state.load()
     }
 
-    fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError> {
+    fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
         self.writes.fetch_add(1, Ordering::SeqCst);
         drop(self.gate.lock());
         self.state.compare_and_swap(expected, record)

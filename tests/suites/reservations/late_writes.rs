@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lunkeep_target::device::reservation::Record;
 use lunkeep_target::engine::config::{ReservationConfig, Settings};
-use lunkeep_target::store::{LunStateError, LunStateStore, MemoryState, SwapTicket};
+use lunkeep_target::store::{LunStateError, LunStateStore, MemoryState, Version};
 
 use super::bench::{Bench, Setup};
 use super::fence::assert_write_conflicts;
@@ -22,11 +22,11 @@ struct Hanging {
 }
 
 impl LunStateStore for Hanging {
-    fn load(&self) -> Result<(Record, SwapTicket), LunStateError> {
+    fn load(&self) -> Result<(Record, Version), LunStateError> {
         self.state.load()
     }
 
-    fn compare_and_swap(&self, expected: SwapTicket, record: &Record) -> Result<SwapTicket, LunStateError> {
+    fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
         drop(self.gate.lock());
         self.history.lock().unwrap().push(record.registrations.len());
         self.state.compare_and_swap(expected, record)

@@ -145,7 +145,7 @@ fn xfs(folder: &Folder) -> Option<Mount> {
     let backing = folder.name("xfs.img");
     fs::File::create(&backing).unwrap().set_len(512 * MIB).unwrap();
     foreign::available(&["mkfs.xfs"]).then_some(())?;
-    process::run(foreign::command("mkfs.xfs").args(["-q", "-m", "reflink=1", &backing]), PATIENCE)
+    process::run(foreign::command("mkfs.xfs").args(["-q", "-m", "reflink=1", &backing]), TIMEOUT)
         .expect_success();
     Mount::new(folder.file("xfs"), &["-o", "loop", &backing])
 }

@@ -457,7 +457,7 @@ fn parent_is_verified_on_a_frozen_file_system() {
         let (sender, started) = std::sync::mpsc::channel();
         let (folder, clone) = (&folder, &clone);
         scope.spawn(move || drop(sender.send(serve_and_write(folder, clone, 1))));
-        let target = started.recv_timeout(PATIENCE);
+        let target = started.recv_timeout(TIMEOUT);
         drop(frozen);
         target.expect("the clone is not served").stop();
     });

@@ -88,7 +88,7 @@ fn clones_are_writable_and_independent() {
     ];
     if foreign::available_for("qcow2", &["qemu-img"]) {
         let convert = ["convert", "-O", "qcow2", &folder.name("gold/g.raw"), &folder.name("gold/cloud.img")];
-        process::run(foreign::command("qemu-img").args(convert), PATIENCE).expect_success();
+        process::run(foreign::command("qemu-img").args(convert), TIMEOUT).expect_success();
         cases.push(("i.vhdx", "cloud.img", ", from_format = 'qcow2'", 1));
     }
     let content =
@@ -185,7 +185,7 @@ fn interrupted_clone_is_never_served() {
     let mut command = foreign::command("strace");
     command.args(["-f", "-o", "/dev/null", "-e", "inject=pwrite64,pwritev,pwritev2:signal=KILL:when=2"]);
     command.args([PROGRAMS.target, "serve", "--listen", "127.0.0.1:0", "--disk", &disk]);
-    let killed = process::run(&mut command, PATIENCE);
+    let killed = process::run(&mut command, TIMEOUT);
     let left: Vec<_> =
         std::fs::read_dir(folder.file("vm")).unwrap().map(|entry| entry.unwrap().path()).collect();
     let [half] = &left[..] else { panic!("{left:?}: {killed}") };
@@ -205,7 +205,7 @@ fn raw_clone_reflinks_on_xfs() {
     if !foreign::available(&["mkfs.xfs"]) {
         return;
     }
-    process::run(foreign::command("mkfs.xfs").args(["-q", "-m", "reflink=1", &backing]), PATIENCE)
+    process::run(foreign::command("mkfs.xfs").args(["-q", "-m", "reflink=1", &backing]), TIMEOUT)
         .expect_success();
     let Some(mount) = Mount::new(folder.file("xfs"), &["-o", "loop", &backing]) else { return };
     let [golden, clone] = ["g.raw", "a.raw"].map(|name| mount.name(name));

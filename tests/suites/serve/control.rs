@@ -244,7 +244,7 @@ fn server_exits_with_1_if_image_was_deleted() {
     daemon.wait_for_output(|lines| lines.iter().any(|line| line == "Ctrl-C stops.").then_some(()));
     std::fs::remove_file(&disk).unwrap();
     daemon.signal(Signal::TERM);
-    assert_eq!(daemon.wait(PATIENCE).and_then(|status| status.code()), Some(1), "{daemon}");
+    assert_eq!(daemon.wait(TIMEOUT).and_then(|status| status.code()), Some(1), "{daemon}");
     assert!(daemon.log().contains("a.raw: it was replaced or removed"), "{daemon}");
 }
 
@@ -263,7 +263,7 @@ fn stdout_write_error_fails_command() {
     ] {
         let mut command = Command::new("sh");
         command.args(["-c", "exec \"$0\" \"$@\" > /dev/full", PROGRAMS.target]).args(call);
-        let outcome = lunkeep_tests::process::run(&mut command, PATIENCE);
+        let outcome = lunkeep_tests::process::run(&mut command, TIMEOUT);
         assert_eq!(outcome.code(), Some(1), "{outcome}");
         assert!(outcome.stderr.contains("standard output: "), "{outcome}");
     }

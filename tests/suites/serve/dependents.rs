@@ -8,12 +8,11 @@ use super::*;
 
 /// Runs a command line of `lunkeep-target` in `folder`.
 pub(super) fn run(folder: &Folder, line: &str) -> Outcome {
-    process::run(Command::new(PROGRAMS.target).args(line.split(' ')).current_dir(folder.path()), PATIENCE)
+    process::run(Command::new(PROGRAMS.target).args(line.split(' ')).current_dir(folder.path()), TIMEOUT)
 }
 
 pub(super) fn shell(folder: &Folder, line: &str) {
-    process::run(Command::new("sh").args(["-ec", line]).current_dir(folder.path()), PATIENCE)
-        .expect_success();
+    process::run(Command::new("sh").args(["-ec", line]).current_dir(folder.path()), TIMEOUT).expect_success();
 }
 
 #[track_caller]
@@ -294,7 +293,7 @@ fn permission_errors_do_not_leave_parent_unprotected() {
         let mut command = Command::new("setpriv");
         command.args(rustix::process::geteuid().is_root().then_some("--bounding-set=-all"));
         command.arg(PROGRAMS.target).args(line.split(' ')).current_dir(folder.path());
-        process::run(&mut command, PATIENCE)
+        process::run(&mut command, TIMEOUT)
     };
     let error_of = |line| unprivileged(line).expect_failure();
     shell(&folder, "chmod 0 golden.vhdx; chmod 555 lunkeep-children");

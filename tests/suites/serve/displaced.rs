@@ -29,7 +29,7 @@ fn assert_creates(folder: &Folder, disk: &str) {
 #[track_caller]
 fn assert_refuses(folder: &Folder, disk: &str, part: &str) {
     for check in ["--check ", ""] {
-        let outcome = process::run(&mut serve(folder, &format!("{check}--disk {disk}")), PATIENCE);
+        let outcome = process::run(&mut serve(folder, &format!("{check}--disk {disk}")), TIMEOUT);
         assert!(outcome.code() == Some(1) && format!("{outcome}").contains(part), "{outcome}");
     }
 }

@@ -308,7 +308,7 @@ fn shutdown_requests_logout_then_drops_session() {
     let events: Vec<(u8, u8)> =
         a.until_closed().iter().map(|frame| (frame.opcode(), frame.bhs[36])).collect();
     assert_eq!(events, [(opcode::ASYNC_MESSAGE, 1), (opcode::ASYNC_MESSAGE, 3)]);
-    let status = target.daemon().wait(PATIENCE);
+    let status = target.daemon().wait(TIMEOUT);
     assert_eq!(status.and_then(|status| status.code()), Some(0), "{}", target.log());
     target.kill();
 }

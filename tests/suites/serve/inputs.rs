@@ -53,7 +53,7 @@ fn reservation_of_nonstandard_initiator_name_survives_restart() {
         let line = target.document()["targets"][0]["connect"]["libiscsi"][1].as_str().unwrap();
         let line = line.replacen("iscsi-inq", "\"$0\"", 1);
         let tool = foreign::find("iscsi-inq").unwrap();
-        run(Command::new("sh").args(["-c", &line]).arg(tool), PATIENCE).expect_success();
+        run(Command::new("sh").args(["-c", &line]).arg(tool), TIMEOUT).expect_success();
     }
 }
 
@@ -69,8 +69,7 @@ fn url_can_address_lun_above_255() {
         );
     }
     if foreign::available(&["iscsi-readcapacity16"]) {
-        let size =
-            run(foreign::command("iscsi-readcapacity16").args(["-s", &url]), PATIENCE).expect_success();
+        let size = run(foreign::command("iscsi-readcapacity16").args(["-s", &url]), TIMEOUT).expect_success();
         assert_eq!(size.trim(), (3 << 19).to_string());
     }
 }
@@ -122,7 +121,7 @@ fn initiator_accepts_same_chap_urls_as_libiscsi() {
         let ours = initiator(&folder, &["info", &url]);
         assert!(ours.success() == is_right && ours.stderr.contains("unknown URL argument"), "{ours}");
         if has_libiscsi {
-            let theirs = run(foreign::command("iscsi-inq").arg(&url), PATIENCE);
+            let theirs = run(foreign::command("iscsi-inq").arg(&url), TIMEOUT);
             assert_eq!(theirs.success(), is_right, "{theirs}");
         }
     }

@@ -69,7 +69,7 @@ fn identity(path: &Path) -> Option<(u64, u64)> {
 }
 
 fn qemu_img(arguments: &[&str]) {
-    process::run(foreign::command("qemu-img").args(arguments), PATIENCE).expect_success();
+    process::run(foreign::command("qemu-img").args(arguments), TIMEOUT).expect_success();
 }
 
 #[test]
@@ -333,7 +333,7 @@ fn auto_engine_falls_back_to_threads() {
         command
     };
     for flags in [&[][..], &["--check"]] {
-        let outcome = process::run(serve("io_uring").args(flags), PATIENCE);
+        let outcome = process::run(serve("io_uring").args(flags), TIMEOUT);
         assert_eq!(outcome.code(), Some(1), "{outcome}");
         assert!(outcome.stderr.contains("io_uring is unavailable: Operation not permitted"), "{outcome}");
         assert!(!folder.file("a.raw").exists());

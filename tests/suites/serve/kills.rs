@@ -177,7 +177,7 @@ fn assert_survives_kills(name: &str, arguments: &[&str], differencing: bool, tim
             // Wait until all writers have verified their data. If one fails, this times out, and joining its
             // task reports the failure.
             let all = verified.acquire_many(u32::try_from(WRITERS).unwrap());
-            let ready = tokio::time::timeout(PATIENCE, all).await;
+            let ready = tokio::time::timeout(TIMEOUT, all).await;
             tokio::time::sleep(delay).await;
             target.kill();
             let mut writers = Vec::new();

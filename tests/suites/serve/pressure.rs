@@ -172,6 +172,6 @@ fn startup_error_suggests_raising_open_file_limit() {
         (0..30).flat_map(|lun| ["--disk".into(), format!("{},size=1M", folder.name(&format!("{lun}.raw")))]);
     let mut command = foreign::command("prlimit");
     command.args(["--nofile=40", PROGRAMS.target, "serve", "--listen", "127.0.0.1:0"]).args(disks);
-    let error = process::run(&mut command, PATIENCE).expect_failure();
+    let error = process::run(&mut command, TIMEOUT).expect_failure();
     assert!(error.contains("raise the limit of open files to 2048"), "{error}");
 }

@@ -235,7 +235,7 @@ fn ctl_finds_server_automatically_if_exactly_one_runs() {
         Target::start(command(&["serve", "--json", "--listen", "127.0.0.1:0", "--disk", &disk]))
     };
     let status = |code: i32, expected: &str| {
-        let outcome = process::run(&mut command(&["ctl", "status"]), PATIENCE);
+        let outcome = process::run(&mut command(&["ctl", "status"]), TIMEOUT);
         assert!(outcome.code() == Some(code) && outcome.to_string().contains(expected), "{outcome}");
     };
     status(2, "no server of this user");

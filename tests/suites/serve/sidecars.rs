@@ -148,7 +148,7 @@ fn overlay_is_refused_if_backing_image_needs_crash_recovery() {
                 &folder.name(overlay),
                 "8M",
             ]);
-            lunkeep_tests::process::run(&mut create, PATIENCE).expect_success();
+            lunkeep_tests::process::run(&mut create, TIMEOUT).expect_success();
         }
         for disk in ["top.qcow2,ro", "new.raw,from=top.qcow2"] {
             let refused = run(&folder, &format!("serve --listen 127.0.0.1:0 --disk {disk}")).expect_failure();

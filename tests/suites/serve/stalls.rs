@@ -69,7 +69,7 @@ impl Stalled {
         command.args(["--disk", &disk("a.raw")]);
         let target = Target::start(command);
         let mut add = ctl_command(&target, &[change, &[&folder.name("b.raw")]].concat());
-        let change = thread::spawn(move || process::run(&mut add, PATIENCE * 4));
+        let change = thread::spawn(move || process::run(&mut add, TIMEOUT * 4));
         let gate = gate.wait_for_reader();
         Self { folder, target, change, gate }
     }
@@ -139,7 +139,7 @@ fn stalled_reload_does_not_block_target_add() {
     let target = Target::configured(PROGRAMS, &config, &[]);
     std::fs::write(&config, text(", { path = \"b.raw\" }")).unwrap();
     let mut reload = ctl_command(&target, &["reload"]);
-    let reload = thread::spawn(move || process::run(&mut reload, PATIENCE * 4));
+    let reload = thread::spawn(move || process::run(&mut reload, TIMEOUT * 4));
     let gate = gate.wait_for_reader();
     ctl(&target, &["target", "add", "iqn.2026-11.org.example:other"]);
     gate.open();
@@ -180,7 +180,7 @@ fn stalled_lun_can_be_removed() {
     let (lun, other) = (format!("{STALLED}/0"), format!("{OTHER}/0"));
     let gate = Gate::replacing(folder.file("a.raw.lunkeep/image.json"));
     let mut grow = ctl_command(&target, &["lun", "grow", &lun, "2M"]);
-    let change = thread::spawn(move || process::run(&mut grow, PATIENCE * 4));
+    let change = thread::spawn(move || process::run(&mut grow, TIMEOUT * 4));
     let gate = gate.wait_for_reader();
 
     ctl(&target, &["target", "add", "iqn.2026-11.org.example:twin"]);
@@ -200,7 +200,7 @@ fn stalled_lun_can_be_removed() {
 
     // Retry, because the removal is refused until `lun grow` has been stalled for longer than the drain
     // timeout.
-    let until = std::time::Instant::now() + PATIENCE;
+    let until = std::time::Instant::now() + TIMEOUT;
     while !ctl_refused(&target, &["lun", "remove", &lun]).contains("has not completed") {
         assert!(std::time::Instant::now() < until, "the LUN cannot be removed");
     }

@@ -12,7 +12,7 @@ use super::*;
 const MIB: u64 = 1 << 20;
 
 fn tool(program: &str, arguments: &[&str]) -> Outcome {
-    run(foreign::command(program).args(arguments), PATIENCE)
+    run(foreign::command(program).args(arguments), TIMEOUT)
 }
 
 /// A mount or a device that a test made, and the command that removes it.

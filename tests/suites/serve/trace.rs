@@ -48,7 +48,7 @@ fn trace_prints_text_and_valid_pcap() {
     assert_eq!(b.read_blocks(0, 8, 2048, 512).data, long);
     assert_eq!(reserve(&mut b, 5, 0xb, 0xa), GOOD, "PREEMPT AND ABORT");
     b.logout();
-    let status = trace.wait(PATIENCE);
+    let status = trace.wait(TIMEOUT);
     assert_eq!(
         status.and_then(|status| status.code()),
         Some(0),
@@ -88,7 +88,7 @@ fn trace_prints_text_and_valid_pcap() {
             "-e",
             "_ws.expert.message",
         ]);
-        process::run(&mut command, PATIENCE).expect_success()
+        process::run(&mut command, TIMEOUT).expect_success()
     };
     let bad = "_ws.malformed || _ws.short || tcp.analysis.lost_segment || tcp.analysis.ack_lost_segment || ip.checksum.status == 0";
     assert_eq!(tshark(bad), "");

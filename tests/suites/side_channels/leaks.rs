@@ -68,7 +68,7 @@ fn url_password_is_chap_secret() {
     );
     let url = target.url(0).replace("://", &format!("://u:{SECRET}@"));
     let mut command = with_shell_prelude("export LUNKEEP_LOG=trace", PROGRAMS.initiator);
-    let outcome = run(command.args(["info", &url, "--json", "--state", &folder.name("initiator")]), PATIENCE);
+    let outcome = run(command.args(["info", &url, "--json", "--state", &folder.name("initiator")]), TIMEOUT);
     assert!(outcome.success() && !(printed(&outcome) + &target.log()).contains(SECRET), "{outcome}");
 }
 

@@ -67,7 +67,7 @@ fn initiator_commands_work_while_output_pipe_is_full() {
             .args([words[0], &target.url(0)])
             .args(&words[1..])
             .args(["--state", &folder.name("initiator")]);
-        run(command.args(["--", "touch", &folder.name("ran")]), PATIENCE).expect_success();
+        run(command.args(["--", "touch", &folder.name("ran")]), TIMEOUT).expect_success();
         assert!(folder.file("ran").exists(), "{words:?}");
     }
 }
@@ -91,7 +91,7 @@ fn cluster_node_works_while_log_pipe_is_full() {
         Daemon::start(command.args(["node", "--name", "a"]).arg(folder.write("node.toml", config)));
     eventually(|| folder.file("ran").exists() || !node.is_alive());
     node.signal(Signal::TERM);
-    assert!(node.wait(PATIENCE).unwrap().success());
+    assert!(node.wait(TIMEOUT).unwrap().success());
     assert!(folder.file("ran").exists());
     assert!(std::fs::read_to_string(folder.file("nodes/lab/a/events.jsonl")).unwrap().contains("leaves"));
 }

@@ -93,7 +93,7 @@ fn mount(folder: &Folder, kind: &str) -> Option<Mount> {
         return None;
     }
     File::create(&backing).unwrap().set_len(if kind == "ext4" { 8 << 20 } else { 300 << 20 }).unwrap();
-    run(foreign::command(&mkfs).args(["-q", &backing]), PATIENCE).expect_success();
+    run(foreign::command(&mkfs).args(["-q", &backing]), TIMEOUT).expect_success();
     Mount::new(folder.file("mount"), &["-o", "loop", &backing])
 }
 

@@ -11,7 +11,7 @@ use std::process::Command;
 
 use lunkeep_target::image::Format;
 use lunkeep_target::store::{LunFolder, StateLocation};
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::target::Target;
 use lunkeep_tests::wire::Peer;
@@ -231,11 +231,11 @@ struct RunResult {
 
 fn wait_for_exit(daemon: &mut Daemon, kind: Kind) -> RunResult {
     let is_document = |lines: &[String]| serde_json::from_str::<serde_json::Value>(&lines.join("\n")).ok();
-    let ready = kind == Kind::Start && daemon.find_output(PATIENCE, is_document).is_some();
+    let ready = kind == Kind::Start && daemon.find_output(TIMEOUT, is_document).is_some();
     if ready {
         daemon.signal(rustix::process::Signal::INT);
     }
-    let status = daemon.wait(PATIENCE).unwrap_or_else(|| panic!("the process did not exit: {daemon}"));
+    let status = daemon.wait(TIMEOUT).unwrap_or_else(|| panic!("the process did not exit: {daemon}"));
     assert!(!daemon.log().contains("panicked at"), "{daemon}");
     RunResult { success: ready || status.success(), stderr: daemon.log(), ..RunResult::default() }
 }
@@ -254,7 +254,7 @@ fn register(peer: &mut Peer, key: u8) -> bool {
 }
 
 fn copy(from: &Path, to: &Path) {
-    run(Command::new("cp").args(["-a", "--sparse=always"]).arg(from).arg(to), PATIENCE).expect_success();
+    run(Command::new("cp").args(["-a", "--sparse=always"]).arg(from).arg(to), TIMEOUT).expect_success();
 }
 
 fn survives_every_fault(case: &Case) {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdin, Command};
 
 use lunkeep_tests::lab::{Guest, Lab, Said};
-use lunkeep_tests::process::{Daemon, Outcome, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, run};
 use lunkeep_tests::target::Folder;
 use lunkeep_tests::{foreign, report};
 
@@ -36,7 +36,7 @@ impl Host {
         if !foreign::available(&["unshare", "nsenter", "losetup"]) {
             return None;
         }
-        if !run(Command::new("unshare").args(namespaces).arg("true"), PATIENCE).success()
+        if !run(Command::new("unshare").args(namespaces).arg("true"), TIMEOUT).success()
             || !Path::new("/dev/loop-control").exists()
         {
             report::skip("", "it needs root, mount namespaces and loop devices");
@@ -81,7 +81,7 @@ impl Host {
                 command.arg(format!("--pid=/proc/{}/ns/pid_for_children", holder.id()));
                 command.args(["bash", "-c", &format!(". \"$0\"; {script}")]).arg(host_script());
                 let outcome =
-                    run(command.env("WORK", folder.path()).env("TARGET", PROGRAMS.target), PATIENCE * 2);
+                    run(command.env("WORK", folder.path()).env("TARGET", PROGRAMS.target), TIMEOUT * 2);
                 let code = outcome.code().unwrap_or_else(|| panic!("{outcome}"));
                 Said { code, text: format!("{}{}", outcome.stdout, outcome.stderr).trim_end().into() }
             }
@@ -89,7 +89,7 @@ impl Host {
                 guest.begin(&format!(
                     "WORK=/run/work TARGET=/run/shared/lunkeep-target; . /run/shared/host.sh; {script}"
                 ));
-                guest.end(PATIENCE * 3)
+                guest.end(TIMEOUT * 3)
             }
         }
     }
@@ -116,6 +116,6 @@ impl Host {
             Self::Guest { lab, .. } => (lab.command(program), &lab.folder),
         };
         command.env("LUNKEEP_INITIATOR_STATE", folder.file("initiator")).args(arguments);
-        run(&mut command, PATIENCE * 2)
+        run(&mut command, TIMEOUT * 2)
     }
 }

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The system calls that add or remove a directory entry.
@@ -146,7 +146,7 @@ impl Tracer<'_> {
         strace.wait_for_log("attached");
         let result = self.during(process, work);
         strace.signal(Signal::TERM);
-        strace.wait(PATIENCE).expect("strace detaches");
+        strace.wait(TIMEOUT).expect("strace detaches");
         result
     }
 

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use lunkeep_target::image::Format;
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{report, traced_folder};
@@ -33,7 +33,7 @@ fn content_of(snapshot: &str) -> &'static [u8] {
 }
 
 fn copy(from: &Path, to: &Path) {
-    run(Command::new("cp").args(["-aT", "--sparse=always"]).arg(from).arg(to), PATIENCE).expect_success();
+    run(Command::new("cp").args(["-aT", "--sparse=always"]).arg(from).arg(to), TIMEOUT).expect_success();
 }
 
 /// A directory of LUNs with snapshots (`pristine`), which is copied to `work` for each attempt.
@@ -220,7 +220,7 @@ fn kill_mid_revert(bench: &Bench) {
     let before = ["b/disk.vhd", "c/disk.vhdx"].map(inode);
     let (late, scratch) = (bench.work.file("c/disk.vhdx"), Folder::new());
     thread::scope(|scope| {
-        delayed(process.into(), "linkat", Some(&late), PATIENCE, &scratch.file("trace"), || {
+        delayed(process.into(), "linkat", Some(&late), TIMEOUT, &scratch.file("trace"), || {
             scope.spawn(|| lab.try_ctl("snapshot revert s1"));
             eventually("LUN 1 is reverted", || inode("b/disk.vhd") != before[0]);
             kill(process);
@@ -267,7 +267,7 @@ fn interrupted_revert_is_recovered_safely() {
 fn version_1_catalog_is_read() {
     let folder = Folder::new();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/snapshots-1.tar.gz");
-    run(Command::new("tar").args(["-xzf", archive, "-C"]).arg(folder.path()), PATIENCE).expect_success();
+    run(Command::new("tar").args(["-xzf", archive, "-C"]).arg(folder.path()), TIMEOUT).expect_success();
     let lab = Lab::serve(&folder, 3);
     eventually("the merge is finished", || lab.list() == "s2 s3*");
     assert_eq!(lab.generations(), [1, 2, 3]);

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use lunkeep_target::image::{Access, Format};
-use lunkeep_tests::process::{Outcome, PATIENCE};
+use lunkeep_tests::process::{Outcome, TIMEOUT};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::{Peer, rw10};
@@ -45,7 +45,7 @@ fn serve_command(folder: &Folder, luns: u8) -> Command {
 }
 
 pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < until, "timed out waiting until {what}");
         thread::sleep(Duration::from_millis(1));
@@ -504,7 +504,7 @@ fn interrupted_merge_resumes_when_server_restarts() {
         let status = format!("/proc/{}/status", process.as_raw_nonzero());
         eventually("the server has exited", || fs::read_to_string(&status).unwrap().contains("zombie"));
     });
-    assert_eq!(lab.target.daemon().wait(PATIENCE).unwrap().code(), Some(0), "{}", lab.target.log());
+    assert_eq!(lab.target.daemon().wait(TIMEOUT).unwrap().code(), Some(0), "{}", lab.target.log());
     lab.target.kill();
     let reset = PROGRAMS.target(["image", "reset", &folder.name(IMAGES[0])]);
     assert!(reset.stderr.contains("is a deleted snapshot"), "{reset}");

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::target::Target;
 use lunkeep_tests::{foreign, programs};
 
@@ -28,7 +28,7 @@ fn error_for_backing_file_suggests_serving_it_read_only() {
     rig.serve("disk");
     rig.disk("base");
     let create = "create -f qcow2 -F raw -b base overlay.qcow2".split(' ');
-    run(foreign::command("qemu-img").current_dir(rig.folder.path()).args(create), PATIENCE).expect_success();
+    run(foreign::command("qemu-img").current_dir(rig.folder.path()).args(create), TIMEOUT).expect_success();
     let add = "-m lu -o new -t 1 -l 2 -b base";
     assert_suggests(&rig, add, "--params readonly=1");
     rig.ok(&format!("{add} --params readonly=1"));

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use lunkeep_tests::agents::Agents;
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::report::{full_only, skip};
 use lunkeep_tests::target::TOOL_LIMIT;
 use lunkeep_tests::wire::Peer;
@@ -20,13 +20,13 @@ fn tgt_admin_can_create_update_and_delete_targets() {
         return;
     }
     if !geteuid().is_root()
-        || !run(Command::new("perl").args(["-MConfig::General", "-e1"]), PATIENCE).success()
+        || !run(Command::new("perl").args(["-MConfig::General", "-e1"]), TIMEOUT).success()
     {
         return skip("", "tgt-admin needs root and libconfig-general-perl; tests/run installs it");
     }
     let script = foreign::find("tgtadm").unwrap().canonicalize().unwrap().with_file_name("tgt-admin");
     let rig = Rig::ours();
-    let admin = |line: &str| run(rig.command(&script).args(line.split(' ')), PATIENCE).expect_success();
+    let admin = |line: &str| run(rig.command(&script).args(line.split(' ')), TIMEOUT).expect_success();
     let [a, b, c] = ["a", "b", "c"].map(|name| rig.disk(name).display().to_string());
     let configure = |more: &str| {
         let first = format!("backing-store {a}\nincominguser user short\nscsi_sn volume-1\n{more}");

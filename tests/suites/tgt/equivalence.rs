@@ -5,7 +5,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::wire::Peer;
 
 use super::rig::{Rig, TARGET, has_write_cache};
@@ -188,7 +188,7 @@ impl Run {
                 format!("{digests:?}")
             }
             ["discover"] => {
-                let found = run(foreign::command("iscsi-ls").arg(format!("iscsi://{portal}")), PATIENCE);
+                let found = run(foreign::command("iscsi-ls").arg(format!("iscsi://{portal}")), TIMEOUT);
                 format!("{}: {}", found.success(), found.stdout.replace(&portal.to_string(), "PORTAL"))
             }
             ["chap", user, secret, target_secret] => {
@@ -196,12 +196,12 @@ impl Run {
                 command.env("LIBISCSI_CHAP_TARGET_USERNAME", "out");
                 command.env("LIBISCSI_CHAP_TARGET_PASSWORD", target_secret);
                 let url = format!("iscsi://{user}%{secret}@{portal}/{TARGET}/1");
-                format!("admitted: {}", run(command.arg(url), PATIENCE).success())
+                format!("admitted: {}", run(command.arg(url), TIMEOUT).success())
             }
             ["disk", lun] => disk(login("a").unwrap(), lun.parse().unwrap()),
             ["hold"] => {
                 // Sessions that have logged out may still be listed for a moment.
-                let end = Instant::now() + PATIENCE;
+                let end = Instant::now() + TIMEOUT;
                 while !rig.ok("-m conn -o show -t 1").is_empty() && Instant::now() < end {
                     std::thread::sleep(Duration::from_millis(10));
                 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lunkeep_tests::mount::Mount;
-use lunkeep_tests::process::{Daemon, PATIENCE};
+use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::wire::{opcode, rw10};
 
 use super::front_end::node;
@@ -91,7 +91,7 @@ fn target_cannot_go_offline_while_write_hangs() {
     let offline = "-m target -o update -t 1 -n state -v offline";
     (0..2).for_each(|_| rig.refused(offline, "waiting for I/O"));
     drop(frozen);
-    update.wait(PATIENCE).unwrap();
+    update.wait(TIMEOUT).unwrap();
     rig.ok(offline);
     rig.ok("-m target -o delete -t 1");
 }

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixListener;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
-use lunkeep_tests::process::{Outcome, PATIENCE, run, wait_for_end_of};
+use lunkeep_tests::process::{Outcome, TIMEOUT, run, wait_for_end_of};
 use lunkeep_tests::report::skip;
 use lunkeep_tests::wire::{Peer, rw10};
 use lunkeep_tests::{foreign, programs};
@@ -84,7 +84,7 @@ impl Loop {
 
     pub(super) fn with(file: &Path, options: &str) -> Option<Self> {
         let options = ["--find", "--show"].into_iter().chain(options.split_whitespace());
-        let attach = || run(foreign::command("losetup").args(options).arg(file), PATIENCE);
+        let attach = || run(foreign::command("losetup").args(options).arg(file), TIMEOUT);
         let attached = foreign::available(&["losetup"]).then(attach).filter(Outcome::success);
         attached.map(|attached| Self(attached.stdout.trim().into()))
     }
@@ -92,7 +92,7 @@ impl Loop {
 
 impl Drop for Loop {
     fn drop(&mut self) {
-        run(foreign::command("losetup").args(["-d", &self.0]), PATIENCE);
+        run(foreign::command("losetup").args(["-d", &self.0]), TIMEOUT);
     }
 }
 
@@ -462,7 +462,7 @@ fn tgtd_starts_and_stops_as_daemon() {
     let foreign = UnixListener::bind(rig.folder.file("tgt.0")).unwrap();
     foreign.set_nonblocking(true).unwrap();
     assert_eq!(rig.adm("-m system -o show").code(), Some(107));
-    let tgtd = |line: &str| run(rig.command("tgtd").args(line.split(' ')), PATIENCE);
+    let tgtd = |line: &str| run(rig.command("tgtd").args(line.split(' ')), TIMEOUT);
     let pid_file = PidFile(rig.folder.file("pid"));
     tgtd("--iscsi portal=127.0.0.1:0,nop_interval=1,nop_count=3, -p pid").expect_success();
     let pid = pid_file.read().unwrap();

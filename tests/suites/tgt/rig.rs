@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lunkeep_tests::process::{Daemon, Outcome, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, run};
 use lunkeep_tests::target::Folder;
 use lunkeep_tests::tgt::Tgt;
 use lunkeep_tests::wire::{Peer, Refused};
@@ -60,7 +60,7 @@ impl Rig {
     /// Runs a `lunkeep-target` command line, such as one that an error has advised.
     pub(super) fn run_suggested(&self, line: &str) {
         let script = line.replacen("lunkeep-target", "\"$0\"", 1);
-        run(self.command("sh").args(["-c", &script, programs!().target]), PATIENCE).expect_success();
+        run(self.command("sh").args(["-c", &script, programs!().target]), TIMEOUT).expect_success();
     }
 
     pub(super) fn kill(&mut self) {
@@ -70,7 +70,7 @@ impl Rig {
     pub(super) fn start_with(&mut self, mut tgtd: Command) {
         self.daemon = None;
         self.daemon = Some(Daemon::start(tgtd.args(["-f", "--iscsi", "portal=127.0.0.1:0"])));
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while !self.adm("-m system -o show").success() {
             let daemon = self.daemon.as_mut().unwrap();
             assert!(daemon.is_alive() && Instant::now() < end, "{daemon}");
@@ -95,7 +95,7 @@ impl Rig {
     pub(super) fn adm(&self, line: &str) -> Outcome {
         let mut command = self.command("tgtadm");
         command.args(self.real.as_ref().map(|_| "-C1"));
-        run(command.args(line.split(' ').map(|word| word.replace('@', &self.folder.name("")))), PATIENCE)
+        run(command.args(line.split(' ').map(|word| word.replace('@', &self.folder.name("")))), TIMEOUT)
     }
 
     #[track_caller]
@@ -117,7 +117,7 @@ impl Rig {
 
     pub(super) fn try_ctl(&self, line: &str) -> Outcome {
         let mut command = self.command(programs!().target);
-        run(command.args(["ctl", "--state", "tgt.0.lunkeep"]).args(line.split(' ')), PATIENCE)
+        run(command.args(["ctl", "--state", "tgt.0.lunkeep"]).args(line.split(' ')), TIMEOUT)
     }
 
     /// Creates an empty file of 16 MiB, replacing any existing file.

@@ -4,7 +4,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::programs;
 use lunkeep_tests::report::skip;
 use lunkeep_tests::target::Target;
@@ -36,7 +36,7 @@ fn serving<T>(rig: &mut Rig, work: impl FnOnce(&Rig) -> T) -> T {
 }
 
 fn refusal(rig: &Rig, arguments: &[&str]) -> String {
-    run(rig.command(programs!().target).args(arguments), PATIENCE).expect_failure()
+    run(rig.command(programs!().target).args(arguments), TIMEOUT).expect_failure()
 }
 
 /// Checks that `serve` refuses `lab.toml`, and runs the `image state move` command that the error suggests.
@@ -167,7 +167,7 @@ fn reload_refuses_to_replace_reserved_image_with_its_copy() {
 #[test]
 fn state_move_command_rejects_invalid_or_stale_source() {
     let mut rig = Rig::new();
-    let shell = |rig: &Rig, line| run(rig.command("sh").args(["-ec", line]), PATIENCE).expect_success();
+    let shell = |rig: &Rig, line| run(rig.command("sh").args(["-ec", line]), TIMEOUT).expect_success();
     let refuses = |rig: &Rig, from, to, reason| {
         let error = refusal(rig, &["image", "state", "move", from, to, "--state", "lab.state"]);
         assert!(error.contains(reason), "{error}");

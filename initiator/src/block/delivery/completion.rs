@@ -9,11 +9,11 @@ use super::job::{PendingCommand, PieceState};
 use super::policy::Mode;
 use super::shape::Piece;
 use super::verdict::{Backoff, Verdict, classify};
-use super::{CommandId, Delivery, Ended, Occasion, RequestId, safeguard_enabled};
+use super::{CommandId, Ended, PolicyEvent, RequestId, RetryQueue, safeguard_enabled};
 use crate::block::io::{Cause, Io};
 use crate::limits::{BUSY_PAUSE_MAX, BUSY_PAUSE_MIN, TRIES_MAX};
 
-impl Delivery {
+impl RetryQueue {
     /// Handles the result of a SCSI command. Ignores a command that is no longer listed as in flight, because
     /// its request has already been handled.
     pub fn handle_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
@@ -110,7 +110,7 @@ impl Delivery {
                 let maybe_done = maybe_done || flight.maybe_done;
                 self.failed(id, index, cause, maybe_done);
                 if conflict {
-                    self.consult_policy(Occasion::Conflict, now);
+                    self.consult_policy(PolicyEvent::Conflict, now);
                 }
             }
         }

@@ -2,10 +2,10 @@
 //! retried and when a request has failed. It is a state machine without I/O or a clock, and outlives
 //! sessions.
 //!
-//! Users call [`submit`](Delivery::submit) and [`abandon`](Delivery::abandon). The driver reports events with
-//! [`handle_up`](Delivery::handle_up), [`handle_down`](Delivery::handle_down),
-//! [`handle_end`](Delivery::handle_end), [`handle_news`](Delivery::handle_news) and
-//! [`handle_time`](Delivery::handle_time), and gets its next actions from the `poll_…` methods.
+//! Users call [`submit`](RetryQueue::submit) and [`abandon`](RetryQueue::abandon). The driver reports events
+//! with [`handle_up`](RetryQueue::handle_up), [`handle_down`](RetryQueue::handle_down),
+//! [`handle_end`](RetryQueue::handle_end), [`handle_sense`](RetryQueue::handle_sense) and
+//! [`handle_time`](RetryQueue::handle_time), and gets its next actions from the `poll_…` methods.
 //!
 //! ```text
 //! submit --> queued --> (split into pieces) --> sent ---- GOOD ---> completed
@@ -37,11 +37,11 @@
 //!
 //! Sessions (`session`), reconnect timing ([`Reconnect`]) and multipath are handled elsewhere.
 
+mod attention;
 mod cache;
 mod completion;
 mod job;
 mod limits;
-mod news;
 mod policy;
 mod probe;
 mod reconnect;
@@ -61,7 +61,7 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
 pub use limits::Limits;
-pub use policy::{Leave, Occasion, Policy, Reaction};
+pub use policy::{IoGate, Policy, PolicyEvent, Reaction};
 pub use probe::{Probe, ProbeError, ProbeStep};
 pub use reconnect::{Loss, Reconnect, ReconnectLimits};
 pub(crate) use replay::ClaimKind;
@@ -94,11 +94,15 @@ macro_rules! safeguard_enabled {
 }
 use safeguard_enabled;
 
+// Released names.
+#[doc(hidden)]
+pub use self::{IoGate as Leave, PolicyEvent as Occasion, RetryQueue as Delivery};
+
 /// Identifies a request. Chosen by the submitter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// Identifies a command returned by [`Delivery::poll_command`].
+/// Identifies a command returned by [`RetryQueue::poll_command`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CommandId(pub u64);
 
@@ -112,7 +116,7 @@ enum Link {
 }
 
 /// The retry queue of one LUN. See the [module](self).
-pub struct Delivery {
+pub struct RetryQueue {
     limits: Limits,
     policy: Option<Policy>,
     shape: Shape,
@@ -151,7 +155,7 @@ pub struct Delivery {
     without: Option<tests::Safeguard>,
 }
 
-impl fmt::Debug for Delivery {
+impl fmt::Debug for RetryQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { link, mode, jobs, .. } = self;
         f.debug_struct("Delivery")
@@ -162,7 +166,7 @@ impl fmt::Debug for Delivery {
     }
 }
 
-impl Delivery {
+impl RetryQueue {
     /// Creates the queue for a device that was probed over a live session.
     #[must_use]
     pub fn new(limits: Limits, shape: Shape) -> Self {
@@ -219,7 +223,7 @@ impl Delivery {
     }
 
     /// Queues a request. `id` must be unique among unfinished requests. The result comes from
-    /// [`Delivery::poll_answer`].
+    /// [`RetryQueue::poll_answer`].
     pub fn submit(&mut self, id: RequestId, io: Io, now: Instant) {
         if let Err(cause) = self.check(&io, now) {
             let error = IoError { request: io.name(), outcome: Outcome::NotDone, cause };
@@ -284,7 +288,7 @@ impl Delivery {
         self.link = Link::Up;
         self.handle_login();
         self.queue_all();
-        self.consult_policy(Occasion::Session, now);
+        self.consult_policy(PolicyEvent::Session, now);
     }
 
     /// Notifies the queue that the same initiator port has logged in again at the same target portal group.
@@ -310,8 +314,13 @@ impl Delivery {
     }
 
     /// Marks the device's identity as confirmed, after a probe that could not read its other properties.
-    pub const fn handle_same(&mut self) {
+    pub const fn confirm_identity(&mut self) {
         self.identity_unconfirmed = false;
+    }
+
+    #[doc(hidden)]
+    pub const fn handle_same(&mut self) {
+        self.confirm_identity();
     }
 
     /// Notifies the queue that no logical unit exists at this LUN. Queued requests fail with `cause`, and
@@ -329,10 +338,15 @@ impl Delivery {
     }
 
     /// Whether I/O is suspended because the logical unit may have been replaced. Cleared by
-    /// [`Delivery::handle_shape`], [`Delivery::handle_same`] and [`Delivery::handle_up`].
+    /// [`RetryQueue::handle_shape`], [`RetryQueue::confirm_identity`] and [`RetryQueue::handle_up`].
     #[must_use]
-    pub const fn is_unsure(&self) -> bool {
+    pub const fn is_identity_unconfirmed(&self) -> bool {
         self.identity_unconfirmed
+    }
+
+    #[doc(hidden)]
+    pub const fn is_unsure(&self) -> bool {
+        self.is_identity_unconfirmed()
     }
 
     /// Notifies the queue that the session was lost. Its commands may keep executing until the next login.
@@ -365,7 +379,7 @@ impl Delivery {
         }
         over.sort_unstable();
         over.into_iter().for_each(|id| self.fail_for_lost_session(id));
-        self.consult_policy(Occasion::Cut, now);
+        self.consult_policy(PolicyEvent::Cut, now);
     }
 
     /// The ID of the most recently issued command.
@@ -401,7 +415,7 @@ impl Delivery {
     }
 
     /// Records a successful flush that the caller sent without using this queue. `covers` is the write
-    /// sequence number that [`Delivery::unflushed`] returned when the flush was sent.
+    /// sequence number that [`RetryQueue::unflushed`] returned when the flush was sent.
     pub fn handle_flushed(&mut self, covers: u64) {
         self.retire(covers);
         self.unblock();
@@ -448,7 +462,7 @@ impl Delivery {
         self.complete_if_failed(id);
     }
 
-    /// The time of the next timeout, by which [`Delivery::handle_time`] must be called.
+    /// The time of the next timeout, by which [`RetryQueue::handle_time`] must be called.
     #[must_use]
     pub fn poll_time(&self) -> Option<Instant> {
         let path = match self.link {
@@ -461,7 +475,7 @@ impl Delivery {
         deadline.into_iter().chain(timer).map(|(at, _)| *at).chain(path).min()
     }
 
-    /// Whether [`Delivery::poll_command`] may have a command.
+    /// Whether [`RetryQueue::poll_command`] may have a command.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         !self.ready.is_empty() || self.wants_internal_jobs()
@@ -532,7 +546,7 @@ impl Delivery {
         None
     }
 
-    /// Returns the next command to abort. Report its end to [`Delivery::handle_end`] as usual.
+    /// Returns the next command to abort. Report its end to [`RetryQueue::handle_end`] as usual.
     pub fn poll_abort(&mut self) -> Option<CommandId> {
         self.aborts.pop_front()
     }
@@ -639,8 +653,8 @@ impl Delivery {
     }
 }
 
-/// A placeholder for `Delivery::reason` until the first disconnect. Callers never see this error, because the
-/// queue starts with a live session.
+/// A placeholder for `RetryQueue::reason` until the first disconnect. Callers never see this error, because
+/// the queue starts with a live session.
 #[derive(Debug, thiserror::Error)]
 #[error("no session has been established yet")]
 struct NoSessionYet;

@@ -5,12 +5,12 @@ use std::time::Instant;
 
 use lunkeep_common::scsi::Asc;
 
-use super::Delivery;
+use super::RetryQueue;
 use crate::block::io::Cause;
 
 /// An event that is passed to the `Policy` callback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Occasion {
+pub enum PolicyEvent {
     /// The session was lost. Nothing is sent until there is a new one.
     Cut,
     /// A new session was established. The callback runs before any request is sent on the session.
@@ -26,24 +26,24 @@ pub enum Occasion {
 pub enum Reaction {
     /// Continue with the default handling.
     GoOn,
-    /// Send nothing until [`Delivery::go_on`](super::Delivery::go_on) is called.
+    /// Send nothing until [`RetryQueue::resume`](super::RetryQueue::resume) is called.
     Hold,
-    /// Fail all requests with this cause until [`Delivery::go_on`](super::Delivery::go_on) is called.
+    /// Fail all requests with this cause until [`RetryQueue::resume`](super::RetryQueue::resume) is called.
     /// Commands in flight are aborted.
     Fail(Cause),
 }
 
 /// A callback that decides whether I/O continues after an event such as a reconnect. A LUN's owner uses it to
 /// suspend I/O while it checks that it still holds the reservation.
-pub type Policy = Box<dyn FnMut(Occasion) -> Reaction + Send + Sync>;
+pub type Policy = Box<dyn FnMut(PolicyEvent) -> Reaction + Send + Sync>;
 
 /// A callback that runs before each command is sent, and suspends I/O while it returns false. The callback
 /// must not block.
-pub type Leave = Box<dyn Fn() -> bool + Send + Sync>;
+pub type IoGate = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// Whether the retry queue sends its requests, suspends them or fails them.
 pub(super) enum Mode {
-    Open(Option<Leave>),
+    Open(Option<IoGate>),
     Held,
     Failing(Cause),
 }
@@ -58,7 +58,7 @@ impl fmt::Debug for Mode {
     }
 }
 
-impl Delivery {
+impl RetryQueue {
     /// Stops sending commands.
     pub fn hold(&mut self) {
         if !matches!(self.mode, Mode::Failing(_)) {
@@ -81,14 +81,19 @@ impl Delivery {
         self.mode = Mode::Failing(cause);
     }
 
-    /// Resumes I/O after [`Delivery::hold`] or [`Delivery::fail`]. If the callback `leave` is given, commands
-    /// are sent only while it returns true.
-    pub fn go_on(&mut self, leave: Option<Leave>) {
+    /// Resumes I/O after [`RetryQueue::hold`] or [`RetryQueue::fail`]. If the callback `leave` is given,
+    /// commands are sent only while it returns true.
+    pub fn resume(&mut self, leave: Option<IoGate>) {
         self.mode = Mode::Open(leave);
         self.queue_all();
     }
 
-    /// Lets the requests submitted so far finish, and keeps later requests queued until [`Delivery::admit`]
+    #[doc(hidden)]
+    pub fn go_on(&mut self, leave: Option<IoGate>) {
+        self.resume(leave);
+    }
+
+    /// Lets the requests submitted so far finish, and keeps later requests queued until [`RetryQueue::admit`]
     /// is called.
     pub fn drain(&mut self) {
         self.admitted = self.admitted.min(self.next_number);
@@ -98,20 +103,20 @@ impl Delivery {
         self.admitted != u64::MAX
     }
 
-    /// Whether all requests submitted before [`Delivery::drain`] have completed, and all writes in the replay
-    /// buffer have been flushed.
+    /// Whether all requests submitted before [`RetryQueue::drain`] have completed, and all writes in the
+    /// replay buffer have been flushed.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.jobs.values().all(|job| job.number > self.admitted) && !self.has_unflushed_entries()
     }
 
-    /// Resumes the requests that [`Delivery::drain`] held back.
+    /// Resumes the requests that [`RetryQueue::drain`] held back.
     pub fn admit(&mut self) {
         self.admitted = u64::MAX;
         self.queue_all();
     }
 
-    pub(super) fn consult_policy(&mut self, occasion: Occasion, now: Instant) {
+    pub(super) fn consult_policy(&mut self, occasion: PolicyEvent, now: Instant) {
         let reaction = self.policy.as_mut().map_or(Reaction::GoOn, |policy| policy(occasion));
         match reaction {
             Reaction::GoOn => {}

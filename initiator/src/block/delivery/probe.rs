@@ -227,8 +227,13 @@ impl Probe {
     }
 
     /// Takes the unit attentions and deferred errors seen since the last call, oldest first.
-    pub fn take_news(&mut self) -> Vec<Sense> {
+    pub fn take_sense(&mut self) -> Vec<Sense> {
         std::mem::take(&mut self.news)
+    }
+
+    #[doc(hidden)]
+    pub fn take_news(&mut self) -> Vec<Sense> {
+        self.take_sense()
     }
 
     /// Handles the result of the current command.
@@ -262,7 +267,7 @@ impl Probe {
     /// whether the sense data was handled.
     fn retry_on_sense(&mut self, command: ProbeCommand, sense: Option<&Sense>, now: Instant) -> bool {
         match sense {
-            Some(sense) if sense.is_news() => {
+            Some(sense) if sense.is_attention_or_deferred() => {
                 self.news.push(sense.clone());
                 self.tries += 1;
                 if self.tries > UNIT_ATTENTIONS_MAX {

@@ -1,7 +1,7 @@
 //! Replay: keeps unflushed writes, and writes them again whenever the device may have lost its cache.
 //!
 //! This is safe only while no other initiator can write, so an exclusive claim turns replay on when the claim
-//! is granted, and [`Delivery::fail`] turns it off. `tests/model/src/replay.rs` models the algorithm.
+//! is granted, and [`RetryQueue::fail`] turns it off. `tests/model/src/replay.rs` models the algorithm.
 //!
 //! * A deferred error, a failed flush and every new session count as a possible cache loss. New sessions
 //!   count because a disconnect can drop the unit attention of a restart, and the cache identifier does not
@@ -29,7 +29,7 @@ use super::policy::Mode;
 use super::replay_buffer::{Content, ReplayBuffer};
 use super::shape::{Piece, check};
 use super::witnesses::Witnesses;
-use super::{CommandId, Delivery, RequestId, safeguard_enabled};
+use super::{CommandId, RequestId, RetryQueue, safeguard_enabled};
 use crate::block::io::{Cause, Event, Io};
 use crate::limits::{REPLAY_BATCH_MAX, REPLAY_ENTRY_LEN};
 
@@ -107,7 +107,7 @@ pub(super) fn cost(piece: &Piece) -> u64 {
     }
 }
 
-impl Delivery {
+impl RetryQueue {
     /// Starts tracking unflushed writes after this node has claimed the LUN. Forgets all earlier writes, even
     /// if they were lost and no flush has reported the loss yet.
     pub(crate) fn begin_claim(&mut self, kind: ClaimKind) {
@@ -331,7 +331,7 @@ impl Delivery {
         if self.replay.buffer.is_empty() { 0 } else { self.cache.unflushed_amount() }
     }
 
-    /// Whether [`Delivery::start_internal_jobs`] should now issue verification reads, replayed writes or a
+    /// Whether [`RetryQueue::start_internal_jobs`] should now issue verification reads, replayed writes or a
     /// flush.
     pub(super) fn wants_internal_jobs(&self) -> bool {
         let Replay { limit, buffer, inherited, active, jobs, blocked, .. } = &self.replay;

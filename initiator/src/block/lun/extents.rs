@@ -23,7 +23,7 @@ pub(super) async fn query(lun: &Lun, range: Range<u64>, block_len: u32) -> Vec<E
             // replayed.
             Ok(_) if !before.is_multiple_of(2) || before != lun.replay_transitions() => break,
             Ok(descriptors) => return extents(lba, &descriptors, block_len, &range),
-            Err(Error::Command { error, .. }) if error.is_news() => {}
+            Err(Error::Command { error, .. }) if error.is_attention_or_deferred() => {}
             Err(error) => {
                 debug!(%error, "cannot read the allocation status of the LUN");
                 break;

@@ -2,11 +2,11 @@
 //! requests are retried.
 //!
 //! One task owns the session, which it drives directly, the [`Reconnect`](crate::block::delivery::Reconnect)
-//! schedule, and one `Unit` per LUN with its retry queue, [`Delivery`](crate::block::delivery::Delivery).
+//! schedule, and one `Unit` per LUN with its retry queue, [`RetryQueue`](crate::block::delivery::RetryQueue).
 //! Most sessions have one LUN; [`Lun::beside`] opens more of the same target.
 //!
 //! ```text
-//! Lun (handles) --messages--> task { Unit { Delivery }... <-> session (engine::Direct) } <--TCP--> target
+//! Lun (handles) --messages--> task { Unit { RetryQueue }... <-> session (engine::Direct) } <--TCP--> target
 //!                                  { Reconnect -> dials, one login at a time }
 //! ```
 //!
@@ -42,7 +42,7 @@ pub use config::{LunConfig, OpenError};
 pub(crate) use roaming::Roaming;
 
 use super::{Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, IoError, Outcome, Refreshed};
-use crate::block::delivery::{ClaimKind, Leave, Policy, Shape};
+use crate::block::delivery::{ClaimKind, IoGate, Policy, Shape};
 use crate::iscsi::commands::{CommandError, Completion, Operation, Request};
 use crate::iscsi::engine::{Error, Pending, SessionInfo};
 use crate::iscsi::session::SubmitError;
@@ -86,7 +86,7 @@ pub(super) enum Change {
     Policy(Option<Policy>),
     Hold,
     Fail(Cause),
-    GoOn(Option<Leave>),
+    GoOn(Option<IoGate>),
     Admit,
     BeginClaim(ClaimKind),
 }
@@ -102,7 +102,7 @@ struct Shared {
     session: Mutex<Option<SessionInfo>>,
     events: broadcast::Sender<Event>,
     unproven_restarts: AtomicU64,
-    /// See [`Delivery::replay_transitions`](crate::block::delivery::Delivery::replay_transitions).
+    /// See [`RetryQueue::replay_transitions`](crate::block::delivery::RetryQueue::replay_transitions).
     replay_transitions: AtomicU64,
 }
 
@@ -232,14 +232,24 @@ impl Lun {
     }
 
     /// Resumes I/O that was stopped by [`Lun::hold`], [`Lun::fail`] or the `Policy` callback.
-    pub async fn go_on(&self) {
+    pub async fn resume(&self) {
         self.change(Change::GoOn(None)).await;
     }
 
-    /// Like [`Lun::go_on`], but runs the callback `leave` before each command, and stops sending when the
+    #[doc(hidden)]
+    pub async fn go_on(&self) {
+        self.resume().await;
+    }
+
+    /// Like [`Lun::resume`], but runs the callback `leave` before each command, and stops sending when the
     /// callback returns false. Call this method again to resume.
-    pub async fn go_on_while(&self, leave: Leave) {
+    pub async fn resume_while(&self, leave: IoGate) {
         self.change(Change::GoOn(Some(leave))).await;
+    }
+
+    #[doc(hidden)]
+    pub async fn go_on_while(&self, leave: IoGate) {
+        self.resume_while(leave).await;
     }
 
     /// Waits until all earlier requests have completed and are no longer executing at the target. Later

@@ -199,7 +199,7 @@ impl Task {
         unit.touch(&mut self.touched);
         match message {
             // Delay raw commands and task management until a probe confirms the logical unit's identity.
-            Message::Raw(..) | Message::Manage(..) if unit.up && unit.core.is_unsure() => {
+            Message::Raw(..) | Message::Manage(..) if unit.up && unit.core.is_identity_unconfirmed() => {
                 unit.waiting.push((now + self.config.engine.timing.command, message));
             }
             Message::Io(request, io, reply) => unit.submit(RequestId(request), io, reply, now),
@@ -266,7 +266,9 @@ impl Task {
 
     /// Resubmits the commands that were delayed until a probe confirmed the logical unit's identity.
     fn take_waiting(&mut self, id: UnitId, now: Instant) {
-        let Some(unit) = self.units.get_mut(&id).filter(|unit| !unit.up || !unit.core.is_unsure()) else {
+        let Some(unit) =
+            self.units.get_mut(&id).filter(|unit| !unit.up || !unit.core.is_identity_unconfirmed())
+        else {
             return;
         };
         for (_, message) in std::mem::take(&mut unit.waiting) {
@@ -374,7 +376,7 @@ impl Task {
         }
         while let Ok((id, sense)) = self.login_sense.1.try_recv() {
             if let Some(unit) = self.units.get_mut(&id) {
-                unit.core.handle_news(sense, None, now());
+                unit.core.handle_sense(sense, None, now());
                 unit.touch(&mut self.touched);
             }
         }
@@ -399,7 +401,7 @@ impl Task {
             let after = unit.as_ref().map(|unit| unit.core.last_command());
             let answer = probe.advance_probe(wire, after);
             if let (Some(Err(_)), Some(unit), true) = (&answer, unit, probe.has_expected_identity()) {
-                unit.core.handle_same();
+                unit.core.confirm_identity();
             }
             let goes_on = answer.is_none();
             answers.extend(answer.map(|answer| (id, answer)));
@@ -538,7 +540,7 @@ impl Task {
                 if let Some(sense) = sense
                     && let Some(unit) = self.units.values_mut().find(meant)
                 {
-                    unit.core.handle_news(sense, None, now);
+                    unit.core.handle_sense(sense, None, now);
                     unit.touch(&mut self.touched);
                 }
             }
@@ -578,12 +580,12 @@ impl Task {
                 // to finish. The device reports it only once, and it may mean that later responses come from
                 // a device that lost its cache or was replaced.
                 if let Some(sense) = news(&result) {
-                    unit.core.handle_news(sense, after, now);
+                    unit.core.handle_sense(sense, after, now);
                     unit.touch(&mut self.touched);
                 }
                 if let Some(probe) = probe {
                     probe.handle(result);
-                    drop(probe.take_news());
+                    drop(probe.take_sense());
                 }
             }
             (Owner::Raw { after, operation, reply, .. }, unit) => {
@@ -591,7 +593,7 @@ impl Task {
                 // queue as well as to the sender of this command.
                 if let Some(unit) = unit {
                     if let Some(sense) = news(&result) {
-                        unit.core.handle_news(sense, Some(after), now);
+                        unit.core.handle_sense(sense, Some(after), now);
                     }
                     // Publish events before replying, so that the caller sees any earlier report of lost
                     // writes.
@@ -604,9 +606,9 @@ impl Task {
             }
             (Owner::LastFlush { covers }, Some(unit)) => {
                 if let Some(sense) = news(&result) {
-                    unit.core.handle_news(sense, None, now);
+                    unit.core.handle_sense(sense, None, now);
                 } else if result.is_ok_and(|completion| completion.status == Status::Good)
-                    && !unit.core.is_unsure()
+                    && !unit.core.is_identity_unconfirmed()
                 {
                     unit.core.handle_flushed(covers);
                 }
@@ -652,7 +654,7 @@ impl Task {
 
 /// The unit attention or deferred error that a command ended with.
 fn news(result: &Result<Completion, TaskFailure>) -> Option<Sense> {
-    result.as_ref().ok()?.decoded_sense().filter(Sense::is_news)
+    result.as_ref().ok()?.decoded_sense().filter(Sense::is_attention_or_deferred)
 }
 
 /// Runs the session's I/O, or just sleeps if there is no session. Returns no later than `wake`.

@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use super::config::OpenError;
 use super::wire::{Found, Wanted};
 use super::{Change, Envelope, Handle, Lun, Message, Shared, UnitId};
-use crate::block::delivery::{CommandId, Delivery, Limits, Policy, RequestId, Shape};
+use crate::block::delivery::{CommandId, Limits, Policy, RequestId, RetryQueue, Shape};
 use crate::block::io::{Cause, Event, Io, IoError};
 use crate::iscsi::commands::{Completion, Request};
 use crate::iscsi::engine::{Error, SessionInfo};
@@ -24,7 +24,7 @@ use crate::limits::{EVENTS_MAX, REQUESTS_MAX};
 pub(super) struct Unit {
     id: UnitId,
     pub(super) number: LunNumber,
-    pub(super) core: Delivery,
+    pub(super) core: RetryQueue,
     /// The content identifier that a Lunkeep target reported last.
     content_id: Option<u64>,
     /// Whether the LUN was opened with a `Policy` callback, as it is by a `Claim`.
@@ -84,7 +84,7 @@ impl Unit {
             number,
             content_id,
             has_policy: policy.is_some(),
-            core: Delivery::new(limits, shape),
+            core: RetryQueue::new(limits, shape),
             up: true,
             replaced: None,
             waiting: Vec::new(),
@@ -102,7 +102,7 @@ impl Unit {
         };
         unit.core.set_policy(policy);
         for sense in news {
-            unit.core.handle_news(sense, None, now);
+            unit.core.handle_sense(sense, None, now);
         }
         unit.core.handle_cache_id(cache_id);
         unit.mark_probed();
@@ -176,7 +176,7 @@ impl Unit {
             Change::Policy(policy) => self.core.set_policy(policy),
             Change::Hold => self.core.hold(),
             Change::Fail(cause) => self.core.fail(cause, now),
-            Change::GoOn(leave) => self.core.go_on(leave),
+            Change::GoOn(leave) => self.core.resume(leave),
             Change::Admit => self.core.admit(),
             Change::BeginClaim(kind) => self.core.begin_claim(kind),
         }
@@ -213,7 +213,7 @@ impl Unit {
         self.set_session(Some(info.clone()));
         self.announce(Event::PathUp { path: info.portal.to_string() });
         for sense in found.news {
-            self.core.handle_news(sense, None, now);
+            self.core.handle_sense(sense, None, now);
         }
         self.core.handle_cache_id(found.cache_id);
         self.reshape(&found.shape);

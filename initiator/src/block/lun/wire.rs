@@ -166,7 +166,7 @@ impl UnitProbe {
                 let designator = self.probe.designator().to_owned();
                 Some(match identity.as_ref().filter(|_| !self.has_expected_identity()) {
                     None => {
-                        let (support, news) = (self.probe.support(), self.probe.take_news());
+                        let (support, news) = (self.probe.support(), self.probe.take_sense());
                         let cache_id = support.and_then(|support| support.cache_id);
                         let content_id = support.map(|support| support.content_id);
                         Ok(Found { unit, lun, shape: *shape, designator, cache_id, content_id, news })
@@ -202,8 +202,8 @@ impl UnitProbe {
     }
 
     /// Takes the unit attentions and deferred errors seen since the last call.
-    pub(super) fn take_news(&mut self) -> Vec<Sense> {
-        self.probe.take_news()
+    pub(super) fn take_sense(&mut self) -> Vec<Sense> {
+        self.probe.take_sense()
     }
 
     /// The time of the probe's next retry, if it is waiting for one.
@@ -335,7 +335,7 @@ async fn probe_units(
                     if let Some(probe) = probes.iter_mut().find(|probe| probe.waits_for(ticket)) {
                         probe.handle(result);
                         if let Some(login_sense) = &login_sense {
-                            for sense in probe.take_news() {
+                            for sense in probe.take_sense() {
                                 // This fails only if the task has exited, and then no unit needs the sense
                                 // data.
                                 let _ = login_sense.send((probe.unit(), sense));

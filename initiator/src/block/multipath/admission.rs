@@ -125,7 +125,7 @@ pub(super) async fn admit(
 pub(super) async fn run<O: Operation>(lun: &Lun, operation: &O) -> Result<O::Output, Error> {
     for _ in 0..UNIT_ATTENTIONS_MAX {
         match lun.run(operation).await {
-            Err(Error::Command { error, .. }) if error.is_news() => {}
+            Err(Error::Command { error, .. }) if error.is_attention_or_deferred() => {}
             other => return other,
         }
     }

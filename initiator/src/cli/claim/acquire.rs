@@ -11,7 +11,7 @@ use super::super::failure::{Exit, Failure};
 use super::Arguments;
 use super::report::Reporter;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
-use crate::cluster::claim::{self, ClaimKey, Departure, Evidence, Holder, KeyKind, View, named};
+use crate::cluster::claim::{self, ClaimKey, EvictionProof, Evidence, Holder, KeyKind, View, named};
 
 /// The pause between attempts to claim a LUN that is in use.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -42,7 +42,7 @@ pub(super) async fn acquire(
             match victim.take() {
                 Some(key) => {
                     let evidence = Evidence::Operator { reason: "claim --force".into() };
-                    lun.take_over(Departure::new(key, evidence)).await
+                    lun.take_over(EvictionProof::new(key, evidence)).await
                 }
                 None if arguments.migrate => lun.migrate().await,
                 None => lun.acquire().await,

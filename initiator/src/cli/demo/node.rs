@@ -29,7 +29,9 @@ use super::super::{output, url};
 use crate::block::{BlockDevice as _, Cause, Io, LunConfig};
 use crate::cli::argument::RedactingParser;
 use crate::cluster::claim::driver::{ClaimError, Claimed, ClaimedConfig};
-use crate::cluster::claim::{ClaimKey, Departure, Event, Evidence, Failure as ClaimFailure, Mode, NodeId};
+use crate::cluster::claim::{
+    ClaimKey, Event, EvictionProof, Evidence, Failure as ClaimFailure, Mode, NodeId,
+};
 use crate::iscsi::engine::{Config, Identity};
 use crate::iscsi::session::Timing;
 
@@ -179,7 +181,7 @@ async fn claim(lun: &Claimed, folder: &Path) -> Result<u32, Failure> {
 }
 
 /// Waits until the holder releases the LUN (`None`) or is considered dead.
-async fn watch_holder(folder: &Path, holder: Key) -> Option<Departure> {
+async fn watch_holder(folder: &Path, holder: Key) -> Option<EvictionProof> {
     let node = ClaimKey::of(holder).map_or(0, |key| key.node.number());
     let why = match UnixStream::connect(socket(folder, node)).await {
         Err(error) => format!("it cannot be reached: {error}"),
@@ -192,7 +194,7 @@ async fn watch_holder(folder: &Path, holder: Key) -> Option<Departure> {
             }
         },
     };
-    Some(Departure::new(holder, Evidence::Operator { reason: why }))
+    Some(EvictionProof::new(holder, Evidence::Operator { reason: why }))
 }
 
 fn socket(folder: &Path, node: u16) -> PathBuf {

@@ -25,7 +25,7 @@ use crate::block::{BlockDevice, Io};
 use crate::cli::argument::RedactingParser;
 use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{Failure as ClaimFailure, Holder, Mode as ClaimMode};
-use crate::cluster::keys::{Departure, Evidence, NodeId};
+use crate::cluster::keys::{EvictionProof, Evidence, NodeId};
 use crate::cluster::lock::driver::{AcquireError, Lock, LockLun, LockSpace, Locks, LocksConfig};
 use crate::cluster::lock::{Mode, Pace, Resource, Span};
 use crate::iscsi::session::Timing;
@@ -237,7 +237,7 @@ fn config(holder_timeout: u64) -> LocksConfig {
     let reason = format!("no response for {holder_timeout} seconds");
     let judge = move |owner| {
         output::note(format_args!("note: fenced the holder with key {owner}: {reason}"));
-        Some(Departure::new(owner, Evidence::Operator { reason: reason.clone() }))
+        Some(EvictionProof::new(owner, Evidence::Operator { reason: reason.clone() }))
     };
     LocksConfig {
         pace: Pace { silence, ..Pace::default() },

@@ -2,15 +2,19 @@
 //!
 //! [`crate::cluster::membership`] decides that a node has left, and [`crate::cluster::claim`] acts on it.
 
-mod departure;
+mod eviction;
 mod peers;
 
 use lunkeep_common::scsi::persistent::Key;
 
-pub use departure::{Departure, Evidence, Membership};
+pub use eviction::{EvictionProof, Evidence, Membership};
 pub use lunkeep_common::claim_format::{ClaimKey, KeyFlags, KeyKind, NodeId, named, who};
 pub(crate) use peers::is_parked_by_cli;
 pub use peers::{Origin, Peers};
+
+// Released names.
+#[doc(hidden)]
+pub use self::EvictionProof as Departure;
 
 /// Whether two keys belong to the same claim. Ignores flag bits, because a key rebuilt from a node number and
 /// an epoch lacks the registered key's flags.

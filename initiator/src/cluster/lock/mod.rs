@@ -8,6 +8,6 @@ pub mod driver;
 pub mod machine;
 
 #[doc(inline)]
-pub use driver::{AcquireError, Judge, Lock, LockLun, LockSpace, Locks, LocksConfig, Recover};
+pub use driver::{AcquireError, FailureDetector, Lock, LockLun, LockSpace, Locks, LocksConfig, Recover};
 #[doc(inline)]
 pub use machine::*;

@@ -9,7 +9,7 @@ pub mod machine;
 
 #[doc(inline)]
 pub use driver::{
-    CoordinatorUnit, Member, MemberConfig, MemberError, Memory, MemoryError, Snapshot, StateTooLong,
+    CoordinatorUnit, Member, MemberConfig, MemberError, Snapshot, StateFile, StateFileError, StateTooLong,
 };
 #[doc(inline)]
 pub use machine::*;

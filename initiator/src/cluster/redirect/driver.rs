@@ -19,7 +19,7 @@ use crate::block::{
     Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, IoError, Outcome, Refreshed,
 };
 use crate::cluster::keys::NodeId;
-use crate::cluster::redirect::{Action, Continued, Owner, Refusal, RequestId, Way};
+use crate::cluster::redirect::{Action, Continued, Owner, Refusal, RequestId, Route};
 use crate::limits::EVENTS_MAX;
 
 type Result<T> = std::result::Result<T, IoError>;
@@ -78,8 +78,13 @@ impl Redirected {
 
     /// The current route of requests.
     #[must_use]
-    pub fn way(&self) -> Way {
-        self.shared.lock().owner.way()
+    pub fn route(&self) -> Route {
+        self.shared.lock().owner.route()
+    }
+
+    #[doc(hidden)]
+    pub fn way(&self) -> Route {
+        self.route()
     }
 
     /// The reservation key used for this node's I/O: its own key, or that of the helper node that forwards
@@ -116,7 +121,7 @@ impl Redirected {
 
     /// See [`Owner::path_is_back`].
     pub fn path_is_back(&self) {
-        if matches!(self.way(), Way::Through(_)) {
+        if matches!(self.route(), Route::Through(_)) {
             // Flush through the helper node before switching back to the direct path. Otherwise writes that
             // the helper replayed after a target restart would wrongly be reported as lost.
             drop(self.submit(Io::Flush));
@@ -170,7 +175,7 @@ impl Shared {
             self.announce_path();
         }
         report(&mut state.owner, result.map(|(next, _)| next), self.began.elapsed());
-        if state.owner.way() == Way::Lost {
+        if state.owner.route() == Route::Lost {
             state.leave();
         }
         self.act(&mut state);

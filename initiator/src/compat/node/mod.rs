@@ -10,19 +10,23 @@ use std::sync::Arc;
 
 use self::spec::{ClusterSpec, GroupSpec};
 use crate::cluster::keys::NodeId;
-use crate::node_daemon::crew::{Crew, Teller};
 use crate::node_daemon::guard::{Guards, Listener};
 use crate::node_daemon::policy::{Absent, Situation};
+use crate::node_daemon::runner::{EventSender, ResourceRunner};
 use crate::node_daemon::status::Status;
 
 /// The resources of a group.
 pub mod crew {
-    pub use crate::node_daemon::crew::{Crew, News, Teller};
+    pub use crate::node_daemon::runner::{
+        EventSender as Teller, ResourceEvent as News, ResourceRunner as Crew,
+    };
 }
 
 /// The watchdog process of a resource group.
 pub mod guard {
-    pub use crate::node_daemon::guard::{Cgroups, Exit, Guard, Guards, Listener, Program, Run, main, warden};
+    pub use crate::node_daemon::guard::{
+        Cgroups, Exit, Guard, Guards, Listener, Program, Run, main, run_subreaper as warden,
+    };
 }
 
 /// The channel for redirected I/O.
@@ -35,7 +39,7 @@ pub mod relay {
     use crate::block::{BlockDevice, Geometry};
     use crate::cluster::membership::Secret;
     use crate::cluster::redirect::{Continued, Refusal};
-    pub use crate::node_daemon::relay::{Asked, Plea, listen, say};
+    pub use crate::node_daemon::relay::{IncomingRequest as Asked, ProxyRequest as Plea, listen, say};
 
     /// The helper's response to a [`Plea`].
     #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +79,7 @@ pub mod status {
     };
 }
 
-impl Crew {
+impl ResourceRunner {
     /// Creates a resource runner that keeps no on-disk records of how to stop its resources. Its events are
     /// tagged with `group`.
     #[must_use]
@@ -84,9 +88,9 @@ impl Crew {
         spec: Arc<GroupSpec>,
         guards: Guards,
         listener: Listener,
-        teller: Teller,
+        events: EventSender,
     ) -> Self {
-        Self::for_group(group, Arc::new(spec.settings()), None, guards, listener, teller)
+        Self::for_group(group, Arc::new(spec.settings()), None, guards, listener, events)
     }
 }
 
@@ -171,7 +175,7 @@ pub mod needs {
         folder: &Path,
         elsewhere: bool,
     ) -> Result<Vec<SocketAddr>, EndError> {
-        crate::node_daemon::needs::check(&cluster.settings(), node, folder, elsewhere)
+        crate::node_daemon::preflight::check(&cluster.settings(), node, folder, elsewhere)
     }
 }
 
@@ -329,12 +333,12 @@ pub mod storage {
             group: usize,
             spec: &GroupSpec,
             slot: u16,
-            teller: UnboundedSender<(usize, News)>,
+            news: UnboundedSender<(usize, News)>,
         ) -> Self {
             let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
             tokio::spawn(async move {
                 while let Some((group, event)) = events.recv().await {
-                    drop(teller.send((group, News::of(event))));
+                    drop(news.send((group, News::of(event))));
                 }
             });
             Self::spawn(place.into_context(), group, &spec.settings(), slot, sender)

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::spec::{ClusterSpec, GroupSpec};
 use crate::cluster::keys::NodeId;
 pub use crate::node_daemon::policy::{
-    Absent, Action, Failures, Fitness, Held, Moment, Phase, Place, Placement, Refusal, Report, ResourceState,
-    Share, Situation, Standing, Verdict, Voice, Wishes,
+    Absent, Action, DesiredState as Wishes, Eligibility as Fitness, Failures, Held, Moment, Phase, Place,
+    Placement, Refusal, Report, ResourceState, Share, Situation, Standing, UpdateOrigin as Voice, Verdict,
 };
 use crate::node_daemon::policy::{Block, Cleaned, Consequence, EventKind, GroupEvent, choose, group};
 

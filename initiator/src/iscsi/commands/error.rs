@@ -93,8 +93,13 @@ impl CommandError {
     /// Whether this is a unit attention or a deferred error. The command was then not executed and can be
     /// retried.
     #[must_use]
+    pub fn is_attention_or_deferred(&self) -> bool {
+        matches!(self, Self::Status { sense: Some(sense), .. } if sense.is_attention_or_deferred())
+    }
+
+    #[doc(hidden)]
     pub fn is_news(&self) -> bool {
-        matches!(self, Self::Status { sense: Some(sense), .. } if sense.is_news())
+        self.is_attention_or_deferred()
     }
 
     /// Whether the status is RESERVATION CONFLICT.

@@ -22,7 +22,9 @@ where
 {
     for _ in 0..UNIT_ATTENTIONS_MAX {
         match command().await {
-            Err(Error::Command { error, .. }) if error.is_news() => info!(%error, "repeating the command"),
+            Err(Error::Command { error, .. }) if error.is_attention_or_deferred() => {
+                info!(%error, "repeating the command")
+            }
             Err(Error::Command { error, .. }) if error.is_busy() => tokio::time::sleep(PAUSE).await,
             other => return other,
         }

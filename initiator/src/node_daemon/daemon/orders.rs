@@ -5,7 +5,7 @@ use lunkeep_common::config::nearest;
 use super::Daemon;
 use crate::cluster::membership::driver::now;
 use crate::node_daemon::control::{AdminCommand, PendingCommand};
-use crate::node_daemon::policy::{Block, EventKind, Place, Voice, Wishes};
+use crate::node_daemon::policy::{Block, DesiredState, EventKind, Place, UpdateOrigin};
 use crate::node_daemon::status::GroupStatus;
 
 impl Daemon {
@@ -28,12 +28,12 @@ impl Daemon {
         }
     }
 
-    pub(super) fn voice(&self) -> Voice {
-        Voice { node: self.me, view: self.snapshots.borrow().view().map_or(0, |view| view.epoch) }
+    pub(super) fn voice(&self) -> UpdateOrigin {
+        UpdateOrigin { node: self.me, view: self.snapshots.borrow().view().map_or(0, |view| view.epoch) }
     }
 
     /// Returns the stored state with the command applied, or the reason for rejecting it.
-    fn apply_command(&self, order: &AdminCommand) -> Result<Wishes, String> {
+    fn apply_command(&self, order: &AdminCommand) -> Result<DesiredState, String> {
         if self.snapshots.borrow().view().is_none() {
             // A command accepted without quorum could later override a newer command that the majority has
             // accepted.

@@ -10,7 +10,7 @@ async fn second_daemon_is_refused_even_if_control_socket_is_missing() {
     let text = "cluster = \"lab\"\nnode = [{ name = \"a\", addresses = [\"127.0.0.1:1\"] }]\n";
     let cluster = settings::parse("lab.toml", text, state).unwrap_or_else(|error| panic!("{error}"));
     let node = cluster.node("a").unwrap();
-    let _first = Memory::open(&membership_memory(state), node).unwrap();
+    let _first = StateFile::open(&membership_memory(state), node).unwrap();
     let socket = state.join("nbd/0-0.sock");
     std::fs::create_dir(state.join("nbd")).unwrap();
     std::fs::write(&socket, "").unwrap();

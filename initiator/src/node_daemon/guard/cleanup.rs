@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::protocol::{Answer, Exit, GuardRequest, Report};
 use super::record::{Record, Step};
-use super::{runs, warden};
+use super::{runs, subreaper};
 use crate::limits::GUARD_LINES_MAX;
 use crate::node_daemon::agent::{Agent, LAST_SIGNAL, NOT_EXECUTABLE, Operation};
 
@@ -131,7 +131,7 @@ async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<E
     let (says, mut said) = mpsc::channel(4);
     let (output, mut lines) = mpsc::channel(GUARD_LINES_MAX);
     drop(asks.send(GuardRequest::Run { run: 0, launch: step.launch.clone(), whole: true, record: None }));
-    tokio::spawn(runs::watch(0, spawn_blocking(warden::start), asked, says, output));
+    tokio::spawn(runs::watch(0, spawn_blocking(subreaper::start), asked, says, output));
     let program = operation.label(&record.resource);
     let forwarded = tokio::spawn(async move {
         while let Some(Answer::Output(_, line)) = lines.recv().await {

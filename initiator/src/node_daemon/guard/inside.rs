@@ -14,8 +14,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 
 use super::protocol::{Answer, GuardRequest};
 use super::record::Record;
-use super::runs::{tell, watch};
-use super::{cleanup, warden};
+use super::runs::{respond, watch};
+use super::{cleanup, subreaper};
 use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_LINES_MAX, KILL_WAIT};
 use crate::node_daemon::policy::Moment;
@@ -94,9 +94,9 @@ async fn guard(records: &mut Records) -> io::Result<()> {
     tokio::spawn(answer(writer, said, lines));
     let mut asks = BufReader::new(reader).lines();
     let mut programs = HashMap::new();
-    let mut wardens = JoinSet::new();
+    let mut subreapers = JoinSet::new();
     // Start the next supervisor process in advance, because it takes longer to start than most programs.
-    let mut next = spawn_blocking(warden::start);
+    let mut next = spawn_blocking(subreaper::start);
     let mut lease = Moment::MAX;
     loop {
         // Check before reading requests: a late renewal must not revive an expired lease.
@@ -111,7 +111,7 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                 match ask {
                     GuardRequest::Lease(until) => {
                         lease = until;
-                        tell(&says, Answer::Leased(until))?;
+                        respond(&says, Answer::Leased(until))?;
                     }
                     GuardRequest::Adopt(paths) => {
                         records.all.extend(paths.into_iter().map(|path| (path, None)));
@@ -125,14 +125,14 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                         let (asks, asked) = mpsc::unbounded_channel();
                         drop(asks.send(ask));
                         programs.insert(run, asks);
-                        let warden = std::mem::replace(&mut next, spawn_blocking(warden::start));
-                        wardens.spawn(watch(run, warden, asked, says.clone(), output.clone()));
+                        let subreaper = std::mem::replace(&mut next, spawn_blocking(subreaper::start));
+                        subreapers.spawn(watch(run, subreaper, asked, says.clone(), output.clone()));
                     }
                     // Forward the request to the program's task, unless the program has already exited.
                     GuardRequest::Terminate(run) | GuardRequest::Kill(run) => drop(programs.get(&run).map(|asks| asks.send(ask))),
                 }
             }
-            Some(ended) = wardens.join_next() => {
+            Some(ended) = subreapers.join_next() => {
                 let run = ended??;
                 programs.remove(&run);
                 records.starting.remove(&run);

@@ -21,7 +21,7 @@ mod launch;
 mod protocol;
 mod record;
 mod runs;
-mod warden;
+mod subreaper;
 
 pub(crate) use handle::Stops;
 pub use handle::{Guard, Guards, Listener, Program, Run};
@@ -29,6 +29,6 @@ pub use inside::main;
 pub(crate) use launch::Launch;
 pub use protocol::Exit;
 pub(crate) use record::{Record, Step};
-pub use warden::main as warden;
+pub use subreaper::main as run_subreaper;
 
 pub use crate::supervisor::cgroup::Cgroups;

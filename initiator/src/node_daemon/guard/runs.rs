@@ -10,12 +10,12 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::protocol::{Answer, Exit, GuardRequest};
-use super::warden::{self, Program, Warden};
+use super::subreaper::{self, Program, Subreaper};
 use crate::limits::OUTPUT_LINE_MAX;
 use crate::supervisor::{Lease, Reply, Request, Start, Status, send};
 
 /// Sends a message to the daemon. A daemon that has stopped reading is treated as dead.
-pub(super) fn tell(says: &mpsc::Sender<Answer>, answer: Answer) -> io::Result<()> {
+pub(super) fn respond(says: &mpsc::Sender<Answer>, answer: Answer) -> io::Result<()> {
     says.try_send(answer).map_err(|_| io::Error::other("its daemon is not reading messages"))
 }
 
@@ -26,20 +26,20 @@ pub(super) fn tell(says: &mpsc::Sender<Answer>, answer: Answer) -> io::Result<()
 /// Fails if the supervisor exits first, since the program's processes can then no longer be identified.
 pub(super) async fn watch(
     run: u32,
-    warden: JoinHandle<io::Result<Warden>>,
+    subreaper: JoinHandle<io::Result<Subreaper>>,
     asked: mpsc::UnboundedReceiver<GuardRequest>,
     says: mpsc::Sender<Answer>,
     output: mpsc::Sender<Answer>,
 ) -> io::Result<u32> {
-    let started = match warden.await? {
-        Ok(ready) if warden::waits(&ready) => Ok(ready),
+    let started = match subreaper.await? {
+        Ok(ready) if subreaper::waits(&ready) => Ok(ready),
         // The spare supervisor failed to start or was killed, before it ran anything. Try a new one.
-        _ => spawn_blocking(warden::start).await?,
+        _ => spawn_blocking(subreaper::start).await?,
     };
     let (socket, written) = match started {
         Ok(started) => started,
         Err(error) => {
-            tell(&says, Answer::Ended(run, Exit::NotStarted(error.to_string())))?;
+            respond(&says, Answer::Ended(run, Exit::NotStarted(error.to_string())))?;
             return Ok(run);
         }
     };
@@ -59,7 +59,7 @@ pub(super) async fn watch(
             Reply::Expired(_) => continue,
         };
         let ended = matches!(answer, Answer::Ended(..));
-        tell(&says, answer)?;
+        respond(&says, answer)?;
         if ended {
             return Ok(run);
         }

@@ -9,13 +9,14 @@
 //! target grants the LUN to only one of them, so no error in this module lets two nodes write.
 //!
 //! * [`Report`] is the state that a node publishes.
-//! * [`Wishes`] holds operators' commands and blocks, and spreads with the reports.
+//! * [`DesiredState`] holds operators' commands and blocks, and spreads with the reports.
 //! * [`Absent`] tracks nodes whose reports are missing or outdated.
 //! * `choose` is the placement rule.
 //! * `group::Group` is the state machine of one group on one node.
 //! * [`Failures`] limits restarts and moves.
 
 mod absent;
+mod desired_state;
 mod detour;
 mod failures;
 pub(crate) mod group;
@@ -26,21 +27,20 @@ mod report;
 mod resources;
 #[cfg(test)]
 mod tests;
-mod wishes;
 
 use std::time::Duration;
 
 pub use absent::Absent;
+pub(crate) use desired_state::Block;
+pub use desired_state::{DesiredState, Place, UpdateOrigin};
 pub use failures::{Failures, Verdict};
 pub use group::{Action, Refusal};
 pub(crate) use group::{Cleaned, CleanupRequest, Consequence, can_block};
 pub(crate) use notice::{EventKind, GroupEvent};
 pub(crate) use place::choose;
 pub use place::{Placement, Situation};
-pub use report::{Fitness, Held, Phase, Report, Share, Standing};
+pub use report::{Eligibility, Held, Phase, Report, Share, Standing};
 pub use resources::ResourceState;
-pub(crate) use wishes::Block;
-pub use wishes::{Place, Voice, Wishes};
 
 /// A time on a monotonic clock.
 pub type Moment = Duration;

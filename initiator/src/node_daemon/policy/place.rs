@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::can_block;
-use super::report::{Fitness, Report, Share, Standing};
-use super::wishes::{Place, Wishes};
+use super::desired_state::{DesiredState, Place};
+use super::report::{Eligibility, Report, Share, Standing};
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::settings::GroupSettings;
 
@@ -18,7 +18,7 @@ pub struct Situation {
     /// The members' reports.
     pub members: BTreeMap<NodeId, Report>,
     /// The replicated state: operators' commands, and groups blocked by failed stops.
-    pub wishes: Wishes,
+    pub wishes: DesiredState,
     /// The disks that this node's groups are using or claiming, by the checksums of their identities.
     pub in_use: BTreeSet<u32>,
 }
@@ -55,8 +55,9 @@ pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, s
         Some((report.standing, share?))
     };
     let fit = |node: NodeId| {
-        known(node)
-            .is_some_and(|(standing, share)| standing == Standing::Ready && share.fitness == Fitness::Able)
+        known(node).is_some_and(|(standing, share)| {
+            standing == Standing::Ready && share.fitness == Eligibility::Able
+        })
     };
     let able = |node: NodeId| fit(node) && !wishes.drained(node);
     let holds = |node: NodeId| known(node).is_some_and(|(_, share)| share.phase.holds());

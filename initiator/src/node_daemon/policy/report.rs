@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use lunkeep_common::scsi::persistent::Key;
 use serde::{Deserialize, Serialize};
 
+use super::desired_state::DesiredState;
 use super::resources::ResourceState;
-use super::wishes::Wishes;
 use crate::cluster::keys::ClaimKey;
 
 /// A node's state. It is sent in UDP datagrams, so its keys are short.
@@ -27,7 +27,7 @@ pub struct Report {
     pub groups: BTreeMap<String, Share>,
     /// The node's copy of the state that all nodes replicate, such as operators' commands.
     #[serde(rename = "w")]
-    pub wishes: Wishes,
+    pub wishes: DesiredState,
 }
 
 impl Report {
@@ -73,7 +73,7 @@ pub struct Share {
     pub phase: Phase,
     /// Whether the node is eligible to run the group.
     #[serde(rename = "f")]
-    pub fitness: Fitness,
+    pub fitness: Eligibility,
     /// Epoch of the claim, while it is held.
     #[serde(rename = "e", default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u32>,
@@ -168,7 +168,7 @@ impl Phase {
 
 /// Whether a node could run a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Fitness {
+pub enum Eligibility {
     /// The node can run the group.
     #[default]
     #[serde(rename = "y")]
@@ -181,7 +181,7 @@ pub enum Fitness {
     Failed,
 }
 
-impl Fitness {
+impl Eligibility {
     /// The label that status output shows for this value.
     #[must_use]
     pub const fn name(self) -> &'static str {

@@ -47,9 +47,9 @@ fn situation(nodes: &str) -> Situation {
     let mut situation = Situation { quorate: true, complete: true, ..Situation::default() };
     for (number, letter) in (1..).zip(nodes.chars()) {
         let fitness = match letter {
-            'p' => Fitness::NoPath,
-            'f' | 'F' => Fitness::Failed,
-            _ => Fitness::Able,
+            'p' => Eligibility::NoPath,
+            'f' | 'F' => Eligibility::Failed,
+            _ => Eligibility::Able,
         };
         let phase = if "oFLD".contains(letter) { Phase::Online } else { Phase::Away };
         let standing = if "lL".contains(letter) { Standing::Leaving } else { Standing::Ready };
@@ -66,7 +66,7 @@ fn situation(nodes: &str) -> Situation {
 
 #[test]
 fn short_form_of_node_report_omits_error_messages() {
-    let failed = Share { fitness: Fitness::Failed, epoch: Some(7), trouble: None, ..Share::default() };
+    let failed = Share { fitness: Eligibility::Failed, epoch: Some(7), trouble: None, ..Share::default() };
     let explained = Share { trouble: Some("x".repeat(1 << 20)), ..failed.clone() };
     let report = |share| Report { groups: [("g".to_owned(), share)].into(), ..Report::default() };
     assert_eq!(Report::of(&report(explained).in_short().bytes()), Some(report(failed)));
@@ -171,7 +171,7 @@ fn node_without_quorum_releases_newly_claimed_shared_luns() {
 
 #[test]
 fn latest_operator_command_wins_regardless_of_merge_order() {
-    let (mut a, mut b) = (Wishes::default(), Wishes::default());
+    let (mut a, mut b) = (DesiredState::default(), DesiredState::default());
     a.set_place("g", Place::On(1), node(1));
     b.set_place("g", Place::On(2), node(2));
     b.pardon("g");
@@ -190,24 +190,24 @@ fn latest_operator_command_wins_regardless_of_merge_order() {
 #[test]
 fn majority_partition_wins_if_operator_commands_conflict() {
     let [before, after] = [7, 8].map(|round| (round << 12) | 1);
-    let mut others = Wishes::default();
-    others.set_place("g", Place::On(1), Voice { node: node(1), view: before });
+    let mut others = DesiredState::default();
+    others.set_place("g", Place::On(1), UpdateOrigin { node: node(1), view: before });
     let mut cut_off = others.clone();
     for place in [Place::On(3), Place::On(2), Place::Anywhere] {
-        cut_off.set_place("g", place, Voice { node: node(3), view: before });
+        cut_off.set_place("g", place, UpdateOrigin { node: node(3), view: before });
     }
-    others.set_place("g", Place::Nowhere, Voice { node: node(1), view: after });
+    others.set_place("g", Place::Nowhere, UpdateOrigin { node: node(1), view: after });
     assert!(!others.merge(&cut_off) && cut_off.merge(&others));
     assert_eq!(cut_off.place("g"), Place::Nowhere);
     // Membership view numbers start over if all nodes lose their state. A new operator command must then take
     // effect despite its lower view number.
-    cut_off.set_place("g", Place::On(2), Voice { node: node(3), view: 1 });
+    cut_off.set_place("g", Place::On(2), UpdateOrigin { node: node(3), view: 1 });
     assert!(others.merge(&cut_off));
 }
 
 #[test]
 fn operator_commands_for_unconfigured_groups_and_nodes_are_pruned() {
-    let (mut wishes, mut kept) = (Wishes::default(), Wishes::default());
+    let (mut wishes, mut kept) = (DesiredState::default(), DesiredState::default());
     for (group, number) in [("g", 3), ("removed", 9)] {
         wishes.set_place(group, Place::Nowhere, node(1));
         wishes.pardon(group);
@@ -252,7 +252,7 @@ fn largest_node_report_fits_the_membership_payload_limit() {
     let held = Some(Held { key: u64::MAX, disk: u32::MAX });
     let share = Share {
         phase: Phase::Starting,
-        fitness: Fitness::Failed,
+        fitness: Eligibility::Failed,
         epoch: Some(u32::MAX),
         wants: held,
         disowns: held,
@@ -516,9 +516,9 @@ fn resource_failure_is_not_counted_if_the_lun_was_preempted() {
     group.claimed(now, 7, true);
     group.started(now, 0, Ok(()));
     group.broke(now, 0, "a write failed");
-    assert_eq!(group.share(now).fitness, Fitness::Failed);
+    assert_eq!(group.share(now).fitness, Eligibility::Failed);
     group.lost(now, "another node has taken it");
-    assert_eq!(group.share(now).fitness, Fitness::Able);
+    assert_eq!(group.share(now).fitness, Eligibility::Able);
     group.killed(now);
     group.released(now, "");
     actions(&mut group);
@@ -535,7 +535,7 @@ fn repeated_claim_failure_bans_the_group_from_the_node() {
     let mut now = Duration::from_secs(5);
     let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
     group.path(Ok(()));
-    for fitness in [Fitness::Able, Fitness::Failed] {
+    for fitness in [Eligibility::Able, Eligibility::Failed] {
         group.plan(now, &situation("..."));
         assert_eq!(actions(&mut group), [Action::Claim { over: None }]);
         group.refused(now, &Refusal::Failed("the medium stalls".into()));
@@ -568,16 +568,19 @@ fn group_status_is_unknown_while_an_absent_node_may_run_it() {
     let report = |share| Report { groups: [("g".to_owned(), share)].into(), ..Report::default() };
     let had = report(share(Phase::Online, Some(3)));
     let ended = Report { standing: Standing::Leaving, ..report(Share::default()) };
-    let mut told = report(Share::default());
-    told.wishes.set_place("g", Place::Nowhere, node(1));
+    let mut reported = report(Share::default());
+    reported.wishes.set_place("g", Place::Nowhere, node(1));
     let state = |absent: &mut Absent, last: &Report, situation: &Situation| {
         absent.update(&cluster, situation, |_| Some(last));
         Status::build(&cluster, node(1), Some(1), situation, absent).groups[0].state.clone()
     };
     // Each case has the last report that node `b` sent before it disappeared, and the expected group status.
-    for (last, expected) in
-        [(&had, "unknown"), (&report(Share::default()), "unknown"), (&ended, "offline"), (&told, "offline")]
-    {
+    for (last, expected) in [
+        (&had, "unknown"),
+        (&report(Share::default()), "unknown"),
+        (&ended, "offline"),
+        (&reported, "offline"),
+    ] {
         assert_eq!(state(&mut Absent::default(), last, &situation(".-.")), expected, "{last:?}");
     }
 
@@ -595,9 +598,9 @@ fn group_status_is_unknown_while_an_absent_node_may_run_it() {
     assert_eq!(state(&mut absent, &had, &situation(".-.")), "unknown");
 
     let mut ordered = situation("...");
-    ordered.wishes = told.wishes.clone();
+    ordered.wishes = reported.wishes.clone();
     assert_eq!(state(&mut absent, &had, &ordered), "unknown", "before members received the stop command");
-    ordered.members.values_mut().for_each(|report| report.wishes = told.wishes.clone());
+    ordered.members.values_mut().for_each(|report| report.wishes = reported.wishes.clone());
     assert_eq!(state(&mut absent, &had, &ordered), "down");
 }
 

@@ -1,7 +1,7 @@
 //! The connection over which an owner redirects a LUN's I/O through a helper node.
 //!
 //! Each LUN gets one TCP connection to the helper's heartbeat address, protected by the cluster secret. The
-//! owner sends a [`Plea`], the helper a [`Reply`], and NBD follows.
+//! owner sends a [`ProxyRequest`], the helper a [`Reply`], and NBD follows.
 //!
 //! A connection is bound to the helper's claim, and ends when that claim does. Requests therefore need not
 //! identify a claim.
@@ -32,7 +32,7 @@ use channel::{Side, secure};
 
 /// An owner's request that the helper claim a LUN on its behalf.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plea {
+pub struct ProxyRequest {
     /// The owner's node ID.
     pub node: u16,
     /// The group's name.
@@ -43,7 +43,7 @@ pub struct Plea {
     pub over: u64,
 }
 
-/// The helper's response to a [`Plea`].
+/// The helper's response to a [`ProxyRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     /// The helper has claimed the LUN. The connection now switches to the NBD protocol.
@@ -64,9 +64,9 @@ pub(crate) enum Reply {
 
 /// A received request that awaits its reply.
 #[derive(Debug)]
-pub struct Asked {
+pub struct IncomingRequest {
     /// The request.
-    pub plea: Plea,
+    pub plea: ProxyRequest,
     /// The connection to the owner.
     pub stream: DuplexStream,
 }
@@ -101,7 +101,7 @@ async fn read_message<T: DeserializeOwned>(stream: &mut DuplexStream) -> io::Res
 pub(crate) async fn ask(
     addresses: &[SocketAddr],
     secret: &Secret,
-    plea: &Plea,
+    plea: &ProxyRequest,
     geometry: Geometry,
     content_id: Option<u64>,
 ) -> Result<(Continued, Arc<dyn BlockDevice>), Refusal> {
@@ -157,7 +157,7 @@ pub(super) fn check_content(expected: Option<u64>, found: Option<u64>) -> Result
 pub async fn listen(
     listener: TcpListener,
     secret: Secret,
-    groups: Arc<HashMap<String, mpsc::UnboundedSender<Asked>>>,
+    groups: Arc<HashMap<String, mpsc::UnboundedSender<IncomingRequest>>>,
 ) {
     let permits = Arc::new(Semaphore::new(HELPED_MAX));
     loop {
@@ -171,8 +171,8 @@ pub async fn listen(
         tokio::spawn(async move {
             let request = async {
                 let mut stream = secure(stream, &secret, Side::Helper).await?;
-                let plea: Plea = read_message(&mut stream).await?;
-                io::Result::Ok(Asked { plea, stream })
+                let plea: ProxyRequest = read_message(&mut stream).await?;
+                io::Result::Ok(IncomingRequest { plea, stream })
             };
             match timeout(HELP_SILENCE, request).await {
                 Ok(Ok(mut asked)) => match groups.get(&asked.plea.group) {

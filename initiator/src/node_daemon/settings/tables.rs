@@ -200,10 +200,10 @@ pub(crate) struct Resource {
     pub(crate) ocf: Option<At<String>>,
     pub(crate) params: Option<At<Variables>>,
     pub(crate) systemd: Option<At<String>>,
-    pub(crate) run: Option<At<Words>>,
-    pub(crate) start: Option<At<Words>>,
-    pub(crate) stop: Option<At<Words>>,
-    pub(crate) monitor: Option<At<Words>>,
+    pub(crate) run: Option<At<CommandLine>>,
+    pub(crate) start: Option<At<CommandLine>>,
+    pub(crate) stop: Option<At<CommandLine>>,
+    pub(crate) monitor: Option<At<CommandLine>>,
     pub(crate) user: Option<At<String>>,
     pub(crate) env: Option<At<Variables>>,
     pub(crate) directory: Option<At<String>>,
@@ -229,7 +229,7 @@ pub(crate) enum Value {
 /// A command: a line for the shell, or a program and its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(untagged, expecting = "a shell command line, or a list of a program and its arguments")]
-pub enum Words {
+pub enum CommandLine {
     /// For `/bin/sh -c`.
     Line(String),
     /// A program and its arguments.

@@ -8,13 +8,13 @@ use tokio::time::timeout;
 use super::{StorageEvent, Task};
 use crate::cluster::claim::Failure;
 use crate::cluster::claim::driver::{ClaimError, Claimed, Step};
-use crate::cluster::keys::{ClaimKey, Departure, Evidence, NodeId};
+use crate::cluster::keys::{ClaimKey, EvictionProof, Evidence, NodeId};
 use crate::cluster::redirect::Refusal as Interrupted;
 use crate::limits::{CLAIM_LIMIT, CONTINUE_TRIES, PARK_LIMIT};
 use crate::node_daemon::policy::{Held, Refusal};
 
 impl Task {
-    pub(super) async fn claim(&mut self, over: Option<Departure>) {
+    pub(super) async fn claim(&mut self, over: Option<EvictionProof>) {
         let mut first = None;
         for number in 0..self.units.len() {
             let own = match first {
@@ -51,7 +51,7 @@ impl Task {
     async fn claim_one(
         &mut self,
         number: usize,
-        over: Option<Departure>,
+        over: Option<EvictionProof>,
         entitled: bool,
     ) -> Result<u32, Refusal> {
         let gone = || Refusal::Unreachable("there is no session".into());
@@ -70,7 +70,7 @@ impl Task {
             match result {
                 Err(ClaimError::Failed(Failure::Busy { holder: Some(key) })) if entitled && ours(key) => {
                     let reason = "this node holds the group's first LUN".to_owned();
-                    claimed.take_over(Departure::new(key, Evidence::Cluster { reason })).await
+                    claimed.take_over(EvictionProof::new(key, Evidence::Cluster { reason })).await
                 }
                 result => result,
             }
@@ -115,7 +115,7 @@ impl Task {
                     .is_some_and(|known| known.node == node && known.cluster == self.context.cluster.tag)
             };
             for key in keys.into_iter().filter(of_node) {
-                locks.departed(Departure::new(key, evidence.clone()));
+                locks.departed(EvictionProof::new(key, evidence.clone()));
             }
         }
     }
@@ -126,7 +126,7 @@ impl Task {
 pub(super) async fn continue_claim(claimed: &Claimed, over: Key, reason: &str) -> Result<u32, Interrupted> {
     let mut last = Interrupted::Unreachable(String::new());
     for _ in 0..CONTINUE_TRIES {
-        let departure = Departure::new(over, Evidence::Cluster { reason: reason.to_owned() }).directly();
+        let departure = EvictionProof::new(over, Evidence::Cluster { reason: reason.to_owned() }).directly();
         let error = match claimed.take_over(departure).await {
             Ok(epoch) => return Ok(epoch),
             Err(error) => error,

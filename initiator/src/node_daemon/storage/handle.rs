@@ -10,11 +10,11 @@ use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{Task, Unit};
-use crate::cluster::keys::{Departure, Evidence, NodeId, Peers};
+use crate::cluster::keys::{EvictionProof, Evidence, NodeId, Peers};
 use crate::cluster::membership::Secret;
 use crate::iscsi::engine::state::StateFolder;
 use crate::node_daemon::policy::Refusal;
-use crate::node_daemon::relay::Asked;
+use crate::node_daemon::relay::IncomingRequest;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings, PathLost};
 
 /// An event from a group's storage task.
@@ -65,7 +65,7 @@ pub(crate) enum StorageEvent {
 
 /// A command to the storage task.
 pub(super) enum Command {
-    Claim(Option<Departure>),
+    Claim(Option<EvictionProof>),
     Killing,
     /// Release the LUNs once this future completes.
     Release(Pin<Box<dyn Future<Output = ()> + Send>>),
@@ -77,7 +77,7 @@ pub(super) enum Command {
 /// A handle to the task that manages a group's LUNs.
 pub struct Storage {
     commands: UnboundedSender<Command>,
-    pleas: UnboundedSender<Asked>,
+    pleas: UnboundedSender<IncomingRequest>,
     task: AbortHandle,
 }
 
@@ -119,7 +119,7 @@ impl Storage {
 
     /// The channel for other nodes' redirection requests.
     #[must_use]
-    pub fn pleas(&self) -> UnboundedSender<Asked> {
+    pub fn pleas(&self) -> UnboundedSender<IncomingRequest> {
         self.pleas.clone()
     }
 
@@ -140,14 +140,19 @@ impl Storage {
     }
 
     /// Claims the LUNs. `StorageEvent::Claimed` or `StorageEvent::Refused` follows.
-    pub fn claim(&self, over: Option<Departure>) {
+    pub fn claim(&self, over: Option<EvictionProof>) {
         drop(self.commands.send(Command::Claim(over)));
     }
 
     /// Reports that the group's programs are being killed. Requests then fail if a LUN is unreachable,
     /// because a process blocked on I/O in the kernel cannot die.
-    pub fn let_go(&self) {
+    pub fn begin_kill(&self) {
         drop(self.commands.send(Command::Killing));
+    }
+
+    #[doc(hidden)]
+    pub fn let_go(&self) {
+        self.begin_kill();
     }
 
     /// Parks the LUNs once `free` completes, which must mean that nothing uses them. `StorageEvent::Released`

@@ -19,7 +19,7 @@ use crate::cluster::keys::{ClaimKey, NodeId};
 use crate::cluster::redirect::Refusal;
 use crate::limits::CLAIM_LIMIT;
 use crate::nbd::{Export, serve_connection};
-use crate::node_daemon::relay::{Asked, Plea, Reply, say};
+use crate::node_daemon::relay::{IncomingRequest, ProxyRequest, Reply, say};
 
 /// A claim that this node holds in order to forward another node's I/O.
 pub(super) struct ProxyClaim {
@@ -36,7 +36,7 @@ pub(super) struct ProxyClaim {
 }
 
 impl Task {
-    pub(super) async fn help(&mut self, Asked { plea, mut stream }: Asked) {
+    pub(super) async fn help(&mut self, IncomingRequest { plea, mut stream }: IncomingRequest) {
         let (number, result) = (plea.lun, self.claim_for_owner(&plea).await);
         let reply = match &result {
             Ok((claimed, key)) => {
@@ -81,7 +81,7 @@ impl Task {
     }
 
     /// Claims a LUN on behalf of its owner. On success, the owner's outstanding commands have been aborted.
-    async fn claim_for_owner(&mut self, plea: &Plea) -> Result<(Claimed, Key), Refusal> {
+    async fn claim_for_owner(&mut self, plea: &ProxyRequest) -> Result<(Claimed, Key), Refusal> {
         let refused = |reason: &str| Refusal::Unreachable(reason.to_owned());
         if self.holds {
             return Err(refused("it runs the group itself"));
@@ -125,7 +125,7 @@ impl Task {
     /// Returns the existing claim if `plea` repeats a redirection request that this node has already granted.
     /// The claim is still unused: a requester that had received the first reply would have sent the new
     /// reservation key in `plea.over`.
-    fn existing_proxy_claim(&mut self, plea: &Plea) -> Option<(Claimed, Key)> {
+    fn existing_proxy_claim(&mut self, plea: &ProxyRequest) -> Option<(Claimed, Key)> {
         let unit = self.units.get_mut(plea.lun)?;
         let claimed = unit.claimed.clone()?;
         let Status { phase, key } = *claimed.status().borrow();

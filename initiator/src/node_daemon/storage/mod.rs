@@ -42,7 +42,7 @@ pub(crate) use handle::StorageContext;
 pub(crate) use handle::StorageEvent;
 pub(crate) use login::login_config;
 
-use super::relay::Asked;
+use super::relay::IncomingRequest;
 use super::settings::{LunSettings, Portals};
 use crate::block::io::is_restart;
 use crate::block::{BlockDevice, Event as DeviceEvent};
@@ -50,7 +50,7 @@ use crate::cluster::claim::Event;
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::lock::driver::Locks;
 use crate::cluster::redirect::driver::Redirected;
-use crate::cluster::redirect::{Action, Continued, Refusal, Way};
+use crate::cluster::redirect::{Action, Continued, Refusal, Route};
 use crate::limits::{OPEN_PAUSE, PARK_LIMIT};
 use handle::Command;
 use login::{listen, open};
@@ -203,7 +203,7 @@ impl Task {
     async fn run(
         mut self,
         mut command_inbox: UnboundedReceiver<Command>,
-        mut proxy_requests: UnboundedReceiver<Asked>,
+        mut proxy_requests: UnboundedReceiver<IncomingRequest>,
         mut inbox: UnboundedReceiver<(usize, UnitEvent)>,
     ) {
         for unit in 0..self.units.len() {
@@ -280,8 +280,8 @@ impl Task {
         let name = unit.spec.url.target.clone();
         // Check whether I/O goes directly to the target. While it goes through a helper node, changes to this
         // node's own claim do not affect the resources.
-        let way = unit.device.as_ref().map_or(Way::Direct, Redirected::way);
-        let direct = matches!(way, Way::Direct | Way::Asking(_));
+        let way = unit.device.as_ref().map_or(Route::Direct, Redirected::route);
+        let direct = matches!(way, Route::Direct | Route::Asking(_));
         unit.device.iter().for_each(Redirected::forward_events);
         match event {
             UnitEvent::Opened(Ok(claimed)) => {
@@ -302,7 +302,7 @@ impl Task {
                 // The direct path failed while this node was reclaiming the LUN from a helper node. I/O
                 // cannot be redirected again until the reclaim has succeeded or failed, so report it as
                 // suspended.
-                if way == Way::Returning {
+                if way == Route::Returning {
                     unit.suspended = true;
                     self.report(StorageEvent::Suspended);
                 }
@@ -323,22 +323,22 @@ impl Task {
                 unit.suspended = true;
                 self.report(StorageEvent::Suspended);
             }
-            UnitEvent::Claim(Event::Resumed | Event::StillOurs) if direct || way == Way::Returning => {
+            UnitEvent::Claim(Event::Resumed | Event::StillOurs) if direct || way == Route::Returning => {
                 unit.suspended = false;
                 self.confirm();
             }
             UnitEvent::Claim(Event::Lost(loss)) if self.holds => {
                 let reason = loss.to_string();
-                let way = unit.device.as_ref().map_or(Way::Lost, |device| {
+                let way = unit.device.as_ref().map_or(Route::Lost, |device| {
                     device.preempted(&reason);
-                    device.way()
+                    device.route()
                 });
                 match way {
-                    Way::Lost => self.report(StorageEvent::Lost(reason)),
+                    Route::Lost => self.report(StorageEvent::Lost(reason)),
                     // This node has asked a helper node to claim the LUN and forward its I/O, so the
                     // preemption may be the helper's. Report only that I/O is suspended, not that the claim
                     // is lost.
-                    Way::Asking(_) => {
+                    Route::Asking(_) => {
                         unit.suspended = true;
                         self.report(StorageEvent::Suspended);
                     }

@@ -12,9 +12,9 @@ use crate::block::{BlockDevice, Cause, Io, IoError};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::keys::{ClaimKey, KeyKind, NodeId};
-use crate::cluster::redirect::{Action, Continued, Refusal, Way};
+use crate::cluster::redirect::{Action, Continued, Refusal, Route};
 use crate::limits::{HELP_PAUSE, HELP_SILENCE, PATH_LOOKS};
-use crate::node_daemon::relay::{self, Plea};
+use crate::node_daemon::relay::{self, ProxyRequest};
 
 impl Task {
     /// Redirects the unreachable LUNs through `helper`.
@@ -39,7 +39,8 @@ impl Task {
                     cluster.nodes.get(&helper).map(|node| node.addresses.clone()).unwrap_or_default();
                 let group =
                     cluster.groups.get(self.group).map(|group| group.name.clone()).unwrap_or_default();
-                let plea = Plea { node: self.context.node.number(), group, lun: number, over: over.0 };
+                let plea =
+                    ProxyRequest { node: self.context.node.number(), group, lun: number, over: over.0 };
                 let secret = self.context.secret.clone();
                 tokio::spawn(async move {
                     let answer = relay::ask(&addresses, &secret, &plea, device.geometry(), content_id).await;
@@ -93,19 +94,19 @@ impl Task {
             Ok(_) => "another node has held the LUN since".to_owned(),
         };
         device.asked(answer);
-        match device.way() {
-            Way::Through(helper) => {
+        match device.route() {
+            Route::Through(helper) => {
                 unit.suspended = false;
                 self.monitor(number, way);
                 self.report_route(Some(helper));
                 self.confirm();
             }
-            Way::Lost => self.report(StorageEvent::Lost(reason)),
+            Route::Lost => self.report(StorageEvent::Lost(reason)),
             // A request to another helper node is now pending. Wait for its response, because that helper may
             // already hold the LUN.
-            Way::Asking(_) => {}
+            Route::Asking(_) => {}
             way => {
-                if way == Way::None {
+                if way == Route::None {
                     self.monitor(number, None);
                 }
                 self.report(StorageEvent::NotRedirected(reason));
@@ -134,8 +135,8 @@ impl Task {
             let way: Arc<dyn BlockDevice> = Arc::new(claimed?);
             Ok((Continued { key, quiet }, way))
         }));
-        match device.way() {
-            Way::Direct => {
+        match device.route() {
+            Route::Direct => {
                 // Read the claim's current phase. Claim events were ignored while I/O was redirected, so a
                 // new failure of the direct path may have been missed.
                 let phase = unit.claimed.as_ref().map(|claimed| claimed.status().borrow().phase);
@@ -146,13 +147,13 @@ impl Task {
                 if self
                     .units
                     .iter()
-                    .all(|unit| unit.device.as_ref().is_none_or(|device| device.way() == Way::Direct))
+                    .all(|unit| unit.device.as_ref().is_none_or(|device| device.route() == Route::Direct))
                 {
                     self.report_route(None);
                 }
                 self.confirm();
             }
-            Way::Lost => self.report(StorageEvent::Lost(reason)),
+            Route::Lost => self.report(StorageEvent::Lost(reason)),
             _ => self.stranded(number),
         }
     }
@@ -162,7 +163,7 @@ impl Task {
         let device = self.units.get(number).and_then(|unit| unit.device.clone());
         let Some(device) = device else { return };
         device.abandoned();
-        if device.way() == Way::None {
+        if device.route() == Route::None {
             self.stranded(number);
         }
     }

@@ -17,7 +17,7 @@ use crate::block::{BlockDevice, Cause, Io, IoError};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
 use crate::cluster::lock::driver::{Locks, LocksConfig};
-use crate::cluster::redirect::Way;
+use crate::cluster::redirect::Route;
 use crate::cluster::redirect::driver::Redirected;
 use crate::limits::PARK_LIMIT;
 use crate::nbd::{Export, Server, Socket};
@@ -133,7 +133,7 @@ impl Unit {
         let (claimed, suspended, target) =
             (self.claimed.clone(), self.suspended, self.spec.url.target.to_string());
         async move {
-            if let Some(device) = device.as_ref().filter(|device| device.way() != Way::Direct) {
+            if let Some(device) = device.as_ref().filter(|device| device.route() != Route::Direct) {
                 // Fail redirected requests before stopping the NBD server. They may be waiting for a path to
                 // the target, and the programs that issued them have exited.
                 device.end("this node has released the claim");

@@ -143,7 +143,7 @@ pub struct HostFile {
     cannot_punch: AtomicBool,
     cannot_zero: AtomicBool,
     /// Whether the file may have a sidecar.
-    has_companion: AtomicBool,
+    allows_sidecar: AtomicBool,
     /// The path of a metadata sidecar file that was matched to this image by its content, instead of by the
     /// inode number in its name.
     adopted: Mutex<Option<PathBuf>>,
@@ -267,7 +267,7 @@ impl HostFile {
             cannot_read_without_waiting: AtomicBool::new(false),
             cannot_punch: AtomicBool::new(false),
             cannot_zero: AtomicBool::new(false),
-            has_companion: AtomicBool::new(false),
+            allows_sidecar: AtomicBool::new(false),
             adopted: Mutex::default(),
             id: None,
         }
@@ -503,10 +503,10 @@ impl BlockFile for HostFile {
     }
 
     fn companion(&self, create: bool) -> io::Result<Option<Arc<dyn BlockFile>>> {
-        if !self.has_companion.load(Ordering::Relaxed) {
+        if !self.allows_sidecar.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        let path = match self.companion_path() {
+        let path = match self.sidecar_path() {
             // If the path cannot be determined, no sidecar can have been created.
             Err(_) if !create => return Ok(None),
             path => path?,
@@ -536,9 +536,9 @@ impl BlockFile for HostFile {
     }
 
     fn drop_companion(&self) {
-        if self.has_companion.load(Ordering::Relaxed) {
+        if self.allows_sidecar.load(Ordering::Relaxed) {
             // Failing to remove the sidecar is harmless, because it is stale by now.
-            let _ = self.companion_path().and_then(fs::remove_file);
+            let _ = self.sidecar_path().and_then(fs::remove_file);
             *self.adopted() = None;
             self.note_sidecar(None);
         }

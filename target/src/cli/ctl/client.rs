@@ -145,9 +145,9 @@ mod tests {
 
     #[test]
     fn permission_error_is_not_reported_as_unreachable_server() {
-        let told = |kind: io::ErrorKind| Client::new("/run/x.sock".into()).unreachable(kind.into());
-        assert!(told(io::ErrorKind::ConnectionRefused).to_string().contains("Check that it is running"));
-        let forbidden = told(io::ErrorKind::PermissionDenied);
+        let message = |kind: io::ErrorKind| Client::new("/run/x.sock".into()).unreachable(kind.into());
+        assert!(message(io::ErrorKind::ConnectionRefused).to_string().contains("Check that it is running"));
+        let forbidden = message(io::ErrorKind::PermissionDenied);
         let text = forbidden.to_string();
         assert!(text.contains("/run/x.sock") && text.contains("the user who runs the server"), "{text}");
         assert!(!text.contains("running?") && !forbidden.is_server_down(), "{text}");

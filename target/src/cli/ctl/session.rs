@@ -112,8 +112,8 @@ fn trace(context: &CtlContext, args: &TraceArgs) -> Result<(), Failure> {
                 file.add(pdu)?;
             }
             if context.json {
-                let told = model::TracedPdu { bytes: None, ..pdu.clone() };
-                output::line(serde_json::to_string(&told).map_err(Failure::invalid_response)?);
+                let summary = model::TracedPdu { bytes: None, ..pdu.clone() };
+                output::line(serde_json::to_string(&summary).map_err(Failure::invalid_response)?);
             } else {
                 output::row(show::pdu(pdu));
             }

@@ -117,7 +117,7 @@ fn refuse_rbd(path: &Path) -> Result<(), String> {
 /// `file`.
 fn note_unflushed(file: &Arc<HostFile>, format: Format) {
     // Also warn if the check fails, for example for lack of permission, since there may be unflushed writes.
-    if images::take_up(file, format, Access::ReadOnly).unwrap_or(true) {
+    if images::recover_unflushed(file, format, Access::ReadOnly).unwrap_or(true) {
         output::note(format_args!(
             "{}: the `serve` that had it open was killed; unflushed writes are not visible until the image is served \
              or modified again",
@@ -149,7 +149,7 @@ pub(super) fn open(
         images::check_recovery_is_safe(&opened.host, format).map_err(|error| failed(error.to_string()))?;
         // A killed server may have acknowledged writes that it did not flush. Recover them before modifying
         // the image.
-        images::take_up(&opened.host, format, access).map_err(|error| {
+        images::recover_unflushed(&opened.host, format, access).map_err(|error| {
             failed(format!(
                 "{}: cannot recover the unflushed writes of a killed `serve`: {error}",
                 path.display()

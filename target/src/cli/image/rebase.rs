@@ -13,7 +13,7 @@ use super::{OutputArgs, bytes, work};
 use crate::backend::file::host_parents;
 use crate::image::{Access, Format, OpenErrorKind, chain, rebase, unclosed_parent, vhd, vhdx};
 use crate::store::snapshots::{backed_up_image, refuse_pending};
-use crate::volume::child::{make_whole, may_have_child, parent_identity};
+use crate::volume::child::{may_have_child, parent_identity, recover_parent};
 use crate::volume::dependents::{self, Dependents};
 
 /// Change the parent of a differencing disk. Blocks that differ between the parents are copied into the disk first, so its
@@ -59,7 +59,7 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     if !args.unchecked {
         refuse_pending(&args.parent)?;
     }
-    make_whole(&args.parent)?;
+    recover_parent(&args.parent)?;
     check_no_parent_cycle(args)?;
     let opened = image.open(Access::ReadWrite)?;
     let format = opened.format;

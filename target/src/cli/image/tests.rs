@@ -539,7 +539,7 @@ fn parent_search_skips_other_images_with_the_same_name() {
 fn write_and_be_killed(path: &Path, at: u64, bytes: &[u8]) {
     let opened = open::open(path, None, Access::ReadWrite, &open::ParentArgs::default());
     let opened = opened.map_err(|e| e.message).unwrap();
-    opened.host.allow_companion(true);
+    opened.host.allow_sidecar(true);
     opened.disk(Access::ReadWrite).unwrap().write_at(&[std::io::IoSlice::new(bytes)], at).unwrap();
 }
 

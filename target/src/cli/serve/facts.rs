@@ -21,7 +21,7 @@ use lunkeep_common::config::size;
 
 /// The document that `serve --json` prints; docs/serve.md describes it.
 #[derive(Clone, Debug, Serialize)]
-pub struct Facts<F = DiskFormat> {
+pub struct ServerInfo<F = DiskFormat> {
     /// Always `serving`.
     pub event: &'static str,
     /// Version of the program.
@@ -103,14 +103,14 @@ pub struct LunFacts<F = DiskFormat> {
 
 /// The endpoints of the control interface.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Doors<'a> {
+pub struct Endpoints<'a> {
     /// The socket.
     pub socket: Option<&'a Path>,
     /// The TCP listener.
     pub web: Option<SocketAddr>,
 }
 
-impl<F> Facts<F> {
+impl<F> ServerInfo<F> {
     /// Describes `prepared`, served on `portals` (each with its bound address). `interfaces` are the host's
     /// addresses.
     pub(crate) fn of(
@@ -118,7 +118,7 @@ impl<F> Facts<F> {
         discovery: &Authentication,
         portals: &[(PortalSpec, SocketAddr)],
         interfaces: &[IpAddr],
-        doors: Doors<'_>,
+        doors: Endpoints<'_>,
         format: fn(DiskFormat) -> F,
     ) -> Self {
         let portals: Vec<_> = portals
@@ -240,7 +240,7 @@ fn lun_facts<F>(
     }
 }
 
-impl<F: fmt::Display> fmt::Display for Facts<F> {
+impl<F: fmt::Display> fmt::Display for ServerInfo<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for target in &self.targets {
             writeln!(f, "{target}")?;
@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     fn control_socket_path_is_quoted() {
-        let facts: Facts = Facts {
+        let facts: ServerInfo = ServerInfo {
             event: "serving",
             version: "",
             pid: 1,

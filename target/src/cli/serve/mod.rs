@@ -24,7 +24,7 @@ pub use args::ServeArgs;
 pub(super) use io::IoArgs;
 use signals::{Hangups, Signals};
 
-use self::facts::{Doors, Facts};
+use self::facts::{Endpoints, ServerInfo};
 use self::notify::ServiceManager;
 use super::{Exit, output};
 use crate::http::listen::ControlSocket;
@@ -253,7 +253,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<Group>, args: Launch) -> 
         tracing::info!(%error, "cannot list this server in the runtime directory; `ctl` needs --socket");
         None
     });
-    let doors = Doors { socket: at, web: web.as_ref().map(WebListener::address) };
+    let doors = Endpoints { socket: at, web: web.as_ref().map(WebListener::address) };
     announce(spec, &prepared, &server.portals(), doors, args.json);
     let manager =
         Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), args.read);
@@ -390,11 +390,11 @@ async fn close(closing: Closing, failure: Option<Exit>, signals: &mut Signals) -
 }
 
 /// Prints the startup report, and publishes the portals to the gateway groups.
-fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: Doors<'_>, json: bool) {
+fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: Endpoints<'_>, json: bool) {
     let portals: Vec<(PortalSpec, SocketAddr)> =
         spec.portals.iter().cloned().zip(bound.iter().copied()).collect();
     let mut facts =
-        Facts::of(prepared, &spec.discovery, &portals, &addresses::of_host(), doors, |format| format);
+        ServerInfo::of(prepared, &spec.discovery, &portals, &addresses::of_host(), doors, |format| format);
     // If the access rules restrict source addresses, report the rules from `spec`, because `prepared` has
     // only the initiator names.
     for (shown, TargetSpec { access, .. }) in facts.targets.iter_mut().zip(&spec.targets) {

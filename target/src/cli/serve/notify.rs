@@ -44,20 +44,20 @@ impl ServiceManager {
 
     /// Reports that initiators can log in.
     pub fn ready(&self, status: &str) {
-        self.tell(&format!("READY=1\nSTATUS={status}\n"));
+        self.send(&format!("READY=1\nSTATUS={status}\n"));
     }
 
     /// Reports that shutdown has begun.
     pub fn stopping(&self) {
-        self.tell("STOPPING=1\nSTATUS=ending sessions and closing images\n");
+        self.send("STOPPING=1\nSTATUS=ending sessions and closing images\n");
     }
 
     /// Resets the watchdog.
     pub fn alive(&self) {
-        self.tell("WATCHDOG=1\n");
+        self.send("WATCHDOG=1\n");
     }
 
-    fn tell(&self, text: &str) {
+    fn send(&self, text: &str) {
         if let Err(error) = self.socket.send_to_addr(text.as_bytes(), &self.address) {
             tracing::debug!(%error, "cannot notify the service manager");
         }

@@ -1,8 +1,8 @@
 //! The logical unit's part in third-party copies: the copy command and the reads and writes that it causes.
 //!
 //! A copy command yields a [`enum@Copy`] for the caller's copy manager to run. Each read or write of the copy
-//! is a [`Leg`]. It passes the reservation check of the LUN that it accesses and enters that LUN's task set
-//! atomically, under the command's nexus. So fences and aborts treat it like any other I/O.
+//! is a [`CopyIo`]. It passes the reservation check of the LUN that it accesses and enters that LUN's task
+//! set atomically, under the command's nexus. So fences and aborts treat it like any other I/O.
 //!
 //! Between legs, the copy has no task on its source or destination, yet aborting its nexus's tasks there must
 //! stop it. A [`CopyPass`] therefore records the nexus's abort generation, and a leg with an outdated pass
@@ -35,6 +35,10 @@ use super::step::{Completion, NexusId, Step, TaskId};
 use super::task_set::{Continuation, Phase};
 use super::unit::{Attached, LogicalUnit};
 use records::ListId;
+
+// Released names.
+#[doc(hidden)]
+pub use self::CopyIo as Leg;
 
 /// A third-party copy for the caller to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +79,7 @@ pub struct CopyPass {
 /// One read or write issued by a third-party copy. Offsets and lengths are in bytes, and are multiples of the
 /// logical block size.
 #[derive(Clone, Debug)]
-pub enum Leg {
+pub enum CopyIo {
     /// Read data or find a hole; see [`MediaOp::ReadForCopy`].
     Read {
         /// First byte.
@@ -101,7 +105,7 @@ pub enum Leg {
     },
 }
 
-impl Leg {
+impl CopyIo {
     /// First byte and count of bytes.
     #[must_use]
     pub fn extent(&self) -> (u64, u64) {
@@ -144,7 +148,7 @@ impl LogicalUnit {
 
     /// Starts one read or write of a copy as the internal task `task`. Returns [`Step::Media`], to be
     /// followed by `media_done` as usual, [`Step::Done`] with an error, or [`Step::Aborted`].
-    pub fn begin_leg(&mut self, task: TaskId, pass: &CopyPass, leg: Leg) -> Step {
+    pub fn begin_copy_io(&mut self, task: TaskId, pass: &CopyPass, leg: CopyIo) -> Step {
         let passes = |attached: &Attached| attached.aborts == pass.aborts && !attached.leaving;
         if !self.nexuses.get(&pass.nexus).is_some_and(passes) {
             return Step::Aborted;
@@ -155,14 +159,14 @@ impl LogicalUnit {
             return Step::Done(Completion::check_condition(Sense::illegal_request(Asc::LBA_OUT_OF_RANGE)));
         }
         let (info, op) = match leg {
-            Leg::Read { offset, len, granule } => {
+            CopyIo::Read { offset, len, granule } => {
                 (Operation::Read16.info(), MediaOp::ReadForCopy { offset, len, granule })
             }
-            Leg::Write { offset, data } => {
+            CopyIo::Write { offset, data } => {
                 let op = MediaOp::Write { offset, data: vec![data], force_unit_access: false };
                 (Operation::Write16.info(), op)
             }
-            Leg::Zero { offset, len } => {
+            CopyIo::Zero { offset, len } => {
                 let pattern = vec![0; usize::try_from(medium.logical_block).unwrap_or(0)].into();
                 (Operation::Write16.info(), MediaOp::WriteSame { offset, len, pattern, unmap: medium.thin })
             }
@@ -175,6 +179,11 @@ impl LogicalUnit {
             return Step::Done(Completion::check_condition(sense));
         }
         self.advance(task, pass.nexus, info.reservation, Ok(Next::Media { op, then: Continuation::Complete }))
+    }
+
+    #[doc(hidden)]
+    pub fn begin_leg(&mut self, task: TaskId, pass: &CopyPass, leg: CopyIo) -> Step {
+        self.begin_copy_io(task, pass, leg)
     }
 
     /// Starts a validated copy command.

@@ -13,7 +13,7 @@ use super::super::task_set::{GATEWAY, Phase};
 use super::super::unit::LogicalUnit;
 use super::gate::Waiting;
 use super::request::{Origin, Request};
-use super::{FenceFailure, Followed, Resumed};
+use super::{FenceFailure, RemoteChange, Resumed};
 
 /// How often a reservation command is retried when another gateway updates the shared reservations first.
 /// After the last retry, the command ends with BUSY.
@@ -22,7 +22,7 @@ const RETRIES_MAX: u32 = 16;
 impl LogicalUnit {
     /// Applies another gateway's reservation change, draining I/O as for a local command. The change runs
     /// after earlier remote changes and before queued local commands. `task` belongs to no session.
-    pub fn follow(&mut self, task: TaskId, followed: Followed) -> Step {
+    pub fn follow(&mut self, task: TaskId, followed: RemoteChange) -> Step {
         let nexus = Arc::new(followed.event.nexus.clone());
         let origin = Origin { task, id: GATEWAY, nexus, rule: ReservationRule::Always, retries: 0 };
         let command = Waiting { origin, request: Request::Follow(Box::new(followed)) };

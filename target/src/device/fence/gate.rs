@@ -14,7 +14,7 @@ use super::super::attention::Slot;
 use super::super::commands::{Next, Outcome};
 use super::super::nexus::{ExportPort, Nexus};
 use super::super::reservation::{
-    Change, PrOut, Record, Refusal, Relation, Reported, World, apply, passes, passes_reserved,
+    Change, PrContext, PrOut, Record, Refusal, Relation, Reported, apply, passes, passes_reserved,
 };
 use super::super::step::{Completion, NexusId, TaskId};
 use super::request::{Decided, Origin, Request};
@@ -321,7 +321,7 @@ impl Reservations {
             return false;
         }
         let old = &*self.gate.record;
-        let world = World { ports: &self.ports, known: &[] };
+        let world = PrContext { ports: &self.ports, known: &[] };
         let Ok(Change { mut record, .. }) = apply(old, world, nexus, out) else { return false };
         let generation = std::mem::replace(&mut record.generation, old.generation);
         if record != *old {

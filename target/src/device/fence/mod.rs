@@ -44,11 +44,15 @@ use request::{Decided, Origin};
 use super::attention::Slot;
 use super::erase::{ERASURE, EraseState};
 use super::nexus::{ExportPort, Nexus};
-use super::reservation::{Parameters, PrOut, Record, Refusal, Relation, Reservation, World, apply};
+use super::reservation::{Parameters, PrContext, PrOut, Record, Refusal, Relation, Reservation, apply};
 use super::step::{Completion, NexusId, Step, TaskId};
 use super::task_set::{Aborted, Continuation, Phase};
 use super::unit::LogicalUnit;
 use crate::limits::{FENCE_ROUNDS_OVERTAKEN_MAX, RESERVATION_COMMANDS_WAITING_MAX};
+
+// Released names.
+#[doc(hidden)]
+pub use self::RemoteChange as Followed;
 
 /// The I/O to drain before a reservation change can take effect.
 #[derive(Debug)]
@@ -78,7 +82,7 @@ pub struct Recorded {
 
 /// A reservation change from another gateway, to apply locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Followed {
+pub struct RemoteChange {
     /// The change.
     pub event: ReservationEvent,
     /// The unit attentions to raise.
@@ -543,7 +547,7 @@ impl LogicalUnit {
                 } else {
                     Vec::new()
                 };
-                let world = World { ports: self.ports(), known: &known };
+                let world = PrContext { ports: self.ports(), known: &known };
                 let change = apply(&gate.record, world, nexus, out).map_err(Refusal::completion)?;
                 let decided = self.reservations.decided(out, change).ok_or_else(Completion::good)?;
                 if self.reservations.overdue { Err(failed(FenceFailure::Persist)) } else { Ok(decided) }

@@ -10,7 +10,7 @@ use super::super::nexus::Nexus;
 use super::super::reservation::{PrOut, Record};
 use super::super::step::{NexusId, TaskId};
 use super::gate::Gate;
-use super::{Followed, ReservationEvent};
+use super::{RemoteChange, ReservationEvent};
 
 /// A command that may change the reservations.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(in super::super) enum Request {
     /// RELEASE of SPC-2.
     Release,
     /// A change from another gateway.
-    Follow(Box<Followed>),
+    Follow(Box<RemoteChange>),
 }
 
 impl Request {
@@ -73,8 +73,8 @@ impl Decided {
     }
 
     /// The effects of another gateway's reservation change. That gateway has already persisted the record.
-    pub(super) fn follow(followed: &Followed) -> Self {
-        let Followed { event, attentions, abort } = followed.clone();
+    pub(super) fn follow(followed: &RemoteChange) -> Self {
+        let RemoteChange { event, attentions, abort } = followed.clone();
         Self {
             // Drop any SPC-2 reservation, because it cannot coexist with registrations.
             next: Gate { record: event.record, reserved: None },

@@ -14,7 +14,7 @@ use crate::limits::REGISTRATIONS_MAX;
 
 /// The target and initiator ports needed to evaluate a PERSISTENT RESERVE OUT.
 #[derive(Clone, Copy, Debug)]
-pub struct World<'a> {
+pub struct PrContext<'a> {
     /// The LUN's target ports, to resolve ALL_TG_PT and RELATIVE TARGET PORT IDENTIFIER.
     pub ports: &'a [ExportPort],
     /// Initiator ports that are or were logged in, to resolve a TransportID without an ISID.
@@ -69,7 +69,7 @@ pub(super) const BAD_SERVICE_ACTION_KEY: Sense = Sense::invalid_field_in_paramet
 /// # Errors
 /// Returns [`Refusal::Conflict`] if the sender's key or relation does not permit the action. Returns
 /// [`Refusal::Sense`] for an invalid field or release, a lost record, or too many registrations.
-pub fn apply(record: &Record, world: World<'_>, nexus: &Nexus, out: &PrOut) -> Result<Change, Refusal> {
+pub fn apply(record: &Record, world: PrContext<'_>, nexus: &Nexus, out: &PrOut) -> Result<Change, Refusal> {
     use OutAction::*;
     out.check_fields()?;
     if record.lost && out.action != ReplaceLostReservation {
@@ -116,7 +116,7 @@ pub fn apply(record: &Record, world: World<'_>, nexus: &Nexus, out: &PrOut) -> R
 }
 
 /// REGISTER and REGISTER AND IGNORE EXISTING KEY, after the key check (SPC-4 §5.13.7).
-fn register(record: &Record, world: World<'_>, nexus: &Nexus, list: &BasicList) -> Outcome {
+fn register(record: &Record, world: PrContext<'_>, nexus: &Nexus, list: &BasicList) -> Outcome {
     let registered = record.registrations.contains_key(nexus);
     if registered && list.initiator_ports.is_some() {
         return Err(Sense::invalid_field_in_parameter_list(20, Some(3)).into());
@@ -150,7 +150,7 @@ fn register(record: &Record, world: World<'_>, nexus: &Nexus, list: &BasicList) 
 
 /// The nexus between `initiator` and the target port of `nexus`. If `all` is set, also the nexuses between
 /// `initiator` and every other target port.
-fn on_ports(world: World<'_>, initiator: &InitiatorPort, nexus: &Nexus, all: bool) -> Vec<Nexus> {
+fn on_ports(world: PrContext<'_>, initiator: &InitiatorPort, nexus: &Nexus, all: bool) -> Vec<Nexus> {
     let mut found = vec![Nexus { initiator: initiator.clone(), ..nexus.clone() }];
     if all {
         for port in world.ports {
@@ -169,7 +169,7 @@ fn on_ports(world: World<'_>, initiator: &InitiatorPort, nexus: &Nexus, all: boo
 
 /// Resolves a TransportID of SPEC_I_PT. One without an ISID matches every known port of that node (SPC-4
 /// §7.6.4.6).
-fn named(world: World<'_>, id: &TransportId, nexus: &Nexus, all: bool) -> Result<Vec<Nexus>, Sense> {
+fn named(world: PrContext<'_>, id: &TransportId, nexus: &Nexus, all: bool) -> Result<Vec<Nexus>, Sense> {
     match id {
         TransportId::Port(port) => Ok(on_ports(world, port, nexus, all)),
         TransportId::Device(name) => {
@@ -245,7 +245,7 @@ fn clear(record: &Record, nexus: &Nexus) -> Change {
 /// REGISTER AND MOVE (SPC-4 §5.13.8).
 fn register_and_move(
     record: &Record,
-    world: World<'_>,
+    world: PrContext<'_>,
     nexus: &Nexus,
     list: &RegisterAndMoveList,
 ) -> Outcome {

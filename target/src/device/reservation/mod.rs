@@ -24,7 +24,11 @@ mod request;
 pub(super) mod tests;
 
 pub use access::{Relation, passes, passes_reserved};
-pub use apply::{Change, Refusal, World, apply};
+pub use apply::{Change, PrContext, Refusal, apply};
 pub use read::{Reported, read};
 pub use record::{Holder, Record, Registration, Reservation};
 pub use request::{Parameters, PrOut};
+
+// Released names.
+#[doc(hidden)]
+pub use self::PrContext as World;

@@ -82,7 +82,8 @@ fn no_op_unregister_does_not_clear_aptpl() {
     let ports = ports();
     for action in [OutAction::Register, OutAction::RegisterAndIgnoreExistingKey] {
         let change =
-            apply(&record, World { ports: &ports, known: &[] }, &nexus(1), &basic(action, 0, 0, 0)).unwrap();
+            apply(&record, PrContext { ports: &ports, known: &[] }, &nexus(1), &basic(action, 0, 0, 0))
+                .unwrap();
         assert_eq!(change.record, Record { generation: 1, ..record.clone() }, "{action:?}");
     }
 }

@@ -82,13 +82,13 @@ fn play(events: &[Event], fault: Fault) -> Result<(), String> {
             Event::Comes(nexus, attribute) => {
                 last += 1;
                 let task = TaskId(last);
-                let told = match (fault, attribute) {
+                let given = match (fault, attribute) {
                     (Fault::OrderedIsSimple, Ordered) | (Fault::HeadIsSimple, HeadOfQueue) => Simple,
                     _ => attribute,
                 };
                 model.0.push(ModelTask { task, nexus, attribute, dormant: true, awaits: false });
                 let expected = !model.blocked(model.0.len() - 1);
-                let found = order.enter(task, NexusId(nexus), told);
+                let found = order.enter(task, NexusId(nexus), given);
                 if found != expected {
                     return differs("turn at once", found.to_string(), expected.to_string());
                 }

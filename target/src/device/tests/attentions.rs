@@ -97,7 +97,7 @@ fn unit_attention_is_repeated_for_commands_already_in_flight() {
     let mut bench = Bench::new();
     bench.unit.establish_unit_attention(Asc::REPORTED_LUNS_CHANGED, None);
     bench.unit.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);
-    let told = |bench: &mut Bench, task, knows_unit| match bench.unit.begin(Command {
+    let reported = |bench: &mut Bench, task, knows_unit| match bench.unit.begin(Command {
         nexus: NexusId(1),
         task: TaskId(task),
         cdb: &read_cdb(Form::Ten, 0, 1),
@@ -111,8 +111,8 @@ fn unit_attention_is_repeated_for_commands_already_in_flight() {
         Step::Done(completion) => Some(sense(completion).asc),
         _ => None,
     };
-    assert_eq!(told(&mut bench, 100, true), Some(Asc::REPORTED_LUNS_CHANGED));
-    assert_eq!(told(&mut bench, 101, false), Some(Asc::REPORTED_LUNS_CHANGED));
-    assert_eq!(told(&mut bench, 102, true), Some(Asc::MODE_PARAMETERS_CHANGED));
-    assert_eq!(told(&mut bench, 103, true), None);
+    assert_eq!(reported(&mut bench, 100, true), Some(Asc::REPORTED_LUNS_CHANGED));
+    assert_eq!(reported(&mut bench, 101, false), Some(Asc::REPORTED_LUNS_CHANGED));
+    assert_eq!(reported(&mut bench, 102, true), Some(Asc::MODE_PARAMETERS_CHANGED));
+    assert_eq!(reported(&mut bench, 103, true), None);
 }

@@ -199,8 +199,8 @@ fn nexus_that_registers_the_key_being_preempted_is_also_preempted() {
         assert!(unit.is_refused(4), "a node that registered the preempted key has access");
         assert_eq!(unit.end(), [(2, Status::Good)]);
         assert_eq!(unit.keys(), [1, 2]);
-        let told = unit.bench.take_attentions(4);
-        assert_eq!(told, [Asc::REGISTRATIONS_PREEMPTED], "{abort}");
+        let attentions = unit.bench.take_attentions(4);
+        assert_eq!(attentions, [Asc::REGISTRATIONS_PREEMPTED], "{abort}");
         assert!(unit.is_refused(4));
     }
 }

@@ -285,9 +285,9 @@ fn unit_attention_is_reported_to_every_dormant_command() {
     }
     bench.unit.establish_unit_attention(Asc::REPORTED_LUNS_CHANGED, None);
     finish(&mut bench, older);
-    let told = bench.unit.resume().into_iter().map(|resumed| match resumed.step {
+    let outcomes = bench.unit.resume().into_iter().map(|resumed| match resumed.step {
         Step::Done(completion) => sense(completion).asc,
         other => panic!("{other:?}"),
     });
-    assert_eq!(told.collect::<Vec<_>>(), [Asc::REPORTED_LUNS_CHANGED; 3]);
+    assert_eq!(outcomes.collect::<Vec<_>>(), [Asc::REPORTED_LUNS_CHANGED; 3]);
 }

@@ -68,9 +68,12 @@ fn information(bench: &mut Bench, list: u32) -> RodTokenInformation {
 fn token(bench: &mut Bench, lba: u64, blocks: u32) -> RodToken {
     let list = u32::from(bench.random[39]);
     good(populate(bench, list, &one_range(lba, blocks)));
-    let told = information(bench, list);
-    assert_eq!((told.service_action, told.status, told.blocks), (0x10, CopyStatus::Completed, blocks.into()));
-    *told.token.unwrap()
+    let reported = information(bench, list);
+    assert_eq!(
+        (reported.service_action, reported.status, reported.blocks),
+        (0x10, CopyStatus::Completed, blocks.into())
+    );
+    *reported.token.unwrap()
 }
 
 fn state_of(bench: &mut Bench, token: &RodToken) -> Option<Asc> {
@@ -104,19 +107,19 @@ fn list_identifier_and_segments_are_optional() {
 #[test]
 fn operating_parameters_report_limits() {
     let mut bench = Bench::new();
-    let told = OperatingParameters::decode(&good(bench.run(&cdb(0x84, 3, 0, 1024)))).unwrap();
-    assert_eq!((told.cscds, told.segments), (COPY_CSCDS_MAX, COPY_SEGMENTS_MAX));
-    assert_eq!(told.descriptors, [2, 0xe4]);
+    let reported = OperatingParameters::decode(&good(bench.run(&cdb(0x84, 3, 0, 1024)))).unwrap();
+    assert_eq!((reported.cscds, reported.segments), (COPY_CSCDS_MAX, COPY_SEGMENTS_MAX));
+    assert_eq!(reported.descriptors, [2, 0xe4]);
     let full = |cscds: u16, segments: u16| {
         let one = copy_list(1);
         let cscds = vec![one.cscds[0].clone(); cscds.into()];
         ExtendedCopyList { cscds, segments: vec![SEGMENT; segments.into()], ..one }.encode()
     };
-    good(extended_copy(&mut bench, &full(told.cscds, told.segments)));
+    good(extended_copy(&mut bench, &full(reported.cscds, reported.segments)));
     let asc = |bench: &mut Bench, list: &[u8]| sense(extended_copy(bench, list)).asc;
-    assert_eq!(asc(&mut bench, &full(told.cscds + 1, 1)), Asc::TOO_MANY_TARGET_DESCRIPTORS);
-    assert_eq!(asc(&mut bench, &full(1, told.segments + 1)), Asc::TOO_MANY_SEGMENT_DESCRIPTORS);
-    let long = vec![0; usize::try_from(told.descriptors_len).unwrap() + 17];
+    assert_eq!(asc(&mut bench, &full(reported.cscds + 1, 1)), Asc::TOO_MANY_TARGET_DESCRIPTORS);
+    assert_eq!(asc(&mut bench, &full(1, reported.segments + 1)), Asc::TOO_MANY_SEGMENT_DESCRIPTORS);
+    let long = vec![0; usize::try_from(reported.descriptors_len).unwrap() + 17];
     assert_eq!(asc(&mut bench, &long), Asc::PARAMETER_LIST_LENGTH_ERROR);
     assert_eq!(bench.copies.len(), 1);
 }
@@ -290,8 +293,8 @@ fn running_copy(bench: &mut Bench) -> (TaskId, CopyPass) {
     (task, bench.unit.join_copy(bench.nexus).unwrap())
 }
 
-fn write_leg() -> Leg {
-    Leg::Write { offset: 512, data: vec![1; 512].into() }
+fn write_leg() -> CopyIo {
+    CopyIo::Write { offset: 512, data: vec![1; 512].into() }
 }
 
 #[test]
@@ -324,19 +327,21 @@ fn end_fence(bench: &mut Bench, task: TaskId) {
 fn each_read_and_write_of_a_copy_counts_as_a_task() {
     let mut bench = Bench::new();
     let (task, pass) = running_copy(&mut bench);
-    for leg in
-        [Leg::Read { offset: 0, len: 512, granule: 512 }, write_leg(), Leg::Zero { offset: 0, len: 4096 }]
-    {
+    for leg in [
+        CopyIo::Read { offset: 0, len: 512, granule: 512 },
+        write_leg(),
+        CopyIo::Zero { offset: 0, len: 4096 },
+    ] {
         assert_eq!(bench.unit.task_count(), 1);
-        let Step::Media(op) = bench.unit.begin_leg(TaskId(900), &pass, leg) else { panic!() };
+        let Step::Media(op) = bench.unit.begin_copy_io(TaskId(900), &pass, leg) else { panic!() };
         assert_eq!(bench.unit.task_count(), 2);
         assert!(!matches!(op, MediaOp::WriteSame { unmap: false, .. }), "holes must be unmapped");
         let Step::Done(done) = bench.unit.media_done(TaskId(900), Ok(MediaReply::Done)) else { panic!() };
         assert_eq!(done.status, Status::Good);
     }
     assert!(bench.unit.copy_writes(task));
-    let beyond = Leg::Read { offset: BLOCKS * 512 - 512, len: 1024, granule: 512 };
-    assert!(matches!(bench.unit.begin_leg(TaskId(901), &pass, beyond), Step::Done(_)));
+    let beyond = CopyIo::Read { offset: BLOCKS * 512 - 512, len: 1024, granule: 512 };
+    assert!(matches!(bench.unit.begin_copy_io(TaskId(901), &pass, beyond), Step::Done(_)));
     assert_eq!(bench.unit.task_count(), 1);
 }
 
@@ -362,7 +367,7 @@ fn every_kind_of_abort_stops_copy() {
             let waits = if writes { (vec![task], vec![]) } else { (vec![], vec![task]) };
             assert_eq!((ids(&aborted.draining), ids(&aborted.reading)), waits, "{name} waits for a write");
             assert!(!bench.unit.copy_writes(task), "{name}");
-            let step = bench.unit.begin_leg(TaskId(900), &pass, write_leg());
+            let step = bench.unit.begin_copy_io(TaskId(900), &pass, write_leg());
             assert_eq!(matches!(step, Step::Aborted), shuts_out, "{name}: {step:?}");
             if !shuts_out {
                 bench.unit.media_done(TaskId(900), Ok(MediaReply::Done));
@@ -380,7 +385,7 @@ fn reservation_fences_writes_of_third_party_copy() {
     let mut bench = Bench::new();
     bench.attach(2);
     let pass = bench.unit.join_copy(NexusId(1)).unwrap();
-    assert!(matches!(bench.unit.begin_leg(TaskId(900), &pass, write_leg()), Step::Media(_)));
+    assert!(matches!(bench.unit.begin_copy_io(TaskId(900), &pass, write_leg()), Step::Media(_)));
     let mut register = [0; 24];
     register[15] = 2;
     let own = std::mem::replace(&mut bench.nexus, NexusId(2));
@@ -391,10 +396,11 @@ fn reservation_fences_writes_of_third_party_copy() {
     let Step::Fence(fence) = bench.unit.data_out(task, vec![reserve.to_vec().into()]) else { panic!() };
     assert_eq!(fence.drain, [TaskId(900)]);
     for during in [true, false] {
-        let step = bench.unit.begin_leg(TaskId(901), &pass, write_leg());
+        let step = bench.unit.begin_copy_io(TaskId(901), &pass, write_leg());
         let Step::Done(refused) = step else { panic!("{step:?}") };
         assert_eq!(refused.status, Status::ReservationConflict);
-        let read = bench.unit.begin_leg(TaskId(902), &pass, Leg::Read { offset: 0, len: 512, granule: 512 });
+        let read =
+            bench.unit.begin_copy_io(TaskId(902), &pass, CopyIo::Read { offset: 0, len: 512, granule: 512 });
         assert!(matches!(read, Step::Media(_)), "write exclusive lets others read");
         bench.unit.media_done(TaskId(902), Ok(MediaReply::Done));
         if during {
@@ -449,12 +455,12 @@ fn lun_removal_or_medium_change_stops_running_copy() {
         let mut bench = Bench::with(|config| config.removable = true);
         let (task, pass) = running_copy(&mut bench);
         assert!(bench.unit.copy_writes(task));
-        assert!(matches!(bench.unit.begin_leg(TaskId(900), &pass, write_leg()), Step::Media(_)));
+        assert!(matches!(bench.unit.begin_copy_io(TaskId(900), &pass, write_leg()), Step::Media(_)));
         change(&mut bench.unit);
         let goes_on = bench.unit.copy_writes(task);
         assert_eq!(goes_on, name == "ejected", "the command may be about other units");
         bench.unit.media_done(TaskId(900), Ok(MediaReply::Done));
-        assert!(matches!(bench.unit.begin_leg(TaskId(901), &pass, write_leg()), Step::Aborted), "{name}");
+        assert!(matches!(bench.unit.begin_copy_io(TaskId(901), &pass, write_leg()), Step::Aborted), "{name}");
         bench.unit.copy_done(task, CopyTotals::default(), Ok(()));
     }
 }
@@ -483,10 +489,13 @@ fn copy_uses_fua_or_flush_when_write_cache_is_disabled() {
     let mut bench = Bench::new();
     let pass = bench.unit.join_copy(NexusId(1)).unwrap();
     bench.unit.state.mode.write_cache = false;
-    let Step::Media(op) = bench.unit.begin_leg(TaskId(900), &pass, write_leg()) else { panic!() };
+    let Step::Media(op) = bench.unit.begin_copy_io(TaskId(900), &pass, write_leg()) else { panic!() };
     assert!(matches!(op, MediaOp::Write { force_unit_access: true, .. }));
-    let zero = Leg::Zero { offset: 0, len: 512 };
-    assert!(matches!(bench.unit.begin_leg(TaskId(901), &pass, zero), Step::Media(MediaOp::WriteSame { .. })));
+    let zero = CopyIo::Zero { offset: 0, len: 512 };
+    assert!(matches!(
+        bench.unit.begin_copy_io(TaskId(901), &pass, zero),
+        Step::Media(MediaOp::WriteSame { .. })
+    ));
     let next = bench.unit.media_done(TaskId(901), Ok(MediaReply::Done));
     assert!(matches!(next, Step::Media(MediaOp::Flush)));
 }

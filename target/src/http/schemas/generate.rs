@@ -30,25 +30,25 @@ fn definitions() -> Map<String, Value> {
         ($($module:ident::{$($name:ident),*})*) => { $($(generator.subschema_for::<$module::$name>();)*)* };
     }
     add! {
-        access::{AccessAsked, AccessChanged, AccessRules, ChangeAccess, LoginAsked, TargetLogin}
+        access::{AccessQuery, AccessChanged, AccessRules, ChangeAccess, LoginQuery, TargetLogin}
         backup::{BackupReleased, BackupRequest, Frozen}
         connections::{CloseConnection, Connections, ConnectionsClosed}
         detach::{DetachLun}
         gateways::{DrainGateway, Gateways, MoveLun}
         group::{ApplyGroup, GroupConfiguration}
-        health::{HealthAsked, ServerHealth, Status}
+        health::{HealthQuery, ServerHealth, Status}
         io::{LunLimits}
-        listing::{LunList, LunsAsked, TargetList}
+        listing::{LunList, LunsQuery, TargetList}
         model::{
-            AddFault, AddLun, AddTarget, Drain, Drained, Events, EventsAsked, Faults, FaultsRemoved, ForceAttention, ForceLun, FreezeSessions,
-            GrowLun, History, HistoryAsked, InsertMedium, Logout, LunChanged, LunName, LunRemoved, Nothing, PowerCycle,
-            RedirectTarget, Reload, Reloaded, RemoveFaults, RemoveTarget, Reservations, ReservationsAsked, Sessions,
-            SessionsHit, Snapshot, SnapshotLun, TargetChanged, TargetRedirected, Trace, TraceAsked, UpdateLun,
+            AddFault, AddLun, AddTarget, Drain, Drained, Events, EventsQuery, Faults, FaultsRemoved, ForceAttention, ForceLun, FreezeSessions,
+            GrowLun, History, HistoryQuery, InsertMedium, Logout, LunChanged, LunName, LunRemoved, Nothing, PowerCycle,
+            RedirectTarget, Reload, Reloaded, RemoveFaults, RemoveTarget, Reservations, ReservationsQuery, Sessions,
+            SessionsHit, Snapshot, SnapshotLun, TargetChanged, TargetRedirected, Trace, TraceQuery, UpdateLun,
             WhichSessions
         }
         refusal::{Body}
         save::{Save, Saved}
-        snapshots::{CreateSnapshot, DeleteSnapshot, RevertSnapshot, SnapshotChanged, SnapshotsAsked, TargetSnapshots}
+        snapshots::{CreateSnapshot, DeleteSnapshot, RevertSnapshot, SnapshotChanged, SnapshotsQuery, TargetSnapshots}
     }
     let mut definitions = generator.take_definitions(true);
     // Add aliases for the types that have two schema names in the API.

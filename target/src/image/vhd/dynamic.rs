@@ -36,7 +36,7 @@ use crate::image::chain::Backing;
 use crate::image::first_write::FirstWrite;
 use crate::image::io_slices::IoCursor;
 use crate::image::{
-    Access, BlockFile, BlockStatus, Disk, DiskError, Extent, FlushGate, Geometry, Health, Loans, Storage,
+    Access, BlockFile, BlockStatus, Disk, DiskError, Extent, FlushGate, Geometry, Health, PinCounts, Storage,
 };
 
 /// Number of block locks: more than the threads likely to allocate blocks at the same time.
@@ -61,7 +61,7 @@ pub(super) struct DynamicDisk {
     /// Whether the file was changed since the last sync began.
     pub(super) unsynced: Arc<AtomicBool>,
     /// Counts the extents in use, which pin their blocks. [`pin_index`] maps a block to its counter.
-    pins: Loans,
+    pins: PinCounts,
     pub(super) bits: Bitmaps,
     /// The parent of a differencing disk.
     pub(super) backing: Option<Backing>,
@@ -111,7 +111,7 @@ impl DynamicDisk {
             gate: FlushGate::default(),
             health: Health::new(access),
             unsynced: Arc::default(),
-            pins: Loans::new(PIN_COUNTERS),
+            pins: PinCounts::new(PIN_COUNTERS),
             bits: Bitmaps::new(shape.bitmap_len),
             metadata_end: layout.metadata_end,
             first_write,

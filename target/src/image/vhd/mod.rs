@@ -82,7 +82,7 @@ pub fn open(
         // Sync first: a killed process may have left writes in the page cache, and they must be durable
         // before any new write that depends on them.
         file.sync_data().map_err(|e| OpenError::io(Format::Vhd, "file", e))?;
-        recover::take_up(&file, access, env)?;
+        recover::recover_unflushed(&file, access, env)?;
     }
     let mut found = find_footer(&*file)?;
     if access == Access::ReadWrite && found.footer.has_saved_state() {
@@ -171,12 +171,12 @@ fn build_dynamic(
 
 /// Returns whether a killed process left unflushed changes in the sidecar journal. With
 /// [`Access::ReadWrite`], also applies them to `file`.
-pub(super) fn take_up(
+pub(super) fn recover_unflushed(
     file: &Arc<dyn BlockFile>,
     access: Access,
     env: &Arc<dyn Environment>,
 ) -> Result<bool, OpenError> {
-    recover::take_up(file, access, env)
+    recover::recover_unflushed(file, access, env)
 }
 
 /// Restores the footers and truncates the unused tail of a valid file; see [`restore_footers`]. Returns the

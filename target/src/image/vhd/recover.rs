@@ -37,7 +37,7 @@ fn failed(error: io::Error) -> OpenError {
 
 /// Returns whether a killed process left unflushed changes in the sidecar journal. With
 /// [`Access::ReadWrite`], also applies them to `file`.
-pub(super) fn take_up(
+pub(super) fn recover_unflushed(
     file: &Arc<dyn BlockFile>,
     access: Access,
     env: &Arc<dyn Environment>,

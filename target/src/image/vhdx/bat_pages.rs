@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 
 use super::bat::{Entry, PAGE_ENTRIES, PAGE_LEN};
 use super::{MIB, le};
-use crate::image::{BlockFile, Remnant};
+use crate::image::{BlockFile, MetadataSidecar};
 use crate::limits::MAX_VHDX_BAT_PAGES;
 
 const SHARDS: usize = 16;
@@ -36,7 +36,7 @@ pub(super) struct BatPages {
     changed: Vec<AtomicU64>,
     dirty: Mutex<Dirty>,
     /// The sidecar file that receives changed pages, and the offset added to page numbers in that file.
-    remnant: Option<(Arc<Remnant>, u64)>,
+    sidecar: Option<(Arc<MetadataSidecar>, u64)>,
 }
 
 /// Where the pages are in the file.
@@ -120,21 +120,21 @@ impl BatPages {
             shards: (0..SHARDS).map(|_| Shard::default()).collect(),
             changed: (0..pages.div_ceil(64)).map(|_| AtomicU64::new(0)).collect(),
             dirty: Mutex::default(),
-            remnant: None,
+            sidecar: None,
         }
     }
 
     /// Makes the cache copy each changed page to the sidecar file, where page `n` is stored as `first + n`.
-    pub(super) fn with_sidecar(mut self, remnant: &Option<Arc<Remnant>>, first: u64) -> Self {
-        self.remnant = remnant.clone().map(|remnant| (remnant, first));
+    pub(super) fn with_sidecar(mut self, sidecar: &Option<Arc<MetadataSidecar>>, first: u64) -> Self {
+        self.sidecar = sidecar.clone().map(|sidecar| (sidecar, first));
         self
     }
 
     /// Writes a changed page to the sidecar file. `old` holds the previous values of the modified entries,
     /// which start at index `changed`. The page must be locked.
     fn keep(&self, page: u32, entries: &[u64; PAGE_ENTRIES], changed: usize, old: &[u64]) {
-        if let Some((remnant, first)) = &self.remnant {
-            remnant.keep(first + u64::from(page), entries, changed, old);
+        if let Some((sidecar, first)) = &self.sidecar {
+            sidecar.keep(first + u64::from(page), entries, changed, old);
         }
     }
 

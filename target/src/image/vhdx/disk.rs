@@ -14,7 +14,7 @@ use super::bat_pages::{BatPages, ChangeError, Lookup};
 use super::container::{Container, Reserved};
 use super::flush::Writer;
 use super::inspect::link_of;
-use super::recover::{recover, sidecar_for, table_pages, take_up};
+use super::recover::{recover, recover_unflushed, sidecar_for, table_pages};
 use super::space::Space;
 use super::trim::ContentLayout;
 use super::{MIB, transfer};
@@ -23,7 +23,7 @@ use crate::image::chain::Backing;
 use crate::image::provisional::is_merging;
 use crate::image::{
     Access, BlockFile, BlockStatus, Disk, DiskError, Environment, FlushGate, Format, Geometry, Health,
-    Lineage, Loans, OpenError, Remnant, Storage,
+    Lineage, MetadataSidecar, OpenError, PinCounts, Storage,
 };
 use crate::limits::MAX_VHDX_FREE_PLACES;
 
@@ -51,7 +51,7 @@ pub(super) struct Vhdx {
     /// Length of the file when it was opened. Entries in BAT pages that have not changed since then must
     /// point below this offset.
     opened_len: u64,
-    pub(super) remnant: Option<Arc<Remnant>>,
+    pub(super) sidecar: Option<Arc<MetadataSidecar>>,
     pub(super) bat: BatPages,
     /// The sector bitmaps of a differencing disk.
     pub(super) bitmaps: BatPages,
@@ -62,7 +62,7 @@ pub(super) struct Vhdx {
     pub(super) space: Space,
     stripes: Vec<RwLock<()>>,
     /// Counts the `Extent`s in use, which pin their blocks. `pin_index` maps a block to its counter.
-    pins: Loans,
+    pins: PinCounts,
     pub(super) gate: FlushGate,
     pub(super) writer: Mutex<Writer>,
     /// Whether the VHDX headers have been updated, as required before the first write after the image was
@@ -86,7 +86,7 @@ pub fn open(
     lineage: &Lineage,
 ) -> Result<Arc<dyn Disk>, OpenError> {
     if access == Access::ReadWrite {
-        take_up(&file, access, env)?;
+        recover_unflushed(&file, access, env)?;
     }
     Ok(Arc::new(Vhdx::open(file, access, env, lineage)?))
 }
@@ -158,14 +158,14 @@ impl Vhdx {
             thin: !metadata.fixed,
             read_only: access == Access::ReadOnly,
         };
-        let remnant = (access == Access::ReadWrite).then(|| Arc::new(sidecar_for(&file, &container)));
+        let sidecar = (access == Access::ReadWrite).then(|| Arc::new(sidecar_for(&file, &container)));
         let bat = BatPages::new(Arc::clone(&file), container.regions.bat.start, shape.entries())
-            .with_sidecar(&remnant, 0);
+            .with_sidecar(&sidecar, 0);
         let chunks = if backing.is_some() { shape.chunks() } else { 0 };
         let bitmaps =
-            BatPages::bitmaps(Arc::clone(&file), chunks).with_sidecar(&remnant, table_pages(&shape));
+            BatPages::bitmaps(Arc::clone(&file), chunks).with_sidecar(&sidecar, table_pages(&shape));
         Ok(Self {
-            remnant,
+            sidecar,
             committing: AtomicBool::new(false),
             bitmaps,
             new_bitmap: Mutex::new(()),
@@ -181,7 +181,7 @@ impl Vhdx {
             bat,
             space: Space::new(shape.block_size(), len, next),
             stripes: (0..STRIPES).map(|_| RwLock::new(())).collect(),
-            pins: Loans::new(PIN_COUNTERS),
+            pins: PinCounts::new(PIN_COUNTERS),
             gate: FlushGate::default(),
             writer: Mutex::new(Writer::new(container.headers, container.ring, len)),
             started: Arc::default(),

@@ -15,7 +15,7 @@ use super::log_entry::{PageImage, Ring};
 use super::log_writer::LogWriter;
 use super::writers;
 use crate::image::provisional::after_close;
-use crate::image::remnant::Mark;
+use crate::image::sidecar::Mark;
 use crate::image::{Access, Disk, DiskError, is_provisional};
 use crate::limits::{MAX_VHDX_DIRTY_PAGES, MAX_VHDX_FREED};
 
@@ -143,8 +143,8 @@ impl Vhdx {
             writer.log = None;
             return started;
         }
-        if let Some(remnant) = &self.remnant {
-            remnant.begin(Mark { session: name, boot: self.env.boot_id(), flush: number });
+        if let Some(sidecar) = &self.sidecar {
+            sidecar.begin(Mark { session: name, boot: self.env.boot_id(), flush: number });
         }
         writers::register(data_write, &self.started);
         Ok(())
@@ -193,7 +193,7 @@ impl Vhdx {
         // Check for dirty pages (`is_volatile`) both before and after reading `committing`. A single check
         // could miss them, because a concurrent flush empties the dirty set, and refills it on failure.
         let changed = || self.is_volatile() || self.committing.load(Ordering::SeqCst) || self.is_volatile();
-        self.remnant.as_ref().is_some_and(|remnant| remnant.has_failed()) && changed()
+        self.sidecar.as_ref().is_some_and(|sidecar| sidecar.has_failed()) && changed()
     }
 
     fn flush_now(&self) -> Result<(), DiskError> {
@@ -296,7 +296,7 @@ impl Vhdx {
         let (file, last_length) = (self.file.as_ref(), self.space.last_length());
         let durable_len = writer.durable_len;
         let Some(log) = &mut writer.log else { return Ok(()) };
-        if let Some(Err(error)) = self.remnant.as_ref().map(|remnant| remnant.flushes(log.next())) {
+        if let Some(Err(error)) = self.sidecar.as_ref().map(|sidecar| sidecar.flushes(log.next())) {
             tracing::warn!(%error, "unflushed writes would be lost if this process were killed");
         }
         log.append(file, images, durable_len, last_length).map_err(|e| self.fail(e))
@@ -360,8 +360,8 @@ impl Vhdx {
             self.sync(&mut writer)?;
             self.mark_closed(&mut writer)?;
             writer.log = None;
-            if let Some(remnant) = &self.remnant {
-                remnant.end();
+            if let Some(sidecar) = &self.sidecar {
+                sidecar.end();
             }
         }
         // Only warn if truncation fails. An unused tail is harmless: new blocks are allocated after it.

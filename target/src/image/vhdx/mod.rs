@@ -32,7 +32,7 @@
 //!    was written since the last one began, so under load one sync serves the log of one flush and the
 //!    payload of the next. It logs the bitmaps before the BAT, and the BAT from its end, because a chunk's
 //!    bitmap entry follows the entries of its blocks.
-//! 7. *Process kill*: the unflushed pages are recovered from the sidecar ([`super::remnant`]) through the
+//! 7. *Process kill*: the unflushed pages are recovered from the sidecar ([`super::sidecar`]) through the
 //!    killed session's log, before anything else is done. The sidecar is kept until all of them are in place.
 //! 8. *Close*: flush, write the pages in place, sync, and clear the log GUID in both headers.
 //!
@@ -80,8 +80,12 @@ pub use edit::{expect_parent, resize, set_identity, set_parent};
 pub(super) use inspect::is_unclosed;
 pub use inspect::{identity, inspect, link};
 pub use pack::compact;
-pub use recover::take_up;
+pub use recover::recover_unflushed;
 pub(super) use recover::{is_recoverable, stamp};
+
+// Released names.
+#[doc(hidden)]
+pub use self::recover_unflushed as take_up;
 
 /// The signature at the start of a VHDX file (MS-VHDX 2.2.1).
 pub const SIGNATURE: &[u8; 8] = b"vhdxfile";

@@ -1,5 +1,5 @@
 //! Recovers a file that was not closed: replays its log and, after a process kill, applies the unflushed
-//! table pages from the sidecar ([`crate::image::remnant`]).
+//! table pages from the sidecar ([`crate::image::sidecar`]).
 //!
 //! Recovery finishes the killed process's write session: the pages go through that session's log in normal
 //! flush order, and stay in the sidecar until all are durable in place. Recovery can therefore be repeated
@@ -17,7 +17,7 @@ use super::log_entry::PageImage;
 use super::log_writer::LogWriter;
 use super::trim::ContentLayout;
 use super::{MIB, le};
-use crate::image::remnant::{self, Mark, Remnant};
+use crate::image::sidecar::{self, Mark, MetadataSidecar};
 use crate::image::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind};
 
 /// Number of header updates needed to replay the log, start writing and close the image.
@@ -85,15 +85,15 @@ pub(super) fn table_pages(shape: &Shape) -> u64 {
 }
 
 /// Creates the sidecar state for `file`.
-pub(super) fn sidecar_for(file: &Arc<dyn BlockFile>, container: &Container) -> Remnant {
+pub(super) fn sidecar_for(file: &Arc<dyn BlockFile>, container: &Container) -> MetadataSidecar {
     let shape = &container.shape;
     let bitmaps = if shape.is_differencing() { shape.chunks() * BITMAP_PAGES } else { 0 };
-    Remnant::new(Arc::clone(file), table_pages(shape) + bitmaps).stamped_at(STAMP_AT)
+    MetadataSidecar::new(Arc::clone(file), table_pages(shape) + bitmaps).stamped_at(STAMP_AT)
 }
 
 /// Reads the session ID that links `file` to its sidecar. It remains if the file was not closed cleanly.
 pub(in crate::image) fn stamp(file: &dyn BlockFile) -> Option<Uuid> {
-    Some(remnant::read_stamp(file, STAMP_AT).ok()?.0).filter(|session| !session.is_nil())
+    Some(sidecar::read_stamp(file, STAMP_AT).ok()?.0).filter(|session| !session.is_nil())
 }
 
 /// Returns whether a killed process left unflushed BAT or bitmap changes in the sidecar file. With
@@ -101,17 +101,17 @@ pub(in crate::image) fn stamp(file: &dyn BlockFile) -> Option<Uuid> {
 ///
 /// # Errors
 /// Fails if the file's structures are invalid, or on an I/O error. The sidecar is kept for another attempt.
-pub fn take_up(
+pub fn recover_unflushed(
     file: &Arc<dyn BlockFile>,
     access: Access,
     env: &Arc<dyn Environment>,
 ) -> Result<bool, OpenError> {
     let container = Container::read(file)?;
-    let remnant = sidecar_for(file, &container);
+    let sidecar = sidecar_for(file, &container);
     let session = container.headers.current().log;
     let pages = match &container.replay {
         Some(replay) => {
-            remnant.go_on(Mark { session, boot: env.boot_id(), flush: replay.newest() }).map_err(failed)?
+            sidecar.resume(Mark { session, boot: env.boot_id(), flush: replay.newest() }).map_err(failed)?
         }
         None => Vec::new(),
     };
@@ -124,7 +124,7 @@ pub fn take_up(
         return Ok(false);
     }
     tracing::info!(pages = pages.len(), "recovering unflushed writes of a VHDX that was not closed");
-    end_session(file, container, &remnant, &pages, &**env).map_err(failed)?;
+    end_session(file, container, &sidecar, &pages, &**env).map_err(failed)?;
     let container = Container::read(file)?;
     truncate_tail(&**file, &container).map_err(failed)?;
     Ok(true)
@@ -138,15 +138,15 @@ pub(in crate::image) fn is_recoverable(
     let container = Container::read(file)?;
     let session = container.headers.current().log;
     let Some(replay) = &container.replay else { return Ok(session.is_nil()) };
-    let remnant = sidecar_for(file, &container);
-    remnant.go_on(Mark { session, boot: env.boot_id(), flush: replay.newest() }).map_err(failed)?;
-    Ok(remnant.is_open())
+    let sidecar = sidecar_for(file, &container);
+    sidecar.resume(Mark { session, boot: env.boot_id(), flush: replay.newest() }).map_err(failed)?;
+    Ok(sidecar.is_open())
 }
 
 fn end_session(
     file: &Arc<dyn BlockFile>,
     mut container: Container,
-    remnant: &Remnant,
+    sidecar: &MetadataSidecar,
     pages: &[u64],
     env: &dyn Environment,
 ) -> io::Result<()> {
@@ -159,10 +159,10 @@ fn end_session(
     })?;
     let len = file.len()?;
     let mut left =
-        KilledSession { file: &**file, container: &container, len, remnant, pages, log: replay.log() };
+        KilledSession { file: &**file, container: &container, len, sidecar, pages, log: replay.log() };
     left.flush()?;
     container.headers.update(&**file, |header| header.log = Uuid::nil())?;
-    remnant.end();
+    sidecar.end();
     Ok(())
 }
 
@@ -172,7 +172,7 @@ struct KilledSession<'a> {
     container: &'a Container,
     /// Length of the file.
     len: u64,
-    remnant: &'a Remnant,
+    sidecar: &'a MetadataSidecar,
     /// The numbers of the pages in the sidecar, in order.
     pages: &'a [u64],
     log: LogWriter,
@@ -193,9 +193,9 @@ impl KilledSession<'_> {
     /// Logs `pages` as one entry, then writes them in place.
     fn log_pages(&mut self, pages: &[u64]) -> io::Result<()> {
         let image =
-            |page: &u64| Ok(PageImage { offset: self.place_of(*page)?, bytes: self.remnant.page(*page)? });
+            |page: &u64| Ok(PageImage { offset: self.place_of(*page)?, bytes: self.sidecar.page(*page)? });
         let images = pages.iter().map(image).collect::<io::Result<Vec<_>>>()?;
-        self.remnant.flushes(self.log.next())?;
+        self.sidecar.flushes(self.log.next())?;
         self.log.append(self.file, images.iter(), self.len, self.len.next_multiple_of(MIB))?;
         self.file.sync_data()?;
         self.log.synced();
@@ -217,7 +217,7 @@ impl KilledSession<'_> {
         let index = shape.bitmap_index(bitmap_page / BITMAP_PAGES);
         let (page, entry) = (index / PAGE_ENTRIES as u64, index % PAGE_ENTRIES as u64);
         let bytes = if self.pages.binary_search(&page).is_ok() {
-            self.remnant.page(page)?
+            self.sidecar.page(page)?
         } else {
             let mut bytes = Box::new([0; PAGE_LEN]);
             self.file.read_exact_at(&mut bytes[..], of_table(page))?;

@@ -11,7 +11,7 @@ use crate::settings::login::LoginKeys;
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct AccessAsked {
+pub(crate) struct AccessQuery {
     /// The target; optional if there is only one.
     pub(crate) target: Option<String>,
     /// Select the rules for discovery sessions instead of a target's rules.
@@ -150,7 +150,7 @@ pub(crate) struct AccessChanged {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct LoginAsked {
+pub(crate) struct LoginQuery {
     /// The target; optional if there is only one.
     pub(crate) target: Option<String>,
 }

@@ -245,7 +245,7 @@ pub struct Logout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct TraceAsked {
+pub struct TraceQuery {
     /// The session's handle (TSIH).
     pub session: u16,
     /// Return only PDUs whose `number` is greater than this.
@@ -279,7 +279,7 @@ pub struct Drain {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct ReservationsAsked {
+pub struct ReservationsQuery {
     /// The LUN to report. Defaults to all LUNs that have registrations.
     pub lun: Option<String>,
 }
@@ -290,7 +290,7 @@ pub struct ReservationsAsked {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct HistoryAsked {
+pub struct HistoryQuery {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// Number of most recent entries; absent: 100.
@@ -305,7 +305,7 @@ pub struct HistoryAsked {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct EventsAsked {
+pub struct EventsQuery {
     /// Return only events whose `number` is greater than this.
     pub after: Option<u64>,
     /// Seconds to wait for a new event if there is none to return.

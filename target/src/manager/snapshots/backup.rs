@@ -13,7 +13,7 @@ use crate::device::MediumChange;
 use crate::image::{BlockFile as _, Disk as _, DiskFormat, Environment as _, Format};
 use crate::lun::health::State;
 use crate::manager::changes::{BeginChangeError, Change, Scope};
-use crate::manager::refusal::Refusal;
+use crate::manager::refusal::ApiError;
 use crate::manager::state::{Manager, Named};
 use crate::server::ServerHandle;
 use crate::settings::lun::LunSettings;
@@ -59,8 +59,8 @@ impl Selection {
     }
 }
 
-fn refused(lun: &LunAddress, reason: impl std::fmt::Display) -> Refusal {
-    Refusal::conflict(format!(
+fn refused(lun: &LunAddress, reason: impl std::fmt::Display) -> ApiError {
+    ApiError::conflict(format!(
         "LUN {lun} cannot be backed up: {reason}. No backup was made; leave the LUN out with `--exclude {lun}`"
     ))
 }
@@ -72,9 +72,9 @@ fn units(luns: &[Named]) -> Vec<Named> {
 }
 
 impl Manager {
-    fn selection(&self, request: &BackupRequest) -> Result<Selection, Refusal> {
+    fn selection(&self, request: &BackupRequest) -> Result<Selection, ApiError> {
         if !is_backup(&format!("{}00000000", backup_prefix(&request.series))) {
-            return Err(Refusal::malformed("`series` must be eight hexadecimal digits"));
+            return Err(ApiError::malformed("`series` must be eight hexadecimal digits"));
         }
         let scope = |text: &String| match self.failed_at(text) {
             Some(address) => Ok(Scope::Lun(address)),
@@ -83,7 +83,7 @@ impl Manager {
             }
             None => self.target(Some(text)).map(Scope::Target),
         };
-        let scopes = |texts: &[String]| texts.iter().map(scope).collect::<Result<_, Refusal>>();
+        let scopes = |texts: &[String]| texts.iter().map(scope).collect::<Result<_, ApiError>>();
         Ok(Selection { only: scopes(&request.only)?, exclude: scopes(&request.exclude)? })
     }
 
@@ -94,7 +94,7 @@ impl Manager {
 
     /// Waits until no other change involves the LUNs that `find` returns, then begins a `Change` on those
     /// LUNs.
-    async fn wait_for(&self, find: impl Fn() -> Vec<Named>) -> Result<(Vec<Named>, Change<'_>), Refusal> {
+    async fn wait_for(&self, find: impl Fn() -> Vec<Named>) -> Result<(Vec<Named>, Change<'_>), ApiError> {
         let scopes = |luns: &[Named]| luns.iter().flat_map(Named::touched).collect::<Vec<_>>();
         let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
         loop {
@@ -166,9 +166,9 @@ impl Manager {
         }
     }
 
-    pub(crate) async fn freeze_luns(self: Arc<Self>, request: BackupRequest) -> Result<Frozen, Refusal> {
+    pub(crate) async fn freeze_luns(self: Arc<Self>, request: BackupRequest) -> Result<Frozen, ApiError> {
         let selection = self.selection(&request)?;
-        let check = |luns: &[Named]| -> Result<Vec<(Named, Method)>, Refusal> {
+        let check = |luns: &[Named]| -> Result<Vec<(Named, Method)>, ApiError> {
             if let Some((at, lun)) = self.failed_luns().iter().find(|(at, _)| selection.has(at)) {
                 return Err(refused(at, format_args!("it is not served: {}", lun.reason)));
             }
@@ -185,15 +185,15 @@ impl Manager {
         let (luns, _under_way) = self.wait_for(|| self.selected_luns(&selection)).await?;
         let units = check(&luns)?;
         if units.is_empty() || units.len() > LUNS_MAX {
-            return Err(Refusal::conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "a backup has 1 to {LUNS_MAX} LUNs, and {} are selected",
                 units.len()
             )));
         }
         let disks = describe(&units, &self.server)?;
         let spec = self.restorable(&luns, &units, &disks, &selection)?;
-        let config = config::save(&spec).map_err(Refusal::conflict)?;
-        let tag = random_tag().map_err(|error| Refusal::failed(error.to_string()))?;
+        let config = config::save(&spec).map_err(ApiError::conflict)?;
+        let tag = random_tag().map_err(|error| ApiError::failed(error.to_string()))?;
         let (name, created) = (backup_prefix(&request.series) + &tag, HostEnvironment.unix_time());
         let frozen = self.freeze_units(&units, &name, created).await.and_then(|()| {
             units
@@ -210,7 +210,12 @@ impl Manager {
         Ok(Frozen { created, config, luns, notes: Vec::from_iter(web) })
     }
 
-    async fn freeze_units(&self, units: &[(Named, Method)], name: &str, created: u64) -> Result<(), Refusal> {
+    async fn freeze_units(
+        &self,
+        units: &[(Named, Method)],
+        name: &str,
+        created: u64,
+    ) -> Result<(), ApiError> {
         let (mut members, mut guests) = (Vec::new(), Vec::new());
         for (named, method) in units {
             match method {
@@ -243,7 +248,7 @@ impl Manager {
         method: Method,
         name: &str,
         disk: SavedDisk,
-    ) -> Result<FrozenLun, Refusal> {
+    ) -> Result<FrozenLun, ApiError> {
         let (lun, format) = (&named.lun, named.lun.image().format);
         let files = lun.files(&self.parents);
         let path = match method {
@@ -251,7 +256,7 @@ impl Manager {
             Method::Reflink => freeze::copy_of(lun, name),
             Method::ReadOnly => lun.path.clone(),
         };
-        let failed = |error: std::io::Error| Refusal::failed(format!("{}: {error}", path.display()));
+        let failed = |error: std::io::Error| ApiError::failed(format!("{}: {error}", path.display()));
         let inode = match files.first() {
             // Take the inode from the open file, because the path may refer to a different file by now.
             Some(file) if method == Method::ReadOnly => file.key().map(|key| key.inode),
@@ -279,7 +284,7 @@ impl Manager {
         units: &[(Named, Method)],
         disks: &[SavedDisk],
         selection: &Selection,
-    ) -> Result<ServeSpec, Refusal> {
+    ) -> Result<ServeSpec, ApiError> {
         let mut spec = self.configuration.current();
         spec.set_access(None, self.access(None)?);
         spec.targets = self.inventory().values().map(|target| target.spec()).collect();
@@ -296,7 +301,7 @@ impl Manager {
             let image = LunSettings {
                 read_only: lun.disk.geometry().read_only,
                 removable: properties.removable,
-                serial: serial.map(|serial| serial.parse()).transpose().map_err(Refusal::failed)?,
+                serial: serial.map(|serial| serial.parse()).transpose().map_err(ApiError::failed)?,
                 identity: properties.identity,
                 write_through: properties.write_through,
                 cache: lun.cache(),
@@ -315,7 +320,7 @@ impl Manager {
     pub(crate) async fn release_backup(
         self: Arc<Self>,
         request: BackupRequest,
-    ) -> Result<BackupReleased, Refusal> {
+    ) -> Result<BackupReleased, ApiError> {
         Ok(BackupReleased { notes: self.release(&self.selection(&request)?, &request).await })
     }
 
@@ -338,7 +343,7 @@ impl Manager {
             // Delete the newest snapshot first, because a snapshot on a side branch must be deleted before
             // its parent.
             for name in entries.into_iter().rev().map(|entry| entry.name).filter(is_spent) {
-                if let Err(Refusal { reason, .. }) = self.delete_spent(&named, &name).await {
+                if let Err(ApiError { reason, .. }) = self.delete_spent(&named, &name).await {
                     notes.push(format!("snapshot {name} stays until a later backup can delete it: {reason}"));
                 }
             }
@@ -346,7 +351,7 @@ impl Manager {
         notes
     }
 
-    async fn delete_spent(&self, named: &Named, name: &str) -> Result<(), Refusal> {
+    async fn delete_spent(&self, named: &Named, name: &str) -> Result<(), ApiError> {
         let (_, change) = self.wait_for(|| vec![named.clone()]).await?;
         self.delete_own_snapshot(self.still(named.clone())?, &change, name).await
     }
@@ -354,7 +359,7 @@ impl Manager {
 
 /// Reads the state of each LUN, and gives each LUN a name that is unique even on a case-insensitive file
 /// system.
-fn describe(units: &[(Named, Method)], server: &ServerHandle) -> Result<Vec<SavedDisk>, Refusal> {
+fn describe(units: &[(Named, Method)], server: &ServerHandle) -> Result<Vec<SavedDisk>, ApiError> {
     let mut taken = BTreeSet::new();
     let disk = |(named, _): &(Named, Method)| {
         let (lun, geometry) = (&named.lun, named.lun.disk.geometry());

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct SnapshotsAsked {
+pub(crate) struct SnapshotsQuery {
     /// List only this target's snapshots.
     pub(crate) target: Option<String>,
 }

@@ -11,12 +11,12 @@ use lunkeep_common::scsi::{Sense, Status};
 /// Describes a PDU, given without digests.
 pub fn text(bytes: &Bytes, from_initiator: bool) -> String {
     let Some(raw) = raw(bytes) else { return "shorter than a header".into() };
-    let told = if from_initiator {
+    let description = if from_initiator {
         InitiatorPdu::decode(raw).map(|pdu| (pdu.header.name(), of_initiator(&pdu), pdu.data.len()))
     } else {
         TargetPdu::decode(raw).map(|pdu| (pdu.header.name(), of_target(&pdu), pdu.data.len()))
     };
-    match told {
+    match description {
         Ok((name, words, 0)) => format!("{name}{words}"),
         Ok((name, words, data)) => format!("{name}{words}, data {data}"),
         Err(error) => format!("malformed: {error}"),
@@ -164,19 +164,20 @@ mod tests {
     fn command_text_shows_block_range_and_reservation_keys() {
         let write =
             pdu(&[(0, &[1, 0xa1]), (16, &[0, 0, 0, 9]), (32, &[0x2a, 0, 0, 0, 1, 0, 0, 0, 8, 0])], &[7; 5]);
-        let told = text(&write, true);
+        let description = text(&write, true);
         assert!(
-            told.starts_with("SCSI Command itt 9 ") && told.contains("WRITE(10), block 256, count 8"),
-            "{told}"
+            description.starts_with("SCSI Command itt 9 ")
+                && description.contains("WRITE(10), block 256, count 8"),
+            "{description}"
         );
-        assert!(told.ends_with(", data 5"), "{told}");
+        assert!(description.ends_with(", data 5"), "{description}");
         let mut list = [0; 24];
         (list[7], list[15]) = (0xb, 0xa);
         let preempt = pdu(&[(0, &[1, 0xa1]), (32, &[0x5f, 5, 5, 0, 0, 0, 0, 0, 24, 0])], &list);
-        let told = text(&preempt, true);
+        let description = text(&preempt, true);
         assert!(
-            told.contains("type 5, key 0x000000000000000b, service action key 0x000000000000000a"),
-            "{told}"
+            description.contains("type 5, key 0x000000000000000b, service action key 0x000000000000000a"),
+            "{description}"
         );
     }
 

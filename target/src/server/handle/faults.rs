@@ -8,7 +8,7 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Asc;
 
 use super::sessions::closed_by;
-use super::{ChangeError, ServerHandle, Which, find};
+use super::{ChangeError, ServerHandle, SessionSelector, find};
 use crate::iscsi::faults::{Fault, FaultStatus, InjectedConnectionFault, TooManyFaults};
 use crate::iscsi::session::SessionHandle;
 use crate::store::LunStateError;
@@ -83,26 +83,26 @@ impl ServerHandle {
             initiator.is_none_or(|name| *name == session.initiator.name)
                 && session.view.now().all().any(|other| Arc::ptr_eq(other, &unit))
         });
-        let told = sessions.map(|session| unit.lock().tell(session.nexus, asc)).count();
+        let notified = sessions.map(|session| unit.lock().add_unit_attention(session.nexus, asc)).count();
         self.log_fault(format_args!("{target}/{number}"), "", format_args!("unit attention {asc:?}"));
-        Ok(told)
+        Ok(notified)
     }
 
     /// Resets every connection of these sessions without notice. Unless a connection can be recovered, this
     /// is an I_T nexus loss. Returns the number of sessions.
     #[must_use]
-    pub fn disconnect(&self, which: &Which) -> usize {
+    pub fn disconnect(&self, which: &SessionSelector) -> usize {
         self.disturb(which, InjectedConnectionFault::Cut, "connections dropped")
     }
 
     /// Stops reading and sending on every connection of these sessions for `time`. I/O in flight continues.
     /// Returns the number of sessions.
     #[must_use]
-    pub fn freeze(&self, which: &Which, time: Duration) -> usize {
+    pub fn freeze(&self, which: &SessionSelector, time: Duration) -> usize {
         self.disturb(which, InjectedConnectionFault::Silent(Instant::now() + time), "connections frozen")
     }
 
-    fn disturb(&self, which: &Which, disturbance: InjectedConnectionFault, text: &str) -> usize {
+    fn disturb(&self, which: &SessionSelector, disturbance: InjectedConnectionFault, text: &str) -> usize {
         let sessions = self.which(which);
         for session in &sessions {
             session.disturb(disturbance);
@@ -167,14 +167,14 @@ impl ServerHandle {
     fn log_fault(&self, subject: impl ToString, initiator: impl ToString, text: impl ToString) {
         let text = text.to_string();
         tracing::warn!(subject = subject.to_string(), initiator = initiator.to_string(), %text, "a fault was injected or removed");
-        self.shared.events.tell(EventKind::Fault, subject, initiator, text);
+        self.shared.events.record(EventKind::Fault, subject, initiator, text);
     }
 
     /// The sessions that a selector matches.
-    pub(super) fn which(&self, which: &Which) -> Vec<Arc<SessionHandle>> {
+    pub(super) fn which(&self, which: &SessionSelector) -> Vec<Arc<SessionHandle>> {
         match which {
-            Which::Target(target) => self.sessions_of(target),
-            Which::Session(tsih) => {
+            SessionSelector::Target(target) => self.sessions_of(target),
+            SessionSelector::Session(tsih) => {
                 self.shared.sessions.all().into_iter().filter(|session| session.tsih == *tsih).collect()
             }
         }

@@ -51,7 +51,7 @@ impl ServerHandle {
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
         if unit.throttle.limits() != limits {
             unit.throttle.set(limits);
-            self.shared.events.tell(
+            self.shared.events.record(
                 EventKind::Configuration,
                 format!("{target}/{number}"),
                 "",

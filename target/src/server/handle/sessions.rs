@@ -21,7 +21,7 @@ const END_MARGIN: Duration = Duration::from_secs(5);
 
 /// Selects sessions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Which {
+pub enum SessionSelector {
     /// All sessions of one target.
     Target(IscsiName),
     /// The session with this TSIH.
@@ -53,7 +53,7 @@ impl ServerHandle {
     /// existing sessions like [`ServerHandle::request_logout`].
     pub async fn drain(&self, within: Option<u16>) -> LoggedOut {
         self.refuse_logins();
-        self.shared.events.tell(EventKind::Configuration, "", "", "draining: logins are refused");
+        self.shared.events.record(EventKind::Configuration, "", "", "draining: logins are refused");
         self.end_sessions(self.shared.sessions.all(), within).await
     }
 
@@ -76,7 +76,7 @@ impl ServerHandle {
     /// Accepts new sessions again.
     pub fn end_drain(&self) {
         if self.shared.draining.swap(false, Ordering::SeqCst) {
-            self.shared.events.tell(EventKind::Configuration, "", "", "logins are accepted again");
+            self.shared.events.record(EventKind::Configuration, "", "", "logins are accepted again");
         }
     }
 
@@ -88,7 +88,7 @@ impl ServerHandle {
 
     /// Requests a logout within `within` seconds (default [`LOGOUT_SECONDS`]), drops the sessions that
     /// remain, and waits for them to close. The initiators may log in again.
-    pub async fn request_logout(&self, which: &Which, within: Option<u16>) -> LoggedOut {
+    pub async fn request_logout(&self, which: &SessionSelector, within: Option<u16>) -> LoggedOut {
         self.end_sessions(self.which(which), within).await
     }
 
@@ -137,7 +137,7 @@ impl ServerHandle {
         };
         drop(change_lock);
         tracing::info!(target = %name, sessions = sessions.len(), "target removed");
-        self.shared.events.tell(EventKind::Configuration, name, "", "target removed");
+        self.shared.events.record(EventKind::Configuration, name, "", "target removed");
         let mut remaining = Remaining(sessions.iter().map(|session| session.closed.subscribe()).collect());
         let others: usize = held.iter().map(|(_, others)| others.len()).sum();
         let mut elsewhere = Remaining(

@@ -84,7 +84,7 @@ impl ServerHandle {
         }
         drop(change_lock);
         tracing::info!(target = %name, sessions = sessions.len(), "target changed");
-        self.shared.events.tell(EventKind::Configuration, name, "", "target changed");
+        self.shared.events.record(EventKind::Configuration, name, "", "target changed");
         Ok(Excluded(sessions))
     }
 

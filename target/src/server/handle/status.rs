@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort, Tsih};
 
-use super::{ServerHandle, Which};
+use super::{ServerHandle, SessionSelector};
 use crate::device::reservation::Record;
 use crate::iscsi::config::{PortalGroups, Redirect};
 use crate::iscsi::trace::{TooManyTraces, Traced};
@@ -117,7 +117,7 @@ impl ServerHandle {
         wait: Duration,
     ) -> Result<Option<Traced>, TooManyTraces> {
         let find = || {
-            let session = self.which(&Which::Session(tsih)).pop()?;
+            let session = self.which(&SessionSelector::Session(tsih)).pop()?;
             Some((session.tap.clone(), session.closed.subscribe()))
         };
         self.shared.traces.poll(tsih, after, wait, find).await

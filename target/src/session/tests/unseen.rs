@@ -13,7 +13,7 @@ fn known(peer: &mut Peer, first: u32, count: u32, exp_stat_sn: u32) -> (Vec<Task
     requests.unzip()
 }
 
-fn tell(peer: &mut Peer, task: TaskHandle, asc: Asc) {
+fn add_unit_attention(peer: &mut Peer, task: TaskHandle, asc: Asc) {
     peer.session.complete(task, TaskResult::check_condition(Sense::unit_attention(asc)));
 }
 
@@ -22,7 +22,7 @@ fn unit_attention_counts_as_seen_once_status_is_acknowledged() {
     let mut peer = Peer::normal();
     let (first, seen) = known(&mut peer, 1, 1, 100);
     assert_eq!(seen, [true]);
-    tell(&mut peer, first[0], Asc::REPORTED_LUNS_CHANGED);
+    add_unit_attention(&mut peer, first[0], Asc::REPORTED_LUNS_CHANGED);
     assert_eq!(known(&mut peer, 2, 1, 100).1, [false], "unit attention counted as seen before being sent");
     peer.sent_one();
     assert_eq!(known(&mut peer, 3, 1, 100).1, [false], "unit attention counted as seen without an ack");
@@ -37,7 +37,7 @@ fn unit_attention_counts_as_seen_once_status_is_acknowledged() {
 fn unit_attention_tracking_ignores_lun_addressing_method() {
     let mut peer = Peer::normal();
     let (first, _) = known(&mut peer, 1, 1, 100);
-    tell(&mut peer, first[0], Asc::REPORTED_LUNS_CHANGED);
+    add_unit_attention(&mut peer, first[0], Asc::REPORTED_LUNS_CHANGED);
     let command = peer.command(2, 0);
     peer.send(ScsiCommand { lun: Lun(command.lun.0 | 0b01 << 62), ..command }, &[]);
     let Some(Event::Command(request)) = peer.session.poll_event() else { panic!("no command") };
@@ -50,14 +50,14 @@ fn unit_attention_tracking_ignores_lun_addressing_method() {
 fn unacknowledged_unit_attention_eventually_counts_as_seen() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
-    tell(&mut peer, tasks[0], Asc::POWER_ON_RESET);
+    add_unit_attention(&mut peer, tasks[0], Asc::POWER_ON_RESET);
     peer.sent_one();
     let mut tries = 0;
     while let (tasks, false) = {
         let (tasks, seen) = known(&mut peer, 2, 1, 100);
         (tasks, seen[0])
     } {
-        tell(&mut peer, tasks[0], Asc::POWER_ON_RESET);
+        add_unit_attention(&mut peer, tasks[0], Asc::POWER_ON_RESET);
         peer.sent_one();
         tries += 1;
         assert!(tries <= peer.session.settings.queue_depth);
@@ -68,7 +68,7 @@ fn unacknowledged_unit_attention_eventually_counts_as_seen() {
 fn mode_parameters_unit_attention_needs_no_acknowledgement() {
     let mut peer = Peer::normal();
     let (tasks, _) = known(&mut peer, 1, 1, 100);
-    tell(&mut peer, tasks[0], Asc::MODE_PARAMETERS_CHANGED);
+    add_unit_attention(&mut peer, tasks[0], Asc::MODE_PARAMETERS_CHANGED);
     assert_eq!(known(&mut peer, 2, 1, 100).1, [true]);
 }
 
@@ -80,7 +80,7 @@ fn only_commands_sent_after_unit_attention_count_as_aware_of_it() {
         let other = NewConnection { cid: Cid(2), parameters, stat_sn: StatSn(500), directory };
         peer.session.add_connection(other, peer.now);
         let (tasks, _) = known(&mut peer, 1, 1, 100);
-        tell(&mut peer, tasks[0], Asc::REPORTED_LUNS_CHANGED);
+        add_unit_attention(&mut peer, tasks[0], Asc::REPORTED_LUNS_CHANGED);
         peer.sent_one();
         let early = ScsiCommand { exp_stat_sn: StatSn(100), ..peer.command(2, 0) };
         let late = ScsiCommand { exp_stat_sn: StatSn(101), ..peer.command(3, 0) };

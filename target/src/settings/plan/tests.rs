@@ -24,7 +24,7 @@ fn between(old: &str, new: &str) -> Result<Plan, Vec<String>> {
 }
 
 /// The plan in short form: `-` removed, `~` changed, `+` added.
-fn told(plan: &Plan) -> Vec<String> {
+fn describe(plan: &Plan) -> Vec<String> {
     let short = |text: String| text.rsplit(':').next().unwrap_or_default().to_owned();
     let mut all = Vec::new();
     all.extend(plan.removed_luns.iter().map(|lun| format!("-{}", short(lun.to_string()))));
@@ -46,7 +46,7 @@ fn swapping_serial_numbers_prevents_in_place_lun_update() {
     let plan =
         |a, b| Plan::between(&with("serial = '1'", "serial = '2'"), &with(a, b), &|_, _| true).unwrap();
     let updated = plan("serial = '3', read_only = true", "serial = '2', block_size = 4096");
-    assert_eq!((told(&updated), updated.updated_luns.len()), (vec!["-b/1".into(), "+b/1".into()], 1));
+    assert_eq!((describe(&updated), updated.updated_luns.len()), (vec!["-b/1".into(), "+b/1".into()], 1));
     let swapped = plan("serial = '2'", "serial = '1'");
     assert_eq!((swapped.removed_luns.len(), swapped.updated_luns.len()), (3, 0));
 }
@@ -63,7 +63,7 @@ fn plan_contains_only_differences() {
         ("a0.raw", "other.raw", vec!["-a/0", "-b/0", "+a/0", "+b/0"]),
     ] {
         let plan = between(OLD, &OLD.replace(replace, by)).unwrap();
-        assert_eq!(told(&plan), expected, "{replace} -> {by}");
+        assert_eq!(describe(&plan), expected, "{replace} -> {by}");
     }
 }
 
@@ -71,12 +71,12 @@ fn plan_contains_only_differences() {
 fn plan_lists_added_removed_and_changed_targets() {
     let third = "[[target]]\nname = \"iqn.2026-11.org.example:c\"\nlun = [{ path = \"c.raw\" }, { same_as = \"iqn.2026-11.org.example:b/1\" }]\n";
     let with = format!("{OLD}{third}");
-    assert_eq!(told(&between(OLD, &with).unwrap()), ["+c", "+c/1"]);
-    assert_eq!(told(&between(&with, OLD).unwrap()), ["-c"]);
+    assert_eq!(describe(&between(OLD, &with).unwrap()), ["+c", "+c/1"]);
+    assert_eq!(describe(&between(&with, OLD).unwrap()), ["-c"]);
     let named = OLD.replacen("lun = [", "alias = \"x\"\nlun = [", 1);
-    assert_eq!(told(&between(OLD, &named).unwrap()), ["~a"]);
+    assert_eq!(describe(&between(OLD, &named).unwrap()), ["~a"]);
     let masked = format!("{OLD}[[target.initiator]]\nname = \"iqn.2026-11.org.example:i\"\n");
-    assert_eq!(told(&between(OLD, &masked).unwrap()), ["~b"]);
+    assert_eq!(describe(&between(OLD, &masked).unwrap()), ["~b"]);
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn all_reservation_types_round_trip() {
     let path = file_in(folder.path());
     let mut file = RecordFile::new(HostFiles, path.clone(), naa());
     let (empty, mut ticket) = file.load().unwrap();
-    assert_eq!((empty, ticket), (Record::default(), SwapTicket(0)));
+    assert_eq!((empty, ticket), (Record::default(), Version(0)));
     let kinds = ReservationType::ALL.map(|kind| record(3, kind));
     for record in kinds.into_iter().chain([Record { generation: 9, ..Record::default() }]) {
         ticket = file.swap(ticket, &record).unwrap();
@@ -58,7 +58,7 @@ fn record_with_maximum_registrations_round_trips() {
     }
     let folder = tempfile::tempdir().unwrap();
     let path = file_in(folder.path());
-    RecordFile::new(HostFiles, path.clone(), naa()).swap(SwapTicket(0), &largest).unwrap();
+    RecordFile::new(HostFiles, path.clone(), naa()).swap(Version(0), &largest).unwrap();
     assert_eq!(RecordFile::new(HostFiles, path, naa()).load().unwrap().0, largest);
 }
 
@@ -66,8 +66,8 @@ fn record_with_maximum_registrations_round_trips() {
 fn compare_and_swap_rejects_stale_version() {
     let folder = tempfile::tempdir().unwrap();
     let mut file = RecordFile::new(HostFiles, file_in(folder.path()), naa());
-    let first = file.swap(SwapTicket(0), &record(1, ReservationType::WriteExclusive)).unwrap();
-    let error = file.swap(SwapTicket(0), &Record::default()).unwrap_err();
+    let first = file.swap(Version(0), &record(1, ReservationType::WriteExclusive)).unwrap();
+    let error = file.swap(Version(0), &Record::default()).unwrap_err();
     assert!(matches!(error, LunStateError::Replaced { expected: 0, found: 1 }));
     assert_eq!(file.load().unwrap(), (record(1, ReservationType::WriteExclusive), first));
 }
@@ -76,7 +76,7 @@ fn compare_and_swap_rejects_stale_version() {
 fn record_of_another_lun_counts_as_damaged() {
     let folder = tempfile::tempdir().unwrap();
     let path = file_in(folder.path());
-    RecordFile::new(HostFiles, path.clone(), naa()).swap(SwapTicket(0), &Record::default()).unwrap();
+    RecordFile::new(HostFiles, path.clone(), naa()).swap(Version(0), &Record::default()).unwrap();
     let error = RecordFile::new(HostFiles, path, Naa::from_random([2; 8])).load().unwrap_err();
     assert!(matches!(error, LunStateError::Damaged { .. }), "{error}");
 }
@@ -86,7 +86,7 @@ fn corrupt_record_fails_to_load_but_can_be_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let path = file_in(folder.path());
     let old = record(2, ReservationType::WriteExclusive);
-    RecordFile::new(HostFiles, path.clone(), naa()).swap(SwapTicket(0), &old).unwrap();
+    RecordFile::new(HostFiles, path.clone(), naa()).swap(Version(0), &old).unwrap();
     let whole = std::fs::read(&path).unwrap();
     for at in 0..whole.len() {
         let mut bytes = whole.clone();
@@ -105,7 +105,7 @@ fn corrupt_record_fails_to_load_but_can_be_replaced() {
     let mut file = RecordFile::new(HostFiles, path, naa());
     assert!(file.load().is_err());
     let new = record(1, ReservationType::ExclusiveAccess);
-    let ticket = file.swap(SwapTicket(0), &new).unwrap();
+    let ticket = file.swap(Version(0), &new).unwrap();
     assert_eq!(file.load().unwrap(), (new, ticket));
 }
 
@@ -140,7 +140,7 @@ fn cut_everywhere(failure: bool, without: Option<&'static str>) -> Vec<String> {
             for names_survived in [false, true] {
                 let files = VolatileFiles::with_cut(cut, Some(failure), without);
                 let mut file = RecordFile::new(files, path(), naa());
-                let mut ticket = SwapTicket::default();
+                let mut ticket = Version::default();
                 // The last acknowledged record, and those attempted since.
                 let (mut answered, mut tried) = (Record::default(), Vec::new());
                 for record in &records {
@@ -187,7 +187,7 @@ fn cancelled_update_is_not_loaded_after_power_cut() {
     let old = record(2, ReservationType::WriteExclusive);
     for names_survived in [false, true] {
         let mut file = RecordFile::new(VolatileFiles::with_cut(usize::MAX, None, None), path(), naa());
-        let ticket = file.swap(SwapTicket(0), &old).unwrap();
+        let ticket = file.swap(Version(0), &old).unwrap();
         assert_eq!(file.swap_if(ticket, &Record::default(), &|| false).unwrap(), None);
         let files = file.files.after_power_cut(names_survived);
         assert_eq!(RecordFile::new(files, path(), naa()).load().unwrap(), (old.clone(), ticket));
@@ -208,7 +208,7 @@ fn preallocated_files_are_reused() {
     };
     let (allocated, store) = (files(), FileState::new(path.clone(), naa()));
     let (found, mut ticket) = store.load().unwrap();
-    assert_eq!((found, ticket, allocated.len()), (old, SwapTicket(7), 3));
+    assert_eq!((found, ticket, allocated.len()), (old, Version(7), 3));
     for count in [39, 1, 41] {
         ticket = store.compare_and_swap(ticket, &record(count, ReservationType::WriteExclusive)).unwrap();
         assert_eq!(files(), allocated);

@@ -113,8 +113,11 @@ fn vanished_image_is_not_recreated() {
     drop(served);
     let (mounted, elsewhere) = (images.join("a.raw"), images.join("elsewhere"));
     std::fs::rename(&mounted, &elsewhere).unwrap();
-    let told = error(&spec);
-    assert!(told.contains("is its file system mounted?") && told.contains(own.to_str().unwrap()), "{told}");
+    let message = error(&spec);
+    assert!(
+        message.contains("is its file system mounted?") && message.contains(own.to_str().unwrap()),
+        "{message}"
+    );
     assert!(!mounted.exists());
     let moved = folder.path().join("moved");
     std::fs::rename(folder.path().join("state"), &moved).unwrap();

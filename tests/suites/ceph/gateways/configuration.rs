@@ -9,7 +9,7 @@ use std::process::Command;
 use lunkeep_tests::ceph::{Pool, USER};
 use lunkeep_tests::foreign;
 use lunkeep_tests::http::Door;
-use lunkeep_tests::process::{Outcome, PATIENCE, run};
+use lunkeep_tests::process::{Outcome, TIMEOUT, run};
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::{Peer, rw10};
@@ -157,7 +157,7 @@ fn other_ceph_users_cannot_read_chap_secrets() {
     let Some(site) = Site::new() else { return };
     let refused = run(
         &mut site.command(PROGRAMS.target, "a", &(site.group() + &site.target(&site.chap(SECRETS[0])))),
-        PATIENCE,
+        TIMEOUT,
     );
     assert!(refused.expect_failure().contains(r#"allow command "config-key set""#));
 
@@ -277,7 +277,7 @@ fn gateways_can_adopt_shared_config_in_rolling_restart() {
     site.apply("b", &after).expect_success();
     assert!([&a, &b].iter().all(|gateway| site.login(gateway, TWO, None).is_none()));
     b.stop();
-    let said = run(&mut site.command(&old, "b", &before), PATIENCE).expect_failure();
+    let said = run(&mut site.command(&old, "b", &before), TIMEOUT).expect_failure();
     assert!(said.contains("`group`"), "{said}");
     let mut peer = site.login(&a, ONE, None).unwrap();
     wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
@@ -360,7 +360,7 @@ fn lun_number_reuse_is_refused_after_gateway_restart() {
     let command = |name, text: String| site.command(PROGRAMS.target, name, &text);
     Target::start(command("a", config("x", ""))).stop();
     for text in [config("y", ""), site.group() + &config("y", ""), config("x", ", block_size = 4096")] {
-        let said = run(&mut command("b", text), PATIENCE).expect_failure();
+        let said = run(&mut command("b", text), TIMEOUT).expect_failure();
         assert!(said.contains("may know LUN 0"), "{said}");
     }
     assert_eq!(site.pool.rbd(&["ls", site.pool.name()]).trim(), "x");
@@ -371,7 +371,7 @@ fn lun_number_reuse_is_refused_after_gateway_restart() {
     PROGRAMS.target(advised.split(' ').chain(["--ceph-conf", &site.pool.conf()])).expect_success();
     site.ctl("b", &["lun", "reopen", "0"]).expect_success();
     b.stop();
-    assert!(run(&mut command("a", config("x", "")), PATIENCE).expect_failure().contains("may know LUN 0"));
+    assert!(run(&mut command("a", config("x", "")), TIMEOUT).expect_failure().contains("may know LUN 0"));
 }
 
 #[test]
@@ -382,7 +382,7 @@ fn stored_lun_number_history_prevents_reuse() {
     site.pool
         .run("rados", &["-p", site.pool.name(), "put", &object, fixture.to_str().unwrap()])
         .expect_success();
-    let said = run(&mut site.command(PROGRAMS.target, "a", &site.target("")), PATIENCE).expect_failure();
+    let said = run(&mut site.command(PROGRAMS.target, "a", &site.target("")), TIMEOUT).expect_failure();
     assert!(said.contains("may know LUN 0") && said.contains("rbd:rbd/old"), "{said}");
 }
 
@@ -394,8 +394,7 @@ fn lost_group_config_is_not_recreated_from_stale_local_file() {
     site.ctl("a", &["--save", "access", "revoke", TWO]).expect_success();
     let shown = site.ctl("a", &["group", "show"]).expect_success();
     site.pool.run("rados", &["-p", site.pool.name(), "rm", "lunkeep.group.site"]).expect_success();
-    let said =
-        run(&mut site.command(PROGRAMS.target, "b", &(site.group() + &old)), PATIENCE).expect_failure();
+    let said = run(&mut site.command(PROGRAMS.target, "b", &(site.group() + &old)), TIMEOUT).expect_failure();
     assert!(said.contains("group restore"), "{said}");
 
     let renumbered = site.folder.write("renumbered.toml", shown.replace("/d0", "/d1"));
@@ -429,7 +428,7 @@ fn renamed_image_stays_served() {
     site.pool.rbd(&["rename", &site.pool.spec("d0"), &site.pool.spec("new")]);
 
     // The configuration still has the image's old name, so starting a gateway and cloning the LUN must fail.
-    let said = run(&mut site.command(PROGRAMS.target, "b", &site.group()), PATIENCE).expect_failure();
+    let said = run(&mut site.command(PROGRAMS.target, "b", &site.group()), TIMEOUT).expect_failure();
     assert!(said.contains("is no longer named"), "{said}");
     assert_eq!(site.pool.rbd(&["ls", site.pool.name()]).trim(), "new");
     let clone = ["lun", "clone", "0", &site.pool.image("clone"), "--snapshot", "gold"];
@@ -690,6 +689,6 @@ fn lun_number_conflict_is_detected_if_gateways_share_only_one_pool() {
         site.command(PROGRAMS.target, name, &text)
     };
     let _a = Target::start(command("a", &own));
-    let said = run(&mut command("b", &other), PATIENCE).expect_failure();
+    let said = run(&mut command("b", &other), TIMEOUT).expect_failure();
     assert!(said.contains("may know LUN 0"), "{said}");
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use lunkeep_initiator::{Claim, Mode, Options};
 use lunkeep_tests::ceph::Pool;
 use lunkeep_tests::network::{Host, Network, Side};
-use lunkeep_tests::process::{Outcome, PATIENCE};
+use lunkeep_tests::process::{Outcome, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use serde_json::Value;
@@ -45,7 +45,7 @@ pub(super) struct Group {
 
 #[track_caller]
 pub(super) fn wait_for<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE * 2;
+    let deadline = Instant::now() + TIMEOUT * 2;
     loop {
         if let Some(found) = found() {
             return found;

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use lunkeep_tests::ceph::Pool;
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::report::{full, table};
 use serde_json::Value;
 
@@ -48,7 +48,7 @@ fn gateways_share_portals_and_reservations() {
     for gateway in 0..3 {
         let lists_all = || {
             let listed =
-                run(foreign::command("iscsi-ls").arg(format!("iscsi://{}", group.portal(gateway))), PATIENCE)
+                run(foreign::command("iscsi-ls").arg(format!("iscsi://{}", group.portal(gateway))), TIMEOUT)
                     .expect_success();
             (0..3)
                 .all(|other| listed.matches(&format!("{},", group.portal(other))).count() == 1)
@@ -124,7 +124,7 @@ fn reservation_suite_passes_across_gateways() {
     if !full() {
         suite.args(["--only", "second-portal", "--only", "fence"]);
     }
-    let report: Value = serde_json::from_str(&run(&mut suite, PATIENCE * 60).stdout).unwrap();
+    let report: Value = serde_json::from_str(&run(&mut suite, TIMEOUT * 60).stdout).unwrap();
     let failed = report["cases"].as_array().unwrap().iter().filter(|case| case["verdict"] == "failed");
     let failed: Vec<_> = failed.map(|case| &case["name"]).collect();
     // `aptpl/active` is expected to fail: gateways always persist reservations, as with `force_aptpl`.

@@ -6,7 +6,7 @@ use lunkeep_tests::ceph::Pool;
 use lunkeep_tests::cunit::{self, Verdict};
 use lunkeep_tests::foreign;
 use lunkeep_tests::http::Door;
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, skip, table};
 use lunkeep_tests::target::{Folder, Target};
 use serde_json::{Value, json};
@@ -89,7 +89,7 @@ fn rbd_lun_is_as_conformant_as_file_lun() {
     let folder = Folder::new();
     let file = Target::serve(PROGRAMS, ["--disk", &format!("{},size=256M", folder.name("disk.raw"))]);
     let runs = [serve(&pool, &folder, "a", 1, "256M"), file].map(|target| {
-        let run = |suite: &String| cunit::run(suite, &[&target.url(0)], PATIENCE * 6);
+        let run = |suite: &String| cunit::run(suite, &[&target.url(0)], TIMEOUT * 6);
         cunit::suites().iter().map(run).collect::<Vec<_>>()
     });
     table("conformance on RBD", &cunit::table("iscsi-test-cu", &[("rbd", &runs[0]), ("raw", &runs[1])]));

@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use lunkeep_tests::ceph::Pool;
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::wire::Peer;
 
@@ -42,7 +42,7 @@ fn qemu_follows_its_lun_to_another_gateway() {
         let done = |lines: &[String]| {
             (lines.iter().filter(|line| line.contains("wrote 512/512")).count() == written).then_some(())
         };
-        assert!(qemu.find_output(PATIENCE * 2, done).is_some(), "{qemu}");
+        assert!(qemu.find_output(TIMEOUT * 2, done).is_some(), "{qemu}");
         written
     };
     write();
@@ -77,7 +77,7 @@ fn qemu_sees_no_io_errors_while_lun_moves_between_gateways() {
         });
     }
     drop(input);
-    assert!(qemu.wait(PATIENCE).is_some_and(|status| status.success()), "{qemu}");
+    assert!(qemu.wait(TIMEOUT).is_some_and(|status| status.success()), "{qemu}");
     assert!(!qemu.output().contains("failed"), "{qemu}");
 }
 
@@ -89,7 +89,7 @@ fn qemu_fails_on_standby_without_single_path_option() {
     let Some(pool) = Pool::shared().filter(|_| foreign::available(&["qemu-io"])) else { return };
     let group = Group::on(pool, 2);
     group.ctl(0, &["gateway", "drain", "a"]);
-    assert!(!run(qemu_io(&group).args(["-c", "read 0 512"]), PATIENCE).success());
+    assert!(!run(qemu_io(&group).args(["-c", "read 0 512"]), TIMEOUT).success());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use lunkeep_tests::ceph::{Cluster, Pool};
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::report::{full, skip};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -200,6 +200,6 @@ fn startup_fails_with_too_few_file_descriptors() {
     let mut command = Command::new("prlimit");
     command.args(["--nofile=40", PROGRAMS.target]).args(group.serve("a", "127.0.0.1:0"));
     command.args(["--disk", &format!("{},size=4M", group.pool.image("disk"))]);
-    let said = run(&mut command, PATIENCE).expect_failure();
+    let said = run(&mut command, TIMEOUT).expect_failure();
     assert!(said.contains("too few file descriptors are left for a Ceph client"), "{said}");
 }

@@ -9,11 +9,11 @@ use lunkeep_common::claim_format::ClaimSupport;
 use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::Lun as LunNumber;
 use lunkeep_initiator::block::{BlockDevice, Io, IoError, Lun, LunConfig};
-use lunkeep_initiator::cluster::claim::{Departure, Evidence, Mode, NodeId};
+use lunkeep_initiator::cluster::claim::{EvictionProof, Evidence, Mode, NodeId};
 use lunkeep_initiator::cluster::claimed::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use lunkeep_initiator::iscsi::engine::{Config, Identity};
 use lunkeep_tests::liar::{Liar, Lie};
-use lunkeep_tests::process::{Outcome, PATIENCE};
+use lunkeep_tests::process::{Outcome, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs, Target};
 
@@ -126,8 +126,8 @@ pub(super) fn shared(incarnation: u32) -> Mode {
     Mode::Shared { incarnation }
 }
 
-pub(super) fn departure(owner: &Claimed) -> Departure {
-    Departure::new(owner.status().borrow().key.unwrap(), Evidence::Operator { reason: "a test".into() })
+pub(super) fn departure(owner: &Claimed) -> EvictionProof {
+    EvictionProof::new(owner.status().borrow().key.unwrap(), Evidence::Operator { reason: "a test".into() })
 }
 
 /// Writes one block that starts with `data`.
@@ -147,7 +147,7 @@ pub(super) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.expect(what);
+    tokio::time::timeout(TIMEOUT, wait).await.expect(what);
 }
 
 /// A GPT header for a disk of `size` bytes, with only the fields that claims read.

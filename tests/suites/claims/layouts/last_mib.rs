@@ -1,7 +1,7 @@
 //! LUNs with the last-MiB layout of release 0.1.0 keep their size until they are migrated.
 
 use lunkeep_initiator::block::BlockDevice;
-use lunkeep_initiator::cluster::claim::{Departure, Evidence, Failure, Phase};
+use lunkeep_initiator::cluster::claim::{EvictionProof, Evidence, Failure, Phase};
 use lunkeep_initiator::cluster::claimed::{ClaimError, DiskLayout};
 
 use super::bench::eventually;
@@ -34,7 +34,8 @@ async fn last_mib_stays_hidden_until_migration_to_whole_disk_layout() {
     new.park().await.unwrap();
     assert_eq!(bench.claim_and_park(3, Auto).await, (5, SIZE));
 
-    let force = Departure::new(new.look().await.unwrap().holder_key().unwrap(), Evidence::View { epoch: 1 });
+    let force =
+        EvictionProof::new(new.look().await.unwrap().holder_key().unwrap(), Evidence::View { epoch: 1 });
     assert!(old.take_over(force).await.unwrap_err().to_string().contains("whole disk"));
     bench.clear();
     assert!(old.acquire().await.unwrap_err().to_string().contains("whole disk"));

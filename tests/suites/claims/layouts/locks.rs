@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use lunkeep_initiator::block::BlockDevice;
-use lunkeep_initiator::cluster::claim::{Departure, Evidence};
+use lunkeep_initiator::cluster::claim::{EvictionProof, Evidence};
 use lunkeep_initiator::cluster::claimed::{Claimed, DiskLayout};
 use lunkeep_initiator::cluster::lock::{Mode, Resource, Span};
 use lunkeep_initiator::cluster::locks::{AcquireError, Lock, LockLun, Locks, LocksConfig};
@@ -108,7 +108,7 @@ async fn lock_takeover_requires_fencing_holder_from_data_lun() {
     second_locks.fence(victim.clone()).await.unwrap();
     assert!(matches!(try_lock(&waiter).await, Err(AcquireError::Held { .. })), "the lock was freed early");
     write(&first, 0, &[1]).await.unwrap();
-    waiter.departed(Departure::new(victim.victim(), Evidence::View { epoch: 1 }));
+    waiter.departed(EvictionProof::new(victim.victim(), Evidence::View { epoch: 1 }));
     let _taken = waiter.acquire(&Resource::new("name").unwrap(), Span::ALL, Mode::Exclusive).await.unwrap();
     write(&first, 0, &[2]).await.unwrap_err();
     lock.ended().await;

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use lunkeep_initiator::block::{BlockDevice, Cause, Io};
-use lunkeep_initiator::cluster::claim::{ClaimKey, Departure, Evidence, Phase};
+use lunkeep_initiator::cluster::claim::{ClaimKey, EvictionProof, Evidence, Phase};
 use lunkeep_initiator::cluster::claimed::{Claimed, ClaimedConfig, DiskLayout};
-use lunkeep_tests::process::{PATIENCE, run};
+use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, report};
 
@@ -92,7 +92,7 @@ async fn claims_preserve_luks_volume() {
         "1000",
         &blank(&folder, SIZE),
     ]);
-    run(format.arg(folder.write("key", "passphrase")), PATIENCE).expect_success();
+    run(format.arg(folder.write("key", "passphrase")), TIMEOUT).expect_success();
     check_lifecycle(folder, "disk.raw").await;
 }
 
@@ -207,7 +207,7 @@ async fn fence_works_if_victim_key_is_given_without_flag_bits() {
         let key = departure(owner).victim();
         let plain = ClaimKey::of(key).unwrap().key();
         assert_ne!(plain, key);
-        Departure::new(plain, Evidence::View { epoch: 1 })
+        EvictionProof::new(plain, Evidence::View { epoch: 1 })
     };
     let bench = Bench::new();
     let (first, second) = (bench.claim(1, shared(1), Auto).await, bench.claim(2, shared(2), Auto).await);

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use lunkeep_tests::process::{Daemon, PATIENCE, wait_for_end_of};
+use lunkeep_tests::process::{Daemon, TIMEOUT, wait_for_end_of};
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::{foreign, programs};
 use rustix::process::{Pid, Signal};
@@ -51,7 +51,7 @@ impl Lab {
 
 #[track_caller]
 fn assert_exit_code(daemon: &mut Daemon, code: i32) {
-    let status = daemon.wait(PATIENCE);
+    let status = daemon.wait(TIMEOUT);
     assert_eq!(status.and_then(|status| status.code()), Some(code), "{daemon}");
 }
 
@@ -141,7 +141,7 @@ fn lock_can_be_acquired_after_its_holder_is_killed() {
         let (mut held, command) = lab.hold("one", &["a"]);
         held.signal(Signal::KILL);
         wait_for_end_of(command.as_raw_nonzero().get());
-        held.wait(PATIENCE).expect("the killed holder did not exit");
+        held.wait(TIMEOUT).expect("the killed holder did not exit");
         assert_eq!(lab.list().len(), 1);
         assert_exit_code(&mut lab.start(machine, &["a", "--holder-timeout", timeout], "exit 3"), 3);
         assert_eq!(lab.list(), Vec::<Value>::new());
@@ -207,7 +207,7 @@ fn repeated_sigint_terminates_initiator_while_target_hangs() {
     let mut held = lab.start("one", &["a"], "yes 'write 0 512' | qemu-io -f raw \"$NBD_URI\"");
     held.wait_for_output(|lines| lines.iter().any(|line| line.contains("wrote 512")).then_some(()));
     lab.target.daemon().signal(Signal::STOP);
-    let ended = held.interrupt(PATIENCE);
+    let ended = held.interrupt(TIMEOUT);
     lab.target.daemon().signal(Signal::CONT);
     assert_eq!(ended.and_then(|status| status.code()), Some(6), "{held}");
     assert_eq!(lab.list().len(), 1);

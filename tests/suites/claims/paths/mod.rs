@@ -12,13 +12,13 @@ use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::Lun as LunNumber;
 use lunkeep_common::scsi::persistent::Key;
 use lunkeep_initiator::block::{BlockDevice, Cause, Io, IoError, LunConfig};
-use lunkeep_initiator::cluster::claim::{Departure, Evidence, Mode, NodeId, Phase};
+use lunkeep_initiator::cluster::claim::{EvictionProof, Evidence, Mode, NodeId, Phase};
 use lunkeep_initiator::cluster::claimed::{Claimed, ClaimedConfig};
 use lunkeep_initiator::iscsi::commands::PersistentReadKeys;
 use lunkeep_initiator::iscsi::engine::{Config, Identity};
 use lunkeep_initiator::iscsi::session::Timing;
 use lunkeep_tests::liar::{Liar, Lie};
-use lunkeep_tests::process::PATIENCE;
+use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::valve_relay::{Valve, ValveRelay};
@@ -75,7 +75,7 @@ fn with_two_groups(test: impl AsyncFnOnce(&TwoGroups)) {
     let setup = TwoGroups::new();
     Runtime::new()
         .unwrap()
-        .block_on(async { timeout(PATIENCE * 2, test(&setup)).await.expect("the test ends") });
+        .block_on(async { timeout(TIMEOUT * 2, test(&setup)).await.expect("the test ends") });
     setup.target.stop();
 }
 
@@ -116,7 +116,7 @@ async fn until(mut holds: impl FnMut() -> bool) {
 
 /// Makes `rival` fence `victim`. In shared mode, `rival` must already hold a claim.
 async fn fence(rival: &Claimed, mode: Mode, victim: Key) {
-    let departure = Departure::new(victim, Evidence::Operator { reason: "a test".into() });
+    let departure = EvictionProof::new(victim, Evidence::Operator { reason: "a test".into() });
     if mode == EXCLUSIVE {
         rival.take_over(departure).await.unwrap();
     } else {

@@ -27,7 +27,7 @@ fn survives(setup: TwoGroups, arguments: &[&str]) {
     let mut program = Daemon::start(Command::new(PROGRAMS.initiator).args(arguments));
     let uris = || std::fs::read_to_string(setup.folder.file("uri")).unwrap_or_default();
     let started =
-        Runtime::new().unwrap().block_on(async { timeout(PATIENCE, until(|| uris().ends_with('\n'))).await });
+        Runtime::new().unwrap().block_on(async { timeout(TIMEOUT, until(|| uris().ends_with('\n'))).await });
     assert!(started.is_ok(), "{program}");
     let uri = uris();
     for (pattern, valves) in [
@@ -40,12 +40,12 @@ fn survives(setup: TwoGroups, arguments: &[&str]) {
             [format!("read -P {} 0 64k", pattern - 1), format!("write -P {pattern} 0 64k"), "flush".into()];
         let mut client = foreign::command("qemu-io");
         client.args(["-f", "raw", uri.trim()]).args(steps.iter().flat_map(|step| ["-c", step]));
-        let outcome = run(&mut client, PATIENCE);
+        let outcome = run(&mut client, TIMEOUT);
         assert!(outcome.success() && !outcome.stdout.contains("failed"), "{outcome}\n{program}");
     }
     assert_eq!(uris(), uri, "{program}");
     program.signal(Signal::TERM);
-    assert!(program.wait(PATIENCE).is_some(), "{program}");
+    assert!(program.wait(TIMEOUT).is_some(), "{program}");
     let status = ["claim", &url(&setup), "--status", "--json", "--state", &setup.folder.name("other")];
     let status: serde_json::Value =
         serde_json::from_str(&PROGRAMS.initiator(status).expect_success()).unwrap();

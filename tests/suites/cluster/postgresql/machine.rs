@@ -7,7 +7,7 @@ use std::process::{ChildStdin, Command};
 
 use lunkeep_tests::foreign;
 use lunkeep_tests::network::Host;
-use lunkeep_tests::process::{Daemon, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 
 /// Path of PostgreSQL's programs inside a machine. The user `postgres` may be unable to read them in the
 /// checkout.
@@ -65,7 +65,7 @@ impl Machine {
 
     #[track_caller]
     pub(super) fn shell(&self, script: &str) -> String {
-        run(self.command("sh").args(["-ec", script]), PATIENCE * 2).expect_success()
+        run(self.command("sh").args(["-ec", script]), TIMEOUT * 2).expect_success()
     }
 
     pub(super) fn has_mounted(&self, point: &str) -> bool {

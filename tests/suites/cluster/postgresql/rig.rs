@@ -10,7 +10,7 @@ use lunkeep_initiator::node::status::Status;
 use lunkeep_tests::agents::{Agents, postgresql_bin};
 use lunkeep_tests::foreign;
 use lunkeep_tests::network::{Network, Side};
-use lunkeep_tests::process::{Daemon, Outcome, PATIENCE, run};
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, run};
 use lunkeep_tests::report::skip;
 use lunkeep_tests::target::Folder;
 use lunkeep_tests::target_host::TargetHost;
@@ -72,7 +72,7 @@ impl Rig {
         let flags = ["--log", "warn", "--allow-faults", "--iqn", "iqn.2026-11.org.example:cluster"];
         let host = TargetHost::new(PROGRAMS, TARGET, &flags)?;
         let image = host.name("disk.raw");
-        run(Command::new("cp").args(["--sparse=always", &folder.name("disk.raw"), &image]), PATIENCE)
+        run(Command::new("cp").args(["--sparse=always", &folder.name("disk.raw"), &image]), TIMEOUT)
             .expect_success();
         std::fs::File::open(image).unwrap().sync_all().unwrap();
         let mut rig = Self {
@@ -86,7 +86,7 @@ impl Rig {
             postgresql_bin,
             _network: network,
         };
-        run(rig.node_command(0).arg("--check"), PATIENCE).expect_success();
+        run(rig.node_command(0).arg("--check"), TIMEOUT).expect_success();
         rig.restart_target();
         rig.nodes = (0..NAMES.len()).map(|node| Daemon::start(&mut rig.node_command(node))).collect();
         Some(rig)
@@ -176,7 +176,7 @@ impl Rig {
 
     #[track_caller]
     pub(super) fn wait<T>(&self, what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             if let Some(found) = find() {
                 return found;
@@ -211,7 +211,7 @@ impl Rig {
     pub(super) fn psql(&self, sql: &str) -> String {
         let mut psql = Command::new(self.postgresql_bin.join("psql"));
         psql.args(["-XAt", "-h", &FLOATING.to_string(), "-U", "postgres", "-c", sql]);
-        run(&mut psql, PATIENCE).expect_success()
+        run(&mut psql, TIMEOUT).expect_success()
     }
 
     /// Stops the group and the daemons, which must leave nothing behind.
@@ -221,13 +221,13 @@ impl Rig {
         for node in 0..NAMES.len() {
             self.signal(node, Signal::TERM);
             assert!(
-                self.nodes[node].wait(PATIENCE).is_some_and(|status| status.success()),
+                self.nodes[node].wait(TIMEOUT).is_some_and(|status| status.success()),
                 "{}",
                 self.diagnostics()
             );
             assert!(!self.has_address(node) && !self.machines[node].has_mounted("/srv/database"));
         }
-        run(foreign::command("e2fsck").args(["-fn", &self.host.name("disk.raw")]), PATIENCE).expect_success();
+        run(foreign::command("e2fsck").args(["-fn", &self.host.name("disk.raw")]), TIMEOUT).expect_success();
     }
 }
 

@@ -25,7 +25,7 @@ fn at_each_step(mut attempt: impl FnMut((&str, usize)) -> bool) {
 }
 
 fn succeeds(folder: &Folder, line: &str, step: (&str, usize)) -> bool {
-    let outcome = process::run(&mut traced(folder, line, step, "KILL"), PATIENCE);
+    let outcome = process::run(&mut traced(folder, line, step, "KILL"), TIMEOUT);
     assert!(matches!(outcome.code(), None | Some(0 | 137)), "{outcome}");
     outcome.success()
 }
@@ -123,7 +123,7 @@ fn backup_completes_despite_lun_grow_and_server_kill() {
     target.kill();
     resume();
     assert!(
-        command.wait(PATIENCE).unwrap().success() && command.log().contains("snapshot stays"),
+        command.wait(TIMEOUT).unwrap().success() && command.log().contains("snapshot stays"),
         "{command}"
     );
     saved.assert_in(&folder, "dir/2-a.vhdx");

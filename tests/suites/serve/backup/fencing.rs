@@ -22,7 +22,7 @@ fn lun_values(target: &Target, member: &str) -> Vec<Value> {
 
 fn qemu_can_write(target: &Target) -> bool {
     let mut command = foreign::command("qemu-io");
-    process::run(command.args(["-f", "raw", "-c", "write -P 9 0 4k", &target.url(0)]), PATIENCE).success()
+    process::run(command.args(["-f", "raw", "-c", "write -P 9 0 4k", &target.url(0)]), TIMEOUT).success()
 }
 
 #[test]
@@ -194,8 +194,7 @@ fn original_and_restored_lun_cannot_be_served_together() {
             .env("LUNKEEP_RUNTIME_DIR", folder.file("run"));
         command
     };
-    let refused =
-        |line: &str, reason: &str| assert_fails(&process::run(&mut command(line), PATIENCE), reason);
+    let refused = |line: &str, reason: &str| assert_fails(&process::run(&mut command(line), TIMEOUT), reason);
     fs::create_dir(folder.file("lab")).unwrap();
     let target = serve(&folder, &["lab/a.vhdx,size=4M"]);
     create(&folder, &target, "dir");
@@ -205,7 +204,7 @@ fn original_and_restored_lun_cannot_be_served_together() {
     let moved = Target::start(command("serve --json --listen 127.0.0.1:0 --disk moved/a.vhdx"));
     refused("backup restore dir --to one", "still being served");
     for line in ["one --force", "two --force", "copy --new-identities"] {
-        process::run(&mut command(&format!("backup restore dir --to {line}")), PATIENCE).expect_success();
+        process::run(&mut command(&format!("backup restore dir --to {line}")), TIMEOUT).expect_success();
     }
     refused("serve one/lab.toml", "serves the LUN that it was restored from");
     Target::start(command("serve --json copy/lab.toml")).stop();

@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
-use super::super::{CommandId, Delivery, Ended, Probe, ProbeStep, RequestId};
+use super::super::{CommandId, Ended, Probe, ProbeStep, RequestId, RetryQueue};
 use super::{Safeguard, assert_reports_loss_once, medium, world};
 use crate::block::io::{Cause, Io};
 use crate::iscsi::commands::Completion;
@@ -25,14 +25,14 @@ fn good(data: Vec<u8>) -> Ended {
     Ended::Completed(Completion { data: data.into(), ..medium::status(Status::Good) })
 }
 
-fn write(core: &mut Delivery, id: RequestId, now: Instant) -> CommandId {
+fn write(core: &mut RetryQueue, id: RequestId, now: Instant) -> CommandId {
     core.submit(id, Io::Write { offset: 0, data: Bytes::from(vec![1; 8]), force_unit_access: false }, now);
     core.poll_command(now).expect("the write was not sent").0
 }
 
 #[test]
 fn write_that_gets_a_deferred_error_is_retried() {
-    let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
+    let (mut core, now) = (RetryQueue::new(world::LIMITS, world::shape()), Instant::now());
     let command = write(&mut core, RequestId(1), now);
     core.handle_end(command, deferred(RECOVERED_WRITE_ERROR), now);
     assert!(core.poll_answer().is_none(), "the write completed although the device did not execute it");
@@ -47,7 +47,7 @@ fn write_that_gets_a_deferred_error_is_retried() {
 
 #[test]
 fn next_flush_fails_after_a_deferred_write_error() {
-    let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
+    let (mut core, now) = (RetryQueue::new(world::LIMITS, world::shape()), Instant::now());
     let command = write(&mut core, RequestId(1), now);
     core.handle_end(command, good(Vec::new()), now);
     assert!(matches!(core.poll_answer(), Some((RequestId(1), Ok(_)))));
@@ -66,12 +66,12 @@ fn next_flush_fails_after_a_deferred_write_error() {
 /// Writes one block, then simulates three cache losses by injecting the sense data `loss`. Returns, for each
 /// loss, whether the next flush failed. The block is flushed successfully just before the third loss.
 fn reported_losses(loss: &Sense, without: Option<Safeguard>) -> [bool; 3] {
-    let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
+    let (mut core, now) = (RetryQueue::new(world::LIMITS, world::shape()), Instant::now());
     core.without = without;
     let command = write(&mut core, RequestId(1), now);
     core.handle_end(command, good(Vec::new()), now);
     assert!(matches!(core.poll_answer(), Some((_, Ok(_)))));
-    let flush_fails = |core: &mut Delivery, id| {
+    let flush_fails = |core: &mut RetryQueue, id| {
         core.submit(RequestId(id), Io::Flush, now);
         if let Some((command, ..)) = core.poll_command(now) {
             core.handle_end(command, good(Vec::new()), now);
@@ -82,7 +82,7 @@ fn reported_losses(loss: &Sense, without: Option<Safeguard>) -> [bool; 3] {
         if id == 4 {
             assert!(!flush_fails(&mut core, 5));
         }
-        core.handle_news(loss.clone(), None, now);
+        core.handle_sense(loss.clone(), None, now);
         core.handle_shape(world::shape());
         flush_fails(&mut core, id)
     })
@@ -106,18 +106,18 @@ fn deferred_error_during_probe_is_reported_by_next_flush() {
     }
     assert!(matches!(probe.poll(now), ProbeStep::Send("INQUIRY", _)), "{probe:?}");
 
-    let mut core = Delivery::new(world::LIMITS, world::shape());
+    let mut core = RetryQueue::new(world::LIMITS, world::shape());
     let command = write(&mut core, RequestId(1), now);
     core.handle_end(command, good(Vec::new()), now);
     assert!(core.poll_answer().is_some());
-    probe.take_news().into_iter().for_each(|sense| core.handle_news(sense, None, now));
+    probe.take_sense().into_iter().for_each(|sense| core.handle_sense(sense, None, now));
     core.submit(RequestId(2), Io::Flush, now);
     assert_reports_loss_once(&mut core, RequestId(2), now);
 }
 
 #[test]
 fn write_fails_if_every_retry_gets_a_deferred_error() {
-    let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
+    let (mut core, now) = (RetryQueue::new(world::LIMITS, world::shape()), Instant::now());
     let mut command = write(&mut core, RequestId(1), now);
     for _ in 0..100 {
         core.handle_end(command, deferred(WRITE_ERROR), now);

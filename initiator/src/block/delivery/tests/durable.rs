@@ -6,24 +6,24 @@ use std::time::Instant;
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Cdb, Sense, SenseKey, Status};
 
-use super::super::{CommandId, Delivery, Ended, RequestId, Shape};
+use super::super::{CommandId, Ended, RequestId, RetryQueue, Shape};
 use super::{broken, medium, world};
 use crate::block::io::Io;
 use crate::iscsi::commands::{Completion, Request, Transfer};
 
 /// Returns a retry queue for a device that has a volatile cache, with or without FUA support.
-fn over(force_unit_access: bool) -> (Delivery, Instant) {
+fn over(force_unit_access: bool) -> (RetryQueue, Instant) {
     let shape = Shape { force_unit_access, ..world::shape() };
-    (Delivery::new(world::LIMITS, shape), Instant::now())
+    (RetryQueue::new(world::LIMITS, shape), Instant::now())
 }
 
 #[track_caller]
-fn next(core: &mut Delivery, now: Instant) -> (CommandId, Cdb) {
+fn next(core: &mut RetryQueue, now: Instant) -> (CommandId, Cdb) {
     let (command, _, request) = core.poll_command(now).expect("no command was sent");
     (command, Cdb::parse(&request.cdb).unwrap().1)
 }
 
-fn good(core: &mut Delivery, command: CommandId, now: Instant) {
+fn good(core: &mut RetryQueue, command: CommandId, now: Instant) {
     core.handle_end(command, Ended::Completed(medium::status(Status::Good)), now);
 }
 
@@ -35,7 +35,7 @@ struct Block {
 
 impl Block {
     /// Executes commands in order until none is left.
-    fn serve(&mut self, core: &mut Delivery, now: Instant) {
+    fn serve(&mut self, core: &mut RetryQueue, now: Instant) {
         loop {
             let sent: Vec<_> = std::iter::from_fn(|| core.poll_command(now)).collect();
             if sent.is_empty() {
@@ -66,9 +66,9 @@ impl Block {
     }
 }
 
-fn restart(core: &mut Delivery, now: Instant) {
+fn restart(core: &mut RetryQueue, now: Instant) {
     core.handle_down(broken(), now);
-    core.handle_news(Sense::unit_attention(Asc::POWER_ON), None, now);
+    core.handle_sense(Sense::unit_attention(Asc::POWER_ON), None, now);
     core.handle_up(Shape { force_unit_access: false, ..world::shape() }, now);
 }
 

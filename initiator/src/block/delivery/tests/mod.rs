@@ -14,12 +14,12 @@ use std::time::Instant;
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, Status};
 
-use super::{Delivery, Ended, Reason, RequestId};
+use super::{Ended, Reason, RequestId, RetryQueue};
 use crate::block::io::{Cause, Io, IoError, Outcome};
 use crate::iscsi::commands::Completion;
 use world::{Faults, Without, World};
 
-/// A safeguard of [`Delivery`](super::Delivery) that a negative control test can disable.
+/// A safeguard of [`RetryQueue`](super::RetryQueue) that a negative control test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Safeguard {
     /// Overlapping writes are sent one at a time, oldest first.
@@ -129,6 +129,12 @@ fn flush_reports_lost_writes_after_deferred_errors() {
     assert!(done > 10_000, "too few completed requests ({done})");
 }
 
+/// With this seed, an unacknowledged write covers a lost block until a second loss.
+#[test]
+fn reported_loss_is_not_expected_to_be_reported_again() {
+    assert_eq!(run(1_798_680_521_394_431, LOSSES, Without::Nothing).oracle.wrong, [""; 0]);
+}
+
 #[test]
 fn requests_do_not_hang_during_frequent_outages() {
     let (cuts, ..) = assert_invariants(Faults { cut: 6, stall: 12, lost: 20, ..FAULTS });
@@ -203,8 +209,8 @@ fn broken() -> Reason {
 
 /// Completes a cached write, then restarts the device while a flush is in flight. Returns the retry queue,
 /// the time and the ID of the flush.
-fn restarted() -> (Delivery, Instant, RequestId) {
-    let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
+fn restarted() -> (RetryQueue, Instant, RequestId) {
+    let (mut core, now) = (RetryQueue::new(world::LIMITS, world::shape()), Instant::now());
     let (write, flush) = (RequestId(1), RequestId(2));
     core.submit(write, Io::Write { offset: 0, data: Bytes::from(vec![1; 8]), force_unit_access: false }, now);
     let (command, ..) = core.poll_command(now).unwrap();
@@ -213,19 +219,19 @@ fn restarted() -> (Delivery, Instant, RequestId) {
     core.submit(flush, Io::Flush, now);
     assert!(core.poll_command(now).is_some());
     core.handle_down(broken(), now);
-    core.handle_news(Sense::unit_attention(Asc::POWER_ON), None, now);
+    core.handle_sense(Sense::unit_attention(Asc::POWER_ON), None, now);
     core.handle_up(world::shape(), now);
     (core, now, flush)
 }
 
 /// Asserts that request `flush` fails with `CacheLost`, and that the next flush is sent normally.
 #[track_caller]
-fn assert_reports_loss_once(core: &mut Delivery, flush: RequestId, now: Instant) {
+fn assert_reports_loss_once(core: &mut RetryQueue, flush: RequestId, now: Instant) {
     assert!(core.poll_command(now).is_none());
-    let told = core.poll_answer();
+    let answer = core.poll_answer();
     assert!(
-        matches!(told, Some((id, Err(IoError { cause: Cause::CacheLost, outcome: Outcome::Unknown, .. }))) if id == flush),
-        "{told:?}"
+        matches!(answer, Some((id, Err(IoError { cause: Cause::CacheLost, outcome: Outcome::Unknown, .. }))) if id == flush),
+        "{answer:?}"
     );
     core.submit(RequestId(99), Io::Flush, now);
     assert!(core.poll_command(now).is_some());
@@ -268,7 +274,7 @@ fn timed_out_flush_does_not_hide_lost_writes() {
         matches!(answer, Some((id, Err(IoError { cause: Cause::Deadline, .. }))) if id == flush),
         "{answer:?}"
     );
-    core.go_on(None);
+    core.resume(None);
     let next = RequestId(3);
     core.submit(next, Io::Flush, late);
     assert_reports_loss_once(&mut core, next, late);
@@ -276,8 +282,8 @@ fn timed_out_flush_does_not_hide_lost_writes() {
 
 /// Sends two writes and a read. Completes the first write with REPORTED LUNS DATA HAS CHANGED, and the other
 /// two commands with GOOD.
-fn completed_after_lun_change() -> (Delivery, Instant) {
-    let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
+fn completed_after_lun_change() -> (RetryQueue, Instant) {
+    let (mut core, now) = (RetryQueue::new(world::LIMITS, world::shape()), Instant::now());
     let write = |offset| Io::Write { offset, data: Bytes::from(vec![1; 8]), force_unit_access: false };
     for (id, io) in (1..).zip([write(0), write(8), Io::Read { offset: 16, len: 8 }]) {
         core.submit(RequestId(id), io, now);
@@ -289,7 +295,7 @@ fn completed_after_lun_change() -> (Delivery, Instant) {
 }
 
 /// Completes three commands with GOOD. If `first` is given, the first command gets that completion instead.
-fn answer_all(core: &mut Delivery, mut first: Option<Completion>, now: Instant) {
+fn answer_all(core: &mut RetryQueue, mut first: Option<Completion>, now: Instant) {
     let sent: Vec<_> = std::iter::from_fn(|| core.poll_command(now)).collect();
     assert_eq!(sent.len(), 3);
     let good = |name| Completion {
@@ -321,7 +327,7 @@ fn requests_fail_if_the_device_was_replaced() {
 
 #[test]
 fn io_to_missing_lun_is_suspended_until_it_is_probed_again() {
-    let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
+    let (mut core, now) = (RetryQueue::new(world::LIMITS, world::shape()), Instant::now());
     core.submit(RequestId(1), Io::Flush, now);
     let (command, ..) = core.poll_command(now).unwrap();
     let gone = Sense::illegal_request(Asc::LOGICAL_UNIT_NOT_SUPPORTED);

@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Cdb, Sense, SenseKey, Status};
 
-use super::super::{ClaimKind, Delivery, Ended, Reaction, RequestId};
+use super::super::{ClaimKind, Ended, Reaction, RequestId, RetryQueue};
 use super::medium::{self, BLOCK, BLOCKS, Device};
 use super::oracle::written_blocks;
 use super::world::{self, Faults, Without, World};
@@ -116,7 +116,7 @@ fn simulation_fails_with_any_one_safeguard_disabled() {
 /// A test fixture: the retry queue of an exclusively claimed LUN, whose commands the test completes one by
 /// one.
 struct Claim {
-    core: Delivery,
+    core: RetryQueue,
     now: Instant,
     last: u64,
     /// The simulated device's contents, from which reads are served.
@@ -127,7 +127,7 @@ impl Claim {
     fn new(limit: u64) -> Self {
         let mut shape = world::shape();
         (shape.geometry.unmap, shape.unmap_blocks_max) = (true, 16);
-        let mut core = Delivery::new(world::LIMITS, shape);
+        let mut core = RetryQueue::new(world::LIMITS, shape);
         core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit, checks_content: false });
         Self { core, now: Instant::now(), last: 0, blocks: HashMap::new() }
     }
@@ -237,11 +237,11 @@ fn requests_fail_if_lun_was_restored_from_backup_during_outage() {
         assert_eq!(claim.core.poll_event(), Some(Event::WriteLost { sense }));
         // Requests must keep failing even if I/O is resumed. A reservation check that began before the
         // restore was detected could resume it.
-        claim.core.go_on(None);
+        claim.core.resume(None);
         assert!(claim.run(write(2, 3)).is_empty());
         assert!(matches!(claim.last_error(), Some(Cause::ClaimLost(_))));
         claim.core.begin_claim(ClaimKind::Exclusive { replay_buffer: limit, checks_content: false });
-        claim.core.go_on(None);
+        claim.core.resume(None);
         assert_eq!(claim.run(write(2, 3)), ["write 3"]);
     }
     let mut control = restored(1 << 20, Some(Safeguard::Witnesses));
@@ -290,7 +290,7 @@ fn read_that_completes_after_node_is_fenced_is_discarded() {
     claim.core.set_policy(Some(Box::new(|_| Reaction::Hold)));
     claim.submit(Io::Read { offset: 0, len: 8 });
     let (read, ..) = claim.core.poll_command(claim.now).unwrap();
-    claim.core.handle_news(Sense::unit_attention(Asc::REGISTRATIONS_PREEMPTED), None, claim.now);
+    claim.core.handle_sense(Sense::unit_attention(Asc::REGISTRATIONS_PREEMPTED), None, claim.now);
     let data = Completion { data: vec![9; 8].into(), ..medium::status(Status::Good) };
     claim.core.handle_end(read, Ended::Completed(data), claim.now);
     claim.core.fail(Cause::ClaimLost(String::new()), claim.now);
@@ -319,15 +319,15 @@ fn writes_are_not_replayed_after_lun_ownership_was_lost() {
     claim.reconnect();
     claim.core.fail(Cause::ClaimLost(String::new()), claim.now);
     claim.core.begin_claim(ClaimKind::Exclusive { replay_buffer: 1 << 20, checks_content: false });
-    claim.core.go_on(None);
+    claim.core.resume(None);
     assert_eq!(claim.run(Io::Flush), ["flush"]);
 }
 
 #[test]
 fn flush_reports_cache_loss_after_medium_change() {
     let mut claim = Claim::dirty();
-    claim.core.handle_news(Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED), None, claim.now);
-    claim.core.handle_same();
+    claim.core.handle_sense(Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED), None, claim.now);
+    claim.core.confirm_identity();
     assert!(claim.run(Io::Flush).is_empty());
     assert!(matches!(claim.last_error(), Some(Cause::CacheLost)));
 }

@@ -6,15 +6,15 @@ use std::time::Instant;
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, Status};
 
-use super::super::{Delivery, Ended, RequestId};
+use super::super::{Ended, RequestId, RetryQueue};
 use super::{assert_reports_loss_once, broken, medium, world};
 use crate::block::io::{Event, Io};
 
 const FLUSH: RequestId = RequestId(2);
 
 /// Returns a retry queue with one acknowledged write and a flush in flight. The cache identifier is 7.
-fn flushing() -> (Delivery, Instant) {
-    let (mut core, now) = (Delivery::new(world::LIMITS, world::shape()), Instant::now());
+fn flushing() -> (RetryQueue, Instant) {
+    let (mut core, now) = (RetryQueue::new(world::LIMITS, world::shape()), Instant::now());
     core.handle_cache_id(NonZeroU128::new(7));
     let write = Io::Write { offset: 0, data: Bytes::from(vec![1; 8]), force_unit_access: false };
     core.submit(RequestId(1), write, now);
@@ -25,7 +25,7 @@ fn flushing() -> (Delivery, Instant) {
 }
 
 #[track_caller]
-fn complete(core: &mut Delivery, expected: &str, now: Instant) {
+fn complete(core: &mut RetryQueue, expected: &str, now: Instant) {
     let (command, name, _) = core.poll_command(now).expect("a command");
     assert_eq!(name, expected);
     core.handle_end(command, Ended::Completed(medium::status(Status::Good)), now);
@@ -33,9 +33,9 @@ fn complete(core: &mut Delivery, expected: &str, now: Instant) {
 }
 
 /// Simulates a reconnect after which the device reports `attention` and cache identifier `id` (0 for none).
-fn reconnect(core: &mut Delivery, attention: Option<Asc>, id: u128, now: Instant) {
+fn reconnect(core: &mut RetryQueue, attention: Option<Asc>, id: u128, now: Instant) {
     core.handle_down(broken(), now);
-    attention.into_iter().for_each(|asc| core.handle_news(Sense::unit_attention(asc), None, now));
+    attention.into_iter().for_each(|asc| core.handle_sense(Sense::unit_attention(asc), None, now));
     core.handle_cache_id(NonZeroU128::new(id));
     core.handle_up(world::shape(), now);
 }
@@ -73,10 +73,10 @@ fn flush_fails_if_medium_or_write_cache_id_changes() {
 #[test]
 fn flush_after_restart_waits_until_device_is_probed() {
     let (mut core, now) = flushing();
-    core.handle_news(Sense::unit_attention(Asc::POWER_ON), None, now);
+    core.handle_sense(Sense::unit_attention(Asc::POWER_ON), None, now);
     core.handle_end(core.last_command(), Ended::Completed(medium::status(Status::Good)), now);
     assert!(core.poll_answer().is_none() && core.poll_command(now).is_none() && core.poll_probe());
     core.handle_cache_id(None);
-    core.handle_same();
+    core.confirm_identity();
     assert_reports_loss_once(&mut core, FLUSH, now);
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
 use super::super::{
-    ClaimKind, CommandId, Delivery, Ended, Limits, Loss, Reconnect, ReconnectLimits, RequestId, Shape,
+    ClaimKind, CommandId, Ended, Limits, Loss, Reconnect, ReconnectLimits, RequestId, RetryQueue, Shape,
 };
 use super::medium::{BLOCK, BLOCKS, Device, check, status};
 use super::oracle::Oracle;
@@ -95,7 +95,7 @@ pub(super) struct World {
     random: Random,
     faults: Faults,
     without: Without,
-    core: Delivery,
+    core: RetryQueue,
     reconnect: Reconnect,
     pub(super) device: Device,
     pub(super) oracle: Oracle,
@@ -158,7 +158,7 @@ impl World {
         let now = Instant::now();
         // Odd seeds simulate a device without FUA.
         let shape = Shape { force_unit_access: seed.is_multiple_of(2), ..shape() };
-        let mut core = Delivery::new(LIMITS, shape.clone());
+        let mut core = RetryQueue::new(LIMITS, shape.clone());
         if let Without::Safeguard(safeguard) = without {
             core.without = Some(safeguard);
         }
@@ -244,7 +244,7 @@ impl World {
         self.oracle.check_final_state(&self.device);
     }
 
-    /// Performs the pending actions of `Delivery` and `Reconnect`.
+    /// Performs the pending actions of `RetryQueue` and `Reconnect`.
     fn drain(&mut self) {
         if let Some(replay_checker) = &mut self.replay_checker {
             replay_checker.check_storage(&self.device);
@@ -500,7 +500,7 @@ impl World {
         self.session = Some(number);
         self.reconnect.handle_up(0, self.now);
         while let Some(asc) = self.device.attentions.pop_front() {
-            self.core.handle_news(Sense::unit_attention(asc), None, self.now);
+            self.core.handle_sense(Sense::unit_attention(asc), None, self.now);
         }
         self.core.handle_up(self.shape.clone(), self.now);
     }

@@ -134,7 +134,7 @@ impl Task {
         self.roaming.iter().for_each(|active| active.set(wire.target_port));
         if std::mem::replace(&mut self.group, wire.info.portal_group) != self.group {
             let restart = Sense::new(SenseKey::UnitAttention, Asc::POWER_ON_RESET);
-            self.units.values_mut().for_each(|unit| unit.core.handle_news(restart.clone(), None, now()));
+            self.units.values_mut().for_each(|unit| unit.core.handle_sense(restart.clone(), None, now()));
         }
     }
 

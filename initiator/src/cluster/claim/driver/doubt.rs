@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lunkeep_common::scsi::Asc;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::block::{Leave, Occasion, Policy, Reaction};
+use crate::block::{IoGate, Policy, PolicyEvent, Reaction};
 use crate::cluster::claim::{Permit, Trigger};
 
 /// Why I/O on the claimed LUN was suspended.
@@ -47,11 +47,11 @@ impl Suspensions {
         let (latest, notice) = (self.latest.clone(), self.notice.clone());
         Box::new(move |occasion| {
             let what = match occasion {
-                Occasion::Cut => SuspendCause::Disconnect,
-                Occasion::Session => SuspendCause::Session,
-                Occasion::Conflict => SuspendCause::Conflict,
-                Occasion::Attention(asc) if Trigger::of(asc) == Trigger::None => return Reaction::GoOn,
-                Occasion::Attention(asc) => SuspendCause::Attention(asc),
+                PolicyEvent::Cut => SuspendCause::Disconnect,
+                PolicyEvent::Session => SuspendCause::Session,
+                PolicyEvent::Conflict => SuspendCause::Conflict,
+                PolicyEvent::Attention(asc) if Trigger::of(asc) == Trigger::None => return Reaction::GoOn,
+                PolicyEvent::Attention(asc) => SuspendCause::Attention(asc),
             };
             let number = latest.fetch_add(1, Ordering::AcqRel) + 1;
             // Ignore a send error: the claim's task has exited, and I/O must then stay suspended anyway.
@@ -62,7 +62,7 @@ impl Suspensions {
 
     /// Returns a predicate that says whether I/O may be sent. It is true while `permit` is present and not
     /// revoked, and `last_seen` is still the sequence number of the latest I/O suspension.
-    pub(super) fn io_gate(&self, permit: Option<Permit>, last_seen: u64) -> Leave {
+    pub(super) fn io_gate(&self, permit: Option<Permit>, last_seen: u64) -> IoGate {
         let latest = self.latest.clone();
         Box::new(move || {
             latest.load(Ordering::Acquire) == last_seen && permit.as_ref().is_some_and(Permit::is_live)
@@ -84,9 +84,9 @@ mod tests {
         let permit = gate.permit();
         let first = suspensions.io_gate(permit.clone(), 0);
         assert!(first());
-        assert!(matches!(policy(Occasion::Attention(Asc::CAPACITY_DATA_CHANGED)), Reaction::GoOn));
+        assert!(matches!(policy(PolicyEvent::Attention(Asc::CAPACITY_DATA_CHANGED)), Reaction::GoOn));
         assert!(first() && received.try_recv().is_err(), "an unrelated unit attention is ignored");
-        assert!(matches!(policy(Occasion::Session), Reaction::Hold));
+        assert!(matches!(policy(PolicyEvent::Session), Reaction::Hold));
         let notice = received.try_recv().unwrap();
         assert_eq!((notice.number, notice.what), (1, SuspendCause::Session));
         assert!(!first() && suspensions.io_gate(permit, notice.number)());

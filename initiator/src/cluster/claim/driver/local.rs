@@ -13,7 +13,7 @@ use super::task::{Attempt, Message};
 use super::{ClaimError, Claimed, registrations};
 use crate::block::Lun;
 use crate::cluster::claim::{
-    Answer, ClaimKey, ClaimRecord, DEFAULT_CLUSTER, Departure, Evidence, Failure, KeyKind, NodeId,
+    Answer, ClaimKey, ClaimRecord, DEFAULT_CLUSTER, EvictionProof, Evidence, Failure, KeyKind, NodeId,
     RecordSite, Registrations, View,
 };
 use crate::iscsi::engine::retry::until_processed;
@@ -86,8 +86,8 @@ impl Claimed {
     }
 }
 
-fn departure(key: Key) -> Departure {
-    Departure::new(key, Evidence::Cluster { reason: "this node's earlier claim has ended".into() })
+fn departure(key: Key) -> EvictionProof {
+    EvictionProof::new(key, Evidence::Cluster { reason: "this node's earlier claim has ended".into() })
 }
 
 /// The registrations whose keys look like those of claims. Empty if the target does not report them.

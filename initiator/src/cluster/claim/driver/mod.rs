@@ -61,7 +61,7 @@ use crate::block::delivery;
 use crate::block::{
     Answer, BlockDevice, Cause, ExtentsAnswer, Geometry, Io, IoError, Lun, Outcome, Refreshed, Roaming,
 };
-use crate::cluster::claim::{self, Departure, Layout, Machine, Successor, View};
+use crate::cluster::claim::{self, EvictionProof, Layout, Machine, Successor, View};
 use crate::iscsi::engine::Identity;
 use crate::limits::CLAIM_EVENTS_KEPT;
 use doubt::Suspensions;
@@ -168,7 +168,7 @@ impl Claimed {
     ///
     /// # Errors
     /// As for [`Claimed::acquire`].
-    pub async fn take_over(&self, departure: Departure) -> Result<u32, ClaimError> {
+    pub async fn take_over(&self, departure: EvictionProof) -> Result<u32, ClaimError> {
         let attempt = Attempt { departure: Some(departure), ..Attempt::default() };
         self.call(|reply| Message::Claim(attempt, reply)).await
     }
@@ -197,7 +197,7 @@ impl Claimed {
     /// # Errors
     /// [`ClaimError::Lost`] if this node's claim is lost first, and [`ClaimError::Phase`] if it holds no
     /// shared claim or parks it first.
-    pub async fn fence(&self, departure: Departure) -> Result<(), ClaimError> {
+    pub async fn fence(&self, departure: EvictionProof) -> Result<(), ClaimError> {
         self.call(|reply| Message::Fence(departure, reply)).await
     }
 

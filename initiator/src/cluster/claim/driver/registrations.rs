@@ -32,7 +32,9 @@ pub async fn look(lun: &Lun) -> Result<View, Error> {
     let mut tries = 0;
     loop {
         match read(lun).await {
-            Err(Error::Command { error, .. }) if error.is_news() && tries < UNIT_ATTENTIONS_MAX => {
+            Err(Error::Command { error, .. })
+                if error.is_attention_or_deferred() && tries < UNIT_ATTENTIONS_MAX =>
+            {
                 tries += 1;
             }
             read => return read.map(|read| View::of(&read)),

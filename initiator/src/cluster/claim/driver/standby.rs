@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::detector::FailureDetector;
 use super::task::Attempt;
 use super::{ClaimError, Claimed};
-use crate::cluster::claim::{ClaimKey, Departure, Evidence, Failure, KeyKind};
+use crate::cluster::claim::{ClaimKey, EvictionProof, Evidence, Failure, KeyKind};
 use crate::iscsi::commands::PersistentReadReservation;
 
 /// The delay between claim attempts when there is no owner whose heartbeats can be monitored.
@@ -89,7 +89,10 @@ impl Claimed {
         loop {
             let departure = dead.take().map(|owner| {
                 report(StandbyEvent::TakingOver { owner });
-                Departure::new(owner, Evidence::Cluster { reason: format!("no heartbeat for {timeout:?}") })
+                EvictionProof::new(
+                    owner,
+                    Evidence::Cluster { reason: format!("no heartbeat for {timeout:?}") },
+                )
             });
             let attempt = self.attempt(Attempt { departure, layout: None, defers }).await;
             let (holder, owner) = match attempt {

@@ -19,7 +19,7 @@ use super::space::Space;
 use crate::block::delivery::ClaimKind;
 use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Lun, Roaming};
 use crate::cluster::claim::{
-    Answer, CommandId, Departure, DiskLayout, Event, Failure, Layout, Machine, Phase, Successor,
+    Answer, CommandId, DiskLayout, Event, EvictionProof, Failure, Layout, Machine, Phase, Successor,
 };
 use crate::iscsi::engine::close_and_drain;
 
@@ -28,7 +28,7 @@ type Reply<T> = oneshot::Sender<Result<T, ClaimError>>;
 /// The settings of one attempt at the claim.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Attempt {
-    pub(super) departure: Option<Departure>,
+    pub(super) departure: Option<EvictionProof>,
     /// Overrides the configured layout.
     pub(super) layout: Option<DiskLayout>,
     /// See [`Machine::defer_to_contenders`].
@@ -39,7 +39,7 @@ pub(super) struct Attempt {
 pub(super) enum Message {
     Claim(Attempt, Reply<u32>),
     Leave(Option<Successor>, Reply<()>),
-    Fence(Departure, Reply<()>),
+    Fence(EvictionProof, Reply<()>),
 }
 
 /// An optional pending future.
@@ -303,7 +303,7 @@ impl Task {
                     self.steps.lock().unwrap_or_else(PoisonError::into_inner).clear();
                     // Accept I/O requests during the claim attempt, but keep them queued until the claim is
                     // granted.
-                    self.lun.go_on_while(self.suspensions.io_gate(None, self.last_seen)).await;
+                    self.lun.resume_while(self.suspensions.io_gate(None, self.last_seen)).await;
                     self.lun.admit().await;
                 }
             }
@@ -343,7 +343,7 @@ impl Task {
                 Event::Owned { .. } | Event::Resumed => {
                     self.early = false;
                     let permit = self.machine.permits().permit();
-                    self.lun.go_on_while(self.suspensions.io_gate(permit, self.last_seen)).await;
+                    self.lun.resume_while(self.suspensions.io_gate(permit, self.last_seen)).await;
                     if self.draining.is_none() {
                         self.after_drain().await;
                     }

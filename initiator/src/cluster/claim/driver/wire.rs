@@ -120,7 +120,7 @@ pub fn answer(command: &Command, completion: Completion) -> Answer {
 #[must_use]
 pub fn refusal(command: &Command, error: &CommandError) -> Answer {
     if let CommandError::Status { sense: Some(sense), .. } = error
-        && sense.is_news()
+        && sense.is_attention_or_deferred()
     {
         return Answer::Attention(sense.asc);
     }

@@ -210,7 +210,7 @@ impl Machine {
         match view.holder {
             Holder::One { key, .. } => self.challenge(view, key),
             // The takeover must fail if any node has used the LUN after the departed owner
-            // (`Departure::directly`). An all-registrants reservation shows that some node has.
+            // (`EvictionProof::directly`). An all-registrants reservation shows that some node has.
             Holder::AllRegistrants { .. } if self.attempt.directly => {
                 self.withdraw(Failure::LostRace { now: view.keys.first().copied() });
             }

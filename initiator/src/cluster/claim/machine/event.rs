@@ -3,7 +3,7 @@
 use lunkeep_common::claim_format::RecordError;
 use lunkeep_common::scsi::persistent::Key;
 
-use super::view::Namesake;
+use super::view::TagCollision;
 use crate::cluster::keys::{ClaimKey, KeyKind, who};
 
 /// A change in the state of a claim.
@@ -64,7 +64,7 @@ pub enum Failure {
     },
     /// Another cluster with the same tag holds the LUN.
     #[error("another cluster with the same tag uses it: {}, from {}", who(.0.key), .0.port)]
-    Namesake(Namesake),
+    Namesake(TagCollision),
     /// Another node claimed the LUN first.
     #[error("another node claimed it first{}", now.map_or_else(String::new, |key| format!(": {}", held(key))))]
     LostRace {

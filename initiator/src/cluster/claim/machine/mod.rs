@@ -32,7 +32,7 @@
 //! `tests/suites/claim_model.rs` checks the protocol, and `tests/suites/claims.rs` runs this code against the
 //! device server.
 //!
-//! Failure detection (which produces a [`Departure`]), timers and concurrent sessions are outside this
+//! Failure detection (which produces an [`EvictionProof`]), timers and concurrent sessions are outside this
 //! module.
 
 mod claiming;
@@ -49,7 +49,7 @@ mod trigger;
 mod view;
 
 pub use crate::cluster::keys::{
-    ClaimKey, Departure, Evidence, KeyFlags, KeyKind, Membership, NodeId, Origin, Peers, named, who,
+    ClaimKey, EvictionProof, Evidence, KeyFlags, KeyKind, Membership, NodeId, Origin, Peers, named, who,
 };
 pub use command::{Answer, Command, CommandId};
 pub use event::{Event, Failure, Loss};
@@ -59,4 +59,8 @@ pub use permit::{Permit, PermitGate};
 pub use state::{Config, Machine, Mode, Phase, Successor};
 pub use trigger::Trigger;
 pub(crate) use view::DEFAULT_CLUSTER;
-pub use view::{Holder, Namesake, Registrations, View};
+pub use view::{Holder, Registrations, TagCollision, View};
+
+// Released names.
+#[doc(hidden)]
+pub use self::{EvictionProof as Departure, TagCollision as Namesake};

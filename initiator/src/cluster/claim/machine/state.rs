@@ -14,7 +14,7 @@ use super::layout::{DiskLayout, RecordSite};
 use super::permit::PermitGate;
 use super::trigger::Trigger;
 use super::view::{Registrations, View};
-use crate::cluster::keys::{ClaimKey, Departure, KeyFlags, KeyKind, NodeId, Peers, same_claim};
+use crate::cluster::keys::{ClaimKey, EvictionProof, KeyFlags, KeyKind, NodeId, Peers, same_claim};
 use crate::limits::CLAIM_ATTENTIONS_MAX;
 
 /// Whether a LUN is claimed exclusively or shared.
@@ -131,7 +131,7 @@ pub(super) enum Step {
 /// The state of a claim attempt.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Attempt {
-    /// The reservation key that this attempt may preempt, as named in the caller's `Departure`.
+    /// The reservation key that this attempt may preempt, as named in the caller's `EvictionProof`.
     pub(super) proof: Option<Key>,
     /// Fail if any node has claimed the LUN since the key in `proof` held it, even if the LUN is free again.
     pub(super) directly: bool,
@@ -349,7 +349,7 @@ impl Machine {
     ///
     /// # Errors
     /// Returns the current phase if there is already a claim.
-    pub fn take_over(&mut self, departure: &Departure) -> Result<(), Phase> {
+    pub fn take_over(&mut self, departure: &EvictionProof) -> Result<(), Phase> {
         self.begin(Some(departure.victim()), departure.is_direct())
     }
 
@@ -387,7 +387,7 @@ impl Machine {
     ///
     /// # Errors
     /// Returns the current phase if no shared claim is held.
-    pub fn fence(&mut self, departure: &Departure) -> Result<(), Phase> {
+    pub fn fence(&mut self, departure: &EvictionProof) -> Result<(), Phase> {
         if !self.is_shared() || !matches!(self.phase, Phase::Owned | Phase::Verifying) {
             return Err(self.phase);
         }

@@ -237,8 +237,8 @@ fn of_mode(node: u16, mode: Mode) -> Machine {
     Machine::new(Config { cluster: NonZeroU16::new(7).unwrap(), node: id(node), mode, block_len: 512 })
 }
 
-fn departed(victim: Key) -> Departure {
-    Departure::new(victim, Evidence::Operator { reason: "test".into() })
+fn departed(victim: Key) -> EvictionProof {
+    EvictionProof::new(victim, Evidence::Operator { reason: "test".into() })
 }
 
 #[test]
@@ -346,9 +346,12 @@ fn write_permits_are_revoked_when_claim_is_lost_or_suspended() {
         trigger(&mut owner);
         assert!(!permit.is_live() && owner.permits().permit().is_none(), "{name}");
         assert_eq!(owner.phase(), phase, "{name}");
-        let told = owner.poll_event().unwrap();
-        let lost = matches!(told, Event::Lost(_));
-        assert!(lost == (phase == Phase::Lost) && (lost || told == Event::Suspended), "{name}: {told:?}");
+        let reported = owner.poll_event().unwrap();
+        let lost = matches!(reported, Event::Lost(_));
+        assert!(
+            lost == (phase == Phase::Lost) && (lost || reported == Event::Suspended),
+            "{name}: {reported:?}"
+        );
     }
 }
 
@@ -624,7 +627,7 @@ fn exclusive_takeover_of_shared_lun_removes_all_other_keys() {
 }
 
 /// Node 2 takes the LUN over from node 1 and gives it up. Node 3's takeover from node 1 must then fail if it
-/// uses `Departure::directly`, even though the LUN is free.
+/// uses `EvictionProof::directly`, even though the LUN is free.
 #[test]
 fn takeover_detects_that_another_node_owned_the_lun_meanwhile() {
     let mut bench = Bench::new();

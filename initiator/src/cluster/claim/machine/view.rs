@@ -67,7 +67,7 @@ pub struct View {
     /// Whether the local initiator port holds the reservation, or cannot be ruled out as its holder.
     ours: bool,
     /// See [`View::namesake`].
-    namesake: Option<Namesake>,
+    namesake: Option<TagCollision>,
     /// See [`View::is_offered`].
     offered: bool,
     /// The local initiator port's registrations by target port, if READ FULL STATUS identifies them.
@@ -87,7 +87,7 @@ struct OwnNexuses {
 
 /// A cluster tag collision: the reservation holder has this cluster's tag, but belongs to another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Namesake {
+pub struct TagCollision {
     /// The holder's key.
     pub key: Key,
     /// The holder's initiator port.
@@ -179,8 +179,8 @@ impl View {
         self.own.as_ref().is_some_and(|own| own.holds_elsewhere)
     }
 
-    /// Detects whether a different cluster with the same tag holds the LUN ([`Namesake`]). That is the case
-    /// if a holder's key has the tag `cluster`, but its initiator port is not in `peers`.
+    /// Detects whether a different cluster with the same tag holds the LUN ([`TagCollision`]). That is the
+    /// case if a holder's key has the tag `cluster`, but its initiator port is not in `peers`.
     ///
     /// Other programs may join a shared LUN from their own initiator ports, so an unknown port is accepted if
     /// one of `peers` is registered too.
@@ -194,7 +194,8 @@ impl View {
         let mut others =
             others.into_iter().filter(|(one, claim)| !is_parked_by_cli(*claim, &one.transport_id));
         let namesake = others.next().filter(|_| ours.is_empty());
-        let namesake = namesake.map(|(one, _)| Namesake { key: one.key, port: one.transport_id.to_string() });
+        let namesake =
+            namesake.map(|(one, _)| TagCollision { key: one.key, port: one.transport_id.to_string() });
         let offered = status.registrants.iter().any(|one| {
             let claim = self.claim(one.key).filter(|claim| claim.cluster == DEFAULT_CLUSTER);
             one.holds.is_some_and(|kind| !kind.is_all_registrants())
@@ -213,7 +214,7 @@ impl View {
     /// The reservation holder, if it belongs to a different cluster that uses our cluster tag. Detecting this
     /// requires the initiator ports of this cluster's nodes; without them, returns `None`.
     #[must_use]
-    pub const fn namesake(&self) -> Option<&Namesake> {
+    pub const fn namesake(&self) -> Option<&TagCollision> {
         self.namesake.as_ref()
     }
 
@@ -225,7 +226,8 @@ impl View {
 
     /// Decodes `key` as a claim key. Other software's keys can decode by chance, so this returns `None` in
     /// states that no claim produces: a reservation type that claims never use, or a given-up (parked) key on
-    /// an unreserved LUN. Also returns `None` for the key of a different cluster with our tag ([`Namesake`]).
+    /// an unreserved LUN. Also returns `None` for the key of a different cluster with our tag
+    /// ([`TagCollision`]).
     #[must_use]
     pub fn claim(&self, key: Key) -> Option<ClaimKey> {
         let is_namesakes = self.namesake.as_ref().is_some_and(|namesake| namesake.key == key);

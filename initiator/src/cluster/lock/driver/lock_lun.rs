@@ -6,9 +6,9 @@ use std::pin::Pin;
 
 use lunkeep_common::scsi::persistent::Key;
 
-use super::space::{Asked, LockSpace};
+use super::space::{LockSpace, PendingAnswer};
 use crate::cluster::claim::driver::Claimed;
-use crate::cluster::keys::{ClaimKey, Departure, KeyFlags, same_claim};
+use crate::cluster::keys::{ClaimKey, EvictionProof, KeyFlags, same_claim};
 use crate::cluster::lock::{Answer, Area};
 
 /// Stores the locks for a data LUN on a separate LUN, so that resizing the data LUN cannot move them. A
@@ -41,17 +41,17 @@ impl LockSpace for LockLun {
         self.locks.area()
     }
 
-    fn read(&self, block: u64, blocks: u32) -> Asked<'_> {
+    fn read(&self, block: u64, blocks: u32) -> PendingAnswer<'_> {
         self.locks.read(block, blocks)
     }
 
-    fn compare_and_write(&self, block: u64, expected: Vec<u8>, new: Vec<u8>) -> Asked<'_> {
+    fn compare_and_write(&self, block: u64, expected: Vec<u8>, new: Vec<u8>) -> PendingAnswer<'_> {
         self.locks.compare_and_write(block, expected, new)
     }
 
     /// Returns the reservation keys registered on the data LUN or the lock LUN. A lock holder thus counts as
     /// dead only when its key is gone from both.
-    fn keys(&self) -> Asked<'_> {
+    fn keys(&self) -> PendingAnswer<'_> {
         Box::pin(async move {
             let mut keys = match LockSpace::keys(&self.locks).await {
                 Answer::Keys(keys) => keys,
@@ -68,7 +68,7 @@ impl LockSpace for LockLun {
         })
     }
 
-    fn fence(&self, departure: Departure) -> Asked<'_> {
+    fn fence(&self, departure: EvictionProof) -> PendingAnswer<'_> {
         Box::pin(async move {
             match LockSpace::fence(&self.data, departure.clone()).await {
                 Answer::Good => LockSpace::fence(&self.locks, departure).await,

@@ -23,12 +23,16 @@ use lunkeep_common::scsi::persistent::Key;
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub use lock_lun::LockLun;
-pub use space::{Asked, LockSpace};
-pub use task::{Judge, LocksConfig, Recover};
+pub use space::{LockSpace, PendingAnswer};
+pub use task::{FailureDetector, LocksConfig, Recover};
 
-use crate::cluster::keys::Departure;
+use crate::cluster::keys::EvictionProof;
 use crate::cluster::lock::{LockError, Mode, RequestId, Resource, Span};
 use task::{Message, Task};
+
+// Released names.
+#[doc(hidden)]
+pub use self::{FailureDetector as Judge, PendingAnswer as Asked};
 
 /// Handle to this process's lock manager for one LUN. Clones share the manager.
 #[derive(Clone, Debug)]
@@ -122,7 +126,7 @@ impl Locks {
     }
 
     /// Fences a node and frees its locks.
-    pub fn departed(&self, departure: Departure) {
+    pub fn departed(&self, departure: EvictionProof) {
         drop(self.sender.send(Message::Departed(departure)));
     }
 

@@ -9,12 +9,12 @@ use lunkeep_common::scsi::persistent::Key;
 use crate::block::{Cause, IoError, Outcome};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
-use crate::cluster::keys::Departure;
+use crate::cluster::keys::EvictionProof;
 use crate::cluster::lock::{Answer, Area};
 
 /// A pending command. It resolves to the command's result, or to [`Answer::ShutOut`], [`Answer::Failed`] or
 /// [`Answer::Unknown`].
-pub type Asked<'a> = Pin<Box<dyn Future<Output = Answer> + Send + 'a>>;
+pub type PendingAnswer<'a> = Pin<Box<dyn Future<Output = Answer> + Send + 'a>>;
 
 /// Access to the lock area of a shared LUN.
 pub trait LockSpace: Send + Sync + 'static {
@@ -25,16 +25,16 @@ pub trait LockSpace: Send + Sync + 'static {
     fn area(&self) -> Option<Area>;
 
     /// Reads blocks of the area. Returns [`Answer::Data`].
-    fn read(&self, block: u64, blocks: u32) -> Asked<'_>;
+    fn read(&self, block: u64, blocks: u32) -> PendingAnswer<'_>;
 
     /// Runs COMPARE AND WRITE on one block, durably. Returns [`Answer::Good`] or [`Answer::Miscompare`].
-    fn compare_and_write(&self, block: u64, expected: Vec<u8>, new: Vec<u8>) -> Asked<'_>;
+    fn compare_and_write(&self, block: u64, expected: Vec<u8>, new: Vec<u8>) -> PendingAnswer<'_>;
 
     /// Reads the currently registered keys. Returns [`Answer::Keys`].
-    fn keys(&self) -> Asked<'_>;
+    fn keys(&self) -> PendingAnswer<'_>;
 
     /// Fences a node. Returns [`Answer::Good`] once none of its commands can change the LUN.
-    fn fence(&self, departure: Departure) -> Asked<'_>;
+    fn fence(&self, departure: EvictionProof) -> PendingAnswer<'_>;
 
     /// Resolves when the node's claim ends.
     fn ended(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
@@ -51,14 +51,14 @@ impl LockSpace for Claimed {
         Area::new(locks.blocks(), locks.block_len())
     }
 
-    fn read(&self, block: u64, blocks: u32) -> Asked<'_> {
+    fn read(&self, block: u64, blocks: u32) -> PendingAnswer<'_> {
         Box::pin(async move {
             let read = self.locks().read(block, blocks.into()).await;
             read.map_or_else(|error| from_io_error(&error), |data| Answer::Data(data.to_vec()))
         })
     }
 
-    fn compare_and_write(&self, block: u64, expected: Vec<u8>, new: Vec<u8>) -> Asked<'_> {
+    fn compare_and_write(&self, block: u64, expected: Vec<u8>, new: Vec<u8>) -> PendingAnswer<'_> {
         Box::pin(async move {
             let written =
                 self.locks().compare_and_write(block, Bytes::from(expected), Bytes::from(new)).await;
@@ -66,13 +66,13 @@ impl LockSpace for Claimed {
         })
     }
 
-    fn keys(&self) -> Asked<'_> {
+    fn keys(&self) -> PendingAnswer<'_> {
         Box::pin(
             async move { Self::keys(self).await.map_or_else(|error| from_claim_error(&error), Answer::Keys) },
         )
     }
 
-    fn fence(&self, departure: Departure) -> Asked<'_> {
+    fn fence(&self, departure: EvictionProof) -> PendingAnswer<'_> {
         Box::pin(async move {
             let fenced = Self::fence(self, departure).await;
             fenced.map_or_else(|error| from_claim_error(&error), |()| Answer::Good)

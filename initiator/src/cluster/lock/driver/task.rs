@@ -13,14 +13,14 @@ use tokio::time::{Instant, sleep_until};
 use super::space::LockSpace;
 use super::{AcquireError, Lock, LockState};
 use crate::cluster::claim::driver::reread::read_settled;
-use crate::cluster::keys::Departure;
+use crate::cluster::keys::EvictionProof;
 use crate::cluster::lock::{
     Answer, Area, Command, CommandId, Config, Entry, Event, Machine, Mode, Pace, RequestId, Resource, Span,
 };
 
 /// A failure detector. It receives the reservation key of an unresponsive lock holder, and returns a
-/// `Departure` if that node may be fenced.
-pub type Judge = Box<dyn Fn(Key) -> Option<Departure> + Send>;
+/// `EvictionProof` if that node may be fenced.
+pub type FailureDetector = Box<dyn Fn(Key) -> Option<EvictionProof> + Send>;
 
 /// Callback that repairs a dead node's incomplete work before its locks are granted to others. It may run
 /// more than once, also on another node, but never after the first of those locks has been freed.
@@ -36,7 +36,7 @@ pub struct LocksConfig {
     pub pace: Pace,
     /// Decides whether to fence an unresponsive owner. If `None`, its locks are freed only when its key
     /// disappears or after [`Locks::departed`](super::Locks::departed).
-    pub judge: Option<Judge>,
+    pub judge: Option<FailureDetector>,
     /// Recovery callback. If `None`, a dead node's locks are freed without repair.
     pub recover: Option<Recover>,
 }
@@ -47,7 +47,7 @@ pub(super) enum Message {
     Acquire { resource: Resource, span: Span, mode: Mode, patient: bool, reply: oneshot::Sender<Acquired> },
     Convert(RequestId, Mode, Option<oneshot::Sender<bool>>),
     Release(RequestId, Option<oneshot::Sender<()>>),
-    Departed(Departure),
+    Departed(EvictionProof),
     Look,
     Leave(oneshot::Sender<()>),
 }
@@ -66,7 +66,7 @@ pub(super) struct Task {
     waiting: BTreeMap<RequestId, (Mode, oneshot::Sender<Acquired>)>,
     users: BTreeMap<RequestId, User>,
     releasing: BTreeMap<RequestId, oneshot::Sender<()>>,
-    proofs: BTreeMap<Key, Departure>,
+    proofs: BTreeMap<Key, EvictionProof>,
     leaving: Vec<oneshot::Sender<()>>,
     ended: bool,
 }
@@ -162,7 +162,7 @@ impl Task {
         }
     }
 
-    fn depart(&mut self, departure: Departure) {
+    fn depart(&mut self, departure: EvictionProof) {
         let victim = departure.victim();
         self.proofs.insert(victim, departure);
         self.machine.depart(victim);

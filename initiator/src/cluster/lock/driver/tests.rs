@@ -9,8 +9,8 @@ use lunkeep_common::scsi::persistent::Key;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{AcquireError, Asked, Lock, LockSpace, Locks, LocksConfig};
-use crate::cluster::keys::{Departure, Evidence};
+use super::{AcquireError, Lock, LockSpace, Locks, LocksConfig, PendingAnswer};
+use crate::cluster::keys::{EvictionProof, Evidence};
 use crate::cluster::lock::{Answer, Area, Entry, Mode, Pace, Resource, Span};
 
 const BLOCK_LEN: u32 = 512;
@@ -49,12 +49,12 @@ impl LockSpace for Connection {
         Area::new(20, BLOCK_LEN)
     }
 
-    fn read(&self, block: u64, blocks: u32) -> Asked<'_> {
+    fn read(&self, block: u64, blocks: u32) -> PendingAnswer<'_> {
         let data = (block..block + u64::from(blocks)).flat_map(|block| self.lun.block(block)).collect();
         Box::pin(async { Answer::Data(data) })
     }
 
-    fn compare_and_write(&self, block: u64, expected: Vec<u8>, new: Vec<u8>) -> Asked<'_> {
+    fn compare_and_write(&self, block: u64, expected: Vec<u8>, new: Vec<u8>) -> PendingAnswer<'_> {
         Box::pin(async move {
             if self.is_fenced() {
                 return Answer::ShutOut;
@@ -69,12 +69,12 @@ impl LockSpace for Connection {
         })
     }
 
-    fn keys(&self) -> Asked<'_> {
+    fn keys(&self) -> PendingAnswer<'_> {
         let keys = self.lun.keys.lock().unwrap().clone();
         Box::pin(async { Answer::Keys(keys) })
     }
 
-    fn fence(&self, departure: Departure) -> Asked<'_> {
+    fn fence(&self, departure: EvictionProof) -> PendingAnswer<'_> {
         Box::pin(async move {
             self.lun.keys.lock().unwrap().retain(|key| *key != departure.victim());
             self.lun.changes.send_replace(());
@@ -187,7 +187,7 @@ async fn recovery_callback_runs_before_fenced_nodes_lock_is_granted() {
             Box::pin(async { Ok(()) })
         };
     let two = node(&lun, 2, LocksConfig { recover: Some(Arc::new(recover)), ..LocksConfig::default() });
-    two.departed(Departure::new(Key(1), Evidence::Operator { reason: "test".into() }));
+    two.departed(EvictionProof::new(Key(1), Evidence::Operator { reason: "test".into() }));
     let other = get(&two, "a", Mode::Exclusive).await;
     assert_eq!(*found.lock().unwrap(), [(Key(1), 1)]);
     timeout(Duration::from_secs(20), lock.ended()).await.unwrap();
@@ -211,7 +211,7 @@ async fn failure_detector_lets_waiter_fence_an_unresponsive_lock_holder() {
         }
     });
     runtime.join().unwrap();
-    let judge = |owner| Some(Departure::new(owner, Evidence::Operator { reason: "test".into() }));
+    let judge = |owner| Some(EvictionProof::new(owner, Evidence::Operator { reason: "test".into() }));
     let two = node(&lun, 2, LocksConfig { judge: Some(Box::new(judge)), ..LocksConfig::default() });
     get(&two, "a", Mode::Exclusive).await.release().await;
     assert_eq!(*lun.keys.lock().unwrap(), [Key(1), Key(2)]);

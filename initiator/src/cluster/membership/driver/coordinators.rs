@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::claim::driver::wire::{self, RecordPlace};
 use crate::cluster::claim::{Answer, Command};
-use crate::cluster::membership::{Ask, Proposal, Race, Reply, Verdict};
+use crate::cluster::membership::{CoordinatorRequest, Proposal, Race, Reply, Verdict};
 use crate::iscsi::commands::ModeSenseCaching;
 use crate::iscsi::engine::Error;
 use crate::iscsi::engine::Initiator;
@@ -79,13 +79,13 @@ impl Coordinators {
         let mut race = Race::new(self.cluster, proposal, count);
         loop {
             let reply = match race.poll() {
-                Ask::Done(verdict) => return verdict,
-                Ask::Yield => {
+                CoordinatorRequest::Done(verdict) => return verdict,
+                CoordinatorRequest::Yield => {
                     sleep(self.limit).await;
                     Reply::Good
                 }
-                Ask::Read { coordinator } => self.run(coordinator, Command::ReadRecord).await,
-                Ask::Swap { coordinator, expected, new } => {
+                CoordinatorRequest::Read { coordinator } => self.run(coordinator, Command::ReadRecord).await,
+                CoordinatorRequest::Swap { coordinator, expected, new } => {
                     self.run(coordinator, Command::WriteRecord { expected, new }).await
                 }
             };

@@ -9,7 +9,7 @@
 //! [`Member::vouch`] to stop the heartbeats if the application hangs.
 
 mod coordinators;
-mod memory;
+mod state_file;
 mod task;
 
 use std::collections::BTreeMap;
@@ -24,12 +24,16 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{broadcast, watch};
 
 pub use self::coordinators::CoordinatorUnit;
-pub use self::memory::{Memory, MemoryError};
-use crate::cluster::keys::{Departure, Membership, NodeId};
+pub use self::state_file::{StateFile, StateFileError};
+use crate::cluster::keys::{EvictionProof, Membership, NodeId};
 use crate::cluster::membership::{
     Config, ConfigError, Event, Incarnation, PeerState, PeerStatus, Secret, View,
 };
 use crate::limits::{MEMBER_EVENTS_KEPT, PEER_STATE_LEN_MAX};
+
+// Released names.
+#[doc(hidden)]
+pub use self::{StateFile as Memory, StateFileError as MemoryError};
 
 /// Everything that a [`Member`] is started with.
 #[derive(Debug)]
@@ -41,7 +45,7 @@ pub struct MemberConfig {
     /// The addresses of all nodes, including this one: one per network.
     pub addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
     /// The node's state file.
-    pub memory: Memory,
+    pub memory: StateFile,
     /// The coordinator LUNs. Their number must match `config`, and their order must be the same on all nodes.
     pub coordinators: Vec<CoordinatorUnit>,
 }
@@ -92,8 +96,8 @@ pub struct StateTooLong(pub usize);
 ///
 /// # Errors
 /// Fails if the file is unreadable, corrupt or belongs to another node.
-pub fn look(memory: &Path, node: NodeId) -> Result<(), MemoryError> {
-    memory::read(memory, node).map(drop)
+pub fn look(memory: &Path, node: NodeId) -> Result<(), StateFileError> {
+    state_file::read(memory, node).map(drop)
 }
 
 /// The membership state at one moment.
@@ -220,7 +224,7 @@ impl Member {
 }
 
 impl Membership for Member {
-    fn departure(&self, victim: Key) -> Option<Departure> {
+    fn departure(&self, victim: Key) -> Option<EvictionProof> {
         self.view()?.departure(self.config.cluster, victim)
     }
 }

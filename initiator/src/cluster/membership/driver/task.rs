@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::coordinators::Coordinators;
-use super::memory::Memory;
+use super::state_file::StateFile;
 use super::{MemberConfig, MemberError, Requests, Snapshot, now};
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::{Durable, Event, Incarnation, Machine, Verdict};
@@ -92,7 +92,7 @@ pub(super) fn start(
 }
 
 impl Task {
-    async fn run(mut self, mut requests: watch::Receiver<Requests>, memory: Memory) {
+    async fn run(mut self, mut requests: watch::Receiver<Requests>, memory: StateFile) {
         let (inbox, mut received) = mpsc::channel(DATAGRAMS_WAITING_MAX);
         for (network, socket) in (0..).zip(&self.sockets) {
             tokio::spawn(receive(network, Arc::clone(socket), inbox.clone()));
@@ -263,7 +263,7 @@ async fn receive(network: u8, socket: Arc<UdpSocket>, inbox: mpsc::Sender<Receiv
 
 /// Writes each update from `records` to the state file in turn, and retries until the write succeeds.
 async fn write_state_file(
-    memory: Arc<Memory>,
+    memory: Arc<StateFile>,
     mut records: mpsc::UnboundedReceiver<Durable>,
     done: mpsc::UnboundedSender<Durable>,
 ) {

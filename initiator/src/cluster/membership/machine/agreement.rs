@@ -25,7 +25,7 @@ use super::coordinator::Verdict;
 use super::identity::SURVEY_EPOCH;
 use super::peer::Peer;
 use super::state::{Machine, Proposal, epoch, round};
-use super::view::{Grounds, Incarnation, View};
+use super::view::{Incarnation, QuorumBasis, View};
 use super::wire::{Ballot, BallotStatus, Members};
 use crate::cluster::keys::NodeId;
 
@@ -75,9 +75,9 @@ impl Machine {
         members.keys().map(|&node| self.votes_of(node)).sum()
     }
 
-    fn has_quorum(&self, votes: u32, grounds: Grounds) -> bool {
+    fn has_quorum(&self, votes: u32, grounds: QuorumBasis) -> bool {
         let half = 2 * votes == self.total_votes;
-        2 * votes > self.total_votes || (half && matches!(grounds, Grounds::Coordinators { .. }))
+        2 * votes > self.total_votes || (half && matches!(grounds, QuorumBasis::Coordinators { .. }))
     }
 
     /// Whether `votes` is a majority, or exactly half in a cluster that has coordinator LUNs to break the
@@ -247,8 +247,8 @@ impl Machine {
             return;
         }
         let votes = self.votes(&self.ballot.members);
-        if self.has_quorum(votes, Grounds::Majority) {
-            self.install(Grounds::Majority);
+        if self.has_quorum(votes, QuorumBasis::Majority) {
+            self.install(QuorumBasis::Majority);
         } else if self.may_have_quorum(votes) && self.is_proposer() && self.racing != Some(self.ballot.epoch)
         {
             self.race();
@@ -273,7 +273,7 @@ impl Machine {
         self.racing = Some(epoch);
     }
 
-    fn install(&mut self, grounds: Grounds) {
+    fn install(&mut self, grounds: QuorumBasis) {
         self.ballot.status = BallotStatus::Agreed(grounds);
         let Ballot { epoch, members, .. } = self.ballot.clone();
         self.last_view = Some(View { epoch, members, grounds });
@@ -281,7 +281,7 @@ impl Machine {
         // Schedule writing the new membership to the coordinator LUNs, so that either half can win the
         // tie-break if the cluster splits later, even after a restart. The proposer writes it at once, and
         // the other members check after a delay that it was written.
-        let known = matches!(grounds, Grounds::Coordinators { won, of } if won == of);
+        let known = matches!(grounds, QuorumBasis::Coordinators { won, of } if won == of);
         let after = if self.is_proposer() { Duration::ZERO } else { self.config.timing.limit() };
         self.record_at = (self.config.coordinators > 0 && !known).then(|| self.now + after);
         self.next_heartbeat = self.now;
@@ -306,11 +306,11 @@ impl Machine {
             self.record_at = (verdict.won < of).then(|| self.now + self.config.timing.limit() * 5);
             // A reinstalled node has forgotten the epochs with which it won tie-breaks. Until a newer view
             // replaces that record, the other half cannot take over.
-            if grounds == Grounds::Majority && verdict.newest > verdict.epoch {
+            if grounds == QuorumBasis::Majority && verdict.newest > verdict.epoch {
                 self.outdated = Some(verdict.epoch);
             }
         } else if self.ballot.status == BallotStatus::Accepted && 2 * verdict.won > of {
-            self.install(Grounds::Coordinators { won: verdict.won, of });
+            self.install(QuorumBasis::Coordinators { won: verdict.won, of });
         } else {
             self.lost_race = Some(self.now);
         }

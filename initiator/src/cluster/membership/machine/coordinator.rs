@@ -123,7 +123,7 @@ pub struct Verdict {
 
 /// The next step of a [`Race`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum CoordinatorRequest {
     /// Read the coordinator's first block.
     Read {
         /// The coordinator's index.
@@ -145,7 +145,7 @@ pub enum Ask {
     Done(Verdict),
 }
 
-/// The result of an [`Ask`].
+/// The result of a [`CoordinatorRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// The block that was read.
@@ -201,21 +201,23 @@ impl Race {
 
     /// Returns the next step, which stays the same until [`Race::answer`] is called.
     #[must_use]
-    pub fn poll(&self) -> Ask {
+    pub fn poll(&self) -> CoordinatorRequest {
         // End a tie-break once we have won a majority of the coordinator LUNs, or no longer can. Giving up
         // early leaves the remaining LUNs to the other half of the split cluster.
         let (of, lost) = (u16::from(self.coordinators), u16::from(self.at).saturating_sub(self.verdict.won));
         let decided = !self.proposal.agreed && (2 * self.verdict.won > of || 2 * lost > of);
         if decided || self.at >= self.coordinators {
-            return Ask::Done(self.verdict);
+            return CoordinatorRequest::Done(self.verdict);
         }
         if self.yielding {
-            return Ask::Yield;
+            return CoordinatorRequest::Yield;
         }
         let coordinator = self.at;
         match &self.swap {
-            Some((expected, new)) => Ask::Swap { coordinator, expected: expected.clone(), new: new.clone() },
-            None => Ask::Read { coordinator },
+            Some((expected, new)) => {
+                CoordinatorRequest::Swap { coordinator, expected: expected.clone(), new: new.clone() }
+            }
+            None => CoordinatorRequest::Read { coordinator },
         }
     }
 
@@ -321,24 +323,26 @@ mod tests {
     }
 
     /// Submits `proposal` to coordinator LUNs whose first blocks are `blocks`. Returns the outcome and the
-    /// number of pauses (`Ask::Yield`). An empty block simulates an unreachable LUN.
+    /// number of pauses (`CoordinatorRequest::Yield`). An empty block simulates an unreachable LUN.
     fn run(blocks: &mut [Vec<u8>], proposal: Proposal) -> (Verdict, u32) {
         let mut race = Race::new(CLUSTER, proposal, u8::try_from(blocks.len()).unwrap());
         let mut waits = 0;
         loop {
             let reply = match race.poll() {
-                Ask::Done(verdict) => return (verdict, waits),
-                Ask::Yield => {
+                CoordinatorRequest::Done(verdict) => return (verdict, waits),
+                CoordinatorRequest::Yield => {
                     waits += 1;
                     Reply::Good
                 }
-                Ask::Read { coordinator } | Ask::Swap { coordinator, .. }
+                CoordinatorRequest::Read { coordinator } | CoordinatorRequest::Swap { coordinator, .. }
                     if blocks[usize::from(coordinator)].is_empty() =>
                 {
                     Reply::Unreachable
                 }
-                Ask::Read { coordinator } => Reply::Block(blocks[usize::from(coordinator)].clone()),
-                Ask::Swap { coordinator, expected, new } => {
+                CoordinatorRequest::Read { coordinator } => {
+                    Reply::Block(blocks[usize::from(coordinator)].clone())
+                }
+                CoordinatorRequest::Swap { coordinator, expected, new } => {
                     let block = &mut blocks[usize::from(coordinator)];
                     if *block == expected {
                         *block = new;

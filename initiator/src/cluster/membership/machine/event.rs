@@ -25,7 +25,7 @@ pub enum Event {
     View(View),
     /// This node no longer has a membership view, so it must not take over any LUN. It may keep its existing
     /// claims.
-    NoView(Why),
+    NoView(NoViewReason),
     /// The link to a peer has failed in at least one direction. A view without that peer may follow.
     Suspected(NodeId),
     /// The link to a peer has come up in both directions.
@@ -46,7 +46,7 @@ pub enum Event {
 
 /// Why this node no longer has a valid membership view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum NoViewReason {
     /// Too few members are reachable.
     Lonely,
     /// A view change is in progress: this node has accepted another proposed view, or was excluded from one.

@@ -4,8 +4,8 @@
 //! It needs more than half of all votes, or exactly half and a majority of the coordinators. Any two views
 //! therefore share a node or a coordinator, which keeps them from being held at the same time.
 //!
-//! A node with a view may take over the claims of nodes outside it ([`crate::cluster::keys::Departure`]). A
-//! node without one may take nothing over, but may keep its claims: the target rejects its writes after a
+//! A node with a view may take over the claims of nodes outside it ([`crate::cluster::keys::EvictionProof`]).
+//! A node without one may take nothing over, but may keep its claims: the target rejects its writes after a
 //! takeover.
 //!
 //! Placement belongs to the node daemon, and the safety of a takeover to [`crate::cluster::claim`].
@@ -25,8 +25,12 @@ mod view;
 mod wire;
 
 pub use config::{Config, ConfigError, Timing};
-pub use coordinator::{Ask, ForeignBlock, Race, Record, Reply, Verdict};
-pub use event::{Event, PeerState, Why};
+pub use coordinator::{CoordinatorRequest, ForeignBlock, Race, Record, Reply, Verdict};
+pub use event::{Event, NoViewReason, PeerState};
 pub use mac::{SEAL_LEN, Secret};
 pub use state::{Durable, Machine, PeerStatus, Proposal, Transmit, round};
-pub use view::{Grounds, Incarnation, View};
+pub use view::{Incarnation, QuorumBasis, View};
+
+// Released names.
+#[doc(hidden)]
+pub use self::{CoordinatorRequest as Ask, NoViewReason as Why, QuorumBasis as Grounds};

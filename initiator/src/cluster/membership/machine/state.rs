@@ -8,13 +8,13 @@ use lunkeep_common::scsi::persistent::Key;
 
 use super::config::{Config, ConfigError};
 use super::coordinator::Verdict;
-use super::event::{Event, PeerState, Why};
+use super::event::{Event, NoViewReason, PeerState};
 use super::identity::Check;
 use super::mac::Secret;
 use super::peer::Peer;
 use super::view::{Incarnation, View};
 use super::wire::{Ballot, BallotStatus, Body, Datagram, Fragment, Heartbeat, Members};
-use crate::cluster::keys::{Departure, NodeId};
+use crate::cluster::keys::{EvictionProof, NodeId};
 use crate::limits::{EPOCHS_AHEAD, PEER_STATE_LEN_MAX, STATE_PART_LEN};
 
 /// The state that survives a restart. It is stored before any message that depends on it is sent.
@@ -257,7 +257,7 @@ impl Machine {
     /// Returns permission to preempt the reservation key `victim`, if the node that registered it has left
     /// the cluster. Always returns `None` while this node has no membership view.
     #[must_use]
-    pub fn departure(&self, now: Duration, victim: Key) -> Option<Departure> {
+    pub fn departure(&self, now: Duration, victim: Key) -> Option<EvictionProof> {
         self.view(now)?.departure(self.config.cluster, victim)
     }
 
@@ -542,11 +542,11 @@ impl Machine {
                     && !self.usurped;
                 if !changing || self.now >= since + self.config.timing.limit() {
                     let why = if self.leaving {
-                        Why::Leaving
+                        NoViewReason::Leaving
                     } else if changing {
-                        Why::Changing
+                        NoViewReason::Changing
                     } else {
-                        Why::Lonely
+                        NoViewReason::Lonely
                     };
                     (self.announced, self.lapsed_at) = (None, None);
                     self.events.push_back(Event::NoView(why));

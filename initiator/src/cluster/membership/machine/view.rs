@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 
 use lunkeep_common::scsi::persistent::Key;
 
-use crate::cluster::keys::{ClaimKey, Departure, Evidence, KeyKind, NodeId};
+use crate::cluster::keys::{ClaimKey, EvictionProof, Evidence, KeyKind, NodeId};
 
 /// Identifies one run of a node. It rises with each start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -20,7 +20,7 @@ impl fmt::Display for Incarnation {
 
 /// The basis of a view's quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Grounds {
+pub enum QuorumBasis {
     /// The members have more than half of all votes.
     Majority,
     /// The members have exactly half of the votes, and won the tie-break on a majority of the coordinator
@@ -42,7 +42,7 @@ pub struct View {
     /// The members and their incarnations.
     pub members: BTreeMap<NodeId, Incarnation>,
     /// The basis of the quorum.
-    pub grounds: Grounds,
+    pub grounds: QuorumBasis,
 }
 
 impl View {
@@ -58,8 +58,8 @@ impl View {
     pub fn gone(&self, node: NodeId, incarnation: Incarnation) -> Option<Evidence> {
         let there = self.members.get(&node).is_some_and(|&there| there <= incarnation);
         (!there).then_some(match self.grounds {
-            Grounds::Majority => Evidence::View { epoch: self.epoch },
-            Grounds::Coordinators { won, of } => Evidence::Coordinators { won, of },
+            QuorumBasis::Majority => Evidence::View { epoch: self.epoch },
+            QuorumBasis::Coordinators { won, of } => Evidence::Coordinators { won, of },
         })
     }
 
@@ -70,10 +70,10 @@ impl View {
     /// since. Any other key yields `None` as long as its node is a member, so that node must release the key
     /// itself.
     #[must_use]
-    pub fn departure(&self, cluster: NonZeroU16, victim: Key) -> Option<Departure> {
+    pub fn departure(&self, cluster: NonZeroU16, victim: Key) -> Option<EvictionProof> {
         let known = ClaimKey::of(victim).filter(|known| known.cluster == cluster)?;
         let incarnation = if known.kind == KeyKind::Shared { known.epoch } else { u32::MAX };
-        Some(Departure::new(victim, self.gone(known.node, Incarnation(incarnation))?))
+        Some(EvictionProof::new(victim, self.gone(known.node, Incarnation(incarnation))?))
     }
 }
 
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn only_non_members_and_old_incarnations_may_be_fenced() {
         let members = [(node(1), Incarnation(5)), (node(2), Incarnation(7))].into();
-        let view = View { epoch: 9, members, grounds: Grounds::Majority };
+        let view = View { epoch: 9, members, grounds: QuorumBasis::Majority };
         let evidence = Some(Evidence::View { epoch: 9 });
         assert_eq!(view.gone(node(3), Incarnation(1)), evidence);
         assert_eq!(view.gone(node(2), Incarnation(6)), evidence);
@@ -103,7 +103,7 @@ mod tests {
         let victim = key(3, KeyKind::Exclusive, 2);
         assert_eq!(
             view.departure(NonZeroU16::MIN, victim),
-            evidence.clone().map(|evidence| Departure::new(victim, evidence))
+            evidence.clone().map(|evidence| EvictionProof::new(victim, evidence))
         );
         assert_eq!(
             view.departure(NonZeroU16::MIN, key(2, KeyKind::Exclusive, 2)),

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 
 use super::mac::Secret;
-use super::view::{Grounds, Incarnation};
+use super::view::{Incarnation, QuorumBasis};
 use crate::cluster::keys::NodeId;
 use crate::limits::{NODES_MAX, STATE_PART_LEN};
 
@@ -47,7 +47,7 @@ pub(super) enum BallotStatus {
     /// The sender has accepted the proposal, but does not know yet whether all other members have.
     Accepted,
     /// The proposal has been agreed and installed as the membership view.
-    Agreed(Grounds),
+    Agreed(QuorumBasis),
     /// The sender has withdrawn its vote for this proposal, and is about to accept another proposal.
     Withdrawn,
 }
@@ -167,8 +167,8 @@ impl Heartbeat {
         let (status, won, of) = match status {
             BallotStatus::Accepted => (0, 0, 0),
             BallotStatus::Withdrawn => (WITHDRAWN, 0, 0),
-            BallotStatus::Agreed(Grounds::Majority) => (AGREED, 0, 0),
-            BallotStatus::Agreed(Grounds::Coordinators { won, of }) => (AGREED, *won, *of),
+            BallotStatus::Agreed(QuorumBasis::Majority) => (AGREED, 0, 0),
+            BallotStatus::Agreed(QuorumBasis::Coordinators { won, of }) => (AGREED, *won, *of),
         };
         out.put_u8(if *leaving { LEAVING } else { 0 } | status);
         out.put_u16(won);
@@ -191,7 +191,7 @@ impl Heartbeat {
     fn decode(body: &mut &[u8]) -> Result<Option<Self>, TryGetError> {
         let flags = body.try_get_u8()?;
         let (won, of) = (body.try_get_u16()?, body.try_get_u16()?);
-        let grounds = if of == 0 { Grounds::Majority } else { Grounds::Coordinators { won, of } };
+        let grounds = if of == 0 { QuorumBasis::Majority } else { QuorumBasis::Coordinators { won, of } };
         let status = match flags & (AGREED | WITHDRAWN) {
             0 => BallotStatus::Accepted,
             AGREED => BallotStatus::Agreed(grounds),
@@ -267,11 +267,11 @@ mod tests {
     #[test]
     fn datagrams_round_trip() {
         let fragment = Fragment { state: 5, index: 1, count: 3, data: Bytes::from_static(b"abc") };
-        let coordinators = Grounds::Coordinators { won: 2, of: 3 };
+        let coordinators = QuorumBasis::Coordinators { won: 2, of: 3 };
         for datagram in [
             heartbeat(0, BallotStatus::Accepted),
             heartbeat(2, BallotStatus::Withdrawn),
-            heartbeat(1, BallotStatus::Agreed(Grounds::Majority)),
+            heartbeat(1, BallotStatus::Agreed(QuorumBasis::Majority)),
             heartbeat(16, BallotStatus::Agreed(coordinators)),
             datagram(Body::Fragment(fragment)),
         ] {

@@ -34,5 +34,9 @@ mod queue;
 #[cfg(test)]
 mod tests;
 
-pub use owner::{Action, Continued, Owner, Refusal, Way};
-pub use queue::{Dispatch, Moment, RequestId, WayId};
+pub use owner::{Action, Continued, Owner, Refusal, Route};
+pub use queue::{Dispatch, Moment, RequestId, RouteId};
+
+// Released names.
+#[doc(hidden)]
+pub use self::{Route as Way, RouteId as WayId};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lunkeep_common::scsi::persistent::Key;
 
-use super::queue::{Dispatch, Moment, Queue, RequestId, WayId};
+use super::queue::{Dispatch, Moment, Queue, RequestId, RouteId};
 use crate::block::io::{Cause, Io, IoError};
 use crate::cluster::keys::{ClaimKey, NodeId};
 
@@ -72,7 +72,7 @@ impl Refusal {
 
 /// The route of a LUN's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Route {
     /// Requests go directly to the target, under this node's own claim.
     Direct,
     /// Waiting for a helper's response. New requests wait, but direct ones in flight may still complete.
@@ -96,7 +96,7 @@ pub struct Owner {
     /// The reservation key used for this node's I/O: its own key, or that of the helper node that forwards
     /// the I/O.
     claim: Key,
-    way: Way,
+    way: Route,
     /// This node's own claim was preempted.
     preempted: bool,
     /// The number of retries left for each helper node whose response to a redirect request was lost.
@@ -112,7 +112,7 @@ impl Owner {
         Self {
             me,
             claim,
-            way: Way::Direct,
+            way: Route::Direct,
             preempted: false,
             unheard: BTreeMap::new(),
             queue: Queue::new(),
@@ -122,8 +122,13 @@ impl Owner {
 
     /// The current route of requests.
     #[must_use]
-    pub const fn way(&self) -> Way {
+    pub const fn route(&self) -> Route {
         self.way
+    }
+
+    #[doc(hidden)]
+    pub const fn way(&self) -> Route {
+        self.route()
     }
 
     /// The reservation key used for this node's I/O: its own key, or that of the helper node that forwards
@@ -165,23 +170,23 @@ impl Owner {
     }
 
     /// Reports the result of a request that was dispatched on route `way`.
-    pub fn answered(&mut self, way: WayId, id: RequestId, result: Result<Bytes, IoError>, now: Moment) {
+    pub fn answered(&mut self, way: RouteId, id: RequestId, result: Result<Bytes, IoError>, now: Moment) {
         self.queue.answered(way, id, result, now);
         self.maybe_return();
     }
 
     /// Starts a redirection, because this node cannot reach the target and `helper` can.
     pub fn redirect(&mut self, helper: NodeId) {
-        if matches!(self.way, Way::Direct | Way::None) {
+        if matches!(self.way, Route::Direct | Route::None) {
             self.ask(helper);
         }
     }
 
     /// Reports the result of [`Action::Ask`].
     pub fn asked(&mut self, result: Result<Continued, Refusal>, now: Moment) {
-        let Way::Asking(helper) = self.way else { return };
+        let Route::Asking(helper) = self.way else { return };
         match result {
-            Ok(next) if self.continues(next.key, helper) => self.open(Way::Through(helper), next, now),
+            Ok(next) if self.continues(next.key, helper) => self.open(Route::Through(helper), next, now),
             Ok(_) => self.lose("the proxy's claim does not succeed this node's claim"),
             Err(Refusal::Taken(reason)) => {
                 self.unheard.remove(&helper);
@@ -193,10 +198,10 @@ impl Owner {
                 }
                 // Fall back to the direct route if this node's own claim may still be valid.
                 if self.is_own() && !self.preempted {
-                    self.way = Way::Direct;
+                    self.way = Route::Direct;
                     self.queue.admit();
                 } else {
-                    self.way = Way::None;
+                    self.way = Route::None;
                 }
             }
         }
@@ -205,13 +210,13 @@ impl Owner {
     /// Reports that the helper node is unresponsive or has stopped forwarding this node's I/O.
     pub fn abandoned(&mut self) {
         match self.way {
-            Way::Through(_) => {
+            Route::Through(_) => {
                 self.queue.hold();
-                self.way = Way::None;
+                self.way = Route::None;
             }
             // Stop waiting for the requests sent through the helper node, because claiming the LUN directly
             // aborts the helper's commands.
-            Way::Draining(_) => self.claim_directly(),
+            Route::Draining(_) => self.claim_directly(),
             _ => {}
         }
     }
@@ -220,7 +225,7 @@ impl Owner {
     /// or by a new owner.
     pub fn preempted(&mut self, reason: &str) {
         self.preempted = true;
-        if self.way == Way::Direct {
+        if self.way == Route::Direct {
             self.taken(reason);
         }
     }
@@ -228,35 +233,35 @@ impl Owner {
     /// Reports that this node can reach the target again.
     pub fn path_is_back(&mut self) {
         match self.way {
-            Way::Through(helper) => {
+            Route::Through(helper) => {
                 self.queue.drain();
-                self.way = Way::Draining(helper);
+                self.way = Route::Draining(helper);
                 self.maybe_return();
             }
-            Way::None => self.claim_directly(),
+            Route::None => self.claim_directly(),
             _ => {}
         }
     }
 
     /// Reports the result of [`Action::Claim`].
     pub fn claimed(&mut self, result: Result<Continued, Refusal>, now: Moment) {
-        if self.way != Way::Returning {
+        if self.way != Route::Returning {
             return;
         }
         match result {
             Ok(next) if self.continues(next.key, self.me) => {
                 self.preempted = false;
-                self.open(Way::Direct, next, now);
+                self.open(Route::Direct, next, now);
             }
             Ok(_) => self.lose("another node held the LUN in the meantime"),
             Err(Refusal::Taken(reason)) => self.taken(&reason),
-            Err(Refusal::Unreachable(_) | Refusal::Unheard(_)) => self.way = Way::None,
+            Err(Refusal::Unreachable(_) | Refusal::Unheard(_)) => self.way = Route::None,
         }
     }
 
     /// Gives the LUN up. All current and future requests fail.
     pub fn lose(&mut self, reason: &str) {
-        self.way = Way::Lost;
+        self.way = Route::Lost;
         self.action = None;
         self.queue.end(&Cause::ClaimLost(reason.to_owned()));
     }
@@ -276,7 +281,7 @@ impl Owner {
 
     fn ask(&mut self, helper: NodeId) {
         self.queue.hold();
-        self.way = Way::Asking(helper);
+        self.way = Route::Asking(helper);
         self.action = Some(Action::Ask { helper, over: self.claim });
     }
 
@@ -293,22 +298,22 @@ impl Owner {
         }
     }
 
-    fn open(&mut self, way: Way, next: Continued, now: Moment) {
+    fn open(&mut self, way: Route, next: Continued, now: Moment) {
         (self.way, self.claim) = (way, next.key);
         self.unheard.clear();
         self.queue.open(next.quiet, now);
     }
 
     fn maybe_return(&mut self) {
-        if matches!(self.way, Way::Draining(_)) && self.queue.is_drained() {
-            self.way = Way::Returning;
+        if matches!(self.way, Route::Draining(_)) && self.queue.is_drained() {
+            self.way = Route::Returning;
             self.queue.hold();
             self.action = Some(Action::Leave);
         }
     }
 
     fn claim_directly(&mut self) {
-        self.way = Way::Returning;
+        self.way = Route::Returning;
         self.queue.hold();
         self.action = Some(Action::Claim { over: self.claim });
     }

@@ -24,7 +24,7 @@ pub struct RequestId(pub u64);
 
 /// Identifies a route. IDs increase with each new route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct WayId(pub u64);
+pub struct RouteId(pub u64);
 
 /// A request to submit now.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct Dispatch {
     /// The request's ID.
     pub id: RequestId,
     /// The route. Pass it back with the result.
-    pub way: WayId,
+    pub way: RouteId,
     /// The request itself.
     pub io: Io,
 }
@@ -54,7 +54,7 @@ pub(super) struct Queue {
     /// Requests that wait for no overlapping write, and have not yet been sent on the current route.
     ready: BTreeSet<RequestId>,
     last: u64,
-    way: WayId,
+    way: RouteId,
     /// The highest request ID that may be sent. If `None`, no request may be sent.
     admitted: Option<RequestId>,
     answers: VecDeque<(RequestId, Result<Bytes, IoError>)>,
@@ -72,7 +72,7 @@ impl Queue {
             requests: BTreeMap::new(),
             ready: BTreeSet::new(),
             last: 0,
-            way: WayId(1),
+            way: RouteId(1),
             admitted: ALL,
             answers: VecDeque::new(),
             unflushed: None,
@@ -123,7 +123,7 @@ impl Queue {
     /// Handles the result of a request that was dispatched on route `way`.
     pub(super) fn answered(
         &mut self,
-        way: WayId,
+        way: RouteId,
         id: RequestId,
         result: Result<Bytes, IoError>,
         now: Moment,
@@ -185,7 +185,7 @@ impl Queue {
     /// device last restarted. Unflushed writes from before that restart count as lost. Later writes are
     /// durable, because the new reservation holder has flushed the device.
     pub(super) fn open(&mut self, quiet: Duration, now: Moment) {
-        self.way = WayId(self.way.0 + 1);
+        self.way = RouteId(self.way.0 + 1);
         self.admitted = ALL;
         self.cache_lost |= self.unflushed.take().is_some_and(|(first, _)| now.saturating_sub(first) >= quiet);
         let free = |(id, request): (&RequestId, &Request)| (request.waits_for == 0).then_some(*id);

@@ -29,7 +29,7 @@ fn write(offset: u64) -> Io {
     Io::Write { offset, data: Bytes::from_static(b"data"), force_unit_access: false }
 }
 
-fn sent(owner: &mut Owner) -> Vec<(RequestId, WayId)> {
+fn sent(owner: &mut Owner) -> Vec<(RequestId, RouteId)> {
     std::iter::from_fn(|| owner.poll_dispatch()).map(|dispatch| (dispatch.id, dispatch.way)).collect()
 }
 
@@ -44,7 +44,7 @@ fn redirected(owner: &mut Owner, helper: u16, epoch: u32, quiet: Duration, now: 
     owner.redirect(node(helper));
     assert!(matches!(owner.poll_action(), Some(Action::Ask { .. })));
     owner.asked(Ok(Continued { key: key(helper, epoch), quiet }), now);
-    assert_eq!(owner.way(), Way::Through(node(helper)));
+    assert_eq!(owner.route(), Route::Through(node(helper)));
 }
 
 #[test]
@@ -118,17 +118,17 @@ fn owner_resumes_direct_io_if_redirection_is_refused() {
     owner.submit(write(0), at(1));
     assert_eq!(done(&mut owner, at(1)), 0, "requests wait");
     owner.asked(Err(refused()), at(2));
-    assert_eq!((owner.way(), done(&mut owner, at(2))), (Way::Direct, 1));
+    assert_eq!((owner.route(), done(&mut owner, at(2))), (Route::Direct, 1));
 
     // Once its reservation has been preempted, the owner cannot fall back to direct I/O. It then loses the
     // LUN, because the new holder is node 3 and not its helper, node 2.
     owner.redirect(node(2));
     owner.preempted("taken");
     owner.asked(Err(refused()), at(3));
-    assert_eq!(owner.way(), Way::None);
+    assert_eq!(owner.route(), Route::None);
     owner.path_is_back();
     owner.claimed(Err(Refusal::of(key(1, 1), Some(key(3, 2)), "held".into())), at(4));
-    assert_eq!(owner.way(), Way::Lost);
+    assert_eq!(owner.route(), Route::Lost);
     owner.submit(write(0), at(5));
     assert!(std::iter::from_fn(|| owner.poll_answer()).last().unwrap().1.is_err());
 }
@@ -160,12 +160,12 @@ fn redirect_request_is_resent_if_the_helper_nodes_response_is_lost() {
         owner.redirect(node(2));
         assert_eq!(owner.poll_action(), ask(2));
         owner.asked(Err(Refusal::Unheard("the connection broke".into())), at(1));
-        assert_eq!((owner.way(), done(&mut owner, at(1))), (Way::Direct, 1), "direct I/O must resume");
+        assert_eq!((owner.route(), done(&mut owner, at(1))), (Route::Direct, 1), "direct I/O must resume");
         owner.submit(write(0), at(2));
         found(&mut owner, taken());
         assert_eq!((owner.poll_action(), done(&mut owner, at(2))), (ask(2), 0));
         owner.asked(Ok(Continued { key: key(2, 6), quiet: LONG }), at(3));
-        assert_eq!((owner.way(), done(&mut owner, at(3))), (Way::Through(node(2)), 1));
+        assert_eq!((owner.route(), done(&mut owner, at(3))), (Route::Through(node(2)), 1));
     }
     // The owner keeps retrying while responses are lost, because the helper node may have claimed the LUN.
     let mut owner = Owner::new(node(1), key(1, 5));
@@ -175,7 +175,7 @@ fn redirect_request_is_resent_if_the_helper_nodes_response_is_lost() {
         owner.preempted("taken");
         owner.path_is_back();
         owner.claimed(Err(taken()), at(2));
-        assert_eq!(owner.way(), Way::Asking(node(2)));
+        assert_eq!(owner.route(), Route::Asking(node(2)));
     }
     // An unreachable helper is retried a limited number of times.
     let mut owner = Owner::new(node(1), key(1, 5));
@@ -184,22 +184,22 @@ fn redirect_request_is_resent_if_the_helper_nodes_response_is_lost() {
     owner.preempted("taken");
     for _ in 1..3 {
         owner.asked(Err(Refusal::Unreachable("no answer".into())), at(2));
-        assert_eq!(owner.way(), Way::None);
+        assert_eq!(owner.route(), Route::None);
         owner.path_is_back();
         owner.claimed(Err(taken()), at(3));
-        assert_eq!(owner.way(), Way::Asking(node(2)));
+        assert_eq!(owner.route(), Route::Asking(node(2)));
     }
     owner.asked(Err(Refusal::Unreachable("no answer".into())), at(4));
     owner.path_is_back();
     owner.claimed(Err(taken()), at(5));
-    assert_eq!(owner.way(), Way::Lost);
+    assert_eq!(owner.route(), Route::Lost);
     // The helper reports that a third node has the LUN.
     let mut owner = Owner::new(node(1), key(1, 5));
     owner.redirect(node(2));
     owner.asked(Err(Refusal::Unheard("the connection broke".into())), at(1));
     owner.preempted("taken");
     owner.asked(Err(taken()), at(2));
-    assert_eq!(owner.way(), Way::Lost);
+    assert_eq!(owner.route(), Route::Lost);
 }
 
 /// A gap between the owner's epoch and the helper node's epoch means that another node may have held the LUN.
@@ -209,7 +209,7 @@ fn redirect_requires_consecutive_claim_epochs() {
         let mut owner = Owner::new(node(1), key(1, 5));
         owner.redirect(node(2));
         owner.asked(Ok(Continued { key: next, quiet: LONG }), at(1));
-        assert_eq!(owner.way() == Way::Through(node(2)), follows, "{next}");
+        assert_eq!(owner.route() == Route::Through(node(2)), follows, "{next}");
     }
     // A failed takeover is transient if the same claim still holds the LUN and was only given up (parked),
     // because no other node has taken the LUN.

@@ -7,7 +7,7 @@ use lunkeep_common::config::Dictionary;
 use serde::Deserialize;
 
 use crate::node_daemon::settings::tables as current;
-pub use crate::node_daemon::settings::tables::{At, Words};
+pub use crate::node_daemon::settings::tables::{At, CommandLine as Words};
 
 /// Every table with its keys, in the order of the documentation.
 pub const KEYS: [(&str, &[&str]); 6] = [

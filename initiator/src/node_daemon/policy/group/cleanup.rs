@@ -4,7 +4,7 @@
 //! cannot be stopped may still be active, so its node also blocks the group for all other nodes. The node
 //! publishes the block in two ways:
 //!
-//! * as a [`Block`] in the [`Wishes`], which every node stores, so that it outlasts any daemon;
+//! * as a [`Block`] in the [`DesiredState`], which every node stores, so that it outlasts any daemon;
 //! * by reporting [`Phase::Stopping`](crate::node_daemon::policy::Phase), which nodes of earlier releases wait for.
 //!
 //! The stop records on the node where the stop failed are authoritative, and that node updates its `Block`
@@ -19,7 +19,7 @@ use super::{Group, Stage};
 use crate::cluster::keys::NodeId;
 use crate::limits::AGENT_TIMEOUT_MIN;
 use crate::node_daemon::agent::{Agent, Operation};
-use crate::node_daemon::policy::{Block, EventKind, Moment, ResourceState, Wishes};
+use crate::node_daemon::policy::{Block, DesiredState, EventKind, Moment, ResourceState};
 use crate::node_daemon::settings::{ResourceSettings, Start, StopFailure};
 
 /// The result of a clean-up for one resource.
@@ -195,7 +195,7 @@ impl Group {
     /// Sets or clears this node's `Block` entry in the replicated state `wishes`. The entry keeps other nodes
     /// from starting the group after a resource has failed to stop here. Returns whether the entry has
     /// changed. Call this after [`Group::plan`].
-    pub(crate) fn publish_block(&self, wishes: &mut Wishes) -> bool {
+    pub(crate) fn publish_block(&self, wishes: &mut DesiredState) -> bool {
         let leftovers = &self.leftovers;
         let may_be_active = leftovers.retrying || leftovers.has_blocking_failure();
         // Do not change the `Block` entry while leftover resources are being stopped. A restarted daemon does
@@ -212,13 +212,13 @@ impl Group {
 
     /// Whether a previous daemon instance on this node blocked the group because a resource failed to stop,
     /// and the node has not rebooted since.
-    fn has_inherited_block(&self, wishes: &Wishes) -> bool {
+    fn has_inherited_block(&self, wishes: &DesiredState) -> bool {
         !self.leftovers.owns_block && wishes.block_boot(&self.spec.name, self.me) == Some(self.leftovers.boot)
     }
 
     /// Requests another attempt to stop the group's resources if a previous daemon instance on this node
     /// failed to stop them. This instance must not unblock the group before that attempt has finished.
-    fn plan_inherited_block(&mut self, wishes: &Wishes) {
+    fn plan_inherited_block(&mut self, wishes: &DesiredState) {
         if self.leftovers.retrying || self.leftovers.has_blocking_failure() {
             self.leftovers.owns_block = true;
         } else if wishes.block(&self.spec.name, self.me) != Block::Active {
@@ -237,7 +237,7 @@ impl Group {
 
     /// Checks `wishes` for an operator's `unblock` command. Logs an event whenever a failed stop on any node
     /// blocks the group, and when that block is removed.
-    pub(super) fn observe_blocks(&mut self, wishes: &Wishes) {
+    pub(super) fn observe_blocks(&mut self, wishes: &DesiredState) {
         let waived = wishes.block(&self.spec.name, self.me) == Block::Waived;
         self.leftovers.newly_waived = waived && (self.leftovers.newly_waived || !self.leftovers.waived);
         self.leftovers.waived = waived;

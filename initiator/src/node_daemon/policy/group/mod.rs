@@ -34,13 +34,13 @@ use lunkeep_common::scsi::persistent::Key;
 use self::cleanup::Leftovers;
 pub(crate) use self::cleanup::{Cleaned, CleanupRequest, Consequence, can_block};
 use super::Moment;
+use super::desired_state::Place;
 use super::detour::RedirectState;
 use super::failures::Failures;
 use super::names::Names;
 use super::notice::{EventKind, GroupEvent};
-use super::report::{Fitness, Held, PAUSED, Phase, Share};
+use super::report::{Eligibility, Held, PAUSED, Phase, Share};
 use super::resources::{ResourceState, Resources, Step};
-use super::wishes::Place;
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings, Isolated};
 
@@ -249,15 +249,15 @@ impl Group {
             Stage::Down | Stage::Killing { again: false } | Stage::Releasing => Phase::Stopping,
         };
         let fitness = match () {
-            () if self.failures.banned(now) || self.leftovers.trouble().is_some() => Fitness::Failed,
+            () if self.failures.banned(now) || self.leftovers.trouble().is_some() => Eligibility::Failed,
             // A node that holds the group stays eligible even without a path to the LUNs. `handle_lost_path`
             // decides when it gives up the group.
-            () if !self.path && !phase.holds() => Fitness::NoPath,
+            () if !self.path && !phase.holds() => Eligibility::NoPath,
             // Report this node as ineligible while it is stopping leftover resources. Otherwise a healthy
             // node could give up the group for this one, and a failed stop here would then keep the group
             // from starting anywhere.
-            () if self.leftovers.cleaning => Fitness::NoPath,
-            () => Fitness::Able,
+            () if self.leftovers.cleaning => Eligibility::NoPath,
+            () => Eligibility::Able,
         };
         let paused = (self.suspended && self.epoch.is_some()).then(|| PAUSED.to_owned());
         let cleaning =

@@ -4,7 +4,7 @@ use super::{Action, Group, Stage};
 use crate::cluster::keys::{ClaimKey, KeyKind, NodeId};
 use crate::node_daemon::policy::detour::Next;
 use crate::node_daemon::policy::failures::Failures;
-use crate::node_daemon::policy::{EventKind, Fitness, Held, Moment, Placement, Share, Situation, choose};
+use crate::node_daemon::policy::{Eligibility, EventKind, Held, Moment, Placement, Share, Situation, choose};
 use crate::node_daemon::settings::Failback;
 
 impl Group {
@@ -61,7 +61,7 @@ impl Group {
             self.quorate = now;
             self.met.extend(members.keys());
             let able = members.iter().filter(|(_, report)| {
-                report.groups.get(&self.spec.name).is_some_and(|share| share.fitness != Fitness::NoPath)
+                report.groups.get(&self.spec.name).is_some_and(|share| share.fitness != Eligibility::NoPath)
             });
             self.seen_able.extend(able.map(|(node, _)| node));
             self.absent.retain(|node, _| !members.contains_key(node));
@@ -161,7 +161,7 @@ impl Group {
 
     /// Redirects I/O or gives up the group when its LUNs are unreachable from here.
     fn handle_lost_path(&mut self, now: Moment, situation: &Situation) {
-        let others = Share { fitness: Fitness::Failed, ..Share::default() };
+        let others = Share { fitness: Eligibility::Failed, ..Share::default() };
         let other = self.suspended.then(|| {
             // Look for another node that can reach the LUNs. Exclude nodes whose I/O for this shared group is
             // paused, because they still report themselves as eligible after losing their path.

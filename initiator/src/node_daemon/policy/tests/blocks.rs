@@ -11,15 +11,15 @@ fn failure() -> [Cleaned; 1] {
 
 /// Replans the group as the daemon does. Returns node `a`'s `Block` entry, which shows whether a failed stop
 /// there prevents failover.
-fn step(group: &mut Group, wishes: &mut Wishes) -> Block {
+fn step(group: &mut Group, wishes: &mut DesiredState) -> Block {
     group.plan(NOW, &Situation { wishes: wishes.clone(), ..situation("...") });
     group.publish_block(wishes);
     wishes.block("g", node(1))
 }
 
 /// Returns node a's state after the first `stop` has failed during a move of the group to node b.
-fn stopping(resource: &str) -> (Group, Wishes) {
-    let (mut group, mut wishes) = (planned(&cluster(resource), NOW), Wishes::default());
+fn stopping(resource: &str) -> (Group, DesiredState) {
+    let (mut group, mut wishes) = (planned(&cluster(resource), NOW), DesiredState::default());
     group.claimed(NOW, 1, true);
     group.started(NOW, 0, Ok(()));
     wishes.set_place("g", Place::On(2), node(2));
@@ -29,7 +29,7 @@ fn stopping(resource: &str) -> (Group, Wishes) {
 }
 
 /// Like `stopping`, but the retry of `stop` has failed too, and the LUNs are released.
-fn failed(resource: &str) -> (Group, Wishes) {
+fn failed(resource: &str) -> (Group, DesiredState) {
     let (mut group, mut wishes) = stopping(resource);
     group.cleaned(NOW, &failure());
     group.killed(NOW);
@@ -51,7 +51,7 @@ fn b_claims(situation: &Situation) -> bool {
     actions(&mut group) == [Action::Claim { over: None }]
 }
 
-fn with_report(group: &Group, wishes: Wishes) -> Situation {
+fn with_report(group: &Group, wishes: DesiredState) -> Situation {
     let mut situation = Situation { wishes, ..situation("...") };
     situation.members.get_mut(&node(1)).unwrap().groups.insert("g".into(), group.share(NOW));
     situation
@@ -79,7 +79,7 @@ fn failed_stop_prevents_failover_unless_configured_to_move() {
 #[test]
 fn blocked_group_state_round_trips_through_json() {
     let stored = r#"{"b":{"g":{"1":{"v":1,"b":1,"t":"a","i":7},"2":{"v":2,"b":3,"t":"w"},"3":{"v":2,"b":3,"t":"c"}}}}"#;
-    let wishes: Wishes = serde_json::from_str(stored).unwrap();
+    let wishes: DesiredState = serde_json::from_str(stored).unwrap();
     assert_eq!(
         [1, 2, 3].map(|id| wishes.block("g", node(id))),
         [Block::Active, Block::Waived, Block::Cleared]
@@ -92,7 +92,7 @@ fn blocked_group_state_round_trips_through_json() {
 /// prevent a takeover.
 #[test]
 fn failed_stop_also_prevents_failover_to_older_releases() {
-    assert!(!b_claims(&with_report(&failed(RESOURCE).0, Wishes::default())));
+    assert!(!b_claims(&with_report(&failed(RESOURCE).0, DesiredState::default())));
 }
 
 /// The group is unblocked only if the new daemon succeeds in stopping the leftover resources.
@@ -112,7 +112,7 @@ fn daemon_restart_alone_does_not_clear_a_failed_stop() {
 /// leftover resources have been stopped.
 #[test]
 fn node_reboot_clears_a_failed_stop() {
-    let (cluster, mut raised) = (cluster(RESOURCE), Wishes::default());
+    let (cluster, mut raised) = (cluster(RESOURCE), DesiredState::default());
     raised.raise_block("g", node(1), crc32c::crc32c(b"first"));
     for (boot, expected) in [("first", Block::Active), ("second", Block::Cleared)] {
         let mut wishes = raised.clone();
@@ -139,7 +139,7 @@ fn operator_can_cancel_retries_of_a_failing_stop_command() {
     assert_eq!(group.poll_cleanup(), Some(CleanupRequest::default()));
     finish_cleanup(&mut group, &failure());
     assert_eq!(step(&mut group, &mut wishes), Block::Waived);
-    assert_eq!((group.poll_cleanup(), group.share(NOW).fitness), (None, Fitness::Failed));
+    assert_eq!((group.poll_cleanup(), group.share(NOW).fitness), (None, Eligibility::Failed));
 
     wishes.pardon("g");
     step(&mut group, &mut wishes);
@@ -154,9 +154,9 @@ fn node_is_ineligible_while_stopping_leftover_resources() {
     let mut group = Group::new(&cluster, Arc::new(cluster.groups[0].clone()), node(1));
     group.path(Ok(()));
     group.clean();
-    assert_ne!(group.share(NOW).fitness, Fitness::Able);
+    assert_ne!(group.share(NOW).fitness, Eligibility::Able);
     finish_cleanup(&mut group, &[]);
-    assert_eq!(group.share(NOW).fitness, Fitness::Able);
+    assert_eq!(group.share(NOW).fitness, Eligibility::Able);
 }
 
 #[test]

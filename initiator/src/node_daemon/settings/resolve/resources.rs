@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{HOUR, Resolver, SECOND};
 use crate::limits::RESOURCES_MAX;
 use crate::node_daemon::agent::Agent;
-use crate::node_daemon::settings::tables::{At, Group, Resource, Value, Variables, Words};
+use crate::node_daemon::settings::tables::{At, CommandLine, Group, Resource, Value, Variables};
 use crate::node_daemon::settings::{ResourceSettings, Start, StopFailure};
 
 const OCF_ROOT: &str = "/usr/lib/ocf";
@@ -169,11 +169,11 @@ impl Resolver<'_> {
         Some(ResourceSettings { start, stop, monitor, ..resource })
     }
 
-    fn words(&mut self, words: &At<Words>) -> Option<Vec<String>> {
+    fn words(&mut self, words: &At<CommandLine>) -> Option<Vec<String>> {
         let list = match words.get_ref() {
-            Words::Line(line) if line.trim().is_empty() => Vec::new(),
-            Words::Line(line) => vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()],
-            Words::List(list) => list.clone(),
+            CommandLine::Line(line) if line.trim().is_empty() => Vec::new(),
+            CommandLine::Line(line) => vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()],
+            CommandLine::List(list) => list.clone(),
         };
         let good = list.first().is_some_and(|program| !program.is_empty());
         if !good || list.iter().any(|word| word.contains('\0')) {

@@ -201,7 +201,7 @@ impl HostFile {
         }
         let stayed_in_memory = super::sys::mark_inode(&self.file);
         let killed = record.filter(|record| !record.is_closed && is_untouched(record)).filter(|record| {
-            let sidecar = self.companion_path().and_then(|path| path.metadata());
+            let sidecar = self.sidecar_path().and_then(|path| path.metadata());
             sidecar.ok().is_none_or(|sidecar| record.covers(&sidecar))
                 && is_recoverable()
                 && mount.is_written_back(

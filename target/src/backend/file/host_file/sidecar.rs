@@ -37,21 +37,31 @@ fn long_name(ImageId { inode, born }: ImageId) -> Option<String> {
 impl HostFile {
     /// Sets whether the image format may save its unflushed metadata in a sidecar file, so that the metadata
     /// survives if this process is killed.
+    pub fn allow_sidecar(&self, allowed: bool) {
+        self.allows_sidecar.store(allowed && self.device.is_none(), Ordering::Relaxed);
+    }
+
+    #[doc(hidden)]
     pub fn allow_companion(&self, allowed: bool) {
-        self.has_companion.store(allowed && self.device.is_none(), Ordering::Relaxed);
+        self.allow_sidecar(allowed);
     }
 
     /// Whether a sidecar exists, which means that a writer has not closed the image.
     #[must_use]
+    pub fn has_sidecar(&self) -> bool {
+        self.sidecar_path().is_ok_and(|path| path.exists())
+    }
+
+    #[doc(hidden)]
     pub fn was_left(&self) -> bool {
-        self.companion_path().is_ok_and(|path| path.exists())
+        self.has_sidecar()
     }
 
     pub(super) fn adopted(&self) -> MutexGuard<'_, Option<PathBuf>> {
         self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn companion_path(&self) -> io::Result<PathBuf> {
+    pub(crate) fn sidecar_path(&self) -> io::Result<PathBuf> {
         if let Some(path) = &*self.adopted() {
             return Ok(path.clone());
         }
@@ -93,7 +103,7 @@ impl HostFile {
     /// Tries each orphaned sidecar in the image's directory, and adopts the first for which `matches` returns
     /// true.
     pub(crate) fn adopt_sidecar(&self, matches: impl Fn() -> bool) -> io::Result<()> {
-        let own = self.companion_path()?;
+        let own = self.sidecar_path()?;
         let entries = fs::read_dir(own.with_file_name(""))?.collect::<io::Result<Vec<_>>>()?;
         let (mut orphans, files): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX));
@@ -116,7 +126,7 @@ impl HostFile {
     /// needs it.
     pub(crate) fn copy_adopted_sidecar(&self) -> io::Result<()> {
         let Some(original) = self.adopted().take() else { return Ok(()) };
-        let own = self.companion_path()?;
+        let own = self.sidecar_path()?;
         self.copy_sidecar(&original, &own).map_err(|error| {
             let (original, own) = (original.display(), own.display());
             let advice = format!("if the image was moved and not copied, rename {original} to {own}");

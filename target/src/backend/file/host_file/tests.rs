@@ -5,7 +5,7 @@ use std::process::Command;
 use uuid::Uuid;
 
 use super::*;
-use crate::image::remnant::{Mark, PAGE_WORDS, Remnant};
+use crate::image::sidecar::{Mark, MetadataSidecar, PAGE_WORDS};
 
 fn folder() -> tempfile::TempDir {
     tempfile::tempdir().unwrap()
@@ -237,9 +237,9 @@ fn unusable_paths_are_refused() {
 
 /// Saves a metadata page in the sidecar. The page's new content is all `byte`, and its old content is all
 /// `before`.
-fn keep(remnant: &Remnant, page: u64, byte: u8, before: u8) {
+fn keep(sidecar: &MetadataSidecar, page: u64, byte: u8, before: u8) {
     let [words, old] = [byte, before].map(|byte| [u64::from_le_bytes([byte; 8]); PAGE_WORDS]);
-    remnant.keep(page, &words, 0, &old);
+    sidecar.keep(page, &words, 0, &old);
 }
 
 /// A sidecar is stale if its session ID, host boot ID or flush count does not match.
@@ -247,37 +247,37 @@ fn keep(remnant: &Remnant, page: u64, byte: u8, before: u8) {
 fn stale_sidecar_file_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let file = Arc::new(HostFile::create_new(&folder.path().join("disk")).unwrap());
-    let remnant = || Remnant::new(file.clone(), 10_000);
+    let sidecar = || MetadataSidecar::new(file.clone(), 10_000);
     let [session, boot, other] = [1, 2, 3].map(Uuid::from_u128);
     let mark = Mark { session, boot, flush: 7 };
-    remnant().begin(mark);
+    sidecar().begin(mark);
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "sidecar created while disabled");
-    file.allow_companion(true);
-    remnant().begin(Mark { boot: Uuid::nil(), ..mark });
-    assert!(!file.was_left(), "a sidecar was created without a boot ID");
-    let killed = remnant();
+    file.allow_sidecar(true);
+    sidecar().begin(Mark { boot: Uuid::nil(), ..mark });
+    assert!(!file.has_sidecar(), "a sidecar was created without a boot ID");
+    let killed = sidecar();
     killed.begin(Mark { flush: 5, ..mark });
     for (page, byte, before) in [(0, 1, 0), (9_999, 2, 0), (4096, 3, 0), (0, 4, 1)] {
         keep(&killed, page, byte, before);
     }
     killed.flushes(mark.flush).unwrap();
     drop(killed);
-    assert_eq!(remnant().go_on(Mark { flush: 6, ..mark }).unwrap().len(), 3, "pages lost mid-flush");
-    let found = remnant();
+    assert_eq!(sidecar().resume(Mark { flush: 6, ..mark }).unwrap().len(), 3, "pages lost mid-flush");
+    let found = sidecar();
     let bytes_of = |page| found.page(page).map(|bytes| (page, bytes[0], bytes[4095])).unwrap();
-    let left: Vec<_> = found.go_on(mark).unwrap().into_iter().map(bytes_of).collect();
+    let left: Vec<_> = found.resume(mark).unwrap().into_iter().map(bytes_of).collect();
     assert_eq!(left, [(0, 4, 4), (4096, 3, 3), (9_999, 2, 2)]);
     let copy = Mark { flush: 5, ..mark };
     for others in
         [Mark { session: other, ..mark }, Mark { boot: other, ..mark }, copy, Mark { flush: 8, ..mark }]
     {
-        assert!(remnant().go_on(others).unwrap().is_empty(), "{others:?}");
+        assert!(sidecar().resume(others).unwrap().is_empty(), "{others:?}");
     }
-    let next = remnant();
+    let next = sidecar();
     next.begin(Mark { session: other, ..mark });
-    assert!(remnant().go_on(mark).unwrap().is_empty() && file.was_left());
+    assert!(sidecar().resume(mark).unwrap().is_empty() && file.has_sidecar());
     next.end();
-    assert!(!file.was_left());
+    assert!(!file.has_sidecar());
 }
 
 #[test]
@@ -288,11 +288,11 @@ fn sidecar_is_found_by_image_inode_not_by_path() {
     drop(HostFile::create_new(&path("data/disk")).unwrap());
     std::os::unix::fs::symlink("data/disk", path("link")).unwrap();
     std::os::unix::fs::symlink("data", path("folder")).unwrap();
-    let was_left = |name: &str| HostFile::open(&path(name), Access::ReadOnly).unwrap().was_left();
+    let was_left = |name: &str| HostFile::open(&path(name), Access::ReadOnly).unwrap().has_sidecar();
     let file = Arc::new(HostFile::open(&path("link"), Access::ReadWrite).unwrap());
-    file.allow_companion(true);
+    file.allow_sidecar(true);
     let mark = Mark { session: Uuid::from_u128(1), boot: Uuid::from_u128(2), flush: 1 };
-    Remnant::new(file.clone(), 1).begin(mark);
+    MetadataSidecar::new(file.clone(), 1).begin(mark);
     drop(file);
     for name in ["link", "data/disk", "folder/disk"] {
         assert!(was_left(name), "{name}");
@@ -308,9 +308,9 @@ fn sidecar_is_found_by_image_inode_not_by_path() {
 fn torn_metadata_sidecar_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let file = Arc::new(HostFile::create_new(&folder.path().join("disk")).unwrap());
-    file.allow_companion(true);
+    file.allow_sidecar(true);
     let mark = Mark { session: Uuid::from_u128(1), boot: Uuid::from_u128(2), flush: 1 };
-    let killed = Remnant::new(file.clone(), 2);
+    let killed = MetadataSidecar::new(file.clone(), 2);
     killed.begin(mark);
     let left = file.companion(false).unwrap().unwrap();
     let state = || {
@@ -340,6 +340,6 @@ fn torn_metadata_sidecar_is_ignored() {
     ] {
         let mixed = [&mark_of[..4096], &map_of[4096..8192], &pages_of[8192..last], &last_of[last..]].concat();
         left.write_all_at(&mixed, 0).unwrap();
-        assert_eq!(Remnant::new(file.clone(), 2).go_on(mark).unwrap().len(), counts);
+        assert_eq!(MetadataSidecar::new(file.clone(), 2).resume(mark).unwrap().len(), counts);
     }
 }

@@ -57,7 +57,7 @@ fn search(calls: &[Call], done: u128, now: &State, last: &State, dead: &mut Hash
                 (effects.next, now.1 + u32::from(effects.counts))
             }
             (Verdict::Conflict, Outcome::Conflict) => now.clone(),
-            (Verdict::Check(code), Outcome::Check(told)) if code == told => now.clone(),
+            (Verdict::Check(code), Outcome::Check(attentions)) if code == attentions => now.clone(),
             _ => continue,
         };
         if search(calls, done, &next, last, dead) {

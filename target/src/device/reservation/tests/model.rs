@@ -76,20 +76,24 @@ pub(in crate::device) fn seen(record: &Record) -> Model {
 fn verdict(record: &Record, ask: ModelCommand) -> (Verdict, Option<Record>) {
     static NEXUSES: LazyLock<Vec<Nexus>> = LazyLock::new(|| (0..NODES).map(nexus).collect());
     static PORTS: LazyLock<Vec<ExportPort>> = LazyLock::new(ports);
-    let world = World { ports: &PORTS, known: &[] };
+    let world = PrContext { ports: &PORTS, known: &[] };
     match apply(record, world, &NEXUSES[usize::from(ask.from)], &request(ask)) {
         Err(Refusal::Conflict) => (Verdict::Conflict, None),
         Err(Refusal::Sense(sense)) => (Verdict::Check(code(sense.asc)), None),
         Ok(change) => {
-            let told: Vec<_> =
+            let attentions: Vec<_> =
                 change.attentions.iter().map(|(nexus, asc)| (number(nexus), code(*asc))).collect();
             let effects = Effects {
                 next: seen(&change.record),
                 counts: change.record.generation != record.generation,
-                told: told.iter().copied().collect(),
+                attentions: attentions.iter().copied().collect(),
                 aborted: change.abort.iter().map(number).collect(),
             };
-            assert_eq!(effects.told.len(), told.len(), "duplicate unit attention: {told:?}");
+            assert_eq!(
+                effects.attentions.len(),
+                attentions.len(),
+                "duplicate unit attention: {attentions:?}"
+            );
             (Verdict::Good(effects), Some(change.record))
         }
     }

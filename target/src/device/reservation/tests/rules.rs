@@ -22,7 +22,7 @@ pub(crate) struct Effects {
     pub(crate) next: Model,
     pub(crate) counts: bool,
     /// Unit attentions.
-    pub(crate) told: BTreeSet<(u8, u16)>,
+    pub(crate) attentions: BTreeSet<(u8, u16)>,
     /// The nodes whose commands are aborted.
     pub(crate) aborted: BTreeSet<u8>,
 }
@@ -71,8 +71,12 @@ impl Model {
     pub(crate) fn answer(&self, ask: ModelCommand) -> Verdict {
         let me = ask.from;
         let mine = self.key(me);
-        let mut effects =
-            Effects { next: self.clone(), counts: true, told: BTreeSet::new(), aborted: BTreeSet::new() };
+        let mut effects = Effects {
+            next: self.clone(),
+            counts: true,
+            attentions: BTreeSet::new(),
+            aborted: BTreeSet::new(),
+        };
         let others: Vec<u8> = self.registered().into_iter().filter(|&node| node != me).collect();
         // For REGISTER, an unregistered nexus must send key 0, and a registered nexus its own key. All other
         // service actions except REGISTER AND IGNORE EXISTING KEY need a registration and its key.
@@ -92,7 +96,7 @@ impl Model {
                         Some((kind, Some(holder))) if holder == me => {
                             effects.next.held = None;
                             if kind >= 5 {
-                                effects.told = others.iter().map(|&node| (node, 0x2a04)).collect();
+                                effects.attentions = others.iter().map(|&node| (node, 0x2a04)).collect();
                             }
                         }
                         Some((_, None)) if others.is_empty() => effects.next.held = None,
@@ -116,13 +120,13 @@ impl Model {
                     }
                     effects.next.held = None;
                     if kind >= 5 {
-                        effects.told = others.iter().map(|&node| (node, 0x2a04)).collect();
+                        effects.attentions = others.iter().map(|&node| (node, 0x2a04)).collect();
                     }
                 }
             }
             3 => {
                 effects.next = Model::default();
-                effects.told = others.iter().map(|&node| (node, 0x2a03)).collect();
+                effects.attentions = others.iter().map(|&node| (node, 0x2a03)).collect();
             }
             4 | 5 => return self.preempt(ask, effects),
             7 => {
@@ -171,7 +175,7 @@ impl Model {
         for &node in &gone {
             effects.next.keys[usize::from(node)] = 0;
             if node != me {
-                effects.told.insert((node, 0x2a05));
+                effects.attentions.insert((node, 0x2a05));
             }
         }
         if takes {
@@ -179,7 +183,7 @@ impl Model {
             effects.next.set(ask.kind, me);
             if old != Some(ask.kind) {
                 let rest = effects.next.registered().into_iter().filter(|&node| node != me);
-                effects.told.extend(rest.map(|node| (node, 0x2a04)));
+                effects.attentions.extend(rest.map(|node| (node, 0x2a04)));
             }
         }
         if ask.action == 5 {

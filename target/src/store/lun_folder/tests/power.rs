@@ -90,8 +90,8 @@ fn interrupted_state_directory_move_keeps_newest_state() {
             let mut text = "newest".to_owned();
             for place in [next, to, from] {
                 let folder = open(&places[place], &image, &steady).unwrap();
-                let told = format!("{from} to {to}, cut after {cut}, then {next}, {place}");
-                assert_eq!(std::fs::read_to_string(record(&folder)).unwrap(), text, "{told}");
+                let context = format!("{from} to {to}, cut after {cut}, then {next}, {place}");
+                assert_eq!(std::fs::read_to_string(record(&folder)).unwrap(), text, "{context}");
                 text = format!("changed in {place}");
                 std::fs::write(record(&folder), &text).unwrap();
                 drop(folder);
@@ -99,7 +99,7 @@ fn interrupted_state_directory_move_keeps_newest_state() {
                 std::fs::rename(newest, dir.path().join("away")).unwrap();
                 for other in places.iter().filter(|other| **other != places[place]) {
                     let older = open(other, &image, &steady);
-                    assert!(matches!(older, Err(StoreError::Away { .. })), "{told}, and then {other:?}");
+                    assert!(matches!(older, Err(StoreError::Away { .. })), "{context}, and then {other:?}");
                 }
                 std::fs::rename(dir.path().join("away"), newest).unwrap();
             }

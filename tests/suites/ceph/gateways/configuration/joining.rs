@@ -71,7 +71,7 @@ fn access_revoke_fails_if_non_member_gateway_serves_the_lun() {
     a.wait_for_log("settings have changed");
     let mut revoke = Command::new(PROGRAMS.target);
     revoke.args(["ctl", "--state", &site.folder.name("a"), "access", "revoke", TWO]);
-    let said = run(&mut revoke, PATIENCE * 4).expect_failure();
+    let said = run(&mut revoke, TIMEOUT * 4).expect_failure();
     assert!(said.contains("lacks `group`"), "{said}");
 }
 
@@ -89,7 +89,7 @@ fn access_stays_revoked_after_group_objects_are_lost() {
     let old = site.target(&initiators(&[ONE, TWO]));
     let (a, mut b) = (site.start("a", &old), site.start("b", ""));
     let refusal =
-        || run(&mut site.command(PROGRAMS.target, "c", &(site.group() + &old)), PATIENCE).expect_failure();
+        || run(&mut site.command(PROGRAMS.target, "c", &(site.group() + &old)), TIMEOUT).expect_failure();
     let copy = site.folder.name("copy");
     rados(&site, &["get", "lunkeep.group.site", &copy]);
     let id = rados(&site, &["getxattr", "lunkeep.group.site", "id"]);
@@ -178,7 +178,7 @@ fn image_stays_restricted_to_its_gateway_group() {
             .expect_success()
     };
     let assert_restricted = || {
-        let said = run(&mut site.command(PROGRAMS.target, "b", &text), PATIENCE).expect_failure();
+        let said = run(&mut site.command(PROGRAMS.target, "b", &text), TIMEOUT).expect_failure();
         assert!(said.contains("belongs to the gateway group"), "{said}");
     };
     let _a = site.start("a", &text);

@@ -231,7 +231,7 @@ fn foreign_key_blocks_claim_even_if_it_looks_unused() {
 }
 
 /// Node 2 takes the LUN over from node 1 in shared mode and gives it up. Node 3's takeover from node 1 must
-/// then fail if it uses `Departure::directly`, even though the LUN is free.
+/// then fail if it uses `EvictionProof::directly`, even though the LUN is free.
 #[test]
 fn takeover_detects_that_the_lun_was_shared_meanwhile() {
     let mut bench = Bench::new();
@@ -331,8 +331,9 @@ fn cloned_cluster_cannot_claim_the_original_clusters_lun() {
                 let theirs = key(1, kind, 3);
                 let mut bench = Bench::used(&[(1, theirs)], Some((holder, reservation)));
                 let events = bench.acquire(&mut machine.at(port(2)).among(Some(peers.clone())));
-                let told = matches!(&events[..], [Event::Failed(Failure::Namesake(by))] if by.key == theirs);
-                assert_eq!(told, is_copy, "{kind:?}: {events:?}");
+                let is_reported =
+                    matches!(&events[..], [Event::Failed(Failure::Namesake(by))] if by.key == theirs);
+                assert_eq!(is_reported, is_copy, "{kind:?}: {events:?}");
                 assert!(!is_copy || bench.unit.registered == BTreeMap::from([(1, theirs)]), "{kind:?}");
             }
         }

@@ -16,7 +16,7 @@ use super::record::Record;
 use crate::supervisor;
 
 /// A warden's control socket, and the output of its program.
-pub(super) type Warden = (Socket, PipeReader);
+pub(super) type Subreaper = (Socket, PipeReader);
 
 /// The program for a warden to start, and the stop record to write first.
 #[derive(Debug, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub(super) struct Program {
 
 /// Starts a supervisor process (warden). Blocks until `exec` completes, which on a slow disk can outlast the
 /// guard's lease.
-pub(super) fn start() -> io::Result<Warden> {
+pub(super) fn start() -> io::Result<Subreaper> {
     let (ours, theirs) = Socket::pair()?;
     ours.set_nonblocking(true)?;
     let (reader, writer) = io::pipe()?;
@@ -39,7 +39,7 @@ pub(super) fn start() -> io::Result<Warden> {
 
 /// Whether the supervisor process (warden) is alive and still waiting for a program to run. In that state, a
 /// read from its socket would block.
-pub(super) fn waits((socket, _): &Warden) -> bool {
+pub(super) fn waits((socket, _): &Subreaper) -> bool {
     matches!((&*socket).read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }
 

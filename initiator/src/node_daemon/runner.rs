@@ -30,7 +30,7 @@ use crate::limits::{GUARD_PAUSE, GUARD_REST, PAUSE_DETECTION_MAX, READY_PAUSE};
 
 /// An event from a group's resources. Each `usize` is a resource's index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum ResourceEvent {
     /// An attempt to start the resource has finished.
     Started(usize, Result<(), String>),
     /// The resource has exited, or its monitor has failed.
@@ -41,8 +41,9 @@ pub enum News {
     Killed,
 }
 
-/// Sends resource events, each tagged with its group's index and its generation number ([`Crew::life`]).
-pub type Teller = UnboundedSender<(usize, u32, News)>;
+/// Sends resource events, each tagged with its group's index and its generation number
+/// ([`ResourceRunner::life`]).
+pub type EventSender = UnboundedSender<(usize, u32, ResourceEvent)>;
 
 /// Whether the group's I/O is paused. Resource tasks use this to ignore `monitor` failures during a pause.
 #[derive(Clone, Copy, Debug)]
@@ -54,12 +55,12 @@ struct IoState {
 }
 
 /// The processes of one group.
-pub struct Crew {
+pub struct ResourceRunner {
     group: usize,
     spec: Arc<GroupSettings>,
     guards: Guards,
     listener: Listener,
-    teller: Teller,
+    events: EventSender,
     environment: Vec<(String, String)>,
     guard: Option<Guard>,
     /// Cancelled once all earlier guard processes have exited and their resources have stopped.
@@ -77,11 +78,11 @@ pub struct Crew {
     /// By resource index: a token that is cancelled to stop the resource.
     stops: HashMap<usize, CancellationToken>,
     tasks: Vec<AbortHandle>,
-    /// See [`Crew::has_failed_permanently`].
+    /// See [`ResourceRunner::has_failed_permanently`].
     permanent_failure: HashMap<usize, Arc<AtomicBool>>,
 }
 
-impl Crew {
+impl ResourceRunner {
     /// Creates the resource runner for the group with index `group`, which is included in each event. `state`
     /// is the node's state directory, where the runner records how to stop each started resource.
     pub(crate) fn for_group(
@@ -90,7 +91,7 @@ impl Crew {
         state: Option<&Path>,
         guards: Guards,
         listener: Listener,
-        teller: Teller,
+        events: EventSender,
     ) -> Self {
         Self {
             records: state.map(|state| cleanup::directory(state).join(&spec.name)),
@@ -98,7 +99,7 @@ impl Crew {
             spec,
             guards,
             listener,
-            teller,
+            events,
             environment: Vec::new(),
             guard: None,
             ended: None,
@@ -115,15 +116,15 @@ impl Crew {
     }
 
     /// Stops leftover resources: those that are recorded as started, and those that `monitor` finds running
-    /// when it is run with `environment`. Increments the generation ([`Crew::life`]), and sends
-    /// [`News::Killed`] when done.
+    /// when it is run with `environment`. Increments the generation ([`ResourceRunner::life`]), and sends
+    /// [`ResourceEvent::Killed`] when done.
     pub(super) fn clean(&mut self, environment: &[(String, String)], request: CleanupRequest) {
         let ended = self.end_with(self.cleanup(environment, request));
         self.report_killed(ended);
     }
 
     /// Returns the per-resource results of stopping leftover resources, once that has finished. The results
-    /// are available before [`News::Killed`] is sent.
+    /// are available before [`ResourceEvent::Killed`] is sent.
     pub(super) fn poll_cleaned(&mut self) -> Option<Vec<Cleaned>> {
         self.cleaned.1.try_recv().ok()
     }
@@ -211,8 +212,10 @@ impl Crew {
         let guard = match self.guard() {
             Ok(guard) => guard,
             Err(error) => {
-                return self
-                    .tell(News::Started(resource, Err(format!("cannot start the watchdog: {error}"))));
+                return self.report(ResourceEvent::Started(
+                    resource,
+                    Err(format!("cannot start the watchdog: {error}")),
+                ));
             }
         };
         let stop = CancellationToken::new();
@@ -228,8 +231,8 @@ impl Crew {
         self.has_records |= record.is_some();
         let permanent_failure = Arc::default();
         self.permanent_failure.insert(resource, Arc::clone(&permanent_failure));
-        let (group, life, teller) = (self.group, self.life, self.teller.clone());
-        let tell = move |news| drop(teller.send((group, life, news)));
+        let (group, life, events) = (self.group, self.life, self.events.clone());
+        let report = move |event| drop(events.send((group, life, event)));
         let task = ResourceTask {
             record,
             has_started: false,
@@ -244,29 +247,29 @@ impl Crew {
             permanent_failure,
         };
         self.tasks.retain(|task| !task.is_finished());
-        self.tasks.push(tokio::spawn(task.run(resource, stop, tell)).abort_handle());
+        self.tasks.push(tokio::spawn(task.run(resource, stop, report)).abort_handle());
     }
 
     /// Stops a resource, even if it is still starting.
     pub fn stop(&mut self, resource: usize) {
         match self.stops.get(&resource) {
             Some(stop) => stop.cancel(),
-            None => self.tell(News::Stopped(resource, Ok(()))),
+            None => self.report(ResourceEvent::Stopped(resource, Ok(()))),
         }
     }
 
-    /// Kills the group's processes and stops its resources. Increments the generation ([`Crew::life`]), and
-    /// sends [`News::Killed`] when done.
+    /// Kills the group's processes and stops its resources. Increments the generation
+    /// ([`ResourceRunner::life`]), and sends [`ResourceEvent::Killed`] when done.
     pub fn kill(&mut self) {
         let ended = self.end();
         self.report_killed(ended);
     }
 
     fn report_killed(&self, ended: impl Future<Output = ()> + Send + 'static) {
-        let (group, life, teller) = (self.group, self.life, self.teller.clone());
+        let (group, life, events) = (self.group, self.life, self.events.clone());
         tokio::spawn(async move {
             ended.await;
-            drop(teller.send((group, life, News::Killed)));
+            drop(events.send((group, life, ResourceEvent::Killed)));
         });
     }
 
@@ -310,10 +313,10 @@ impl Crew {
             return Ok(guard.clone());
         }
         let guard = Guard::start(&self.guards, &self.spec.name, self.lease, Arc::clone(&self.listener))?;
-        let (group, life, teller, watched) = (self.group, self.life, self.teller.clone(), guard.watch());
+        let (group, life, events, watched) = (self.group, self.life, self.events.clone(), guard.watch());
         let watcher = tokio::spawn(async move {
             watched.await;
-            drop(teller.send((group, life, News::Killed)));
+            drop(events.send((group, life, ResourceEvent::Killed)));
         });
         self.tasks.push(watcher.abort_handle());
         self.guard = Some(guard.clone());
@@ -331,9 +334,9 @@ impl Crew {
         drop(self.end());
     }
 
-    fn tell(&self, news: News) {
+    fn report(&self, event: ResourceEvent) {
         // Ignore a failed send: the receiver is dropped during shutdown.
-        drop(self.teller.send((self.group, self.life, news)));
+        drop(self.events.send((self.group, self.life, event)));
     }
 }
 
@@ -357,17 +360,17 @@ struct ResourceTask {
 }
 
 impl ResourceTask {
-    async fn run(mut self, place: usize, stop: CancellationToken, tell: impl Fn(News)) {
+    async fn run(mut self, place: usize, stop: CancellationToken, report: impl Fn(ResourceEvent)) {
         let started = tokio::select! {
             started = self.start() => Some(started),
             () = stop.cancelled() => None,
         };
         if let Some(started) = started {
             self.has_started = started.is_ok();
-            tell(News::Started(place, started));
+            report(ResourceEvent::Started(place, started));
             if self.has_started {
                 tokio::select! {
-                    reason = self.watch() => tell(News::Broke(place, reason)),
+                    reason = self.watch() => report(ResourceEvent::Broke(place, reason)),
                     () = stop.cancelled() => {}
                 }
             }
@@ -377,7 +380,7 @@ impl ResourceTask {
         if stopped.is_ok() || self.is_assumed_never_started() {
             stopped = stopped.and(self.forget().await);
         }
-        tell(News::Stopped(place, stopped));
+        report(ResourceEvent::Stopped(place, stopped));
     }
 
     /// Whether the resource is assumed never to have started, so that a failure of `stop` can be ignored.

@@ -14,7 +14,7 @@ use crate::store::StateLocation;
 
 /// An image that was created for a LUN.
 #[derive(Debug)]
-pub struct Made {
+pub struct CreatedImage {
     path: PathBuf,
     key: FileKey,
     golden: Option<PathBuf>,
@@ -24,7 +24,7 @@ pub struct Made {
     older: Vec<PathBuf>,
 }
 
-impl Made {
+impl CreatedImage {
     /// Creates the image of a LUN when it is missing.
     pub(crate) fn make(
         lun: &LunSpec,

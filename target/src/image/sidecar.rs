@@ -24,6 +24,10 @@ use uuid::Uuid;
 
 use super::BlockFile;
 
+// Released names.
+#[doc(hidden)]
+pub use self::MetadataSidecar as Remnant;
+
 /// Page size in bytes.
 pub const PAGE_LEN: usize = 4096;
 
@@ -87,7 +91,7 @@ fn splitmix64(word: u64) -> u64 {
 /// The sidecar of an image that is being modified. It holds a header, one presence byte per page, and the
 /// pages, each split into parts.
 #[derive(Debug)]
-pub struct Remnant {
+pub struct MetadataSidecar {
     image: Arc<dyn BlockFile>,
     pages: u64,
     /// The offset in the image of the page that holds the stamp (session and update number), if any.
@@ -159,7 +163,7 @@ impl OpenSidecar {
     }
 }
 
-impl Remnant {
+impl MetadataSidecar {
     /// Creates the sidecar state for an image with `pages` table pages, without touching any file.
     #[must_use]
     pub fn new(image: Arc<dyn BlockFile>, pages: u64) -> Self {
@@ -191,7 +195,7 @@ impl Remnant {
         self.failed.load(Ordering::SeqCst)
     }
 
-    /// Whether the sidecar was created, or accepted by [`Remnant::go_on`].
+    /// Whether the sidecar was created, or accepted by [`MetadataSidecar::resume`].
     pub(super) fn is_open(&self) -> bool {
         self.open.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
@@ -278,7 +282,7 @@ impl Remnant {
     ///
     /// # Errors
     /// Fails if the sidecar cannot be read.
-    pub fn go_on(&self, mark: Mark) -> io::Result<Vec<u64>> {
+    pub fn resume(&self, mark: Mark) -> io::Result<Vec<u64>> {
         let Some(file) = self.image.companion(false)? else { return Ok(Vec::new()) };
         let mut owner = [0; Mark::LEN];
         if file.len()? != self.offset_of(self.pages) {
@@ -316,6 +320,11 @@ impl Remnant {
         *self.open.lock().unwrap_or_else(PoisonError::into_inner) =
             Some(OpenSidecar { file, mark, present, newest, is_stamped });
         Ok(found)
+    }
+
+    #[doc(hidden)]
+    pub fn go_on(&self, mark: Mark) -> io::Result<Vec<u64>> {
+        self.resume(mark)
     }
 
     /// The numbers of the pages marked present in `file`, in order.

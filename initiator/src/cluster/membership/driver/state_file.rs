@@ -14,7 +14,7 @@ const VERSION: u32 = 1;
 
 /// A failure to use the state file.
 #[derive(Debug, thiserror::Error)]
-pub enum MemoryError {
+pub enum StateFileError {
     /// The file cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io {
@@ -66,7 +66,7 @@ struct Content {
 
 /// The state file, locked for this process.
 #[derive(Debug)]
-pub struct Memory {
+pub struct StateFile {
     path: PathBuf,
     node: NodeId,
     /// The content when the file was opened.
@@ -75,21 +75,21 @@ pub struct Memory {
     _lock: File,
 }
 
-impl Memory {
+impl StateFile {
     /// Locks and reads the file, which need not exist yet.
     ///
     /// # Errors
     /// Fails if another process holds the lock, or the file is unreadable, corrupt or belongs to another
     /// node.
-    pub fn open(path: &Path, node: NodeId) -> Result<Self, MemoryError> {
-        let error = |path: &Path, source| MemoryError::Io { path: path.to_owned(), source };
+    pub fn open(path: &Path, node: NodeId) -> Result<Self, StateFileError> {
+        let error = |path: &Path, source| StateFileError::Io { path: path.to_owned(), source };
         fs::create_dir_all(stable_file::folder(path)).map_err(|source| error(path, source))?;
         let lock = path.with_extension("lock");
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(&lock);
         let file = file.map_err(|source| error(&lock, source))?;
         match file.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(MemoryError::Taken { path: lock }),
+            Err(TryLockError::WouldBlock) => return Err(StateFileError::Taken { path: lock }),
             Err(TryLockError::Error(source)) => return Err(error(&lock, source)),
         }
         let before = read(path, node)?;
@@ -97,7 +97,7 @@ impl Memory {
     }
 
     /// Replaces the file atomically and durably.
-    pub(super) fn store(&self, durable: Durable) -> Result<(), MemoryError> {
+    pub(super) fn store(&self, durable: Durable) -> Result<(), StateFileError> {
         let node = Some(self.node.number());
         let content =
             Content { version: VERSION, node, incarnation: durable.incarnation, rounds: durable.rounds };
@@ -106,25 +106,25 @@ impl Memory {
             text.push(b'\n');
             stable_file::replace(&self.path, &text)
         };
-        write().map_err(|source| MemoryError::Io { path: self.path.clone(), source })
+        write().map_err(|source| StateFileError::Io { path: self.path.clone(), source })
     }
 }
 
 /// Reads the file of node `number`. Returns `None` if it does not exist.
-pub(super) fn read(path: &Path, number: NodeId) -> Result<Option<Durable>, MemoryError> {
+pub(super) fn read(path: &Path, number: NodeId) -> Result<Option<Durable>, StateFileError> {
     let content = match stable_file::read(path) {
         Ok(content) => content,
         Err(absent) if absent.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(MemoryError::Io { path: path.to_owned(), source }),
+        Err(source) => return Err(StateFileError::Io { path: path.to_owned(), source }),
     };
-    let corrupt = |reason: String| MemoryError::Corrupt { path: path.to_owned(), reason };
+    let corrupt = |reason: String| StateFileError::Corrupt { path: path.to_owned(), reason };
     let Content { version, node, incarnation, rounds } =
         serde_json::from_str(&content).map_err(|error| corrupt(error.to_string()))?;
     if version != VERSION {
         return Err(corrupt(format!("unsupported version {version}")));
     }
     match node.and_then(NodeId::new).filter(|kept| *kept != number) {
-        Some(kept) => Err(MemoryError::Renumbered { path: path.to_owned(), kept, number }),
+        Some(kept) => Err(StateFileError::Renumbered { path: path.to_owned(), kept, number }),
         None => Ok(Some(Durable { incarnation, rounds })),
     }
 }
@@ -139,13 +139,13 @@ mod tests {
     fn state_file_persists_and_cannot_be_opened_twice() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("deep/membership.json");
-        let memory = Memory::open(&path, NODE).unwrap();
+        let memory = StateFile::open(&path, NODE).unwrap();
         assert_eq!(memory.before, None);
-        assert!(matches!(Memory::open(&path, NODE), Err(MemoryError::Taken { .. })));
+        assert!(matches!(StateFile::open(&path, NODE), Err(StateFileError::Taken { .. })));
         let durable = Durable { incarnation: 7, rounds: 448 };
         memory.store(durable).unwrap();
         drop(memory);
-        assert_eq!(Memory::open(&path, NODE).unwrap().before, Some(durable));
+        assert_eq!(StateFile::open(&path, NODE).unwrap().before, Some(durable));
     }
 
     #[test]
@@ -153,8 +153,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("membership.json");
         let durable = Durable { incarnation: 7, rounds: 448 };
-        Memory::open(&path, NODE).unwrap().store(durable).unwrap();
-        let error = Memory::open(&path, NodeId::new(1).unwrap()).unwrap_err().to_string();
+        StateFile::open(&path, NODE).unwrap().store(durable).unwrap();
+        let error = StateFile::open(&path, NodeId::new(1).unwrap()).unwrap_err().to_string();
         assert!(error.contains("write `id = 2`"), "{error}");
         fs::write(&path, r#"{"version": 1, "incarnation": 7, "rounds": 448}"#).unwrap();
         assert_eq!(read(&path, NODE).unwrap(), Some(durable), "a file without a node ID must be accepted");
@@ -166,7 +166,7 @@ mod tests {
         let path = folder.path().join("membership.json");
         for content in ["", "{}", r#"{"version": 2, "incarnation": 1, "rounds": 1}"#] {
             fs::write(&path, content).unwrap();
-            let error = Memory::open(&path, NODE).unwrap_err().to_string();
+            let error = StateFile::open(&path, NODE).unwrap_err().to_string();
             assert!(error.contains("membership.json") && error.contains("remove the file"), "{error}");
         }
     }

@@ -6,7 +6,7 @@
 
 use lunkeep_common::scsi::persistent::Key;
 
-/// Why a node is considered to have left the cluster. Part of a [`Departure`].
+/// Why a node is considered to have left the cluster. Part of an [`EvictionProof`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Evidence {
     /// A majority has agreed on a membership view that excludes the node.
@@ -39,13 +39,13 @@ pub enum Evidence {
 /// Permission to preempt a reservation key, with evidence that the node that registered it has left the
 /// cluster. It does not apply to keys that the node registers later.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Departure {
+pub struct EvictionProof {
     victim: Key,
     evidence: Evidence,
     directly: bool,
 }
 
-impl Departure {
+impl EvictionProof {
     /// Creates the permission to preempt the reservation key `victim`.
     #[must_use]
     pub const fn new(victim: Key, evidence: Evidence) -> Self {
@@ -65,7 +65,7 @@ impl Departure {
         self.victim
     }
 
-    /// Whether [`Departure::directly`] was applied.
+    /// Whether [`EvictionProof::directly`] was applied.
     #[must_use]
     pub const fn is_direct(&self) -> bool {
         self.directly
@@ -78,9 +78,9 @@ impl Departure {
     }
 }
 
-/// Decides whether a node has left the cluster and may be fenced. See [`Departure`].
+/// Decides whether a node has left the cluster and may be fenced. See [`EvictionProof`].
 pub trait Membership {
     /// Returns permission to preempt the reservation key `victim`, if the node that registered it is known to
     /// have left the cluster.
-    fn departure(&self, victim: Key) -> Option<Departure>;
+    fn departure(&self, victim: Key) -> Option<EvictionProof>;
 }

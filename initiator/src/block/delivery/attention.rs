@@ -5,20 +5,25 @@ use std::time::Instant;
 
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 
-use super::{CommandId, Delivery, Occasion, safeguard_enabled};
+use super::{CommandId, PolicyEvent, RetryQueue, safeguard_enabled};
 use crate::block::io::{Event, Io, is_restart};
 
-impl Delivery {
+impl RetryQueue {
     /// Handles sense data from an Asynchronous Message, or from a command that was sent outside this queue.
-    /// Only [unit attentions and deferred errors](Sense::is_news) have an effect. For sense data from a
-    /// command, `sent` is the value of [`Delivery::last_command`] when that command was sent. If the sense
-    /// data reports a reset, this queue's commands up to `sent` are aborted and retried.
-    pub fn handle_news(&mut self, sense: Sense, sent: Option<CommandId>, now: Instant) {
+    /// Only [unit attentions and deferred errors](Sense::is_attention_or_deferred) have an effect. For sense
+    /// data from a command, `sent` is the value of [`RetryQueue::last_command`] when that command was sent.
+    /// If the sense data reports a reset, this queue's commands up to `sent` are aborted and retried.
+    pub fn handle_sense(&mut self, sense: Sense, sent: Option<CommandId>, now: Instant) {
         if sense.deferred {
             self.handle_deferred_error(sense);
-        } else if sense.is_news() {
+        } else if sense.is_attention_or_deferred() {
             self.attention(sense.asc, sent.map(|CommandId(last)| CommandId(last + 1)), now);
         }
+    }
+
+    #[doc(hidden)]
+    pub fn handle_news(&mut self, sense: Sense, sent: Option<CommandId>, now: Instant) {
+        self.handle_sense(sense, sent, now);
     }
 
     pub(super) fn attention(&mut self, asc: Asc, on: Option<CommandId>, now: Instant) {
@@ -53,7 +58,7 @@ impl Delivery {
         if !reshapes.contains(&asc) && !deferred {
             self.events.push_back(Event::UnitAttention { asc });
         }
-        self.consult_policy(Occasion::Attention(asc), now);
+        self.consult_policy(PolicyEvent::Attention(asc), now);
     }
 
     /// Records the write cache identifier that a probe read from the target, or `None` if the probe failed.

@@ -39,23 +39,24 @@ pub(crate) enum Block {
     Active,
 }
 
-/// The node and membership view in which an update of `Wishes` is made.
+/// The node and membership view in which an update of `DesiredState` is made.
 #[derive(Clone, Copy, Debug)]
-pub struct Voice {
+pub struct UpdateOrigin {
     /// The node that makes the update.
     pub node: NodeId,
     /// The epoch of the node's membership view, or 0 if it has no view.
     pub view: u64,
 }
 
-impl From<NodeId> for Voice {
+impl From<NodeId> for UpdateOrigin {
     fn from(node: NodeId) -> Self {
         Self { node, view: 0 }
     }
 }
 
-impl Voice {
-    /// The minimum version number for updates to the replicated state (`Wishes`) in this membership view.
+impl UpdateOrigin {
+    /// The minimum version number for updates to the replicated state (`DesiredState`) in this membership
+    /// view.
     ///
     /// The minimum rises by 1024 with each membership round. Operator commands in a new view thus override
     /// any commands that a newly isolated node has accepted in the old view.
@@ -93,7 +94,7 @@ struct BlockEntry {
 /// The state that all nodes replicate: operators' commands, initiator ports and blocked groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Wishes {
+pub struct DesiredState {
     #[serde(rename = "p", skip_serializing_if = "BTreeMap::is_empty")]
     places: BTreeMap<String, Versioned<Place>>,
     #[serde(rename = "d", skip_serializing_if = "BTreeMap::is_empty")]
@@ -114,7 +115,7 @@ pub struct Wishes {
     former_origins: BTreeMap<u16, BTreeSet<(u32, Origin)>>,
 }
 
-impl Wishes {
+impl DesiredState {
     /// The group's placement, as set by an operator.
     #[must_use]
     pub fn place(&self, group: &str) -> Place {
@@ -185,12 +186,12 @@ impl Wishes {
     }
 
     /// Sets the group's placement.
-    pub fn set_place(&mut self, group: &str, place: Place, by: impl Into<Voice>) {
+    pub fn set_place(&mut self, group: &str, place: Place, by: impl Into<UpdateOrigin>) {
         update(&mut self.places, group.to_owned(), place, by.into());
     }
 
-    /// See [`Wishes::set_place`].
-    pub fn set_drained(&mut self, node: NodeId, drained: bool, by: impl Into<Voice>) {
+    /// See [`DesiredState::set_place`].
+    pub fn set_drained(&mut self, node: NodeId, drained: bool, by: impl Into<UpdateOrigin>) {
         update(&mut self.drained, node.number(), drained, by.into());
     }
 
@@ -216,8 +217,8 @@ impl Wishes {
     }
 
     /// Sets the group's `Block` entry for `node`, and returns whether it has changed. The entry's version is
-    /// simply incremented, without applying `Voice::least_version`, so that a delayed `unblock` command
-    /// cannot override a later stop failure.
+    /// simply incremented, without applying `UpdateOrigin::least_version`, so that a delayed `unblock`
+    /// command cannot override a later stop failure.
     pub(crate) fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
         self.write_block(group, node, block, by, None)
     }
@@ -311,7 +312,7 @@ impl Wishes {
     }
 }
 
-fn update<K: Ord, T>(map: &mut BTreeMap<K, Versioned<T>>, key: K, value: T, by: Voice) {
+fn update<K: Ord, T>(map: &mut BTreeMap<K, Versioned<T>>, key: K, value: T, by: UpdateOrigin) {
     let next = map.get(&key).map_or(0, |entry| entry.version).saturating_add(1);
     map.insert(key, Versioned { version: next.max(by.least_version()), by: by.node.number(), value });
 }

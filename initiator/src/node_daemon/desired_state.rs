@@ -13,29 +13,29 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::daemon::EndError;
-use super::policy::Wishes;
+use super::policy::DesiredState;
 use crate::iscsi::engine::stable_file;
 
 const RETRY: Duration = Duration::from_secs(1);
 
 type Done = oneshot::Sender<Result<(), String>>;
-type Asked = (Wishes, Option<Done>);
+type IncomingRequest = (DesiredState, Option<Done>);
 
-pub(super) struct Keeper(UnboundedSender<Asked>, JoinHandle<()>);
+pub(super) struct Keeper(UnboundedSender<IncomingRequest>, JoinHandle<()>);
 
 impl Keeper {
     /// Opens the state file, and returns it with the stored state.
     ///
     /// # Errors
     /// As for [`read`].
-    pub(super) fn open(folder: &Path) -> Result<(Self, Wishes), EndError> {
+    pub(super) fn open(folder: &Path) -> Result<(Self, DesiredState), EndError> {
         let before = read(folder)?;
         let (asks, asked) = mpsc::unbounded_channel();
         Ok((Self(asks, tokio::spawn(write(file(folder), asked))), before))
     }
 
     /// Queues a write. `done` receives its result once it is on stable storage.
-    pub(super) fn keep(&self, wishes: &Wishes, done: Option<Done>) {
+    pub(super) fn keep(&self, wishes: &DesiredState, done: Option<Done>) {
         drop(self.0.send((wishes.clone(), done)));
     }
 
@@ -55,28 +55,28 @@ fn file(folder: &Path) -> PathBuf {
 ///
 /// # Errors
 /// Fails if the file is unreadable: treating it as empty would start stopped groups.
-pub(super) fn read(folder: &Path) -> Result<Wishes, EndError> {
+pub(super) fn read(folder: &Path) -> Result<DesiredState, EndError> {
     let path = file(folder);
     let wishes = match stable_file::read(&path) {
         Ok(text) => serde_json::from_str(&text).map_err(io::Error::from),
-        Err(absent) if absent.kind() == ErrorKind::NotFound => Ok(Wishes::default()),
+        Err(absent) if absent.kind() == ErrorKind::NotFound => Ok(DesiredState::default()),
         Err(error) => Err(error),
     };
     wishes.map_err(|error| {
-        let told = format!(
+        let message = format!(
             "{}: {error}; this file records which groups are blocked, and which groups and nodes were stopped by an operator. Remove it only while \
              another node is running, which has a copy; otherwise those groups start again",
             path.display()
         );
         // Treat invalid JSON as a permanent error, and an I/O error as possibly temporary.
-        EndError::of(&told, matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof))
+        EndError::of(&message, matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof))
     })
 }
 
 /// Writes the states received from `asked` to `path`. A failed write is retried every [`RETRY`], and once
 /// more when the channel closes.
-async fn write(path: PathBuf, mut asked: UnboundedReceiver<Asked>) {
-    let mut unstored: Option<Wishes> = None;
+async fn write(path: PathBuf, mut asked: UnboundedReceiver<IncomingRequest>) {
+    let mut unstored: Option<DesiredState> = None;
     loop {
         let is_retry = unstored.is_some();
         let next = match unstored.take() {

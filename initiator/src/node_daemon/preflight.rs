@@ -9,8 +9,8 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use super::daemon::{EndError, control_socket, initiator_folder, membership_memory};
+use super::desired_state;
 use super::settings::{ClusterSettings, PathLost};
-use super::wishes;
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::driver;
 use crate::iscsi::engine::state::StateFolder;
@@ -37,7 +37,7 @@ pub(crate) fn check(
     StateFolder::find(&initiator_folder(folder))?;
     // Refuse to start if a blocked group is missing from the configuration. If the group was renamed, it
     // would start under its new name while the resource that failed to stop is still active.
-    if let Some((group, blocker)) = wishes::read(folder)?.orphaned_block(cluster) {
+    if let Some((group, blocker)) = desired_state::read(folder)?.orphaned_block(cluster) {
         return Err(EndError::Wrong(format!(
             "group {group} is blocked on {} by a failed stop, but is not in the configuration; restore the group, \
              and rename or remove it after the block has ended",
@@ -87,9 +87,9 @@ fn writable(folder: &Path) -> Result<(), EndError> {
     match asked.find(|(_, answer)| *answer != Err(Errno::NOENT)) {
         Some((above, Err(error))) => {
             let here = above.display();
-            let told = format!("{here}: the node's state directory cannot be written: {error}");
+            let message = format!("{here}: the node's state directory cannot be written: {error}");
             // Treat only EACCES as permanent. Other errors may go away, for example after a remount.
-            Err(EndError::of(&told, error == Errno::ACCESS))
+            Err(EndError::of(&message, error == Errno::ACCESS))
         }
         _ => Ok(()),
     }
