@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 
+use super::job::Job;
 use super::{CommandId, PolicyEvent, RetryQueue, safeguard_enabled};
 use crate::block::io::{Event, Io, is_restart};
 
@@ -106,6 +107,7 @@ impl RetryQueue {
 
     /// Handles a possible loss of unflushed writes: replays them, or reports them as lost if replay is off.
     fn handle_loss(&mut self) {
+        self.jobs.values_mut().for_each(Job::handle_cache_loss);
         if !self.start_replay() {
             self.lose_writes();
         }

@@ -65,6 +65,9 @@ pub(super) struct Job {
     /// was read back. If the device may then have lost its cache, the blocks are read to check that the data
     /// survived.
     pub(super) known_executed: bool,
+    /// The cache may have been lost while an attempt was in doubt. Reading the blocks back then no longer proves
+    /// that a COMPARE AND WRITE never executed, and another node may have seen its data.
+    may_be_undone: bool,
     pub(super) failure: Option<Failure>,
     /// The caller has dropped the request.
     pub(super) abandoned: bool,
@@ -100,6 +103,7 @@ impl Job {
             flush_after: false,
             cached: false,
             known_executed: false,
+            may_be_undone: false,
             failure: None,
             abandoned: false,
             internal: false,
@@ -196,6 +200,12 @@ impl Job {
         if self.read.is_empty() { std::mem::take(&mut self.whole) } else { self.read.split().freeze() }
     }
 
+    /// Notes that the device may have lost its cache.
+    pub(super) fn handle_cache_loss(&mut self) {
+        let is_in_doubt = |flight: &PendingCommand| flight.maybe_done || flight.place == PieceState::Orphaned;
+        self.may_be_undone |= self.pending_commands.iter().any(is_in_doubt);
+    }
+
     /// Restarts the request from its beginning, because the device may have lost the data written so far.
     pub(super) fn rewind(&mut self) {
         if !self.touched {
@@ -242,6 +252,7 @@ impl Job {
     pub(super) fn error(&self, cause: Cause, maybe_done: bool) -> IoError {
         let doubt = maybe_done
             || self.touched
+            || self.may_be_undone
             || self.is_in_flight()
             || self.pending_commands.iter().any(|f| f.maybe_done);
         // Report a cache loss as `Outcome::Unknown`. `NotDone` means "safe to retry", and a retried flush

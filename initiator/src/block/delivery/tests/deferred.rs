@@ -8,7 +8,7 @@ use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
 use super::super::{CommandId, Ended, Probe, ProbeStep, RequestId, RetryQueue};
 use super::{Safeguard, assert_reports_loss_once, medium, world};
-use crate::block::io::{Cause, Io};
+use crate::block::io::{Cause, Io, Outcome};
 use crate::iscsi::commands::Completion;
 
 const RECOVERED_WRITE_ERROR: [u8; 3] = [0x1, 0x0c, 0x01];
@@ -113,6 +113,23 @@ fn deferred_error_during_probe_is_reported_by_next_flush() {
     probe.take_sense().into_iter().for_each(|sense| core.handle_sense(sense, None, now));
     core.submit(RequestId(2), Io::Flush, now);
     assert_reports_loss_once(&mut core, RequestId(2), now);
+}
+
+#[test]
+fn compare_and_write_that_a_cache_loss_may_have_undone_has_unknown_outcome() {
+    for (loses_cache, outcome) in [(false, Outcome::NotDone), (true, Outcome::Unknown)] {
+        let (mut core, now) = (RetryQueue::new(world::LIMITS, world::shape()), Instant::now());
+        let (expected, data) = (Bytes::from(vec![0; 8]), Bytes::from(vec![1; 8]));
+        core.submit(RequestId(1), Io::CompareAndWrite { offset: 0, expected, data }, now);
+        // The first attempt ends without a status, the blocks read back unchanged, and the second is refused.
+        let conflict = Ended::Completed(medium::status(Status::ReservationConflict));
+        let loss = loses_cache.then(|| deferred(WRITE_ERROR));
+        for ended in [Some(Ended::Gone), loss, Some(good(vec![0; 8])), Some(conflict)].into_iter().flatten() {
+            let (command, ..) = core.poll_command(now).unwrap();
+            core.handle_end(command, ended, now);
+        }
+        assert_eq!(core.poll_answer().unwrap().1.unwrap_err().outcome, outcome);
+    }
 }
 
 #[test]

@@ -132,7 +132,8 @@ fn flush_reports_lost_writes_after_deferred_errors() {
 /// With this seed, an unacknowledged write covers a lost block until a second loss.
 #[test]
 fn reported_loss_is_not_expected_to_be_reported_again() {
-    assert_eq!(run(1_798_680_521_394_431, LOSSES, Without::Nothing).oracle.wrong, [""; 0]);
+    let world = run(1_798_680_521_394_431, LOSSES, Without::Nothing);
+    assert_eq!(world.oracle.wrong, [""; 0]);
 }
 
 #[test]
