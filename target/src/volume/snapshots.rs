@@ -22,7 +22,7 @@ use super::lun::{LunImage, PreparedLun};
 use crate::backend::MergingDisk;
 use crate::backend::file::{ParentFolders, host_children};
 use crate::image::{Disk as _, Format};
-use crate::store::snapshots::{Catalog, Entry, file_of, is_backup_of, name_of};
+use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of, is_backup_of, name_of};
 
 /// A served image with its parents and snapshots.
 pub(crate) struct Volume {
@@ -41,11 +41,16 @@ impl Volume {
     /// change without updating it.
     pub(crate) fn load(lun: &PreparedLun, parents: &ParentFolders) -> Result<Self, VolumeError> {
         let LunImage { spec, format, .. } = lun.image().builtin()?;
-        let (image, depth) = (spec.path, lun.disk.chain_depth());
-        let chain: Vec<_> = lun.files(parents).iter().skip(1).map(|file| file.path().to_owned()).collect();
+        // Read the catalog before the chain, which is complete again when a merge leaves the catalog.
+        let image = spec.path;
         let mut catalog = Catalog::load(&image)?.unwrap_or_default();
+        let depth = lun.disk.chain_depth();
+        let chain: Vec<_> = lun.files(parents).iter().skip(1).map(|file| file.path().to_owned()).collect();
+        // The files of a snapshot and its child are renamed at the end of a merge.
+        let is_renaming = matches!(catalog.pending, Some(Pending { action: Action::Remove { .. }, .. }));
         catalog.snapshots.retain(|entry| {
             match host_children::identity_at(&file_of(&image, &entry.name), format) {
+                _ if is_renaming => true,
                 Ok(identity) => entry.deleting || identity.to_string() == entry.identity,
                 Err(error) => error.kind() != ErrorKind::NotFound,
             }
