@@ -118,7 +118,7 @@ fn child_of_unclosed_vhdx_refuses_an_earlier_copy() {
 fn attribute_names_the_lun_and_path_of_an_image() {
     let record =
         |programs: Programs, folder: &Folder| serve(programs, folder, "--disk disk.raw,size=1M").stop();
-    for archive in fixture::archives("lun-attribute", |programs, folder| drop(record(programs, folder))) {
+    for archive in fixture::archives("lun-attribute", record) {
         let folder = archive.unpack();
         let attribute = || {
             let mut value = vec![0; 4096];

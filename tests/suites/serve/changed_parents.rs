@@ -686,7 +686,9 @@ fn outdated_checksum_file_does_not_let_a_changed_snapshot_pass() {
     ctl(&target, &["snapshot", "create", "a"]);
     for (name, byte) in [("b", 1), ("c", 2)] {
         shell(&folder, "test ! -e d.vhd.lunkeep-checksums || cp d.vhd.lunkeep-checksums older");
-        assert_eq!(login(&target).write_blocks(0, LBA, &[byte; 512], 512).status, 0);
+        let mut peer = login(&target);
+        assert!(peer.is_ready(0));
+        assert_eq!(peer.write_blocks(0, LBA, &[byte; 512], 512).status, 0);
         ctl(&target, &["snapshot", "create", name]);
         ctl(&target, &["snapshot", "revert", "a", "--force"]);
     }
