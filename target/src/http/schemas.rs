@@ -6,15 +6,15 @@ use super::schema::{Schema, may, must};
 #[cfg(test)]
 mod generate;
 
-#[rustfmt::skip] pub(super) static ACCESS_ASKED: Schema = Schema { name: "AccessAsked", about: "Selects the access rules of a target, or those for discovery sessions.", fields: &[
-    may("discovery", Flag, "Select the rules for discovery sessions instead of a target's rules"),
-    may("target", Text, "The target; optional if there is only one"),
-]};
 #[rustfmt::skip] pub(super) static ACCESS_CHANGED: Schema = Schema { name: "AccessChanged", about: "The result of a change to access rules.", fields: &[
     must("kept", Number(u64::MAX), "Number of sessions that keep their previous access because `end_sessions` was not set"),
     must("notes", List(&Text), "Warnings"),
     must("sessions", Object(&SESSIONS_ENDED), "Logout results for the affected sessions"),
     may("target", Text, "The target; null for discovery"),
+]};
+#[rustfmt::skip] pub(super) static ACCESS_QUERY: Schema = Schema { name: "AccessQuery", about: "Selects the access rules of a target, or those for discovery sessions.", fields: &[
+    may("discovery", Flag, "Select the rules for discovery sessions instead of a target's rules"),
+    may("target", Text, "The target; optional if there is only one"),
 ]};
 #[rustfmt::skip] pub(super) static ACCESS_RULES: Schema = Schema { name: "AccessRules", about: "The access rules of a target or of discovery, without secrets.", fields: &[
     must("allow_from", List(&Text), "The networks from which all logins must come; empty: any"),
@@ -189,7 +189,7 @@ mod generate;
     must("events", List(&Object(&EVENT)), "Events"),
     must("last", Number(u64::MAX), "Value of `after` for the next request"),
 ]};
-#[rustfmt::skip] pub(super) static EVENTS_ASKED: Schema = Schema { name: "EventsAsked", about: "Selects events.", fields: &[
+#[rustfmt::skip] pub(super) static EVENTS_QUERY: Schema = Schema { name: "EventsQuery", about: "Selects events.", fields: &[
     may("after", Number(u64::MAX), "Return only events whose `number` is greater than this"),
     may("limit", Number(2048), "Return at most this many of the latest events. Defaults to all retained events"),
     may("wait", Number(60), "Seconds to wait for a new event if there is none to return"),
@@ -283,15 +283,11 @@ mod generate;
     must("storage", Text, "The worst state of any LUN: `ok`, `low_space`, `stalled` or `failed`"),
     must("version", Text, "Program version"),
 ]};
-#[rustfmt::skip] pub(super) static HEALTH_ASKED: Schema = Schema { name: "HealthAsked", about: "Options of the health check.", fields: &[
+#[rustfmt::skip] pub(super) static HEALTH_QUERY: Schema = Schema { name: "HealthQuery", about: "Options of the health check.", fields: &[
     may("strict", Flag, "Return HTTP 503 if a LUN is stalled or failed, or if this gateway could not apply its group's configuration"),
 ]};
 #[rustfmt::skip] pub(super) static HISTORY: Schema = Schema { name: "History", about: "A LUN's reservation changes, oldest first.", fields: &[
     must("entries", List(&Object(&HISTORY_ENTRY)), "Entries of the persistent audit trail"),
-    must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
-]};
-#[rustfmt::skip] pub(super) static HISTORY_ASKED: Schema = Schema { name: "HistoryAsked", about: "Selects reservation history entries.", fields: &[
-    may("limit", Number(10000), "Number of most recent entries; absent: 100"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
 #[rustfmt::skip] pub(super) static HISTORY_ENTRY: Schema = Schema { name: "HistoryEntry", about: "A change of reservations.", fields: &[
@@ -308,6 +304,10 @@ mod generate;
     may("reservation_type", Number(15), "Reservation type after the change"),
     must("service_action_key", Text, "SERVICE ACTION RESERVATION KEY"),
     must("time", Text, "Time of the change, in UTC"),
+]};
+#[rustfmt::skip] pub(super) static HISTORY_QUERY: Schema = Schema { name: "HistoryQuery", about: "Selects reservation history entries.", fields: &[
+    may("limit", Number(10000), "Number of most recent entries; absent: 100"),
+    must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
 #[rustfmt::skip] pub(super) static INITIATOR: Schema = Schema { name: "Initiator", about: "An access list entry. Set `name`, `from` or both. If both are set, a login must match both.", fields: &[
     may("chap", List(&Object(&ACCOUNT)), "CHAP users for this initiator. If set, the target's `chap` and `mutual_chap` do not apply"),
@@ -360,9 +360,6 @@ mod generate;
     must("sessions", Number(u64::MAX), "Number of sessions"),
     must("size", Number(u64::MAX), "Total size of the LUNs in bytes"),
 ]};
-#[rustfmt::skip] pub(super) static LOGIN_ASKED: Schema = Schema { name: "LoginAsked", about: "Selects a target.", fields: &[
-    may("target", Text, "The target; optional if there is only one"),
-]};
 #[rustfmt::skip] pub(super) static LOGIN_KEYS: Schema = Schema { name: "LoginKeys", about: "The login keys that a target offers. An absent key has the value of the preset.", fields: &[
     may("data_digest", Text, "DataDigest: `refuse`, `accept` or `require`"),
     may("default_time2retain", Number(65535), "DefaultTime2Retain, in seconds"),
@@ -377,6 +374,9 @@ mod generate;
     may("max_outstanding_r2t", Number(65535), "MaxOutstandingR2T"),
     may("max_recv_data_segment_length", Number(u32::MAX as u64), "MaxRecvDataSegmentLength, in bytes"),
     may("preset", Text, "`lunkeep` (the default), `lio` or `tgt`"),
+]};
+#[rustfmt::skip] pub(super) static LOGIN_QUERY: Schema = Schema { name: "LoginQuery", about: "Selects a target.", fields: &[
+    may("target", Text, "The target; optional if there is only one"),
 ]};
 #[rustfmt::skip] pub(super) static LOGOUT: Schema = Schema { name: "Logout", about: "The sessions to log out. Set exactly one of `session` and `target`.", fields: &[
     may("session", Number(65535), "The session's handle (TSIH)"),
@@ -447,7 +447,7 @@ mod generate;
     must("closed", Flag, "Whether the image was closed. False if another target still exports the logical unit"),
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
 ]};
-#[rustfmt::skip] pub(super) static LUNS_ASKED: Schema = Schema { name: "LunsAsked", about: "Which LUNs to list.", fields: &[
+#[rustfmt::skip] pub(super) static LUNS_QUERY: Schema = Schema { name: "LunsQuery", about: "Which LUNs to list.", fields: &[
     may("target", Text, "List only this target's LUNs"),
 ]};
 #[rustfmt::skip] pub(super) static MAPPED_LUN: Schema = Schema { name: "MappedLun", about: "A LUN as an initiator sees it.", fields: &[
@@ -538,7 +538,7 @@ mod generate;
 #[rustfmt::skip] pub(super) static RESERVATIONS: Schema = Schema { name: "Reservations", about: "Persistent reservations.", fields: &[
     must("luns", List(&Object(&RESERVED_LUN)), "LUNs"),
 ]};
-#[rustfmt::skip] pub(super) static RESERVATIONS_ASKED: Schema = Schema { name: "ReservationsAsked", about: "Selects LUNs.", fields: &[
+#[rustfmt::skip] pub(super) static RESERVATIONS_QUERY: Schema = Schema { name: "ReservationsQuery", about: "Selects LUNs.", fields: &[
     may("lun", Text, "The LUN to report. Defaults to all LUNs that have registrations"),
 ]};
 #[rustfmt::skip] pub(super) static RESERVED_LUN: Schema = Schema { name: "ReservedLun", about: "Persistent reservations of a LUN.", fields: &[
@@ -637,7 +637,7 @@ mod generate;
     must("lun", Text, "`TARGET/NUMBER`, or `NUMBER` if only one target is served"),
     may("name", Text, "Snapshot name. Defaults to the lowest unused number"),
 ]};
-#[rustfmt::skip] pub(super) static SNAPSHOTS_ASKED: Schema = Schema { name: "SnapshotsAsked", about: "Which snapshots to list.", fields: &[
+#[rustfmt::skip] pub(super) static SNAPSHOTS_QUERY: Schema = Schema { name: "SnapshotsQuery", about: "Which snapshots to list.", fields: &[
     may("target", Text, "List only this target's snapshots"),
 ]};
 #[rustfmt::skip] pub(super) static STATUS: Schema = Schema { name: "Status", about: "The state of the server.", fields: &[
@@ -693,7 +693,7 @@ mod generate;
     must("last", Number(u64::MAX), "Value of `after` for the next request"),
     must("pdus", List(&Object(&TRACED_PDU)), "PDUs"),
 ]};
-#[rustfmt::skip] pub(super) static TRACE_ASKED: Schema = Schema { name: "TraceAsked", about: "Selects the PDUs of a trace.", fields: &[
+#[rustfmt::skip] pub(super) static TRACE_QUERY: Schema = Schema { name: "TraceQuery", about: "Selects the PDUs of a trace.", fields: &[
     may("after", Number(u64::MAX), "Return only PDUs whose `number` is greater than this"),
     may("data", Flag, "Include the bytes of each PDU"),
     must("session", Number(65535), "The session's handle (TSIH)"),
