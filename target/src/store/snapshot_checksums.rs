@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::error::StoreError;
 use super::files::HostFiles;
@@ -34,6 +35,9 @@ pub(crate) struct SnapshotChecksum {
     /// The VHD's unique ID.
     pub(crate) identity: String,
     pub(crate) checksum: u64,
+    /// The VHD's write ID when the checksum was taken.
+    #[serde(default)]
+    pub(crate) write_id: String,
 }
 
 impl Record for SnapshotChecksums {
@@ -50,7 +54,11 @@ impl SnapshotChecksums {
     pub(crate) fn load(image: &Path) -> Result<Self, StoreError> {
         // Read the marks before and after, because the image's server may change the file meanwhile.
         let before = Catalog::marks(image)?;
-        let found: Self = load_beside(image, SUFFIX)?.unwrap_or_default();
+        let found: Self = match load_beside(image, SUFFIX) {
+            // The marks tell which snapshots are affected.
+            Err(StoreError::Damaged { .. }) if !before.is_empty() => Self::default(),
+            loaded => loaded?.unwrap_or_default(),
+        };
         let lost = &(&before & &Catalog::marks(image)?) - &found.marks();
         Ok(Self { lost, image: image.into(), ..found })
     }
@@ -93,7 +101,7 @@ impl SnapshotChecksums {
     pub(crate) fn get(&self, name: &str, identity: &str) -> Result<Option<u64>, StoreError> {
         if self.lost.contains(&mark(name, identity)) {
             let source = io::Error::other(format!(
-                "it is missing, or older than snapshot {name}; restore it, or accept the snapshots' present content \
+                "it is missing, damaged or older than snapshot {name}; restore it, or accept the snapshots' present content \
                  with `image forget --checksums {}`",
                 self.image.display()
             ));
@@ -113,14 +121,21 @@ impl SnapshotChecksums {
 }
 
 /// The checksum that `file` must have, if it is a snapshot with a recorded one.
-pub(crate) fn find(file: &Path, identity: &str, has_write_id: bool) -> Result<Option<u64>, StoreError> {
+pub(crate) fn find(file: &Path, (id, write_id): (Uuid, Uuid)) -> Result<Option<u64>, StoreError> {
+    let identity = id.to_string();
     for (image, name) in possible_owners(file) {
-        // A former snapshot may be served writable, which gives it a write ID.
         let is_listed = |catalog: Catalog| image.exists() && catalog.entry(&name).is_some();
-        if (!has_write_id || Catalog::load(&image)?.is_some_and(is_listed))
-            && let Some(checksum) = SnapshotChecksums::load(&image)?.get(&name, identity)?
-        {
-            return Ok(Some(checksum));
+        let checksum = if write_id.is_nil() || Catalog::load(&image)?.is_some_and(is_listed) {
+            SnapshotChecksums::load(&image)?.get(&name, &identity)?
+        } else {
+            // A former snapshot may have been served writable, which gives it a new write ID.
+            let known = SnapshotChecksums::load(&image).ok().and_then(|mut all| all.snapshots.remove(&name));
+            known
+                .filter(|it| it.identity == identity && it.write_id == write_id.to_string())
+                .map(|it| it.checksum)
+        };
+        if checksum.is_some() {
+            return Ok(checksum);
         }
     }
     Ok(None)

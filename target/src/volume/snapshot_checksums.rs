@@ -34,7 +34,8 @@ pub(super) fn open(
 }
 
 fn of_ancestor(ancestor: &vhd::Ancestor) -> Result<SnapshotChecksum, ChecksumError> {
-    Ok(SnapshotChecksum { identity: ancestor.id().to_string(), checksum: ancestor.checksum()? })
+    let (identity, write_id) = (ancestor.id().to_string(), ancestor.write_id().to_string());
+    Ok(SnapshotChecksum { identity, checksum: ancestor.checksum()?, write_id })
 }
 
 /// Adds the missing checksums of the snapshots of `image`, which is open for writing as `disk`. Keeps those of
@@ -57,30 +58,29 @@ pub(super) fn update(
         }
         for Entry { name, identity, .. } in branches.into_iter().filter(|entry| !entry.deleting) {
             let file = file_of(image, &name);
-            if host_children::identity_at(&file, Format::Vhd).is_ok_and(|id| id.to_string() == identity) {
-                match missing_checksum(known.get(&name, &identity), &file, parents) {
-                    Ok(Some(checksum)) => known.insert(name, SnapshotChecksum { identity, checksum }),
-                    Ok(None) => {}
-                    Err(error) => {
-                        tracing::warn!(snapshot = %file.display(), %error, "cannot record its checksum")
-                    }
-                }
+            if host_children::identity_at(&file, Format::Vhd).is_ok_and(|id| id.to_string() == identity)
+                && let Err(error) = add_branch(known, (name, identity), &file, parents)
+            {
+                tracing::warn!(snapshot = %file.display(), %error, "cannot record its checksum");
             }
         }
         Ok(())
     })
 }
 
-/// Computes the checksum of the snapshot `file`, unless one has been `recorded`.
-fn missing_checksum(
-    recorded: Result<Option<u64>, StoreError>,
+/// Adds the checksum of the snapshot `file`, unless it has had one.
+fn add_branch(
+    known: &mut SnapshotChecksums,
+    (name, identity): (String, String),
     file: &Path,
     parents: &Arc<ParentFolders>,
-) -> Result<Option<u64>, ChecksumError> {
-    if recorded?.is_some() {
-        return Ok(None);
+) -> Result<(), ChecksumError> {
+    if known.get(&name, &identity)?.is_none() {
+        let (_, disk) = open(file, parents)?;
+        let (checksum, write_id) = (vhd::checksum(&*disk, &|| false)?, vhd::write_id(&*disk)?.to_string());
+        known.insert(name, SnapshotChecksum { identity, checksum, write_id });
     }
-    Ok(Some(vhd::checksum(&*open(file, parents)?.1, &|| false)?))
+    Ok(())
 }
 
 /// Adds the checksums of the snapshots that a revert to `snapshot` removes from the chain of `disk`.

@@ -701,6 +701,38 @@ fn outdated_checksum_file_does_not_let_a_changed_snapshot_pass() {
     ctl(&target, &["snapshot", "revert", "b", "--force"]);
 }
 
+/// Serves `d.vhd`, whose snapshot `b` is a side branch.
+fn serve_with_branch(folder: &Folder) -> Target {
+    let target = serve(folder, "d.vhd,size=8M");
+    ctl(&target, &["snapshot", "create", "a"]);
+    assert_eq!(login(&target).write_blocks(0, LBA, &[1; 512], 512).status, 0);
+    ctl(&target, &["snapshot", "create", "b"]);
+    ctl(&target, &["snapshot", "revert", "a", "--force"]);
+    target
+}
+
+#[test]
+fn changed_snapshot_is_not_cloned_after_it_has_left_the_catalog() {
+    for command in ["rm d.vhd.lunkeep-snapshots", "mv d.vhd e.vhd"] {
+        let folder = Folder::new();
+        serve_with_branch(&folder).stop();
+        overwrite_sector(&folder, "d.b.vhd", 1, 2);
+        shell(&folder, command);
+        let error = run(&folder, "image create --parent d.b.vhd clone.vhd").expect_failure();
+        assert!(error.contains("modified since that snapshot"), "{command}: {error}");
+    }
+}
+
+#[test]
+fn damaged_checksum_file_affects_only_its_snapshots() {
+    let folder = Folder::new();
+    let target = serve_with_branch(&folder);
+    folder.write("d.vhd.lunkeep-checksums", "damaged");
+    ctl(&target, &["snapshot", "create", "c"]);
+    ctl(&target, &["snapshot", "revert", "a", "--force"]);
+    assert!(ctl_refused(&target, &["snapshot", "revert", "b", "--force"]).contains("forget --checksums"));
+}
+
 #[test]
 fn lun_stays_open_if_a_change_finds_its_checksum_file_lost() {
     let folder = Folder::new();

@@ -445,8 +445,8 @@ impl BlockFile for HostFile {
         Ok(())
     }
 
-    fn snapshot_checksum(&self, (id, write_id): (Uuid, Uuid)) -> io::Result<Option<u64>> {
-        snapshot_checksums::find(&self.path, &id.to_string(), !write_id.is_nil()).map_err(io::Error::other)
+    fn snapshot_checksum(&self, ids: (Uuid, Uuid)) -> io::Result<Option<u64>> {
+        snapshot_checksums::find(&self.path, ids).map_err(io::Error::other)
     }
 
     fn cached_checksum(&self, key: u64) -> Option<u64> {

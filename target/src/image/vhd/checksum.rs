@@ -89,6 +89,11 @@ pub(crate) fn is_changed_snapshot(disk: &dyn Disk) -> Result<bool, OpenError> {
     }
 }
 
+/// The write ID of `disk`, which is nil if it has none.
+pub(crate) fn write_id(disk: &dyn Disk) -> Result<Uuid, OpenError> {
+    disk.vhd_layer().map_or(Ok(Uuid::nil()), |layer| Ok(find_footer(&*layer.file)?.footer.write_id()))
+}
+
 /// An open parent in a VHD chain.
 pub(crate) struct Ancestor {
     parent: Backing,
@@ -103,6 +108,10 @@ impl Ancestor {
 
     pub(crate) const fn id(&self) -> Uuid {
         self.parent.id
+    }
+
+    pub(crate) const fn write_id(&self) -> Uuid {
+        self.parent.write_id
     }
 
     /// False without a write ID, because it may then have further children from an earlier release.
