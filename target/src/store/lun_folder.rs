@@ -343,13 +343,13 @@ impl LunFolder {
     }
 
     /// Follows any `moved.json` pointers from `folder` to the LUN's state. Returns the state's directory if
-    /// the state has registrations or cannot be read.
+    /// the state has registrations, has lost them, or cannot be read.
     pub(crate) fn registered_in(folder: &Path) -> Option<PathBuf> {
         let Ok(lookup) = follow(&HostFiles, folder) else { return Some(folder.into()) };
         let lookup = lookup?;
         let is_empty = lookup.identity.is_some_and(|identity| {
             let record = FileState::new(reservations::file_in(&lookup.folder), identity.naa).load();
-            record.is_ok_and(|(record, _)| record.registrations.is_empty())
+            record.is_ok_and(|(record, _)| record.registrations.is_empty() && !record.lost)
         });
         (!is_empty).then_some(lookup.folder)
     }

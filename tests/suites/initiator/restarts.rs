@@ -350,6 +350,8 @@ async fn flush_fails_after_writeback_error_and_restart() {
         let Some(tmpfs) = Mount::tmpfs(&folder, "16M") else { return };
         let Some(mount) = Mount::ext4(&folder, &tmpfs.name("backing")) else { return };
         let mut lab = Lab::new(&mount.name("disk.raw")).unwrap();
+        // Store the image's extended attributes while there is room, so that only its data fails.
+        run("sync", &["--file-system", mount.path()]).expect_success();
         let lun = lab.written().await;
         // Write more than the backing tmpfs can hold, so that writeback fails.
         lun.submit(write(0, vec![1; 24 << 20])).await.unwrap();

@@ -18,7 +18,11 @@ fn serve(folder: &Folder, disk: &str, flags: &[&str]) -> Target {
 
 /// Creates `a.vhdx` with a Write Exclusive reservation.
 fn reserve(folder: &Folder, flags: &[&str]) {
-    let target = serve(folder, "a.vhdx,size=8M", flags);
+    reserve_disk(folder, "a.vhdx,size=8M", flags);
+}
+
+fn reserve_disk(folder: &Folder, disk: &str, flags: &[&str]) {
+    let target = serve(folder, disk, flags);
     let mut holder = login(&target, 1);
     // REGISTER AND IGNORE EXISTING KEY, then RESERVE.
     for action in [6, 1] {
@@ -95,6 +99,71 @@ fn serving_renamed_image_read_only_does_not_lift_the_refusal() {
     reserve(&folder, &[]);
     shell(&folder, "mv a.vhdx b.vhdx");
     serve(&folder, "b.vhdx,ro", &[]).stop();
+    assert_keeps_fence(&folder, "b.vhdx", &[]);
+}
+
+#[test]
+fn image_is_refused_under_a_name_that_has_other_state() {
+    for is_linked in [false, true] {
+        let folder = Folder::new();
+        serve(&folder, "b.vhdx,size=8M", &[]).stop();
+        shell(&folder, if is_linked { "ln b.vhdx a.vhdx" } else { "rm b.vhdx" });
+        reserve(&folder, &[]);
+        shell(&folder, "test -e b.vhdx || mv a.vhdx b.vhdx");
+        assert_keeps_fence(&folder, "b.vhdx", &[]);
+    }
+}
+
+#[test]
+fn registrations_are_found_in_the_state_directory_without_a_pointer() {
+    let folder = Folder::new();
+    let flags = ["--state", &folder.name("state")];
+    reserve(&folder, &flags);
+    shell(&folder, "mv a.vhdx b.vhdx; rm -r a.vhdx.lunkeep");
+    assert_keeps_fence(&folder, "b.vhdx", &flags);
+}
+
+#[test]
+fn image_is_refused_if_it_moves_again_before_its_next_start() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "mkdir sub; mv a.vhdx b.vhdx");
+    run(&folder, "image state move a.vhdx.lunkeep b.vhdx").expect_success();
+    shell(&folder, "mv b.vhdx sub/c.vhdx");
+    assert_keeps_fence(&folder, "sub/c.vhdx", &[]);
+}
+
+#[test]
+fn renamed_restore_of_a_fenced_lun_is_refused() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    let target = serve(&folder, "a.vhdx", &[]);
+    let socket = target.document()["control"].as_str().unwrap().to_owned();
+    run(&folder, &format!("backup create --socket {socket} backups")).expect_success();
+    target.stop();
+    run(&folder, "backup restore backups --to restored").expect_success();
+    shell(&folder, "mv restored/a.vhdx restored/b.vhdx");
+    let error = refused(&["serve", "--check", "--disk", &folder.name("restored/b.vhdx")], 1);
+    assert!(error.contains("reservations under the name"), "{error}");
+}
+
+#[test]
+fn image_that_was_reserved_while_read_only_keeps_its_state() {
+    let folder = Folder::new();
+    run(&folder, "image create --size 8M a.vhdx").expect_success();
+    reserve_disk(&folder, "a.vhdx,ro", &[]);
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn copy_of_a_renamed_image_is_served_without_its_attribute() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "cp -a a.vhdx copy.vhdx; mv a.vhdx b.vhdx");
+    let error = refused(&["serve", "--check", "--disk", &folder.name("copy.vhdx")], 1);
+    assert!(error.contains("setfattr -x user.lunkeep.lun"), "{error}");
+    remove_attribute(&folder, "copy.vhdx");
+    assert_eq!(write_status(&serve(&folder, "copy.vhdx", &[])), 0);
     assert_keeps_fence(&folder, "b.vhdx", &[]);
 }
 

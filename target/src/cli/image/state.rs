@@ -13,8 +13,8 @@ use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::gateway::offline::{self, Leftover};
 use crate::image::Access;
-use crate::store::StateLocation;
 use crate::store::lun_folder::transfer::transfer;
+use crate::store::{LunFolder, StateLocation};
 
 /// Size limit for an exported state file. It exceeds the largest state plus its metadata area.
 const FILE_LEN_MAX: u64 = 64 << 20;
@@ -136,9 +136,12 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
         Command::Move { from, image, state, output } => {
             let location = state.clone().map_or(StateLocation::BesideImage, StateLocation::Folder);
             // Lock the image itself, to exclude a server that writes it but uses another state directory.
-            let _file = HostFile::open(image, Access::ReadOnly).map_err(|e| e.to_string())?;
+            let locked = HostFile::open(image, Access::ReadOnly).map_err(|e| e.to_string())?;
             let random = getrandom::u64().map_err(|e| e.to_string())?.to_be_bytes();
             let kept = transfer(from, (image, &location), random).map_err(|e| e.to_string())?;
+            if let Ok(Some(moved)) = LunFolder::peek(&location, image, Access::ReadWrite) {
+                locked.note_served_as(moved.naa, moved.image.as_ref());
+            }
             let kept: Vec<_> = kept.iter().map(|folder| folder.to_string_lossy()).collect();
             let rest = if kept.is_empty() {
                 String::new()

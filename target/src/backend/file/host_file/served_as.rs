@@ -10,6 +10,7 @@ use rustix::fs::{XattrFlags, fgetxattr, fsetxattr, getxattr};
 
 use super::HostFile;
 use crate::image::BlockFile as _;
+use crate::image::advice::shell;
 use crate::store::Naa;
 
 const ATTRIBUTE: &str = "user.lunkeep.lun";
@@ -35,6 +36,11 @@ pub(crate) fn inherit(successor: &File, path: &Path) {
     if let Some(value) = value_at(path) {
         let _ = fsetxattr(successor, ATTRIBUTE, &value, XattrFlags::empty());
     }
+}
+
+/// The shell command that removes the attribute of `image`.
+pub(crate) fn removal_command(image: &Path) -> String {
+    format!("setfattr -x {ATTRIBUTE} {}", shell(&image.to_string_lossy()))
 }
 
 impl HostFile {
