@@ -108,6 +108,11 @@ fn changes_refuse_a_written_parent_device() {
         assert!(error.contains("modified by another process"), "{command}: {error}");
     }
     server.assert_read_fails(host);
+
+    // A child that is opened later does not depend on the first one's view of the device.
+    host.run("\"$TARGET\" image create --parent backing/parent.vhdx backing/later.vhdx");
+    server.ctl(host, "lun add backing/later.vhdx");
+    server.ctl(host, "lun grow 1 16M");
 }
 
 /// Runs in a guest, because the setting outlives the loop device's use.
