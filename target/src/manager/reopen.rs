@@ -27,6 +27,7 @@ use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::names::{check_unmodified, stale_name};
 use crate::volume::nbd;
 use crate::volume::recovery::settle;
+use crate::volume::renamed;
 
 /// How long I/O in flight is given to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -164,6 +165,9 @@ fn plan(
     };
     if let Some(objection) = objection.filter(|_| !force) {
         return Err(ReopenError::NeedsForce(objection));
+    }
+    if !spec.read_only {
+        renamed::refuse(path, &state).map_err(VolumeError::from)?;
     }
     if is_other {
         let other = images::open_admitted(&spec, None, &state, parents, &mut Dependents::default(), false);

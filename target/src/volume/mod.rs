@@ -30,7 +30,7 @@ pub(crate) mod probe;
 #[cfg(feature = "cli")]
 pub(crate) mod rbd;
 pub(crate) mod recovery;
-mod renamed;
+pub(crate) mod renamed;
 pub(crate) mod sector_size;
 pub(crate) mod seen;
 pub(crate) mod server_config;

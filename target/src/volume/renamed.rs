@@ -34,38 +34,44 @@ impl FormerState {
 }
 
 /// Checks that `image` may be served writable with the state that it has at its present path.
-pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageError> {
+pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageError> {
     let Some(file) = image.metadata().ok().filter(Metadata::is_file) else { return Ok(()) };
-    let (real, id) = (real_name(image), ImageId::of(&file));
-    let is_same_file = |it: &LunIdentity| (it.inode, it.born) == (id.inode, id.born);
+    let real = real_name(image);
+    let Some(former) = former_state(&real, &file, state) else { return Ok(()) };
+    let mut text = format!("it has persistent reservations under the name {}. ", former.identity.image);
+    if !is_of(&former.identity, &file) {
+        text += &format!("If it is only a copy of that disk, run `{}`. ", served_as::removal_command(&real));
+    }
+    text += &format!("To keep them, run `{}`", move_command(&former.start, &real, state));
+    if LunFolder::registered_in(&state.folder_of(&real)).is_some() {
+        text += ", which replaces the reservations under its present name";
+    }
+    text += &format!("; to discard them, delete {}", former.folder.display());
+    if former.start != former.folder {
+        text += &format!(" and {}", former.start.display());
+    }
+    Err(HostFileError::Io { path: image.into(), source: io::Error::other(text) }.into())
+}
+
+/// Finds the state that `file`, whose canonical path is `image`, had under another name.
+fn former_state(image: &Path, file: &Metadata, state: &StateLocation) -> Option<FormerState> {
     let own = LunFolder::peek(state, image, Access::ReadWrite).ok().flatten().map(|own| own.naa);
-    let recorded = served_as::read(&real).filter(|(naa, name)| own != Some(*naa) && is_vacated(name, &file));
+    let of_file = |start| FormerState::find(start, |it| is_of(it, file) && own != Some(it.naa));
+    let recorded = served_as::read(image).filter(|(naa, name)| own != Some(*naa) && is_vacated(name, file));
     let recorded = recorded.and_then(|(naa, name)| {
-        let is_own = |it: &LunIdentity| it.naa == naa && Path::new(&it.image) == name;
-        [&StateLocation::BesideImage, state]
-            .iter()
-            .find_map(|it| FormerState::find(it.folder_of(&name), is_own))
+        let adjacent = StateLocation::BesideImage.folder_of(&name);
+        // If that directory is gone, it may have moved with the original of which `file` is a copy.
+        FormerState::find(adjacent, |it| it.naa == naa && Path::new(&it.image) == name)
+            .or_else(|| of_file(state.folder_of(&name)))
+            .or_else(|| vacated_states(&name, file.ino()).into_iter().find_map(of_file))
     });
     // Earlier releases, and some file systems, leave no attribute.
-    let nearby = || {
-        let is_own = |it: &LunIdentity| is_same_file(it) && own != Some(it.naa);
-        let mut states =
-            LunFolder::is_new(state, image).then(|| vacated_states(&real, id.inode))?.into_iter();
-        states.find_map(|start| FormerState::find(start, is_own))
-    };
-    let Some(FormerState { start, folder, identity }) = recorded.or_else(nearby) else { return Ok(()) };
-    let copy = if is_same_file(&identity) {
-        String::new()
-    } else {
-        format!(". If it is a copy and another disk, run `{}`", served_as::removal_command(&real))
-    };
-    let source = io::Error::other(format!(
-        "it has persistent reservations under the name {}. To keep them, run `{}`; to discard them, delete {}{copy}",
-        identity.image,
-        move_command(&start, &real, state),
-        folder.display()
-    ));
-    Err(HostFileError::Io { path: image.into(), source }.into())
+    let nearby = || LunFolder::is_new(state, image).then(|| vacated_states(image, file.ino()));
+    recorded.or_else(|| nearby()?.into_iter().find_map(of_file))
+}
+
+fn is_of(identity: &LunIdentity, file: &Metadata) -> bool {
+    ImageId { inode: identity.inode, born: identity.born } == ImageId::of(file)
 }
 
 /// Whether `name` leads to no file, or to `file`.

@@ -134,6 +134,36 @@ fn image_is_refused_if_it_moves_again_before_its_next_start() {
 }
 
 #[test]
+fn image_is_refused_if_it_leaves_the_state_with_which_it_was_renamed() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "mv a.vhdx b.vhdx; mv a.vhdx.lunkeep b.vhdx.lunkeep; mkdir sub; mv b.vhdx sub");
+    assert_keeps_fence(&folder, "sub/b.vhdx", &[]);
+}
+
+#[test]
+fn forced_reopen_refuses_an_image_that_was_renamed_into_place() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    let target = serve(&folder, "b.vhdx,size=8M", &[]);
+    shell(&folder, "mv a.vhdx b.vhdx");
+    assert!(ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("reservations under the name"));
+}
+
+#[test]
+fn new_disk_under_the_old_name_is_not_told_to_rename_the_moved_state() {
+    let folder = Folder::new();
+    let flags = ["--state", &folder.name("state")];
+    reserve(&folder, &flags);
+    shell(&folder, "mv a.vhdx b.vhdx");
+    assert_keeps_fence(&folder, "b.vhdx", &flags);
+    shell(&folder, "rm -r a.vhdx.lunkeep");
+    let start = ["serve", "--listen", "127.0.0.1:0", "--disk", &folder.name("a.vhdx,size=8M")];
+    let error = refused(&[&start[..], &flags].concat(), 1);
+    assert!(error.contains("luns/a.vhdx-") && !error.contains("luns/b.vhdx-"), "{error}");
+}
+
+#[test]
 fn renamed_restore_of_a_fenced_lun_is_refused() {
     let folder = Folder::new();
     reserve(&folder, &[]);

@@ -153,10 +153,11 @@ impl<'a> StatePaths<'a> {
                 original: lookup.image(),
                 image: self.image.clone(),
             }),
+            // Do not name the directory that a pointer leads to, since another image may be using it.
             Verdict::Replaced(lookup) => Err(StoreError::Replaced {
                 image: self.image.clone(),
-                folder: lookup.folder.clone(),
-                aside: aside_of(&lookup.folder),
+                folder: lookup.start.clone(),
+                aside: aside_of(&lookup.start),
             }),
         }
     }
