@@ -152,3 +152,23 @@ fn prepare(name: Option<IscsiName>, lun: Option<LunSettings>) -> io::Result<(Ser
     let (prepared, _) = Prepared::open_all(&spec).map_err(io::Error::other)?;
     Ok((server_config(&spec, &prepared), prepared))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The health monitor and `lun reopen` may both do this to an overwritten LUN.
+    #[test]
+    fn claims_can_be_ended_from_two_threads_at_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let image = folder.path().join("disk.raw");
+        std::fs::write(&image, [0; 4096]).unwrap();
+        let target = EmbeddedTarget::image(&image).unwrap();
+        let name = target.url().rsplit('/').nth(1).unwrap().parse().unwrap();
+        let end_claims = || (0..20).try_for_each(|_| target.server().end_claims(&name, 0));
+        let results = thread::scope(|scope| {
+            [scope.spawn(end_claims), scope.spawn(end_claims)].map(|thread| thread.join().unwrap())
+        });
+        assert_eq!(results, [Ok(()), Ok(())]);
+    }
+}

@@ -46,6 +46,8 @@ pub(crate) struct Unit {
     pub(crate) config: Arc<UnitConfig>,
     pub(crate) backend: Arc<dyn Backend>,
     pub(super) metadata: Option<Arc<dyn Backend>>,
+    /// Held while the content ID is replaced, so that the stored one and the reported one agree.
+    pub(super) renewing_content: Mutex<()>,
     pub(crate) keeper: RecordKeeper,
     pub(super) context: Arc<Context>,
     transport: Weak<dyn Transport>,
@@ -169,6 +171,7 @@ impl Unit {
             backend,
             metadata: metadata.map(|area| backend::open(&area, IoEngine::Threads, Pool::for_state(storage))),
             keeper,
+            renewing_content: Mutex::default(),
             context: context.clone(),
             transport,
             state_threads: Pool::for_state(storage),
