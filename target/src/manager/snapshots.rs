@@ -19,7 +19,7 @@ use super::rbd;
 use super::refusal::ApiError;
 use super::state::{Manager, Named};
 use crate::backend::file::bounded::{self, Call};
-use crate::backend::file::{HostEnvironment, ParentFolders};
+use crate::backend::file::{HostEnvironment, ParentFolders, new_file};
 use crate::device::MediumChange;
 use crate::image::{BlockFile as _, Disk as _, DiskFormat, Environment as _, Format};
 use crate::store::snapshots::{Action, Catalog, Entry, file_of, name_of};
@@ -344,6 +344,8 @@ impl Manager {
     /// Builds a `Group` with this LUN as its only member. The LUN's image must be a writable file.
     fn alone(&self, named: Named) -> Result<Group, ApiError> {
         let (image, _) = media::writable(&named.lun).map_err(ApiError::conflict)?;
+        // A transaction would leave a catalog next to a device node.
+        new_file::place_of(&image.spec.path).map_err(|error| ApiError::conflict(error.to_string()))?;
         settle(&image.spec.path)?;
         let target = named.target.clone();
         Ok(Group {

@@ -83,11 +83,20 @@ impl DependentsError {
         }
     }
 
+    /// What overriding this error does.
+    pub(crate) const fn loss(&self) -> &'static str {
+        match self {
+            Self::Snapshot { .. } => "destroys that snapshot",
+            _ => "makes the images that are based on it unusable",
+        }
+    }
+
     /// Converts this error into the error for serving `image` as a writable LUN.
     pub(crate) fn of_lun(&self, image: &Path) -> HostFileError {
         let source = io::Error::other(format!(
             "cannot be served writable: {self}. Serve it read-only (`ro`) or serve a clone (`from=`). The option \
-             `break_children` overrides this, and makes the images that are based on it unusable"
+             `break_children` overrides this, and {}",
+            self.loss()
         ));
         HostFileError::Io { path: image.into(), source }
     }

@@ -14,6 +14,7 @@ use super::images::ImageError;
 use crate::backend::file::HostFileError;
 use crate::backend::file::host_file::served_as;
 use crate::image::Access;
+use crate::image::advice::shell;
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
 use crate::store::{LunFolder, LunIdentity, StateLocation};
@@ -39,9 +40,6 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
     let real = real_name(image);
     let Some(former) = former_state(&real, &file, state) else { return Ok(()) };
     let mut text = format!("it has persistent reservations under the name {}. ", former.identity.image);
-    if !is_of(&former.identity, &file) {
-        text += &format!("If it is only a copy of that disk, run `{}`. ", served_as::removal_command(&real));
-    }
     text += &format!("To keep them, run `{}`", move_command(&former.start, &real, state));
     if LunFolder::registered_in(&state.folder_of(&real)).is_some() {
         text += ", which replaces the reservations under its present name";
@@ -49,6 +47,10 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
     text += &format!("; to discard them, delete {}", former.folder.display());
     if former.start != former.folder {
         text += &format!(" and {}", former.start.display());
+    }
+    if !is_of(&former.identity, &file) {
+        let forget = format!("lunkeep-target image forget --name {}", shell(&real.to_string_lossy()));
+        text += &format!(". If it is only a copy of that disk, run `{forget}` instead");
     }
     Err(HostFileError::Io { path: image.into(), source: io::Error::other(text) }.into())
 }

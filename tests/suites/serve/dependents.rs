@@ -366,6 +366,22 @@ fn snapshot_is_protected_from_merge_and_image_name_reuse() {
 }
 
 #[test]
+fn forced_merge_replaces_the_snapshot() {
+    for extension in ["vhdx", "vhd"] {
+        let (folder, image) = (Folder::new(), format!("a.{extension}"));
+        let disks = [&image, "b.vhdx"].map(|name| format!("{},size=8M", folder.name(name)));
+        let serve = || Target::serve(PROGRAMS, ["--disk", &disks[0], "--disk", &disks[1]]);
+        let target = serve();
+        ctl(&target, &["snapshot", "create", "good"]);
+        target.stop();
+        assert_refused(&folder, &format!("image merge {image}"), "destroys that snapshot");
+        run(&folder, &format!("image merge --break-children {image}")).expect_success();
+        let error = ctl_refused(&serve(), &["snapshot", "revert", "good"]);
+        assert!(error.contains("snapshot good is partial"), "{error}");
+    }
+}
+
+#[test]
 fn clone_inherits_block_size_with_which_source_was_served() {
     let folder = Folder::new();
     let golden = folder.name("g.raw");

@@ -191,9 +191,15 @@ fn copy_of_a_renamed_image_is_served_without_its_attribute() {
     reserve(&folder, &[]);
     shell(&folder, "cp -a a.vhdx copy.vhdx; mv a.vhdx b.vhdx");
     let error = refused(&["serve", "--check", "--disk", &folder.name("copy.vhdx")], 1);
-    assert!(error.contains("setfattr -x user.lunkeep.lun"), "{error}");
-    remove_attribute(&folder, "copy.vhdx");
-    assert_eq!(write_status(&serve(&folder, "copy.vhdx", &[])), 0);
+    let forget = format!("image forget --name {}", folder.name("copy.vhdx"));
+    assert!(error.contains(&format!("`lunkeep-target {forget}`")), "{error}");
+    assert!(run(&folder, &forget).expect_success().contains("is forgotten"));
+    assert!(run(&folder, &forget).expect_success().contains("has no recorded name"));
+    let target = serve(&folder, "copy.vhdx", &[]);
+    assert_eq!(write_status(&target), 0);
+    assert!(run(&folder, &forget).stderr.contains("in use"));
+    // The original is still recognised by its inode.
+    run(&folder, "image forget --name b.vhdx").expect_success();
     assert_keeps_fence(&folder, "b.vhdx", &[]);
 }
 

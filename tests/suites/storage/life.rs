@@ -188,6 +188,9 @@ fn run_lifecycle(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static
     life.verify();
 
     let snapshot = life.ctl("lun snapshot 0");
+    if is_device {
+        life.host.run("test ! \"$(realpath mount/disk).lunkeep-snapshots\" -nt backing");
+    }
     let kept = life.content.clone();
     life.write("none", 1, 2, 3);
     life.assert_healthy();

@@ -10,7 +10,7 @@ use super::OutputArgs;
 use super::open::Opened;
 use crate::backend::file::{HostFile, host_children};
 use crate::cli::output;
-use crate::image::Format;
+use crate::image::{Access, Format};
 use crate::settings::paths::real_name;
 use crate::store::replace::probe;
 use crate::store::snapshot_checksums::SnapshotChecksums;
@@ -31,8 +31,9 @@ impl ChildrenArgs {
         match found {
             Err(error) if !self.break_children => Err(format!(
                 "{} cannot be changed: {error}. `image convert` makes an independent copy of an image. \
-                 --break-children overrides this, and makes the images that are based on it unusable",
-                image.display()
+                 --break-children overrides this, and {}",
+                image.display(),
+                error.loss()
             )),
             found => Ok(found.is_err()),
         }
@@ -74,11 +75,17 @@ pub(super) struct ForgetArgs {
     /// Forget the recorded checksums of a VHD's snapshots, instead of missing children
     #[arg(long, conflicts_with = "backing")]
     checksums: bool,
+    /// Forget the name under which the image was last served, instead of missing children. For a copy that is
+    /// mistaken for its moved original; it must not be in use
+    #[arg(long, conflicts_with_all = ["backing", "checksums"])]
+    name: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
 
-pub(super) fn forget(ForgetArgs { path, backing, checksums, output }: &ForgetArgs) -> Result<(), String> {
+pub(super) fn forget(
+    ForgetArgs { path, backing, checksums, name, output }: &ForgetArgs,
+) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     if *backing {
         crate::volume::backing::forget(path).map_err(|e| failed(&e))?;
@@ -92,6 +99,12 @@ pub(super) fn forget(ForgetArgs { path, backing, checksums, output }: &ForgetArg
             probe(path).map_err(|e| failed(&e))?;
             "it has no snapshot checksums"
         };
+        return output.say(&json!({ "file": path }), failed(&text));
+    }
+    if *name {
+        let file = HostFile::open(path, Access::ReadWrite).map_err(|e| e.to_string())?;
+        let had_name = file.forget_served_as().map_err(|e| failed(&e))?;
+        let text = if had_name { "its former name is forgotten" } else { "it has no recorded name" };
         return output.say(&json!({ "file": path }), failed(&text));
     }
     let identity = [Format::Vhdx, Format::Vhd]

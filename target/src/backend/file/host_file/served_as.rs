@@ -4,13 +4,14 @@
 //! left behind. Its value is the NAA designator in hexadecimal, a space, and the path.
 
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{XattrFlags, fgetxattr, fsetxattr, getxattr};
+use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, getxattr};
+use rustix::io::Errno;
 
 use super::HostFile;
 use crate::image::BlockFile as _;
-use crate::image::advice::shell;
 use crate::store::Naa;
 
 const ATTRIBUTE: &str = "user.lunkeep.lun";
@@ -38,12 +39,18 @@ pub(crate) fn inherit(successor: &File, path: &Path) {
     }
 }
 
-/// The shell command that removes the attribute of `image`.
-pub(crate) fn removal_command(image: &Path) -> String {
-    format!("setfattr -x {ATTRIBUTE} {}", shell(&image.to_string_lossy()))
-}
-
 impl HostFile {
+    /// Removes the attribute, and returns whether the file had it.
+    pub(crate) fn forget_served_as(&self) -> io::Result<bool> {
+        match fremovexattr(&self.file, ATTRIBUTE) {
+            Ok(()) => Ok(true),
+            Err(Errno::NODATA | Errno::NOTSUP) => Ok(false),
+            // Device nodes cannot have user attributes (xattr(7)).
+            Err(Errno::PERM) if self.is_device() => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Records that this file is served as LUN `naa` from `path`, if its file system has extended attributes.
     pub(crate) fn note_served_as(&self, naa: Naa, path: &Path) {
         let (value, mut old) = (format!("{naa} {}", path.display()), vec![0; VALUE_LEN_MAX]);
