@@ -118,7 +118,7 @@ impl Dependents {
         let Some((format, id)) = identity(file, format)? else { return self.protect_overlays(file.path()) };
         self.protect_children(file.path(), format, id, &[])?;
         protect_backup(file.path())?;
-        protect_snapshot(file.path(), id, |_| false)
+        protect_snapshot(file.path(), id, |image| !image.exists())
     }
 
     /// Checks that the known children of `parent` stay valid if its file changes but its content does not.
@@ -160,8 +160,9 @@ impl Dependents {
         }
         // If `parent` is a snapshot, allow the merge only if it amounts to deleting that snapshot. The merged
         // file must replace `child`, and `child` must be the snapshotted image or another of its snapshots.
+        // If that image is missing, `child` may be the image under another name.
         protect_snapshot(parent, id, |image| {
-            replaces && (image == child || snapshots::name_of(image, &child).is_some())
+            replaces && (!image.exists() || image == child || snapshots::name_of(image, &child).is_some())
         })
     }
 
@@ -427,12 +428,10 @@ fn identity(file: &Arc<HostFile>, format: Format) -> io::Result<Option<(Format, 
     }
 }
 
-/// Fails if `file` is a snapshot of an existing image, unless `is_named` is true for that image.
-fn protect_snapshot(file: &Path, id: Uuid, is_named: impl Fn(&Path) -> bool) -> Result<(), DependentsError> {
+/// Fails if `file` is a snapshot of an image, unless `is_exempt` is true for that image.
+fn protect_snapshot(file: &Path, id: Uuid, is_exempt: impl Fn(&Path) -> bool) -> Result<(), DependentsError> {
     let is_it = |(image, catalog, name): &(PathBuf, snapshots::Catalog, String)| {
-        image.exists()
-            && !is_named(image)
-            && catalog.entry(name).is_some_and(|entry| entry.identity == id.to_string())
+        !is_exempt(image) && catalog.entry(name).is_some_and(|entry| entry.identity == id.to_string())
     };
     match snapshots::owners(file)?.into_iter().find(is_it) {
         Some((image, _, name)) => Err(DependentsError::Snapshot { name, image }),

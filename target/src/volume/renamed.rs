@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use super::designator::move_command;
 use super::images::ImageError;
 use crate::backend::file::HostFileError;
-use crate::backend::file::host_file::served_as;
+use crate::backend::file::host_file::served_as::{self, ServedAs};
 use crate::image::Access;
 use crate::image::advice::shell;
 use crate::settings::paths::{folder_of, real_name};
@@ -48,7 +48,7 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
     if former.start != former.folder {
         text += &format!(" and {}", former.start.display());
     }
-    if !is_of(&former.identity, &file) {
+    if !is_of(&former.identity, &file) && served_as::read(&real).is_some_and(|it| !it.is_original) {
         let forget = format!("lunkeep-target image forget --name {}", shell(&real.to_string_lossy()));
         text += &format!(". If it is only a copy of that disk, run `{forget}` instead");
     }
@@ -59,8 +59,12 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
 fn former_state(image: &Path, file: &Metadata, state: &StateLocation) -> Option<FormerState> {
     let own = LunFolder::peek(state, image, Access::ReadWrite).ok().flatten().map(|own| own.naa);
     let of_file = |start| FormerState::find(start, |it| is_of(it, file) && own != Some(it.naa));
-    let recorded = served_as::read(image).filter(|(naa, name)| own != Some(*naa) && is_vacated(name, file));
-    let recorded = recorded.and_then(|(naa, name)| {
+    let recorded = served_as::read(image).filter(|it| own != Some(it.naa) && is_vacated(&it.path, file));
+    let recorded = recorded.and_then(|ServedAs { naa, path: name, is_original }| {
+        // A snapshot gives the image another inode than its state has recorded.
+        let is_own =
+            |it: &LunIdentity| own != Some(it.naa) && (is_of(it, file) || is_original && it.naa == naa);
+        let of_file = |start| FormerState::find(start, is_own);
         let adjacent = StateLocation::BesideImage.folder_of(&name);
         // If that directory is gone, it may have moved with the original of which `file` is a copy.
         FormerState::find(adjacent, |it| it.naa == naa && Path::new(&it.image) == name)

@@ -124,9 +124,14 @@ fn attribute_names_the_lun_and_path_of_an_image() {
             let mut value = vec![0; 4096];
             let len =
                 rustix::fs::getxattr(folder.file("disk.raw"), "user.lunkeep.lun", &mut value[..]).unwrap();
-            String::from_utf8_lossy(&value[..len]).into_owned()
+            // The second field identifies the inode, which unpacking changes.
+            let fields: Vec<_> = str::from_utf8(&value[..len]).unwrap().splitn(3, ' ').collect();
+            format!("{} {}", fields[0], fields[2])
         };
         let (old, here) = (attribute(), folder.path().canonicalize().unwrap());
+        let forgotten =
+            TODAY.target(["image", "forget", "--name", &folder.name("disk.raw")]).expect_success();
+        assert!(forgotten.contains("is forgotten"), "{forgotten}");
         serve(TODAY, &folder, "--disk disk.raw").stop();
         assert_eq!(attribute(), old.replace(&fixture::origin(&folder), here.to_str().unwrap()));
     }

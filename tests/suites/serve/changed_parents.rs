@@ -349,7 +349,7 @@ fn partly_merged_parent_is_not_read_alone() {
             assert!(outcome.stderr.contains("Finish the merge"), "{outcome}");
         }
         assert!(run(&folder, &format!("image check p.{format}")).stdout.contains("Finish the merge"));
-        // The error's remedy for a lost child.
+        // Follow the error's advice for a child that is lost.
         shell(&folder, &format!("mkdir alone; cp p.{format} alone"));
         serve(&folder, &format!("alone/p.{format}")).stop();
         image(&folder, &format!("convert alone/p.{format} b.raw"));

@@ -360,6 +360,7 @@ fn snapshot_is_protected_from_merge_and_image_name_reuse() {
     target.stop();
     assert_refused(&folder, "image merge a.vhdx", "is snapshot good of");
     shell(&folder, "mv a.vhdx b.vhdx");
+    assert_refused(&folder, "image merge b.vhdx", "is snapshot good of");
     assert_refused(&folder, "serve --check --disk a.vhdx,size=8M", "would take over its snapshots");
     shell(&folder, "mv b.vhdx a.vhdx");
     run(&folder, "image merge --replace a.vhdx").expect_success();

@@ -198,9 +198,52 @@ fn copy_of_a_renamed_image_is_served_without_its_attribute() {
     let target = serve(&folder, "copy.vhdx", &[]);
     assert_eq!(write_status(&target), 0);
     assert!(run(&folder, &forget).stderr.contains("in use"));
-    // The original is still recognised by its inode.
-    run(&folder, "image forget --name b.vhdx").expect_success();
     assert_keeps_fence(&folder, "b.vhdx", &[]);
+}
+
+#[test]
+fn original_is_not_mistaken_for_a_copy() {
+    for (snapshots, command) in [(false, "ln"), (true, "ln"), (true, "mv")] {
+        let folder = Folder::new();
+        reserve(&folder, &[]);
+        if snapshots {
+            let target = serve(&folder, "a.vhdx", &[]);
+            ctl(&target, &["snapshot", "create", "online"]);
+            target.stop();
+            run(&folder, "image snapshot a.vhdx").expect_success();
+        }
+        shell(&folder, &format!("{command} a.vhdx b.vhdx"));
+        let error = refused(&["serve", "--check", "--disk", &folder.name("b.vhdx")], 1);
+        assert!(!error.contains("image forget"), "{error}");
+        let error = refused(&["image", "forget", "--name", &folder.name("b.vhdx")], 1);
+        assert!(error.contains("it is not a copy"), "{error}");
+        assert_keeps_fence(&folder, "b.vhdx", &[]);
+    }
+}
+
+#[test]
+fn image_is_refused_after_a_snapshot_and_a_rename_of_its_directory() {
+    let folder = Folder::new();
+    let flags = ["--state", &folder.name("state")];
+    shell(&folder, "mkdir old");
+    reserve_disk(&folder, "old/a.vhdx,size=8M", &flags);
+    run(&folder, "image snapshot old/a.vhdx").expect_success();
+    shell(&folder, "mv old new; mv new/a.vhdx new/b.vhdx");
+    assert_keeps_fence(&folder, "new/b.vhdx", &flags);
+}
+
+#[test]
+fn hard_link_misses_the_state_that_another_link_has_taken() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "ln a.vhdx b.vhdx");
+    assert_keeps_fence(&folder, "b.vhdx", &[]);
+    for image in ["a.vhdx", "b.vhdx", "a.vhdx"] {
+        assert_eq!(write_status(&serve(&folder, image, &[])), RESERVATION_CONFLICT, "{image}");
+    }
+    shell(&folder, "rm -r a.vhdx.lunkeep");
+    let error = refused(&["serve", "--check", "--disk", &folder.name("b.vhdx")], 1);
+    assert!(error.contains("a.vhdx.lunkeep"), "{error}");
 }
 
 #[test]

@@ -96,7 +96,7 @@ fn accepting_a_changed_parent_needs_break_children() {
 }
 
 #[test]
-fn child_is_refused_after_sidecar_is_applied_to_parent() {
+fn child_is_refused_after_parent_recovers_unflushed_writes() {
     let folder = Folder::new();
     run(&folder, "image create --size 8M a.vhd").expect_success();
     run(&folder, "image create --parent a.vhd p.vhd").expect_success();

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::OutputArgs;
 use super::open::Opened;
+use crate::backend::file::host_file::served_as;
 use crate::backend::file::{HostFile, host_children};
 use crate::cli::output;
 use crate::image::{Access, Format};
@@ -66,7 +67,7 @@ pub(super) fn warn_if_unrecorded(parent: &Path, format: Format, child: &Path) {
 /// Remove missing children from a parent image's list of children, so that the parent can be modified again
 #[derive(Clone, Debug, Args)]
 pub(super) struct ForgetArgs {
-    /// The parent image. It may be in use
+    /// The image. It may be in use, except with --name
     path: PathBuf,
     /// Forget the recorded sizes and modification times of a qcow2 image's backing files, instead of missing
     /// children
@@ -75,8 +76,7 @@ pub(super) struct ForgetArgs {
     /// Forget the recorded checksums of a VHD's snapshots, instead of missing children
     #[arg(long, conflicts_with = "backing")]
     checksums: bool,
-    /// Forget the name under which the image was last served, instead of missing children. For a copy that is
-    /// mistaken for its moved original; it must not be in use
+    /// Forget the name under which a copy's original was served, instead of missing children
     #[arg(long, conflicts_with_all = ["backing", "checksums"])]
     name: bool,
     #[command(flatten)]
@@ -103,8 +103,18 @@ pub(super) fn forget(
     }
     if *name {
         let file = HostFile::open(path, Access::ReadWrite).map_err(|e| e.to_string())?;
-        let had_name = file.forget_served_as().map_err(|e| failed(&e))?;
-        let text = if had_name { "its former name is forgotten" } else { "it has no recorded name" };
+        let text = match served_as::read(path) {
+            Some(served) if served.is_original => {
+                return Err(failed(&format_args!(
+                    "it is not a copy, but the file that was served as {}, and must keep its reservations",
+                    served.path.display()
+                )));
+            }
+            Some(_) => {
+                file.forget_served_as().map(|()| "its former name is forgotten").map_err(|e| failed(&e))?
+            }
+            None => "it has no recorded name",
+        };
         return output.say(&json!({ "file": path }), failed(&text));
     }
     let identity = [Format::Vhdx, Format::Vhd]

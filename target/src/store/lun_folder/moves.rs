@@ -186,6 +186,10 @@ impl StatePaths<'_> {
         }
         // Remove any `moved.json` that an interrupted move left in the source directory.
         remove_pointer_durably(files, &found.folder)?;
+        // The state may be adjacent to another hard link of the image, which must still find it.
+        let former = Path::new(&found.identity.image);
+        let is_of_link =
+            is_same(&StateLocation::BesideImage.folder_of(former), &found.folder) && former.exists();
         // Before copying, store the image's stable name in the source directory's identity file, because
         // devices may be renumbered after a power cut. Also advance the generation counter (`starts`), which
         // makes older copies of the state stale.
@@ -202,8 +206,9 @@ impl StatePaths<'_> {
         // Removing `moved.json` from the old directory frees that directory for another LUN. Do so only if
         // `IMAGE.lunkeep` now leads directly to the new directory.
         let beside = StateLocation::BesideImage.folder_of(&self.image);
-        let drop_pointer =
-            self.write_adjacent_pointer(files, &new.identity, random)? && !is_same(&beside, &found.folder);
+        let drop_pointer = self.write_adjacent_pointer(files, &new.identity, random)?
+            && !is_same(&beside, &found.folder)
+            && !is_of_link;
         if let Err(error) = clear(files, &found.folder, &copied, drop_pointer) {
             tracing::warn!(%error, "{} is out of date, and cannot be emptied", found.folder.display());
         }

@@ -1,67 +1,69 @@
 //! The extended attribute that names the path and the LUN under which an image was last served writable.
 //!
 //! It follows the image through `mv`, also to another file system, and so leads to a state directory that was
-//! left behind. Its value is the NAA designator in hexadecimal, a space, and the path.
+//! left behind. Its value is `NAA INODE:CREATED PATH`. The second field tells the served file from a copy.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, getxattr};
-use rustix::io::Errno;
 
 use super::HostFile;
 use crate::image::BlockFile as _;
 use crate::store::Naa;
+use crate::store::claims::ImageId;
 
 const ATTRIBUTE: &str = "user.lunkeep.lun";
-/// Enough for a designator and `PATH_MAX`.
-const VALUE_LEN_MAX: usize = 17 + 4096;
+/// Enough for a designator, two 64-bit numbers and `PATH_MAX`.
+const VALUE_LEN_MAX: usize = 17 + 42 + 4096;
 
-fn value_at(image: &Path) -> Option<Vec<u8>> {
+/// The LUN and the path under which an image, or the file that it was copied from, was last served.
+pub(crate) struct ServedAs {
+    pub(crate) naa: Naa,
+    pub(crate) path: PathBuf,
+    /// Whether the image is the served file, or has replaced it in a snapshot or a similar operation.
+    pub(crate) is_original: bool,
+}
+
+fn file_id(file: &Metadata) -> String {
+    let ImageId { inode, born } = ImageId::of(file);
+    format!("{inode}:{}", born.unwrap_or(0))
+}
+
+fn value(naa: Naa, file_id: &str, path: &Path) -> String {
+    format!("{naa} {file_id} {}", path.display())
+}
+
+pub(crate) fn read(image: &Path) -> Option<ServedAs> {
     let mut value = vec![0; VALUE_LEN_MAX];
     let len = getxattr(image, ATTRIBUTE, &mut value[..]).ok()?;
-    value.truncate(len);
-    Some(value)
+    let mut fields = str::from_utf8(&value[..len]).ok()?.splitn(3, ' ');
+    let (naa, id, path) = (fields.next()?.parse().ok()?, fields.next()?, fields.next()?.into());
+    Some(ServedAs { naa, path, is_original: image.metadata().is_ok_and(|file| file_id(&file) == id) })
 }
 
-/// The LUN and the path under which `image`, or the file that it was copied from, was last served.
-pub(crate) fn read(image: &Path) -> Option<(Naa, PathBuf)> {
-    let value = String::from_utf8(value_at(image)?).ok()?;
-    let (naa, path) = value.split_once(' ')?;
-    Some((naa.parse().ok()?, path.into()))
-}
-
-/// Copies the attribute of the image at `path` to `successor`, which is about to replace it.
-pub(crate) fn inherit(successor: &File, path: &Path) {
-    if let Some(value) = value_at(path) {
-        let _ = fsetxattr(successor, ATTRIBUTE, &value, XattrFlags::empty());
-    }
+/// Passes the attribute of `image` on to `successor`, which is about to replace it.
+pub(crate) fn inherit(successor: &File, image: &Path) {
+    let Some(ServedAs { naa, path, is_original }) = read(image) else { return };
+    let id = successor.metadata().ok().filter(|_| is_original).map_or("0:0".into(), |file| file_id(&file));
+    let _ = fsetxattr(successor, ATTRIBUTE, value(naa, &id, &path).as_bytes(), XattrFlags::empty());
 }
 
 impl HostFile {
-    /// Removes the attribute, and returns whether the file had it.
-    pub(crate) fn forget_served_as(&self) -> io::Result<bool> {
-        match fremovexattr(&self.file, ATTRIBUTE) {
-            Ok(()) => Ok(true),
-            Err(Errno::NODATA | Errno::NOTSUP) => Ok(false),
-            // Device nodes cannot have user attributes (xattr(7)).
-            Err(Errno::PERM) if self.is_device() => Ok(false),
-            Err(error) => Err(error.into()),
-        }
+    /// Removes the attribute.
+    pub(crate) fn forget_served_as(&self) -> io::Result<()> {
+        Ok(fremovexattr(&self.file, ATTRIBUTE)?)
     }
 
     /// Records that this file is served as LUN `naa` from `path`, if its file system has extended attributes.
     pub(crate) fn note_served_as(&self, naa: Naa, path: &Path) {
-        let (value, mut old) = (format!("{naa} {}", path.display()), vec![0; VALUE_LEN_MAX]);
-        match fgetxattr(&self.file, ATTRIBUTE, &mut old[..]) {
-            Ok(len) if old[..len] == *value.as_bytes() => {}
-            _ if self.is_device() => {}
-            _ => {
-                // The attribute changes the ctime, which must not look like a change by another process.
-                self.renew_cache_record();
-                let _ = fsetxattr(&self.file, ATTRIBUTE, value.as_bytes(), XattrFlags::empty());
-            }
+        let Some(file) = self.file.metadata().ok().filter(|_| !self.is_device()) else { return };
+        let (value, mut old) = (value(naa, &file_id(&file), path), vec![0; VALUE_LEN_MAX]);
+        if !fgetxattr(&self.file, ATTRIBUTE, &mut old[..]).is_ok_and(|len| old[..len] == *value.as_bytes()) {
+            // The attribute changes the ctime, which must not look like a change by another process.
+            self.renew_cache_record();
+            let _ = fsetxattr(&self.file, ATTRIBUTE, value.as_bytes(), XattrFlags::empty());
         }
     }
 }
