@@ -32,11 +32,12 @@ TXT
         guest.run(&format!("sanlock client add_lockspace -s LAB:{host}:$D:0 -o 1"));
     }
     first.run("hold /bin/true");
-    second.run("hold /bin/true");
+    // The daemon releases a lease some time after its process has exited.
+    second.run("eventually 20 hold /bin/true");
+    // `sanlock client status` would also list a lease that is still being acquired.
     first.run(
-        "hold /bin/sleep 1000 >/run/log 2>&1 &
-        held() { sanlock client status | grep '^r LAB:disk'; }
-        eventually 20 held",
+        "eventually 20 hold /bin/sh -c 'touch /run/held; exec sleep 1000' >/run/log 2>&1 &
+        eventually 30 test -e /run/held",
     );
     let refused = second.attempt("hold /bin/true");
     // SANLK_ACQUIRE_IDLIVE: the owner is alive.
