@@ -83,7 +83,7 @@ impl DependentsError {
         }
     }
 
-    /// What overriding this error does.
+    /// Describes the consequence of overriding this error with `break_children`.
     pub(crate) const fn loss(&self) -> &'static str {
         match self {
             Self::Snapshot { .. } => "destroys that snapshot",

@@ -61,7 +61,7 @@ fn former_state(image: &Path, file: &Metadata, state: &StateLocation) -> Option<
     let of_file = |start| FormerState::find(start, |it| is_of(it, file) && own != Some(it.naa));
     let recorded = served_as::read(image).filter(|it| own != Some(it.naa) && is_vacated(&it.path, file));
     let recorded = recorded.and_then(|ServedAs { naa, path: name, is_original }| {
-        // A snapshot gives the image another inode than its state has recorded.
+        // A snapshot replaces the image file, so the inode number in its state may be outdated.
         let is_own =
             |it: &LunIdentity| own != Some(it.naa) && (is_of(it, file) || is_original && it.naa == naa);
         let of_file = |start| FormerState::find(start, is_own);

@@ -1,7 +1,8 @@
 //! The extended attribute that names the path and the LUN under which an image was last served writable.
 //!
-//! It follows the image through `mv`, also to another file system, and so leads to a state directory that was
-//! left behind. Its value is `NAA INODE:CREATED PATH`. The second field tells the served file from a copy.
+//! `mv` preserves the attribute, also across file systems, so the target can find the state directory of a
+//! renamed image. The value is `NAA INODE:BTIME PATH`. The target compares the inode number and birth time (in
+//! nanoseconds, or 0 if unknown) with those of the image to distinguish the original file from a copy.
 
 use std::fs::{File, Metadata};
 use std::io;
