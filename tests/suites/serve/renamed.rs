@@ -238,9 +238,14 @@ fn hard_link_misses_the_state_that_another_link_has_taken() {
     reserve(&folder, &[]);
     shell(&folder, "ln a.vhdx b.vhdx");
     assert_keeps_fence(&folder, "b.vhdx", &[]);
-    for image in ["a.vhdx", "b.vhdx", "a.vhdx"] {
+    for image in ["a.vhdx", "b.vhdx"] {
         assert_eq!(write_status(&serve(&folder, image, &[])), RESERVATION_CONFLICT, "{image}");
     }
+    // Make the next move fail halfway, and then repeat it.
+    shell(&folder, "mkdir a.vhdx.lunkeep/restored");
+    refused(&["serve", "--listen", "127.0.0.1:0", "--disk", &folder.name("a.vhdx")], 1);
+    shell(&folder, "rmdir a.vhdx.lunkeep/restored");
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
     shell(&folder, "rm -r a.vhdx.lunkeep");
     let error = refused(&["serve", "--check", "--disk", &folder.name("b.vhdx")], 1);
     assert!(error.contains("a.vhdx.lunkeep"), "{error}");

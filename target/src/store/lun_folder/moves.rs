@@ -186,10 +186,6 @@ impl StatePaths<'_> {
         }
         // Remove any `moved.json` that an interrupted move left in the source directory.
         remove_pointer_durably(files, &found.folder)?;
-        // The state may be adjacent to another hard link of the image, which must still find it.
-        let former = Path::new(&found.identity.image);
-        let is_of_link =
-            is_same(&StateLocation::BesideImage.folder_of(former), &found.folder) && former.exists();
         // Before copying, store the image's stable name in the source directory's identity file, because
         // devices may be renumbered after a power cut. Also advance the generation counter (`starts`), which
         // makes older copies of the state stale.
@@ -206,6 +202,9 @@ impl StatePaths<'_> {
         // Removing `moved.json` from the old directory frees that directory for another LUN. Do so only if
         // `IMAGE.lunkeep` now leads directly to the new directory.
         let beside = StateLocation::BesideImage.folder_of(&self.image);
+        // The old directory may belong to another hard link of the image, which must still find the state.
+        // Go by its name, because an interrupted move has already changed the path in its identity.
+        let is_of_link = found.folder.with_extension("").is_file();
         let drop_pointer = self.write_adjacent_pointer(files, &new.identity, random)?
             && !is_same(&beside, &found.folder)
             && !is_of_link;

@@ -113,6 +113,27 @@ fn interrupted_state_directory_move_keeps_newest_state() {
 }
 
 #[test]
+fn hard_links_keep_one_identity_after_an_interrupted_move() {
+    let beside = StateLocation::BesideImage;
+    for order in [[0, 1, 0], [1, 0, 1]] {
+        let cuts = (0..200).position(|cut| {
+            let dir = tempfile::tempdir().unwrap();
+            let links = [image(dir.path(), "a.raw"), dir.path().join("b.raw")];
+            std::fs::hard_link(&links[0], &links[1]).unwrap();
+            let first = naa(&beside, &links[0], ONE);
+            transfer::transfer(&beside.folder_of(&links[0]), (&links[1], &beside), ONE).unwrap();
+            let power = PowerCutFiles::after(cut);
+            let _ = LunFolder::open_in(&power, &beside, &links[0], Access::ReadWrite, TWO);
+            for link in order {
+                assert_eq!(naa(&beside, &links[link], TWO), first, "cut after {cut}, then {order:?}");
+            }
+            power.left.get() > 0
+        });
+        assert!(cuts > Some(10), "{cuts:?}");
+    }
+}
+
+#[test]
 fn lun_identity_survives_power_cut_during_open() {
     for cut in 0.. {
         let dir = tempfile::tempdir().unwrap();
