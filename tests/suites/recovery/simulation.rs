@@ -5,8 +5,17 @@ use lunkeep_tests::report;
 
 use super::world::{Plan, Sabotage, World};
 
-const PLAN: Plan =
-    Plan { level: 2, connections: 1, commands: 60, losses: 0, cuts: 0, wait: 0, sabotage: Sabotage::None };
+const PLAN: Plan = Plan {
+    level: 2,
+    connections: 1,
+    commands: 60,
+    losses: 0,
+    cuts: 0,
+    wait: 0,
+    // Noticing a disconnect takes up to 5 s, Time2Wait 2 s, the login 8 s and a repeated request 3 s.
+    grace: 20,
+    sabotage: Sabotage::None,
+};
 
 /// Runs per plan. With `--full`, there are about ten thousand over all plans.
 fn runs() -> u64 {
@@ -94,8 +103,8 @@ fn negative_control_each_safeguard_is_needed() {
 /// Regression seeds, each with its plan.
 #[test]
 fn regression_seeds_pass() {
-    let cut = Plan { connections: 2, cuts: 40, ..PLAN };
-    let both = Plan { losses: 20, cuts: 60, ..PLAN };
+    let cut = Plan { connections: 2, cuts: 40, grace: 0, ..PLAN };
+    let both = Plan { losses: 20, cuts: 60, grace: 0, ..PLAN };
     let sound = Plan { level: 0, connections: 4, ..PLAN };
     for (plan, seed) in [
         (sound, 4_427_239_450_548_547_201),
@@ -107,6 +116,7 @@ fn regression_seeds_pass() {
         (Plan { connections: 1, ..cut }, 12_383_070_079_281_763_684),
         (Plan { connections: 1, ..cut }, 17_405_003_201_314_778_192),
         (both, 4_355_536_641_021_213_551),
+        (Plan { cuts: 40, wait: 2, ..PLAN }, 12_526_008_336_110_328_123),
     ] {
         if let Err(error) = World::new(plan, seed).run() {
             panic!("{plan:?} with seed {seed}: {error}");

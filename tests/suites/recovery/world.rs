@@ -45,6 +45,9 @@ pub(super) struct Plan {
     pub(super) cuts: u64,
     /// Time2Wait in seconds.
     pub(super) wait: u16,
+    /// No connection is dropped in the last seconds before the target discards suspended tasks. Otherwise a
+    /// series of disconnects can outlast Time2Retain, which no recovery level covers (RFC 7143 §13.16).
+    pub(super) grace: u64,
     /// The safeguard to disable in a negative control test.
     pub(super) sabotage: Sabotage,
 }
@@ -348,7 +351,7 @@ impl World {
         if self.target.poll_retention().is_some_and(|at| at <= now) {
             let lost = self.target.handle_retention(now);
             if !lost.is_empty() {
-                return Err(format!("nobody came back for {lost:?}"));
+                return Err(format!("tasks expired without being reassigned: {lost:?}"));
             }
         }
         if self.initiator.poll_time().is_some_and(|at| at <= now) {
@@ -468,7 +471,8 @@ impl World {
 
     /// Drops a connection. Each side notices after its own delay.
     fn cut(&mut self) {
-        if self.wires.is_empty() {
+        let recovered = self.now + Duration::from_secs(self.plan.grace);
+        if self.wires.is_empty() || self.target.poll_retention().is_some_and(|at| at < recovered) {
             return;
         }
         self.cuts += 1;
