@@ -115,6 +115,45 @@ fn changes_refuse_a_written_parent_device() {
     server.ctl(host, "lun grow 1 16M");
 }
 
+/// A reboot clears `/dev`, and with it the record that protects a golden device from writes.
+#[test]
+fn child_refuses_golden_device_that_was_written_after_a_reboot() {
+    for (format, writer) in [("vhdx", "serve"), ("vhd", "serve"), ("vhd", "dd")] {
+        let Some(mut host) = Host::local().filter(|_| foreign::available(&["qemu-io"])) else { return };
+        let host = &mut host;
+        let golden = format!("/dev/shm/golden.{format}");
+        let child = format!("child.{format},from={golden}");
+        // Give the device a new node in an empty directory, which only the test's namespace sees.
+        let reboot = format!("mount -t tmpfs tmpfs /dev/shm; cp -a \"$(realpath mount/disk)\" {golden}");
+        let refusal = |host: &mut Host, disk: &str| {
+            let said = host.try_run(&format!("start --listen 127.0.0.1:0 --state state --disk {disk}"));
+            assert!(said.code != 0, "{format}, {writer}: {disk} is served");
+            said.text
+        };
+        host.run(&format!("prepare loop; load 0 --size 8M --format {format} --fixed"));
+
+        // An unchanged device is still accepted, and serving the child protects it again.
+        for _ in 0..2 {
+            host.run(&reboot);
+            Server::start(host, &child).assert_reads(host, 0);
+            host.run("stop TERM 0");
+            let error = refusal(host, &golden);
+            assert!(error.contains(&format!("child.{format}")), "{error}");
+        }
+
+        host.run(&reboot);
+        if writer == "dd" {
+            host.run(&overwrite(&golden));
+        } else {
+            let server = Server::start(host, &golden);
+            host.client("qemu-io", &["-f", "raw", server.url(), "-c", "write -P 1 4M 4k"]);
+            host.run("stop TERM 0");
+        }
+        let error = refusal(host, &child);
+        assert!(error.contains("has been modified"), "{format}, {writer}: {error}");
+    }
+}
+
 /// Runs in a guest, because the setting outlives the loop device's use.
 #[test]
 fn write_is_detected_after_statistics_are_turned_off() {
