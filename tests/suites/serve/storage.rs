@@ -199,10 +199,19 @@ fn device_without_discard_is_not_thin_provisioned() {
     assert_eq!(provisioning(&mut login(&target)), (false, false));
 }
 
+/// Lets one test at a time use zram. `zramctl --find` can give two callers the same device, and some hosts
+/// have only one.
+fn lock_zram() -> File {
+    let lock = File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/zram.lock")).unwrap();
+    lock.lock().unwrap();
+    lock
+}
+
 /// Uses zram in place of dm-thin. Like dm-thin, zram supports discard, but does not advertise that a
 /// write-zeroes request can deallocate blocks.
 #[test]
 fn lbprz_is_clear_if_device_discard_does_not_guarantee_zeros() {
+    let _lock = lock_zram();
     let folder = Folder::new();
     let Some(device) =
         TempStorage::create(&["zramctl", "--find", "--size", "16M"], None, &["zramctl", "--reset"])
@@ -331,6 +340,7 @@ fn partial_last_block_is_served_only_after_lun_grows() {
 
 #[test]
 fn discarded_block_is_zeroed_on_reuse() {
+    let _lock = lock_zram();
     let folder = Folder::new();
     for format in ["vhd", "vhdx"] {
         let image = folder.name(&format!("a.{format}"));
