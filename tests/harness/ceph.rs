@@ -62,21 +62,19 @@ impl Cluster {
         cleanup.args(["-c", r#"read -r _; exec "$0" down --dir "$1""#]).arg(script()).arg(&dir);
         cleanup.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
         let cluster = Self { dir, cleanup: Some(Arc::new(Cleanup(cleanup.spawn().expect("sh")))) };
-        cluster.script(&[&["up"], options].concat());
+        cluster.script(&[&["up"], options].concat()).expect_success();
         Some(cluster)
     }
 
-    #[track_caller]
-    fn script(&self, arguments: &[&str]) {
+    fn script(&self, arguments: &[&str]) -> Outcome {
         process::run(Command::new(script()).args(arguments).arg("--dir").arg(&self.dir), LIMIT)
-            .expect_success();
     }
 
     /// Runs `start`, `stop` or `kill` on `mon` or `osd.N`. `start` does not wait for the daemon.
     #[track_caller]
     pub fn daemon(&self, action: &str, daemon: &str) {
         assert!(self.cleanup.is_some(), "other tests use this cluster; take one from Cluster::start");
-        self.script(&[action, daemon]);
+        self.script(&[action, daemon]).expect_success();
     }
 
     /// Holds `ceph.conf`, `keyring` and the daemons' logs.
@@ -123,9 +121,7 @@ impl Cluster {
     pub fn pool(&self) -> Pool {
         let random = std::fs::read_to_string("/proc/sys/kernel/random/uuid").expect("a UUID");
         let name = format!("test-{}", &random[..8]);
-        // Use one placement group, so that the whole pool is ready once `rbd pool init` has written to it.
-        self.ceph(&["osd", "pool", "create", &name, "1"]);
-        self.rbd(&["pool", "init", &name]);
+        self.script(&["add", "--pool", &name]).expect_success();
         Pool { cluster: self.clone(), name }
     }
 }
@@ -180,7 +176,7 @@ impl Drop for Pool {
         // Delete the pool only in the shared cluster. A cluster that the test started is removed anyway, and
         // its monitor may be down.
         if self.cluster.cleanup.is_none() {
-            self.run("ceph", &["osd", "pool", "rm", &self.name, &self.name, "--yes-i-really-really-mean-it"]);
+            self.script(&["remove", "--pool", &self.name]);
         }
     }
 }
