@@ -36,7 +36,10 @@ fn holds_secret(path: &Path) -> bool {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(0)).unwrap();
     file.read_to_end(&mut bytes).unwrap();
-    bytes.windows(SECRET.len()).any(|window| window == SECRET)
+    // `contains` skips most of the file, and is fast even in a debug build.
+    let candidates = bytes.chunks(BLOCK).enumerate().filter(|(_, block)| block.contains(&SECRET[0]));
+    let mut offsets = candidates.flat_map(|(number, _)| number * BLOCK..(number + 1) * BLOCK);
+    offsets.any(|at| bytes.get(at..).is_some_and(|rest| rest.starts_with(SECRET)))
 }
 
 /// Serves an image as LUN 0, fills parts of it with the secret, unmaps one of them, and runs `erase`.

@@ -450,47 +450,45 @@ impl World {
 
 const POLICIES: [Policy; 3] = [Policy::LeastQueue, Policy::RoundRobin, Policy::Failover];
 
-/// Runs `worlds` simulations. Returns the number that failed and the log of the first failure.
-fn broken(worlds: u64, without: Option<Safeguard>, faults: Faults) -> (usize, Option<String>) {
-    let mut broken = (0, None);
-    for seed in 0..worlds {
-        let policy = POLICIES[usize::try_from(seed % 3).unwrap()];
-        if let Err(how) = World::new(seed, policy, without, faults).run(600) {
-            broken.0 += 1;
-            broken.1.get_or_insert_with(|| format!("seed {seed}: {how}"));
-        }
-    }
-    broken
+/// Runs simulations until one fails, and returns its log.
+fn first_failure(without: Option<Safeguard>, faults: Faults) -> Option<String> {
+    (0..1500).zip(POLICIES.into_iter().cycle()).find_map(|(seed, policy)| {
+        let log = World::new(seed, policy, without, faults).run(600).err()?;
+        Some(format!("seed {seed}: {log}"))
+    })
+}
+
+fn assert_no_failure(faults: Faults) {
+    let failure = first_failure(None, faults);
+    assert!(failure.is_none(), "{}", failure.unwrap_or_default());
 }
 
 #[test]
 fn network_faults_do_not_cause_stale_writes_or_reads() {
-    let (count, first) = broken(1500, None, Faults::Nothing);
-    assert_eq!(count, 0, "{}", first.unwrap_or_default());
+    assert_no_failure(Faults::Nothing);
 }
 
 #[test]
 fn path_that_opens_late_causes_no_false_report_of_lost_writes() {
-    let (count, first) = broken(1500, None, Faults::Late);
-    assert_eq!(count, 0, "{}", first.unwrap_or_default());
+    assert_no_failure(Faults::Late);
 }
 
 #[test]
 fn flush_reports_writes_lost_in_a_restart() {
-    let (count, first) = broken(1500, None, Faults::Restarts);
-    assert_eq!(count, 0, "{}", first.unwrap_or_default());
+    assert_no_failure(Faults::Restarts);
 }
 
 #[test]
 fn simulation_fails_with_any_one_safeguard_disabled() {
-    for safeguard in [Safeguard::Stay, Safeguard::Order, Safeguard::Pin] {
-        let (count, _) = broken(1500, Some(safeguard), Faults::Nothing);
-        assert!(count > 0, "no simulation failed with {safeguard:?} disabled");
+    for (safeguard, faults) in [
+        (Safeguard::Stay, Faults::Nothing),
+        (Safeguard::Order, Faults::Nothing),
+        (Safeguard::Pin, Faults::Nothing),
+        (Safeguard::Verify, Faults::Restarts),
+    ] {
+        let failure = first_failure(Some(safeguard), faults);
+        assert!(failure.is_some(), "no simulation failed with {safeguard:?} disabled");
     }
-    assert!(
-        broken(1500, Some(Safeguard::Verify), Faults::Restarts).0 > 0,
-        "without a question no flush lies"
-    );
 }
 
 fn world(policy: Policy) -> World {

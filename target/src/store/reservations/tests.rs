@@ -92,6 +92,8 @@ fn corrupt_record_fails_to_load_but_can_be_replaced() {
         let mut bytes = whole.clone();
         bytes[at] ^= 0x20;
         for bytes in [&bytes[..], &whole[..at]] {
+            // Use a new file, because ext4 writes a truncated one to disk when it is closed.
+            std::fs::remove_file(&path).unwrap();
             std::fs::write(&path, bytes).unwrap();
             match RecordFile::new(HostFiles, path.clone(), naa()).load() {
                 Err(LunStateError::Damaged { .. }) => {}

@@ -53,11 +53,14 @@ fn locks_are_exclusive_and_eventually_granted() {
 fn disabling_a_safeguard_violates_lock_invariants() {
     for (name, missing) in CONTROLS {
         let title = "locks: runs until the oracle misses a safeguard";
-        // Few seeds trigger these two violations. To save time, skip ahead to the first default seed that
-        // does.
+        // Few seeds trigger these violations. To save time, skip ahead to the first default seed that does.
         let offset = match missing {
             Missing::Versions => 166,
             Missing::Drain => 35,
+            Missing::Fence => 17,
+            Missing::ReadOrder => 15,
+            Missing::RecoveryMarker => 11,
+            Missing::RecoveryLock => 7,
             _ => 0,
         };
         expect_violation(title, name, "safety", |seed| run(3, missing, seed.wrapping_add(offset)));
