@@ -37,6 +37,13 @@ pub fn full_only() -> bool {
     full()
 }
 
+/// Yields all `cases` with `--full`, and otherwise one in `stride`. Consecutive values of `phase` select
+/// different cases, so that an outer loop can cover them all.
+pub fn sample<I: IntoIterator>(cases: I, stride: usize, phase: usize) -> impl Iterator<Item = I::Item> {
+    let stride = if full() { 1 } else { stride };
+    cases.into_iter().skip(phase % stride).step_by(stride)
+}
+
 fn append(variable: &str, file: &str, text: &str) {
     let Some(path) = std::env::var_os(variable) else { return };
     let mut path = PathBuf::from(path);

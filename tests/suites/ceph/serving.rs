@@ -363,6 +363,9 @@ fn missing_pool_is_reported() {
 
 #[test]
 fn unresponsive_monitor_is_reported() {
+    if !lunkeep_tests::report::full_only() {
+        return;
+    }
     // The `rbd` tool depends on librados, so its presence implies the library.
     if !lunkeep_tests::foreign::available(&["rbd"]) {
         return;

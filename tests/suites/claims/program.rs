@@ -272,6 +272,9 @@ fn exclusive_claim_succeeds_only_after_shared_holders_exit() {
 
 #[test]
 fn claims_handle_800_registrations() {
+    if !lunkeep_tests::report::full_only() {
+        return;
+    }
     let bench = Bench::new();
     let url = bench.target.url(0);
     // Create 800 stale registrations, as killed holders of a shared claim would leave behind. Use several

@@ -13,7 +13,7 @@ const PROGRAMS: Programs = programs!();
 
 #[test]
 fn failovers_lose_no_acknowledged_write() {
-    let (failovers, parallel, limit) = if full() { ("1000", "4", 2 * 3600) } else { ("16", "4", 300) };
+    let (failovers, parallel, limit) = if full() { ("1000", "4", 2 * 3600) } else { ("8", "2", 300) };
     let mut command = Command::new(env!("CARGO_BIN_EXE_lunkeep-bench-failover"));
     command.args(["--target-program", PROGRAMS.target, "--initiator-program", PROGRAMS.initiator]);
     command.args(["--failovers", failovers, "--parallel", parallel]);

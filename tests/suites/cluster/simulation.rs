@@ -159,7 +159,7 @@ fn failed_resource_stop_keeps_group_off_other_nodes() {
 
 #[test]
 fn cluster_invariants_hold_under_random_faults() {
-    let total = check_invariants("clusters", "3, 5 and 16 nodes", [15, 10_000], |seed| {
+    let total = check_invariants("clusters", "3, 5 and 16 nodes", [9, 10_000], |seed| {
         simulate(seed, Without::Nothing)
     });
     assert!(total["redirected"] > 0, "no group was redirected");

@@ -241,7 +241,7 @@ fn cycles_and_long_chains_are_refused() {
     }
 }
 
-/// Corrupts each byte of the child's parent reference in turn.
+/// Corrupts the bytes of the child's parent reference, one at a time.
 #[test]
 fn corrupt_parent_reference_never_panics() {
     for (format, unit, base, name) in CHAINED {
@@ -251,8 +251,8 @@ fn corrupt_parent_reference_never_panics() {
             _ => 512..3600,
         };
         let mut opened = 0;
-        let values: &[u8] = if lunkeep_tests::report::full() { &[0, 1, 0x7f, 0xff] } else { &[0xff] };
-        for at in region {
+        let values: &[u8] = if report::full() { &[0, 1, 0x7f, 0xff] } else { &[0xff] };
+        for at in report::sample(region, 5, 0) {
             for &value in values {
                 let damaged = child.clone();
                 damaged.write_all_at(&[value], at).unwrap();
@@ -309,7 +309,7 @@ fn differencing_vhd_survives_power_cuts() {
     let env = TestEnvironment::shared();
     let (folder, child) = base_and_child(Format::Vhd, 4096, "base.vhd", &env);
     let mut count = 0;
-    for round in 0..if report::full() { 200 } else { 12 } {
+    for round in 0..if report::full() { 200 } else { 4 } {
         let script =
             if round % 2 == 0 { script(8, 14, &mut random) } else { random_script(26, 8, 14, &mut random) };
         let how = Search { syncs: Syncs::Honest, per_stretch: 60, seed: seed ^ round };

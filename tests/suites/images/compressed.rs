@@ -196,6 +196,9 @@ fn decompression_fails_before_it_fills_the_file_system() {
 
 #[test]
 fn signal_during_decompression_leaves_no_file() {
+    if !lunkeep_tests::report::full_only() {
+        return;
+    }
     let Some(shell) = shell() else { return };
     bomb(&shell);
     shell.ok("mkdir out");

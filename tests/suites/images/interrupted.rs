@@ -130,6 +130,9 @@ fn interrupted_commands_leave_image_valid() {
 
 #[test]
 fn interrupted_rebase_keeps_old_parent() {
+    if !lunkeep_tests::report::full_only() {
+        return;
+    }
     let folder = lunkeep_tests::scratch::folder();
     let path = |name: &str| folder.path().join(name);
     create_huge_vhd(&path("old.vhd"));

@@ -78,24 +78,25 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn commands_survive_kill_at_any_call() {
-    inject_at_each_call(|number| format!("signal=KILL:when={number}"));
+    inject_at_each_call(0, |number| format!("signal=KILL:when={number}"));
 }
 
 #[test]
 fn commands_survive_enospc_at_any_call() {
-    inject_at_each_call(|number| format!("error=ENOSPC:when={number}+"));
+    inject_at_each_call(1, |number| format!("error=ENOSPC:when={number}+"));
 }
 
-/// Runs each command repeatedly, with `strace` injecting `fault` at a different call each time.
-fn inject_at_each_call(fault: impl Fn(u32) -> String) {
+/// Runs each command repeatedly, with `strace` injecting `fault` at a different call each time. Without
+/// `--full`, the commands alternate between VHD and VHDX, and `phase` selects the format to start with.
+fn inject_at_each_call(phase: usize, fault: impl Fn(u32) -> String) {
     if !foreign::available(&["strace"]) {
         return;
     }
     let programs = lunkeep_tests::programs!();
-    for extension in ["vhd", "vhdx"] {
+    for (phase, extension) in (phase..).zip(["vhd", "vhdx"]) {
         let prepared = lunkeep_tests::scratch::folder();
         prepare(prepared.path(), extension);
-        for (name, args) in [
+        let commands = [
             ("child", &["snapshot", "--break-children"][..]),
             ("base", &["snapshot", "--break-children"]),
             ("child", &["reset", "--break-children"]),
@@ -106,7 +107,8 @@ fn inject_at_each_call(fault: impl Fn(u32) -> String) {
             ("child", &["rebase", "--parent"]),
             ("larger", &["merge"]),
             ("larger", &["merge", "--replace"]),
-        ] {
+        ];
+        for (name, args) in report::sample(commands, 2, phase) {
             let [before, of_base, of_larger] = [name, "base", "larger"]
                 .map(|name| read_all(&prepared.path().join(format!("{name}.{extension}"))));
             let mut faults = 0;

@@ -96,7 +96,7 @@ fn libvhdi_reads_children_and_4k_sectors() {
     let size = 20 << 20;
     let kinds =
         [("vhd", &[][..]), ("vhdx", &[]), ("vhdx", &["--sector-size=4096"]), ("vhdx", &["--block-size=1M"])];
-    for (extension, more) in kinds {
+    for (extension, more) in report::sample(kinds, 2, 0) {
         let folder = lunkeep_tests::scratch::folder();
         let at = |n: usize| folder.path().join(format!("disk{n}.{extension}"));
         let raw = folder.path().join("expected.raw");

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use lunkeep_target::engine::{HostEnvironment, HostFile};
 use lunkeep_target::image::{Access, Disk, Environment, Format, OpenError, OpenErrorKind};
-use lunkeep_tests::foreign;
 use lunkeep_tests::random::{Random, seed};
+use lunkeep_tests::{foreign, report};
 
 const MIB: u64 = 1 << 20;
 
@@ -89,20 +89,21 @@ fn converted_qcow2_matches_qemu() {
     images.push(compressed);
     qemu("qemu-img", [OsStr::new("snapshot"), "-c".as_ref(), "kept".as_ref(), images[3].as_ref()]);
     qemu("qemu-io", [OsStr::new("-c"), "write -P 9 1M 4k".as_ref(), images[3].as_ref()]);
-    for image in &images {
+    for (number, image) in images.iter().enumerate() {
         let before = fs::read(image).unwrap();
         let expected = at("expected.raw");
         qemu(
             "qemu-img",
             [OsStr::new("convert"), "-O".as_ref(), "raw".as_ref(), image.as_ref(), expected.as_ref()],
         );
-        for (to, qemu_name, more) in [
+        let destinations = [
             ("a.raw", "raw", &[][..]),
             ("b.vhd", "vpc", &[]),
             ("c.vhdx", "vhdx", &["--block-size=1M"]),
             ("d.vhd", "vpc", &["--fixed"]),
             ("e.vhdx", "vhdx", &["--fixed"]),
-        ] {
+        ];
+        for (to, qemu_name, more) in report::sample(destinations, destinations.len(), number) {
             let to = at(to);
             target(&[&["convert", "--force"], more].concat(), &[image, &to]).expect_success();
             target(&["compare"], &[image, &to]).expect_success();

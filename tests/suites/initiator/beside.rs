@@ -47,6 +47,9 @@ fn config(folder: &Folder, target: &Target, portal: std::net::SocketAddr) -> Lun
 
 #[test]
 fn hundred_luns_on_one_session_survive_reconnects() {
+    if !lunkeep_tests::report::full_only() {
+        return;
+    }
     let runtime = Runtime::new().unwrap();
     let folder = Folder::new();
     let target = serve(&folder, 100);

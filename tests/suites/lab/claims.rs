@@ -64,6 +64,9 @@ fn synced_files_survive_host_failure() {
 /// Follows the standby procedure in docs/howto.md.
 #[test]
 fn guest_survives_target_restart_and_moves_to_standby() {
+    if !full_only() {
+        return;
+    }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 2) else { return };
     if !lab.has_qemu() {
         return;

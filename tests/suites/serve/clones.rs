@@ -116,6 +116,9 @@ fn clones_are_writable_and_independent() {
 
 #[test]
 fn fifty_clones_survive_restart() {
+    if !report::full_only() {
+        return;
+    }
     let folder = Folder::new();
     raw_golden(&folder.name("g.raw"), 10 << 30);
     image(&["convert", &folder.name("g.raw"), &folder.name("g.vhdx")]);

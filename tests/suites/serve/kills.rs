@@ -213,22 +213,22 @@ fn kill_count(quick: u32, all: u32) -> u32 {
 
 #[test]
 fn vhdx_writes_survive_kills() {
-    assert_survives_kills("disk.vhdx", &["--size", "64M", "--block-size", "1M"], false, kill_count(8, 300));
+    assert_survives_kills("disk.vhdx", &["--size", "64M", "--block-size", "1M"], false, kill_count(4, 300));
 }
 
 #[test]
 fn differencing_vhdx_writes_survive_kills() {
-    assert_survives_kills("disk.vhdx", &["--size", "64M", "--block-size", "1M"], true, kill_count(8, 300));
+    assert_survives_kills("disk.vhdx", &["--size", "64M", "--block-size", "1M"], true, kill_count(4, 300));
 }
 
 #[test]
 fn vhd_writes_survive_kills() {
-    assert_survives_kills("disk.vhd", &["--size", "64M", "--block-size", "512K"], false, kill_count(4, 100));
+    assert_survives_kills("disk.vhd", &["--size", "64M", "--block-size", "512K"], false, kill_count(3, 100));
 }
 
 #[test]
 fn differencing_vhd_writes_survive_kills() {
-    assert_survives_kills("disk.vhd", &["--size", "64M", "--block-size", "512K"], true, kill_count(4, 100));
+    assert_survives_kills("disk.vhd", &["--size", "64M", "--block-size", "512K"], true, kill_count(3, 100));
 }
 
 #[test]

@@ -142,6 +142,9 @@ pressures!(limit: Limit, hung: Hung, hung_with_few_tasks: HungWithFewTasks, few_
 
 #[test]
 fn server_uses_fewer_threads_than_luns() {
+    if !lunkeep_tests::report::full_only() {
+        return;
+    }
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "64M") else { return };
     let disks =

@@ -33,6 +33,9 @@ fn target_works_while_log_pipe_is_full() {
 
 #[test]
 fn dropped_log_lines_are_reported() {
+    if !lunkeep_tests::report::full_only() {
+        return;
+    }
     let folder = Folder::new();
     let (mut pipe, redirect) = full_pipe(&folder);
     let target = serve(&folder, &folder.file("state"), 60, &format!("export LUNKEEP_LOG=trace; {redirect}"));

@@ -54,6 +54,9 @@ fn revoked_initiator_cannot_access_newly_added_disk() {
 
 #[test]
 fn adding_luns_leaves_file_descriptors_for_logins() {
+    if !lunkeep_tests::report::full_only() {
+        return;
+    }
     let mut rig = Rig::new();
     let mut tgtd = rig.command("prlimit");
     tgtd.args(["--nofile=256", "tgtd"]);

@@ -204,9 +204,10 @@ fn missing_or_oversized_file_is_reported() {
 
 #[test]
 fn truncated_input_does_not_panic() {
+    let stride = if std::env::var_os("LUNKEEP_FULL").is_some() { 1 } else { 7 };
     for file in fixtures("good").iter().chain(&fixtures("bad")) {
         let text = std::fs::read_to_string(file).unwrap();
-        for end in (0..text.len()).filter(|&end| text.is_char_boundary(end)) {
+        for end in (0..text.len()).step_by(stride).filter(|&end| text.is_char_boundary(end)) {
             for text in [&text[..end], &text[end..]] {
                 if let Err(error) = parse("x", text, Path::new(""), &variable) {
                     assert!(!error.to_string().is_empty());

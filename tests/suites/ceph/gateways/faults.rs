@@ -278,7 +278,8 @@ fn moves_and_restarts_cause_no_io_errors() {
     let load = Load::start(&group, &claim);
     load.wait_for_progress();
     let mut pauses = Vec::new();
-    for _ in 0..6 {
+    let moves = if full() { 6 } else { 3 };
+    for _ in 0..moves {
         let next = (group.settled() + 1) % NAMES.len();
         group.ctl(0, &["gateway", "move", "0", NAMES[next]]);
         pauses.push(load.wait_for_progress());
@@ -293,7 +294,7 @@ fn moves_and_restarts_cause_no_io_errors() {
     let (acknowledged, error) = load.stop(&group);
     assert!(error.is_none(), "{error:?}");
     assert_eq!(stamps(&group), acknowledged);
-    table("gateway moves", &format!("longest write in six moves and three restarts: {pauses:.2?}"));
+    table("gateway moves", &format!("longest write in {moves} moves and three restarts: {pauses:.2?}"));
 }
 
 #[test]

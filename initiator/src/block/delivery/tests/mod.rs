@@ -96,7 +96,7 @@ fn seeds() -> std::ops::Range<u64> {
     } else {
         1
     };
-    first..first + if full { 6000 } else { 300 }
+    first..first + if full { 6000 } else { 150 }
 }
 
 fn assert_invariants(faults: Faults) -> (u64, u64, u64) {
