@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,10 +15,12 @@ use super::refusal::ApiError;
 use super::state::Manager;
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::device::MediumChange;
+use crate::device::reservation::Record;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
+use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
-use crate::store::StateLocation;
+use crate::store::{LunFolder, Naa, StateLocation};
 use crate::volume::child::refuse_changed_parent;
 use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
@@ -41,6 +43,11 @@ enum ReopenError {
         .0.display()
     )]
     Missing(PathBuf),
+    #[error(
+        "{} now leads to a disk with other state ({}), which this LUN would ignore. Remove the LUN and add it again",
+        .0.display(), .1.display()
+    )]
+    OtherState(PathBuf, PathBuf),
     #[error("{0}. To reopen it anyway, unmount it on all initiators and use --force")]
     NeedsForce(Objection),
     #[error(transparent)]
@@ -169,6 +176,9 @@ fn plan(
     if !spec.read_only {
         renamed::refuse(path, &state).map_err(VolumeError::from)?;
     }
+    if is_other && !spec.read_only {
+        refuse_other_state(lun, path, &state)?;
+    }
     if is_other {
         let other = images::open_admitted(&spec, None, &state, parents, &mut Dependents::default(), false);
         let other = other.map_err(VolumeError::from)?;
@@ -199,6 +209,19 @@ fn plan(
         refuse_changed_parent(format, content, &ancestors, &lineage).map_err(at(path))?;
     }
     Ok(Plan { spec, state, other: None, size, replaces_content })
+}
+
+/// Refuses a new file at `path` that a restart would serve with other reservations than those of `lun`.
+fn refuse_other_state(lun: &PreparedLun, path: &Path, state: &StateLocation) -> Result<(), ReopenError> {
+    let real = real_name(path);
+    let is_registered =
+        |(naa, record): (Naa, Record)| naa != lun.naa && (record.lost || !record.registrations.is_empty());
+    if path.is_symlink()
+        || LunFolder::peek_reservations(state, &real).ok().flatten().is_some_and(is_registered)
+    {
+        return Err(ReopenError::OtherState(path.into(), state.folder_of(&real)));
+    }
+    Ok(())
 }
 
 impl Plan {

@@ -48,7 +48,7 @@ pub enum StoreError {
     },
     /// The image was copied together with its state directory, so two images have the same identity.
     #[error(
-        "state directory {} was copied: it holds the identity of {}, which still exists, and two LUNs must not share \
+        "state directory {} was copied: it holds the identity of {}, and two LUNs must not share \
          an identity. Rename the directory {} to {} to give {} its own identity. Only if that is the disk that was \
          served, and {} is a new one, delete {}.lunkeep instead. After `image state move`, serve the new image, or \
          repeat that command if it has failed",
@@ -114,7 +114,8 @@ pub enum StoreError {
     #[error(
         "the state of {} (identity and reservations) should be in {}, according to {}, but is missing. If its file \
          system is not mounted, mount it; if the directory was moved, give the new path with --state DIR, or `state` \
-         in the configuration; if another host has it, share it with that host. Only if it is permanently lost, delete \
+         in the configuration; if it was moved with another name of the image, use `image state move`; if another \
+         host has it, share it with that host. Only if it is permanently lost, delete \
          the directory {}: initiators will see a new disk, and fenced initiators will be able to write to it",
         image.display(), folder.display(), word.display(), word.parent().unwrap_or(word).display()
     )]

@@ -22,6 +22,7 @@ use super::lun_state::{LunStateError, LunStateStore as _};
 use super::parameters::FileParameters;
 use super::ports::{KeptPorts, PortNumbers};
 use super::record::{self, hex};
+use super::registration_flag::RegistrationFlag;
 use super::reservations::{self, FileState};
 use crate::device::reservation::Record;
 use crate::image::{Access, raw};
@@ -49,6 +50,8 @@ const MOVED: &str = "moved.json";
 const READER: &str = "reader";
 /// Marker file in a state directory that `backup restore` created with the original LUN's identity.
 const RESTORED: &str = "restored";
+/// Marker file beside a `moved.json`, if the state was given to another file and must not return by itself.
+const TRANSFERRED: &str = "transferred";
 /// Subdirectory of the directory that [`StateLocation::Folder`] names.
 const LUNS: &str = "luns";
 
@@ -156,6 +159,7 @@ pub struct LunFolder {
     lock: Arc<File>,
     identity_lock: Arc<Mutex<Option<IdentityLock>>>,
     files: FollowedFiles,
+    registration_flag: Arc<RegistrationFlag>,
 }
 
 impl LunFolder {
@@ -168,6 +172,7 @@ impl LunFolder {
             files: FollowedFiles::beside(&lock),
             lock,
             identity_lock: Arc::default(),
+            registration_flag: Arc::default(),
         }
     }
 
@@ -218,7 +223,7 @@ impl LunFolder {
 
     /// Another handle to the directory, which shares its lock.
     pub(crate) fn share(&self) -> Self {
-        let Self { path, identity, access, lock, identity_lock, files } = self;
+        let Self { path, identity, access, lock, identity_lock, files, registration_flag } = self;
         Self {
             path: path.clone(),
             identity: identity.clone(),
@@ -226,6 +231,7 @@ impl LunFolder {
             lock: lock.clone(),
             identity_lock: identity_lock.clone(),
             files: files.clone(),
+            registration_flag: registration_flag.clone(),
         }
     }
 
@@ -347,11 +353,9 @@ impl LunFolder {
     pub(crate) fn registered_in(folder: &Path) -> Option<PathBuf> {
         let Ok(lookup) = follow(&HostFiles, folder) else { return Some(folder.into()) };
         let lookup = lookup?;
-        let is_empty = lookup.identity.is_some_and(|identity| {
-            let record = FileState::new(reservations::file_in(&lookup.folder), identity.naa).load();
-            record.is_ok_and(|(record, _)| record.registrations.is_empty() && !record.lost)
-        });
-        (!is_empty).then_some(lookup.folder)
+        let record =
+            |identity: LunIdentity| FileState::new(reservations::file_in(&lookup.folder), identity.naa);
+        lookup.identity.is_none_or(|identity| record(identity).may_fence()).then_some(lookup.folder)
     }
 
     /// Follows any `moved.json` pointers from `folder`, and returns the state's directory and the LUN's
@@ -476,7 +480,24 @@ impl LunFolder {
     /// The store for the LUN's reservations.
     #[must_use]
     pub fn reservations(&self) -> FileState {
-        FileState::in_folder(self.files.clone(), &self.path, self.identity.naa)
+        FileState::in_folder(
+            self.files.clone(),
+            &self.path,
+            self.identity.naa,
+            self.registration_flag.clone(),
+        )
+    }
+
+    /// Calls `write` with whether the LUN has registrations, now and whenever that changes. Replaces the
+    /// previous function.
+    pub(crate) fn watch_registrations(&self, write: impl Fn(bool) + Send + 'static) {
+        self.registration_flag.attach(Box::new(write));
+    }
+
+    /// The start number that is stored in the directory, or 0 if it cannot be read.
+    pub(crate) fn start_number(&self) -> u64 {
+        let stored = record::load::<LunIdentity>(&self.files, &self.path.join(IDENTITY));
+        stored.ok().flatten().map_or(0, |identity| identity.starts[1])
     }
 
     /// The store for the LUN's saved mode pages and other parameters.
@@ -556,7 +577,9 @@ impl Settled<'_> {
         let image = if is_file { ImageId { inode, born } } else { ImageId::default() };
         let changed = self.image_changed;
         let folder = self.begin_in(&HostFiles)?;
-        folder.reservations().allocate();
+        let reservations = folder.reservations();
+        reservations.allocate();
+        folder.registration_flag.initialize(reservations.may_fence());
         FileClaims::new(folder.files.clone(), &folder.path, folder.identity.naa).start(image, changed);
         Ok(folder)
     }

@@ -47,6 +47,7 @@ pub mod ports;
 #[doc(hidden)]
 pub mod record;
 pub(crate) mod registered;
+mod registration_flag;
 pub(crate) mod replace;
 #[doc(hidden)]
 pub mod reservations;

@@ -5,7 +5,7 @@
 //! any other. A marker file distinguishes a deleted record from one that never existed.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, Isid, PortalGroupTag, TargetPort};
 use lunkeep_common::scsi::persistent::{Key, ReservationType};
@@ -18,6 +18,7 @@ use super::files::followed::FollowedFiles;
 use super::identity::Naa;
 use super::lun_state::{LunStateError, LunStateStore, Version};
 use super::record::{self, Replacer};
+use super::registration_flag::RegistrationFlag;
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Registration, Reservation};
 
@@ -26,25 +27,47 @@ pub(super) const MARKER: &str = "has-reservations";
 
 /// Stores the reservation record of one LUN in a file.
 #[derive(Debug)]
-pub struct FileState(Mutex<RecordFile<FollowedFiles>>, Option<FileClaims>);
+pub struct FileState {
+    record: Mutex<RecordFile<FollowedFiles>>,
+    claims: Option<FileClaims>,
+    flag: Option<Arc<RegistrationFlag>>,
+}
 
 impl FileState {
     /// Creates the store at `path` for the LUN `naa`, without accessing the file.
     #[must_use]
     pub fn new(path: PathBuf, naa: Naa) -> Self {
-        Self(Mutex::new(RecordFile::new(FollowedFiles::FIXED, path, naa)), None)
+        Self {
+            record: Mutex::new(RecordFile::new(FollowedFiles::FIXED, path, naa)),
+            claims: None,
+            flag: None,
+        }
     }
 
     /// Creates the store for both the reservation record and the metadata area in the LUN's state directory.
-    pub(super) fn in_folder(files: FollowedFiles, folder: &Path, naa: Naa) -> Self {
-        let record = RecordFile::new(files.clone(), file_in(folder), naa);
-        Self(Mutex::new(record), Some(FileClaims::new(files, folder, naa)))
+    pub(super) fn in_folder(
+        files: FollowedFiles,
+        folder: &Path,
+        naa: Naa,
+        flag: Arc<RegistrationFlag>,
+    ) -> Self {
+        let record = Mutex::new(RecordFile::new(files.clone(), file_in(folder), naa));
+        Self { record, claims: Some(FileClaims::new(files, folder, naa)), flag: Some(flag) }
+    }
+
+    fn record(&self) -> MutexGuard<'_, RecordFile<FollowedFiles>> {
+        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the record has registrations, has lost them, or cannot be read.
+    pub(super) fn may_fence(&self) -> bool {
+        self.load().map_or(true, |(record, _)| may_fence(&record))
     }
 
     /// Allocates the record's files now, so that reservation commands work after the file system has filled
     /// up. Blocks.
     pub(crate) fn allocate(&self) {
-        if let Err(error) = self.0.lock().unwrap_or_else(PoisonError::into_inner).allocate() {
+        if let Err(error) = self.record().allocate() {
             tracing::warn!(%error, "cannot reserve space for the reservation record");
         }
     }
@@ -56,11 +79,11 @@ impl LunStateStore for FileState {
     }
 
     fn load(&self) -> Result<(Record, Version), LunStateError> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).load()
+        self.record().load()
     }
 
     fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).swap(expected, record)
+        Ok(self.compare_and_swap_if(expected, record, &|| true)?.unwrap_or(expected))
     }
 
     fn compare_and_swap_if(
@@ -69,12 +92,25 @@ impl LunStateStore for FileState {
         record: &Record,
         wanted: &dyn Fn() -> bool,
     ) -> Result<Option<Version>, LunStateError> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).swap_if(expected, record, wanted)
+        let mut file = self.record();
+        // Set the flag first and clear it last, so that a kill cannot leave a registration without it.
+        if may_fence(record) {
+            self.flag.iter().for_each(|flag| flag.set(true));
+        }
+        let swapped = file.swap_if(expected, record, wanted)?;
+        if swapped.is_some() && !may_fence(record) {
+            self.flag.iter().for_each(|flag| flag.set(false));
+        }
+        Ok(swapped)
     }
 
     fn claims(&self) -> Option<&dyn ClaimStore> {
-        Some(self.1.as_ref()?)
+        Some(self.claims.as_ref()?)
     }
+}
+
+fn may_fence(record: &Record) -> bool {
+    record.lost || !record.registrations.is_empty()
 }
 
 /// The file that stores a LUN's reservation record, and its last known content.
@@ -154,6 +190,7 @@ impl<F: Files> RecordFile<F> {
         Ok(self.files.read(&marker).map_err(StoreError::host("read", &marker))?.is_some())
     }
 
+    #[cfg(test)]
     pub(super) fn swap(&mut self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
         self.swap_if(expected, record, &|| true).map(|ticket| ticket.unwrap_or(expected))
     }

@@ -77,7 +77,8 @@ impl DependentsError {
     pub(crate) const fn advice(&self) -> &'static str {
         match self {
             Self::Children(_) => {
-                ". Remove such images, or detach them with `ctl lun detach` or `image convert`"
+                ". Remove such images, unless other images are based on them, or detach them with `ctl lun detach` or \
+                 `image convert`"
             }
             _ => "",
         }

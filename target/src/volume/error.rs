@@ -193,6 +193,12 @@ pub(crate) enum VolumeError {
         branches.join(" and ")
     )]
     Branches { name: String, branches: Vec<String> },
+    #[error(
+        "the LUN reads snapshot {name} through {}, which is not one of its snapshots and must not be removed. \
+         If it was made while the image had another name, first delete that snapshot under that name",
+        parent.display()
+    )]
+    UnlistedParent { name: String, parent: PathBuf },
     #[error("{}: {source}{}", path.display(), source.advice())]
     Dependents { path: PathBuf, source: Box<DependentsError> },
     #[error("{} is write-protected or has other hard links", .0.display())]

@@ -11,6 +11,7 @@ use super::backing::describe;
 use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
 use crate::backend::SwappableDisk;
+use crate::backend::file::host_file::served_as::ServedAs;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::backend::nbd::NbdBackend;
 use crate::device::Properties;
@@ -189,7 +190,12 @@ impl PreparedLun {
         }
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
         if !image.spec.read_only && self.folder.is_authoritative() {
-            file.note_served_as(self.naa, &self.path);
+            let (naa, start, path) = (self.naa, self.folder.start_number(), self.path.clone());
+            let file = Arc::downgrade(&file);
+            self.folder.watch_registrations(move |has_registrations| {
+                let served = ServedAs { naa, start, has_registrations, path: path.clone() };
+                file.upgrade().iter().for_each(|file| file.note_served_as(&served));
+            });
         }
         let kept = match image.format.known() {
             Some(format) => images::served(format, &file)

@@ -38,10 +38,10 @@ pub(crate) fn writable(lun: &PreparedLun) -> Result<(LunImage<Format>, Arc<HostF
     Ok((image, file))
 }
 
-/// Checks that the image's path still names `file`, before another file replaces it.
+/// Checks that the image's path still names `file`, and not a link to it, before another file replaces it.
 pub(crate) fn named<F>(image: &LunImage<F>, file: &HostFile) -> Result<(), VolumeError> {
     let path = &image.spec.path;
-    if file.is_at(path) { Ok(()) } else { Err(VolumeError::Replaced(path.clone())) }
+    if file.is_at(path) && !path.is_symlink() { Ok(()) } else { Err(VolumeError::Replaced(path.clone())) }
 }
 
 /// Pauses the LUN's I/O and calls `work` to replace the disk. `work` must flush the disk. To shorten the

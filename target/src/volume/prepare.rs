@@ -394,7 +394,7 @@ impl OpenedLun<'_> {
         }
         let folder = state.begin()?;
         file.acknowledge_changes();
-        if !spec.read_only && disk.chain_depth() > 1 && format.builtin().is_some() {
+        if !spec.read_only && disk.chain_depth() > 1 && format.builtin().is_some() && !file.is_device() {
             space::keep_reserve(&path, true);
         }
         if format.takes_any_block_size() {

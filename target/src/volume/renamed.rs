@@ -1,7 +1,9 @@
-//! Refuses an image that was renamed, moved or hard-linked without its state directory, if that state has
-//! registrations. The image would otherwise become another LUN, to which fenced initiators could write.
+//! Refuses an image that has registrations and would be served without them, because it was separated from
+//! its state. Fenced initiators could otherwise write to it.
 //!
-//! If another file has taken the old name, that file continues the LUN, as a restored backup must.
+//! The served file [records](served_as) that it has registrations, so it is refused whatever has become of
+//! the state. Any other file, such as one that was moved to another file system, is refused only if a search
+//! finds the state. A file that has taken the old name continues the LUN, as a restored backup must.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -9,15 +11,16 @@ use std::io;
 use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use super::dependents::{Dependents, DependentsError};
 use super::designator::move_command;
 use super::images::ImageError;
-use crate::backend::file::HostFileError;
-use crate::backend::file::host_file::served_as::{self, ServedAs};
-use crate::image::Access;
+use crate::backend::file::host_file::served_as::{self, Bearer, ServedAs};
+use crate::backend::file::{HostFileError, host_children};
 use crate::image::advice::shell;
+use crate::image::{Access, Format};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
-use crate::store::{LunFolder, LunIdentity, StateLocation};
+use crate::store::{LunFolder, LunIdentity, StateLocation, StoreError};
 
 /// State with registrations that an image has left behind.
 struct FormerState {
@@ -34,46 +37,134 @@ impl FormerState {
     }
 }
 
+/// An image that is about to be served writable.
+struct Image<'a> {
+    /// Its canonical path.
+    path: PathBuf,
+    file: Metadata,
+    state: &'a StateLocation,
+    served: Option<(ServedAs, Bearer)>,
+    /// The state that it has at its present path.
+    own: Result<Option<LunIdentity>, StoreError>,
+}
+
 /// Checks that `image` may be served writable with the state that it has at its present path.
 pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageError> {
     let Some(file) = image.metadata().ok().filter(Metadata::is_file) else { return Ok(()) };
-    let real = real_name(image);
-    let Some(former) = former_state(&real, &file, state) else { return Ok(()) };
-    let mut text = format!("it has persistent reservations under the name {}. ", former.identity.image);
-    text += &format!("To keep them, run `{}`", move_command(&former.start, &real, state));
-    if LunFolder::registered_in(&state.folder_of(&real)).is_some() {
-        text += ", which replaces the reservations under its present name";
-    }
-    text += &format!("; to discard them, delete {}", former.folder.display());
-    if former.start != former.folder {
-        text += &format!(" and {}", former.start.display());
-    }
-    if !is_of(&former.identity, &file) && served_as::read(&real).is_some_and(|it| !it.is_original) {
-        let forget = format!("lunkeep-target image forget --name {}", shell(&real.to_string_lossy()));
-        text += &format!(". If it is only a copy of that disk, run `{forget}` instead");
-    }
+    let path = real_name(image);
+    let (served, own) = (served_as::read(&path), LunFolder::peek(state, &path, Access::ReadWrite));
+    let Some(text) = (Image { path, file, state, served, own }).refusal() else { return Ok(()) };
     Err(HostFileError::Io { path: image.into(), source: io::Error::other(text) }.into())
 }
 
-/// Finds the state that `file`, whose canonical path is `image`, had under another name.
-fn former_state(image: &Path, file: &Metadata, state: &StateLocation) -> Option<FormerState> {
-    let own = LunFolder::peek(state, image, Access::ReadWrite).ok().flatten().map(|own| own.naa);
-    let of_file = |start| FormerState::find(start, |it| is_of(it, file) && own != Some(it.naa));
-    let recorded = served_as::read(image).filter(|it| own != Some(it.naa) && is_vacated(&it.path, file));
-    let recorded = recorded.and_then(|ServedAs { naa, path: name, is_original }| {
-        // A snapshot replaces the image file, so the inode number in its state may be outdated.
-        let is_own =
-            |it: &LunIdentity| own != Some(it.naa) && (is_of(it, file) || is_original && it.naa == naa);
-        let of_file = |start| FormerState::find(start, is_own);
-        let adjacent = StateLocation::BesideImage.folder_of(&name);
-        // If that directory is gone, it may have moved with the original of which `file` is a copy.
-        FormerState::find(adjacent, |it| it.naa == naa && Path::new(&it.image) == name)
-            .or_else(|| of_file(state.folder_of(&name)))
-            .or_else(|| vacated_states(&name, file.ino()).into_iter().find_map(of_file))
-    });
-    // Earlier releases, and some file systems, leave no attribute.
-    let nearby = || LunFolder::is_new(state, image).then(|| vacated_states(image, file.ino()));
-    recorded.or_else(|| nearby()?.into_iter().find_map(of_file))
+impl Image<'_> {
+    fn refusal(&self) -> Option<String> {
+        if let Err(error @ StoreError::Copied { .. }) = &self.own {
+            return Some(error.to_string());
+        }
+        let (missing, former) = (self.missing_state(), self.former_state());
+        let name = match (&former, missing, &self.own) {
+            (Some(former), ..) => Path::new(&former.identity.image),
+            (None, Some(_), Err(error)) => return Some(error.to_string()),
+            (None, missing, _) => &missing?.path,
+        };
+        let mut text = format!("it has persistent reservations under the name {}", name.display());
+        if missing.is_some_and(|served| self.own().is_some_and(|own| own.naa == served.naa)) {
+            text += ", and its present state is an outdated copy";
+        }
+        text += &match self.children() {
+            Some(children) => {
+                format!(", and {children}. Serve it read-only (`ro`) or serve a clone (`from=`)")
+            }
+            None => self.advice_to_keep(former.as_ref(), missing),
+        };
+        Some(text + &self.advice_to_discard(former.as_ref(), missing.is_some()))
+    }
+
+    fn own(&self) -> Option<&LunIdentity> {
+        self.own.as_ref().ok()?.as_ref()
+    }
+
+    /// The LUN whose registrations the file records, unless its own state is the newest state of that LUN.
+    fn missing_state(&self) -> Option<&ServedAs> {
+        let Some((served, Bearer::Original)) = &self.served else { return None };
+        let is_in_order = match self.own() {
+            Some(own) if own.naa == served.naa => own.starts[1] >= served.start,
+            // Deleting the state of an image that stays in place discards it on purpose.
+            own => served.path == self.path && own.is_none_or(|own| is_of(own, &self.file)),
+        };
+        (served.has_registrations && !is_in_order).then_some(served)
+    }
+
+    /// Finds the state that the file had under a name that no other file has taken.
+    fn former_state(&self) -> Option<FormerState> {
+        let Self { path: image, file, state, .. } = self;
+        let own = self.own().map(|own| own.naa);
+        let of_file = |start| FormerState::find(start, |it| is_of(it, file) && own != Some(it.naa));
+        let recorded =
+            self.served.as_ref().filter(|(it, _)| own != Some(it.naa) && is_vacated(&it.path, file));
+        let recorded = recorded.and_then(|(ServedAs { naa, path: name, .. }, bearer)| {
+            // A snapshot replaces the image file, so the inode number in its state may be outdated.
+            let is_own = |it: &LunIdentity| {
+                own != Some(it.naa) && (is_of(it, file) || *bearer == Bearer::Original && it.naa == *naa)
+            };
+            let of_file = |start| FormerState::find(start, is_own);
+            let adjacent = StateLocation::BesideImage.folder_of(name);
+            // If that directory is gone, it may have moved with the original of which `file` is a copy.
+            FormerState::find(adjacent, |it| it.naa == *naa && Path::new(&it.image) == name)
+                .or_else(|| of_file(state.folder_of(name)))
+                .or_else(|| vacated_states(name, file.ino()).into_iter().find_map(of_file))
+        });
+        // Earlier releases, and some file systems, leave no attribute.
+        let nearby = || LunFolder::is_new(state, image).then(|| vacated_states(image, file.ino()));
+        recorded.or_else(|| nearby()?.into_iter().find_map(of_file))
+    }
+
+    /// The images that are based on this one. A snapshot keeps the attribute, but must not get the state.
+    fn children(&self) -> Option<DependentsError> {
+        [Format::Vhdx, Format::Vhd].into_iter().find_map(|format| {
+            let id = host_children::identity_at(&self.path, format).ok()?;
+            let found = Dependents::default().protect_children(&self.path, format, id, &[]).err();
+            found.filter(|found| matches!(found, DependentsError::Children(_)))
+        })
+    }
+
+    fn advice_to_keep(&self, former: Option<&FormerState>, missing: Option<&ServedAs>) -> String {
+        let at_old_name = missing.and_then(|served| {
+            let is_newest = |it: &LunIdentity| it.naa == served.naa && it.starts[1] >= served.start;
+            let starts = [&StateLocation::BesideImage, self.state].map(|it| it.folder_of(&served.path));
+            starts.into_iter().find_map(|start| FormerState::find(start, is_newest))
+        });
+        let command = |from: &Path| move_command(from, &self.path, self.state);
+        let Some(found) = former.or(at_old_name.as_ref()) else {
+            let command = command(Path::new("DIRECTORY"));
+            return format!(". To keep them, find the state directory that it last had, and run `{command}`");
+        };
+        let mut text = format!(". To keep them, run `{}`", command(&found.start));
+        if !is_vacated(found.identity.image.as_ref(), &self.file) {
+            text += &format!(", which takes them from the file that is now {}", found.identity.image);
+        } else if LunFolder::registered_in(&self.state.folder_of(&self.path)).is_some() {
+            text += ", which replaces the reservations under its present name";
+        }
+        text
+    }
+
+    fn advice_to_discard(&self, former: Option<&FormerState>, is_recorded: bool) -> String {
+        let image = shell(&self.path.to_string_lossy());
+        let delete = former.map(|FormerState { start, folder, .. }| match start == folder {
+            true => format!("delete {}", folder.display()),
+            false => format!("delete {} and {}", folder.display(), start.display()),
+        });
+        let forget = is_recorded.then(|| format!("run `lunkeep-target image forget --name --force {image}`"));
+        let steps = Vec::from_iter(delete.into_iter().chain(forget)).join(" and ");
+        let mut text = format!(". To discard them, which lets fenced initiators write, {steps}");
+        let may_be_copy = matches!(self.served, Some((_, Bearer::Copy)));
+        if may_be_copy && former.is_some_and(|former| !is_of(&former.identity, &self.file)) {
+            let forget = format!("lunkeep-target image forget --name {image}");
+            text += &format!(". If it is only a copy of that disk, run `{forget}` instead");
+        }
+        text
+    }
 }
 
 fn is_of(identity: &LunIdentity, file: &Metadata) -> bool {

@@ -124,9 +124,9 @@ fn attribute_names_the_lun_and_path_of_an_image() {
             let mut value = vec![0; 4096];
             let len =
                 rustix::fs::getxattr(folder.file("disk.raw"), "user.lunkeep.lun", &mut value[..]).unwrap();
-            // The second field identifies the inode, which unpacking changes.
-            let fields: Vec<_> = str::from_utf8(&value[..len]).unwrap().splitn(3, ' ').collect();
-            format!("{} {}", fields[0], fields[2])
+            // Unpacking changes the inode in the second field, and each start changes the third.
+            let fields: Vec<_> = str::from_utf8(&value[..len]).unwrap().splitn(4, ' ').collect();
+            format!("{} {}", fields[0], fields[3])
         };
         let (old, here) = (attribute(), folder.path().canonicalize().unwrap());
         let forgotten =
@@ -134,6 +134,28 @@ fn attribute_names_the_lun_and_path_of_an_image() {
         assert!(forgotten.contains("is forgotten"), "{forgotten}");
         serve(TODAY, &folder, "--disk disk.raw").stop();
         assert_eq!(attribute(), old.replace(&fixture::origin(&folder), here.to_str().unwrap()));
+    }
+}
+
+#[test]
+fn image_whose_state_was_transferred_is_refused() {
+    let record = |programs: Programs, folder: &Folder| {
+        serve(programs, folder, "--disk old.raw,size=1M").stop();
+        let [old, state, new] = ["old.raw", "old.raw.lunkeep", "new.raw"].map(|name| folder.name(name));
+        programs.target(["image", "convert", &old, &new]).expect_success();
+        programs.target(["image", "state", "move", &state, &new]).expect_success();
+    };
+    for archive in fixture::archives("state-transferred", record) {
+        let folder = archive.unpack();
+        // The pointer holds the path at which the fixture was made, so the state is found by a search.
+        let state = folder.name("state");
+        std::fs::create_dir_all(folder.file("state/luns")).unwrap();
+        std::fs::rename(folder.file("new.raw.lunkeep"), folder.file("state/luns/new.lunkeep")).unwrap();
+        let check =
+            || TODAY.target(["serve", "--check", "--disk", &folder.name("old.raw"), "--state", &state]);
+        assert!(check().expect_failure().contains("holds the identity of"));
+        std::fs::remove_file(folder.file("old.raw.lunkeep/transferred")).unwrap();
+        check().expect_success();
     }
 }
 

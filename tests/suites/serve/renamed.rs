@@ -23,14 +23,18 @@ fn reserve(folder: &Folder, flags: &[&str]) {
 
 fn reserve_disk(folder: &Folder, disk: &str, flags: &[&str]) {
     let target = serve(folder, disk, flags);
-    let mut holder = login(&target, 1);
+    reserve_on(&target);
+    target.stop();
+}
+
+fn reserve_on(target: &Target) {
+    let mut holder = login(target, 1);
     // REGISTER AND IGNORE EXISTING KEY, then RESERVE.
     for action in [6, 1] {
         let keys = [1u64, 1, 0].map(u64::to_be_bytes).concat();
         assert_eq!(holder.command_out(0, &[0x5f, action, 1, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
     }
     holder.logout();
-    target.stop();
 }
 
 fn write_status(target: &Target) -> u8 {
@@ -40,14 +44,21 @@ fn write_status(target: &Target) -> u8 {
 /// Checks that `image` is refused, and that the error's command restores the fence.
 #[track_caller]
 fn assert_keeps_fence(folder: &Folder, image: &str, flags: &[&str]) {
-    let disk = folder.name(image);
-    let start = [&["serve", "--listen", "127.0.0.1:0", "--disk", &disk], flags].concat();
-    let error = refused(&[&start[..], &["--check"]].concat(), 1);
+    let error = refusal(folder, image, flags);
     assert!(error.contains("reservations under the name"), "{error}");
-    let error = refused(&start, 1);
     let advice = error.split('`').find_map(|part| part.strip_prefix("lunkeep-target ")).unwrap();
     PROGRAMS.target(advice.split(' ')).expect_success();
     assert_eq!(write_status(&serve(folder, image, flags)), RESERVATION_CONFLICT);
+}
+
+/// The error with which a start and `--check` both refuse `image`.
+#[track_caller]
+fn refusal(folder: &Folder, image: &str, flags: &[&str]) -> String {
+    let disk = folder.name(image);
+    let start = [&["serve", "--listen", "127.0.0.1:0", "--disk", &disk], flags].concat();
+    let error = refused(&[&start[..], &["--check"]].concat(), 1);
+    assert_eq!(refused(&start, 1), error);
+    error
 }
 
 fn remove_attribute(folder: &Folder, image: &str) {
@@ -214,7 +225,7 @@ fn original_is_not_mistaken_for_a_copy() {
         }
         shell(&folder, &format!("{command} a.vhdx b.vhdx"));
         let error = refused(&["serve", "--check", "--disk", &folder.name("b.vhdx")], 1);
-        assert!(!error.contains("image forget"), "{error}");
+        assert!(!error.contains("only a copy"), "{error}");
         let error = refused(&["image", "forget", "--name", &folder.name("b.vhdx")], 1);
         assert!(error.contains("it is not a copy"), "{error}");
         assert_keeps_fence(&folder, "b.vhdx", &[]);
@@ -273,6 +284,203 @@ fn copy_and_image_without_registrations_become_new_luns() {
     target.stop();
     shell(&folder, "mv copy.vhdx other.vhdx");
     assert_eq!(write_status(&serve(&folder, "other.vhdx", &[])), 0);
+    shell(&folder, "rm -r a.vhdx.lunkeep");
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), 0);
+}
+
+#[test]
+fn image_is_refused_if_its_state_cannot_be_found() {
+    for (has_state, command) in [
+        (true, "mv state unmounted; mv a.vhdx b.vhdx"),
+        (true, "mv state unmounted; ln a.vhdx b.vhdx"),
+        (false, "echo junk > a.vhdx.lunkeep/identity.json; mv a.vhdx b.vhdx"),
+        (false, "mkdir sub; mv a.vhdx.lunkeep sub; mv a.vhdx b.vhdx"),
+        (false, "rm -r a.vhdx.lunkeep; mv a.vhdx b.vhdx"),
+    ] {
+        let folder = Folder::new();
+        let state = ["--state", &folder.name("state")];
+        let flags = if has_state { &state[..] } else { &[] };
+        let target = serve(&folder, "a.vhdx,size=8M", flags);
+        reserve_on(&target);
+        target.kill();
+        shell(&folder, command);
+        let (error, image) = (refusal(&folder, "b.vhdx", flags), folder.name("b.vhdx"));
+        let forget = format!("image forget --name --force {image}");
+        assert!(error.contains("find the state directory") && error.contains(&forget), "{command}: {error}");
+        run(&folder, &forget).expect_success();
+        assert_eq!(write_status(&serve(&folder, "b.vhdx", flags)), 0, "{command}");
+    }
+}
+
+#[test]
+fn image_whose_registrations_were_cleared_may_lose_its_state() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    let target = serve(&folder, "a.vhdx", &[]);
+    let keys = [1u64, 0, 0].map(u64::to_be_bytes).concat();
+    assert_eq!(
+        login(&target, 1).command_out(0, &[0x5f, 3, 0, 0, 0, 0, 0, 0, 24, 0], &keys).status,
+        0,
+        "CLEAR"
+    );
+    target.kill();
     shell(&folder, "mv a.vhdx b.vhdx; rm -r a.vhdx.lunkeep");
     assert_eq!(write_status(&serve(&folder, "b.vhdx", &[])), 0);
+}
+
+#[test]
+fn registration_after_a_snapshot_is_recorded_in_the_new_file() {
+    let folder = Folder::new();
+    let target = serve(&folder, "a.vhdx,size=8M", &[]);
+    ctl(&target, &["snapshot", "create", "before"]);
+    reserve_on(&target);
+    target.kill();
+    shell(&folder, "mkdir sub; mv a.vhdx.lunkeep sub; mv a.vhdx b.vhdx");
+    assert!(refusal(&folder, "b.vhdx", &[]).contains("reservations under the name"));
+    run(&folder, "image state move sub/a.vhdx.lunkeep b.vhdx").expect_success();
+    assert_eq!(write_status(&serve(&folder, "b.vhdx", &[])), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn image_is_refused_with_a_copy_of_its_state_from_before_the_fence() {
+    for (copy, fenced, then, outdated) in [
+        ("cp -al d e", "d/a.vhdx", ":", "e/a.vhdx"),
+        ("ln d/a.vhdx b.vhdx; cp -a d/a.vhdx.lunkeep b.vhdx.lunkeep", "b.vhdx", ":", "d/a.vhdx"),
+        (
+            "mv d/a.vhdx b.vhdx; cp -a d/a.vhdx.lunkeep b.vhdx.lunkeep",
+            "b.vhdx",
+            "mv b.vhdx d/a.vhdx",
+            "d/a.vhdx",
+        ),
+    ] {
+        let folder = Folder::new();
+        shell(&folder, "mkdir d");
+        serve(&folder, "d/a.vhdx,size=8M", &[]).stop();
+        shell(&folder, copy);
+        reserve_disk(&folder, fenced, &[]);
+        shell(&folder, then);
+        assert!(refusal(&folder, outdated, &[]).contains("outdated copy"), "{copy}");
+        assert_keeps_fence(&folder, outdated, &[]);
+    }
+}
+
+#[test]
+fn image_is_refused_after_another_file_has_continued_its_lun() {
+    let copy = "cp -a a.vhdx c.vhdx; cp -a a.vhdx.lunkeep c.vhdx.lunkeep";
+    for (command, successor) in [(":", "a.vhdx,size=8M"), (copy, "c.vhdx")] {
+        let folder = Folder::new();
+        let state = ["--state", &folder.name("state")];
+        let flags = if command == copy { &state[..] } else { &[] };
+        reserve(&folder, flags);
+        shell(&folder, &format!("{command}; mv a.vhdx b.vhdx"));
+        assert_eq!(write_status(&serve(&folder, successor, flags)), RESERVATION_CONFLICT);
+        let error = refusal(&folder, "b.vhdx", flags);
+        assert!(error.contains("reservations under the name"), "{error}");
+        assert!(!error.contains("delete"), "the successor still needs the state: {error}");
+    }
+}
+
+#[test]
+fn snapshot_through_a_hard_link_does_not_lift_the_refusal() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "ln a.vhdx b.vhdx");
+    run(&folder, "image snapshot b.vhdx").expect_success();
+    assert_keeps_fence(&folder, "b.vhdx", &[]);
+}
+
+#[test]
+fn snapshot_fails_if_the_new_file_cannot_record_the_registrations() {
+    if !lunkeep_tests::foreign::available(&["strace"]) {
+        return;
+    }
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    let mut command = Command::new("strace");
+    command.args(["-f", "-o", "/dev/null", "-e", "trace=fsetxattr", "-e", "inject=fsetxattr:error=ENOSPC"]);
+    command.args([PROGRAMS.target, "image", "snapshot", &folder.name("a.vhdx")]);
+    assert!(lunkeep_tests::process::run(&mut command, TIMEOUT).expect_failure().contains("No space left"));
+    shell(&folder, "mkdir sub; mv a.vhdx sub/b.vhdx");
+    assert_keeps_fence(&folder, "sub/b.vhdx", &[]);
+}
+
+#[test]
+fn snapshot_file_is_not_offered_the_state() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    run(&folder, "image snapshot --name s a.vhdx").expect_success();
+    shell(&folder, "mv a.vhdx b.vhdx");
+    let error = refusal(&folder, "a.s.vhdx", &[]);
+    assert!(error.contains("b.vhdx is based on it") && !error.contains("state move"), "{error}");
+}
+
+#[test]
+fn old_image_does_not_take_its_state_back_while_the_new_one_is_absent() {
+    for has_state in [false, true] {
+        let folder = Folder::new();
+        let state = ["--state", &folder.name("state")];
+        let flags = if has_state { &state[..] } else { &[] };
+        let move_state = |from: &str, to: &str| {
+            let (from, to) = (folder.name(from), folder.name(to));
+            PROGRAMS.target([&["image", "state", "move", &from, &to], flags].concat()).expect_success();
+        };
+        reserve(&folder, flags);
+        run(&folder, "image convert a.vhdx b.raw").expect_success();
+        move_state("a.vhdx.lunkeep", "b.raw");
+        for command in [":", "mv b.raw absent"] {
+            shell(&folder, command);
+            let error = refusal(&folder, "a.vhdx", flags);
+            assert!(error.contains("holds the identity of") && !error.contains("To keep"), "{error}");
+        }
+        move_state("b.raw.lunkeep", "a.vhdx");
+        // Another file system gives the image a new inode, which must not count as the transfer.
+        shell(&folder, "cp -a a.vhdx c.vhdx; rm a.vhdx; mv a.vhdx.lunkeep c.vhdx.lunkeep");
+        assert_eq!(write_status(&serve(&folder, "c.vhdx", flags)), RESERVATION_CONFLICT);
+    }
+}
+
+#[test]
+fn forced_reopen_refuses_an_image_that_brings_its_own_state() {
+    for command in
+        ["ln -sf a.vhdx b.vhdx", "mv b.vhdx.lunkeep old; mv a.vhdx b.vhdx; mv a.vhdx.lunkeep b.vhdx.lunkeep"]
+    {
+        let folder = Folder::new();
+        reserve(&folder, &[]);
+        let target = serve(&folder, "b.vhdx,size=8M", &["--control", &folder.name("control")]);
+        shell(&folder, command);
+        assert!(
+            ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("other state"),
+            "{command}"
+        );
+    }
+}
+
+#[test]
+fn snapshot_is_refused_if_the_served_name_has_become_a_symbolic_link() {
+    let folder = Folder::new();
+    let target = serve(&folder, "a.vhdx,size=8M", &[]);
+    shell(&folder, "mv a.vhdx b.vhdx; ln -s b.vhdx a.vhdx");
+    assert!(ctl_refused(&target, &["snapshot", "create", "s"]).contains("Move it back"));
+    shell(&folder, "mv b.vhdx a.vhdx");
+    ctl(&target, &["snapshot", "create", "s"]);
+}
+
+#[test]
+fn snapshot_deletion_does_not_advise_removing_a_parent_made_under_another_name() {
+    let folder = Folder::new();
+    let snapshot_and_rename = |action: &str, from: &str, to: &str| {
+        let target = serve(&folder, &format!("{from}.vhdx,size=8M"), &[]);
+        ctl(&target, &["snapshot", action, from]);
+        target.stop();
+        shell(&folder, &format!("mv {from}.vhdx {to}.vhdx; mv {from}.vhdx.lunkeep {to}.vhdx.lunkeep"));
+    };
+    snapshot_and_rename("create", "a", "b");
+    snapshot_and_rename("create", "b", "a");
+    let target = serve(&folder, "a.vhdx", &[]);
+    let error = ctl_refused(&target, &["snapshot", "delete", "a"]);
+    assert!(error.contains("b.b.vhdx, which is not one of its snapshots and must not be removed"), "{error}");
+    target.stop();
+    shell(&folder, "mv a.vhdx b.vhdx; mv a.vhdx.lunkeep b.vhdx.lunkeep");
+    snapshot_and_rename("delete", "b", "a");
+    snapshot_and_rename("delete", "a", "b");
 }

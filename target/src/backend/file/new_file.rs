@@ -67,7 +67,7 @@ impl NewFile {
             .map_err(failed)?;
         let (file, temporary) = temporary.into_parts();
         imitate(&file, path);
-        served_as::inherit(&file, path);
+        served_as::inherit(&file, path).map_err(failed)?;
         let file = Arc::new(HostFile::locked(file, path, Access::ReadWrite)?);
         Ok(Self { temporary, file, path: path.to_owned() })
     }

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::OutputArgs;
 use super::open::Opened;
-use crate::backend::file::host_file::served_as;
+use crate::backend::file::host_file::served_as::{self, Bearer};
 use crate::backend::file::{HostFile, host_children};
 use crate::cli::output;
 use crate::image::{Access, Format};
@@ -79,12 +79,15 @@ pub(super) struct ForgetArgs {
     /// Forget the name under which a copy's original was served, instead of missing children
     #[arg(long, conflicts_with_all = ["backing", "checksums"])]
     name: bool,
+    /// With --name, accept the original too. It loses its reservations, so fenced initiators can write to it
+    #[arg(long, requires = "name")]
+    force: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
 
 pub(super) fn forget(
-    ForgetArgs { path, backing, checksums, name, output }: &ForgetArgs,
+    ForgetArgs { path, backing, checksums, name, force, output }: &ForgetArgs,
 ) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     if *backing {
@@ -104,7 +107,7 @@ pub(super) fn forget(
     if *name {
         let file = HostFile::open(path, Access::ReadWrite).map_err(|e| e.to_string())?;
         let text = match served_as::read(path) {
-            Some(served) if served.is_original => {
+            Some((served, Bearer::Original)) if !force => {
                 return Err(failed(&format_args!(
                     "it is not a copy, but the file that was served as {}, and must keep its reservations",
                     served.path.display()

@@ -170,7 +170,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
             .map_err(|e| format!("{}: {e}", parent.display()))?;
         if let Some(file) = lock.host_file().map_err(failed)? {
             imitate(&file, &path);
-            served_as::inherit(&file, &path);
+            served_as::inherit(&file, &path).map_err(failed)?;
         }
         replace(&path, opened.key, None, |swap| swap.install(&parent)).map_err(|e| image.failed(e))?;
         if let Some((grandparent, id)) = grandparent {

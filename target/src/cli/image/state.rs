@@ -8,7 +8,8 @@ use lunkeep_common::name::IscsiName;
 use serde_json::json;
 
 use super::OutputArgs;
-use crate::backend::file::HostFile;
+use crate::backend::file::host_file::served_as::ServedAs;
+use crate::backend::file::{HostFile, extent};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::gateway::offline::{self, Leftover};
@@ -138,9 +139,19 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
             // Lock the image itself, to exclude a server that writes it but uses another state directory.
             let locked = HostFile::open(image, Access::ReadOnly).map_err(|e| e.to_string())?;
             let random = getrandom::u64().map_err(|e| e.to_string())?.to_be_bytes();
-            let kept = transfer(from, (image, &location), random).map_err(|e| e.to_string())?;
+            let storage = |path: &Path| extent::identify(path).map(|it| (it.base, it.bytes));
+            let has_same_data = |old: &Path| storage(old).is_some_and(|old| Some(old) == storage(image));
+            let kept =
+                transfer(from, (image, &location), has_same_data, random).map_err(|e| e.to_string())?;
             if let Ok(Some(moved)) = LunFolder::peek(&location, image, Access::ReadWrite) {
-                locked.note_served_as(moved.naa, moved.image.as_ref());
+                let path = PathBuf::from(moved.image);
+                let has_registrations = LunFolder::registered_in(&location.folder_of(&path)).is_some();
+                locked.note_served_as(&ServedAs {
+                    naa: moved.naa,
+                    start: moved.starts[1],
+                    has_registrations,
+                    path,
+                });
             }
             let kept: Vec<_> = kept.iter().map(|folder| folder.to_string_lossy()).collect();
             let rest = if kept.is_empty() {

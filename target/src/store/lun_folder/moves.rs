@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use super::place::{Found, StatePaths, aside_of, is_reader_state, is_same};
 use super::{
     BACKING, IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, PARAMETERS, PORTS, READER, RESTORED, SECTOR_SIZE,
-    StateLocation, TARGET, lock, make_folder, reservations,
+    StateLocation, TARGET, TRANSFERRED, lock, make_folder, reservations,
 };
 use crate::image::Access;
 use crate::store::claims::{AREA, CONTENT};
@@ -45,7 +45,7 @@ impl StatePaths<'_> {
                 self.folder = self.reader_folder(files)?;
                 drop(held);
                 let held = self.lock_folder(files)?;
-                mark_as_reader(files, &self.folder)?;
+                mark(files, &self.folder, READER)?;
                 return Ok((held, self.keep(files, self.own(files)?, random)?, true));
             }
             found => found?,
@@ -70,7 +70,7 @@ impl StatePaths<'_> {
             },
             None => {
                 if reads {
-                    mark_as_reader(files, &self.folder)?;
+                    mark(files, &self.folder, READER)?;
                 }
                 self.identity(None, random)?
             }
@@ -103,7 +103,13 @@ impl StatePaths<'_> {
         access: Access,
         random: [u8; 8],
     ) -> Result<(), StoreError> {
-        write(files, &self.folder, identity)?;
+        let is_beside = is_same(&StateLocation::BesideImage.folder_of(&self.image), &self.folder);
+        // Without a pointer to hold the start number, only the image's attribute has it.
+        let advanced = (access == Access::ReadWrite && is_beside).then(|| advance(identity.clone(), random));
+        match write(files, &self.folder, advanced.as_ref().unwrap_or(identity)) {
+            Err(error) if error.is_full() && advanced.is_some() => write(files, &self.folder, identity)?,
+            written => written?,
+        }
         files.sync_folder(&self.folder).map_err(StoreError::host("sync", &self.folder))?;
         if access == Access::ReadWrite {
             self.write_adjacent_pointer(files, identity, random)?;
@@ -189,9 +195,7 @@ impl StatePaths<'_> {
         // Before copying, store the image's stable name in the source directory's identity file, because
         // devices may be renumbered after a power cut. Also advance the generation counter (`starts`), which
         // makes older copies of the state stale.
-        let identity = self.bind_to_image(found.identity.clone())?;
-        let last = identity.starts[1];
-        let identity = LunIdentity { starts: [last, next_start(last, random)], ..identity };
+        let identity = advance(self.bind_to_image(found.identity.clone())?, random);
         write(files, &found.folder, &identity)?;
         let found = &Found { folder: found.folder.clone(), identity };
         let (identity, copied) = self.copy_from(files, found, random)?;
@@ -249,7 +253,8 @@ impl StatePaths<'_> {
             let name = entry.file_name();
             let name = name.to_string_lossy();
             if is_file
-                && ![BACKING, IDENTITY, LOCK, MOVED, READER].contains(&name.trim_end_matches(RECORD_BACKUP))
+                && ![BACKING, IDENTITY, LOCK, MOVED, READER, TRANSFERRED]
+                    .contains(&name.trim_end_matches(RECORD_BACKUP))
             {
                 let copy = self.folder.join(entry.file_name());
                 if copy_file(files, &entry.path(), &copy)? {
@@ -272,6 +277,12 @@ impl StatePaths<'_> {
         random: [u8; 8],
     ) -> Result<bool, StoreError> {
         let beside = StateLocation::BesideImage.folder_of(&self.image);
+        // This image has the state again. A marker that remains can only cause a needless refusal.
+        for marker in [&beside, &self.folder].map(|folder| folder.join(TRANSFERRED)) {
+            if marker.exists() {
+                drop(files.remove(&marker));
+            }
+        }
         if !self.is_file || is_same(&beside, &self.folder) {
             return Ok(self.is_file);
         }
@@ -336,6 +347,12 @@ fn next_start(last: u64, random: [u8; 8]) -> u64 {
     last.saturating_add((u64::from_be_bytes(random) >> 32) + 1)
 }
 
+/// `identity` with a new start number.
+fn advance(identity: LunIdentity, random: [u8; 8]) -> LunIdentity {
+    let last = identity.starts[1];
+    LunIdentity { starts: [last, next_start(last, random)], ..identity }
+}
+
 pub(super) fn write(files: &impl Files, folder: &Path, identity: &LunIdentity) -> Result<(), StoreError> {
     let path = folder.join(IDENTITY);
     if record::load(files, &path)?.as_ref() == Some(identity) {
@@ -354,9 +371,9 @@ pub(super) fn save_pointer(files: &impl Files, folder: &Path, state: &Found) -> 
     record::save(files, &folder.join(MOVED), &pointer_to(&state.folder, &state.identity))
 }
 
-/// Marks the state in `folder`, which need not exist yet, as created for a read-only LUN.
-fn mark_as_reader(files: &impl Files, folder: &Path) -> Result<(), StoreError> {
-    let path = folder.join(READER);
+/// Durably creates the empty marker file `name` in `folder`.
+pub(super) fn mark(files: &impl Files, folder: &Path, name: &str) -> Result<(), StoreError> {
+    let path = folder.join(name);
     files.write(&path, b"").map_err(StoreError::host("write", &path))?;
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use super::verdict::{Finding, Owner, Verdict, decide};
-use super::{IDENTITY, MOVED, READER, StateLocation};
+use super::{IDENTITY, MOVED, READER, StateLocation, TRANSFERRED};
 use crate::image::Access;
 use crate::store::error::StoreError;
 use crate::store::files::{Files, can_make_files_in};
@@ -221,17 +221,21 @@ impl<'a> StatePaths<'a> {
         for lookup in lookups {
             let finding = match &lookup.identity {
                 None => Finding::Away(lookup.naa),
-                Some(identity) => Finding::State(identity.naa, self.owner(files, &lookup.folder, identity)?),
+                Some(identity) => Finding::State(identity.naa, self.owner(files, lookup, identity)?),
             };
             findings.push((lookup, finding));
         }
         Ok(decide(findings))
     }
 
-    /// Determines which image the state in `folder` belongs to.
-    fn owner(&self, files: &impl Files, folder: &Path, found: &LunIdentity) -> Result<Owner, StoreError> {
-        let (served, is_readers) = (Path::new(&found.image), is_reader_state(files, folder)?);
-        Ok(if !is_readers && !self.is_file_of(found) && lost_adjacent_folder(files, &self.image)? {
+    /// Determines which image the state `found`, which `lookup` has led to, belongs to.
+    fn owner(&self, files: &impl Files, lookup: &Lookup, found: &LunIdentity) -> Result<Owner, StoreError> {
+        let (served, is_readers) = (Path::new(&found.image), is_reader_state(files, &lookup.folder)?);
+        // After a transfer the old image is outdated, even while the new one is absent.
+        let is_transferred = || !self.is_file_of(found) && lookup.start.join(TRANSFERRED).exists();
+        Ok(if served != self.image && is_transferred() {
+            Owner::Original
+        } else if !is_readers && !self.is_file_of(found) && lost_adjacent_folder(files, &self.image)? {
             Owner::Predecessor
         } else if served != self.image && self.is_original(files, served, found.naa)? {
             Owner::Original

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
 
-use super::moves::{save_pointer, write};
+use super::moves::{mark, save_pointer, write};
 use super::place::{Found, StatePaths, aside_of, follow, is_same};
-use super::{BACKING, LunFolder, StateLocation, lock, make_folder};
+use super::{BACKING, LOCK, LunFolder, StateLocation, TRANSFERRED, lock, make_folder};
 use crate::image::Access;
 use crate::store::backing::BackingFiles;
 use crate::store::error::StoreError;
@@ -66,10 +66,12 @@ fn source(from: &Path, place: &StatePaths<'_>) -> Result<Found, StoreError> {
 /// Moves the state in the directory `from` to `image`. An interrupted transfer can be repeated.
 ///
 /// Any state directories that `image` already has are renamed, never deleted, since they may belong to a
-/// third disk. Returns their new names.
+/// third disk. Returns their new names. `has_same_data` tells whether the old image, whose path it is given,
+/// stays up to date with `image`, as a file does with its loop device.
 pub(crate) fn transfer(
     from: &Path,
     (image, location): (&Path, &StateLocation),
+    has_same_data: impl FnOnce(&Path) -> bool,
     random: [u8; 8],
 ) -> Result<Vec<PathBuf>, StoreError> {
     let files = &HostFiles;
@@ -90,7 +92,10 @@ pub(crate) fn transfer(
     let mut locks = vec![lock(&folder, identity.image.as_ref())?];
     let mut renames = Vec::new();
     for other in occupied {
-        locks.push(lock(&other, image)?);
+        // A copy made with `cp -al` shares the lock file.
+        if !is_same(&other.join(LOCK), &folder.join(LOCK)) {
+            locks.push(lock(&other, image)?);
+        }
         if LunFolder::registered_in(&other).is_some() && LunFolder::registered_in(&folder).is_none() {
             let reason = format!("it has no registrations, and would replace those in {}", other.display());
             return Err(refusal(from, reason));
@@ -106,6 +111,9 @@ pub(crate) fn transfer(
     let mut vacated = vec![folder.clone(), old_adjacent];
     vacated.retain(|old| leads_to_state(old) && !is_same(old, &place.folder) && !is_same(old, &new_adjacent));
 
+    if !place.is_file_of(&identity) && !has_same_data(identity.image.as_ref()) {
+        vacated.iter().try_for_each(|old| mark(files, old, TRANSFERRED))?;
+    }
     for (to, other) in &renames {
         files.rename(other, to).map_err(StoreError::host("rename", other))?;
     }
@@ -119,7 +127,9 @@ pub(crate) fn transfer(
     let settled = LunFolder::settle(location, image, Access::ReadWrite, random)?.begin()?;
     // Point the old state directories at the new location, so that serving the old image is refused.
     // Otherwise that image would get new state, and fenced initiators could write to it.
-    let moved = Found { folder: place.folder, identity: found.identity };
+    let mut moved = Found { folder: place.folder, identity: found.identity };
+    // With the earlier start number, the state would look outdated when it is moved back.
+    moved.identity.starts[1] = settled.start_number();
     vacated.iter().try_for_each(|old| save_pointer(files, old, &moved))?;
     backing.iter().try_for_each(|backing| settled.keep_backing(&place.image, backing))?;
     Ok(renames.into_iter().map(|(to, _)| to).collect())

@@ -34,7 +34,7 @@ pub(super) enum Owner {
     /// The state belongs to the image being opened, but is outdated: the image was later served with another
     /// copy of the state.
     Stale,
-    /// The state belongs to another image, which still exists.
+    /// The state belongs to another image, which still exists or was given the state.
     Original,
     /// The state belongs to an earlier image file whose path mapped to the same state directory. The image
     /// being opened has no `IMAGE.lunkeep` that links it to this state.

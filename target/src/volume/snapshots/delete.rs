@@ -67,6 +67,11 @@ pub(crate) fn plan(
         let branches = children.into_iter().map(|(_, branch)| branch).collect();
         return Err(VolumeError::Branches { name: name.into(), branches });
     }
+    if let Some([parent, _]) =
+        volume.chain.windows(2).find(|pair| pair[1] == snapshot && !own.contains(&pair[0]))
+    {
+        return Err(VolumeError::UnlistedParent { name: name.into(), parent: parent.clone() });
+    }
     let id = host_children::identity_at(&snapshot, *format).map_err(at(&snapshot))?;
     dependents
         .protect_children(&snapshot, *format, id, &own)

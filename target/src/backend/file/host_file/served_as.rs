@@ -1,14 +1,16 @@
-//! The extended attribute that names the path and the LUN under which an image was last served writable.
+//! The extended attribute that describes the LUN as which an image was last served writable.
 //!
-//! `mv` preserves the attribute, also across file systems, so the target can find the state directory of a
-//! renamed image. The value is `NAA INODE:BTIME PATH`. The target compares the inode number and birth time (in
-//! nanoseconds, or 0 if unknown) with those of the image to distinguish the original file from a copy.
+//! `mv` preserves the attribute, also across file systems, so it stays with an image that has left its state
+//! behind. The value is `NAA INODE:BTIME START REGISTERED PATH`. The inode number and birth time (in
+//! nanoseconds, or 0 if unknown) distinguish the original file from a copy. `START` has 16 hexadecimal digits
+//! and `REGISTERED` is 0 or 1, so that an update needs no more space on a full file system.
 
 use std::fs::{File, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, getxattr};
+use rustix::io::Errno;
 
 use super::HostFile;
 use crate::image::BlockFile as _;
@@ -16,15 +18,31 @@ use crate::store::Naa;
 use crate::store::claims::ImageId;
 
 const ATTRIBUTE: &str = "user.lunkeep.lun";
-/// Enough for a designator, two 64-bit numbers and `PATH_MAX`.
-const VALUE_LEN_MAX: usize = 17 + 42 + 4096;
+/// Enough for the numbers and `PATH_MAX`.
+const VALUE_LEN_MAX: usize = 80 + 4096;
 
-/// The LUN and the path under which an image, or the file that it was copied from, was last served.
+/// The LUN as which an image was last served.
 pub(crate) struct ServedAs {
     pub(crate) naa: Naa,
+    /// The start number of the LUN's state. A copy of the state with a lower number is out of date.
+    pub(crate) start: u64,
+    pub(crate) has_registrations: bool,
     pub(crate) path: PathBuf,
-    /// Whether the image is the served file, or has replaced it in a snapshot or a similar operation.
-    pub(crate) is_original: bool,
+}
+
+/// The file that has the attribute.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Bearer {
+    /// The served file, or one that has replaced it in a snapshot or a similar operation.
+    Original,
+    Copy,
+}
+
+impl ServedAs {
+    fn encode(&self, file_id: &str) -> String {
+        let Self { naa, start, has_registrations, path } = self;
+        format!("{naa} {file_id} {start:016x} {} {}", u8::from(*has_registrations), path.display())
+    }
 }
 
 fn file_id(file: &Metadata) -> String {
@@ -32,23 +50,32 @@ fn file_id(file: &Metadata) -> String {
     format!("{inode}:{}", born.unwrap_or(0))
 }
 
-fn value(naa: Naa, file_id: &str, path: &Path) -> String {
-    format!("{naa} {file_id} {}", path.display())
+/// Sets the attribute, if the file system has extended attributes.
+fn write(file: &File, value: &str) -> io::Result<()> {
+    match fsetxattr(file, ATTRIBUTE, value.as_bytes(), XattrFlags::empty()) {
+        Err(Errno::NOTSUP) => Ok(()),
+        written => Ok(written?),
+    }
 }
 
-pub(crate) fn read(image: &Path) -> Option<ServedAs> {
+pub(crate) fn read(image: &Path) -> Option<(ServedAs, Bearer)> {
     let mut value = vec![0; VALUE_LEN_MAX];
     let len = getxattr(image, ATTRIBUTE, &mut value[..]).ok()?;
-    let mut fields = str::from_utf8(&value[..len]).ok()?.splitn(3, ' ');
-    let (naa, id, path) = (fields.next()?.parse().ok()?, fields.next()?, fields.next()?.into());
-    Some(ServedAs { naa, path, is_original: image.metadata().is_ok_and(|file| file_id(&file) == id) })
+    let mut fields = str::from_utf8(&value[..len]).ok()?.splitn(5, ' ');
+    let (naa, id) = (fields.next()?.parse().ok()?, fields.next()?);
+    let start = u64::from_str_radix(fields.next()?, 16).ok()?;
+    let served =
+        ServedAs { naa, start, has_registrations: fields.next()? == "1", path: fields.next()?.into() };
+    let is_original = image.metadata().is_ok_and(|file| file_id(&file) == id);
+    Some((served, if is_original { Bearer::Original } else { Bearer::Copy }))
 }
 
-/// Passes the attribute of `image` on to `successor`, which is about to replace it.
-pub(crate) fn inherit(successor: &File, image: &Path) {
-    let Some(ServedAs { naa, path, is_original }) = read(image) else { return };
-    let id = successor.metadata().ok().filter(|_| is_original).map_or("0:0".into(), |file| file_id(&file));
-    let _ = fsetxattr(successor, ATTRIBUTE, value(naa, &id, &path).as_bytes(), XattrFlags::empty());
+/// Passes the attribute of `image` on to `successor`, which is about to replace it. An error is returned only
+/// if the attribute protects registrations.
+pub(crate) fn inherit(successor: &File, image: &Path) -> io::Result<()> {
+    let Some((served, bearer)) = read(image) else { return Ok(()) };
+    let id = if bearer == Bearer::Original { file_id(&successor.metadata()?) } else { "0:0".into() };
+    write(successor, &served.encode(&id)).or_else(|e| if served.has_registrations { Err(e) } else { Ok(()) })
 }
 
 impl HostFile {
@@ -57,14 +84,21 @@ impl HostFile {
         Ok(fremovexattr(&self.file, ATTRIBUTE)?)
     }
 
-    /// Records that this file is served as LUN `naa` from `path`, if its file system has extended attributes.
-    pub(crate) fn note_served_as(&self, naa: Naa, path: &Path) {
+    /// Records that this file is served as `lun`. A failure is only logged, because fencing must work on a
+    /// full file system.
+    pub(crate) fn note_served_as(&self, lun: &ServedAs) {
         let Some(file) = self.file.metadata().ok().filter(|_| !self.is_device()) else { return };
-        let (value, mut old) = (value(naa, &file_id(&file), path), vec![0; VALUE_LEN_MAX]);
-        if !fgetxattr(&self.file, ATTRIBUTE, &mut old[..]).is_ok_and(|len| old[..len] == *value.as_bytes()) {
-            // The attribute changes the ctime, which must not look like a change by another process.
-            self.renew_cache_record();
-            let _ = fsetxattr(&self.file, ATTRIBUTE, value.as_bytes(), XattrFlags::empty());
+        let (value, mut old) = (lun.encode(&file_id(&file)), vec![0; VALUE_LEN_MAX]);
+        if fgetxattr(&self.file, ATTRIBUTE, &mut old[..]).is_ok_and(|len| old[..len] == *value.as_bytes()) {
+            return;
+        }
+        // The attribute changes the ctime, which must not look like a change by another process.
+        self.renew_cache_record();
+        if let Some(error) = write(&self.file, &value).err().filter(|_| lun.has_registrations) {
+            tracing::warn!(
+                image = %lun.path.display(), %error,
+                "cannot set {ATTRIBUTE}; if the image is renamed or moved, it may lose its reservations"
+            );
         }
     }
 }
