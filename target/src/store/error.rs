@@ -50,8 +50,8 @@ pub enum StoreError {
     #[error(
         "state directory {} was copied: it holds the identity of {}, and two LUNs must not share \
          an identity. Rename the directory {} to {} to give {} its own identity. Only if that is the disk that was \
-         served, and {} is a new one, delete {}.lunkeep instead. After `image state move`, serve the new image, or \
-         repeat that command if it has failed",
+         served, and {} is a new one, delete {}.lunkeep instead, which leaves it without reservations. After `image \
+         state move`, serve the new image, or repeat that command if it has failed",
         folder.display(), original.display(), folder.display(), aside.display(), image.display(), original.display(), original.display()
     )]
     Copied {

@@ -72,12 +72,15 @@ impl Image<'_> {
         if missing.is_some_and(|served| self.own().is_some_and(|own| own.naa == served.naa)) {
             text += ", and its present state is an outdated copy";
         }
-        text += &match self.children() {
+        let children = self.children();
+        text += &match &children {
             Some(children) => {
                 format!(", and {children}. Serve it read-only (`ro`) or serve a clone (`from=`)")
             }
             None => self.advice_to_keep(former.as_ref(), missing),
         };
+        // The children may still need the state.
+        let former = former.filter(|_| children.is_none());
         Some(text + &self.advice_to_discard(former.as_ref(), missing.is_some()))
     }
 
@@ -157,6 +160,9 @@ impl Image<'_> {
         });
         let forget = is_recorded.then(|| format!("run `lunkeep-target image forget --name --force {image}`"));
         let steps = Vec::from_iter(delete.into_iter().chain(forget)).join(" and ");
+        if steps.is_empty() {
+            return steps;
+        }
         let mut text = format!(". To discard them, which lets fenced initiators write, {steps}");
         let may_be_copy = matches!(self.served, Some((_, Bearer::Copy)));
         if may_be_copy && former.is_some_and(|former| !is_of(&former.identity, &self.file)) {

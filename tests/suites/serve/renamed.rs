@@ -411,7 +411,7 @@ fn snapshot_file_is_not_offered_the_state() {
     run(&folder, "image snapshot --name s a.vhdx").expect_success();
     shell(&folder, "mv a.vhdx b.vhdx");
     let error = refusal(&folder, "a.s.vhdx", &[]);
-    assert!(error.contains("b.vhdx is based on it") && !error.contains("state move"), "{error}");
+    assert!(error.contains("b.vhdx is based on it") && !error.contains(".lunkeep"), "{error}");
 }
 
 #[test]
