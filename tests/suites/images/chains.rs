@@ -318,6 +318,16 @@ fn differencing_vhd_survives_power_cuts() {
     println!("{count} power cuts");
 }
 
+/// The second flush changes only a sector bitmap, which must not become durable before the sector's data.
+#[test]
+fn write_to_allocated_block_of_differencing_vhd_survives_power_cuts() {
+    let (folder, child) = base_and_child(Format::Vhd, 4096, "base.vhd", &TestEnvironment::shared());
+    let script = [0, 2].into_iter().flat_map(|at| [Step::Write { at, count: 1 }, Step::Flush]);
+    let how = Search { syncs: Syncs::Honest, per_stretch: 60, seed: seed("vhd bitmap") };
+    let cuts = search_in(Format::Vhd, &folder.lineage("child.vhd"), &child, &Vec::from_iter(script), how);
+    assert!(cuts.unwrap() > 0);
+}
+
 #[test]
 fn differencing_vhdx_survives_power_cuts() {
     let seed = seed("differencing vhdx");
