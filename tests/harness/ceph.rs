@@ -176,7 +176,10 @@ impl Drop for Pool {
         // Delete the pool only in the shared cluster. A cluster that the test started is removed anyway, and
         // its monitor may be down.
         if self.cluster.cleanup.is_none() {
-            self.script(&["remove", "--pool", &self.name]);
+            let removed = self.script(&["remove", "--pool", &self.name]);
+            if !std::thread::panicking() {
+                removed.expect_success();
+            }
         }
     }
 }
