@@ -31,6 +31,7 @@ mod moves;
 mod place;
 #[cfg(feature = "cli")]
 pub(crate) mod saved;
+pub(crate) mod starts;
 #[cfg(feature = "cli")]
 pub(crate) mod transfer;
 mod verdict;
@@ -269,7 +270,22 @@ impl LunFolder {
         image: &Path,
         access: Access,
     ) -> Result<Option<LunIdentity>, StoreError> {
-        Ok(StatePaths::find(location, image)?.look(&HostFiles, access)?.map(|found| found.identity))
+        Ok(Self::peek_state(location, image, access)?.map(|(_, identity)| identity))
+    }
+
+    /// Like [`LunFolder::peek`], but also returns the directory that holds the identity.
+    pub(crate) fn peek_state(
+        location: &StateLocation,
+        image: &Path,
+        access: Access,
+    ) -> Result<Option<(PathBuf, LunIdentity)>, StoreError> {
+        let found = StatePaths::find(location, image)?.look(&HostFiles, access)?;
+        Ok(found.map(|found| (found.folder, found.identity)))
+    }
+
+    /// Whether the state that was in `folder` has been given to another file.
+    pub(crate) fn is_transferred(folder: &Path) -> bool {
+        folder.join(TRANSFERRED).exists()
     }
 
     /// Whether `image` has never been served writable under its present name.
@@ -580,6 +596,9 @@ impl Settled<'_> {
         let reservations = folder.reservations();
         reservations.allocate();
         folder.registration_flag.initialize(reservations.may_fence());
+        if folder.is_authoritative() {
+            starts::add(&folder.path, folder.start_number());
+        }
         FileClaims::new(folder.files.clone(), &folder.path, folder.identity.naa).start(image, changed);
         Ok(folder)
     }

@@ -20,6 +20,7 @@ use crate::image::advice::shell;
 use crate::image::{Access, Format};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
+use crate::store::lun_folder::starts::has_start;
 use crate::store::{LunFolder, LunIdentity, StateLocation, StoreError};
 
 /// State with registrations that an image has left behind.
@@ -45,16 +46,41 @@ struct Image<'a> {
     state: &'a StateLocation,
     served: Option<(ServedAs, Bearer)>,
     /// The state that it has at its present path.
-    own: Result<Option<LunIdentity>, StoreError>,
+    own: Result<Option<(PathBuf, LunIdentity)>, StoreError>,
 }
 
 /// Checks that `image` may be served writable with the state that it has at its present path.
 pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageError> {
     let Some(file) = image.metadata().ok().filter(Metadata::is_file) else { return Ok(()) };
     let path = real_name(image);
-    let (served, own) = (served_as::read(&path), LunFolder::peek(state, &path, Access::ReadWrite));
+    let (served, own) = (served_as::read(&path), LunFolder::peek_state(state, &path, Access::ReadWrite));
     let Some(text) = (Image { path, file, state, served, own }).refusal() else { return Ok(()) };
     Err(HostFileError::Io { path: image.into(), source: io::Error::other(text) }.into())
+}
+
+/// Refuses to give `image` the state in `from` if that image, or the state's own, shows it to be outdated.
+#[cfg(feature = "cli")]
+pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
+    let Some((folder, identity)) = LunFolder::state_in(from) else { return Ok(()) };
+    let has_newer = |image: &&Path| {
+        served_as::read(image)
+            .is_some_and(|(it, _)| it.has_registrations && is_outdated(&folder, &identity, &it))
+    };
+    let Some(image) = [image, identity.image.as_ref()].into_iter().find(has_newer) else { return Ok(()) };
+    Err(format!(
+        "{} is an outdated copy of the state of {}, and may lack a fence. To use it anyway, first run `{}`",
+        folder.display(),
+        image.display(),
+        forget_command(image)
+    ))
+}
+
+fn is_outdated(folder: &Path, identity: &LunIdentity, served: &ServedAs) -> bool {
+    identity.naa == served.naa && !has_start(folder, identity, served.start)
+}
+
+fn forget_command(image: &Path) -> String {
+    format!("lunkeep-target image forget --name --force {}", shell(&image.to_string_lossy()))
 }
 
 impl Image<'_> {
@@ -63,13 +89,17 @@ impl Image<'_> {
             return Some(error.to_string());
         }
         let (missing, former) = (self.missing_state(), self.former_state());
+        if missing.is_none() && former.is_none() {
+            self.warn_if_discarded();
+        }
         let name = match (&former, missing, &self.own) {
             (Some(former), ..) => Path::new(&former.identity.image),
             (None, Some(_), Err(error)) => return Some(error.to_string()),
             (None, missing, _) => &missing?.path,
         };
         let mut text = format!("it has persistent reservations under the name {}", name.display());
-        if missing.is_some_and(|served| self.own().is_some_and(|own| own.naa == served.naa)) {
+        let has_copy = missing.is_some_and(|served| self.own().is_some_and(|own| own.naa == served.naa));
+        if has_copy {
             text += ", and its present state is an outdated copy";
         }
         let children = self.children();
@@ -79,22 +109,36 @@ impl Image<'_> {
             }
             None => self.advice_to_keep(former.as_ref(), missing),
         };
+        if has_copy {
+            let forget = forget_command(&self.path);
+            return Some(
+                text + &format!(". To use the copy, which lets fenced initiators write, run `{forget}`"),
+            );
+        }
         // The children may still need the state.
         let former = former.filter(|_| children.is_none());
         Some(text + &self.advice_to_discard(former.as_ref(), missing.is_some()))
     }
 
     fn own(&self) -> Option<&LunIdentity> {
-        self.own.as_ref().ok()?.as_ref()
+        Some(&self.own.as_ref().ok()?.as_ref()?.1)
+    }
+
+    fn warn_if_discarded(&self) {
+        if let (Some((served, Bearer::Original)), Ok(None)) = (&self.served, &self.own)
+            && served.has_registrations
+        {
+            tracing::warn!(image = %self.path.display(), "its state is gone, so serving it discards its reservations");
+        }
     }
 
     /// The LUN whose registrations the file records, unless its own state is the newest state of that LUN.
     fn missing_state(&self) -> Option<&ServedAs> {
         let Some((served, Bearer::Original)) = &self.served else { return None };
-        let is_in_order = match self.own() {
-            Some(own) if own.naa == served.naa => own.starts[1] >= served.start,
+        let is_in_order = match &self.own {
+            Ok(Some((folder, own))) if own.naa == served.naa => has_start(folder, own, served.start),
             // Deleting the state of an image that stays in place discards it on purpose.
-            own => served.path == self.path && own.is_none_or(|own| is_of(own, &self.file)),
+            _ => served.path == self.path && self.own().is_none_or(|own| is_of(own, &self.file)),
         };
         (served.has_registrations && !is_in_order).then_some(served)
     }
@@ -103,7 +147,7 @@ impl Image<'_> {
     fn former_state(&self) -> Option<FormerState> {
         let Self { path: image, file, state, .. } = self;
         let own = self.own().map(|own| own.naa);
-        let of_file = |start| FormerState::find(start, |it| is_of(it, file) && own != Some(it.naa));
+        let of_file = |start| self.left_in(start, |it| is_of(it, file) && own != Some(it.naa));
         let recorded =
             self.served.as_ref().filter(|(it, _)| own != Some(it.naa) && is_vacated(&it.path, file));
         let recorded = recorded.and_then(|(ServedAs { naa, path: name, .. }, bearer)| {
@@ -111,16 +155,32 @@ impl Image<'_> {
             let is_own = |it: &LunIdentity| {
                 own != Some(it.naa) && (is_of(it, file) || *bearer == Bearer::Original && it.naa == *naa)
             };
-            let of_file = |start| FormerState::find(start, is_own);
+            let of_file = |start| self.left_in(start, is_own);
+            let of_name = |start| self.left_in(start, |it| it.naa == *naa && Path::new(&it.image) == name);
             let adjacent = StateLocation::BesideImage.folder_of(name);
             // If that directory is gone, it may have moved with the original of which `file` is a copy.
-            FormerState::find(adjacent, |it| it.naa == *naa && Path::new(&it.image) == name)
+            of_name(adjacent)
                 .or_else(|| of_file(state.folder_of(name)))
                 .or_else(|| vacated_states(name, file.ino()).into_iter().find_map(of_file))
+                .or_else(|| vacated_states(image, file.ino()).into_iter().find_map(of_name))
         });
         // Earlier releases, and some file systems, leave no attribute.
         let nearby = || LunFolder::is_new(state, image).then(|| vacated_states(image, file.ino()));
         recorded.or_else(|| nearby()?.into_iter().find_map(of_file))
+    }
+
+    /// The state that `start` leads to, if `is_own` accepts it and no other file has it now.
+    fn left_in(&self, start: PathBuf, is_own: impl Fn(&LunIdentity) -> bool) -> Option<FormerState> {
+        FormerState::find(start, is_own).filter(|FormerState { start, folder, identity }| {
+            let is_outdated = self.served.as_ref().is_some_and(|(served, bearer)| {
+                served.has_registrations
+                    && *bearer == Bearer::Original
+                    && is_outdated(folder, identity, served)
+            });
+            let is_taken =
+                LunFolder::is_transferred(start) || !is_vacated(identity.image.as_ref(), &self.file);
+            !is_outdated && (is_of(identity, &self.file) || !is_taken)
+        })
     }
 
     /// The images that are based on this one. A snapshot keeps the attribute, but must not get the state.
@@ -134,9 +194,18 @@ impl Image<'_> {
 
     fn advice_to_keep(&self, former: Option<&FormerState>, missing: Option<&ServedAs>) -> String {
         let at_old_name = missing.and_then(|served| {
-            let is_newest = |it: &LunIdentity| it.naa == served.naa && it.starts[1] >= served.start;
             let starts = [&StateLocation::BesideImage, self.state].map(|it| it.folder_of(&served.path));
-            starts.into_iter().find_map(|start| FormerState::find(start, is_newest))
+            let renamed = starts.clone().map(|start| {
+                start.with_file_name(format!("old-{}", start.file_name().unwrap_or_default().display()))
+            });
+            let found = starts
+                .into_iter()
+                .chain(renamed)
+                .filter_map(|start| FormerState::find(start, |it| it.naa == served.naa));
+            // `image state move` refuses a pointer to the state of another image.
+            found
+                .map(|it| FormerState { start: it.folder.clone(), ..it })
+                .find(|it| has_start(&it.folder, &it.identity, served.start))
         });
         let command = |from: &Path| move_command(from, &self.path, self.state);
         let Some(found) = former.or(at_old_name.as_ref()) else {
@@ -158,7 +227,7 @@ impl Image<'_> {
             true => format!("delete {}", folder.display()),
             false => format!("delete {} and {}", folder.display(), start.display()),
         });
-        let forget = is_recorded.then(|| format!("run `lunkeep-target image forget --name --force {image}`"));
+        let forget = is_recorded.then(|| format!("run `{}`", forget_command(&self.path)));
         let steps = Vec::from_iter(delete.into_iter().chain(forget)).join(" and ");
         if steps.is_empty() {
             return steps;

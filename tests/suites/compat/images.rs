@@ -128,12 +128,15 @@ fn attribute_names_the_lun_and_path_of_an_image() {
             let fields: Vec<_> = str::from_utf8(&value[..len]).unwrap().splitn(4, ' ').collect();
             format!("{} {}", fields[0], fields[3])
         };
+        let starts = || std::fs::read_to_string(folder.file("disk.raw.lunkeep/starts")).unwrap();
+        let first = starts();
         let (old, here) = (attribute(), folder.path().canonicalize().unwrap());
         let forgotten =
             TODAY.target(["image", "forget", "--name", &folder.name("disk.raw")]).expect_success();
         assert!(forgotten.contains("is forgotten"), "{forgotten}");
         serve(TODAY, &folder, "--disk disk.raw").stop();
         assert_eq!(attribute(), old.replace(&fixture::origin(&folder), here.to_str().unwrap()));
+        assert!(first.len() == 17 && starts().len() == 34 && starts().starts_with(&first), "{}", starts());
     }
 }
 

@@ -381,6 +381,74 @@ fn image_is_refused_after_another_file_has_continued_its_lun() {
 }
 
 #[test]
+fn outdated_state_is_refused_after_it_has_served_another_file() {
+    let folder = Folder::new();
+    shell(&folder, "mkdir d");
+    reserve_disk(&folder, "d/a.vhdx,size=8M", &[]);
+    shell(&folder, "cp -a d backup");
+    serve(&folder, "d/a.vhdx", &[]).stop();
+    shell(&folder, "mv d real; mv backup d");
+    // The steps are random, so the copy needs several to get the higher start number.
+    (0..8).for_each(|_| serve(&folder, "d/a.vhdx", &[]).stop());
+    shell(&folder, "mv real/a.vhdx d");
+    assert!(refusal(&folder, "d/a.vhdx", &[]).contains("outdated copy"));
+    run(&folder, "image convert d/a.vhdx new.raw").expect_success();
+    assert!(
+        run(&folder, "image state move d/a.vhdx.lunkeep new.raw").expect_failure().contains("outdated copy")
+    );
+    shell(&folder, "mv d/a.vhdx d/b.vhdx");
+    assert!(refusal(&folder, "d/b.vhdx", &[]).contains("find the state directory"));
+    assert!(
+        run(&folder, "image state move d/a.vhdx.lunkeep d/b.vhdx").expect_failure().contains("outdated copy")
+    );
+    run(&folder, "image state move real/a.vhdx.lunkeep d/b.vhdx").expect_success();
+    assert_eq!(write_status(&serve(&folder, "d/b.vhdx", &[])), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn files_may_take_turns_under_one_name() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    for command in [
+        "mv a.vhdx first; cp first a.vhdx",
+        ":",
+        ":",
+        "mv a.vhdx second; mv first a.vhdx",
+        "mv second a.vhdx",
+    ] {
+        shell(&folder, command);
+        let target = serve(&folder, "a.vhdx", &[]);
+        assert_eq!(write_status(&target), RESERVATION_CONFLICT, "{command}");
+        target.stop();
+    }
+}
+
+#[test]
+fn image_is_refused_if_renamed_after_its_directory_has_changed_file_systems() {
+    let folder = Folder::new();
+    shell(&folder, "mkdir d");
+    reserve_disk(&folder, "d/a.vhdx,size=8M", &[]);
+    shell(&folder, "cp -a d e; rm -r d; mv e/a.vhdx e/b.vhdx");
+    assert_keeps_fence(&folder, "e/b.vhdx", &[]);
+}
+
+#[test]
+fn old_image_becomes_another_lun_without_touching_the_transferred_state() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    run(&folder, "image convert a.vhdx b.raw").expect_success();
+    run(&folder, "image state move a.vhdx.lunkeep b.raw").expect_success();
+    shell(&folder, "mv a.vhdx c.vhdx");
+    let error = refusal(&folder, "c.vhdx", &[]);
+    assert!(error.contains("takes them from") && !error.contains("delete"), "{error}");
+    shell(&folder, "mv c.vhdx a.vhdx; mv a.vhdx.lunkeep old-a.vhdx.lunkeep");
+    let checked = run(&folder, "serve --check --disk a.vhdx");
+    assert!(checked.stderr.contains("discards its reservations"), "{checked}");
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), 0);
+    assert_eq!(write_status(&serve(&folder, "b.raw", &[])), RESERVATION_CONFLICT);
+}
+
+#[test]
 fn snapshot_through_a_hard_link_does_not_lift_the_refusal() {
     let folder = Folder::new();
     reserve(&folder, &[]);

@@ -79,7 +79,7 @@ pub(super) struct ForgetArgs {
     /// Forget the name under which a copy's original was served, instead of missing children
     #[arg(long, conflicts_with_all = ["backing", "checksums"])]
     name: bool,
-    /// With --name, accept the original too. It loses its reservations, so fenced initiators can write to it
+    /// With --name, accept the original too. It may then be served with missing or outdated reservations
     #[arg(long, requires = "name")]
     force: bool,
     #[command(flatten)]

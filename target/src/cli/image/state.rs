@@ -16,6 +16,7 @@ use crate::gateway::offline::{self, Leftover};
 use crate::image::Access;
 use crate::store::lun_folder::transfer::transfer;
 use crate::store::{LunFolder, StateLocation};
+use crate::volume::renamed;
 
 /// Size limit for an exported state file. It exceeds the largest state plus its metadata area.
 const FILE_LEN_MAX: u64 = 64 << 20;
@@ -138,6 +139,7 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
             let location = state.clone().map_or(StateLocation::BesideImage, StateLocation::Folder);
             // Lock the image itself, to exclude a server that writes it but uses another state directory.
             let locked = HostFile::open(image, Access::ReadOnly).map_err(|e| e.to_string())?;
+            renamed::refuse_outdated(image, from)?;
             let random = getrandom::u64().map_err(|e| e.to_string())?.to_be_bytes();
             let storage = |path: &Path| extent::identify(path).map(|it| (it.base, it.bytes));
             let has_same_data = |old: &Path| storage(old).is_some_and(|old| Some(old) == storage(image));

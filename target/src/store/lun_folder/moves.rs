@@ -13,6 +13,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::place::{Found, StatePaths, aside_of, is_reader_state, is_same};
+use super::starts::STARTS;
 use super::{
     BACKING, IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, PARAMETERS, PORTS, READER, RESTORED, SECTOR_SIZE,
     StateLocation, TARGET, TRANSFERRED, lock, make_folder, reservations,
@@ -239,6 +240,7 @@ impl StatePaths<'_> {
             PORTS,
             RESTORED,
             SECTOR_SIZE,
+            STARTS,
             TARGET,
         ]
         .map(|name| self.folder.join(name));

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use super::verdict::{Finding, Owner, Verdict, decide};
-use super::{IDENTITY, MOVED, READER, StateLocation, TRANSFERRED};
+use super::{IDENTITY, LunFolder, MOVED, READER, StateLocation};
 use crate::image::Access;
 use crate::store::error::StoreError;
 use crate::store::files::{Files, can_make_files_in};
@@ -232,7 +232,7 @@ impl<'a> StatePaths<'a> {
     fn owner(&self, files: &impl Files, lookup: &Lookup, found: &LunIdentity) -> Result<Owner, StoreError> {
         let (served, is_readers) = (Path::new(&found.image), is_reader_state(files, &lookup.folder)?);
         // After a transfer the old image is outdated, even while the new one is absent.
-        let is_transferred = || !self.is_file_of(found) && lookup.start.join(TRANSFERRED).exists();
+        let is_transferred = || !self.is_file_of(found) && LunFolder::is_transferred(&lookup.start);
         Ok(if served != self.image && is_transferred() {
             Owner::Original
         } else if !is_readers && !self.is_file_of(found) && lost_adjacent_folder(files, &self.image)? {

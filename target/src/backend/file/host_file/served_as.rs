@@ -24,7 +24,7 @@ const VALUE_LEN_MAX: usize = 80 + 4096;
 /// The LUN as which an image was last served.
 pub(crate) struct ServedAs {
     pub(crate) naa: Naa,
-    /// The start number of the LUN's state. A copy of the state with a lower number is out of date.
+    /// The start number of the LUN's state. A copy of the state that has not had it is out of date.
     pub(crate) start: u64,
     pub(crate) has_registrations: bool,
     pub(crate) path: PathBuf,

@@ -1,0 +1,29 @@
+//! The file `starts`, which lists the start numbers that a LUN's state has had, one on each line.
+//!
+//! An image records the number of its last start. A copy of the state from before that start never has the
+//! number, however often it is started with other files.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::Path;
+
+use crate::store::identity::LunIdentity;
+
+pub(super) const STARTS: &str = "starts";
+
+/// Adds `number` to the list in `folder`. This may fail or be lost in a power cut, because the identity
+/// holds the two latest numbers too.
+pub(super) fn add(folder: &Path, number: u64) {
+    let file = File::options().append(true).create(true).open(folder.join(STARTS));
+    drop(file.and_then(|mut file| file.write_all(format!("{number:016x}\n").as_bytes())));
+}
+
+/// Whether the state `identity` in `folder` has had the start `number`.
+pub(crate) fn has_start(folder: &Path, identity: &LunIdentity, number: u64) -> bool {
+    let is_listed = || {
+        let list = fs::read(folder.join(STARTS)).unwrap_or_default();
+        String::from_utf8_lossy(&list).contains(&format!("{number:016x}\n"))
+    };
+    // Compare the numbers too, because a copy made with `cp -al` shares the list.
+    identity.starts[1] >= number && (identity.starts.contains(&number) || is_listed())
+}
