@@ -51,7 +51,8 @@ const MOVED: &str = "moved.json";
 const READER: &str = "reader";
 /// Marker file in a state directory that `backup restore` created with the original LUN's identity.
 const RESTORED: &str = "restored";
-/// Marker file beside a `moved.json`, if the state was given to another file and must not return by itself.
+/// Marker file beside a `moved.json`, if the state was given to another name. Only the same file may take it
+/// back by itself.
 const TRANSFERRED: &str = "transferred";
 /// Subdirectory of the directory that [`StateLocation::Folder`] names.
 const LUNS: &str = "luns";
@@ -283,7 +284,7 @@ impl LunFolder {
         Ok(found.map(|found| (found.folder, found.identity)))
     }
 
-    /// Whether the state that was in `folder` has been given to another file.
+    /// Whether the state that was in `folder` has been given to another name.
     pub(crate) fn is_transferred(folder: &Path) -> bool {
         folder.join(TRANSFERRED).exists()
     }
@@ -316,7 +317,8 @@ impl LunFolder {
             // Skip a state directory that belongs to an existing image at another path.
             let is_left = served == image || is_own && !served.exists();
             if is_left && lookup.folder != beside {
-                return Ok(Some(lookup.folder));
+                // State that was given to another name is not this image's to set aside.
+                return Ok(Some(if Self::is_transferred(&place) { place } else { lookup.folder }));
             }
         }
         Ok(None)

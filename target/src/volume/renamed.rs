@@ -68,7 +68,7 @@ pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
     };
     let Some(image) = [image, identity.image.as_ref()].into_iter().find(has_newer) else { return Ok(()) };
     Err(format!(
-        "{} is an outdated copy of the state of {}, and may lack a fence. To use it anyway, first run `{}`",
+        "{} is out of date: {} has been served with a newer copy, which may have a fence. To use it anyway, first run `{}`",
         folder.display(),
         image.display(),
         forget_command(image)
@@ -85,8 +85,20 @@ fn forget_command(image: &Path) -> String {
 
 impl Image<'_> {
     fn refusal(&self) -> Option<String> {
-        if let Err(error @ StoreError::Copied { .. }) = &self.own {
-            return Some(error.to_string());
+        if let Err(error @ StoreError::Copied { folder, aside, original, .. }) = &self.own {
+            let Some((state, _)) = LunFolder::state_in(folder).filter(|_| LunFolder::is_transferred(folder))
+            else {
+                return Some(error.to_string());
+            };
+            return Some(format!(
+                "its identity and reservations were moved to {}, whose data may be newer. Serve that image, and repeat \
+                 `image state move` if it has failed. To serve this one as another disk, rename {} to {}. To move \
+                 them back, run `{}`",
+                original.display(),
+                folder.display(),
+                aside.display(),
+                move_command(&state, &self.path, self.state)
+            ));
         }
         let (missing, former) = (self.missing_state(), self.former_state());
         if missing.is_none() && former.is_none() {
@@ -214,7 +226,9 @@ impl Image<'_> {
         };
         let mut text = format!(". To keep them, run `{}`", command(&found.start));
         if !is_vacated(found.identity.image.as_ref(), &self.file) {
-            text += &format!(", which takes them from the file that is now {}", found.identity.image);
+            let holder = &found.identity.image;
+            text +=
+                &format!(", which takes them from the file that is now {holder}, whose data may be newer");
         } else if LunFolder::registered_in(&self.state.folder_of(&self.path)).is_some() {
             text += ", which replaces the reservations under its present name";
         }

@@ -19,11 +19,14 @@ pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
     let start = real_name(image);
     let mut ring = vec![start.clone()];
     while let Some(next) = ring.last().and_then(|name| renamed_from(name, state)) {
-        if next == start {
+        // After `image state move`, the old name has no state of its own that would close the ring.
+        let is_old_name =
+            ring.len() == 1 && LunFolder::is_transferred(&StateLocation::BesideImage.folder_of(&next));
+        if next == start || is_old_name {
             let source = io::Error::other(format!(
                 "has swapped names with {}, and would be served with the identity of another disk. Rename the \
                  images back, or rename their .lunkeep directories in the same way",
-                ring.last().unwrap_or(&next).display()
+                ring.last().filter(|_| !is_old_name).unwrap_or(&next).display()
             ));
             return Err(HostFileError::Io { path: image.into(), source }.into());
         }

@@ -394,12 +394,12 @@ fn outdated_state_is_refused_after_it_has_served_another_file() {
     assert!(refusal(&folder, "d/a.vhdx", &[]).contains("outdated copy"));
     run(&folder, "image convert d/a.vhdx new.raw").expect_success();
     assert!(
-        run(&folder, "image state move d/a.vhdx.lunkeep new.raw").expect_failure().contains("outdated copy")
+        run(&folder, "image state move d/a.vhdx.lunkeep new.raw").expect_failure().contains("out of date")
     );
     shell(&folder, "mv d/a.vhdx d/b.vhdx");
     assert!(refusal(&folder, "d/b.vhdx", &[]).contains("find the state directory"));
     assert!(
-        run(&folder, "image state move d/a.vhdx.lunkeep d/b.vhdx").expect_failure().contains("outdated copy")
+        run(&folder, "image state move d/a.vhdx.lunkeep d/b.vhdx").expect_failure().contains("out of date")
     );
     run(&folder, "image state move real/a.vhdx.lunkeep d/b.vhdx").expect_success();
     assert_eq!(write_status(&serve(&folder, "d/b.vhdx", &[])), RESERVATION_CONFLICT);
@@ -498,12 +498,68 @@ fn old_image_does_not_take_its_state_back_while_the_new_one_is_absent() {
         for command in [":", "mv b.raw absent"] {
             shell(&folder, command);
             let error = refusal(&folder, "a.vhdx", flags);
-            assert!(error.contains("holds the identity of") && !error.contains("To keep"), "{error}");
+            assert!(error.contains("were moved to") && !error.contains("delete"), "{error}");
         }
-        move_state("b.raw.lunkeep", "a.vhdx");
+        let error = refusal(&folder, "a.vhdx", flags);
+        let back = error.split('`').find_map(|part| part.strip_prefix("lunkeep-target ")).unwrap();
+        PROGRAMS.target(back.split(' ')).expect_success();
         // Another file system gives the image a new inode, which must not count as the transfer.
         shell(&folder, "cp -a a.vhdx c.vhdx; rm a.vhdx; mv a.vhdx.lunkeep c.vhdx.lunkeep");
         assert_eq!(write_status(&serve(&folder, "c.vhdx", flags)), RESERVATION_CONFLICT);
+    }
+}
+
+#[test]
+fn other_file_under_a_former_name_does_not_take_the_state() {
+    for (command, served) in [("mv", "b.vhdx"), ("ln", "b.vhdx"), ("ln", "a.vhdx")] {
+        let folder = Folder::new();
+        reserve(&folder, &[]);
+        shell(&folder, &format!("cp a.vhdx stale; {command} a.vhdx b.vhdx"));
+        run(&folder, "image state move a.vhdx.lunkeep b.vhdx").expect_success();
+        serve(&folder, served, &[]).stop();
+        let former = if served == "a.vhdx" { "b.vhdx" } else { "a.vhdx" };
+        shell(&folder, &format!("mv stale {former}; mv {served} absent"));
+        assert!(refusal(&folder, former, &[]).contains("were moved to"), "{command} {served}");
+    }
+}
+
+#[test]
+fn hard_link_does_not_take_the_state_from_a_clone_that_was_detached() {
+    let folder = Folder::new();
+    run(&folder, "image create --size 8M golden.vhdx").expect_success();
+    reserve_disk(&folder, &format!("a.vhdx,from={}", folder.name("golden.vhdx")), &[]);
+    shell(&folder, "ln a.vhdx b.vhdx");
+    run(&folder, "image state move a.vhdx.lunkeep b.vhdx").expect_success();
+    let target = serve(&folder, "b.vhdx", &[]);
+    ctl(&target, &["lun", "detach", "0"]);
+    target.stop();
+    shell(&folder, "mv b.vhdx absent");
+    assert!(refusal(&folder, "a.vhdx", &[]).contains("were moved to"));
+    shell(&folder, "rm a.vhdx");
+    let error = refusal(&folder, "a.vhdx,size=8M", &[]);
+    assert!(error.contains("old-a.vhdx.lunkeep") && !error.contains("b.vhdx"), "{error}");
+}
+
+#[test]
+fn old_and_new_image_are_refused_if_they_swap_names() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    run(&folder, "image convert a.vhdx b.vhdx").expect_success();
+    run(&folder, "image state move a.vhdx.lunkeep b.vhdx").expect_success();
+    shell(&folder, "mv a.vhdx swap; mv b.vhdx a.vhdx; mv swap b.vhdx");
+    assert!(refusal(&folder, "b.vhdx", &[]).contains("has swapped names"));
+}
+
+#[test]
+fn outdated_copy_of_the_state_is_not_moved_if_the_newer_one_is_present() {
+    for image in ["a.vhdx", "b.vhdx"] {
+        let folder = Folder::new();
+        serve(&folder, "a.vhdx,size=8M", &[]).stop();
+        shell(&folder, "cp -a a.vhdx.lunkeep copy");
+        reserve(&folder, &[]);
+        shell(&folder, &format!("cp a.vhdx plain; rm a.vhdx; mv plain {image}"));
+        let error = run(&folder, &format!("image state move copy {image}")).expect_failure();
+        assert!(error.contains("outdated copy of"), "{error}");
     }
 }
 

@@ -142,7 +142,10 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
             renamed::refuse_outdated(image, from)?;
             let random = getrandom::u64().map_err(|e| e.to_string())?.to_be_bytes();
             let storage = |path: &Path| extent::identify(path).map(|it| (it.base, it.bytes));
-            let has_same_data = |old: &Path| storage(old).is_some_and(|old| Some(old) == storage(image));
+            let has_same_data = |old: &Path| {
+                old.is_file() != image.is_file()
+                    && storage(old).is_some_and(|old| Some(old) == storage(image))
+            };
             let kept =
                 transfer(from, (image, &location), has_same_data, random).map_err(|e| e.to_string())?;
             if let Ok(Some(moved)) = LunFolder::peek(&location, image, Access::ReadWrite) {

@@ -105,8 +105,9 @@ impl StatePaths<'_> {
         random: [u8; 8],
     ) -> Result<(), StoreError> {
         let is_beside = is_same(&StateLocation::BesideImage.folder_of(&self.image), &self.folder);
-        // Without a pointer to hold the start number, only the image's attribute has it.
-        let advanced = (access == Access::ReadWrite && is_beside).then(|| advance(identity.clone(), random));
+        // Where there is a pointer, writing it advances the start number.
+        let advanced = (access == Access::ReadWrite && (is_beside || !self.is_file))
+            .then(|| advance(identity.clone(), random));
         match write(files, &self.folder, advanced.as_ref().unwrap_or(identity)) {
             Err(error) if error.is_full() && advanced.is_some() => write(files, &self.folder, identity)?,
             written => written?,
@@ -210,6 +211,9 @@ impl StatePaths<'_> {
         // The old directory may belong to another hard link of the image, which must still find the state.
         // Go by its name, because an interrupted move has already changed the path in its identity.
         let is_of_link = found.folder.with_extension("").is_file();
+        if is_of_link && is_same(&found.folder.with_extension(""), &self.image) {
+            mark(files, &found.folder, TRANSFERRED)?;
+        }
         let drop_pointer = self.write_adjacent_pointer(files, &new.identity, random)?
             && !is_same(&beside, &found.folder)
             && !is_of_link;

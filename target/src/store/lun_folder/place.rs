@@ -20,11 +20,11 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use super::verdict::{Finding, Owner, Verdict, decide};
-use super::{IDENTITY, LunFolder, MOVED, READER, StateLocation};
+use super::{IDENTITY, IMAGE, LunFolder, MOVED, READER, StateLocation};
 use crate::image::Access;
 use crate::store::error::StoreError;
 use crate::store::files::{Files, can_make_files_in};
-use crate::store::identity::{LunIdentity, Moved, Naa};
+use crate::store::identity::{LunIdentity, Moved, Naa, ServedImage};
 use crate::store::record;
 
 /// Maximum length of a chain of `moved.json` pointers.
@@ -232,8 +232,13 @@ impl<'a> StatePaths<'a> {
     fn owner(&self, files: &impl Files, lookup: &Lookup, found: &LunIdentity) -> Result<Owner, StoreError> {
         let (served, is_readers) = (Path::new(&found.image), is_reader_state(files, &lookup.folder)?);
         // After a transfer the old image is outdated, even while the new one is absent.
-        let is_transferred = || !self.is_file_of(found) && LunFolder::is_transferred(&lookup.start);
-        Ok(if served != self.image && is_transferred() {
+        let is_transferred = served != self.image && LunFolder::is_transferred(&lookup.start);
+        // A snapshot or a detach replaces the file while it is served, and updates only `image.json`.
+        let is_replaced = || {
+            let last = record::load::<ServedImage>(files, &lookup.folder.join(IMAGE));
+            last.is_ok_and(|last| last.is_some_and(|last| last.inode != self.inode))
+        };
+        Ok(if is_transferred && (!self.is_file_of(found) || is_replaced()) {
             Owner::Original
         } else if !is_readers && !self.is_file_of(found) && lost_adjacent_folder(files, &self.image)? {
             Owner::Predecessor

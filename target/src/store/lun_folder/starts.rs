@@ -24,6 +24,27 @@ pub(crate) fn has_start(folder: &Path, identity: &LunIdentity, number: u64) -> b
         let list = fs::read(folder.join(STARTS)).unwrap_or_default();
         String::from_utf8_lossy(&list).contains(&format!("{number:016x}\n"))
     };
-    // Compare the numbers too, because a copy made with `cp -al` shares the list.
-    identity.starts[1] >= number && (identity.starts.contains(&number) || is_listed())
+    // Every state begins with 0. Compare the numbers too, because a copy made with `cp -al` shares the list.
+    identity.starts[1] >= number && (number == 0 || identity.starts.contains(&number) || is_listed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::image::Access;
+    use crate::store::{LunFolder, StateLocation};
+
+    #[test]
+    fn each_start_of_a_device_has_a_new_number_that_the_state_remembers() {
+        let folder = tempfile::tempdir().unwrap();
+        let state = StateLocation::Folder(folder.path().into());
+        let start = |random| {
+            let settled = LunFolder::settle(&state, "/dev/null".as_ref(), Access::ReadWrite, [random; 8]);
+            LunFolder::state_in(settled.unwrap().begin().unwrap().path()).unwrap()
+        };
+        let [(_, first), _, _, (path, last)] = [1, 2, 3, 4].map(start);
+        assert!(has_start(&path, &last, first.starts[1]));
+        assert!(!has_start(&path, &last, first.starts[1] + 1));
+        assert!(!has_start(&path, &first, last.starts[1]));
+    }
 }

@@ -8,12 +8,13 @@ use rustix::process::geteuid;
 
 use super::moves::{mark, save_pointer, write};
 use super::place::{Found, StatePaths, aside_of, follow, is_same};
+use super::starts::has_start;
 use super::{BACKING, LOCK, LunFolder, StateLocation, TRANSFERRED, lock, make_folder};
 use crate::image::Access;
 use crate::store::backing::BackingFiles;
 use crate::store::error::StoreError;
 use crate::store::files::{Files as _, HostFiles};
-use crate::store::identity::Naa;
+use crate::store::identity::{LunIdentity, Naa};
 use crate::store::record;
 
 /// The path to which the state directory `folder` of LUN `naa` is renamed, to make room for another LUN's
@@ -67,7 +68,7 @@ fn source(from: &Path, place: &StatePaths<'_>) -> Result<Found, StoreError> {
 ///
 /// Any state directories that `image` already has are renamed, never deleted, since they may belong to a
 /// third disk. Returns their new names. `has_same_data` tells whether the old image, whose path it is given,
-/// stays up to date with `image`, as a file does with its loop device.
+/// is another kind of file with the data of `image`, as a loop device is.
 pub(crate) fn transfer(
     from: &Path,
     (image, location): (&Path, &StateLocation),
@@ -85,6 +86,18 @@ pub(crate) fn transfer(
     let (old_adjacent, new_adjacent) = (adjacent(&identity.image), adjacent(&place.image));
     let leads_to_state =
         |start: &Path| LunFolder::state_in(start).is_some_and(|(at, _)| is_same(&at, &folder));
+
+    let is_newer = |(at, other): &(PathBuf, LunIdentity)| {
+        let start = identity.starts[1];
+        other.naa == identity.naa && other.starts[1] > start && has_start(at, other, start)
+    };
+    let others = [&new_adjacent, &place.folder, &old_adjacent].map(|start| LunFolder::state_in(start));
+    let newer =
+        others.into_iter().flatten().filter(is_newer).find_map(|(at, _)| LunFolder::registered_in(&at));
+    if let Some(newer) = newer {
+        let reason = format!("it is an outdated copy of {}, and may lack a fence", newer.display());
+        return Err(refusal(from, reason));
+    }
 
     let mut occupied = vec![new_adjacent.clone(), place.folder.clone()];
     occupied.dedup();
@@ -111,7 +124,7 @@ pub(crate) fn transfer(
     let mut vacated = vec![folder.clone(), old_adjacent];
     vacated.retain(|old| leads_to_state(old) && !is_same(old, &place.folder) && !is_same(old, &new_adjacent));
 
-    if !place.is_file_of(&identity) && !has_same_data(identity.image.as_ref()) {
+    if !has_same_data(identity.image.as_ref()) {
         vacated.iter().try_for_each(|old| mark(files, old, TRANSFERRED))?;
     }
     for (to, other) in &renames {
