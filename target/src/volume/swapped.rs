@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::images::ImageError;
 use crate::backend::file::HostFileError;
+use crate::backend::file::host_file::served_as::{self, Bearer};
 use crate::image::Access;
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
@@ -19,9 +20,7 @@ pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
     let start = real_name(image);
     let mut ring = vec![start.clone()];
     while let Some(next) = ring.last().and_then(|name| renamed_from(name, state)) {
-        // After `image state move`, the old name has no state of its own that would close the ring.
-        let is_old_name =
-            ring.len() == 1 && LunFolder::is_transferred(&StateLocation::BesideImage.folder_of(&next));
+        let is_old_name = ring.len() == 1 && is_former_name(&next, &start);
         if next == start || is_old_name {
             let source = io::Error::other(format!(
                 "has swapped names with {}, and would be served with the identity of another disk. Rename the \
@@ -36,6 +35,17 @@ pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
         ring.push(next);
     }
     Ok(())
+}
+
+/// Whether `image state move` has moved the state of `former`, which therefore cannot close a ring, and the
+/// file at `name` is not the one that has been served there since.
+fn is_former_name(former: &Path, name: &Path) -> bool {
+    let was_served_as_name = |file| {
+        served_as::read(file).is_some_and(|(it, bearer)| bearer == Bearer::Original && it.path == name)
+    };
+    LunFolder::is_transferred(&StateLocation::BesideImage.folder_of(former))
+        && was_served_as_name(former)
+        && !was_served_as_name(name)
 }
 
 /// If another file has taken the path `name`, returns the new path of the file that was last served as

@@ -535,9 +535,11 @@ fn hard_link_does_not_take_the_state_from_a_clone_that_was_detached() {
     target.stop();
     shell(&folder, "mv b.vhdx absent");
     assert!(refusal(&folder, "a.vhdx", &[]).contains("were moved to"));
-    shell(&folder, "rm a.vhdx");
+    shell(&folder, "mv a.vhdx link");
     let error = refusal(&folder, "a.vhdx,size=8M", &[]);
     assert!(error.contains("old-a.vhdx.lunkeep") && !error.contains("b.vhdx"), "{error}");
+    shell(&folder, "mv absent b.vhdx; mv link a.vhdx");
+    assert_eq!(write_status(&serve(&folder, "b.vhdx", &[])), RESERVATION_CONFLICT);
 }
 
 #[test]
