@@ -93,7 +93,11 @@ impl Lab {
             if *self.seen.entry(number).or_insert_with(|| identity.clone()) != identity {
                 return Err(format!("LUN {number} is another disk"));
             }
-            contents.insert(image, self.peer.read_blocks(number, 0, BLOCKS, 512).data);
+            let read = self.peer.read_blocks(number, 0, BLOCKS, 512);
+            if read.status != 0 {
+                return Err(format!("{image} cannot be read: {read:?}"));
+            }
+            contents.insert(image, read.data);
         }
         for entry in
             [self.root.clone(), self.root.join("sub")].iter().flat_map(|folder| fs::read_dir(folder).unwrap())
@@ -191,15 +195,18 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
         let words: Vec<_> =
             line.split_whitespace().map(|word| word.replace('@', &format!("{root}/"))).collect();
         let words: Vec<_> = words.iter().map(String::as_str).collect();
-        let is_done = match words[0] {
-            "#" => true,
-            "image" => PROGRAMS.target([&words[..], &["--parent-dir", root]].concat()).success(),
-            _ => try_ctl(&lab.target, &words).success(),
+        let outcome = match words[0] {
+            "#" => None,
+            "image" => Some(PROGRAMS.target([&words[..], &["--parent-dir", root]].concat())),
+            _ => Some(try_ctl(&lab.target, &words)),
         };
+        let error = outcome.filter(|outcome| !outcome.success()).map(|outcome| outcome.stderr);
+        let (is_done, error) = (error.is_none(), error.unwrap_or_default());
         history.extend(is_done.then(|| line.clone()));
         done += u32::from(is_done);
-        let failed =
-            |what: String| format!("seed {seed}, {format}: {what} after `{line}`\n{}", history.join("\n"));
+        let failed = |what: String| {
+            format!("seed {seed}, {format}: {what} after `{line}`\n{error}{}", history.join("\n"))
+        };
         let after = lab.contents(format).map_err(failed)?;
         let mut kept = before.iter().filter(|(image, _)| !(is_done && named.contains(image)));
         if let Some((image, _)) = kept.find(|(image, content)| after.get(*image) != Some(content)) {
