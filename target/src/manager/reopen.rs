@@ -15,12 +15,11 @@ use super::refusal::ApiError;
 use super::state::Manager;
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::device::MediumChange;
-use crate::device::reservation::Record;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
-use crate::store::{LunFolder, Naa, StateLocation};
+use crate::store::{LunFolder, StateLocation};
 use crate::volume::child::refuse_changed_parent;
 use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
@@ -214,11 +213,9 @@ fn plan(
 /// Refuses a new file at `path` that a restart would serve with other reservations than those of `lun`.
 fn refuse_other_state(lun: &PreparedLun, path: &Path, state: &StateLocation) -> Result<(), ReopenError> {
     let real = real_name(path);
-    let is_registered =
-        |(naa, record): (Naa, Record)| naa != lun.naa && (record.lost || !record.registrations.is_empty());
-    if path.is_symlink()
-        || LunFolder::peek_reservations(state, &real).ok().flatten().is_some_and(is_registered)
-    {
+    let other = LunFolder::peek_state(state, &real, Access::ReadWrite).ok().flatten();
+    let other = other.filter(|(_, identity)| identity.naa != lun.naa);
+    if path.is_symlink() || other.is_some_and(|(folder, _)| LunFolder::registered_in(&folder).is_some()) {
         return Err(ReopenError::OtherState(path.into(), state.folder_of(&real)));
     }
     Ok(())

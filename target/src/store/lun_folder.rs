@@ -51,8 +51,8 @@ const MOVED: &str = "moved.json";
 const READER: &str = "reader";
 /// Marker file in a state directory that `backup restore` created with the original LUN's identity.
 const RESTORED: &str = "restored";
-/// Marker file beside a `moved.json`, if the state was given to another name. Only the same file may take it
-/// back by itself.
+/// Marker file beside a `moved.json`: the state has moved to another image path. The server moves it back
+/// automatically only for the same inode.
 const TRANSFERRED: &str = "transferred";
 /// Subdirectory of the directory that [`StateLocation::Folder`] names.
 const LUNS: &str = "luns";
@@ -317,7 +317,7 @@ impl LunFolder {
             // Skip a state directory that belongs to an existing image at another path.
             let is_left = served == image || is_own && !served.exists();
             if is_left && lookup.folder != beside {
-                // State that was given to another name is not this image's to set aside.
+                // Name only the pointer's directory, because another image uses the state.
                 return Ok(Some(if Self::is_transferred(&place) { place } else { lookup.folder }));
             }
         }

@@ -567,9 +567,9 @@ fn outdated_copy_of_the_state_is_not_moved_if_the_newer_one_is_present() {
 
 #[test]
 fn forced_reopen_refuses_an_image_that_brings_its_own_state() {
-    for command in
-        ["ln -sf a.vhdx b.vhdx", "mv b.vhdx.lunkeep old; mv a.vhdx b.vhdx; mv a.vhdx.lunkeep b.vhdx.lunkeep"]
-    {
+    let moved = "mv b.vhdx.lunkeep old; mv a.vhdx b.vhdx; mv a.vhdx.lunkeep b.vhdx.lunkeep";
+    let damaged = format!("{moved}; echo junk > b.vhdx.lunkeep/reservations.json");
+    for command in ["ln -sf a.vhdx b.vhdx", moved, &damaged] {
         let folder = Folder::new();
         reserve(&folder, &[]);
         let target = serve(&folder, "b.vhdx,size=8M", &["--control", &folder.name("control")]);

@@ -67,8 +67,10 @@ fn source(from: &Path, place: &StatePaths<'_>) -> Result<Found, StoreError> {
 /// Moves the state in the directory `from` to `image`. An interrupted transfer can be repeated.
 ///
 /// Any state directories that `image` already has are renamed, never deleted, since they may belong to a
-/// third disk. Returns their new names. `has_same_data` tells whether the old image, whose path it is given,
-/// is another kind of file with the data of `image`, as a loop device is.
+/// third disk. Returns their new names.
+///
+/// `has_same_data` receives the old image's path. It returns true if one of the two images is a loop device and
+/// the other is its backing file.
 pub(crate) fn transfer(
     from: &Path,
     (image, location): (&Path, &StateLocation),
