@@ -67,6 +67,10 @@ struct State {
     cache_id: Option<NonZeroU128>,
     /// Number of operations in progress.
     users: usize,
+    /// How many of them may change the disk's files.
+    writers: usize,
+    /// Number of such operations and of swaps that have ended.
+    changes: u64,
     /// A disk swap is in progress, or is waiting for I/O to drain.
     exchanging: bool,
 }
@@ -75,6 +79,7 @@ struct State {
 struct IoGuard<'a> {
     medium: &'a SwappableDisk,
     disk: Option<Arc<dyn Disk>>,
+    writes: bool,
 }
 
 impl Drop for IoGuard<'_> {
@@ -84,6 +89,8 @@ impl Drop for IoGuard<'_> {
         self.disk = None;
         let mut state = self.medium.lock();
         state.users -= 1;
+        state.writers -= usize::from(self.writes);
+        state.changes += u64::from(self.writes);
         if state.users == 0 && state.exchanging {
             self.medium.changed.notify_all();
         }
@@ -115,6 +122,8 @@ impl SwappableDisk {
             discard_zeroes,
             cache_id: None,
             users: 0,
+            writers: 0,
+            changes: 0,
             exchanging: false,
         };
         Self {
@@ -163,17 +172,27 @@ impl SwappableDisk {
         self.with_nbd(|backend| submit(backend).counted_in(&self.submitted))
     }
 
+    /// A counter of writes, flushes and swaps, or `None` while any is in progress. It does not cover mapped
+    /// extents, or requests that go directly to an NBD export.
+    #[cfg(feature = "cli")]
+    pub(crate) fn write_version(&self) -> Option<u64> {
+        let state = self.lock();
+        (state.writers == 0 && !state.exchanging).then_some(state.changes)
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn enter(&self) -> IoGuard<'_> {
+    fn enter(&self, access: Access) -> IoGuard<'_> {
         let mut state = self.lock();
         while state.exchanging {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         state.users += 1;
-        IoGuard { medium: self, disk: state.disk.clone() }
+        let writes = access == Access::ReadWrite;
+        state.writers += usize::from(writes);
+        IoGuard { medium: self, disk: state.disk.clone(), writes }
     }
 
     fn try_enter(&self) -> Option<IoGuard<'_>> {
@@ -182,7 +201,7 @@ impl SwappableDisk {
             return None;
         }
         state.users += 1;
-        Some(IoGuard { medium: self, disk: state.disk.clone() })
+        Some(IoGuard { medium: self, disk: state.disk.clone(), writes: false })
     }
 
     /// Waits until the disk is idle and passes it to `work`, which returns the disk to serve from then on.
@@ -252,7 +271,9 @@ impl SwappableDisk {
 
     /// Resumes the waiting operations.
     fn resume(&self) {
-        self.lock().exchanging = false;
+        let mut state = self.lock();
+        state.exchanging = false;
+        state.changes += 1;
         self.changed.notify_all();
     }
 
@@ -316,7 +337,7 @@ impl Disk for SwappableDisk {
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
-        self.enter().disk()?.read_at(buf, offset)
+        self.enter(Access::ReadOnly).disk()?.read_at(buf, offset)
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
@@ -361,15 +382,15 @@ impl Disk for SwappableDisk {
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
-        self.enter().disk()?.write_at(bufs, offset)
+        self.enter(Access::ReadWrite).disk()?.write_at(bufs, offset)
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
-        self.enter().disk()?.write_zeroes(offset, len, may_deallocate)
+        self.enter(Access::ReadWrite).disk()?.write_zeroes(offset, len, may_deallocate)
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<(), DiskError> {
-        self.enter().disk()?.discard(offset, len)
+        self.enter(Access::ReadWrite).disk()?.discard(offset, len)
     }
 
     fn discard_zeroes(&self) -> bool {
@@ -377,11 +398,11 @@ impl Disk for SwappableDisk {
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        self.enter().disk()?.flush()
+        self.enter(Access::ReadWrite).disk()?.flush()
     }
 
     fn is_volatile(&self) -> bool {
-        self.enter().disk().is_ok_and(|disk| disk.is_volatile())
+        self.enter(Access::ReadOnly).disk().is_ok_and(|disk| disk.is_volatile())
     }
 
     fn cache_id(&self) -> Option<NonZeroU128> {
@@ -390,21 +411,21 @@ impl Disk for SwappableDisk {
     }
 
     fn reset_cache_id(&self) {
-        if let Ok(disk) = self.enter().disk() {
+        if let Ok(disk) = self.enter(Access::ReadOnly).disk() {
             disk.reset_cache_id();
         }
     }
 
     fn block_status(&self, offset: u64, len: u64) -> Result<(BlockStatus, u64), DiskError> {
-        self.enter().disk()?.block_status(offset, len)
+        self.enter(Access::ReadOnly).disk()?.block_status(offset, len)
     }
 
     fn holds(&self, offset: u64, len: u64) -> Result<(bool, u64), DiskError> {
-        self.enter().disk()?.holds(offset, len)
+        self.enter(Access::ReadOnly).disk()?.holds(offset, len)
     }
 
     fn vhd_layer(&self) -> Option<Arc<VhdLayer>> {
-        self.enter().disk().ok()?.vhd_layer()
+        self.enter(Access::ReadOnly).disk().ok()?.vhd_layer()
     }
 
     fn chain_depth(&self) -> usize {

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::thread::{self};
 use std::time::{Duration, Instant};
 
-use self::file::{Role, Watch};
+use self::file::{Role, Watch, Writer};
 use self::volume::Volumes;
 use super::changes;
 use super::model::ForceLun;
@@ -180,12 +180,11 @@ impl Manager {
     /// Creates a `Watch` for each of a LUN's open files: the image, then its parents, then its extent files.
     fn watch(&self, lun: &PreparedLun, health: &Arc<Health>) -> Vec<Arc<Watch>> {
         let (geometry, depth) = (lun.disk.geometry(), lun.disk.chain_depth());
+        let writer =
+            (!geometry.read_only).then(|| Writer { health: health.clone(), disk: Arc::downgrade(&lun.disk) });
         let image = lun.image();
-        let role = Role::Image {
-            size: geometry.size,
-            is_raw: image.format == Format::Raw,
-            writer: (!geometry.read_only).then(|| health.clone()),
-        };
+        let role =
+            Role::Image { size: geometry.size, is_raw: image.format == Format::Raw, writer: writer.clone() };
         let own = image.file.as_ref().and_then(|file| Watch::new(file, &image.spec.path, role));
         let format = image.format.known();
         drop(image);
@@ -194,10 +193,9 @@ impl Manager {
             Watch::new(&parent, parent.path(), Role::Parent)
         };
         let extents = lun.extents();
-        let extents = extents.iter().filter_map(|file| {
-            let writer = (!geometry.read_only).then(|| health.clone());
-            Watch::new(file, file.path(), Role::Extent { writer })
-        });
+        let extents = extents
+            .iter()
+            .filter_map(|file| Watch::new(file, file.path(), Role::Extent { writer: writer.clone() }));
         let mut files: Vec<_> = std::iter::successors(own, parent_of).take(depth).chain(extents).collect();
         if format == Some(Format::Qcow2) {
             files

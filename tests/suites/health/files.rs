@@ -3,6 +3,9 @@
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
+use lunkeep_tests::foreign;
+use lunkeep_tests::process::Daemon;
+
 use super::*;
 
 fn open(path: &Path) -> fs::File {
@@ -259,4 +262,44 @@ fn image_changes_by_target_itself_keep_lun_healthy() {
     let events = lab.events();
     assert!(events.iter().all(|event| event.contains("stalled") || event == "LUN is ok"), "{events:?}");
     lab.stop();
+}
+
+/// Runs `command` while the first write of its flush takes several rounds of the monitor.
+fn assert_healthy_after_slow_flush(command: &[&str]) {
+    if !foreign::available(&["strace"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let mut lab = Lab::serve(&["a.vhd", "b.vhdx", "c.vhd"].map(|name| new_disk(&folder, name)));
+    (0..2).for_each(|lun| assert_eq!(lab.write(lun, 7), None));
+    let mut strace = foreign::command("strace");
+    strace.args(["-f", "-o/dev/null", "-etrace=pwritev", "-einject=pwritev:delay_exit=60s"]);
+    let pid = lab.target.document()["pid"].to_string();
+    let mut strace =
+        Daemon::start(strace.args(["-p", &pid, "-P", &folder.name("a.vhd"), "-P", &folder.name("b.vhdx")]));
+    strace.wait_for_log("attached");
+    // Wake the monitor, so that it sees the files before the background flush, a second after the writes.
+    lab.ctl(&["lun", "grow", "2", "+1M"]).expect_success();
+    let command = [command, &["--socket", lab.socket()]].concat();
+    std::thread::scope(|scope| {
+        let running = scope.spawn(|| PROGRAMS.target(&command));
+        std::thread::sleep(TWO_ROUNDS);
+        assert!(!running.is_finished(), "the flush was not delayed");
+        strace.kill();
+        running.join().unwrap().expect_success();
+    });
+    assert_eq!([lab.read(0), lab.read(1)], [Ok(7); 2]);
+    let events = lab.events();
+    assert!(!events.iter().any(|event| event.contains("another process")), "{events:?}");
+    lab.stop();
+}
+
+#[test]
+fn slow_flush_before_a_snapshot_keeps_lun_healthy() {
+    assert_healthy_after_slow_flush(&["ctl", "snapshot", "create", "s"]);
+}
+
+#[test]
+fn slow_flush_before_a_backup_keeps_lun_healthy() {
+    assert_healthy_after_slow_flush(&["backup", "create", &Folder::new().name("backups")]);
 }

@@ -59,7 +59,7 @@ fn read_during_disk_swap_waits_and_uses_new_disk() {
 #[test]
 fn swap_times_out_on_stalled_io_and_keeps_the_old_disk() {
     let medium = SwappableDisk::new(disk(1 << 20));
-    let stalled = medium.enter();
+    let stalled = medium.enter(Access::ReadOnly);
     let refused = medium.exchange(Duration::from_millis(20), |old| (Some(old), Ok::<_, ()>(())));
     assert!(matches!(refused, Err(ExchangeError::Busy(_))));
     assert_eq!(first_byte(&medium), 0);

@@ -13,6 +13,7 @@ use rustix::fs::{AtFlags, CWD, FileType, OFlags, SeekFrom, Statx, StatxFlags, St
 use rustix::io::Errno;
 
 use super::volume::LOW_PERCENT;
+use crate::backend::SwappableDisk;
 use crate::backend::file::HostFile;
 use crate::backend::file::host_file::is_silly_name;
 use crate::backend::file::host_file::read_guard::hash_headers;
@@ -28,18 +29,34 @@ const BASIC: StatxFlags = StatxFlags::TYPE
     .union(StatxFlags::SIZE)
     .union(StatxFlags::BTIME);
 
+/// Tracks this process's changes to the files of a LUN.
+#[derive(Clone)]
+pub(super) struct Writer {
+    /// Counts the requests of initiators, which may bypass `disk`.
+    pub(super) health: Arc<Health>,
+    /// Counts every other write, such as the flush before a snapshot.
+    pub(super) disk: Weak<SwappableDisk>,
+}
+
+impl Writer {
+    /// If two calls return the same `Some`, this process did not change the files between them.
+    fn version(&self) -> Option<u64> {
+        Some(self.health.write_version()? + self.disk.upgrade()?.write_version()?)
+    }
+}
+
 /// A file's role in its LUN.
 pub(super) enum Role {
     Image {
         /// Size of the virtual disk.
         size: u64,
         is_raw: bool,
-        /// Tracks this process's writes to the file; `None` if it never writes.
-        writer: Option<Arc<Health>>,
+        /// `None` if this process never writes the file.
+        writer: Option<Writer>,
     },
     /// A data file of a VMDK image.
     Extent {
-        writer: Option<Arc<Health>>,
+        writer: Option<Writer>,
     },
     Parent,
 }
@@ -91,7 +108,7 @@ struct History {
     /// against the smaller.
     lengths: Option<[u64; 2]>,
     was_short: bool,
-    /// [`Health::write_version`] at the last check.
+    /// [`Writer::version`] at the last check.
     version: Option<u64>,
     content: Option<Content>,
     /// Set once a check finds that another process has modified the file, and kept until the image is
@@ -231,11 +248,11 @@ impl Watch {
         }
     }
 
-    /// See [`Health::write_version`].
+    /// See [`Writer::version`].
     fn write_version(&self) -> Option<u64> {
         match &self.role {
             Role::Image { writer: Some(writer), .. } | Role::Extent { writer: Some(writer) } => {
-                writer.write_version()
+                writer.version()
             }
             _ => Some(0),
         }
@@ -404,7 +421,8 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::image::Access;
+    use crate::backend::file::HostEnvironment;
+    use crate::image::{Access, Format};
     use crate::lun::health::Io;
     use crate::manager::monitor::volume::Volumes;
 
@@ -476,9 +494,11 @@ mod tests {
     fn rolled_back_file_growth_is_not_reported_as_truncation() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a");
-        let (_file, mut watch) = watch(&path, FileSystem::Local);
-        let health = Arc::<Health>::default();
-        watch.role = Role::Image { size: 1 << 20, is_raw: false, writer: Some(health.clone()) };
+        let (file, mut watch) = watch(&path, FileSystem::Local);
+        let disk = Format::Raw.open(Arc::new(file), Access::ReadOnly, &(Arc::new(HostEnvironment) as _));
+        let (health, disk) = (Arc::<Health>::default(), Arc::new(SwappableDisk::new(disk.unwrap())));
+        let writer = Writer { health: health.clone(), disk: Arc::downgrade(&disk) };
+        watch.role = Role::Image { size: 1 << 20, is_raw: false, writer: Some(writer) };
         let file = OpenOptions::new().write(true).open(&path).unwrap();
         // Simulate a full disk: each write extends the file and rolls the extension back, and every check
         // happens to see the extended length.
