@@ -48,6 +48,8 @@ mod moved;
 mod numbers;
 #[path = "serve/optional.rs"]
 mod optional;
+#[path = "serve/outdated.rs"]
+mod outdated;
 #[path = "serve/overwritten.rs"]
 mod overwritten;
 #[path = "serve/power_cuts.rs"]

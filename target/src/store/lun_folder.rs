@@ -22,8 +22,9 @@ use super::lun_state::{LunStateError, LunStateStore as _};
 use super::parameters::FileParameters;
 use super::ports::{KeptPorts, PortNumbers};
 use super::record::{self, hex};
-use super::registration_flag::RegistrationFlag;
 use super::reservations::{self, FileState};
+use super::revisions::Revision;
+use super::summary::{Summary, SummaryCopy};
 use crate::device::reservation::Record;
 use crate::image::{Access, raw};
 
@@ -31,7 +32,6 @@ mod moves;
 mod place;
 #[cfg(feature = "cli")]
 pub(crate) mod saved;
-pub(crate) mod starts;
 #[cfg(feature = "cli")]
 pub(crate) mod transfer;
 mod verdict;
@@ -161,7 +161,7 @@ pub struct LunFolder {
     lock: Arc<File>,
     identity_lock: Arc<Mutex<Option<IdentityLock>>>,
     files: FollowedFiles,
-    registration_flag: Arc<RegistrationFlag>,
+    summary: Arc<SummaryCopy>,
 }
 
 impl LunFolder {
@@ -174,7 +174,7 @@ impl LunFolder {
             files: FollowedFiles::beside(&lock),
             lock,
             identity_lock: Arc::default(),
-            registration_flag: Arc::default(),
+            summary: Arc::default(),
         }
     }
 
@@ -225,7 +225,7 @@ impl LunFolder {
 
     /// Another handle to the directory, which shares its lock.
     pub(crate) fn share(&self) -> Self {
-        let Self { path, identity, access, lock, identity_lock, files, registration_flag } = self;
+        let Self { path, identity, access, lock, identity_lock, files, summary } = self;
         Self {
             path: path.clone(),
             identity: identity.clone(),
@@ -233,7 +233,7 @@ impl LunFolder {
             lock: lock.clone(),
             identity_lock: identity_lock.clone(),
             files: files.clone(),
-            registration_flag: registration_flag.clone(),
+            summary: summary.clone(),
         }
     }
 
@@ -259,6 +259,11 @@ impl LunFolder {
     #[doc(hidden)]
     pub fn counts(&self) -> bool {
         self.is_authoritative()
+    }
+
+    /// Whether this state was created or copied for a read-only LUN, and so does not count for the image.
+    pub(crate) fn is_private(&self) -> bool {
+        [MOVED, READER].iter().any(|name| self.path.join(name).exists())
     }
 
     /// The identity that [`LunFolder::settle`] would find, or `None` if it would create one. Creates and
@@ -371,9 +376,18 @@ impl LunFolder {
     pub(crate) fn registered_in(folder: &Path) -> Option<PathBuf> {
         let Ok(lookup) = follow(&HostFiles, folder) else { return Some(folder.into()) };
         let lookup = lookup?;
-        let record =
-            |identity: LunIdentity| FileState::new(reservations::file_in(&lookup.folder), identity.naa);
-        lookup.identity.is_none_or(|identity| record(identity).may_fence()).then_some(lookup.folder)
+        let is_registered = |it: LunIdentity| Self::summary_in(&lookup.folder, it.naa).has_registrations;
+        lookup.identity.is_none_or(is_registered).then_some(lookup.folder)
+    }
+
+    /// The summary of the reservation record that LUN `naa` has in `folder`.
+    pub(crate) fn summary_in(folder: &Path, naa: Naa) -> Summary {
+        FileState::new(reservations::file_in(folder), naa).summary()
+    }
+
+    /// Whether the reservation record that LUN `naa` has in `folder` is `revision` or a successor of it.
+    pub(crate) fn has_revision(folder: &Path, naa: Naa, revision: Revision) -> bool {
+        FileState::new(reservations::file_in(folder), naa).follows(revision)
     }
 
     /// Follows any `moved.json` pointers from `folder`, and returns the state's directory and the LUN's
@@ -498,24 +512,18 @@ impl LunFolder {
     /// The store for the LUN's reservations.
     #[must_use]
     pub fn reservations(&self) -> FileState {
-        FileState::in_folder(
-            self.files.clone(),
-            &self.path,
-            self.identity.naa,
-            self.registration_flag.clone(),
-        )
+        FileState::in_folder(self.files.clone(), &self.path, self.identity.naa, self.summary.clone())
     }
 
-    /// Calls `write` with whether the LUN has registrations, now and whenever that changes. Replaces the
+    /// Calls `write` with the summary of the reservation record, now and whenever it changes. Replaces the
     /// previous function.
-    pub(crate) fn watch_registrations(&self, write: impl Fn(bool) + Send + 'static) {
-        self.registration_flag.attach(Box::new(write));
+    pub(crate) fn watch_reservations(&self, write: impl Fn(Summary) + Send + 'static) {
+        self.summary.attach(Box::new(write));
     }
 
-    /// The start number that is stored in the directory, or 0 if it cannot be read.
-    pub(crate) fn start_number(&self) -> u64 {
-        let stored = record::load::<LunIdentity>(&self.files, &self.path.join(IDENTITY));
-        stored.ok().flatten().map_or(0, |identity| identity.starts[1])
+    /// Completes a call of that function for which a reservation command has stopped waiting. Blocks.
+    pub(crate) fn flush_summary(&self) {
+        self.summary.write();
     }
 
     /// The store for the LUN's saved mode pages and other parameters.
@@ -597,10 +605,7 @@ impl Settled<'_> {
         let folder = self.begin_in(&HostFiles)?;
         let reservations = folder.reservations();
         reservations.allocate();
-        folder.registration_flag.initialize(reservations.may_fence());
-        if folder.is_authoritative() {
-            starts::add(&folder.path, folder.start_number());
-        }
+        folder.summary.initialize(reservations.summary());
         FileClaims::new(folder.files.clone(), &folder.path, folder.identity.naa).start(image, changed);
         Ok(folder)
     }

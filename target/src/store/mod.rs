@@ -47,14 +47,15 @@ pub mod ports;
 #[doc(hidden)]
 pub mod record;
 pub(crate) mod registered;
-mod registration_flag;
 pub(crate) mod replace;
 #[doc(hidden)]
 pub mod reservations;
+pub(crate) mod revisions;
 pub(crate) mod rules_version;
 pub(crate) mod runtime;
 pub(crate) mod snapshot_checksums;
 pub(crate) mod snapshots;
+pub(crate) mod summary;
 
 pub use audit::AuditTrail;
 pub use claims::ClaimStore;

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use lunkeep_common::name::{InitiatorPort, IscsiName, Isid, PortalGroupTag, TargetPort};
 use lunkeep_common::scsi::persistent::{Key, ReservationType};
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash64;
 
 use super::claims::{ClaimStore, FileClaims};
 use super::error::StoreError;
@@ -18,7 +19,8 @@ use super::files::followed::FollowedFiles;
 use super::identity::Naa;
 use super::lun_state::{LunStateError, LunStateStore, Version};
 use super::record::{self, Replacer};
-use super::registration_flag::RegistrationFlag;
+use super::revisions::{REVISIONS, Revision};
+use super::summary::{Summary, SummaryCopy};
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Registration, Reservation};
 
@@ -30,7 +32,8 @@ pub(super) const MARKER: &str = "has-reservations";
 pub struct FileState {
     record: Mutex<RecordFile<FollowedFiles>>,
     claims: Option<FileClaims>,
-    flag: Option<Arc<RegistrationFlag>>,
+    /// Set if the record is in an open state directory.
+    copy: Option<Arc<SummaryCopy>>,
 }
 
 impl FileState {
@@ -40,35 +43,45 @@ impl FileState {
         Self {
             record: Mutex::new(RecordFile::new(FollowedFiles::FIXED, path, naa)),
             claims: None,
-            flag: None,
+            copy: None,
         }
     }
 
     /// Creates the store for both the reservation record and the metadata area in the LUN's state directory.
-    pub(super) fn in_folder(
-        files: FollowedFiles,
-        folder: &Path,
-        naa: Naa,
-        flag: Arc<RegistrationFlag>,
-    ) -> Self {
+    pub(super) fn in_folder(files: FollowedFiles, folder: &Path, naa: Naa, copy: Arc<SummaryCopy>) -> Self {
         let record = Mutex::new(RecordFile::new(files.clone(), file_in(folder), naa));
-        Self { record, claims: Some(FileClaims::new(files, folder, naa)), flag: Some(flag) }
+        Self { record, claims: Some(FileClaims::new(files, folder, naa)), copy: Some(copy) }
     }
 
     fn record(&self) -> MutexGuard<'_, RecordFile<FollowedFiles>> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the record has registrations, has lost them, or cannot be read.
-    pub(super) fn may_fence(&self) -> bool {
-        self.load().map_or(true, |(record, _)| may_fence(&record))
+    /// Reads the summary of the record.
+    pub(super) fn summary(&self) -> Summary {
+        let file = self.record();
+        file.summary().unwrap_or_else(|_| Summary {
+            revision: Revision::last_in(&file.revisions()).unwrap_or_default(),
+            has_registrations: true,
+        })
+    }
+
+    /// Whether the record is `revision` or a successor of it. An unreadable one passes, as it permits no write.
+    pub(super) fn follows(&self, revision: Revision) -> bool {
+        let file = self.record();
+        file.summary().map_or(true, |own| own.revision.follows(revision, &file.revisions()))
     }
 
     /// Allocates the record's files now, so that reservation commands work after the file system has filled
     /// up. Blocks.
     pub(crate) fn allocate(&self) {
-        if let Err(error) = self.record().allocate() {
+        let mut file = self.record();
+        file.continue_sequence();
+        if let Err(error) = file.allocate() {
             tracing::warn!(%error, "cannot reserve space for the reservation record");
+        }
+        if let Ok(Some((kept, _))) = file.read() {
+            file.list(kept.revision());
         }
     }
 }
@@ -93,13 +106,17 @@ impl LunStateStore for FileState {
         wanted: &dyn Fn() -> bool,
     ) -> Result<Option<Version>, LunStateError> {
         let mut file = self.record();
-        // Set the flag first and clear it last, so that a kill cannot leave a registration without it.
-        if may_fence(record) {
-            self.flag.iter().for_each(|flag| flag.set(true));
+        let Some(copy) = &self.copy else { return file.swap_if(expected, record, wanted) };
+        // After a kill, the copy must neither lack a registration nor be newer than the record.
+        let has_registrations = may_fence(record);
+        if has_registrations {
+            copy.set(Summary { has_registrations, ..copy.get() });
         }
+        file.continue_sequence();
         let swapped = file.swap_if(expected, record, wanted)?;
-        if swapped.is_some() && !may_fence(record) {
-            self.flag.iter().for_each(|flag| flag.set(false));
+        if let Some(revision) = swapped.and(file.kept.as_ref()).map(Kept::revision) {
+            file.list(revision);
+            copy.set(Summary { revision, has_registrations });
         }
         Ok(swapped)
     }
@@ -123,11 +140,57 @@ pub(super) struct RecordFile<F> {
     replacer: Replacer,
     /// Whether the file is damaged. It is left untouched until a new record replaces it.
     damaged: bool,
+    /// The sequence number of the empty record that stands in for a missing or damaged one.
+    first_sequence: u64,
+}
+
+impl RecordFile<FollowedFiles> {
+    fn revisions(&self) -> PathBuf {
+        self.files.locate(&self.path).with_file_name(REVISIONS)
+    }
+
+    fn list(&self, revision: Revision) {
+        // A fence must succeed on a full file system.
+        if let Err(error) = revision.add_to(&self.revisions()) {
+            tracing::debug!(%error, "cannot update {}", self.revisions().display());
+        }
+    }
+
+    fn unused_sequence(&self) -> u64 {
+        Revision::last_in(&self.revisions()).map_or(0, |last| last.sequence + 1)
+    }
+
+    /// Makes the replacement of a missing or damaged record count as newer than any copy of it.
+    fn continue_sequence(&mut self) {
+        if self.kept.is_none() && !matches!(self.read(), Ok(Some(_))) {
+            self.first_sequence = self.unused_sequence();
+        }
+    }
+
+    fn summary(&self) -> Result<Summary, StoreError> {
+        Ok(match self.read()? {
+            Some((kept, record)) => {
+                Summary { revision: kept.revision(), has_registrations: may_fence(&record) }
+            }
+            None => Summary {
+                revision: Kept::new(self.naa, self.unused_sequence(), &Record::default()).revision(),
+                has_registrations: false,
+            },
+        })
+    }
 }
 
 impl<F: Files> RecordFile<F> {
     pub(super) fn new(files: F, path: PathBuf, naa: Naa) -> Self {
-        Self { files, path, naa, kept: None, replacer: Replacer::default(), damaged: false }
+        Self {
+            files,
+            path,
+            naa,
+            kept: None,
+            replacer: Replacer::default(),
+            damaged: false,
+            first_sequence: 0,
+        }
     }
 
     pub(super) fn load(&mut self) -> Result<(Record, Version), LunStateError> {
@@ -172,7 +235,8 @@ impl<F: Files> RecordFile<F> {
     /// unreadable record is left for [`Self::load`] to report.
     fn allocate(&mut self) -> Result<(), StoreError> {
         let Ok(found) = self.read() else { return Ok(()) };
-        let kept = found.map_or_else(|| Kept::new(self.naa, 0, &Record::default()), |(kept, _)| kept);
+        let kept = found
+            .map_or_else(|| Kept::new(self.naa, self.first_sequence, &Record::default()), |(kept, _)| kept);
         if !Replacer::has_room(&self.files, &self.path, &kept) {
             self.replacer.save(&self.files, &self.path, &kept)?;
         }
@@ -205,7 +269,7 @@ impl<F: Files> RecordFile<F> {
         if found != expected.0 {
             return Err(LunStateError::Replaced { expected: expected.0, found });
         }
-        let new = Kept::new(self.naa, found + 1, record);
+        let new = Kept::new(self.naa, found.max(self.first_sequence) + 1, record);
         self.replacer.stage(&self.files, &self.path, &new)?;
         if !wanted() {
             return Ok(None);
@@ -227,7 +291,8 @@ impl<F: Files> RecordFile<F> {
             // Do not replace a damaged record with an empty one, which would let fenced initiators write.
             return;
         }
-        let old = self.kept.clone().unwrap_or_else(|| Kept::new(self.naa, 0, &Record::default()));
+        let old =
+            self.kept.clone().unwrap_or_else(|| Kept::new(self.naa, self.first_sequence, &Record::default()));
         if let Err(error) = self.replacer.save(&self.files, &self.path, &old) {
             tracing::error!(%error, "the reservations that the next start will load are unknown");
         }
@@ -302,6 +367,12 @@ impl Kept {
             registrations: registrations.collect(),
             lost: record.lost,
         }
+    }
+
+    /// Images store the digest, so a new field must be omitted while it has its default value.
+    fn revision(&self) -> Revision {
+        let digest = serde_json::to_vec(self).map_or(0, |text| XxHash64::oneshot(0, &text));
+        Revision { sequence: self.sequence, digest }
     }
 
     /// Converts the stored form, rejecting inconsistent content even though its checksum was valid.

@@ -11,7 +11,7 @@ use super::backing::describe;
 use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
 use crate::backend::SwappableDisk;
-use crate::backend::file::host_file::served_as::ServedAs;
+use crate::backend::file::host_file::served_as::{self, Bearer, ServedAs};
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::backend::nbd::NbdBackend;
 use crate::device::Properties;
@@ -189,11 +189,10 @@ impl PreparedLun {
             tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
         }
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
-        if !image.spec.read_only && self.folder.is_authoritative() {
-            let (naa, start, path) = (self.naa, self.folder.start_number(), self.path.clone());
-            let file = Arc::downgrade(&file);
-            self.folder.watch_registrations(move |has_registrations| {
-                let served = ServedAs { naa, start, has_registrations, path: path.clone() };
+        if (!image.spec.read_only && self.folder.is_authoritative()) || self.continues_reservations() {
+            let (naa, path, file) = (self.naa, self.path.clone(), Arc::downgrade(&file));
+            self.folder.watch_reservations(move |summary| {
+                let served = ServedAs::new(naa, summary, path.clone());
                 file.upgrade().iter().for_each(|file| file.note_served_as(&served));
             });
         }
@@ -208,6 +207,14 @@ impl PreparedLun {
         if let Err(error) = kept {
             tracing::warn!(image = %self.path.display(), %error, "the next start may require an explicit format");
         }
+    }
+
+    /// Whether the LUN has the state with which its image was last served writable.
+    fn continues_reservations(&self) -> bool {
+        let Some((served, Bearer::Original)) = served_as::read(&self.path) else { return false };
+        (served.naa, &served.path) == (self.naa, &self.path)
+            && !self.folder.is_private()
+            && served.is_current(self.folder.path())
     }
 
     /// Records the backing files of a writable qcow2 `image` in an extended attribute and in the state
@@ -262,6 +269,7 @@ impl PreparedLun {
             !file.is_at(file.path()) && (file.path().exists() || file.current_path().is_none())
         };
         let has_lost_extent = !self.disk.geometry().read_only && self.extents().iter().any(is_lost);
+        self.folder.flush_summary();
         let closed = self.disk.close();
         #[cfg(feature = "cli")]
         gateway_of(self).iter().for_each(|gateway| gateway.leave());

@@ -20,7 +20,6 @@ use crate::image::advice::shell;
 use crate::image::{Access, Format};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
-use crate::store::lun_folder::starts::has_start;
 use crate::store::{LunFolder, LunIdentity, StateLocation, StoreError};
 
 /// State with registrations that an image has left behind.
@@ -62,10 +61,8 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
 #[cfg(feature = "cli")]
 pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
     let Some((folder, identity)) = LunFolder::state_in(from) else { return Ok(()) };
-    let has_newer = |image: &&Path| {
-        served_as::read(image)
-            .is_some_and(|(it, _)| it.has_registrations && is_outdated(&folder, &identity, &it))
-    };
+    let has_newer =
+        |image: &&Path| served_as::read(image).is_some_and(|(it, _)| is_outdated(&folder, &identity, &it));
     let Some(image) = [image, identity.image.as_ref()].into_iter().find(has_newer) else { return Ok(()) };
     Err(format!(
         "{} is out of date: {} has been served with a newer copy, which may have a fence. To use it anyway, first run `{}`",
@@ -76,7 +73,7 @@ pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
 }
 
 fn is_outdated(folder: &Path, identity: &LunIdentity, served: &ServedAs) -> bool {
-    identity.naa == served.naa && !has_start(folder, identity, served.start)
+    identity.naa == served.naa && !served.is_current(folder)
 }
 
 fn forget_command(image: &Path) -> String {
@@ -148,7 +145,7 @@ impl Image<'_> {
     fn missing_state(&self) -> Option<&ServedAs> {
         let Some((served, Bearer::Original)) = &self.served else { return None };
         let is_in_order = match &self.own {
-            Ok(Some((folder, own))) if own.naa == served.naa => has_start(folder, own, served.start),
+            Ok(Some((folder, own))) if own.naa == served.naa => served.is_current(folder),
             // Deleting the state of an image that stays in place discards it on purpose.
             _ => served.path == self.path && self.own().is_none_or(|own| is_of(own, &self.file)),
         };
@@ -185,9 +182,7 @@ impl Image<'_> {
     fn left_in(&self, start: PathBuf, is_own: impl Fn(&LunIdentity) -> bool) -> Option<FormerState> {
         FormerState::find(start, is_own).filter(|FormerState { start, folder, identity }| {
             let is_outdated = self.served.as_ref().is_some_and(|(served, bearer)| {
-                served.has_registrations
-                    && *bearer == Bearer::Original
-                    && is_outdated(folder, identity, served)
+                *bearer == Bearer::Original && is_outdated(folder, identity, served)
             });
             let is_taken =
                 LunFolder::is_transferred(start) || !is_vacated(identity.image.as_ref(), &self.file);
@@ -217,7 +212,7 @@ impl Image<'_> {
             // `image state move` refuses a pointer to the state of another image.
             found
                 .map(|it| FormerState { start: it.folder.clone(), ..it })
-                .find(|it| has_start(&it.folder, &it.identity, served.start))
+                .find(|it| served.is_current(&it.folder))
         });
         let command = |from: &Path| move_command(from, &self.path, self.state);
         let Some(found) = former.or(at_old_name.as_ref()) else {

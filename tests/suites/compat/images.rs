@@ -115,28 +115,37 @@ fn child_of_unclosed_vhdx_refuses_an_earlier_copy() {
 }
 
 #[test]
-fn attribute_names_the_lun_and_path_of_an_image() {
-    let record =
-        |programs: Programs, folder: &Folder| serve(programs, folder, "--disk disk.raw,size=1M").stop();
+fn attribute_and_revisions_identify_the_newest_record() {
+    let register = |programs: Programs, folder: &Folder, key: u64| {
+        let target = serve(programs, folder, "--disk disk.raw,size=1M");
+        let keys = [0, key, 0].map(u64::to_be_bytes).concat();
+        assert_eq!(login(&target, 1).command_out(0, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
+        target.stop();
+    };
+    let current = |folder: &Folder| folder.file("disk.raw.lunkeep/reservations.json");
+    let record = |programs: Programs, folder: &Folder| {
+        register(programs, folder, 1);
+        fs::copy(current(folder), folder.file("older")).unwrap();
+        register(programs, folder, 2);
+    };
     for archive in fixture::archives("lun-attribute", record) {
         let folder = archive.unpack();
-        let attribute = || {
-            let mut value = vec![0; 4096];
-            let len =
-                rustix::fs::getxattr(folder.file("disk.raw"), "user.lunkeep.lun", &mut value[..]).unwrap();
-            // Unpacking changes the inode in the second field, and each start changes the third.
-            let fields: Vec<_> = str::from_utf8(&value[..len]).unwrap().splitn(4, ' ').collect();
-            format!("{} {}", fields[0], fields[3])
+        let stored = || {
+            let (_, value) = tools::attributes(&folder.file("disk.raw"), "user.lunkeep.lun").remove(0);
+            // Unpacking changes the inode in the second field, and the path.
+            let fields: Vec<_> = str::from_utf8(&value).unwrap().splitn(3, ' ').collect();
+            let here = folder.path().canonicalize().unwrap();
+            let rest = fields[2].replace(&fixture::origin(&folder), here.to_str().unwrap());
+            (format!("{} {rest}", fields[0]), fs::read(folder.file("disk.raw.lunkeep/revisions")).unwrap())
         };
-        let starts = || std::fs::read_to_string(folder.file("disk.raw.lunkeep/starts")).unwrap();
-        let first = starts();
-        let (old, here) = (attribute(), folder.path().canonicalize().unwrap());
-        let forgotten =
-            TODAY.target(["image", "forget", "--name", &folder.name("disk.raw")]).expect_success();
+        let recorded = stored();
+        let forgotten = run(TODAY.target, &folder, "image forget --name disk.raw").expect_success();
         assert!(forgotten.contains("is forgotten"), "{forgotten}");
         serve(TODAY, &folder, "--disk disk.raw").stop();
-        assert_eq!(attribute(), old.replace(&fixture::origin(&folder), here.to_str().unwrap()));
-        assert!(first.len() == 17 && starts().len() == 34 && starts().starts_with(&first), "{}", starts());
+        assert_eq!(stored(), recorded);
+        fs::rename(folder.file("older"), current(&folder)).unwrap();
+        let error = run(TODAY.target, &folder, "serve --check --disk disk.raw").expect_failure();
+        assert!(error.contains("outdated copy"), "{error}");
     }
 }
 

@@ -4,7 +4,7 @@ use super::control::{ctl, ctl_refused};
 use super::dependents::{run, shell};
 use super::*;
 
-const RESERVATION_CONFLICT: u8 = 0x18;
+pub(super) const RESERVATION_CONFLICT: u8 = 0x18;
 
 fn login(target: &Target, isid: u16) -> Peer {
     let mut peer = Peer::login(target.portal(), &target.iqn(), isid);
@@ -12,12 +12,12 @@ fn login(target: &Target, isid: u16) -> Peer {
     peer
 }
 
-fn serve(folder: &Folder, disk: &str, flags: &[&str]) -> Target {
+pub(super) fn serve(folder: &Folder, disk: &str, flags: &[&str]) -> Target {
     Target::serve(PROGRAMS, [&["--disk", &folder.name(disk)], flags].concat())
 }
 
 /// Creates `a.vhdx` with a Write Exclusive reservation.
-fn reserve(folder: &Folder, flags: &[&str]) {
+pub(super) fn reserve(folder: &Folder, flags: &[&str]) {
     reserve_disk(folder, "a.vhdx,size=8M", flags);
 }
 
@@ -27,17 +27,25 @@ fn reserve_disk(folder: &Folder, disk: &str, flags: &[&str]) {
     target.stop();
 }
 
-fn reserve_on(target: &Target) {
-    let mut holder = login(target, 1);
-    // REGISTER AND IGNORE EXISTING KEY, then RESERVE.
-    for action in [6, 1] {
-        let keys = [1u64, 1, 0].map(u64::to_be_bytes).concat();
-        assert_eq!(holder.command_out(0, &[0x5f, action, 1, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
-    }
-    holder.logout();
+/// Sends PERSISTENT RESERVE OUT for a Write Exclusive reservation, from the initiator port `isid`.
+pub(super) fn change(target: &Target, isid: u16, action: u8, key: u64, new_key: u64) {
+    let (mut peer, keys) = (login(target, isid), [key, new_key, 0].map(u64::to_be_bytes).concat());
+    assert_eq!(peer.command_out(0, &[0x5f, action, 1, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
+    peer.logout();
 }
 
-fn write_status(target: &Target) -> u8 {
+pub(super) fn register(target: &Target, key: u64) {
+    change(target, 3, 6, 0, key);
+}
+
+pub(super) fn reserve_on(target: &Target) {
+    // REGISTER AND IGNORE EXISTING KEY, then RESERVE.
+    for action in [6, 1] {
+        change(target, 1, action, 1, 1);
+    }
+}
+
+pub(super) fn write_status(target: &Target) -> u8 {
     login(target, 2).write_blocks(0, 0, &[1; 512], 512).status
 }
 
@@ -53,7 +61,7 @@ fn assert_keeps_fence(folder: &Folder, image: &str, flags: &[&str]) {
 
 /// The error with which a start and `--check` both refuse `image`.
 #[track_caller]
-fn refusal(folder: &Folder, image: &str, flags: &[&str]) -> String {
+pub(super) fn refusal(folder: &Folder, image: &str, flags: &[&str]) -> String {
     let disk = folder.name(image);
     let start = [&["serve", "--listen", "127.0.0.1:0", "--disk", &disk], flags].concat();
     let error = refused(&[&start[..], &["--check"]].concat(), 1);
@@ -357,7 +365,11 @@ fn image_is_refused_with_a_copy_of_its_state_from_before_the_fence() {
         shell(&folder, "mkdir d");
         serve(&folder, "d/a.vhdx,size=8M", &[]).stop();
         shell(&folder, copy);
-        reserve_disk(&folder, fenced, &[]);
+        // Make an odd number of changes. The record alternates between two files, which `cp -al` shares.
+        let target = serve(&folder, fenced, &[]);
+        register(&target, 3);
+        reserve_on(&target);
+        target.stop();
         shell(&folder, then);
         assert!(refusal(&folder, outdated, &[]).contains("outdated copy"), "{copy}");
         assert_keeps_fence(&folder, outdated, &[]);
@@ -384,12 +396,14 @@ fn image_is_refused_after_another_file_has_continued_its_lun() {
 fn outdated_state_is_refused_after_it_has_served_another_file() {
     let folder = Folder::new();
     shell(&folder, "mkdir d");
-    reserve_disk(&folder, "d/a.vhdx,size=8M", &[]);
+    serve(&folder, "d/a.vhdx,size=8M", &[]).stop();
     shell(&folder, "cp -a d backup");
-    serve(&folder, "d/a.vhdx", &[]).stop();
+    reserve_disk(&folder, "d/a.vhdx", &[]);
     shell(&folder, "mv d real; mv backup d");
-    // The steps are random, so the copy needs several to get the higher start number.
-    (0..8).for_each(|_| serve(&folder, "d/a.vhdx", &[]).stop());
+    // Give the copy the higher sequence number.
+    let target = serve(&folder, "d/a.vhdx", &[]);
+    (3..8).for_each(|key| register(&target, key));
+    target.stop();
     shell(&folder, "mv real/a.vhdx d");
     assert!(refusal(&folder, "d/a.vhdx", &[]).contains("outdated copy"));
     run(&folder, "image convert d/a.vhdx new.raw").expect_success();

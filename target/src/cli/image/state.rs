@@ -150,13 +150,8 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
                 transfer(from, (image, &location), has_same_data, random).map_err(|e| e.to_string())?;
             if let Ok(Some(moved)) = LunFolder::peek(&location, image, Access::ReadWrite) {
                 let path = PathBuf::from(moved.image);
-                let has_registrations = LunFolder::registered_in(&location.folder_of(&path)).is_some();
-                locked.note_served_as(&ServedAs {
-                    naa: moved.naa,
-                    start: moved.starts[1],
-                    has_registrations,
-                    path,
-                });
+                let summary = LunFolder::summary_in(&location.folder_of(&path), moved.naa);
+                locked.note_served_as(&ServedAs::new(moved.naa, summary, path));
             }
             let kept: Vec<_> = kept.iter().map(|folder| folder.to_string_lossy()).collect();
             let rest = if kept.is_empty() {

@@ -13,7 +13,6 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::place::{Found, StatePaths, aside_of, is_reader_state, is_same};
-use super::starts::STARTS;
 use super::{
     BACKING, IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, PARAMETERS, PORTS, READER, RESTORED, SECTOR_SIZE,
     StateLocation, TARGET, TRANSFERRED, lock, make_folder, reservations,
@@ -25,6 +24,7 @@ use crate::store::files::Files;
 use crate::store::identity::{LunIdentity, Moved, Naa};
 use crate::store::record;
 use crate::store::replace::RECORD_BACKUP;
+use crate::store::revisions::REVISIONS;
 
 /// Maximum attempts to copy a state file that a running server keeps rewriting.
 const COPIES_MAX: usize = 5;
@@ -104,14 +104,7 @@ impl StatePaths<'_> {
         access: Access,
         random: [u8; 8],
     ) -> Result<(), StoreError> {
-        let is_beside = is_same(&StateLocation::BesideImage.folder_of(&self.image), &self.folder);
-        // Where there is a pointer, writing it advances the start number.
-        let advanced = (access == Access::ReadWrite && (is_beside || !self.is_file))
-            .then(|| advance(identity.clone(), random));
-        match write(files, &self.folder, advanced.as_ref().unwrap_or(identity)) {
-            Err(error) if error.is_full() && advanced.is_some() => write(files, &self.folder, identity)?,
-            written => written?,
-        }
+        write(files, &self.folder, identity)?;
         files.sync_folder(&self.folder).map_err(StoreError::host("sync", &self.folder))?;
         if access == Access::ReadWrite {
             self.write_adjacent_pointer(files, identity, random)?;
@@ -243,8 +236,8 @@ impl StatePaths<'_> {
             PARAMETERS,
             PORTS,
             RESTORED,
+            REVISIONS,
             SECTOR_SIZE,
-            STARTS,
             TARGET,
         ]
         .map(|name| self.folder.join(name));

@@ -8,7 +8,6 @@ use rustix::process::geteuid;
 
 use super::moves::{mark, save_pointer, write};
 use super::place::{Found, StatePaths, aside_of, follow, is_same};
-use super::starts::has_start;
 use super::{BACKING, LOCK, LunFolder, StateLocation, TRANSFERRED, lock, make_folder};
 use crate::image::Access;
 use crate::store::backing::BackingFiles;
@@ -89,9 +88,11 @@ pub(crate) fn transfer(
     let leads_to_state =
         |start: &Path| LunFolder::state_in(start).is_some_and(|(at, _)| is_same(&at, &folder));
 
+    let (naa, revision) = (identity.naa, LunFolder::summary_in(&folder, identity.naa).revision);
     let is_newer = |(at, other): &(PathBuf, LunIdentity)| {
-        let start = identity.starts[1];
-        other.naa == identity.naa && other.starts[1] > start && has_start(at, other, start)
+        other.naa == naa
+            && LunFolder::has_revision(at, naa, revision)
+            && !LunFolder::has_revision(&folder, naa, LunFolder::summary_in(at, naa).revision)
     };
     let others = [&new_adjacent, &place.folder, &old_adjacent].map(|start| LunFolder::state_in(start));
     let newer =
@@ -142,9 +143,8 @@ pub(crate) fn transfer(
     let settled = LunFolder::settle(location, image, Access::ReadWrite, random)?.begin()?;
     // Point the old state directories at the new location, so that serving the old image is refused.
     // Otherwise that image would get new state, and fenced initiators could write to it.
-    let mut moved = Found { folder: place.folder, identity: found.identity };
-    // With the earlier start number, the state would look outdated when it is moved back.
-    moved.identity.starts[1] = settled.start_number();
+    // Use the new start number, or the state would look outdated when it is moved back.
+    let moved = Found { identity: place.own(files)?.unwrap_or(found.identity), folder: place.folder };
     vacated.iter().try_for_each(|old| save_pointer(files, old, &moved))?;
     backing.iter().try_for_each(|backing| settled.keep_backing(&place.image, backing))?;
     Ok(renames.into_iter().map(|(to, _)| to).collect())

@@ -1,9 +1,9 @@
 //! The extended attribute that describes the LUN as which an image was last served writable.
 //!
 //! `mv` preserves the attribute, also across file systems, so it stays with an image that has left its state
-//! behind. The value is `NAA INODE:BTIME START REGISTERED PATH`. The inode number and birth time (in
-//! nanoseconds, or 0 if unknown) distinguish the original file from a copy. `START` has 16 hexadecimal digits
-//! and `REGISTERED` is 0 or 1, so that an update needs no more space on a full file system.
+//! behind. The value is `NAA INODE:BTIME REVISION REGISTERED PATH`. The inode number and birth time (in
+//! nanoseconds, or 0 if unknown) distinguish the original file from a copy. `REVISION` has 32 hexadecimal
+//! digits and `REGISTERED` is 0 or 1, so that an update needs no more space on a full file system.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -14,18 +14,20 @@ use rustix::io::Errno;
 
 use super::HostFile;
 use crate::image::BlockFile as _;
-use crate::store::Naa;
 use crate::store::claims::ImageId;
+use crate::store::revisions::Revision;
+use crate::store::summary::Summary;
+use crate::store::{LunFolder, Naa};
 
 const ATTRIBUTE: &str = "user.lunkeep.lun";
 /// Enough for the numbers and `PATH_MAX`.
-const VALUE_LEN_MAX: usize = 80 + 4096;
+const VALUE_LEN_MAX: usize = 96 + 4096;
 
 /// The LUN as which an image was last served.
 pub(crate) struct ServedAs {
     pub(crate) naa: Naa,
-    /// The start number of the LUN's state. A copy of the state that has not had it is out of date.
-    pub(crate) start: u64,
+    /// The last revision of its reservation record.
+    pub(crate) revision: Revision,
     pub(crate) has_registrations: bool,
     pub(crate) path: PathBuf,
 }
@@ -39,9 +41,22 @@ pub(crate) enum Bearer {
 }
 
 impl ServedAs {
+    pub(crate) const fn new(
+        naa: Naa,
+        Summary { revision, has_registrations }: Summary,
+        path: PathBuf,
+    ) -> Self {
+        Self { naa, revision, has_registrations, path }
+    }
+
+    /// Whether the state of this LUN in `folder` has every fence that the image has recorded.
+    pub(crate) fn is_current(&self, folder: &Path) -> bool {
+        !self.has_registrations || LunFolder::has_revision(folder, self.naa, self.revision)
+    }
+
     fn encode(&self, file_id: &str) -> String {
-        let Self { naa, start, has_registrations, path } = self;
-        format!("{naa} {file_id} {start:016x} {} {}", u8::from(*has_registrations), path.display())
+        let Self { naa, revision, has_registrations, path } = self;
+        format!("{naa} {file_id} {revision} {} {}", u8::from(*has_registrations), path.display())
     }
 }
 
@@ -63,9 +78,9 @@ pub(crate) fn read(image: &Path) -> Option<(ServedAs, Bearer)> {
     let len = getxattr(image, ATTRIBUTE, &mut value[..]).ok()?;
     let mut fields = str::from_utf8(&value[..len]).ok()?.splitn(5, ' ');
     let (naa, id) = (fields.next()?.parse().ok()?, fields.next()?);
-    let start = u64::from_str_radix(fields.next()?, 16).ok()?;
+    let revision = Revision::parse(fields.next()?)?;
     let served =
-        ServedAs { naa, start, has_registrations: fields.next()? == "1", path: fields.next()?.into() };
+        ServedAs { naa, revision, has_registrations: fields.next()? == "1", path: fields.next()?.into() };
     let is_original = image.metadata().is_ok_and(|file| file_id(&file) == id);
     Some((served, if is_original { Bearer::Original } else { Bearer::Copy }))
 }

@@ -1,0 +1,127 @@
+//! The file `revisions`, which lists the revisions that a LUN's reservation record has had.
+//!
+//! An image records the last revision with which it was served. An older copy of the state has a lower sequence
+//! number. If that copy is then changed often enough, only this list shows that its history differs.
+//!
+//! The file is a ring of 16-byte slots, indexed by sequence number. Each holds that number and the record's
+//! digest, big-endian. It is not synced, and earlier releases do not update it, so a gap proves nothing.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use super::files::descriptors::with_file;
+
+pub(super) const REVISIONS: &str = "revisions";
+/// Limits the file to 1 MiB.
+const SLOTS: u64 = 1 << 16;
+const SLOT_LEN: usize = 16;
+
+/// One stored version of a reservation record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Revision {
+    pub(super) sequence: u64,
+    /// A hash of the record, or 0 if it is unknown.
+    pub(super) digest: u64,
+}
+
+impl Revision {
+    /// Parses the form that `Display` writes.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        u128::from_str_radix(text, 16)
+            .ok()
+            .filter(|_| text.len() == 32)
+            .map(|it| Self::decode(it.to_be_bytes()))
+    }
+
+    const fn decode(slot: [u8; SLOT_LEN]) -> Self {
+        let slot = u128::from_be_bytes(slot);
+        Self { sequence: (slot >> 64) as u64, digest: (slot & 0xffff_ffff_ffff_ffff) as u64 }
+    }
+
+    const fn offset(self) -> u64 {
+        self.sequence % SLOTS * SLOT_LEN as u64
+    }
+
+    /// Whether this revision, whose predecessors are in the file `list`, can be `earlier` or a successor of it.
+    pub(super) fn follows(self, earlier: Self, list: &Path) -> bool {
+        let listed = || {
+            let mut slot = [0; SLOT_LEN];
+            let read = with_file(|| File::open(list), |file| file.read_exact_at(&mut slot, earlier.offset()));
+            read.map(|()| Self::decode(slot)).unwrap_or_default()
+        };
+        let own = if self.sequence == earlier.sequence { self } else { listed() };
+        let is_gap = own.sequence < earlier.sequence || own.digest == 0 || earlier.digest == 0;
+        self.sequence >= earlier.sequence && (own == earlier || is_gap)
+    }
+
+    /// Adds this revision to the file `list`.
+    pub(super) fn add_to(self, list: &Path) -> io::Result<()> {
+        let slot = [self.sequence, self.digest].map(u64::to_be_bytes);
+        with_file(
+            || File::options().write(true).create(true).truncate(false).open(list),
+            |file| file.write_all_at(slot.as_flattened(), self.offset()),
+        )
+    }
+
+    /// The newest revision in the file `list`.
+    pub(super) fn last_in(list: &Path) -> Option<Self> {
+        let mut bytes = Vec::new();
+        with_file(|| File::open(list), |file| file.take(SLOTS * SLOT_LEN as u64).read_to_end(&mut bytes))
+            .ok()?;
+        let slots = bytes.as_chunks().0.iter().map(|slot| Self::decode(*slot)).zip((0..).step_by(SLOT_LEN));
+        // The file has no checksum, so skip slots that cannot be genuine.
+        let valid = slots.filter(|(it, offset)| it.offset() == *offset && it.sequence >> 40 == 0);
+        valid.map(|(it, _)| it).max_by_key(|it| it.sequence)
+    }
+}
+
+impl fmt::Display for Revision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}{:016x}", self.sequence, self.digest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn revision(sequence: u64, digest: u64) -> Revision {
+        Revision { sequence, digest }
+    }
+
+    #[test]
+    fn older_or_diverged_revision_is_no_successor() {
+        let list = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        revision(2, 0xa).add_to(&list).unwrap();
+        for (name, earlier, expected) in [
+            ("same", revision(4, 0xa), true),
+            ("listed", revision(2, 0xa), true),
+            ("in a gap", revision(1, 0xb), true),
+            ("past the end of the list", revision(3, 0xb), true),
+            ("newer", revision(5, 0xa), false),
+            ("diverged now", revision(4, 0xb), false),
+            ("diverged earlier", revision(2, 0xb), false),
+        ] {
+            assert_eq!(revision(4, 0xa).follows(earlier, &list), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn overwritten_revision_has_no_successor() {
+        let list = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        let [first, second, last] = [1, 2, SLOTS + 1].map(|sequence| revision(sequence, 0xa));
+        [first, second, last].iter().for_each(|it| it.add_to(&list).unwrap());
+        assert_eq!([first, second].map(|it| last.follows(it, &list)), [false, true]);
+        assert_eq!(Revision::last_in(&list), Some(last));
+    }
+
+    #[test]
+    fn damaged_list_has_no_last_revision() {
+        let list = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        std::fs::write(&list, vec![0xff; 2 << 20]).unwrap();
+        assert_eq!(Revision::last_in(&list), None);
+    }
+}

@@ -1,0 +1,149 @@
+//! Tests that an image is not served with a copy of its state that lacks a fence.
+
+use super::control::{ctl, ctl_refused};
+use super::dependents::{run, shell};
+use super::renamed::{
+    RESERVATION_CONFLICT, change, refusal, register, reserve, reserve_on, serve, write_status,
+};
+use super::*;
+
+const RESTORE: &str = "rm -r a.vhdx.lunkeep; mv copy a.vhdx.lunkeep";
+
+#[track_caller]
+fn assert_outdated(folder: &Folder, flags: &[&str]) {
+    let error = refusal(folder, "a.vhdx", flags);
+    assert!(error.contains("outdated copy"), "{error}");
+}
+
+#[test]
+fn state_copied_while_served_is_refused_after_a_fence() {
+    for (has_state, then) in [
+        (false, RESTORE),
+        (false, "cp copy/reservations.json a.vhdx.lunkeep"),
+        (true, "rm -r state; mv copy state"),
+    ] {
+        let folder = Folder::new();
+        let state = ["--state", &folder.name("state")];
+        let flags = if has_state { &state[..] } else { &[] };
+        let target = serve(&folder, "a.vhdx,size=8M", flags);
+        register(&target, 3);
+        shell(&folder, if has_state { "cp -a state copy" } else { "cp -a a.vhdx.lunkeep copy" });
+        reserve_on(&target);
+        target.kill();
+        shell(&folder, then);
+        assert_outdated(&folder, flags);
+        run(&folder, "image forget --name --force a.vhdx").expect_success();
+        assert_eq!(write_status(&serve(&folder, "a.vhdx", flags)), 0, "the copy lacks the fence");
+    }
+}
+
+#[test]
+fn older_state_is_refused_after_a_fence_on_the_read_only_lun() {
+    let folder = Folder::new();
+    serve(&folder, "a.vhdx,size=8M", &[]).stop();
+    shell(&folder, "cp -a a.vhdx.lunkeep copy");
+    let target = serve(&folder, "a.vhdx,ro", &[]);
+    reserve_on(&target);
+    target.stop();
+    shell(&folder, RESTORE);
+    assert_outdated(&folder, &[]);
+
+    // Changes to the copy must not make it current.
+    let target = serve(&folder, "a.vhdx,ro", &[]);
+    (3..8).for_each(|key| register(&target, key));
+    target.stop();
+    assert_outdated(&folder, &[]);
+}
+
+#[test]
+fn private_state_of_a_reader_does_not_outdate_the_real_one() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    let target = serve(&folder, "a.vhdx,ro", &["--state", &folder.name("reader")]);
+    register(&target, 3);
+    target.stop();
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn older_copy_with_the_same_reservations_is_accepted() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "cp -a a.vhdx.lunkeep copy");
+    serve(&folder, "a.vhdx", &[]).stop();
+    shell(&folder, RESTORE);
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn state_is_accepted_if_a_power_cut_undoes_the_attribute_and_the_list() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    let (image, mut value) = (folder.file("a.vhdx"), vec![0; 4096]);
+    let len = rustix::fs::getxattr(&image, "user.lunkeep.lun", &mut value[..]).unwrap();
+    let target = serve(&folder, "a.vhdx", &[]);
+    register(&target, 3);
+    target.kill();
+    rustix::fs::setxattr(&image, "user.lunkeep.lun", &value[..len], rustix::fs::XattrFlags::empty()).unwrap();
+    shell(&folder, ": > a.vhdx.lunkeep/revisions");
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn record_from_before_a_loss_or_deletion_is_refused() {
+    for is_lost in [true, false] {
+        let folder = Folder::new();
+        let target = serve(&folder, "a.vhdx,size=8M", &[]);
+        (3..8).for_each(|key| register(&target, key));
+        target.stop();
+        shell(&folder, "mv a.vhdx.lunkeep/reservations.json record");
+        if !is_lost {
+            shell(&folder, "rm a.vhdx.lunkeep/has-reservations");
+        }
+        let target = serve(&folder, "a.vhdx", &[]);
+        // 8 is REPLACE LOST RESERVATION.
+        if is_lost {
+            change(&target, 1, 8, 0, 1)
+        } else {
+            reserve_on(&target)
+        }
+        target.stop();
+        shell(&folder, "mv record a.vhdx.lunkeep/reservations.json");
+        assert_outdated(&folder, &[]);
+    }
+}
+
+#[test]
+fn damaged_record_can_be_restored_only_from_its_newest_copy() {
+    let folder = Folder::new();
+    serve(&folder, "a.vhdx,size=8M", &[]).stop();
+    shell(&folder, "cp a.vhdx.lunkeep/reservations.json old");
+    reserve(&folder, &[]);
+    shell(&folder, "mv a.vhdx.lunkeep/reservations.json new");
+    serve(&folder, "a.vhdx", &[]).stop();
+    shell(&folder, "cp old a.vhdx.lunkeep/reservations.json");
+    assert_outdated(&folder, &[]);
+    shell(&folder, "cp new a.vhdx.lunkeep/reservations.json");
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn removed_lun_is_not_added_with_outdated_state() {
+    let folder = Folder::new();
+    let target = serve(&folder, "a.vhdx,size=8M", &["--control", &folder.name("control")]);
+    shell(&folder, "cp -a a.vhdx.lunkeep copy");
+    reserve_on(&target);
+    ctl(&target, &["lun", "remove", "0"]);
+    shell(&folder, RESTORE);
+    assert!(ctl_refused(&target, &["lun", "add", &folder.name("a.vhdx")]).contains("outdated copy"));
+}
+
+#[test]
+fn forced_reopen_refuses_an_unmarked_image_whose_state_is_unreadable() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    let target = serve(&folder, "b.vhdx,size=8M", &["--control", &folder.name("control")]);
+    shell(&folder, "rm b.vhdx; cp a.vhdx b.vhdx; rm a.vhdx; mv b.vhdx.lunkeep old");
+    shell(&folder, "mv a.vhdx.lunkeep b.vhdx.lunkeep; echo junk > b.vhdx.lunkeep/identity.json");
+    assert!(ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("identity.json"));
+}
