@@ -1,7 +1,15 @@
 //! Errors of persistent state. Each message names the file and says what to do.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+fn discard_advice(damaged: &Path) -> &'static str {
+    if damaged.ends_with("reservations.json") {
+        "use `lunkeep-initiator pr replace-lost`. Deleting both it and has-reservations lets fenced initiators write"
+    } else {
+        "delete it to create a new one; its content is then lost, and initiators may see a different disk or target"
+    }
+}
 
 /// Why state could not be loaded or saved.
 #[derive(Debug, thiserror::Error)]
@@ -18,9 +26,8 @@ pub enum StoreError {
     },
     /// The file is corrupt.
     #[error(
-        "state file {} is damaged: {reason}. Restore it from a backup. Only if there is none, delete it to create a \
-         new one; its content is then lost, and initiators may see a different disk or target",
-        path.display()
+        "state file {} is damaged: {reason}. Restore it from a backup. Only if there is none, {}",
+        path.display(), discard_advice(path)
     )]
     Damaged {
         /// The file.
@@ -86,8 +93,8 @@ pub enum StoreError {
     #[error(
         "the state of {} in {} is out of date: the image has since been served with another copy of the state, \
          possibly on an unmounted file system or another host. Use that copy, or copy it here while the image is not \
-         served. Only if it is permanently lost, delete the directory {} and move {} to its place: initiators fenced \
-         since then will be able to write",
+         served. Only if it is permanently lost, delete the directory {} and move {} to its place, then run `image \
+         forget --name --force` on the image: initiators fenced since then will be able to write",
         image.display(), folder.display(), beside.display(), folder.display()
     )]
     Outdated {

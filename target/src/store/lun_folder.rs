@@ -294,6 +294,11 @@ impl LunFolder {
         folder.join(TRANSFERRED).exists()
     }
 
+    /// Whether a writable LUN has started with the state in `folder`.
+    pub(crate) fn was_served_writable(folder: &Path) -> bool {
+        reservations::file_in(folder).exists() && !folder.join(READER).exists()
+    }
+
     /// Whether `image` has never been served writable under its present name.
     pub(crate) fn is_new(location: &StateLocation, image: &Path) -> bool {
         let found = StatePaths::find(location, image).and_then(|place| place.load(&HostFiles));

@@ -11,7 +11,7 @@ use super::backing::describe;
 use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
 use crate::backend::SwappableDisk;
-use crate::backend::file::host_file::served_as::{self, Bearer, ServedAs};
+use crate::backend::file::host_file::served_as::{self, ServedAs};
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::backend::nbd::NbdBackend;
 use crate::device::Properties;
@@ -189,13 +189,7 @@ impl PreparedLun {
             tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
         }
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
-        if (!image.spec.read_only && self.folder.is_authoritative()) || self.continues_reservations() {
-            let (naa, path, file) = (self.naa, self.path.clone(), Arc::downgrade(&file));
-            self.folder.watch_reservations(move |summary| {
-                let served = ServedAs::new(naa, summary, path.clone());
-                file.upgrade().iter().for_each(|file| file.note_served_as(&served));
-            });
-        }
+        self.record_reservations_in(&file, image.spec.read_only);
         let kept = match image.format.known() {
             Some(format) => images::served(format, &file)
                 .map_err(PrepareError::from)
@@ -209,12 +203,25 @@ impl PreparedLun {
         }
     }
 
-    /// Whether the LUN has the state with which its image was last served writable.
-    fn continues_reservations(&self) -> bool {
-        let Some((served, Bearer::Original)) = served_as::read(&self.path) else { return false };
-        (served.naa, &served.path) == (self.naa, &self.path)
-            && !self.folder.is_private()
-            && served.is_current(self.folder.path())
+    /// Keeps the image's [attribute](served_as) current. A read-only image is touched only if the reservations
+    /// that it has recorded change.
+    fn record_reservations_in(&self, file: &Arc<HostFile>, read_only: bool) {
+        let mut recorded = None;
+        if read_only || !self.folder.is_authoritative() {
+            let Some((served, _)) = served_as::read(&self.path) else { return };
+            if served.naa != self.naa || self.folder.is_private() || !served.is_current(self.folder.path()) {
+                return;
+            }
+            recorded = Some((served.revision, served.has_registrations));
+        }
+        let (naa, path, file) = (self.naa, self.path.clone(), Arc::downgrade(file));
+        self.folder.watch_reservations(move |summary| {
+            if recorded != Some((summary.revision, summary.has_registrations))
+                && let Some(file) = file.upgrade()
+            {
+                file.note_served_as(&ServedAs::new(naa, summary, path.clone()));
+            }
+        });
     }
 
     /// Records the backing files of a writable qcow2 `image` in an extended attribute and in the state

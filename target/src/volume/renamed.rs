@@ -3,7 +3,8 @@
 //!
 //! The served file [records](served_as) that it has registrations, so it is refused whatever has become of
 //! the state. Any other file, such as one that was moved to another file system, is refused only if a search
-//! finds the state. A file that has taken the old name continues the LUN, as a restored backup must.
+//! finds the state, or if its present state is an outdated copy. A file that has taken the old name continues
+//! the LUN, as a restored backup must.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -110,6 +111,8 @@ impl Image<'_> {
         let has_copy = missing.is_some_and(|served| self.own().is_some_and(|own| own.naa == served.naa));
         if has_copy {
             text += ", and its present state is an outdated copy";
+        } else if name == self.path && self.has_state() {
+            text += ", and its present state has another identity";
         }
         let children = self.children();
         text += &match &children {
@@ -133,9 +136,16 @@ impl Image<'_> {
         Some(&self.own.as_ref().ok()?.as_ref()?.1)
     }
 
+    /// Whether the image has state other than what a reader or a failed start leaves.
+    fn has_state(&self) -> bool {
+        let Ok(Some((folder, own))) = &self.own else { return false };
+        !is_of(own, &self.file) || LunFolder::was_served_writable(folder)
+    }
+
     fn warn_if_discarded(&self) {
-        if let (Some((served, Bearer::Original)), Ok(None)) = (&self.served, &self.own)
+        if let (Some((served, Bearer::Original)), Ok(_)) = (&self.served, &self.own)
             && served.has_registrations
+            && self.own().is_none_or(|own| own.naa != served.naa)
         {
             tracing::warn!(image = %self.path.display(), "its state is gone, so serving it discards its reservations");
         }
@@ -143,11 +153,12 @@ impl Image<'_> {
 
     /// The LUN whose registrations the file records, unless its own state is the newest state of that LUN.
     fn missing_state(&self) -> Option<&ServedAs> {
-        let Some((served, Bearer::Original)) = &self.served else { return None };
+        let (served, bearer) = self.served.as_ref()?;
         let is_in_order = match &self.own {
             Ok(Some((folder, own))) if own.naa == served.naa => served.is_current(folder),
+            _ if *bearer == Bearer::Copy => true,
             // Deleting the state of an image that stays in place discards it on purpose.
-            _ => served.path == self.path && self.own().is_none_or(|own| is_of(own, &self.file)),
+            _ => served.path == self.path && !self.has_state(),
         };
         (served.has_registrations && !is_in_order).then_some(served)
     }
@@ -217,7 +228,10 @@ impl Image<'_> {
         let command = |from: &Path| move_command(from, &self.path, self.state);
         let Some(found) = former.or(at_old_name.as_ref()) else {
             let command = command(Path::new("DIRECTORY"));
-            return format!(". To keep them, find the state directory that it last had, and run `{command}`");
+            return format!(
+                ". To keep them, find the state directory that it last had (IMAGE.lunkeep, or \
+                 luns/NAME-HASH.lunkeep below --state), and run `{command}`"
+            );
         };
         let mut text = format!(". To keep them, run `{}`", command(&found.start));
         if !is_vacated(found.identity.image.as_ref(), &self.file) {

@@ -3,7 +3,8 @@
 use super::control::{ctl, ctl_refused};
 use super::dependents::{run, shell};
 use super::renamed::{
-    RESERVATION_CONFLICT, change, refusal, register, reserve, reserve_on, serve, write_status,
+    RESERVATION_CONFLICT, assert_keeps_fence, change, refusal, register, reserve, reserve_on, serve,
+    write_status,
 };
 use super::*;
 
@@ -41,7 +42,7 @@ fn state_copied_while_served_is_refused_after_a_fence() {
 fn older_state_is_refused_after_a_fence_on_the_read_only_lun() {
     let folder = Folder::new();
     serve(&folder, "a.vhdx,size=8M", &[]).stop();
-    shell(&folder, "cp -a a.vhdx.lunkeep copy");
+    shell(&folder, "cp -a a.vhdx.lunkeep copy; cp -a a.vhdx moved; mv moved a.vhdx");
     let target = serve(&folder, "a.vhdx,ro", &[]);
     reserve_on(&target);
     target.stop();
@@ -146,4 +147,43 @@ fn forced_reopen_refuses_an_unmarked_image_whose_state_is_unreadable() {
     shell(&folder, "rm b.vhdx; cp a.vhdx b.vhdx; rm a.vhdx; mv b.vhdx.lunkeep old");
     shell(&folder, "mv a.vhdx.lunkeep b.vhdx.lunkeep; echo junk > b.vhdx.lunkeep/identity.json");
     assert!(ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("identity.json"));
+}
+
+#[test]
+fn image_on_another_file_system_is_refused_with_outdated_state() {
+    let folder = Folder::new();
+    let target = serve(&folder, "a.vhdx,size=8M", &[]);
+    shell(&folder, "mkdir new; cp -a a.vhdx.lunkeep new");
+    reserve_on(&target);
+    target.stop();
+    shell(&folder, "cp -a a.vhdx new; rm a.vhdx");
+    assert_keeps_fence(&folder, "new/a.vhdx", &[]);
+}
+
+#[test]
+fn state_of_an_earlier_identity_is_refused() {
+    let folder = Folder::new();
+    serve(&folder, "a.vhdx,size=8M", &[]).stop();
+    shell(&folder, "mv a.vhdx.lunkeep copy");
+    reserve(&folder, &[]);
+    shell(&folder, RESTORE);
+    assert!(refusal(&folder, "a.vhdx", &[]).contains("has another identity"));
+}
+
+#[test]
+fn state_stays_discarded_after_a_read_only_or_failed_start() {
+    for is_read_only in [true, false] {
+        let folder = Folder::new();
+        reserve(&folder, &[]);
+        shell(&folder, "rm -r a.vhdx.lunkeep");
+        if is_read_only {
+            serve(&folder, "a.vhdx,ro", &[]).stop();
+        } else {
+            run(&folder, "serve --listen 127.0.0.1:0 --disk a.vhdx --disk missing.vhdx").expect_failure();
+        }
+        assert!(folder.file("a.vhdx.lunkeep/identity.json").exists());
+        let target = serve(&folder, "a.vhdx", &[]);
+        target.wait_for_log("discards its reservations");
+        assert_eq!(write_status(&target), 0);
+    }
 }

@@ -51,7 +51,7 @@ pub(super) fn write_status(target: &Target) -> u8 {
 
 /// Checks that `image` is refused, and that the error's command restores the fence.
 #[track_caller]
-fn assert_keeps_fence(folder: &Folder, image: &str, flags: &[&str]) {
+pub(super) fn assert_keeps_fence(folder: &Folder, image: &str, flags: &[&str]) {
     let error = refusal(folder, image, flags);
     assert!(error.contains("reservations under the name"), "{error}");
     let advice = error.split('`').find_map(|part| part.strip_prefix("lunkeep-target ")).unwrap();

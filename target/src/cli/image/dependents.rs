@@ -113,9 +113,10 @@ pub(super) fn forget(
                     served.path.display()
                 )));
             }
-            Some(_) => {
-                file.forget_served_as().map(|()| "its former name is forgotten").map_err(|e| failed(&e))?
-            }
+            Some(_) => file
+                .forget_served_as()
+                .map(|()| "its former name is forgotten, and any state at its path is accepted")
+                .map_err(|e| failed(&e))?,
             None => "it has no recorded name",
         };
         return output.say(&json!({ "file": path }), failed(&text));

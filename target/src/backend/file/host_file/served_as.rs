@@ -112,7 +112,7 @@ impl HostFile {
         if let Some(error) = write(&self.file, &value).err().filter(|_| lun.has_registrations) {
             tracing::warn!(
                 image = %lun.path.display(), %error,
-                "cannot set {ATTRIBUTE}; if the image is renamed or moved, it may lose its reservations"
+                "cannot set {ATTRIBUTE}; the image may lose a fence if it is moved, or gets a copy of its state"
             );
         }
     }
