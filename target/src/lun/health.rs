@@ -6,8 +6,9 @@
 //!   dropped. A request that completes without waiting (a page cache hit) only needs [`Health::allows`].
 //! * [`Health::observe`] records its result.
 //!
-//! A change to the image that bypasses its `SwappableDisk` must hold a guard for [`Io::Write`] or [`Io::Flush`],
-//! or run inside [`Health::maintenance`]. The file monitor attributes any other modification to another process.
+//! A change to the image that bypasses its `SwappableDisk` must hold a guard for [`Io::Write`] or
+//! [`Io::Flush`], or run inside [`Health::maintenance`]. The file monitor attributes any other modification
+//! to another process.
 //!
 //! An observed error is reported but blocks nothing: a disk that cannot continue safely rejects further
 //! writes itself. Only a [`Finding`] blocks requests.

@@ -66,10 +66,12 @@ impl FileState {
         })
     }
 
-    /// Whether the record is `revision` or a successor of it. An unreadable one passes, as it permits no write.
+    /// Whether the record is `revision` or a successor of it. A lost or unreadable one passes, because it
+    /// permits no write.
     pub(super) fn follows(&self, revision: Revision) -> bool {
         let file = self.record();
-        file.summary().map_or(true, |own| own.revision.follows(revision, &file.revisions()))
+        matches!(file.read(), Ok(Some((kept, _))) if kept.lost)
+            || file.summary().map_or(true, |own| own.revision.follows(revision, &file.revisions()))
     }
 
     /// Allocates the record's files now, so that reservation commands work after the file system has filled

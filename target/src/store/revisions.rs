@@ -1,7 +1,7 @@
 //! The file `revisions`, which lists the revisions that a LUN's reservation record has had.
 //!
-//! An image records the last revision with which it was served. An older copy of the state has a lower sequence
-//! number. If that copy is then changed often enough, only this list shows that its history differs.
+//! An image records the last revision with which it was served. An older copy of the state has a lower
+//! sequence number. If that copy is then changed often enough, only this list shows that its history differs.
 //!
 //! The file is a ring of 16-byte slots, indexed by sequence number. Each holds that number and the record's
 //! digest, big-endian. It is not synced, and earlier releases do not update it, so a gap proves nothing.
@@ -45,7 +45,8 @@ impl Revision {
         self.sequence % SLOTS * SLOT_LEN as u64
     }
 
-    /// Whether this revision, whose predecessors are in the file `list`, can be `earlier` or a successor of it.
+    /// Whether this revision, whose predecessors are in the file `list`, can be `earlier` or a successor of
+    /// it.
     pub(super) fn follows(self, earlier: Self, list: &Path) -> bool {
         let listed = || {
             let mut slot = [0; SLOT_LEN];

@@ -203,8 +203,8 @@ impl PreparedLun {
         }
     }
 
-    /// Keeps the image's [attribute](served_as) current. A read-only image is touched only if the reservations
-    /// that it has recorded change.
+    /// Keeps the image's [attribute](served_as) current. A read-only image is touched only if the
+    /// reservations that it has recorded change.
     fn record_reservations_in(&self, file: &Arc<HostFile>, read_only: bool) {
         let mut recorded = None;
         if read_only || !self.folder.is_authoritative() {

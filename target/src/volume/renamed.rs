@@ -3,8 +3,8 @@
 //!
 //! The served file [records](served_as) that it has registrations, so it is refused whatever has become of
 //! the state. Any other file, such as one that was moved to another file system, is refused only if a search
-//! finds the state, or if its present state is an outdated copy. A file that has taken the old name continues
-//! the LUN, as a restored backup must.
+//! finds the state, or if its present state contradicts the record. A file that has taken the old name
+//! continues the LUN, as a restored backup must.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -64,7 +64,11 @@ pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
     let Some((folder, identity)) = LunFolder::state_in(from) else { return Ok(()) };
     let has_newer =
         |image: &&Path| served_as::read(image).is_some_and(|(it, _)| is_outdated(&folder, &identity, &it));
-    let Some(image) = [image, identity.image.as_ref()].into_iter().find(has_newer) else { return Ok(()) };
+    // The path in the identity is outdated if a directory has been renamed.
+    let beside = from.with_extension("");
+    let Some(image) = [image, identity.image.as_ref(), &beside].into_iter().find(has_newer) else {
+        return Ok(());
+    };
     Err(format!(
         "{} is out of date: {} has been served with a newer copy, which may have a fence. To use it anyway, first run `{}`",
         folder.display(),
@@ -143,9 +147,10 @@ impl Image<'_> {
     }
 
     fn warn_if_discarded(&self) {
-        if let (Some((served, Bearer::Original)), Ok(_)) = (&self.served, &self.own)
+        if let (Some((served, _)), Ok(_)) = (&self.served, &self.own)
             && served.has_registrations
             && self.own().is_none_or(|own| own.naa != served.naa)
+            && is_vacated(&served.path, &self.file)
         {
             tracing::warn!(image = %self.path.display(), "its state is gone, so serving it discards its reservations");
         }
@@ -156,7 +161,7 @@ impl Image<'_> {
         let (served, bearer) = self.served.as_ref()?;
         let is_in_order = match &self.own {
             Ok(Some((folder, own))) if own.naa == served.naa => served.is_current(folder),
-            _ if *bearer == Bearer::Copy => true,
+            _ if *bearer == Bearer::Copy && served.path != self.path => true,
             // Deleting the state of an image that stays in place discards it on purpose.
             _ => served.path == self.path && !self.has_state(),
         };

@@ -8,6 +8,7 @@ use super::renamed::{
 };
 use super::*;
 
+const REPLACE_LOST_RESERVATION: u8 = 8;
 const RESTORE: &str = "rm -r a.vhdx.lunkeep; mv copy a.vhdx.lunkeep";
 
 #[track_caller]
@@ -102,9 +103,8 @@ fn record_from_before_a_loss_or_deletion_is_refused() {
             shell(&folder, "rm a.vhdx.lunkeep/has-reservations");
         }
         let target = serve(&folder, "a.vhdx", &[]);
-        // 8 is REPLACE LOST RESERVATION.
         if is_lost {
-            change(&target, 1, 8, 0, 1)
+            change(&target, 1, REPLACE_LOST_RESERVATION, 0, 1)
         } else {
             reserve_on(&target)
         }
@@ -167,7 +167,12 @@ fn state_of_an_earlier_identity_is_refused() {
     shell(&folder, "mv a.vhdx.lunkeep copy");
     reserve(&folder, &[]);
     shell(&folder, RESTORE);
-    assert!(refusal(&folder, "a.vhdx", &[]).contains("has another identity"));
+    for command in [":", "cp -a a.vhdx moved; mv moved a.vhdx"] {
+        shell(&folder, command);
+        assert!(refusal(&folder, "a.vhdx", &[]).contains("has another identity"), "{command}");
+    }
+    shell(&folder, "rm -r a.vhdx.lunkeep");
+    assert!(run(&folder, "serve --check --disk a.vhdx").stderr.contains("discards its reservations"));
 }
 
 #[test]
@@ -186,4 +191,33 @@ fn state_stays_discarded_after_a_read_only_or_failed_start() {
         target.wait_for_log("discards its reservations");
         assert_eq!(write_status(&target), 0);
     }
+}
+
+#[test]
+fn outdated_state_is_not_moved_after_a_rename() {
+    let folder = Folder::new();
+    serve(&folder, "a.vhdx,size=8M", &[]).stop();
+    shell(&folder, "cp -a a.vhdx.lunkeep copy");
+    reserve(&folder, &[]);
+    shell(&folder, &format!("{RESTORE}; mkdir new; mv a.vhdx a.vhdx.lunkeep new"));
+    run(&folder, "image convert new/a.vhdx b.raw").expect_success();
+    assert!(
+        run(&folder, "image state move new/a.vhdx.lunkeep/ b.raw").expect_failure().contains("out of date")
+    );
+}
+
+#[test]
+fn restored_backup_may_be_copied_over_its_original() {
+    let folder = Folder::new();
+    let target = serve(&folder, "a.vhdx,size=8M", &["--control", &folder.name("control")]);
+    reserve_on(&target);
+    run(&folder, "backup create --socket control backups").expect_success();
+    target.stop();
+    run(&folder, "backup restore backups --to restored").expect_success();
+    shell(&folder, "cp -a restored/. .; rm -r restored");
+    let target = serve(&folder, "a.vhdx", &[]);
+    assert_ne!(write_status(&target), 0);
+    change(&target, 1, REPLACE_LOST_RESERVATION, 0, 1);
+    target.stop();
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
 }

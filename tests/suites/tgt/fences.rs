@@ -218,6 +218,20 @@ fn outdated_copy_of_state_directory_is_refused() {
 }
 
 #[test]
+fn copies_beside_the_current_state_are_ignored() {
+    let mut rig = lab();
+    reserve(&rig);
+    restart(&mut rig);
+    // Make several, so that the directory lists one before the current state.
+    for number in 0..16 {
+        let paths = ["lab/disk.lunkeep", &format!("lab/old-{number}.lunkeep")].map(|it| rig.folder.file(it));
+        assert!(rig.command("cp").arg("-a").args(paths).status().unwrap().success());
+    }
+    rig.ok(&add("lab/disk"));
+    assert!(is_fenced(&rig));
+}
+
+#[test]
 fn serving_loop_device_or_its_backing_file_locks_both() {
     let rig = Rig::ours();
     let file = rig.disk("disk");

@@ -102,7 +102,7 @@ impl Store {
         {
             return Err(io::Error::other(format!(
                 "its state is an older copy, which lacks later persistent reservations. Put the current state back; \
-                 or to do without them, delete {}",
+                 or to do without them, run `lunkeep-target image forget --name --force` on it and delete {}",
                 mark_of(&self.root, identity.naa).display()
             )));
         }
@@ -130,6 +130,20 @@ impl Store {
         let real =
             |folder: &Path| LunFolder::state_in(folder).map_or_else(|| folder.into(), |(real, _)| real);
         real(folder) == real(&self.folder)
+    }
+
+    /// Whether `folder` is an unused copy of this store's state, and has no later reservation change.
+    fn supersedes(&self, folder: &Path) -> bool {
+        let states = LunFolder::state_in(&self.folder).zip(LunFolder::state_in(folder));
+        states.is_some_and(|((own, identity), (copy, other))| {
+            other.naa == identity.naa
+                && !LunFolder::is_in_use(&copy)
+                && LunFolder::has_revision(
+                    &own,
+                    identity.naa,
+                    LunFolder::summary_in(&copy, other.naa).revision,
+                )
+        })
     }
 
     /// Returns the other disks that `tgtd_index` lists under `name`. Their reservations are in other state
@@ -162,7 +176,8 @@ impl Store {
         let of_file = self.disk.file.iter().flat_map(|file| {
             [Self::find(&self.root, file).ok().map(|store| store.folder), replaced::state_by_other_name(file)]
         });
-        let mut states = Vec::from_iter(of_file.flatten().filter(|folder| !self.is_own(folder)));
+        let mut states =
+            Vec::from_iter(of_file.flatten().filter(|it| !self.is_own(it) && !self.supersedes(it)));
         let others = self.others(&self.disk.extent)?;
         for holder in &others {
             let Some((folder, identity)) = &holder.state else { continue };

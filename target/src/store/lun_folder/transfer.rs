@@ -98,7 +98,10 @@ pub(crate) fn transfer(
     let newer =
         others.into_iter().flatten().filter(is_newer).find_map(|(at, _)| LunFolder::registered_in(&at));
     if let Some(newer) = newer {
-        let reason = format!("it is an outdated copy of {}, and may lack a fence", newer.display());
+        let reason = format!(
+            "it is an outdated copy of {}, and may lack a fence. To use it anyway, delete that directory",
+            newer.display()
+        );
         return Err(refusal(from, reason));
     }
 
