@@ -14,6 +14,8 @@ mod life;
 mod locks;
 #[path = "storage/overwritten.rs"]
 mod overwritten;
+#[path = "storage/refusals.rs"]
+mod refusals;
 #[path = "storage/snapshot_crashes.rs"]
 mod snapshot_crashes;
 #[path = "storage/snapshots.rs"]

@@ -294,9 +294,9 @@ impl LunFolder {
         folder.join(TRANSFERRED).exists()
     }
 
-    /// Whether a writable LUN has started with the state in `folder`.
+    /// Whether a writable LUN may have started with the state in `folder`.
     pub(crate) fn was_served_writable(folder: &Path) -> bool {
-        reservations::file_in(folder).exists() && !folder.join(READER).exists()
+        reservations::file_in(folder).try_exists().unwrap_or(true) && !folder.join(READER).exists()
     }
 
     /// Whether `image` has never been served writable under its present name.
@@ -391,14 +391,24 @@ impl LunFolder {
     }
 
     /// Whether the reservation record that LUN `naa` has in `folder` is `revision` or a successor of it.
-    pub(crate) fn has_revision(folder: &Path, naa: Naa, revision: Revision) -> bool {
+    /// Returns `None` if it has had more changes, but its history is unknown.
+    pub(crate) fn has_revision(
+        folder: &Path,
+        naa: Naa,
+        revision: Revision,
+    ) -> Result<Option<bool>, StoreError> {
         FileState::new(reservations::file_in(folder), naa).follows(revision)
     }
 
     /// Follows any `moved.json` pointers from `folder`, and returns the state's directory and the LUN's
     /// identity.
+    pub(crate) fn try_state_in(folder: &Path) -> Result<Option<(PathBuf, LunIdentity)>, StoreError> {
+        Ok(follow(&HostFiles, folder)?.and_then(|lookup| Some((lookup.folder, lookup.identity?))))
+    }
+
+    /// Like [`Self::try_state_in`], for searches that skip unreadable state.
     pub(crate) fn state_in(folder: &Path) -> Option<(PathBuf, LunIdentity)> {
-        follow(&HostFiles, folder).ok()?.and_then(|lookup| Some((lookup.folder, lookup.identity?)))
+        Self::try_state_in(folder).ok()?
     }
 
     /// The directory to which `moved.json` in `folder` points, if that file exists.

@@ -61,17 +61,21 @@ impl FileState {
     pub(super) fn summary(&self) -> Summary {
         let file = self.record();
         file.summary().unwrap_or_else(|_| Summary {
-            revision: Revision::last_in(&file.revisions()).unwrap_or_default(),
+            revision: Revision::last_in(&file.revisions()).unwrap_or(Revision::UNKNOWN),
             has_registrations: true,
         })
     }
 
-    /// Whether the record is `revision` or a successor of it. A lost or unreadable one passes, because it
-    /// permits no write.
-    pub(super) fn follows(&self, revision: Revision) -> bool {
+    /// See [`Revision::follows`]. A lost or invalid record passes, because it permits no write.
+    pub(super) fn follows(&self, revision: Revision) -> Result<Option<bool>, StoreError> {
         let file = self.record();
-        matches!(file.read(), Ok(Some((kept, _))) if kept.lost)
-            || file.summary().map_or(true, |own| own.revision.follows(revision, &file.revisions()))
+        let own = match file.read() {
+            Ok(Some((kept, _))) if !kept.lost => kept.revision(),
+            Ok(None) => file.empty_revision(),
+            Err(error @ StoreError::Host { .. }) => return Err(error),
+            _ => return Ok(Some(true)),
+        };
+        own.follows(revision, &file.revisions()).map_err(StoreError::host("read", file.revisions()))
     }
 
     /// Allocates the record's files now, so that reservation commands work after the file system has filled
@@ -115,6 +119,7 @@ impl LunStateStore for FileState {
             copy.set(Summary { has_registrations, ..copy.get() });
         }
         file.continue_sequence();
+        file.retire(copy.get().revision);
         let swapped = file.swap_if(expected, record, wanted)?;
         if let Some(revision) = swapped.and(file.kept.as_ref()).map(Kept::revision) {
             file.list(revision);
@@ -158,6 +163,19 @@ impl RecordFile<FollowedFiles> {
         }
     }
 
+    /// Lists `revision` durably before it is replaced. After a power cut, the image may still record it.
+    fn retire(&self, revision: Revision) {
+        self.list(revision);
+        if let Err(error) = self.files.sync_file(&self.path.with_file_name(REVISIONS)) {
+            tracing::debug!(%error, "cannot sync {}", self.revisions().display());
+        }
+    }
+
+    /// The revision of the empty record that stands in for a missing one.
+    fn empty_revision(&self) -> Revision {
+        Kept::new(self.naa, self.unused_sequence(), &Record::default()).revision()
+    }
+
     fn unused_sequence(&self) -> u64 {
         Revision::last_in(&self.revisions()).map_or(0, |last| last.sequence + 1)
     }
@@ -174,10 +192,7 @@ impl RecordFile<FollowedFiles> {
             Some((kept, record)) => {
                 Summary { revision: kept.revision(), has_registrations: may_fence(&record) }
             }
-            None => Summary {
-                revision: Kept::new(self.naa, self.unused_sequence(), &Record::default()).revision(),
-                has_registrations: false,
-            },
+            None => Summary { revision: self.empty_revision(), has_registrations: false },
         })
     }
 }

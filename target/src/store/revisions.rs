@@ -4,11 +4,12 @@
 //! sequence number. If that copy is then changed often enough, only this list shows that its history differs.
 //!
 //! The file is a ring of 16-byte slots, indexed by sequence number. Each holds that number and the record's
-//! digest, big-endian. It is not synced, and earlier releases do not update it, so a gap proves nothing.
+//! digest, big-endian. A slot is synced before its revision is replaced, so the revision that an image records
+//! is either current or listed. Earlier releases update neither the list nor the image's record.
 
 use std::fmt;
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -23,11 +24,14 @@ const SLOT_LEN: usize = 16;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Revision {
     pub(super) sequence: u64,
-    /// A hash of the record, or 0 if it is unknown.
+    /// A hash of the record.
     pub(super) digest: u64,
 }
 
 impl Revision {
+    /// Stands for a damaged record without a list. Any revision follows it.
+    pub(super) const UNKNOWN: Self = Self { sequence: 0, digest: 0 };
+
     /// Parses the form that `Display` writes.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         u128::from_str_radix(text, 16)
@@ -45,17 +49,21 @@ impl Revision {
         self.sequence % SLOTS * SLOT_LEN as u64
     }
 
-    /// Whether this revision, whose predecessors are in the file `list`, can be `earlier` or a successor of
-    /// it.
-    pub(super) fn follows(self, earlier: Self, list: &Path) -> bool {
-        let listed = || {
-            let mut slot = [0; SLOT_LEN];
-            let read = with_file(|| File::open(list), |file| file.read_exact_at(&mut slot, earlier.offset()));
-            read.map(|()| Self::decode(slot)).unwrap_or_default()
-        };
-        let own = if self.sequence == earlier.sequence { self } else { listed() };
-        let is_gap = own.sequence < earlier.sequence || own.digest == 0 || earlier.digest == 0;
-        self.sequence >= earlier.sequence && (own == earlier || is_gap)
+    /// Whether this revision, whose predecessors are in the file `list`, is `earlier` or a successor of it.
+    /// Returns `None` if it has a higher sequence number, but the list has a gap at `earlier`.
+    pub(super) fn follows(self, earlier: Self, list: &Path) -> io::Result<Option<bool>> {
+        if earlier == Self::UNKNOWN || self.sequence <= earlier.sequence {
+            return Ok(Some(earlier == Self::UNKNOWN || self == earlier));
+        }
+        let mut slot = [0; SLOT_LEN];
+        let listed =
+            match with_file(|| File::open(list), |file| file.read_exact_at(&mut slot, earlier.offset())) {
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
+                    return Ok(None);
+                }
+                read => read.map(|()| Self::decode(slot))?,
+            };
+        Ok((listed != Self::UNKNOWN && listed.sequence >= earlier.sequence).then_some(listed == earlier))
     }
 
     /// Adds this revision to the file `list`.
@@ -98,15 +106,16 @@ mod tests {
         let list = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         revision(2, 0xa).add_to(&list).unwrap();
         for (name, earlier, expected) in [
-            ("same", revision(4, 0xa), true),
-            ("listed", revision(2, 0xa), true),
-            ("in a gap", revision(1, 0xb), true),
-            ("past the end of the list", revision(3, 0xb), true),
-            ("newer", revision(5, 0xa), false),
-            ("diverged now", revision(4, 0xb), false),
-            ("diverged earlier", revision(2, 0xb), false),
+            ("same", revision(4, 0xa), Some(true)),
+            ("listed", revision(2, 0xa), Some(true)),
+            ("unknown", Revision::UNKNOWN, Some(true)),
+            ("in a gap", revision(1, 0xa), None),
+            ("past the end of the list", revision(3, 0xa), None),
+            ("newer", revision(5, 0xa), Some(false)),
+            ("diverged now", revision(4, 0xb), Some(false)),
+            ("diverged earlier", revision(2, 0xb), Some(false)),
         ] {
-            assert_eq!(revision(4, 0xa).follows(earlier, &list), expected, "{name}");
+            assert_eq!(revision(4, 0xa).follows(earlier, &list).unwrap(), expected, "{name}");
         }
     }
 
@@ -115,7 +124,7 @@ mod tests {
         let list = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let [first, second, last] = [1, 2, SLOTS + 1].map(|sequence| revision(sequence, 0xa));
         [first, second, last].iter().for_each(|it| it.add_to(&list).unwrap());
-        assert_eq!([first, second].map(|it| last.follows(it, &list)), [false, true]);
+        assert_eq!([first, second].map(|it| last.follows(it, &list).unwrap()), [Some(false), Some(true)]);
         assert_eq!(Revision::last_in(&list), Some(last));
     }
 

@@ -189,7 +189,9 @@ impl PreparedLun {
             tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
         }
         let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
-        self.record_reservations_in(&file, image.spec.read_only);
+        if let Err(error) = self.record_reservations_in(&file, image.spec.read_only) {
+            tracing::warn!(image = %self.path.display(), %error, "cannot record new fences in the image");
+        }
         let kept = match image.format.known() {
             Some(format) => images::served(format, &file)
                 .map_err(PrepareError::from)
@@ -205,12 +207,13 @@ impl PreparedLun {
 
     /// Keeps the image's [attribute](served_as) current. A read-only image is touched only if the
     /// reservations that it has recorded change.
-    fn record_reservations_in(&self, file: &Arc<HostFile>, read_only: bool) {
+    fn record_reservations_in(&self, file: &Arc<HostFile>, read_only: bool) -> std::io::Result<()> {
         let mut recorded = None;
         if read_only || !self.folder.is_authoritative() {
-            let Some((served, _)) = served_as::read(&self.path) else { return };
-            if served.naa != self.naa || self.folder.is_private() || !served.is_current(self.folder.path()) {
-                return;
+            let Some((served, _)) = served_as::read(&self.path)? else { return Ok(()) };
+            let is_own = served.naa == self.naa && !self.folder.is_private();
+            if !is_own || !served.is_current(self.folder.path()).map_err(std::io::Error::other)? {
+                return Ok(());
             }
             recorded = Some((served.revision, served.has_registrations));
         }
@@ -222,6 +225,7 @@ impl PreparedLun {
                 file.note_served_as(&ServedAs::new(naa, summary, path.clone()));
             }
         });
+        Ok(())
     }
 
     /// Records the backing files of a writable qcow2 `image` in an extended attribute and in the state

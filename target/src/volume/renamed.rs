@@ -51,41 +51,64 @@ struct Image<'a> {
 
 /// Checks that `image` may be served writable with the state that it has at its present path.
 pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageError> {
-    let Some(file) = image.metadata().ok().filter(Metadata::is_file) else { return Ok(()) };
-    let path = real_name(image);
-    let (served, own) = (served_as::read(&path), LunFolder::peek_state(state, &path, Access::ReadWrite));
-    let Some(text) = (Image { path, file, state, served, own }).refusal() else { return Ok(()) };
-    Err(HostFileError::Io { path: image.into(), source: io::Error::other(text) }.into())
+    let failed = |source| ImageError::from(HostFileError::Io { path: image.into(), source });
+    let Some(found) = Image::inspect(image, state).map_err(failed)? else { return Ok(()) };
+    found.refusal().map_or(Ok(()), |text| Err(failed(io::Error::other(text))))
 }
 
 /// Refuses to give `image` the state in `from` if that image, or the state's own, shows it to be outdated.
 #[cfg(feature = "cli")]
 pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
-    let Some((folder, identity)) = LunFolder::state_in(from) else { return Ok(()) };
-    let has_newer =
-        |image: &&Path| served_as::read(image).is_some_and(|(it, _)| is_outdated(&folder, &identity, &it));
-    // The path in the identity is outdated if a directory has been renamed.
-    let beside = from.with_extension("");
-    let Some(image) = [image, identity.image.as_ref(), &beside].into_iter().find(has_newer) else {
+    if from.is_file() {
+        // The transfer reports this.
+        return Ok(());
+    }
+    let Some((folder, identity)) = LunFolder::try_state_in(from).map_err(|e| e.to_string())? else {
         return Ok(());
     };
-    Err(format!(
-        "{} is out of date: {} has been served with a newer copy, which may have a fence. To use it anyway, first run `{}`",
-        folder.display(),
-        image.display(),
-        forget_command(image)
-    ))
+    // The path in the identity is outdated if a directory has been renamed.
+    for image in [image, identity.image.as_ref(), &from.with_extension("")] {
+        let served = served_as::read(image).map_err(|error| format!("{}: {error}", image.display()))?;
+        if let Some((served, _)) = served
+            && is_outdated(&folder, &identity, &served).map_err(|e| e.to_string())?
+        {
+            return Err(format!(
+                "{} is out of date: {} has been served with a newer copy, which may have a fence. To use it anyway, \
+                 first run `{}`",
+                folder.display(),
+                image.display(),
+                forget_command(image)
+            ));
+        }
+    }
+    Ok(())
 }
 
-fn is_outdated(folder: &Path, identity: &LunIdentity, served: &ServedAs) -> bool {
-    identity.naa == served.naa && !served.is_current(folder)
+fn is_outdated(folder: &Path, identity: &LunIdentity, served: &ServedAs) -> Result<bool, StoreError> {
+    Ok(identity.naa == served.naa && !served.is_current(folder)?)
 }
 
 fn forget_command(image: &Path) -> String {
     format!("lunkeep-target image forget --name --force {}", shell(&image.to_string_lossy()))
 }
 
-impl Image<'_> {
+impl<'a> Image<'a> {
+    /// Returns `None` if `image` is no regular file.
+    fn inspect(image: &Path, state: &'a StateLocation) -> io::Result<Option<Self>> {
+        use io::ErrorKind::{InvalidFilename, NotADirectory, NotFound, PermissionDenied};
+        let file = match image.metadata() {
+            Ok(file) if file.is_file() => file,
+            // It is a URL, or opening it will fail with a better message.
+            Err(e) if matches!(e.kind(), NotFound | NotADirectory | PermissionDenied | InvalidFilename) => {
+                return Ok(None);
+            }
+            other => return other.map(|_| None),
+        };
+        let path = real_name(image);
+        let (served, own) = (served_as::read(&path)?, LunFolder::peek_state(state, &path, Access::ReadWrite));
+        Ok(Some(Self { path, file, state, served, own }))
+    }
+
     fn refusal(&self) -> Option<String> {
         if let Err(error @ StoreError::Copied { folder, aside, original, .. }) = &self.own {
             let Some((state, _)) = LunFolder::state_in(folder).filter(|_| LunFolder::is_transferred(folder))
@@ -102,7 +125,10 @@ impl Image<'_> {
                 move_command(&state, &self.path, self.state)
             ));
         }
-        let (missing, former) = (self.missing_state(), self.former_state());
+        let (missing, former) = match self.missing_state() {
+            Ok(missing) => (missing, self.former_state()),
+            Err(error) => return Some(error.to_string()),
+        };
         if missing.is_none() && former.is_none() {
             self.warn_if_discarded();
         }
@@ -157,15 +183,17 @@ impl Image<'_> {
     }
 
     /// The LUN whose registrations the file records, unless its own state is the newest state of that LUN.
-    fn missing_state(&self) -> Option<&ServedAs> {
-        let (served, bearer) = self.served.as_ref()?;
+    fn missing_state(&self) -> Result<Option<&ServedAs>, StoreError> {
+        let Some((served, bearer)) = &self.served else { return Ok(None) };
         let is_in_order = match &self.own {
-            Ok(Some((folder, own))) if own.naa == served.naa => served.is_current(folder),
+            Ok(Some((folder, own))) if own.naa == served.naa => served.is_current(folder)?,
+            // The state may be readable again when the LUN opens it.
+            Err(StoreError::Host { .. }) => false,
             _ if *bearer == Bearer::Copy && served.path != self.path => true,
             // Deleting the state of an image that stays in place discards it on purpose.
             _ => served.path == self.path && !self.has_state(),
         };
-        (served.has_registrations && !is_in_order).then_some(served)
+        Ok((served.has_registrations && !is_in_order).then_some(served))
     }
 
     /// Finds the state that the file had under a name that no other file has taken.
@@ -198,7 +226,7 @@ impl Image<'_> {
     fn left_in(&self, start: PathBuf, is_own: impl Fn(&LunIdentity) -> bool) -> Option<FormerState> {
         FormerState::find(start, is_own).filter(|FormerState { start, folder, identity }| {
             let is_outdated = self.served.as_ref().is_some_and(|(served, bearer)| {
-                *bearer == Bearer::Original && is_outdated(folder, identity, served)
+                *bearer == Bearer::Original && is_outdated(folder, identity, served).unwrap_or(false)
             });
             let is_taken =
                 LunFolder::is_transferred(start) || !is_vacated(identity.image.as_ref(), &self.file);
@@ -228,7 +256,7 @@ impl Image<'_> {
             // `image state move` refuses a pointer to the state of another image.
             found
                 .map(|it| FormerState { start: it.folder.clone(), ..it })
-                .find(|it| served.is_current(&it.folder))
+                .find(|it| served.is_current(&it.folder).unwrap_or(false))
         });
         let command = |from: &Path| move_command(from, &self.path, self.state);
         let Some(found) = former.or(at_old_name.as_ref()) else {

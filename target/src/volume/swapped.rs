@@ -40,9 +40,8 @@ pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
 /// Whether `image state move` has moved the state of `former`, which therefore cannot close a ring, and the
 /// file at `name` is not the one that has been served there since.
 fn is_former_name(former: &Path, name: &Path) -> bool {
-    let was_served_as_name = |file| {
-        served_as::read(file).is_some_and(|(it, bearer)| bearer == Bearer::Original && it.path == name)
-    };
+    let was_served_as_name =
+        |file| matches!(served_as::read(file), Ok(Some((it, Bearer::Original))) if it.path == name);
     LunFolder::is_transferred(&StateLocation::BesideImage.folder_of(former))
         && was_served_as_name(former)
         && !was_served_as_name(name)

@@ -55,6 +55,10 @@ fn older_state_is_refused_after_a_fence_on_the_read_only_lun() {
     (3..8).for_each(|key| register(&target, key));
     target.stop();
     assert_outdated(&folder, &[]);
+    for loss in ["truncate -s 16", "truncate -s 4096", "rm"] {
+        shell(&folder, &format!("{loss} a.vhdx.lunkeep/revisions"));
+        assert_outdated(&folder, &[]);
+    }
 }
 
 #[test]
@@ -78,7 +82,7 @@ fn older_copy_with_the_same_reservations_is_accepted() {
 }
 
 #[test]
-fn state_is_accepted_if_a_power_cut_undoes_the_attribute_and_the_list() {
+fn state_is_accepted_if_a_power_cut_undoes_the_attribute() {
     let folder = Folder::new();
     reserve(&folder, &[]);
     let (image, mut value) = (folder.file("a.vhdx"), vec![0; 4096]);
@@ -87,7 +91,16 @@ fn state_is_accepted_if_a_power_cut_undoes_the_attribute_and_the_list() {
     register(&target, 3);
     target.kill();
     rustix::fs::setxattr(&image, "user.lunkeep.lun", &value[..len], rustix::fs::XattrFlags::empty()).unwrap();
-    shell(&folder, ": > a.vhdx.lunkeep/revisions");
+    // The entry of the newest revision is the only one that has not been synced.
+    shell(&folder, "truncate -s -16 a.vhdx.lunkeep/revisions");
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn current_state_is_accepted_without_its_list_of_revisions() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "rm a.vhdx.lunkeep/revisions");
     assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
 }
 

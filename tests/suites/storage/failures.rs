@@ -240,14 +240,14 @@ fn wait_for_exit(daemon: &mut Daemon, kind: Kind) -> RunResult {
     RunResult { success: ready || status.success(), stderr: daemon.log(), ..RunResult::default() }
 }
 
-fn login(target: &Target) -> Peer {
+pub(crate) fn login(target: &Target) -> Peer {
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     assert!(peer.is_ready(0));
     peer
 }
 
 /// REGISTER AND IGNORE EXISTING KEY, with APTPL.
-fn register(peer: &mut Peer, key: u8) -> bool {
+pub(crate) fn register(peer: &mut Peer, key: u8) -> bool {
     let mut parameters = [0; 24];
     (parameters[15], parameters[20]) = (key, 1);
     peer.command_out(0, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &parameters).status == 0

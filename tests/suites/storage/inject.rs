@@ -20,7 +20,7 @@ pub(crate) const NAME_CALLS: &str =
 /// descriptor even if `close` fails, and strace cannot imitate that.
 const OTHER_CALLS: &str = "?open,openat,statx,?stat,?lstat,?fstat,newfstatat,statfs,fstatfs,?access,faccessat,?faccessat2,?readlink,\
                            readlinkat,getdents64,read,pread64,preadv,preadv2,write,pwrite64,pwritev,pwritev2,lseek,ftruncate,fallocate,\
-                           fsync,fdatasync,flock,fcntl,fchmod,fchown,copy_file_range,sendfile";
+                           fsync,fdatasync,flock,fcntl,fchmod,fchown,copy_file_range,sendfile,getxattr";
 
 /// The features of the simulated file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +74,10 @@ impl Fault {
 
     pub(crate) fn removes_name(&self) -> bool {
         self.call.starts_with("unlink")
+    }
+
+    pub(crate) fn reads_attribute(&self) -> bool {
+        self.call == "getxattr"
     }
 
     pub(crate) fn changes_files(&self) -> bool {

@@ -106,7 +106,7 @@ pub(super) fn forget(
     }
     if *name {
         let file = HostFile::open(path, Access::ReadWrite).map_err(|e| e.to_string())?;
-        let text = match served_as::read(path) {
+        let text = match served_as::read(path).map_err(|e| failed(&e))? {
             Some((served, Bearer::Original)) if !force => {
                 return Err(failed(&format_args!(
                     "it is not a copy, but the file that was served as {}, and must keep its reservations",

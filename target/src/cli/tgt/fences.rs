@@ -143,6 +143,7 @@ impl Store {
                     identity.naa,
                     LunFolder::summary_in(&copy, other.naa).revision,
                 )
+                .is_ok_and(|it| it == Some(true))
         })
     }
 

@@ -89,10 +89,13 @@ pub(crate) fn transfer(
         |start: &Path| LunFolder::state_in(start).is_some_and(|(at, _)| is_same(&at, &folder));
 
     let (naa, revision) = (identity.naa, LunFolder::summary_in(&folder, identity.naa).revision);
+    // State of earlier releases has no history, so the number of changes decides.
+    let may_follow =
+        |at: &Path, revision| LunFolder::has_revision(at, naa, revision).map(|it| it != Some(false));
     let is_newer = |(at, other): &(PathBuf, LunIdentity)| {
         other.naa == naa
-            && LunFolder::has_revision(at, naa, revision)
-            && !LunFolder::has_revision(&folder, naa, LunFolder::summary_in(at, naa).revision)
+            && may_follow(at, revision).unwrap_or(true)
+            && !may_follow(&folder, LunFolder::summary_in(at, naa).revision).unwrap_or(false)
     };
     let others = [&new_adjacent, &place.folder, &old_adjacent].map(|start| LunFolder::state_in(start));
     let newer =

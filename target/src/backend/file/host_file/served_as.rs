@@ -17,11 +17,14 @@ use crate::image::BlockFile as _;
 use crate::store::claims::ImageId;
 use crate::store::revisions::Revision;
 use crate::store::summary::Summary;
-use crate::store::{LunFolder, Naa};
+use crate::store::{LunFolder, Naa, StoreError};
 
 const ATTRIBUTE: &str = "user.lunkeep.lun";
 /// Enough for the numbers and `PATH_MAX`.
 const VALUE_LEN_MAX: usize = 96 + 4096;
+/// The errors of getxattr(2) for a missing file, and for an attribute that is missing, foreign or forbidden.
+const ABSENT: [Errno; 7] =
+    [Errno::NOENT, Errno::NOTDIR, Errno::NODATA, Errno::RANGE, Errno::NOTSUP, Errno::ACCESS, Errno::PERM];
 
 /// The LUN as which an image was last served.
 pub(crate) struct ServedAs {
@@ -49,9 +52,17 @@ impl ServedAs {
         Self { naa, revision, has_registrations, path }
     }
 
-    /// Whether the state of this LUN in `folder` has every fence that the image has recorded.
-    pub(crate) fn is_current(&self, folder: &Path) -> bool {
-        !self.has_registrations || LunFolder::has_revision(folder, self.naa, self.revision)
+    /// Whether the state of this LUN in `folder` is known to have every fence that the image has recorded.
+    pub(crate) fn is_current(&self, folder: &Path) -> Result<bool, StoreError> {
+        Ok(!self.has_registrations || LunFolder::has_revision(folder, self.naa, self.revision)? == Some(true))
+    }
+
+    /// Also returns the file ID.
+    fn decode(value: &[u8]) -> Option<(Self, &str)> {
+        let mut fields = str::from_utf8(value).ok()?.splitn(5, ' ');
+        let (naa, id) = (fields.next()?.parse().ok()?, fields.next()?);
+        let (revision, has_registrations) = (Revision::parse(fields.next()?)?, fields.next()? == "1");
+        Some((Self { naa, revision, has_registrations, path: fields.next()?.into() }, id))
     }
 
     fn encode(&self, file_id: &str) -> String {
@@ -73,22 +84,21 @@ fn write(file: &File, value: &str) -> io::Result<()> {
     }
 }
 
-pub(crate) fn read(image: &Path) -> Option<(ServedAs, Bearer)> {
+/// Reads the attribute. An I/O error must not pass for its absence, which disables the checks on the state.
+pub(crate) fn read(image: &Path) -> io::Result<Option<(ServedAs, Bearer)>> {
     let mut value = vec![0; VALUE_LEN_MAX];
-    let len = getxattr(image, ATTRIBUTE, &mut value[..]).ok()?;
-    let mut fields = str::from_utf8(&value[..len]).ok()?.splitn(5, ' ');
-    let (naa, id) = (fields.next()?.parse().ok()?, fields.next()?);
-    let revision = Revision::parse(fields.next()?)?;
-    let served =
-        ServedAs { naa, revision, has_registrations: fields.next()? == "1", path: fields.next()?.into() };
-    let is_original = image.metadata().is_ok_and(|file| file_id(&file) == id);
-    Some((served, if is_original { Bearer::Original } else { Bearer::Copy }))
+    let len = match getxattr(image, ATTRIBUTE, &mut value[..]) {
+        Err(error) if ABSENT.contains(&error) => return Ok(None),
+        len => len?,
+    };
+    let Some((served, id)) = ServedAs::decode(&value[..len]) else { return Ok(None) };
+    Ok(Some((served, if file_id(&image.metadata()?) == id { Bearer::Original } else { Bearer::Copy })))
 }
 
 /// Passes the attribute of `image` on to `successor`, which is about to replace it. An error is returned only
-/// if the attribute protects registrations.
+/// if the attribute may protect registrations.
 pub(crate) fn inherit(successor: &File, image: &Path) -> io::Result<()> {
-    let Some((served, bearer)) = read(image) else { return Ok(()) };
+    let Some((served, bearer)) = read(image)? else { return Ok(()) };
     let id = if bearer == Bearer::Original { file_id(&successor.metadata()?) } else { "0:0".into() };
     write(successor, &served.encode(&id)).or_else(|e| if served.has_registrations { Err(e) } else { Ok(()) })
 }
