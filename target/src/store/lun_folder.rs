@@ -531,9 +531,13 @@ impl LunFolder {
     }
 
     /// Calls `write` with the summary of the reservation record, now and whenever it changes. Replaces the
-    /// previous function.
-    pub(crate) fn watch_reservations(&self, write: impl Fn(Summary) + Send + 'static) {
-        self.summary.attach(Box::new(write));
+    /// previous function. `recorded` is the revision that the image has now.
+    pub(crate) fn watch_reservations(
+        &self,
+        recorded: Option<Revision>,
+        write: impl Fn(Summary) + Send + 'static,
+    ) {
+        self.summary.attach(recorded, Box::new(write));
     }
 
     /// Completes a call of that function for which a reservation command has stopped waiting. Blocks.

@@ -63,6 +63,7 @@ impl FileState {
         file.summary().unwrap_or_else(|_| Summary {
             revision: Revision::last_in(&file.revisions()).unwrap_or(Revision::UNKNOWN),
             has_registrations: true,
+            is_lost: true,
         })
     }
 
@@ -123,7 +124,7 @@ impl LunStateStore for FileState {
         let swapped = file.swap_if(expected, record, wanted)?;
         if let Some(revision) = swapped.and(file.kept.as_ref()).map(Kept::revision) {
             file.list(revision);
-            copy.set(Summary { revision, has_registrations });
+            copy.set(Summary { revision, has_registrations, is_lost: record.lost });
         }
         Ok(swapped)
     }
@@ -164,7 +165,8 @@ impl RecordFile<FollowedFiles> {
     }
 
     /// Lists `revision` durably before it is replaced. After a power cut, the image may still record it.
-    fn retire(&self, revision: Revision) {
+    fn retire(&mut self, revision: Revision) {
+        self.first_sequence = self.first_sequence.max(revision.sequence);
         self.list(revision);
         if let Err(error) = self.files.sync_file(&self.path.with_file_name(REVISIONS)) {
             tracing::debug!(%error, "cannot sync {}", self.revisions().display());
@@ -189,10 +191,12 @@ impl RecordFile<FollowedFiles> {
 
     fn summary(&self) -> Result<Summary, StoreError> {
         Ok(match self.read()? {
-            Some((kept, record)) => {
-                Summary { revision: kept.revision(), has_registrations: may_fence(&record) }
-            }
-            None => Summary { revision: self.empty_revision(), has_registrations: false },
+            Some((kept, record)) => Summary {
+                revision: kept.revision(),
+                has_registrations: may_fence(&record),
+                is_lost: record.lost,
+            },
+            None => Summary { revision: self.empty_revision(), has_registrations: false, is_lost: false },
         })
     }
 }

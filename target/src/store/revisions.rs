@@ -19,6 +19,8 @@ pub(super) const REVISIONS: &str = "revisions";
 /// Limits the file to 1 MiB.
 const SLOTS: u64 = 1 << 16;
 const SLOT_LEN: usize = 16;
+/// A higher sequence number can only be damage, and could overflow.
+const SEQUENCE_MAX: u64 = 1 << 40;
 
 /// One stored version of a reservation record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,6 +40,7 @@ impl Revision {
             .ok()
             .filter(|_| text.len() == 32)
             .map(|it| Self::decode(it.to_be_bytes()))
+            .filter(|it| it.sequence < SEQUENCE_MAX)
     }
 
     const fn decode(slot: [u8; SLOT_LEN]) -> Self {
@@ -82,7 +85,7 @@ impl Revision {
             .ok()?;
         let slots = bytes.as_chunks().0.iter().map(|slot| Self::decode(*slot)).zip((0..).step_by(SLOT_LEN));
         // The file has no checksum, so skip slots that cannot be genuine.
-        let valid = slots.filter(|(it, offset)| it.offset() == *offset && it.sequence >> 40 == 0);
+        let valid = slots.filter(|(it, offset)| it.offset() == *offset && it.sequence < SEQUENCE_MAX);
         valid.map(|(it, _)| it).max_by_key(|it| it.sequence)
     }
 }

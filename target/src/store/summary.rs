@@ -15,8 +15,19 @@ const TIMEOUT: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) revision: Revision,
-    /// Also true if the record has lost its registrations, or cannot be read.
+    /// Also true if the record is lost.
     pub(crate) has_registrations: bool,
+    /// The record has lost its registrations, or cannot be read.
+    pub(crate) is_lost: bool,
+}
+
+impl Summary {
+    /// Gives a lost record the revision that its image has `recorded`, which must never go back.
+    pub(crate) const fn continue_from(&mut self, recorded: Revision) {
+        if self.is_lost {
+            self.revision = recorded;
+        }
+    }
 }
 
 /// Stores the summary. It may block.
@@ -50,8 +61,11 @@ impl SummaryCopy {
         *lock(&self.value)
     }
 
-    /// Stores the summary with `writer`, now and after each change.
-    pub(super) fn attach(&self, writer: Writer) {
+    /// Stores the summary with `writer`, now and after each change. `recorded` is the revision stored so far.
+    pub(super) fn attach(&self, recorded: Option<Revision>, writer: Writer) {
+        if let Some(recorded) = recorded {
+            lock(&self.value).continue_from(recorded);
+        }
         lock(&self.writer).insert(writer)(self.get());
     }
 
@@ -92,12 +106,19 @@ mod tests {
         let copy = Arc::new(SummaryCopy::default());
         let ((resume, hang), (written, values)) = (mpsc::channel(), mpsc::channel());
         resume.send(()).unwrap();
-        copy.attach(Box::new(move |value| {
-            hang.recv().unwrap_or_default();
-            written.send(value.revision.sequence).unwrap();
-        }));
+        copy.attach(
+            None,
+            Box::new(move |value| {
+                hang.recv().unwrap_or_default();
+                written.send(value.revision.sequence).unwrap();
+            }),
+        );
         for sequence in 1..=200 {
-            copy.set(Summary { revision: Revision { sequence, digest: 1 }, has_registrations: true });
+            copy.set(Summary {
+                revision: Revision { sequence, digest: 1 },
+                has_registrations: true,
+                is_lost: false,
+            });
         }
         drop((resume, copy));
         let values: Vec<u64> = values.iter().collect();

@@ -73,10 +73,11 @@ pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
             && is_outdated(&folder, &identity, &served).map_err(|e| e.to_string())?
         {
             return Err(format!(
-                "{} is out of date: {} has been served with a newer copy, which may have a fence. To use it anyway, \
+                "{} is out of date: {} has been served with a newer copy, which may have a fence{}. To use it anyway, \
                  first run `{}`",
                 folder.display(),
                 image.display(),
+                gap_note(&folder, &served),
                 forget_command(image)
             ));
         }
@@ -86,6 +87,14 @@ pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
 
 fn is_outdated(folder: &Path, identity: &LunIdentity, served: &ServedAs) -> Result<bool, StoreError> {
     Ok(identity.naa == served.naa && !served.is_current(folder)?)
+}
+
+/// Qualifies the claim that the state in `folder` is outdated, if only the proof of the opposite is missing.
+fn gap_note(folder: &Path, served: &ServedAs) -> &'static str {
+    match LunFolder::has_revision(folder, served.naa, served.revision) {
+        Ok(None) => " (unless no other copy was ever served: its file \"revisions\" is incomplete)",
+        _ => "",
+    }
 }
 
 fn forget_command(image: &Path) -> String {
@@ -110,7 +119,9 @@ impl<'a> Image<'a> {
     }
 
     fn refusal(&self) -> Option<String> {
-        if let Err(error @ StoreError::Copied { folder, aside, original, .. }) = &self.own {
+        if let Err(error @ StoreError::Copied { folder, aside, original, .. }) = &self.own
+            && !self.has_foreign_copy()
+        {
             let Some((state, _)) = LunFolder::state_in(folder).filter(|_| LunFolder::is_transferred(folder))
             else {
                 return Some(error.to_string());
@@ -134,15 +145,21 @@ impl<'a> Image<'a> {
         }
         let name = match (&former, missing, &self.own) {
             (Some(former), ..) => Path::new(&former.identity.image),
-            (None, Some(_), Err(error)) => return Some(error.to_string()),
+            (None, Some(_), Err(error)) if !self.has_foreign_copy() => return Some(error.to_string()),
             (None, missing, _) => &missing?.path,
         };
         let mut text = format!("it has persistent reservations under the name {}", name.display());
         let has_copy = missing.is_some_and(|served| self.own().is_some_and(|own| own.naa == served.naa));
         if has_copy {
             text += ", and its present state is an outdated copy";
+            if let (Some(served), Ok(Some((folder, _)))) = (missing, &self.own) {
+                text += gap_note(folder, served);
+            }
         } else if name == self.path && self.has_state() {
-            text += ", and its present state has another identity";
+            text += match self.own {
+                Ok(None) => ", and identity.json is missing from its present state",
+                _ => ", and its present state has another identity",
+            };
         }
         let children = self.children();
         text += &match &children {
@@ -168,8 +185,27 @@ impl<'a> Image<'a> {
 
     /// Whether the image has state other than what a reader or a failed start leaves.
     fn has_state(&self) -> bool {
-        let Ok(Some((folder, own))) = &self.own else { return false };
-        !is_of(own, &self.file) || LunFolder::was_served_writable(folder)
+        match &self.own {
+            Ok(Some((folder, own))) => {
+                !is_of(own, &self.file)
+                    || LunFolder::was_served_writable(folder)
+                    || LunFolder::summary_in(folder, own.naa).is_lost
+            }
+            Ok(None) => [&StateLocation::BesideImage, self.state]
+                .iter()
+                .any(|it| LunFolder::was_served_writable(&it.folder_of(&self.path))),
+            Err(_) => self.has_foreign_copy(),
+        }
+    }
+
+    /// Whether a copy of another LUN's state has replaced the one in which the image has registrations.
+    fn has_foreign_copy(&self) -> bool {
+        let (Err(StoreError::Copied { folder, .. }), Some((served, _))) = (&self.own, &self.served) else {
+            return false;
+        };
+        served.has_registrations
+            && served.path == self.path
+            && LunFolder::state_in(folder).is_some_and(|(_, other)| other.naa != served.naa)
     }
 
     fn warn_if_discarded(&self) {

@@ -57,7 +57,7 @@ fn older_state_is_refused_after_a_fence_on_the_read_only_lun() {
     assert_outdated(&folder, &[]);
     for loss in ["truncate -s 16", "truncate -s 4096", "rm"] {
         shell(&folder, &format!("{loss} a.vhdx.lunkeep/revisions"));
-        assert_outdated(&folder, &[]);
+        assert!(refusal(&folder, "a.vhdx", &[]).contains("is incomplete"), "{loss}");
     }
 }
 
@@ -232,5 +232,70 @@ fn restored_backup_may_be_copied_over_its_original() {
     assert_ne!(write_status(&target), 0);
     change(&target, 1, REPLACE_LOST_RESERVATION, 0, 1);
     target.stop();
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
+}
+
+/// Creates `a.vhdx` with a reservation, and `copy`, its state from before the reservation.
+fn reserve_after_copy() -> Folder {
+    let folder = Folder::new();
+    let target = serve(&folder, "a.vhdx,size=8M", &[]);
+    (3..8).for_each(|key| register(&target, key));
+    shell(&folder, "cp -a a.vhdx.lunkeep copy");
+    reserve_on(&target);
+    target.stop();
+    folder
+}
+
+#[test]
+fn older_record_is_refused_after_state_without_a_record_was_used() {
+    let uses: [fn(&Folder); 4] = [
+        |folder| serve(folder, "a.vhdx", &[]).stop(),
+        |folder| serve(folder, "a.vhdx,ro", &[]).stop(),
+        |folder| drop(run(folder, "image state move a.vhdx.lunkeep a.vhdx").expect_success()),
+        |folder| {
+            let target = serve(folder, "a.vhdx", &[]);
+            change(&target, 1, REPLACE_LOST_RESERVATION, 0, 1);
+            target.stop();
+        },
+    ];
+    for use_state in uses {
+        for list in ["rm", "cp copy/revisions"] {
+            let folder = reserve_after_copy();
+            shell(&folder, &format!("rm a.vhdx.lunkeep/reservations.json; {list} a.vhdx.lunkeep/revisions"));
+            use_state(&folder);
+            shell(&folder, "cp copy/reservations.json a.vhdx.lunkeep");
+            assert_outdated(&folder, &[]);
+        }
+    }
+}
+
+#[test]
+fn read_only_start_with_outdated_state_keeps_the_current_one() {
+    let folder = reserve_after_copy();
+    let flags = ["--state", &folder.name("state")];
+    serve(&folder, "a.vhdx", &flags).stop();
+    shell(&folder, RESTORE);
+    serve(&folder, "a.vhdx,ro", &flags).stop();
+    assert_keeps_fence(&folder, "a.vhdx", &flags);
+}
+
+#[test]
+fn advice_for_a_copy_of_foreign_state_keeps_the_fence() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    serve(&folder, "b.vhdx,size=8M", &[]).stop();
+    shell(&folder, "mv a.vhdx.lunkeep old-a.vhdx.lunkeep; cp -a b.vhdx.lunkeep a.vhdx.lunkeep");
+    assert_keeps_fence(&folder, "a.vhdx", &[]);
+}
+
+#[test]
+fn state_without_its_identity_is_refused() {
+    let folder = Folder::new();
+    reserve(&folder, &[]);
+    shell(&folder, "mv a.vhdx.lunkeep/identity.json .");
+    assert!(refusal(&folder, "a.vhdx", &[]).contains("identity.json is missing"));
+    serve(&folder, "a.vhdx,ro", &[]).stop();
+    assert!(refusal(&folder, "a.vhdx", &[]).contains("has another identity"));
+    shell(&folder, "mv identity.json a.vhdx.lunkeep");
     assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
 }

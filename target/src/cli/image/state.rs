@@ -8,7 +8,7 @@ use lunkeep_common::name::IscsiName;
 use serde_json::json;
 
 use super::OutputArgs;
-use crate::backend::file::host_file::served_as::ServedAs;
+use crate::backend::file::host_file::served_as::{self, ServedAs};
 use crate::backend::file::{HostFile, extent};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
@@ -150,7 +150,10 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
                 transfer(from, (image, &location), has_same_data, random).map_err(|e| e.to_string())?;
             if let Ok(Some(moved)) = LunFolder::peek(&location, image, Access::ReadWrite) {
                 let path = PathBuf::from(moved.image);
-                let summary = LunFolder::summary_in(&location.folder_of(&path), moved.naa);
+                let mut summary = LunFolder::summary_in(&location.folder_of(&path), moved.naa);
+                if let Ok(Some(served)) = served_as::of_lun(&path, moved.naa) {
+                    summary.continue_from(served.revision);
+                }
                 locked.note_served_as(&ServedAs::new(moved.naa, summary, path));
             }
             let kept: Vec<_> = kept.iter().map(|folder| folder.to_string_lossy()).collect();

@@ -43,9 +43,7 @@ impl StatePaths<'_> {
         let found = match self.load(files) {
             Err(error) if reads && error.is_unavailable() => {
                 tracing::warn!("{error}. The image is read-only and is served with separate state");
-                self.folder = self.reader_folder(files)?;
-                drop(held);
-                let held = self.lock_folder(files)?;
+                let held = self.use_reader_folder(files, held)?;
                 mark(files, &self.folder, READER)?;
                 return Ok((held, self.keep(files, self.own(files)?, random)?, true));
             }
@@ -56,6 +54,7 @@ impl StatePaths<'_> {
         let identity = match found {
             // A read-only LUN copies the state instead of moving it, even if no server is using the original.
             Some(found) if !is_same(&found.folder, &self.folder) && reads => {
+                let held = self.use_reader_folder(files, held)?;
                 return Ok((held, self.copy(files, &found, random)?, true));
             }
             Some(found) if !is_same(&found.folder, &self.folder) => {
@@ -128,6 +127,17 @@ impl StatePaths<'_> {
         files
             .rename(&self.folder, &aside_of(&self.folder))
             .map_err(StoreError::host("rename", &self.folder))?;
+        self.lock_folder(files)
+    }
+
+    /// Leaves `self.folder` if it holds a writable LUN's state, which may be the newest copy. Returns the lock
+    /// that replaces `held`.
+    fn use_reader_folder(&mut self, files: &impl Files, held: File) -> Result<File, StoreError> {
+        let folder = self.reader_folder(files)?;
+        if folder == self.folder {
+            return Ok(held);
+        }
+        self.folder = folder;
         self.lock_folder(files)
     }
 

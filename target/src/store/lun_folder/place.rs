@@ -112,9 +112,8 @@ impl<'a> StatePaths<'a> {
         Ok(if has_pointer || is_reader_state(files, &self.folder)? { None } else { self.own(files)? })
     }
 
-    /// The directory in which a read-only LUN keeps separate state while the image's authoritative state is
-    /// unavailable. This is `self.folder`, or a sibling named `reader-NAME` if `self.folder` holds a writable
-    /// LUN's state.
+    /// The directory in which a read-only LUN keeps separate state. This is `self.folder`, or a sibling named
+    /// `reader-NAME` if `self.folder` holds a writable LUN's state.
     pub(super) fn reader_folder(&self, files: &impl Files) -> Result<PathBuf, StoreError> {
         let name = self.folder.file_name().unwrap_or_default().to_string_lossy();
         let apart = || self.folder.with_file_name(format!("reader-{name}"));

@@ -46,7 +46,7 @@ pub(crate) enum Bearer {
 impl ServedAs {
     pub(crate) const fn new(
         naa: Naa,
-        Summary { revision, has_registrations }: Summary,
+        Summary { revision, has_registrations, .. }: Summary,
         path: PathBuf,
     ) -> Self {
         Self { naa, revision, has_registrations, path }
@@ -93,6 +93,11 @@ pub(crate) fn read(image: &Path) -> io::Result<Option<(ServedAs, Bearer)>> {
     };
     let Some((served, id)) = ServedAs::decode(&value[..len]) else { return Ok(None) };
     Ok(Some((served, if file_id(&image.metadata()?) == id { Bearer::Original } else { Bearer::Copy })))
+}
+
+/// The attribute of `image`, if it describes the LUN `naa`.
+pub(crate) fn of_lun(image: &Path, naa: Naa) -> io::Result<Option<ServedAs>> {
+    Ok(read(image)?.map(|(served, _)| served).filter(|served| served.naa == naa))
 }
 
 /// Passes the attribute of `image` on to `successor`, which is about to replace it. An error is returned only
