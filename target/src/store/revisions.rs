@@ -4,8 +4,8 @@
 //! sequence number. If that copy is then changed often enough, only this list shows that its history differs.
 //!
 //! The file is a ring of 16-byte slots, indexed by sequence number. Each holds that number and the record's
-//! digest, big-endian. A slot is synced before its revision is replaced, so the revision that an image records
-//! is either current or listed. Earlier releases update neither the list nor the image's record.
+//! digest, big-endian. A slot is synced before its revision is replaced, so the revision that an image
+//! records is either current or listed. Earlier releases update neither the list nor the image's record.
 
 use std::fmt;
 use std::fs::File;

@@ -130,8 +130,8 @@ impl StatePaths<'_> {
         self.lock_folder(files)
     }
 
-    /// Leaves `self.folder` if it holds a writable LUN's state, which may be the newest copy. Returns the lock
-    /// that replaces `held`.
+    /// Leaves `self.folder` if it holds a writable LUN's state, which may be the newest copy. Returns the
+    /// lock that replaces `held`.
     fn use_reader_folder(&mut self, files: &impl Files, held: File) -> Result<File, StoreError> {
         let folder = self.reader_folder(files)?;
         if folder == self.folder {
