@@ -56,7 +56,8 @@ pub enum StoreError {
     /// The image was copied together with its state directory, so two images have the same identity.
     #[error(
         "state directory {} was copied: it holds the identity of {}, and two LUNs must not share \
-         an identity. Rename the directory {} to {} to give {} its own identity. Only if that is the disk that was \
+         an identity. Rename the directory {} to {} to give {} its own identity, which has no \
+         reservations; if it has had other state, put that back instead. Only if that is the disk that was \
          served, and {} is a new one, delete {}.lunkeep instead, which leaves it without reservations. After `image \
          state move`, serve the new image, or repeat that command if it has failed",
         folder.display(), original.display(), folder.display(), aside.display(), image.display(), original.display(), original.display()

@@ -400,6 +400,22 @@ impl LunFolder {
         FileState::new(reservations::file_in(folder), naa).follows(revision)
     }
 
+    /// Whether moving the state of LUN `naa` from `source` into `destination` could erase a fence there.
+    pub(crate) fn would_erase_fence(source: &Path, destination: &Path, naa: Naa) -> Result<bool, StoreError> {
+        if place::is_same(source, destination) {
+            return Ok(false);
+        }
+        let erased = Self::summary_in(destination, naa);
+        Ok(if !erased.has_registrations || erased.is_lost {
+            false
+        } else if Self::pointer_in(destination).is_some() {
+            // This is the copy of a read-only LUN, whose changes the image does not record.
+            Self::has_revision(source, naa, erased.revision)? == Some(false)
+        } else {
+            Self::summary_in(source, naa).is_lost && !source.join(RESTORED).exists()
+        })
+    }
+
     /// Follows any `moved.json` pointers from `folder`, and returns the state's directory and the LUN's
     /// identity.
     pub(crate) fn try_state_in(folder: &Path) -> Result<Option<(PathBuf, LunIdentity)>, StoreError> {

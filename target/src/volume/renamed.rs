@@ -53,7 +53,10 @@ struct Image<'a> {
 pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageError> {
     let failed = |source| ImageError::from(HostFileError::Io { path: image.into(), source });
     let Some(found) = Image::inspect(image, state).map_err(failed)? else { return Ok(()) };
-    found.refusal().map_or(Ok(()), |text| Err(failed(io::Error::other(text))))
+    found
+        .refusal()
+        .or_else(|| found.refusal_to_move())
+        .map_or(Ok(()), |text| Err(failed(io::Error::other(text))))
 }
 
 /// Refuses to give `image` the state in `from` if that image, or the state's own, shows it to be outdated.
@@ -179,6 +182,24 @@ impl<'a> Image<'a> {
         Some(text + &self.advice_to_discard(former.as_ref(), missing.is_some()))
     }
 
+    /// The state is about to be moved to its configured directory, which may hold another copy.
+    fn refusal_to_move(&self) -> Option<String> {
+        let (source, identity) = self.own.as_ref().ok()?.as_ref()?;
+        let destination = self.state.folder_of(&self.path);
+        match LunFolder::would_erase_fence(source, &destination, identity.naa) {
+            Ok(false) => None,
+            Ok(true) => Some(format!(
+                "its state in {0} would replace the copy in {1}, which has other persistent reservations, for \
+                 example from serving it read-only. Stop serving it, and choose one set: to use those of the copy, \
+                 run `cp {1}/reservations.json {1}/revisions {0}`; to discard them, run `rm {1}/reservations.json`. \
+                 An initiator that is fenced only in the other set can then write",
+                shell(&source.to_string_lossy()),
+                shell(&destination.to_string_lossy())
+            )),
+            Err(error) => Some(error.to_string()),
+        }
+    }
+
     fn own(&self) -> Option<&LunIdentity> {
         Some(&self.own.as_ref().ok()?.as_ref()?.1)
     }
@@ -280,6 +301,16 @@ impl<'a> Image<'a> {
     }
 
     fn advice_to_keep(&self, former: Option<&FormerState>, missing: Option<&ServedAs>) -> String {
+        let folder = self.state.folder_of(&self.path);
+        let lacks_only_identity = |served: &ServedAs| {
+            let record = LunFolder::summary_in(&folder, served.naa);
+            record.has_registrations
+                && !record.is_lost
+                && LunFolder::state_in(&folder).is_none_or(|(_, it)| it.naa != served.naa)
+        };
+        if missing.is_some_and(lacks_only_identity) {
+            return format!(". To keep them, restore {}/identity.json from a backup", folder.display());
+        }
         let at_old_name = missing.and_then(|served| {
             let starts = [&StateLocation::BesideImage, self.state].map(|it| it.folder_of(&served.path));
             let renamed = starts.clone().map(|start| {

@@ -295,7 +295,54 @@ fn state_without_its_identity_is_refused() {
     shell(&folder, "mv a.vhdx.lunkeep/identity.json .");
     assert!(refusal(&folder, "a.vhdx", &[]).contains("identity.json is missing"));
     serve(&folder, "a.vhdx,ro", &[]).stop();
-    assert!(refusal(&folder, "a.vhdx", &[]).contains("has another identity"));
+    assert!(refusal(&folder, "a.vhdx", &[]).contains("identity.json from a backup"));
     shell(&folder, "mv identity.json a.vhdx.lunkeep");
     assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
+}
+
+/// Runs the command that starts with `program` in the error that refuses `a.vhdx`.
+fn follow_advice(folder: &Folder, flags: &[&str], program: &str) {
+    let error = refusal(folder, "a.vhdx", flags);
+    shell(folder, error.split('`').find(|part| part.starts_with(program)).expect(&error));
+}
+
+#[test]
+fn fence_in_the_copy_of_a_read_only_lun_is_not_erased() {
+    for (program, status) in [("cp ", RESERVATION_CONFLICT), ("rm ", 0)] {
+        let folder = Folder::new();
+        let state = ["--state", &folder.name("state")];
+        for (before, after) in [(&[][..], &state[..]), (&state, &[])] {
+            shell(&folder, "rm -rf a.vhdx* state");
+            let target = serve(&folder, "a.vhdx,size=8M", before);
+            register(&target, 3);
+            target.stop();
+            let target = serve(&folder, "a.vhdx,ro", after);
+            reserve_on(&target);
+            target.stop();
+            follow_advice(&folder, after, program);
+            assert_eq!(write_status(&serve(&folder, "a.vhdx", after)), status);
+        }
+    }
+}
+
+#[test]
+fn unchanged_copy_of_a_read_only_lun_is_replaced() {
+    let folder = Folder::new();
+    let flags = ["--state", &folder.name("state")];
+    let target = serve(&folder, "a.vhdx,size=8M", &[]);
+    register(&target, 3);
+    target.stop();
+    serve(&folder, "a.vhdx,ro", &flags).stop();
+    reserve(&folder, &[]);
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &flags)), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn state_without_a_record_does_not_replace_the_intact_one() {
+    let folder = reserve_after_copy();
+    let flags = ["--state", &folder.name("state")];
+    serve(&folder, "a.vhdx", &flags).stop();
+    shell(&folder, &format!("rm copy/reservations.json; {RESTORE}"));
+    follow_advice(&folder, &flags, "cp ");
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &flags)), RESERVATION_CONFLICT);
 }
