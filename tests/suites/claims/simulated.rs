@@ -105,3 +105,9 @@ fn disabling_a_whole_disk_safeguard_violates_invariants() {
         expect_violation(title, name, promise, |seed| run_variant(plan, variant, seed));
     }
 }
+
+/// Regression seed: a node loses its session between getting a permit and sending the write.
+#[test]
+fn permitted_write_is_sent_after_reconnect() {
+    assert_eq!(run_variant(SHARED, with_layouts(1, None), 17_327_826_207_504_165_276).wrong, None);
+}

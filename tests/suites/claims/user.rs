@@ -344,9 +344,12 @@ impl World {
 
     pub(super) fn send_write(&mut self, node: usize, block: u64, tag: Tag) {
         let this = &mut self.nodes[node];
-        let Some(session) = self.san.ports[node].session else { return };
         let Some(write) = this.writes.get_mut(&block).filter(|write| write.tag == tag) else { return };
         let WriteState::Permitted(permit) = &write.sending else { return };
+        let Some(session) = self.san.ports[node].session else {
+            write.sending = WriteState::NeedsResend;
+            return;
+        };
         // Sometimes send the write even though its `Permit` was revoked, to simulate a node that was paused
         // just after checking the permit.
         let live = permit.as_ref().is_some_and(Permit::is_live) || self.plan.sabotage.ignores_permits;
