@@ -28,6 +28,7 @@ use super::summary::{Summary, SummaryCopy};
 use crate::device::reservation::Record;
 use crate::image::{Access, raw};
 
+pub(crate) mod copies;
 mod moves;
 mod place;
 #[cfg(feature = "cli")]
@@ -381,12 +382,14 @@ impl LunFolder {
     pub(crate) fn registered_in(folder: &Path) -> Option<PathBuf> {
         let Ok(lookup) = follow(&HostFiles, folder) else { return Some(folder.into()) };
         let lookup = lookup?;
-        let is_registered = |it: LunIdentity| Self::summary_in(&lookup.folder, it.naa).has_registrations;
+        let is_registered = |it: LunIdentity| {
+            Self::summary_in(&lookup.folder, it.naa).map_or(true, |it| it.has_registrations)
+        };
         lookup.identity.is_none_or(is_registered).then_some(lookup.folder)
     }
 
     /// The summary of the reservation record that LUN `naa` has in `folder`.
-    pub(crate) fn summary_in(folder: &Path, naa: Naa) -> Summary {
+    pub(crate) fn summary_in(folder: &Path, naa: Naa) -> Result<Summary, StoreError> {
         FileState::new(reservations::file_in(folder), naa).summary()
     }
 
@@ -400,34 +403,21 @@ impl LunFolder {
         FileState::new(reservations::file_in(folder), naa).follows(revision)
     }
 
-    /// Whether moving the state of LUN `naa` from `source` into `destination` could erase a fence there.
-    pub(crate) fn would_erase_fence(source: &Path, destination: &Path, naa: Naa) -> Result<bool, StoreError> {
-        if place::is_same(source, destination) {
-            return Ok(false);
-        }
-        let erased = Self::summary_in(destination, naa);
-        Ok(if !erased.has_registrations || erased.is_lost {
-            false
-        } else if Self::pointer_in(destination).is_some() {
-            // This is the copy of a read-only LUN, whose changes the image does not record.
-            Self::has_revision(source, naa, erased.revision)? == Some(false)
-        } else {
-            Self::summary_in(source, naa).is_lost && !source.join(RESTORED).exists()
-        })
-    }
-
     /// Follows any `moved.json` pointers from `folder`, and returns the state's directory and the LUN's
-    /// identity.
-    pub(crate) fn try_state_in(folder: &Path) -> Result<Option<(PathBuf, LunIdentity)>, StoreError> {
-        Ok(follow(&HostFiles, folder)?.and_then(|lookup| Some((lookup.folder, lookup.identity?))))
+    /// identity. Returns `None` if the state is missing or invalid, and fails on an I/O error.
+    pub(crate) fn state_in(folder: &Path) -> Result<Option<(PathBuf, LunIdentity)>, StoreError> {
+        match follow(&HostFiles, folder) {
+            Err(error @ StoreError::Host { .. }) => Err(error),
+            lookup => Ok(lookup.ok().flatten().and_then(|it| Some((it.folder, it.identity?)))),
+        }
     }
 
-    /// Like [`Self::try_state_in`], for searches that skip unreadable state.
-    pub(crate) fn state_in(folder: &Path) -> Option<(PathBuf, LunIdentity)> {
-        Self::try_state_in(folder).ok()?
+    /// Like [`Self::state_in`], for advice and for searches, which another LUN's failed disk must not stop.
+    pub(crate) fn readable_state_in(folder: &Path) -> Option<(PathBuf, LunIdentity)> {
+        Self::state_in(folder).ok()?
     }
 
-    /// The directory to which `moved.json` in `folder` points, if that file exists.
+    /// The directory to which `moved.json` in `folder` points, if that file can be read.
     pub(crate) fn pointer_in(folder: &Path) -> Option<PathBuf> {
         record::load::<Moved>(&HostFiles, &folder.join(MOVED)).ok()?.map(|moved| moved.to.into())
     }
@@ -640,7 +630,7 @@ impl Settled<'_> {
         let folder = self.begin_in(&HostFiles)?;
         let reservations = folder.reservations();
         reservations.allocate();
-        folder.summary.initialize(reservations.summary());
+        folder.summary.initialize(reservations.summary()?);
         FileClaims::new(folder.files.clone(), &folder.path, folder.identity.naa).start(image, changed);
         Ok(folder)
     }

@@ -16,6 +16,7 @@ use super::files::HostFiles;
 use super::identity::Naa;
 use super::lun_folder::make_folder;
 use super::lun_state::{LunStateError, LunStateStore, Version};
+use super::revisions::HISTORY_LEN;
 use crate::device::reservation::Record;
 
 /// The path of the marker file that exists while the LUN `naa` has registrations. The reservation record's
@@ -27,10 +28,21 @@ pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
 /// Whether `folder` holds a stale copy of the state of LUN `naa`: its reservation record has a lower sequence
 /// number than `tgtd`'s marker file for the LUN.
 #[cfg(feature = "cli")]
-pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> bool {
-    use super::reservations::{FileState, file_in};
-    let marked = mark_of(root, naa).metadata().map_or(0, |mark| mark.len());
-    FileState::new(file_in(folder), naa).load().is_ok_and(|(_, version)| version.0 < marked)
+pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> Result<bool, StoreError> {
+    let mark = mark_of(root, naa);
+    let marked = match mark.metadata() {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+        found => found.map_err(StoreError::host("look at", mark))?.len(),
+    };
+    match super::reservations::FileState::new(super::reservations::file_in(folder), naa).load() {
+        Err(LunStateError::Store(error)) => Err(error),
+        loaded => Ok(loaded.is_ok_and(|(_, version)| mark_len(version) < marked)),
+    }
+}
+
+/// Omits the number of the history, which would exceed the maximum size of a file.
+const fn mark_len(version: Version) -> u64 {
+    version.0 % HISTORY_LEN
 }
 
 fn open(mark: &Path) -> std::io::Result<File> {
@@ -69,7 +81,8 @@ impl MarkedState {
     /// is already in effect.
     fn set_version(&self, version: Version) {
         let Some(mark) = &self.mark else { return };
-        if let Err(error) = open(mark).and_then(|file| file.set_len(version.0).and_then(|()| file.sync_all()))
+        if let Err(error) =
+            open(mark).and_then(|file| file.set_len(mark_len(version)).and_then(|()| file.sync_all()))
         {
             tracing::warn!(%error, "cannot update {}", mark.display());
         }
@@ -90,7 +103,7 @@ impl LunStateStore for MarkedState {
     fn load(&self) -> Result<(Record, Version), LunStateError> {
         let loaded = self.store.load();
         match &loaded {
-            Ok((record, _)) if record.registrations.is_empty() => self.clear(),
+            Ok((record, _)) if record.registrations.is_empty() && !record.lost => self.clear(),
             Ok((_, version)) => self.set().map(|()| self.set_version(*version))?,
             Err(_) => self.set()?,
         }
@@ -125,5 +138,30 @@ impl LunStateStore for MarkedState {
 
     fn medium(&self) -> Option<u64> {
         Some(self.file.inode.rotate_left(32) ^ self.file.born.unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::record;
+    use crate::store::reservations::{FileState, Kept, file_in};
+    use crate::store::revisions::Revision;
+
+    #[test]
+    fn restored_record_gets_a_short_marker() {
+        let folder = tempfile::tempdir().unwrap();
+        let (naa, path) = (Naa::generate([1; 8]), file_in(folder.path()));
+        let kept = Kept::new(naa, Revision::new_history().sequence + 3, &Record::lost());
+        record::save(&HostFiles, &path, &kept).unwrap();
+        let mark = mark_of(folder.path(), naa);
+        let state = MarkedState {
+            store: Arc::new(FileState::new(path, naa)),
+            mark: Some(mark.clone()),
+            file: ImageId::default(),
+            is_synced: AtomicBool::default(),
+        };
+        state.load().unwrap();
+        assert_eq!(mark.metadata().unwrap().len(), 3);
     }
 }

@@ -57,13 +57,18 @@ impl FileState {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the summary of the record.
-    pub(super) fn summary(&self) -> Summary {
+    /// Reads the summary of the record. An invalid record counts as lost.
+    pub(super) fn summary(&self) -> Result<Summary, StoreError> {
         let file = self.record();
-        file.summary().unwrap_or_else(|_| Summary {
-            revision: Revision::last_in(&file.revisions()).unwrap_or(Revision::UNKNOWN),
-            has_registrations: true,
-            is_lost: true,
+        Ok(match file.read() {
+            Ok(Some((kept, _))) => kept.summary(),
+            Ok(None) => Summary { revision: file.empty_revision(), ..Summary::default() },
+            Err(error @ StoreError::Host { .. }) => return Err(error),
+            Err(_) => Summary {
+                revision: Revision::last_in(&file.revisions()).unwrap_or(Revision::UNKNOWN),
+                has_registrations: true,
+                is_lost: true,
+            },
         })
     }
 
@@ -115,16 +120,15 @@ impl LunStateStore for FileState {
         let mut file = self.record();
         let Some(copy) = &self.copy else { return file.swap_if(expected, record, wanted) };
         // After a kill, the copy must neither lack a registration nor be newer than the record.
-        let has_registrations = may_fence(record);
-        if has_registrations {
-            copy.set(Summary { has_registrations, ..copy.get() });
+        if record.lost || !record.registrations.is_empty() {
+            copy.set(Summary { has_registrations: true, ..copy.get() });
         }
         file.continue_sequence();
         file.retire(copy.get().revision);
         let swapped = file.swap_if(expected, record, wanted)?;
-        if let Some(revision) = swapped.and(file.kept.as_ref()).map(Kept::revision) {
-            file.list(revision);
-            copy.set(Summary { revision, has_registrations, is_lost: record.lost });
+        if let Some(summary) = swapped.and(file.kept.as_ref()).map(Kept::summary) {
+            file.list(summary.revision);
+            copy.set(summary);
         }
         Ok(swapped)
     }
@@ -132,10 +136,6 @@ impl LunStateStore for FileState {
     fn claims(&self) -> Option<&dyn ClaimStore> {
         Some(self.claims.as_ref()?)
     }
-}
-
-fn may_fence(record: &Record) -> bool {
-    record.lost || !record.registrations.is_empty()
 }
 
 /// The file that stores a LUN's reservation record, and its last known content.
@@ -150,6 +150,7 @@ pub(super) struct RecordFile<F> {
     damaged: bool,
     /// The sequence number of the empty record that stands in for a missing or damaged one.
     first_sequence: u64,
+    list_failed: bool,
 }
 
 impl RecordFile<FollowedFiles> {
@@ -157,19 +158,24 @@ impl RecordFile<FollowedFiles> {
         self.files.locate(&self.path).with_file_name(REVISIONS)
     }
 
-    fn list(&self, revision: Revision) {
-        // A fence must succeed on a full file system.
-        if let Err(error) = revision.add_to(&self.revisions()) {
-            tracing::debug!(%error, "cannot update {}", self.revisions().display());
-        }
+    fn list(&mut self, revision: Revision) {
+        self.tolerate(revision.add_to(&self.revisions()));
     }
 
     /// Lists `revision` durably before it is replaced. After a power cut, the image may still record it.
     fn retire(&mut self, revision: Revision) {
         self.first_sequence = self.first_sequence.max(revision.sequence);
         self.list(revision);
-        if let Err(error) = self.files.sync_file(&self.path.with_file_name(REVISIONS)) {
-            tracing::debug!(%error, "cannot sync {}", self.revisions().display());
+        self.tolerate(self.files.sync_file(&self.path.with_file_name(REVISIONS)));
+    }
+
+    /// Logs the first failure to update the list. A fence must succeed on a full file system.
+    fn tolerate(&mut self, updated: std::io::Result<()>) {
+        if let Err(error) = updated
+            && !std::mem::replace(&mut self.list_failed, true)
+        {
+            let list = self.revisions();
+            tracing::warn!(%error, "cannot update {}; after a power cut, the state may look outdated", list.display());
         }
     }
 
@@ -188,17 +194,6 @@ impl RecordFile<FollowedFiles> {
             self.first_sequence = self.unused_sequence();
         }
     }
-
-    fn summary(&self) -> Result<Summary, StoreError> {
-        Ok(match self.read()? {
-            Some((kept, record)) => Summary {
-                revision: kept.revision(),
-                has_registrations: may_fence(&record),
-                is_lost: record.lost,
-            },
-            None => Summary { revision: self.empty_revision(), has_registrations: false, is_lost: false },
-        })
-    }
 }
 
 impl<F: Files> RecordFile<F> {
@@ -211,6 +206,7 @@ impl<F: Files> RecordFile<F> {
             replacer: Replacer::default(),
             damaged: false,
             first_sequence: 0,
+            list_failed: false,
         }
     }
 
@@ -336,7 +332,7 @@ pub(crate) struct Kept {
     aptpl: bool,
     reservation: Option<KeptReservation>,
     registrations: Vec<KeptRegistration>,
-    /// The reservation information was lost. Set when an RBD LUN's state is restored. Older releases reject a
+    /// The reservation information was lost. Set when a LUN's state is restored. Older releases reject a
     /// record with this field, which is intended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     lost: bool,
@@ -394,6 +390,11 @@ impl Kept {
     fn revision(&self) -> Revision {
         let digest = serde_json::to_vec(self).map_or(0, |text| XxHash64::oneshot(0, &text));
         Revision { sequence: self.sequence, digest }
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        let has_registrations = self.lost || !self.registrations.is_empty();
+        Summary { revision: self.revision(), has_registrations, is_lost: self.lost }
     }
 
     /// Converts the stored form, rejecting inconsistent content even though its checksum was valid.

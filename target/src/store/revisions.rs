@@ -12,6 +12,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use super::files::descriptors::with_file;
 
@@ -20,7 +21,9 @@ pub(super) const REVISIONS: &str = "revisions";
 const SLOTS: u64 = 1 << 16;
 const SLOT_LEN: usize = 16;
 /// A higher sequence number can only be damage, and could overflow.
-const SEQUENCE_MAX: u64 = 1 << 40;
+const SEQUENCE_MAX: u64 = 1 << 63;
+/// Each [history](Revision::new_history) starts at a multiple of this sequence number.
+pub(super) const HISTORY_LEN: u64 = 1 << 30;
 
 /// One stored version of a reservation record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,6 +36,13 @@ pub(crate) struct Revision {
 impl Revision {
     /// Stands for a damaged record without a list. Any revision follows it.
     pub(super) const UNKNOWN: Self = Self { sequence: 0, digest: 0 };
+
+    /// Starts a new history, which no existing record follows, for a LUN whose last revision is unknown.
+    /// Histories are numbered by the second in which they start.
+    pub(crate) fn new_history() -> Self {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        Self { sequence: now.clamp(1, SEQUENCE_MAX / HISTORY_LEN - 1) * HISTORY_LEN, digest: 0 }
+    }
 
     /// Parses the form that `Display` writes.
     pub(crate) fn parse(text: &str) -> Option<Self> {
@@ -53,10 +63,13 @@ impl Revision {
     }
 
     /// Whether this revision, whose predecessors are in the file `list`, is `earlier` or a successor of it.
-    /// Returns `None` if it has a higher sequence number, but the list has a gap at `earlier`.
+    /// Returns `None` if it has a higher sequence number, but the list has a gap at `earlier` or is too short.
     pub(super) fn follows(self, earlier: Self, list: &Path) -> io::Result<Option<bool>> {
         if earlier == Self::UNKNOWN || self.sequence <= earlier.sequence {
             return Ok(Some(earlier == Self::UNKNOWN || self == earlier));
+        }
+        if self.sequence - earlier.sequence >= SLOTS {
+            return Ok(None);
         }
         let mut slot = [0; SLOT_LEN];
         let listed =
@@ -78,11 +91,14 @@ impl Revision {
         )
     }
 
-    /// The newest revision in the file `list`.
+    /// The newest revision in the file `list`, or a newer one if the file cannot be read.
     pub(super) fn last_in(list: &Path) -> Option<Self> {
         let mut bytes = Vec::new();
-        with_file(|| File::open(list), |file| file.take(SLOTS * SLOT_LEN as u64).read_to_end(&mut bytes))
-            .ok()?;
+        let read =
+            with_file(|| File::open(list), |file| file.take(SLOTS * SLOT_LEN as u64).read_to_end(&mut bytes));
+        if let Err(error) = read {
+            return (error.kind() != ErrorKind::NotFound).then(Self::new_history);
+        }
         let slots = bytes.as_chunks().0.iter().map(|slot| Self::decode(*slot)).zip((0..).step_by(SLOT_LEN));
         // The file has no checksum, so skip slots that cannot be genuine.
         let valid = slots.filter(|(it, offset)| it.offset() == *offset && it.sequence < SEQUENCE_MAX);
@@ -127,8 +143,30 @@ mod tests {
         let list = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let [first, second, last] = [1, 2, SLOTS + 1].map(|sequence| revision(sequence, 0xa));
         [first, second, last].iter().for_each(|it| it.add_to(&list).unwrap());
-        assert_eq!([first, second].map(|it| last.follows(it, &list).unwrap()), [Some(false), Some(true)]);
+        assert_eq!([first, second].map(|it| last.follows(it, &list).unwrap()), [None, Some(true)]);
         assert_eq!(Revision::last_in(&list), Some(last));
+    }
+
+    #[test]
+    fn new_history_is_unrelated_to_listed_revisions() {
+        let list = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        let (old, new) = (revision(5, 0xa), Revision::new_history());
+        [old, new].iter().for_each(|it| it.add_to(&list).unwrap());
+        assert_eq!(old.follows(new, &list).unwrap(), Some(false));
+        assert_eq!(new.follows(old, &list).unwrap(), None);
+        assert_eq!(Revision::parse(&new.to_string()), Some(new));
+    }
+
+    #[test]
+    fn sequence_that_could_overflow_is_not_parsed() {
+        assert_eq!(Revision::parse(&revision(u64::MAX, 0xa).to_string()), None);
+    }
+
+    #[test]
+    fn unreadable_list_starts_a_new_history() {
+        let folder = tempfile::tempdir().unwrap();
+        assert!(Revision::last_in(folder.path()).unwrap().sequence >= HISTORY_LEN);
+        assert_eq!(Revision::last_in(&folder.path().join(REVISIONS)), None);
     }
 
     #[test]

@@ -17,17 +17,8 @@ pub(crate) struct Summary {
     pub(crate) revision: Revision,
     /// Also true if the record is lost.
     pub(crate) has_registrations: bool,
-    /// The record has lost its registrations, or cannot be read.
+    /// The record has lost its registrations, or is invalid.
     pub(crate) is_lost: bool,
-}
-
-impl Summary {
-    /// Gives a lost record the revision that its image has `recorded`, which must never go back.
-    pub(crate) const fn continue_from(&mut self, recorded: Revision) {
-        if self.is_lost {
-            self.revision = recorded;
-        }
-    }
 }
 
 /// Stores the summary. It may block.
@@ -63,8 +54,9 @@ impl SummaryCopy {
 
     /// Stores the summary with `writer`, now and after each change. `recorded` is the revision stored so far.
     pub(super) fn attach(&self, recorded: Option<Revision>, writer: Writer) {
-        if let Some(recorded) = recorded {
-            lock(&self.value).continue_from(recorded);
+        // A lost record must not make the stored revision go back.
+        if let Some(recorded) = recorded.filter(|_| self.get().is_lost) {
+            lock(&self.value).revision = recorded;
         }
         lock(&self.writer).insert(writer)(self.get());
     }

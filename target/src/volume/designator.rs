@@ -120,7 +120,7 @@ pub(crate) fn refuse_fenced(
     predecessors.retain(|it| LunFolder::registered_in(&it.folder).is_some());
     for Predecessor { folder, reason, record } in predecessors {
         let kept = LunFolder::peek(state, &lun.path, Access::ReadOnly).ok().flatten();
-        let identity = LunFolder::state_in(&folder).map(|(_, identity)| identity);
+        let identity = LunFolder::readable_state_in(&folder).map(|(_, identity)| identity);
         if identity.as_ref().zip(kept).is_some_and(|(other, own)| other.naa == own.naa) {
             continue;
         }

@@ -208,17 +208,17 @@ impl PreparedLun {
     /// Keeps the image's [attribute](served_as) current. A read-only image is touched only if the
     /// reservations that it has recorded change.
     fn record_reservations_in(&self, file: &Arc<HostFile>, read_only: bool) -> std::io::Result<()> {
-        let (served, mut recorded) = (served_as::of_lun(&self.path, self.naa), None);
-        let revision = served.as_ref().ok().and_then(|served| Some(served.as_ref()?.revision));
+        let mut recorded = None;
         if read_only || !self.folder.is_authoritative() {
-            let Some(served) = served?.filter(|_| !self.folder.is_private()) else { return Ok(()) };
+            let served = served_as::of_lun(&self.path, self.naa)?;
+            let Some(served) = served.filter(|_| !self.folder.is_private()) else { return Ok(()) };
             if !served.is_current(self.folder.path()).map_err(std::io::Error::other)? {
                 return Ok(());
             }
             recorded = Some((served.revision, served.has_registrations));
         }
         let (naa, path, file) = (self.naa, self.path.clone(), Arc::downgrade(file));
-        self.folder.watch_reservations(revision, move |summary| {
+        self.folder.watch_reservations(served_as::last_revision(&path, naa), move |summary| {
             if recorded != Some((summary.revision, summary.has_registrations))
                 && let Some(file) = file.upgrade()
             {

@@ -21,6 +21,7 @@ use crate::image::advice::shell;
 use crate::image::{Access, Format};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
+use crate::store::lun_folder::copies::forget_command;
 use crate::store::{LunFolder, LunIdentity, StateLocation, StoreError};
 
 /// State with registrations that an image has left behind.
@@ -33,7 +34,8 @@ struct FormerState {
 
 impl FormerState {
     fn find(start: PathBuf, is_own: impl Fn(&LunIdentity) -> bool) -> Option<Self> {
-        let (folder, identity) = LunFolder::state_in(&start).filter(|(_, identity)| is_own(identity))?;
+        let (folder, identity) =
+            LunFolder::readable_state_in(&start).filter(|(_, identity)| is_own(identity))?;
         LunFolder::registered_in(&folder).map(|_| Self { start, folder, identity })
     }
 }
@@ -66,12 +68,18 @@ pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
         // The transfer reports this.
         return Ok(());
     }
-    let Some((folder, identity)) = LunFolder::try_state_in(from).map_err(|e| e.to_string())? else {
+    let Some((folder, identity)) = LunFolder::state_in(from).map_err(|e| e.to_string())? else {
         return Ok(());
     };
     // The path in the identity is outdated if a directory has been renamed.
     for image in [image, identity.image.as_ref(), &from.with_extension("")] {
-        let served = served_as::read(image).map_err(|error| format!("{}: {error}", image.display()))?;
+        let served = served_as::read(image).map_err(|error| {
+            format!(
+                "cannot check whether {} has a newer fence: {error}. If that file is lost, remove it or unmount its \
+                 file system",
+                image.display()
+            )
+        })?;
         if let Some((served, _)) = served
             && is_outdated(&folder, &identity, &served).map_err(|e| e.to_string())?
         {
@@ -100,10 +108,6 @@ fn gap_note(folder: &Path, served: &ServedAs) -> &'static str {
     }
 }
 
-fn forget_command(image: &Path) -> String {
-    format!("lunkeep-target image forget --name --force {}", shell(&image.to_string_lossy()))
-}
-
 impl<'a> Image<'a> {
     /// Returns `None` if `image` is no regular file.
     fn inspect(image: &Path, state: &'a StateLocation) -> io::Result<Option<Self>> {
@@ -125,7 +129,8 @@ impl<'a> Image<'a> {
         if let Err(error @ StoreError::Copied { folder, aside, original, .. }) = &self.own
             && !self.has_foreign_copy()
         {
-            let Some((state, _)) = LunFolder::state_in(folder).filter(|_| LunFolder::is_transferred(folder))
+            let Some((state, _)) =
+                LunFolder::readable_state_in(folder).filter(|_| LunFolder::is_transferred(folder))
             else {
                 return Some(error.to_string());
             };
@@ -186,18 +191,7 @@ impl<'a> Image<'a> {
     fn refusal_to_move(&self) -> Option<String> {
         let (source, identity) = self.own.as_ref().ok()?.as_ref()?;
         let destination = self.state.folder_of(&self.path);
-        match LunFolder::would_erase_fence(source, &destination, identity.naa) {
-            Ok(false) => None,
-            Ok(true) => Some(format!(
-                "its state in {0} would replace the copy in {1}, which has other persistent reservations, for \
-                 example from serving it read-only. Stop serving it, and choose one set: to use those of the copy, \
-                 run `cp {1}/reservations.json {1}/revisions {0}`; to discard them, run `rm {1}/reservations.json`. \
-                 An initiator that is fenced only in the other set can then write",
-                shell(&source.to_string_lossy()),
-                shell(&destination.to_string_lossy())
-            )),
-            Err(error) => Some(error.to_string()),
-        }
+        Some(LunFolder::check_copies(source, &destination, identity.naa, &self.path).err()?.to_string())
     }
 
     fn own(&self) -> Option<&LunIdentity> {
@@ -210,7 +204,7 @@ impl<'a> Image<'a> {
             Ok(Some((folder, own))) => {
                 !is_of(own, &self.file)
                     || LunFolder::was_served_writable(folder)
-                    || LunFolder::summary_in(folder, own.naa).is_lost
+                    || LunFolder::summary_in(folder, own.naa).map_or(true, |it| it.is_lost)
             }
             Ok(None) => [&StateLocation::BesideImage, self.state]
                 .iter()
@@ -226,7 +220,7 @@ impl<'a> Image<'a> {
         };
         served.has_registrations
             && served.path == self.path
-            && LunFolder::state_in(folder).is_some_and(|(_, other)| other.naa != served.naa)
+            && LunFolder::readable_state_in(folder).is_some_and(|(_, other)| other.naa != served.naa)
     }
 
     fn warn_if_discarded(&self) {
@@ -304,9 +298,8 @@ impl<'a> Image<'a> {
         let folder = self.state.folder_of(&self.path);
         let lacks_only_identity = |served: &ServedAs| {
             let record = LunFolder::summary_in(&folder, served.naa);
-            record.has_registrations
-                && !record.is_lost
-                && LunFolder::state_in(&folder).is_none_or(|(_, it)| it.naa != served.naa)
+            record.is_ok_and(|it| it.has_registrations && !it.is_lost)
+                && LunFolder::readable_state_in(&folder).is_none_or(|(_, it)| it.naa != served.naa)
         };
         if missing.is_some_and(lacks_only_identity) {
             return format!(". To keep them, restore {}/identity.json from a backup", folder.display());

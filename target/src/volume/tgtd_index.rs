@@ -108,7 +108,8 @@ impl Index<'_> {
         let (start, end) = (number()?, number()?);
         let folder =
             link.read_link().ok().filter(|_| start < self.name.bytes.end && self.name.bytes.start < end)?;
-        let state_in = |folder: &Path| LunFolder::state_in(folder).filter(|(_, found)| found.naa == naa);
+        let state_in =
+            |folder: &Path| LunFolder::readable_state_in(folder).filter(|(_, found)| found.naa == naa);
         let state = state_in(&folder).or_else(|| state_in(&retired_name(&folder, naa)));
         Some(Holder { link, naa, folder, state, mark: mark_of(self.root, naa) })
     }

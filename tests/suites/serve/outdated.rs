@@ -300,10 +300,13 @@ fn state_without_its_identity_is_refused() {
     assert_eq!(write_status(&serve(&folder, "a.vhdx", &[])), RESERVATION_CONFLICT);
 }
 
-/// Runs the command that starts with `program` in the error that refuses `a.vhdx`.
+/// Runs the commands of the choice that starts with `program`, in the error that refuses `a.vhdx`.
 fn follow_advice(folder: &Folder, flags: &[&str], program: &str) {
     let error = refusal(folder, "a.vhdx", flags);
-    shell(folder, error.split('`').find(|part| part.starts_with(program)).expect(&error));
+    let choice = error.split(';').find(|part| part.contains(&format!("`{program}"))).expect(&error);
+    for command in choice.split('`').skip(1).step_by(2) {
+        shell(folder, &command.replace("lunkeep-target", PROGRAMS.target));
+    }
 }
 
 #[test]
@@ -345,4 +348,80 @@ fn state_without_a_record_does_not_replace_the_intact_one() {
     shell(&folder, &format!("rm copy/reservations.json; {RESTORE}"));
     follow_advice(&folder, &flags, "cp ");
     assert_eq!(write_status(&serve(&folder, "a.vhdx", &flags)), RESERVATION_CONFLICT);
+}
+
+/// Creates `a.vhdx` with a registration, and a read-only LUN's copy in `state` that also has a reservation.
+fn reserve_in_readers_copy() -> Folder {
+    let folder = Folder::new();
+    let target = serve(&folder, "a.vhdx,size=8M", &[]);
+    register(&target, 3);
+    target.stop();
+    let target = serve(&folder, "a.vhdx,ro", &["--state", &folder.name("state")]);
+    reserve_on(&target);
+    target.stop();
+    folder
+}
+
+#[test]
+fn readers_fence_is_kept_if_the_original_has_more_changes() {
+    for loss in [":", "rm a.vhdx.lunkeep/revisions", "rm a.vhdx.lunkeep/revisions state/luns/*/revisions"] {
+        let folder = reserve_in_readers_copy();
+        let flags = ["--state", &folder.name("state")];
+        let target = serve(&folder, "a.vhdx", &[]);
+        (4..9).for_each(|key| register(&target, key));
+        target.stop();
+        shell(&folder, loss);
+        follow_advice(&folder, &flags, "cp ");
+        assert_eq!(write_status(&serve(&folder, "a.vhdx", &flags)), RESERVATION_CONFLICT, "{loss}");
+    }
+}
+
+#[test]
+fn state_move_does_not_erase_a_readers_fence() {
+    let folder = reserve_in_readers_copy();
+    let flags = ["--state", &folder.name("state")];
+    let moved = run(&folder, "image state move a.vhdx.lunkeep a.vhdx --state state");
+    assert!(moved.expect_failure().contains("other persistent reservations"));
+    follow_advice(&folder, &flags, "cp ");
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &flags)), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn fence_in_a_separate_reader_directory_is_kept() {
+    let folder = Folder::new();
+    let flags = ["--state", &folder.name("state")];
+    serve(&folder, "a.vhdx,size=8M", &[]).stop();
+    shell(&folder, "cp -a a.vhdx.lunkeep copy");
+    serve(&folder, "a.vhdx", &flags).stop();
+    shell(&folder, RESTORE);
+    let target = serve(&folder, "a.vhdx,ro", &flags);
+    reserve_on(&target);
+    target.stop();
+    shell(&folder, "test -d state/luns/reader-*");
+    follow_advice(&folder, &flags, "cp ");
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &flags)), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn restored_backup_refuses_records_of_its_original() {
+    let folder = reserve_after_copy();
+    let target = serve(&folder, "a.vhdx", &["--control", &folder.name("control")]);
+    run(&folder, "backup create --socket control backups").expect_success();
+    target.stop();
+    shell(&folder, "rm -r a.vhdx*");
+    for (is_served, is_replaced) in [(false, false), (true, false), (true, true)] {
+        for files in ["reservations.json", "*"] {
+            shell(&folder, "rm -rf restored");
+            run(&folder, "backup restore backups --to restored").expect_success();
+            if is_served {
+                let target = serve(&folder, "restored/a.vhdx", &[]);
+                if is_replaced {
+                    change(&target, 1, REPLACE_LOST_RESERVATION, 0, 1);
+                }
+                target.stop();
+            }
+            shell(&folder, &format!("cp -a copy/{files} restored/a.vhdx.lunkeep"));
+            assert!(refusal(&folder, "restored/a.vhdx", &[]).contains("outdated copy"));
+        }
+    }
 }

@@ -14,8 +14,8 @@ use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::gateway::offline::{self, Leftover};
 use crate::image::Access;
+use crate::store::StateLocation;
 use crate::store::lun_folder::transfer::transfer;
-use crate::store::{LunFolder, StateLocation};
 use crate::volume::renamed;
 
 /// Size limit for an exported state file. It exceeds the largest state plus its metadata area.
@@ -146,16 +146,12 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
                 old.is_file() != image.is_file()
                     && storage(old).is_some_and(|old| Some(old) == storage(image))
             };
-            let kept =
+            let (moved, kept) =
                 transfer(from, (image, &location), has_same_data, random).map_err(|e| e.to_string())?;
-            if let Ok(Some(moved)) = LunFolder::peek(&location, image, Access::ReadWrite) {
-                let path = PathBuf::from(moved.image);
-                let mut summary = LunFolder::summary_in(&location.folder_of(&path), moved.naa);
-                if let Ok(Some(served)) = served_as::of_lun(&path, moved.naa) {
-                    summary.continue_from(served.revision);
-                }
-                locked.note_served_as(&ServedAs::new(moved.naa, summary, path));
-            }
+            let (naa, path) = (moved.identity().naa, PathBuf::from(&moved.identity().image));
+            moved.watch_reservations(served_as::last_revision(&path, naa), move |summary| {
+                locked.note_served_as(&ServedAs::new(naa, summary, path.clone()));
+            });
             let kept: Vec<_> = kept.iter().map(|folder| folder.to_string_lossy()).collect();
             let rest = if kept.is_empty() {
                 String::new()

@@ -97,8 +97,8 @@ impl Store {
     pub(super) fn admit(&self, name: &Name) -> io::Result<Option<String>> {
         self.check_extent()?;
         self.may_take(name)?;
-        if let Some((folder, identity)) = LunFolder::state_in(&self.folder)
-            && is_outdated(&self.root, &folder, identity.naa)
+        if let Some((folder, identity)) = LunFolder::state_in(&self.folder).map_err(io::Error::other)?
+            && is_outdated(&self.root, &folder, identity.naa).map_err(io::Error::other)?
         {
             return Err(io::Error::other(format!(
                 "its state is an older copy, which lacks later persistent reservations. Put the current state back; \
@@ -123,27 +123,25 @@ impl Store {
 
     /// The NAA designator recorded in this store's state.
     fn naa(&self) -> Option<Naa> {
-        LunFolder::state_in(&self.folder).map(|(_, identity)| identity.naa)
+        LunFolder::readable_state_in(&self.folder).map(|(_, identity)| identity.naa)
     }
 
     fn is_own(&self, folder: &Path) -> bool {
-        let real =
-            |folder: &Path| LunFolder::state_in(folder).map_or_else(|| folder.into(), |(real, _)| real);
+        let real = |folder: &Path| {
+            LunFolder::readable_state_in(folder).map_or_else(|| folder.into(), |(real, _)| real)
+        };
         real(folder) == real(&self.folder)
     }
 
     /// Whether `folder` is an unused copy of this store's state, and has no later reservation change.
     fn supersedes(&self, folder: &Path) -> bool {
-        let states = LunFolder::state_in(&self.folder).zip(LunFolder::state_in(folder));
+        let states = LunFolder::readable_state_in(&self.folder).zip(LunFolder::readable_state_in(folder));
         states.is_some_and(|((own, identity), (copy, other))| {
             other.naa == identity.naa
                 && !LunFolder::is_in_use(&copy)
-                && LunFolder::has_revision(
-                    &own,
-                    identity.naa,
-                    LunFolder::summary_in(&copy, other.naa).revision,
-                )
-                .is_ok_and(|it| it == Some(true))
+                && LunFolder::summary_in(&copy, other.naa)
+                    .and_then(|it| LunFolder::has_revision(&own, identity.naa, it.revision))
+                    .is_ok_and(|it| it == Some(true))
         })
     }
 
@@ -198,7 +196,8 @@ impl Store {
             ));
         }
         if let Some(other) = states.iter().find_map(|folder| LunFolder::registered_in(folder)) {
-            let mark = LunFolder::state_in(&other).map(|(_, identity)| mark_of(&self.root, identity.naa));
+            let mark =
+                LunFolder::readable_state_in(&other).map(|(_, identity)| mark_of(&self.root, identity.naa));
             let mark = mark.filter(|mark| mark.exists()).map(|mark| format!(" and {}", mark.display()));
             return Err(io::Error::other(format!(
                 "it has persistent reservations under another name. To keep them, {}; to discard them, delete {}{}",

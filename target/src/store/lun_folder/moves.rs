@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use super::place::{Found, StatePaths, aside_of, is_reader_state, is_same};
 use super::{
-    BACKING, IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, PARAMETERS, PORTS, READER, RESTORED, SECTOR_SIZE,
-    StateLocation, TARGET, TRANSFERRED, lock, make_folder, reservations,
+    BACKING, IDENTITY, IMAGE, LOCK, LunFolder, MOVED, NUMBERS, PARAMETERS, PORTS, READER, RESTORED,
+    SECTOR_SIZE, StateLocation, TARGET, TRANSFERRED, lock, make_folder, reservations,
 };
 use crate::image::Access;
 use crate::store::claims::{AREA, CONTENT};
@@ -49,6 +49,9 @@ impl StatePaths<'_> {
             }
             found => found?,
         };
+        if let Some(found) = found.as_ref().filter(|_| !reads) {
+            LunFolder::check_copies(&found.folder, &self.folder, found.identity.naa, &self.image)?;
+        }
         let held = self.move_foreign_state_aside(files, found.as_ref(), held)?;
         let is_new = found.is_none();
         let identity = match found {

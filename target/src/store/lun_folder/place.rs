@@ -115,9 +115,11 @@ impl<'a> StatePaths<'a> {
     /// The directory in which a read-only LUN keeps separate state. This is `self.folder`, or a sibling named
     /// `reader-NAME` if `self.folder` holds a writable LUN's state.
     pub(super) fn reader_folder(&self, files: &impl Files) -> Result<PathBuf, StoreError> {
-        let name = self.folder.file_name().unwrap_or_default().to_string_lossy();
-        let apart = || self.folder.with_file_name(format!("reader-{name}"));
-        Ok(if self.active_identity(files)?.is_some() { apart() } else { self.folder.clone() })
+        Ok(if self.active_identity(files)?.is_some() {
+            reader_sibling(&self.folder)
+        } else {
+            self.folder.clone()
+        })
     }
 
     /// Searches all candidate directories for the authoritative copy of the image's state. `None` if the
@@ -325,6 +327,10 @@ pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Lookup>,
         before = Some(std::mem::replace(&mut folder, PathBuf::from(&moved.to)));
     }
     Ok(Some(Lookup { start: start.into(), folder, naa, identity: None }))
+}
+
+pub(super) fn reader_sibling(folder: &Path) -> PathBuf {
+    folder.with_file_name(format!("reader-{}", folder.file_name().unwrap_or_default().display()))
 }
 
 /// An unused name to which `folder` can be renamed. After the rename, its state is still found by NAA

@@ -19,6 +19,8 @@ use crate::store::identity::{LunIdentity, Naa};
 use crate::store::identity_lock::IdentityLock;
 use crate::store::record;
 use crate::store::reservations::{self, Kept, MARKER};
+use crate::store::revisions::Revision;
+use crate::store::summary::Summary;
 
 /// The state of a LUN, without its reservations.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -87,8 +89,12 @@ impl LunFolder {
 
     /// Creates the state directory for a restored image. `id` identifies the file, and `image` is the
     /// canonical path that it is about to get. No content identifier is written, so the LUN gets a new one
-    /// when first served, which invalidates cluster nodes' claims.
-    pub(crate) fn restore(image: &Path, id: ImageId, state: RestoredState<'_>) -> Result<(), StoreError> {
+    /// when first served, which invalidates cluster nodes' claims. Returns the summary for the image.
+    pub(crate) fn restore(
+        image: &Path,
+        id: ImageId,
+        state: RestoredState<'_>,
+    ) -> Result<Summary, StoreError> {
         let RestoredState { naa, serial, is_new, parameters, area, is_lost } = state;
         let folder = StateLocation::BesideImage.folder_of(image);
         make_folder(&HostFiles, &folder)?;
@@ -98,7 +104,8 @@ impl LunFolder {
             written.map_err(StoreError::host("write", &path))
         };
         let record = if is_lost { Record::lost() } else { Record::default() };
-        record::save(&HostFiles, &reservations::file_in(&folder), &Kept::new(naa, 0, &record))?;
+        let kept = Kept::new(naa, Revision::new_history().sequence, &record);
+        record::save(&HostFiles, &reservations::file_in(&folder), &kept)?;
         write(MARKER, "")?;
         if !is_new {
             write(RESTORED, "")?;
@@ -111,6 +118,7 @@ impl LunFolder {
         }
         let image = image.to_str().ok_or_else(|| StoreError::NotUtf8 { path: image.into() })?.into();
         let identity = LunIdentity { naa, serial, image, inode: id.inode, born: id.born, starts: [0; 2] };
-        record::save(&HostFiles, &folder.join(IDENTITY), &identity)
+        record::save(&HostFiles, &folder.join(IDENTITY), &identity)?;
+        Ok(kept.summary())
     }
 }

@@ -13,7 +13,7 @@ use crate::image::Access;
 use crate::store::backing::BackingFiles;
 use crate::store::error::StoreError;
 use crate::store::files::{Files as _, HostFiles};
-use crate::store::identity::{LunIdentity, Naa};
+use crate::store::identity::Naa;
 use crate::store::record;
 
 /// The path to which the state directory `folder` of LUN `naa` is renamed, to make room for another LUN's
@@ -63,10 +63,19 @@ fn source(from: &Path, place: &StatePaths<'_>) -> Result<Found, StoreError> {
     Ok(found)
 }
 
+/// Whether the state of LUN `naa` in `copy` has registrations, and changes that the one in `folder` lacks.
+fn is_newer(copy: &Path, folder: &Path, naa: Naa) -> Result<bool, StoreError> {
+    let (other, own) = (LunFolder::summary_in(copy, naa)?, LunFolder::summary_in(folder, naa)?);
+    // State of earlier releases has no history, so the number of changes decides.
+    Ok(other.has_registrations
+        && LunFolder::has_revision(copy, naa, own.revision)? != Some(false)
+        && LunFolder::has_revision(folder, naa, other.revision)? == Some(false))
+}
+
 /// Moves the state in the directory `from` to `image`. An interrupted transfer can be repeated.
 ///
 /// Any state directories that `image` already has are renamed, never deleted, since they may belong to a
-/// third disk. Returns their new names.
+/// third disk. Returns the moved state, and their new names.
 ///
 /// `has_same_data` receives the old image's path. It returns true if one of the two images is a loop device and
 /// the other is its backing file.
@@ -75,7 +84,7 @@ pub(crate) fn transfer(
     (image, location): (&Path, &StateLocation),
     has_same_data: impl FnOnce(&Path) -> bool,
     random: [u8; 8],
-) -> Result<Vec<PathBuf>, StoreError> {
+) -> Result<(LunFolder, Vec<PathBuf>), StoreError> {
     let files = &HostFiles;
     let Found { folder, identity } = source(from, &StatePaths::find(location, image)?)?;
     // Create the server's state directory first, because the names of the per-LUN directories depend on its
@@ -85,32 +94,28 @@ pub(crate) fn transfer(
     }
     let place = StatePaths::find(location, image)?;
     let (old_adjacent, new_adjacent) = (adjacent(&identity.image), adjacent(&place.image));
-    let leads_to_state =
-        |start: &Path| LunFolder::state_in(start).is_some_and(|(at, _)| is_same(&at, &folder));
-
-    let (naa, revision) = (identity.naa, LunFolder::summary_in(&folder, identity.naa).revision);
-    // State of earlier releases has no history, so the number of changes decides.
-    let may_follow =
-        |at: &Path, revision| LunFolder::has_revision(at, naa, revision).map(|it| it != Some(false));
-    let is_newer = |(at, other): &(PathBuf, LunIdentity)| {
-        other.naa == naa
-            && may_follow(at, revision).unwrap_or(true)
-            && !may_follow(&folder, LunFolder::summary_in(at, naa).revision).unwrap_or(false)
-    };
-    let others = [&new_adjacent, &place.folder, &old_adjacent].map(|start| LunFolder::state_in(start));
-    let newer =
-        others.into_iter().flatten().filter(is_newer).find_map(|(at, _)| LunFolder::registered_in(&at));
-    if let Some(newer) = newer {
-        let reason = format!(
-            "it is an outdated copy of {}, and may lack a fence. To use it anyway, delete that directory",
-            newer.display()
-        );
-        return Err(refusal(from, reason));
+    let mut leading_to_state = Vec::new();
+    for start in [&folder, &new_adjacent, &place.folder, &old_adjacent] {
+        match LunFolder::state_in(start)? {
+            Some((at, _)) if is_same(&at, &folder) => leading_to_state.push(start.clone()),
+            Some((at, other)) if other.naa == identity.naa && is_newer(&at, &folder, other.naa)? => {
+                let reason = format!(
+                    "it is an outdated copy of {}, and may lack a fence. To use it anyway, delete that directory",
+                    at.display()
+                );
+                return Err(refusal(from, reason));
+            }
+            _ => {}
+        }
+    }
+    let leads_to_state = |start: &PathBuf| leading_to_state.contains(start);
+    if leads_to_state(&place.folder) {
+        LunFolder::check_copies(&folder, &place.folder, identity.naa, &place.image)?;
     }
 
     let mut occupied = vec![new_adjacent.clone(), place.folder.clone()];
     occupied.dedup();
-    occupied.retain(|other| other.exists() && !leads_to_state(other));
+    occupied.retain(|other| other.try_exists().unwrap_or(true) && !leads_to_state(other));
     let mut locks = vec![lock(&folder, identity.image.as_ref())?];
     let mut renames = Vec::new();
     for other in occupied {
@@ -118,11 +123,13 @@ pub(crate) fn transfer(
         if !is_same(&other.join(LOCK), &folder.join(LOCK)) {
             locks.push(lock(&other, image)?);
         }
-        if LunFolder::registered_in(&other).is_some() && LunFolder::registered_in(&folder).is_none() {
+        if LunFolder::registered_in(&other).is_some()
+            && !LunFolder::summary_in(&folder, identity.naa)?.has_registrations
+        {
             let reason = format!("it has no registrations, and would replace those in {}", other.display());
             return Err(refusal(from, reason));
         }
-        let retired = LunFolder::state_in(&other).map(|(_, own)| retired_name(&other, own.naa));
+        let retired = LunFolder::state_in(&other)?.map(|(_, own)| retired_name(&other, own.naa));
         renames.push((retired.filter(|name| !name.exists()).unwrap_or_else(|| aside_of(&other)), other));
     }
     // A `BackingFiles` record describes one image file, so prefer the destination image's own record to that
@@ -153,5 +160,5 @@ pub(crate) fn transfer(
     let moved = Found { identity: place.own(files)?.unwrap_or(found.identity), folder: place.folder };
     vacated.iter().try_for_each(|old| save_pointer(files, old, &moved))?;
     backing.iter().try_for_each(|backing| settled.keep_backing(&place.image, backing))?;
-    Ok(renames.into_iter().map(|(to, _)| to).collect())
+    Ok((settled, renames.into_iter().map(|(to, _)| to).collect()))
 }

@@ -22,6 +22,7 @@ use super::model::SavedDisk;
 use super::verify::Checker;
 use super::{Observer, config};
 use crate::backend::file::HostEnvironment;
+use crate::backend::file::host_file::served_as::{self, ServedAs};
 use crate::image::{Disk, DiskError, Environment as _};
 use crate::store::lun_folder::saved::RestoredState;
 use crate::store::{LunFolder, Naa, StateLocation};
@@ -170,7 +171,12 @@ fn restore_lun(
     let (parameters, is_lost) =
         (disk.state.parameters.as_deref(), fencing == Fencing::ReservationsLost && disk.fenceable);
     let is_new = fencing == Fencing::NewIdentities;
-    LunFolder::restore(path, new.id(), RestoredState { naa, serial, is_new, parameters, area, is_lost })?;
+    let summary =
+        LunFolder::restore(path, new.id(), RestoredState { naa, serial, is_new, parameters, area, is_lost })?;
+    if is_lost {
+        // Any copy of the original's state may lack a fence, so the image must refuse it.
+        served_as::initialize(&new.path, &ServedAs::new(naa, summary, path.into())).map_err(at(path))?;
+    }
     rename(&new.path, path)
 }
 

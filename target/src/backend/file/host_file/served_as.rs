@@ -100,6 +100,19 @@ pub(crate) fn of_lun(image: &Path, naa: Naa) -> io::Result<Option<ServedAs>> {
     Ok(read(image)?.map(|(served, _)| served).filter(|served| served.naa == naa))
 }
 
+/// The revision that `image` records for the LUN `naa`, or a newer one if the attribute cannot be read.
+pub(crate) fn last_revision(image: &Path, naa: Naa) -> Option<Revision> {
+    of_lun(image, naa).map_or_else(|_| Some(Revision::new_history()), |served| Some(served?.revision))
+}
+
+/// Durably sets the attribute of an `image` that has not been served yet.
+#[cfg(feature = "cli")]
+pub(crate) fn initialize(image: &Path, lun: &ServedAs) -> io::Result<()> {
+    let file = File::open(image)?;
+    write(&file, &lun.encode(&file_id(&file.metadata()?)))?;
+    file.sync_all()
+}
+
 /// Passes the attribute of `image` on to `successor`, which is about to replace it. An error is returned only
 /// if the attribute may protect registrations.
 pub(crate) fn inherit(successor: &File, image: &Path) -> io::Result<()> {

@@ -1,0 +1,73 @@
+//! Protects the fences in other copies of a LUN's state, when one copy is about to be served writable.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use super::place::{is_same, reader_sibling};
+use super::{LunFolder, MOVED, RESTORED};
+use crate::image::advice::shell;
+use crate::store::error::StoreError;
+use crate::store::identity::Naa;
+use crate::store::revisions::REVISIONS;
+
+impl LunFolder {
+    /// Checks that no fence is lost if the state of LUN `naa` in `source` is served from `destination`.
+    pub(crate) fn check_copies(
+        source: &Path,
+        destination: &Path,
+        naa: Naa,
+        image: &Path,
+    ) -> Result<(), StoreError> {
+        for copy in [destination, &reader_sibling(destination)] {
+            if is_same(source, copy) || !exists(copy)? {
+                continue;
+            }
+            let other = Self::summary_in(copy, naa)?;
+            if !other.has_registrations || other.is_lost {
+                continue;
+            }
+            let own = Self::summary_in(source, naa)?;
+            let may_lose_fence = if exists(&copy.join(MOVED))? {
+                // This is the copy of a read-only LUN, whose changes the image does not record.
+                Self::has_revision(source, naa, other.revision)? != Some(true)
+            } else {
+                own.is_lost && !exists(&source.join(RESTORED))?
+            };
+            if may_lose_fence {
+                let is_diverged = own.has_registrations
+                    && !own.is_lost
+                    && Self::has_revision(copy, naa, own.revision)? != Some(true);
+                return Err(refusal(source, copy, is_diverged.then_some(image)));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn exists(path: &Path) -> Result<bool, StoreError> {
+    match path.try_exists() {
+        Err(error) if error.kind() == ErrorKind::InvalidFilename => Ok(false),
+        found => found.map_err(StoreError::host("look at", path)),
+    }
+}
+
+/// `diverged` is the image, if it may have recorded changes that `copy` lacks.
+fn refusal(source: &Path, copy: &Path, diverged: Option<&Path>) -> StoreError {
+    let quoted = |path: &Path| shell(&path.to_string_lossy());
+    let other = quoted(copy);
+    // Earlier releases keep no list.
+    let list = if copy.join(REVISIONS).exists() { format!(" {other}/{REVISIONS}") } else { String::new() };
+    let forget = diverged.map(|image| format!(" and `{}`", forget_command(image))).unwrap_or_default();
+    StoreError::host("use", source)(io::Error::other(format!(
+        "the copy in {other} has other persistent reservations, for example from serving the image read-only. Stop \
+         serving it, and choose one set: to use those of the copy, run `cp {other}/reservations.json{list} {}`\
+         {forget}; to discard them, run `rm {other}/reservations.json`. An initiator that is fenced only in the \
+         other set can then write",
+        quoted(source)
+    )))
+}
+
+/// The command after which `image` accepts any state.
+pub(crate) fn forget_command(image: &Path) -> String {
+    format!("lunkeep-target image forget --name --force {}", shell(&image.to_string_lossy()))
+}
