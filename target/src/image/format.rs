@@ -76,6 +76,7 @@ struct FormatOps {
 struct SidecarOps {
     recover_unflushed: RecoverFn,
     is_recoverable: IsRecoverableFn,
+    header_offset: fn(&dyn BlockFile) -> Result<Option<u64>, OpenError>,
     stamp: fn(&dyn BlockFile) -> Option<Uuid>,
 }
 
@@ -121,6 +122,7 @@ static VHD: FormatOps = FormatOps {
     sidecar: Some(SidecarOps {
         recover_unflushed: vhd::recover_unflushed,
         is_recoverable: vhd::is_recoverable,
+        header_offset: vhd::header_offset,
         stamp: vhd::stamp,
     }),
     resize: vhd::resize,
@@ -147,6 +149,7 @@ static VHDX: FormatOps = FormatOps {
     sidecar: Some(SidecarOps {
         recover_unflushed: vhdx::recover_unflushed,
         is_recoverable: vhdx::is_recoverable,
+        header_offset: |_| Ok(Some(vhdx::HEADER_OFFSETS[0])),
         stamp: vhdx::stamp,
     }),
     resize: vhdx::resize,
@@ -281,6 +284,12 @@ impl Format {
     /// nothing.
     pub(crate) fn is_recoverable(self, file: &Arc<dyn BlockFile>, env: &dyn Environment) -> bool {
         self.ops().sidecar.as_ref().is_none_or(|ops| (ops.is_recoverable)(file, env).unwrap_or(false))
+    }
+
+    /// The offset of a header that differs between images, and between versions of one. `None` if the image
+    /// has no tables, so that nothing in memory depends on its content.
+    pub(crate) fn header_offset(self, file: &dyn BlockFile) -> Result<Option<u64>, OpenError> {
+        self.ops().sidecar.as_ref().map_or(Ok(None), |ops| (ops.header_offset)(file))
     }
 
     /// Returns the ID that links `file` to its metadata sidecar file, even after a rename. The ID remains in

@@ -16,10 +16,13 @@ use crate::backend::nbd::NbdBackend;
 use crate::image::Format;
 use crate::image::qemu::extent_names;
 
-/// Fails if another process has modified a file that the LUN only reads, or truncated one of QEMU's. Blocks.
+/// Fails if another process has overwritten the image, modified a file that the LUN only reads, or truncated
+/// one of QEMU's. Blocks.
 pub(crate) fn check_unmodified(lun: &PreparedLun, parents: &ParentFolders) -> io::Result<()> {
     lun.disk.with_nbd(NbdBackend::check_files).transpose()?;
-    lun.files(parents).iter().try_for_each(|file| file.check_unchanged())
+    let files = lun.files(parents);
+    files.first().map_or(Ok(()), |image| image.check_header())?;
+    files.iter().try_for_each(|file| file.check_unchanged())
 }
 
 /// Checks that the paths of the LUN's image, backing files and extents still refer to the open files. Returns

@@ -170,6 +170,26 @@ fn overwritten_image_refuses_all_io() {
 }
 
 #[test]
+fn overwrite_is_detected_while_the_lun_is_written() {
+    for name in ["a.vhdx", "a.vhd"] {
+        for stops_at_once in [false, true] {
+            let (folder, backup) = (Folder::new(), format!("old-{name}"));
+            PROGRAMS.target(["image", "create", "--size", "16M", &folder.name(&backup)]).expect_success();
+            let mut lab = Lab::serve(&[new_disk(&folder, name)]);
+            assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
+            let backup = fs::read(folder.file(&backup)).unwrap();
+            open(&folder.file(name)).write_all_at(&backup, 0).unwrap();
+            lab.write(0, 8);
+            if !stops_at_once {
+                lab.await_health(0, "failed", "modified");
+                assert_eq!((lab.read(0), lab.flush(0)), (Err(READ_ERROR), WRITE_ERROR), "{name}");
+            }
+            assert!(lab.stop_with_failure().contains("modified by another process"), "{name}");
+        }
+    }
+}
+
+#[test]
 fn changes_to_parent_images_are_detected() {
     let folder = Folder::new();
     let mut lab = Lab::serve(&["a.vhdx", "b.vhdx", "c.vhd"].map(|name| new_disk(&folder, name)));

@@ -25,6 +25,7 @@ use uuid::Uuid;
 use self::cache_record::CacheState;
 use self::device::Device;
 use self::direct::Direct;
+use self::header_guard::HeaderGuard;
 use self::read_guard::ReadGuard;
 use super::{host_lock, lock_holder};
 use crate::image::{Access, BlockFile, ChangeCheck, Deallocation, Extent, FileKey, FileVersion, Storage};
@@ -37,6 +38,7 @@ mod cache_record;
 mod checksum_cache;
 mod device;
 mod direct;
+pub(crate) mod header_guard;
 mod mount;
 pub(crate) mod read_guard;
 pub(crate) mod served_as;
@@ -158,6 +160,7 @@ pub struct HostFile {
     writeback_failed: AtomicBool,
     cache: CacheState,
     read_guard: OnceLock<ReadGuard>,
+    header_guard: OnceLock<Arc<HeaderGuard>>,
 }
 
 impl HostFile {
@@ -259,6 +262,7 @@ impl HostFile {
             writeback_failed: AtomicBool::new(false),
             cache: CacheState::default(),
             read_guard: OnceLock::new(),
+            header_guard: OnceLock::new(),
             path: path.to_owned(),
             key: OnceLock::new(),
             device: None,
@@ -362,6 +366,53 @@ impl HostFile {
             Some(guard) if !guard.is_unchanged(&self.file)? => Err(read_guard::modified(&self.path)),
             _ => Ok(()),
         }
+    }
+
+    /// Makes writes and syncs fail once another process has changed the sector at `offset`.
+    pub(crate) fn guard_header(&self, offset: u64) {
+        self.header_guard.get_or_init(|| Arc::new(HeaderGuard::new(&self.file, offset)));
+    }
+
+    pub(crate) fn header_guard(&self) -> Option<&Arc<HeaderGuard>> {
+        self.header_guard.get()
+    }
+
+    /// Fails if another process has changed the [guarded](Self::guard_header) sector. Blocks.
+    pub(crate) fn check_header(&self) -> io::Result<()> {
+        self.header_guard().map_or(Ok(()), |guard| guard.check(&self.file))
+    }
+
+    fn write(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
+        self.renew_cache_record();
+        if let Some(alignment) = self.direct.alignment() {
+            return self.direct.write(&self.file, alignment, bufs, offset);
+        }
+        let mut offset = offset;
+        for bufs in bufs.chunks(MAX_BUFFERS) {
+            let mut rest: SmallVec<[IoSlice<'_>; 4]> = SmallVec::from_slice(bufs);
+            let mut rest = rest.as_mut_slice();
+            IoSlice::advance_slices(&mut rest, 0);
+            while !rest.is_empty() {
+                match pwritev(&self.file, rest, offset) {
+                    Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                    Ok(n) => {
+                        IoSlice::advance_slices(&mut rest, n);
+                        offset = offset.saturating_add(u64::try_from(n).unwrap_or(u64::MAX));
+                    }
+                    Err(Errno::INTR) => {}
+                    Err(e) => {
+                        self.writeback_failed.fetch_or(self.is_on_nfs, Ordering::SeqCst);
+                        return Err(e.into());
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn note_failed_sync(&self) {
+        self.revoke_cache_id();
+        self.header_guard().inspect(|guard| guard.forget());
     }
 
     /// Whether a new modification time alone makes reads fail.
@@ -475,31 +526,10 @@ impl BlockFile for HostFile {
     }
 
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        self.renew_cache_record();
-        if let Some(alignment) = self.direct.alignment() {
-            return self.direct.write(&self.file, alignment, bufs, offset);
+        match self.header_guard() {
+            Some(guard) => guard.write(&self.file, bufs, offset, || self.write(bufs, offset)),
+            None => self.write(bufs, offset),
         }
-        let mut offset = offset;
-        for bufs in bufs.chunks(MAX_BUFFERS) {
-            let mut rest: SmallVec<[IoSlice<'_>; 4]> = SmallVec::from_slice(bufs);
-            let mut rest = rest.as_mut_slice();
-            IoSlice::advance_slices(&mut rest, 0);
-            while !rest.is_empty() {
-                match pwritev(&self.file, rest, offset) {
-                    Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                    Ok(n) => {
-                        IoSlice::advance_slices(&mut rest, n);
-                        offset = offset.saturating_add(u64::try_from(n).unwrap_or(u64::MAX));
-                    }
-                    Err(Errno::INTR) => {}
-                    Err(e) => {
-                        self.writeback_failed.fetch_or(self.is_on_nfs, Ordering::SeqCst);
-                        return Err(e.into());
-                    }
-                }
-            }
-        }
-        Ok(())
     }
 
     fn companion(&self, create: bool) -> io::Result<Option<Arc<dyn BlockFile>>> {
@@ -549,6 +579,8 @@ impl BlockFile for HostFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        // The old image's length could cut off the new one.
+        self.check_header()?;
         self.renew_cache_record();
         match self.device.as_ref().map(Device::len) {
             None => self.file.set_len(len),
@@ -572,14 +604,15 @@ impl BlockFile for HostFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.header_guard().map_or(Ok(()), |guard| guard.status())?;
         loop {
             match fdatasync(&self.file) {
                 Err(Errno::INTR) => {}
                 Ok(()) if self.writeback_failed.swap(false, Ordering::SeqCst) => {
-                    self.revoke_cache_id();
+                    self.note_failed_sync();
                     return Err(io::Error::other("the NFS server has rejected earlier writes"));
                 }
-                other => return other.inspect_err(|_| self.revoke_cache_id()).map_err(io::Error::from),
+                other => return other.inspect_err(|_| self.note_failed_sync()).map_err(io::Error::from),
             }
         }
     }

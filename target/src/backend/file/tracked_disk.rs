@@ -73,6 +73,7 @@ impl Disk for TrackedDisk {
     }
 
     fn close(&self) -> Result<(), DiskError> {
+        self.file.check_header().map_err(DiskError::of_write)?;
         self.disk.close()?;
         self.is_closed.store(true, Ordering::Relaxed);
         self.file.close_cache_record();

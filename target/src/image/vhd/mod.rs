@@ -391,3 +391,8 @@ pub(super) fn has_footer(file: &dyn BlockFile) -> io::Result<bool> {
     }
     Ok(false)
 }
+
+/// The offset of the footer's copy, which a fixed VHD lacks.
+pub(super) fn header_offset(file: &dyn BlockFile) -> Result<Option<u64>, OpenError> {
+    Ok((find_footer(file)?.footer.kind()? != Kind::Fixed).then_some(0))
+}

@@ -14,7 +14,7 @@ use crate::image::provisional::{OPEN, after_close, is_closed, is_merging, is_pro
 /// Length of a header in bytes.
 pub(super) const HEADER_LEN: usize = 4096;
 /// File offsets of the two headers.
-pub(super) const HEADER_OFFSETS: [u64; 2] = [64 << 10, 128 << 10];
+pub(in crate::image) const HEADER_OFFSETS: [u64; 2] = [64 << 10, 128 << 10];
 const VERSION: u16 = 1;
 
 /// A header without its checksum.

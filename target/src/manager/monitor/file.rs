@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use super::volume::LOW_PERCENT;
 use crate::backend::SwappableDisk;
 use crate::backend::file::HostFile;
+use crate::backend::file::host_file::header_guard::HeaderGuard;
 use crate::backend::file::host_file::is_silly_name;
 use crate::backend::file::host_file::read_guard::hash_headers;
 use crate::image::FileKey;
@@ -90,6 +91,7 @@ pub(super) struct Watch {
     pub(super) key: FileKey,
     path: PathBuf,
     role: Role,
+    header: Option<Arc<HeaderGuard>>,
     /// Whether a new modification time alone counts as an overwrite. Set for the read-only files of a qcow2
     /// LUN, because another qcow2 image can have an identical header, and the cached mapping tables would
     /// then point to the wrong data. Also set for any other file whose reads then fail.
@@ -170,6 +172,7 @@ impl Watch {
             file: file.descriptor(),
             key: file.key().ok()?,
             path: path.into(),
+            header: file.header_guard().filter(|_| matches!(role, Role::Image { .. })).cloned(),
             role,
             mtime_means_overwrite: file.is_guarded_by_time(),
             history,
@@ -276,6 +279,12 @@ impl Watch {
         if self.is_truncated(len, is_settled, file_system, history) {
             return Ok(self.overwritten(Block::Everything, "truncated"));
         }
+        // `check_content` covers an idle file without reading it.
+        let is_idle = history.content.as_ref().is_some_and(|content| Some(content.version) == version);
+        let check = |header: &Arc<HeaderGuard>| if is_idle { header.status() } else { header.check(file) };
+        if self.header.as_ref().is_some_and(|header| check(header).is_err()) {
+            return Ok(self.overwritten(Block::Everything, "modified"));
+        }
         if is_device {
             return Ok(Finding::default());
         }
@@ -345,7 +354,10 @@ impl Watch {
                 history.modified = Some(self.warning("was touched or modified by another process"));
             }
         }
-        history.content = Some(content);
+        // An overwrite since the last comparison must not become the baseline.
+        if self.header.as_ref().is_none_or(|header| header.check(file).is_ok()) {
+            history.content = Some(content);
+        }
         Ok(())
     }
 
