@@ -401,6 +401,7 @@ mod generate;
     must("read_only", Flag, "Whether writes are refused"),
     must("registrations", Number(u64::MAX), "Number of persistent reservation registrations"),
     must("removable", Flag, "Whether the medium is removable"),
+    may("reservations_lost", Flag, "Whether all I/O is refused until an initiator replaces the lost reservations"),
     must("reserved", Flag, "Whether an initiator holds a reservation"),
     must("serial", Text, "Serial number"),
     must("size", Number(u64::MAX), "Size in bytes"),

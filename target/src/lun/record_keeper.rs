@@ -51,11 +51,16 @@ impl RecordKeeper {
     /// Loads the reservation record. If it is damaged, the reservations count as lost, and the unit refuses
     /// medium access until REPLACE LOST RESERVATION (SPC-5 §5.14.5.4).
     pub(crate) fn load(&self) -> Result<Record, LunStateError> {
+        const LOST: &str =
+            "the reservations of a LUN are lost: medium access is refused until REPLACE LOST RESERVATION";
         if self.access() == AccessState::Unavailable {
             return Err(LunStateError::NotOwner("it has not joined, or was fenced".into()));
         }
         match self.config.store.load() {
             Ok((record, ticket)) => {
+                if record.lost {
+                    tracing::warn!(lun = %self.place, "{LOST}");
+                }
                 *self.stored() = (ticket, record.clone());
                 // Mark the loaded version as pending, since other gateways might not enforce it yet. While a
                 // version is pending, status queries normally show the previous record. No previous record is
@@ -64,8 +69,7 @@ impl RecordKeeper {
                 Ok(record)
             }
             Err(LunStateError::Damaged { error, ticket }) => {
-                tracing::error!(lun = %self.place, %error, "the reservations of a LUN are lost: medium access is \
-                    refused until REPLACE LOST RESERVATION");
+                tracing::error!(lun = %self.place, %error, "{LOST}");
                 *self.stored() = (ticket, Record::lost());
                 Ok(Record::lost())
             }

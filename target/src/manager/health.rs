@@ -123,6 +123,9 @@ pub(crate) struct Lun {
     pub(crate) io: Option<LunIoStatus>,
     /// The LUN's owner and path state; null unless the LUN is in a gateway group.
     pub(crate) gateway: Option<LunGateway>,
+    /// Whether all I/O is refused until an initiator replaces the lost reservations.
+    #[serde(default)]
+    pub(crate) reservations_lost: bool,
 }
 
 /// The health of a LUN.

@@ -126,7 +126,7 @@ impl Manager {
                 naa: lun.reported_naa(),
                 counted: counted(&status.totals),
             };
-            Some(health::Lun { lun, health, io, gateway })
+            Some(health::Lun { lun, health, io, gateway, reservations_lost: status.record.lost })
         });
         let failed = self.failed_luns().into_iter().filter(|(at, _)| at.target == target.name);
         let failed = failed.map(|(at, lun)| health::FailedLun {

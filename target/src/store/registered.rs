@@ -26,7 +26,7 @@ pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
 }
 
 /// Whether `folder` holds a stale copy of the state of LUN `naa`: its reservation record has a lower sequence
-/// number than `tgtd`'s marker file for the LUN.
+/// number than `tgtd`'s marker file for the LUN. A lost record passes, because it permits no write.
 #[cfg(feature = "cli")]
 pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> Result<bool, StoreError> {
     let mark = mark_of(root, naa);
@@ -36,7 +36,7 @@ pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> Result<bool, 
     };
     match super::reservations::FileState::new(super::reservations::file_in(folder), naa).load() {
         Err(LunStateError::Store(error)) => Err(error),
-        loaded => Ok(loaded.is_ok_and(|(_, version)| mark_len(version) < marked)),
+        loaded => Ok(loaded.is_ok_and(|(record, version)| !record.lost && mark_len(version) < marked)),
     }
 }
 
@@ -149,7 +149,7 @@ mod tests {
     use crate::store::revisions::Revision;
 
     #[test]
-    fn restored_record_gets_a_short_marker() {
+    fn restored_record_gets_a_short_marker_and_is_not_outdated() {
         let folder = tempfile::tempdir().unwrap();
         let (naa, path) = (Naa::generate([1; 8]), file_in(folder.path()));
         let kept = Kept::new(naa, Revision::new_history().sequence + 3, &Record::lost());
@@ -163,5 +163,7 @@ mod tests {
         };
         state.load().unwrap();
         assert_eq!(mark.metadata().unwrap().len(), 3);
+        state.set_version(Version(9));
+        assert!(!is_outdated(folder.path(), folder.path(), naa).unwrap());
     }
 }

@@ -205,6 +205,14 @@ impl PreparedLun {
         }
     }
 
+    /// Whether the image may have registrations that the state of this read-only LUN lacks. Blocks.
+    pub(crate) fn is_registered_elsewhere(&self) -> bool {
+        let is_own = |it: &ServedAs| it.naa == self.naa || it.path == self.path;
+        LunFolder::registered_in(self.folder.path()).is_some()
+            || served_as::read(&self.path)
+                .map_or(true, |served| served.is_some_and(|(it, _)| it.has_registrations && is_own(&it)))
+    }
+
     /// Keeps the image's [attribute](served_as) current. A read-only image is touched only if the
     /// reservations that it has recorded change.
     fn record_reservations_in(&self, file: &Arc<HostFile>, read_only: bool) -> std::io::Result<()> {

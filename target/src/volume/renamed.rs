@@ -132,7 +132,7 @@ impl<'a> Image<'a> {
             let Some((state, _)) =
                 LunFolder::readable_state_in(folder).filter(|_| LunFolder::is_transferred(folder))
             else {
-                return Some(error.to_string());
+                return Some(self.advice_to_replace(original).unwrap_or_default() + &error.to_string());
             };
             return Some(format!(
                 "its identity and reservations were moved to {}, whose data may be newer. Serve that image, and repeat \
@@ -179,7 +179,7 @@ impl<'a> Image<'a> {
         if has_copy {
             let forget = forget_command(&self.path);
             return Some(
-                text + &format!(". To use the copy, which lets fenced initiators write, run `{forget}`"),
+                text + &format!(". To use the copy, which enforces only its own fences, run `{forget}`"),
             );
         }
         // The children may still need the state.
@@ -292,6 +292,16 @@ impl<'a> Image<'a> {
             let found = Dependents::default().protect_children(&self.path, format, id, &[]).err();
             found.filter(|found| matches!(found, DependentsError::Children(_)))
         })
+    }
+
+    /// For an image that was copied with its state: how to keep the reservations of its `original`.
+    fn advice_to_replace(&self, original: &Path) -> Option<String> {
+        let state = LunFolder::registered_in(&StateLocation::BesideImage.folder_of(original))?;
+        Some(format!(
+            "if it replaces {}, run `{}`, which keeps fenced initiators out. Otherwise: ",
+            original.display(),
+            move_command(&state, &self.path, self.state)
+        ))
     }
 
     fn advice_to_keep(&self, former: Option<&FormerState>, missing: Option<&ServedAs>) -> String {

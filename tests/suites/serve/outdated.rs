@@ -425,3 +425,62 @@ fn restored_backup_refuses_records_of_its_original() {
         }
     }
 }
+
+/// Serves `disk` with `flags` for a backup, and restores that to `restored`.
+fn restore_backup(folder: &Folder, disk: &str, flags: &[&str]) {
+    let target = serve(folder, disk, &[flags, &["--control", &folder.name("control")]].concat());
+    run(folder, "backup create --socket control backups").expect_success();
+    target.stop();
+    run(folder, "backup restore backups --to restored").expect_success();
+}
+
+#[test]
+fn backup_through_a_reader_with_older_state_keeps_nodes_fenced() {
+    for loss in ["cp a.vhdx plain; mv plain a.vhdx", "rm -r a.vhdx.lunkeep"] {
+        let folder = Folder::new();
+        let flags = ["--state", &folder.name("state")];
+        serve(&folder, "a.vhdx,size=8M", &[]).stop();
+        serve(&folder, "a.vhdx,ro", &flags).stop();
+        reserve(&folder, &[]);
+        shell(&folder, loss);
+        restore_backup(&folder, "a.vhdx,ro", &flags);
+        let target = serve(&folder, "restored/a.vhdx", &["--control", &folder.name("control")]);
+        assert_ne!(write_status(&target), 0, "{loss}");
+        target.wait_for_log("are lost");
+        assert!(run(&folder, "ctl --socket control status").stdout.contains("reservations are lost"));
+    }
+}
+
+#[test]
+fn first_advice_for_a_copied_restore_keeps_nodes_fenced() {
+    let folder = Folder::new();
+    restore_backup(&folder, "a.vhdx,size=8M", &[]);
+    shell(&folder, "cp -a restored/. .");
+    follow_advice(&folder, &[], "lunkeep-target ");
+    assert_ne!(write_status(&serve(&folder, "a.vhdx", &[])), 0);
+}
+
+#[test]
+fn reservations_that_a_reader_has_replaced_are_not_erased() {
+    let folder = Folder::new();
+    let flags = ["--state", &folder.name("state")];
+    restore_backup(&folder, "a.vhdx,size=8M", &[]);
+    shell(&folder, "rm -r a.vhdx*; mv restored/a.vhdx* .");
+    let target = serve(&folder, "a.vhdx,ro", &flags);
+    change(&target, 1, REPLACE_LOST_RESERVATION, 0, 1);
+    target.stop();
+    follow_advice(&folder, &flags, "cp ");
+    assert_eq!(write_status(&serve(&folder, "a.vhdx", &flags)), RESERVATION_CONFLICT);
+}
+
+#[test]
+fn state_move_leaves_the_control_socket_in_place() {
+    let folder = Folder::new();
+    restore_backup(&folder, "a.vhdx,size=8M", &[]);
+    let target = serve(&folder, "a.vhdx", &["--control", &folder.name("a.vhdx.lunkeep/control.sock")]);
+    ctl(&target, &["lun", "remove", "0"]);
+    shell(&folder, "mv restored/a.vhdx .");
+    run(&folder, "image state move restored/a.vhdx.lunkeep a.vhdx").expect_success();
+    ctl(&target, &["lun", "add", &folder.name("a.vhdx")]);
+    assert_ne!(write_status(&target), 0);
+}

@@ -99,7 +99,7 @@ fn row(Lun { lun, health, io, .. }: &Lun) -> [String; HEADINGS.len()] {
 }
 
 /// The lines below the table, for details that are too long for a column.
-fn notes(Lun { lun, health, gateway, .. }: &Lun) -> Vec<String> {
+fn notes(Lun { lun, health, gateway, reservations_lost, .. }: &Lun) -> Vec<String> {
     let problem = health.as_ref().and_then(|health| {
         let refused = match (health.reads_refused, health.writes_refused && !lun.read_only) {
             (true, _) => "; all I/O is refused",
@@ -114,6 +114,8 @@ fn notes(Lun { lun, health, gateway, .. }: &Lun) -> Vec<String> {
     });
     let notes = [
         problem,
+        reservations_lost
+            .then(|| "its reservations are lost; all I/O is refused until `pr replace-lost`".into()),
         gateway.as_ref().map(|gateway| match &gateway.owner {
             Some(owner) => format!("owned by gateway {owner}, {} here", gateway.access),
             None => format!("no owner is known, {} here", gateway.access),

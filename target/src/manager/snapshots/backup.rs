@@ -344,7 +344,9 @@ impl Manager {
             // its parent.
             for name in entries.into_iter().rev().map(|entry| entry.name).filter(is_spent) {
                 if let Err(ApiError { reason, .. }) = self.delete_spent(&named, &name).await {
-                    notes.push(format!("snapshot {name} stays until a later backup can delete it: {reason}"));
+                    notes.push(format!(
+                        "snapshot {name} was not deleted, so the next backup tries again: {reason}"
+                    ));
                 }
             }
         }
@@ -377,7 +379,9 @@ fn describe(units: &[(Named, Method)], server: &ServerHandle) -> Result<Vec<Save
             size: geometry.size,
             logical_block: geometry.logical_block,
             physical_block: geometry.physical_block,
-            fenceable: !geometry.read_only || server.may_fence(&lun.naa.to_bytes()),
+            fenceable: !geometry.read_only
+                || server.may_fence(&lun.naa.to_bytes())
+                || lun.is_registered_elsewhere(),
             state: lun.folder.save().map_err(|reason| refused(&named.address(), reason))?,
             state_directory: lun.folder.path().into(),
         })

@@ -29,7 +29,10 @@ impl LunFolder {
             let own = Self::summary_in(source, naa)?;
             let may_lose_fence = if exists(&copy.join(MOVED))? {
                 // This is the copy of a read-only LUN, whose changes the image does not record.
-                Self::has_revision(source, naa, other.revision)? != Some(true)
+                match own.is_lost {
+                    true => Self::has_revision(copy, naa, own.revision)? == Some(true),
+                    false => Self::has_revision(source, naa, other.revision)? != Some(true),
+                }
             } else {
                 own.is_lost && !exists(&source.join(RESTORED))?
             };

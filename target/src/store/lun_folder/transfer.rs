@@ -1,7 +1,7 @@
 //! Gives the state of one image to another, at the administrator's request.
 
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
@@ -70,6 +70,16 @@ fn is_newer(copy: &Path, folder: &Path, naa: Naa) -> Result<bool, StoreError> {
     Ok(other.has_registrations
         && LunFolder::has_revision(copy, naa, own.revision)? != Some(false)
         && LunFolder::has_revision(folder, naa, other.revision)? == Some(false))
+}
+
+/// A server keeps its control socket in the state directory of its first LUN, even after that LUN is removed.
+fn return_sockets(renamed: &Path, folder: &Path) {
+    for entry in renamed.read_dir().into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_socket()) {
+            // After a failure, the socket still works at its new path.
+            drop(HostFiles.rename(&entry.path(), &folder.join(entry.file_name())));
+        }
+    }
 }
 
 /// Moves the state in the directory `from` to `image`. An interrupted transfer can be repeated.
@@ -160,5 +170,6 @@ pub(crate) fn transfer(
     let moved = Found { identity: place.own(files)?.unwrap_or(found.identity), folder: place.folder };
     vacated.iter().try_for_each(|old| save_pointer(files, old, &moved))?;
     backing.iter().try_for_each(|backing| settled.keep_backing(&place.image, backing))?;
+    renames.iter().for_each(|(to, other)| return_sockets(to, other));
     Ok((settled, renames.into_iter().map(|(to, _)| to).collect()))
 }
