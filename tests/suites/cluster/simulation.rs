@@ -191,6 +191,12 @@ fn fenced_owner_may_stay_paused_while_successor_is_isolated() {
     assert_eq!(simulate(5_821_711_043_562_411_197, Without::Nothing).wrong, None);
 }
 
+/// Regression seed: a node is fenced from a shared claim while none of its resources runs.
+#[test]
+fn claim_loss_is_noticed_before_resources_start() {
+    assert_eq!(simulate(15_935_647_159_090_644_894, Without::Nothing).wrong, None);
+}
+
 /// Freezes and isolates a node while it joins a shared claim, so that it registers after the others have
 /// fenced it. Random faults rarely hit this window.
 fn isolate_joining_node(seed: u64, without: Without) -> Findings {

@@ -423,7 +423,9 @@ impl World {
             group.suspended();
         } else if holds {
             group.confirmed(now);
-        } else if !instance.running.is_empty() && !std::mem::replace(&mut instance.loss_pending, true) {
+        } else if (!instance.running.is_empty() || group.share(now).phase == Phase::Starting)
+            && !std::mem::replace(&mut instance.loss_pending, true)
+        {
             self.sim.own(
                 host(id),
                 CLAIM_LOSS_DELAY,
