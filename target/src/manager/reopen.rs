@@ -58,7 +58,10 @@ enum ReopenError {
 enum Objection {
     #[error("{} is another file now, and reopening drops the one that initiators wrote to", .0.display())]
     OtherFile(PathBuf),
-    #[error("{finding}, so it no longer holds what initiators wrote")]
+    #[error(
+        "{finding}, so it no longer holds what initiators wrote. A file that was copied over a writable \
+         image may have received writes for the old one, so copy it again first"
+    )]
     Overwritten { finding: String },
     #[error("the LUN has not failed")]
     Healthy,

@@ -63,7 +63,7 @@ impl Revision {
     }
 
     /// Whether this revision, whose predecessors are in the file `list`, is `earlier` or a successor of it.
-    /// Returns `None` if it has a higher sequence number, but the list has a gap at `earlier` or is too short.
+    /// Returns `None` if it has a higher sequence number, but the list does not cover `earlier`.
     pub(super) fn follows(self, earlier: Self, list: &Path) -> io::Result<Option<bool>> {
         if earlier == Self::UNKNOWN || self.sequence <= earlier.sequence {
             return Ok(Some(earlier == Self::UNKNOWN || self == earlier));

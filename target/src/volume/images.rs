@@ -308,6 +308,9 @@ fn open_builtin(
         }
         find_sidecar(&file, format, access).map_err(failed)?;
         file.allow_sidecar(true);
+        if let Some(offset) = format.header_offset(&*file).map_err(failed)? {
+            file.guard_header(offset);
+        }
     }
     refuse_unrecovered_backing(&file, format, &lineage)?;
     let content: Arc<dyn BlockFile> = file.clone();
@@ -320,9 +323,6 @@ fn open_builtin(
     let is_tracked = access == Access::ReadWrite;
     if is_tracked {
         file.track_cache(|| format.is_recoverable(&content, &*environment));
-        if let Some(offset) = format.header_offset(&*file).map_err(failed)? {
-            file.guard_header(offset);
-        }
     }
     let disk = match (format, lun.logical_block) {
         (Format::Raw, Some(block)) => raw::open_with_blocks(content, access, block),

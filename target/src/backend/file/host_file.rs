@@ -412,7 +412,7 @@ impl HostFile {
 
     fn note_failed_sync(&self) {
         self.revoke_cache_id();
-        self.header_guard().inspect(|guard| guard.forget());
+        self.header_guard().inspect(|guard| guard.disable());
     }
 
     /// Whether a new modification time alone makes reads fail.

@@ -49,7 +49,7 @@ pub(crate) enum BackupError {
     KeptIsDamaged { number: u64, source: Box<Self> },
     #[error(
         "LUN {0} is still being served, and initiators would take the restored disk for another path to it. Stop its server, or \
-         restore a copy with --new-identities. --force restores it anyway, for use once that server has stopped"
+         restore a copy with --new-identities. --force restores it anyway, for use once that server no longer serves it"
     )]
     StillServed(String),
     #[error("interrupted")]

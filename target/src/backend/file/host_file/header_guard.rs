@@ -1,13 +1,13 @@
 //! Detects that another process, such as `cp`, has overwritten an image that this process is writing.
 //!
-//! The modification time says nothing about such a file. Instead, one header sector is compared with what this
-//! process last stored there: periodically, and before each write to it, which would hide the change.
+//! The modification time says nothing about such a file. Instead, one header sector is compared with what
+//! this process last stored there: periodically, and before each write to it, which would hide the change.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, PoisonError};
 
 use crate::backend::buffer::Buffer;
 
@@ -20,15 +20,17 @@ pub(crate) struct HeaderGuard {
     /// Locked while the sector is read or written. `None` if its content is unknown after an error.
     expected: Mutex<Option<Sector>>,
     is_overwritten: AtomicBool,
+    is_enabled: AtomicBool,
 }
 
 impl HeaderGuard {
     pub(super) fn new(file: &File, offset: u64) -> Self {
-        Self { offset, expected: Mutex::new(read(file, offset)), is_overwritten: AtomicBool::new(false) }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Sector>> {
-        self.expected.lock().unwrap_or_else(PoisonError::into_inner)
+        Self {
+            offset,
+            expected: Mutex::new(read(file, offset)),
+            is_overwritten: AtomicBool::new(false),
+            is_enabled: AtomicBool::new(true),
+        }
     }
 
     /// Fails if a comparison has ever found a change. Does not block.
@@ -48,7 +50,9 @@ impl HeaderGuard {
     }
 
     fn compare(&self, file: &File, expected: &mut Option<Sector>) -> io::Result<()> {
-        if read(file, self.offset).is_some_and(|found| *expected.get_or_insert(found) != found) {
+        if self.is_enabled.load(Ordering::Relaxed)
+            && read(file, self.offset).is_some_and(|found| *expected.get_or_insert(found) != found)
+        {
             self.is_overwritten.store(true, Ordering::Relaxed);
         }
         self.status()
@@ -66,7 +70,7 @@ impl HeaderGuard {
         if offset >= self.offset + size_of::<Sector>() as u64 || end() <= self.offset {
             return self.status().and_then(|()| write());
         }
-        let mut expected = self.lock();
+        let mut expected = self.expected.lock().unwrap_or_else(PoisonError::into_inner);
         self.compare(file, &mut expected)?;
         let written = write();
         let is_known = written.is_ok() && offset == self.offset;
@@ -74,9 +78,9 @@ impl HeaderGuard {
         written
     }
 
-    /// Accepts any content once, because a failed writeback may have restored an earlier one.
-    pub(super) fn forget(&self) {
-        *self.lock() = None;
+    /// Ends the comparisons. After a failed writeback, the sector reverts when its page leaves the cache.
+    pub(super) fn disable(&self) {
+        self.is_enabled.store(false, Ordering::Relaxed);
     }
 }
 
@@ -115,7 +119,7 @@ mod tests {
         assert!(guard.write(&file, &[IoSlice::new(&[1; 512])], 0, torn).is_err());
         assert!(guard.check(&file).is_ok());
         file.write_all_at(&[0], 0).unwrap();
-        guard.forget();
+        guard.disable();
         assert!(guard.check(&file).is_ok());
     }
 }
