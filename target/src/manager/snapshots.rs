@@ -151,7 +151,7 @@ impl Group {
         match self.members.iter().find(|member| Tree::of(member).is_foreign(name)) {
             Some(member) => Err(member.refused(format_args!(
                 "snapshot {name} was taken of another disk that had the name {}, or its parent has been changed. \
-                 In the first case you can clone {}. To get rid of the snapshot, remove that file",
+                 In the first case you can clone {}; otherwise remove that file",
                 member.image.display(),
                 file_of(&member.image, name).display()
             ))),
