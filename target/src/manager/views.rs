@@ -210,7 +210,7 @@ impl Manager {
         for target in targets {
             let wanted = |status: &&LunStatus| match &only {
                 Some((name, number)) => *name == target.name && *number == status.number,
-                None => !status.record.registrations.is_empty() || status.record.lost,
+                None => status.record.may_have_registrations(),
             };
             for status in target.luns.iter().filter(wanted) {
                 let address = LunAddress { target: target.name.clone(), number: status.number };

@@ -6,6 +6,8 @@
 //! unmarked.
 
 use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,34 +21,65 @@ use super::lun_state::{LunStateError, LunStateStore, Version};
 use super::revisions::HISTORY_LEN;
 use crate::device::reservation::Record;
 
-/// The path of the marker file that exists while the LUN `naa` has registrations. The reservation record's
-/// sequence number is stored as the file's length, which can be changed atomically, even on a full disk.
+const HEADER_LEN: u64 = 8;
+
+/// The path of the marker file that exists while the LUN `naa` has registrations.
 pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
     root.join("registered").join(naa.to_string())
 }
 
 /// Whether `folder` holds a stale copy of the state of LUN `naa`: its reservation record has a lower sequence
-/// number than `tgtd`'s marker file for the LUN. A lost record passes, because it permits no write.
+/// number than `tgtd`'s marker file for the LUN.
 #[cfg(feature = "cli")]
 pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> Result<bool, StoreError> {
     let mark = mark_of(root, naa);
-    let marked = match mark.metadata() {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
-        found => found.map_err(StoreError::host("look at", mark))?.len(),
+    let marked = match File::open(&mark).and_then(|file| Mark::read(&file)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        found => found.map_err(StoreError::host("read", mark))?,
     };
     match super::reservations::FileState::new(super::reservations::file_in(folder), naa).load() {
         Err(LunStateError::Store(error)) => Err(error),
-        loaded => Ok(loaded.is_ok_and(|(record, version)| !record.lost && mark_len(version) < marked)),
+        loaded => Ok(loaded.is_ok_and(|(_, version)| Mark::of(version) < marked)),
     }
 }
 
-/// Omits the number of the history, which would exceed the maximum size of a file.
-const fn mark_len(version: Version) -> u64 {
-    version.0 % HISTORY_LEN
+/// A sequence number as a marker file stores it.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Mark {
+    /// Stored in the header. It is zero, and occupies no space, unless the LUN was restored.
+    history: u64,
+    /// Stored as the length after the header, which can be changed atomically, even on a full disk.
+    position: u64,
 }
 
-fn open(mark: &Path) -> std::io::Result<File> {
-    File::options().append(true).create(true).open(mark)
+impl Mark {
+    const fn of(version: Version) -> Self {
+        Self { history: version.0 / HISTORY_LEN, position: version.0 % HISTORY_LEN }
+    }
+
+    fn read(file: &File) -> io::Result<Self> {
+        let Some(position) = file.metadata()?.len().checked_sub(HEADER_LEN) else {
+            return Ok(Self::default());
+        };
+        let mut header = [0; _];
+        file.read_exact_at(&mut header, 0)?;
+        Ok(Self { history: u64::from_be_bytes(header), position })
+    }
+
+    /// Stores this mark at `path`, unless a higher one is there.
+    fn store(self, path: &Path) -> io::Result<()> {
+        let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        let stored = Self::read(&file)?;
+        // The history comes first, so that a crash cannot lower the mark.
+        if self.history > stored.history {
+            file.write_all_at(&self.history.to_be_bytes(), 0)?;
+            file.sync_data()?;
+        }
+        if self > stored {
+            file.set_len(HEADER_LEN + self.position)?;
+        }
+        file.sync_all()
+    }
 }
 
 /// The reservation store of a LUN served by `tgtd`. It also maintains the LUN's marker file.
@@ -63,7 +96,8 @@ pub(crate) struct MarkedState {
 }
 
 impl MarkedState {
-    fn set(&self) -> Result<(), StoreError> {
+    /// Creates the marker file for the current record, whose sequence number is `version`.
+    fn set(&self, version: Version) -> Result<(), StoreError> {
         let Some(mark) = &self.mark else { return Ok(()) };
         let folder = mark.parent().unwrap_or(mark);
         // Skip the sync only if this process has already done it: a killed process may have created the
@@ -72,18 +106,16 @@ impl MarkedState {
             return Ok(());
         }
         make_folder(&HostFiles, folder)?;
-        let made = open(mark).map(drop).and_then(|()| File::open(folder)?.sync_all());
+        let made = Mark::of(version).store(mark).and_then(|()| File::open(folder)?.sync_all());
         self.is_synced.store(made.is_ok(), Ordering::Relaxed);
         made.map_err(StoreError::host("create", mark))
     }
 
-    /// Stores `version` as the marker file's length. A failure is only logged, because the reservation record
-    /// is already in effect.
+    /// Stores `version` in the marker file. A failure is only logged, because the reservation record is
+    /// already in effect.
     fn set_version(&self, version: Version) {
         let Some(mark) = &self.mark else { return };
-        if let Err(error) =
-            open(mark).and_then(|file| file.set_len(mark_len(version)).and_then(|()| file.sync_all()))
-        {
+        if let Err(error) = Mark::of(version).store(mark) {
             tracing::warn!(%error, "cannot update {}", mark.display());
         }
     }
@@ -103,9 +135,9 @@ impl LunStateStore for MarkedState {
     fn load(&self) -> Result<(Record, Version), LunStateError> {
         let loaded = self.store.load();
         match &loaded {
-            Ok((record, _)) if record.registrations.is_empty() && !record.lost => self.clear(),
-            Ok((_, version)) => self.set().map(|()| self.set_version(*version))?,
-            Err(_) => self.set()?,
+            Ok((record, _)) if !record.may_have_registrations() => self.clear(),
+            Ok((_, version)) => self.set(*version).map(|()| self.set_version(*version))?,
+            Err(_) => self.set(Version::default())?,
         }
         loaded
     }
@@ -120,12 +152,12 @@ impl LunStateStore for MarkedState {
         record: &Record,
         wanted: &dyn Fn() -> bool,
     ) -> Result<Option<Version>, LunStateError> {
-        if !record.registrations.is_empty() {
-            self.set()?;
+        if record.may_have_registrations() {
+            self.set(expected)?;
         }
         let swapped = self.store.compare_and_swap_if(expected, record, wanted)?;
         match swapped {
-            Some(_) if record.registrations.is_empty() => self.clear(),
+            Some(_) if !record.may_have_registrations() => self.clear(),
             Some(version) => self.set_version(version),
             None => {}
         }
@@ -149,21 +181,28 @@ mod tests {
     use crate::store::revisions::Revision;
 
     #[test]
-    fn restored_record_gets_a_short_marker_and_is_not_outdated() {
+    fn marker_never_goes_back() {
         let folder = tempfile::tempdir().unwrap();
         let (naa, path) = (Naa::generate([1; 8]), file_in(folder.path()));
-        let kept = Kept::new(naa, Revision::new_history().sequence + 3, &Record::lost());
-        record::save(&HostFiles, &path, &kept).unwrap();
-        let mark = mark_of(folder.path(), naa);
-        let state = MarkedState {
-            store: Arc::new(FileState::new(path, naa)),
-            mark: Some(mark.clone()),
-            file: ImageId::default(),
-            is_synced: AtomicBool::default(),
-        };
-        state.load().unwrap();
-        assert_eq!(mark.metadata().unwrap().len(), 3);
-        state.set_version(Version(9));
-        assert!(!is_outdated(folder.path(), folder.path(), naa).unwrap());
+        let restored = Revision::new_history().sequence;
+        let refused = [9, restored, 10, restored - 1, restored].map(|sequence| {
+            record::save(&HostFiles, &path, &Kept::new(naa, sequence, &Record::lost())).unwrap();
+            let state = MarkedState {
+                store: Arc::new(FileState::new(path.clone(), naa)),
+                mark: Some(mark_of(folder.path(), naa)),
+                file: ImageId::default(),
+                is_synced: AtomicBool::default(),
+            };
+            state.load().unwrap();
+            is_outdated(folder.path(), folder.path(), naa).unwrap()
+        });
+        assert_eq!(refused, [false, false, true, true, false]);
+    }
+
+    #[test]
+    fn unreadable_marker_is_an_error() {
+        let (folder, naa) = (tempfile::tempdir().unwrap(), Naa::generate([1; 8]));
+        fs::write(mark_of(folder.path(), naa).parent().unwrap(), "not a directory").unwrap();
+        assert!(is_outdated(folder.path(), folder.path(), naa).is_err());
     }
 }

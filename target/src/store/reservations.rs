@@ -120,7 +120,7 @@ impl LunStateStore for FileState {
         let mut file = self.record();
         let Some(copy) = &self.copy else { return file.swap_if(expected, record, wanted) };
         // After a kill, the copy must neither lack a registration nor be newer than the record.
-        if record.lost || !record.registrations.is_empty() {
+        if record.may_have_registrations() {
             copy.set(Summary { has_registrations: true, ..copy.get() });
         }
         file.continue_sequence();

@@ -205,3 +205,31 @@ fn old_image_is_refused_after_state_move_command() {
         assert_needs_state_move(&mut rig);
     }
 }
+
+/// Each restore starts a new history of the reservation record, which `tgtd` must rank above the old one.
+#[test]
+fn outdated_state_is_still_refused_after_restored_state_was_served() {
+    let (mut rig, add) = (Rig::ours(), "-m lu -o new -t 1 -l 1 -b lab/disk");
+    fs::create_dir(rig.folder.file("lab")).unwrap();
+    fill(&rig.disk("lab/disk"));
+    rig.serve("lab/disk");
+    rig.run_suggested("cp -a lab copy");
+    reserve(&rig);
+    rig.kill();
+    rig.run_suggested("lunkeep-target image convert -f raw lab/disk lab/a.vhdx");
+    configure(&rig, "", "lab/a.vhdx", NAAS[0]);
+    assert_needs_state_move(&mut rig);
+    serving(&mut rig, |rig| rig.run_suggested("lunkeep-target backup create backups --image lab/a.vhdx"));
+    for to in ["first", "second"] {
+        rig.run_suggested(&format!("lunkeep-target backup restore backups --to {to}"));
+        rig.run_suggested(&format!("lunkeep-target image convert {to}/*.vhdx {to}.raw"));
+        rig.run_suggested(&format!("rm -r lab/* && mv {to}.raw lab/disk"));
+        rig.run_suggested(&format!("lunkeep-target image state move {to}/*.lunkeep lab/disk"));
+        start_tgtd(&mut rig);
+        rig.ok(add);
+        rig.kill();
+    }
+    rig.run_suggested("rm -r lab && mv copy lab");
+    start_tgtd(&mut rig);
+    rig.refused(add, "older copy");
+}

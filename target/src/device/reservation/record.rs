@@ -67,6 +67,11 @@ impl Record {
         Self { lost: true, ..Self::default() }
     }
 
+    /// Whether the record has registrations, or has lost an unknown number of them.
+    pub(crate) fn may_have_registrations(&self) -> bool {
+        self.lost || !self.registrations.is_empty()
+    }
+
     /// The key that a nexus is registered with.
     #[must_use]
     pub fn key_of(&self, nexus: &Nexus) -> Option<Key> {
