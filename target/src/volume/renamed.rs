@@ -298,7 +298,8 @@ impl<'a> Image<'a> {
     fn advice_to_replace(&self, original: &Path) -> Option<String> {
         let state = LunFolder::registered_in(&StateLocation::BesideImage.folder_of(original))?;
         Some(format!(
-            "if it replaces {}, run `{}`, which keeps fenced initiators out. Otherwise: ",
+            "if it replaces {}, whose data may be newer, run `{}`, which keeps fenced initiators out. \
+             Otherwise: ",
             original.display(),
             move_command(&state, &self.path, self.state)
         ))
