@@ -296,8 +296,8 @@ fn open_builtin(
     parents: &Arc<ParentFolders>,
 ) -> Result<OpenImage, ImageError> {
     let failed = |source| ImageError::Open { path: lun.path.clone(), source };
-    let lineage =
-        parents.lineage(&file).map_err(|source| HostFileError::Io { path: lun.path.clone(), source })?;
+    let host_failed = |source| HostFileError::Io { path: lun.path.clone(), source };
+    let lineage = parents.lineage(&file).map_err(host_failed)?;
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     if access == Access::ReadWrite {
         if format == Format::Raw && is_iso(&file) {
@@ -309,7 +309,7 @@ fn open_builtin(
         find_sidecar(&file, format, access).map_err(failed)?;
         file.allow_sidecar(true);
         if let Some(offset) = format.header_offset(&*file).map_err(failed)? {
-            file.guard_header(offset);
+            file.guard_header(offset).map_err(host_failed)?;
         }
     }
     refuse_unrecovered_backing(&file, format, &lineage)?;

@@ -189,6 +189,24 @@ fn overwrite_is_detected_while_the_lun_is_written() {
     }
 }
 
+/// `cp` truncates the image and fills it again between two checks, with a copy that has the same header.
+#[test]
+fn read_during_an_overwrite_fails_the_lun() {
+    for name in ["a.vhdx", "a.vhd"] {
+        let folder = Folder::new();
+        let mut lab = Lab::serve(&[new_disk(&folder, name)]);
+        assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
+        let (image, copy) = (open(&folder.file(name)), fs::read(folder.file(name)).unwrap());
+        assert_eq!((lab.write(0, 8), lab.flush(0)), (None, None));
+        image.set_len(0).unwrap();
+        assert_eq!(lab.read(0), Err(READ_ERROR));
+        image.write_all_at(&copy, 0).unwrap();
+        assert_eq!((lab.read(0), lab.write(0, 9)), (Err(READ_ERROR), WRITE_ERROR), "{name}");
+        lab.await_health(0, "failed", "by another process");
+        assert!(lab.stop_with_failure().contains("by another process"), "{name}");
+    }
+}
+
 #[test]
 fn changes_to_parent_images_are_detected() {
     let folder = Folder::new();

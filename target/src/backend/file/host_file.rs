@@ -368,9 +368,12 @@ impl HostFile {
         }
     }
 
-    /// Makes writes and syncs fail once another process has changed the sector at `offset`.
-    pub(crate) fn guard_header(&self, offset: u64) {
-        self.header_guard.get_or_init(|| Arc::new(HeaderGuard::new(&self.file, offset)));
+    /// Makes all I/O fail once another process is found to have changed the sector at `offset`, or to have
+    /// truncated the file.
+    pub(crate) fn guard_header(&self, offset: u64) -> io::Result<()> {
+        let len = self.len()?;
+        self.header_guard.get_or_init(|| Arc::new(HeaderGuard::new(&self.file, len, offset)));
+        Ok(())
     }
 
     pub(crate) fn header_guard(&self) -> Option<&Arc<HeaderGuard>> {
@@ -382,8 +385,26 @@ impl HostFile {
         self.header_guard().map_or(Ok(()), |guard| guard.check(&self.file))
     }
 
+    /// See [`HeaderGuard::status`].
+    fn header_status(&self) -> io::Result<()> {
+        self.header_guard().map_or(Ok(()), |guard| guard.status())
+    }
+
+    /// Must precede each change to the file.
+    fn prepare_change(&self) -> io::Result<()> {
+        self.header_status().map(|()| self.renew_cache_record())
+    }
+
+    fn read(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        match self.direct.alignment() {
+            Some(alignment) => direct::read(&self.file, alignment, buf, offset),
+            None if self.is_on_ramfs() => self.read_around_holes(buf, offset),
+            None => self.file.read_exact_at(buf, offset),
+        }
+    }
+
     fn write(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        self.renew_cache_record();
+        self.prepare_change()?;
         if let Some(alignment) = self.direct.alignment() {
             return self.direct.write(&self.file, alignment, bufs, offset);
         }
@@ -449,17 +470,15 @@ impl BlockFile for HostFile {
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        let read = if let Some(alignment) = self.direct.alignment() {
-            direct::read(&self.file, alignment, buf, offset)
-        } else if self.is_on_ramfs() {
-            self.read_around_holes(buf, offset)
-        } else {
-            self.file.read_exact_at(buf, offset)
+        let read = match self.header_guard() {
+            Some(guard) => guard.read(offset.saturating_add(buf.len() as u64), || self.read(buf, offset)),
+            None => self.read(buf, offset),
         };
         self.check_unchanged().and(read)
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
+        self.header_status()?;
         // A direct read waits for the device, also with RWF_NOWAIT.
         if self.cannot_read_without_waiting.load(Ordering::Relaxed) || self.direct.alignment().is_some() {
             return Ok(false);
@@ -516,7 +535,7 @@ impl BlockFile for HostFile {
         let alignment = self.direct.alignment().unwrap_or(1);
         let is_aligned = (offset | len).is_multiple_of(alignment as u64);
         let expected = self.read_guard.get().map(ReadGuard::expected);
-        (self.has_extents && is_aligned).then(|| {
+        (self.has_extents && is_aligned && self.header_status().is_ok()).then(|| {
             Extent::new(self.file.clone(), self.device_number, offset, alignment).expecting(expected)
         })
     }
@@ -579,11 +598,12 @@ impl BlockFile for HostFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        // The old image's length could cut off the new one.
-        self.check_header()?;
-        self.renew_cache_record();
+        self.prepare_change()?;
         match self.device.as_ref().map(Device::len) {
-            None => self.file.set_len(len),
+            None => match self.header_guard() {
+                Some(guard) => guard.set_len(&self.file, len),
+                None => self.file.set_len(len),
+            },
             Some(fixed) if fixed == len => Ok(()),
             Some(fixed) => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
@@ -604,7 +624,7 @@ impl BlockFile for HostFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.header_guard().map_or(Ok(()), |guard| guard.status())?;
+        self.header_status()?;
         loop {
             match fdatasync(&self.file) {
                 Err(Errno::INTR) => {}
@@ -618,12 +638,12 @@ impl BlockFile for HostFile {
     }
 
     fn zero_range(&self, range: Range<u64>) -> io::Result<()> {
-        self.renew_cache_record();
+        self.prepare_change()?;
         self.zero(range)
     }
 
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
-        self.renew_cache_record();
+        self.prepare_change()?;
         // Zero the range if the device supports only discard. A discarded range may not stay zero: dm-thin
         // with `skip_block_zeroing` shows old pool data once the chunk is written again.
         if crate::image::block_file::only_discards(self) { self.zero(range) } else { self.punch(range) }
@@ -634,7 +654,7 @@ impl BlockFile for HostFile {
     }
 
     fn discard(&self, range: Range<u64>) -> io::Result<()> {
-        self.renew_cache_record();
+        self.prepare_change()?;
         match self.device.as_ref().map(|device| device.deallocation) {
             Some(Deallocation::Discarding { granularity }) => self.discard_units(&range, granularity),
             _ => self.punch(range),
@@ -642,7 +662,7 @@ impl BlockFile for HostFile {
     }
 
     fn reserve(&self, range: Range<u64>) -> io::Result<()> {
-        self.renew_cache_record();
+        self.prepare_change()?;
         if self.device.is_some() || range.is_empty() {
             return Ok(());
         }

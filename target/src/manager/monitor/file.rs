@@ -281,7 +281,8 @@ impl Watch {
         }
         // `check_content` covers an idle file without reading it.
         let is_idle = history.content.as_ref().is_some_and(|content| Some(content.version) == version);
-        let check = |header: &Arc<HeaderGuard>| if is_idle { header.status() } else { header.check(file) };
+        let check =
+            |header: &Arc<HeaderGuard>| if is_idle { header.status() } else { header.try_check(file) };
         if self.header.as_ref().is_some_and(|header| check(header).is_err()) {
             return Ok(self.overwritten(Block::Everything, "modified"));
         }
@@ -355,7 +356,7 @@ impl Watch {
             }
         }
         // An overwrite since the last comparison must not become the baseline.
-        if self.header.as_ref().is_none_or(|header| header.check(file).is_ok()) {
+        if self.header.as_ref().is_none_or(|header| header.try_check(file).is_ok()) {
             history.content = Some(content);
         }
         Ok(())

@@ -1,13 +1,14 @@
 //! Detects that another process, such as `cp`, has overwritten an image that this process is writing.
 //!
 //! The modification time says nothing about such a file. Instead, one header sector is compared with what
-//! this process last stored there: periodically, and before each write to it, which would hide the change.
+//! this process last stored there: periodically, and before each write to it, which would hide the change. A
+//! read that finds the file too short also counts, since the copy may have the same header.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt as _;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::backend::buffer::Buffer;
 
@@ -19,21 +20,24 @@ pub(crate) struct HeaderGuard {
     offset: u64,
     /// Locked while the sector is read or written. `None` if its content is unknown after an error.
     expected: Mutex<Option<Sector>>,
+    /// The length that the file has at least, unless another process has truncated it.
+    min_len: AtomicU64,
     is_overwritten: AtomicBool,
     is_enabled: AtomicBool,
 }
 
 impl HeaderGuard {
-    pub(super) fn new(file: &File, offset: u64) -> Self {
+    pub(super) fn new(file: &File, len: u64, offset: u64) -> Self {
         Self {
             offset,
-            expected: Mutex::new(read(file, offset)),
+            expected: Mutex::new(read_sector(file, offset).ok()),
+            min_len: AtomicU64::new(len),
             is_overwritten: AtomicBool::new(false),
             is_enabled: AtomicBool::new(true),
         }
     }
 
-    /// Fails if a comparison has ever found a change. Does not block.
+    /// Fails if an overwrite has been detected. Does not block.
     pub(crate) fn status(&self) -> io::Result<()> {
         match self.is_overwritten.load(Ordering::Relaxed) {
             true => Err(io::Error::other("the image was modified by another process")),
@@ -41,21 +45,56 @@ impl HeaderGuard {
         }
     }
 
-    /// Compares the sector, unless a write to it is doing so.
-    pub(crate) fn check(&self, file: &File) -> io::Result<()> {
+    /// Compares the sector.
+    pub(super) fn check(&self, file: &File) -> io::Result<()> {
+        self.compare(file, &mut self.lock())
+    }
+
+    /// Compares the sector, unless another thread is doing so. Does not wait for a write that hangs.
+    pub(crate) fn try_check(&self, file: &File) -> io::Result<()> {
         match self.expected.try_lock() {
             Ok(mut expected) => self.compare(file, &mut expected),
             Err(_) => self.status(),
         }
     }
 
+    fn lock(&self) -> MutexGuard<'_, Option<Sector>> {
+        self.expected.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    const fn sector_end(&self) -> u64 {
+        self.offset + size_of::<Sector>() as u64
+    }
+
     fn compare(&self, file: &File, expected: &mut Option<Sector>) -> io::Result<()> {
+        // Other checks report I/O errors.
+        let found = self.read(self.sector_end(), || read_sector(file, self.offset));
         if self.is_enabled.load(Ordering::Relaxed)
-            && read(file, self.offset).is_some_and(|found| *expected.get_or_insert(found) != found)
+            && found.is_ok_and(|found| *expected.get_or_insert(found) != found)
         {
             self.is_overwritten.store(true, Ordering::Relaxed);
         }
         self.status()
+    }
+
+    /// Calls `read`, which reads up to the offset `end`, and fails if the file is found to be overwritten.
+    pub(super) fn read<T>(&self, end: u64, read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        // Checked before and after the read, since this process may resize the file meanwhile.
+        let must_exist = || end <= self.min_len.load(Ordering::SeqCst);
+        let (existed, result) = (must_exist(), read());
+        let is_short = result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::UnexpectedEof);
+        if is_short && existed && must_exist() && self.is_enabled.load(Ordering::Relaxed) {
+            self.is_overwritten.store(true, Ordering::Relaxed);
+        }
+        self.status().and(result)
+    }
+
+    /// Resizes the file, unless it is found to be overwritten: the old image's length could cut off the new
+    /// image.
+    pub(super) fn set_len(&self, file: &File, len: u64) -> io::Result<()> {
+        self.check(file)?;
+        self.min_len.fetch_min(len, Ordering::SeqCst);
+        file.set_len(len).map(|()| self.min_len.store(len, Ordering::SeqCst))
     }
 
     /// Calls `write`, which stores `bufs` at `offset`, unless the file is found to be overwritten.
@@ -67,10 +106,10 @@ impl HeaderGuard {
         write: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
         let end = || offset + bufs.iter().map(|buf| buf.len() as u64).sum::<u64>();
-        if offset >= self.offset + size_of::<Sector>() as u64 || end() <= self.offset {
+        if offset >= self.sector_end() || end() <= self.offset {
             return self.status().and_then(|()| write());
         }
-        let mut expected = self.expected.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut expected = self.lock();
         self.compare(file, &mut expected)?;
         let written = write();
         let is_known = written.is_ok() && offset == self.offset;
@@ -84,11 +123,10 @@ impl HeaderGuard {
     }
 }
 
-/// Returns `None` on an error or a short read, which other checks report.
-fn read(file: &File, offset: u64) -> Option<Sector> {
+fn read_sector(file: &File, offset: u64) -> io::Result<Sector> {
     let mut block = Buffer::aligned(4096, 4096);
-    let len = file.read_at(&mut block, offset).ok()?;
-    block[..len].first_chunk().copied()
+    let len = file.read_at(&mut block, offset)?;
+    block[..len].first_chunk().copied().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
 #[cfg(test)]
@@ -99,7 +137,7 @@ mod tests {
     fn own_write_neither_counts_as_an_overwrite_nor_hides_one() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(16384).unwrap();
-        let guard = HeaderGuard::new(&file, 4096);
+        let guard = HeaderGuard::new(&file, 16384, 4096);
         let write = |bytes: &[u8], at| {
             guard.write(&file, &[IoSlice::new(bytes)], at, || file.write_all_at(bytes, at))
         };
@@ -111,10 +149,26 @@ mod tests {
     }
 
     #[test]
+    fn resize_waits_for_a_running_comparison() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(8192).unwrap();
+        let guard = HeaderGuard::new(&file, 8192, 0);
+        file.write_all_at(&[1], 0).unwrap();
+        std::thread::scope(|scope| {
+            let comparing = guard.lock();
+            let resize = scope.spawn(|| guard.set_len(&file, 4096));
+            std::thread::sleep(std::time::Duration::from_millis(100));
+            drop(comparing);
+            assert!(resize.join().unwrap().is_err());
+        });
+        assert_eq!(file.metadata().unwrap().len(), 8192);
+    }
+
+    #[test]
     fn partial_or_lost_write_is_no_overwrite() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4096).unwrap();
-        let guard = HeaderGuard::new(&file, 0);
+        let guard = HeaderGuard::new(&file, 4096, 0);
         let torn = || file.write_all_at(&[1], 0).and(Err(io::ErrorKind::StorageFull.into()));
         assert!(guard.write(&file, &[IoSlice::new(&[1; 512])], 0, torn).is_err());
         assert!(guard.check(&file).is_ok());

@@ -343,3 +343,44 @@ fn torn_metadata_sidecar_is_ignored() {
         assert_eq!(MetadataSidecar::new(file.clone(), 2).resume(mark).unwrap().len(), counts);
     }
 }
+
+/// A guarded file that has grown from 8 to 16 KiB, and another process's descriptor for it.
+fn guarded(folder: &Path) -> (HostFile, File) {
+    let file = HostFile::create_new(&folder.join("f")).unwrap();
+    file.set_len(8192).and_then(|()| file.guard_header(0)).and_then(|()| file.set_len(16384)).unwrap();
+    (file, OpenOptions::new().write(true).open(folder.join("f")).unwrap())
+}
+
+#[test]
+fn short_read_of_header_or_data_stops_all_io() {
+    for len in [0, 8192] {
+        let folder = folder();
+        let (file, other) = guarded(folder.path());
+        other.set_len(len).unwrap();
+        let found = if len == 0 { file.check_header() } else { file.read_exact_at(&mut [0], len) };
+        assert!(found.is_err());
+        other.set_len(16384).unwrap();
+        let results = [
+            file.read_exact_at(&mut [0], 0),
+            file.read_cached_at(&mut [0], 0).map(drop),
+            file.write_all_at(&[1], 4096),
+            file.zero_range(4096..8192),
+            file.punch_hole(4096..8192),
+            file.discard(4096..8192),
+            file.reserve(4096..8192),
+            file.set_len(8192),
+            file.sync_data(),
+        ];
+        assert!(results.iter().all(Result::is_err), "{results:?}");
+        assert!(file.extent(0, 4096).is_none());
+    }
+}
+
+#[test]
+fn read_past_the_expected_end_is_no_overwrite() {
+    let folder = folder();
+    let (file, _) = guarded(folder.path());
+    file.set_len(4096).unwrap();
+    assert_eq!(file.read_exact_at(&mut [0], 4096).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+    assert!(file.check_header().is_ok());
+}
