@@ -195,6 +195,7 @@ fn read_during_an_overwrite_fails_the_lun() {
     for name in ["a.vhdx", "a.vhd"] {
         let folder = Folder::new();
         let mut lab = Lab::serve(&[new_disk(&folder, name)]);
+        lab.ctl(&["lun", "snapshot", "0"]).expect_success();
         assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
         let (image, copy) = (open(&folder.file(name)), fs::read(folder.file(name)).unwrap());
         assert_eq!((lab.write(0, 8), lab.flush(0)), (None, None));
@@ -203,7 +204,8 @@ fn read_during_an_overwrite_fails_the_lun() {
         image.write_all_at(&copy, 0).unwrap();
         assert_eq!((lab.read(0), lab.write(0, 9)), (Err(READ_ERROR), WRITE_ERROR), "{name}");
         lab.await_health(0, "failed", "by another process");
-        assert!(lab.stop_with_failure().contains("by another process"), "{name}");
+        lab.reopen(0, &["--force"]);
+        assert_eq!(lab.read(0), Ok(7), "{name}");
     }
 }
 

@@ -368,8 +368,8 @@ impl HostFile {
         }
     }
 
-    /// Makes all I/O fail once another process is found to have changed the sector at `offset`, or to have
-    /// truncated the file.
+    /// Makes writes and syncs fail once another process is found to have changed the sector at `offset`, or
+    /// to have truncated the file. Reads continue, because a reopen inspects the new content.
     pub(crate) fn guard_header(&self, offset: u64) -> io::Result<()> {
         let len = self.len()?;
         self.header_guard.get_or_init(|| Arc::new(HeaderGuard::new(&self.file, len, offset)));
@@ -386,7 +386,7 @@ impl HostFile {
     }
 
     /// See [`HeaderGuard::status`].
-    fn header_status(&self) -> io::Result<()> {
+    pub(super) fn header_status(&self) -> io::Result<()> {
         self.header_guard().map_or(Ok(()), |guard| guard.status())
     }
 
@@ -478,7 +478,6 @@ impl BlockFile for HostFile {
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
-        self.header_status()?;
         // A direct read waits for the device, also with RWF_NOWAIT.
         if self.cannot_read_without_waiting.load(Ordering::Relaxed) || self.direct.alignment().is_some() {
             return Ok(false);
@@ -535,7 +534,7 @@ impl BlockFile for HostFile {
         let alignment = self.direct.alignment().unwrap_or(1);
         let is_aligned = (offset | len).is_multiple_of(alignment as u64);
         let expected = self.read_guard.get().map(ReadGuard::expected);
-        (self.has_extents && is_aligned && self.header_status().is_ok()).then(|| {
+        (self.has_extents && is_aligned).then(|| {
             Extent::new(self.file.clone(), self.device_number, offset, alignment).expecting(expected)
         })
     }

@@ -2,7 +2,8 @@
 //!
 //! `HostFile` keeps its stored record of that identifier up to date for the writes that pass through it. This
 //! wrapper handles the events that `HostFile` cannot see: writes to mapped extents, changes that only reach
-//! the sidecar file, and the closing of the disk.
+//! the sidecar file, and the closing of the disk. It also fails reads once the file has been overwritten,
+//! since the disk's cached metadata then describes another image.
 
 use std::io::{self, IoSlice};
 use std::num::NonZeroU128;
@@ -24,6 +25,10 @@ impl TrackedDisk {
     /// was opened.
     pub(crate) const fn new(disk: Arc<dyn Disk>, file: Arc<HostFile>) -> Self {
         Self { disk, file, is_closed: AtomicBool::new(false) }
+    }
+
+    fn unless_overwritten<T>(&self, read: Result<T, DiskError>) -> Result<T, DiskError> {
+        self.file.header_status().map_err(DiskError::Read).and(read)
     }
 
     fn changed(&self, result: Result<(), DiskError>) -> Result<(), DiskError> {
@@ -54,6 +59,7 @@ impl Disk for TrackedDisk {
     /// Returns `None` for a write if the extended attribute that stores the cache identifier must be renewed
     /// first. Renewal can block, so the caller must fall back to [`Disk::write_at`].
     fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
+        self.file.header_status().ok()?;
         if access == Access::ReadWrite && self.file.is_cache_record_due() {
             return None;
         }
@@ -85,11 +91,11 @@ impl Disk for TrackedDisk {
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
-        self.disk.read_at(buf, offset)
+        self.unless_overwritten(self.disk.read_at(buf, offset))
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
-        self.disk.read_cached_at(buf, offset)
+        self.unless_overwritten(self.disk.read_cached_at(buf, offset))
     }
 
     fn storage(&self) -> Storage {

@@ -77,7 +77,7 @@ impl HeaderGuard {
         self.status()
     }
 
-    /// Calls `read`, which reads up to the offset `end`, and fails if the file is found to be overwritten.
+    /// Calls `read`, which reads up to the offset `end`, and notes if it finds the file truncated.
     pub(super) fn read<T>(&self, end: u64, read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         // Checked before and after the read, since this process may resize the file meanwhile.
         let must_exist = || end <= self.min_len.load(Ordering::SeqCst);
@@ -86,7 +86,7 @@ impl HeaderGuard {
         if is_short && existed && must_exist() && self.is_enabled.load(Ordering::Relaxed) {
             self.is_overwritten.store(true, Ordering::Relaxed);
         }
-        self.status().and(result)
+        result
     }
 
     /// Resizes the file, unless it is found to be overwritten: the old image's length could cut off the new

@@ -352,7 +352,7 @@ fn guarded(folder: &Path) -> (HostFile, File) {
 }
 
 #[test]
-fn short_read_of_header_or_data_stops_all_io() {
+fn short_read_of_header_or_data_stops_all_changes() {
     for len in [0, 8192] {
         let folder = folder();
         let (file, other) = guarded(folder.path());
@@ -361,8 +361,6 @@ fn short_read_of_header_or_data_stops_all_io() {
         assert!(found.is_err());
         other.set_len(16384).unwrap();
         let results = [
-            file.read_exact_at(&mut [0], 0),
-            file.read_cached_at(&mut [0], 0).map(drop),
             file.write_all_at(&[1], 4096),
             file.zero_range(4096..8192),
             file.punch_hole(4096..8192),
@@ -372,7 +370,6 @@ fn short_read_of_header_or_data_stops_all_io() {
             file.sync_data(),
         ];
         assert!(results.iter().all(Result::is_err), "{results:?}");
-        assert!(file.extent(0, 4096).is_none());
     }
 }
 
