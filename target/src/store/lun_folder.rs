@@ -374,7 +374,7 @@ impl LunFolder {
         };
         let record = || FileState::new(reservations::file_in(folder), identity.naa).load();
         (identity.inode, identity.born) == (id.inode, id.born)
-            && !record().is_ok_and(|(record, _)| record.registrations.is_empty())
+            && !record().is_ok_and(|(record, _)| !record.may_have_registrations())
     }
 
     /// Follows any `moved.json` pointers from `folder` to the LUN's state. Returns the state's directory if

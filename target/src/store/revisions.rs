@@ -44,6 +44,11 @@ impl Revision {
         Self { sequence: now.clamp(1, SEQUENCE_MAX / HISTORY_LEN - 1) * HISTORY_LEN, digest: 0 }
     }
 
+    #[cfg(feature = "cli")]
+    pub(super) const fn history(self) -> u64 {
+        self.sequence / HISTORY_LEN
+    }
+
     /// Parses the form that `Display` writes.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         u128::from_str_radix(text, 16)

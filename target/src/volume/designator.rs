@@ -9,15 +9,17 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use super::error::PrepareError;
 use super::images::ImageError;
 use super::lun::PreparedLun;
 use crate::backend::file::HostFileError;
+use crate::backend::file::bounded::Call;
 use crate::device::ChosenIdentity;
-use crate::image::Access;
 use crate::image::advice::shell;
+use crate::image::{Access, Storage};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{folder_of, is_remote, real_name};
 use crate::store::files::can_make_files_in;
@@ -100,6 +102,36 @@ fn under_tgtd(_: &LunSettings) -> io::Result<Vec<Predecessor>> {
     Ok(Vec::new())
 }
 
+/// Fails if `state` has registrations for `device` under another name, and the LUN would not use them.
+fn refuse_second_state(device: &Path, state: &StateLocation) -> Result<(), PrepareError> {
+    let number =
+        |path: &Path| path.metadata().ok().filter(|it| it.file_type().is_block_device()).map(|it| it.rdev());
+    let Some(own_number) = number(device) else { return Ok(()) };
+    // The other images may be on a file system that hangs.
+    let others = LunFolder::all_registered(state).into_iter().filter(|(_, name)| name != device);
+    let others = Vec::from_iter(
+        others.map(|(folder, name)| (Call::start(&name, Storage::default(), number), folder, name)),
+    );
+    for (call, folder, name) in others {
+        if call.wait().ok().flatten() != Some(own_number) {
+            continue;
+        }
+        let own = LunFolder::peek_state(state, device, Access::ReadWrite)?;
+        let folder = real_name(&folder);
+        if own.is_none_or(|(own, _)| real_name(&own) != folder) {
+            let reason = format!(
+                "it has other state, with persistent reservations, under the name {}. To use that state, run \
+                 `{}`; if it is outdated or belongs to a disk that is gone, delete {}",
+                name.display(),
+                move_command(&folder, device, state),
+                folder.display()
+            );
+            return Err(failed(device, reason));
+        }
+    }
+    Ok(())
+}
+
 /// Fails if initiators would mistake `lun` for an earlier LUN that has persistent reservation registrations,
 /// unless `lun` uses that LUN's state. A new, empty disk is allowed.
 pub(crate) fn refuse_fenced(
@@ -114,6 +146,9 @@ pub(crate) fn refuse_fenced(
     let is_device = lun.path.exists() && !lun.path.is_file();
     let given = std::path::absolute(&lun.path).ok().filter(|_| is_device);
     let image = given.unwrap_or_else(|| real_name(&lun.path));
+    if is_device && !lun.read_only {
+        refuse_second_state(&image, state)?;
+    }
     let own = state.folder_of(&image);
     let mut predecessors = under_tgtd(lun).map_err(|error| failed(&lun.path, error.to_string()))?;
     predecessors.extend(by_designator(lun, &own, &image, is_tgtd));

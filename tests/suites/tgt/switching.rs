@@ -9,7 +9,7 @@ use lunkeep_tests::programs;
 use lunkeep_tests::report::skip;
 use lunkeep_tests::target::Target;
 
-use super::front_end::{Loop, advice, fill, is_fenced, reserve};
+use super::front_end::{Loop, advice, fill, is_fenced, node, reserve};
 use super::rig::{Rig, TARGET};
 
 /// tgt's designator for LUN 1 of target 1, and for LUN 1 of target 2.
@@ -206,10 +206,9 @@ fn old_image_is_refused_after_state_move_command() {
     }
 }
 
-/// Each restore starts a new history of the reservation record, which `tgtd` must rank above the old one.
-#[test]
-fn outdated_state_is_still_refused_after_restored_state_was_served() {
-    let (mut rig, add) = (Rig::ours(), "-m lu -o new -t 1 -l 1 -b lab/disk");
+/// Reserves `lab/disk` under `tgtd`, and backs up a conversion of it. `copy` is `lab` before the reservation.
+fn backed_up() -> Rig {
+    let mut rig = Rig::ours();
     fs::create_dir(rig.folder.file("lab")).unwrap();
     fill(&rig.disk("lab/disk"));
     rig.serve("lab/disk");
@@ -220,6 +219,13 @@ fn outdated_state_is_still_refused_after_restored_state_was_served() {
     configure(&rig, "", "lab/a.vhdx", NAAS[0]);
     assert_needs_state_move(&mut rig);
     serving(&mut rig, |rig| rig.run_suggested("lunkeep-target backup create backups --image lab/a.vhdx"));
+    rig
+}
+
+/// Each restore starts a new history of the reservation record, which `tgtd` must rank above the old one.
+#[test]
+fn outdated_state_is_still_refused_after_restored_state_was_served() {
+    let (mut rig, add) = (backed_up(), "-m lu -o new -t 1 -l 1 -b lab/disk");
     for to in ["first", "second"] {
         rig.run_suggested(&format!("lunkeep-target backup restore backups --to {to}"));
         rig.run_suggested(&format!("lunkeep-target image convert {to}/*.vhdx {to}.raw"));
@@ -232,4 +238,48 @@ fn outdated_state_is_still_refused_after_restored_state_was_served() {
     rig.run_suggested("rm -r lab && mv copy lab");
     start_tgtd(&mut rig);
     rig.refused(add, "older copy");
+}
+
+#[test]
+fn state_that_a_restore_has_replaced_does_not_block_the_disk() {
+    let mut rig = backed_up();
+    rig.run_suggested("lunkeep-target image state move lab/a.vhdx.lunkeep lab/disk");
+    rig.run_suggested("lunkeep-target backup restore backups --to new");
+    rig.run_suggested("lunkeep-target image state move new/*.lunkeep lab/disk");
+    // The result must not depend on which state the directory lists first.
+    rig.run_suggested("for n in $(seq 30); do cp -a lab/old-* lab/$n.lunkeep || exit; done");
+    let add = "-m lu -o new -t 1 -l 1 -b lab/disk";
+    start_tgtd(&mut rig);
+    rig.ok(add);
+    let (replace_lost, mut keys) = ([0x5f, 8, 1, 0, 0, 0, 0, 0, 24, 0], [0; 24]);
+    keys[15] = 0xa;
+    assert_eq!(node(&rig, "a").command_out(1, &replace_lost, &keys).status, 0);
+    start_tgtd(&mut rig);
+    rig.ok(add);
+    assert!(is_fenced(&rig));
+}
+
+/// `tgtd` knows a device by a link of its own, and not by the name that `image state move` was given.
+#[test]
+fn state_moved_to_another_name_of_a_device_is_not_ignored() {
+    let (mut rig, mut source) = (Rig::ours(), Rig::ours());
+    let Some(device) = Loop::attach(&rig.disk("disk")) else {
+        return skip("", "cannot attach loop devices");
+    };
+    rig.serve(&device.0);
+    rig.kill();
+    source.disk("old");
+    source.serve("old");
+    reserve(&source);
+    source.kill();
+    let from = source.folder.name("old.lunkeep");
+    rig.run_suggested(&format!("lunkeep-target image state move {from} {} --state state", device.0));
+    let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
+    start_tgtd(&mut rig);
+    rig.run_suggested(&advice(&rig, &add).command);
+    for _ in 0..2 {
+        rig.ok(&add);
+        assert!(is_fenced(&rig));
+        start_tgtd(&mut rig);
+    }
 }

@@ -139,9 +139,7 @@ impl Store {
         states.is_some_and(|((own, identity), (copy, other))| {
             other.naa == identity.naa
                 && !LunFolder::is_in_use(&copy)
-                && LunFolder::summary_in(&copy, other.naa)
-                    .and_then(|it| LunFolder::has_revision(&own, identity.naa, it.revision))
-                    .is_ok_and(|it| it == Some(true))
+                && LunFolder::supersedes(&own, &copy, identity.naa).unwrap_or(false)
         })
     }
 
@@ -173,10 +171,12 @@ impl Store {
         // Also look for the file's state directories directly, because the index does not cover files served
         // by `serve` or on another host.
         let of_file = self.disk.file.iter().flat_map(|file| {
-            [Self::find(&self.root, file).ok().map(|store| store.folder), replaced::state_by_other_name(file)]
+            Self::find(&self.root, file)
+                .map(|store| store.folder)
+                .into_iter()
+                .chain(replaced::states_of(file))
         });
-        let mut states =
-            Vec::from_iter(of_file.flatten().filter(|it| !self.is_own(it) && !self.supersedes(it)));
+        let mut states = Vec::from_iter(of_file.filter(|it| !self.is_own(it) && !self.supersedes(it)));
         let others = self.others(&self.disk.extent)?;
         for holder in &others {
             let Some((folder, identity)) = &holder.state else { continue };

@@ -32,14 +32,13 @@ pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> 
     fs::rename(&folder, retired_name(&folder, identity.naa)).map(|()| true)
 }
 
-/// Searches the `*.lunkeep` directories next to `path` for one that has registrations for that file. This
-/// finds registrations made through `serve` or on another host.
-pub(super) fn state_by_other_name(path: &Path) -> Option<PathBuf> {
-    let id = ImageId::of(&path.metadata().ok()?);
-    let mut folders = folder_of(path).read_dir().ok()?.flatten().map(|entry| entry.path());
-    folders.find(|folder| {
-        folder.extension().is_some_and(|end| end == "lunkeep") && LunFolder::has_registrations_of(folder, id)
-    })
+/// Searches the `*.lunkeep` directories next to `path` for those that have registrations for that file.
+/// This finds registrations made through `serve` or on another host.
+pub(super) fn states_of(path: &Path) -> Vec<PathBuf> {
+    let Ok(id) = path.metadata().map(|found| ImageId::of(&found)) else { return Vec::new() };
+    let entries = folder_of(path).read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    let folders = entries.filter(|folder| folder.extension().is_some_and(|end| end == "lunkeep"));
+    folders.filter(|folder| LunFolder::has_registrations_of(folder, id)).collect()
 }
 
 /// Whether the file with identity `id` is still at `path` or elsewhere in the same directory, from where it

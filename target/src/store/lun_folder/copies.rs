@@ -1,10 +1,10 @@
 //! Protects the fences in other copies of a LUN's state, when one copy is about to be served writable.
 
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::place::{is_same, reader_sibling};
-use super::{LunFolder, MOVED, RESTORED};
+use super::{LunFolder, MOVED, READER, RESTORED, StateLocation};
 use crate::image::advice::shell;
 use crate::store::error::StoreError;
 use crate::store::identity::Naa;
@@ -44,6 +44,27 @@ impl LunFolder {
             }
         }
         Ok(())
+    }
+
+    /// Whether the state of LUN `naa` in `folder` has all changes of `copy`, or comes from a later restore.
+    #[cfg(feature = "cli")]
+    pub(crate) fn supersedes(folder: &Path, copy: &Path, naa: Naa) -> Result<bool, StoreError> {
+        let (own, other) = (Self::summary_in(folder, naa)?, Self::summary_in(copy, naa)?);
+        Ok(own.revision.history() > other.revision.history()
+            || Self::has_revision(folder, naa, other.revision)? == Some(true))
+    }
+
+    /// The directories in `location` that have registrations, each with the path of its image. Omits state
+    /// that was moved, set aside or created for a read-only LUN.
+    pub(crate) fn all_registered(location: &StateLocation) -> Vec<(PathBuf, PathBuf)> {
+        let with_image = |folder: PathBuf| {
+            let (_, identity) = Self::readable_state_in(&folder).filter(|(at, _)| *at == folder)?;
+            let image = PathBuf::from(identity.image);
+            let (name, _hash) = folder.file_name()?.to_str()?.rsplit_once('-')?;
+            let is_active = image.ends_with(name) && !folder.join(READER).exists();
+            Some((Self::registered_in(&folder).filter(|_| is_active)?, image))
+        };
+        location.all(Path::new("")).into_iter().filter_map(with_image).collect()
     }
 }
 
