@@ -21,7 +21,7 @@ use crate::image::qemu::extent_names;
 pub(crate) fn check_unmodified(lun: &PreparedLun, parents: &ParentFolders) -> io::Result<()> {
     lun.disk.with_nbd(NbdBackend::check_files).transpose()?;
     let files = lun.files(parents);
-    files.first().map_or(Ok(()), |image| image.check_header())?;
+    files.first().map_or(Ok(()), |image| image.try_check_header())?;
     files.iter().try_for_each(|file| file.check_unchanged())
 }
 

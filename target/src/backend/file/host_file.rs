@@ -381,8 +381,13 @@ impl HostFile {
     }
 
     /// Fails if another process has changed the [guarded](Self::guard_header) sector. Blocks.
-    pub(crate) fn check_header(&self) -> io::Result<()> {
+    pub(super) fn check_header(&self) -> io::Result<()> {
         self.header_guard().map_or(Ok(()), |guard| guard.check(&self.file))
+    }
+
+    /// See [`HeaderGuard::try_check`].
+    pub(crate) fn try_check_header(&self) -> io::Result<()> {
+        self.header_guard().map_or(Ok(()), |guard| guard.try_check(&self.file))
     }
 
     /// See [`HeaderGuard::status`].

@@ -381,3 +381,19 @@ fn read_past_the_expected_end_is_no_overwrite() {
     assert_eq!(file.read_exact_at(&mut [0], 4096).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     assert!(file.check_header().is_ok());
 }
+
+#[test]
+fn try_check_does_not_wait_for_a_header_write() {
+    let folder = folder();
+    let (file, other) = guarded(folder.path());
+    let (sender, checked) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        let hanging = || {
+            scope.spawn(|| sender.send(file.try_check_header()));
+            checked.recv_timeout(std::time::Duration::from_secs(60)).unwrap()
+        };
+        file.header_guard().unwrap().write(&file.file, &[IoSlice::new(&[0; 512])], 0, hanging).unwrap();
+    });
+    other.set_len(0).unwrap();
+    assert!(file.try_check_header().is_err());
+}
