@@ -44,7 +44,6 @@ impl Revision {
         Self { sequence: now.clamp(1, SEQUENCE_MAX / HISTORY_LEN - 1) * HISTORY_LEN, digest: 0 }
     }
 
-    #[cfg(feature = "cli")]
     pub(super) const fn history(self) -> u64 {
         self.sequence / HISTORY_LEN
     }

@@ -67,6 +67,8 @@ struct Predecessor {
     /// The file that associates `folder` with the new LUN. Deleting this file lets the new LUN be served
     /// without the earlier LUN's state.
     record: PathBuf,
+    /// Whether the two LUNs use the same storage. Otherwise the new image may be a restored copy.
+    shares_blocks: bool,
 }
 
 /// Finds earlier LUNs that used the NAA designator configured for `lun`. Returns none if the designator was
@@ -79,7 +81,8 @@ fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> 
     let marked = |folder: PathBuf| {
         let mut records = suffixes.iter().map(|suffix| folder.join(format!("{marker}{suffix}")));
         let record = records.find(|record| record.exists())?;
-        Some(Predecessor { record, folder, reason: "its `naa` belonged to another image" })
+        let reason = "its `naa` belonged to another image";
+        Some(Predecessor { record, folder, reason, shares_blocks: false })
     };
     neighbours(own, image).into_iter().filter_map(marked).collect()
 }
@@ -92,9 +95,13 @@ fn under_tgtd(lun: &LunSettings) -> io::Result<Vec<Predecessor>> {
     let Some(root) = root().filter(|root| !lun.read_only && lun.path.exists() && root.is_dir()) else {
         return Ok(Vec::new());
     };
-    let holders = Index { root: &root, name: &Disk::find(&root, &lun.path)?.extent }.holders()?.into_iter();
+    let holders = Index { root: &root, name: &Disk::find(&root, &lun.path)?.extent }.holders()?;
+    for holder in holders.iter().filter(|it| it.state.is_none() && it.has_registrations()) {
+        LunFolder::check_readable(&holder.folder).map_err(io::Error::other)?;
+    }
     let reason = "`tgtd` has served it with other state";
-    Ok(holders.filter_map(|it| Some(Predecessor { folder: it.state?.0, reason, record: it.link })).collect())
+    let found = holders.into_iter().filter_map(|it| Some((it.state?.0, it.link)));
+    Ok(found.map(|(folder, record)| Predecessor { folder, reason, record, shares_blocks: true }).collect())
 }
 
 #[cfg(not(feature = "cli"))]
@@ -108,7 +115,7 @@ fn refuse_second_state(device: &Path, state: &StateLocation) -> Result<(), Prepa
         |path: &Path| path.metadata().ok().filter(|it| it.file_type().is_block_device()).map(|it| it.rdev());
     let Some(own_number) = number(device) else { return Ok(()) };
     // The other images may be on a file system that hangs.
-    let others = LunFolder::all_registered(state).into_iter().filter(|(_, name)| name != device);
+    let others = LunFolder::others_registered(state, device)?.into_iter();
     let others = Vec::from_iter(
         others.map(|(folder, name)| (Call::start(&name, Storage::default(), number), folder, name)),
     );
@@ -153,10 +160,15 @@ pub(crate) fn refuse_fenced(
     let mut predecessors = under_tgtd(lun).map_err(|error| failed(&lun.path, error.to_string()))?;
     predecessors.extend(by_designator(lun, &own, &image, is_tgtd));
     predecessors.retain(|it| LunFolder::registered_in(&it.folder).is_some());
-    for Predecessor { folder, reason, record } in predecessors {
-        let kept = LunFolder::peek(state, &lun.path, Access::ReadOnly).ok().flatten();
+    for Predecessor { folder, reason, record, shares_blocks } in predecessors {
+        let kept = LunFolder::peek_state(state, &lun.path, Access::ReadOnly).ok().flatten();
         let identity = LunFolder::readable_state_in(&folder).map(|(_, identity)| identity);
-        if identity.as_ref().zip(kept).is_some_and(|(other, own)| other.naa == own.naa) {
+        if let Some((other, (used, own))) = identity.zip(kept)
+            && other.naa == own.naa
+            && (!shares_blocks
+                || real_name(&used) == real_name(&folder)
+                || LunFolder::supersedes(&used, &folder)?)
+        {
             continue;
         }
         let first = match (lun.path.exists(), LunFolder::is_in_use(&folder)) {

@@ -17,7 +17,7 @@ use sha2::{Digest as _, Sha256};
 use crate::backend::file::extent::{self, Extent};
 use crate::store::files::HostFiles;
 use crate::store::lun_folder::make_folder;
-use crate::store::lun_folder::transfer::retired_name;
+use crate::store::lun_folder::retired_name;
 use crate::store::record::hex;
 use crate::store::registered::mark_of;
 use crate::store::runtime::within;

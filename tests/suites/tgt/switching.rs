@@ -240,6 +240,13 @@ fn outdated_state_is_still_refused_after_restored_state_was_served() {
     rig.refused(add, "older copy");
 }
 
+/// Reserves a restored LUN for node `name`, with REPLACE LOST RESERVATION.
+fn replace_lost(rig: &Rig, name: &str) {
+    let mut keys = [0; 24];
+    keys[15] = 0xa;
+    assert_eq!(node(rig, name).command_out(1, &[0x5f, 8, 1, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
+}
+
 #[test]
 fn state_that_a_restore_has_replaced_does_not_block_the_disk() {
     let mut rig = backed_up();
@@ -247,16 +254,101 @@ fn state_that_a_restore_has_replaced_does_not_block_the_disk() {
     rig.run_suggested("lunkeep-target backup restore backups --to new");
     rig.run_suggested("lunkeep-target image state move new/*.lunkeep lab/disk");
     // The result must not depend on which state the directory lists first.
-    rig.run_suggested("for n in $(seq 30); do cp -a lab/old-* lab/$n.lunkeep || exit; done");
+    rig.run_suggested("for n in $(seq 30); do cp -a lab/old-[0-9]* lab/old-disk$n.lunkeep || exit; done");
     let add = "-m lu -o new -t 1 -l 1 -b lab/disk";
     start_tgtd(&mut rig);
     rig.ok(add);
-    let (replace_lost, mut keys) = ([0x5f, 8, 1, 0, 0, 0, 0, 0, 24, 0], [0; 24]);
-    keys[15] = 0xa;
-    assert_eq!(node(&rig, "a").command_out(1, &replace_lost, &keys).status, 0);
+    replace_lost(&rig, "a");
     start_tgtd(&mut rig);
     rig.ok(add);
     assert!(is_fenced(&rig));
+}
+
+/// The restored state lets node b write. The file's own state, which was served later, does not.
+#[test]
+fn restored_state_on_a_loop_device_does_not_lift_the_fence_of_its_file() {
+    for file in ["lab/disk", "lab/old-disk"] {
+        let mut rig = backed_up();
+        rig.run_suggested("lunkeep-target backup restore backups --to restored && rm -r state");
+        configure(&rig, "", "restored/a.vhdx", NAAS[0]);
+        serving(&mut rig, |rig| replace_lost(rig, "b"));
+        let Some(device) = Loop::attach(&rig.disk(file)) else {
+            return skip("", "cannot attach loop devices");
+        };
+        rig.run_suggested(&format!("lunkeep-target image state move lab/a.vhdx.lunkeep {file}"));
+        configure(&rig, "", file, NAAS[0]);
+        assert!(serving(&mut rig, is_fenced));
+
+        let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
+        start_tgtd(&mut rig);
+        let command = advice(&rig, &add).command;
+        rig.run_suggested(&command.replace(file, "restored/a.vhdx"));
+        assert_eq!(advice(&rig, &add).command, command);
+        rig.run_suggested("rm -r state/luns/device-*");
+        rig.run_suggested(&command);
+        rig.ok(&add);
+        assert!(is_fenced(&rig));
+    }
+}
+
+/// A file cannot record the reservation changes that are made through its loop device.
+#[test]
+fn outdated_state_of_a_file_does_not_lift_the_fence_of_its_loop_device() {
+    let mut rig = Rig::ours();
+    let Some(device) = Loop::attach(&rig.disk("disk")) else { return skip("", "cannot attach loop devices") };
+    configure(&rig, "", "disk", NAAS[0]);
+    serving(&mut rig, |_| ());
+    rig.run_suggested("cp -a disk.lunkeep saved");
+    rig.run_suggested(&format!("lunkeep-target image state move disk.lunkeep {} --state state", device.0));
+    rig.start();
+    rig.serve(&device.0);
+    reserve(&rig);
+    rig.kill();
+    rig.run_suggested("rm -r disk.lunkeep && mv saved disk.lunkeep");
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
+fn serve_refuses_a_device_whose_tgtd_state_is_unreadable() {
+    let mut rig = Rig::ours();
+    let Some(device) = Loop::attach(&rig.disk("disk")) else { return skip("", "cannot attach loop devices") };
+    rig.serve(&device.0);
+    reserve(&rig);
+    rig.kill();
+    configure(&rig, STATES[1], &device.0, NAAS[0]);
+    rig.run_suggested("cd state/luns/* && mv identity.json saved && mkdir identity.json");
+    let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
+    assert!(error.contains("identity.json"), "{error}");
+    rig.run_suggested("cd state/luns/* && rmdir identity.json && mv saved identity.json");
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
+fn unreadable_second_state_stops_only_its_own_device() {
+    let mut rig = Rig::new();
+    let [Some(device), Some(other)] = ["disk", "other"].map(|name| Loop::attach(&rig.disk(name))) else {
+        return skip("", "cannot attach loop devices");
+    };
+    symlink(&device.0, rig.folder.file("volume")).unwrap();
+    configure(&rig, STATES[1], "volume", NAAS[0]);
+    serving(&mut rig, |_| ());
+    rig.disk("old");
+    configure(&rig, "", "old", NAAS[1]);
+    serving(&mut rig, reserve);
+    rig.run_suggested(&format!("lunkeep-target image state move old.lunkeep {} --state lab.state", device.0));
+    let edit = |rig: &Rig, line| rig.run_suggested(&format!("cd lab.state/luns/loop* && {line}"));
+    edit(&rig, "mv identity.json saved");
+    for damage in ["mkdir identity.json", "echo > identity.json"] {
+        edit(&rig, damage);
+        configure(&rig, STATES[1], &other.0, NAAS[0]);
+        rig.run_suggested("lunkeep-target serve --check lab.toml");
+        configure(&rig, STATES[1], "volume", NAAS[0]);
+        let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
+        assert!(error.contains("identity.json"), "{error}");
+        edit(&rig, "rm -r identity.json");
+    }
+    edit(&rig, "mv saved identity.json");
+    assert_needs_state_move(&mut rig);
 }
 
 /// `tgtd` knows a device by a link of its own, and not by the name that `image state move` was given.

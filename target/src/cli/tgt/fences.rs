@@ -133,16 +133,6 @@ impl Store {
         real(folder) == real(&self.folder)
     }
 
-    /// Whether `folder` is an unused copy of this store's state, and has no later reservation change.
-    fn supersedes(&self, folder: &Path) -> bool {
-        let states = LunFolder::readable_state_in(&self.folder).zip(LunFolder::readable_state_in(folder));
-        states.is_some_and(|((own, identity), (copy, other))| {
-            other.naa == identity.naa
-                && !LunFolder::is_in_use(&copy)
-                && LunFolder::supersedes(&own, &copy, identity.naa).unwrap_or(false)
-        })
-    }
-
     /// Returns the other disks that `tgtd_index` lists under `name`. Their reservations are in other state
     /// directories, and so would not be enforced for this backing store.
     fn others(&self, name: &Name) -> io::Result<Vec<Holder>> {
@@ -176,7 +166,8 @@ impl Store {
                 .into_iter()
                 .chain(replaced::states_of(file))
         });
-        let mut states = Vec::from_iter(of_file.filter(|it| !self.is_own(it) && !self.supersedes(it)));
+        let is_superseded = |copy: &Path| LunFolder::supersedes(&self.folder, copy).unwrap_or(false);
+        let mut states = Vec::from_iter(of_file.filter(|it| !self.is_own(it) && !is_superseded(it)));
         let others = self.others(&self.disk.extent)?;
         for holder in &others {
             let Some((folder, identity)) = &holder.state else { continue };

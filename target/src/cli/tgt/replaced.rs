@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use crate::image::Access;
 use crate::settings::paths::folder_of;
 use crate::store::claims::ImageId;
-use crate::store::lun_folder::transfer::retired_name;
+use crate::store::lun_folder::retired_name;
 use crate::store::{LunFolder, StateLocation};
 
 /// If a new, all-zero file has replaced the file last served at the canonical `path`, renames the old state

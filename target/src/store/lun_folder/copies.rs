@@ -3,11 +3,12 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::place::{is_same, reader_sibling};
+use super::place::{follow, is_same, is_set_aside, reader_sibling};
 use super::{LunFolder, MOVED, READER, RESTORED, StateLocation};
 use crate::image::advice::shell;
 use crate::store::error::StoreError;
-use crate::store::identity::Naa;
+use crate::store::files::HostFiles;
+use crate::store::identity::{LunIdentity, Naa};
 use crate::store::revisions::REVISIONS;
 
 impl LunFolder {
@@ -46,25 +47,46 @@ impl LunFolder {
         Ok(())
     }
 
-    /// Whether the state of LUN `naa` in `folder` has all changes of `copy`, or comes from a later restore.
-    #[cfg(feature = "cli")]
-    pub(crate) fn supersedes(folder: &Path, copy: &Path, naa: Naa) -> Result<bool, StoreError> {
-        let (own, other) = (Self::summary_in(folder, naa)?, Self::summary_in(copy, naa)?);
-        Ok(own.revision.history() > other.revision.history()
-            || Self::has_revision(folder, naa, other.revision)? == Some(true))
+    /// Whether `copy` holds an unused copy of the state in `folder`, with no fence that could be lost.
+    pub(crate) fn supersedes(folder: &Path, copy: &Path) -> Result<bool, StoreError> {
+        let states = Self::state_in(folder)?.zip(Self::state_in(copy)?);
+        let Some(((folder, LunIdentity { naa, .. }), (copy, identity))) = states else { return Ok(false) };
+        if identity.naa != naa || Self::is_in_use(&copy) {
+            return Ok(false);
+        }
+        let (own, other) = (Self::summary_in(&folder, naa)?.revision, Self::summary_in(&copy, naa)?.revision);
+        // A copy from before a restore can still have been served after it, unless the restore replaced it.
+        if own.history() > other.history() {
+            return Ok(is_set_aside(&copy, &identity));
+        }
+        Ok(Self::has_revision(&folder, naa, other)? == Some(true))
     }
 
-    /// The directories in `location` that have registrations, each with the path of its image. Omits state
-    /// that was moved, set aside or created for a read-only LUN.
-    pub(crate) fn all_registered(location: &StateLocation) -> Vec<(PathBuf, PathBuf)> {
+    /// Fails if `folder` leads to an identity or a pointer that cannot be read or is invalid.
+    pub(crate) fn check_readable(folder: &Path) -> Result<(), StoreError> {
+        follow(&HostFiles, folder).map(drop)
+    }
+
+    /// The directories in `location` that have registrations under another name than `device`, each with that
+    /// name. Omits state that was moved, set aside or created for a read-only LUN.
+    ///
+    /// # Errors
+    /// Fails if the identity stored under the device node's name is unreadable. Other unreadable identities
+    /// are omitted, so that one damaged state does not stop every device.
+    pub(crate) fn others_registered(
+        location: &StateLocation,
+        device: &Path,
+    ) -> Result<Vec<(PathBuf, PathBuf)>, StoreError> {
+        let node = device.canonicalize().map_err(StoreError::host("find", device))?;
+        Self::check_readable(&location.folder_of(&node))?;
         let with_image = |folder: PathBuf| {
             let (_, identity) = Self::readable_state_in(&folder).filter(|(at, _)| *at == folder)?;
             let image = PathBuf::from(identity.image);
             let (name, _hash) = folder.file_name()?.to_str()?.rsplit_once('-')?;
             let is_active = image.ends_with(name) && !folder.join(READER).exists();
-            Some((Self::registered_in(&folder).filter(|_| is_active)?, image))
+            Some((Self::registered_in(&folder).filter(|_| is_active && image != device)?, image))
         };
-        location.all(Path::new("")).into_iter().filter_map(with_image).collect()
+        Ok(location.all(Path::new("")).into_iter().filter_map(with_image).collect())
     }
 }
 

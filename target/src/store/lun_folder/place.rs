@@ -347,6 +347,21 @@ pub fn aside_of(folder: &Path) -> PathBuf {
     }
 }
 
+/// The path to which the state directory `folder` of LUN `naa` is renamed, to make room for another LUN's
+/// state.
+pub(crate) fn retired_name(folder: &Path, naa: Naa) -> PathBuf {
+    folder.with_file_name(format!("old-{naa}.lunkeep"))
+}
+
+/// Whether `folder`, which holds `identity`, was renamed to make room for other state.
+pub(super) fn is_set_aside(folder: &Path, identity: &LunIdentity) -> bool {
+    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    // The image's own name may start with the prefix too.
+    let image = name(identity.image.as_ref());
+    folder == retired_name(folder, identity.naa)
+        || name(folder).strip_prefix("old-").is_some_and(|former| former.contains(&image))
+}
+
 /// Whether the image's `IMAGE.lunkeep` was removed, as opposed to being impossible to create. The directory
 /// still counts as removed if a read-only LUN has since recreated it.
 fn lost_adjacent_folder(files: &impl Files, image: &Path) -> Result<bool, StoreError> {

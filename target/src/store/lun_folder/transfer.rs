@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::geteuid;
 
 use super::moves::{mark, save_pointer, write};
-use super::place::{Found, StatePaths, aside_of, follow, is_same};
+use super::place::{Found, StatePaths, aside_of, follow, is_same, retired_name};
 use super::{BACKING, LOCK, LunFolder, StateLocation, TRANSFERRED, lock, make_folder};
 use crate::image::Access;
 use crate::store::backing::BackingFiles;
@@ -15,12 +15,6 @@ use crate::store::error::StoreError;
 use crate::store::files::{Files as _, HostFiles};
 use crate::store::identity::Naa;
 use crate::store::record;
-
-/// The path to which the state directory `folder` of LUN `naa` is renamed, to make room for another LUN's
-/// state.
-pub(crate) fn retired_name(folder: &Path, naa: Naa) -> PathBuf {
-    folder.with_file_name(format!("old-{naa}.lunkeep"))
-}
 
 fn adjacent(image: impl AsRef<Path>) -> PathBuf {
     StateLocation::BesideImage.folder_of(image.as_ref())
