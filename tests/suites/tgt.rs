@@ -9,6 +9,7 @@ mod tgt {
     mod failures;
     mod fences;
     mod front_end;
+    mod overlaps;
     mod rig;
     mod switching;
 }

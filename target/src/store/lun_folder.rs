@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use sha2::{Digest, Sha256};
 
 pub use self::place::aside_of;
-#[cfg(feature = "cli")]
 pub(crate) use self::place::retired_name;
 use self::place::{StatePaths, follow};
 use super::audit::AuditTrail;

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use super::error::PrepareError;
 use super::images::ImageError;
 use super::lun::PreparedLun;
+use super::overlap::{self, OtherState};
 use crate::backend::file::HostFileError;
 use crate::backend::file::bounded::Call;
 use crate::device::ChosenIdentity;
@@ -59,21 +60,9 @@ fn failed(image: &Path, reason: String) -> PrepareError {
     ImageError::from(HostFileError::Io { path: image.into(), source: io::Error::other(reason) }).into()
 }
 
-/// The state directory of an earlier LUN that initiators may mistake the new LUN for.
-struct Predecessor {
-    folder: PathBuf,
-    /// Why initiators may mistake the new LUN for the earlier LUN. Used in the error message.
-    reason: &'static str,
-    /// The file that associates `folder` with the new LUN. Deleting this file lets the new LUN be served
-    /// without the earlier LUN's state.
-    record: PathBuf,
-    /// Whether the two LUNs use the same storage. Otherwise the new image may be a restored copy.
-    shares_blocks: bool,
-}
-
 /// Finds earlier LUNs that used the NAA designator configured for `lun`. Returns none if the designator was
 /// last used with `own`, the state directory of `lun` itself.
-fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> Vec<Predecessor> {
+fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> Vec<OtherState> {
     let Some(marker) = marker(&lun.identity).filter(|marker| !own.join(marker).exists()) else {
         return Vec::new();
     };
@@ -81,32 +70,9 @@ fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> 
     let marked = |folder: PathBuf| {
         let mut records = suffixes.iter().map(|suffix| folder.join(format!("{marker}{suffix}")));
         let record = records.find(|record| record.exists())?;
-        let reason = "its `naa` belonged to another image";
-        Some(Predecessor { record, folder, reason, shares_blocks: false })
+        Some(OtherState { folder, record })
     };
     neighbours(own, image).into_iter().filter_map(marked).collect()
-}
-
-/// Finds the LUNs that `tgtd` has served from storage that overlaps that of `lun`. Uses `tgtd`'s index, which
-/// is the only way to find their state directories if the storage is a block device.
-#[cfg(feature = "cli")]
-fn under_tgtd(lun: &LunSettings) -> io::Result<Vec<Predecessor>> {
-    use super::tgtd_index::{Disk, Index, root};
-    let Some(root) = root().filter(|root| !lun.read_only && lun.path.exists() && root.is_dir()) else {
-        return Ok(Vec::new());
-    };
-    let holders = Index { root: &root, name: &Disk::find(&root, &lun.path)?.extent }.holders()?;
-    for holder in holders.iter().filter(|it| it.state.is_none() && it.has_registrations()) {
-        LunFolder::check_readable(&holder.folder).map_err(io::Error::other)?;
-    }
-    let reason = "`tgtd` has served it with other state";
-    let found = holders.into_iter().filter_map(|it| Some((it.state?.0, it.link)));
-    Ok(found.map(|(folder, record)| Predecessor { folder, reason, record, shares_blocks: true }).collect())
-}
-
-#[cfg(not(feature = "cli"))]
-fn under_tgtd(_: &LunSettings) -> io::Result<Vec<Predecessor>> {
-    Ok(Vec::new())
 }
 
 /// Fails if `state` has registrations for `device` under another name, and the LUN would not use them.
@@ -156,45 +122,49 @@ pub(crate) fn refuse_fenced(
     if is_device && !lun.read_only {
         refuse_second_state(&image, state)?;
     }
-    let own = state.folder_of(&image);
-    let mut predecessors = under_tgtd(lun).map_err(|error| failed(&lun.path, error.to_string()))?;
-    predecessors.extend(by_designator(lun, &own, &image, is_tgtd));
-    predecessors.retain(|it| LunFolder::registered_in(&it.folder).is_some());
-    for Predecessor { folder, reason, record, shares_blocks } in predecessors {
-        let kept = LunFolder::peek_state(state, &lun.path, Access::ReadOnly).ok().flatten();
-        let identity = LunFolder::readable_state_in(&folder).map(|(_, identity)| identity);
-        if let Some((other, (used, own))) = identity.zip(kept)
-            && other.naa == own.naa
-            && (!shares_blocks
-                || real_name(&used) == real_name(&folder)
-                || LunFolder::supersedes(&used, &folder)?)
-        {
-            continue;
-        }
+    let refuse = |OtherState { folder, record }, reason: &str| {
         let first = match (lun.path.exists(), LunFolder::is_in_use(&folder)) {
             (false, _) => "create it without `naa`, stop the server and ",
             (true, true) => "stop serving the other image and ",
             (true, false) => "",
         };
         let command = move_command(&real_name(&folder), &image, state);
-        return Err(failed(
+        Err(failed(
             &lun.path,
             format!(
                 "{reason}, whose persistent reservations it lacks. If this is the same disk, {first}run \
                  `{command}`; if it is another disk, or to do without them, delete {}",
                 record.display()
             ),
-        ));
+        ))
+    };
+    if !lun.read_only
+        && lun.path.exists()
+        && let Some(other) = overlap::find(&image, state).map_err(|it| failed(&lun.path, it.to_string()))?
+    {
+        return refuse(other, "its blocks were served with other state");
     }
-    Ok(())
+    let is_same_lun = |folder: &Path| {
+        let own = LunFolder::peek(state, &lun.path, Access::ReadOnly).ok().flatten();
+        LunFolder::readable_state_in(folder).zip(own).is_some_and(|((_, other), own)| other.naa == own.naa)
+    };
+    by_designator(lun, &state.folder_of(&image), &image, is_tgtd)
+        .into_iter()
+        .find(|it| LunFolder::registered_in(&it.folder).is_some() && !is_same_lun(&it.folder))
+        .map_or(Ok(()), |other| refuse(other, "its `naa` belonged to another image"))
 }
 
-/// Records that `lun` is the most recent user of the NAA designator in `identity`.
+/// Records that `lun` is the most recent user of its blocks, and of the NAA designator in `identity`.
 pub(crate) fn record(
     lun: &PreparedLun,
     identity: &ChosenIdentity,
     is_tgtd: bool,
 ) -> Result<(), PrepareError> {
+    // `tgtd` updates its index itself.
+    if !is_tgtd {
+        overlap::record(&lun.path, &lun.folder)
+            .map_err(|error| failed(&lun.path, format!("cannot index its state: {error}")))?;
+    }
     let own = lun.folder.path();
     let Some(marker) = marker(identity).filter(|marker| !is_remote(&lun.path) && !own.join(marker).exists())
     else {

@@ -24,6 +24,7 @@ pub(crate) mod names;
 pub(crate) mod nbd;
 #[cfg(feature = "cli")]
 pub(crate) mod numbers;
+pub(crate) mod overlap;
 pub(crate) mod parallel;
 pub(crate) mod prepare;
 pub(crate) mod probe;
@@ -37,8 +38,8 @@ pub(crate) mod server_config;
 mod snapshot_checksums;
 pub(crate) mod snapshots;
 pub(crate) mod source;
+#[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only `tgtd` indexes LUN numbers and IDs"))]
+pub(crate) mod state_index;
 mod swapped;
-#[cfg(feature = "cli")]
-pub(crate) mod tgtd_index;
 #[cfg(feature = "cli")]
 pub(crate) mod writable;

@@ -13,11 +13,11 @@ use super::front_end::{Loop, advice, fill, is_fenced, node, reserve};
 use super::rig::{Rig, TARGET};
 
 /// tgt's designator for LUN 1 of target 1, and for LUN 1 of target 2.
-const NAAS: [&str; 2] = ["60000000000000000e00000000010001", "60000000000000000e00000000020001"];
-const STATES: [&str; 2] = ["", "state = 'lab.state'"];
+pub(super) const NAAS: [&str; 2] = ["60000000000000000e00000000010001", "60000000000000000e00000000020001"];
+pub(super) const STATES: [&str; 2] = ["", "state = 'lab.state'"];
 
 /// Writes `lab.toml` with one LUN.
-fn configure(rig: &Rig, state: &str, path: &str, naa: &str) {
+pub(super) fn configure(rig: &Rig, state: &str, path: &str, naa: &str) {
     let format = if path.ends_with(".vhdx") { "" } else { ", format = 'raw'" };
     let lun = format!("lun = [{{ number = 1, path = '{path}', naa = '{naa}'{format} }}]");
     let portal = "[[portal]]\nlisten = '127.0.0.1:0'";
@@ -25,7 +25,7 @@ fn configure(rig: &Rig, state: &str, path: &str, naa: &str) {
 }
 
 /// Serves `lab.toml` while `work` runs.
-fn serving<T>(rig: &mut Rig, work: impl FnOnce(&Rig) -> T) -> T {
+pub(super) fn serving<T>(rig: &mut Rig, work: impl FnOnce(&Rig) -> T) -> T {
     let mut command = rig.command(programs!().target);
     command.args(["serve", "--json", "lab.toml"]);
     let target = Target::start(command);
@@ -35,20 +35,20 @@ fn serving<T>(rig: &mut Rig, work: impl FnOnce(&Rig) -> T) -> T {
     result
 }
 
-fn refusal(rig: &Rig, arguments: &[&str]) -> String {
+pub(super) fn refusal(rig: &Rig, arguments: &[&str]) -> String {
     run(rig.command(programs!().target).args(arguments), TIMEOUT).expect_failure()
 }
 
 /// Checks that `serve` refuses `lab.toml`, and runs the `image state move` command that the error suggests.
 /// The LUN must then be served with the node still fenced.
 #[track_caller]
-fn assert_needs_state_move(rig: &mut Rig) {
+pub(super) fn assert_needs_state_move(rig: &mut Rig) {
     let error = refusal(rig, &["serve", "--check", "lab.toml"]);
     rig.run_suggested(error.split('`').find(|part| part.contains("state move")).expect(&error));
     assert!(serving(rig, is_fenced));
 }
 
-fn start_tgtd(rig: &mut Rig) {
+pub(super) fn start_tgtd(rig: &mut Rig) {
     rig.start();
     rig.ok(&format!("-m target -o new -t 1 -T {TARGET}"));
     rig.ok("-m target -o bind -t 1 -I ALL");
@@ -207,7 +207,7 @@ fn old_image_is_refused_after_state_move_command() {
 }
 
 /// Reserves `lab/disk` under `tgtd`, and backs up a conversion of it. `copy` is `lab` before the reservation.
-fn backed_up() -> Rig {
+pub(super) fn backed_up() -> Rig {
     let mut rig = Rig::ours();
     fs::create_dir(rig.folder.file("lab")).unwrap();
     fill(&rig.disk("lab/disk"));
@@ -241,7 +241,7 @@ fn outdated_state_is_still_refused_after_restored_state_was_served() {
 }
 
 /// Reserves a restored LUN for node `name`, with REPLACE LOST RESERVATION.
-fn replace_lost(rig: &Rig, name: &str) {
+pub(super) fn replace_lost(rig: &Rig, name: &str) {
     let mut keys = [0; 24];
     keys[15] = 0xa;
     assert_eq!(node(rig, name).command_out(1, &[0x5f, 8, 1, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
@@ -262,116 +262,4 @@ fn state_that_a_restore_has_replaced_does_not_block_the_disk() {
     start_tgtd(&mut rig);
     rig.ok(add);
     assert!(is_fenced(&rig));
-}
-
-/// The restored state lets node b write. The file's own state, which was served later, does not.
-#[test]
-fn restored_state_on_a_loop_device_does_not_lift_the_fence_of_its_file() {
-    for file in ["lab/disk", "lab/old-disk"] {
-        let mut rig = backed_up();
-        rig.run_suggested("lunkeep-target backup restore backups --to restored && rm -r state");
-        configure(&rig, "", "restored/a.vhdx", NAAS[0]);
-        serving(&mut rig, |rig| replace_lost(rig, "b"));
-        let Some(device) = Loop::attach(&rig.disk(file)) else {
-            return skip("", "cannot attach loop devices");
-        };
-        rig.run_suggested(&format!("lunkeep-target image state move lab/a.vhdx.lunkeep {file}"));
-        configure(&rig, "", file, NAAS[0]);
-        assert!(serving(&mut rig, is_fenced));
-
-        let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
-        start_tgtd(&mut rig);
-        let command = advice(&rig, &add).command;
-        rig.run_suggested(&command.replace(file, "restored/a.vhdx"));
-        assert_eq!(advice(&rig, &add).command, command);
-        rig.run_suggested("rm -r state/luns/device-*");
-        rig.run_suggested(&command);
-        rig.ok(&add);
-        assert!(is_fenced(&rig));
-    }
-}
-
-/// A file cannot record the reservation changes that are made through its loop device.
-#[test]
-fn outdated_state_of_a_file_does_not_lift_the_fence_of_its_loop_device() {
-    let mut rig = Rig::ours();
-    let Some(device) = Loop::attach(&rig.disk("disk")) else { return skip("", "cannot attach loop devices") };
-    configure(&rig, "", "disk", NAAS[0]);
-    serving(&mut rig, |_| ());
-    rig.run_suggested("cp -a disk.lunkeep saved");
-    rig.run_suggested(&format!("lunkeep-target image state move disk.lunkeep {} --state state", device.0));
-    rig.start();
-    rig.serve(&device.0);
-    reserve(&rig);
-    rig.kill();
-    rig.run_suggested("rm -r disk.lunkeep && mv saved disk.lunkeep");
-    assert_needs_state_move(&mut rig);
-}
-
-#[test]
-fn serve_refuses_a_device_whose_tgtd_state_is_unreadable() {
-    let mut rig = Rig::ours();
-    let Some(device) = Loop::attach(&rig.disk("disk")) else { return skip("", "cannot attach loop devices") };
-    rig.serve(&device.0);
-    reserve(&rig);
-    rig.kill();
-    configure(&rig, STATES[1], &device.0, NAAS[0]);
-    rig.run_suggested("cd state/luns/* && mv identity.json saved && mkdir identity.json");
-    let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
-    assert!(error.contains("identity.json"), "{error}");
-    rig.run_suggested("cd state/luns/* && rmdir identity.json && mv saved identity.json");
-    assert_needs_state_move(&mut rig);
-}
-
-#[test]
-fn unreadable_second_state_stops_only_its_own_device() {
-    let mut rig = Rig::new();
-    let [Some(device), Some(other)] = ["disk", "other"].map(|name| Loop::attach(&rig.disk(name))) else {
-        return skip("", "cannot attach loop devices");
-    };
-    symlink(&device.0, rig.folder.file("volume")).unwrap();
-    configure(&rig, STATES[1], "volume", NAAS[0]);
-    serving(&mut rig, |_| ());
-    rig.disk("old");
-    configure(&rig, "", "old", NAAS[1]);
-    serving(&mut rig, reserve);
-    rig.run_suggested(&format!("lunkeep-target image state move old.lunkeep {} --state lab.state", device.0));
-    let edit = |rig: &Rig, line| rig.run_suggested(&format!("cd lab.state/luns/loop* && {line}"));
-    edit(&rig, "mv identity.json saved");
-    for damage in ["mkdir identity.json", "echo > identity.json"] {
-        edit(&rig, damage);
-        configure(&rig, STATES[1], &other.0, NAAS[0]);
-        rig.run_suggested("lunkeep-target serve --check lab.toml");
-        configure(&rig, STATES[1], "volume", NAAS[0]);
-        let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
-        assert!(error.contains("identity.json"), "{error}");
-        edit(&rig, "rm -r identity.json");
-    }
-    edit(&rig, "mv saved identity.json");
-    assert_needs_state_move(&mut rig);
-}
-
-/// `tgtd` knows a device by a link of its own, and not by the name that `image state move` was given.
-#[test]
-fn state_moved_to_another_name_of_a_device_is_not_ignored() {
-    let (mut rig, mut source) = (Rig::ours(), Rig::ours());
-    let Some(device) = Loop::attach(&rig.disk("disk")) else {
-        return skip("", "cannot attach loop devices");
-    };
-    rig.serve(&device.0);
-    rig.kill();
-    source.disk("old");
-    source.serve("old");
-    reserve(&source);
-    source.kill();
-    let from = source.folder.name("old.lunkeep");
-    rig.run_suggested(&format!("lunkeep-target image state move {from} {} --state state", device.0));
-    let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
-    start_tgtd(&mut rig);
-    rig.run_suggested(&advice(&rig, &add).command);
-    for _ in 0..2 {
-        rig.ok(&add);
-        assert!(is_fenced(&rig));
-        start_tgtd(&mut rig);
-    }
 }

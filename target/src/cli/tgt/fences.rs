@@ -1,7 +1,7 @@
 //! Keeps a fence in force when a backing store is renamed, or replaced by another store.
 //!
 //! tgt discards a LUN's reservations together with the LUN, so a fenced node can write again after a restart.
-//! Lunkeep keeps them in the backing store's state directory. The [index](crate::volume::tgtd_index) maps the
+//! Lunkeep keeps them in the backing store's state directory. The [index](crate::volume::state_index) maps the
 //! names by which initiators knew a disk, and the disk's byte range, to its state directory. If that
 //! directory has registrations, a store with different state may reuse the name or the range only if it is
 //! known to be a different disk.
@@ -23,7 +23,8 @@ use crate::store::claims::ImageId;
 use crate::store::registered::{is_outdated, mark_of};
 use crate::store::{LunFolder, Naa, StateLocation};
 use crate::volume::designator::move_command;
-use crate::volume::tgtd_index::{Disk, Holder, Index, Name, set_link};
+use crate::volume::overlap;
+use crate::volume::state_index::{Disk, Holder, Index, Name, set_link};
 
 /// Maximum number of bytes read from a block device to check whether it is blank.
 const BLANK_DEVICE_MAX: u64 = 4 << 30;
@@ -133,7 +134,7 @@ impl Store {
         real(folder) == real(&self.folder)
     }
 
-    /// Returns the other disks that `tgtd_index` lists under `name`. Their reservations are in other state
+    /// Returns the other disks that `state_index` lists under `name`. Their reservations are in other state
     /// directories, and so would not be enforced for this backing store.
     fn others(&self, name: &Name) -> io::Result<Vec<Holder>> {
         // Skip index entries with this backing store's own NAA: they refer to an earlier location of its
@@ -161,10 +162,7 @@ impl Store {
         // Also look for the file's state directories directly, because the index does not cover files served
         // by `serve` or on another host.
         let of_file = self.disk.file.iter().flat_map(|file| {
-            Self::find(&self.root, file)
-                .map(|store| store.folder)
-                .into_iter()
-                .chain(replaced::states_of(file))
+            Self::find(&self.root, file).map(|store| store.folder).into_iter().chain(overlap::states_of(file))
         });
         let is_superseded = |copy: &Path| LunFolder::supersedes(&self.folder, copy).unwrap_or(false);
         let mut states = Vec::from_iter(of_file.filter(|it| !self.is_own(it) && !is_superseded(it)));
@@ -215,6 +213,9 @@ impl Store {
         if self.is_another_disk(name)? {
             return Ok(());
         }
+        if fenced.is_damaged() {
+            return Err(overlap::identity_lost(&name.text, &fenced.folder, record));
+        }
         let state = fenced.state.as_ref().map(|(folder, _)| &**folder);
         let origin = match state {
             Some(_) => "from a backing store with another name".into(),
@@ -264,7 +265,7 @@ impl Store {
         }
     }
 
-    /// Records in `tgtd_index` that this backing store is served as `name`.
+    /// Records in `state_index` that this backing store is served as `name`.
     pub(super) fn record(&self, name: &Name) -> io::Result<()> {
         let naa =
             self.naa().ok_or_else(|| io::Error::other(format!("cannot read {}", self.folder.display())))?;
@@ -273,7 +274,7 @@ impl Store {
             .try_for_each(|name| self.index(name).record(&self.disk.key, naa, &self.folder))
     }
 
-    /// Removes the symbolic links of a backing store that is no longer served. Its `tgtd_index` entries are
+    /// Removes the symbolic links of a backing store that is no longer served. Its `state_index` entries are
     /// kept if it has registrations.
     pub(super) fn forget(&self, names: &[Name]) {
         if self.is_device() {

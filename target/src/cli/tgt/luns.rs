@@ -18,7 +18,7 @@ use crate::manager::{health, model};
 use crate::settings::identity::TgtIdentity;
 use crate::settings::io::Cache;
 use crate::settings::lun::{self, LunSettings};
-use crate::volume::tgtd_index::Name;
+use crate::volume::state_index::Name;
 
 /// The caching mode page as `tgt-admin` sets it for `write-cache off`, without its third byte.
 const CACHING_PAGE: (&str, &str) = ("8:0:18:", ":0:0xff:0xff:0:0:0xff:0xff:0xff:0xff:0x80:0x14:0:0:0:0:0:0");
@@ -35,7 +35,7 @@ pub(super) struct Unit {
     /// The backing store's path as the server reports it.
     real_path: PathBuf,
     store: Store,
-    /// The names under which `tgtd_index` lists this LUN's state directory. Empty if the LUN was opened
+    /// The names under which `state_index` lists this LUN's state directory. Empty if the LUN was opened
     /// read-only, since a fenced initiator cannot write to it anyway.
     names: Vec<Name>,
     /// Whether a removable medium is loaded.

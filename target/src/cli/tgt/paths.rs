@@ -11,7 +11,7 @@ use crate::settings::address;
 use crate::store::files::{HostFiles, can_make_files_in};
 use crate::store::lun_folder::make_folder;
 use crate::store::runtime;
-use crate::volume::tgtd_index;
+use crate::volume::state_index;
 
 /// The directory with the sockets of the daemon on one control port.
 #[derive(Clone, Debug)]
@@ -55,13 +55,13 @@ impl RunDirectory {
     }
 }
 
-/// Creates the directory for `tgtd_index`, and for LUN state that cannot be stored next to its image. The
+/// Creates the directory for `state_index`, and for LUN state that cannot be stored next to its image. The
 /// daemons on all control ports share it, so that a disk keeps its reservations whichever daemon serves it.
 pub(super) fn state_directory() -> io::Result<PathBuf> {
     let failed =
         |reason| io::Error::other(format!("{reason}; set LUNKEEP_TGTD_STATE to a writable directory"));
     let path =
-        tgtd_index::root().ok_or_else(|| failed("there is no home directory for reservations".into()))?;
+        state_index::root().ok_or_else(|| failed("there is no home directory for reservations".into()))?;
     make_folder(&HostFiles, &path).map_err(|error| failed(error.to_string()))?;
     can_make_files_in(&path)
         .and_then(|()| path.canonicalize())

@@ -6,7 +6,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirEntryExt as _, FileExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
@@ -30,15 +30,6 @@ pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> 
     // Leave the state alone if it is in use: the previous file may still be served after being deleted.
     let Some(_lock) = LunFolder::lock_unused(&folder) else { return Ok(false) };
     fs::rename(&folder, retired_name(&folder, identity.naa)).map(|()| true)
-}
-
-/// Searches the `*.lunkeep` directories next to `path` for those that have registrations for that file.
-/// This finds registrations made through `serve` or on another host.
-pub(super) fn states_of(path: &Path) -> Vec<PathBuf> {
-    let Ok(id) = path.metadata().map(|found| ImageId::of(&found)) else { return Vec::new() };
-    let entries = folder_of(path).read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    let folders = entries.filter(|folder| folder.extension().is_some_and(|end| end == "lunkeep"));
-    folders.filter(|folder| LunFolder::has_registrations_of(folder, id)).collect()
 }
 
 /// Whether the file with identity `id` is still at `path` or elsewhere in the same directory, from where it

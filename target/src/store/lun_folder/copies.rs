@@ -3,12 +3,13 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::place::{follow, is_same, is_set_aside, reader_sibling};
-use super::{LunFolder, MOVED, READER, RESTORED, StateLocation};
+use super::place::{Found, follow, is_later, is_same, is_set_aside, reader_sibling};
+use super::{IDENTITY, LunFolder, MOVED, READER, RESTORED, StateLocation};
 use crate::image::advice::shell;
 use crate::store::error::StoreError;
 use crate::store::files::HostFiles;
-use crate::store::identity::{LunIdentity, Naa};
+use crate::store::identity::{Moved, Naa};
+use crate::store::record;
 use crate::store::revisions::REVISIONS;
 
 impl LunFolder {
@@ -47,13 +48,19 @@ impl LunFolder {
         Ok(())
     }
 
-    /// Whether `copy` holds an unused copy of the state in `folder`, with no fence that could be lost.
+    /// Whether `copy` leads to an unused copy of the state in `folder` with no fence that could be lost, or to
+    /// a place that this state has left.
     pub(crate) fn supersedes(folder: &Path, copy: &Path) -> Result<bool, StoreError> {
-        let states = Self::state_in(folder)?.zip(Self::state_in(copy)?);
-        let Some(((folder, LunIdentity { naa, .. }), (copy, identity))) = states else { return Ok(false) };
-        if identity.naa != naa || Self::is_in_use(&copy) {
+        let states = Self::state_in(folder)?.zip(follow(&HostFiles, copy)?);
+        let Some(((folder, own), lookup)) = states else { return Ok(false) };
+        let naa = own.naa;
+        if lookup.naa != Some(naa) || Self::is_in_use(&lookup.folder) {
             return Ok(false);
         }
+        let Some(Found { folder: copy, identity }) = lookup.found() else {
+            let pointer = record::load::<Moved>(&HostFiles, &copy.join(MOVED))?;
+            return Ok(!exists(&lookup.folder)? && pointer.is_some_and(|it| !is_later(&it, &own)));
+        };
         let (own, other) = (Self::summary_in(&folder, naa)?.revision, Self::summary_in(&copy, naa)?.revision);
         // A copy from before a restore can still have been served after it, unless the restore replaced it.
         if own.history() > other.history() {
@@ -65,6 +72,12 @@ impl LunFolder {
     /// Fails if `folder` leads to an identity or a pointer that cannot be read or is invalid.
     pub(crate) fn check_readable(folder: &Path) -> Result<(), StoreError> {
         follow(&HostFiles, folder).map(drop)
+    }
+
+    /// The directory to which `folder` leads, if it has a reservation record but no identity.
+    pub(crate) fn orphan_in(folder: &Path) -> Option<PathBuf> {
+        let folder = follow(&HostFiles, folder).ok()?.map_or_else(|| folder.into(), |lookup| lookup.folder);
+        (Self::was_served_writable(&folder) && !folder.join(IDENTITY).exists()).then_some(folder)
     }
 
     /// The directories in `location` that have registrations under another name than `device`, each with that

@@ -60,7 +60,7 @@ pub(super) struct Lookup {
     /// Where the state is, or should be.
     pub(super) folder: PathBuf,
     /// The LUN's NAA designator, from its identity record or from the file that points to its moved state.
-    naa: Option<Naa>,
+    pub(super) naa: Option<Naa>,
     /// `None` if the state is missing.
     pub(super) identity: Option<LunIdentity>,
 }
@@ -272,10 +272,7 @@ impl<'a> StatePaths<'a> {
     /// `IMAGE.lunkeep/moved.json`. An older counter in that file is accepted, since the file may have been
     /// restored from a backup with the image.
     pub(super) fn is_stale(&self, files: &impl Files, found: &LunIdentity) -> Result<bool, StoreError> {
-        let [before, last] = found.starts;
-        Ok(self
-            .pointer(files, found.naa)?
-            .is_some_and(|pointer| pointer.start > before && pointer.start != last))
+        Ok(self.pointer(files, found.naa)?.is_some_and(|pointer| is_later(&pointer, found)))
     }
 
     /// Loads `IMAGE.lunkeep/moved.json`, if it exists and belongs to LUN `naa`.
@@ -327,6 +324,12 @@ pub(super) fn follow(files: &impl Files, start: &Path) -> Result<Option<Lookup>,
         before = Some(std::mem::replace(&mut folder, PathBuf::from(&moved.to)));
     }
     Ok(Some(Lookup { start: start.into(), folder, naa, identity: None }))
+}
+
+/// Whether `pointer` was written at a start that the state `found` has not seen.
+pub(super) fn is_later(pointer: &Moved, found: &LunIdentity) -> bool {
+    let [before, last] = found.starts;
+    pointer.start > before && pointer.start != last
 }
 
 pub(super) fn reader_sibling(folder: &Path) -> PathBuf {

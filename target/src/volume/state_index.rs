@@ -1,5 +1,6 @@
 //! Records the state directories that `tgtd` has used for each disk name (such as a `scsi_id`). Otherwise,
 //! serving the same name with a different state directory would let fenced initiators regain access.
+//! `serve` records the block devices that it serves in the same way, in its own state directory.
 //!
 //! `index/NAME/NAA-START-END` is a symbolic link to the state directory of the LUN with that stored
 //! designator. The link stays while the LUN is served or has registrations, even if another disk has taken
@@ -26,6 +27,9 @@ use crate::store::{LunFolder, LunIdentity, Naa};
 /// Creating a link is retried, because another request may remove the link's directory meanwhile.
 const LINK_ATTEMPTS_MAX: u32 = 3;
 
+/// The start of a link to state within the index's own state directory, which can be moved as a whole.
+const TO_ROOT: &str = "../..";
+
 /// A key of the index: either a name by which initiators know a disk, or a byte range of a file or device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
@@ -49,7 +53,7 @@ impl Name {
     }
 }
 
-/// An index entry: a LUN that `tgtd` has served under a given `Name`.
+/// An index entry: a LUN that was served under a given `Name`.
 pub(crate) struct Holder {
     pub(crate) link: PathBuf,
     pub(crate) naa: Naa,
@@ -71,12 +75,19 @@ impl Holder {
         }
     }
 
+    /// Whether the state is still in place, but its identity is missing or unreadable.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.state.is_none()
+            && (LunFolder::check_readable(&self.folder).is_err()
+                || LunFolder::orphan_in(&self.folder).is_some())
+    }
+
     pub(crate) fn is_served(&self) -> bool {
         self.state.as_ref().is_some_and(|(folder, _)| LunFolder::is_in_use(folder))
     }
 }
 
-/// The index entries for one `Name`. `root` is `tgtd`'s state directory.
+/// The index entries for one `Name`. `root` is a server's state directory.
 pub(crate) struct Index<'a> {
     pub(crate) root: &'a Path,
     pub(crate) name: &'a Name,
@@ -108,6 +119,7 @@ impl Index<'_> {
         let (start, end) = (number()?, number()?);
         let folder =
             link.read_link().ok().filter(|_| start < self.name.bytes.end && self.name.bytes.start < end)?;
+        let folder = folder.strip_prefix(TO_ROOT).map(|inside| self.root.join(inside)).unwrap_or(folder);
         let state_in =
             |folder: &Path| LunFolder::readable_state_in(folder).filter(|(_, found)| found.naa == naa);
         let state = state_in(&folder).or_else(|| state_in(&retired_name(&folder, naa)));
@@ -119,10 +131,16 @@ impl Index<'_> {
         self.link("last").read_link().is_ok_and(|last| last == last_of(disk, naa))
     }
 
+    /// Adds the LUN `naa`, which has its state in `folder`.
+    pub(super) fn add(&self, naa: Naa, folder: &Path) -> io::Result<()> {
+        self.prune();
+        let relative = folder.strip_prefix(self.root).map(|inside| Path::new(TO_ROOT).join(inside));
+        set_link(self.root, &self.link(&naa.to_string()), relative.as_deref().unwrap_or(folder))
+    }
+
     /// Records that `disk` is served under this name, with the designator `naa` and its state in `folder`.
     pub(crate) fn record(&self, disk: &str, naa: Naa, folder: &Path) -> io::Result<()> {
-        self.prune();
-        set_link(self.root, &self.link(&naa.to_string()), folder)?;
+        self.add(naa, folder)?;
         set_link(self.root, &self.link("last"), &last_of(disk, naa))
     }
 

@@ -1,0 +1,103 @@
+//! Finds reservations that were made for a LUN's blocks under another name: through a loop device or its file,
+//! a partition or its disk, or a device that has since been renamed.
+
+use std::io;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+
+use super::state_index::{Disk, Index, root};
+use crate::backend::file::extent;
+use crate::image::Access;
+use crate::settings::paths::{folder_of, real_name};
+use crate::store::claims::ImageId;
+use crate::store::{LunFolder, StateLocation};
+
+/// A state directory whose reservations a LUN would not enforce.
+pub(super) struct OtherState {
+    pub(super) folder: PathBuf,
+    /// The file or directory that associates `folder` with the LUN. Deleting it lets the LUN be served.
+    pub(super) record: PathBuf,
+}
+
+/// Searches the `*.lunkeep` directories next to `path` for those that have registrations for that file.
+pub(crate) fn states_of(path: &Path) -> Vec<PathBuf> {
+    let Ok(id) = path.metadata().map(|found| ImageId::of(&found)) else { return Vec::new() };
+    let entries = folder_of(path).read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    let folders = entries.filter(|folder| folder.extension().is_some_and(|end| end == "lunkeep"));
+    folders.filter(|folder| LunFolder::has_registrations_of(folder, id)).collect()
+}
+
+fn is_device(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| found.file_type().is_block_device())
+}
+
+/// Lists the states that the indexes have for the blocks of `image`, and those of a loop device's file.
+fn candidates(image: &Path, state: &StateLocation) -> io::Result<Vec<OtherState>> {
+    let configured = match state {
+        StateLocation::Folder(folder) => Some(real_name(folder)).filter(|it| it.join("index").is_dir()),
+        StateLocation::BesideImage => None,
+    };
+    let mut found = Vec::new();
+    for root in root().into_iter().chain(configured).filter(|root| root.is_dir()) {
+        for holder in (Index { root: &root, name: &Disk::find(&root, image)?.extent }).holders()? {
+            let damaged = || holder.is_damaged().then(|| holder.folder.clone());
+            let folder = holder.state.as_ref().map(|(folder, _)| folder.clone()).or_else(damaged);
+            found.extend(folder.map(|folder| OtherState { folder, record: holder.link }));
+        }
+    }
+    if is_device(image)
+        && let Some(file) = extent::identify(image).and_then(|extent| extent.file)
+    {
+        let named = [&StateLocation::BesideImage, state].map(|location| location.folder_of(&file));
+        let folders = named.into_iter().filter(|folder| folder.is_dir()).chain(states_of(&file));
+        found.extend(folders.map(|folder| OtherState { record: folder.clone(), folder }));
+    }
+    Ok(found)
+}
+
+/// Finds state with registrations for the blocks of `image`, which the image's own state does not include.
+///
+/// # Errors
+/// Fails if an index is unreadable, or a state for these blocks has no readable identity.
+pub(super) fn find(image: &Path, state: &StateLocation) -> io::Result<Option<OtherState>> {
+    for OtherState { folder: start, record } in candidates(image, state)? {
+        LunFolder::check_readable(&start).map_err(io::Error::other)?;
+        let orphan = LunFolder::orphan_in(&start);
+        let Some(folder) = orphan.clone().or_else(|| LunFolder::registered_in(&start)) else { continue };
+        // An error in the image's own state is reported when it is opened.
+        let own = LunFolder::peek_state(state, image, Access::ReadOnly).ok().flatten();
+        let own = own.map_or_else(|| state.folder_of(image), |(folder, _)| folder);
+        if real_name(&own) == real_name(&folder) {
+            continue;
+        }
+        if orphan.is_some() {
+            return Err(identity_lost("it", &folder, &record));
+        }
+        if !LunFolder::supersedes(&own, &start).map_err(io::Error::other)? {
+            return Ok(Some(OtherState { folder, record }));
+        }
+    }
+    Ok(None)
+}
+
+/// The error for a `disk` whose state in `folder` has no usable identity.
+pub(crate) fn identity_lost(disk: &str, folder: &Path, record: &Path) -> io::Error {
+    io::Error::other(format!(
+        "{disk} may have persistent reservations in {}, whose identity.json is missing or damaged. Restore that \
+         file from a backup; or to do without them, delete {}",
+        folder.display(),
+        record.display()
+    ))
+}
+
+/// If `folder` is the state of a block device with a unique ID, adds it to the index of its state directory.
+pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
+    let is_indexed = folder.is_authoritative() && is_device(image);
+    // A device's state is always `ROOT/luns/NAME`.
+    let Some(root) = folder.path().ancestors().nth(2).filter(|_| is_indexed) else { return Ok(()) };
+    let disk = Disk::find(root, image)?;
+    if !disk.is_identified {
+        return Ok(());
+    }
+    Index { root, name: &disk.extent }.add(folder.identity().naa, folder.path())
+}

@@ -1,0 +1,180 @@
+//! A fenced node must stay fenced when the same blocks are served under another name, by `serve` or `tgtd`.
+
+use std::os::unix::fs::symlink;
+
+use lunkeep_tests::report::skip;
+
+use super::front_end::{Loop, advice, fill, is_fenced, reserve};
+use super::rig::Rig;
+use super::switching::{
+    NAAS, STATES, assert_needs_state_move, backed_up, configure, refusal, replace_lost, serving, start_tgtd,
+};
+
+/// The restored state lets node b write. The file's own state, which was served later, does not.
+#[test]
+fn restored_state_on_a_loop_device_does_not_lift_the_fence_of_its_file() {
+    for file in ["lab/disk", "lab/old-disk"] {
+        let mut rig = backed_up();
+        rig.run_suggested("lunkeep-target backup restore backups --to restored && rm -r state");
+        configure(&rig, "", "restored/a.vhdx", NAAS[0]);
+        serving(&mut rig, |rig| replace_lost(rig, "b"));
+        let Some(device) = Loop::attach(&rig.disk(file)) else {
+            return skip("", "cannot attach loop devices");
+        };
+        rig.run_suggested(&format!("lunkeep-target image state move lab/a.vhdx.lunkeep {file}"));
+        configure(&rig, "", file, NAAS[0]);
+        assert!(serving(&mut rig, is_fenced));
+
+        let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
+        start_tgtd(&mut rig);
+        let command = advice(&rig, &add).command;
+        rig.run_suggested(&command.replace(file, "restored/a.vhdx"));
+        assert_eq!(advice(&rig, &add).command, command);
+        rig.run_suggested("rm -r state/luns/device-*");
+        rig.run_suggested(&command);
+        rig.ok(&add);
+        assert!(is_fenced(&rig));
+    }
+}
+
+/// Each name gets another `naa`, so that only the blocks identify the disk.
+#[test]
+fn serve_keeps_the_fence_between_a_file_and_its_loop_devices() {
+    for (state, from, to) in [(STATES[0], 0, 1), (STATES[1], 0, 1), (STATES[1], 1, 0), (STATES[1], 1, 2)] {
+        let mut rig = Rig::new();
+        let disk = rig.disk("disk");
+        let [Some(first), Some(second)] = [Loop::attach(&disk), Loop::attach(&disk)] else {
+            return skip("", "cannot attach loop devices");
+        };
+        let names = ["disk", &first.0, &second.0];
+        configure(&rig, state, names[from], NAAS[0]);
+        serving(&mut rig, reserve);
+        configure(&rig, STATES[1], names[to], NAAS[1]);
+        assert_needs_state_move(&mut rig);
+        rig.run_suggested("mv lab.state moved");
+        configure(&rig, "state = 'moved'", names[to], NAAS[1]);
+        assert!(serving(&mut rig, is_fenced));
+    }
+}
+
+#[test]
+fn fence_of_a_detached_loop_device_is_found_in_a_moved_state_directory() {
+    let mut rig = Rig::new();
+    let Some(device) = Loop::attach(&rig.disk("disk")) else { return skip("", "cannot attach loop devices") };
+    configure(&rig, STATES[1], &device.0, NAAS[1]);
+    serving(&mut rig, reserve);
+    drop(device);
+    rig.run_suggested("mv lab.state state");
+    start_tgtd(&mut rig);
+    let add = "-m lu -o new -t 1 -l 1 -b disk";
+    rig.run_suggested(&advice(&rig, add).command);
+    rig.ok(add);
+    assert!(is_fenced(&rig));
+}
+
+#[test]
+fn outdated_state_of_a_loop_device_is_refused_while_that_of_its_file_is_missing() {
+    let mut rig = Rig::new();
+    let Some(device) = Loop::attach(&rig.disk("disk")) else { return skip("", "cannot attach loop devices") };
+    configure(&rig, STATES[1], &device.0, NAAS[0]);
+    serving(&mut rig, |_| ());
+    rig.run_suggested("cp -a lab.state saved");
+    rig.run_suggested("lunkeep-target image state move lab.state/luns/* disk --state lab.state");
+    configure(&rig, STATES[1], "disk", NAAS[0]);
+    serving(&mut rig, reserve);
+    rig.run_suggested("mv lab.state unmounted");
+    configure(&rig, "state = 'saved'", &device.0, NAAS[0]);
+    let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
+    assert!(error.contains("disk.lunkeep"), "{error}");
+}
+
+/// A file cannot record the reservation changes that are made through its loop device.
+#[test]
+fn outdated_state_of_a_file_does_not_lift_the_fence_of_its_loop_device() {
+    let mut rig = Rig::ours();
+    let Some(device) = Loop::attach(&rig.disk("disk")) else { return skip("", "cannot attach loop devices") };
+    configure(&rig, "", "disk", NAAS[0]);
+    serving(&mut rig, |_| ());
+    rig.run_suggested("cp -a disk.lunkeep saved");
+    rig.run_suggested(&format!("lunkeep-target image state move disk.lunkeep {} --state state", device.0));
+    rig.start();
+    rig.serve(&device.0);
+    reserve(&rig);
+    rig.kill();
+    rig.run_suggested("rm -r disk.lunkeep && mv saved disk.lunkeep");
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
+fn device_is_refused_while_its_tgtd_identity_is_unreadable() {
+    let mut rig = Rig::ours();
+    let Some(device) = Loop::attach(&rig.disk("disk")) else { return skip("", "cannot attach loop devices") };
+    fill(device.0.as_ref());
+    rig.serve(&device.0);
+    reserve(&rig);
+    rig.kill();
+    configure(&rig, STATES[1], &device.0, NAAS[0]);
+    for damage in ["mv identity.json saved", "mkdir identity.json"] {
+        rig.run_suggested(&format!("cd state/luns/* && {damage}"));
+        let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
+        assert!(error.contains("identity.json"), "{error}");
+        start_tgtd(&mut rig);
+        rig.refused(&format!("-m lu -o new -t 1 -l 1 -b {}", device.0), "identity.json");
+        rig.kill();
+    }
+    rig.run_suggested("cd state/luns/* && rmdir identity.json && mv saved identity.json");
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
+fn unreadable_second_state_stops_only_its_own_device() {
+    let mut rig = Rig::new();
+    let [Some(device), Some(other)] = ["disk", "other"].map(|name| Loop::attach(&rig.disk(name))) else {
+        return skip("", "cannot attach loop devices");
+    };
+    symlink(&device.0, rig.folder.file("volume")).unwrap();
+    configure(&rig, STATES[1], "volume", NAAS[0]);
+    serving(&mut rig, |_| ());
+    rig.disk("old");
+    configure(&rig, "", "old", NAAS[1]);
+    serving(&mut rig, reserve);
+    rig.run_suggested(&format!("lunkeep-target image state move old.lunkeep {} --state lab.state", device.0));
+    let edit = |rig: &Rig, line| rig.run_suggested(&format!("cd lab.state/luns/loop* && {line}"));
+    edit(&rig, "mv identity.json saved");
+    for damage in ["mkdir identity.json", "echo > identity.json"] {
+        edit(&rig, damage);
+        configure(&rig, STATES[1], &other.0, NAAS[0]);
+        rig.run_suggested("lunkeep-target serve --check lab.toml");
+        configure(&rig, STATES[1], "volume", NAAS[0]);
+        let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
+        assert!(error.contains("identity.json"), "{error}");
+        edit(&rig, "rm -r identity.json");
+    }
+    edit(&rig, "mv saved identity.json");
+    assert_needs_state_move(&mut rig);
+}
+
+/// `tgtd` knows a device by a link of its own, and not by the name that `image state move` was given.
+#[test]
+fn state_moved_to_another_name_of_a_device_is_not_ignored() {
+    let (mut rig, mut source) = (Rig::ours(), Rig::ours());
+    let Some(device) = Loop::attach(&rig.disk("disk")) else {
+        return skip("", "cannot attach loop devices");
+    };
+    rig.serve(&device.0);
+    rig.kill();
+    source.disk("old");
+    source.serve("old");
+    reserve(&source);
+    source.kill();
+    let from = source.folder.name("old.lunkeep");
+    rig.run_suggested(&format!("lunkeep-target image state move {from} {} --state state", device.0));
+    let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
+    start_tgtd(&mut rig);
+    rig.run_suggested(&advice(&rig, &add).command);
+    for _ in 0..2 {
+        rig.ok(&add);
+        assert!(is_fenced(&rig));
+        start_tgtd(&mut rig);
+    }
+}
