@@ -31,6 +31,11 @@ fn is_device(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| found.file_type().is_block_device())
 }
 
+/// The file behind `path`, if that is a loop device or one of its partitions.
+fn backing_file(path: &Path) -> Option<PathBuf> {
+    is_device(path).then(|| extent::identify(path)?.file)?
+}
+
 /// Lists the states that the indexes have for the blocks of `image`, and those of a loop device's file.
 fn candidates(image: &Path, state: &StateLocation) -> io::Result<Vec<OtherState>> {
     let configured = match state {
@@ -45,9 +50,13 @@ fn candidates(image: &Path, state: &StateLocation) -> io::Result<Vec<OtherState>
             found.extend(folder.map(|folder| OtherState { folder, record: holder.link }));
         }
     }
-    if is_device(image)
-        && let Some(file) = extent::identify(image).and_then(|extent| extent.file)
-    {
+    // A file whose state was moved to its loop device is not a copy of that device.
+    let beside = StateLocation::BesideImage.folder_of(image);
+    let owner = LunFolder::readable_state_in(&beside).map(|(_, identity)| PathBuf::from(identity.image));
+    if owner.and_then(|owner| backing_file(&owner)).is_some_and(|file| file == image) {
+        found.push(OtherState { record: beside.clone(), folder: beside });
+    }
+    if let Some(file) = backing_file(image) {
         let named = [&StateLocation::BesideImage, state].map(|location| location.folder_of(&file));
         let folders = named.into_iter().filter(|folder| folder.is_dir()).chain(states_of(&file));
         found.extend(folders.map(|folder| OtherState { record: folder.clone(), folder }));
@@ -66,14 +75,14 @@ pub(super) fn find(image: &Path, state: &StateLocation) -> io::Result<Option<Oth
         let Some(folder) = orphan.clone().or_else(|| LunFolder::registered_in(&start)) else { continue };
         // An error in the image's own state is reported when it is opened.
         let own = LunFolder::peek_state(state, image, Access::ReadOnly).ok().flatten();
-        let own = own.map_or_else(|| state.folder_of(image), |(folder, _)| folder);
-        if real_name(&own) == real_name(&folder) {
+        let own = own.map(|(folder, _)| folder);
+        if real_name(own.as_ref().unwrap_or(&state.folder_of(image))) == real_name(&folder) {
             continue;
         }
         if orphan.is_some() {
             return Err(identity_lost("it", &folder, &record));
         }
-        if !LunFolder::supersedes(&own, &start).map_err(io::Error::other)? {
+        if !own.map_or(Ok(false), |own| LunFolder::supersedes(&own, &start)).map_err(io::Error::other)? {
             return Ok(Some(OtherState { folder, record }));
         }
     }

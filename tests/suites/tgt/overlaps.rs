@@ -49,8 +49,11 @@ fn serve_keeps_the_fence_between_a_file_and_its_loop_devices() {
         let names = ["disk", &first.0, &second.0];
         configure(&rig, state, names[from], NAAS[0]);
         serving(&mut rig, reserve);
-        configure(&rig, STATES[1], names[to], NAAS[1]);
-        assert_needs_state_move(&mut rig);
+        for (state, name) in [(STATES[1], to), (state, from), (STATES[1], to)] {
+            configure(&rig, state, names[name], NAAS[usize::from(name == to)]);
+            assert!(refusal(&rig, &["serve", "--check", "lab.toml"]).contains("its blocks were served"));
+            assert_needs_state_move(&mut rig);
+        }
         rig.run_suggested("mv lab.state moved");
         configure(&rig, "state = 'moved'", names[to], NAAS[1]);
         assert!(serving(&mut rig, is_fenced));
