@@ -75,11 +75,20 @@ fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> 
     neighbours(own, image).into_iter().filter_map(marked).collect()
 }
 
-/// Fails if `state` has registrations for `device` under another name, and the LUN would not use them.
+/// Fails if `state` has registrations for `device` under another name, and the LUN would not use them; or
+/// if the LUN would use another disk's state.
 fn refuse_second_state(device: &Path, state: &StateLocation) -> Result<(), PrepareError> {
     let number =
         |path: &Path| path.metadata().ok().filter(|it| it.file_type().is_block_device()).map(|it| it.rdev());
     let Some(own_number) = number(device) else { return Ok(()) };
+    if let Some((folder, name)) = overlap::outdated_alias(device, state) {
+        let reason = format!(
+            "{name} leads to it too, but the state under that name was used for other storage. If this is the \
+             same disk, run `{}`; otherwise correct or remove that link, or serve the other disk first",
+            move_command(&real_name(&folder), device, state)
+        );
+        return Err(failed(device, reason));
+    }
     // The other images may be on a file system that hangs.
     let others = LunFolder::others_registered(state, device)?.into_iter();
     let others = Vec::from_iter(
@@ -94,7 +103,8 @@ fn refuse_second_state(device: &Path, state: &StateLocation) -> Result<(), Prepa
         if own.is_none_or(|(own, _)| real_name(&own) != folder) {
             let reason = format!(
                 "it has other state, with persistent reservations, under the name {}. To use that state, run \
-                 `{}`; if it is outdated or belongs to a disk that is gone, delete {}",
+                 `{}`; if that name is a link to the wrong device, correct it; if the state is outdated or \
+                 belongs to a disk that is gone, delete {}",
                 name.display(),
                 move_command(&folder, device, state),
                 folder.display()
@@ -133,7 +143,8 @@ pub(crate) fn refuse_fenced(
             &lun.path,
             format!(
                 "{reason}, whose persistent reservations it lacks. If this is the same disk, {first}run \
-                 `{command}`; if it is another disk, or to do without them, delete {}",
+                 `{command}`, which replaces any state that it has; if it is another disk, or to do without \
+                 them, delete {}",
                 record.display()
             ),
         ))

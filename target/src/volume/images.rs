@@ -230,7 +230,7 @@ pub(super) fn try_complete_fingerprint(path: &Path, disk: &dyn Disk) {
 /// the file has been replaced since.
 ///
 /// # Errors
-/// [`ImageError::File`] if the file cannot be examined.
+/// [`ImageError::File`] if the file cannot be examined, or the format of a device is ambiguous.
 pub(crate) fn as_before(
     lun: &LunSpec,
     before: Option<&ServedImage>,
@@ -238,9 +238,33 @@ pub(crate) fn as_before(
 ) -> Result<LunSpec, ImageError> {
     let format = match (lun.format, before) {
         (None, Some(before)) if is_same_image(before, file)? => Some(before.format.into()),
+        (None, Some(before)) if file.is_device() => format_of_changed_device(before.format, file)
+            .map_err(|source| HostFileError::Io { path: file.path().into(), source })?,
         (format, _) => format,
     };
     Ok(LunSpec { format, ..lun.clone() })
+}
+
+/// The format of a device that was served as `before`, and whose node or length has changed. A reboot changes
+/// the node too, so a new signature may be data that an initiator wrote.
+fn format_of_changed_device(before: Format, device: &HostFile) -> io::Result<Option<DiskFormat>> {
+    if !before.may_be_in(device)? {
+        return Ok(None);
+    }
+    let signed = [Format::Vhd, Format::Vhdx, Format::Qcow2]
+        .into_iter()
+        .filter(|it| *it != before)
+        .map(DiskFormat::from);
+    for other in signed.chain([QemuFormat::Vmdk, QemuFormat::Vdi].map(DiskFormat::Qemu)) {
+        if other.may_be_in(device)? {
+            return Err(io::Error::other(format!(
+                "it was served as {}, but has a {} signature, which an initiator may have written; set `format`",
+                before.name(),
+                other.name()
+            )));
+        }
+    }
+    Ok(Some(before.into()))
 }
 
 /// Builds the `ServedImage` record that lets a restarted server recognize `file` and reuse its `format`.

@@ -1,6 +1,7 @@
 //! Finds reservations that were made for a LUN's blocks under another name: through a loop device or its file,
 //! a partition or its disk, or a device that has since been renamed.
 
+use std::fs;
 use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
@@ -108,5 +109,27 @@ pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
     if !disk.is_identified {
         return Ok(());
     }
-    Index { root, name: &disk.extent }.add(folder.identity().naa, folder.path())
+    let (index, naa) = (Index { root, name: &disk.extent }, folder.identity().naa);
+    let former = index.other_extents(naa);
+    if LunFolder::registered_in(folder.path()).is_none() {
+        // Later registrations do not concern the storage that the LUN has left.
+        former.iter().try_for_each(fs::remove_file)?;
+    } else if !former.is_empty() && !index.contains(naa) {
+        tracing::warn!(
+            image = %image.display(),
+            "its persistent reservations were made for other storage; clearing them also unfences that storage"
+        );
+    }
+    index.add(naa, folder.path())
+}
+
+/// Finds state that `device` would adopt from another of its names, although it was used for other storage.
+/// Returns its directory and that name.
+pub(super) fn outdated_alias(device: &Path, state: &StateLocation) -> Option<(PathBuf, String)> {
+    let StateLocation::Folder(root) = state else { return None };
+    let (folder, identity) = LunFolder::peek_state(state, device, Access::ReadWrite).ok()??;
+    let disk = Disk::find(root, device).ok().filter(|_| Path::new(&identity.image) != device)?;
+    let index = Index { root, name: &disk.extent };
+    (!index.contains(identity.naa) && !index.other_extents(identity.naa).is_empty())
+        .then_some((folder, identity.image))
 }

@@ -30,6 +30,8 @@ const LINK_ATTEMPTS_MAX: u32 = 3;
 /// The start of a link to state within the index's own state directory, which can be moved as a whole.
 const TO_ROOT: &str = "../..";
 
+const DISK_PREFIX: &str = "device-";
+
 /// A key of the index: either a name by which initiators know a disk, or a byte range of a file or device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
@@ -131,6 +133,22 @@ impl Index<'_> {
         self.link("last").read_link().is_ok_and(|last| last == last_of(disk, naa))
     }
 
+    /// Whether the LUN `naa` has an entry for exactly this name and range.
+    pub(super) fn contains(&self, naa: Naa) -> bool {
+        self.link(&naa.to_string()).is_symlink()
+    }
+
+    /// Lists the entries of the LUN `naa` for other storage than `self.name`. Omits unreadable ones.
+    pub(super) fn other_extents(&self, naa: Naa) -> Vec<PathBuf> {
+        let entries = |folder: PathBuf, prefix: String| {
+            let all = folder.read_dir().into_iter().flatten().flatten();
+            all.filter(move |it| it.file_name().to_string_lossy().starts_with(&prefix)).map(|it| it.path())
+        };
+        let disks = entries(self.root.join("index"), DISK_PREFIX.into());
+        let own = self.link(&naa.to_string());
+        disks.flat_map(|disk| entries(disk, format!("{naa}-"))).filter(|link| *link != own).collect()
+    }
+
     /// Adds the LUN `naa`, which has its state in `folder`.
     pub(super) fn add(&self, naa: Naa, folder: &Path) -> io::Result<()> {
         self.prune();
@@ -230,7 +248,7 @@ fn key_by_name(root: &Path, path: &Path, node: u64) -> String {
 }
 
 fn key_of(identity: &str) -> String {
-    format!("device-{}", hash(identity.as_bytes()))
+    format!("{DISK_PREFIX}{}", hash(identity.as_bytes()))
 }
 
 fn hash(text: &[u8]) -> String {

@@ -181,3 +181,62 @@ fn state_moved_to_another_name_of_a_device_is_not_ignored() {
         start_tgtd(&mut rig);
     }
 }
+
+/// Points the link `name` at `device`, and configures it as the only LUN.
+fn link(rig: &Rig, name: &str, device: &Loop, naa: &str) {
+    rig.run_suggested(&format!("ln -sf {} {name}", device.0));
+    configure(rig, STATES[1], name, naa);
+}
+
+#[test]
+fn former_storage_of_a_lun_is_refused_only_if_it_had_registrations() {
+    let mut rig = Rig::new();
+    let [Some(a), Some(b), Some(c)] = ["a", "b", "c"].map(|name| Loop::attach(&rig.disk(name))) else {
+        return skip("", "cannot attach loop devices");
+    };
+    link(&rig, "volume", &a, NAAS[0]);
+    serving(&mut rig, |_| ());
+    link(&rig, "volume", &b, NAAS[0]);
+    serving(&mut rig, reserve);
+    link(&rig, "volume", &c, NAAS[0]);
+    assert!(serving(&mut rig, is_fenced));
+    configure(&rig, STATES[1], "a", NAAS[1]);
+    assert!(!serving(&mut rig, is_fenced));
+    configure(&rig, STATES[1], "b", NAAS[1]);
+    assert_needs_state_move(&mut rig);
+}
+
+/// The link `old` is left behind, and its device number is given to another disk.
+#[test]
+fn device_does_not_adopt_state_through_an_outdated_link() {
+    let mut rig = Rig::new();
+    let [Some(a), Some(b)] = ["a", "b"].map(|name| Loop::attach(&rig.disk(name))) else {
+        return skip("", "cannot attach loop devices");
+    };
+    link(&rig, "old", &a, NAAS[0]);
+    serving(&mut rig, reserve);
+    ["old", "new"].into_iter().for_each(|name| link(&rig, name, &b, NAAS[1]));
+    let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
+    assert!(error.contains("correct or remove that link"), "{error}");
+    rig.run_suggested("rm old");
+    assert!(!serving(&mut rig, is_fenced));
+    ["old", "renamed"].into_iter().for_each(|name| link(&rig, name, &a, NAAS[0]));
+    assert!(serving(&mut rig, is_fenced));
+}
+
+#[test]
+fn renumbered_raw_device_never_takes_its_format_from_its_data() {
+    let mut rig = Rig::new();
+    let disk = rig.disk("disk");
+    let [Some(first), Some(second)] = [Loop::attach(&disk), Loop::attach(&disk)] else {
+        return skip("", "cannot attach loop devices");
+    };
+    rig.run_suggested("lunkeep-target image create a.vhdx --size 64M");
+    link(&rig, "volume", &first, NAAS[0]);
+    serving(&mut rig, reserve);
+    rig.run_suggested(&format!("sed -i \"s/, format = 'raw'//\" lab.toml && ln -sf {} volume", second.0));
+    assert!(serving(&mut rig, is_fenced));
+    rig.run_suggested(&format!("ln -sf {} volume && dd if=a.vhdx of=volume bs=1M conv=fsync", first.0));
+    let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
+    assert!(error.contains("set `format`"), "{error}");
+}
