@@ -47,12 +47,16 @@ impl Prepared {
         let parents = ParentFolders::new(&spec.parent_dirs).map_err(PrepareError::ParentFolder)?;
         spec.images().filter_map(|lun| lun.from.as_ref()).for_each(|golden| parents.allow_golden(golden));
         let mut opening = Opening { parents, ..Opening::default() };
-        let opened = opening.targets(spec).and_then(refuse_same_names).and_then(|targets| {
-            let port_numbers = number_ports(&targets, &spec.portals)?;
+        let opened = opening.targets(spec).and_then(refuse_same_names).and_then(|mut targets| {
+            let (port_numbers, errors) = number_ports(&targets, &spec.portals)?;
+            opening.fail_luns(spec, &mut targets, errors)?;
             #[cfg(feature = "cli")]
             record_numbers(spec, &targets)?;
-            let mut luns = targets.iter().flat_map(|target| target.luns.values());
-            luns.try_for_each(|lun| designator::record(lun, &lun.properties().identity, false))?;
+            let record = |lun: &Arc<PreparedLun>| {
+                Some((lun.clone(), designator::record(lun, &lun.properties().identity, false).err()?))
+            };
+            let errors = targets.iter().flat_map(|target| target.luns.values()).filter_map(record).collect();
+            opening.fail_luns(spec, &mut targets, errors)?;
             Ok((targets, port_numbers))
         });
         match opened {
@@ -80,6 +84,9 @@ fn record_numbers(spec: &ServeSpec, targets: &[PreparedTarget]) -> Result<(), Pr
     };
     parallel_map(targets.iter().zip(&spec.targets).collect(), record).into_iter().collect()
 }
+
+/// Open LUNs whose state could not be written.
+type LunErrors = Vec<(Arc<PreparedLun>, PrepareError)>;
 
 /// The state that accumulates while LUNs are opened.
 #[derive(Default)]
@@ -199,9 +206,7 @@ impl Opening {
         let mut targets = targets.collect::<Result<Vec<_>, _>>()?;
         for (at, number, lun) in failed {
             let Some(target) = targets.get(at) else { continue };
-            let address = LunAddress { target: target.name.clone(), number };
-            self.notes.push(format!("LUN {address} is not served: {}", lun.reason));
-            self.failed.insert(address, lun);
+            self.add_failed(LunAddress { target: target.name.clone(), number }, lun);
         }
         let mut shared: Vec<(usize, u16, Arc<PreparedLun>)> = Vec::new();
         for (at, target) in spec.targets.iter().enumerate() {
@@ -231,6 +236,39 @@ impl Opening {
             }
         }
         Ok(targets)
+    }
+
+    fn add_failed(&mut self, address: LunAddress, lun: FailedLun) {
+        self.notes.push(format!("LUN {address} is not served: {}", lun.reason));
+        self.failed.insert(address, lun);
+    }
+
+    /// Closes the LUNs in `errors`, and removes them from all `targets`. Fails unless they are optional.
+    fn fail_luns(
+        &mut self,
+        spec: &ServeSpec,
+        targets: &mut [PreparedTarget],
+        errors: LunErrors,
+    ) -> Result<(), PrepareError> {
+        for (lun, error) in errors {
+            let (mut addresses, mut origin) = (Vec::new(), None);
+            for (target, own) in targets.iter_mut().zip(&spec.targets) {
+                let Some((&number, _)) = target.luns.iter().find(|(_, it)| Arc::ptr_eq(it, &lun)) else {
+                    continue;
+                };
+                target.luns.remove(&number);
+                addresses.push(LunAddress { target: target.name.clone(), number });
+                if matches!(own.luns.get(&number), Some(LunSource::Image(_))) {
+                    origin = Some((own, number));
+                }
+            }
+            // A LUN that targets share can be listed twice.
+            let Some((own, number)) = origin else { continue };
+            let failed = tolerate(own, number, error)?;
+            log_close(&lun.path, lun.close());
+            addresses.into_iter().for_each(|address| self.add_failed(address, failed.clone()));
+        }
+        Ok(())
     }
 
     /// Cleans up after a LUN that could not be opened: closes the disks from index `first` on, and deletes the
@@ -517,14 +555,17 @@ fn refuse_same_names(targets: Vec<PreparedTarget>) -> Result<Vec<PreparedTarget>
 
 /// Assigns each target port its relative identifier, and stores it with every LUN that the port exports.
 /// Keeps the identifiers of removed ports, because persistent reservation registrations may refer to them.
-fn number_ports(targets: &[PreparedTarget], portals: &[PortalSpec]) -> Result<PortNumbers, PrepareError> {
+fn number_ports(
+    targets: &[PreparedTarget],
+    portals: &[PortalSpec],
+) -> Result<(PortNumbers, LunErrors), PrepareError> {
     let groups: BTreeSet<_> = portals.iter().map(|portal| portal.group).collect();
     let ports_of = |target: &PreparedTarget| -> BTreeSet<TargetPort> {
         let port = |&portal_group| TargetPort { name: target.name.clone(), portal_group };
         groups.iter().filter(|group| target.portal_groups.contains(**group)).map(port).collect()
     };
     let served: BTreeSet<TargetPort> = targets.iter().flat_map(ports_of).collect();
-    let mut luns: HashMap<*const PreparedLun, (&PreparedLun, BTreeSet<TargetPort>)> = HashMap::new();
+    let mut luns: HashMap<*const PreparedLun, (&Arc<PreparedLun>, BTreeSet<TargetPort>)> = HashMap::new();
     for target in targets {
         for lun in target.luns.values() {
             luns.entry(Arc::as_ptr(lun)).or_insert((lun, BTreeSet::new())).1.extend(ports_of(target));
@@ -542,13 +583,14 @@ fn number_ports(targets: &[PreparedTarget], portals: &[PortalSpec]) -> Result<Po
     numbers.adopt(known().filter(|(port, _)| served.contains(port)));
     numbers.adopt(known());
     numbers.assign(served.iter().cloned().chain(known().map(|(port, _)| port)))?;
-    let keep = |(lun, mut ports, known): (&PreparedLun, BTreeSet<TargetPort>, PortNumbers)| {
+    let keep = |(lun, mut ports, known): (&Arc<PreparedLun>, BTreeSet<TargetPort>, PortNumbers)| {
         ports.extend(known.iter().map(|(port, _)| port.clone()));
         let own = numbers.only(&ports);
-        if own == known { Ok(()) } else { lun.folder.keep_port_numbers(&own) }
+        let stored = if own == known { Ok(()) } else { lun.folder.keep_port_numbers(&own) };
+        stored.err().map(|error| (lun.clone(), error.into()))
     };
-    parallel_map(kept, keep).into_iter().collect::<Result<(), _>>()?;
-    Ok(numbers)
+    let errors = parallel_map(kept, keep).into_iter().flatten().collect();
+    Ok((numbers, errors))
 }
 
 /// Records the LUN numbers, and returns a note for each that has changed.
