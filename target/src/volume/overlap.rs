@@ -11,7 +11,7 @@ use crate::backend::file::extent;
 use crate::image::Access;
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
-use crate::store::{LunFolder, StateLocation};
+use crate::store::{LunFolder, LunIdentity, StateLocation};
 
 /// A state directory whose reservations a LUN would not enforce.
 pub(super) struct OtherState {
@@ -37,6 +37,15 @@ fn backing_file(path: &Path) -> Option<PathBuf> {
     is_device(path).then(|| extent::identify(path)?.file)?
 }
 
+/// Whether `device` only shares its ID with the disk of the LUN `other`. Both disks must be present, and
+/// already be different LUNs: a new device is more likely to be a second path.
+fn is_separate_disk(device: &Path, state: &StateLocation, other: &LunIdentity) -> bool {
+    let own = || LunFolder::peek(state, device, Access::ReadWrite).ok().flatten();
+    extent::have_duplicate_id(device, other.image.as_ref())
+        && !LunFolder::is_new(state, device)
+        && own().is_some_and(|own| own.naa != other.naa)
+}
+
 /// Lists the states that the indexes have for the blocks of `image`, and those of a loop device's file.
 fn candidates(image: &Path, state: &StateLocation) -> io::Result<Vec<OtherState>> {
     let configured = match state {
@@ -46,9 +55,13 @@ fn candidates(image: &Path, state: &StateLocation) -> io::Result<Vec<OtherState>
     let mut found = Vec::new();
     for root in root().into_iter().chain(configured).filter(|root| root.is_dir()) {
         for holder in (Index { root: &root, name: &Disk::find(&root, image)?.extent }).holders()? {
-            let damaged = || holder.is_damaged().then(|| holder.folder.clone());
-            let folder = holder.state.as_ref().map(|(folder, _)| folder.clone()).or_else(damaged);
-            found.extend(folder.map(|folder| OtherState { folder, record: holder.link }));
+            let folder = match &holder.state {
+                Some((_, identity)) if is_separate_disk(image, state, identity) => continue,
+                Some((folder, _)) => folder.clone(),
+                None if holder.is_unavailable() => holder.folder,
+                None => continue,
+            };
+            found.push(OtherState { folder, record: holder.link });
         }
     }
     // A file whose state was moved to its loop device is not a copy of that device.
@@ -72,29 +85,33 @@ fn candidates(image: &Path, state: &StateLocation) -> io::Result<Vec<OtherState>
 pub(super) fn find(image: &Path, state: &StateLocation) -> io::Result<Option<OtherState>> {
     for OtherState { folder: start, record } in candidates(image, state)? {
         LunFolder::check_readable(&start).map_err(io::Error::other)?;
-        let orphan = LunFolder::orphan_in(&start);
-        let Some(folder) = orphan.clone().or_else(|| LunFolder::registered_in(&start)) else { continue };
+        let unavailable = LunFolder::unavailable_in(&start);
+        let Some(folder) = unavailable.clone().or_else(|| LunFolder::registered_in(&start)) else { continue };
         // An error in the image's own state is reported when it is opened.
         let own = LunFolder::peek_state(state, image, Access::ReadOnly).ok().flatten();
         let own = own.map(|(folder, _)| folder);
         if real_name(own.as_ref().unwrap_or(&state.folder_of(image))) == real_name(&folder) {
             continue;
         }
-        if orphan.is_some() {
-            return Err(identity_lost("it", &folder, &record));
+        if own.map_or(Ok(false), |own| LunFolder::supersedes(&own, &start)).map_err(io::Error::other)? {
+            continue;
         }
-        if !own.map_or(Ok(false), |own| LunFolder::supersedes(&own, &start)).map_err(io::Error::other)? {
-            return Ok(Some(OtherState { folder, record }));
-        }
+        return match unavailable {
+            Some(_) => Err(state_unavailable("it", &folder, &record)),
+            None => Ok(Some(OtherState { folder, record })),
+        };
     }
     Ok(None)
 }
 
 /// The error for a `disk` whose state in `folder` has no usable identity.
-pub(crate) fn identity_lost(disk: &str, folder: &Path, record: &Path) -> io::Error {
+pub(crate) fn state_unavailable(disk: &str, folder: &Path, record: &Path) -> io::Error {
+    let problem = match folder.try_exists() {
+        Ok(false) => "which is missing. Mount it or put it back",
+        _ => "whose identity.json is missing or damaged. Restore that file from a backup",
+    };
     io::Error::other(format!(
-        "{disk} may have persistent reservations in {}, whose identity.json is missing or damaged. Restore that \
-         file from a backup; or to do without them, delete {}",
+        "{disk} may have persistent reservations in {}, {problem}; or to do without them, delete {}",
         folder.display(),
         record.display()
     ))

@@ -77,11 +77,9 @@ impl Holder {
         }
     }
 
-    /// Whether the state is still in place, but its identity is missing or unreadable.
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.state.is_none()
-            && (LunFolder::check_readable(&self.folder).is_err()
-                || LunFolder::orphan_in(&self.folder).is_some())
+    /// Whether the state was not deleted, but its identity is unreadable or missing, as after an unmount.
+    pub(super) fn is_unavailable(&self) -> bool {
+        self.state.is_none() && LunFolder::unavailable_in(&self.folder).is_some()
     }
 
     pub(crate) fn is_served(&self) -> bool {
@@ -162,10 +160,11 @@ impl Index<'_> {
         set_link(self.root, &self.link("last"), &last_of(disk, naa))
     }
 
-    /// Removes the entries of LUNs that are not served and have no registrations.
+    /// Removes the entries of LUNs that are not served and are known to have no registrations.
     pub(crate) fn prune(&self) {
         let Ok(mut holders) = self.holders() else { return };
-        holders.retain(|it| it.has_registrations() || it.is_served() || fs::remove_file(&it.link).is_err());
+        let is_needed = |it: &Holder| it.has_registrations() || it.is_served() || it.is_unavailable();
+        holders.retain(|it| is_needed(it) || fs::remove_file(&it.link).is_err());
         if holders.is_empty() {
             drop(fs::remove_file(self.link("last")));
             drop(fs::remove_dir(self.folder()));

@@ -2,7 +2,10 @@
 
 use std::os::unix::fs::symlink;
 
+use lunkeep_tests::process::{TIMEOUT, run};
+use lunkeep_tests::programs;
 use lunkeep_tests::report::skip;
+use lunkeep_tests::target::Target;
 
 use super::front_end::{Loop, advice, fill, is_fenced, reserve};
 use super::rig::Rig;
@@ -239,4 +242,75 @@ fn renumbered_raw_device_never_takes_its_format_from_its_data() {
     rig.run_suggested(&format!("ln -sf {} volume && dd if=a.vhdx of=volume bs=1M conv=fsync", first.0));
     let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
     assert!(error.contains("set `format`"), "{error}");
+}
+
+/// `tgtd` prunes the index after it has refused a LUN.
+#[test]
+fn unavailable_state_stays_in_the_index() {
+    for path in ["other", "other/luns/*/identity.json"] {
+        let mut rig = Rig::new();
+        let Some(device) = Loop::attach(&rig.disk("disk")) else {
+            return skip("", "cannot attach loop devices");
+        };
+        configure(&rig, "state = 'state'", &device.0, NAAS[1]);
+        serving(&mut rig, reserve);
+        rig.run_suggested(&format!(
+            "lunkeep-target image state move state/luns/* {} --state other",
+            device.0
+        ));
+        drop(device);
+        rig.run_suggested(&format!("set {path} && mv $1 $1.away"));
+        start_tgtd(&mut rig);
+        for _ in 0..2 {
+            rig.refused("-m lu -o new -t 1 -l 1 -b disk", "is missing");
+        }
+        rig.kill();
+        configure(&rig, "", "disk", NAAS[0]);
+        assert!(refusal(&rig, &["serve", "--check", "lab.toml"]).contains("is missing"));
+        rig.run_suggested(&format!("set {path}.away && mv $1 ${{1%.away}}"));
+        assert_needs_state_move(&mut rig);
+    }
+}
+
+#[test]
+fn disks_with_the_same_wwid_keep_their_own_reservations() {
+    let mut rig = Rig::new();
+    let [Some(a), Some(b), Some(c)] = ["a", "b", "c"].map(|name| Loop::attach(&rig.disk(name))) else {
+        return skip("", "cannot attach loop devices");
+    };
+    for device in [&a, &b, &c] {
+        let folder = format!("sysfs/$(cat /sys/block/$(basename {})/dev)", device.0);
+        rig.run_suggested(&format!("set {folder} && mkdir -p $1 && echo naa.1 > $1/wwid"));
+    }
+    let serve = |rig: &Rig, flag| {
+        let mut command = rig.command("unshare");
+        let script = "mount --bind sysfs /sys/dev/block && exec \"$0\" serve $1 lab.toml";
+        command.args(["--mount", "sh", "-c", script, programs!().target, flag]);
+        command
+    };
+    if !run(&mut serve(&rig, "--help"), TIMEOUT).success() {
+        return skip("", "needs a mount namespace");
+    }
+    for is_reserved in [false, true] {
+        for (name, device, naa) in [("one", &a, NAAS[0]), ("two", &b, NAAS[1])] {
+            link(&rig, name, device, naa);
+            let target = Target::start(serve(&rig, "--json"));
+            rig.portal = target.portal();
+            assert_eq!(is_fenced(&rig), is_reserved && name == "two");
+            if !is_reserved && name == "two" {
+                reserve(&rig);
+            }
+            target.stop();
+        }
+    }
+    let assert_refused = |name, device| {
+        link(&rig, name, device, NAAS[0]);
+        assert!(
+            run(&mut serve(&rig, "--check"), TIMEOUT).expect_failure().contains("its blocks were served")
+        );
+    };
+    // A new device may be a second path to the reserved disk, and a single one may be that disk.
+    assert_refused("three", &c);
+    rig.run_suggested("rm two");
+    assert_refused("one", &b);
 }

@@ -51,15 +51,36 @@ pub(crate) fn identify(path: &Path) -> Option<Extent> {
         let name = format!("file-{inode}-{}", born.unwrap_or(found.dev()));
         return Some(Extent::whole(name, path.canonicalize().ok()));
     }
-    let (major, minor) = (major(found.rdev()), minor(found.rdev()));
-    in_sysfs(&Path::new("/sys/dev/block").join(format!("{major}:{minor}")).canonicalize().ok()?)
+    in_sysfs(&sysfs_folder(found.rdev())?)
+}
+
+/// Whether two block devices are on different disks that report the same ID. These can be two paths to one
+/// disk, or disks whose ID is not unique, as with tgt's default designators.
+pub(crate) fn have_duplicate_id(one: &Path, other: &Path) -> bool {
+    let disk = |path: &Path| {
+        let device = sysfs_folder(path.metadata().ok()?.rdev())?;
+        let disk = if device.join("partition").exists() { device.parent()?.into() } else { device };
+        Some((unique_id(&disk)?, disk))
+    };
+    let Some((id, own)) = disk(one) else { return false };
+    disk(other).is_some_and(|(other_id, other)| id == other_id && own != other)
+}
+
+fn sysfs_folder(number: u64) -> Option<PathBuf> {
+    fs::canonicalize(format!("/sys/dev/block/{}:{}", major(number), minor(number))).ok()
+}
+
+fn attribute(device: &Path, name: &str) -> Option<String> {
+    let text = fs::read_to_string(device.join(name)).ok()?;
+    Some(text.trim_end_matches('\n').to_owned()).filter(|text| !text.trim().is_empty())
+}
+
+fn unique_id(device: &Path) -> Option<String> {
+    UNIQUE.into_iter().find_map(|name| Some(format!("{name} {}", attribute(device, name)?)))
 }
 
 fn in_sysfs(device: &Path) -> Option<Extent> {
-    let read = |name: &str| {
-        let text = fs::read_to_string(device.join(name)).ok()?;
-        Some(text.trim_end_matches('\n').to_owned()).filter(|text| !text.trim().is_empty())
-    };
+    let read = |name: &str| attribute(device, name);
     let number = |name: &str| read(name)?.parse::<u64>().ok();
     if read("partition").is_some() {
         let (whole, start) = (in_sysfs(device.parent()?)?, number("start")?);
@@ -79,7 +100,7 @@ fn in_sysfs(device: &Path) -> Option<Extent> {
         let (whole, offset) = (identify(file.as_ref()).or_else(attachment)?, number("loop/offset")?);
         return Some(whole.part(&format!("from byte {offset}"), offset, number("loop/sizelimit")?));
     }
-    UNIQUE.into_iter().find_map(|name| Some(Extent::whole(format!("{name} {}", read(name)?), None)))
+    Some(Extent::whole(unique_id(device)?, None))
 }
 
 #[cfg(test)]

@@ -213,8 +213,8 @@ impl Store {
         if self.is_another_disk(name)? {
             return Ok(());
         }
-        if fenced.is_damaged() {
-            return Err(overlap::identity_lost(&name.text, &fenced.folder, record));
+        if let Some(folder) = LunFolder::unavailable_in(&fenced.folder).filter(|_| fenced.state.is_none()) {
+            return Err(overlap::state_unavailable(&name.text, &folder, record));
         }
         let state = fenced.state.as_ref().map(|(folder, _)| &**folder);
         let origin = match state {

@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use super::place::{Found, follow, is_later, is_same, is_set_aside, reader_sibling};
-use super::{IDENTITY, LunFolder, MOVED, READER, RESTORED, StateLocation};
+use super::{LunFolder, MOVED, READER, RESTORED, StateLocation};
 use crate::image::advice::shell;
 use crate::store::error::StoreError;
 use crate::store::files::HostFiles;
@@ -74,10 +74,13 @@ impl LunFolder {
         follow(&HostFiles, folder).map(drop)
     }
 
-    /// The directory to which `folder` leads, if it has a reservation record but no identity.
-    pub(crate) fn orphan_in(folder: &Path) -> Option<PathBuf> {
-        let folder = follow(&HostFiles, folder).ok()?.map_or_else(|| folder.into(), |lookup| lookup.folder);
-        (Self::was_served_writable(&folder) && !folder.join(IDENTITY).exists()).then_some(folder)
+    /// The directory to which `folder` leads, if it should hold state but has no usable identity.
+    pub(crate) fn unavailable_in(folder: &Path) -> Option<PathBuf> {
+        match follow(&HostFiles, folder) {
+            Ok(Some(lookup)) => lookup.identity.is_none().then_some(lookup.folder),
+            Ok(None) => Self::was_served_writable(folder).then(|| folder.into()),
+            Err(_) => Some(folder.into()),
+        }
     }
 
     /// The directories in `location` that have registrations under another name than `device`, each with that
