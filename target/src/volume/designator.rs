@@ -8,19 +8,13 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use super::error::PrepareError;
-use super::images::ImageError;
 use super::lun::PreparedLun;
-use super::overlap::{self, OtherState};
-use crate::backend::file::HostFileError;
-use crate::backend::file::bounded::Call;
+use super::overlap::{self, OtherState, failed, move_command};
 use crate::device::ChosenIdentity;
-use crate::image::advice::shell;
-use crate::image::{Access, Storage};
+use crate::image::Access;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{folder_of, is_remote, real_name};
 use crate::store::files::can_make_files_in;
@@ -46,20 +40,6 @@ fn neighbours(own: &Path, image: &Path) -> Vec<PathBuf> {
     states.filter(|folder| seen.insert(folder.clone())).collect()
 }
 
-/// The command that gives `image` the state in the directory `from`.
-pub(crate) fn move_command(from: &Path, image: &Path, state: &StateLocation) -> String {
-    let quoted = |path: &Path| shell(&path.to_string_lossy());
-    let flag = match state {
-        StateLocation::BesideImage => String::new(),
-        StateLocation::Folder(folder) => format!(" --state {}", quoted(&real_name(folder))),
-    };
-    format!("lunkeep-target image state move {} {}{flag}", quoted(from), quoted(image))
-}
-
-fn failed(image: &Path, reason: String) -> PrepareError {
-    ImageError::from(HostFileError::Io { path: image.into(), source: io::Error::other(reason) }).into()
-}
-
 /// Finds earlier LUNs that used the NAA designator configured for `lun`. Returns none if the designator was
 /// last used with `own`, the state directory of `lun` itself.
 fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> Vec<OtherState> {
@@ -73,46 +53,6 @@ fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> 
         Some(OtherState { folder, record })
     };
     neighbours(own, image).into_iter().filter_map(marked).collect()
-}
-
-/// Fails if `state` has registrations for `device` under another name, and the LUN would not use them; or
-/// if the LUN would use another disk's state.
-fn refuse_second_state(device: &Path, state: &StateLocation) -> Result<(), PrepareError> {
-    let number =
-        |path: &Path| path.metadata().ok().filter(|it| it.file_type().is_block_device()).map(|it| it.rdev());
-    let Some(own_number) = number(device) else { return Ok(()) };
-    if let Some((folder, name)) = overlap::outdated_alias(device, state) {
-        let reason = format!(
-            "{name} leads to it too, but the state under that name was used for other storage. If this is the \
-             same disk, run `{}`; otherwise correct or remove that link, or serve the other disk first",
-            move_command(&real_name(&folder), device, state)
-        );
-        return Err(failed(device, reason));
-    }
-    // The other images may be on a file system that hangs.
-    let others = LunFolder::others_registered(state, device)?.into_iter();
-    let others = Vec::from_iter(
-        others.map(|(folder, name)| (Call::start(&name, Storage::default(), number), folder, name)),
-    );
-    for (call, folder, name) in others {
-        if call.wait().ok().flatten() != Some(own_number) {
-            continue;
-        }
-        let own = LunFolder::peek_state(state, device, Access::ReadWrite)?;
-        let folder = real_name(&folder);
-        if own.is_none_or(|(own, _)| real_name(&own) != folder) {
-            let reason = format!(
-                "it has other state, with persistent reservations, under the name {}. To use that state, run \
-                 `{}`; if that name is a link to the wrong device, correct it; if the state is outdated or \
-                 belongs to a disk that is gone, delete {}",
-                name.display(),
-                move_command(&folder, device, state),
-                folder.display()
-            );
-            return Err(failed(device, reason));
-        }
-    }
-    Ok(())
 }
 
 /// Fails if initiators would mistake `lun` for an earlier LUN that has persistent reservation registrations,
@@ -130,7 +70,7 @@ pub(crate) fn refuse_fenced(
     let given = std::path::absolute(&lun.path).ok().filter(|_| is_device);
     let image = given.unwrap_or_else(|| real_name(&lun.path));
     if is_device && !lun.read_only {
-        refuse_second_state(&image, state)?;
+        overlap::refuse_second_state(&image, state)?;
     }
     let refuse = |OtherState { folder, record }, reason: &str| {
         let first = match (lun.path.exists(), LunFolder::is_in_use(&folder)) {

@@ -3,12 +3,16 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use super::error::PrepareError;
+use super::images::ImageError;
 use super::state_index::{Disk, Index, root};
-use crate::backend::file::extent;
-use crate::image::Access;
+use crate::backend::file::bounded::Call;
+use crate::backend::file::{HostFileError, extent};
+use crate::image::advice::shell;
+use crate::image::{Access, Storage};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
 use crate::store::{LunFolder, LunIdentity, StateLocation};
@@ -20,6 +24,20 @@ pub(super) struct OtherState {
     pub(super) record: PathBuf,
 }
 
+/// The command that gives `image` the state in the directory `from`.
+pub(crate) fn move_command(from: &Path, image: &Path, state: &StateLocation) -> String {
+    let quoted = |path: &Path| shell(&path.to_string_lossy());
+    let flag = match state {
+        StateLocation::BesideImage => String::new(),
+        StateLocation::Folder(folder) => format!(" --state {}", quoted(&real_name(folder))),
+    };
+    format!("lunkeep-target image state move {} {}{flag}", quoted(from), quoted(image))
+}
+
+pub(super) fn failed(image: &Path, reason: String) -> PrepareError {
+    ImageError::from(HostFileError::Io { path: image.into(), source: io::Error::other(reason) }).into()
+}
+
 /// Searches the `*.lunkeep` directories next to `path` for those that have registrations for that file.
 pub(crate) fn states_of(path: &Path) -> Vec<PathBuf> {
     let Ok(id) = path.metadata().map(|found| ImageId::of(&found)) else { return Vec::new() };
@@ -28,13 +46,13 @@ pub(crate) fn states_of(path: &Path) -> Vec<PathBuf> {
     folders.filter(|folder| LunFolder::has_registrations_of(folder, id)).collect()
 }
 
-fn is_device(path: &Path) -> bool {
-    path.metadata().is_ok_and(|found| found.file_type().is_block_device())
+fn device_number(path: &Path) -> Option<u64> {
+    path.metadata().ok().filter(|it| it.file_type().is_block_device()).map(|it| it.rdev())
 }
 
 /// The file behind `path`, if that is a loop device or one of its partitions.
 fn backing_file(path: &Path) -> Option<PathBuf> {
-    is_device(path).then(|| extent::identify(path)?.file)?
+    device_number(path).and_then(|_| extent::identify(path)?.file)
 }
 
 /// Whether `device` only shares its ID with the disk of the LUN `other`. Both disks must be present, and
@@ -119,7 +137,7 @@ pub(crate) fn state_unavailable(disk: &str, folder: &Path, record: &Path) -> io:
 
 /// If `folder` is the state of a block device with a unique ID, adds it to the index of its state directory.
 pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
-    let is_indexed = folder.is_authoritative() && is_device(image);
+    let is_indexed = folder.is_authoritative() && device_number(image).is_some();
     // A device's state is always `ROOT/luns/NAME`.
     let Some(root) = folder.path().ancestors().nth(2).filter(|_| is_indexed) else { return Ok(()) };
     let disk = Disk::find(root, image)?;
@@ -140,9 +158,47 @@ pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
     index.add(naa, folder.path())
 }
 
+/// Fails if `state` has registrations for `device` under another name, and the LUN would not use them; or
+/// if the LUN would use another disk's state.
+pub(super) fn refuse_second_state(device: &Path, state: &StateLocation) -> Result<(), PrepareError> {
+    let Some(own_number) = device_number(device) else { return Ok(()) };
+    if let Some((folder, name)) = outdated_alias(device, state) {
+        let reason = format!(
+            "{name} leads to it too, but the state under that name was used for other storage. If this is the \
+             same disk, run `{}`; otherwise correct or remove that link, or serve the other disk first",
+            move_command(&real_name(&folder), device, state)
+        );
+        return Err(failed(device, reason));
+    }
+    // The other images may be on a file system that hangs.
+    let others = LunFolder::others_registered(state, device)?.into_iter();
+    let others = Vec::from_iter(
+        others.map(|(folder, name)| (Call::start(&name, Storage::default(), device_number), folder, name)),
+    );
+    for (call, folder, name) in others {
+        if call.wait().ok().flatten() != Some(own_number) {
+            continue;
+        }
+        let own = LunFolder::peek_state(state, device, Access::ReadWrite)?;
+        let folder = real_name(&folder);
+        if own.is_none_or(|(own, _)| real_name(&own) != folder) {
+            let reason = format!(
+                "it has other state, with persistent reservations, under the name {}. To use that state, run \
+                 `{}`; if that name is a link to the wrong device, correct it; if the state is outdated or \
+                 belongs to a disk that is gone, delete {}",
+                name.display(),
+                move_command(&folder, device, state),
+                folder.display()
+            );
+            return Err(failed(device, reason));
+        }
+    }
+    Ok(())
+}
+
 /// Finds state that `device` would adopt from another of its names, although it was used for other storage.
 /// Returns its directory and that name.
-pub(super) fn outdated_alias(device: &Path, state: &StateLocation) -> Option<(PathBuf, String)> {
+fn outdated_alias(device: &Path, state: &StateLocation) -> Option<(PathBuf, String)> {
     let StateLocation::Folder(root) = state else { return None };
     let (folder, identity) = LunFolder::peek_state(state, device, Access::ReadWrite).ok()??;
     let disk = Disk::find(root, device).ok().filter(|_| Path::new(&identity.image) != device)?;

@@ -13,8 +13,8 @@ use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use super::dependents::{Dependents, DependentsError};
-use super::designator::move_command;
 use super::images::ImageError;
+use super::overlap::move_command;
 use crate::backend::file::host_file::served_as::{self, Bearer, ServedAs};
 use crate::backend::file::{HostFileError, host_children};
 use crate::image::advice::shell;

@@ -22,8 +22,7 @@ use crate::image::{Access, DiskFormat, Format};
 use crate::store::claims::ImageId;
 use crate::store::registered::{is_outdated, mark_of};
 use crate::store::{LunFolder, Naa, StateLocation};
-use crate::volume::designator::move_command;
-use crate::volume::overlap;
+use crate::volume::overlap::{self, move_command};
 use crate::volume::state_index::{Disk, Holder, Index, Name, set_link};
 
 /// Maximum number of bytes read from a block device to check whether it is blank.
