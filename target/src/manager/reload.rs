@@ -279,10 +279,7 @@ impl Manager {
             Ok(looked) => looked.map_err(|error| ApiError::failed(error.to_string()))?,
             Err(_) => Err(ApiError::conflict(NO_ANSWER)),
         };
-        let mut broken = FailedLuns::new();
-        for (lun, failed) in looked.map_err(|refusal| unchanged(refusal.reason))? {
-            broken.extend(plan.leave_out(&lun).into_iter().map(|lun| (lun, failed.clone())));
-        }
+        let mut broken = leave_out(&mut plan, looked.map_err(|refusal| unchanged(refusal.reason))?);
         let users = plan.changed_targets.iter().chain(&plan.added_targets);
         // Also check these CHAP secrets against the running server's, because targets added by `ctl` survive
         // the reload but are not in the file.
@@ -294,22 +291,22 @@ impl Manager {
         let _users = if are_same { None } else { Some(self.users.lock().await) };
         self.check_own_secrets(users.into_iter().chain([(None, &discovery)]), &plan.removed_targets)
             .map_err(|refusal| unchanged(refusal.reason))?;
-        let mut report = report(&plan, &new);
-        report.changed.extend(changed_access_settings(old, &new).map(String::from));
         if request.check {
+            let mut report = report(&plan, old, &new);
             let note =
                 |(lun, failed): (_, FailedLun)| format!("LUN {lun} would not be served: {}", failed.reason);
             report.notes.extend(broken.into_iter().map(note));
             return Ok(report);
         }
-        report.done = true;
         if old.single_path != new.single_path {
             self.record_all(&new).await.map_err(|refusal| unchanged(refusal.reason))?;
         }
-        let opened = self.open_all(&plan).await.map_err(|mut refusal| {
+        let (opened, failed) = self.open_all(&plan).await.map_err(|mut refusal| {
             refusal.reason.push_str("\nnothing was changed");
             refusal
         })?;
+        broken.extend(leave_out(&mut plan, failed));
+        let report = model::Reloaded { done: true, ..report(&plan, old, &new) };
         self.apply_server_access(&new, discovery);
         self.configuration.additions().adopt(&plan);
         let applied = self.apply(plan, opened, old, &mut new).await;
@@ -366,9 +363,7 @@ impl Manager {
                 // Do not check this image, since `ctl` has already added the LUN and the image stays open.
                 Ok(Some(_)) if plan.keeps(&own) && self.named(&place).is_ok() => {}
                 Ok(None | Some(Use::State)) => {
-                    // Ignore `optional` when replacing a served LUN, so that a working LUN is never replaced
-                    // by an image that fails to open.
-                    let optional = image.optional && self.named(&place).is_err();
+                    let optional = self.may_fail(&own, image);
                     new.push((own, LunSettings { optional, ..image.clone() }));
                 }
                 Ok(Some(Use::Medium(lun))) => {
@@ -427,6 +422,11 @@ impl Manager {
         if wrong.is_empty() { Ok(broken) } else { Err(ApiError::conflict(lines(&wrong))) }
     }
 
+    /// Whether `lun` may be added as failed. A working LUN is never replaced by an image that fails to open.
+    fn may_fail(&self, lun: &LunAddress, image: &LunSettings) -> bool {
+        image.optional && self.named(&lun.to_string()).is_err()
+    }
+
     /// Finds the LUNs that the reload would add, but whose address is taken by a LUN added with `ctl`.
     /// Returns each existing LUN with the settings that `config` specifies for that address.
     fn taken(&self, plan: &Plan, config: &ServeSpec) -> Vec<(Named, LunSettings)> {
@@ -435,11 +435,12 @@ impl Manager {
         added.filter_map(named).collect()
     }
 
-    /// Opens the images of the LUNs that the reload adds, except images that a served LUN still uses.
-    async fn open_all(&self, plan: &Plan) -> Result<Opened, ApiError> {
+    /// Opens the images of the LUNs that the reload adds, except images that a served LUN still uses. Also
+    /// returns the optional LUNs that failed.
+    async fn open_all(&self, plan: &Plan) -> Result<(Opened, FailedLuns), ApiError> {
         let mut opened = Opened::new();
         match self.open_into(plan, &mut opened).await {
-            Ok(()) => Ok(opened),
+            Ok(failed) => Ok((opened, failed)),
             Err(refusal) => {
                 give_up(opened);
                 Err(refusal)
@@ -447,7 +448,8 @@ impl Manager {
         }
     }
 
-    async fn open_into(&self, plan: &Plan, opened: &mut Opened) -> Result<(), ApiError> {
+    async fn open_into(&self, plan: &Plan, opened: &mut Opened) -> Result<FailedLuns, ApiError> {
+        let mut failed = FailedLuns::new();
         for (name, number, image) in images_of(plan) {
             if self.in_use(image, plan, (name, number))?.is_some() {
                 continue;
@@ -461,10 +463,16 @@ impl Manager {
                 Some((_, spec)) => Logins::new(&spec.access),
                 None => self.logins(name)?,
             };
-            let lun = self.open_unique_image((name, &logins), number, image.clone(), served).await?;
-            opened.entry(name.clone()).or_default().insert(number, lun);
+            let address = LunAddress { target: name.clone(), number };
+            match self.open_unique_image((name, &logins), number, image.clone(), served).await {
+                Ok(lun) => drop(opened.entry(name.clone()).or_default().insert(number, lun)),
+                Err(error) if self.may_fail(&address, image) => {
+                    failed.insert(address, FailedLun::new(image, &error.reason));
+                }
+                Err(error) => return Err(error),
+            }
         }
-        Ok(())
+        Ok(failed)
     }
 
     /// Finds out whether and how a served LUN already uses the image `wanted.path`, which the reload will
@@ -708,7 +716,7 @@ impl Manager {
             }
             _ => {
                 return Err(ApiError::conflict(
-                    "the LUN named in `same_as` is missing or has a different image",
+                    "the LUN named in `same_as` is not served or has a different image",
                 ));
             }
         }))
@@ -749,7 +757,16 @@ fn give_up(opened: Opened) {
     opened.into_values().flat_map(BTreeMap::into_values).for_each(OpenLun::give_up);
 }
 
-fn report(plan: &Plan, new: &ServeSpec) -> model::Reloaded {
+/// Drops the `failed` LUNs from `plan`. Returns them together with the LUNs that are `same_as` them.
+fn leave_out(plan: &mut Plan, failed: FailedLuns) -> FailedLuns {
+    let mut all = FailedLuns::new();
+    for (lun, failed) in failed {
+        all.extend(plan.leave_out(&lun).into_iter().map(|lun| (lun, failed.clone())));
+    }
+    all
+}
+
+fn report(plan: &Plan, old: &ServeSpec, new: &ServeSpec) -> model::Reloaded {
     let mut report = model::Reloaded { notes: new.notes.clone(), ..model::Reloaded::default() };
     report.removed.extend(plan.removed_targets.iter().map(ToString::to_string));
     report.removed.extend(plan.removed_luns.iter().map(ToString::to_string));
@@ -757,6 +774,7 @@ fn report(plan: &Plan, new: &ServeSpec) -> model::Reloaded {
     let io = plan.io.iter().filter(|io| io.old.is_some()).map(|io| &io.lun);
     let luns: BTreeSet<_> = io.chain(plan.updated_luns.iter().map(|(lun, _)| lun)).collect();
     report.changed.extend(luns.iter().map(ToString::to_string));
+    report.changed.extend(changed_access_settings(old, new).map(String::from));
     report.added.extend(plan.added_targets.iter().map(|(name, _)| name.to_string()));
     report.added.extend(plan.added_luns.iter().map(|(lun, _)| lun.to_string()));
     report

@@ -333,7 +333,7 @@ pub(crate) struct FailedLun {
 }
 
 impl FailedLun {
-    pub(crate) fn new(lun: &LunSettings, error: &PrepareError) -> Self {
+    pub(crate) fn new(lun: &LunSettings, error: &impl ToString) -> Self {
         let path = if is_rbd(&lun.path) { lun.path.clone() } else { absolute(&lun.path) };
         Self { path, read_only: lun.read_only, reason: error.to_string() }
     }

@@ -163,3 +163,25 @@ fn reload_adds_unopenable_optional_lun_in_failed_state() {
     assert_eq!(ctl(&target, &["reload"])["added"].as_array().unwrap().len(), 3);
     assert_eq!(failed(), 0);
 }
+
+/// The dry run writes nothing, so it does not predict this failure.
+#[test]
+fn reload_continues_if_an_optional_lun_cannot_store_its_identity() {
+    let folder = Folder::new();
+    let portal = "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'";
+    let config = folder.write("lab.toml", format!("{portal}\n[[target]]\nname = '{IQN}'"));
+    let target = Target::configured(PROGRAMS, &config, &[]);
+    PROGRAMS.target(["image", "create", "--size", "4M", &folder.name("a.vhdx")]).expect_success();
+    let obstacle = folder.file("a.vhdx.lunkeep/identity.json.new");
+    std::fs::create_dir_all(&obstacle).unwrap();
+    configure(&folder, false);
+    ctl(&target, &["reload", "--check"]);
+    assert!(ctl_refused(&target, &["reload"]).contains("nothing was changed"), "control");
+
+    configure(&folder, true);
+    assert_eq!(ctl(&target, &["reload"])["added"], serde_json::json!([format!("{IQN}/1")]));
+    assert_eq!(ctl(&target, &["lun", "list"])["luns"][0]["state"], "failed");
+    std::fs::remove_dir(obstacle).unwrap();
+    ctl(&target, &["lun", "reopen", "0"]);
+    assert!(Peer::login(target.portal(), IQN, 1).is_ready(0));
+}
