@@ -18,10 +18,10 @@ use crate::store::claims::ImageId;
 use crate::store::{LunFolder, LunIdentity, StateLocation};
 
 /// A state directory whose reservations a LUN would not enforce.
-pub(super) struct OtherState {
-    pub(super) folder: PathBuf,
+pub(crate) struct OtherState {
+    pub(crate) folder: PathBuf,
     /// The file or directory that associates `folder` with the LUN. Deleting it lets the LUN be served.
-    pub(super) record: PathBuf,
+    pub(crate) record: PathBuf,
 }
 
 /// The command that gives `image` the state in the directory `from`.
@@ -56,12 +56,30 @@ fn backing_file(path: &Path) -> Option<PathBuf> {
 }
 
 /// Whether `device` only shares its ID with the disk of the LUN `other`. Both disks must be present, and
-/// already be different LUNs: a new device is more likely to be a second path.
+/// have their own state directories: a new device may well be a second path.
 fn is_separate_disk(device: &Path, state: &StateLocation, other: &LunIdentity) -> bool {
-    let own = || LunFolder::peek(state, device, Access::ReadWrite).ok().flatten();
+    let has_own_state = |own: Option<LunIdentity>| match own {
+        Some(own) => own.naa != other.naa && !LunFolder::is_new(state, device),
+        None => state.folder_of(device).is_dir(),
+    };
     extent::have_duplicate_id(device, other.image.as_ref())
-        && !LunFolder::is_new(state, device)
-        && own().is_some_and(|own| own.naa != other.naa)
+        && LunFolder::peek(state, device, Access::ReadWrite).is_ok_and(has_own_state)
+}
+
+/// Fails if `device` is new, and has the ID of the disk whose state is in `other`. The usual advice, to
+/// delete the index entry, would leave that disk unprotected.
+fn refuse_duplicate_id(device: &Path, state: &StateLocation, other: &Path) -> io::Result<()> {
+    let own = state.folder_of(device);
+    let disk = LunFolder::readable_state_in(other).map(|(_, identity)| identity.image);
+    match disk.filter(|disk| !own.exists() && extent::have_duplicate_id(device, disk.as_ref())) {
+        None => Ok(()),
+        Some(disk) => Err(io::Error::other(format!(
+            "it has the same WWID as {disk}, which has persistent reservations. If this is the same disk, \
+             run `{}`; if it is another disk, run `mkdir -p {}`",
+            move_command(&real_name(other), device, state),
+            shell(&real_name(&own).to_string_lossy())
+        ))),
+    }
 }
 
 /// Lists the states that the indexes have for the blocks of `image`, and those of a loop device's file.
@@ -108,25 +126,38 @@ pub(super) fn find(image: &Path, state: &StateLocation) -> io::Result<Option<Oth
         // An error in the image's own state is reported when it is opened.
         let own = LunFolder::peek_state(state, image, Access::ReadOnly).ok().flatten();
         let own = own.map(|(folder, _)| folder);
-        if real_name(own.as_ref().unwrap_or(&state.folder_of(image))) == real_name(&folder) {
+        let is_own = real_name(own.as_ref().unwrap_or(&state.folder_of(image))) == real_name(&folder);
+        // Only a pointer in the state's former directory shows that a device's own state is missing.
+        let is_missing = || unavailable.is_some() && folder != start && LunFolder::is_new(state, image);
+        if is_own && !is_missing() {
             continue;
         }
         if own.map_or(Ok(false), |own| LunFolder::supersedes(&own, &start)).map_err(io::Error::other)? {
             continue;
         }
         return match unavailable {
-            Some(_) => Err(state_unavailable("it", &folder, &record)),
-            None => Ok(Some(OtherState { folder, record })),
+            Some(_) => Err(state_unavailable("it", &OtherState { folder, record }, image, state)),
+            None => refuse_duplicate_id(image, state, &folder).map(|()| Some(OtherState { folder, record })),
         };
     }
     Ok(None)
 }
 
-/// The error for a `disk` whose state in `folder` has no usable identity.
-pub(crate) fn state_unavailable(disk: &str, folder: &Path, record: &Path) -> io::Error {
+/// The error for an `image` that may need the state `other`, which has no usable identity. `disk` is the
+/// subject of the message.
+pub(crate) fn state_unavailable(
+    disk: &str,
+    other: &OtherState,
+    image: &Path,
+    state: &StateLocation,
+) -> io::Error {
+    let OtherState { folder, record } = other;
     let problem = match folder.try_exists() {
-        Ok(false) => "which is missing. Mount it or put it back",
-        _ => "whose identity.json is missing or damaged. Restore that file from a backup",
+        Ok(false) => format!(
+            "which is missing. Mount it or put it back; if it is elsewhere now, run `{}`",
+            move_command("THAT-DIRECTORY".as_ref(), image, state)
+        ),
+        _ => "whose identity.json is missing, damaged or another LUN's. Restore the state".into(),
     };
     io::Error::other(format!(
         "{disk} may have persistent reservations in {}, {problem}; or to do without them, delete {}",
@@ -164,14 +195,17 @@ pub(super) fn refuse_second_state(device: &Path, state: &StateLocation) -> Resul
     let Some(own_number) = device_number(device) else { return Ok(()) };
     if let Some((folder, name)) = outdated_alias(device, state) {
         let reason = format!(
-            "{name} leads to it too, but the state under that name was used for other storage. If this is the \
-             same disk, run `{}`; otherwise correct or remove that link, or serve the other disk first",
-            move_command(&real_name(&folder), device, state)
+            "{name} leads to it too, but the state under that name was used for other storage. If this is \
+             the same disk, run `{}`; otherwise correct or remove that link, or serve the other disk \
+             first; if that disk is gone, delete {}",
+            move_command(&real_name(&folder), device, state),
+            real_name(&folder).display()
         );
         return Err(failed(device, reason));
     }
-    // The other images may be on a file system that hangs.
-    let others = LunFolder::others_registered(state, device)?.into_iter();
+    // Names outside `/dev` may be on a file system that hangs, so they are resolved with a timeout.
+    let may_be_alias = |name: &Path| !name.starts_with("/dev") || device_number(name) == Some(own_number);
+    let others = LunFolder::others_registered(state, device, may_be_alias)?.into_iter();
     let others = Vec::from_iter(
         others.map(|(folder, name)| (Call::start(&name, Storage::default(), device_number), folder, name)),
     );

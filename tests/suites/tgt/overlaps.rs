@@ -1,6 +1,7 @@
 //! A fenced node must stay fenced when the same blocks are served under another name, by `serve` or `tgtd`.
 
 use std::os::unix::fs::symlink;
+use std::process::Command;
 
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::programs;
@@ -244,7 +245,6 @@ fn renumbered_raw_device_never_takes_its_format_from_its_data() {
     assert!(error.contains("set `format`"), "{error}");
 }
 
-/// `tgtd` prunes the index after it has refused a LUN.
 #[test]
 fn unavailable_state_stays_in_the_index() {
     for path in ["other", "other/luns/*/identity.json"] {
@@ -273,28 +273,57 @@ fn unavailable_state_stays_in_the_index() {
 }
 
 #[test]
-fn disks_with_the_same_wwid_keep_their_own_reservations() {
-    let mut rig = Rig::new();
-    let [Some(a), Some(b), Some(c)] = ["a", "b", "c"].map(|name| Loop::attach(&rig.disk(name))) else {
-        return skip("", "cannot attach loop devices");
-    };
-    for device in [&a, &b, &c] {
+fn device_is_refused_while_its_moved_state_is_unmounted() {
+    let mut rig = Rig::ours();
+    let Some(device) = Loop::attach(&rig.disk("disk")) else { return skip("", "cannot attach loop devices") };
+    fill(device.0.as_ref());
+    rig.serve(&device.0);
+    reserve(&rig);
+    rig.kill();
+    configure(&rig, STATES[1], &device.0, NAAS[0]);
+    assert_needs_state_move(&mut rig);
+    rig.run_suggested("mv lab.state elsewhere");
+    assert!(refusal(&rig, &["serve", "--check", "lab.toml"]).contains("which is missing"));
+
+    start_tgtd(&mut rig);
+    let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
+    rig.run_suggested(&advice(&rig, &add).command.replace("THAT-DIRECTORY", "elsewhere/luns/*"));
+    rig.ok(&add);
+    assert!(is_fenced(&rig));
+}
+
+/// Attaches three devices, which report the same WWID to [`with_mock_sysfs`].
+fn devices_with_one_wwid(rig: &Rig) -> Option<[Loop; 3]> {
+    let [a, b, c] = ["a", "b", "c"].map(|name| Loop::attach(&rig.disk(name)));
+    let devices = [a?, b?, c?];
+    for device in &devices {
         let folder = format!("sysfs/$(cat /sys/block/$(basename {})/dev)", device.0);
         rig.run_suggested(&format!("set {folder} && mkdir -p $1 && echo naa.1 > $1/wwid"));
     }
-    let serve = |rig: &Rig, flag| {
-        let mut command = rig.command("unshare");
-        let script = "mount --bind sysfs /sys/dev/block && exec \"$0\" serve $1 lab.toml";
-        command.args(["--mount", "sh", "-c", script, programs!().target, flag]);
-        command
+    run(&mut with_mock_sysfs(rig, &["true"]), TIMEOUT).success().then_some(devices)
+}
+
+fn with_mock_sysfs(rig: &Rig, arguments: &[&str]) -> Command {
+    let mut command = rig.command("unshare");
+    command
+        .args(["--mount", "sh", "-c", "mount --bind sysfs /sys/dev/block && exec \"$@\"", "sh"])
+        .args(arguments);
+    command
+}
+
+#[test]
+fn disks_with_the_same_wwid_keep_their_own_reservations() {
+    let mut rig = Rig::new();
+    let Some([a, b, c]) = devices_with_one_wwid(&rig) else {
+        return skip("", "needs loop devices and a mount namespace");
     };
-    if !run(&mut serve(&rig, "--help"), TIMEOUT).success() {
-        return skip("", "needs a mount namespace");
-    }
+    let serve = |rig: &Rig, name, device, naa: u8, flag| {
+        link(rig, name, device, &format!("6{naa:031}"));
+        with_mock_sysfs(rig, &[programs!().target, "serve", flag, "lab.toml"])
+    };
     for is_reserved in [false, true] {
-        for (name, device, naa) in [("one", &a, NAAS[0]), ("two", &b, NAAS[1])] {
-            link(&rig, name, device, naa);
-            let target = Target::start(serve(&rig, "--json"));
+        for (name, device, naa) in [("one", &a, 1), ("two", &b, 2)] {
+            let target = Target::start(serve(&rig, name, device, naa, "--json"));
             rig.portal = target.portal();
             assert_eq!(is_fenced(&rig), is_reserved && name == "two");
             if !is_reserved && name == "two" {
@@ -303,14 +332,24 @@ fn disks_with_the_same_wwid_keep_their_own_reservations() {
             target.stop();
         }
     }
-    let assert_refused = |name, device| {
-        link(&rig, name, device, NAAS[0]);
-        assert!(
-            run(&mut serve(&rig, "--check"), TIMEOUT).expect_failure().contains("its blocks were served")
-        );
-    };
-    // A new device may be a second path to the reserved disk, and a single one may be that disk.
-    assert_refused("three", &c);
+    // A new device may be a second path to the reserved disk.
+    let error = run(&mut serve(&rig, "three", &c, 3, "--check"), TIMEOUT).expect_failure();
+    rig.run_suggested(error.split('`').find(|part| part.starts_with("mkdir")).expect(&error));
+    Target::start(serve(&rig, "three", &c, 3, "--json")).stop();
+
     rig.run_suggested("rm two");
-    assert_refused("one", &b);
+    let error = run(&mut serve(&rig, "one", &b, 1, "--check"), TIMEOUT).expect_failure();
+    assert!(error.contains("its blocks were served"), "{error}");
+}
+
+#[test]
+fn tgtd_refuses_a_second_disk_with_the_same_wwid() {
+    let mut rig = Rig::new();
+    let Some([a, b, _]) = devices_with_one_wwid(&rig) else {
+        return skip("", "needs loop devices and a mount namespace");
+    };
+    rig.start_with(with_mock_sysfs(&rig, &["tgtd"]));
+    rig.serve(&a.0);
+    rig.refused(&format!("-m lu -o new -t 1 -l 2 -b {}", b.0), "same WWID");
+    rig.run_suggested(&format!("test state/devices/* -ef {}", a.0));
 }

@@ -17,12 +17,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::replaced;
-use crate::backend::file::HostFile;
+use crate::backend::file::{HostFile, extent};
 use crate::image::{Access, DiskFormat, Format};
 use crate::store::claims::ImageId;
 use crate::store::registered::{is_outdated, mark_of};
 use crate::store::{LunFolder, Naa, StateLocation};
-use crate::volume::overlap::{self, move_command};
+use crate::volume::overlap::{self, OtherState, move_command};
 use crate::volume::state_index::{Disk, Holder, Index, Name, set_link};
 
 /// Maximum number of bytes read from a block device to check whether it is blank.
@@ -80,6 +80,12 @@ impl Store {
     pub(super) fn link_device(&self) -> io::Result<()> {
         if !self.is_device() {
             return Ok(());
+        }
+        if extent::have_duplicate_id(&self.path, &self.opened_as) && LunFolder::is_in_use(&self.folder) {
+            return Err(io::Error::other(
+                "it has the same WWID as a LUN's backing store. If it is another disk, give it its own \
+                 WWID, or use `lunkeep-target serve`",
+            ));
         }
         // Remove other symbolic links to this device, so that the server does not use a state directory that
         // belongs to one of them.
@@ -213,7 +219,8 @@ impl Store {
             return Ok(());
         }
         if let Some(folder) = LunFolder::unavailable_in(&fenced.folder).filter(|_| fenced.state.is_none()) {
-            return Err(overlap::state_unavailable(&name.text, &folder, record));
+            let other = OtherState { folder, record: record.into() };
+            return Err(overlap::state_unavailable(&name.text, &other, &self.opened_as, &self.location));
         }
         let state = fenced.state.as_ref().map(|(folder, _)| &**folder);
         let origin = match state {

@@ -79,12 +79,12 @@ impl LunFolder {
         match follow(&HostFiles, folder) {
             Ok(Some(lookup)) => lookup.identity.is_none().then_some(lookup.folder),
             Ok(None) => Self::was_served_writable(folder).then(|| folder.into()),
-            Err(_) => Some(folder.into()),
+            Err(_) => Some(Self::pointer_in(folder).unwrap_or_else(|| folder.into())),
         }
     }
 
     /// The directories in `location` that have registrations under another name than `device`, each with that
-    /// name. Omits state that was moved, set aside or created for a read-only LUN.
+    /// name. Omits state that was moved, set aside or created for a read-only LUN, and unwanted names.
     ///
     /// # Errors
     /// Fails if the identity stored under the device node's name is unreadable. Other unreadable identities
@@ -92,12 +92,13 @@ impl LunFolder {
     pub(crate) fn others_registered(
         location: &StateLocation,
         device: &Path,
+        is_wanted: impl Fn(&Path) -> bool,
     ) -> Result<Vec<(PathBuf, PathBuf)>, StoreError> {
         let node = device.canonicalize().map_err(StoreError::host("find", device))?;
         Self::check_readable(&location.folder_of(&node))?;
         let with_image = |folder: PathBuf| {
             let (_, identity) = Self::readable_state_in(&folder).filter(|(at, _)| *at == folder)?;
-            let image = PathBuf::from(identity.image);
+            let image = Some(PathBuf::from(identity.image)).filter(|image| is_wanted(image))?;
             let (name, _hash) = folder.file_name()?.to_str()?.rsplit_once('-')?;
             let is_active = image.ends_with(name) && !folder.join(READER).exists();
             Some((Self::registered_in(&folder).filter(|_| is_active && image != device)?, image))
