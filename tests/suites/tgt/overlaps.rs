@@ -261,9 +261,10 @@ fn unavailable_state_stays_in_the_index() {
         drop(device);
         rig.run_suggested(&format!("set {path} && mv $1 $1.away"));
         start_tgtd(&mut rig);
-        for _ in 0..2 {
-            rig.refused("-m lu -o new -t 1 -l 1 -b disk", "is missing");
-        }
+        // A read-only LUN is accepted, and deleting it prunes the index.
+        rig.ok("-m lu -o new -t 1 -l 2 -b disk --params readonly=1");
+        rig.ok("-m lu -o delete -t 1 -l 2");
+        rig.refused("-m lu -o new -t 1 -l 1 -b disk", "is missing");
         rig.kill();
         configure(&rig, "", "disk", NAAS[0]);
         assert!(refusal(&rig, &["serve", "--check", "lab.toml"]).contains("is missing"));
