@@ -91,11 +91,15 @@ impl std::fmt::Display for Outcome {
     }
 }
 
-/// Sets `LUNKEEP_RUNTIME_DIR` to empty unless the test has set it, so that test servers do not use the user's
-/// runtime directory and `ctl` does not find the user's servers.
+/// Disables the user's runtime directory and index of disks, unless the test has set their variables. Test
+/// servers then leave nothing there, and `ctl` does not find the user's servers.
 fn isolated(command: &mut Command) -> &mut Command {
-    const VARIABLE: &str = "LUNKEEP_RUNTIME_DIR";
-    if command.get_envs().any(|(name, _)| name == VARIABLE) { command } else { command.env(VARIABLE, "") }
+    for (variable, value) in [("LUNKEEP_RUNTIME_DIR", ""), ("LUNKEEP_TGTD_STATE", "/dev/null")] {
+        if command.get_envs().all(|(name, _)| name != variable) {
+            command.env(variable, value);
+        }
+    }
+    command
 }
 
 /// Runs `command` without input, for at most `limit`; then it is killed.

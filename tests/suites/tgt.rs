@@ -5,6 +5,7 @@
 mod tgt {
     mod advice;
     mod callers;
+    mod device_state;
     mod equivalence;
     mod failures;
     mod fences;

@@ -25,7 +25,7 @@ use super::ports::{KeptPorts, PortNumbers};
 use super::record::{self, hex};
 use super::reservations::{self, FileState};
 use super::revisions::Revision;
-use super::summary::{Summary, SummaryCopy};
+use super::summary::{Destination, Summary, SummaryCopy};
 use crate::device::reservation::Record;
 use crate::image::{Access, raw};
 
@@ -538,13 +538,14 @@ impl LunFolder {
     }
 
     /// Calls `write` with the summary of the reservation record, now and whenever it changes. Replaces the
-    /// previous function. `recorded` is the revision that the image has now.
+    /// previous function for `destination`. `recorded` is the revision that is stored there now.
     pub(crate) fn watch_reservations(
         &self,
+        destination: Destination,
         recorded: Option<Revision>,
         write: impl Fn(Summary) + Send + 'static,
     ) {
-        self.summary.attach(recorded, Box::new(write));
+        self.summary.attach(destination, recorded, Box::new(write));
     }
 
     /// Completes a call of that function for which a reservation command has stopped waiting. Blocks.

@@ -2,6 +2,7 @@
 //! has served an image below it since the last reboot.
 
 use std::fs;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -10,6 +11,7 @@ use sha2::{Digest, Sha256};
 
 use super::record::hex;
 use super::runtime;
+use crate::image::advice::shell;
 
 /// A directory whose file system is not mounted.
 #[derive(Debug)]
@@ -23,6 +25,11 @@ pub(crate) struct Unmounted {
 pub(crate) fn is_mount_point(folder: &Path) -> bool {
     let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
     folder.parent().is_some_and(|above| device(above) != device(folder))
+}
+
+/// The mount point of the file system that holds the absolute `path`, which need not exist.
+pub(crate) fn point_of(path: &Path) -> &Path {
+    path.ancestors().find(|it| it.exists() && is_mount_point(it)).unwrap_or(Path::new("/"))
 }
 
 /// As [`is_mount_point`], but also for a bind mount. `None` before Linux 5.8.
@@ -71,6 +78,20 @@ pub(crate) fn unmounted(image: &Path) -> Option<Unmounted> {
         counts.then(|| Unmounted { point: point.into(), source })
     };
     folders.into_iter().find_map(unmounted)
+}
+
+/// Fails if the state directory `folder`, a canonical path, is missing and below an unmounted mount point.
+pub(crate) fn refuse_new_state(folder: &Path) -> io::Result<()> {
+    let Some(Unmounted { point, source }) = unmounted(folder).filter(|_| !folder.exists()) else {
+        return Ok(());
+    };
+    Err(io::Error::other(format!(
+        "its state belongs on {}, which is not mounted ({} records that mount point). Mount it; or to start \
+         without any earlier reservations, run `mkdir -p {}`",
+        point.display(),
+        source.display(),
+        shell(&folder.to_string_lossy())
+    )))
 }
 
 /// Parses the mount points from fstab(5). Skips tmpfs and ramfs, which are empty when mounted.

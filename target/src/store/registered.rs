@@ -3,7 +3,7 @@
 //! A LUN's state is stored beside its image, and may be renamed or deleted with it. Under `tgtd` the next
 //! image with that LUN number looks like the same disk to initiators, so `tgtd` must still know that there
 //! were registrations. The marker is written before the registration, so a kill cannot leave a registration
-//! unmarked.
+//! unmarked. `serve` keeps the same marker for block devices.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,7 +18,7 @@ use super::files::HostFiles;
 use super::identity::Naa;
 use super::lun_folder::make_folder;
 use super::lun_state::{LunStateError, LunStateStore, Version};
-use super::revisions::HISTORY_LEN;
+use super::revisions::{HISTORY_LEN, Revision};
 use crate::device::reservation::Record;
 
 const HEADER_LEN: u64 = 8;
@@ -30,7 +30,6 @@ pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
 
 /// Whether `folder` holds a stale copy of the state of LUN `naa`: its reservation record has a lower sequence
 /// number than `tgtd`'s marker file for the LUN.
-#[cfg(feature = "cli")]
 pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> Result<bool, StoreError> {
     let mark = mark_of(root, naa);
     let marked = match File::open(&mark).and_then(|file| Mark::read(&file)) {
@@ -41,6 +40,18 @@ pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> Result<bool, 
         Err(LunStateError::Store(error)) => Err(error),
         loaded => Ok(loaded.is_ok_and(|(_, version)| Mark::of(version) < marked)),
     }
+}
+
+/// The revision in the marker file `mark`, without its digest.
+pub(crate) fn revision_in(mark: &Path) -> Option<Revision> {
+    let Mark { history, position } = File::open(mark).and_then(|file| Mark::read(&file)).ok()?;
+    Revision::without_digest(history.checked_mul(HISTORY_LEN)?.checked_add(position)?)
+}
+
+/// Stores `revision` in the marker file `mark`, unless a later one is there.
+pub(crate) fn store_revision(mark: &Path, revision: Revision) -> io::Result<()> {
+    let value = Mark::of(Version(revision.sequence));
+    if mark.exists() { value.store(mark) } else { value.create(mark).map_err(io::Error::other) }
 }
 
 /// A sequence number as a marker file stores it.
@@ -64,6 +75,14 @@ impl Mark {
         let mut header = [0; _];
         file.read_exact_at(&mut header, 0)?;
         Ok(Self { history: u64::from_be_bytes(header), position })
+    }
+
+    /// Like [`Self::store`], but also makes the file's name durable.
+    fn create(self, path: &Path) -> Result<(), StoreError> {
+        let folder = path.parent().unwrap_or(path);
+        make_folder(&HostFiles, folder)?;
+        let made = self.store(path).and_then(|()| File::open(folder)?.sync_all());
+        made.map_err(StoreError::host("create", path))
     }
 
     /// Stores this mark at `path`, unless a higher one is there.
@@ -99,16 +118,14 @@ impl MarkedState {
     /// Creates the marker file for the current record, whose sequence number is `version`.
     fn set(&self, version: Version) -> Result<(), StoreError> {
         let Some(mark) = &self.mark else { return Ok(()) };
-        let folder = mark.parent().unwrap_or(mark);
         // Skip the sync only if this process has already done it: a killed process may have created the
         // marker file without syncing it.
         if self.is_synced.load(Ordering::Relaxed) && mark.exists() {
             return Ok(());
         }
-        make_folder(&HostFiles, folder)?;
-        let made = Mark::of(version).store(mark).and_then(|()| File::open(folder)?.sync_all());
+        let made = Mark::of(version).create(mark);
         self.is_synced.store(made.is_ok(), Ordering::Relaxed);
-        made.map_err(StoreError::host("create", mark))
+        made
     }
 
     /// Stores `version` in the marker file. A failure is only logged, because the reservation record is
@@ -178,7 +195,6 @@ mod tests {
     use super::*;
     use crate::store::record;
     use crate::store::reservations::{FileState, Kept, file_in};
-    use crate::store::revisions::Revision;
 
     #[test]
     fn marker_never_goes_back() {

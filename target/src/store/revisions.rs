@@ -44,6 +44,11 @@ impl Revision {
         Self { sequence: now.clamp(1, SEQUENCE_MAX / HISTORY_LEN - 1) * HISTORY_LEN, digest: 0 }
     }
 
+    /// Returns `None` if `sequence` is out of range.
+    pub(super) fn without_digest(sequence: u64) -> Option<Self> {
+        (sequence < SEQUENCE_MAX).then_some(Self { sequence, digest: 0 })
+    }
+
     pub(super) const fn history(self) -> u64 {
         self.sequence / HISTORY_LEN
     }

@@ -1,5 +1,6 @@
 //! Keeps a summary of a LUN's reservation record outside its state directory.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
@@ -21,6 +22,13 @@ pub(crate) struct Summary {
     pub(crate) is_lost: bool,
 }
 
+/// Where a copy of the summary is stored. Copies are written in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Destination {
+    Image,
+    UserIndex,
+}
+
 /// Stores the summary. It may block.
 type Writer = Box<dyn Fn(Summary) + Send>;
 
@@ -29,7 +37,7 @@ pub(super) struct SummaryCopy {
     value: Mutex<Summary>,
     /// Whether a thread is waiting for the writer. It will store the newest value, so one is enough.
     is_queued: AtomicBool,
-    writer: Mutex<Option<Writer>>,
+    writers: Mutex<BTreeMap<Destination, Writer>>,
 }
 
 impl fmt::Debug for SummaryCopy {
@@ -53,12 +61,12 @@ impl SummaryCopy {
     }
 
     /// Stores the summary with `writer`, now and after each change. `recorded` is the revision stored so far.
-    pub(super) fn attach(&self, recorded: Option<Revision>, writer: Writer) {
+    pub(super) fn attach(&self, destination: Destination, recorded: Option<Revision>, writer: Writer) {
         // A lost record must not make the stored revision go back.
         if let Some(recorded) = recorded.filter(|_| self.get().is_lost) {
             lock(&self.value).revision = recorded;
         }
-        lock(&self.writer).insert(writer)(self.get());
+        lock(&self.writers).entry(destination).insert_entry(writer).get()(self.get());
     }
 
     /// Changes the summary, and waits a limited time for it to be stored.
@@ -81,9 +89,9 @@ impl SummaryCopy {
 
     /// Stores the summary now. Blocks.
     pub(super) fn write(&self) {
-        let writer = lock(&self.writer);
+        let writers = lock(&self.writers);
         self.is_queued.store(false, Ordering::SeqCst);
-        if let Some(write) = &*writer {
+        for write in writers.values() {
             write(self.get());
         }
     }
@@ -99,6 +107,7 @@ mod tests {
         let ((resume, hang), (written, values)) = (mpsc::channel(), mpsc::channel());
         resume.send(()).unwrap();
         copy.attach(
+            Destination::Image,
             None,
             Box::new(move |value| {
                 hang.recv().unwrap_or_default();

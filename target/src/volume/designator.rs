@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use super::error::PrepareError;
 use super::lun::PreparedLun;
 use super::overlap::{self, OtherState, failed, move_command};
+use super::user_index;
 use crate::device::ChosenIdentity;
 use crate::image::Access;
 use crate::settings::lun::LunSettings;
@@ -50,7 +51,7 @@ fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> 
     let marked = |folder: PathBuf| {
         let mut records = suffixes.iter().map(|suffix| folder.join(format!("{marker}{suffix}")));
         let record = records.find(|record| record.exists())?;
-        Some(OtherState { folder, record })
+        Some(OtherState::new(folder, record))
     };
     neighbours(own, image).into_iter().filter_map(marked).collect()
 }
@@ -72,20 +73,20 @@ pub(crate) fn refuse_fenced(
     if is_device && !lun.read_only {
         overlap::refuse_second_state(&image, state)?;
     }
-    let refuse = |OtherState { folder, record }, reason: &str| {
-        let first = match (lun.path.exists(), LunFolder::is_in_use(&folder)) {
+    let refuse = |other: OtherState, reason: &str| {
+        let first = match (lun.path.exists(), LunFolder::is_in_use(&other.folder)) {
             (false, _) => "create it without `naa`, stop the server and ",
             (true, true) => "stop serving the other image and ",
             (true, false) => "",
         };
-        let command = move_command(&real_name(&folder), &image, state);
+        let command = move_command(&real_name(&other.folder), &image, state);
         Err(failed(
             &lun.path,
             format!(
                 "{reason}, whose persistent reservations it lacks. If this is the same disk, {first}run \
                  `{command}`, which replaces any state that it has; if it is another disk, or to do without \
                  them, delete {}",
-                record.display()
+                other.records()
             ),
         ))
     };
@@ -115,6 +116,7 @@ pub(crate) fn record(
     if !is_tgtd {
         overlap::record(&lun.path, &lun.folder)
             .map_err(|error| failed(&lun.path, format!("cannot index its state: {error}")))?;
+        user_index::watch(&lun.folder);
     }
     let own = lun.folder.path();
     let Some(marker) = marker(identity).filter(|marker| !is_remote(&lun.path) && !own.join(marker).exists())

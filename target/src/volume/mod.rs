@@ -41,5 +41,6 @@ pub(crate) mod source;
 #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only `tgtd` indexes LUN numbers and IDs"))]
 pub(crate) mod state_index;
 mod swapped;
+pub(crate) mod user_index;
 #[cfg(feature = "cli")]
 pub(crate) mod writable;

@@ -25,7 +25,7 @@ use crate::image::{Access, Disk, DiskFormat};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{absolute, folder_of, local_state, real_name};
 use crate::settings::spec::{LunSpec, Serial};
-use crate::store::{LunFolder, StateLocation, StoreError};
+use crate::store::{LunFolder, StateLocation, StoreError, mounts};
 
 const BESIDE: &StateLocation = &StateLocation::BesideImage;
 
@@ -62,10 +62,13 @@ fn placeholders(url: &Path, state: &StateLocation) -> Result<Vec<PathBuf>, Image
 }
 
 /// Resolves the candidate paths `names` to the placeholder file of `url`. Returns the first candidate if none
-/// exists, and fails if they refer to different files.
+/// exists, and fails if they refer to different files or may be unmounted.
 fn resolve(url: &Path, names: &[PathBuf]) -> Result<PathBuf, ImageError> {
     let mut found = names.iter().filter_map(|name| Some((name, name.canonicalize().ok()?)));
-    let Some((_, file)) = found.next() else { return Ok(names[0].clone()) };
+    let Some((_, file)) = found.next() else {
+        mounts::refuse_new_state(&real_name(folder_of(&names[0]))).map_err(|error| failed(url, error))?;
+        return Ok(names[0].clone());
+    };
     let others: BTreeSet<_> =
         found.filter(|(_, other)| *other != file).map(|(name, _)| name.to_string_lossy()).collect();
     if others.is_empty() {
@@ -129,6 +132,7 @@ pub(super) fn open(
         path: file.clone(),
         source,
     })?;
+    mounts::remember(&real_name(&file));
 
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(PrepareError::Random)?;

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use super::error::PrepareError;
 use super::images::ImageError;
-use super::state_index::{Disk, Index, root};
+use super::state_index::{Disk, Holder, Index, root};
+use super::user_index;
 use crate::backend::file::bounded::Call;
 use crate::backend::file::{HostFileError, extent};
 use crate::image::advice::shell;
@@ -20,8 +21,19 @@ use crate::store::{LunFolder, LunIdentity, StateLocation};
 /// A state directory whose reservations a LUN would not enforce.
 pub(crate) struct OtherState {
     pub(crate) folder: PathBuf,
-    /// The file or directory that associates `folder` with the LUN. Deleting it lets the LUN be served.
-    pub(crate) record: PathBuf,
+    /// The files or directories that associate `folder` with the LUN. Deleting them lets the LUN be served.
+    records: Vec<PathBuf>,
+}
+
+impl OtherState {
+    pub(crate) fn new(folder: PathBuf, record: PathBuf) -> Self {
+        Self { folder, records: vec![record] }
+    }
+
+    /// The records, for an error message.
+    pub(super) fn records(&self) -> String {
+        Vec::from_iter(self.records.iter().map(|it| it.to_string_lossy())).join(" and ")
+    }
 }
 
 /// The command that gives `image` the state in the directory `from`.
@@ -82,44 +94,57 @@ fn refuse_duplicate_id(device: &Path, state: &StateLocation, other: &Path) -> io
     }
 }
 
-/// Lists the states that the indexes have for the blocks of `image`, and those of a loop device's file.
-fn candidates(image: &Path, state: &StateLocation) -> io::Result<Vec<OtherState>> {
+/// Lists the entries of all indexes for the blocks of `image`.
+fn holders(image: &Path, state: &StateLocation) -> io::Result<Vec<Holder>> {
     let configured = match state {
         StateLocation::Folder(folder) => Some(real_name(folder)).filter(|it| it.join("index").is_dir()),
         StateLocation::BesideImage => None,
     };
-    let mut found = Vec::new();
+    let mut holders = Vec::new();
     for root in root().into_iter().chain(configured).filter(|root| root.is_dir()) {
-        for holder in (Index { root: &root, name: &Disk::find(&root, image)?.extent }).holders()? {
-            let folder = match &holder.state {
-                Some((_, identity)) if is_separate_disk(image, state, identity) => continue,
-                Some((folder, _)) => folder.clone(),
-                None if holder.is_unavailable() => holder.folder,
-                None => continue,
-            };
-            found.push(OtherState { folder, record: holder.link });
+        holders.extend(Index { root: &root, name: &Disk::find(&root, image)?.extent }.holders()?);
+    }
+    holders.extend(user_index::holders(image)?);
+    holders.retain(|it| !it.state.as_ref().is_some_and(|(_, other)| is_separate_disk(image, state, other)));
+    Ok(holders)
+}
+
+/// Lists the states of `holders`, and those of a loop device's file.
+fn candidates(holders: &[Holder], image: &Path, state: &StateLocation) -> Vec<OtherState> {
+    let mut found = Vec::<OtherState>::new();
+    for holder in holders {
+        let folder = match &holder.state {
+            Some((folder, _)) => folder.clone(),
+            None if holder.is_unavailable() => holder.folder.clone(),
+            None => continue,
+        };
+        match found.iter_mut().find(|it| it.folder == folder) {
+            Some(known) if known.records.contains(&holder.link) => {}
+            Some(known) => known.records.push(holder.link.clone()),
+            None => found.push(OtherState::new(folder, holder.link.clone())),
         }
     }
     // A file whose state was moved to its loop device is not a copy of that device.
     let beside = StateLocation::BesideImage.folder_of(image);
     let owner = LunFolder::readable_state_in(&beside).map(|(_, identity)| PathBuf::from(identity.image));
     if owner.and_then(|owner| backing_file(&owner)).is_some_and(|file| file == image) {
-        found.push(OtherState { record: beside.clone(), folder: beside });
+        found.push(OtherState::new(beside.clone(), beside));
     }
     if let Some(file) = backing_file(image) {
         let named = [&StateLocation::BesideImage, state].map(|location| location.folder_of(&file));
         let folders = named.into_iter().filter(|folder| folder.is_dir()).chain(states_of(&file));
-        found.extend(folders.map(|folder| OtherState { record: folder.clone(), folder }));
+        found.extend(folders.map(|folder| OtherState::new(folder.clone(), folder)));
     }
-    Ok(found)
+    found
 }
 
 /// Finds state with registrations for the blocks of `image`, which the image's own state does not include.
 ///
 /// # Errors
-/// Fails if an index is unreadable, or a state for these blocks has no readable identity.
+/// Fails if an index is unreadable, or a state for these blocks is unavailable or outdated.
 pub(super) fn find(image: &Path, state: &StateLocation) -> io::Result<Option<OtherState>> {
-    for OtherState { folder: start, record } in candidates(image, state)? {
+    let holders = holders(image, state)?;
+    for OtherState { folder: start, records } in candidates(&holders, image, state) {
         LunFolder::check_readable(&start).map_err(io::Error::other)?;
         let unavailable = LunFolder::unavailable_in(&start);
         let Some(folder) = unavailable.clone().or_else(|| LunFolder::registered_in(&start)) else { continue };
@@ -136,11 +161,11 @@ pub(super) fn find(image: &Path, state: &StateLocation) -> io::Result<Option<Oth
             continue;
         }
         return match unavailable {
-            Some(_) => Err(state_unavailable("it", &OtherState { folder, record }, image, state)),
-            None => refuse_duplicate_id(image, state, &folder).map(|()| Some(OtherState { folder, record })),
+            Some(_) => Err(state_unavailable("it", &OtherState { folder, records }, image, state)),
+            None => refuse_duplicate_id(image, state, &folder).map(|()| Some(OtherState { folder, records })),
         };
     }
-    Ok(None)
+    user_index::check(&holders, image, state).map(|()| None)
 }
 
 /// The error for an `image` that may need the state `other`, which has no usable identity. `disk` is the
@@ -151,7 +176,7 @@ pub(crate) fn state_unavailable(
     image: &Path,
     state: &StateLocation,
 ) -> io::Error {
-    let OtherState { folder, record } = other;
+    let folder = &other.folder;
     let problem = match folder.try_exists() {
         Ok(false) => format!(
             "which is missing. Mount it or put it back; if it is elsewhere now, run `{}`",
@@ -162,7 +187,7 @@ pub(crate) fn state_unavailable(
     io::Error::other(format!(
         "{disk} may have persistent reservations in {}, {problem}; or to do without them, delete {}",
         folder.display(),
-        record.display()
+        other.records()
     ))
 }
 

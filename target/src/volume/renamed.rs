@@ -15,6 +15,8 @@ use std::path::{Path, PathBuf};
 use super::dependents::{Dependents, DependentsError};
 use super::images::ImageError;
 use super::overlap::move_command;
+#[cfg(feature = "cli")]
+use super::user_index;
 use crate::backend::file::host_file::served_as::{self, Bearer, ServedAs};
 use crate::backend::file::{HostFileError, host_children};
 use crate::image::advice::shell;
@@ -61,7 +63,8 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
         .map_or(Ok(()), |text| Err(failed(io::Error::other(text))))
 }
 
-/// Refuses to give `image` the state in `from` if that image, or the state's own, shows it to be outdated.
+/// Refuses to give `image` the state in `from` if that image, the state's own image or the user's index shows
+/// it to be outdated.
 #[cfg(feature = "cli")]
 pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
     if from.is_file() {
@@ -93,7 +96,7 @@ pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
             ));
         }
     }
-    Ok(())
+    user_index::refuse_outdated(&folder, identity.naa).map_err(|e| e.to_string())
 }
 
 fn is_outdated(folder: &Path, identity: &LunIdentity, served: &ServedAs) -> Result<bool, StoreError> {

@@ -98,7 +98,7 @@ impl Index<'_> {
         self.root.join("index").join(&self.name.key)
     }
 
-    fn link(&self, stem: &str) -> PathBuf {
+    pub(super) fn link(&self, stem: &str) -> PathBuf {
         self.folder().join(format!("{stem}-{:x}-{:x}", self.name.bytes.start, self.name.bytes.end))
     }
 
@@ -119,7 +119,10 @@ impl Index<'_> {
         let (start, end) = (number()?, number()?);
         let folder =
             link.read_link().ok().filter(|_| start < self.name.bytes.end && self.name.bytes.start < end)?;
-        let folder = folder.strip_prefix(TO_ROOT).map(|inside| self.root.join(inside)).unwrap_or(folder);
+        let folder = match folder.strip_prefix(TO_ROOT) {
+            Ok(inside) => self.root.join(inside),
+            Err(_) => folder.components().collect(),
+        };
         let state_in =
             |folder: &Path| LunFolder::readable_state_in(folder).filter(|(_, found)| found.naa == naa);
         let state = state_in(&folder).or_else(|| state_in(&retired_name(&folder, naa)));
@@ -184,6 +187,7 @@ pub(crate) fn set_link(root: &Path, link: &Path, to: &Path) -> io::Result<()> {
     let folder = link.parent().unwrap_or(link);
     let random = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
     let new = root.join(format!("new-{random:x}"));
+    make_folder(&HostFiles, root).map_err(io::Error::other)?;
     symlink(to, &new).map_err(|error| within(link, &error))?;
     let place = || {
         make_folder(&HostFiles, folder).map_err(io::Error::other)?;

@@ -34,7 +34,7 @@ fn restored_state_on_a_loop_device_does_not_lift_the_fence_of_its_file() {
         let command = advice(&rig, &add).command;
         rig.run_suggested(&command.replace(file, "restored/a.vhdx"));
         assert_eq!(advice(&rig, &add).command, command);
-        rig.run_suggested("rm -r state/luns/device-*");
+        rig.run_suggested("rm -r state/luns/device-* state/registered");
         rig.run_suggested(&command);
         rig.ok(&add);
         assert!(is_fenced(&rig));
@@ -71,7 +71,7 @@ fn fence_of_a_detached_loop_device_is_found_in_a_moved_state_directory() {
     configure(&rig, STATES[1], &device.0, NAAS[1]);
     serving(&mut rig, reserve);
     drop(device);
-    rig.run_suggested("mv lab.state state");
+    rig.run_suggested("rm -r state && mv lab.state state");
     start_tgtd(&mut rig);
     let add = "-m lu -o new -t 1 -l 1 -b disk";
     rig.run_suggested(&advice(&rig, add).command);

@@ -219,7 +219,7 @@ impl Store {
             return Ok(());
         }
         if let Some(folder) = LunFolder::unavailable_in(&fenced.folder).filter(|_| fenced.state.is_none()) {
-            let other = OtherState { folder, record: record.into() };
+            let other = OtherState::new(folder, record.into());
             return Err(overlap::state_unavailable(&name.text, &other, &self.opened_as, &self.location));
         }
         let state = fenced.state.as_ref().map(|(folder, _)| &**folder);

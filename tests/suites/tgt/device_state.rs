@@ -1,0 +1,166 @@
+//! A disk that cannot point to its state must keep its fence when `--state` changes, is unmounted or is
+//! restored.
+
+use std::fs;
+
+use lunkeep_tests::mount::Mount;
+use lunkeep_tests::process::{TIMEOUT, run};
+use lunkeep_tests::programs;
+use lunkeep_tests::report::skip;
+
+use super::front_end::{Loop, advice, is_fenced, node, reserve};
+use super::rig::Rig;
+use super::switching::{
+    NAAS, STATES, assert_needs_state_move, configure, refusal, replace_lost, serving, start_tgtd,
+};
+
+/// Configures a loop device on the file `disk`.
+fn configured(state: &str) -> Option<(Rig, Loop)> {
+    let rig = Rig::new();
+    let Some(device) = Loop::attach(&rig.disk("disk")) else {
+        skip("", "cannot attach loop devices");
+        return None;
+    };
+    configure(&rig, state, &device.0, NAAS[0]);
+    Some((rig, device))
+}
+
+/// Returns the file that the error advises to delete.
+#[track_caller]
+fn assert_refused(rig: &Rig, reason: &str) -> String {
+    let [_, error] = ["--check", "--json"].map(|flag| {
+        let error = refusal(rig, &["serve", flag, "lab.toml"]);
+        assert!(error.contains(reason), "{error}");
+        error
+    });
+    error.split_whitespace().last().unwrap().into()
+}
+
+fn clear(rig: &Rig) {
+    let mut keys = [0; 24];
+    keys[7] = 0xa;
+    assert_eq!(node(rig, "a").command_out(1, &[0x5f, 3, 0, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
+}
+
+#[test]
+fn fence_is_found_from_another_state_directory() {
+    for as_file in [false, true] {
+        let Some((mut rig, device)) = configured(STATES[1]) else { return };
+        serving(&mut rig, reserve);
+        let (state, path) = if as_file { ("", "disk") } else { ("state = 'other'", &*device.0) };
+        configure(&rig, state, path, NAAS[1]);
+        assert_needs_state_move(&mut rig);
+    }
+}
+
+#[test]
+fn state_that_was_moved_to_a_device_is_found_before_its_first_start() {
+    let Some((mut rig, device)) = configured("") else { return };
+    rig.disk("old");
+    configure(&rig, "", "old", NAAS[1]);
+    serving(&mut rig, reserve);
+    rig.run_suggested(&format!("lunkeep-target image state move old.lunkeep {} --state other", device.0));
+    configure(&rig, STATES[1], &device.0, NAAS[0]);
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
+fn tgtd_finds_a_fence_made_by_serve() {
+    let Some((mut rig, device)) = configured(STATES[1]) else { return };
+    serving(&mut rig, reserve);
+    start_tgtd(&mut rig);
+    let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
+    rig.run_suggested(&advice(&rig, &add).command);
+    rig.ok(&add);
+    assert!(is_fenced(&rig));
+}
+
+#[test]
+fn older_copy_of_the_state_is_refused() {
+    // `state` is also the directory of `tgtd`.
+    let Some((mut rig, device)) = configured("state = 'state'") else { return };
+    serving(&mut rig, |_| ());
+    rig.run_suggested("cp -a state/luns saved");
+    serving(&mut rig, reserve);
+    rig.run_suggested("rm -r state/luns && mv saved state/luns");
+    start_tgtd(&mut rig);
+    rig.refused(&format!("-m lu -o new -t 1 -l 1 -b {}", device.0), "older copy");
+    rig.kill();
+    assert_refused(&rig, "older copy");
+    rig.run_suggested("lunkeep-target image state move state/luns/* disk 2>&1 | grep 'older copy'");
+    configure(&rig, STATES[1], &device.0, NAAS[0]);
+    fs::remove_file(assert_refused(&rig, "older copy")).unwrap();
+    assert!(!serving(&mut rig, is_fenced));
+}
+
+#[test]
+fn replacement_of_a_lost_record_is_not_outdated() {
+    let Some((mut rig, _device)) = configured(STATES[1]) else { return };
+    serving(&mut rig, |rig| [reserve, clear, reserve].map(|step| step(rig)));
+    rig.run_suggested("cd lab.state/luns/* && rm revisions && echo > reservations.json");
+    serving(&mut rig, |rig| replace_lost(rig, "a"));
+    assert!(serving(&mut rig, is_fenced));
+}
+
+#[test]
+fn unmounted_state_is_refused() {
+    let Some((mut rig, _device)) = configured("state = 'tmpfs/state'") else { return };
+    let Some(mount) = Mount::tmpfs(&rig.folder, "8M") else { return };
+    serving(&mut rig, reserve);
+    drop(mount);
+    fs::remove_file(assert_refused(&rig, "is not mounted")).unwrap();
+    assert!(!serving(&mut rig, is_fenced));
+
+    serving(&mut rig, reserve);
+    let script = "mount -t tmpfs none tmpfs && exec \"$0\" serve lab.toml";
+    let hidden =
+        run(rig.command("unshare").args(["--mount", "sh", "-c", script, programs!().target]), TIMEOUT);
+    assert!(hidden.code() == Some(1) && hidden.stderr.contains("hides"), "{hidden}");
+    assert!(serving(&mut rig, is_fenced));
+}
+
+#[test]
+fn state_is_not_created_below_an_unmounted_fstab_entry() {
+    let Some((rig, device)) = configured("") else { return };
+    rig.run_suggested(r#"mkdir volume && echo "LABEL=a $(pwd -P)/volume ext4 nofail 0 2" > fstab"#);
+    let _server = std::os::unix::net::UnixListener::bind(rig.folder.file("nbd")).unwrap();
+    for disk in [&format!("{},format=raw", device.0), "nbd+unix:///?socket=nbd"] {
+        let mut check = rig.command(programs!().target);
+        check.args([
+            "serve",
+            "--check",
+            "--listen",
+            "127.0.0.1:0",
+            "--state",
+            "volume/state",
+            "--disk",
+            disk,
+        ]);
+        let error = run(check.env("LIBMOUNT_FSTAB", "fstab"), TIMEOUT).expect_failure();
+        rig.run_suggested(error.split('`').find(|part| part.starts_with("mkdir")).expect(&error));
+        run(&mut check, TIMEOUT).expect_success();
+    }
+}
+
+#[test]
+fn deleted_or_cleared_state_leaves_no_entry() {
+    let Some((mut rig, _device)) = configured(STATES[1]) else { return };
+    let entries = |rig: &Rig| {
+        ["state/serve/index", "state/registered"].map(|it| rig.folder.file(it).read_dir().unwrap().count())
+    };
+    serving(&mut rig, reserve);
+    assert_eq!(entries(&rig), [1, 1]);
+    rig.run_suggested("rm -r lab.state");
+    assert!(!serving(&mut rig, is_fenced));
+    assert_eq!(entries(&rig), [0, 0]);
+    serving(&mut rig, |rig| [reserve, clear].map(|step| step(rig)));
+    assert_eq!(entries(&rig), [0, 0]);
+}
+
+#[test]
+fn fencing_works_without_a_writable_index() {
+    let Some((mut rig, _device)) = configured(STATES[1]) else { return };
+    rig.folder.write("state", "not a directory");
+    serving(&mut rig, reserve);
+    assert!(serving(&mut rig, is_fenced));
+}
