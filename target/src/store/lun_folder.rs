@@ -25,7 +25,7 @@ use super::ports::{KeptPorts, PortNumbers};
 use super::record::{self, hex};
 use super::reservations::{self, FileState};
 use super::revisions::Revision;
-use super::summary::{Destination, Summary, SummaryCopy};
+use super::summary::{Summary, SummaryCopy};
 use crate::device::reservation::Record;
 use crate::image::{Access, raw};
 
@@ -538,19 +538,28 @@ impl LunFolder {
     }
 
     /// Calls `write` with the summary of the reservation record, now and whenever it changes. Replaces the
-    /// previous function for `destination`. `recorded` is the revision that is stored there now.
+    /// previous function. `recorded` is the revision that the image has now.
     pub(crate) fn watch_reservations(
         &self,
-        destination: Destination,
         recorded: Option<Revision>,
         write: impl Fn(Summary) + Send + 'static,
     ) {
-        self.summary.attach(destination, recorded, Box::new(write));
+        self.summary.attach(recorded, Box::new(write));
     }
 
-    /// Completes a call of that function for which a reservation command has stopped waiting. Blocks.
+    /// Like [`Self::watch_reservations`], for the user's index of disks. `write` is never awaited for long, and
+    /// only the first call has an effect.
+    pub(crate) fn index_reservations(
+        &self,
+        recorded: Option<Revision>,
+        write: impl Fn(Summary) + Send + 'static,
+    ) {
+        self.summary.attach_index(recorded, Box::new(write));
+    }
+
+    /// Completes the calls of those functions for which a reservation command has stopped waiting. Blocks.
     pub(crate) fn flush_summary(&self) {
-        self.summary.write();
+        self.summary.flush();
     }
 
     /// The store for the LUN's saved mode pages and other parameters.

@@ -6,7 +6,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statvfs, statx};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::record::hex;
@@ -27,9 +28,21 @@ pub(crate) fn is_mount_point(folder: &Path) -> bool {
     folder.parent().is_some_and(|above| device(above) != device(folder))
 }
 
-/// The mount point of the file system that holds the absolute `path`, which need not exist.
-pub(crate) fn point_of(path: &Path) -> &Path {
-    path.ancestors().find(|it| it.exists() && is_mount_point(it)).unwrap_or(Path::new("/"))
+/// A mounted file system.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Mount {
+    pub(crate) point: PathBuf,
+    /// `f_fsid` of statfs(2). Some file systems report 0, or a device number that can change at a reboot.
+    id: u64,
+}
+
+impl Mount {
+    /// The mount that holds the absolute `path`, which need not exist.
+    pub(crate) fn of(path: &Path) -> Self {
+        let point = path.ancestors().find(|it| it.exists() && is_mount_point(it)).unwrap_or(Path::new("/"));
+        Self { point: point.into(), id: statvfs(point).map_or(0, |it| it.f_fsid) }
+    }
 }
 
 /// As [`is_mount_point`], but also for a bind mount. `None` before Linux 5.8.

@@ -1,8 +1,7 @@
 //! Keeps a summary of a LUN's reservation record outside its state directory.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::time::Duration;
 use std::{fmt, thread};
 
@@ -12,6 +11,8 @@ use super::revisions::Revision;
 const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for other changes, which include a claim's defence against a challenger.
 const TIMEOUT: Duration = Duration::from_millis(100);
+/// How long opening or closing a LUN waits for the user's index.
+const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
@@ -22,22 +23,22 @@ pub(crate) struct Summary {
     pub(crate) is_lost: bool,
 }
 
-/// Where a copy of the summary is stored. Copies are written in this order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Destination {
-    Image,
-    UserIndex,
-}
-
 /// Stores the summary. It may block.
 type Writer = Box<dyn Fn(Summary) + Send>;
 
 #[derive(Default)]
 pub(super) struct SummaryCopy {
     value: Mutex<Summary>,
+    image: Arc<Destination>,
+    index: OnceLock<Arc<Destination>>,
+}
+
+/// A place that stores the summary. Each has its own queue, so that one that hangs does not delay the other.
+#[derive(Default)]
+struct Destination {
     /// Whether a thread is waiting for the writer. It will store the newest value, so one is enough.
     is_queued: AtomicBool,
-    writers: Mutex<BTreeMap<Destination, Writer>>,
+    writer: Mutex<Option<Writer>>,
 }
 
 impl fmt::Debug for SummaryCopy {
@@ -60,38 +61,77 @@ impl SummaryCopy {
         *lock(&self.value)
     }
 
-    /// Stores the summary with `writer`, now and after each change. `recorded` is the revision stored so far.
-    pub(super) fn attach(&self, destination: Destination, recorded: Option<Revision>, writer: Writer) {
-        // A lost record must not make the stored revision go back.
+    /// A lost record must not make the `recorded` revision go back.
+    fn continue_from(&self, recorded: Option<Revision>) {
         if let Some(recorded) = recorded.filter(|_| self.get().is_lost) {
             lock(&self.value).revision = recorded;
         }
-        lock(&self.writers).entry(destination).insert_entry(writer).get()(self.get());
+    }
+
+    /// Stores the summary in the image with `writer`, now and after each change. `recorded` is the revision
+    /// stored so far.
+    pub(super) fn attach(&self, recorded: Option<Revision>, writer: Writer) {
+        self.continue_from(recorded);
+        lock(&self.image.writer).insert(writer)(self.get());
+    }
+
+    /// The same for the user's index. Does nothing if that has a writer already.
+    pub(super) fn attach_index(self: &Arc<Self>, recorded: Option<Revision>, writer: Writer) {
+        if self.index.set(Arc::new(Destination { writer: Some(writer).into(), ..Default::default() })).is_ok()
+        {
+            self.continue_from(recorded);
+            self.flush_index();
+        }
     }
 
     /// Changes the summary, and waits a limited time for it to be stored.
     pub(super) fn set(self: &Arc<Self>, value: Summary) {
         let old = std::mem::replace(&mut *lock(&self.value), value);
-        if old == value || self.is_queued.swap(true, Ordering::SeqCst) {
+        if old == value {
             return;
         }
-        let (copy, (running, finished)) = (Arc::clone(self), mpsc::channel::<()>());
-        let write = move || {
-            copy.write();
-            drop(running);
-        };
         let timeout = if value.has_registrations && !old.has_registrations { FIRST_TIMEOUT } else { TIMEOUT };
-        match thread::Builder::new().name("image-attribute".into()).spawn(write) {
-            Ok(_) => drop(finished.recv_timeout(timeout)),
-            Err(_) => self.write(),
+        let all = [&self.image].into_iter().chain(self.index.get());
+        self.write_within(timeout, all.filter(|it| !it.is_queued.swap(true, Ordering::SeqCst)));
+    }
+
+    /// Stores the summary now. Blocks while the image does.
+    pub(super) fn flush(self: &Arc<Self>) {
+        self.write(&self.image);
+        self.flush_index();
+    }
+
+    fn flush_index(self: &Arc<Self>) {
+        if !self.write_within(INDEX_TIMEOUT, self.index.get()) {
+            tracing::warn!("the index of disks (LUNKEEP_TGTD_STATE) does not respond, and may lack a fence");
         }
     }
 
-    /// Stores the summary now. Blocks.
-    pub(super) fn write(&self) {
-        let writers = lock(&self.writers);
-        self.is_queued.store(false, Ordering::SeqCst);
-        for write in writers.values() {
+    /// Writes to each destination in its own thread. Returns whether all have finished in time.
+    fn write_within<'a>(
+        self: &Arc<Self>,
+        timeout: Duration,
+        destinations: impl IntoIterator<Item = &'a Arc<Destination>>,
+    ) -> bool {
+        let (running, finished) = mpsc::channel::<()>();
+        for destination in destinations {
+            let (copy, own, running) = (Arc::clone(self), Arc::clone(destination), running.clone());
+            let write = move || {
+                copy.write(&own);
+                drop(running);
+            };
+            if thread::Builder::new().name("summary-copy".into()).spawn(write).is_err() {
+                self.write(destination);
+            }
+        }
+        drop(running);
+        finished.recv_timeout(timeout) != Err(mpsc::RecvTimeoutError::Timeout)
+    }
+
+    fn write(&self, destination: &Destination) {
+        let writer = lock(&destination.writer);
+        destination.is_queued.store(false, Ordering::SeqCst);
+        if let Some(write) = &*writer {
             write(self.get());
         }
     }
@@ -107,7 +147,6 @@ mod tests {
         let ((resume, hang), (written, values)) = (mpsc::channel(), mpsc::channel());
         resume.send(()).unwrap();
         copy.attach(
-            Destination::Image,
             None,
             Box::new(move |value| {
                 hang.recv().unwrap_or_default();

@@ -96,6 +96,10 @@ pub(crate) fn refuse_fenced(
     {
         return refuse(other, "its blocks were served with other state");
     }
+    // A read-only LUN is refused too, since its new state would let a writable one pass.
+    if lun.path.exists() {
+        user_index::refuse_unmounted(&image, state).map_err(|it| failed(&lun.path, it.to_string()))?;
+    }
     let is_same_lun = |folder: &Path| {
         let own = LunFolder::peek(state, &lun.path, Access::ReadOnly).ok().flatten();
         LunFolder::readable_state_in(folder).zip(own).is_some_and(|((_, other), own)| other.naa == own.naa)

@@ -25,7 +25,6 @@ use crate::settings::lun::LunSettings;
 use crate::settings::paths::absolute;
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
-use crate::store::summary::Destination;
 use crate::store::{LunFolder, Naa, PortNumbers};
 
 /// Targets with open disks.
@@ -227,8 +226,7 @@ impl PreparedLun {
             recorded = Some((served.revision, served.has_registrations));
         }
         let (naa, path, file) = (self.naa, self.path.clone(), Arc::downgrade(file));
-        let last = served_as::last_revision(&path, naa);
-        self.folder.watch_reservations(Destination::Image, last, move |summary| {
+        self.folder.watch_reservations(served_as::last_revision(&path, naa), move |summary| {
             if recorded != Some((summary.revision, summary.has_registrations))
                 && let Some(file) = file.upgrade()
             {

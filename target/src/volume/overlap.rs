@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::PrepareError;
 use super::images::ImageError;
-use super::state_index::{Disk, Holder, Index, root};
+use super::state_index::{Disk, Holder, Index, is_device_link, root};
 use super::user_index;
 use crate::backend::file::bounded::Call;
 use crate::backend::file::{HostFileError, extent};
@@ -67,14 +67,19 @@ fn backing_file(path: &Path) -> Option<PathBuf> {
     device_number(path).and_then(|_| extent::identify(path)?.file)
 }
 
+/// Whether `device` has the same ID as another present disk, which was served as `name`.
+fn has_duplicate_id(device: &Path, name: &Path) -> bool {
+    !is_device_link(name) && extent::have_duplicate_id(device, name)
+}
+
 /// Whether `device` only shares its ID with the disk of the LUN `other`. Both disks must be present, and
 /// have their own state directories: a new device may well be a second path.
-fn is_separate_disk(device: &Path, state: &StateLocation, other: &LunIdentity) -> bool {
+fn is_separate_disk(device: &Path, state: &StateLocation, other: &Holder) -> bool {
     let has_own_state = |own: Option<LunIdentity>| match own {
         Some(own) => own.naa != other.naa && !LunFolder::is_new(state, device),
         None => state.folder_of(device).is_dir(),
     };
-    extent::have_duplicate_id(device, other.image.as_ref())
+    user_index::image_of(other).is_some_and(|disk| has_duplicate_id(device, &disk))
         && LunFolder::peek(state, device, Access::ReadWrite).is_ok_and(has_own_state)
 }
 
@@ -83,13 +88,18 @@ fn is_separate_disk(device: &Path, state: &StateLocation, other: &LunIdentity) -
 fn refuse_duplicate_id(device: &Path, state: &StateLocation, other: &Path) -> io::Result<()> {
     let own = state.folder_of(device);
     let disk = LunFolder::readable_state_in(other).map(|(_, identity)| identity.image);
-    match disk.filter(|disk| !own.exists() && extent::have_duplicate_id(device, disk.as_ref())) {
+    let quoted = shell(&real_name(&own).to_string_lossy());
+    let first = if own.exists() {
+        format!("delete {quoted}, the state of a read-only LUN, and ")
+    } else {
+        String::new()
+    };
+    match disk.filter(|disk| has_duplicate_id(device, disk.as_ref()) && LunFolder::is_new(state, device)) {
         None => Ok(()),
         Some(disk) => Err(io::Error::other(format!(
             "it has the same WWID as {disk}, which has persistent reservations. If this is the same disk, \
-             run `{}`; if it is another disk, run `mkdir -p {}`",
-            move_command(&real_name(other), device, state),
-            shell(&real_name(&own).to_string_lossy())
+             run `{}`; if it is another disk, {first}run `mkdir -p {quoted}`",
+            move_command(&real_name(other), device, state)
         ))),
     }
 }
@@ -105,7 +115,10 @@ fn holders(image: &Path, state: &StateLocation) -> io::Result<Vec<Holder>> {
         holders.extend(Index { root: &root, name: &Disk::find(&root, image)?.extent }.holders()?);
     }
     holders.extend(user_index::holders(image)?);
-    holders.retain(|it| !it.state.as_ref().is_some_and(|(_, other)| is_separate_disk(image, state, other)));
+    holders.retain(|it| !is_separate_disk(image, state, it));
+    // The advice must name the device's own state, not that of a disk with the same ID.
+    holders
+        .sort_by_cached_key(|it| user_index::image_of(it).is_some_and(|disk| has_duplicate_id(image, &disk)));
     Ok(holders)
 }
 

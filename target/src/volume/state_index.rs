@@ -48,6 +48,11 @@ impl Name {
         Self { key, text: format!("LUN {number} of {target}"), bytes: 0..u64::MAX }
     }
 
+    /// The key for whichever file has the canonical `path`.
+    pub(super) fn of_path(path: &Path) -> Self {
+        Self { key: key_of(&format!("path {}", path.display())), text: "it".into(), bytes: 0..u64::MAX }
+    }
+
     /// Builds the index key for a `scsi_id`. `naa` is the designator that initiators derive from the
     /// `scsi_id`.
     pub(crate) fn of_id(scsi_id: &str, naa: &str) -> Self {
@@ -119,10 +124,7 @@ impl Index<'_> {
         let (start, end) = (number()?, number()?);
         let folder =
             link.read_link().ok().filter(|_| start < self.name.bytes.end && self.name.bytes.start < end)?;
-        let folder = match folder.strip_prefix(TO_ROOT) {
-            Ok(inside) => self.root.join(inside),
-            Err(_) => folder.components().collect(),
-        };
+        let folder = folder.strip_prefix(TO_ROOT).map(|inside| self.root.join(inside)).unwrap_or(folder);
         let state_in =
             |folder: &Path| LunFolder::readable_state_in(folder).filter(|(_, found)| found.naa == naa);
         let state = state_in(&folder).or_else(|| state_in(&retired_name(&folder, naa)));
@@ -248,6 +250,12 @@ fn key_by_name(root: &Path, path: &Path, node: u64) -> String {
     let mut known = names.read_dir().into_iter().flatten().flatten();
     let alias = known.find(|name| name.path().metadata().is_ok_and(|found| found.rdev() == node));
     alias.and_then(|name| name.file_name().into_string().ok()).unwrap_or(own)
+}
+
+/// Whether `path` is `tgtd`'s link for a device ID, which leads to whichever device last had that ID.
+pub(super) fn is_device_link(path: &Path) -> bool {
+    let has_prefix = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DISK_PREFIX));
+    has_prefix && path.parent().is_some_and(|folder| folder.ends_with("devices"))
 }
 
 fn key_of(identity: &str) -> String {

@@ -2,91 +2,139 @@
 //! a directory that is not writable. Otherwise another `--state`, an unmounted one or an older copy would let
 //! fenced initiators write.
 //!
-//! The record is an [index](super::state_index) in `serve/` of the user's `tgtd` state directory, and the
-//! [marker](crate::store::registered) that `tgtd` uses too. Both exist only while the LUN has registrations.
-//! Each link has the form `MOUNT-POINT/./REST`, which distinguishes unmounted state from deleted state.
+//! While such a LUN has registrations, the user's `tgtd` state directory holds:
+//!
+//! * an entry in the [index](super::state_index) `serve/index/`;
+//! * `serve/luns/NAA.json`, which distinguishes unmounted state from deleted state;
+//! * the [marker](crate::store::registered) that `tgtd` uses too.
 
 use std::fs;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
+
+use serde::{Deserialize, Serialize};
 
 use super::state_index::{self, Disk, Holder, Index, Name, set_link};
 use crate::image::Access;
-use crate::settings::paths::{is_remote, real_name};
+use crate::settings::paths::{folder_of, is_remote, real_name};
+use crate::store::files::HostFiles;
+use crate::store::lun_folder::make_folder;
+use crate::store::mounts::{self, Mount};
+use crate::store::record::{self, Record};
 use crate::store::registered::{self, mark_of};
-use crate::store::summary::{Destination, Summary};
-use crate::store::{LunFolder, Naa, StateLocation, mounts};
+use crate::store::summary::Summary;
+use crate::store::{LunFolder, Naa, StateLocation, StoreError};
 
-/// The part of the index that covers one disk's blocks.
-struct Entries {
-    /// The user's `tgtd` state directory.
-    root: PathBuf,
-    index_root: PathBuf,
-    extent: Name,
+const SERVE: &str = "serve";
+
+/// Where a LUN's disk and state were when it was last served.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Location {
+    image: PathBuf,
+    folder: PathBuf,
+    mount: Mount,
 }
 
-impl Entries {
-    fn find(root: PathBuf, image: &Path) -> io::Result<Self> {
-        let index_root = root.join("serve");
-        Ok(Self { extent: Disk::find(&index_root, image)?.extent, root, index_root })
+impl Record for Location {
+    const KIND: &'static str = "state location";
+    const VERSION: u32 = 1;
+}
+
+impl Location {
+    fn path(root: &Path, naa: Naa) -> PathBuf {
+        root.join(SERVE).join(format!("luns/{naa}.json"))
     }
 
-    fn index(&self) -> Index<'_> {
-        Index { root: &self.index_root, name: &self.extent }
+    /// Returns `None` if `holder` is an entry of another index.
+    fn of(holder: &Holder) -> io::Result<Option<Self>> {
+        let root = state_index::root().filter(|root| holder.link.starts_with(root.join(SERVE)));
+        let load = |root: PathBuf| record::load(&HostFiles, &Self::path(&root, holder.naa));
+        root.map_or(Ok(None), load).map_err(io::Error::other)
     }
 
-    /// Adds or removes the LUN `naa`. `target` is the content of its link.
-    fn update(&self, naa: Naa, target: &Path, summary: Summary) -> io::Result<()> {
-        let (link, mark) = (self.index().link(&naa.to_string()), mark_of(&self.root, naa));
+    fn save(&self, path: &Path) -> Result<(), StoreError> {
+        if record::load(&HostFiles, path).is_ok_and(|stored| stored.as_ref() == Some(self)) {
+            return Ok(());
+        }
+        make_folder(&HostFiles, folder_of(path))?;
+        record::save(&HostFiles, path, self)
+    }
+
+    /// Describes what has put the state's path on another file system, if anything has.
+    fn changed_mount(&self) -> Option<String> {
+        let now = Some(Mount::of(&self.folder)).filter(|now| *now != self.mount)?;
+        Some(if now.point.starts_with(&self.mount.point) {
+            format!("another file system is now mounted at {}. Restore the mounts", now.point.display())
+        } else {
+            format!("{} is not mounted. Mount it", self.mount.point.display())
+        })
+    }
+}
+
+/// The records of one open LUN.
+struct Entry {
+    root: PathBuf,
+    name: Name,
+    naa: Naa,
+    location: Location,
+}
+
+impl Entry {
+    fn new(lun: &LunFolder) -> io::Result<Self> {
+        let root = state_index::root().ok_or_else(|| io::Error::other("there is no home directory"))?;
+        let (image, folder) = (PathBuf::from(&lun.identity().image), real_name(lun.path()));
+        // A file that replaces the image continues the LUN. A renamed image is recognised by its attribute.
+        let name = if image.is_file() {
+            Name::of_path(&image)
+        } else {
+            Disk::find(&root.join(SERVE), &image)?.extent
+        };
+        let location = Location { image, mount: Mount::of(&folder), folder };
+        Ok(Self { root, name, naa: lun.identity().naa, location })
+    }
+
+    fn update(&self, summary: Summary) -> io::Result<()> {
+        let Self { root, name, naa, location } = self;
+        let index = Index { root: &root.join(SERVE), name };
+        let link = index.link(&naa.to_string());
         if summary.has_registrations {
-            let marked = registered::store_revision(&mark, summary.revision);
-            return set_link(&self.index_root, &link, target).and(marked);
+            let marked = registered::store_revision(&mark_of(root, *naa), summary.revision);
+            let saved = location.save(&Location::path(root, *naa)).map_err(io::Error::other);
+            return set_link(index.root, &link, &location.folder).and(marked).and(saved);
         }
         // Later registrations do not concern storage that the LUN has left.
-        let mut former = self.index().other_extents(naa);
-        former.retain(|link| link.read_link().is_ok_and(|to| to == target));
-        former.iter().chain([&link]).for_each(|link| remove(link));
-        drop(fs::remove_file(mark));
+        let mut former = index.other_extents(*naa);
+        former.retain(|link| link.read_link().is_ok_and(|to| to == location.folder));
+        former.iter().chain([&link]).for_each(|link| self.remove(*naa, link));
         Ok(())
     }
 
-    /// Removes the LUNs other than `own` whose state was deleted.
-    fn remove_deleted(&self, image: &Path, own: Naa) {
-        let is_deleted =
-            |it: &Holder| it.state.is_none() && !it.is_unavailable() && changed_mount(it).is_none();
-        for holder in self.index().holders().iter().flatten().filter(|it| it.naa != own && is_deleted(it)) {
+    /// Removes the disk's other LUNs whose state was deleted.
+    fn remove_deleted(&self) {
+        let is_deleted = |holder: &Holder| {
+            holder.state.is_none()
+                && !holder.is_unavailable()
+                && Location::of(holder).is_ok_and(|it| it.is_none_or(|it| it.changed_mount().is_none()))
+        };
+        let image = &self.location.image;
+        for holder in holders(image).iter().flatten().filter(|it| it.naa != self.naa && is_deleted(it)) {
             tracing::warn!(
                 image = %image.display(),
                 "its state in {} is gone, so serving it discards its reservations", holder.folder.display()
             );
-            remove(&holder.link);
-            drop(fs::remove_file(mark_of(&self.root, holder.naa)));
+            self.remove(holder.naa, &holder.link);
         }
     }
-}
 
-/// Errors are ignored, since a leftover link can only cause a refusal, which names it.
-fn remove(link: &Path) {
-    drop(fs::remove_file(link));
-    drop(link.parent().map(fs::remove_dir));
-}
-
-fn link_target(folder: &Path) -> PathBuf {
-    let point = mounts::point_of(folder);
-    point.join(".").join(folder.strip_prefix(point).unwrap_or(folder))
-}
-
-/// Describes the mount or unmount that has put the holder's directory on another file system, if any.
-fn changed_mount(holder: &Holder) -> Option<String> {
-    let target = holder.link.read_link().ok()?;
-    let text = target.as_os_str().as_bytes();
-    let end = text.windows(3).position(|part| part == b"/./")?;
-    let then = Path::new(std::ffi::OsStr::from_bytes(&text[..end.max(1)]));
-    match mounts::point_of(&holder.folder) {
-        now if now == then => None,
-        now if now.starts_with(then) => Some(format!("the mount at {} hides. Unmount it", now.display())),
-        _ => Some(format!("is missing because {} is not mounted. Mount it", then.display())),
+    /// Errors are ignored, since a leftover file can only cause a refusal, which names it.
+    fn remove(&self, naa: Naa, link: &Path) {
+        let paths = [link, folder_of(link), &Location::path(&self.root, naa), &mark_of(&self.root, naa)];
+        // Even removing a missing file blocks on a frozen file system.
+        for path in paths.into_iter().filter(|path| path.symlink_metadata().is_ok()) {
+            drop(fs::remove_file(path).or_else(|_| fs::remove_dir(path)));
+        }
     }
 }
 
@@ -95,16 +143,33 @@ fn lacks_pointer(image: &Path) -> bool {
     !is_remote(image) && (!image.is_file() || StateLocation::BesideImage.check(image).is_err())
 }
 
-/// Lists the LUNs that had registrations for the blocks of `image` when `serve` last served them.
+/// Lists the LUNs that had registrations for `image` or its blocks when `serve` last served them.
 pub(super) fn holders(image: &Path) -> io::Result<Vec<Holder>> {
-    let root = state_index::root().filter(|root| root.join("serve").is_dir());
-    root.map_or(Ok(Vec::new()), |root| Entries::find(root, image)?.index().holders())
+    let Some(root) = state_index::root().map(|root| root.join(SERVE)).filter(|root| root.is_dir()) else {
+        return Ok(Vec::new());
+    };
+    let disk = Disk::find(&root, image)?;
+    let mut found = Index { root: &root, name: &disk.extent }.holders()?;
+    if let Some(file) = &disk.file {
+        found.extend(Index { root: &root, name: &Name::of_path(file) }.holders()?);
+    }
+    Ok(found)
+}
+
+/// The path under which the disk of `holder` was last served.
+pub(super) fn image_of(holder: &Holder) -> Option<PathBuf> {
+    match &holder.state {
+        Some((_, identity)) => Some(identity.image.clone().into()),
+        None => Some(Location::of(holder).ok()??.image),
+    }
 }
 
 /// Fails if the current state for the blocks of `image` is unmounted, or was replaced by an older copy.
 /// `holders` are the index entries for those blocks.
 pub(super) fn check(holders: &[Holder], image: &Path, state: &StateLocation) -> io::Result<()> {
-    if holders.is_empty() && !lacks_pointer(image) {
+    // A file records its last revision itself.
+    let is_file = image.is_file();
+    if is_file && holders.is_empty() {
         return Ok(());
     }
     // An error in the image's own state is reported when it is opened.
@@ -112,21 +177,29 @@ pub(super) fn check(holders: &[Holder], image: &Path, state: &StateLocation) -> 
     for holder in holders.iter().filter(|it| own.as_ref().is_none_or(|(_, own)| own.naa != it.naa)) {
         if let Some((folder, _)) = &holder.state {
             refuse_outdated(folder, holder.naa)?;
-        } else if let Some(problem) = changed_mount(holder) {
+        } else if let Some(location) = Location::of(holder)?
+            && let Some(problem) = location.changed_mount()
+        {
             return Err(io::Error::other(format!(
-                "it has persistent reservations in {}, which {problem}; or to do without them, delete {}",
-                holder.folder.display(),
+                "it seems to be the disk that was served as {}, with persistent reservations in {}, but \
+                 {problem}; or to serve that disk without them, delete {}",
+                location.image.display(),
+                location.folder.display(),
                 holder.link.display()
             )));
         }
     }
-    match own {
-        // A file records its last revision itself.
-        Some(_) if image.is_file() => Ok(()),
-        Some((folder, identity)) => refuse_outdated(&folder, identity.naa),
-        // The index may be unmounted too, and lacks the disks of other users and of earlier releases.
-        None => mounts::refuse_new_state(&real_name(&state.folder_of(image))),
+    own.filter(|_| !is_file).map_or(Ok(()), |(folder, identity)| refuse_outdated(&folder, identity.naa))
+}
+
+/// Fails if `image` would get new state below an unmounted mount point. The index may be unmounted too, and
+/// lacks the disks of other users and of earlier releases.
+pub(super) fn refuse_unmounted(image: &Path, state: &StateLocation) -> io::Result<()> {
+    if !lacks_pointer(image) {
+        return Ok(());
     }
+    let checked = mounts::refuse_new_state(&real_name(&state.folder_of(image)));
+    checked.or_else(|error| if LunFolder::is_new(state, image) { Err(error) } else { Ok(()) })
 }
 
 /// Fails if the state of the LUN `naa` in `folder` is older than its marker.
@@ -149,22 +222,17 @@ pub(super) fn refuse_outdated(folder: &Path, naa: Naa) -> io::Result<()> {
 /// Keeps the index current while `folder` is open. A failure is only logged, because a server must work
 /// without a home directory, and a fence must succeed on a full one.
 pub(crate) fn watch(folder: &LunFolder) {
-    let (image, naa) = (PathBuf::from(&folder.identity().image), folder.identity().naa);
+    let image = PathBuf::from(&folder.identity().image);
     if !folder.is_authoritative() || !lacks_pointer(&image) {
         return;
     }
-    let root = state_index::root().ok_or_else(|| io::Error::other("there is no home directory"));
-    let entries = root.and_then(|root| Entries::find(root, &image)).map_err(|error| error.to_string());
-    entries.iter().for_each(|entries| entries.remove_deleted(&image, naa));
-    let recorded = entries
-        .as_ref()
-        .ok()
-        .filter(|_| !image.is_file())
-        .and_then(|it| registered::revision_in(&mark_of(&it.root, naa)));
-    let (target, warning) = (link_target(&real_name(folder.path())), std::sync::Once::new());
-    folder.watch_reservations(Destination::UserIndex, recorded, move |summary| {
-        let update = |it: &Entries| it.update(naa, &target, summary).map_err(|error| error.to_string());
-        if let Err(error) = entries.as_ref().map_err(Clone::clone).and_then(update)
+    let entry = Entry::new(folder).map_err(|error| error.to_string());
+    let mark = entry.as_ref().ok().filter(|_| !image.is_file()).map(|it| mark_of(&it.root, it.naa));
+    let (pruning, warning) = (Once::new(), Once::new());
+    folder.index_reservations(mark.as_deref().and_then(registered::revision_in), move |summary| {
+        pruning.call_once(|| entry.iter().for_each(Entry::remove_deleted));
+        let update = |entry: &Entry| entry.update(summary).map_err(|error| error.to_string());
+        if let Err(error) = entry.as_ref().map_err(Clone::clone).and_then(update)
             && summary.has_registrations
         {
             warning.call_once(|| {
@@ -176,4 +244,17 @@ pub(crate) fn watch(folder: &LunFolder) {
             });
         }
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn location_fixture_loads() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/state-location.json");
+        let location: Location = record::load(&HostFiles, path.as_ref()).unwrap().unwrap();
+        assert_eq!(location.image, Path::new("/srv/volume"));
+        assert_eq!(location.changed_mount().unwrap(), "/srv/lab-state is not mounted. Mount it");
+    }
 }

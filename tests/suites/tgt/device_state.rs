@@ -102,6 +102,50 @@ fn replacement_of_a_lost_record_is_not_outdated() {
     assert!(serving(&mut rig, is_fenced));
 }
 
+#[track_caller]
+fn assert_refused_below_mount(rig: &Rig, point: &str) {
+    let script = format!("mount -t tmpfs none {point} && exec \"$0\" serve --check lab.toml");
+    let hidden =
+        run(rig.command("unshare").args(["--mount", "sh", "-c", &script, programs!().target]), TIMEOUT);
+    assert!(hidden.code() == Some(1) && hidden.stderr.contains("another file system"), "{hidden}");
+}
+
+#[test]
+fn other_file_system_at_the_mount_point_is_refused() {
+    let Some((mut rig, device)) = configured("") else { return };
+    let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };
+    configure(&rig, &format!("state = '{}'", mount.name("state")), &device.0, NAAS[0]);
+    serving(&mut rig, reserve);
+    assert_refused_below_mount(&rig, mount.path());
+}
+
+#[test]
+fn replaced_image_in_an_unwritable_directory_keeps_its_fence() {
+    let mut rig = Rig::new();
+    let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };
+    let in_mount = |rig: &Rig, line| rig.run_suggested(&format!("cd {} && {line}", mount.path()));
+    in_mount(&rig, "truncate -s 8M disk && chattr +i .");
+    configure(&rig, STATES[1], &mount.name("disk"), NAAS[0]);
+    serving(&mut rig, reserve);
+    in_mount(&rig, "chattr -i . && cp disk new && mv new disk && chattr +i .");
+    configure(&rig, "state = 'other'", &mount.name("disk"), NAAS[0]);
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
+fn frozen_index_stops_neither_a_fence_nor_the_removal_of_its_lun() {
+    let Some((mut rig, _device)) = configured("state = 'lab.state'\ncontrol = 'sock'") else { return };
+    let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };
+    rig.run_suggested(&format!("ln -s {} state", mount.path()));
+    serving(&mut rig, |rig| {
+        let _frozen = mount.freeze();
+        reserve(rig);
+        assert!(is_fenced(rig));
+        rig.run_suggested("lunkeep-target ctl --socket sock lun remove 1");
+    });
+    assert!(serving(&mut rig, is_fenced));
+}
+
 #[test]
 fn unmounted_state_is_refused() {
     let Some((mut rig, _device)) = configured("state = 'tmpfs/state'") else { return };
@@ -112,10 +156,7 @@ fn unmounted_state_is_refused() {
     assert!(!serving(&mut rig, is_fenced));
 
     serving(&mut rig, reserve);
-    let script = "mount -t tmpfs none tmpfs && exec \"$0\" serve lab.toml";
-    let hidden =
-        run(rig.command("unshare").args(["--mount", "sh", "-c", script, programs!().target]), TIMEOUT);
-    assert!(hidden.code() == Some(1) && hidden.stderr.contains("hides"), "{hidden}");
+    assert_refused_below_mount(&rig, "tmpfs");
     assert!(serving(&mut rig, is_fenced));
 }
 
@@ -124,7 +165,8 @@ fn state_is_not_created_below_an_unmounted_fstab_entry() {
     let Some((rig, device)) = configured("") else { return };
     rig.run_suggested(r#"mkdir volume && echo "LABEL=a $(pwd -P)/volume ext4 nofail 0 2" > fstab"#);
     let _server = std::os::unix::net::UnixListener::bind(rig.folder.file("nbd")).unwrap();
-    for disk in [&format!("{},format=raw", device.0), "nbd+unix:///?socket=nbd"] {
+    let raw = format!("{},format=raw", device.0);
+    for disk in [&*raw, &format!("{raw},ro"), "nbd+unix:///?socket=nbd"] {
         let mut check = rig.command(programs!().target);
         check.args([
             "serve",
@@ -139,6 +181,7 @@ fn state_is_not_created_below_an_unmounted_fstab_entry() {
         let error = run(check.env("LIBMOUNT_FSTAB", "fstab"), TIMEOUT).expect_failure();
         rig.run_suggested(error.split('`').find(|part| part.starts_with("mkdir")).expect(&error));
         run(&mut check, TIMEOUT).expect_success();
+        rig.run_suggested("rm -r volume/state");
     }
 }
 
@@ -146,15 +189,16 @@ fn state_is_not_created_below_an_unmounted_fstab_entry() {
 fn deleted_or_cleared_state_leaves_no_entry() {
     let Some((mut rig, _device)) = configured(STATES[1]) else { return };
     let entries = |rig: &Rig| {
-        ["state/serve/index", "state/registered"].map(|it| rig.folder.file(it).read_dir().unwrap().count())
+        ["state/serve/index", "state/serve/luns", "state/registered"]
+            .map(|it| rig.folder.file(it).read_dir().unwrap().count())
     };
     serving(&mut rig, reserve);
-    assert_eq!(entries(&rig), [1, 1]);
+    assert_eq!(entries(&rig), [1; 3]);
     rig.run_suggested("rm -r lab.state");
     assert!(!serving(&mut rig, is_fenced));
-    assert_eq!(entries(&rig), [0, 0]);
+    assert_eq!(entries(&rig), [0; 3]);
     serving(&mut rig, |rig| [reserve, clear].map(|step| step(rig)));
-    assert_eq!(entries(&rig), [0, 0]);
+    assert_eq!(entries(&rig), [0; 3]);
 }
 
 #[test]

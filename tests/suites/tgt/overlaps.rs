@@ -3,6 +3,7 @@
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
+use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::programs;
 use lunkeep_tests::report::skip;
@@ -353,4 +354,43 @@ fn tgtd_refuses_a_second_disk_with_the_same_wwid() {
     rig.serve(&a.0);
     rig.refused(&format!("-m lu -o new -t 1 -l 2 -b {}", b.0), "same WWID");
     rig.run_suggested(&format!("test state/devices/* -ef {}", a.0));
+}
+
+fn serve_with_mock_sysfs(rig: &Rig, state: &str, device: &Loop, flag: &str) -> Command {
+    configure(rig, &format!("state = '{state}'"), &device.0, NAAS[0]);
+    with_mock_sysfs(rig, &[programs!().target, "serve", flag, "lab.toml"])
+}
+
+#[test]
+fn fence_of_tgtd_applies_to_every_disk_with_its_wwid() {
+    let mut rig = Rig::new();
+    let Some([a, b, _]) = devices_with_one_wwid(&rig) else {
+        return skip("", "needs loop devices and a mount namespace");
+    };
+    Target::start(serve_with_mock_sysfs(&rig, "own", &a, "--json")).stop();
+    rig.start_with(with_mock_sysfs(&rig, &["tgtd"]));
+    rig.serve(&a.0);
+    reserve(&rig);
+    rig.start_with(with_mock_sysfs(&rig, &["tgtd"]));
+    rig.serve(&b.0);
+    rig.kill();
+    let error = run(&mut serve_with_mock_sysfs(&rig, "own", &a, "--check"), TIMEOUT).expect_failure();
+    assert!(error.contains("its blocks were served"), "{error}");
+}
+
+#[test]
+fn unmounted_state_does_not_stop_another_disk_with_the_same_wwid() {
+    let mut rig = Rig::new();
+    let Some(([a, b, _], mount)) = devices_with_one_wwid(&rig).zip(Mount::tmpfs(&rig.folder, "8M")) else {
+        return skip("", "needs loop devices and a mount namespace");
+    };
+    Target::start(serve_with_mock_sysfs(&rig, "own", &b, "--json")).stop();
+    let target = Target::start(serve_with_mock_sysfs(&rig, "tmpfs", &a, "--json"));
+    rig.portal = target.portal();
+    reserve(&rig);
+    target.stop();
+    drop(mount);
+    Target::start(serve_with_mock_sysfs(&rig, "own", &b, "--json")).stop();
+    let error = run(&mut serve_with_mock_sysfs(&rig, "tmpfs", &a, "--check"), TIMEOUT).expect_failure();
+    assert!(error.contains("is not mounted"), "{error}");
 }

@@ -16,7 +16,6 @@ use crate::gateway::offline::{self, Leftover};
 use crate::image::Access;
 use crate::store::StateLocation;
 use crate::store::lun_folder::transfer::transfer;
-use crate::store::summary::Destination;
 use crate::volume::{renamed, user_index};
 
 /// Size limit for an exported state file. It exceeds the largest state plus its metadata area.
@@ -150,8 +149,7 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
             let (moved, kept) =
                 transfer(from, (image, &location), has_same_data, random).map_err(|e| e.to_string())?;
             let (naa, path) = (moved.identity().naa, PathBuf::from(&moved.identity().image));
-            let last = served_as::last_revision(&path, naa);
-            moved.watch_reservations(Destination::Image, last, move |summary| {
+            moved.watch_reservations(served_as::last_revision(&path, naa), move |summary| {
                 locked.note_served_as(&ServedAs::new(naa, summary, path.clone()));
             });
             user_index::watch(&moved);
