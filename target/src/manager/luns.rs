@@ -315,6 +315,7 @@ impl Manager {
         let UnitConfig { device, disk, reservations, parameters } = &*setup.unit;
         let store = Arc::new(MarkedState {
             is_synced: false.into(),
+            summary: lun.folder.summary(),
             store: reservations.store.clone(),
             mark: lun.folder.is_authoritative().then(|| mark_of(root, lun.naa)),
             file: DiskId::of(lun).file.unwrap_or_default(),

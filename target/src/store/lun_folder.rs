@@ -557,6 +557,11 @@ impl LunFolder {
         self.summary.attach_index(recorded, Box::new(write));
     }
 
+    /// The summary of the reservation record, which is kept current while the LUN is open.
+    pub(crate) fn summary(&self) -> Arc<SummaryCopy> {
+        self.summary.clone()
+    }
+
     /// Completes the calls of those functions for which a reservation command has stopped waiting. Blocks.
     pub(crate) fn flush_summary(&self) {
         self.summary.flush();

@@ -18,10 +18,14 @@ use super::files::HostFiles;
 use super::identity::Naa;
 use super::lun_folder::make_folder;
 use super::lun_state::{LunStateError, LunStateStore, Version};
+use super::reservations::{FileState, file_in};
 use super::revisions::{HISTORY_LEN, Revision};
+use super::summary::{Summary, SummaryCopy};
 use crate::device::reservation::Record;
 
-const HEADER_LEN: u64 = 8;
+/// The header holds the history, and then the last revision that could be written.
+const REVISION_AT: u64 = 8;
+const HEADER_LEN: u64 = 24;
 
 /// The path of the marker file that exists while the LUN `naa` has registrations.
 pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
@@ -29,29 +33,46 @@ pub(crate) fn mark_of(root: &Path, naa: Naa) -> PathBuf {
 }
 
 /// Whether `folder` holds a stale copy of the state of LUN `naa`: its reservation record has a lower sequence
-/// number than `tgtd`'s marker file for the LUN.
+/// number than the LUN's marker file, or has had other changes than the marked one.
 pub(crate) fn is_outdated(root: &Path, folder: &Path, naa: Naa) -> Result<bool, StoreError> {
     let mark = mark_of(root, naa);
-    let marked = match File::open(&mark).and_then(|file| Mark::read(&file)) {
+    let (marked, revision) = match read(&mark) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         found => found.map_err(StoreError::host("read", mark))?,
     };
-    match super::reservations::FileState::new(super::reservations::file_in(folder), naa).load() {
+    let state = FileState::new(file_in(folder), naa);
+    // Another host may have made more changes than the list of revisions covers.
+    if state.follows(revision)? == Some(false) {
+        return Ok(true);
+    }
+    match state.load() {
         Err(LunStateError::Store(error)) => Err(error),
         loaded => Ok(loaded.is_ok_and(|(_, version)| Mark::of(version) < marked)),
     }
 }
 
-/// The revision in the marker file `mark`, without its digest.
+fn read(mark: &Path) -> io::Result<(Mark, Revision)> {
+    let (file, mut revision) = (File::open(mark)?, [0; _]);
+    if file.metadata()?.len() >= HEADER_LEN {
+        file.read_exact_at(&mut revision, REVISION_AT)?;
+    }
+    Ok((Mark::read(&file)?, Revision::decode(revision)))
+}
+
+/// The sequence number in the marker file `mark`, as a revision without a digest.
 pub(crate) fn revision_in(mark: &Path) -> Option<Revision> {
-    let Mark { history, position } = File::open(mark).and_then(|file| Mark::read(&file)).ok()?;
+    let Mark { history, position } = read(mark).ok()?.0;
     Revision::without_digest(history.checked_mul(HISTORY_LEN)?.checked_add(position)?)
 }
 
-/// Stores `revision` in the marker file `mark`, unless a later one is there.
-pub(crate) fn store_revision(mark: &Path, revision: Revision) -> io::Result<()> {
-    let value = Mark::of(Version(revision.sequence));
-    if mark.exists() { value.store(mark) } else { value.create(mark).map_err(io::Error::other) }
+/// Stores the revision of `summary` in the marker file `mark`, unless a later one is there.
+pub(crate) fn store_revision(mark: &Path, summary: Summary) -> io::Result<()> {
+    let value = Mark::of(Version(summary.revision.sequence));
+    if mark.exists() {
+        value.store(mark, summary)
+    } else {
+        value.create(mark, summary).map_err(io::Error::other)
+    }
 }
 
 /// A sequence number as a marker file stores it.
@@ -78,15 +99,15 @@ impl Mark {
     }
 
     /// Like [`Self::store`], but also makes the file's name durable.
-    fn create(self, path: &Path) -> Result<(), StoreError> {
+    fn create(self, path: &Path, summary: Summary) -> Result<(), StoreError> {
         let folder = path.parent().unwrap_or(path);
         make_folder(&HostFiles, folder)?;
-        let made = self.store(path).and_then(|()| File::open(folder)?.sync_all());
+        let made = self.store(path, summary).and_then(|()| File::open(folder)?.sync_all());
         made.map_err(StoreError::host("create", path))
     }
 
     /// Stores this mark at `path`, unless a higher one is there.
-    fn store(self, path: &Path) -> io::Result<()> {
+    fn store(self, path: &Path, summary: Summary) -> io::Result<()> {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         let stored = Self::read(&file)?;
         // The history comes first, so that a crash cannot lower the mark.
@@ -96,6 +117,10 @@ impl Mark {
         }
         if self > stored {
             file.set_len(HEADER_LEN + self.position)?;
+        }
+        if self >= stored && !summary.is_lost {
+            // This needs a free block. Without it, the sequence number is still compared.
+            drop(file.write_all_at(&summary.revision.encode(), REVISION_AT));
         }
         file.sync_all()
     }
@@ -110,6 +135,7 @@ pub(crate) struct MarkedState {
     /// copy of the state.
     pub(crate) mark: Option<PathBuf>,
     pub(crate) file: ImageId,
+    pub(crate) summary: Arc<SummaryCopy>,
     /// Whether this process has made the marker file durable.
     pub(crate) is_synced: AtomicBool,
 }
@@ -123,7 +149,7 @@ impl MarkedState {
         if self.is_synced.load(Ordering::Relaxed) && mark.exists() {
             return Ok(());
         }
-        let made = Mark::of(version).create(mark);
+        let made = Mark::of(version).create(mark, self.summary.get());
         self.is_synced.store(made.is_ok(), Ordering::Relaxed);
         made
     }
@@ -132,7 +158,7 @@ impl MarkedState {
     /// already in effect.
     fn set_version(&self, version: Version) {
         let Some(mark) = &self.mark else { return };
-        if let Err(error) = Mark::of(version).store(mark) {
+        if let Err(error) = Mark::of(version).store(mark, self.summary.get()) {
             tracing::warn!(%error, "cannot update {}", mark.display());
         }
     }
@@ -194,7 +220,7 @@ impl LunStateStore for MarkedState {
 mod tests {
     use super::*;
     use crate::store::record;
-    use crate::store::reservations::{FileState, Kept, file_in};
+    use crate::store::reservations::Kept;
 
     #[test]
     fn marker_never_goes_back() {
@@ -207,6 +233,7 @@ mod tests {
                 store: Arc::new(FileState::new(path.clone(), naa)),
                 mark: Some(mark_of(folder.path(), naa)),
                 file: ImageId::default(),
+                summary: Arc::default(),
                 is_synced: AtomicBool::default(),
             };
             state.load().unwrap();

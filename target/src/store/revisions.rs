@@ -62,7 +62,11 @@ impl Revision {
             .filter(|it| it.sequence < SEQUENCE_MAX)
     }
 
-    const fn decode(slot: [u8; SLOT_LEN]) -> Self {
+    pub(super) const fn encode(self) -> [u8; SLOT_LEN] {
+        ((self.sequence as u128) << 64 | self.digest as u128).to_be_bytes()
+    }
+
+    pub(super) const fn decode(slot: [u8; SLOT_LEN]) -> Self {
         let slot = u128::from_be_bytes(slot);
         Self { sequence: (slot >> 64) as u64, digest: (slot & 0xffff_ffff_ffff_ffff) as u64 }
     }
@@ -93,10 +97,9 @@ impl Revision {
 
     /// Adds this revision to the file `list`.
     pub(super) fn add_to(self, list: &Path) -> io::Result<()> {
-        let slot = [self.sequence, self.digest].map(u64::to_be_bytes);
         with_file(
             || File::options().write(true).create(true).truncate(false).open(list),
-            |file| file.write_all_at(slot.as_flattened(), self.offset()),
+            |file| file.write_all_at(&self.encode(), self.offset()),
         )
     }
 

@@ -27,7 +27,7 @@ pub(crate) struct Summary {
 type Writer = Box<dyn Fn(Summary) + Send>;
 
 #[derive(Default)]
-pub(super) struct SummaryCopy {
+pub(crate) struct SummaryCopy {
     value: Mutex<Summary>,
     image: Arc<Destination>,
     index: OnceLock<Arc<Destination>>,

@@ -80,6 +80,17 @@ pub(crate) fn refuse_fenced(
             (true, false) => "",
         };
         let command = move_command(&real_name(&other.folder), &image, state);
+        let own = LunFolder::peek_state(state, &image, Access::ReadWrite).ok().flatten();
+        if let Some(own) = own.and_then(|(folder, _)| LunFolder::registered_in(&folder)) {
+            let text = format!(
+                "{reason}. Both that state and its own, {}, have persistent reservations; reservations.jsonl in \
+                 each lists their changes. An initiator that is fenced only in the state that you give up can \
+                 write again. To replace its own state, {first}run `{command}`; to keep it, delete {}",
+                own.display(),
+                other.records()
+            );
+            return Err(failed(&lun.path, text));
+        }
         Err(failed(
             &lun.path,
             format!(
@@ -90,8 +101,10 @@ pub(crate) fn refuse_fenced(
             ),
         ))
     };
+    // Opening the LUN reports a missing `--state`, without which the advice below would fail.
     if !lun.read_only
         && lun.path.exists()
+        && !(*state == StateLocation::BesideImage && user_index::lacks_pointer(&image))
         && let Some(other) = overlap::find(&image, state).map_err(|it| failed(&lun.path, it.to_string()))?
     {
         return refuse(other, "its blocks were served with other state");

@@ -122,6 +122,18 @@ fn holders(image: &Path, state: &StateLocation) -> io::Result<Vec<Holder>> {
     Ok(holders)
 }
 
+/// Removes the index entries that tie `image` to the states in `replaced`, which the operator has given up.
+#[cfg(feature = "cli")]
+pub(crate) fn forget(image: &Path, state: &StateLocation, replaced: &[PathBuf]) {
+    let is_replaced = |folder: &Path| replaced.iter().any(|it| real_name(it) == real_name(folder));
+    for holder in holders(image, state).iter().flatten() {
+        if holder.state.as_ref().is_some_and(|(folder, _)| is_replaced(folder)) {
+            // After a failure, the next start names the entry.
+            drop(fs::remove_file(&holder.link));
+        }
+    }
+}
+
 /// Lists the states of `holders`, and those of a loop device's file.
 fn candidates(holders: &[Holder], image: &Path, state: &StateLocation) -> Vec<OtherState> {
     let mut found = Vec::<OtherState>::new();

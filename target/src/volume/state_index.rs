@@ -114,6 +114,12 @@ impl Index<'_> {
             entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>),
         };
         let entries = entries.map_err(|error| within(&self.folder(), &error))?;
+        // Copying the index with `cp -L` leaves such entries.
+        if let Some(entry) = entries.iter().find(|it| it.file_type().is_ok_and(|kind| !kind.is_symlink())) {
+            let reason = "this index entry is not a symbolic link; restore it, or delete it to do without its \
+                          reservations";
+            return Err(within(&entry.path(), &io::Error::other(reason)));
+        }
         Ok(entries.into_iter().filter_map(|entry| self.holder(entry.path())).collect())
     }
 

@@ -100,7 +100,7 @@ impl Entry {
         let index = Index { root: &root.join(SERVE), name };
         let link = index.link(&naa.to_string());
         if summary.has_registrations {
-            let marked = registered::store_revision(&mark_of(root, *naa), summary.revision);
+            let marked = registered::store_revision(&mark_of(root, *naa), summary);
             let saved = location.save(&Location::path(root, *naa)).map_err(io::Error::other);
             return set_link(index.root, &link, &location.folder).and(marked).and(saved);
         }
@@ -139,7 +139,7 @@ impl Entry {
 }
 
 /// Whether `image` cannot point to its state through `IMAGE.lunkeep`.
-fn lacks_pointer(image: &Path) -> bool {
+pub(super) fn lacks_pointer(image: &Path) -> bool {
     !is_remote(image) && (!image.is_file() || StateLocation::BesideImage.check(image).is_err())
 }
 
@@ -192,13 +192,14 @@ pub(super) fn check(holders: &[Holder], image: &Path, state: &StateLocation) -> 
     own.filter(|_| !is_file).map_or(Ok(()), |(folder, identity)| refuse_outdated(&folder, identity.naa))
 }
 
-/// Fails if `image` would get new state below an unmounted mount point. The index may be unmounted too, and
-/// lacks the disks of other users and of earlier releases.
+/// Fails if `image` would get new state while that, or the index, is below an unmounted mount point. This also
+/// covers the disks of other users and of earlier releases, which the index lacks.
 pub(super) fn refuse_unmounted(image: &Path, state: &StateLocation) -> io::Result<()> {
     if !lacks_pointer(image) {
         return Ok(());
     }
-    let checked = mounts::refuse_new_state(&real_name(&state.folder_of(image)));
+    let mut folders = [state.folder_of(image)].into_iter().chain(state_index::root());
+    let checked = folders.try_for_each(|folder| mounts::refuse_new_state(&real_name(&folder)));
     checked.or_else(|error| if LunFolder::is_new(state, image) { Err(error) } else { Ok(()) })
 }
 
@@ -213,7 +214,7 @@ pub(super) fn refuse_outdated(folder: &Path, naa: Naa) -> io::Result<()> {
     }
     Err(io::Error::other(format!(
         "the state in {} is an older copy, which lacks later persistent reservations. Put the current state \
-         back; or to do without them, delete {}",
+         back; or to do without them, or if this record of them is damaged, delete {}",
         folder.display(),
         mark_of(&root, naa).display()
     )))

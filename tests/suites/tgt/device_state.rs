@@ -93,6 +93,80 @@ fn older_copy_of_the_state_is_refused() {
     assert!(!serving(&mut rig, is_fenced));
 }
 
+/// Makes more changes than [`reserve`], but fences nobody.
+fn register_repeatedly(rig: &Rig) {
+    let (mut peer, mut keys) = (node(rig, "a"), [0; 24]);
+    for key in 1..=4 {
+        keys[15] = key;
+        assert_eq!(peer.command_out(1, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
+    }
+}
+
+#[test]
+fn older_copy_is_refused_after_changes_on_another_host() {
+    let Some((mut rig, _device)) = configured(STATES[1]) else { return };
+    serving(&mut rig, |_| ());
+    rig.run_suggested("cp -a lab.state saved");
+    serving(&mut rig, reserve);
+    let on_another_host = |rig: &mut Rig| {
+        rig.run_suggested("mv state first-host");
+        serving(rig, register_repeatedly);
+        rig.run_suggested("rm -r state && mv first-host state");
+    };
+    on_another_host(&mut rig);
+    rig.run_suggested("lunkeep-target serve --check lab.toml && rm -r lab.state && mv saved lab.state");
+    on_another_host(&mut rig);
+    assert_refused(&rig, "older copy");
+}
+
+#[test]
+fn tgtd_refuses_an_older_copy_after_changes_through_a_read_only_lun() {
+    let Some((mut rig, device)) = configured("") else { return };
+    let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
+    start_tgtd(&mut rig);
+    rig.ok(&add);
+    rig.run_suggested("cp -a state/luns saved");
+    reserve(&rig);
+    start_tgtd(&mut rig);
+    rig.run_suggested("rm -r state/luns && mv saved state/luns");
+    rig.ok(&format!("{add} --params readonly=1"));
+    register_repeatedly(&rig);
+    start_tgtd(&mut rig);
+    rig.refused(&add, "older copy");
+}
+
+#[test]
+fn either_of_two_states_can_be_chosen_in_one_step() {
+    for keeps_own in [true, false] {
+        let Some((mut rig, device)) = configured(STATES[1]) else { return };
+        serving(&mut rig, reserve);
+        rig.run_suggested("mv lab.state moved");
+        serving(&mut rig, register_repeatedly);
+        configure(&rig, "state = 'moved'", &device.0, NAAS[0]);
+        let record = assert_refused(&rig, "Both that state and its own");
+        rig.run_suggested(&match keeps_own {
+            true => format!("rm {record}"),
+            false => format!("lunkeep-target image state move lab.state/luns/* {} --state moved", device.0),
+        });
+        assert_eq!(serving(&mut rig, is_fenced), keeps_own);
+    }
+}
+
+#[test]
+fn damaged_or_unmounted_index_is_an_error() {
+    let Some((mut rig, device)) = configured(STATES[1]) else { return };
+    serving(&mut rig, reserve);
+    configure(&rig, "state = 'other'", &device.0, NAAS[0]);
+    rig.run_suggested("mv state saved && cp -rL saved state");
+    assert_refused(&rig, "not a symbolic link");
+
+    rig.run_suggested(r#"mkdir home && echo "LABEL=a $(pwd -P)/home ext4 nofail 0 2" > fstab"#);
+    let mut check = rig.command(programs!().target);
+    check.envs([("LIBMOUNT_FSTAB", "fstab"), ("LUNKEEP_TGTD_STATE", "home/index")]);
+    let error = run(check.args(["serve", "--check", "lab.toml"]), TIMEOUT).expect_failure();
+    assert!(error.contains("is not mounted"), "{error}");
+}
+
 #[test]
 fn replacement_of_a_lost_record_is_not_outdated() {
     let Some((mut rig, _device)) = configured(STATES[1]) else { return };

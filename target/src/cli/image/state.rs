@@ -16,7 +16,7 @@ use crate::gateway::offline::{self, Leftover};
 use crate::image::Access;
 use crate::store::StateLocation;
 use crate::store::lun_folder::transfer::transfer;
-use crate::volume::{renamed, user_index};
+use crate::volume::{overlap, renamed, user_index};
 
 /// Size limit for an exported state file. It exceeds the largest state plus its metadata area.
 const FILE_LEN_MAX: u64 = 64 << 20;
@@ -152,6 +152,7 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
             moved.watch_reservations(served_as::last_revision(&path, naa), move |summary| {
                 locked.note_served_as(&ServedAs::new(naa, summary, path.clone()));
             });
+            overlap::forget(moved.identity().image.as_ref(), &location, &kept);
             user_index::watch(&moved);
             let kept: Vec<_> = kept.iter().map(|folder| folder.to_string_lossy()).collect();
             let rest = if kept.is_empty() {
