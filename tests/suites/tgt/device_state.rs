@@ -93,7 +93,8 @@ fn older_copy_of_the_state_is_refused() {
     assert!(!serving(&mut rig, is_fenced));
 }
 
-/// Makes more changes than [`reserve`], but fences nobody.
+/// Node a registers four keys in turn, which advances the record's sequence number further than [`reserve`]
+/// does. It takes no reservation.
 fn register_repeatedly(rig: &Rig) {
     let (mut peer, mut keys) = (node(rig, "a"), [0; 24]);
     for key in 1..=4 {
