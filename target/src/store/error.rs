@@ -150,6 +150,14 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// The file whose storage has [failed](super::stat::is_failure), if that is the error.
+    pub(crate) fn failed_path(&self) -> Option<&Path> {
+        match self {
+            Self::Host { path, source, .. } if super::stat::is_failure(source) => Some(path),
+            _ => None,
+        }
+    }
+
     /// Whether the state is unavailable or ambiguous, rather than damaged. A read-only LUN can then be served
     /// with separate state.
     pub(super) const fn is_unavailable(&self) -> bool {

@@ -25,6 +25,7 @@ use super::ports::{KeptPorts, PortNumbers};
 use super::record::{self, hex};
 use super::reservations::{self, FileState};
 use super::revisions::Revision;
+use super::stat;
 use super::summary::{Summary, SummaryCopy};
 use crate::device::reservation::Record;
 use crate::image::{Access, raw};
@@ -123,28 +124,29 @@ impl StateLocation {
     /// Lists the state directories `NAME-HASH.lunkeep` whose `NAME` is the image's file name. Any `HASH`
     /// matches, because moving the server's state directory can change it. Empty for `BesideImage`, where
     /// similar names belong to other images.
-    fn renamed(&self, image: &Path) -> Vec<PathBuf> {
-        let Self::Folder(folder) = self else { return Vec::new() };
+    fn renamed(&self, image: &Path) -> Result<Vec<PathBuf>, StoreError> {
+        let Self::Folder(folder) = self else { return Ok(Vec::new()) };
         let name = format!("{}-", image.file_name().unwrap_or_default().to_string_lossy());
         folders_in(&folder.join(LUNS), &name)
     }
 
     /// Lists the per-LUN state directories in this location, and those in the same `luns` directory as
     /// `left`. `left` is the last known path of the LUN's state.
-    fn all(&self, left: &Path) -> Vec<PathBuf> {
-        let mut luns: Vec<_> =
-            left.parent().filter(|above| above.ends_with(LUNS)).map(Path::to_owned).into_iter().collect();
+    fn all(&self, left: &Path) -> Result<Vec<PathBuf>, StoreError> {
+        // The state may have been moved away from `left` because its disk has failed.
+        let former = left.parent().filter(|above| above.ends_with(LUNS));
+        let mut folders = former.and_then(|luns| folders_in(luns, "").ok()).unwrap_or_default();
         if let Self::Folder(folder) = self {
-            luns.push(folder.join(LUNS));
+            folders.extend(folders_in(&folder.join(LUNS), "")?);
         }
-        luns.iter().flat_map(|luns| folders_in(luns, "")).collect()
+        Ok(folders)
     }
 }
 
-fn folders_in(folder: &Path, prefix: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn folders_in(folder: &Path, prefix: &str) -> Result<Vec<PathBuf>, StoreError> {
+    let entries = stat::entries(folder).map_err(StoreError::host("list", folder))?.into_iter();
     let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
-    named.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
+    Ok(named.map(|entry| entry.path()).filter(|path| stat::is_dir(path).unwrap_or(true)).collect())
 }
 
 fn folder_for(folder: &Path, image: &Path) -> PathBuf {
@@ -301,10 +303,12 @@ impl LunFolder {
         reservations::file_in(folder).try_exists().unwrap_or(true) && !folder.join(READER).exists()
     }
 
-    /// Whether `image` has never been served writable under its present name.
-    pub(crate) fn is_new(location: &StateLocation, image: &Path) -> bool {
-        let found = StatePaths::find(location, image).and_then(|place| place.load(&HostFiles));
-        found.is_ok_and(|found| found.is_none_or(|found| found.folder.join(READER).exists()))
+    /// Whether `image` has never been served writable under its present name, or an I/O error leaves that open.
+    pub(crate) fn may_be_new(location: &StateLocation, image: &Path) -> bool {
+        match StatePaths::find(location, image).and_then(|place| place.load(&HostFiles)) {
+            Ok(found) => found.is_none_or(|found| stat::exists(&found.folder.join(READER)).unwrap_or(true)),
+            Err(error) => error.failed_path().is_some(),
+        }
     }
 
     /// Finds a state directory for `image`, a file that does not exist. Such a directory suggests that the
@@ -315,13 +319,17 @@ impl LunFolder {
     /// As [`LunFolder::peek`].
     pub fn of_missing(location: &StateLocation, image: &Path) -> Result<Option<PathBuf>, StoreError> {
         let above = image.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let Ok(above) = above.canonicalize() else { return Ok(None) };
+        let above = match above.canonicalize() {
+            Ok(above) => above,
+            Err(error) if stat::is_failure(&error) => return Err(StoreError::host("find", above)(error)),
+            Err(_) => return Ok(None),
+        };
         let image = above.join(image.file_name().unwrap_or_default());
         let beside = StateLocation::BesideImage.folder_of(&image);
         let mut places = vec![(beside.clone(), true)];
         if let StateLocation::Folder(state) = location {
             places.extend([location.folder_of(&image), folder_for(state, &image)].map(|place| (place, true)));
-            places.extend(location.renamed(&image).into_iter().map(|place| (place, false)));
+            places.extend(location.renamed(&image)?.into_iter().map(|place| (place, false)));
         }
         for (place, is_own) in places {
             let Some(lookup) = follow(&HostFiles, &place)? else { continue };
@@ -369,13 +377,15 @@ impl LunFolder {
 
     /// Whether the state in `folder` belongs to the image file `id` and has registrations. An unreadable
     /// reservation record counts as having registrations.
-    pub(crate) fn has_registrations_of(folder: &Path, id: ImageId) -> bool {
-        let Ok(Some(identity)) = record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY)) else {
-            return false;
+    pub(crate) fn has_registrations_of(folder: &Path, id: ImageId) -> Result<bool, StoreError> {
+        let identity = match record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY)) {
+            Ok(Some(identity)) => identity,
+            Err(error) if error.failed_path().is_some() => return Err(error),
+            _ => return Ok(false),
         };
         let record = || FileState::new(reservations::file_in(folder), identity.naa).load();
-        (identity.inode, identity.born) == (id.inode, id.born)
-            && !record().is_ok_and(|(record, _)| !record.may_have_registrations())
+        Ok((identity.inode, identity.born) == (id.inode, id.born)
+            && !record().is_ok_and(|(record, _)| !record.may_have_registrations()))
     }
 
     /// Follows any `moved.json` pointers from `folder` to the LUN's state. Returns the state's directory if
@@ -418,9 +428,13 @@ impl LunFolder {
         Self::state_in(folder).ok()?
     }
 
-    /// The directory to which `moved.json` in `folder` points, if that file can be read.
-    pub(crate) fn pointer_in(folder: &Path) -> Option<PathBuf> {
-        record::load::<Moved>(&HostFiles, &folder.join(MOVED)).ok()?.map(|moved| moved.to.into())
+    /// The directory to which `moved.json` in `folder` points, or else `folder`. Fails only if its storage does.
+    pub(crate) fn destination_of(folder: &Path) -> Result<PathBuf, StoreError> {
+        match record::load::<Moved>(&HostFiles, &folder.join(MOVED)) {
+            Ok(Some(moved)) => Ok(moved.to.into()),
+            Err(error) if error.failed_path().is_some() => Err(error),
+            _ => Ok(folder.into()),
+        }
     }
 
     /// Locks the existing state directory `folder`. `None` if a server holds its lock.

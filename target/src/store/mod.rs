@@ -55,6 +55,7 @@ pub(crate) mod rules_version;
 pub(crate) mod runtime;
 pub(crate) mod snapshot_checksums;
 pub(crate) mod snapshots;
+pub(crate) mod stat;
 pub(crate) mod summary;
 
 pub use audit::AuditTrail;

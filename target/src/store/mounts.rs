@@ -7,11 +7,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statvfs, statx};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::record::hex;
-use super::runtime;
+use super::{runtime, stat};
 use crate::image::advice::shell;
 
 /// A directory whose file system is not mounted.
@@ -45,11 +46,21 @@ impl Mount {
     }
 }
 
-/// As [`is_mount_point`], but also for a bind mount. `None` before Linux 5.8.
-fn is_mount_root(folder: &Path) -> Option<bool> {
-    let (found, root) =
-        (statx(CWD, folder, AtFlags::empty(), StatxFlags::empty()).ok()?, StatxAttributes::MOUNT_ROOT);
-    found.stx_attributes_mask.contains(root).then(|| found.stx_attributes.contains(root))
+/// As [`is_mount_point`], but also for a bind mount. `None` if that is unknown, as it is before Linux 5.8.
+pub(crate) fn is_mounted(folder: &Path) -> io::Result<Option<bool>> {
+    let Some(found) = stat::metadata(folder)? else {
+        // Nothing is mounted on a missing directory, but an inaccessible one is unknown.
+        return Ok(folder.try_exists().ok());
+    };
+    if stat::metadata(folder.parent().unwrap_or(folder))?.is_some_and(|above| above.dev() != found.dev()) {
+        return Ok(Some(true));
+    }
+    let found = match statx(CWD, folder, AtFlags::empty(), StatxFlags::empty()) {
+        Err(Errno::NOSYS) => None,
+        found => stat::optional(folder, found.map_err(Into::into))?,
+    };
+    let root = StatxAttributes::MOUNT_ROOT;
+    Ok(found.filter(|it| it.stx_attributes_mask.contains(root)).map(|it| it.stx_attributes.contains(root)))
 }
 
 /// The marker file for the mount point `point`. Only its name and modification time are used. Its content,
@@ -60,7 +71,7 @@ fn marker(directory: &Path, point: &Path) -> PathBuf {
 
 /// Remembers the mount points above the canonical path `image`.
 pub(crate) fn remember(image: &Path) {
-    for point in image.ancestors().skip(1).filter(|folder| is_mount_point(folder)) {
+    for point in image.ancestors().skip(1).filter(|folder| folder.exists() && is_mount_point(folder)) {
         let text = point.as_os_str().as_encoded_bytes();
         let write = |directory: PathBuf| fs::write(marker(&directory, point), text);
         if let Err(error) = runtime::create().and_then(|directory| directory.map(write).transpose()) {
@@ -70,32 +81,35 @@ pub(crate) fn remember(image: &Path) {
 }
 
 /// Finds an unmounted mount point above the canonical path `image`.
-pub(crate) fn unmounted(image: &Path) -> Option<Unmounted> {
+pub(crate) fn unmounted(image: &Path) -> io::Result<Option<Unmounted>> {
     // mount(8) uses the same environment variable.
     let fstab = std::env::var_os("LIBMOUNT_FSTAB").map_or_else(|| "/etc/fstab".into(), PathBuf::from);
-    let listed = points_in(&String::from_utf8_lossy(&fs::read(&fstab).unwrap_or_default()));
+    let text = stat::optional(&fstab, fs::read(&fstab))?.unwrap_or_default();
+    let listed = points_in(&String::from_utf8_lossy(&text));
     let directory = runtime::existing().ok().flatten();
-    let folders =
-        image.ancestors().skip(1).filter(|folder| folder.parent().is_some() && !is_mount_point(folder));
-    let unmounted = |point: &Path| {
-        let source = match is_mount_root(point) {
-            Some(true) => return None,
-            Some(false) if listed.iter().any(|listed| listed == point) => fstab.clone(),
-            _ => marker(directory.as_deref()?, point),
+    for point in image.ancestors().skip(1).filter(|folder| folder.parent().is_some()) {
+        let source = match (is_mounted(point)?, &directory) {
+            (Some(false), _) if listed.iter().any(|listed| listed == point) => fstab,
+            (Some(false) | None, Some(directory)) if is_remembered(directory, point)? => {
+                marker(directory, point)
+            }
+            _ => continue,
         };
-        // Ignore the marker file if the directory `point` was created after it, because the marker then
-        // describes an earlier mount point at the same path.
-        let is_newer =
-            |marked| point.metadata().and_then(|found| found.created()).is_ok_and(|born| born > marked);
-        let counts = source == fstab || !is_newer(source.metadata().ok()?.modified().ok()?);
-        counts.then(|| Unmounted { point: point.into(), source })
-    };
-    folders.into_iter().find_map(unmounted)
+        return Ok(Some(Unmounted { point: point.into(), source }));
+    }
+    Ok(None)
+}
+
+/// Ignores a marker file if the directory `point` has been deleted or created again since.
+fn is_remembered(directory: &Path, point: &Path) -> io::Result<bool> {
+    let Some(marker) = stat::metadata(&marker(directory, point))? else { return Ok(false) };
+    let marked = marker.modified()?;
+    Ok(stat::metadata(point)?.is_some_and(|found| !found.created().is_ok_and(|born| born > marked)))
 }
 
 /// Fails if the state directory `folder`, a canonical path, is missing and below an unmounted mount point.
 pub(crate) fn refuse_new_state(folder: &Path) -> io::Result<()> {
-    let Some(Unmounted { point, source }) = unmounted(folder).filter(|_| !folder.exists()) else {
+    let Some(Unmounted { point, source }) = unmounted(folder)?.filter(|_| !folder.exists()) else {
         return Ok(());
     };
     Err(io::Error::other(format!(

@@ -21,7 +21,7 @@ use crate::settings::paths::{absolute, folder_of, is_nbd, is_rbd};
 use crate::settings::spec::{LunSpec, Serial};
 use crate::store::lun_folder::aside_of;
 use crate::store::snapshots::{Catalog, file_of};
-use crate::store::{LunFolder, StateLocation};
+use crate::store::{LunFolder, StateLocation, stat};
 
 /// Checks that `spec` could be served, and returns all errors. Errors of optional LUNs go to `notes` instead.
 pub(crate) fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec<PrepareError>> {
@@ -139,8 +139,11 @@ pub(super) fn refuse_to_replace(lun: &LunSettings, state: &StateLocation) -> Res
         return Ok(());
     }
     let catalog = Catalog::load(&lun.path)?.unwrap_or_default();
-    if let Some(snapshot) =
-        catalog.snapshots.iter().map(|entry| file_of(&lun.path, &entry.name)).find(|file| file.exists())
+    if let Some(snapshot) = catalog
+        .snapshots
+        .iter()
+        .map(|entry| file_of(&lun.path, &entry.name))
+        .find(|file| stat::exists(file).unwrap_or(true))
     {
         let source = io::Error::other(format!(
             "is missing, and a new disk would take over its snapshots, such as {}. Restore it, or delete {}",

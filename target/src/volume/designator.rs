@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::error::PrepareError;
@@ -17,9 +18,9 @@ use super::user_index;
 use crate::device::ChosenIdentity;
 use crate::image::Access;
 use crate::settings::lun::LunSettings;
-use crate::settings::paths::{folder_of, is_remote, real_name};
+use crate::settings::paths::{is_remote, real_name};
 use crate::store::files::can_make_files_in;
-use crate::store::{LunFolder, StateLocation};
+use crate::store::{LunFolder, StateLocation, StoreError, stat};
 
 fn marker(identity: &ChosenIdentity) -> Option<String> {
     identity.naa.as_ref().map(|naa| format!("naa-{naa}"))
@@ -29,31 +30,43 @@ const FORMER: &str = ".former";
 const TGTD: &str = ".tgtd";
 
 /// Lists other LUNs' state directories: the `*.lunkeep` siblings of the state directory `own` and of `image`,
-/// following any `moved.json`.
-fn neighbours(own: &Path, image: &Path) -> Vec<PathBuf> {
-    let states_in = |folder: &Path| {
-        let entries = folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-        entries.filter(|path| path.extension().is_some_and(|extension| extension == "lunkeep"))
-    };
-    let folders = states_in(folder_of(own)).chain(states_in(folder_of(image)));
+/// following any `moved.json`. Each pointer that cannot be read is an error in the list.
+fn neighbours(own: &Path, image: &Path) -> io::Result<Vec<io::Result<PathBuf>>> {
+    let folders = overlap::states_beside(own)?.into_iter().chain(overlap::states_beside(image)?);
     let mut seen = BTreeSet::from([own.to_owned()]);
-    let states = folders.map(|folder| LunFolder::pointer_in(&folder).unwrap_or(folder));
-    states.filter(|folder| seen.insert(folder.clone())).collect()
+    let states = folders.map(|folder| LunFolder::destination_of(&folder).map_err(io::Error::other));
+    Ok(states.filter(|folder| folder.as_ref().map_or(true, |it| seen.insert(it.clone()))).collect())
 }
 
 /// Finds earlier LUNs that used the NAA designator configured for `lun`. Returns none if the designator was
-/// last used with `own`, the state directory of `lun` itself.
-fn by_designator(lun: &LunSettings, own: &Path, image: &Path, is_tgtd: bool) -> Vec<OtherState> {
+/// last used with the state directory of `lun` itself.
+fn by_designator(
+    lun: &LunSettings,
+    state: &StateLocation,
+    image: &Path,
+    is_tgtd: bool,
+) -> io::Result<Vec<OtherState>> {
+    let (own, mut found) = (state.folder_of(image), Vec::new());
     let Some(marker) = marker(&lun.identity).filter(|marker| !own.join(marker).exists()) else {
-        return Vec::new();
+        return Ok(found);
     };
     let suffixes = if is_tgtd { &["", FORMER][..] } else { &["", FORMER, TGTD] };
     let marked = |folder: PathBuf| {
-        let mut records = suffixes.iter().map(|suffix| folder.join(format!("{marker}{suffix}")));
-        let record = records.find(|record| record.exists())?;
-        Some(OtherState::new(folder, record))
+        for record in suffixes.iter().map(|suffix| folder.join(format!("{marker}{suffix}"))) {
+            if stat::exists(&record)? {
+                return Ok(Some(OtherState::new(folder, record)));
+            }
+        }
+        Ok(None)
     };
-    neighbours(own, image).into_iter().filter_map(marked).collect()
+    for folder in neighbours(&own, image)? {
+        match folder.and_then(marked) {
+            // Another LUN's failed storage stops only a disk that has no state yet.
+            Err(_) if !LunFolder::may_be_new(state, image) => {}
+            other => found.extend(other?),
+        }
+    }
+    Ok(found)
 }
 
 /// Fails if initiators would mistake `lun` for an earlier LUN that has persistent reservation registrations,
@@ -63,18 +76,21 @@ pub(crate) fn refuse_fenced(
     state: &StateLocation,
     is_tgtd: bool,
 ) -> Result<(), PrepareError> {
-    if !lun.path.exists() && lun.from.is_none() {
+    let refused = |error: io::Error| failed(&lun.path, error.to_string());
+    let file = stat::metadata(&lun.path).map_err(refused)?;
+    let exists = file.is_some();
+    if !exists && lun.from.is_none() {
         return Ok(());
     }
     // A block device's state directory is named after the configured path, without resolving links.
-    let is_device = lun.path.exists() && !lun.path.is_file();
+    let is_device = file.is_some_and(|it| !it.is_file());
     let given = std::path::absolute(&lun.path).ok().filter(|_| is_device);
     let image = given.unwrap_or_else(|| real_name(&lun.path));
     if is_device && !lun.read_only {
         overlap::refuse_second_state(&image, state)?;
     }
     let refuse = |other: OtherState, reason: &str| {
-        let first = match (lun.path.exists(), LunFolder::is_in_use(&other.folder)) {
+        let first = match (exists, LunFolder::is_in_use(&other.folder)) {
             (false, _) => "create it without `naa`, stop the server and ",
             (true, true) => "stop serving the other image and ",
             (true, false) => "",
@@ -101,23 +117,27 @@ pub(crate) fn refuse_fenced(
             ),
         ))
     };
-    // Opening the LUN reports a missing `--state`, without which the advice below would fail.
     if !lun.read_only
-        && lun.path.exists()
-        && !(*state == StateLocation::BesideImage && user_index::lacks_pointer(&image))
-        && let Some(other) = overlap::find(&image, state).map_err(|it| failed(&lun.path, it.to_string()))?
+        && exists
+        && let Some(other) = overlap::find(&image, state).transpose()
     {
-        return refuse(other, "its blocks were served with other state");
+        // Report a missing `--state` first, because the advice would fail without it.
+        state.check(&image)?;
+        if is_device && *state == StateLocation::BesideImage {
+            return Err(StoreError::NeedsStateFolder { image }.into());
+        }
+        return refuse(other.map_err(refused)?, "its blocks were served with other state");
     }
     // A read-only LUN is refused too, since its new state would let a writable one pass.
-    if lun.path.exists() {
-        user_index::refuse_unmounted(&image, state).map_err(|it| failed(&lun.path, it.to_string()))?;
+    if exists {
+        user_index::refuse_unmounted(&image, state).map_err(refused)?;
     }
     let is_same_lun = |folder: &Path| {
         let own = LunFolder::peek(state, &lun.path, Access::ReadOnly).ok().flatten();
         LunFolder::readable_state_in(folder).zip(own).is_some_and(|((_, other), own)| other.naa == own.naa)
     };
-    by_designator(lun, &state.folder_of(&image), &image, is_tgtd)
+    by_designator(lun, state, &image, is_tgtd)
+        .map_err(refused)?
         .into_iter()
         .find(|it| LunFolder::registered_in(&it.folder).is_some() && !is_same_lun(&it.folder))
         .map_or(Ok(()), |other| refuse(other, "its `naa` belonged to another image"))
@@ -143,8 +163,12 @@ pub(crate) fn record(
     let sync = |folder: &Path| File::open(folder)?.sync_all();
     let [former, of_tgtd] = [FORMER, TGTD].map(|suffix| format!("{marker}{suffix}"));
     let (new, outdated) = if is_tgtd { (&of_tgtd, vec![]) } else { (&marker, vec![&former, &of_tgtd]) };
+    let unrecorded =
+        |error| failed(&lun.path, format!("cannot record its `naa` in {}: {error}", own.display()));
     neighbours(own, &lun.path)
+        .map_err(unrecorded)?
         .into_iter()
+        .flatten()
         // Skip state directories that are not writable, such as those of another user.
         .filter(|folder| folder.join(&marker).exists() && can_make_files_in(folder).is_ok())
         .try_for_each(|folder| {
@@ -153,5 +177,5 @@ pub(crate) fn record(
         .and_then(|()| File::create(own.join(new)))
         .map(|_| outdated.iter().for_each(|name| drop(fs::remove_file(own.join(name)))))
         .and_then(|()| sync(own))
-        .map_err(|error| failed(&lun.path, format!("cannot record its `naa` in {}: {error}", own.display())))
+        .map_err(unrecorded)
 }

@@ -5,6 +5,7 @@
 //! whether that directory still exists anywhere.
 
 use std::fs;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -15,10 +16,10 @@ use crate::backend::file::host_children;
 use crate::image::Format;
 use crate::image::advice::shell;
 use crate::settings::paths::real_name;
-use crate::store::StateLocation;
 use crate::store::children::ChildRecord;
-use crate::store::mounts::{self, Unmounted, is_mount_point};
+use crate::store::mounts::{self, Unmounted};
 use crate::store::replace::{file_at, leads_to};
+use crate::store::{StateLocation, stat};
 
 /// Why a missing image is not created.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +40,8 @@ pub(crate) enum Displaced {
         shell(&record.to_string_lossy()), afresh(parent)
     )]
     MovedClone { record: PathBuf, parent: PathBuf },
+    #[error("is missing, and may still exist elsewhere: {0}")]
+    Unknown(#[from] io::Error),
 }
 
 fn afresh(parent: &Path) -> String {
@@ -47,7 +50,7 @@ fn afresh(parent: &Path) -> String {
 
 /// Checks that the missing `image` is not below an unmounted mount point.
 pub(super) fn refuse_unmounted(image: &Path) -> Result<(), Displaced> {
-    mounts::unmounted(&real_name(image)).map_or(Ok(()), |found| Err(Displaced::Unmounted(found)))
+    mounts::unmounted(&real_name(image))?.map_or(Ok(()), |found| Err(Displaced::Unmounted(found)))
 }
 
 /// Fails if a clone of `parent` was created at the path `child` before, and has since been moved or
@@ -55,11 +58,17 @@ pub(super) fn refuse_unmounted(image: &Path) -> Result<(), Displaced> {
 /// UUID of `parent`.
 pub(super) fn refuse_earlier_clone(parent: &Path, id: Uuid, child: &Path) -> Result<(), Displaced> {
     let (record, parent) = (record_file(parent, id, child), parent.to_owned());
-    let Ok(Some(ChildRecord { mount, .. })) = ChildRecord::load(&record) else { return Ok(()) };
-    if let Some(mount) = mount.filter(|mount| !is_mount_point(mount)) {
+    let mount = match ChildRecord::load(&record) {
+        Ok(Some(ChildRecord { mount, .. })) => mount,
+        Err(error) if error.failed_path().is_some() => return Err(io::Error::other(error).into()),
+        _ => return Ok(()),
+    };
+    if let Some(mount) = mount
+        && mounts::is_mounted(&mount)? != Some(true)
+    {
         return Err(Displaced::UnmountedClone { mount, parent });
     }
-    if record.metadata().is_ok_and(|found| found.nlink() > 1) && !is_linked(&record, child) {
+    if stat::metadata(&record)?.is_some_and(|found| found.nlink() > 1) && !is_linked(&record, child) {
         return Err(Displaced::MovedClone { record, parent });
     }
     Ok(())

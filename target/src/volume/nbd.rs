@@ -25,7 +25,7 @@ use crate::image::{Access, Disk, DiskFormat};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{absolute, folder_of, local_state, real_name};
 use crate::settings::spec::{LunSpec, Serial};
-use crate::store::{LunFolder, StateLocation, StoreError, mounts};
+use crate::store::{LunFolder, StateLocation, StoreError, mounts, stat};
 
 const BESIDE: &StateLocation = &StateLocation::BesideImage;
 
@@ -64,7 +64,9 @@ fn placeholders(url: &Path, state: &StateLocation) -> Result<Vec<PathBuf>, Image
 /// Resolves the candidate paths `names` to the placeholder file of `url`. Returns the first candidate if none
 /// exists, and fails if they refer to different files or may be unmounted.
 fn resolve(url: &Path, names: &[PathBuf]) -> Result<PathBuf, ImageError> {
-    let mut found = names.iter().filter_map(|name| Some((name, name.canonicalize().ok()?)));
+    let files = names.iter().map(|name| stat::optional(name, name.canonicalize()));
+    let files = files.collect::<io::Result<Vec<_>>>().map_err(|error| failed(url, error))?;
+    let mut found = names.iter().zip(files).filter_map(|(name, file)| Some((name, file?)));
     let Some((_, file)) = found.next() else {
         mounts::refuse_new_state(&real_name(folder_of(&names[0]))).map_err(|error| failed(url, error))?;
         return Ok(names[0].clone());

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::PrepareError;
 use super::images::ImageError;
-use super::state_index::{Disk, Holder, Index, is_device_link, root};
+use super::state_index::{Disk, Holder, Index, is_device_link, root, unusable};
 use super::user_index;
 use crate::backend::file::bounded::Call;
 use crate::backend::file::{HostFileError, extent};
@@ -16,7 +16,7 @@ use crate::image::advice::shell;
 use crate::image::{Access, Storage};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
-use crate::store::{LunFolder, LunIdentity, StateLocation};
+use crate::store::{LunFolder, LunIdentity, StateLocation, StoreError, stat};
 
 /// A state directory whose reservations a LUN would not enforce.
 pub(crate) struct OtherState {
@@ -50,21 +50,36 @@ pub(super) fn failed(image: &Path, reason: String) -> PrepareError {
     ImageError::from(HostFileError::Io { path: image.into(), source: io::Error::other(reason) }).into()
 }
 
-/// Searches the `*.lunkeep` directories next to `path` for those that have registrations for that file.
-pub(crate) fn states_of(path: &Path) -> Vec<PathBuf> {
-    let Ok(id) = path.metadata().map(|found| ImageId::of(&found)) else { return Vec::new() };
-    let entries = folder_of(path).read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    let folders = entries.filter(|folder| folder.extension().is_some_and(|end| end == "lunkeep"));
-    folders.filter(|folder| LunFolder::has_registrations_of(folder, id)).collect()
+/// Lists the `*.lunkeep` directories next to `path`.
+pub(super) fn states_beside(path: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = stat::entries(folder_of(path))?.into_iter().map(|entry| entry.path());
+    Ok(entries.filter(|folder| folder.extension().is_some_and(|end| end == "lunkeep")).collect())
 }
 
-fn device_number(path: &Path) -> Option<u64> {
-    path.metadata().ok().filter(|it| it.file_type().is_block_device()).map(|it| it.rdev())
+/// Searches the directories next to `path` for state with registrations for that file. Unreadable state is
+/// skipped if it still has its image.
+pub(crate) fn states_of(path: &Path) -> io::Result<Vec<PathBuf>> {
+    let Some(id) = stat::metadata(path)?.map(|found| ImageId::of(&found)) else { return Ok(Vec::new()) };
+    let mut found = Vec::new();
+    for folder in states_beside(path)? {
+        match LunFolder::has_registrations_of(&folder, id) {
+            Ok(true) => found.push(folder),
+            Err(error) if folder.with_extension("").symlink_metadata().is_err() => {
+                return Err(io::Error::other(error));
+            }
+            _ => {}
+        }
+    }
+    Ok(found)
+}
+
+fn device_number(path: &Path) -> io::Result<Option<u64>> {
+    Ok(stat::metadata(path)?.filter(|it| it.file_type().is_block_device()).map(|it| it.rdev()))
 }
 
 /// The file behind `path`, if that is a loop device or one of its partitions.
-fn backing_file(path: &Path) -> Option<PathBuf> {
-    device_number(path).and_then(|_| extent::identify(path)?.file)
+fn backing_file(path: &Path) -> io::Result<Option<PathBuf>> {
+    device_number(path)?.map_or(Ok(None), |_| Ok(extent::identify(path)?.and_then(|it| it.file)))
 }
 
 /// Whether `device` has the same ID as another present disk, which was served as `name`.
@@ -76,7 +91,7 @@ fn has_duplicate_id(device: &Path, name: &Path) -> bool {
 /// have their own state directories: a new device may well be a second path.
 fn is_separate_disk(device: &Path, state: &StateLocation, other: &Holder) -> bool {
     let has_own_state = |own: Option<LunIdentity>| match own {
-        Some(own) => own.naa != other.naa && !LunFolder::is_new(state, device),
+        Some(own) => own.naa != other.naa && !LunFolder::may_be_new(state, device),
         None => state.folder_of(device).is_dir(),
     };
     user_index::image_of(other).is_some_and(|disk| has_duplicate_id(device, &disk))
@@ -94,7 +109,8 @@ fn refuse_duplicate_id(device: &Path, state: &StateLocation, other: &Path) -> io
     } else {
         String::new()
     };
-    match disk.filter(|disk| has_duplicate_id(device, disk.as_ref()) && LunFolder::is_new(state, device)) {
+    match disk.filter(|disk| has_duplicate_id(device, disk.as_ref()) && LunFolder::may_be_new(state, device))
+    {
         None => Ok(()),
         Some(disk) => Err(io::Error::other(format!(
             "it has the same WWID as {disk}, which has persistent reservations. If this is the same disk, \
@@ -106,12 +122,19 @@ fn refuse_duplicate_id(device: &Path, state: &StateLocation, other: &Path) -> io
 
 /// Lists the entries of all indexes for the blocks of `image`.
 fn holders(image: &Path, state: &StateLocation) -> io::Result<Vec<Holder>> {
-    let configured = match state {
-        StateLocation::Folder(folder) => Some(real_name(folder)).filter(|it| it.join("index").is_dir()),
-        StateLocation::BesideImage => None,
-    };
+    let mut roots = Vec::new();
+    if let Some(root) = root()
+        && stat::is_dir(&root).map_err(unusable)?
+    {
+        roots.push(root);
+    }
+    if let StateLocation::Folder(folder) = state
+        && stat::is_dir(&folder.join("index"))?
+    {
+        roots.push(real_name(folder));
+    }
     let mut holders = Vec::new();
-    for root in root().into_iter().chain(configured).filter(|root| root.is_dir()) {
+    for root in roots {
         holders.extend(Index { root: &root, name: &Disk::find(&root, image)?.extent }.holders()?);
     }
     holders.extend(user_index::holders(image)?);
@@ -135,9 +158,13 @@ pub(crate) fn forget(image: &Path, state: &StateLocation, replaced: &[PathBuf]) 
 }
 
 /// Lists the states of `holders`, and those of a loop device's file.
-fn candidates(holders: &[Holder], image: &Path, state: &StateLocation) -> Vec<OtherState> {
+fn candidates(holders: &[Holder], image: &Path, state: &StateLocation) -> io::Result<Vec<OtherState>> {
     let mut found = Vec::<OtherState>::new();
     for holder in holders {
+        if let Some(error) = &holder.error {
+            let link = holder.link.display();
+            return Err(io::Error::other(format!("{error}. To do without its reservations, delete {link}")));
+        }
         let folder = match &holder.state {
             Some((folder, _)) => folder.clone(),
             None if holder.is_unavailable() => holder.folder.clone(),
@@ -152,15 +179,16 @@ fn candidates(holders: &[Holder], image: &Path, state: &StateLocation) -> Vec<Ot
     // A file whose state was moved to its loop device is not a copy of that device.
     let beside = StateLocation::BesideImage.folder_of(image);
     let owner = LunFolder::readable_state_in(&beside).map(|(_, identity)| PathBuf::from(identity.image));
-    if owner.and_then(|owner| backing_file(&owner)).is_some_and(|file| file == image) {
+    if owner.and_then(|owner| backing_file(&owner).ok()?).is_some_and(|file| file == image) {
         found.push(OtherState::new(beside.clone(), beside));
     }
-    if let Some(file) = backing_file(image) {
+    if let Some(file) = backing_file(image)? {
         let named = [&StateLocation::BesideImage, state].map(|location| location.folder_of(&file));
-        let folders = named.into_iter().filter(|folder| folder.is_dir()).chain(states_of(&file));
+        let folders =
+            named.into_iter().filter(|folder| stat::is_dir(folder).unwrap_or(true)).chain(states_of(&file)?);
         found.extend(folders.map(|folder| OtherState::new(folder.clone(), folder)));
     }
-    found
+    Ok(found)
 }
 
 /// Finds state with registrations for the blocks of `image`, which the image's own state does not include.
@@ -168,8 +196,9 @@ fn candidates(holders: &[Holder], image: &Path, state: &StateLocation) -> Vec<Ot
 /// # Errors
 /// Fails if an index is unreadable, or a state for these blocks is unavailable or outdated.
 pub(super) fn find(image: &Path, state: &StateLocation) -> io::Result<Option<OtherState>> {
+    user_index::require(image)?;
     let holders = holders(image, state)?;
-    for OtherState { folder: start, records } in candidates(&holders, image, state) {
+    for OtherState { folder: start, records } in candidates(&holders, image, state)? {
         LunFolder::check_readable(&start).map_err(io::Error::other)?;
         let unavailable = LunFolder::unavailable_in(&start);
         let Some(folder) = unavailable.clone().or_else(|| LunFolder::registered_in(&start)) else { continue };
@@ -178,7 +207,7 @@ pub(super) fn find(image: &Path, state: &StateLocation) -> io::Result<Option<Oth
         let own = own.map(|(folder, _)| folder);
         let is_own = real_name(own.as_ref().unwrap_or(&state.folder_of(image))) == real_name(&folder);
         // Only a pointer in the state's former directory shows that a device's own state is missing.
-        let is_missing = || unavailable.is_some() && folder != start && LunFolder::is_new(state, image);
+        let is_missing = || unavailable.is_some() && folder != start && LunFolder::may_be_new(state, image);
         if is_own && !is_missing() {
             continue;
         }
@@ -218,7 +247,7 @@ pub(crate) fn state_unavailable(
 
 /// If `folder` is the state of a block device with a unique ID, adds it to the index of its state directory.
 pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
-    let is_indexed = folder.is_authoritative() && device_number(image).is_some();
+    let is_indexed = folder.is_authoritative() && device_number(image)?.is_some();
     // A device's state is always `ROOT/luns/NAME`.
     let Some(root) = folder.path().ancestors().nth(2).filter(|_| is_indexed) else { return Ok(()) };
     let disk = Disk::find(root, image)?;
@@ -226,7 +255,8 @@ pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
         return Ok(());
     }
     let (index, naa) = (Index { root, name: &disk.extent }, folder.identity().naa);
-    let former = index.other_extents(naa);
+    // A leftover entry can only cause a refusal, which names it.
+    let former = index.other_extents(naa).unwrap_or_default();
     if LunFolder::registered_in(folder.path()).is_none() {
         // Later registrations do not concern the storage that the LUN has left.
         former.iter().try_for_each(fs::remove_file)?;
@@ -242,8 +272,9 @@ pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
 /// Fails if `state` has registrations for `device` under another name, and the LUN would not use them; or
 /// if the LUN would use another disk's state.
 pub(super) fn refuse_second_state(device: &Path, state: &StateLocation) -> Result<(), PrepareError> {
-    let Some(own_number) = device_number(device) else { return Ok(()) };
-    if let Some((folder, name)) = outdated_alias(device, state) {
+    let unreadable = |error: io::Error| failed(device, error.to_string());
+    let Some(own_number) = device_number(device).map_err(unreadable)? else { return Ok(()) };
+    if let Some((folder, name)) = outdated_alias(device, state).map_err(unreadable)? {
         let reason = format!(
             "{name} leads to it too, but the state under that name was used for other storage. If this is \
              the same disk, run `{}`; otherwise correct or remove that link, or serve the other disk \
@@ -254,10 +285,11 @@ pub(super) fn refuse_second_state(device: &Path, state: &StateLocation) -> Resul
         return Err(failed(device, reason));
     }
     // Names outside `/dev` may be on a file system that hangs, so they are resolved with a timeout.
-    let may_be_alias = |name: &Path| !name.starts_with("/dev") || device_number(name) == Some(own_number);
+    let number = |name: &Path| device_number(name).ok()?;
+    let may_be_alias = |name: &Path| !name.starts_with("/dev") || number(name) == Some(own_number);
     let others = LunFolder::others_registered(state, device, may_be_alias)?.into_iter();
     let others = Vec::from_iter(
-        others.map(|(folder, name)| (Call::start(&name, Storage::default(), device_number), folder, name)),
+        others.map(|(folder, name)| (Call::start(&name, Storage::default(), number), folder, name)),
     );
     for (call, folder, name) in others {
         if call.wait().ok().flatten() != Some(own_number) {
@@ -282,11 +314,14 @@ pub(super) fn refuse_second_state(device: &Path, state: &StateLocation) -> Resul
 
 /// Finds state that `device` would adopt from another of its names, although it was used for other storage.
 /// Returns its directory and that name.
-fn outdated_alias(device: &Path, state: &StateLocation) -> Option<(PathBuf, String)> {
-    let StateLocation::Folder(root) = state else { return None };
-    let (folder, identity) = LunFolder::peek_state(state, device, Access::ReadWrite).ok()??;
-    let disk = Disk::find(root, device).ok().filter(|_| Path::new(&identity.image) != device)?;
-    let index = Index { root, name: &disk.extent };
-    (!index.contains(identity.naa) && !index.other_extents(identity.naa).is_empty())
-        .then_some((folder, identity.image))
+fn outdated_alias(device: &Path, state: &StateLocation) -> io::Result<Option<(PathBuf, String)>> {
+    let StateLocation::Folder(root) = state else { return Ok(None) };
+    let (folder, identity) = match LunFolder::peek_state(state, device, Access::ReadWrite) {
+        Ok(Some((folder, identity))) if Path::new(&identity.image) != device => (folder, identity),
+        Err(error @ StoreError::Host { .. }) => return Err(io::Error::other(error)),
+        _ => return Ok(None),
+    };
+    let index = Index { root, name: &Disk::find(root, device)?.extent };
+    let is_outdated = !index.contains(identity.naa) && !index.other_extents(identity.naa)?.is_empty();
+    Ok(is_outdated.then_some((folder, identity.image)))
 }

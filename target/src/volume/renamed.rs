@@ -24,7 +24,7 @@ use crate::image::{Access, Format};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
 use crate::store::lun_folder::copies::forget_command;
-use crate::store::{LunFolder, LunIdentity, StateLocation, StoreError};
+use crate::store::{LunFolder, LunIdentity, StateLocation, StoreError, stat};
 
 /// State with registrations that an image has left behind.
 struct FormerState {
@@ -38,7 +38,11 @@ impl FormerState {
     fn find(start: PathBuf, is_own: impl Fn(&LunIdentity) -> bool) -> Option<Self> {
         let (folder, identity) =
             LunFolder::readable_state_in(&start).filter(|(_, identity)| is_own(identity))?;
-        LunFolder::registered_in(&folder).map(|_| Self { start, folder, identity })
+        Some(Self { start, folder, identity }).filter(Self::has_registrations)
+    }
+
+    fn has_registrations(&self) -> bool {
+        LunFolder::registered_in(&self.folder).is_some()
     }
 }
 
@@ -96,6 +100,10 @@ pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
             ));
         }
     }
+    [image, identity.image.as_ref()]
+        .into_iter()
+        .try_for_each(user_index::require)
+        .map_err(|e| e.to_string())?;
     user_index::refuse_outdated(&folder, identity.naa).map_err(|e| e.to_string())
 }
 
@@ -114,15 +122,7 @@ fn gap_note(folder: &Path, served: &ServedAs) -> &'static str {
 impl<'a> Image<'a> {
     /// Returns `None` if `image` is no regular file.
     fn inspect(image: &Path, state: &'a StateLocation) -> io::Result<Option<Self>> {
-        use io::ErrorKind::{InvalidFilename, NotADirectory, NotFound, PermissionDenied};
-        let file = match image.metadata() {
-            Ok(file) if file.is_file() => file,
-            // It is a URL, or opening it will fail with a better message.
-            Err(e) if matches!(e.kind(), NotFound | NotADirectory | PermissionDenied | InvalidFilename) => {
-                return Ok(None);
-            }
-            other => return other.map(|_| None),
-        };
+        let Some(file) = stat::metadata(image)?.filter(Metadata::is_file) else { return Ok(None) };
         let path = real_name(image);
         let (served, own) = (served_as::read(&path)?, LunFolder::peek_state(state, &path, Access::ReadWrite));
         Ok(Some(Self { path, file, state, served, own }))
@@ -147,9 +147,9 @@ impl<'a> Image<'a> {
                 move_command(&state, &self.path, self.state)
             ));
         }
-        let (missing, former) = match self.missing_state() {
-            Ok(missing) => (missing, self.former_state()),
-            Err(error) => return Some(error.to_string()),
+        let (missing, former) = match (self.missing_state().map_err(io::Error::other), self.former_state()) {
+            (Ok(missing), Ok(former)) => (missing, former),
+            (Err(error), _) | (_, Err(error)) => return Some(error.to_string()),
         };
         if missing.is_none() && former.is_none() {
             self.warn_if_discarded();
@@ -251,10 +251,9 @@ impl<'a> Image<'a> {
     }
 
     /// Finds the state that the file had under a name that no other file has taken.
-    fn former_state(&self) -> Option<FormerState> {
+    fn former_state(&self) -> io::Result<Option<FormerState>> {
         let Self { path: image, file, state, .. } = self;
         let own = self.own().map(|own| own.naa);
-        let of_file = |start| self.left_in(start, |it| is_of(it, file) && own != Some(it.naa));
         let recorded =
             self.served.as_ref().filter(|(it, _)| own != Some(it.naa) && is_vacated(&it.path, file));
         let recorded = recorded.and_then(|(ServedAs { naa, path: name, .. }, bearer)| {
@@ -268,24 +267,40 @@ impl<'a> Image<'a> {
             // If that directory is gone, it may have moved with the original of which `file` is a copy.
             of_name(adjacent)
                 .or_else(|| of_file(state.folder_of(name)))
-                .or_else(|| vacated_states(name, file.ino()).into_iter().find_map(of_file))
-                .or_else(|| vacated_states(image, file.ino()).into_iter().find_map(of_name))
+                .or_else(|| vacated_states(name, file.ino()).ok()?.into_iter().find_map(of_file))
+                .or_else(|| vacated_states(image, file.ino()).ok()?.into_iter().find_map(of_name))
         });
+        if recorded.is_some() || !LunFolder::may_be_new(state, image) {
+            return Ok(recorded);
+        }
         // Earlier releases, and some file systems, leave no attribute.
-        let nearby = || LunFolder::is_new(state, image).then(|| vacated_states(image, file.ino()));
-        recorded.or_else(|| nearby()?.into_iter().find_map(of_file))
+        for start in vacated_states(image, file.ino())? {
+            match LunFolder::state_in(&start) {
+                Ok(Some((folder, identity))) if is_of(&identity, file) && own != Some(identity.naa) => {
+                    let former = FormerState { start, folder, identity };
+                    if former.has_registrations() && self.has_left(&former) {
+                        return Ok(Some(former));
+                    }
+                }
+                Err(error) if error.failed_path().is_some() => return Err(io::Error::other(error)),
+                _ => {}
+            }
+        }
+        Ok(None)
     }
 
     /// The state that `start` leads to, if `is_own` accepts it and no other file has it now.
     fn left_in(&self, start: PathBuf, is_own: impl Fn(&LunIdentity) -> bool) -> Option<FormerState> {
-        FormerState::find(start, is_own).filter(|FormerState { start, folder, identity }| {
-            let is_outdated = self.served.as_ref().is_some_and(|(served, bearer)| {
-                *bearer == Bearer::Original && is_outdated(folder, identity, served).unwrap_or(false)
-            });
-            let is_taken =
-                LunFolder::is_transferred(start) || !is_vacated(identity.image.as_ref(), &self.file);
-            !is_outdated && (is_of(identity, &self.file) || !is_taken)
-        })
+        FormerState::find(start, is_own).filter(|former| self.has_left(former))
+    }
+
+    /// Whether the state is current, and no other file has it now.
+    fn has_left(&self, FormerState { start, folder, identity }: &FormerState) -> bool {
+        let is_outdated = self.served.as_ref().is_some_and(|(served, bearer)| {
+            *bearer == Bearer::Original && is_outdated(folder, identity, served).unwrap_or(false)
+        });
+        let is_taken = LunFolder::is_transferred(start) || !is_vacated(identity.image.as_ref(), &self.file);
+        !is_outdated && (is_of(identity, &self.file) || !is_taken)
     }
 
     /// The images that are based on this one. A snapshot keeps the attribute, but must not get the state.
@@ -386,12 +401,12 @@ fn is_vacated(name: &Path, file: &Metadata) -> bool {
 
 /// Each `NAME.lunkeep` in the directory of `image` whose `NAME` is missing or has `inode`. Uses the listing
 /// alone, because other images may be links to a file system that hangs.
-fn vacated_states(image: &Path, inode: u64) -> Vec<PathBuf> {
-    let entries = folder_of(image).read_dir().into_iter().flatten().flatten();
+fn vacated_states(image: &Path, inode: u64) -> io::Result<Vec<PathBuf>> {
+    let entries = stat::entries(folder_of(image))?.into_iter();
     let inodes: BTreeMap<_, _> = entries.map(|entry| (entry.path(), entry.ino())).collect();
     let states = inodes.keys().filter(|path| path.extension().is_some_and(|it| it == "lunkeep"));
-    states
+    Ok(states
         .filter(|state| inodes.get(&state.with_extension("")).is_none_or(|it| *it == inode))
         .cloned()
-        .collect()
+        .collect())
 }

@@ -6,6 +6,7 @@
 //! designator. The link stays while the LUN is served or has registrations, even if another disk has taken
 //! the name. `index/NAME/last-START-END` says which disk had the name last.
 
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -16,13 +17,15 @@ use rustix::process::geteuid;
 use sha2::{Digest as _, Sha256};
 
 use crate::backend::file::extent::{self, Extent};
+use crate::settings::paths::real_name;
 use crate::store::files::HostFiles;
 use crate::store::lun_folder::make_folder;
 use crate::store::lun_folder::retired_name;
+use crate::store::mounts::{self, Unmounted};
 use crate::store::record::hex;
 use crate::store::registered::mark_of;
 use crate::store::runtime::within;
-use crate::store::{LunFolder, LunIdentity, Naa};
+use crate::store::{LunFolder, LunIdentity, Naa, StoreError, stat};
 
 /// Creating a link is retried, because another request may remove the link's directory meanwhile.
 const LINK_ATTEMPTS_MAX: u32 = 3;
@@ -67,8 +70,10 @@ pub(crate) struct Holder {
     /// The LUN's state directory at the time it was served.
     pub(crate) folder: PathBuf,
     /// The current path of the LUN's state directory, and the identity stored there. `None` if the directory
-    /// was moved away or deleted.
+    /// was moved away or deleted, or cannot be read.
     pub(crate) state: Option<(PathBuf, LunIdentity)>,
+    /// The I/O error that reading the state has caused.
+    pub(super) error: Option<StoreError>,
     pub(crate) mark: PathBuf,
 }
 
@@ -78,13 +83,13 @@ impl Holder {
             // Prefer the state directory to the `mark` file, because `serve` or another host may have changed
             // the registrations.
             Some((folder, _)) => LunFolder::registered_in(folder).is_some(),
-            None => self.mark.exists(),
+            None => self.error.is_some() || stat::exists(&self.mark).unwrap_or(true),
         }
     }
 
     /// Whether the state was not deleted, but its identity is unreadable or missing, as after an unmount.
     pub(super) fn is_unavailable(&self) -> bool {
-        self.state.is_none() && LunFolder::unavailable_in(&self.folder).is_some()
+        self.error.is_some() || self.state.is_none() && LunFolder::unavailable_in(&self.folder).is_some()
     }
 
     pub(crate) fn is_served(&self) -> bool {
@@ -120,21 +125,31 @@ impl Index<'_> {
                           reservations";
             return Err(within(&entry.path(), &io::Error::other(reason)));
         }
-        Ok(entries.into_iter().filter_map(|entry| self.holder(entry.path())).collect())
+        entries.into_iter().filter_map(|entry| self.holder(entry.path()).transpose()).collect()
     }
 
-    fn holder(&self, link: PathBuf) -> Option<Holder> {
+    /// The LUN that the entry `link` names, if its range overlaps that of `self.name`.
+    fn overlapping_lun(&self, link: &Path) -> Option<Naa> {
         let mut parts = link.file_name()?.to_str()?.split('-');
-        let naa: Naa = parts.next()?.parse().ok()?;
+        let naa = parts.next()?.parse().ok()?;
         let mut number = || u64::from_str_radix(parts.next()?, 16).ok();
         let (start, end) = (number()?, number()?);
-        let folder =
-            link.read_link().ok().filter(|_| start < self.name.bytes.end && self.name.bytes.start < end)?;
+        (start < self.name.bytes.end && self.name.bytes.start < end).then_some(naa)
+    }
+
+    fn holder(&self, link: PathBuf) -> io::Result<Option<Holder>> {
+        let Some(naa) = self.overlapping_lun(&link) else { return Ok(None) };
+        let Some(folder) = stat::optional(&link, link.read_link())? else { return Ok(None) };
         let folder = folder.strip_prefix(TO_ROOT).map(|inside| self.root.join(inside)).unwrap_or(folder);
-        let state_in =
-            |folder: &Path| LunFolder::readable_state_in(folder).filter(|(_, found)| found.naa == naa);
-        let state = state_in(&folder).or_else(|| state_in(&retired_name(&folder, naa)));
-        Some(Holder { link, naa, folder, state, mark: mark_of(self.root, naa) })
+        let state_in = |folder: &Path| {
+            LunFolder::state_in(folder).map(|state| state.filter(|(_, it)| it.naa == naa)).transpose()
+        };
+        let (state, error) =
+            match state_in(&folder).or_else(|| state_in(&retired_name(&folder, naa))).transpose() {
+                Ok(state) => (state, None),
+                Err(error) => (None, error.failed_path().is_some().then_some(error)),
+            };
+        Ok(Some(Holder { link, naa, folder, state, error, mark: mark_of(self.root, naa) }))
     }
 
     /// Whether `disk`, with the designator `naa`, was the last disk served under this name.
@@ -147,15 +162,20 @@ impl Index<'_> {
         self.link(&naa.to_string()).is_symlink()
     }
 
-    /// Lists the entries of the LUN `naa` for other storage than `self.name`. Omits unreadable ones.
-    pub(super) fn other_extents(&self, naa: Naa) -> Vec<PathBuf> {
-        let entries = |folder: PathBuf, prefix: String| {
-            let all = folder.read_dir().into_iter().flatten().flatten();
-            all.filter(move |it| it.file_name().to_string_lossy().starts_with(&prefix)).map(|it| it.path())
+    /// Lists the entries of the LUN `naa` for other storage than `self.name`.
+    pub(super) fn other_extents(&self, naa: Naa) -> io::Result<Vec<PathBuf>> {
+        let entries = |folder: &Path, prefix: &str| -> io::Result<Vec<PathBuf>> {
+            let all = stat::entries(folder)?.into_iter();
+            Ok(all
+                .filter(|it| it.file_name().to_string_lossy().starts_with(prefix))
+                .map(|it| it.path())
+                .collect())
         };
-        let disks = entries(self.root.join("index"), DISK_PREFIX.into());
-        let own = self.link(&naa.to_string());
-        disks.flat_map(|disk| entries(disk, format!("{naa}-"))).filter(|link| *link != own).collect()
+        let (own, mut links) = (self.link(&naa.to_string()), Vec::new());
+        for disk in entries(&self.root.join("index"), DISK_PREFIX)? {
+            links.extend(entries(&disk, &format!("{naa}-"))?.into_iter().filter(|link| *link != own));
+        }
+        Ok(links)
     }
 
     /// Adds the LUN `naa`, which has its state in `folder`.
@@ -218,6 +238,37 @@ pub(crate) fn root() -> Option<PathBuf> {
     })
 }
 
+/// The error for an index of disks that cannot be used.
+pub(super) fn unusable(problem: impl Display) -> io::Error {
+    io::Error::other(format!(
+        "cannot read the index of disks: {problem}. To do without the fences that it records, set \
+         LUNKEEP_TGTD_STATE to another directory"
+    ))
+}
+
+/// Fails if the file system of [`root`] is known to be unmounted, whatever its mount point contains.
+pub(crate) fn require_mounted() -> io::Result<()> {
+    let Some(root) = root() else { return Ok(()) };
+    for path in root.ancestors() {
+        if stat::is_symlink(path).map_err(unusable)? && !stat::exists(path).map_err(unusable)? {
+            return Err(unusable(format_args!("{} is a broken symbolic link", path.display())));
+        }
+    }
+    match mounts::unmounted(&real_name(&root).join("index")).map_err(unusable)? {
+        None => Ok(()),
+        Some(Unmounted { point, source }) => Err(unusable(format_args!(
+            "{} is not mounted ({} records that mount point)",
+            point.display(),
+            source.display()
+        ))),
+    }
+}
+
+/// Lets [`require_mounted`] detect the loss of a mount that is not in fstab.
+pub(crate) fn remember_mounts(root: &Path) {
+    mounts::remember(&real_name(root).join("index"));
+}
+
 /// The identity of a file or device in the index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disk {
@@ -233,12 +284,12 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn find(root: &Path, path: &Path) -> io::Result<Self> {
-        let found = extent::identify(path);
+        let found = extent::identify(path)?;
         let is_identified = found.is_some();
         let (key, base, bytes, file) = match found {
             Some(Extent { name, base, bytes, file }) => (key_of(&name), key_of(&base), bytes, file),
             None => {
-                let key = key_by_name(root, path, path.metadata()?.rdev());
+                let key = key_by_name(root, path, path.metadata()?.rdev())?;
                 (key.clone(), key, 0..u64::MAX, None)
             }
         };
@@ -248,14 +299,14 @@ impl Disk {
 
 /// Returns the index key for a device that has no kernel-provided identifier: normally a hash of `path`. If
 /// the same device (device number `node`) is indexed only under another path, returns that path's key.
-fn key_by_name(root: &Path, path: &Path, node: u64) -> String {
+fn key_by_name(root: &Path, path: &Path, node: u64) -> io::Result<String> {
     let (names, own) = (root.join("names"), format!("name-{}", hash(path.as_os_str().as_encoded_bytes())));
-    if names.join(&own).is_symlink() {
-        return own;
+    if stat::is_symlink(&names.join(&own))? {
+        return Ok(own);
     }
-    let mut known = names.read_dir().into_iter().flatten().flatten();
+    let mut known = stat::entries(&names)?.into_iter();
     let alias = known.find(|name| name.path().metadata().is_ok_and(|found| found.rdev() == node));
-    alias.and_then(|name| name.file_name().into_string().ok()).unwrap_or(own)
+    Ok(alias.and_then(|name| name.file_name().into_string().ok()).unwrap_or(own))
 }
 
 /// Whether `path` is `tgtd`'s link for a device ID, which leads to whichever device last had that ID.

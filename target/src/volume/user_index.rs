@@ -24,7 +24,7 @@ use crate::store::mounts::{self, Mount};
 use crate::store::record::{self, Record};
 use crate::store::registered::{self, mark_of};
 use crate::store::summary::Summary;
-use crate::store::{LunFolder, Naa, StateLocation, StoreError};
+use crate::store::{LunFolder, Naa, StateLocation, StoreError, stat};
 
 const SERVE: &str = "serve";
 
@@ -91,6 +91,7 @@ impl Entry {
         } else {
             Disk::find(&root.join(SERVE), &image)?.extent
         };
+        state_index::remember_mounts(&root);
         let location = Location { image, mount: Mount::of(&folder), folder };
         Ok(Self { root, name, naa: lun.identity().naa, location })
     }
@@ -105,7 +106,7 @@ impl Entry {
             return set_link(index.root, &link, &location.folder).and(marked).and(saved);
         }
         // Later registrations do not concern storage that the LUN has left.
-        let mut former = index.other_extents(*naa);
+        let mut former = index.other_extents(*naa).unwrap_or_default();
         former.retain(|link| link.read_link().is_ok_and(|to| to == location.folder));
         former.iter().chain([&link]).for_each(|link| self.remove(*naa, link));
         Ok(())
@@ -139,15 +140,16 @@ impl Entry {
 }
 
 /// Whether `image` cannot point to its state through `IMAGE.lunkeep`.
-pub(super) fn lacks_pointer(image: &Path) -> bool {
+fn lacks_pointer(image: &Path) -> bool {
     !is_remote(image) && (!image.is_file() || StateLocation::BesideImage.check(image).is_err())
 }
 
 /// Lists the LUNs that had registrations for `image` or its blocks when `serve` last served them.
 pub(super) fn holders(image: &Path) -> io::Result<Vec<Holder>> {
-    let Some(root) = state_index::root().map(|root| root.join(SERVE)).filter(|root| root.is_dir()) else {
+    let Some(root) = state_index::root().map(|root| root.join(SERVE)) else { return Ok(Vec::new()) };
+    if !stat::is_dir(&root).map_err(state_index::unusable)? {
         return Ok(Vec::new());
-    };
+    }
     let disk = Disk::find(&root, image)?;
     let mut found = Index { root: &root, name: &disk.extent }.holders()?;
     if let Some(file) = &disk.file {
@@ -172,8 +174,12 @@ pub(super) fn check(holders: &[Holder], image: &Path, state: &StateLocation) -> 
     if is_file && holders.is_empty() {
         return Ok(());
     }
-    // An error in the image's own state is reported when it is opened.
-    let Ok(own) = LunFolder::peek_state(state, image, Access::ReadWrite) else { return Ok(()) };
+    let own = match LunFolder::peek_state(state, image, Access::ReadWrite) {
+        Ok(own) => own,
+        Err(error @ StoreError::Host { .. }) => return Err(io::Error::other(error)),
+        // Opening the state reports this, with advice.
+        Err(_) => return Ok(()),
+    };
     for holder in holders.iter().filter(|it| own.as_ref().is_none_or(|(_, own)| own.naa != it.naa)) {
         if let Some((folder, _)) = &holder.state {
             refuse_outdated(folder, holder.naa)?;
@@ -192,22 +198,27 @@ pub(super) fn check(holders: &[Holder], image: &Path, state: &StateLocation) -> 
     own.filter(|_| !is_file).map_or(Ok(()), |(folder, identity)| refuse_outdated(&folder, identity.naa))
 }
 
-/// Fails if `image` would get new state while that, or the index, is below an unmounted mount point. This also
-/// covers the disks of other users and of earlier releases, which the index lacks.
+/// Fails if `image` would get new state below an unmounted mount point. This also covers the disks of other
+/// users and of earlier releases, which the index lacks.
 pub(super) fn refuse_unmounted(image: &Path, state: &StateLocation) -> io::Result<()> {
     if !lacks_pointer(image) {
         return Ok(());
     }
-    let mut folders = [state.folder_of(image)].into_iter().chain(state_index::root());
-    let checked = folders.try_for_each(|folder| mounts::refuse_new_state(&real_name(&folder)));
-    checked.or_else(|error| if LunFolder::is_new(state, image) { Err(error) } else { Ok(()) })
+    let checked = mounts::refuse_new_state(&real_name(&state.folder_of(image)));
+    checked.or_else(|error| if LunFolder::may_be_new(state, image) { Err(error) } else { Ok(()) })
+}
+
+/// Fails if `image` depends on the index, and that is unmounted.
+pub(super) fn require(image: &Path) -> io::Result<()> {
+    if lacks_pointer(image) { state_index::require_mounted() } else { Ok(()) }
 }
 
 /// Fails if the state of the LUN `naa` in `folder` is older than its marker.
 pub(super) fn refuse_outdated(folder: &Path, naa: Naa) -> io::Result<()> {
-    let Some(root) = state_index::root().filter(|root| mark_of(root, naa).exists()) else { return Ok(()) };
+    let Some(root) = state_index::root() else { return Ok(()) };
     // A lost record permits no write.
-    if !registered::is_outdated(&root, folder, naa).map_err(io::Error::other)?
+    if !stat::exists(&mark_of(&root, naa)).map_err(state_index::unusable)?
+        || !registered::is_outdated(&root, folder, naa).map_err(io::Error::other)?
         || LunFolder::summary_in(folder, naa).is_ok_and(|it| it.is_lost)
     {
         return Ok(());

@@ -7,6 +7,7 @@ use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::programs;
 use lunkeep_tests::report::skip;
+use lunkeep_tests::target::Target;
 
 use super::front_end::{Loop, advice, is_fenced, node, reserve};
 use super::rig::Rig;
@@ -15,7 +16,7 @@ use super::switching::{
 };
 
 /// Configures a loop device on the file `disk`.
-fn configured(state: &str) -> Option<(Rig, Loop)> {
+pub(super) fn configured(state: &str) -> Option<(Rig, Loop)> {
     let rig = Rig::new();
     let Some(device) = Loop::attach(&rig.disk("disk")) else {
         skip("", "cannot attach loop devices");
@@ -154,18 +155,71 @@ fn either_of_two_states_can_be_chosen_in_one_step() {
 }
 
 #[test]
-fn damaged_or_unmounted_index_is_an_error() {
+fn damaged_index_is_an_error() {
     let Some((mut rig, device)) = configured(STATES[1]) else { return };
     serving(&mut rig, reserve);
     configure(&rig, "state = 'other'", &device.0, NAAS[0]);
     rig.run_suggested("mv state saved && cp -rL saved state");
     assert_refused(&rig, "not a symbolic link");
+}
 
-    rig.run_suggested(r#"mkdir home && echo "LABEL=a $(pwd -P)/home ext4 nofail 0 2" > fstab"#);
-    let mut check = rig.command(programs!().target);
-    check.envs([("LIBMOUNT_FSTAB", "fstab"), ("LUNKEEP_TGTD_STATE", "home/index")]);
-    let error = run(check.args(["serve", "--check", "lab.toml"]), TIMEOUT).expect_failure();
-    assert!(error.contains("is not mounted"), "{error}");
+#[track_caller]
+fn assert_index_is_required(rig: &Rig, reason: &str) {
+    assert_refused(rig, reason);
+    let error = refusal(rig, &["tgtd", "-f", "--iscsi", "portal=127.0.0.1:0"]);
+    assert!(error.contains(reason), "{error}");
+    rig.run_suggested(&format!(
+        "lunkeep-target image state move lab.state/luns/* disk 2>&1 | grep '{reason}'"
+    ));
+    rig.run_suggested("LUNKEEP_TGTD_STATE=another lunkeep-target serve --check lab.toml");
+    rig.disk("file.raw");
+    rig.run_suggested("lunkeep-target serve --check --listen 127.0.0.1:0 --disk file.raw");
+}
+
+#[test]
+fn unmounted_index_is_an_error_whatever_its_mount_point_holds() {
+    let Some((mut rig, _device)) = configured(STATES[1]) else { return };
+    serving(&mut rig, reserve);
+    rig.run_suggested(r#"echo "LABEL=a $(pwd -P)/state ext4 nofail 0 2" > fstab"#);
+    for step in ["", "rm -r state/*", "rmdir state"] {
+        rig.run_suggested(step);
+        assert_index_is_required(&rig, "is not mounted");
+    }
+    rig.run_suggested("rm fstab && ln -s home/index state");
+    assert_index_is_required(&rig, "broken symbolic link");
+}
+
+#[test]
+fn mount_of_the_index_is_remembered() {
+    for is_tgtd in [false, true] {
+        let Some((mut rig, _device)) = configured(STATES[1]) else { return };
+        let Some(mount) = Mount::tmpfs(&rig.folder, "8M") else { return };
+        let [serve, tgtd, mut check] =
+            ["serve --json lab.toml", "tgtd", "serve --check lab.toml"].map(|line| {
+                let mut command = rig.command(programs!().target);
+                command.env("LUNKEEP_RUNTIME_DIR", rig.folder.file("run"));
+                command.env("LUNKEEP_TGTD_STATE", "tmpfs/index").args(line.split(' '));
+                command
+            });
+        if is_tgtd {
+            rig.start_with(tgtd);
+            rig.kill();
+        } else {
+            Target::start(serve).stop();
+        }
+        drop(mount);
+        let error = run(&mut check, TIMEOUT).expect_failure();
+        assert!(error.contains("tmpfs is not mounted"), "{error}");
+    }
+}
+
+#[test]
+fn missing_state_option_is_reported_before_the_fence() {
+    let Some((mut rig, device)) = configured(STATES[1]) else { return };
+    serving(&mut rig, reserve);
+    configure(&rig, "", &device.0, NAAS[0]);
+    let error = refusal(&rig, &["serve", "lab.toml"]);
+    assert!(error.contains("--state") && !error.contains("state move"), "{error}");
 }
 
 #[test]
@@ -253,10 +307,10 @@ fn state_is_not_created_below_an_unmounted_fstab_entry() {
             "--disk",
             disk,
         ]);
-        let error = run(check.env("LIBMOUNT_FSTAB", "fstab"), TIMEOUT).expect_failure();
+        let error = run(&mut check, TIMEOUT).expect_failure();
         rig.run_suggested(error.split('`').find(|part| part.starts_with("mkdir")).expect(&error));
         run(&mut check, TIMEOUT).expect_success();
-        rig.run_suggested("rm -r volume/state");
+        rig.run_suggested("rm -r volume");
     }
 }
 

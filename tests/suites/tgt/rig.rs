@@ -63,6 +63,10 @@ impl Rig {
         run(self.command("sh").args(["-c", &script, programs!().target]), TIMEOUT).expect_success();
     }
 
+    pub(super) fn daemon_id(&self) -> u32 {
+        self.daemon.as_ref().unwrap().id()
+    }
+
     pub(super) fn kill(&mut self) {
         self.daemon = None;
     }
@@ -88,6 +92,7 @@ impl Rig {
         command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", self.folder.name("bin")));
         command.env("TGT_IPC_SOCKET", self.folder.file("tgt"));
         command.env("LUNKEEP_TGTD_STATE", self.folder.file("state"));
+        command.env("LIBMOUNT_FSTAB", self.folder.file("fstab"));
         command
     }
 

@@ -1,13 +1,16 @@
 //! Identifies a block device by what the kernel reports in sysfs, since its name and number can change.
 
 use std::fs;
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{major, minor};
+use rustix::io::Errno;
 
 use crate::store::claims::ImageId;
+use crate::store::stat;
 
 /// The sysfs attributes that uniquely identify a device-mapper, MD, NVMe or SCSI device.
 const UNIQUE: [&str; 4] = ["dm/uuid", "md/uuid", "wwid", "device/wwid"];
@@ -43,64 +46,75 @@ impl Extent {
 
 /// Identifies the storage behind the file or block device at `path`. Returns `None` for a device that has no
 /// unique ID in sysfs.
-pub(crate) fn identify(path: &Path) -> Option<Extent> {
-    let found = path.metadata().ok()?;
+pub(crate) fn identify(path: &Path) -> io::Result<Option<Extent>> {
+    let Some(found) = stat::metadata(path)? else { return Ok(None) };
     if found.is_file() {
         // Inode numbers repeat between file systems, so add the creation time, or else the device number.
         let ImageId { inode, born } = ImageId::of(&found);
         let name = format!("file-{inode}-{}", born.unwrap_or(found.dev()));
-        return Some(Extent::whole(name, path.canonicalize().ok()));
+        return Ok(Some(Extent::whole(name, stat::optional(path, path.canonicalize())?)));
     }
-    in_sysfs(&sysfs_folder(found.rdev())?)
+    sysfs_folder(found.rdev())?.map_or(Ok(None), |device| in_sysfs(&device))
 }
 
 /// Whether two block devices are on different disks that report the same ID. These can be two paths to one
 /// disk, or disks whose ID is not unique, as with tgt's default designators.
 pub(crate) fn have_duplicate_id(one: &Path, other: &Path) -> bool {
     let disk = |path: &Path| {
-        let device = sysfs_folder(path.metadata().ok()?.rdev())?;
+        let device = sysfs_folder(path.metadata().ok()?.rdev()).ok()??;
         let disk = if device.join("partition").exists() { device.parent()?.into() } else { device };
-        Some((unique_id(&disk)?, disk))
+        Some((unique_id(&disk).ok()??, disk))
     };
     let Some((id, own)) = disk(one) else { return false };
     disk(other).is_some_and(|(other_id, other)| id == other_id && own != other)
 }
 
-fn sysfs_folder(number: u64) -> Option<PathBuf> {
-    fs::canonicalize(format!("/sys/dev/block/{}:{}", major(number), minor(number))).ok()
+fn sysfs_folder(number: u64) -> io::Result<Option<PathBuf>> {
+    let link = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
+    stat::optional(&link, link.canonicalize())
 }
 
-fn attribute(device: &Path, name: &str) -> Option<String> {
-    let text = fs::read_to_string(device.join(name)).ok()?;
-    Some(text.trim_end_matches('\n').to_owned()).filter(|text| !text.trim().is_empty())
+fn attribute(device: &Path, name: &str) -> io::Result<Option<String>> {
+    let path = device.join(name);
+    let text = match fs::read_to_string(&path) {
+        // Linux's `scsi_vpd_lun_id` returns these for a disk without VPD page 83h or a usable designator.
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NXIO | Errno::INVAL)) => None,
+        text => stat::optional(&path, text)?,
+    };
+    Ok(text.map(|text| text.trim_end_matches('\n').to_owned()).filter(|text| !text.trim().is_empty()))
 }
 
-fn unique_id(device: &Path) -> Option<String> {
-    UNIQUE.into_iter().find_map(|name| Some(format!("{name} {}", attribute(device, name)?)))
-}
-
-fn in_sysfs(device: &Path) -> Option<Extent> {
-    let read = |name: &str| attribute(device, name);
-    let number = |name: &str| read(name)?.parse::<u64>().ok();
-    if read("partition").is_some() {
-        let (whole, start) = (in_sysfs(device.parent()?)?, number("start")?);
-        let [offset, len] = [start, number("size")?].map(|sectors| sectors.saturating_mul(SECTOR));
-        return Some(whole.part(&format!("from sector {start}"), offset, len));
+fn unique_id(device: &Path) -> io::Result<Option<String>> {
+    for name in UNIQUE {
+        if let Some(value) = attribute(device, name)? {
+            return Ok(Some(format!("{name} {value}")));
+        }
     }
-    if let Some(file) = read("loop/backing_file") {
-        // Fallback for a backing file that is deleted or in another mount namespace: identify the loop device
-        // by `diskseq`, which changes with each attachment (Linux 5.15).
-        let attachment = || {
-            let boot = procfs::sys::kernel::random::boot_id().ok()?;
-            Some(Extent::whole(
-                format!("loop-{}-{}", boot.trim(), number("diskseq")?),
-                Some(file.clone().into()),
-            ))
-        };
-        let (whole, offset) = (identify(file.as_ref()).or_else(attachment)?, number("loop/offset")?);
-        return Some(whole.part(&format!("from byte {offset}"), offset, number("loop/sizelimit")?));
+    Ok(None)
+}
+
+fn in_sysfs(device: &Path) -> io::Result<Option<Extent>> {
+    let number = |name| attribute(device, name).map(|text| text?.parse::<u64>().ok());
+    if let Some(disk) = attribute(device, "partition")?.and(device.parent()) {
+        let range = number("start")?.zip(number("size")?);
+        return Ok(in_sysfs(disk)?.zip(range).map(|(whole, (start, size))| {
+            let [offset, len] = [start, size].map(|sectors| sectors.saturating_mul(SECTOR));
+            whole.part(&format!("from sector {start}"), offset, len)
+        }));
     }
-    Some(Extent::whole(unique_id(device)?, None))
+    let Some(file) = attribute(device, "loop/backing_file")? else {
+        return Ok(unique_id(device)?.map(|id| Extent::whole(id, None)));
+    };
+    let whole = match identify(file.as_ref())? {
+        // The backing file is deleted or in another mount namespace. Identify the loop device by `diskseq`,
+        // which changes with each attachment (Linux 5.15).
+        None => attribute("/proc/sys/kernel/random".as_ref(), "boot_id")?
+            .zip(number("diskseq")?)
+            .map(|(boot, sequence)| Extent::whole(format!("loop-{boot}-{sequence}"), Some(file.into()))),
+        whole => whole,
+    };
+    let range = number("loop/offset")?.zip(number("loop/sizelimit")?);
+    Ok(whole.zip(range).map(|(whole, (offset, len))| whole.part(&format!("from byte {offset}"), offset, len)))
 }
 
 #[cfg(test)]
@@ -123,7 +137,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, format!("{text}\n")).unwrap();
         }
-        let of = |name| in_sysfs(&sysfs.path().join(name));
+        let of = |name| in_sysfs(&sysfs.path().join(name)).unwrap();
         assert_eq!(of("sda"), of("sdb"));
         let Extent { name, base, bytes, .. } = of("sda/sda1").unwrap();
         assert_eq!((&*name, &*base), ("device/wwid naa.1 from sector 2048", "device/wwid naa.1"));

@@ -108,7 +108,7 @@ impl BackingLock {
     /// Locks the file behind a loop device. Returns `None` for other devices, and if the file cannot be
     /// opened. Fails on a conflict.
     pub(super) fn take(device: &Path, access: Access) -> io::Result<Option<Self>> {
-        let Some(Extent { file: Some(path), bytes, .. }) = extent::identify(device) else { return Ok(None) };
+        let Some(Extent { file: Some(path), bytes, .. }) = extent::identify(device)? else { return Ok(None) };
         // Do not lock on SMB, whose mandatory locks would make the loop device's own I/O fail.
         if is_smb(statfs(&path)) {
             return Ok(None);

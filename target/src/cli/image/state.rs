@@ -141,7 +141,7 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
             let locked = HostFile::open(image, Access::ReadOnly).map_err(|e| e.to_string())?;
             renamed::refuse_outdated(image, from)?;
             let random = getrandom::u64().map_err(|e| e.to_string())?.to_be_bytes();
-            let storage = |path: &Path| extent::identify(path).map(|it| (it.base, it.bytes));
+            let storage = |path: &Path| extent::identify(path).ok()?.map(|it| (it.base, it.bytes));
             let has_same_data = |old: &Path| {
                 old.is_file() != image.is_file()
                     && storage(old).is_some_and(|old| Some(old) == storage(image))

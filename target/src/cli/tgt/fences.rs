@@ -21,7 +21,7 @@ use crate::backend::file::{HostFile, extent};
 use crate::image::{Access, DiskFormat, Format};
 use crate::store::claims::ImageId;
 use crate::store::registered::{is_outdated, mark_of};
-use crate::store::{LunFolder, Naa, StateLocation};
+use crate::store::{LunFolder, Naa, StateLocation, stat};
 use crate::volume::overlap::{self, OtherState, move_command};
 use crate::volume::state_index::{Disk, Holder, Index, Name, set_link};
 
@@ -166,11 +166,15 @@ impl Store {
     pub(super) fn check_extent(&self) -> io::Result<()> {
         // Also look for the file's state directories directly, because the index does not cover files served
         // by `serve` or on another host.
-        let of_file = self.disk.file.iter().flat_map(|file| {
-            Self::find(&self.root, file).map(|store| store.folder).into_iter().chain(overlap::states_of(file))
-        });
+        let mut states = Vec::new();
+        if let Some(file) = &self.disk.file
+            && stat::exists(file)?
+        {
+            states.push(Self::find(&self.root, file)?.folder);
+            states.extend(overlap::states_of(file)?);
+        }
         let is_superseded = |copy: &Path| LunFolder::supersedes(&self.folder, copy).unwrap_or(false);
-        let mut states = Vec::from_iter(of_file.filter(|it| !self.is_own(it) && !is_superseded(it)));
+        states.retain(|it| !self.is_own(it) && !is_superseded(it));
         let others = self.others(&self.disk.extent)?;
         for holder in &others {
             let Some((folder, identity)) = &holder.state else { continue };

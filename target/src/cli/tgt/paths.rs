@@ -62,7 +62,9 @@ pub(super) fn state_directory() -> io::Result<PathBuf> {
         |reason| io::Error::other(format!("{reason}; set LUNKEEP_TGTD_STATE to a writable directory"));
     let path =
         state_index::root().ok_or_else(|| failed("there is no home directory for reservations".into()))?;
+    state_index::require_mounted()?;
     make_folder(&HostFiles, &path).map_err(|error| failed(error.to_string()))?;
+    state_index::remember_mounts(&path);
     can_make_files_in(&path)
         .and_then(|()| path.canonicalize())
         .map_err(|error| failed(runtime::within(&path, &error).to_string()))

@@ -3,7 +3,7 @@
 //! They are inherited unless the file is certainly a new disk, that is, a different file that contains only
 //! zeros. A file with data may be a restored copy of the old disk.
 
-use std::fs::{self, File};
+use std::fs::{self, DirEntry, File};
 use std::io;
 use std::os::unix::fs::{DirEntryExt as _, FileExt as _};
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::image::Access;
 use crate::settings::paths::folder_of;
 use crate::store::claims::ImageId;
 use crate::store::lun_folder::retired_name;
-use crate::store::{LunFolder, StateLocation};
+use crate::store::{LunFolder, StateLocation, stat};
 
 /// If a new, all-zero file has replaced the file last served at the canonical `path`, renames the old state
 /// directory to `old-NAA.lunkeep` and returns true. Unreadable state is left in place, so that the server
@@ -35,13 +35,15 @@ pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> 
 /// Whether the file with identity `id` is still at `path` or elsewhere in the same directory, from where it
 /// could be renamed back.
 fn is_in_same_directory(path: &Path, id: ImageId) -> io::Result<bool> {
-    let is_it = |path: &Path| {
-        let found = path.metadata().map(|found| ImageId::of(&found));
-        found
-            .is_ok_and(|found| found.inode == id.inode && found.born.zip(id.born).is_none_or(|(a, b)| a == b))
-    };
-    let mut entries = folder_of(path).read_dir()?.flatten();
-    Ok(is_it(path) || entries.any(|entry| entry.ino() == id.inode && is_it(&entry.path())))
+    let entries = folder_of(path).read_dir()?.collect::<io::Result<Vec<_>>>()?;
+    let others = entries.iter().filter(|entry| entry.ino() == id.inode).map(DirEntry::path);
+    for path in others.chain([path.into()]) {
+        let found = stat::metadata(&path)?.map(|found| ImageId::of(&found));
+        if found.is_some_and(|it| it.inode == id.inode && it.born.zip(id.born).is_none_or(|(a, b)| a == b)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Whether `path` holds only zeros. Returns false if it has allocated data beyond offset `limit`.

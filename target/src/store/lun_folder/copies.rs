@@ -79,7 +79,7 @@ impl LunFolder {
         match follow(&HostFiles, folder) {
             Ok(Some(lookup)) => lookup.identity.is_none().then_some(lookup.folder),
             Ok(None) => Self::was_served_writable(folder).then(|| folder.into()),
-            Err(_) => Some(Self::pointer_in(folder).unwrap_or_else(|| folder.into())),
+            Err(_) => Some(Self::destination_of(folder).unwrap_or_else(|_| folder.into())),
         }
     }
 
@@ -103,7 +103,7 @@ impl LunFolder {
             let is_active = image.ends_with(name) && !folder.join(READER).exists();
             Some((Self::registered_in(&folder).filter(|_| is_active && image != device)?, image))
         };
-        Ok(location.all(Path::new("")).into_iter().filter_map(with_image).collect())
+        Ok(location.all(Path::new(""))?.into_iter().filter_map(with_image).collect())
     }
 }
 

@@ -183,11 +183,18 @@ impl<'a> StatePaths<'a> {
             // If the image is a device, search every state directory, because the device may have been served
             // under another name.
             None => self.location.all(&self.folder),
-        };
-        let named = self.location.renamed(&self.image.canonicalize().unwrap_or_default());
+        }?;
+        let node = self.image.canonicalize().map_err(StoreError::host("find", &self.image))?;
+        let named = self.location.renamed(&node)?;
         let mut found = Vec::new();
         for start in folders {
             let lookup = match follow(files, &start) {
+                // This may be a device's state under another name, which new state must not replace.
+                Err(error)
+                    if naa.is_none() && error.failed_path().is_some_and(|it| it.starts_with(&start)) =>
+                {
+                    return Err(error);
+                }
                 // Skipping this unreadable directory is safe. A search by NAA designator that finds nothing
                 // ends in an error anyway. In a search by path, the directory's name shows that it belongs to
                 // another LUN.

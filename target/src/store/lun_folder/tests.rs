@@ -533,7 +533,7 @@ fn read_only_lun_keeps_identity_when_image_file_is_replaced() {
 /// Copies all LUN directories from one state directory to another, like `cp -r`.
 fn copy_state(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
-    for lun in folders_in(&from.join("luns"), "") {
+    for lun in folders_in(&from.join("luns"), "").unwrap() {
         let copy = to.join("luns").join(lun.file_name().unwrap());
         std::fs::create_dir_all(&copy).unwrap();
         for file in lun.read_dir().unwrap().flatten() {
