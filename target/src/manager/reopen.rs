@@ -28,7 +28,6 @@ use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::names::{check_unmodified, stale_name};
 use crate::volume::nbd;
 use crate::volume::recovery::settle;
-use crate::volume::renamed;
 
 /// How long I/O in flight is given to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -176,7 +175,7 @@ fn plan(
         return Err(ReopenError::NeedsForce(objection));
     }
     if !spec.read_only {
-        renamed::refuse(path, &state).map_err(VolumeError::from)?;
+        lun.refuse_fenced(path, &state).map_err(VolumeError::from)?;
     }
     if is_other && !spec.read_only {
         refuse_other_state(lun, path, &state)?;

@@ -3,6 +3,18 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+/// Empty for a device, which has no `IMAGE.lunkeep`.
+fn takeover_advice(original: &Path) -> String {
+    if original.metadata().is_ok_and(|it| !it.is_file()) {
+        return String::new();
+    }
+    format!(
+        "Only if that is the disk that was served, and {0} is a new one, delete {0}.lunkeep instead, which \
+         leaves it without reservations. ",
+        original.display()
+    )
+}
+
 fn discard_advice(damaged: &Path) -> &'static str {
     if damaged.ends_with("reservations.json") {
         "use `lunkeep-initiator pr replace-lost`. Deleting both it and has-reservations lets fenced initiators write"
@@ -57,10 +69,9 @@ pub enum StoreError {
     #[error(
         "state directory {} was copied: it holds the identity of {}, and two LUNs must not share \
          an identity. Rename the directory {} to {} to give {} its own identity, which has no \
-         reservations; if it has had other state, put that back instead. Only if that is the disk that was \
-         served, and {} is a new one, delete {}.lunkeep instead, which leaves it without reservations. After `image \
-         state move`, serve the new image, or repeat that command if it has failed",
-        folder.display(), original.display(), folder.display(), aside.display(), image.display(), original.display(), original.display()
+         reservations; if it has had other state, put that back instead. {}After `image state move`, \
+         serve the new image, or repeat that command if it has failed",
+        folder.display(), original.display(), folder.display(), aside.display(), image.display(), takeover_advice(original)
     )]
     Copied {
         /// The directory that holds the copied identity.

@@ -30,6 +30,7 @@ pub(crate) mod claims;
 pub mod error;
 #[doc(hidden)]
 pub mod files;
+mod fstab;
 #[doc(hidden)]
 pub mod identity;
 mod identity_lock;

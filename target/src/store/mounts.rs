@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::record::hex;
-use super::{runtime, stat};
+use super::{fstab, runtime, stat};
 use crate::image::advice::shell;
 
 /// A directory whose file system is not mounted.
@@ -82,10 +82,8 @@ pub(crate) fn remember(image: &Path) {
 
 /// Finds an unmounted mount point above the canonical path `image`.
 pub(crate) fn unmounted(image: &Path) -> io::Result<Option<Unmounted>> {
-    // mount(8) uses the same environment variable.
-    let fstab = std::env::var_os("LIBMOUNT_FSTAB").map_or_else(|| "/etc/fstab".into(), PathBuf::from);
-    let text = stat::optional(&fstab, fs::read(&fstab))?.unwrap_or_default();
-    let listed = points_in(&String::from_utf8_lossy(&text));
+    let fstab = fstab::path();
+    let listed = fstab::points_above(&fstab, image)?;
     let directory = runtime::existing().ok().flatten();
     for point in image.ancestors().skip(1).filter(|folder| folder.parent().is_some()) {
         let source = match (is_mounted(point)?, &directory) {
@@ -119,26 +117,4 @@ pub(crate) fn refuse_new_state(folder: &Path) -> io::Result<()> {
         source.display(),
         shell(&folder.to_string_lossy())
     )))
-}
-
-/// Parses the mount points from fstab(5). Skips tmpfs and ramfs, which are empty when mounted.
-fn points_in(fstab: &str) -> Vec<PathBuf> {
-    let point = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [device, point, kind, ..] if !device.starts_with('#') && !["tmpfs", "ramfs"].contains(&kind) => {
-            Some(point.replace("\\040", " ").replace("\\011", "\t").into())
-        }
-        _ => None,
-    };
-    fstab.lines().filter_map(point).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fstab_is_parsed() {
-        let text = "# /dev/a /old ext4\n\nUUID=1\t/my\\040disks/  xfs noauto 0 2\ntmpfs /tmp tmpfs\nbroken\n";
-        assert_eq!(points_in(text), [Path::new("/my disks")]);
-    }
 }

@@ -18,8 +18,8 @@ use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, host_children};
 use crate::image::copy::copy_with;
 use crate::image::{
-    Access, Allocation, BlockFile, CreateOptions, DiskFormat, Environment, FileKey, Format, Geometry, decide,
-    raw,
+    Access, Allocation, BlockFile, CreateOptions, DiskFormat, Environment, FileKey, Format, Geometry,
+    OpenError, OpenErrorKind, decide, raw,
 };
 use crate::limits::UNPACKED_LEN_DEFAULT;
 use crate::settings::lun::Golden;
@@ -93,7 +93,7 @@ impl Golden {
         let physical = physical_block.unwrap_or(geometry.physical_block).max(geometry.logical_block);
         options.physical_sector = (format == Format::Vhdx).then_some(physical);
         let (image, golden) = (lun.path.display(), self.path.display());
-        let file = if source.can_be_parent(format, &options) {
+        let file = if source.can_be_parent(format, &options).map_err(|error| self.failed(lun, error))? {
             let size = (Some(options.size), None);
             let is_cancelled = || CANCELLED.load(Ordering::Relaxed);
             child::create(
@@ -187,7 +187,7 @@ fn logger(image: &Path) -> impl FnMut(Progress) -> ControlFlow<()> {
 }
 
 impl Source {
-    fn can_be_parent(&self, format: Format, options: &CreateOptions) -> bool {
+    fn can_be_parent(&self, format: Format, options: &CreateOptions) -> Result<bool, OpenError> {
         let fits = match format {
             Format::Vhdx => true,
             // Hyper-V requires a VHD child to have its parent's size.
@@ -198,8 +198,11 @@ impl Source {
         // option specifies the format of a parent image.
         let is_same = self.containers.is_empty()
             && self.format == DiskFormat::Builtin(format)
-            && decide(&*self.file, self.file.path(), None).is_ok_and(|found| found == format);
-        fits && options.allocation == Allocation::Dynamic && is_same
+            && match decide(&*self.file, self.file.path(), None) {
+                Err(error) if error.kind() == OpenErrorKind::Io => return Err(error),
+                found => found.is_ok_and(|found| found == format),
+            };
+        Ok(fits && options.allocation == Allocation::Dynamic && is_same)
     }
 
     /// Reflinks a raw image into the empty file `to` (ioctl_ficlone(2)). Returns false if that is not

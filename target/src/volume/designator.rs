@@ -12,15 +12,21 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::error::PrepareError;
+use super::images::ImageError;
 use super::lun::PreparedLun;
-use super::overlap::{self, OtherState, failed, move_command};
+use super::overlap::{self, OtherState};
 use super::user_index;
+use crate::backend::file::HostFileError;
 use crate::device::ChosenIdentity;
 use crate::image::Access;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{is_remote, real_name};
 use crate::store::files::can_make_files_in;
 use crate::store::{LunFolder, StateLocation, StoreError, stat};
+
+fn failed(image: &Path, reason: String) -> PrepareError {
+    ImageError::from(HostFileError::Io { path: image.into(), source: io::Error::other(reason) }).into()
+}
 
 fn marker(identity: &ChosenIdentity) -> Option<String> {
     identity.naa.as_ref().map(|naa| format!("naa-{naa}"))
@@ -86,51 +92,16 @@ pub(crate) fn refuse_fenced(
     let is_device = file.is_some_and(|it| !it.is_file());
     let given = std::path::absolute(&lun.path).ok().filter(|_| is_device);
     let image = given.unwrap_or_else(|| real_name(&lun.path));
-    if is_device && !lun.read_only {
-        overlap::refuse_second_state(&image, state)?;
-    }
-    let refuse = |other: OtherState, reason: &str| {
-        let first = match (exists, LunFolder::is_in_use(&other.folder)) {
-            (false, _) => "create it without `naa`, stop the server and ",
-            (true, true) => "stop serving the other image and ",
-            (true, false) => "",
-        };
-        let command = move_command(&real_name(&other.folder), &image, state);
-        let own = LunFolder::peek_state(state, &image, Access::ReadWrite).ok().flatten();
-        if let Some(own) = own.and_then(|(folder, _)| LunFolder::registered_in(&folder)) {
-            let text = format!(
-                "{reason}. Both that state and its own, {}, have persistent reservations; reservations.jsonl in \
-                 each lists their changes. An initiator that is fenced only in the state that you give up can \
-                 write again. To replace its own state, {first}run `{command}`; to keep it, delete {}",
-                own.display(),
-                other.records()
-            );
-            return Err(failed(&lun.path, text));
-        }
-        Err(failed(
-            &lun.path,
-            format!(
-                "{reason}, whose persistent reservations it lacks. If this is the same disk, {first}run \
-                 `{command}`, which replaces any state that it has; if it is another disk, or to do without \
-                 them, delete {}",
-                other.records()
-            ),
-        ))
-    };
-    if !lun.read_only
-        && exists
-        && let Some(other) = overlap::find(&image, state).transpose()
-    {
+    if exists && lun.read_only {
+        // Its new state would let a writable LUN pass.
+        user_index::refuse_unmounted(&image, state).map_err(refused)?;
+    } else if exists && let Err(error) = overlap::refuse(&image, state) {
         // Report a missing `--state` first, because the advice would fail without it.
         state.check(&image)?;
         if is_device && *state == StateLocation::BesideImage {
             return Err(StoreError::NeedsStateFolder { image }.into());
         }
-        return refuse(other.map_err(refused)?, "its blocks were served with other state");
-    }
-    // A read-only LUN is refused too, since its new state would let a writable one pass.
-    if exists {
-        user_index::refuse_unmounted(&image, state).map_err(refused)?;
+        return Err(refused(error));
     }
     let is_same_lun = |folder: &Path| {
         let own = LunFolder::peek(state, &lun.path, Access::ReadOnly).ok().flatten();
@@ -140,7 +111,9 @@ pub(crate) fn refuse_fenced(
         .map_err(refused)?
         .into_iter()
         .find(|it| LunFolder::registered_in(&it.folder).is_some() && !is_same_lun(&it.folder))
-        .map_or(Ok(()), |other| refuse(other, "its `naa` belonged to another image"))
+        .map_or(Ok(()), |other| {
+            Err(refused(other.refusal("its `naa` belonged to another image", &image, state)))
+        })
 }
 
 /// Records that `lun` is the most recent user of its blocks, and of the NAA designator in `identity`.

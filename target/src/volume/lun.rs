@@ -10,6 +10,7 @@ use lunkeep_common::name::IscsiName;
 use super::backing::describe;
 use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
+use super::{overlap, renamed};
 use crate::backend::SwappableDisk;
 use crate::backend::file::host_file::served_as::{self, ServedAs};
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
@@ -22,10 +23,9 @@ use crate::iscsi::target::LunSetup;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
-use crate::settings::paths::absolute;
-use crate::settings::paths::is_rbd;
+use crate::settings::paths::{absolute, is_rbd, real_name};
 use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
-use crate::store::{LunFolder, Naa, PortNumbers};
+use crate::store::{LunFolder, Naa, PortNumbers, StateLocation};
 
 /// Targets with open disks.
 #[derive(Debug)]
@@ -203,6 +203,16 @@ impl PreparedLun {
         if let Err(error) = kept {
             tracing::warn!(image = %self.path.display(), %error, "the next start may require an explicit format");
         }
+    }
+
+    /// Checks that no fence is bypassed if this LUN opens the canonical `path` for writing, apart from those
+    /// in the state of `path` itself. Blocks.
+    pub(crate) fn refuse_fenced(&self, path: &Path, state: &StateLocation) -> Result<(), ImageError> {
+        // A device's state is stored under its configured name.
+        let name = Path::new(&self.folder.identity().image);
+        let name = if real_name(name) == path { name } else { path };
+        overlap::refuse(name, state).map_err(|source| HostFileError::Io { path: path.into(), source })?;
+        renamed::refuse(path, state)
     }
 
     /// Whether the image may have registrations that the state of this read-only LUN lacks. Blocks.

@@ -15,14 +15,13 @@ use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
 use super::names::{check_unmodified, stale_name};
 use super::recovery::recover;
-use super::renamed;
 use crate::backend::Exchanged;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
 use crate::server::ServerHandle;
 use crate::settings::spec::LunSpec;
-use crate::store::{LunFolder, StateLocation};
+use crate::store::{LunFolder, LunIdentity, StateLocation};
 
 /// How long a change waits for I/O to drain. New I/O is held meanwhile.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -253,14 +252,16 @@ impl InsertContext {
     /// of its own, because initiators fenced from it could then write to it. Call with the image locked, so
     /// that no registration can be added.
     fn check(&self, lun: &PreparedLun, spec: &LunSpec) -> Result<(), VolumeError> {
-        // The LUN's own image needs no check, because its reservations are already enforced.
-        if spec.read_only || spec.path == lun.path {
+        if spec.read_only {
             return Ok(());
         }
-        renamed::refuse(&spec.path, &self.state)?;
-        let kept = LunFolder::peek_reservations(&self.state, &spec.path);
-        let Some((naa, record)) = kept? else { return Ok(()) };
-        if record.registrations.is_empty() && !self.server.has_registrations(&naa.to_bytes()) {
+        lun.refuse_fenced(&spec.path, &self.state)?;
+        let kept = LunFolder::peek_state(&self.state, &spec.path, Access::ReadWrite)?;
+        let Some((folder, LunIdentity { naa, .. })) = kept else { return Ok(()) };
+        let is_enforced = spec.path == lun.path && naa == lun.naa;
+        if is_enforced
+            || LunFolder::registered_in(&folder).is_none() && !self.server.has_registrations(&naa.to_bytes())
+        {
             return Ok(());
         }
         Err(VolumeError::Registered(spec.path.clone()))

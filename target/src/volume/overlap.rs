@@ -6,12 +6,10 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use super::error::PrepareError;
-use super::images::ImageError;
 use super::state_index::{Disk, Holder, Index, is_device_link, root, unusable};
 use super::user_index;
 use crate::backend::file::bounded::Call;
-use crate::backend::file::{HostFileError, extent};
+use crate::backend::file::extent;
 use crate::image::advice::shell;
 use crate::image::{Access, Storage};
 use crate::settings::paths::{folder_of, real_name};
@@ -31,8 +29,32 @@ impl OtherState {
     }
 
     /// The records, for an error message.
-    pub(super) fn records(&self) -> String {
+    fn records(&self) -> String {
         Vec::from_iter(self.records.iter().map(|it| it.to_string_lossy())).join(" and ")
+    }
+
+    /// The error for an `image` that lacks this state. `reason` says what connects them.
+    pub(super) fn refusal(&self, reason: &str, image: &Path, state: &StateLocation) -> io::Error {
+        let first = match (image.exists(), LunFolder::is_in_use(&self.folder)) {
+            (false, _) => "create it without `naa`, stop the server and ",
+            (true, true) => "stop serving the other image and ",
+            (true, false) => "",
+        };
+        let (command, records) = (move_command(&real_name(&self.folder), image, state), self.records());
+        let own = LunFolder::peek_state(state, image, Access::ReadWrite).ok().flatten();
+        io::Error::other(match own.and_then(|(folder, _)| LunFolder::registered_in(&folder)) {
+            Some(own) => format!(
+                "{reason}. Both that state and its own, {}, have persistent reservations; reservations.jsonl in \
+                 each lists their changes. An initiator that is fenced only in the state that you give up can \
+                 write again. To replace its own state, {first}run `{command}`; to keep it, delete {records}",
+                own.display()
+            ),
+            None => format!(
+                "{reason}, whose persistent reservations it lacks. If this is the same disk, {first}run \
+                 `{command}`, which replaces any state that it has; if it is another disk, or to do without \
+                 them, delete {records}"
+            ),
+        })
     }
 }
 
@@ -44,10 +66,6 @@ pub(crate) fn move_command(from: &Path, image: &Path, state: &StateLocation) -> 
         StateLocation::Folder(folder) => format!(" --state {}", quoted(&real_name(folder))),
     };
     format!("lunkeep-target image state move {} {}{flag}", quoted(from), quoted(image))
-}
-
-pub(super) fn failed(image: &Path, reason: String) -> PrepareError {
-    ImageError::from(HostFileError::Io { path: image.into(), source: io::Error::other(reason) }).into()
 }
 
 /// Lists the `*.lunkeep` directories next to `path`.
@@ -122,19 +140,17 @@ fn refuse_duplicate_id(device: &Path, state: &StateLocation, other: &Path) -> io
 
 /// Lists the entries of all indexes for the blocks of `image`.
 fn holders(image: &Path, state: &StateLocation) -> io::Result<Vec<Holder>> {
-    let mut roots = Vec::new();
+    let mut holders = Vec::new();
     if let Some(root) = root()
         && stat::is_dir(&root).map_err(unusable)?
     {
-        roots.push(root);
+        holders =
+            Index { root: &root, name: &Disk::find(&root, image)?.extent }.holders().map_err(unusable)?;
     }
     if let StateLocation::Folder(folder) = state
         && stat::is_dir(&folder.join("index"))?
     {
-        roots.push(real_name(folder));
-    }
-    let mut holders = Vec::new();
-    for root in roots {
+        let root = real_name(folder);
         holders.extend(Index { root: &root, name: &Disk::find(&root, image)?.extent }.holders()?);
     }
     holders.extend(user_index::holders(image)?);
@@ -191,12 +207,22 @@ fn candidates(holders: &[Holder], image: &Path, state: &StateLocation) -> io::Re
     Ok(found)
 }
 
+/// Fails if the blocks of `image` may have a fence that its own state lacks. Every file or device that a LUN
+/// opens for writing must pass this.
+pub(crate) fn refuse(image: &Path, state: &StateLocation) -> io::Result<()> {
+    user_index::require(image)?;
+    refuse_second_state(image, state)?;
+    match find(image, state)? {
+        Some(other) => Err(other.refusal("its blocks were served with other state", image, state)),
+        None => user_index::refuse_unmounted(image, state),
+    }
+}
+
 /// Finds state with registrations for the blocks of `image`, which the image's own state does not include.
 ///
 /// # Errors
 /// Fails if an index is unreadable, or a state for these blocks is unavailable or outdated.
-pub(super) fn find(image: &Path, state: &StateLocation) -> io::Result<Option<OtherState>> {
-    user_index::require(image)?;
+fn find(image: &Path, state: &StateLocation) -> io::Result<Option<OtherState>> {
     let holders = holders(image, state)?;
     for OtherState { folder: start, records } in candidates(&holders, image, state)? {
         LunFolder::check_readable(&start).map_err(io::Error::other)?;
@@ -271,10 +297,9 @@ pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
 
 /// Fails if `state` has registrations for `device` under another name, and the LUN would not use them; or
 /// if the LUN would use another disk's state.
-pub(super) fn refuse_second_state(device: &Path, state: &StateLocation) -> Result<(), PrepareError> {
-    let unreadable = |error: io::Error| failed(device, error.to_string());
-    let Some(own_number) = device_number(device).map_err(unreadable)? else { return Ok(()) };
-    if let Some((folder, name)) = outdated_alias(device, state).map_err(unreadable)? {
+fn refuse_second_state(device: &Path, state: &StateLocation) -> io::Result<()> {
+    let Some(own_number) = device_number(device)? else { return Ok(()) };
+    if let Some((folder, name)) = outdated_alias(device, state)? {
         let reason = format!(
             "{name} leads to it too, but the state under that name was used for other storage. If this is \
              the same disk, run `{}`; otherwise correct or remove that link, or serve the other disk \
@@ -282,12 +307,13 @@ pub(super) fn refuse_second_state(device: &Path, state: &StateLocation) -> Resul
             move_command(&real_name(&folder), device, state),
             real_name(&folder).display()
         );
-        return Err(failed(device, reason));
+        return Err(io::Error::other(reason));
     }
     // Names outside `/dev` may be on a file system that hangs, so they are resolved with a timeout.
     let number = |name: &Path| device_number(name).ok()?;
     let may_be_alias = |name: &Path| !name.starts_with("/dev") || number(name) == Some(own_number);
-    let others = LunFolder::others_registered(state, device, may_be_alias)?.into_iter();
+    let others =
+        LunFolder::others_registered(state, device, may_be_alias).map_err(io::Error::other)?.into_iter();
     let others = Vec::from_iter(
         others.map(|(folder, name)| (Call::start(&name, Storage::default(), number), folder, name)),
     );
@@ -295,7 +321,7 @@ pub(super) fn refuse_second_state(device: &Path, state: &StateLocation) -> Resul
         if call.wait().ok().flatten() != Some(own_number) {
             continue;
         }
-        let own = LunFolder::peek_state(state, device, Access::ReadWrite)?;
+        let own = LunFolder::peek_state(state, device, Access::ReadWrite).map_err(io::Error::other)?;
         let folder = real_name(&folder);
         if own.is_none_or(|(own, _)| real_name(&own) != folder) {
             let reason = format!(
@@ -306,7 +332,7 @@ pub(super) fn refuse_second_state(device: &Path, state: &StateLocation) -> Resul
                 move_command(&folder, device, state),
                 folder.display()
             );
-            return Err(failed(device, reason));
+            return Err(io::Error::other(reason));
         }
     }
     Ok(())

@@ -12,6 +12,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use rustix::process::geteuid;
 use sha2::{Digest as _, Sha256};
@@ -257,16 +258,23 @@ pub(crate) fn require_mounted() -> io::Result<()> {
     match mounts::unmounted(&real_name(&root).join("index")).map_err(unusable)? {
         None => Ok(()),
         Some(Unmounted { point, source }) => Err(unusable(format_args!(
-            "{} is not mounted ({} records that mount point)",
+            "{} is not mounted ({} records that mount point). Mount it, or remove that record if the \
+             index has been moved off it",
             point.display(),
             source.display()
         ))),
     }
 }
 
-/// Lets [`require_mounted`] detect the loss of a mount that is not in fstab.
-pub(crate) fn remember_mounts(root: &Path) {
-    mounts::remember(&real_name(root).join("index"));
+/// Makes umount(2) of the index's file system fail while this process runs, and lets [`require_mounted`]
+/// detect its loss even if it is not in fstab.
+pub(crate) fn keep_mounted(root: &Path) {
+    static OPEN: OnceLock<File> = OnceLock::new();
+    let root = real_name(root);
+    if let Some(Ok(folder)) = root.ancestors().find(|it| it.is_dir()).map(File::open) {
+        drop(OPEN.set(folder));
+    }
+    mounts::remember(&root.join("index"));
 }
 
 /// The identity of a file or device in the index.

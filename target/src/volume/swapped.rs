@@ -13,13 +13,16 @@ use crate::backend::file::host_file::served_as::{self, Bearer};
 use crate::image::Access;
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
-use crate::store::{LunFolder, StateLocation};
+use crate::store::{LunFolder, LunIdentity, StateLocation, stat};
 
 /// Checks that `image` is not one of several files in its directory that have taken each other's names.
 pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageError> {
     let start = real_name(image);
     let mut ring = vec![start.clone()];
-    while let Some(next) = ring.last().and_then(|name| renamed_from(name, state)) {
+    let failed = |source| HostFileError::Io { path: image.into(), source };
+    while let Some(name) = ring.last()
+        && let Some(next) = renamed_from(name, state).map_err(failed)?
+    {
         let is_old_name = ring.len() == 1 && is_former_name(&next, &start);
         if next == start || is_old_name {
             let source = io::Error::other(format!(
@@ -27,7 +30,7 @@ pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
                  images back, or rename their .lunkeep directories in the same way",
                 ring.last().filter(|_| !is_old_name).unwrap_or(&next).display()
             ));
-            return Err(HostFileError::Io { path: image.into(), source }.into());
+            return Err(failed(source).into());
         }
         if ring.contains(&next) {
             break;
@@ -49,15 +52,21 @@ fn is_former_name(former: &Path, name: &Path) -> bool {
 
 /// If another file has taken the path `name`, returns the new path of the file that was last served as
 /// `name`.
-fn renamed_from(name: &Path, state: &StateLocation) -> Option<PathBuf> {
-    let identity = LunFolder::peek(state, name, Access::ReadOnly).ok()??;
-    // Require the creation time too, because restoring a directory could assign the same inode numbers to
-    // different files.
-    let served = ImageId { inode: identity.inode, born: Some(identity.born?) };
-    let is_served = |path: &Path| path.metadata().is_ok_and(|found| ImageId::of(&found) == served);
-    if !name.is_file() || is_served(name) {
-        return None;
+fn renamed_from(name: &Path, state: &StateLocation) -> io::Result<Option<PathBuf>> {
+    let served = match LunFolder::peek(state, name, Access::ReadOnly) {
+        // Require the creation time too, because restoring a directory could assign the same inode numbers
+        // to different files.
+        Ok(Some(LunIdentity { inode, born: born @ Some(_), .. })) => ImageId { inode, born },
+        Err(error) if error.failed_path().is_some() => return Err(io::Error::other(error)),
+        _ => return Ok(None),
+    };
+    if stat::metadata(name)?.is_none_or(|found| !found.is_file() || ImageId::of(&found) == served) {
+        return Ok(None);
     }
-    let entries = folder_of(name).read_dir().ok()?.flatten();
-    entries.filter(|entry| entry.ino() == served.inode).map(|entry| entry.path()).find(|path| is_served(path))
+    for entry in stat::entries(folder_of(name))?.iter().filter(|entry| entry.ino() == served.inode) {
+        if stat::metadata(&entry.path())?.is_some_and(|found| ImageId::of(&found) == served) {
+            return Ok(Some(entry.path()));
+        }
+    }
+    Ok(None)
 }

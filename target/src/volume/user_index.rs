@@ -91,12 +91,13 @@ impl Entry {
         } else {
             Disk::find(&root.join(SERVE), &image)?.extent
         };
-        state_index::remember_mounts(&root);
+        state_index::keep_mounted(&root);
         let location = Location { image, mount: Mount::of(&folder), folder };
         Ok(Self { root, name, naa: lun.identity().naa, location })
     }
 
     fn update(&self, summary: Summary) -> io::Result<()> {
+        state_index::require_mounted()?;
         let Self { root, name, naa, location } = self;
         let index = Index { root: &root.join(SERVE), name };
         let link = index.link(&naa.to_string());
@@ -151,9 +152,11 @@ pub(super) fn holders(image: &Path) -> io::Result<Vec<Holder>> {
         return Ok(Vec::new());
     }
     let disk = Disk::find(&root, image)?;
-    let mut found = Index { root: &root, name: &disk.extent }.holders()?;
+    let mut found = Index { root: &root, name: &disk.extent }.holders().map_err(state_index::unusable)?;
     if let Some(file) = &disk.file {
-        found.extend(Index { root: &root, name: &Name::of_path(file) }.holders()?);
+        found.extend(
+            Index { root: &root, name: &Name::of_path(file) }.holders().map_err(state_index::unusable)?,
+        );
     }
     Ok(found)
 }

@@ -144,6 +144,13 @@ impl Unit {
         Error::invalid(format_args!("{}: {error}", self.settings.path.display()))
     }
 
+    /// The server's errors start with the link through which it opens a device.
+    fn with_given_path(&self, error: Error) -> Error {
+        let Error::Invalid(text) = &error else { return error };
+        let reason = text.strip_prefix(&format!("{}: ", self.store.opened_as.display()));
+        reason.map(|reason| self.failed(reason)).unwrap_or(error)
+    }
+
     /// Adds the LUN to `target`. Returns a note for the user if the disk keeps existing persistent
     /// reservations.
     pub(super) fn add(&mut self, api: &Api, target: &str) -> Result<Option<String>> {
@@ -156,7 +163,8 @@ impl Unit {
             .map_err(|error| self.failed(error))?;
         let note = name.as_ref().map(|name| self.store.admit(name)).transpose();
         let note = note.map_err(|error| self.failed(error))?.flatten();
-        api.post("/v1/luns", &AddLun { target: Some(target.into()), force: self.backing.force, lun })?;
+        api.post("/v1/luns", &AddLun { target: Some(target.into()), force: self.backing.force, lun })
+            .map_err(|error| self.with_given_path(error))?;
         // Check again that the backing store overlaps no other disk, because a concurrent request may have
         // added the same blocks to another target.
         let record = |name| self.store.record(name).and_then(|()| self.store.check_extent());

@@ -64,7 +64,7 @@ pub(super) fn state_directory() -> io::Result<PathBuf> {
         state_index::root().ok_or_else(|| failed("there is no home directory for reservations".into()))?;
     state_index::require_mounted()?;
     make_folder(&HostFiles, &path).map_err(|error| failed(error.to_string()))?;
-    state_index::remember_mounts(&path);
+    state_index::keep_mounted(&path);
     can_make_files_in(&path)
         .and_then(|()| path.canonicalize())
         .map_err(|error| failed(runtime::within(&path, &error).to_string()))
