@@ -19,6 +19,7 @@ pub mod foreign;
 pub mod fuzz;
 pub mod gated_disk;
 pub mod http;
+pub mod inject;
 pub mod lab;
 pub mod liar;
 pub mod load;

@@ -6,8 +6,6 @@ mod failures;
 mod hosts;
 #[path = "storage/images.rs"]
 mod images;
-#[path = "storage/inject.rs"]
-mod inject;
 #[path = "storage/life.rs"]
 mod life;
 #[path = "storage/locks.rs"]

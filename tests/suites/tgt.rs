@@ -10,6 +10,8 @@ mod tgt {
     mod failures;
     mod fences;
     mod front_end;
+    mod io_errors;
+    mod media;
     mod overlaps;
     mod rig;
     mod switching;

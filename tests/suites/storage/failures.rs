@@ -11,6 +11,7 @@ use std::process::Command;
 
 use lunkeep_target::image::Format;
 use lunkeep_target::store::{LunFolder, StateLocation};
+use lunkeep_tests::inject::{Effect, Features, Tracer};
 use lunkeep_tests::process::{Daemon, TIMEOUT, run};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::target::Target;
@@ -19,7 +20,6 @@ use lunkeep_tests::{report, scratch, traced_folder};
 
 use crate::PROGRAMS;
 use crate::images::{MIB, PIECE, Pieces, check_content, write};
-use crate::inject::{Effect, Features, Tracer};
 
 const EMPTY: &Pieces = &[];
 const BASE: &Pieces = &[(0, 1), (MIB, 2)];

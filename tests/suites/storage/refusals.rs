@@ -4,13 +4,13 @@
 use std::path::Path;
 use std::process::Command;
 
+use lunkeep_tests::inject::{Fault, Features, Tracer};
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::target::Target;
 use lunkeep_tests::{report, scratch, traced_folder};
 
 use crate::PROGRAMS;
 use crate::failures::{login, register};
-use crate::inject::{Fault, Features, Tracer};
 
 const SERVE: &str = "serve --listen 127.0.0.1:0 --disk %/a.raw";
 

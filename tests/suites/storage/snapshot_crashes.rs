@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use lunkeep_target::image::Format;
+use lunkeep_tests::inject::{Effect, Features, NAME_CALLS, Tracer, delayed};
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::target::{Folder, Target};
@@ -16,7 +17,6 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::PROGRAMS;
 use crate::images::{self, MIB};
-use crate::inject::{Effect, Features, NAME_CALLS, Tracer, delayed};
 use crate::snapshots::{Lab, eventually};
 
 /// The results of `Lab::list` and `Lab::generations`.

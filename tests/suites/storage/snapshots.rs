@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use lunkeep_target::image::{Access, Format};
+use lunkeep_tests::inject::delayed;
 use lunkeep_tests::process::{Outcome, TIMEOUT};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::target::{Folder, Target};
@@ -18,7 +19,6 @@ use serde_json::Value;
 
 use crate::PROGRAMS;
 use crate::images::open;
-use crate::inject::delayed;
 
 const IMAGES: [&str; 3] = ["a/disk.vhdx", "b/disk.vhd", "c/disk.vhdx"];
 const BLOCKS_PER_MIB: u32 = 2048;

@@ -71,6 +71,7 @@ fn tgtd_finds_a_fence_made_by_serve() {
     serving(&mut rig, reserve);
     start_tgtd(&mut rig);
     let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
+    rig.refused(&add, &format!("{}: its blocks", device.0));
     rig.run_suggested(&advice(&rig, &add).command);
     rig.ok(&add);
     assert!(is_fenced(&rig));
@@ -161,6 +162,7 @@ fn damaged_index_is_an_error() {
     configure(&rig, "state = 'other'", &device.0, NAAS[0]);
     rig.run_suggested("mv state saved && cp -rL saved state");
     assert_refused(&rig, "not a symbolic link");
+    assert_refused(&rig, "LUNKEEP_TGTD_STATE");
 }
 
 #[track_caller]
@@ -185,6 +187,8 @@ fn unmounted_index_is_an_error_whatever_its_mount_point_holds() {
         rig.run_suggested(step);
         assert_index_is_required(&rig, "is not mounted");
     }
+    rig.run_suggested("ln -s state link && sed -i 's,/state ,/link ,' fstab");
+    assert_index_is_required(&rig, "is not mounted");
     rig.run_suggested("rm fstab && ln -s home/index state");
     assert_index_is_required(&rig, "broken symbolic link");
 }
@@ -211,6 +215,29 @@ fn mount_of_the_index_is_remembered() {
         let error = run(&mut check, TIMEOUT).expect_failure();
         assert!(error.contains("tmpfs is not mounted"), "{error}");
     }
+}
+
+#[test]
+fn index_cannot_be_unmounted_while_it_is_used() {
+    let Some((mut rig, _device)) = configured(STATES[1]) else { return };
+    let Some(_mount) = Mount::tmpfs(&rig.folder, "8M") else { return };
+    let assert_busy = |rig: &Rig| rig.run_suggested("LC_ALL=C umount tmpfs 2>&1 | grep busy");
+    rig.run_suggested("ln -s tmpfs state");
+    serving(&mut rig, assert_busy);
+    rig.start();
+    assert_busy(&rig);
+    rig.kill();
+}
+
+#[test]
+fn index_is_not_created_below_a_lost_mount() {
+    let Some((mut rig, _device)) = configured(STATES[1]) else { return };
+    serving(&mut rig, |rig| {
+        rig.run_suggested(r#"echo "LABEL=a $(pwd -P)/state ext4" > fstab"#);
+        reserve(rig);
+        assert!(is_fenced(rig));
+    });
+    assert!(!rig.folder.file("state").exists());
 }
 
 #[test]

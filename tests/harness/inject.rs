@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use lunkeep_tests::foreign;
-use lunkeep_tests::process::{Daemon, TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::foreign;
+use crate::process::{Daemon, TIMEOUT};
+
 /// The system calls that add or remove a directory entry.
-pub(crate) const NAME_CALLS: &str =
+pub const NAME_CALLS: &str =
     "?link,linkat,?rename,?renameat,renameat2,?unlink,unlinkat,?mkdir,mkdirat,?rmdir";
 
 /// The file system calls that are not in `NAME_CALLS`. `close` is omitted, because Linux releases the
@@ -24,7 +25,8 @@ const OTHER_CALLS: &str = "?open,openat,statx,?stat,?lstat,?fstat,newfstatat,sta
 
 /// The features of the simulated file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Features {
+pub enum Features {
+    /// Nothing is missing.
     All,
     /// Hard links are unsupported, as on exFAT. This also exercises the code path that Lunkeep uses on SMB.
     NoHardLinks,
@@ -45,7 +47,8 @@ impl Features {
 
 /// The side effect that a call has although it fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Effect {
+pub enum Effect {
+    /// The call has changed nothing.
     Nothing,
     /// The failed rename has already unlinked its destination, as can happen on SMB.
     Unlinked,
@@ -55,39 +58,49 @@ pub(crate) enum Effect {
 
 /// One call that fails.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Fault {
+pub struct Fault {
     call: String,
-    /// For `read` and `write`, the file on which the call fails. `number` then counts only calls on this
-    /// file, because the programs also read and write other descriptors.
-    file: Option<String>,
+    /// If not empty, only calls on these files are counted and fail. `read` and `write` need this, because
+    /// the programs also read and write other descriptors.
+    files: Vec<String>,
     /// Which occurrence of the system call fails, counted per thread from 1.
     number: usize,
-    pub(crate) effect: Effect,
+    /// What the failed call has done.
+    pub effect: Effect,
     /// Whether all later occurrences of the system call fail too, which can break a rollback.
-    pub(crate) persistent: bool,
+    pub persistent: bool,
 }
 
 impl Fault {
-    pub(crate) fn changes_names(&self) -> bool {
+    /// Whether the call is one of [`NAME_CALLS`].
+    pub fn changes_names(&self) -> bool {
         NAME_CALLS.split(',').any(|call| call.trim_start_matches('?') == self.call)
     }
 
-    pub(crate) fn removes_name(&self) -> bool {
+    /// Whether the call unlinks a file.
+    pub fn removes_name(&self) -> bool {
         self.call.starts_with("unlink")
     }
 
-    pub(crate) fn reads_attribute(&self) -> bool {
+    /// Whether the call reads an extended attribute.
+    pub fn reads_attribute(&self) -> bool {
         self.call == "getxattr"
     }
 
-    pub(crate) fn changes_files(&self) -> bool {
+    /// Whether the call reads directory entries.
+    pub fn lists_directory(&self) -> bool {
+        self.call == "getdents64"
+    }
+
+    /// Whether the call writes, syncs or changes a name.
+    pub fn changes_files(&self) -> bool {
         self.changes_names() || matches!(&*self.call, "write" | "pwritev" | "fsync" | "fdatasync")
     }
 }
 
 /// Delays the system calls `calls` of a running process while `work` runs, and logs them to `trace`. With
 /// `file`, only calls on that file are delayed.
-pub(crate) fn delayed<T>(
+pub fn delayed<T>(
     process: u64,
     calls: &str,
     file: Option<&Path>,
@@ -107,10 +120,13 @@ pub(crate) fn delayed<T>(
 }
 
 /// One run under strace.
-pub(crate) struct Tracer<'a> {
-    pub(crate) trace: PathBuf,
-    pub(crate) features: Features,
-    pub(crate) fault: Option<&'a Fault>,
+pub struct Tracer<'a> {
+    /// The file for strace's output.
+    pub trace: PathBuf,
+    /// What the file system supports.
+    pub features: Features,
+    /// `None` only records the calls.
+    pub fault: Option<&'a Fault>,
 }
 
 impl Tracer<'_> {
@@ -119,13 +135,13 @@ impl Tracer<'_> {
         let mut strace = foreign::command("strace");
         strace.args(["-f", "-y", "-s0", "-o"]).arg(&self.trace);
         let mut traced = format!("-etrace={NAME_CALLS},{OTHER_CALLS}");
-        if let Some(Fault { call, file, number, effect, persistent }) = self.fault {
+        if let Some(Fault { call, files, number, effect, persistent }) = self.fault {
             // If the fault has a side effect, suspend the program before it sees the error, so that the
             // `during` method can apply that effect.
             let stop = if *effect == Effect::Nothing { "" } else { ":signal=STOP" };
             let onwards = if *persistent { "+" } else { "" };
             strace.arg(format!("-einject={call}:error=EIO{stop}:when={number}{onwards}"));
-            strace.args(file.iter().flat_map(|file| ["-P", file]));
+            strace.args(files.iter().flat_map(|file| ["-P", file]));
             traced = format!("-etrace={NAME_CALLS},{call}");
         }
         strace.args(self.features.missing().map(|(call, error)| format!("-einject={call}:error={error}")));
@@ -133,19 +149,23 @@ impl Tracer<'_> {
         strace
     }
 
+    /// Builds a command that runs `command` under strace. The fault must have no side effect.
+    pub fn wrap(&self, command: &Command) -> Command {
+        let mut strace = self.strace();
+        strace.arg("-D").arg(command.get_program()).args(command.get_args());
+        strace.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        strace.current_dir(command.get_current_dir().unwrap_or(Path::new(".")));
+        strace
+    }
+
     /// Starts `program` under strace, and passes its process to `work`.
-    pub(crate) fn run<T>(
-        &self,
-        program: &str,
-        arguments: &[String],
-        work: impl FnOnce(&mut Daemon) -> T,
-    ) -> T {
+    pub fn run<T>(&self, program: &str, arguments: &[String], work: impl FnOnce(&mut Daemon) -> T) -> T {
         let mut daemon = Daemon::start(self.strace().arg("-D").arg(program).args(arguments));
         self.during(daemon.id(), || work(&mut daemon))
     }
 
     /// Traces a running process during `work`.
-    pub(crate) fn attach<T>(&self, process: u32, work: impl FnOnce() -> T) -> T {
+    pub fn attach<T>(&self, process: u32, work: impl FnOnce() -> T) -> T {
         let mut strace = Daemon::start(self.strace().args(["-p", &process.to_string()]));
         strace.wait_for_log("attached");
         let result = self.during(process, work);
@@ -184,26 +204,54 @@ impl Tracer<'_> {
         })
     }
 
-    pub(crate) fn text(&self) -> String {
+    /// The trace so far.
+    pub fn text(&self) -> String {
         fs::read_to_string(&self.trace).unwrap_or_default()
     }
 
     /// Whether the fault was injected.
-    pub(crate) fn fired(&self) -> bool {
+    pub fn fired(&self) -> bool {
         self.text().contains("EIO (Input/output error) (INJECTED)")
     }
 
+    /// For each existing file or directory in `folder` that this run used, the faults that make it and its
+    /// contents unreadable for good, with and without cached attributes.
+    pub fn damaged_paths(&self, folder: &Path) -> Vec<Fault> {
+        let trace = self.text();
+        let used = trace.split(['"', '<', '>']).map(Path::new).filter(|path| path.starts_with(folder));
+        let used: BTreeSet<_> = used.filter(|path| *path != folder).collect();
+        let faults = |damaged: &&Path| {
+            let inside = used.iter().filter(|path| path.starts_with(damaged));
+            let files: Vec<_> = inside.map(|path| path.display().to_string()).collect();
+            ["%file", "openat"].map(|call| Fault {
+                call: call.into(),
+                files: files.clone(),
+                number: 1,
+                effect: Effect::Nothing,
+                persistent: true,
+            })
+        };
+        used.iter().filter(|path| path.exists()).flat_map(faults).collect()
+    }
+
     /// All possible faults for the calls that this run made on files in `folder`.
-    pub(crate) fn faults(&self, folder: &Path) -> Vec<Fault> {
+    pub fn faults(&self, folder: &Path) -> Vec<Fault> {
         let (trace, folder) = (self.text(), folder.to_str().unwrap());
         let mut counts = HashMap::new();
-        let mut faults = BTreeSet::new();
+        let (mut faults, mut resolved) = (BTreeSet::new(), None);
         for (thread, call, arguments) in trace.lines().filter_map(parse) {
             let file = arguments.split(['<', '>']).nth(1).filter(|_| matches!(call, "read" | "write"));
             let number = *counts.entry((thread, call, file)).and_modify(|n| *n += 1).or_insert(1);
             // Ignore F_GETFD, which debug builds call to check each descriptor before closing it.
             let is_ours = arguments.contains(folder) && !arguments.contains("F_GETFD");
             if !is_ours || self.features.missing().is_some_and(|(missing, _)| missing == call) {
+                continue;
+            }
+            // realpath(3) calls `readlink` on each component, and fails alike whichever call fails.
+            let is_component = call == "readlink" && arguments.contains("EINVAL");
+            let component = arguments.split('"').nth(1).filter(|_| is_component).map(Path::new);
+            let previous = std::mem::replace(&mut resolved, component);
+            if previous.is_some() && component.and_then(Path::parent) == previous {
                 continue;
             }
             let (effects, may_persist): (&[Effect], _) = match call {
@@ -220,7 +268,7 @@ impl Tracer<'_> {
             {
                 faults.insert(Fault {
                     call: call.into(),
-                    file: file.map(Into::into),
+                    files: Vec::from_iter(file.map(Into::into)),
                     number,
                     effect,
                     persistent,
