@@ -51,7 +51,7 @@ enum Use {
     /// The image is the LUN's loaded medium.
     Medium(Arc<PreparedLun>),
     /// The LUN was created with this image and still uses its state directory, but has another medium loaded.
-    State,
+    State(Arc<PreparedLun>),
 }
 
 /// LUNs that are open for the new configuration and not yet served.
@@ -342,7 +342,7 @@ impl Manager {
     /// # Errors
     /// Lists every other image that could not be served.
     async fn check_planned_images(&self, plan: &Plan, config: &ServeSpec) -> Result<FailedLuns, ApiError> {
-        let (mut new, mut open, mut wrong) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut new, mut open, mut closed, mut wrong) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let mut served = self.served_where(|own| plan.keeps(own));
         let updated = plan.updated_luns.iter().map(|(lun, image)| Ok((self.named(&lun.to_string())?, image)));
         let updated = updated.collect::<Result<Vec<_>, ApiError>>()?;
@@ -359,10 +359,16 @@ impl Manager {
         for (name, number, image) in images_of(plan) {
             let own = LunAddress { target: name.clone(), number };
             let place = own.to_string();
-            match self.in_use(image, plan, (name, number)) {
+            let user = self.in_use(image, plan, (name, number));
+            if let Ok(Some(Use::Medium(lun) | Use::State(lun))) = &user {
                 // Do not check this image, since `ctl` has already added the LUN and the image stays open.
-                Ok(Some(_)) if plan.keeps(&own) && self.named(&place).is_ok() => {}
-                Ok(None | Some(Use::State)) => {
+                if plan.keeps(&own) && self.named(&place).is_ok() {
+                    continue;
+                }
+                closed.push(lun.clone());
+            }
+            match user {
+                Ok(None | Some(Use::State(_))) => {
                     let optional = self.may_fail(&own, image);
                     new.push((own, LunSettings { optional, ..image.clone() }));
                 }
@@ -387,6 +393,8 @@ impl Manager {
         let looking = tokio::task::spawn_blocking(move || {
             let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, &image.image()));
             let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
+            wrong
+                .extend(closed.iter().filter_map(|lun| Some(lun.folder.check_in_place().err()?.to_string())));
             let written = open.iter().map(|(lun, image)| may_write(lun, image, (&state, &parents), &served));
             wrong.extend(written.filter_map(Result::err).map(String::from));
             let others = taken.iter().filter(|(named, wanted)| !matches_settings(&named.lun, wanted));
@@ -507,7 +515,7 @@ impl Manager {
             if !is_in && (lun.path != path || is_rbd(&path)) {
                 continue;
             }
-            let found = if is_in { Use::Medium(lun.clone()) } else { Use::State };
+            let found = if is_in { Use::Medium(lun.clone()) } else { Use::State(lun.clone()) };
             let (is_it, stays) = (own == to, plan.keeps(&own));
             if is_it && stays {
                 return Ok(Some(found));

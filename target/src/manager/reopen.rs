@@ -46,6 +46,8 @@ enum ReopenError {
         .0.display(), .1.display()
     )]
     OtherState(PathBuf, PathBuf),
+    #[error("{} no longer leads to {}. Remove the LUN and add it again", .0.display(), .1.display())]
+    OtherDevice(PathBuf, PathBuf),
     #[error("{0}. To reopen it anyway, unmount it on all initiators and use --force")]
     NeedsForce(Objection),
     #[error(transparent)]
@@ -141,6 +143,11 @@ fn plan(
         }
         // Treat the content as replaced, since the NBD server may now export a different disk.
         return Ok(Plan { spec, state, other: None, size: None, replaces_content: true });
+    }
+    // If a device has returned under another node, its former node may be another disk.
+    let name = Path::new(&lun.folder.identity().image);
+    if !spec.read_only && *path == lun.path && real_name(name) != real_name(path) {
+        return Err(ReopenError::OtherDevice(name.into(), path.clone()));
     }
     // Check extents and backing files here. Unlike VHD and VHDX parents they have no identifier, so reopening
     // would not detect that they were replaced.

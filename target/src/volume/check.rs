@@ -107,7 +107,7 @@ pub(super) fn check_lun(
     }
     let access = images::access_of(lun);
     seen.image(place, &lun.path)?;
-    swapped::refuse(&lun.path, state)?;
+    swapped::refuse(&lun.path, state, access)?;
     if !lun.read_only {
         renamed::refuse(&lun.path, state)?;
     }

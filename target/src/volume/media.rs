@@ -15,11 +15,13 @@ use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
 use super::names::{check_unmodified, stale_name};
 use super::recovery::recover;
+use super::sector_size;
 use crate::backend::Exchanged;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
 use crate::server::ServerHandle;
+use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, LunIdentity, StateLocation};
 
@@ -258,7 +260,7 @@ impl InsertContext {
         lun.refuse_fenced(&spec.path, &self.state)?;
         let kept = LunFolder::peek_state(&self.state, &spec.path, Access::ReadWrite)?;
         let Some((folder, LunIdentity { naa, .. })) = kept else { return Ok(()) };
-        let is_enforced = spec.path == lun.path && naa == lun.naa;
+        let is_enforced = naa == lun.naa && real_name(&folder) == real_name(lun.folder.path());
         if is_enforced
             || LunFolder::registered_in(&folder).is_none() && !self.server.has_registrations(&naa.to_bytes())
         {
@@ -409,9 +411,14 @@ fn open_other(
     recover(path, parents)?;
     let file = Arc::new(HostFile::open(path, access)?);
     fences.check(lun, &spec)?;
-    // Use the inserted image's state directory only to look up its format. The LUN keeps using its own state.
+    // Use the inserted image's state directory only to look up its format and sector size. The LUN keeps
+    // using its own state.
     let before = LunFolder::peek_image(&fences.state, path, Access::ReadOnly);
     let before = before?;
+    let spec = match LunFolder::peek(&fences.state, path, Access::ReadOnly)? {
+        Some(_) => sector_size::resolve(&spec, before.as_ref(), &fences.state, Access::ReadOnly)?,
+        None => spec,
+    };
     let open = images::as_before(&spec, before.as_ref(), &file).and_then(|spec| {
         images::admit(&spec, &file, &mut Dependents::default(), false)?;
         images::open_file(&spec, file, access, parents)

@@ -299,13 +299,13 @@ impl Opening {
         self.made = CreatedImage::make(spec, settings, state, &self.parents)?;
         let created = self.made.is_some();
         self.seen.image(place, &spec.path)?;
-        swapped::refuse(&spec.path, state)?;
+        let access = images::access_of(spec);
+        swapped::refuse(&spec.path, state, access)?;
         if !created && !spec.read_only {
             renamed::refuse(&spec.path, state)?;
         }
         // Read the state, then open the image, and only then create missing state. Damaged state is thus
         // found before the image is touched, and an image that cannot be opened gets no state.
-        let access = images::access_of(spec);
         let before = LunFolder::peek_image(state, &spec.path, access)?;
         let given = &spec.path;
         let spec =

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use super::dependents::{Dependents, DependentsError};
 use super::images::ImageError;
-use super::overlap::move_command;
+use super::overlap::{OtherState, move_command};
 #[cfg(feature = "cli")]
 use super::user_index;
 use crate::backend::file::host_file::served_as::{self, Bearer, ServedAs};
@@ -64,7 +64,8 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
     found
         .refusal()
         .or_else(|| found.refusal_to_move())
-        .map_or(Ok(()), |text| Err(failed(io::Error::other(text))))
+        .map_or_else(|| found.refuse_link(image), |text| Err(io::Error::other(text)))
+        .map_err(failed)
 }
 
 /// Refuses to give `image` the state in `from` if that image, the state's own image or the user's index shows
@@ -188,6 +189,34 @@ impl<'a> Image<'a> {
         // The children may still need the state.
         let former = former.filter(|_| children.is_none());
         Some(text + &self.advice_to_discard(former.as_ref(), missing.is_some()))
+    }
+
+    /// Fails if `name` is a link to this file, and has replaced an image with registrations. A plain copy of that
+    /// image has no attribute.
+    fn refuse_link(&self, name: &Path) -> io::Result<()> {
+        if !stat::is_symlink(name)? {
+            return Ok(());
+        }
+        let link = real_name(folder_of(name)).join(name.file_name().unwrap_or_default());
+        for start in [&StateLocation::BesideImage, self.state].map(|it| it.folder_of(&link)) {
+            let (folder, identity) = match LunFolder::state_in(&start) {
+                Ok(Some(state)) => state,
+                Err(error) if error.failed_path().is_some() => return Err(io::Error::other(error)),
+                _ => continue,
+            };
+            if Path::new(&identity.image) == link
+                && self.own().is_none_or(|own| own.naa != identity.naa)
+                && LunFolder::registered_in(&folder).is_some()
+            {
+                let other = OtherState::new(folder.clone(), folder);
+                return Err(other.refusal(
+                    "this link has replaced an image with other state",
+                    &self.path,
+                    self.state,
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// The state is about to be moved to its configured directory, which may hold another copy.

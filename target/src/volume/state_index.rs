@@ -18,7 +18,7 @@ use rustix::process::geteuid;
 use sha2::{Digest as _, Sha256};
 
 use crate::backend::file::extent::{self, Extent};
-use crate::settings::paths::real_name;
+use crate::settings::paths::{absolute, real_name};
 use crate::store::files::HostFiles;
 use crate::store::lun_folder::make_folder;
 use crate::store::lun_folder::retired_name;
@@ -35,6 +35,9 @@ const LINK_ATTEMPTS_MAX: u32 = 3;
 const TO_ROOT: &str = "../..";
 
 const DISK_PREFIX: &str = "device-";
+
+/// The directory [`root`], or its nearest ancestor that existed when this process first used it.
+static OPEN: OnceLock<File> = OnceLock::new();
 
 /// A key of the index: either a name by which initiators know a disk, or a byte range of a file or device.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -229,6 +232,12 @@ pub(crate) fn set_link(root: &Path, link: &Path, to: &Path) -> io::Result<()> {
 
 /// The path of this user's `tgtd` state directory, which need not exist.
 pub(crate) fn root() -> Option<PathBuf> {
+    // `tgtd` changes its working directory after the first call.
+    static ROOT: OnceLock<Option<PathBuf>> = OnceLock::new();
+    ROOT.get_or_init(|| configured_root().map(|root| absolute(&root))).clone()
+}
+
+fn configured_root() -> Option<PathBuf> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     variable("LUNKEEP_TGTD_STATE").or_else(|| {
         if geteuid().is_root() {
@@ -247,7 +256,8 @@ pub(super) fn unusable(problem: impl Display) -> io::Error {
     ))
 }
 
-/// Fails if the file system of [`root`] is known to be unmounted, whatever its mount point contains.
+/// Fails if the file system of [`root`] is known to be unmounted, whatever its mount point contains, or
+/// if the directory was moved while this process used it.
 pub(crate) fn require_mounted() -> io::Result<()> {
     let Some(root) = root() else { return Ok(()) };
     for path in root.ancestors() {
@@ -255,7 +265,16 @@ pub(crate) fn require_mounted() -> io::Result<()> {
             return Err(unusable(format_args!("{} is a broken symbolic link", path.display())));
         }
     }
-    match mounts::unmounted(&real_name(&root).join("index")).map_err(unusable)? {
+    let root = real_name(&root);
+    if let Some(open) = OPEN.get().and_then(|open| open.metadata().ok()).filter(|open| open.nlink() > 0)
+        && !root
+            .ancestors()
+            .flat_map(Path::metadata)
+            .any(|it| (it.dev(), it.ino()) == (open.dev(), open.ino()))
+    {
+        return Err(unusable(format_args!("{} was moved or unmounted. Put it back", root.display())));
+    }
+    match mounts::unmounted(&root.join("index")).map_err(unusable)? {
         None => Ok(()),
         Some(Unmounted { point, source }) => Err(unusable(format_args!(
             "{} is not mounted ({} records that mount point). Mount it, or remove that record if the \
@@ -269,7 +288,6 @@ pub(crate) fn require_mounted() -> io::Result<()> {
 /// Makes umount(2) of the index's file system fail while this process runs, and lets [`require_mounted`]
 /// detect its loss even if it is not in fstab.
 pub(crate) fn keep_mounted(root: &Path) {
-    static OPEN: OnceLock<File> = OnceLock::new();
     let root = real_name(root);
     if let Some(Ok(folder)) = root.ancestors().find(|it| it.is_dir()).map(File::open) {
         drop(OPEN.set(folder));

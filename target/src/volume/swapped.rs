@@ -16,12 +16,12 @@ use crate::store::claims::ImageId;
 use crate::store::{LunFolder, LunIdentity, StateLocation, stat};
 
 /// Checks that `image` is not one of several files in its directory that have taken each other's names.
-pub(super) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageError> {
+pub(super) fn refuse(image: &Path, state: &StateLocation, access: Access) -> Result<(), ImageError> {
     let start = real_name(image);
     let mut ring = vec![start.clone()];
     let failed = |source| HostFileError::Io { path: image.into(), source };
     while let Some(name) = ring.last()
-        && let Some(next) = renamed_from(name, state).map_err(failed)?
+        && let Some(next) = renamed_from(name, state, access).map_err(failed)?
     {
         let is_old_name = ring.len() == 1 && is_former_name(&next, &start);
         if next == start || is_old_name {
@@ -52,8 +52,8 @@ fn is_former_name(former: &Path, name: &Path) -> bool {
 
 /// If another file has taken the path `name`, returns the new path of the file that was last served as
 /// `name`.
-fn renamed_from(name: &Path, state: &StateLocation) -> io::Result<Option<PathBuf>> {
-    let served = match LunFolder::peek(state, name, Access::ReadOnly) {
+fn renamed_from(name: &Path, state: &StateLocation, access: Access) -> io::Result<Option<PathBuf>> {
+    let served = match LunFolder::peek(state, name, access) {
         // Require the creation time too, because restoring a directory could assign the same inode numbers
         // to different files.
         Ok(Some(LunIdentity { inode, born: born @ Some(_), .. })) => ImageId { inode, born },

@@ -241,6 +241,21 @@ fn index_is_not_created_below_a_lost_mount() {
 }
 
 #[test]
+fn tgtd_adds_no_lun_while_its_directory_is_moved() {
+    let Some((mut rig, device)) = configured("") else { return };
+    rig.start();
+    rig.serve(&device.0);
+    reserve(&rig);
+    rig.run_suggested("mv state moved");
+    rig.ok("-m lu -o delete -t 1 -l 1");
+    let add = format!("-m lu -o new -t 1 -l 1 -b {}", device.0);
+    (0..2).for_each(|_| rig.refused(&add, "was moved"));
+    rig.run_suggested("mv -T moved state");
+    rig.ok(&add);
+    assert!(is_fenced(&rig));
+}
+
+#[test]
 fn missing_state_option_is_reported_before_the_fence() {
     let Some((mut rig, device)) = configured(STATES[1]) else { return };
     serving(&mut rig, reserve);

@@ -1,12 +1,12 @@
-//! A running LUN must not get write access to a fenced disk through `lun insert` or `lun reopen`.
+//! A running server must not bypass a fence through `lun insert`, `lun reopen` or a reload.
 
 use lunkeep_tests::process::{Outcome, TIMEOUT, run};
 use lunkeep_tests::programs;
 
 use super::device_state::configured;
-use super::front_end::{Loop, is_fenced, reserve};
+use super::front_end::{Loop, is_fenced, node, reserve};
 use super::rig::Rig;
-use super::switching::{NAAS, STATES, configure, serving};
+use super::switching::{NAAS, STATES, assert_needs_state_move, configure, serving};
 
 /// Serves `path` as a removable LUN while `work` runs.
 fn serving_drive(rig: &mut Rig, state: &str, path: &str, work: impl FnOnce(&Rig)) {
@@ -18,6 +18,13 @@ fn serving_drive(rig: &mut Rig, state: &str, path: &str, work: impl FnOnce(&Rig)
 fn lun(rig: &Rig, line: &str) -> Outcome {
     let mut command = rig.command(programs!().target);
     run(command.args(["ctl", "--socket", "sock", "lun"]).args(line.split(' ')), TIMEOUT)
+}
+
+fn insert_in_turn(rig: &Rig, paths: [&str; 2]) {
+    for path in paths {
+        lun(rig, "eject 1").expect_success();
+        lun(rig, &format!("insert 1 {path} --format raw")).expect_success();
+    }
 }
 
 /// Fences a node on `path`. `volume` is a link to a loop device on `disk`, and `drive` is another image.
@@ -79,10 +86,67 @@ fn own_fenced_disk_can_be_reopened_and_inserted_again() {
         let Some((mut rig, _device)) = fenced(own) else { return };
         serving_drive(&mut rig, STATES[1], own, |rig| {
             lun(rig, "reopen 1 --force").expect_success();
-            for path in ["drive", own] {
-                lun(rig, "eject 1").expect_success();
-                lun(rig, &format!("insert 1 {path} --format raw")).expect_success();
-            }
+            insert_in_turn(rig, ["drive", own]);
+            assert!(is_fenced(rig));
+        });
+    }
+}
+
+#[test]
+fn renumbered_device_is_inserted_but_its_old_node_is_not_reopened() {
+    let Some((mut rig, _device)) = fenced("volume") else { return };
+    let second = Loop::attach(&rig.folder.file("disk")).unwrap();
+    serving_drive(&mut rig, STATES[1], "volume", |rig| {
+        rig.run_suggested(&format!("ln -sf {} volume", second.0));
+        assert!(lun(rig, "reopen 1 --force").expect_failure().contains("no longer leads to"));
+        insert_in_turn(rig, ["drive", "volume"]);
+        assert!(is_fenced(rig));
+    });
+}
+
+#[test]
+fn inserted_disk_keeps_its_block_size() {
+    let mut rig = Rig::new();
+    rig.disk("disk");
+    rig.disk("drive");
+    configure(&rig, "", "disk", NAAS[0]);
+    rig.run_suggested("sed -i 's/number = 1/&, block_size = 4096/' lab.toml");
+    serving(&mut rig, |_| ());
+    for own in ["disk", "drive"] {
+        serving_drive(&mut rig, "", own, |rig| {
+            insert_in_turn(rig, ["drive", "disk"]);
+            let capacity = node(rig, "a").command_in(1, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], 8).data;
+            assert_eq!(capacity[4..], 4096_u32.to_be_bytes());
+        });
+    }
+}
+
+#[test]
+fn link_to_a_copy_needs_the_state_of_the_original() {
+    let Some((mut rig, _device)) = fenced("disk") else { return };
+    serving_drive(&mut rig, STATES[1], "disk", |rig| {
+        rig.run_suggested("cp disk copy && mv disk old && ln -s copy disk");
+        assert_refused(rig, "reopen 1 --force");
+        rig.run_suggested("mv old disk");
+    });
+    rig.run_suggested("ln -sf copy disk");
+    // The designator alone would cause a refusal.
+    rig.run_suggested(&format!(r#"sed -i "s/naa = '{}',//" lab.toml"#, NAAS[1]));
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
+fn reload_keeps_a_lun_whose_state_was_moved_or_replaced() {
+    for (own, script) in [("volume", ""), ("disk", ""), ("disk", "mv saved lab.state")] {
+        let Some((mut rig, _device)) = fenced(own) else { return };
+        serving_drive(&mut rig, STATES[1], own, |rig| {
+            rig.run_suggested("sed -i 's/number = 1/&, physical_block = 512/' lab.toml");
+            rig.run_suggested(&format!("mv lab.state moved; {script}"));
+            rig.run_suggested("lunkeep-target ctl --socket sock reload 2>&1 | grep 'Put it back'");
+            assert!(is_fenced(rig));
+            rig.run_suggested(
+                "rm -rf lab.state; mv moved lab.state; lunkeep-target ctl --socket sock reload",
+            );
             assert!(is_fenced(rig));
         });
     }

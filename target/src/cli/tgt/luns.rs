@@ -18,7 +18,7 @@ use crate::manager::{health, model};
 use crate::settings::identity::TgtIdentity;
 use crate::settings::io::Cache;
 use crate::settings::lun::{self, LunSettings};
-use crate::volume::state_index::Name;
+use crate::volume::state_index::{self, Name};
 
 /// The caching mode page as `tgt-admin` sets it for `write-cache off`, without its third byte.
 const CACHING_PAGE: (&str, &str) = ("8:0:18:", ":0:0xff:0xff:0:0:0xff:0xff:0xff:0xff:0x80:0x14:0:0:0:0:0:0");
@@ -85,6 +85,7 @@ impl Unit {
         // Like tgt, serve a backing store that is not writable as read-only.
         settings.read_only = backing.read_only || rustix::fs::access(&path, Access::WRITE_OK).is_err();
         let (real_path, identity) = (path.canonicalize().map_err(failed)?, TgtIdentity::new(tid, number));
+        state_index::require_mounted().map_err(failed)?;
         let store = Store::find(state, &path).map_err(failed)?;
         Ok(Self { number, backing, identity, settings, real_path, store, names: Vec::new(), online: true })
     }

@@ -13,6 +13,23 @@ use crate::store::record;
 use crate::store::revisions::REVISIONS;
 
 impl LunFolder {
+    /// Checks that this open LUN would find its current reservations if it were opened again.
+    pub(crate) fn check_in_place(&self) -> Result<(), StoreError> {
+        let (live, naa) = (self.summary.get(), self.identity.naa);
+        if !self.is_authoritative() || !live.has_registrations {
+            return Ok(());
+        }
+        if Self::state_in(&self.path)?.is_some_and(|(_, stored)| stored.naa == naa)
+            && (live.is_lost || Self::has_revision(&self.path, naa, live.revision)? != Some(false))
+        {
+            return Ok(());
+        }
+        Err(StoreError::host("reopen", &self.path)(io::Error::other(
+            "the state was moved, deleted or replaced while being served, and lacks the LUN's persistent \
+             reservations. Put it back; or to do without them, run `ctl lun remove` first",
+        )))
+    }
+
     /// Checks that no fence is lost if the state of LUN `naa` in `source` is served from `destination`.
     pub(crate) fn check_copies(
         source: &Path,
