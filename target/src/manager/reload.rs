@@ -37,7 +37,7 @@ use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{self, Logins};
 use crate::volume::seen::Seen;
-use crate::volume::writable::may_write;
+use crate::volume::writable::{may_add_again, may_write};
 use crate::volume::{media, probe};
 
 /// Time allowed for checking the images of a new configuration: there may be many, and a disk may hang.
@@ -365,7 +365,7 @@ impl Manager {
                 if plan.keeps(&own) && self.named(&place).is_ok() {
                     continue;
                 }
-                closed.push(lun.clone());
+                closed.push((lun.clone(), image.clone()));
             }
             match user {
                 Ok(None | Some(Use::State(_))) => {
@@ -393,8 +393,7 @@ impl Manager {
         let looking = tokio::task::spawn_blocking(move || {
             let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, &image.image()));
             let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
-            wrong
-                .extend(closed.iter().filter_map(|lun| Some(lun.folder.check_in_place().err()?.to_string())));
+            wrong.extend(closed.iter().filter_map(|(lun, image)| may_add_again(lun, image, &state).err()));
             let written = open.iter().map(|(lun, image)| may_write(lun, image, (&state, &parents), &served));
             wrong.extend(written.filter_map(Result::err).map(String::from));
             let others = taken.iter().filter(|(named, wanted)| !matches_settings(&named.lun, wanted));

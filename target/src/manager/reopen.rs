@@ -26,8 +26,8 @@ use crate::volume::error::{VolumeError, at};
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::names::{check_unmodified, stale_name};
-use crate::volume::nbd;
 use crate::volume::recovery::settle;
+use crate::volume::{media, nbd};
 
 /// How long I/O in flight is given to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -146,7 +146,9 @@ fn plan(
     }
     // If a device has returned under another node, its former node may be another disk.
     let name = Path::new(&lun.folder.identity().image);
-    if !spec.read_only && *path == lun.path && real_name(name) != real_name(path) {
+    let is_renumbered = || name.canonicalize().map_or(file.is_none(), |node| node != real_name(path));
+    if !spec.read_only && *path == lun.path && name != path && is_renumbered() {
+        lun.folder.check_in_place().map_err(VolumeError::from)?;
         return Err(ReopenError::OtherDevice(name.into(), path.clone()));
     }
     // Check extents and backing files here. Unlike VHD and VHDX parents they have no identifier, so reopening
@@ -251,7 +253,7 @@ impl Plan {
                 file.drop_companion();
             }
             let was_closed = file.is_none();
-            drop(file);
+            media::release(file.filter(|_| other.is_none()));
             let writes_lost = !spec.read_only && (!is_clean || other.is_some());
             let opened = match other {
                 None if lun.format == DiskFormat::Nbd => nbd::connect(&spec).map_err(VolumeError::from),

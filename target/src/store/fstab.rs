@@ -33,10 +33,12 @@ fn read(table: &Path) -> io::Result<Vec<Entry>> {
     Ok(parse(&String::from_utf8_lossy(&stat::optional(table, fs::read(table))?.unwrap_or_default())))
 }
 
-/// Skips tmpfs and ramfs, which are empty when mounted.
+/// Skips swap, and tmpfs and ramfs, which are empty when mounted.
 fn parse(table: &str) -> Vec<Entry> {
     let entry = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [device, point, kind, ..] if !device.starts_with('#') && !["tmpfs", "ramfs"].contains(&kind) => {
+        [device, point, kind, ..]
+            if !device.starts_with('#') && !["swap", "tmpfs", "ramfs"].contains(&kind) =>
+        {
             let point = point.replace("\\040", " ").replace("\\011", "\t").into();
             Some(Entry { device: device.into(), point })
         }
@@ -75,7 +77,7 @@ mod tests {
 
     #[test]
     fn fstab_is_parsed() {
-        let text = "# /dev/a /old ext4\n\nUUID=1\t/my\\040disks/  xfs noauto 0 2\ntmpfs /tmp tmpfs\nbroken\n";
+        let text = "# /dev/a /old ext4\n\nUUID=1\t/my\\040disks/  xfs noauto 0 2\ntmpfs /tmp tmpfs\n/s /s swap\nbad\n";
         assert_eq!(Vec::from_iter(parse(text).into_iter().map(|it| it.point)), [Path::new("/my disks")]);
     }
 

@@ -545,6 +545,17 @@ impl LunFolder {
         &self.path
     }
 
+    /// Returns a function that gives the directory's new path, if a directory above it has been renamed.
+    pub(crate) fn moved_path(&self) -> impl Fn() -> Option<PathBuf> + use<> {
+        let files = self.files.clone();
+        move || files.moved_to()
+    }
+
+    /// The directory's present canonical path.
+    pub(crate) fn current_path(&self) -> PathBuf {
+        self.files.moved_to().or_else(|| self.path.canonicalize().ok()).unwrap_or_else(|| self.path.clone())
+    }
+
     /// The store for the LUN's reservations.
     #[must_use]
     pub fn reservations(&self) -> FileState {

@@ -95,7 +95,7 @@ pub(crate) fn refuse_fenced(
     if exists && lun.read_only {
         // Its new state would let a writable LUN pass.
         user_index::refuse_unmounted(&image, state).map_err(refused)?;
-    } else if exists && let Err(error) = overlap::refuse(&image, state) {
+    } else if exists && let Err(error) = overlap::refuse(&image, state, None) {
         // Report a missing `--state` first, because the advice would fail without it.
         state.check(&image)?;
         if is_device && *state == StateLocation::BesideImage {

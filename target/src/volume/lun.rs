@@ -211,7 +211,8 @@ impl PreparedLun {
         // A device's state is stored under its configured name.
         let name = Path::new(&self.folder.identity().image);
         let name = if real_name(name) == path { name } else { path };
-        overlap::refuse(name, state).map_err(|source| HostFileError::Io { path: path.into(), source })?;
+        overlap::refuse(name, state, Some(&self.folder.current_path()))
+            .map_err(|source| HostFileError::Io { path: path.into(), source })?;
         renamed::refuse(path, state)
     }
 

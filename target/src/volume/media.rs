@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::child::{self, Current, NotReplaced};
 use super::dependents::{Dependents, record_chain};
@@ -16,8 +16,8 @@ use super::lun::{LunImage, PreparedLun};
 use super::names::{check_unmodified, stale_name};
 use super::recovery::recover;
 use super::sector_size;
-use crate::backend::Exchanged;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
+use crate::backend::{ExchangeError, Exchanged};
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
 use crate::server::ServerHandle;
@@ -27,6 +27,7 @@ use crate::store::{LunFolder, LunIdentity, StateLocation};
 
 /// How long a change waits for I/O to drain. New I/O is held meanwhile.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the LUN's image and file. Fails if the image is read-only or closed, or if QEMU or an NBD server
 /// does its I/O.
@@ -260,7 +261,7 @@ impl InsertContext {
         lun.refuse_fenced(&spec.path, &self.state)?;
         let kept = LunFolder::peek_state(&self.state, &spec.path, Access::ReadWrite)?;
         let Some((folder, LunIdentity { naa, .. })) = kept else { return Ok(()) };
-        let is_enforced = naa == lun.naa && real_name(&folder) == real_name(lun.folder.path());
+        let is_enforced = naa == lun.naa && real_name(&folder) == lun.folder.current_path();
         if is_enforced
             || LunFolder::registered_in(&folder).is_none() && !self.server.has_registrations(&naa.to_bytes())
         {
@@ -356,6 +357,18 @@ pub(crate) fn set_read_only(
     reopen(lun, state, parents, spec)
 }
 
+/// Closes `file` so that it can be locked again. Waits a limited time for threads that are still using it,
+/// such as the one that records a reservation change.
+pub(crate) fn release(mut file: Option<Arc<HostFile>>) {
+    let until = Instant::now() + RELEASE_TIMEOUT;
+    while let Some(Err(shared)) = file.map(Arc::try_unwrap)
+        && Instant::now() < until
+    {
+        file = Some(shared);
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
 /// Reopens the current image with `spec`.
 ///
 /// # Errors
@@ -382,7 +395,7 @@ fn reopen(
         drop(disk);
         // Release the file lock, which was taken for the old access mode.
         let file = lun.image().file.take();
-        drop(file);
+        release(file);
         match closed.and_then(|()| open(&spec)) {
             Ok(new) => (Some(new.disk), Ok((new.format, new.file))),
             Err(error) => match open(&before) {
@@ -394,7 +407,12 @@ fn reopen(
             },
         }
     };
-    let (format, file) = lun.disk.exchange(DRAIN_TIMEOUT, work)?;
+    let (format, file) = lun.disk.exchange(DRAIN_TIMEOUT, work).inspect_err(|error| {
+        // The old image may have a new descriptor, through which later fences must be recorded.
+        if matches!(error, ExchangeError::Work(_)) {
+            lun.keep_image();
+        }
+    })?;
     lun.set_image(LunImage { spec: LunSpec { format: Some(format), ..spec }, format, file: Some(file) });
     lun.keep_image();
     Ok(())

@@ -208,11 +208,11 @@ fn candidates(holders: &[Holder], image: &Path, state: &StateLocation) -> io::Re
 }
 
 /// Fails if the blocks of `image` may have a fence that its own state lacks. Every file or device that a LUN
-/// opens for writing must pass this.
-pub(crate) fn refuse(image: &Path, state: &StateLocation) -> io::Result<()> {
+/// opens for writing must pass this. `enforced` is the canonical path of that LUN's state, if it is open.
+pub(crate) fn refuse(image: &Path, state: &StateLocation, enforced: Option<&Path>) -> io::Result<()> {
     user_index::require(image)?;
     refuse_second_state(image, state)?;
-    match find(image, state)? {
+    match find(image, state, enforced)? {
         Some(other) => Err(other.refusal("its blocks were served with other state", image, state)),
         None => user_index::refuse_unmounted(image, state),
     }
@@ -222,7 +222,7 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if an index is unreadable, or a state for these blocks is unavailable or outdated.
-fn find(image: &Path, state: &StateLocation) -> io::Result<Option<OtherState>> {
+fn find(image: &Path, state: &StateLocation, enforced: Option<&Path>) -> io::Result<Option<OtherState>> {
     let holders = holders(image, state)?;
     for OtherState { folder: start, records } in candidates(&holders, image, state)? {
         LunFolder::check_readable(&start).map_err(io::Error::other)?;
@@ -234,7 +234,7 @@ fn find(image: &Path, state: &StateLocation) -> io::Result<Option<OtherState>> {
         let is_own = real_name(own.as_ref().unwrap_or(&state.folder_of(image))) == real_name(&folder);
         // Only a pointer in the state's former directory shows that a device's own state is missing.
         let is_missing = || unavailable.is_some() && folder != start && LunFolder::may_be_new(state, image);
-        if is_own && !is_missing() {
+        if is_own && !is_missing() || enforced == Some(&real_name(&folder)) {
             continue;
         }
         if own.map_or(Ok(false), |own| LunFolder::supersedes(&own, &start)).map_err(io::Error::other)? {

@@ -101,10 +101,9 @@ pub(crate) fn refuse_outdated(image: &Path, from: &Path) -> Result<(), String> {
             ));
         }
     }
-    [image, identity.image.as_ref()]
-        .into_iter()
-        .try_for_each(user_index::require)
-        .map_err(|e| e.to_string())?;
+    // Only state below `--state` can depend on the index.
+    let original = folder_of(&real_name(from)).ends_with("luns").then_some(identity.image.as_ref());
+    original.into_iter().chain([image]).try_for_each(user_index::require).map_err(|e| e.to_string())?;
     user_index::refuse_outdated(&folder, identity.naa).map_err(|e| e.to_string())
 }
 

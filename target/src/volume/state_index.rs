@@ -20,6 +20,7 @@ use sha2::{Digest as _, Sha256};
 use crate::backend::file::extent::{self, Extent};
 use crate::settings::paths::{absolute, real_name};
 use crate::store::files::HostFiles;
+use crate::store::files::followed::current_path;
 use crate::store::lun_folder::make_folder;
 use crate::store::lun_folder::retired_name;
 use crate::store::mounts::{self, Unmounted};
@@ -266,7 +267,8 @@ pub(crate) fn require_mounted() -> io::Result<()> {
         }
     }
     let root = real_name(&root);
-    if let Some(open) = OPEN.get().and_then(|open| open.metadata().ok()).filter(|open| open.nlink() > 0)
+    let is_present = |open: &&File| current_path(open).is_some_and(|path| path.exists());
+    if let Some(open) = OPEN.get().filter(is_present).and_then(|open| open.metadata().ok())
         && !root
             .ancestors()
             .flat_map(Path::metadata)

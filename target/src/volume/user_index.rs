@@ -96,9 +96,13 @@ impl Entry {
         Ok(Self { root, name, naa: lun.identity().naa, location })
     }
 
-    fn update(&self, summary: Summary) -> io::Result<()> {
+    /// `moved` is the state's new path, if it has moved since the LUN was opened.
+    fn update(&self, summary: Summary, moved: Option<PathBuf>) -> io::Result<()> {
         state_index::require_mounted()?;
         let Self { root, name, naa, location } = self;
+        let moved =
+            moved.map(|folder| Location { image: location.image.clone(), mount: Mount::of(&folder), folder });
+        let location = moved.as_ref().unwrap_or(location);
         let index = Index { root: &root.join(SERVE), name };
         let link = index.link(&naa.to_string());
         if summary.has_registrations {
@@ -243,10 +247,10 @@ pub(crate) fn watch(folder: &LunFolder) {
     }
     let entry = Entry::new(folder).map_err(|error| error.to_string());
     let mark = entry.as_ref().ok().filter(|_| !image.is_file()).map(|it| mark_of(&it.root, it.naa));
-    let (pruning, warning) = (Once::new(), Once::new());
+    let (pruning, warning, moved_path) = (Once::new(), Once::new(), folder.moved_path());
     folder.index_reservations(mark.as_deref().and_then(registered::revision_in), move |summary| {
         pruning.call_once(|| entry.iter().for_each(Entry::remove_deleted));
-        let update = |entry: &Entry| entry.update(summary).map_err(|error| error.to_string());
+        let update = |entry: &Entry| entry.update(summary, moved_path()).map_err(|error| error.to_string());
         if let Err(error) = entry.as_ref().map_err(Clone::clone).and_then(update)
             && summary.has_registrations
         {

@@ -1,4 +1,4 @@
-//! Checks whether a read-only image can be reopened for writing, as far as possible while it is in use.
+//! Checks whether a served image can be reopened for writing, as far as possible while it is in use.
 //!
 //! A lock held by another program is detected only by the actual open.
 
@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::dependents::Dependents;
+use super::designator;
 use super::error::{VolumeError, at};
 use super::images;
 use super::lun::{LunImage, PreparedLun};
@@ -47,6 +48,16 @@ pub(crate) fn may_write(
             admitted.map(drop).map_err(VolumeError::from)
         }),
     }
+}
+
+/// Checks that `lun` keeps its fences, and is not refused for them, if it is removed and added with `settings`.
+pub(crate) fn may_add_again(
+    lun: &PreparedLun,
+    settings: &LunSettings,
+    state: &StateLocation,
+) -> Result<(), String> {
+    lun.folder.check_in_place().map_err(|error| error.to_string())?;
+    designator::refuse_fenced(settings, state, false).map_err(|error| error.to_string())
 }
 
 /// Whether `path` is an ancestor of the LUN's image.

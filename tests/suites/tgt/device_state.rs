@@ -194,6 +194,17 @@ fn unmounted_index_is_an_error_whatever_its_mount_point_holds() {
 }
 
 #[test]
+fn state_of_an_ordinary_image_can_be_moved_without_the_index() {
+    let mut rig = Rig::new();
+    rig.disk("disk");
+    configure(&rig, "", "disk", NAAS[0]);
+    serving(&mut rig, reserve);
+    rig.run_suggested("mv disk renamed && ln -s unmounted/index state");
+    configure(&rig, "", "renamed", NAAS[0]);
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
 fn mount_of_the_index_is_remembered() {
     for is_tgtd in [false, true] {
         let Some((mut rig, _device)) = configured(STATES[1]) else { return };

@@ -151,3 +151,39 @@ fn reload_keeps_a_lun_whose_state_was_moved_or_replaced() {
         });
     }
 }
+
+#[test]
+fn reload_keeps_a_lun_whose_index_was_moved() {
+    let Some((mut rig, _device)) = fenced("volume") else { return };
+    serving_drive(&mut rig, STATES[1], "volume", |rig| {
+        rig.run_suggested("sed -i 's/number = 1/&, physical_block = 512/' lab.toml && mv state moved");
+        rig.run_suggested("lunkeep-target ctl --socket sock reload 2>&1 | grep 'Put it back'");
+        assert!(is_fenced(rig));
+    });
+}
+
+#[test]
+fn fence_follows_a_device_whose_link_and_state_were_moved() {
+    let Some((mut rig, _device)) = fenced("volume") else { return };
+    serving_drive(&mut rig, STATES[1], "volume", |rig| {
+        rig.run_suggested("mv volume renamed && mv lab.state moved");
+        lun(rig, "reopen 1 --force").expect_success();
+        assert!(is_fenced(rig));
+        lun(rig, "remove 1").expect_success();
+        assert_refused(rig, "add renamed,format=raw");
+    });
+    configure(&rig, "state = 'other'", "renamed", NAAS[1]);
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
+fn own_blocks_can_be_inserted_under_another_name() {
+    let Some((mut rig, _device)) = fenced("volume") else { return };
+    serving_drive(&mut rig, STATES[1], "volume", |rig| {
+        rig.run_suggested("mv volume renamed");
+        for name in ["renamed", "disk"] {
+            insert_in_turn(rig, ["drive", name]);
+            assert!(is_fenced(rig));
+        }
+    });
+}

@@ -45,7 +45,7 @@ impl FollowedFiles {
     }
 
     /// The directory's new path, if it has one.
-    fn moved_to(&self) -> Option<PathBuf> {
+    pub(in crate::store) fn moved_to(&self) -> Option<PathBuf> {
         let Anchor { lock, opened } = &**self.0.as_ref()?;
         let lock = lock.upgrade()?;
         let now = current_path(&lock).filter(|now| now != opened)?;

@@ -182,3 +182,17 @@ fn parents_stay_locked_during_grow_reset_and_snapshot() {
         assert!(opened.is_empty(), "{opened:?}");
     }
 }
+
+#[test]
+fn release_waits_for_another_user_of_the_file() {
+    let image = tempfile::NamedTempFile::new().unwrap();
+    let open = || HostFile::open(image.path(), Access::ReadWrite);
+    let file = Arc::new(open().unwrap());
+    let other = file.clone();
+    std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_millis(20));
+        drop(other);
+    });
+    release(Some(file));
+    assert!(open().is_ok());
+}
