@@ -439,7 +439,7 @@ fn deleted_reservation_file_makes_writes_fail() {
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     let answers: Vec<_> = (0..3).map(|_| peer.write_blocks(0, 0, &[1; 512], 512).sense_code()).collect();
     assert_eq!(answers[2].map(|(_, code, qualifier)| (code, qualifier)), Some((0x44, 1)), "{answers:?}");
-    assert!(target.log().contains("missing now"));
+    target.wait_for_log("missing now");
 }
 
 #[test]

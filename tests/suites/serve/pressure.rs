@@ -124,7 +124,7 @@ fn qemu_sees_no_error(pressure: Pressure) {
         Pressure::FewDescriptors => "raise the limit of open files to 2048",
         Pressure::Limit | Pressure::Hung => "",
     };
-    assert!(target.log().contains(advice), "{}", target.log());
+    target.wait_for_log(advice);
     drop((peers, late));
     target.stop();
 }
