@@ -261,7 +261,9 @@ impl InsertContext {
         lun.refuse_fenced(&spec.path, &self.state)?;
         let kept = LunFolder::peek_state(&self.state, &spec.path, Access::ReadWrite)?;
         let Some((folder, LunIdentity { naa, .. })) = kept else { return Ok(()) };
-        let is_enforced = naa == lun.naa && real_name(&folder) == lun.folder.current_path();
+        // A file records new fences only under the LUN's original path. The index does so for a device.
+        let is_recorded = spec.path == lun.path || spec.path.metadata().is_ok_and(|it| !it.is_file());
+        let is_enforced = is_recorded && naa == lun.naa && real_name(&folder) == lun.folder.current_path();
         if is_enforced
             || LunFolder::registered_in(&folder).is_none() && !self.server.has_registrations(&naa.to_bytes())
         {

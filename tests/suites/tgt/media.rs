@@ -187,3 +187,18 @@ fn own_blocks_can_be_inserted_under_another_name() {
         }
     });
 }
+
+/// It would not record later fences, so an older copy of its state would be accepted.
+#[test]
+fn own_file_is_not_inserted_under_a_new_path() {
+    let mut rig = Rig::new();
+    rig.run_suggested("mkdir lab && truncate -s 8M lab/disk drive");
+    serving_drive(&mut rig, "", "lab/disk", |rig| {
+        reserve(rig);
+        rig.run_suggested("mv lab moved && ln -s moved lab");
+        for line in ["eject 1", "insert 1 drive --format raw", "eject 1"] {
+            lun(rig, line).expect_success();
+        }
+        assert!(lun(rig, "insert 1 lab/disk --format raw").expect_failure().contains("has registrations"));
+    });
+}
