@@ -273,9 +273,11 @@ impl Plan {
                 Err(error) => (None, Err(VolumeError::StillFailed(Box::new(error)))),
             }
         };
-        lun.disk.replace(DRAIN_TIMEOUT, work)?;
-        lun.keep_image();
-        Ok(())
+        let replaced = lun.disk.replace(DRAIN_TIMEOUT, work);
+        if replaced.is_ok() || lun.image().file.is_none() {
+            lun.keep_image();
+        }
+        Ok(replaced?)
     }
 }
 

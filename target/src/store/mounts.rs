@@ -84,7 +84,7 @@ pub(crate) fn remember(image: &Path) {
 pub(crate) fn unmounted(image: &Path) -> io::Result<Option<Unmounted>> {
     let fstab = fstab::path();
     let listed = fstab::points_above(&fstab, image)?;
-    let directory = runtime::existing().ok().flatten();
+    let directory = marker_directory()?;
     for point in image.ancestors().skip(1).filter(|folder| folder.parent().is_some()) {
         let source = match (is_mounted(point)?, &directory) {
             (Some(false), _) if listed.iter().any(|listed| listed == point) => fstab,
@@ -96,6 +96,13 @@ pub(crate) fn unmounted(image: &Path) -> io::Result<Option<Unmounted>> {
         return Ok(Some(Unmounted { point: point.into(), source }));
     }
     Ok(None)
+}
+
+/// The runtime directory, if it exists and is private.
+fn marker_directory() -> io::Result<Option<PathBuf>> {
+    let Some(directory) = runtime::directory() else { return Ok(None) };
+    let found = stat::optional(&directory, directory.symlink_metadata())?;
+    Ok(found.filter(runtime::is_private).map(|_| directory))
 }
 
 /// Ignores a marker file if the directory `point` has been deleted or created again since.

@@ -25,7 +25,7 @@ pub(crate) fn existing() -> io::Result<Option<PathBuf>> {
     directory().filter(|directory| directory.exists()).map(checked).transpose()
 }
 
-fn directory() -> Option<PathBuf> {
+pub(super) fn directory() -> Option<PathBuf> {
     if let Some(directory) = std::env::var_os(VARIABLE) {
         return (!directory.is_empty()).then(|| directory.into());
     }
@@ -43,10 +43,14 @@ fn directory() -> Option<PathBuf> {
 /// Checks that the directory is private: another user with write access could redirect this user's commands.
 pub(crate) fn checked(directory: PathBuf) -> io::Result<PathBuf> {
     let found = directory.symlink_metadata().map_err(|error| within(&directory, &error))?;
-    if !found.is_dir() || !is_own(&found) || found.mode() & 0o022 != 0 {
+    if !is_private(&found) {
         return Err(within(&directory, &io::Error::other("not a directory that only this user can write")));
     }
     Ok(directory)
+}
+
+pub(super) fn is_private(directory: &Metadata) -> bool {
+    directory.is_dir() && is_own(directory) && directory.mode() & 0o022 == 0
 }
 
 fn is_own(metadata: &Metadata) -> bool {

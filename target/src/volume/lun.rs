@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
 
+use super::attribute::Attribute;
 use super::backing::describe;
 use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
@@ -188,9 +189,14 @@ impl PreparedLun {
         if let Err(error) = self.keep_backing(&image) {
             tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
         }
-        let Some(file) = image.file.filter(|_| image.spec.path == self.path) else { return };
-        if let Err(error) = self.record_reservations_in(&file, image.spec.read_only) {
+        let Some(file) = image.file else { return self.watch_closed_image() };
+        if self.is_own_image(&image.spec)
+            && let Err(error) = self.attribute().watch_open(&file, &image.spec.path, image.spec.read_only)
+        {
             tracing::warn!(image = %self.path.display(), %error, "cannot record new fences in the image");
+        }
+        if image.spec.path != self.path {
+            return;
         }
         let kept = match image.format.known() {
             Some(format) => images::served(format, &file)
@@ -224,27 +230,25 @@ impl PreparedLun {
                 .map_or(true, |served| served.is_some_and(|(it, _)| it.has_registrations && is_own(&it)))
     }
 
-    /// Keeps the image's [attribute](served_as) current. A read-only image is touched only if the
-    /// reservations that it has recorded change.
-    fn record_reservations_in(&self, file: &Arc<HostFile>, read_only: bool) -> std::io::Result<()> {
-        let mut recorded = None;
-        if read_only || !self.folder.is_authoritative() {
-            let served = served_as::of_lun(&self.path, self.naa)?;
-            let Some(served) = served.filter(|_| !self.folder.is_private()) else { return Ok(()) };
-            if !served.is_current(self.folder.path()).map_err(std::io::Error::other)? {
-                return Ok(());
-            }
-            recorded = Some((served.revision, served.has_registrations));
+    /// Whether `spec` names the LUN's own image rather than an inserted medium. After a move, the file is
+    /// recognised by its attribute. Blocks.
+    pub(super) fn is_own_image(&self, spec: &LunSpec) -> bool {
+        // Snapshots have the attribute too, but are read-only.
+        spec.path == self.path || !spec.read_only && renamed::has_moved(&spec.path, &self.path, self.naa)
+    }
+
+    fn attribute(&self) -> Attribute<'_> {
+        Attribute { folder: &self.folder, name: &self.path }
+    }
+
+    /// Continues to record fences in the loaded image after it is closed, if it is the LUN's own. Blocks.
+    pub(super) fn watch_closed_image(&self) {
+        let LunImage { mut spec, file, .. } = self.image().clone();
+        let is_own = spec.path == self.path;
+        spec.path = file.and_then(|file| file.current_path()).unwrap_or(spec.path);
+        if is_own || self.is_own_image(&spec) {
+            self.attribute().watch_closed(spec.path);
         }
-        let (naa, path, file) = (self.naa, self.path.clone(), Arc::downgrade(file));
-        self.folder.watch_reservations(served_as::last_revision(&path, naa), move |summary| {
-            if recorded != Some((summary.revision, summary.has_registrations))
-                && let Some(file) = file.upgrade()
-            {
-                file.note_served_as(&ServedAs::new(naa, summary, path.clone()));
-            }
-        });
-        Ok(())
     }
 
     /// Records the backing files of a writable qcow2 `image` in an extended attribute and in the state

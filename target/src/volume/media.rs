@@ -15,7 +15,7 @@ use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
 use super::names::{check_unmodified, stale_name};
 use super::recovery::recover;
-use super::sector_size;
+use super::{renamed, sector_size};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::{ExchangeError, Exchanged};
 use crate::image::chain::{self, Member};
@@ -261,8 +261,8 @@ impl InsertContext {
         lun.refuse_fenced(&spec.path, &self.state)?;
         let kept = LunFolder::peek_state(&self.state, &spec.path, Access::ReadWrite)?;
         let Some((folder, LunIdentity { naa, .. })) = kept else { return Ok(()) };
-        // A file records new fences only under the LUN's original path. The index does so for a device.
-        let is_recorded = spec.path == lun.path || spec.path.metadata().is_ok_and(|it| !it.is_file());
+        // New fences are recorded in the LUN's own file, or in the index for a device.
+        let is_recorded = lun.is_own_image(spec) || spec.path.metadata().is_ok_and(|it| !it.is_file());
         let is_enforced = is_recorded && naa == lun.naa && real_name(&folder) == lun.folder.current_path();
         if is_enforced
             || LunFolder::registered_in(&folder).is_none() && !self.server.has_registrations(&naa.to_bytes())
@@ -302,6 +302,10 @@ pub(crate) fn find(
     // Force the medium read-only if the LUN was opened read-only, because such a LUN does not persist its
     // reservations.
     let read_only = wanted.read_only || !lun.folder.is_authoritative();
+    if !read_only && path != wanted.path {
+        // The later checks see only the resolved path.
+        renamed::refuse(&wanted.path, &fences.state)?;
+    }
     if path != now.path {
         return open_other(lun, parents, LunSpec { path, read_only, ..wanted }, fences);
     }
@@ -415,6 +419,10 @@ fn reopen(
             lun.keep_image();
         }
     })?;
+    if spec.read_only && spec.path != lun.path {
+        // A moved image counts as the LUN's own only while it is writable.
+        lun.watch_closed_image();
+    }
     lun.set_image(LunImage { spec: LunSpec { format: Some(format), ..spec }, format, file: Some(file) });
     lun.keep_image();
     Ok(())
@@ -462,6 +470,7 @@ fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), Volum
         (Some(open.disk), Ok::<_, VolumeError>(()))
     };
     lun.disk.exchange(DRAIN_TIMEOUT, work)?;
+    lun.watch_closed_image();
     lun.set_image(LunImage { spec, format, file: Some(file) });
     lun.keep_image();
     Ok(())

@@ -5,6 +5,7 @@
 //! [`dependents`] refuses changes to an image that others are based on.
 
 pub(crate) mod altered;
+mod attribute;
 pub(crate) mod backing;
 #[cfg(feature = "cli")]
 pub(crate) mod backup;

@@ -24,7 +24,10 @@ use crate::image::{Access, Format};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
 use crate::store::lun_folder::copies::forget_command;
-use crate::store::{LunFolder, LunIdentity, StateLocation, StoreError, stat};
+use crate::store::{LunFolder, LunIdentity, Naa, StateLocation, StoreError, stat};
+
+/// The most symbolic links that Linux follows in one path (`path_resolution(7)`).
+const LINKS_MAX: usize = 40;
 
 /// State with registrations that an image has left behind.
 struct FormerState {
@@ -35,10 +38,12 @@ struct FormerState {
 }
 
 impl FormerState {
-    fn find(start: PathBuf, is_own: impl Fn(&LunIdentity) -> bool) -> Option<Self> {
-        let (folder, identity) =
-            LunFolder::readable_state_in(&start).filter(|(_, identity)| is_own(identity))?;
-        Some(Self { start, folder, identity }).filter(Self::has_registrations)
+    fn find(start: PathBuf, is_own: impl Fn(&LunIdentity) -> bool) -> io::Result<Option<Self>> {
+        let state = match LunFolder::state_in(&start) {
+            Err(error) if error.failed_path().is_some() => return Err(io::Error::other(error)),
+            state => state.ok().flatten().filter(|(_, identity)| is_own(identity)),
+        };
+        Ok(state.map(|(folder, identity)| Self { start, folder, identity }).filter(Self::has_registrations))
     }
 
     fn has_registrations(&self) -> bool {
@@ -66,6 +71,12 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
         .or_else(|| found.refusal_to_move())
         .map_or_else(|| found.refuse_link(image), |text| Err(io::Error::other(text)))
         .map_err(failed)
+}
+
+/// Whether `image` is the file that the LUN `naa` has served as `name`, and no other file has that name now.
+pub(super) fn has_moved(image: &Path, name: &Path, naa: Naa) -> bool {
+    matches!(served_as::read(image), Ok(Some((served, Bearer::Original))) if served.naa == naa)
+        && image.metadata().and_then(|file| is_vacated(name, &file)).unwrap_or(false)
 }
 
 /// Refuses to give `image` the state in `from` if that image, the state's own image or the user's index shows
@@ -190,29 +201,20 @@ impl<'a> Image<'a> {
         Some(text + &self.advice_to_discard(former.as_ref(), missing.is_some()))
     }
 
-    /// Fails if `name` is a link to this file, and has replaced an image with registrations. A plain copy of that
-    /// image has no attribute.
+    /// Fails if a link on the way from `name` to this file has replaced an image with registrations. A plain
+    /// copy of that image has no attribute.
     fn refuse_link(&self, name: &Path) -> io::Result<()> {
-        if !stat::is_symlink(name)? {
-            return Ok(());
-        }
-        let link = real_name(folder_of(name)).join(name.file_name().unwrap_or_default());
-        for start in [&StateLocation::BesideImage, self.state].map(|it| it.folder_of(&link)) {
-            let (folder, identity) = match LunFolder::state_in(&start) {
-                Ok(Some(state)) => state,
-                Err(error) if error.failed_path().is_some() => return Err(io::Error::other(error)),
-                _ => continue,
+        for link in links_from(name)? {
+            let is_replaced = |it: &LunIdentity| {
+                Path::new(&it.image) == link && self.own().is_none_or(|own| own.naa != it.naa)
             };
-            if Path::new(&identity.image) == link
-                && self.own().is_none_or(|own| own.naa != identity.naa)
-                && LunFolder::registered_in(&folder).is_some()
-            {
-                let other = OtherState::new(folder.clone(), folder);
-                return Err(other.refusal(
-                    "this link has replaced an image with other state",
-                    &self.path,
-                    self.state,
-                ));
+            for start in [&StateLocation::BesideImage, self.state].map(|it| it.folder_of(&link)) {
+                if let Some(FormerState { folder, .. }) = FormerState::find(start, is_replaced)? {
+                    let reason = "this link has replaced an image with other state";
+                    return Err(
+                        OtherState::new(folder.clone(), folder).refusal(reason, &self.path, self.state)
+                    );
+                }
             }
         }
         Ok(())
@@ -258,7 +260,7 @@ impl<'a> Image<'a> {
         if let (Some((served, _)), Ok(_)) = (&self.served, &self.own)
             && served.has_registrations
             && self.own().is_none_or(|own| own.naa != served.naa)
-            && is_vacated(&served.path, &self.file)
+            && is_vacated(&served.path, &self.file).unwrap_or(true)
         {
             tracing::warn!(image = %self.path.display(), "its state is gone, so serving it discards its reservations");
         }
@@ -282,53 +284,74 @@ impl<'a> Image<'a> {
     fn former_state(&self) -> io::Result<Option<FormerState>> {
         let Self { path: image, file, state, .. } = self;
         let own = self.own().map(|own| own.naa);
-        let recorded =
-            self.served.as_ref().filter(|(it, _)| own != Some(it.naa) && is_vacated(&it.path, file));
-        let recorded = recorded.and_then(|(ServedAs { naa, path: name, .. }, bearer)| {
-            // A snapshot replaces the image file, so the inode number in its state may be outdated.
-            let is_own = |it: &LunIdentity| {
-                own != Some(it.naa) && (is_of(it, file) || *bearer == Bearer::Original && it.naa == *naa)
-            };
-            let of_file = |start| self.left_in(start, is_own);
-            let of_name = |start| self.left_in(start, |it| it.naa == *naa && Path::new(&it.image) == name);
-            let adjacent = StateLocation::BesideImage.folder_of(name);
-            // If that directory is gone, it may have moved with the original of which `file` is a copy.
-            of_name(adjacent)
-                .or_else(|| of_file(state.folder_of(name)))
-                .or_else(|| vacated_states(name, file.ino()).ok()?.into_iter().find_map(of_file))
-                .or_else(|| vacated_states(image, file.ino()).ok()?.into_iter().find_map(of_name))
-        });
-        if recorded.is_some() || !LunFolder::may_be_new(state, image) {
-            return Ok(recorded);
+        if let Some((served, bearer)) = self.served.as_ref().filter(|(it, _)| own != Some(it.naa)) {
+            match self.recorded_state(served, *bearer) {
+                Ok(Some(former)) => return Ok(Some(former)),
+                // The original is refused whether or not its state is found.
+                Err(error) if served.has_registrations && *bearer == Bearer::Copy => {
+                    return Err(io::Error::other(format!(
+                        "it may have persistent reservations under the name {}: {error}. To do without them, \
+                         run `{}`",
+                        served.path.display(),
+                        forget_command(image)
+                    )));
+                }
+                _ => {}
+            }
+        }
+        if !LunFolder::may_be_new(state, image) {
+            return Ok(None);
         }
         // Earlier releases, and some file systems, leave no attribute.
-        for start in vacated_states(image, file.ino())? {
-            match LunFolder::state_in(&start) {
-                Ok(Some((folder, identity))) if is_of(&identity, file) && own != Some(identity.naa) => {
-                    let former = FormerState { start, folder, identity };
-                    if former.has_registrations() && self.has_left(&former) {
-                        return Ok(Some(former));
-                    }
-                }
-                Err(error) if error.failed_path().is_some() => return Err(io::Error::other(error)),
-                _ => {}
+        self.left_in(vacated_states(image, file.ino())?, |it| is_of(it, file) && own != Some(it.naa))
+    }
+
+    /// Searches for the state of the LUN that the file's attribute describes.
+    fn recorded_state(&self, served: &ServedAs, bearer: Bearer) -> io::Result<Option<FormerState>> {
+        let (Self { path: image, file, state, .. }, name) = (self, &served.path);
+        if !is_vacated(name, file)? {
+            return Ok(None);
+        }
+        // A snapshot replaces the image file, so the inode number in its state may be outdated.
+        let of_file = |it: &LunIdentity| {
+            self.own().is_none_or(|own| own.naa != it.naa)
+                && (is_of(it, file) || bearer == Bearer::Original && it.naa == served.naa)
+        };
+        let of_name = |it: &LunIdentity| it.naa == served.naa && Path::new(&it.image) == name;
+        let searches: [&dyn Fn() -> _; _] = [
+            &|| self.left_in([StateLocation::BesideImage.folder_of(name)], of_name),
+            // If that directory is gone, it may have moved with the original of which `file` is a copy.
+            &|| self.left_in([state.folder_of(name)], of_file),
+            &|| self.left_in(vacated_states(name, file.ino())?, of_file),
+            &|| self.left_in(vacated_states(image, file.ino())?, of_name),
+        ];
+        searches.iter().find_map(|search| search().transpose()).transpose()
+    }
+
+    /// The first state that one of `starts` leads to, that `is_own` accepts and that no other file has now.
+    fn left_in(
+        &self,
+        starts: impl IntoIterator<Item = PathBuf>,
+        is_own: impl Fn(&LunIdentity) -> bool,
+    ) -> io::Result<Option<FormerState>> {
+        for start in starts {
+            if let Some(former) = FormerState::find(start, &is_own)?
+                && self.has_left(&former)?
+            {
+                return Ok(Some(former));
             }
         }
         Ok(None)
     }
 
-    /// The state that `start` leads to, if `is_own` accepts it and no other file has it now.
-    fn left_in(&self, start: PathBuf, is_own: impl Fn(&LunIdentity) -> bool) -> Option<FormerState> {
-        FormerState::find(start, is_own).filter(|former| self.has_left(former))
-    }
-
     /// Whether the state is current, and no other file has it now.
-    fn has_left(&self, FormerState { start, folder, identity }: &FormerState) -> bool {
+    fn has_left(&self, FormerState { start, folder, identity }: &FormerState) -> io::Result<bool> {
         let is_outdated = self.served.as_ref().is_some_and(|(served, bearer)| {
             *bearer == Bearer::Original && is_outdated(folder, identity, served).unwrap_or(false)
         });
-        let is_taken = LunFolder::is_transferred(start) || !is_vacated(identity.image.as_ref(), &self.file);
-        !is_outdated && (is_of(identity, &self.file) || !is_taken)
+        Ok(!is_outdated
+            && (is_of(identity, &self.file)
+                || !LunFolder::is_transferred(start) && is_vacated(identity.image.as_ref(), &self.file)?))
     }
 
     /// The images that are based on this one. A snapshot keeps the attribute, but must not get the state.
@@ -369,7 +392,7 @@ impl<'a> Image<'a> {
             let found = starts
                 .into_iter()
                 .chain(renamed)
-                .filter_map(|start| FormerState::find(start, |it| it.naa == served.naa));
+                .filter_map(|start| FormerState::find(start, |it| it.naa == served.naa).ok()?);
             // `image state move` refuses a pointer to the state of another image.
             found
                 .map(|it| FormerState { start: it.folder.clone(), ..it })
@@ -384,7 +407,7 @@ impl<'a> Image<'a> {
             );
         };
         let mut text = format!(". To keep them, run `{}`", command(&found.start));
-        if !is_vacated(found.identity.image.as_ref(), &self.file) {
+        if !is_vacated(found.identity.image.as_ref(), &self.file).unwrap_or(false) {
             let holder = &found.identity.image;
             text +=
                 &format!(", which takes them from the file that is now {holder}, whose data may be newer");
@@ -420,11 +443,25 @@ fn is_of(identity: &LunIdentity, file: &Metadata) -> bool {
 }
 
 /// Whether `name` leads to no file, or to `file`.
-fn is_vacated(name: &Path, file: &Metadata) -> bool {
+fn is_vacated(name: &Path, file: &Metadata) -> io::Result<bool> {
     match name.metadata() {
-        Ok(other) => (other.dev(), other.ino()) == (file.dev(), file.ino()),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+        found => {
+            Ok(stat::optional(name, found)?
+                .is_some_and(|it| (it.dev(), it.ino()) == (file.dev(), file.ino())))
+        }
     }
+}
+
+/// Lists the symbolic links that lead from `name` to a file, each in its canonical directory.
+fn links_from(name: &Path) -> io::Result<Vec<PathBuf>> {
+    let (mut links, mut next) = (Vec::new(), name.to_owned());
+    while links.len() < LINKS_MAX && stat::is_symlink(&next)? {
+        let folder = folder_of(&next).canonicalize()?;
+        links.push(folder.join(next.file_name().unwrap_or_default()));
+        next = folder.join(next.read_link()?);
+    }
+    Ok(links)
 }
 
 /// Each `NAME.lunkeep` in the directory of `image` whose `NAME` is missing or has `inode`. Uses the listing

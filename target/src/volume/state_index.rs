@@ -332,9 +332,12 @@ fn key_by_name(root: &Path, path: &Path, node: u64) -> io::Result<String> {
     if stat::is_symlink(&names.join(&own))? {
         return Ok(own);
     }
-    let mut known = stat::entries(&names)?.into_iter();
-    let alias = known.find(|name| name.path().metadata().is_ok_and(|found| found.rdev() == node));
-    Ok(alias.and_then(|name| name.file_name().into_string().ok()).unwrap_or(own))
+    for name in stat::entries(&names)? {
+        if stat::metadata(&name.path())?.is_some_and(|found| found.rdev() == node) {
+            return Ok(name.file_name().into_string().unwrap_or(own));
+        }
+    }
+    Ok(own)
 }
 
 /// Whether `path` is `tgtd`'s link for a device ID, which leads to whichever device last had that ID.

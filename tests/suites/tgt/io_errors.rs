@@ -4,7 +4,7 @@
 use lunkeep_tests::inject::{Features, Tracer};
 use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::{Daemon, TIMEOUT};
-use lunkeep_tests::{programs, report, traced_folder};
+use lunkeep_tests::{foreign, programs, report, traced_folder};
 
 use super::device_state::configured;
 use super::front_end::{fill, is_fenced, node, reserve};
@@ -46,7 +46,7 @@ fn assert_fence_holds<T>(attempt: Attempt, prepare: impl FnOnce(&mut Rig) -> Opt
     fill(&rig.folder.file("disk"));
     rig.run_suggested(&format!("ln -s {} volume", device.0));
     configure(&rig, STATES[1], "volume", NAAS[0]);
-    let Some(_mount) = prepare(&mut rig) else { return };
+    let Some(_guard) = prepare(&mut rig) else { return };
     let mut tracer = Tracer { trace: rig.folder.file("trace"), features: Features::All, fault: None };
     // The first attempt may make other calls than later ones.
     assert!(!attempt(&mut rig, &tracer) && !attempt(&mut rig, &tracer));
@@ -138,6 +138,27 @@ fn renamed_file_without_its_attribute() {
     });
 }
 
+/// Fences a node on the file `disk`, runs `script`, and configures `path`.
+fn after_change_of_file(script: &str, path: &str) {
+    assert_fence_holds(serve, |rig| {
+        configure(rig, "", "disk", NAAS[0]);
+        serving(rig, reserve);
+        rig.run_suggested(script);
+        configure(rig, "", path, NAAS[1]);
+        Some(())
+    });
+}
+
+#[test]
+fn file_moved_by_copying() {
+    after_change_of_file("mkdir new && cp -a disk new && rm disk", "new/disk");
+}
+
+#[test]
+fn links_to_a_copy() {
+    after_change_of_file("cp disk copy && ln -sf copy disk && ln -s disk alias", "alias");
+}
+
 #[test]
 fn swapped_files_without_attributes() {
     assert_fence_holds(serve, |rig| {
@@ -196,6 +217,21 @@ fn unmounted_state() {
         configure(rig, "state = 'tmpfs/state'", "volume", NAAS[0]);
         serving(rig, reserve);
         Some(())
+    });
+}
+
+#[test]
+fn unmounted_state_of_an_nbd_export() {
+    assert_fence_holds(serve, |rig| {
+        let _mount = Mount::tmpfs(&rig.folder, "8M").filter(|_| foreign::available(&["nbdkit"]))?;
+        let socket = rig.folder.name("nbd");
+        let server =
+            Daemon::start(rig.command("nbdkit").args(["-f", "-U", &socket, "-P", "pid", "memory", "8M"]));
+        rig.run_suggested("mkdir -m 700 runtime; for _ in $(seq 200); do [ -e pid ] || sleep 0.1; done");
+        configure(rig, "state = 'tmpfs/state'", &format!("nbd+unix:///?socket={socket}"), NAAS[0]);
+        rig.run_suggested(r#"sed -i "s/, format = 'raw'//" lab.toml"#);
+        serving(rig, reserve);
+        Some(server)
     });
 }
 

@@ -6,7 +6,7 @@ use lunkeep_tests::programs;
 use super::device_state::configured;
 use super::front_end::{Loop, is_fenced, node, reserve};
 use super::rig::Rig;
-use super::switching::{NAAS, STATES, assert_needs_state_move, configure, serving};
+use super::switching::{NAAS, STATES, assert_needs_state_move, configure, refusal, serving};
 
 /// Serves `path` as a removable LUN while `work` runs.
 fn serving_drive(rig: &mut Rig, state: &str, path: &str, work: impl FnOnce(&Rig)) {
@@ -188,17 +188,91 @@ fn own_blocks_can_be_inserted_under_another_name() {
     });
 }
 
-/// It would not record later fences, so an older copy of its state would be accepted.
 #[test]
-fn own_file_is_not_inserted_under_a_new_path() {
+fn link_to_a_copy_of_a_fenced_disk_is_not_inserted_or_added() {
+    let Some((mut rig, _device)) = fenced("disk") else { return };
+    rig.run_suggested("cp disk copy && ln -sf copy disk && ln -s disk alias");
+    serving_drive(&mut rig, STATES[1], "drive", |rig| {
+        lun(rig, "eject 1").expect_success();
+        for link in ["disk", "alias"] {
+            assert_refused(rig, &format!("insert 1 {link} --format raw"));
+            assert_refused(rig, &format!("add {link},format=raw"));
+        }
+    });
+}
+
+#[test]
+fn reload_keeps_a_lun_whose_ejected_file_was_replaced_by_a_fenced_one() {
+    let Some((mut rig, _device)) = fenced("disk") else { return };
+    rig.disk("other");
+    serving_drive(&mut rig, STATES[1], "drive", |rig| {
+        insert_in_turn(rig, ["drive", "other"]);
+        rig.run_suggested("mv disk drive && sed -i 's/number = 1/&, physical_block = 512/' lab.toml");
+        rig.run_suggested("lunkeep-target ctl --socket sock reload 2>&1 | grep 'persistent reservations'");
+        assert!(!is_fenced(rig));
+    });
+}
+
+/// Serves `lab/disk`, which has the loop device `volume`, and runs `script` before fencing a node. The script
+/// can call `insert`. The file, by then in the directory `folder`, must refuse the state from before the fence.
+#[track_caller]
+fn assert_fence_is_recorded(script: &str, folder: &str) {
+    let Some((mut rig, device)) = configured("") else { return };
+    rig.disk("drive");
+    rig.run_suggested(&format!("mkdir lab && mv disk lab && ln -s {} volume", device.0));
+    serving_drive(&mut rig, "state = 'lab/state'", "lab/disk", |rig| {
+        rig.run_suggested(&format!(
+            r#"set -e
+            lun() {{ lunkeep-target ctl --socket sock lun "$@"; }}
+            insert() {{ lun eject 1; lun insert 1 "$@" --format raw; }}
+            cp -a lab/state older
+            {script}"#
+        ));
+        reserve(rig);
+    });
+    configure(&rig, &format!("state = '{folder}/state'"), &format!("{folder}/disk"), NAAS[1]);
+    rig.run_suggested(&format!("mv {folder}/state current && mv older {folder}/state"));
+    let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
+    assert!(error.contains("outdated copy"), "{error}");
+    rig.run_suggested(&format!("rm -r {folder}/state && mv current {folder}/state"));
+    assert!(serving(&mut rig, is_fenced));
+}
+
+#[test]
+fn ejected_file_records_a_fence() {
+    assert_fence_is_recorded("insert drive", "lab");
+    assert_fence_is_recorded("insert drive; insert volume", "lab");
+}
+
+#[test]
+fn ejected_file_records_a_fence_after_it_is_moved_or_restored() {
+    assert_fence_is_recorded("insert drive; mv lab moved", "moved");
+    assert_fence_is_recorded("mv lab moved; insert drive", "moved");
+    assert_fence_is_recorded("insert drive; cp -a lab/disk copy; mv copy lab/disk", "lab");
+}
+
+#[test]
+fn own_file_records_a_fence_under_a_new_path() {
+    for last in ["", "insert drive", "insert lab/disk --read-only"] {
+        let script = format!("insert drive; mv lab moved; ln -s moved lab; insert lab/disk; {last}");
+        assert_fence_is_recorded(&script, "moved");
+    }
+}
+
+#[test]
+fn file_records_a_fence_after_a_failed_reopen() {
+    let script = "truncate -s 0 lab/disk; lun reopen 1 --force && exit 1; truncate -s 16M lab/disk";
+    assert_fence_is_recorded(script, "lab");
+}
+
+#[test]
+fn own_fenced_file_is_inserted_under_a_new_path() {
     let mut rig = Rig::new();
     rig.run_suggested("mkdir lab && truncate -s 8M lab/disk drive");
     serving_drive(&mut rig, "", "lab/disk", |rig| {
         reserve(rig);
-        rig.run_suggested("mv lab moved && ln -s moved lab");
-        for line in ["eject 1", "insert 1 drive --format raw", "eject 1"] {
-            lun(rig, line).expect_success();
-        }
-        assert!(lun(rig, "insert 1 lab/disk --format raw").expect_failure().contains("has registrations"));
+        rig.run_suggested("mv lab moved");
+        insert_in_turn(rig, ["drive", "moved/disk"]);
+        assert!(is_fenced(rig));
     });
 }

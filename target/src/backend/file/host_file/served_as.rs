@@ -9,7 +9,7 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, getxattr};
+use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, getxattr, setxattr};
 use rustix::io::Errno;
 
 use super::HostFile;
@@ -22,6 +22,8 @@ use crate::store::{LunFolder, Naa, StoreError};
 const ATTRIBUTE: &str = "user.lunkeep.lun";
 /// Enough for the numbers and `PATH_MAX`.
 const VALUE_LEN_MAX: usize = 96 + 4096;
+/// The file ID in the attribute of a copy.
+const OTHER_FILE: &str = "0:0";
 /// The errors of getxattr(2) for a missing file, and for an attribute that is missing, foreign or forbidden.
 const ABSENT: [Errno; 7] =
     [Errno::NOENT, Errno::NOTDIR, Errno::NODATA, Errno::RANGE, Errno::NOTSUP, Errno::ACCESS, Errno::PERM];
@@ -117,8 +119,29 @@ pub(crate) fn initialize(image: &Path, lun: &ServedAs) -> io::Result<()> {
 /// if the attribute may protect registrations.
 pub(crate) fn inherit(successor: &File, image: &Path) -> io::Result<()> {
     let Some((served, bearer)) = read(image)? else { return Ok(()) };
-    let id = if bearer == Bearer::Original { file_id(&successor.metadata()?) } else { "0:0".into() };
+    let id = if bearer == Bearer::Original { file_id(&successor.metadata()?) } else { OTHER_FILE.into() };
     write(successor, &served.encode(&id)).or_else(|e| if served.has_registrations { Err(e) } else { Ok(()) })
+}
+
+/// Updates the attribute of a closed `image` to `summary`, if it describes the LUN `naa` and records no fence
+/// that the state in `folder` lacks.
+pub(crate) fn advance(image: &Path, naa: Naa, summary: Summary, folder: &Path) -> io::Result<()> {
+    let Some((old, bearer)) = read(image)?.filter(|(old, _)| old.naa == naa) else { return Ok(()) };
+    if (old.revision, old.has_registrations) == (summary.revision, summary.has_registrations)
+        || !old.is_current(folder).map_err(io::Error::other)?
+    {
+        return Ok(());
+    }
+    let id = if bearer == Bearer::Original { file_id(&image.metadata()?) } else { OTHER_FILE.into() };
+    let value = ServedAs::new(naa, summary, old.path).encode(&id);
+    Ok(setxattr(image, ATTRIBUTE, value.as_bytes(), XattrFlags::REPLACE)?)
+}
+
+pub(crate) fn warn_unrecorded(image: &Path, error: &io::Error) {
+    tracing::warn!(
+        image = %image.display(), %error,
+        "cannot set {ATTRIBUTE}; the image may lose a fence if it is moved, or gets a copy of its state"
+    );
 }
 
 impl HostFile {
@@ -138,10 +161,7 @@ impl HostFile {
         // The attribute changes the ctime, which must not look like a change by another process.
         self.renew_cache_record();
         if let Some(error) = write(&self.file, &value).err().filter(|_| lun.has_registrations) {
-            tracing::warn!(
-                image = %lun.path.display(), %error,
-                "cannot set {ATTRIBUTE}; the image may lose a fence if it is moved, or gets a copy of its state"
-            );
+            warn_unrecorded(&lun.path, &error);
         }
     }
 }
