@@ -224,7 +224,7 @@ fn plan(
 /// Refuses a new file at `path` that a restart would serve with other reservations than those of `lun`.
 fn refuse_other_state(lun: &PreparedLun, path: &Path, state: &StateLocation) -> Result<(), ReopenError> {
     let real = real_name(path);
-    let other = LunFolder::peek_state(state, &real, Access::ReadWrite).map_err(VolumeError::from)?;
+    let other = lun.state_of(&real, state).map_err(VolumeError::from)?;
     let other = other.filter(|(_, identity)| identity.naa != lun.naa);
     if path.is_symlink() || other.is_some_and(|(folder, _)| LunFolder::registered_in(&folder).is_some()) {
         return Err(ReopenError::OtherState(path.into(), state.folder_of(&real)));

@@ -587,11 +587,6 @@ impl LunFolder {
         self.summary.clone()
     }
 
-    /// Completes the calls of those functions for which a reservation command has stopped waiting. Blocks.
-    pub(crate) fn flush_summary(&self) {
-        self.summary.flush();
-    }
-
     /// The store for the LUN's saved mode pages and other parameters.
     #[must_use]
     pub fn parameters(&self) -> FileParameters {

@@ -11,8 +11,8 @@ use super::revisions::Revision;
 const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for other changes, which include a claim's defence against a challenger.
 const TIMEOUT: Duration = Duration::from_millis(100);
-/// How long opening or closing a LUN waits for the user's index.
-const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long opening or closing a LUN waits for the user's index, or for a file that it does not have open.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
@@ -21,6 +21,14 @@ pub(crate) struct Summary {
     pub(crate) has_registrations: bool,
     /// The record has lost its registrations, or is invalid.
     pub(crate) is_lost: bool,
+}
+
+impl Summary {
+    /// Whether `other` is known to include a change that this does not. A lost record permits no write, so it
+    /// lacks no fence.
+    pub(crate) fn lacks(self, other: Revision) -> bool {
+        !self.is_lost && other != self.revision && other.sequence >= self.revision.sequence
+    }
 }
 
 /// Stores the summary. It may block.
@@ -57,7 +65,7 @@ impl SummaryCopy {
         *lock(&self.value) = value;
     }
 
-    pub(super) fn get(&self) -> Summary {
+    pub(crate) fn get(&self) -> Summary {
         *lock(&self.value)
     }
 
@@ -95,14 +103,18 @@ impl SummaryCopy {
         self.write_within(timeout, all.filter(|it| !it.is_queued.swap(true, Ordering::SeqCst)));
     }
 
-    /// Stores the summary now. Blocks while the image does.
-    pub(super) fn flush(self: &Arc<Self>) {
+    /// Stores the summary in the image now. Blocks while the image does.
+    pub(crate) fn flush_image(&self) {
         self.write(&self.image);
-        self.flush_index();
     }
 
-    fn flush_index(self: &Arc<Self>) {
-        if !self.write_within(INDEX_TIMEOUT, self.index.get()) {
+    /// Like [`Self::flush_image`], but returns false if that takes too long.
+    pub(crate) fn try_flush_image(self: &Arc<Self>) -> bool {
+        self.write_within(FLUSH_TIMEOUT, [&self.image])
+    }
+
+    pub(crate) fn flush_index(self: &Arc<Self>) {
+        if !self.write_within(FLUSH_TIMEOUT, self.index.get()) {
             tracing::warn!("the index of disks (LUNKEEP_TGTD_STATE) does not respond, and may lack a fence");
         }
     }

@@ -1,17 +1,15 @@
 //! Keeps the [attribute](served_as) of a LUN's own file current, whether that file is loaded, ejected or
 //! closed after a failure. A start can then refuse a copy of the state that lacks a fence.
 
-use std::cell::Cell;
-use std::fs::File;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::backend::file::HostFile;
 use crate::backend::file::host_file::served_as::{self, ServedAs};
-use crate::settings::paths::{folder_of, is_remote};
+use crate::settings::paths::{is_remote, real_name};
 use crate::store::LunFolder;
-use crate::store::files::followed::current_path;
 
 /// The attribute that describes one open LUN.
 pub(super) struct Attribute<'a> {
@@ -45,27 +43,28 @@ impl Attribute<'_> {
         Ok(())
     }
 
-    /// Records the reservations in the file at `path`, which the LUN no longer has open.
+    /// Records the reservations in the file that the LUN had open at `path`, and in any that continues it under
+    /// the LUN's name. No descriptor is kept, so that their file system can be unmounted for a repair.
     pub(super) fn watch_closed(&self, path: PathBuf) {
         let (folder, naa) = (self.folder, self.folder.identity().naa);
-        if is_remote(&path) || folder.is_private() || matches!(served_as::of_lun(&path, naa), Ok(None)) {
+        if is_remote(&path) || folder.is_private() {
             return;
         }
-        // Follow the directory rather than the file, which an offline snapshot replaces.
-        let directory = File::open(folder_of(&path)).ok();
-        let (state, moved_state) = (folder.path().to_owned(), folder.moved_path());
-        let stored = Cell::new(None);
+        let (name, state, moved_state) = (self.name.to_owned(), folder.current_path(), folder.moved_path());
+        let opened = folder.path().to_owned();
         folder.watch_reservations(None, move |summary| {
-            // Closing the LUN must not needlessly wait for this file system.
-            if stored.get() == Some(summary) {
-                return;
-            }
-            let moved = directory.as_ref().and_then(current_path).filter(|it| it.is_dir());
-            let path = moved.zip(path.file_name()).map_or_else(|| path.clone(), |(at, name)| at.join(name));
-            match served_as::advance(&path, naa, summary, moved_state().as_ref().unwrap_or(&state)) {
-                Ok(()) => stored.set(Some(summary)),
-                Err(error) => served_as::warn_unrecorded(&path, &error),
+            let now = moved_state().unwrap_or_else(|| real_name(&opened));
+            let moved = moved_along(&path, &state, &now);
+            for path in BTreeSet::from_iter([&name, &path].into_iter().chain(&moved)) {
+                if let Err(error) = served_as::advance(path, naa, summary, &now) {
+                    served_as::warn_unrecorded(path, &error);
+                }
             }
         });
     }
+}
+
+/// Where `path` is if it has kept its position relative to a directory that was moved from `old` to `new`.
+fn moved_along(path: &Path, old: &Path, new: &Path) -> Option<PathBuf> {
+    old.ancestors().zip(new.ancestors()).find_map(|(old, new)| Some(new.join(path.strip_prefix(old).ok()?)))
 }

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::collections::{BTreeMap, HashSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -19,14 +20,14 @@ use crate::backend::nbd::NbdBackend;
 use crate::device::Properties;
 #[cfg(feature = "cli")]
 use crate::gateway::GatewayLun;
-use crate::image::{Disk as _, DiskFormat, Format};
+use crate::image::{self, Disk as _, DiskFormat, Format};
 use crate::iscsi::target::LunSetup;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{absolute, is_rbd, real_name};
 use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
-use crate::store::{LunFolder, Naa, PortNumbers, StateLocation};
+use crate::store::{LunFolder, LunIdentity, Naa, PortNumbers, StateLocation, StoreError};
 
 /// Targets with open disks.
 #[derive(Debug)]
@@ -217,9 +218,42 @@ impl PreparedLun {
         // A device's state is stored under its configured name.
         let name = Path::new(&self.folder.identity().image);
         let name = if real_name(name) == path { name } else { path };
-        overlap::refuse(name, state, Some(&self.folder.current_path()))
+        self.refuse_newer_state(path)
+            .and_then(|()| overlap::refuse(name, state, Some(&self.folder.current_path())))
             .map_err(|source| HostFileError::Io { path: path.into(), source })?;
         renamed::refuse(path, state)
+    }
+
+    /// Fails if another server has served this LUN since it was opened, with a copy of its state.
+    fn refuse_newer_state(&self, path: &Path) -> io::Result<()> {
+        // Read the attribute first, so that it cannot be ahead through a change by this LUN.
+        let served = served_as::of_lun(path, self.naa)?;
+        if served.is_some_and(|it| it.is_newer_than(self.folder.summary().get()))
+            || self.folder.is_superseded().map_err(io::Error::other)?
+        {
+            return Err(io::Error::other(
+                "another server has changed this LUN's persistent reservations. To load them, restart this server, \
+                 or run `ctl lun remove` and `ctl lun add`",
+            ));
+        }
+        Ok(())
+    }
+
+    /// The state with which `path` would be served as a separate LUN. A new file that only continues this LUN
+    /// has none.
+    pub(crate) fn state_of(
+        &self,
+        path: &Path,
+        state: &StateLocation,
+    ) -> Result<Option<(PathBuf, LunIdentity)>, StoreError> {
+        match LunFolder::peek_state(state, path, image::Access::ReadWrite) {
+            Err(StoreError::Replaced { folder, .. })
+                if path == self.path && real_name(&folder) == self.folder.current_path() =>
+            {
+                Ok(None)
+            }
+            found => found,
+        }
     }
 
     /// Whether the image may have registrations that the state of this read-only LUN lacks. Blocks.
@@ -253,14 +287,14 @@ impl PreparedLun {
 
     /// Records the backing files of a writable qcow2 `image` in an extended attribute and in the state
     /// directory. An inserted medium has no state directory, so it gets only the attribute.
-    fn keep_backing(&self, image: &LunImage) -> std::io::Result<()> {
+    fn keep_backing(&self, image: &LunImage) -> io::Result<()> {
         let is_overlay = image.format.known() == Some(Format::Qcow2) && !image.spec.read_only;
         let Some(file) = image.file.as_ref().filter(|_| is_overlay) else { return Ok(()) };
         let below = self.disk.with_nbd(|it| it.backing().to_vec()).unwrap_or_default();
         let files = describe(&[vec![file.clone()], below].concat())?;
         let attached = file.descriptor().upgrade().map_or(Ok(()), |open| files.attach_to(&open));
         if image.spec.path == self.path {
-            self.folder.keep_backing(&self.path, &files).map_err(std::io::Error::other)?;
+            self.folder.keep_backing(&self.path, &files).map_err(io::Error::other)?;
         }
         attached
     }
@@ -289,9 +323,20 @@ impl PreparedLun {
             return Ok(());
         }
         self.disk.set_direct_io(cache == Cache::None).map_err(|error| {
-            let source = std::io::Error::other(format!("cannot use cache={}: {error}", cache.name()));
+            let source = io::Error::other(format!("cannot use cache={}: {error}", cache.name()));
             HostFileError::Io { path: self.image().spec.path.clone(), source }.into()
         })
+    }
+
+    /// Completes the updates of the attribute and the index for which a command has stopped waiting. Blocks.
+    fn flush_summary(&self) {
+        let (summary, image) = (self.folder.summary(), self.image().clone());
+        if image.file.is_some() && image.spec.path == self.path {
+            summary.flush_image();
+        } else if !summary.try_flush_image() {
+            tracing::warn!(image = %self.path.display(), "its file system does not respond, so it may not record a fence");
+        }
+        summary.flush_index();
     }
 
     /// Closes the disk and unlocks the image.
@@ -303,7 +348,7 @@ impl PreparedLun {
             !file.is_at(file.path()) && (file.path().exists() || file.current_path().is_none())
         };
         let has_lost_extent = !self.disk.geometry().read_only && self.extents().iter().any(is_lost);
-        self.folder.flush_summary();
+        self.flush_summary();
         let closed = self.disk.close();
         #[cfg(feature = "cli")]
         gateway_of(self).iter().for_each(|gateway| gateway.leave());

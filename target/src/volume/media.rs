@@ -259,7 +259,7 @@ impl InsertContext {
             return Ok(());
         }
         lun.refuse_fenced(&spec.path, &self.state)?;
-        let kept = LunFolder::peek_state(&self.state, &spec.path, Access::ReadWrite)?;
+        let kept = lun.state_of(&spec.path, &self.state)?;
         let Some((folder, LunIdentity { naa, .. })) = kept else { return Ok(()) };
         // New fences are recorded in the LUN's own file, or in the index for a device.
         let is_recorded = lun.is_own_image(spec) || spec.path.metadata().is_ok_and(|it| !it.is_file());
@@ -294,7 +294,7 @@ pub(crate) fn find(
     fences: &InsertContext,
 ) -> Result<Loadable, VolumeError> {
     let LunImage { spec: now, file, .. } = lun.image().clone();
-    let is_there = file.is_none_or(|file| file.is_at(&now.path));
+    let is_there = file.as_ref().is_none_or(|file| file.is_at(&now.path));
     let Some(wanted) = wanted else {
         return if is_there { Ok(Loadable::Same) } else { Err(VolumeError::MediumReplaced(now.path)) };
     };
@@ -302,11 +302,18 @@ pub(crate) fn find(
     // Force the medium read-only if the LUN was opened read-only, because such a LUN does not persist its
     // reservations.
     let read_only = wanted.read_only || !lun.folder.is_authoritative();
-    if !read_only && path != wanted.path {
+    if !read_only {
         // The later checks see only the resolved path.
-        renamed::refuse(&wanted.path, &fences.state)?;
+        renamed::refuse_links(&wanted.path, &fences.state, lun.naa)?;
     }
     if path != now.path {
+        let has_same_options = read_only == now.read_only
+            && wanted.format.is_none_or(|it| now.format == Some(it))
+            && wanted.logical_block.is_none_or(|it| it == lun.disk.geometry().logical_block);
+        if has_same_options && !is_there && file.is_some_and(|file| file.is_at(&path)) {
+            // The ejected image has moved, and is still open.
+            return Ok(Loadable::Same);
+        }
         return open_other(lun, parents, LunSpec { path, read_only, ..wanted }, fences);
     }
     // The same path is being inserted again, so keep the current options unless `wanted` overrides them.

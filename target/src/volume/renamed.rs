@@ -69,8 +69,15 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
     found
         .refusal()
         .or_else(|| found.refusal_to_move())
-        .map_or_else(|| found.refuse_link(image), |text| Err(io::Error::other(text)))
+        .map_or_else(|| found.refuse_links(image, None), |text| Err(io::Error::other(text)))
         .map_err(failed)
+}
+
+/// The part of [`refuse`] that concerns the links in `image`, for a medium of the open LUN `naa`.
+pub(super) fn refuse_links(image: &Path, state: &StateLocation, naa: Naa) -> Result<(), ImageError> {
+    Image::inspect(image, state)
+        .and_then(|found| found.map_or(Ok(()), |found| found.refuse_links(image, Some(naa))))
+        .map_err(|source| HostFileError::Io { path: image.into(), source }.into())
 }
 
 /// Whether `image` is the file that the LUN `naa` has served as `name`, and no other file has that name now.
@@ -203,10 +210,12 @@ impl<'a> Image<'a> {
 
     /// Fails if a link on the way from `name` to this file has replaced an image with registrations. A plain
     /// copy of that image has no attribute.
-    fn refuse_link(&self, name: &Path) -> io::Result<()> {
+    fn refuse_links(&self, name: &Path, enforced: Option<Naa>) -> io::Result<()> {
         for link in links_from(name)? {
             let is_replaced = |it: &LunIdentity| {
-                Path::new(&it.image) == link && self.own().is_none_or(|own| own.naa != it.naa)
+                Path::new(&it.image) == link
+                    && enforced != Some(it.naa)
+                    && self.own().is_none_or(|own| own.naa != it.naa)
             };
             for start in [&StateLocation::BesideImage, self.state].map(|it| it.folder_of(&link)) {
                 if let Some(FormerState { folder, .. }) = FormerState::find(start, is_replaced)? {

@@ -1,5 +1,6 @@
 //! A running server must not bypass a fence through `lun insert`, `lun reopen` or a reload.
 
+use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::{Outcome, TIMEOUT, run};
 use lunkeep_tests::programs;
 
@@ -7,6 +8,8 @@ use super::device_state::configured;
 use super::front_end::{Loop, is_fenced, node, reserve};
 use super::rig::Rig;
 use super::switching::{NAAS, STATES, assert_needs_state_move, configure, refusal, serving};
+
+const READ_CAPACITY: [u8; 10] = [0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// Serves `path` as a removable LUN while `work` runs.
 fn serving_drive(rig: &mut Rig, state: &str, path: &str, work: impl FnOnce(&Rig)) {
@@ -115,7 +118,7 @@ fn inserted_disk_keeps_its_block_size() {
     for own in ["disk", "drive"] {
         serving_drive(&mut rig, "", own, |rig| {
             insert_in_turn(rig, ["drive", "disk"]);
-            let capacity = node(rig, "a").command_in(1, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], 8).data;
+            let capacity = node(rig, "a").command_in(1, &READ_CAPACITY, 8).data;
             assert_eq!(capacity[4..], 4096_u32.to_be_bytes());
         });
     }
@@ -202,14 +205,80 @@ fn link_to_a_copy_of_a_fenced_disk_is_not_inserted_or_added() {
 }
 
 #[test]
-fn reload_keeps_a_lun_whose_ejected_file_was_replaced_by_a_fenced_one() {
+fn reload_keeps_a_read_only_lun_that_would_be_refused_as_writable() {
     let Some((mut rig, _device)) = fenced("disk") else { return };
-    rig.disk("other");
-    serving_drive(&mut rig, STATES[1], "drive", |rig| {
-        insert_in_turn(rig, ["drive", "other"]);
-        rig.run_suggested("mv disk drive && sed -i 's/number = 1/&, physical_block = 512/' lab.toml");
-        rig.run_suggested("lunkeep-target ctl --socket sock reload 2>&1 | grep 'persistent reservations'");
-        assert!(!is_fenced(rig));
+    configure(&rig, "control = 'sock'", "renamed", NAAS[1]);
+    rig.run_suggested("mv disk renamed && sed -i 's/number = 1/&, read_only = true/' lab.toml");
+    serving(&mut rig, |rig| {
+        rig.run_suggested("sed -i 's/read_only = true/physical_block = 512/' lab.toml");
+        for command in ["reload --check", "reload"] {
+            rig.run_suggested(&format!(
+                "lunkeep-target ctl --socket sock {command} 2>&1 | grep 'state move'"
+            ));
+        }
+        assert_eq!(node(rig, "a").command_in(1, &READ_CAPACITY, 8).status, 0);
+    });
+}
+
+#[test]
+fn new_file_or_link_at_the_own_path_is_inserted_with_the_fence() {
+    for script in ["rm -r disk disk.lunkeep; cp drive disk", "cp drive new; ln -sf new disk"] {
+        let Some((mut rig, _device)) = fenced("disk") else { return };
+        serving_drive(&mut rig, STATES[1], "disk", |rig| {
+            insert_in_turn(rig, ["disk", "drive"]);
+            rig.run_suggested(script);
+            insert_in_turn(rig, ["disk", "disk"]);
+            assert!(is_fenced(rig));
+        });
+    }
+}
+
+#[test]
+fn disk_that_another_server_has_fenced_is_not_inserted() {
+    // The first script leaves the lock file in place, and the second drops the attribute.
+    for script in ["cp -a newer/. lab", "rm -r lab; cp -r newer lab"] {
+        let mut rig = Rig::new();
+        rig.run_suggested("mkdir lab && truncate -s 8M lab/disk drive");
+        serving_drive(&mut rig, "", "lab/disk", |_| ());
+        rig.run_suggested("cp -a lab older");
+        serving(&mut rig, reserve);
+        rig.run_suggested("mv lab newer && mv older lab");
+        serving(&mut rig, |rig| {
+            insert_in_turn(rig, ["lab/disk", "drive"]);
+            rig.run_suggested(script);
+            lun(rig, "eject 1").expect_success();
+            assert_refused(rig, "insert 1 lab/disk --format raw");
+        });
+        assert!(serving(&mut rig, is_fenced));
+    }
+}
+
+#[test]
+fn frozen_file_system_of_the_ejected_file_does_not_block_its_lun() {
+    let mut rig = Rig::new();
+    let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };
+    rig.run_suggested("truncate -s 8M ext4/disk drive");
+    serving_drive(&mut rig, STATES[1], "ext4/disk", |rig| {
+        insert_in_turn(rig, ["ext4/disk", "drive"]);
+        let _frozen = mount.freeze();
+        reserve(rig);
+        assert!(is_fenced(rig));
+        for line in ["remove 1", "add drive,format=raw"] {
+            lun(rig, line).expect_success();
+        }
+    });
+}
+
+#[test]
+fn file_system_of_the_ejected_file_can_be_unmounted() {
+    let mut rig = Rig::new();
+    let Some(_mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };
+    rig.run_suggested("truncate -s 8M ext4/disk drive");
+    serving_drive(&mut rig, STATES[1], "ext4/disk", |rig| {
+        insert_in_turn(rig, ["ext4/disk", "drive"]);
+        rig.run_suggested("umount ext4");
+        reserve(rig);
+        assert!(is_fenced(rig));
     });
 }
 
@@ -249,6 +318,7 @@ fn ejected_file_records_a_fence_after_it_is_moved_or_restored() {
     assert_fence_is_recorded("insert drive; mv lab moved", "moved");
     assert_fence_is_recorded("mv lab moved; insert drive", "moved");
     assert_fence_is_recorded("insert drive; cp -a lab/disk copy; mv copy lab/disk", "lab");
+    assert_fence_is_recorded("mv lab/disk renamed; insert drive; mv renamed lab/disk", "lab");
 }
 
 #[test]
@@ -272,7 +342,9 @@ fn own_fenced_file_is_inserted_under_a_new_path() {
     serving_drive(&mut rig, "", "lab/disk", |rig| {
         reserve(rig);
         rig.run_suggested("mv lab moved");
-        insert_in_turn(rig, ["drive", "moved/disk"]);
-        assert!(is_fenced(rig));
+        for first in ["moved/disk", "drive"] {
+            insert_in_turn(rig, [first, "moved/disk"]);
+            assert!(is_fenced(rig));
+        }
     });
 }

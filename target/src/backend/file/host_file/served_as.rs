@@ -59,6 +59,11 @@ impl ServedAs {
         Ok(!self.has_registrations || LunFolder::has_revision(folder, self.naa, self.revision)? == Some(true))
     }
 
+    /// Whether this records registrations from a change that an open LUN with `summary` has not made.
+    pub(crate) fn is_newer_than(&self, summary: Summary) -> bool {
+        self.has_registrations && summary.lacks(self.revision)
+    }
+
     /// Also returns the file ID.
     fn decode(value: &[u8]) -> Option<(Self, &str)> {
         let mut fields = str::from_utf8(value).ok()?.splitn(5, ' ');
@@ -124,10 +129,11 @@ pub(crate) fn inherit(successor: &File, image: &Path) -> io::Result<()> {
 }
 
 /// Updates the attribute of a closed `image` to `summary`, if it describes the LUN `naa` and records no fence
-/// that the state in `folder` lacks.
+/// that `summary` or the state in `folder` lacks.
 pub(crate) fn advance(image: &Path, naa: Naa, summary: Summary, folder: &Path) -> io::Result<()> {
     let Some((old, bearer)) = read(image)?.filter(|(old, _)| old.naa == naa) else { return Ok(()) };
     if (old.revision, old.has_registrations) == (summary.revision, summary.has_registrations)
+        || old.is_newer_than(summary)
         || !old.is_current(folder).map_err(io::Error::other)?
     {
         return Ok(());
