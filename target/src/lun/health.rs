@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use super::ejected::EjectedFile;
 use crate::image::DiskError;
 
 /// The LUN is reported as stalled once a request, or a health check of its files, has run for this long.
@@ -148,6 +149,7 @@ pub(crate) struct Health {
     in_flight: [[AtomicU32; Io::ALL.len()]; SLOTS],
     /// Writes and flushes admitted so far.
     changes: AtomicU64,
+    pub(crate) ejected: EjectedFile,
     inner: Mutex<Inner>,
 }
 
@@ -221,6 +223,7 @@ impl Default for Health {
             slot: AtomicUsize::new(0),
             in_flight: Default::default(),
             changes: AtomicU64::new(0),
+            ejected: EjectedFile::default(),
             inner: Mutex::new(inner),
         }
     }
@@ -343,6 +346,7 @@ impl Health {
 
     /// Clears all errors and findings, after the image was reopened or replaced.
     pub(crate) fn reset(&self) {
+        self.ejected.reset();
         let mut inner = self.lock();
         (inner.errors, inner.finding) = Default::default();
         self.blocked.store(0, Relaxed);

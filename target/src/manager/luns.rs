@@ -11,7 +11,7 @@ use super::changes::{BeginChangeError, Change, Scope};
 use super::claims::{self};
 use super::group::{LOCAL, UNDONE};
 use super::refusal::ApiError;
-use super::requests::{free_number, lun_settings, medium_spec};
+use super::requests::{free_number, lun_settings};
 use super::state::{DiskId, Manager, Named};
 use super::temporary::Temporary;
 use super::{health, model, rbd};
@@ -109,41 +109,6 @@ impl Manager {
         }
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::grow(lun, parents, size);
         self.change(&named, MediumChange::Same, &format!("grown to {}", size::display(size)), work).await?;
-        Ok(named.changed())
-    }
-
-    /// Ejects the medium of a LUN.
-    pub(crate) async fn eject_medium(
-        self: Arc<Self>,
-        request: model::ForceLun,
-    ) -> Result<model::LunChanged, ApiError> {
-        let (named, _under_way) = self.begin(&request.lun)?;
-        self.server.eject(&named.target, named.number, request.force).await?;
-        Ok(named.changed())
-    }
-
-    /// Puts a medium into a LUN.
-    pub(crate) async fn insert_medium(
-        self: Arc<Self>,
-        request: model::InsertMedium,
-    ) -> Result<model::LunChanged, ApiError> {
-        let (named, _under_way) = self.begin(&request.lun)?;
-        self.server.may_load(&named.target, named.number)?;
-        let wanted = request.path.as_deref().map(|path| medium_spec(path, &request)).transpose()?;
-        let written = wanted.iter().filter(|wanted| !wanted.read_only);
-        let _opening = self.changes.begin(written.map(|wanted| Scope::image(&wanted.path)).collect())?;
-        let mut fences = media::InsertContext { state: self.state.clone(), server: self.server.clone() };
-        let fallback = self.fallback_state.clone();
-        let (lun, parents, leaving) = (named.lun.clone(), self.parents.clone(), self.leaving.clone());
-        let finding = tokio::task::spawn_blocking(move || {
-            wanted.iter().try_for_each(|wanted| leaving.refuse(&wanted.path))?;
-            let path = wanted.as_ref().map_or_else(|| lun.image().spec.path.clone(), |it| it.path.clone());
-            fences.state = fences.state.or_fallback(&path, fallback.as_deref());
-            media::find(&lun, &parents, wanted, &fences).map_err(ApiError::conflict)
-        });
-        let found = finding.await.map_err(|error| ApiError::failed(error.to_string()))??;
-        let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::load(lun, parents, found);
-        self.change(&named, MediumChange::Loaded, "medium changed", work).await?;
         Ok(named.changed())
     }
 

@@ -21,6 +21,7 @@ pub(crate) mod known;
 mod leaving;
 pub(crate) mod listing;
 mod luns;
+mod media;
 pub(crate) mod membership;
 pub(crate) mod model;
 mod monitor;

@@ -15,7 +15,8 @@ use std::sync::atomic::Ordering;
 use std::thread::{self};
 use std::time::{Duration, Instant};
 
-use self::file::{Role, Watch, Writer};
+pub(super) use self::file::Writer;
+use self::file::{Role, Watch};
 use self::volume::Volumes;
 use super::changes;
 use super::model::ForceLun;
@@ -123,8 +124,9 @@ impl Manager {
                 .health
                 .set_finding(generation, gateway.status().trouble.map(failed).unwrap_or_default());
         }
-        // Watch files only while a medium is loaded, since an ejected image may be deleted or replaced.
-        let wanted = self.server.has_medium(&address.target, address.number).then_some(generation);
+        let is_loaded = self.server.has_medium(&address.target, address.number);
+        // An ejected raw image has no cached metadata that an overwrite could invalidate.
+        let wanted = (is_loaded || lun.image().format != Format::Raw).then_some(generation);
         let closed = watched.health.finding().block == Block::Everything;
         if !closed && (watched.generation != wanted || !watched.files.iter().all(|file| file.is_open())) {
             watched.path.clone_from(&lun.image().spec.path);
@@ -139,14 +141,23 @@ impl Manager {
             return;
         }
         let server = lun.disk.with_nbd(server_finding);
-        let findings = stalls.into_iter().chain(findings).chain(server);
+        // An ejected image may be deleted or replaced.
+        let findings =
+            stalls.into_iter().chain(findings).filter(|it| is_loaded || it.overwritten).chain(server);
         let worst = findings.max_by_key(|finding| (finding.block, finding.state, !finding.reason.is_empty()));
-        let finding = worst.unwrap_or_else(|| match wanted {
-            None => Finding::default(),
-            Some(_) => {
+        let finding = worst.unwrap_or_else(|| match is_loaded {
+            false => Finding::default(),
+            true => {
                 Finding { state: State::Failed, reason: "the image is closed".into(), ..Finding::default() }
             }
         });
+        if watched.health.generation() == Some(generation) {
+            if is_loaded {
+                watched.health.ejected.set_loaded();
+            } else if finding.overwritten && !closed {
+                watched.health.ejected.set_overwritten();
+            }
+        }
         watched.health.set_finding(generation, finding);
         let overwritten = watched.health.finding().overwritten;
         if !std::mem::replace(&mut watched.overwritten, overwritten) && overwritten {
@@ -180,8 +191,7 @@ impl Manager {
     /// Creates a `Watch` for each of a LUN's open files: the image, then its parents, then its extent files.
     fn watch(&self, lun: &PreparedLun, health: &Arc<Health>) -> Vec<Arc<Watch>> {
         let (geometry, depth) = (lun.disk.geometry(), lun.disk.chain_depth());
-        let writer =
-            (!geometry.read_only).then(|| Writer { health: health.clone(), disk: Arc::downgrade(&lun.disk) });
+        let writer = (!geometry.read_only).then(|| Writer::new(lun, health));
         let image = lun.image();
         let role =
             Role::Image { size: geometry.size, is_raw: image.format == Format::Raw, writer: writer.clone() };
@@ -246,7 +256,7 @@ fn server_finding(backend: &NbdBackend) -> Finding {
 struct Watched {
     health: Arc<Health>,
     path: PathBuf,
-    /// The value of `Health::generation` when `files` were looked up; `None` while no medium is loaded.
+    /// The value of `Health::generation` when `files` were looked up; `None` for an ejected raw image.
     generation: Option<u64>,
     files: Vec<Arc<Watch>>,
     is_low: bool,

@@ -125,6 +125,7 @@ impl LunStateStore for FileState {
         }
         file.continue_sequence();
         file.retire(copy.get().revision);
+        copy.attempt(file.successor(expected, record).revision());
         let swapped = file.swap_if(expected, record, wanted)?;
         if let Some(summary) = swapped.and(file.kept.as_ref()).map(Kept::summary) {
             file.list(summary.revision);
@@ -276,6 +277,11 @@ impl<F: Files> RecordFile<F> {
         self.swap_if(expected, record, &|| true).map(|ticket| ticket.unwrap_or(expected))
     }
 
+    /// The stored form of `record`, if it replaces `version`.
+    fn successor(&self, version: Version, record: &Record) -> Kept {
+        Kept::new(self.naa, version.0.max(self.first_sequence) + 1, record)
+    }
+
     fn swap_if(
         &mut self,
         expected: Version,
@@ -286,7 +292,7 @@ impl<F: Files> RecordFile<F> {
         if found != expected.0 {
             return Err(LunStateError::Replaced { expected: expected.0, found });
         }
-        let new = Kept::new(self.naa, found.max(self.first_sequence) + 1, record);
+        let new = self.successor(expected, record);
         self.replacer.stage(&self.files, &self.path, &new)?;
         if !wanted() {
             return Ok(None);

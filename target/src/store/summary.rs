@@ -37,6 +37,8 @@ type Writer = Box<dyn Fn(Summary) + Send>;
 #[derive(Default)]
 pub(crate) struct SummaryCopy {
     value: Mutex<Summary>,
+    /// The last revision that this process has tried to store.
+    attempted: Mutex<Revision>,
     image: Arc<Destination>,
     index: OnceLock<Arc<Destination>>,
 }
@@ -67,6 +69,16 @@ impl SummaryCopy {
 
     pub(crate) fn get(&self) -> Summary {
         *lock(&self.value)
+    }
+
+    /// Call before storing `revision`, which reaches the record before the summary, and may stay after an error.
+    pub(super) fn attempt(&self, revision: Revision) {
+        *lock(&self.attempted) = revision;
+    }
+
+    /// Whether the `stored` revision includes a change by another process.
+    pub(super) fn is_foreign(&self, stored: Revision) -> bool {
+        *lock(&self.attempted) != stored && self.get().lacks(stored)
     }
 
     /// A lost record must not make the `recorded` revision go back.

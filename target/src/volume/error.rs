@@ -145,8 +145,8 @@ pub(crate) enum VolumeError {
     )]
     Replaced(PathBuf),
     #[error(
-        "{} was replaced or removed since it was inserted: give its path to insert the current file. The initiators' \
-         earlier data is in an unlinked file, which they get if they load the medium themselves",
+        "{} was moved, replaced or removed since it was inserted: give its path to insert the current file. The initiators' \
+         earlier data is in the former file, which they get if they load the medium themselves",
         .0.display()
     )]
     MediumReplaced(PathBuf),

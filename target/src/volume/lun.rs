@@ -218,14 +218,14 @@ impl PreparedLun {
         // A device's state is stored under its configured name.
         let name = Path::new(&self.folder.identity().image);
         let name = if real_name(name) == path { name } else { path };
-        self.refuse_newer_state(path)
-            .and_then(|()| overlap::refuse(name, state, Some(&self.folder.current_path())))
-            .map_err(|source| HostFileError::Io { path: path.into(), source })?;
-        renamed::refuse(path, state)
+        let failed = |source| HostFileError::Io { path: path.into(), source };
+        overlap::refuse(name, state, Some(&self.folder.current_path())).map_err(failed)?;
+        renamed::refuse(path, state)?;
+        Ok(self.refuse_newer_state(path).map_err(failed)?)
     }
 
     /// Fails if another server has served this LUN since it was opened, with a copy of its state.
-    fn refuse_newer_state(&self, path: &Path) -> io::Result<()> {
+    pub(super) fn refuse_newer_state(&self, path: &Path) -> io::Result<()> {
         // Read the attribute first, so that it cannot be ahead through a change by this LUN.
         let served = served_as::of_lun(path, self.naa)?;
         if served.is_some_and(|it| it.is_newer_than(self.folder.summary().get()))

@@ -20,8 +20,9 @@ use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::{ExchangeError, Exchanged};
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
+use crate::lun::ejected::SinceEject;
 use crate::server::ServerHandle;
-use crate::settings::paths::real_name;
+use crate::settings::paths::{is_remote, real_name};
 use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, LunIdentity, StateLocation};
 
@@ -248,6 +249,7 @@ pub(crate) fn may_reopen(
 pub(crate) struct InsertContext {
     pub(crate) state: StateLocation,
     pub(crate) server: ServerHandle,
+    pub(crate) since: SinceEject,
 }
 
 impl InsertContext {
@@ -277,7 +279,7 @@ impl InsertContext {
 pub(crate) enum Loadable {
     /// The current image, unchanged.
     Same,
-    /// The current image, to be reopened with other options.
+    /// The current image, to be reopened.
     Again(LunSpec, StateLocation),
     /// Another image, already open.
     Other(LunSpec, OpenImage),
@@ -286,49 +288,83 @@ pub(crate) enum Loadable {
 /// Finds the medium to load: `wanted`, or else the ejected image.
 ///
 /// # Errors
-/// Fails if the image cannot be opened, was replaced, or has registrations of its own. Nothing is changed.
+/// Fails if the image cannot be opened, was replaced, or has registrations of its own. An overwritten
+/// medium is closed even then.
 pub(crate) fn find(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     wanted: Option<LunSpec>,
     fences: &InsertContext,
 ) -> Result<Loadable, VolumeError> {
-    let LunImage { spec: now, file, .. } = lun.image().clone();
+    let is_overwritten = fences.since == SinceEject::Overwritten;
+    if is_overwritten {
+        discard(lun)?;
+    }
+    let LunImage { spec: now, file, format } = lun.image().clone();
+    if file.is_none() && !is_overwritten && !is_remote(&now.path) {
+        return Err(VolumeError::Closed(now.path));
+    }
     let is_there = file.as_ref().is_none_or(|file| file.is_at(&now.path));
-    let Some(wanted) = wanted else {
-        return if is_there { Ok(Loadable::Same) } else { Err(VolumeError::MediumReplaced(now.path)) };
+    let spec = match wanted {
+        None if is_there => now.clone(),
+        None => return Err(VolumeError::MediumReplaced(now.path)),
+        Some(wanted) => resolve(lun, wanted, is_there, &fences.state)?,
     };
+    let is_writable_file = file.is_some() && !now.read_only;
+    // Reading a read-only image detects an overwrite, and a raw one has no cached metadata.
+    let may_be_stale = is_writable_file && format != Format::Raw && fences.since != SinceEject::Unchanged;
+    let has_only_moved = !is_there
+        && file.is_some_and(|file| file.is_at(&spec.path))
+        && spec.read_only == now.read_only
+        && spec.format.is_none_or(|it| it == format)
+        && spec.logical_block.is_none_or(|it| it == lun.disk.geometry().logical_block);
+    let is_open = is_there && !is_overwritten && spec.path == now.path;
+    if !may_be_stale && (has_only_moved || is_open && spec == now) {
+        if is_writable_file {
+            lun.refuse_newer_state(&spec.path).map_err(at(&spec.path))?;
+        }
+        Ok(Loadable::Same)
+    } else if is_open {
+        may_reopen(lun, parents, &spec)?;
+        fences.check(lun, &spec)?;
+        Ok(Loadable::Again(spec, fences.state.clone()))
+    } else {
+        open_other(lun, parents, spec, fences)
+    }
+}
+
+/// Completes the options of the `wanted` medium. `is_there` says whether the ejected file still has its path.
+fn resolve(
+    lun: &PreparedLun,
+    wanted: LunSpec,
+    is_there: bool,
+    state: &StateLocation,
+) -> Result<LunSpec, VolumeError> {
+    let now = lun.image().spec.clone();
     let path = wanted.path.canonicalize().map_err(at(&wanted.path))?;
     // Force the medium read-only if the LUN was opened read-only, because such a LUN does not persist its
     // reservations.
     let read_only = wanted.read_only || !lun.folder.is_authoritative();
     if !read_only {
         // The later checks see only the resolved path.
-        renamed::refuse_links(&wanted.path, &fences.state, lun.naa)?;
+        renamed::refuse_links(&wanted.path, state, lun.naa)?;
     }
     if path != now.path {
-        let has_same_options = read_only == now.read_only
-            && wanted.format.is_none_or(|it| now.format == Some(it))
-            && wanted.logical_block.is_none_or(|it| it == lun.disk.geometry().logical_block);
-        if has_same_options && !is_there && file.is_some_and(|file| file.is_at(&path)) {
-            // The ejected image has moved, and is still open.
-            return Ok(Loadable::Same);
-        }
-        return open_other(lun, parents, LunSpec { path, read_only, ..wanted }, fences);
+        return Ok(LunSpec { path, read_only, ..wanted });
     }
     // The same path is being inserted again, so keep the current options unless `wanted` overrides them.
     let format = wanted.format.or(now.format.filter(|_| is_there));
     let logical_block = wanted.logical_block.or(now.logical_block);
-    let spec = LunSpec { format, logical_block, read_only, ..now.clone() };
-    if !is_there {
-        open_other(lun, parents, spec, fences)
-    } else if spec == now {
-        Ok(Loadable::Same)
-    } else {
-        may_reopen(lun, parents, &spec)?;
-        fences.check(lun, &spec)?;
-        Ok(Loadable::Again(spec, fences.state.clone()))
-    }
+    Ok(LunSpec { format, logical_block, read_only, ..now })
+}
+
+/// Drops an overwritten medium. Closing it would write stale metadata over the new content.
+fn discard(lun: &PreparedLun) -> Result<(), VolumeError> {
+    lun.disk.replace(DRAIN_TIMEOUT, |_| (None, Ok::<_, VolumeError>(())))?;
+    lun.watch_closed_image();
+    let file = lun.image().file.take();
+    release(file.inspect(|file| file.drop_companion()));
+    Ok(())
 }
 
 /// Loads a medium returned by [`find`].
@@ -470,13 +506,13 @@ fn open_other(
 /// Fails if I/O does not drain; the old image then stays.
 fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), VolumeError> {
     let (format, file) = (open.format, open.file);
-    let work = |old: Arc<dyn Disk>| {
-        if let Err(error) = old.close() {
+    let work = |old: Option<Arc<dyn Disk>>| {
+        if let Some(Err(error)) = old.map(|old| old.close()) {
             tracing::error!(%error, "cannot close the image that was ejected");
         }
         (Some(open.disk), Ok::<_, VolumeError>(()))
     };
-    lun.disk.exchange(DRAIN_TIMEOUT, work)?;
+    lun.disk.replace(DRAIN_TIMEOUT, work)?;
     lun.watch_closed_image();
     lun.set_image(LunImage { spec, format, file: Some(file) });
     lun.keep_image();

@@ -235,8 +235,12 @@ fn new_file_or_link_at_the_own_path_is_inserted_with_the_fence() {
 
 #[test]
 fn disk_that_another_server_has_fenced_is_not_inserted() {
-    // The first script leaves the lock file in place, and the second drops the attribute.
-    for script in ["cp -a newer/. lab", "rm -r lab; cp -r newer lab"] {
+    for (script, ejected) in [
+        ("cp -a newer/. lab", "drive"),
+        ("cp -a newer/. lab", "lab/disk"),
+        ("cp -r newer/. lab", "drive"),
+        ("rm -r lab; cp -r newer lab", "drive"),
+    ] {
         let mut rig = Rig::new();
         rig.run_suggested("mkdir lab && truncate -s 8M lab/disk drive");
         serving_drive(&mut rig, "", "lab/disk", |_| ());
@@ -244,7 +248,7 @@ fn disk_that_another_server_has_fenced_is_not_inserted() {
         serving(&mut rig, reserve);
         rig.run_suggested("mv lab newer && mv older lab");
         serving(&mut rig, |rig| {
-            insert_in_turn(rig, ["lab/disk", "drive"]);
+            insert_in_turn(rig, ["lab/disk", ejected]);
             rig.run_suggested(script);
             lun(rig, "eject 1").expect_success();
             assert_refused(rig, "insert 1 lab/disk --format raw");

@@ -19,8 +19,10 @@ use crate::backend::file::host_file::header_guard::HeaderGuard;
 use crate::backend::file::host_file::is_silly_name;
 use crate::backend::file::host_file::read_guard::hash_headers;
 use crate::image::FileKey;
+use crate::lun::ejected::SinceEject;
 use crate::lun::health::{Block, Finding, Health, State};
 use crate::store::files::followed::current_path;
+use crate::volume::lun::PreparedLun;
 
 /// Asking for the modification time makes NFS write back all dirty pages (`nfs_getattr`), so the routine
 /// check leaves it out.
@@ -32,7 +34,7 @@ const BASIC: StatxFlags = StatxFlags::TYPE
 
 /// Tracks this process's changes to the files of a LUN.
 #[derive(Clone)]
-pub(super) struct Writer {
+pub(in crate::manager) struct Writer {
     /// Counts the requests of initiators, which may bypass `disk`.
     pub(super) health: Arc<Health>,
     /// Counts every other write, such as the flush before a snapshot.
@@ -40,8 +42,12 @@ pub(super) struct Writer {
 }
 
 impl Writer {
+    pub(in crate::manager) fn new(lun: &PreparedLun, health: &Arc<Health>) -> Self {
+        Self { health: health.clone(), disk: Arc::downgrade(&lun.disk) }
+    }
+
     /// If two calls return the same `Some`, this process did not change the files between them.
-    fn version(&self) -> Option<u64> {
+    pub(in crate::manager) fn version(&self) -> Option<u64> {
         Some(self.health.write_version()? + self.disk.upgrade()?.write_version()?)
     }
 }
@@ -288,6 +294,12 @@ impl Watch {
         }
         if is_device {
             return Ok(Finding::default());
+        }
+        if let Role::Image { is_raw: false, writer: Some(writer), .. } = &self.role
+            && file_system == FileSystem::Local
+            && writer.health.ejected.compare(Some(file), || writer.version()) == SinceEject::Overwritten
+        {
+            return Ok(self.overwritten(Block::Everything, "modified"));
         }
         // Check the path even if the content cannot be read, since the file may also have been deleted.
         let unreadable =

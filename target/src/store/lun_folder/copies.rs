@@ -1,18 +1,16 @@
 //! Protects the fences in other copies of a LUN's state, when one copy is about to be served writable.
 
-use std::fs::Metadata;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::place::{Found, follow, is_later, is_same, is_set_aside, reader_sibling};
-use super::{LOCK, LunFolder, MOVED, READER, RESTORED, StateLocation};
+use super::{LunFolder, MOVED, READER, RESTORED, StateLocation};
 use crate::image::advice::shell;
 use crate::store::error::StoreError;
 use crate::store::files::HostFiles;
 use crate::store::identity::{Moved, Naa};
+use crate::store::record;
 use crate::store::revisions::REVISIONS;
-use crate::store::{record, stat};
 
 impl LunFolder {
     /// Checks that this open LUN would find its current reservations if it were opened again.
@@ -34,16 +32,8 @@ impl LunFolder {
 
     /// Whether this open state was replaced by a copy in which another server has changed the reservations.
     pub(crate) fn is_superseded(&self) -> Result<bool, StoreError> {
-        let folder = self.current_path();
-        let path = folder.join(LOCK);
-        let key = |lock: Metadata| (lock.dev(), lock.ino());
-        let found = stat::metadata(&path).map_err(StoreError::host("look at", &path))?;
-        // Under this LUN's lock, a newer record is only its own change in progress.
-        if found.map(key) == self.lock.metadata().ok().map(key) {
-            return Ok(false);
-        }
-        let stored = Self::summary_in(&folder, self.identity.naa)?;
-        Ok(stored.has_registrations && !stored.is_lost && self.summary.get().lacks(stored.revision))
+        let stored = Self::summary_in(&self.current_path(), self.identity.naa)?;
+        Ok(stored.has_registrations && !stored.is_lost && self.summary.is_foreign(stored.revision))
     }
 
     /// Checks that no fence is lost if the state of LUN `naa` in `source` is served from `destination`.
