@@ -1,88 +1,114 @@
 //! Detects that another process has overwritten an ejected medium. Its image stays open, so that an initiator
 //! can load it again, but the cached metadata must not be used with other content.
 
-use std::fs::File;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::image::FileState;
+/// Why the requests for a [stale](EjectedMedium::is_stale) image fail.
+pub(crate) const STALE: &str = "the ejected image was modified by another process; `ctl lun insert` loads it";
 
-/// What has happened to a medium's file since it was ejected.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// What has happened to a medium's files since it was ejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SinceEject {
     /// An initiator has ejected it, or this process has written it since.
-    #[default]
     Unknown,
     Unchanged,
     Overwritten,
 }
 
-/// The last known state of an ejected file.
-#[derive(Debug, Default)]
-pub(crate) struct EjectedFile(Mutex<Record>);
+/// Compares the files with their state at the eject.
+pub(crate) type Comparison = Arc<dyn Fn() -> SinceEject + Send + Sync>;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Record {
+/// Tracks a medium from its eject until it is used again.
+#[derive(Default)]
+pub(crate) struct EjectedMedium {
+    state: Mutex<State>,
+    /// Whether an overwrite must stop requests.
+    is_strict: AtomicBool,
+}
+
+#[derive(Clone, Default)]
+enum State {
     #[default]
-    None,
-    /// `version` counts this process's writes.
-    Flushed {
-        file: FileState,
-        version: u64,
-    },
+    Untracked,
+    Tracked(Comparison),
     Overwritten,
 }
 
-impl EjectedFile {
-    fn lock(&self) -> MutexGuard<'_, Record> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+impl fmt::Debug for EjectedMedium {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EjectedMedium").finish_non_exhaustive()
+    }
+}
+
+impl EjectedMedium {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the state of the flushed `file`. `version` is the write counter's present value. Blocks.
-    pub(crate) fn record(&self, file: &File, version: u64) {
-        if let Ok(file) = FileState::of(file) {
-            self.update(Record::Flushed { file, version });
-        }
+    /// With `is_strict`, the next request calls `compare`, which therefore must not block.
+    pub(crate) fn track(&self, compare: Comparison, is_strict: bool) {
+        self.update(State::Tracked(compare), is_strict);
     }
 
-    /// Compares `file` with the recorded state. `version` reads the write counter. Blocks.
-    pub(crate) fn compare(&self, file: Option<&File>, version: impl Fn() -> Option<u64>) -> SinceEject {
-        let record = *self.lock();
-        let (before, written) = match record {
-            Record::None => return SinceEject::Unknown,
-            Record::Overwritten => return SinceEject::Overwritten,
-            Record::Flushed { file, version } => (file, version),
+    /// Compares the files now. An overwrite is remembered until [`Self::reset`]. Blocks.
+    pub(crate) fn compare(&self) -> SinceEject {
+        let state = self.lock().clone();
+        let compare = match state {
+            State::Untracked => return SinceEject::Unknown,
+            State::Overwritten => return SinceEject::Overwritten,
+            State::Tracked(compare) => compare,
         };
-        // Read the counter last, so that it covers every write that has changed the file.
-        let now = file.and_then(|file| FileState::of(file).ok()).filter(|_| version() == Some(written));
-        let mut current = self.lock();
-        match now {
-            Some(now) if now == before => SinceEject::Unchanged,
-            Some(_) if [record, Record::Overwritten].contains(&current) => {
-                *current = Record::Overwritten;
-                SinceEject::Overwritten
+        let (since, mut state) = (compare(), self.lock());
+        match &*state {
+            State::Tracked(now) if Arc::ptr_eq(now, &compare) => {
+                if since == SinceEject::Overwritten {
+                    *state = State::Overwritten;
+                }
+                since
             }
+            State::Overwritten => SinceEject::Overwritten,
             _ => SinceEject::Unknown,
         }
     }
 
-    pub(crate) fn set_overwritten(&self) {
-        self.update(Record::Overwritten);
+    /// Whether the image's cached metadata may describe other content.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_strict.load(Ordering::Relaxed) && self.compare() == SinceEject::Overwritten
     }
 
-    /// Ends the comparisons, because the medium is loaded again.
+    /// Whether a request may use the image. The first that may ends the tracking.
+    pub(super) fn admit(&self) -> bool {
+        if self.is_strict.load(Ordering::Relaxed) {
+            if self.is_stale() {
+                return false;
+            }
+            self.set_loaded();
+        }
+        true
+    }
+
+    /// Records an overwrite that another check has found.
+    pub(crate) fn set_overwritten(&self) {
+        self.update(State::Overwritten, true);
+    }
+
     pub(crate) fn set_loaded(&self) {
-        self.update(Record::None);
+        self.update(State::Untracked, false);
     }
 
     /// Also forgets an overwrite, because another image is open now.
     pub(super) fn reset(&self) {
-        *self.lock() = Record::None;
+        *self.lock() = State::Untracked;
+        self.set_loaded();
     }
 
-    fn update(&self, new: Record) {
-        let mut record = self.lock();
-        if *record != Record::Overwritten {
-            *record = new;
+    fn update(&self, new: State, is_strict: bool) {
+        let mut state = self.lock();
+        if !matches!(*state, State::Overwritten) {
+            *state = new;
+            self.is_strict.store(is_strict, Ordering::Relaxed);
         }
     }
 }

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::ejected::EjectedFile;
+use super::ejected::{self, EjectedMedium};
 use crate::image::DiskError;
 
 /// The LUN is reported as stalled once a request, or a health check of its files, has run for this long.
@@ -149,7 +149,7 @@ pub(crate) struct Health {
     in_flight: [[AtomicU32; Io::ALL.len()]; SLOTS],
     /// Writes and flushes admitted so far.
     changes: AtomicU64,
-    pub(crate) ejected: EjectedFile,
+    pub(crate) ejected: EjectedMedium,
     inner: Mutex<Inner>,
 }
 
@@ -223,7 +223,7 @@ impl Default for Health {
             slot: AtomicUsize::new(0),
             in_flight: Default::default(),
             changes: AtomicU64::new(0),
-            ejected: EjectedFile::default(),
+            ejected: EjectedMedium::default(),
             inner: Mutex::new(inner),
         }
     }
@@ -242,8 +242,11 @@ impl Health {
     /// Fails if this kind of request is blocked. Do not pass that error to
     /// [`observe`](Self::observe).
     pub(crate) fn admit(self: &Arc<Self>, io: Io) -> Result<InFlight, DiskError> {
-        if !self.allows(io) {
-            let error = io::Error::other(self.lock().finding.reason.clone());
+        let refusal = match self.allows(io) {
+            true => (!self.ejected.admit()).then(|| ejected::STALE.into()),
+            false => Some(self.lock().finding.reason.clone()),
+        };
+        if let Some(error) = refusal.map(io::Error::other) {
             return Err(if io == Io::Read { DiskError::Read(error) } else { DiskError::Write(error) });
         }
         let slot = self.slot.load(Relaxed);

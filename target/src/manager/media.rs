@@ -1,19 +1,20 @@
 //! Ejects and inserts removable media.
 
-use std::fs::File;
 use std::sync::Arc;
 
 use super::changes::Scope;
 use super::model;
-use super::monitor::Writer;
+use super::monitor::{Writer, is_local};
 use super::refusal::ApiError;
 use super::requests::medium_spec;
 use super::state::Manager;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
+use crate::image::{FileState, Format};
 use crate::lun::ejected::SinceEject;
 use crate::lun::health::{Block, Health};
-use crate::volume::lun::PreparedLun;
+use crate::server::ChangeError;
+use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::media::{self, InsertContext};
 
 impl Manager {
@@ -24,23 +25,20 @@ impl Manager {
     ) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let health = self.health_of(&named)?;
-        // A repeated eject must not take an overwritten file for the original.
-        let is_original = self.server.has_medium(&named.target, named.number) || {
-            let (lun, health) = (named.lun.clone(), health.clone());
-            match blocking(move || since_eject(&lun, &health)).await? {
-                SinceEject::Overwritten => return Ok(named.changed()),
-                since => since == SinceEject::Unchanged,
-            }
-        };
+        let (was_loaded, checked) = (self.server.has_medium(&named.target, named.number), health.clone());
+        let since = blocking(move || checked.ejected.compare()).await?;
         let (lun, requests) = (named.lun.clone(), health.write_version());
-        self.server.eject(&named.target, named.number, request.force).await?;
+        match self.server.eject(&named.target, named.number, request.force).await {
+            // The image may be closed, but has had no write since its last flush.
+            Err(ChangeError::Work { .. }) if health.ejected.is_stale() => return Ok(named.changed()),
+            ejected => ejected?,
+        }
         // The flush may have missed a write that ran meanwhile.
         if let Some(version) = Writer::new(&lun, &health).version()
-            && is_original
             && requests.is_some_and(|before| health.write_version() == Some(before))
         {
-            blocking(move || descriptor(&lun).iter().for_each(|file| health.ejected.record(file, version)))
-                .await?;
+            let so_far = if was_loaded { SinceEject::Unchanged } else { since };
+            blocking(move || track(&lun, &health, version, so_far)).await?;
         }
         Ok(named.changed())
     }
@@ -62,7 +60,7 @@ impl Manager {
             if finding.block != Block::Everything && is_damaged(&lun) {
                 health.ejected.set_overwritten();
             }
-            let since = since_eject(&lun, &health);
+            let since = health.ejected.compare();
             if finding.block == Block::Everything && since != SinceEject::Overwritten {
                 return Err(ApiError::conflict(format!("{}; use `ctl lun reopen` first", finding.reason)));
             }
@@ -72,7 +70,14 @@ impl Manager {
             media::find(&lun, &manager.parents, wanted, &context).map_err(ApiError::conflict)
         };
         let found = blocking(find).await??;
-        let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::load(lun, parents, found);
+        let health = self.health_of(&named)?;
+        let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
+            if health.ejected.is_stale() && lun.image().file.is_none() {
+                // Otherwise the monitor could detach the new disk in place of the discarded one.
+                health.reset();
+            }
+            media::load(lun, parents, found)
+        };
         self.change(&named, MediumChange::Loaded, "medium changed", work).await?;
         self.health_of(&named)?.ejected.set_loaded();
         Ok(named.changed())
@@ -83,8 +88,30 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     tokio::task::spawn_blocking(work).await.map_err(|error| ApiError::failed(error.to_string()))
 }
 
-fn descriptor(lun: &PreparedLun) -> Option<Arc<File>> {
-    lun.image().file.as_ref()?.descriptor().upgrade()
+/// Records the state of the flushed files. `version` is the present [`Writer::version`], and `so_far` is the
+/// result of the comparisons until a file changes. Blocks.
+fn track(lun: &PreparedLun, health: &Arc<Health>, version: u64, so_far: SinceEject) -> Option<()> {
+    let LunImage { spec, format, file } = lun.image().clone();
+    let mut is_strict = !spec.read_only && format != Format::Raw;
+    let mut files = Vec::new();
+    for file in [file?].into_iter().chain(lun.extents()) {
+        let open = file.descriptor().upgrade()?;
+        is_strict &= is_local(&open);
+        files.push((file.descriptor(), FileState::of(&open).ok()?));
+    }
+    let (owner, disk) = (Arc::downgrade(health), Arc::downgrade(&lun.disk));
+    let compare = move || {
+        let mut since = so_far;
+        for (file, before) in &files {
+            if FileState::of(&*file.upgrade()?).ok()? != *before {
+                since = SinceEject::Overwritten;
+            }
+        }
+        // Read the counter last, so that it covers every write that has changed a file.
+        (Writer { health: owner.upgrade()?, disk: disk.clone() }.version()? == version).then_some(since)
+    };
+    health.ejected.track(Arc::new(move || compare().unwrap_or(SinceEject::Unknown)), is_strict);
+    Some(())
 }
 
 /// Whether the image's own checks find an overwrite, which the monitor may not have seen yet. Blocks.
@@ -92,8 +119,4 @@ fn is_damaged(lun: &PreparedLun) -> bool {
     let file = lun.image().file.clone();
     file.is_some_and(|file| file.try_check_header().is_err())
         || lun.disk.with_nbd(|it| it.check_files().is_err()) == Some(true)
-}
-
-fn since_eject(lun: &PreparedLun, health: &Arc<Health>) -> SinceEject {
-    health.ejected.compare(descriptor(lun).as_deref(), || Writer::new(lun, health).version())
 }

@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering;
 use std::thread::{self};
 use std::time::{Duration, Instant};
 
-pub(super) use self::file::Writer;
 use self::file::{Role, Watch};
+pub(super) use self::file::{Writer, is_local};
 use self::volume::Volumes;
 use super::changes;
 use super::model::ForceLun;
@@ -151,12 +151,8 @@ impl Manager {
                 Finding { state: State::Failed, reason: "the image is closed".into(), ..Finding::default() }
             }
         });
-        if watched.health.generation() == Some(generation) {
-            if is_loaded {
-                watched.health.ejected.set_loaded();
-            } else if finding.overwritten && !closed {
-                watched.health.ejected.set_overwritten();
-            }
+        if finding.overwritten && !is_loaded && !closed && watched.health.generation() == Some(generation) {
+            watched.health.ejected.set_overwritten();
         }
         watched.health.set_finding(generation, finding);
         let overwritten = watched.health.finding().overwritten;

@@ -37,7 +37,8 @@ impl Manager {
             // Report an error if another process overwrote the image. `lun.close()` does not report this,
             // because the health monitor has already closed the disk.
             let finding = health.finding();
-            let overwritten = (finding.block == Block::Everything && !lun.disk.geometry().read_only)
+            let had_no_writes = lun.disk.geometry().read_only || health.ejected.is_stale();
+            let overwritten = (finding.block == Block::Everything && !had_no_writes)
                 .then(|| DiskError::Write(io::Error::other(finding.reason)).into());
             closed.err().or(overwritten).map(|error| (path, error))
         });

@@ -12,9 +12,14 @@ const LOAD: u8 = 0x03;
 
 fn convert(folder: &Folder, from: &str, to: &str) {
     let (from, to) = (folder.name(from), folder.name(to));
-    let outcome = match to.ends_with("qcow2") {
-        true => run(foreign::command("qemu-img").args(["convert", "-Oqcow2", &from, &to]), TIMEOUT),
-        false => PROGRAMS.target(["image", "convert", &from, &to]),
+    let qemu = |options: &[&str]| {
+        run(foreign::command("qemu-img").arg("convert").args(options).args([&from, &to]), TIMEOUT)
+    };
+    let outcome = match [&from, &to].map(|name| name.rsplit('.').next().unwrap()) {
+        [_, "qcow2"] => qemu(&["-Oqcow2"]),
+        [_, "vmdk"] => qemu(&["-Ovmdk", "-osubformat=twoGbMaxExtentSparse"]),
+        ["vmdk", _] => qemu(&[]),
+        _ => PROGRAMS.target(["image", "convert", &from, &to]),
     };
     outcome.expect_success();
 }
@@ -22,7 +27,9 @@ fn convert(folder: &Folder, from: &str, to: &str) {
 /// Serves a removable image of each format, and calls `test` with a function that overwrites it. The original
 /// has 7 in block 0, and the new content has 9 in block `FAR`. Then inserts the image and checks its content.
 fn with_each_format(formats: &[&str], test: impl Fn(&mut Lab, &dyn Fn())) {
-    for format in formats.iter().filter(|it| **it != "qcow2" || foreign::available(&["qemu-img", "qemu-nbd"]))
+    for format in formats
+        .iter()
+        .filter(|it| !["qcow2", "vmdk"].contains(it) || foreign::available(&["qemu-img", "qemu-nbd"]))
     {
         let (folder, [old, new]) = (Folder::new(), ["old", "new"].map(|name| format!("{name}.{format}")));
         let mut content = vec![0; 16 << 20];
@@ -33,8 +40,9 @@ fn with_each_format(formats: &[&str], test: impl Fn(&mut Lab, &dyn Fn())) {
             convert(&folder, "source.raw", name);
         }
         let mut lab = Lab::serve(&[format!("{},removable", folder.name(&old))]);
-        assert_eq!(lab.write(0, 7), None);
-        test(&mut lab, &|| assert!(fs::copy(folder.file(&new), folder.file(&old)).is_ok()));
+        assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
+        let [from, to] = [&new, &old].map(|name| folder.file(&name.replace(".vmdk", "-s001.vmdk")));
+        test(&mut lab, &|| assert!(fs::copy(&from, &to).is_ok()));
         lab.ctl(&["lun", "insert", "0"]).expect_success();
         clear_attentions(&mut lab.peer, 0);
         assert_eq!((lab.read(0), lab.write(0, 8), lab.flush(0)), (Ok(0), None, None), "{format}");
@@ -52,7 +60,7 @@ fn start_stop_unit(lab: &mut Lab, action: u8) {
 #[test]
 fn insert_loads_the_new_content() {
     for is_ejected_again in [false, true] {
-        with_each_format(&["raw", "vhd", "vhdx", "qcow2"], |lab, overwrite| {
+        with_each_format(&["raw", "vhd", "vhdx", "qcow2", "vmdk"], |lab, overwrite| {
             lab.ctl(&["lun", "eject", "0"]).expect_success();
             overwrite();
             if is_ejected_again {
@@ -63,22 +71,39 @@ fn insert_loads_the_new_content() {
 }
 
 #[test]
-fn initiator_cannot_read_with_the_old_metadata() {
-    with_each_format(&["vhdx", "qcow2"], |lab, overwrite| {
-        assert_eq!(lab.flush(0), None);
-        lab.ctl(&["lun", "eject", "0"]).expect_success();
-        overwrite();
-        lab.await_health(0, "failed", "by another process");
-        start_stop_unit(lab, LOAD);
-        clear_attentions(&mut lab.peer, 0);
-        assert_eq!(lab.read(0), Err(READ_ERROR));
-        lab.ctl(&["lun", "eject", "0"]).expect_failure();
-    });
+fn initiator_cannot_use_the_old_metadata() {
+    for ejects_first in [false, true] {
+        with_each_format(&["vhdx", "qcow2", "vmdk"], |lab, overwrite| {
+            if ejects_first {
+                start_stop_unit(lab, EJECT);
+            }
+            lab.ctl(&["lun", "eject", "0"]).expect_success();
+            overwrite();
+            start_stop_unit(lab, LOAD);
+            clear_attentions(&mut lab.peer, 0);
+            assert_eq!((lab.read(0), lab.write(0, 5)), (Err(READ_ERROR), WRITE_ERROR));
+            lab.await_health(0, "failed", "by another process");
+            lab.ctl(&["lun", "eject", "0"]).expect_success();
+        });
+    }
+}
+
+#[test]
+fn touching_an_ejected_image_loses_no_write() {
+    let folder = Folder::new();
+    let disks = [new_disk(&folder, "a.vhdx") + ",removable"];
+    let mut lab = Lab::serve(&disks);
+    assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
+    lab.ctl(&["lun", "eject", "0"]).expect_success();
+    fs::File::open(folder.file("a.vhdx")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    lab.await_health(0, "failed", "`ctl lun insert`");
+    lab.stop();
+    assert_eq!(Lab::serve(&disks).read(0), Ok(7));
 }
 
 #[test]
 fn insert_loads_the_new_content_after_an_initiator_has_ejected() {
-    with_each_format(&["raw", "vhd", "vhdx", "qcow2"], |lab, overwrite| {
+    with_each_format(&["raw", "vhd", "vhdx", "qcow2", "vmdk"], |lab, overwrite| {
         start_stop_unit(lab, EJECT);
         overwrite();
     });

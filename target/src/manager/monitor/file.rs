@@ -19,7 +19,7 @@ use crate::backend::file::host_file::header_guard::HeaderGuard;
 use crate::backend::file::host_file::is_silly_name;
 use crate::backend::file::host_file::read_guard::hash_headers;
 use crate::image::FileKey;
-use crate::lun::ejected::SinceEject;
+use crate::lun::ejected;
 use crate::lun::health::{Block, Finding, Health, State};
 use crate::store::files::followed::current_path;
 use crate::volume::lun::PreparedLun;
@@ -36,9 +36,9 @@ const BASIC: StatxFlags = StatxFlags::TYPE
 #[derive(Clone)]
 pub(in crate::manager) struct Writer {
     /// Counts the requests of initiators, which may bypass `disk`.
-    pub(super) health: Arc<Health>,
+    pub(in crate::manager) health: Arc<Health>,
     /// Counts every other write, such as the flush before a snapshot.
-    pub(super) disk: Weak<SwappableDisk>,
+    pub(in crate::manager) disk: Weak<SwappableDisk>,
 }
 
 impl Writer {
@@ -88,6 +88,12 @@ impl FileSystem {
             _ => Self::Remote,
         })
     }
+}
+
+/// Whether `file` is a regular file whose length and time are exact, and can be read without blocking.
+pub(in crate::manager) fn is_local(file: &File) -> bool {
+    FileSystem::of(file).is_ok_and(|it| it == FileSystem::Local)
+        && file.metadata().is_ok_and(|it| it.is_file())
 }
 
 /// A watched file.
@@ -272,6 +278,11 @@ impl Watch {
     }
 
     fn inspect(&self, file: &File, history: &mut History) -> io::Result<Finding> {
+        if matches!(&self.role, Role::Image { writer: Some(writer), .. } if writer.health.ejected.is_stale())
+        {
+            let reason = ejected::STALE.into();
+            return Ok(Finding { state: State::Failed, block: Block::Everything, overwritten: true, reason });
+        }
         let file_system = match history.file_system {
             Some(known) => known,
             None => *history.file_system.insert(FileSystem::of(file)?),
@@ -294,12 +305,6 @@ impl Watch {
         }
         if is_device {
             return Ok(Finding::default());
-        }
-        if let Role::Image { is_raw: false, writer: Some(writer), .. } = &self.role
-            && file_system == FileSystem::Local
-            && writer.health.ejected.compare(Some(file), || writer.version()) == SinceEject::Overwritten
-        {
-            return Ok(self.overwritten(Block::Everything, "modified"));
         }
         // Check the path even if the content cannot be read, since the file may also have been deleted.
         let unreadable =
