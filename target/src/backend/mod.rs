@@ -13,6 +13,7 @@ pub(crate) mod batch;
 mod blocking;
 mod buffer;
 mod disk;
+pub(crate) mod ejected;
 pub mod file;
 mod flush_queue;
 mod interface;

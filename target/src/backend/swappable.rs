@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::ejected::{EjectedMedium, IsLoaded, OwnChange};
 use super::nbd::NbdBackend;
 use super::request::Request;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, PinCounts, Storage, VhdLayer};
@@ -54,6 +55,7 @@ pub struct SwappableDisk {
     direct_io: AtomicBool,
     /// The physical block size to report instead of the current disk's.
     physical_block: Option<u32>,
+    pub(crate) ejected: EjectedMedium,
 }
 
 #[derive(Debug)]
@@ -136,6 +138,7 @@ impl SwappableDisk {
             storage,
             direct_io: AtomicBool::new(false),
             physical_block: None,
+            ejected: EjectedMedium::default(),
         }
     }
 
@@ -169,7 +172,9 @@ impl SwappableDisk {
     /// If the disk is an NBD export, submits a request directly to it, bypassing the thread pool. A disk swap
     /// waits for the request to end.
     pub(super) fn submit<T>(&self, submit: impl FnOnce(&NbdBackend) -> Request<T>) -> Option<Request<T>> {
-        self.with_nbd(|backend| submit(backend).counted_in(&self.submitted))
+        self.with_nbd(|backend| {
+            (!self.ejected.needs_check()).then(|| submit(backend).counted_in(&self.submitted))
+        })?
     }
 
     /// A counter of writes, flushes and swaps, or `None` while any is in progress. It does not cover mapped
@@ -195,6 +200,41 @@ impl SwappableDisk {
         IoGuard { medium: self, disk: state.disk.clone(), writes }
     }
 
+    fn read<T>(&self, work: impl FnOnce(&dyn Disk) -> Result<T, DiskError>) -> Result<T, DiskError> {
+        let entered = self.enter(Access::ReadOnly);
+        if self.ejected.needs_check() {
+            self.ejected.check().map_err(DiskError::Read)?;
+        }
+        work(entered.disk()?)
+    }
+
+    fn write(&self, work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>) -> Result<(), DiskError> {
+        let entered = self.enter(Access::ReadWrite);
+        let change = self.ejected.needs_check().then(|| self.ejected.begin_change());
+        let _change = change.transpose().map_err(DiskError::Write)?;
+        work(entered.disk()?)
+    }
+
+    /// Watches the files for overwrites until `is_loaded` returns true. Blocks.
+    pub(crate) fn eject(&self, is_loaded: IsLoaded) -> io::Result<()> {
+        if !self.ejected.is_strict() {
+            return self.ejected.track(is_loaded);
+        }
+        // Drain and flush, so that dropping the disk after an overwrite loses no write.
+        self.while_idle(|disk| {
+            disk.flush().map_err(io::Error::other).and_then(|()| self.ejected.track(is_loaded))
+        })
+    }
+
+    /// Calls `work` while the disk has no other I/O.
+    fn while_idle(&self, work: impl FnOnce(&dyn Disk) -> io::Result<()>) -> io::Result<()> {
+        let result = self.exchange(DRAIN_TIMEOUT, |disk| (Some(disk.clone()), work(&*disk)));
+        result.map_err(|error| match error {
+            ExchangeError::Work(error) => error,
+            error => io::Error::other(error.to_string()),
+        })
+    }
+
     fn try_enter(&self) -> Option<IoGuard<'_>> {
         let mut state = self.lock();
         if state.exchanging {
@@ -216,29 +256,30 @@ impl SwappableDisk {
         timeout: Duration,
         work: impl FnOnce(Arc<dyn Disk>) -> Exchanged<T, E>,
     ) -> Result<T, ExchangeError<E>> {
-        let old = self.take(timeout).map_err(|busy| ExchangeError::Busy(busy.0))?;
-        let mut guard = ResumeGuard(self);
+        let (old, mut guard) = self.take(timeout).map_err(|busy| ExchangeError::Busy(busy.0))?;
         let Some(old) = old else { return Err(ExchangeError::Closed) };
         let (disk, result) = work(old);
         guard.put(disk);
         result.map_err(ExchangeError::Work)
     }
 
-    /// Like [`Self::exchange`], but also works on a closed disk.
+    /// Like [`Self::exchange`], for a newly opened image. Also works on a closed disk.
     pub(crate) fn replace<T, E>(
         &self,
         timeout: Duration,
         work: impl FnOnce(Option<Arc<dyn Disk>>) -> Exchanged<T, E>,
     ) -> Result<T, ExchangeError<E>> {
-        let old = self.take(timeout).map_err(|busy| ExchangeError::Busy(busy.0))?;
-        let mut guard = ResumeGuard(self);
+        let (old, mut guard) = self.take(timeout).map_err(|busy| ExchangeError::Busy(busy.0))?;
         let (disk, result) = work(old);
+        if disk.is_some() {
+            self.ejected.reset();
+        }
         guard.put(disk);
         result.map_err(ExchangeError::Work)
     }
 
     /// Removes the disk once it is idle. Operations then wait until [`ResumeGuard`] is dropped.
-    fn take(&self, timeout: Duration) -> Result<Option<Arc<dyn Disk>>, DrainTimeout> {
+    fn take(&self, timeout: Duration) -> Result<(Option<Arc<dyn Disk>>, ResumeGuard<'_>), DrainTimeout> {
         let until = Instant::now() + timeout;
         let mut state = self.lock();
         while state.exchanging {
@@ -266,7 +307,11 @@ impl SwappableDisk {
         }
         let mut state = self.lock();
         state.cache_id = state.disk.as_ref().and_then(|disk| disk.cache_id());
-        Ok(state.disk.take())
+        let disk = state.disk.take();
+        drop(state);
+        let change = self.ejected.begin_change().ok();
+        // Drop a stale disk, because closing it would write its metadata over the new content.
+        Ok((disk.filter(|_| change.is_some()), ResumeGuard(self, change)))
     }
 
     /// Resumes the waiting operations.
@@ -294,7 +339,7 @@ impl SwappableDisk {
 struct DrainTimeout(Duration);
 
 /// Resumes operations on drop, even if the exchange function panicked.
-struct ResumeGuard<'a>(&'a SwappableDisk);
+struct ResumeGuard<'a>(&'a SwappableDisk, Option<OwnChange<'a>>);
 
 impl ResumeGuard<'_> {
     fn put(&mut self, disk: Option<Arc<dyn Disk>>) {
@@ -318,11 +363,12 @@ impl ResumeGuard<'_> {
 
 impl Drop for ResumeGuard<'_> {
     fn drop(&mut self) {
+        drop(self.1.take());
         self.0.resume();
     }
 }
 
-/// How long closing or switching the cache mode waits for operations on the disk.
+/// How long closing, ejecting or switching the cache mode waits for operations on the disk.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Disk for SwappableDisk {
@@ -337,11 +383,11 @@ impl Disk for SwappableDisk {
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
-        self.enter(Access::ReadOnly).disk()?.read_at(buf, offset)
+        self.read(|disk| disk.read_at(buf, offset))
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
-        match self.try_enter() {
+        match self.try_enter().filter(|_| !self.ejected.needs_check()) {
             Some(entered) => entered.disk()?.read_cached_at(buf, offset),
             None => Ok(false),
         }
@@ -360,7 +406,7 @@ impl Disk for SwappableDisk {
     }
 
     fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
-        let entered = self.try_enter()?;
+        let entered = self.try_enter().filter(|_| !self.ejected.needs_check())?;
         entered.disk().ok()?.map(offset, len, access)?.pinned(&self.pins, 0)
     }
 
@@ -370,27 +416,21 @@ impl Disk for SwappableDisk {
         if direct == self.is_direct_io() {
             return Ok(());
         }
-        let switch = |disk: Arc<dyn Disk>| {
-            let switched =
-                disk.set_direct_io(direct).inspect(|()| self.direct_io.store(direct, Ordering::Relaxed));
-            (Some(disk), switched)
-        };
-        self.exchange(DRAIN_TIMEOUT, switch).map_err(|error| match error {
-            ExchangeError::Work(error) => error,
-            error => io::Error::other(error.to_string()),
+        self.while_idle(|disk| {
+            disk.set_direct_io(direct).inspect(|()| self.direct_io.store(direct, Ordering::Relaxed))
         })
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
-        self.enter(Access::ReadWrite).disk()?.write_at(bufs, offset)
+        self.write(|disk| disk.write_at(bufs, offset))
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
-        self.enter(Access::ReadWrite).disk()?.write_zeroes(offset, len, may_deallocate)
+        self.write(|disk| disk.write_zeroes(offset, len, may_deallocate))
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<(), DiskError> {
-        self.enter(Access::ReadWrite).disk()?.discard(offset, len)
+        self.write(|disk| disk.discard(offset, len))
     }
 
     fn discard_zeroes(&self) -> bool {
@@ -398,7 +438,7 @@ impl Disk for SwappableDisk {
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        self.enter(Access::ReadWrite).disk()?.flush()
+        self.write(|disk| disk.flush())
     }
 
     fn is_volatile(&self) -> bool {
@@ -417,11 +457,11 @@ impl Disk for SwappableDisk {
     }
 
     fn block_status(&self, offset: u64, len: u64) -> Result<(BlockStatus, u64), DiskError> {
-        self.enter(Access::ReadOnly).disk()?.block_status(offset, len)
+        self.read(|disk| disk.block_status(offset, len))
     }
 
     fn holds(&self, offset: u64, len: u64) -> Result<(bool, u64), DiskError> {
-        self.enter(Access::ReadOnly).disk()?.holds(offset, len)
+        self.read(|disk| disk.holds(offset, len))
     }
 
     fn vhd_layer(&self) -> Option<Arc<VhdLayer>> {

@@ -195,6 +195,11 @@ impl LogicalUnit {
         self.state.medium != MediumState::Absent
     }
 
+    /// Whether START STOP UNIT is flushing the medium to eject it.
+    pub(crate) fn is_ejecting(&self) -> bool {
+        self.config.removable && self.tasks.is_ejecting()
+    }
+
     /// Ejects the medium. Flushing it is up to the caller. Initiators notice on their next command.
     ///
     /// # Errors

@@ -15,7 +15,7 @@ use rustc_hash::FxHashMap;
 use super::commands::PendingDataOut;
 use super::config::TaskLimits;
 use super::media::{MediaFailure, MediaOp};
-use super::state::Change;
+use super::state::{Change, MediumState};
 use super::step::{NexusId, TaskId};
 use crate::limits::TASKS_PER_NEXUS_SURE;
 
@@ -320,6 +320,16 @@ impl TaskSet {
         self.tasks.iter().filter_map(|(id, task)| match &task.phase {
             Phase::Medium { touches, .. } if !touches.is_empty() => Some((*id, touches.clone())),
             _ => None,
+        })
+    }
+
+    /// Whether a task will eject the medium when its flush completes.
+    pub(super) fn is_ejecting(&self) -> bool {
+        self.tasks.values().any(|task| {
+            matches!(
+                task.phase,
+                Phase::Medium { then: Continuation::Apply(Change::Medium(MediumState::Absent)), .. }
+            )
         })
     }
 

@@ -19,7 +19,6 @@ use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::ejected::{self, EjectedMedium};
 use crate::image::DiskError;
 
 /// The LUN is reported as stalled once a request, or a health check of its files, has run for this long.
@@ -149,7 +148,6 @@ pub(crate) struct Health {
     in_flight: [[AtomicU32; Io::ALL.len()]; SLOTS],
     /// Writes and flushes admitted so far.
     changes: AtomicU64,
-    pub(crate) ejected: EjectedMedium,
     inner: Mutex<Inner>,
 }
 
@@ -223,7 +221,6 @@ impl Default for Health {
             slot: AtomicUsize::new(0),
             in_flight: Default::default(),
             changes: AtomicU64::new(0),
-            ejected: EjectedMedium::default(),
             inner: Mutex::new(inner),
         }
     }
@@ -242,11 +239,8 @@ impl Health {
     /// Fails if this kind of request is blocked. Do not pass that error to
     /// [`observe`](Self::observe).
     pub(crate) fn admit(self: &Arc<Self>, io: Io) -> Result<InFlight, DiskError> {
-        let refusal = match self.allows(io) {
-            true => (!self.ejected.admit()).then(|| ejected::STALE.into()),
-            false => Some(self.lock().finding.reason.clone()),
-        };
-        if let Some(error) = refusal.map(io::Error::other) {
+        if !self.allows(io) {
+            let error = io::Error::other(self.lock().finding.reason.clone());
             return Err(if io == Io::Read { DiskError::Read(error) } else { DiskError::Write(error) });
         }
         let slot = self.slot.load(Relaxed);
@@ -349,7 +343,6 @@ impl Health {
 
     /// Clears all errors and findings, after the image was reopened or replaced.
     pub(crate) fn reset(&self) {
-        self.ejected.reset();
         let mut inner = self.lock();
         (inner.errors, inner.finding) = Default::default();
         self.blocked.store(0, Relaxed);

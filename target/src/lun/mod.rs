@@ -16,7 +16,7 @@ mod confirmation;
 pub(crate) mod context;
 pub(crate) mod copy;
 mod drains;
-pub(crate) mod ejected;
+pub(crate) mod eject;
 pub(crate) mod erase;
 mod error;
 pub(crate) mod executor;

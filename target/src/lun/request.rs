@@ -11,7 +11,7 @@ use futures_util::FutureExt as _;
 use super::error::RequestError;
 use super::health::Io;
 use super::unit::Unit;
-use super::{admission, claims, operations};
+use super::{admission, claims, eject, operations};
 use crate::budget::Account;
 use crate::device::{MediaOp, MediaReply, TaskId};
 use crate::image::DiskError;
@@ -63,6 +63,10 @@ pub(crate) async fn run(
     };
     if io == Some(Io::Write) {
         schedule_background_flush(unit);
+    }
+    let is_ejecting = io == Some(Io::Flush) && result.is_ok() && unit.lock().is_ejecting();
+    if is_ejecting && let Err(error) = Box::pin(eject::track(unit)).await {
+        return Err(DiskError::Write(error).into());
     }
     if matches!(result, Err(RequestError::Cancelled)) {
         return Ok(MediaReply::GivenUp);

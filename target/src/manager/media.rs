@@ -4,17 +4,16 @@ use std::sync::Arc;
 
 use super::changes::Scope;
 use super::model;
-use super::monitor::{Writer, is_local};
+use super::monitor::is_local;
 use super::refusal::ApiError;
 use super::requests::medium_spec;
 use super::state::Manager;
+use crate::backend::ejected::SinceEject;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
-use crate::image::{FileState, Format};
-use crate::lun::ejected::SinceEject;
-use crate::lun::health::{Block, Health};
+use crate::lun::health::Block;
 use crate::server::ChangeError;
-use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::lun::PreparedLun;
 use crate::volume::media::{self, InsertContext};
 
 impl Manager {
@@ -24,21 +23,10 @@ impl Manager {
         request: model::ForceLun,
     ) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
-        let health = self.health_of(&named)?;
-        let (was_loaded, checked) = (self.server.has_medium(&named.target, named.number), health.clone());
-        let since = blocking(move || checked.ejected.compare()).await?;
-        let (lun, requests) = (named.lun.clone(), health.write_version());
         match self.server.eject(&named.target, named.number, request.force).await {
             // The image may be closed, but has had no write since its last flush.
-            Err(ChangeError::Work { .. }) if health.ejected.is_stale() => return Ok(named.changed()),
+            Err(ChangeError::Work { .. }) if named.lun.disk.ejected.is_stale() => {}
             ejected => ejected?,
-        }
-        // The flush may have missed a write that ran meanwhile.
-        if let Some(version) = Writer::new(&lun, &health).version()
-            && requests.is_some_and(|before| health.write_version() == Some(before))
-        {
-            let so_far = if was_loaded { SinceEject::Unchanged } else { since };
-            blocking(move || track(&lun, &health, version, so_far)).await?;
         }
         Ok(named.changed())
     }
@@ -58,9 +46,9 @@ impl Manager {
             wanted.iter().try_for_each(|wanted| manager.leaving.refuse(&wanted.path))?;
             let finding = health.finding();
             if finding.block != Block::Everything && is_damaged(&lun) {
-                health.ejected.set_overwritten();
+                lun.disk.ejected.set_stale();
             }
-            let since = health.ejected.compare();
+            let since = since_eject(&lun);
             if finding.block == Block::Everything && since != SinceEject::Overwritten {
                 return Err(ApiError::conflict(format!("{}; use `ctl lun reopen` first", finding.reason)));
             }
@@ -72,14 +60,18 @@ impl Manager {
         let found = blocking(find).await??;
         let health = self.health_of(&named)?;
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
-            if health.ejected.is_stale() && lun.image().file.is_none() {
+            if lun.disk.ejected.is_stale() {
                 // Otherwise the monitor could detach the new disk in place of the discarded one.
                 health.reset();
             }
             media::load(lun, parents, found)
         };
         self.change(&named, MediumChange::Loaded, "medium changed", work).await?;
-        self.health_of(&named)?.ejected.set_loaded();
+        // The first comparison after the load ends the tracking.
+        let disk = named.lun.disk.clone();
+        blocking(move || disk.ejected.check())
+            .await?
+            .map_err(|error| ApiError::conflict(error.to_string()))?;
         Ok(named.changed())
     }
 }
@@ -88,30 +80,14 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     tokio::task::spawn_blocking(work).await.map_err(|error| ApiError::failed(error.to_string()))
 }
 
-/// Records the state of the flushed files. `version` is the present [`Writer::version`], and `so_far` is the
-/// result of the comparisons until a file changes. Blocks.
-fn track(lun: &PreparedLun, health: &Arc<Health>, version: u64, so_far: SinceEject) -> Option<()> {
-    let LunImage { spec, format, file } = lun.image().clone();
-    let mut is_strict = !spec.read_only && format != Format::Raw;
-    let mut files = Vec::new();
-    for file in [file?].into_iter().chain(lun.extents()) {
-        let open = file.descriptor().upgrade()?;
-        is_strict &= is_local(&open);
-        files.push((file.descriptor(), FileState::of(&open).ok()?));
+/// Compares the ejected files. Equal times prove nothing for a device or on a network file system. Blocks.
+fn since_eject(lun: &PreparedLun) -> SinceEject {
+    let file = lun.image().file.clone();
+    let mut files = file.into_iter().chain(lun.extents()).filter_map(|file| file.descriptor().upgrade());
+    match lun.disk.ejected.compare() {
+        SinceEject::Unchanged if !files.all(|file| is_local(&file)) => SinceEject::Unknown,
+        since => since,
     }
-    let (owner, disk) = (Arc::downgrade(health), Arc::downgrade(&lun.disk));
-    let compare = move || {
-        let mut since = so_far;
-        for (file, before) in &files {
-            if FileState::of(&*file.upgrade()?).ok()? != *before {
-                since = SinceEject::Overwritten;
-            }
-        }
-        // Read the counter last, so that it covers every write that has changed a file.
-        (Writer { health: owner.upgrade()?, disk: disk.clone() }.version()? == version).then_some(since)
-    };
-    health.ejected.track(Arc::new(move || compare().unwrap_or(SinceEject::Unknown)), is_strict);
-    Some(())
 }
 
 /// Whether the image's own checks find an overwrite, which the monitor may not have seen yet. Blocks.

@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering;
 use std::thread::{self};
 use std::time::{Duration, Instant};
 
-use self::file::{Role, Watch};
-pub(super) use self::file::{Writer, is_local};
+pub(super) use self::file::is_local;
+use self::file::{Role, Watch, Writer};
 use self::volume::Volumes;
 use super::changes;
 use super::model::ForceLun;
@@ -152,7 +152,7 @@ impl Manager {
             }
         });
         if finding.overwritten && !is_loaded && !closed && watched.health.generation() == Some(generation) {
-            watched.health.ejected.set_overwritten();
+            lun.disk.ejected.set_stale();
         }
         watched.health.set_finding(generation, finding);
         let overwritten = watched.health.finding().overwritten;

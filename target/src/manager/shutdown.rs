@@ -37,7 +37,7 @@ impl Manager {
             // Report an error if another process overwrote the image. `lun.close()` does not report this,
             // because the health monitor has already closed the disk.
             let finding = health.finding();
-            let had_no_writes = lun.disk.geometry().read_only || health.ejected.is_stale();
+            let had_no_writes = lun.disk.geometry().read_only || lun.disk.ejected.is_stale();
             let overwritten = (finding.block == Block::Everything && !had_no_writes)
                 .then(|| DiskError::Write(io::Error::other(finding.reason)).into());
             closed.err().or(overwritten).map(|error| (path, error))

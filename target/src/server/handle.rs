@@ -35,7 +35,7 @@ use crate::iscsi::target::{LunSetup, Target, TargetSetup};
 use crate::iscsi::topology::Topology;
 use crate::lun::claims::renew_content;
 use crate::lun::unit::{InterruptedCommands, Transport as _, Unit, Waits};
-use crate::lun::{gateway, reservations};
+use crate::lun::{eject, gateway, reservations};
 use crate::store::{PortNumbers, TooManyPorts};
 use crate::telemetry::events::EventKind;
 
@@ -444,16 +444,16 @@ impl ServerHandle {
         drop(change_lock);
         let flushing = unit.config.disk.clone();
         let read_only = flushing.geometry().read_only;
+        let _maintenance = (!read_only).then(|| unit.health.maintenance());
+        let unflushed =
+            |error: &dyn std::fmt::Display| failed(format!("it is ejected, but flushing it failed: {error}"));
         if !read_only {
-            let _maintenance = unit.health.maintenance();
             // The flush does not cover writes that are still in flight. Their initiators must request
             // durability themselves.
             let flushed = self.shared.tasks.spawn_blocking(move || flushing.flush()).await;
-            flushed
-                .map_err(|error| failed(error.to_string()))?
-                .map_err(|error| failed(format!("it is ejected, but flushing it failed: {error}")))?;
+            flushed.map_err(|error| failed(error.to_string()))?.map_err(|error| unflushed(&error))?;
         }
-        Ok(())
+        eject::track(&unit).await.map_err(|error| unflushed(&error))
     }
 
     /// Gives a LUN the `new` properties in place of the `old` ones, without interrupting its commands.

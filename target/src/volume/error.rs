@@ -136,7 +136,7 @@ pub(crate) struct Shortage {
 pub(crate) enum VolumeError {
     #[error("{} is served read-only", .0.display())]
     ReadOnly(PathBuf),
-    #[error("{} is closed", .0.display())]
+    #[error("{} is closed; use `ctl lun reopen` first", .0.display())]
     Closed(PathBuf),
     #[error(
         "{} was moved, replaced or removed while being served; nothing was changed. Move it back. If the initiators' \
@@ -146,7 +146,7 @@ pub(crate) enum VolumeError {
     Replaced(PathBuf),
     #[error(
         "{} was moved, replaced or removed since it was inserted: give its path to insert the current file. The initiators' \
-         earlier data is in the former file, which they get if they load the medium themselves",
+         earlier data is in the former file, which stays open until then",
         .0.display()
     )]
     MediumReplaced(PathBuf),

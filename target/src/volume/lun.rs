@@ -115,6 +115,12 @@ pub struct LunImage<F = DiskFormat> {
 }
 
 impl LunImage {
+    /// Whether I/O would use outdated metadata after another process has overwritten the file. Reading a
+    /// read-only image detects an overwrite, and a raw one has no metadata.
+    pub(super) fn trusts_cached_metadata(&self) -> bool {
+        self.file.is_some() && !self.spec.read_only && self.format != Format::Raw
+    }
+
     /// Returns the image with its built-in `Format`, for a command that changes its files. Fails if QEMU or
     /// an NBD server does the image's I/O.
     pub(crate) fn builtin(&self) -> Result<LunImage<Format>, VolumeError> {
@@ -187,6 +193,8 @@ impl PreparedLun {
     /// logged, since the format can be detected from the content.
     pub(crate) fn keep_image(&self) {
         let image = self.image().clone();
+        let files: Vec<_> = image.file.iter().cloned().chain(self.extents()).collect();
+        self.disk.ejected.set_files(&files, image.trusts_cached_metadata());
         if let Err(error) = self.keep_backing(&image) {
             tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
         }
@@ -370,6 +378,12 @@ impl PreparedLun {
             }
         }
         if has_lost_extent { Err(CloseError::Gone) } else { Ok(closed?) }
+    }
+
+    /// Records the checksum of a VHD's parent. This writes to the image while I/O continues.
+    pub(super) fn complete_fingerprint(&self) -> Result<(), VolumeError> {
+        let _change = self.disk.ejected.begin_change()?;
+        Ok(image::vhd::complete_fingerprint(&*self.disk)?)
     }
 
     /// The extents of its VMDK image. Does not block.

@@ -16,11 +16,11 @@ use super::lun::{LunImage, PreparedLun};
 use super::names::{check_unmodified, stale_name};
 use super::recovery::recover;
 use super::{renamed, sector_size};
+use crate::backend::ejected::SinceEject;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::{ExchangeError, Exchanged};
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
-use crate::lun::ejected::SinceEject;
 use crate::server::ServerHandle;
 use crate::settings::paths::{is_remote, real_name};
 use crate::settings::spec::LunSpec;
@@ -53,6 +53,7 @@ pub(crate) fn exchange<T>(
     lun: &PreparedLun,
     work: impl FnOnce(Arc<dyn Disk>) -> Exchanged<T, VolumeError>,
 ) -> Result<T, VolumeError> {
+    lun.disk.ejected.check()?;
     // Ignore a failed flush here: it fails again in `work`, which reports it.
     drop(lun.disk.flush());
     lun.disk.exchange(DRAIN_TIMEOUT, work).map_err(VolumeError::from)
@@ -288,8 +289,8 @@ pub(crate) enum Loadable {
 /// Finds the medium to load: `wanted`, or else the ejected image.
 ///
 /// # Errors
-/// Fails if the image cannot be opened, was replaced, or has registrations of its own. An overwritten
-/// medium is closed even then.
+/// Fails if the image cannot be opened, was replaced, or has registrations of its own. If the wanted file
+/// is the ejected one and was overwritten, it may be closed even then.
 pub(crate) fn find(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
@@ -297,9 +298,7 @@ pub(crate) fn find(
     fences: &InsertContext,
 ) -> Result<Loadable, VolumeError> {
     let is_overwritten = fences.since == SinceEject::Overwritten;
-    if is_overwritten {
-        discard(lun)?;
-    }
+    let may_be_stale = fences.since != SinceEject::Unchanged && lun.image().trusts_cached_metadata();
     let LunImage { spec: now, file, format } = lun.image().clone();
     if file.is_none() && !is_overwritten && !is_remote(&now.path) {
         return Err(VolumeError::Closed(now.path));
@@ -311,15 +310,18 @@ pub(crate) fn find(
         Some(wanted) => resolve(lun, wanted, is_there, &fences.state)?,
     };
     let is_writable_file = file.is_some() && !now.read_only;
-    // Reading a read-only image detects an overwrite, and a raw one has no cached metadata.
-    let may_be_stale = is_writable_file && format != Format::Raw && fences.since != SinceEject::Unchanged;
+    let is_same_file = file.is_some_and(|file| file.is_at(&spec.path));
+    if is_overwritten {
+        discard(lun, is_same_file)?;
+        return open_other(lun, parents, spec, fences);
+    }
     let has_only_moved = !is_there
-        && file.is_some_and(|file| file.is_at(&spec.path))
+        && is_same_file
         && spec.read_only == now.read_only
         && spec.format.is_none_or(|it| it == format)
         && spec.logical_block.is_none_or(|it| it == lun.disk.geometry().logical_block);
-    let is_open = is_there && !is_overwritten && spec.path == now.path;
-    if !may_be_stale && (has_only_moved || is_open && spec == now) {
+    let is_open = is_there && spec.path == now.path;
+    if has_only_moved || is_open && spec == now && !may_be_stale {
         if is_writable_file {
             lun.refuse_newer_state(&spec.path).map_err(at(&spec.path))?;
         }
@@ -358,12 +360,19 @@ fn resolve(
     Ok(LunSpec { format, logical_block, read_only, ..now })
 }
 
-/// Drops an overwritten medium. Closing it would write stale metadata over the new content.
-fn discard(lun: &PreparedLun) -> Result<(), VolumeError> {
-    lun.disk.replace(DRAIN_TIMEOUT, |_| (None, Ok::<_, VolumeError>(())))?;
-    lun.watch_closed_image();
-    let file = lun.image().file.take();
-    release(file.inspect(|file| file.drop_companion()));
+/// Drops what must not be used of an overwritten medium. Unless the file `is_wanted` again, it stays open,
+/// since it may have been deleted.
+fn discard(lun: &PreparedLun, is_wanted: bool) -> Result<(), VolumeError> {
+    if is_wanted || lun.disk.ejected.is_stale() {
+        lun.disk.replace(DRAIN_TIMEOUT, |_| (None, Ok::<_, VolumeError>(())))?;
+        let file = lun.image().file.clone();
+        file.inspect(|file| file.drop_companion());
+    }
+    if is_wanted {
+        lun.watch_closed_image();
+        let file = lun.image().file.take();
+        release(file);
+    }
     Ok(())
 }
 

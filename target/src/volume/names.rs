@@ -19,6 +19,7 @@ use crate::image::qemu::extent_names;
 /// Fails if another process has overwritten the image, modified a file that the LUN only reads, or truncated
 /// one of QEMU's. Blocks.
 pub(crate) fn check_unmodified(lun: &PreparedLun, parents: &ParentFolders) -> io::Result<()> {
+    lun.disk.ejected.check()?;
     lun.disk.with_nbd(NbdBackend::check_files).transpose()?;
     let files = lun.files(parents);
     files.first().map_or(Ok(()), |image| image.try_check_header())?;

@@ -1,6 +1,9 @@
 //! Media that another process overwrites while they are ejected.
 
+use std::time::UNIX_EPOCH;
+
 use lunkeep_tests::foreign;
+use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::{TIMEOUT, run};
 
 use super::*;
@@ -53,8 +56,31 @@ fn with_each_format(formats: &[&str], test: impl Fn(&mut Lab, &dyn Fn())) {
     }
 }
 
-fn start_stop_unit(lab: &mut Lab, action: u8) {
-    assert_eq!(sense(&lab.peer.command_in(0, &[0x1b, 0, 0, 0, action, 0], 0)), None);
+fn initiator_eject(lab: &mut Lab) {
+    assert_eq!(sense(&lab.peer.command_in(0, &[0x1b, 0, 0, 0, EJECT, 0], 0)), None);
+}
+
+fn load(lab: &mut Lab) {
+    assert!((0..5).any(|_| lab.peer.command_in(0, &[0x1b, 0, 0, 0, LOAD, 0], 0).status == 0));
+    clear_attentions(&mut lab.peer, 0);
+}
+
+/// Creates and serves a removable image, and writes 7 to block 0 without a flush.
+fn written(path: &str) -> Lab {
+    let mut lab = Lab::serve(&[format!("{path},size=16M,removable")]);
+    assert_eq!(lab.write(0, 7), None);
+    lab
+}
+
+fn ejected(path: &str) -> Lab {
+    let lab = written(path);
+    lab.ctl(&["lun", "eject", "0"]).expect_success();
+    lab
+}
+
+/// To the server, this looks like a copy that has the same header and length.
+fn touch(path: &str) {
+    fs::File::open(path).unwrap().set_modified(UNIX_EPOCH).unwrap();
 }
 
 #[test]
@@ -72,15 +98,16 @@ fn insert_loads_the_new_content() {
 
 #[test]
 fn initiator_cannot_use_the_old_metadata() {
-    for ejects_first in [false, true] {
+    for (by_initiator, by_operator) in [(false, true), (true, true), (true, false)] {
         with_each_format(&["vhdx", "qcow2", "vmdk"], |lab, overwrite| {
-            if ejects_first {
-                start_stop_unit(lab, EJECT);
+            if by_initiator {
+                initiator_eject(lab);
             }
-            lab.ctl(&["lun", "eject", "0"]).expect_success();
+            if by_operator {
+                lab.ctl(&["lun", "eject", "0"]).expect_success();
+            }
             overwrite();
-            start_stop_unit(lab, LOAD);
-            clear_attentions(&mut lab.peer, 0);
+            load(lab);
             assert_eq!((lab.read(0), lab.write(0, 5)), (Err(READ_ERROR), WRITE_ERROR));
             lab.await_health(0, "failed", "by another process");
             lab.ctl(&["lun", "eject", "0"]).expect_success();
@@ -91,20 +118,122 @@ fn initiator_cannot_use_the_old_metadata() {
 #[test]
 fn touching_an_ejected_image_loses_no_write() {
     let folder = Folder::new();
-    let disks = [new_disk(&folder, "a.vhdx") + ",removable"];
-    let mut lab = Lab::serve(&disks);
-    assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
-    lab.ctl(&["lun", "eject", "0"]).expect_success();
-    fs::File::open(folder.file("a.vhdx")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    let path = folder.name("a.vhdx");
+    let lab = ejected(&path);
+    touch(&path);
     lab.await_health(0, "failed", "`ctl lun insert`");
     lab.stop();
-    assert_eq!(Lab::serve(&disks).read(0), Ok(7));
+    assert_eq!(Lab::serve(&[path]).read(0), Ok(7));
 }
 
 #[test]
 fn insert_loads_the_new_content_after_an_initiator_has_ejected() {
     with_each_format(&["raw", "vhd", "vhdx", "qcow2", "vmdk"], |lab, overwrite| {
-        start_stop_unit(lab, EJECT);
+        initiator_eject(lab);
         overwrite();
     });
+}
+
+#[test]
+fn modified_image_is_not_written_again() {
+    for command in [
+        &["status"][..],
+        &["lun", "remove", "0"],
+        &["lun", "grow", "0", "32M"],
+        &["lun", "snapshot", "0"],
+        &["lun", "reopen", "0"],
+    ] {
+        let folder = Folder::new();
+        let path = folder.name("a.vhdx");
+        let lab = ejected(&path);
+        touch(&path);
+        let outcome = lab.ctl(command);
+        assert!(outcome.success() || outcome.stderr.contains("by another process"), "{}", outcome.stderr);
+        lab.stop();
+        assert_eq!(fs::metadata(&path).unwrap().modified().unwrap(), UNIX_EPOCH, "{command:?}");
+        assert_eq!(Lab::serve(&[path]).read(0), Ok(7));
+    }
+}
+
+#[test]
+fn own_changes_neither_fail_nor_end_the_check() {
+    for (name, is_touched) in [("a.vhd", false), ("a.vhd", true), ("a.vhdx", false), ("a.vhdx", true)] {
+        let folder = Folder::new();
+        let path = folder.name(name);
+        let mut lab = ejected(&path);
+        for line in [
+            "lun grow 0 32M",
+            "snapshot create one",
+            "snapshot create two",
+            "snapshot delete one",
+            "snapshot revert two",
+            "snapshot delete two",
+            "lun reopen 0 --force",
+        ] {
+            lab.ctl(&line.split(' ').collect::<Vec<_>>()).expect_success();
+        }
+        if is_touched {
+            touch(&path);
+        }
+        load(&mut lab);
+        assert_eq!(lab.read(0), if is_touched { Err(READ_ERROR) } else { Ok(7) }, "{name}");
+        lab.stop();
+    }
+}
+
+#[test]
+fn check_ends_when_the_medium_is_loaded() {
+    let folder = Folder::new();
+    let path = folder.name("a.vhdx");
+    let mut lab = ejected(&path);
+    lab.ctl(&["lun", "insert", "0"]).expect_success();
+    touch(&path);
+    clear_attentions(&mut lab.peer, 0);
+    initiator_eject(&mut lab);
+    load(&mut lab);
+    assert_eq!(lab.write(0, 8), None);
+    touch(&path);
+    assert_eq!(lab.read(0), Ok(8));
+    lab.stop();
+}
+
+#[test]
+fn check_applies_to_unknown_file_systems() {
+    let folder = Folder::new();
+    // The server treats ramfs like a network file system.
+    let Some(host) = Mount::new(folder.file("ramfs"), &["-t", "ramfs", "ramfs"]) else { return };
+    let path = host.name("a.vhdx");
+    let mut lab = ejected(&path);
+    touch(&path);
+    load(&mut lab);
+    assert_eq!(lab.read(0), Err(READ_ERROR));
+    lab.stop();
+}
+
+#[test]
+fn failed_insert_keeps_a_modified_and_replaced_file() {
+    let folder = Folder::new();
+    let path = folder.name("a.raw");
+    let mut lab = ejected(&path);
+    touch(&path);
+    fs::rename(folder.write("new.raw", vec![9; 1 << 20]), &path).unwrap();
+    assert!(lab.ctl(&["lun", "insert", "0"]).stderr.contains("give its path"));
+    folder.write("bad.vhdx", b"vhdxfile");
+    assert!(!lab.ctl(&["lun", "insert", "0", &folder.name("bad.vhdx")]).success());
+    load(&mut lab);
+    assert_eq!(lab.read(0), Ok(7));
+    lab.stop_with_failure();
+}
+
+#[test]
+fn moved_image_can_be_inserted_after_an_initiator_has_ejected() {
+    let folder = Folder::new();
+    let [path, moved] = ["a.vhdx", "b.vhdx"].map(|name| folder.name(name));
+    let mut lab = written(&path);
+    initiator_eject(&mut lab);
+    fs::rename(&path, &moved).unwrap();
+    lab.ctl(&["lun", "insert", "0", &moved]).expect_success();
+    clear_attentions(&mut lab.peer, 0);
+    assert_eq!(lab.read(0), Ok(7));
+    lab.stop();
 }

@@ -19,7 +19,6 @@ use crate::backend::file::host_file::header_guard::HeaderGuard;
 use crate::backend::file::host_file::is_silly_name;
 use crate::backend::file::host_file::read_guard::hash_headers;
 use crate::image::FileKey;
-use crate::lun::ejected;
 use crate::lun::health::{Block, Finding, Health, State};
 use crate::store::files::followed::current_path;
 use crate::volume::lun::PreparedLun;
@@ -34,20 +33,20 @@ const BASIC: StatxFlags = StatxFlags::TYPE
 
 /// Tracks this process's changes to the files of a LUN.
 #[derive(Clone)]
-pub(in crate::manager) struct Writer {
+pub(super) struct Writer {
     /// Counts the requests of initiators, which may bypass `disk`.
-    pub(in crate::manager) health: Arc<Health>,
+    health: Arc<Health>,
     /// Counts every other write, such as the flush before a snapshot.
-    pub(in crate::manager) disk: Weak<SwappableDisk>,
+    disk: Weak<SwappableDisk>,
 }
 
 impl Writer {
-    pub(in crate::manager) fn new(lun: &PreparedLun, health: &Arc<Health>) -> Self {
+    pub(super) fn new(lun: &PreparedLun, health: &Arc<Health>) -> Self {
         Self { health: health.clone(), disk: Arc::downgrade(&lun.disk) }
     }
 
     /// If two calls return the same `Some`, this process did not change the files between them.
-    pub(in crate::manager) fn version(&self) -> Option<u64> {
+    fn version(&self) -> Option<u64> {
         Some(self.health.write_version()? + self.disk.upgrade()?.write_version()?)
     }
 }
@@ -90,7 +89,7 @@ impl FileSystem {
     }
 }
 
-/// Whether `file` is a regular file whose length and time are exact, and can be read without blocking.
+/// Whether `file` is a regular file whose length and time are exact.
 pub(in crate::manager) fn is_local(file: &File) -> bool {
     FileSystem::of(file).is_ok_and(|it| it == FileSystem::Local)
         && file.metadata().is_ok_and(|it| it.is_file())
@@ -278,9 +277,10 @@ impl Watch {
     }
 
     fn inspect(&self, file: &File, history: &mut History) -> io::Result<Finding> {
-        if matches!(&self.role, Role::Image { writer: Some(writer), .. } if writer.health.ejected.is_stale())
+        if let Role::Image { writer: Some(writer), .. } = &self.role
+            && let Some(Err(stale)) = writer.disk.upgrade().map(|disk| disk.ejected.check())
         {
-            let reason = ejected::STALE.into();
+            let reason = stale.to_string();
             return Ok(Finding { state: State::Failed, block: Block::Everything, overwritten: true, reason });
         }
         let file_system = match history.file_system {

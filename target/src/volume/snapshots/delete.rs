@@ -22,7 +22,7 @@ use crate::backend::file::{
     HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk, host_children,
 };
 use crate::image::tools::Part;
-use crate::image::{Access, BlockFile, Disk, Environment, Format, ParentFile, chain, merge, vhd};
+use crate::image::{Access, BlockFile, Disk, Environment, Format, ParentFile, chain, merge};
 use crate::settings::spec::LunSpec;
 use crate::store::snapshots::{Action, Catalog, Pending, file_of};
 use crate::volume::dependents::Dependents;
@@ -165,7 +165,7 @@ pub(crate) fn run(
     let (image, file) = media::writable(lun)?;
     media::named(&image, &file)?;
     // A pending checksum could not be verified after the merge.
-    vhd::complete_fingerprint(&*lun.disk)?;
+    lun.complete_fingerprint()?;
     let path = &image.spec.path;
     let deletion = Deletion { lun, plan, rollback: Rollback { image: &image, file: &file, parents } };
     let Deletion { plan, rollback, .. } = &deletion;

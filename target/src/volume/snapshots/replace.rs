@@ -22,7 +22,7 @@ pub(crate) fn create(
     participant: Participant,
 ) -> Result<(), VolumeError> {
     // The image cannot be changed once it is a snapshot.
-    vhd::complete_fingerprint(&*lun.disk)?;
+    lun.complete_fingerprint()?;
     media::replace(lun, parents, |current, open| {
         let base = participant.pending.backup(current.path);
         let open = |file, size| commit(&participant, open(file, size)?);
@@ -31,7 +31,9 @@ pub(crate) fn create(
         new.file.inherit_cache_id(current.file);
         Ok(new)
     })?;
-    try_complete_fingerprint(&lun.path, &*lun.disk);
+    if let Ok(_change) = lun.disk.ejected.begin_change() {
+        try_complete_fingerprint(&lun.path, &*lun.disk);
+    }
     Ok(())
 }
 

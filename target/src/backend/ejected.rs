@@ -1,0 +1,171 @@
+//! Detects that another process has overwritten an ejected medium. Its image stays open, so that an initiator
+//! can load it again, but the cached metadata must not be used with other content.
+//!
+//! [`SwappableDisk`](super::SwappableDisk) consults this before each use of an ejected image. The files are
+//! compared with their state after this process last changed them.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::{fmt, io};
+
+use super::file::HostFile;
+use crate::image::FileState;
+
+/// What has happened to a medium's files since it was ejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SinceEject {
+    Unknown,
+    Unchanged,
+    Overwritten,
+}
+
+/// Returns whether the medium is loaded again.
+pub(crate) type IsLoaded = Box<dyn Fn() -> bool + Send>;
+
+/// Tracks a medium from its eject until the first comparison after it is loaded.
+#[derive(Default)]
+pub(crate) struct EjectedMedium {
+    /// Locked during a comparison, which may hang.
+    state: Mutex<State>,
+    /// Whether `State::is_loaded` is set.
+    is_tracked: AtomicBool,
+    is_stale: AtomicBool,
+}
+
+#[derive(Default)]
+struct State {
+    /// Each file with its expected state, or `None` if that could not be read.
+    files: Vec<(Weak<HostFile>, Option<FileState>)>,
+    is_strict: bool,
+    is_loaded: Option<IsLoaded>,
+    /// The number of [`OwnChange`] guards.
+    writers: usize,
+    is_overwritten: bool,
+}
+
+/// While this guard exists, changes to the files are attributed to this process.
+#[must_use]
+pub(crate) struct OwnChange<'a>(&'a EjectedMedium);
+
+impl Drop for OwnChange<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.writers -= 1;
+        if state.writers == 0 && state.is_loaded.is_some() {
+            for (file, expected) in &mut state.files {
+                *expected = file.upgrade().and_then(|file| file.uncached_state().ok());
+            }
+        }
+    }
+}
+
+impl fmt::Debug for EjectedMedium {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EjectedMedium").finish_non_exhaustive()
+    }
+}
+
+impl EjectedMedium {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the files of the open image. With `is_strict`, an overwrite makes the image stale. Blocks.
+    pub(crate) fn set_files(&self, files: &[Arc<HostFile>], is_strict: bool) {
+        let mut state = self.lock();
+        let entry = |file: &Arc<HostFile>| {
+            let weak = Arc::downgrade(file);
+            let known = state.files.iter().find(|(known, _)| known.ptr_eq(&weak)).cloned();
+            known.unwrap_or_else(|| (weak, state.is_loaded.as_ref().and_then(|_| file.uncached_state().ok())))
+        };
+        (state.files, state.is_strict) = (files.iter().map(entry).collect(), is_strict);
+    }
+
+    /// See [`Self::set_files`]. Blocks.
+    pub(super) fn is_strict(&self) -> bool {
+        self.lock().is_strict
+    }
+
+    /// Starts or continues the tracking. Blocks.
+    pub(super) fn track(&self, is_loaded: IsLoaded) -> io::Result<()> {
+        let _change = self.begin_change()?;
+        let mut state = self.lock();
+        // An RBD image or an NBD export has no files.
+        if !state.files.is_empty() {
+            state.is_loaded = Some(is_loaded);
+            self.is_tracked.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Whether I/O must call [`Self::check`] or [`Self::begin_change`] first.
+    pub(super) fn needs_check(&self) -> bool {
+        self.is_tracked.load(Ordering::Acquire) || self.is_stale()
+    }
+
+    /// Whether the image's cached metadata is known to be unusable.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_stale.load(Ordering::Acquire)
+    }
+
+    /// Records an overwrite that another check has found.
+    pub(crate) fn set_stale(&self) {
+        self.is_stale.store(true, Ordering::Release);
+    }
+
+    /// Compares the files now. An overwrite is remembered until another image is opened. Blocks.
+    pub(crate) fn compare(&self) -> SinceEject {
+        let state = self.compared();
+        match state.is_loaded {
+            _ if state.is_overwritten || self.is_stale() => SinceEject::Overwritten,
+            Some(_) => SinceEject::Unchanged,
+            None => SinceEject::Unknown,
+        }
+    }
+
+    /// Compares the files, and fails if the image is stale. Blocks.
+    pub(crate) fn check(&self) -> io::Result<()> {
+        drop(self.compared());
+        self.refuse_stale()
+    }
+
+    /// As [`Self::check`], before this process changes the files.
+    pub(crate) fn begin_change(&self) -> io::Result<OwnChange<'_>> {
+        let mut state = self.compared();
+        self.refuse_stale()?;
+        state.writers += 1;
+        Ok(OwnChange(self))
+    }
+
+    /// Forgets the files and any overwrite, because another image is open now.
+    pub(super) fn reset(&self) {
+        let mut state = self.lock();
+        (state.files, state.is_overwritten) = Default::default();
+        self.is_stale.store(false, Ordering::Release);
+    }
+
+    fn refuse_stale(&self) -> io::Result<()> {
+        let reason = "the ejected image was modified by another process; `ctl lun insert` loads it";
+        if self.is_stale() { Err(io::Error::other(reason)) } else { Ok(()) }
+    }
+
+    fn compared(&self) -> MutexGuard<'_, State> {
+        let mut state = self.lock();
+        // Ask first, so that the last comparison follows the load.
+        let Some(is_loaded) = state.is_loaded.as_ref().map(|is_loaded| is_loaded()) else { return state };
+        let differs = |(file, expected): &(Weak<HostFile>, Option<FileState>)| {
+            file.upgrade().is_some_and(|file| {
+                file.uncached_state().ok() != *expected || file.try_check_header().is_err()
+            })
+        };
+        if state.writers == 0 && state.files.iter().any(differs) {
+            state.is_overwritten = true;
+            self.is_stale.fetch_or(state.is_strict, Ordering::Release);
+        }
+        if is_loaded {
+            state.is_loaded = None;
+            self.is_tracked.store(false, Ordering::Release);
+        }
+        state
+    }
+}
