@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::{fmt, io};
 
 use super::file::HostFile;
-use crate::image::FileState;
+use super::file::host_file::baseline::Baseline;
 
 /// What has happened to a medium's files since it was ejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,8 +34,7 @@ pub(crate) struct EjectedMedium {
 
 #[derive(Default)]
 struct State {
-    /// Each file with its expected state, or `None` if that could not be read.
-    files: Vec<(Weak<HostFile>, Option<FileState>)>,
+    files: Vec<(Weak<HostFile>, Baseline)>,
     is_strict: bool,
     is_loaded: Option<IsLoaded>,
     /// The number of [`OwnChange`] guards.
@@ -53,7 +52,7 @@ impl Drop for OwnChange<'_> {
         state.writers -= 1;
         if state.writers == 0 && state.is_loaded.is_some() {
             for (file, expected) in &mut state.files {
-                *expected = file.upgrade().and_then(|file| file.uncached_state().ok());
+                *expected = file.upgrade().map(|file| Baseline::of(&file)).unwrap_or_default();
             }
         }
     }
@@ -73,12 +72,16 @@ impl EjectedMedium {
     /// Sets the files of the open image. With `is_strict`, an overwrite makes the image stale. Blocks.
     pub(crate) fn set_files(&self, files: &[Arc<HostFile>], is_strict: bool) {
         let mut state = self.lock();
-        let entry = |file: &Arc<HostFile>| {
-            let weak = Arc::downgrade(file);
-            let known = state.files.iter().find(|(known, _)| known.ptr_eq(&weak)).cloned();
-            known.unwrap_or_else(|| (weak, state.is_loaded.as_ref().and_then(|_| file.uncached_state().ok())))
-        };
-        (state.files, state.is_strict) = (files.iter().map(entry).collect(), is_strict);
+        let is_same = |known: &Weak<HostFile>, file| known.as_ptr() == Arc::as_ptr(file);
+        state.files.retain(|(known, _)| files.iter().any(|file| is_same(known, file)));
+        for file in files {
+            if !state.files.iter().any(|(known, _)| is_same(known, file)) {
+                let baseline =
+                    if state.is_loaded.is_some() { Baseline::of(file) } else { Baseline::default() };
+                state.files.push((Arc::downgrade(file), baseline));
+            }
+        }
+        state.is_strict = is_strict;
     }
 
     /// See [`Self::set_files`]. Blocks.
@@ -153,10 +156,8 @@ impl EjectedMedium {
         let mut state = self.lock();
         // Ask first, so that the last comparison follows the load.
         let Some(is_loaded) = state.is_loaded.as_ref().map(|is_loaded| is_loaded()) else { return state };
-        let differs = |(file, expected): &(Weak<HostFile>, Option<FileState>)| {
-            file.upgrade().is_some_and(|file| {
-                file.uncached_state().ok() != *expected || file.try_check_header().is_err()
-            })
+        let differs = |(file, expected): &(Weak<HostFile>, Baseline)| {
+            file.upgrade().is_some_and(|file| !expected.matches(&file))
         };
         if state.writers == 0 && state.files.iter().any(differs) {
             state.is_overwritten = true;

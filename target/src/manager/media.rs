@@ -80,7 +80,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     tokio::task::spawn_blocking(work).await.map_err(|error| ApiError::failed(error.to_string()))
 }
 
-/// Compares the ejected files. Equal times prove nothing for a device or on a network file system. Blocks.
+/// Compares the ejected files. A device or a remote file can be written without a trace. Blocks.
 fn since_eject(lun: &PreparedLun) -> SinceEject {
     let file = lun.image().file.clone();
     let mut files = file.into_iter().chain(lun.extents()).filter_map(|file| file.descriptor().upgrade());

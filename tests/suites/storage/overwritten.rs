@@ -1,4 +1,4 @@
-//! Another program overwrites a parent or a read-only image on a block device or a network file system.
+//! Another program overwrites a parent, or a read-only or ejected image, on a device or a share.
 
 use lunkeep_tests::foreign;
 use serde_json::Value;
@@ -88,6 +88,43 @@ fn check_share(storage: &str) {
     server.assert_reads(host, 1);
     host.run(&overwrite("mount/d.b.vhd"));
     server.assert_read_fails(host);
+}
+
+/// Ejects the fixed VHD at `path`. The LUN must survive the script `harmless`, and fail after a write to `alias`.
+fn check_ejected(host: &mut Host, path: &str, harmless: &str, alias: &str) {
+    let server = Server::start(host, &format!("{path},format=vhd,removable"));
+    host.client("qemu-io", &["-f", "raw", server.url(), "-c", "write -P 1 4M 4k"]);
+    server.ctl(host, "lun eject 0");
+    host.run(&format!("{harmless}; sleep 2; if grep 'by another process' serve.log; then exit 1; fi"));
+    host.run(&format!("dd if=/dev/zero of={alias} bs=4k seek=1024 count=1 conv=notrunc status=none"));
+    host.run("retry grep -q 'the ejected image was modified' serve.log");
+    server.ctl(host, "lun insert 0");
+    server.assert_reads(host, 0);
+    host.run("stop TERM 0");
+}
+
+fn check_ejected_on_share(storage: &str) {
+    let Some(mut host) = Host::guest().filter(|_| foreign::available(&["qemu-io"])) else { return };
+    host.run(&format!("prepare {storage}; \"$TARGET\" image create --size 8M --fixed mount/d.vhd"));
+    check_ejected(&mut host, "mount/d.vhd", "sleep 35; sync; ls -l mount", "mount/d.vhd");
+}
+
+#[test]
+fn ejected_device() {
+    let Some(mut host) = Host::local().filter(|_| foreign::available(&["qemu-io"])) else { return };
+    host.run("prepare loop; load 0 --size 8M --format vhd --fixed");
+    host.run("cp -a \"$(realpath mount/disk)\" backing/alias");
+    check_ejected(&mut host, "mount/disk", "touch mount/disk", "backing/alias");
+}
+
+#[test]
+fn ejected_on_nfs() {
+    check_ejected_on_share("nfs vers=4.2");
+}
+
+#[test]
+fn ejected_on_smb() {
+    check_ejected_on_share("smb vers=3,nobrl");
 }
 
 #[test]

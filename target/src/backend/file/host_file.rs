@@ -16,8 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use rustix::fs::{
-    AtFlags, FallocateFlags, NFS_SUPER_MAGIC, OFlags, SeekFrom, StatxFlags, fcntl_getfl, fcntl_setfl,
-    fdatasync, fstatfs, seek, statx,
+    FallocateFlags, NFS_SUPER_MAGIC, OFlags, SeekFrom, fcntl_getfl, fcntl_setfl, fdatasync, fstatfs, seek,
 };
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev};
 use smallvec::SmallVec;
@@ -29,14 +28,13 @@ use self::direct::Direct;
 use self::header_guard::HeaderGuard;
 use self::read_guard::ReadGuard;
 use super::{host_lock, lock_holder};
-use crate::image::{
-    Access, BlockFile, ChangeCheck, Deallocation, Extent, FileKey, FileState, FileVersion, Storage,
-};
+use crate::image::{Access, BlockFile, ChangeCheck, Deallocation, Extent, FileKey, FileVersion, Storage};
 use crate::store::claims::ImageId;
 use crate::store::files::followed::current_path;
 use crate::store::replace::is_smb;
 use crate::store::snapshot_checksums;
 
+pub(crate) mod baseline;
 mod cache_record;
 mod checksum_cache;
 mod device;
@@ -447,16 +445,6 @@ impl HostFile {
     /// Whether a new modification time alone makes reads fail.
     pub(crate) fn is_guarded_by_time(&self) -> bool {
         self.read_guard.get().is_some_and(ReadGuard::is_by_time)
-    }
-
-    /// The length and modification time, from the server if the file is remote. The time is zero on SMB,
-    /// where it can change some seconds after a flush.
-    pub(crate) fn uncached_state(&self) -> io::Result<FileState> {
-        // This refreshes the client's attribute cache; see statx(2).
-        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
-        let _ = statx(&self.file, "", flags, StatxFlags::SIZE | StatxFlags::MTIME);
-        let state = FileState::of(&self.file)?;
-        Ok(if is_smb(fstatfs(&self.file)) { FileState { modified: 0, ..state } } else { state })
     }
 
     /// Makes the modification time final and durable, which `fdatasync` does not.

@@ -1,0 +1,44 @@
+//! Compares a file with an earlier state, for a period in which this process does not write it.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+
+use rustix::fs::{AtFlags, StatxFlags, statx};
+
+use super::HostFile;
+use super::device::WriteCounter;
+use super::read_guard::ReadGuard;
+use crate::image::ChangeCheck;
+
+/// The state of a file. If it could not be read, the file never matches.
+#[derive(Debug, Default)]
+pub(crate) struct Baseline(Option<ReadGuard>);
+
+impl Baseline {
+    /// Blocks.
+    pub(crate) fn of(file: &HostFile) -> Self {
+        Self(inspect(file, |file| ReadGuard::new(file, ChangeCheck::Time)).ok())
+    }
+
+    /// Blocks.
+    pub(crate) fn matches(&self, file: &HostFile) -> bool {
+        let is_unchanged =
+            |guard: &ReadGuard| inspect(file, |file| guard.is_unchanged(file)).unwrap_or(false);
+        self.0.as_ref().is_some_and(is_unchanged) && file.try_check_header().is_ok()
+    }
+}
+
+/// Calls `work` once the file's times or write statistics are current.
+fn inspect<T>(file: &HostFile, work: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
+    if file.device.is_some() {
+        // A sync through the image's descriptor would consume a writeback error that its next flush must report.
+        let device = File::open(format!("/proc/self/fd/{}", file.file.as_raw_fd()))?;
+        WriteCounter::count_buffered(&device);
+        return work(&device);
+    }
+    // This refreshes the attribute cache of a network file system; see statx(2).
+    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+    let _ = statx(&file.file, "", flags, StatxFlags::SIZE | StatxFlags::MTIME);
+    work(&file.file)
+}
