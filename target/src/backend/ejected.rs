@@ -1,8 +1,8 @@
 //! Detects that another process has overwritten an ejected medium. Its image stays open, so that an initiator
 //! can load it again, but the cached metadata must not be used with other content.
 //!
-//! [`SwappableDisk`](super::SwappableDisk) consults this before each use of an ejected image. The files are
-//! compared with their state after this process last changed them.
+//! [`SwappableDisk`](super::SwappableDisk) consults this before each request, swap or close. The files
+//! are compared with their state after this process last changed them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -40,6 +40,20 @@ struct State {
     /// The number of [`OwnChange`] guards.
     writers: usize,
     is_overwritten: bool,
+}
+
+impl State {
+    /// Whether a file has changed. Only a strict comparison fails; otherwise an error counts as a change.
+    fn differs(&self) -> io::Result<bool> {
+        for (file, expected) in &self.files {
+            match file.upgrade().map(|file| expected.matches(&file)) {
+                None | Some(Ok(true)) => {}
+                Some(Err(error)) if self.is_strict => return Err(error),
+                Some(_) => return Ok(true),
+            }
+        }
+        Ok(false)
+    }
 }
 
 /// While this guard exists, changes to the files are attributed to this process.
@@ -118,24 +132,26 @@ impl EjectedMedium {
 
     /// Compares the files now. An overwrite is remembered until another image is opened. Blocks.
     pub(crate) fn compare(&self) -> SinceEject {
-        let state = self.compared();
-        match state.is_loaded {
-            _ if state.is_overwritten || self.is_stale() => SinceEject::Overwritten,
-            Some(_) => SinceEject::Unchanged,
-            None => SinceEject::Unknown,
+        let mut state = self.lock();
+        let compared = self.refresh(&mut state);
+        if state.is_overwritten || self.is_stale() {
+            SinceEject::Overwritten
+        } else if compared.is_ok() && state.is_loaded.is_some() {
+            SinceEject::Unchanged
+        } else {
+            SinceEject::Unknown
         }
     }
 
-    /// Compares the files, and fails if the image is stale. Blocks.
+    /// Compares the files, and fails if the image is stale or may be. Blocks.
     pub(crate) fn check(&self) -> io::Result<()> {
-        drop(self.compared());
-        self.refuse_stale()
+        self.refresh(&mut self.lock())
     }
 
     /// As [`Self::check`], before this process changes the files.
     pub(crate) fn begin_change(&self) -> io::Result<OwnChange<'_>> {
-        let mut state = self.compared();
-        self.refuse_stale()?;
+        let mut state = self.lock();
+        self.refresh(&mut state)?;
         state.writers += 1;
         Ok(OwnChange(self))
     }
@@ -147,26 +163,18 @@ impl EjectedMedium {
         self.is_stale.store(false, Ordering::Release);
     }
 
-    fn refuse_stale(&self) -> io::Result<()> {
-        let reason = "the ejected image was modified by another process; `ctl lun insert` loads it";
-        if self.is_stale() { Err(io::Error::other(reason)) } else { Ok(()) }
-    }
-
-    fn compared(&self) -> MutexGuard<'_, State> {
-        let mut state = self.lock();
+    fn refresh(&self, state: &mut State) -> io::Result<()> {
         // Ask first, so that the last comparison follows the load.
-        let Some(is_loaded) = state.is_loaded.as_ref().map(|is_loaded| is_loaded()) else { return state };
-        let differs = |(file, expected): &(Weak<HostFile>, Baseline)| {
-            file.upgrade().is_some_and(|file| !expected.matches(&file))
-        };
-        if state.writers == 0 && state.files.iter().any(differs) {
+        let is_loaded = state.is_loaded.as_ref().map(|is_loaded| is_loaded());
+        if is_loaded.is_some() && state.writers == 0 && !self.is_stale() && state.differs()? {
             state.is_overwritten = true;
             self.is_stale.fetch_or(state.is_strict, Ordering::Release);
         }
-        if is_loaded {
+        if is_loaded == Some(true) {
             state.is_loaded = None;
             self.is_tracked.store(false, Ordering::Release);
         }
-        state
+        let reason = "the ejected image was modified by another process; `ctl lun insert` loads it";
+        if self.is_stale() { Err(io::Error::other(reason)) } else { Ok(()) }
     }
 }

@@ -212,7 +212,9 @@ impl SwappableDisk {
         let entered = self.enter(Access::ReadWrite);
         let change = self.ejected.needs_check().then(|| self.ejected.begin_change());
         let _change = change.transpose().map_err(DiskError::Write)?;
-        work(entered.disk()?)
+        work(entered.disk()?)?;
+        // A write that was queued before the eject must survive if the disk is dropped as stale.
+        if self.ejected.needs_check() { entered.disk()?.flush() } else { Ok(()) }
     }
 
     /// Watches the files for overwrites until `is_loaded` returns true. Blocks.
@@ -309,8 +311,8 @@ impl SwappableDisk {
         state.cache_id = state.disk.as_ref().and_then(|disk| disk.cache_id());
         let disk = state.disk.take();
         drop(state);
-        let change = self.ejected.begin_change().ok();
-        // Drop a stale disk, because closing it would write its metadata over the new content.
+        let change = self.ejected.begin_change().inspect_err(|_| self.ejected.set_stale()).ok();
+        // Drop a disk that may be stale, because closing it would write its metadata over the new content.
         Ok((disk.filter(|_| change.is_some()), ResumeGuard(self, change)))
     }
 

@@ -195,9 +195,9 @@ impl LogicalUnit {
         self.state.medium != MediumState::Absent
     }
 
-    /// Whether START STOP UNIT is flushing the medium to eject it.
-    pub(crate) fn is_ejecting(&self) -> bool {
-        self.config.removable && self.tasks.is_ejecting()
+    /// The START STOP UNIT commands that are flushing the medium to eject it.
+    pub(crate) fn ejecting(&self) -> impl Iterator<Item = TaskId> {
+        self.config.removable.then(|| self.tasks.ejecting()).into_iter().flatten()
     }
 
     /// Ejects the medium. Flushing it is up to the caller. Initiators notice on their next command.

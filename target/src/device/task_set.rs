@@ -323,13 +323,11 @@ impl TaskSet {
         })
     }
 
-    /// Whether a task will eject the medium when its flush completes.
-    pub(super) fn is_ejecting(&self) -> bool {
-        self.tasks.values().any(|task| {
-            matches!(
-                task.phase,
-                Phase::Medium { then: Continuation::Apply(Change::Medium(MediumState::Absent)), .. }
-            )
+    /// The tasks that will eject the medium when their flush completes.
+    pub(super) fn ejecting(&self) -> impl Iterator<Item = TaskId> {
+        self.tasks.iter().filter_map(|(id, task)| match task.phase {
+            Phase::Medium { then: Continuation::Apply(Change::Medium(MediumState::Absent)), .. } => Some(*id),
+            _ => None,
         })
     }
 

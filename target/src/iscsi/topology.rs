@@ -43,7 +43,7 @@ pub(crate) struct Topology {
     /// Incremented when a unit stops being served. Stored state that was being loaded at that time may be
     /// stale, and must be loaded again.
     unit_removals: u64,
-    context: Arc<Context>,
+    pub(crate) context: Arc<Context>,
     transport: Weak<dyn Transport>,
 }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::Semaphore;
@@ -27,6 +27,8 @@ pub(crate) struct Context {
     /// One permit for each third-party copy that may run at a time.
     pub(super) copies: Arc<Semaphore>,
     next_task: AtomicU64,
+    /// Whether ejected images are checked for overwrites. Only a manager can load such an image again.
+    pub(crate) tracks_ejected: AtomicBool,
     pub(crate) reactors: Arc<Reactors>,
     _threads: ReservedThreads,
 }
@@ -42,6 +44,7 @@ impl Context {
             events: Arc::default(),
             copies: Arc::new(Semaphore::new(COPIES_MAX.into())),
             next_task: AtomicU64::new(1 << 63),
+            tracks_ejected: AtomicBool::new(false),
             reactors: Arc::new(Reactors::start()?),
             _threads: ReservedThreads::start()?,
         })

@@ -8,7 +8,7 @@
 //!
 //! A change to the image that bypasses its `SwappableDisk` must hold a guard for [`Io::Write`] or
 //! [`Io::Flush`], or run inside [`Health::maintenance`]. The file monitor attributes any other modification
-//! to another process.
+//! to another process. In case the medium is ejected, it must also hold a `backend::ejected::OwnChange`.
 //!
 //! An observed error is reported but blocks nothing: a disk that cannot continue safely rejects further
 //! writes itself. Only a [`Finding`] blocks requests.

@@ -64,7 +64,8 @@ pub(crate) async fn run(
     if io == Some(Io::Write) {
         schedule_background_flush(unit);
     }
-    let is_ejecting = io == Some(Io::Flush) && result.is_ok() && unit.lock().is_ejecting();
+    let is_ejecting =
+        io == Some(Io::Flush) && result.is_ok() && unit.lock().ejecting().any(|it| Some(it) == task);
     if is_ejecting && let Err(error) = Box::pin(eject::track(unit)).await {
         return Err(DiskError::Write(error).into());
     }

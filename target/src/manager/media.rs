@@ -93,6 +93,6 @@ fn since_eject(lun: &PreparedLun) -> SinceEject {
 /// Whether the image's own checks find an overwrite, which the monitor may not have seen yet. Blocks.
 fn is_damaged(lun: &PreparedLun) -> bool {
     let file = lun.image().file.clone();
-    file.is_some_and(|file| file.try_check_header().is_err())
+    file.is_some_and(|file| file.try_check_header().and_then(|()| file.check_unchanged()).is_err())
         || lun.disk.with_nbd(|it| it.check_files().is_err()) == Some(true)
 }

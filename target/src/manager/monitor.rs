@@ -275,8 +275,8 @@ impl Watched {
 }
 
 /// Detaches the disk from a LUN whose files were overwritten. If the top-level image is unaffected
-/// (`is_intact`), the disk is closed normally. Otherwise it is only dropped, because a flush or close would
-/// write stale metadata over the new content.
+/// (`is_intact`), a loaded disk is closed normally. Otherwise it is only dropped, because a flush or close
+/// would write stale metadata over the new content.
 fn detach(lun: Arc<PreparedLun>, health: Arc<Health>, is_intact: bool) {
     let work = move || {
         lun.disk.exchange(DETACH_TIMEOUT, |disk| match health.finding().block {

@@ -147,6 +147,7 @@ impl Manager {
             };
             (name.clone(), ServedTarget { name, alias, luns, access, login, portal_groups, redirect })
         });
+        server.track_ejected_images();
         let claims = Arc::new(Claims::new(server.clone()));
         Self {
             server,

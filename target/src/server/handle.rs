@@ -448,8 +448,7 @@ impl ServerHandle {
         let unflushed =
             |error: &dyn std::fmt::Display| failed(format!("it is ejected, but flushing it failed: {error}"));
         if !read_only {
-            // The flush does not cover writes that are still in flight. Their initiators must request
-            // durability themselves.
+            // This flush does not cover writes that are still in flight.
             let flushed = self.shared.tasks.spawn_blocking(move || flushing.flush()).await;
             flushed.map_err(|error| failed(error.to_string()))?.map_err(|error| unflushed(&error))?;
         }

@@ -298,8 +298,11 @@ pub(crate) fn find(
     fences: &InsertContext,
 ) -> Result<Loadable, VolumeError> {
     let is_overwritten = fences.since == SinceEject::Overwritten;
-    let may_be_stale = fences.since != SinceEject::Unchanged && lun.image().trusts_cached_metadata();
     let LunImage { spec: now, file, format } = lun.image().clone();
+    // An initiator's eject of a read-only medium is not tracked, and no read notices a raw file's new size.
+    let may_be_resized = file.is_some() && now.read_only && format == Format::Raw;
+    let may_be_stale =
+        fences.since != SinceEject::Unchanged && (may_be_resized || lun.image().trusts_cached_metadata());
     if file.is_none() && !is_overwritten && !is_remote(&now.path) {
         return Err(VolumeError::Closed(now.path));
     }
@@ -321,7 +324,7 @@ pub(crate) fn find(
         && spec.format.is_none_or(|it| it == format)
         && spec.logical_block.is_none_or(|it| it == lun.disk.geometry().logical_block);
     let is_open = is_there && spec.path == now.path;
-    if has_only_moved || is_open && spec == now && !may_be_stale {
+    if !may_be_stale && (has_only_moved || is_open && spec == now) {
         if is_writable_file {
             lun.refuse_newer_state(&spec.path).map_err(at(&spec.path))?;
         }
@@ -364,7 +367,15 @@ fn resolve(
 /// since it may have been deleted.
 fn discard(lun: &PreparedLun, is_wanted: bool) -> Result<(), VolumeError> {
     if is_wanted || lun.disk.ejected.is_stale() {
-        lun.disk.replace(DRAIN_TIMEOUT, |_| (None, Ok::<_, VolumeError>(())))?;
+        // A stale disk never reaches this. Keep another if its flush fails, because reopening would hide that.
+        let flush = |disk: Arc<dyn Disk>| match disk.flush() {
+            Err(error) if !disk.geometry().read_only => (Some(disk), Err(VolumeError::from(error))),
+            _ => (None, Ok(())),
+        };
+        match lun.disk.exchange(DRAIN_TIMEOUT, flush) {
+            Err(ExchangeError::Closed) => {}
+            dropped => dropped?,
+        }
         let file = lun.image().file.clone();
         file.inspect(|file| file.drop_companion());
     }

@@ -237,3 +237,21 @@ fn moved_image_can_be_inserted_after_an_initiator_has_ejected() {
     assert_eq!(lab.read(0), Ok(7));
     lab.stop();
 }
+
+#[test]
+fn insert_loads_a_new_read_only_image_after_an_initiator_has_ejected() {
+    for format in ["raw", "vhdx"] {
+        let (folder, [old, new]) = (Folder::new(), ["old", "new"].map(|name| format!("{name}.{format}")));
+        for (name, byte, size) in [(&old, 1, 1 << 20), (&new, 9, 16 << 20)] {
+            folder.write("source.raw", vec![byte; size]);
+            convert(&folder, "source.raw", name);
+        }
+        let mut lab = Lab::serve(&[format!("{},ro,removable", folder.name(&old))]);
+        initiator_eject(&mut lab);
+        fs::copy(folder.file(&new), folder.file(&old)).unwrap();
+        lab.ctl(&["lun", "insert", "0"]).expect_success();
+        clear_attentions(&mut lab.peer, 0);
+        assert_eq!(lab.peer.read_blocks(0, FAR, 1, 512).data.first(), Some(&9), "{format}");
+        lab.stop();
+    }
+}

@@ -278,7 +278,9 @@ impl Watch {
 
     fn inspect(&self, file: &File, history: &mut History) -> io::Result<Finding> {
         if let Role::Image { writer: Some(writer), .. } = &self.role
-            && let Some(Err(stale)) = writer.disk.upgrade().map(|disk| disk.ejected.check())
+            && let Some(disk) = writer.disk.upgrade()
+            && let Err(stale) = disk.ejected.check()
+            && disk.ejected.is_stale()
         {
             let reason = stale.to_string();
             return Ok(Finding { state: State::Failed, block: Block::Everything, overwritten: true, reason });

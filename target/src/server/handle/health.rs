@@ -29,6 +29,11 @@ impl ServerHandle {
         self.unit_at(target, number).is_some_and(|unit| unit.lock().has_medium())
     }
 
+    /// Checks the images that are ejected from now on for overwrites.
+    pub(crate) fn track_ejected_images(&self) {
+        self.shared.topology().context.tracks_ejected.store(true, Ordering::Relaxed);
+    }
+
     /// Raises the unit attention for a soft threshold on every nexus (SBC-3 §4.7.3.8).
     pub(crate) fn warn_low_space(&self, target: &IscsiName, number: u16) {
         if let Some(unit) = self.unit_at(target, number) {

@@ -22,10 +22,9 @@ impl Baseline {
     }
 
     /// Blocks.
-    pub(crate) fn matches(&self, file: &HostFile) -> bool {
-        let is_unchanged =
-            |guard: &ReadGuard| inspect(file, |file| guard.is_unchanged(file)).unwrap_or(false);
-        self.0.as_ref().is_some_and(is_unchanged) && file.try_check_header().is_ok()
+    pub(crate) fn matches(&self, file: &HostFile) -> io::Result<bool> {
+        let Some(guard) = &self.0 else { return Ok(false) };
+        Ok(inspect(file, |file| guard.is_unchanged(file))? && file.try_check_header().is_ok())
     }
 }
 
