@@ -98,11 +98,6 @@ impl EjectedMedium {
         state.is_strict = is_strict;
     }
 
-    /// See [`Self::set_files`]. Blocks.
-    pub(super) fn is_strict(&self) -> bool {
-        self.lock().is_strict
-    }
-
     /// Starts or continues the tracking. Blocks.
     pub(super) fn track(&self, is_loaded: IsLoaded) -> io::Result<()> {
         let _change = self.begin_change()?;
@@ -174,7 +169,7 @@ impl EjectedMedium {
             state.is_loaded = None;
             self.is_tracked.store(false, Ordering::Release);
         }
-        let reason = "the ejected image was modified by another process; `ctl lun insert` loads it";
+        let reason = "the ejected image was modified by another process (`ctl lun eject` and `ctl lun insert` load it again)";
         if self.is_stale() { Err(io::Error::other(reason)) } else { Ok(()) }
     }
 }

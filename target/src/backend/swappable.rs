@@ -212,24 +212,21 @@ impl SwappableDisk {
         let entered = self.enter(Access::ReadWrite);
         let change = self.ejected.needs_check().then(|| self.ejected.begin_change());
         let _change = change.transpose().map_err(DiskError::Write)?;
-        work(entered.disk()?)?;
-        // A write that was queued before the eject must survive if the disk is dropped as stale.
-        if self.ejected.needs_check() { entered.disk()?.flush() } else { Ok(()) }
+        work(entered.disk()?)
     }
 
-    /// Watches the files for overwrites until `is_loaded` returns true. Blocks.
+    /// Watches the flushed files for overwrites until `is_loaded` returns true. Blocks.
     pub(crate) fn eject(&self, is_loaded: IsLoaded) -> io::Result<()> {
-        if !self.ejected.is_strict() {
+        if self.geometry().read_only {
             return self.ejected.track(is_loaded);
         }
-        // Drain and flush, so that dropping the disk after an overwrite loses no write.
-        self.while_idle(|disk| {
-            disk.flush().map_err(io::Error::other).and_then(|()| self.ejected.track(is_loaded))
-        })
+        // A background flush may still be writing.
+        self.while_idle(|_| self.ejected.track(is_loaded))
     }
 
     /// Calls `work` while the disk has no other I/O.
     fn while_idle(&self, work: impl FnOnce(&dyn Disk) -> io::Result<()>) -> io::Result<()> {
+        self.ejected.check()?;
         let result = self.exchange(DRAIN_TIMEOUT, |disk| (Some(disk.clone()), work(&*disk)));
         result.map_err(|error| match error {
             ExchangeError::Work(error) => error,

@@ -303,7 +303,7 @@ impl LogicalUnit {
     pub fn data_out(&mut self, task: TaskId, data: Vec<Bytes>) -> Step {
         let Some((nexus, rule, of)) = self.tasks.take_data_out(task) else { return Step::Aborted };
         // Check again: the medium may have been erased, ejected or write-protected during the transfer.
-        let outcome = match self.state.refusal(&self.config, of.operation().info()) {
+        let outcome = match self.medium_refusal(of.operation().info()) {
             Some(sense) => Err(sense),
             None => of.received(&self.config, &self.state, data),
         };
@@ -474,7 +474,7 @@ impl LogicalUnit {
         // With gateways, allow REPORT TARGET PORT GROUPS in any medium state. Otherwise multipath software
         // would drop every path, leaving no way to repair a failed erasure.
         let finds_path = info.operation == Operation::ReportTargetPortGroups && !self.groups.is_empty();
-        if let Some(sense) = self.state.refusal(&self.config, info).filter(|_| !finds_path) {
+        if let Some(sense) = self.medium_refusal(info).filter(|_| !finds_path) {
             return Err(sense);
         }
         if *is_read_only && protection::changes_unit(&self.config, info, &cdb) {

@@ -1,26 +1,54 @@
-//! Tells a logical unit's disk that its medium is ejected.
+//! The I/O of an eject, by an initiator or by the operator.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::future::join_all;
+
 use super::unit::Unit;
 use crate::backend::SwappableDisk;
+use crate::image::DiskError;
 
-/// Starts to watch the flushed image for overwrites, until the medium is loaded again.
-pub(crate) async fn track(unit: &Arc<Unit>) -> io::Result<()> {
-    if !unit.context.tracks_ejected.load(Ordering::Relaxed) {
-        return Ok(());
-    }
-    let (disk, unit) = (unit.config.disk.clone(), Arc::downgrade(unit));
+/// Runs `flush` if the disk is writable. With [`tracks_ejected`](super::context::Context::tracks_ejected), also
+/// makes the image safe to overwrite: waits for earlier writes first, and watches its files afterwards. The
+/// device must already reject new writes.
+pub(crate) async fn run<E: From<DiskError>>(
+    unit: &Arc<Unit>,
+    flush: impl Future<Output = Result<(), E>>,
+) -> Result<(), E> {
+    let flush = async { if unit.backend.geometry().read_only { Ok(()) } else { flush.await } };
+    let Some(disk) = tracked_disk(unit) else { return flush.await };
+    let steps = async {
+        drain(unit).await.map_err(DiskError::Write)?;
+        flush.await?;
+        Ok(track(unit).await.map_err(DiskError::Write)?)
+    };
+    // A stale image accepts no flush, and must be ejected before it can be inserted again.
+    steps.await.or_else(|error| if disk.ejected.is_stale() { Ok(()) } else { Err(error) })
+}
+
+fn tracked_disk(unit: &Unit) -> Option<&SwappableDisk> {
+    unit.config.disk.as_any()?.downcast_ref().filter(|_| unit.context.tracks_ejected.load(Ordering::Relaxed))
+}
+
+async fn drain(unit: &Unit) -> io::Result<()> {
+    let timeout = unit.context.drain_timeout;
+    let drained = tokio::time::timeout(timeout, join_all(unit.writes_in_flight())).await;
+    let reason = || format!("earlier writes did not complete within {timeout:?}; eject it again");
+    drained.map(drop).map_err(|_| io::Error::new(io::ErrorKind::TimedOut, reason()))
+}
+
+async fn track(unit: &Arc<Unit>) -> io::Result<()> {
+    let _one_at_a_time = unit.ejecting.lock().await;
+    let (weak, unit) = (Arc::downgrade(unit), unit.clone());
     let is_loaded = move || {
-        let Some(unit) = unit.upgrade() else { return true };
+        let Some(unit) = weak.upgrade() else { return true };
         let device = unit.lock();
         device.has_medium() && device.ejecting().next().is_none()
     };
     tokio::task::spawn_blocking(move || {
-        let disk = disk.as_any().and_then(|disk| disk.downcast_ref::<SwappableDisk>());
-        disk.map_or(Ok(()), |disk| disk.eject(Box::new(is_loaded)))
+        tracked_disk(&unit).map_or(Ok(()), |disk| disk.eject(Box::new(is_loaded)))
     })
     .await?
 }

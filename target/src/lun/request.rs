@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 
 use super::error::RequestError;
 use super::health::Io;
@@ -32,6 +33,9 @@ pub(crate) async fn run(
     since: Instant,
     account: Option<&Arc<Account>>,
 ) -> Result<MediaReply, RequestError> {
+    if matches!(op, MediaOp::Flush) && unit.lock().ejecting().any(|it| Some(it) == task) {
+        return run_eject(unit, since).await.map(|()| MediaReply::Done);
+    }
     let counted = Operation::of(&op);
     let area = claims::area_for(unit, &op);
     let io = match &op {
@@ -64,11 +68,6 @@ pub(crate) async fn run(
     if io == Some(Io::Write) {
         schedule_background_flush(unit);
     }
-    let is_ejecting =
-        io == Some(Io::Flush) && result.is_ok() && unit.lock().ejecting().any(|it| Some(it) == task);
-    if is_ejecting && let Err(error) = Box::pin(eject::track(unit)).await {
-        return Err(DiskError::Write(error).into());
-    }
     if matches!(result, Err(RequestError::Cancelled)) {
         return Ok(MediaReply::GivenUp);
     }
@@ -78,6 +77,10 @@ pub(crate) async fn run(
         unit.counters.ended(counted, result.is_ok(), since.elapsed());
     }
     result
+}
+
+fn run_eject(unit: &Arc<Unit>, since: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+    eject::run(unit, run(unit, None, MediaOp::Flush, since, None).map(|flushed| flushed.map(drop))).boxed()
 }
 
 /// Runs `work` unless the unit's health blocks this kind of I/O, and records the outcome in the health state.

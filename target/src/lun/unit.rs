@@ -48,6 +48,8 @@ pub(crate) struct Unit {
     pub(super) metadata: Option<Arc<dyn Backend>>,
     /// Held while the content ID is replaced, so that the stored one and the reported one agree.
     pub(super) renewing_content: Mutex<()>,
+    /// Limits the ejects on a hung file system to one thread.
+    pub(super) ejecting: tokio::sync::Mutex<()>,
     pub(crate) keeper: RecordKeeper,
     pub(super) context: Arc<Context>,
     transport: Weak<dyn Transport>,
@@ -172,6 +174,7 @@ impl Unit {
             metadata: metadata.map(|area| backend::open(&area, IoEngine::Threads, Pool::for_state(storage))),
             keeper,
             renewing_content: Mutex::default(),
+            ejecting: tokio::sync::Mutex::default(),
             context: context.clone(),
             transport,
             state_threads: Pool::for_state(storage),
@@ -319,6 +322,14 @@ impl Unit {
             Ok(InterruptedCommands { refused, finishing, resumed, answer: unit.interrupted() })
         };
         self.with(noted, |noted| noted)
+    }
+
+    /// Returns receivers that resolve when the present writes have ended. Lifts the rate limits for them.
+    pub(super) fn writes_in_flight(&self) -> Vec<oneshot::Receiver<()>> {
+        let device = self.lock();
+        let ends = device.writing().map(|task| self.drains.wait_for(task)).collect();
+        self.interrupted.notify_waiters();
+        ends
     }
 
     /// Runs one step of the SCSI state machine. If the step starts a fence, registers waiters for the I/O in

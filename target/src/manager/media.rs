@@ -12,7 +12,6 @@ use crate::backend::ejected::SinceEject;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
 use crate::lun::health::Block;
-use crate::server::ChangeError;
 use crate::volume::lun::PreparedLun;
 use crate::volume::media::{self, InsertContext};
 
@@ -23,11 +22,7 @@ impl Manager {
         request: model::ForceLun,
     ) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
-        match self.server.eject(&named.target, named.number, request.force).await {
-            // The image may be closed, but has had no write since its last flush.
-            Err(ChangeError::Work { .. }) if named.lun.disk.ejected.is_stale() => {}
-            ejected => ejected?,
-        }
+        self.server.eject(&named.target, named.number, request.force).await?;
         Ok(named.changed())
     }
 

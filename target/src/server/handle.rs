@@ -25,7 +25,7 @@ use crate::device::{
     AbortedTask, ChangeRefusal, Completion, InvalidShape, LogicalUnit, MediumChange, MediumShape, NexusId,
     Properties, Resumed,
 };
-use crate::image::{Disk, Geometry};
+use crate::image::{Disk, DiskError, Geometry};
 use crate::iscsi::config::{LunConfig, PortalGroups, Redirect, TargetConfig};
 use crate::iscsi::error::StartError;
 use crate::iscsi::session::SessionHandle;
@@ -442,17 +442,15 @@ impl ServerHandle {
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
         unit.lock().eject(force).map_err(refused)?;
         drop(change_lock);
-        let flushing = unit.config.disk.clone();
-        let read_only = flushing.geometry().read_only;
-        let _maintenance = (!read_only).then(|| unit.health.maintenance());
-        let unflushed =
-            |error: &dyn std::fmt::Display| failed(format!("it is ejected, but flushing it failed: {error}"));
-        if !read_only {
-            // This flush does not cover writes that are still in flight.
-            let flushed = self.shared.tasks.spawn_blocking(move || flushing.flush()).await;
-            flushed.map_err(|error| failed(error.to_string()))?.map_err(|error| unflushed(&error))?;
-        }
-        eject::track(&unit).await.map_err(|error| unflushed(&error))
+        let disk = unit.config.disk.clone();
+        let _maintenance = (!disk.geometry().read_only).then(|| unit.health.maintenance());
+        let flush = async {
+            let flushed = self.shared.tasks.spawn_blocking(move || disk.flush()).await;
+            flushed.map_err(|error| DiskError::Write(error.into()))?
+        };
+        eject::run(&unit, flush)
+            .await
+            .map_err(|error| failed(format!("it is ejected, but flushing it failed: {error}")))
     }
 
     /// Gives a LUN the `new` properties in place of the `old` ones, without interrupting its commands.

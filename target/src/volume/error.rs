@@ -146,7 +146,7 @@ pub(crate) enum VolumeError {
     Replaced(PathBuf),
     #[error(
         "{} was moved, replaced or removed since it was inserted: give its path to insert the current file. The initiators' \
-         earlier data is in the former file, which stays open until then",
+         earlier data is in the former file, which they get if they load the medium themselves while the LUN is healthy",
         .0.display()
     )]
     MediumReplaced(PathBuf),

@@ -115,10 +115,9 @@ pub struct LunImage<F = DiskFormat> {
 }
 
 impl LunImage {
-    /// Whether I/O would use outdated metadata after another process has overwritten the file. Reading a
-    /// read-only image detects an overwrite, and a raw one has no metadata.
-    pub(super) fn trusts_cached_metadata(&self) -> bool {
-        self.file.is_some() && !self.spec.read_only && self.format != Format::Raw
+    /// Whether I/O would use outdated metadata after another process has overwritten the file.
+    pub(super) fn has_cached_metadata(&self) -> bool {
+        self.file.is_some() && self.format != Format::Raw
     }
 
     /// Returns the image with its built-in `Format`, for a command that changes its files. Fails if QEMU or
@@ -194,7 +193,7 @@ impl PreparedLun {
     pub(crate) fn keep_image(&self) {
         let image = self.image().clone();
         let files: Vec<_> = image.file.iter().cloned().chain(self.extents()).collect();
-        self.disk.ejected.set_files(&files, image.trusts_cached_metadata());
+        self.disk.ejected.set_files(&files, image.has_cached_metadata());
         if let Err(error) = self.keep_backing(&image) {
             tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
         }

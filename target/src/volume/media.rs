@@ -215,6 +215,7 @@ pub(crate) fn may_reopen(
 ) -> Result<(), VolumeError> {
     let image = lun.image().clone();
     let Some(file) = &image.file else { return Ok(()) };
+    lun.disk.ejected.check().map_err(at(&image.spec.path))?;
     let (path, geometry) = (&image.spec.path, lun.disk.geometry());
     if !geometry.read_only {
         named(&image, file)?;
@@ -299,10 +300,7 @@ pub(crate) fn find(
 ) -> Result<Loadable, VolumeError> {
     let is_overwritten = fences.since == SinceEject::Overwritten;
     let LunImage { spec: now, file, format } = lun.image().clone();
-    // An initiator's eject of a read-only medium is not tracked, and no read notices a raw file's new size.
-    let may_be_resized = file.is_some() && now.read_only && format == Format::Raw;
-    let may_be_stale =
-        fences.since != SinceEject::Unchanged && (may_be_resized || lun.image().trusts_cached_metadata());
+    let may_be_stale = fences.since != SinceEject::Unchanged && lun.image().has_cached_metadata();
     if file.is_none() && !is_overwritten && !is_remote(&now.path) {
         return Err(VolumeError::Closed(now.path));
     }

@@ -1,10 +1,12 @@
 //! Media that another process overwrites while they are ejected.
 
+use std::io::Write as _;
 use std::time::UNIX_EPOCH;
 
 use lunkeep_tests::foreign;
 use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::{TIMEOUT, run};
+use lunkeep_tests::wire::rw10;
 
 use super::*;
 
@@ -60,6 +62,14 @@ fn initiator_eject(lab: &mut Lab) {
     assert_eq!(sense(&lab.peer.command_in(0, &[0x1b, 0, 0, 0, EJECT, 0], 0)), None);
 }
 
+fn eject(lab: &mut Lab, by_initiator: bool) {
+    if by_initiator {
+        initiator_eject(lab);
+    } else {
+        lab.ctl(&["lun", "eject", "0"]).expect_success();
+    }
+}
+
 fn load(lab: &mut Lab) {
     assert!((0..5).any(|_| lab.peer.command_in(0, &[0x1b, 0, 0, 0, LOAD, 0], 0).status == 0));
     clear_attentions(&mut lab.peer, 0);
@@ -110,7 +120,7 @@ fn initiator_cannot_use_the_old_metadata() {
             load(lab);
             assert_eq!((lab.read(0), lab.write(0, 5)), (Err(READ_ERROR), WRITE_ERROR));
             lab.await_health(0, "failed", "by another process");
-            lab.ctl(&["lun", "eject", "0"]).expect_success();
+            eject(lab, by_initiator);
         });
     }
 }
@@ -240,18 +250,65 @@ fn moved_image_can_be_inserted_after_an_initiator_has_ejected() {
 
 #[test]
 fn insert_loads_a_new_read_only_image_after_an_initiator_has_ejected() {
-    for format in ["raw", "vhdx"] {
+    for (format, is_loaded_first) in [("raw", false), ("vhdx", false), ("vhdx", true)] {
         let (folder, [old, new]) = (Folder::new(), ["old", "new"].map(|name| format!("{name}.{format}")));
-        for (name, byte, size) in [(&old, 1, 1 << 20), (&new, 9, 16 << 20)] {
+        for (name, byte, size) in [(&old, 0, 1 << 20), (&new, 9, 16 << 20)] {
             folder.write("source.raw", vec![byte; size]);
             convert(&folder, "source.raw", name);
         }
         let mut lab = Lab::serve(&[format!("{},ro,removable", folder.name(&old))]);
         initiator_eject(&mut lab);
         fs::copy(folder.file(&new), folder.file(&old)).unwrap();
+        if is_loaded_first {
+            load(&mut lab);
+            assert_eq!(lab.read(0), Err(READ_ERROR));
+            initiator_eject(&mut lab);
+        }
         lab.ctl(&["lun", "insert", "0"]).expect_success();
         clear_attentions(&mut lab.peer, 0);
         assert_eq!(lab.peer.read_blocks(0, FAR, 1, 512).data.first(), Some(&9), "{format}");
         lab.stop();
     }
+}
+
+#[test]
+fn eject_completes_throttled_writes() {
+    for by_initiator in [false, true] {
+        let folder = Folder::new();
+        let path = folder.name("a.raw");
+        let mut lab = written(&path);
+        lab.ctl(&["lun", "limit", "0", "--iops", "1"]).expect_success();
+        let mut writer = Peer::login(lab.target.portal(), &lab.target.iqn(), 2);
+        clear_attentions(&mut writer, 0);
+        for lba in 0..24 {
+            let write = writer.command_frame(0, &rw10(0x2a, lba, 1), 0xa1, 512).data([9; 512]);
+            writer.send(&write);
+        }
+        // Commands start in order, so the response to this one shows that the writes are queued.
+        let last = writer.command_frame(0, &[0; 6], 0x81, 0);
+        writer.send(&last);
+        assert!((0..25).any(|_| writer.expect(0x21).word_at(16) == last.word_at(16)));
+        eject(&mut lab, by_initiator);
+        assert!(fs::read(&path).unwrap()[..24 * 512].iter().all(|byte| *byte == 9), "{by_initiator}");
+        drop(writer);
+        lab.stop();
+    }
+}
+
+#[test]
+fn overwrite_is_detected_with_coarse_timestamps() {
+    if !foreign::available(&["mkfs.ext4"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let device = folder.name("device");
+    // Small inodes store whole seconds.
+    run(foreign::command("mkfs.ext4").args(["-q", "-I", "128", &device, "128M"]), TIMEOUT).expect_success();
+    let Some(host) = Mount::new(folder.file("ext4"), &["-o", "loop", &device]) else { return };
+    let path = host.name("a.vhdx");
+    let mut lab = ejected(&path);
+    fs::File::options().write(true).open(&path).unwrap().write_all(b"vhdxfile").unwrap();
+    load(&mut lab);
+    assert_eq!(lab.read(0), Err(READ_ERROR));
+    lab.stop();
 }

@@ -43,7 +43,8 @@ pub(super) fn start_stop(
         (false, true) => MediumState::Absent,
     };
     let change = Change::Medium(next);
-    let flush = !start && (load_eject || !no_flush) && !config.medium.read_only;
+    // The flush also tells the caller about an eject, so a read-only medium needs it too.
+    let flush = !start && (load_eject || !no_flush && !config.medium.read_only);
     if flush && state.medium != MediumState::Absent {
         return Ok(Next::Media { op: MediaOp::Flush, then: Continuation::Apply(change) });
     }

@@ -35,6 +35,15 @@ fn eject_and_load_notify_other_nexuses() {
 }
 
 #[test]
+fn writes_are_rejected_while_an_eject_flushes() {
+    let (mut bench, write) = (removable(), write_cdb(Form::Ten, 0, 1));
+    let (eject, _) = bench.begin_as(2, &EJECT, 0);
+    assert_eq!(sense(bench.run_out(&write, &[0; 512])), absent());
+    drop(bench.unit.media_done(eject, Err(MediaFailure::Write)));
+    good(bench.run_out(&write, &[0; 512]));
+}
+
+#[test]
 fn eject_is_rejected_while_any_nexus_prevents_medium_removal() {
     let mut bench = removable();
     good(bench.run(&PREVENT));

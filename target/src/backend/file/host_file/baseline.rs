@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
@@ -18,7 +19,7 @@ pub(crate) struct Baseline(Option<ReadGuard>);
 impl Baseline {
     /// Blocks.
     pub(crate) fn of(file: &HostFile) -> Self {
-        Self(inspect(file, |file| ReadGuard::new(file, ChangeCheck::Time)).ok())
+        Self(inspect(file, |file| ReadGuard::new(file, ChangeCheck::Time)).ok().inspect(await_next_tick))
     }
 
     /// Blocks.
@@ -26,6 +27,15 @@ impl Baseline {
         let Some(guard) = &self.0 else { return Ok(false) };
         Ok(inspect(file, |file| guard.is_unchanged(file))? && file.try_check_header().is_ok())
     }
+}
+
+/// Waits until a write would give the file another modification time. Linux takes it from a clock that ticks
+/// at least every 10 ms, and some file systems store whole seconds, or even ones (FAT).
+fn await_next_tick(guard: &ReadGuard) {
+    let modified = Duration::from_nanos(guard.expected().modified.cast_unsigned());
+    let tick = Duration::from_millis(if modified.subsec_nanos() == 0 { 2020 } else { 20 });
+    let age = (UNIX_EPOCH + modified).elapsed().unwrap_or_default();
+    std::thread::sleep(tick.saturating_sub(age));
 }
 
 /// Calls `work` once the file's times or write statistics are current.
