@@ -41,6 +41,8 @@ async fn drain(unit: &Unit) -> io::Result<()> {
 
 async fn track(unit: &Arc<Unit>) -> io::Result<()> {
     let _one_at_a_time = unit.ejecting.lock().await;
+    // The monitor would take the drained disk for a closed one.
+    let _maintenance = (!unit.backend.geometry().read_only).then(|| unit.health.maintenance());
     let (weak, unit) = (Arc::downgrade(unit), unit.clone());
     let is_loaded = move || {
         let Some(unit) = weak.upgrade() else { return true };
