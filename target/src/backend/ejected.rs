@@ -102,8 +102,8 @@ impl EjectedMedium {
     pub(super) fn track(&self, is_loaded: IsLoaded) -> io::Result<()> {
         let _change = self.begin_change()?;
         let mut state = self.lock();
-        // An RBD image or an NBD export has no files.
-        if !state.files.is_empty() {
+        // An RBD image has no files.
+        if !state.files.is_empty() && !is_loaded() {
             state.is_loaded = Some(is_loaded);
             self.is_tracked.store(true, Ordering::Release);
         }

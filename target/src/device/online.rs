@@ -10,7 +10,7 @@
 //!
 //! The caller changes the medium itself, between the two calls.
 
-use lunkeep_common::scsi::opcode_table::{MediumAccess, OperationInfo, ReservationRule};
+use lunkeep_common::scsi::opcode_table::ReservationRule;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 
 use super::config::{InvalidShape, MediumShape};
@@ -195,24 +195,14 @@ impl LogicalUnit {
         self.state.medium != MediumState::Absent
     }
 
-    /// The START STOP UNIT commands that are flushing the medium to eject it.
-    pub(crate) fn ejecting(&self) -> impl Iterator<Item = TaskId> {
-        self.config.removable.then(|| self.tasks.ejecting()).into_iter().flatten()
+    /// Whether `task` is a START STOP UNIT that is flushing the medium that it has ejected.
+    pub(crate) fn is_eject(&self, task: TaskId) -> bool {
+        self.tasks.is_eject(task)
     }
 
     /// The tasks with writes in flight.
     pub(crate) fn writing(&self) -> impl Iterator<Item = TaskId> {
         self.tasks.changing().into_iter().map(|(task, ..)| task)
-    }
-
-    /// The sense data if the state of the medium rejects this command. Writes stop when an eject begins, so
-    /// that none follows its flush.
-    pub(super) fn medium_refusal(&self, info: &OperationInfo) -> Option<Sense> {
-        let writes = matches!(info.access, MediumAccess::Write | MediumAccess::Erase);
-        self.state.refusal(&self.config, info).or_else(|| {
-            let is_too_late = writes && self.config.removable && self.ejecting().next().is_some();
-            is_too_late.then(|| Sense::new(SenseKey::NotReady, Asc::MEDIUM_NOT_PRESENT))
-        })
     }
 
     /// Ejects the medium. Flushing it is up to the caller. Initiators notice on their next command.

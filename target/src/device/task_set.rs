@@ -15,7 +15,7 @@ use rustc_hash::FxHashMap;
 use super::commands::PendingDataOut;
 use super::config::TaskLimits;
 use super::media::{MediaFailure, MediaOp};
-use super::state::{Change, MediumState};
+use super::state::Change;
 use super::step::{NexusId, TaskId};
 use crate::limits::TASKS_PER_NEXUS_SURE;
 
@@ -50,6 +50,8 @@ pub(super) enum Continuation {
     },
     /// The self-test has passed.
     SelfTested,
+    /// An eject is complete. The medium was removed when its flush began.
+    Ejected,
     /// The command is complete with this status.
     Status(Status),
     /// Apply this change and complete the command.
@@ -277,6 +279,13 @@ impl TaskSet {
         }
     }
 
+    pub(super) fn is_eject(&self, task: TaskId) -> bool {
+        matches!(
+            self.tasks.get(&task),
+            Some(Task { phase: Phase::Medium { then: Continuation::Ejected, .. }, .. })
+        )
+    }
+
     /// Whether the task's running operation changes blocks.
     pub(super) fn is_writing(&self, task: TaskId) -> bool {
         matches!(self.tasks.get(&task), Some(Task { phase: Phase::Medium { touches, .. }, .. }) if !touches.is_empty())
@@ -319,14 +328,6 @@ impl TaskSet {
     pub(super) fn touched(&self) -> impl Iterator<Item = (TaskId, Range<u64>)> {
         self.tasks.iter().filter_map(|(id, task)| match &task.phase {
             Phase::Medium { touches, .. } if !touches.is_empty() => Some((*id, touches.clone())),
-            _ => None,
-        })
-    }
-
-    /// The tasks that will eject the medium when their flush completes.
-    pub(super) fn ejecting(&self) -> impl Iterator<Item = TaskId> {
-        self.tasks.iter().filter_map(|(id, task)| match task.phase {
-            Phase::Medium { then: Continuation::Apply(Change::Medium(MediumState::Absent)), .. } => Some(*id),
             _ => None,
         })
     }

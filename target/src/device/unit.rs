@@ -24,7 +24,7 @@ use super::media::{MediaFailure, MediaOp, MediaReply};
 use super::nexus::Nexus;
 use super::protection;
 use super::reservation::{Record, Refusal};
-use super::state::{MediumState, State};
+use super::state::{Change, MediumState, State};
 use super::step::{Command, Completion, NexusId, Step, TaskId};
 use super::task_order::{RESERVATION_COMMANDS, TaskOrder, obeys_ordering};
 use super::task_set::{Aborted, Continuation, DormantCommand, GATEWAY, Phase, TaskSet};
@@ -303,7 +303,7 @@ impl LogicalUnit {
     pub fn data_out(&mut self, task: TaskId, data: Vec<Bytes>) -> Step {
         let Some((nexus, rule, of)) = self.tasks.take_data_out(task) else { return Step::Aborted };
         // Check again: the medium may have been erased, ejected or write-protected during the transfer.
-        let outcome = match self.medium_refusal(of.operation().info()) {
+        let outcome = match self.state.refusal(&self.config, of.operation().info()) {
             Some(sense) => Err(sense),
             None => of.received(&self.config, &self.state, data),
         };
@@ -474,7 +474,7 @@ impl LogicalUnit {
         // With gateways, allow REPORT TARGET PORT GROUPS in any medium state. Otherwise multipath software
         // would drop every path, leaving no way to repair a failed erasure.
         let finds_path = info.operation == Operation::ReportTargetPortGroups && !self.groups.is_empty();
-        if let Some(sense) = self.medium_refusal(info).filter(|_| !finds_path) {
+        if let Some(sense) = self.state.refusal(&self.config, info).filter(|_| !finds_path) {
             return Err(sense);
         }
         if *is_read_only && protection::changes_unit(&self.config, info, &cdb) {
@@ -526,6 +526,7 @@ impl LogicalUnit {
                 Continuation::Complete
                 | Continuation::Synchronized
                 | Continuation::Compared { .. }
+                | Continuation::Ejected
                 | Continuation::SelfTested,
                 MediaReply::Done,
             ) => Ok(Next::Done(Completion::good())),
@@ -605,6 +606,9 @@ impl LogicalUnit {
                     && let Some(sense) = self.check_lost_writes(nexus, &op, &then)
                 {
                     return Step::Done(Completion::check_condition(sense));
+                }
+                if matches!(then, Continuation::Ejected) {
+                    self.apply(nexus, Change::Medium(MediumState::Absent));
                 }
                 let (op, then) =
                     if self.state.mode.write_cache { (op, then) } else { write_through(op, then) };

@@ -12,7 +12,7 @@ use crate::image::DiskError;
 
 /// Runs `flush` if the disk is writable. With [`tracks_ejected`](super::context::Context::tracks_ejected), also
 /// makes the image safe to overwrite: waits for earlier writes first, and watches its files afterwards. The
-/// device must already reject new writes.
+/// medium must be absent already.
 pub(crate) async fn run<E: From<DiskError>>(
     unit: &Arc<Unit>,
     flush: impl Future<Output = Result<(), E>>,
@@ -44,11 +44,7 @@ async fn track(unit: &Arc<Unit>) -> io::Result<()> {
     // The monitor would take the drained disk for a closed one.
     let _maintenance = (!unit.backend.geometry().read_only).then(|| unit.health.maintenance());
     let (weak, unit) = (Arc::downgrade(unit), unit.clone());
-    let is_loaded = move || {
-        let Some(unit) = weak.upgrade() else { return true };
-        let device = unit.lock();
-        device.has_medium() && device.ejecting().next().is_none()
-    };
+    let is_loaded = move || weak.upgrade().is_none_or(|unit| unit.lock().has_medium());
     tokio::task::spawn_blocking(move || {
         tracked_disk(&unit).map_or(Ok(()), |disk| disk.eject(Box::new(is_loaded)))
     })

@@ -33,7 +33,7 @@ pub(crate) async fn run(
     since: Instant,
     account: Option<&Arc<Account>>,
 ) -> Result<MediaReply, RequestError> {
-    if matches!(op, MediaOp::Flush) && unit.lock().ejecting().any(|it| Some(it) == task) {
+    if matches!(op, MediaOp::Flush) && task.is_some_and(|task| unit.lock().is_eject(task)) {
         return run_eject(unit, since).await.map(|()| MediaReply::Done);
     }
     let counted = Operation::of(&op);

@@ -23,6 +23,12 @@ impl Manager {
     ) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         self.server.eject(&named.target, named.number, request.force).await?;
+        if self.server.has_medium(&named.target, named.number) {
+            return Err(ApiError::conflict(format!(
+                "{}: an initiator has loaded the medium again",
+                named.name()
+            )));
+        }
         Ok(named.changed())
     }
 

@@ -9,8 +9,8 @@ use super::super::state::{Change, MediumState, State};
 use super::super::task_set::Continuation;
 use super::{Next, Outcome};
 
-/// Stopping (unless NO_FLUSH is set) and ejecting flush the cache first, and have no effect if the flush
-/// fails. A fixed medium always stays ready.
+/// Stopping (unless NO_FLUSH is set) flushes the cache first, and has no effect if the flush fails. An eject
+/// takes effect before its flush, so that no write follows that. A fixed medium always stays ready.
 pub(super) fn start_stop(
     config: &LogicalUnitConfig,
     state: &State,
@@ -40,12 +40,11 @@ pub(super) fn start_stop(
         (false, true) if !state.preventing.is_empty() => {
             return Err(Sense::illegal_request(Asc::MEDIUM_REMOVAL_PREVENTED));
         }
-        (false, true) => MediumState::Absent,
+        // The caller completes the eject during the flush, so a read-only or absent medium needs it too.
+        (false, true) => return Ok(Next::Media { op: MediaOp::Flush, then: Continuation::Ejected }),
     };
     let change = Change::Medium(next);
-    // The flush also tells the caller about an eject, so a read-only medium needs it too.
-    let flush = !start && (load_eject || !no_flush && !config.medium.read_only);
-    if flush && state.medium != MediumState::Absent {
+    if !start && !no_flush && !config.medium.read_only {
         return Ok(Next::Media { op: MediaOp::Flush, then: Continuation::Apply(change) });
     }
     Ok(Next::Change(change))

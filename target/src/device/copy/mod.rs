@@ -173,7 +173,8 @@ impl LogicalUnit {
         };
         let is_protected = info.operation == Operation::Write16
             && self.nexuses.get(&pass.nexus).is_some_and(|attached| attached.is_read_only);
-        if let Some(sense) = self.medium_refusal(info).or_else(|| is_protected.then(super::protection::sense))
+        if let Some(sense) =
+            self.state.refusal(&self.config, info).or_else(|| is_protected.then(super::protection::sense))
         {
             return Step::Done(Completion::check_condition(sense));
         }

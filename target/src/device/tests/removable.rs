@@ -35,12 +35,21 @@ fn eject_and_load_notify_other_nexuses() {
 }
 
 #[test]
-fn writes_are_rejected_while_an_eject_flushes() {
+fn eject_takes_effect_before_its_flush() {
     let (mut bench, write) = (removable(), write_cdb(Form::Ten, 0, 1));
     let (eject, _) = bench.begin_as(2, &EJECT, 0);
     assert_eq!(sense(bench.run_out(&write, &[0; 512])), absent());
-    drop(bench.unit.media_done(eject, Err(MediaFailure::Write)));
+    good(bench.run(&LOAD));
+    drop(bench.unit.media_done(eject, Ok(MediaReply::Done)));
     good(bench.run_out(&write, &[0; 512]));
+}
+
+#[test]
+fn eject_of_an_absent_medium_still_flushes() {
+    let mut bench = removable();
+    bench.unit.eject(false).unwrap();
+    good(bench.run(&EJECT));
+    assert_eq!(bench.ops, [MediaOp::Flush]);
 }
 
 #[test]
