@@ -10,6 +10,7 @@ use std::{fmt, io};
 
 use super::file::HostFile;
 use super::file::host_file::baseline::Baseline;
+use crate::image::{BlockFile as _, Geometry};
 
 /// What has happened to a medium's files since it was ejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +31,8 @@ pub(crate) struct EjectedMedium {
     /// Whether `State::is_loaded` is set.
     is_tracked: AtomicBool,
     is_stale: AtomicBool,
+    /// Whether a file had been deleted when an initiator loaded the medium.
+    is_deleted: AtomicBool,
 }
 
 #[derive(Default)]
@@ -43,6 +46,12 @@ struct State {
 }
 
 impl State {
+    fn renew_baselines(&mut self) {
+        for (file, expected) in &mut self.files {
+            *expected = file.upgrade().map(|file| Baseline::of(&file)).unwrap_or_default();
+        }
+    }
+
     /// Whether a file has changed. Only a strict comparison fails; otherwise an error counts as a change.
     fn differs(&self) -> io::Result<bool> {
         for (file, expected) in &self.files {
@@ -65,9 +74,7 @@ impl Drop for OwnChange<'_> {
         let mut state = self.0.lock();
         state.writers -= 1;
         if state.writers == 0 && state.is_loaded.is_some() {
-            for (file, expected) in &mut state.files {
-                *expected = file.upgrade().map(|file| Baseline::of(&file)).unwrap_or_default();
-            }
+            state.renew_baselines();
         }
     }
 }
@@ -112,7 +119,36 @@ impl EjectedMedium {
 
     /// Whether I/O must call [`Self::check`] or [`Self::begin_change`] first.
     pub(super) fn needs_check(&self) -> bool {
-        self.is_tracked.load(Ordering::Acquire) || self.is_stale()
+        self.is_tracked.load(Ordering::Acquire) || self.is_stale() || self.is_deleted()
+    }
+
+    /// Whether writes would be lost. The monitor needs a second after the load to find that out.
+    pub(super) fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::Acquire)
+    }
+
+    /// Checks that the open image can be loaded as it is. That includes a raw image with new content of the
+    /// same size, once `announce` has succeeded. Blocks.
+    pub(crate) fn prepare_load(
+        &self,
+        geometry: Geometry,
+        announce: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut state = self.lock();
+        self.refresh(&mut state)?;
+        let files: Vec<_> = state.files.iter().filter_map(|(file, _)| file.upgrade()).collect();
+        if state.is_overwritten {
+            state.renew_baselines();
+            for file in &files {
+                if file.len()?.abs_diff(geometry.size) >= geometry.logical_block.into() {
+                    return Err(io::Error::other("the ejected image was resized; `ctl lun insert` loads it"));
+                }
+            }
+            announce()?;
+            state.is_overwritten = false;
+        }
+        self.is_deleted.store(files.iter().any(|file| file.is_deleted()), Ordering::Release);
+        Ok(())
     }
 
     /// Whether the image's cached metadata is known to be unusable.
@@ -125,7 +161,7 @@ impl EjectedMedium {
         self.is_stale.store(true, Ordering::Release);
     }
 
-    /// Compares the files now. An overwrite is remembered until another image is opened. Blocks.
+    /// Compares the files now. An overwrite is remembered until the new content is loaded. Blocks.
     pub(crate) fn compare(&self) -> SinceEject {
         let mut state = self.lock();
         let compared = self.refresh(&mut state);
@@ -156,6 +192,7 @@ impl EjectedMedium {
         let mut state = self.lock();
         (state.files, state.is_overwritten) = Default::default();
         self.is_stale.store(false, Ordering::Release);
+        self.is_deleted.store(false, Ordering::Release);
     }
 
     fn refresh(&self, state: &mut State) -> io::Result<()> {
@@ -169,7 +206,7 @@ impl EjectedMedium {
             state.is_loaded = None;
             self.is_tracked.store(false, Ordering::Release);
         }
-        let reason = "the ejected image was modified by another process (`ctl lun eject` and `ctl lun insert` load it again)";
+        let reason = "the ejected image was modified by another process; `ctl lun insert` loads it";
         if self.is_stale() { Err(io::Error::other(reason)) } else { Ok(()) }
     }
 }

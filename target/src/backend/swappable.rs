@@ -56,6 +56,7 @@ pub struct SwappableDisk {
     /// The physical block size to report instead of the current disk's.
     physical_block: Option<u32>,
     pub(crate) ejected: EjectedMedium,
+    medium_id: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -139,7 +140,17 @@ impl SwappableDisk {
             direct_io: AtomicBool::new(false),
             physical_block: None,
             ejected: EjectedMedium::default(),
+            medium_id: AtomicU64::new(0),
         }
+    }
+
+    /// Identifies an inserted medium, also across restarts. Zero for the LUN's own image.
+    pub(crate) fn medium_id(&self) -> u64 {
+        self.medium_id.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_medium_id(&self, id: u64) {
+        self.medium_id.store(id, Ordering::Release);
     }
 
     /// Overrides the reported physical block size, including for disks that are swapped in later. The
@@ -209,6 +220,16 @@ impl SwappableDisk {
     }
 
     fn write(&self, work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>) -> Result<(), DiskError> {
+        if self.ejected.is_deleted() {
+            return Err(DiskError::Write(io::Error::other(
+                "the image was deleted or replaced while it was ejected",
+            )));
+        }
+        self.change(work)
+    }
+
+    /// Runs a write or a flush.
+    fn change(&self, work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>) -> Result<(), DiskError> {
         let entered = self.enter(Access::ReadWrite);
         let change = self.ejected.needs_check().then(|| self.ejected.begin_change());
         let _change = change.transpose().map_err(DiskError::Write)?;
@@ -437,7 +458,7 @@ impl Disk for SwappableDisk {
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        self.write(|disk| disk.flush())
+        self.change(|disk| disk.flush())
     }
 
     fn is_volatile(&self) -> bool {

@@ -41,8 +41,10 @@ impl LogicalUnit {
                 self.state.medium = medium;
                 if medium == MediumState::Absent {
                     self.invalidate_copies();
+                    self.tasks.fail_after_eject();
                 }
                 if loaded {
+                    self.tasks.fail_after_load();
                     self.establish_unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED, Some(nexus));
                 }
             }

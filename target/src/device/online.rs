@@ -18,7 +18,7 @@ use super::erase::EraseState;
 use super::nexus::ExportPort;
 use super::state::MediumState;
 use super::step::{Completion, NexusId, TaskId};
-use super::task_set::{AbortedTask, Phase};
+use super::task_set::{AbortedTask, Continuation, Phase};
 use super::unit::LogicalUnit;
 
 /// The kind of a medium change.
@@ -197,7 +197,12 @@ impl LogicalUnit {
 
     /// Whether `task` is a START STOP UNIT that is flushing the medium that it has ejected.
     pub(crate) fn is_eject(&self, task: TaskId) -> bool {
-        self.tasks.is_eject(task)
+        matches!(self.tasks.continuation(task), Some(Continuation::Ejected))
+    }
+
+    /// Whether `task` is a START STOP UNIT that loads the medium if its flush succeeds.
+    pub(crate) fn is_load(&self, task: TaskId) -> bool {
+        matches!(self.tasks.continuation(task), Some(Continuation::Load))
     }
 
     /// The tasks with writes in flight.
@@ -205,7 +210,8 @@ impl LogicalUnit {
         self.tasks.changing().into_iter().map(|(task, ..)| task)
     }
 
-    /// Ejects the medium. Flushing it is up to the caller. Initiators notice on their next command.
+    /// Ejects the medium. Flushing it is up to the caller. Pending commands fail, except for flushes and
+    /// writes that have reached [`Step::Media`](super::Step::Media).
     ///
     /// # Errors
     /// Fails if an erasure or another change is in progress, if the medium is not removable, or if an
@@ -221,6 +227,7 @@ impl LogicalUnit {
         self.state.preventing.clear();
         self.state.medium = MediumState::Absent;
         self.invalidate_copies();
+        self.tasks.fail_after_eject();
         Ok(())
     }
 

@@ -122,7 +122,7 @@ impl State {
         }
         match self.medium {
             MediumState::Absent if needs_medium || needs_capacity(info.operation) => {
-                return Some(Sense::new(SenseKey::NotReady, Asc::MEDIUM_NOT_PRESENT));
+                return Some(NO_MEDIUM);
             }
             MediumState::Stopped if needs_medium => {
                 return Some(Sense::new(SenseKey::NotReady, Asc::INITIALIZING_COMMAND_REQUIRED));
@@ -184,6 +184,8 @@ impl State {
         }
     }
 }
+
+pub(super) const NO_MEDIUM: Sense = Sense::new(SenseKey::NotReady, Asc::MEDIUM_NOT_PRESENT);
 
 /// Commands that need a loaded medium, but also work while it is stopped.
 fn needs_capacity(operation: Operation) -> bool {

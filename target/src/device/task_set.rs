@@ -8,14 +8,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use lunkeep_common::pdu::scsi_command::TaskAttribute;
-use lunkeep_common::scsi::opcode_table::ReservationRule;
+use lunkeep_common::scsi::opcode_table::{MediumAccess, ReservationRule};
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 use rustc_hash::FxHashMap;
 
 use super::commands::PendingDataOut;
 use super::config::TaskLimits;
 use super::media::{MediaFailure, MediaOp};
-use super::state::Change;
+use super::state::{Change, NO_MEDIUM};
 use super::step::{NexusId, TaskId};
 use crate::limits::TASKS_PER_NEXUS_SURE;
 
@@ -52,6 +52,10 @@ pub(super) enum Continuation {
     SelfTested,
     /// An eject is complete. The medium was removed when its flush began.
     Ejected,
+    /// The caller has checked the ejected medium: load it.
+    Load,
+    /// The command fails, whatever its I/O returns.
+    Fail(Sense),
     /// The command is complete with this status.
     Status(Status),
     /// Apply this change and complete the command.
@@ -66,6 +70,8 @@ impl Continuation {
         match self {
             Self::Run(next) => next.1.failed(failure),
             Self::SelfTested => Sense::new(SenseKey::HardwareError, Asc::LOGICAL_UNIT_FAILED_SELF_TEST),
+            Self::Load => NO_MEDIUM,
+            Self::Fail(sense) => sense.clone(),
             _ => failure.into(),
         }
     }
@@ -77,8 +83,8 @@ pub(super) enum Phase {
     /// Not waiting: the next step is being computed. No `LogicalUnit` method returns with a task in this
     /// phase.
     Stepping,
-    /// Waits for data from the initiator.
-    DataOut(PendingDataOut),
+    /// Waits for data from the initiator. `None` if the medium that it is for has been ejected.
+    DataOut(Option<PendingDataOut>),
     /// Waits for earlier reservation commands.
     Queued,
     /// The task is a reservation command, and waits until the nexuses losing access have no writes in flight.
@@ -197,7 +203,7 @@ impl TaskSet {
     pub(super) fn take_data_out(
         &mut self,
         task: TaskId,
-    ) -> Option<(NexusId, ReservationRule, PendingDataOut)> {
+    ) -> Option<(NexusId, ReservationRule, Option<PendingDataOut>)> {
         let task = self.tasks.get_mut(&task)?;
         match std::mem::replace(&mut task.phase, Phase::Stepping) {
             Phase::DataOut(of) => Some((task.nexus, task.rule, of)),
@@ -279,11 +285,36 @@ impl TaskSet {
         }
     }
 
-    pub(super) fn is_eject(&self, task: TaskId) -> bool {
-        matches!(
-            self.tasks.get(&task),
-            Some(Task { phase: Phase::Medium { then: Continuation::Ejected, .. }, .. })
-        )
+    /// The continuation of a task with I/O in flight.
+    pub(super) fn continuation(&self, task: TaskId) -> Option<&Continuation> {
+        match &self.tasks.get(&task)?.phase {
+            Phase::Medium { then, .. } => Some(then),
+            _ => None,
+        }
+    }
+
+    /// Makes the tasks fail that could otherwise read, write or load the medium after its eject, when it may
+    /// have other content. Writes in flight and flushes complete normally.
+    pub(super) fn fail_after_eject(&mut self) {
+        for task in self.tasks.values_mut() {
+            match &mut task.phase {
+                Phase::DataOut(of) => {
+                    of.take_if(|of| of.operation().info().access != MediumAccess::None);
+                }
+                Phase::Medium { then: Continuation::Synchronized | Continuation::Ejected, .. } => {}
+                Phase::Medium { changes_medium: false, then, .. } => *then = Continuation::Fail(NO_MEDIUM),
+                _ => {}
+            }
+        }
+    }
+
+    /// Makes the pending ejects fail, because the medium is loaded again.
+    pub(super) fn fail_after_load(&mut self) {
+        for task in self.tasks.values_mut() {
+            if let Phase::Medium { then: then @ Continuation::Ejected, .. } = &mut task.phase {
+                *then = Continuation::Fail(Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED));
+            }
+        }
     }
 
     /// Whether the task's running operation changes blocks.
@@ -398,7 +429,7 @@ impl TaskSet {
     /// and the tasks that keep running because they have writes in flight.
     pub(super) fn clear_medium(&mut self) -> (Vec<AbortedTask>, Vec<TaskId>) {
         self.interrupt(|task| match &task.phase {
-            Phase::DataOut(of) => of.is_for_medium(),
+            Phase::DataOut(of) => of.as_ref().is_none_or(PendingDataOut::is_for_medium),
             Phase::Medium { .. } => true,
             // Do not interrupt tasks in the following phases. A dormant task is checked against the new
             // medium state when it is enabled.

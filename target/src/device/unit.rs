@@ -24,7 +24,7 @@ use super::media::{MediaFailure, MediaOp, MediaReply};
 use super::nexus::Nexus;
 use super::protection;
 use super::reservation::{Record, Refusal};
-use super::state::{Change, MediumState, State};
+use super::state::{Change, MediumState, NO_MEDIUM, State};
 use super::step::{Command, Completion, NexusId, Step, TaskId};
 use super::task_order::{RESERVATION_COMMANDS, TaskOrder, obeys_ordering};
 use super::task_set::{Aborted, Continuation, DormantCommand, GATEWAY, Phase, TaskSet};
@@ -302,11 +302,13 @@ impl LogicalUnit {
     /// expected length. Returns [`Step::Aborted`] if the task was aborted meanwhile.
     pub fn data_out(&mut self, task: TaskId, data: Vec<Bytes>) -> Step {
         let Some((nexus, rule, of)) = self.tasks.take_data_out(task) else { return Step::Aborted };
-        // Check again: the medium may have been erased, ejected or write-protected during the transfer.
-        let outcome = match self.state.refusal(&self.config, of.operation().info()) {
-            Some(sense) => Err(sense),
-            None => of.received(&self.config, &self.state, data),
-        };
+        // Check again: the medium may have been erased or write-protected during the transfer.
+        let outcome = of.ok_or(NO_MEDIUM).and_then(|of| {
+            match self.state.refusal(&self.config, of.operation().info()) {
+                Some(sense) => Err(sense),
+                None => of.received(&self.config, &self.state, data),
+            }
+        });
         let step = self.advance(task, nexus, rule, outcome);
         let step = self.with_sense_format(step);
         self.track_step(task, step)
@@ -549,6 +551,8 @@ impl LogicalUnit {
                 lba_status::encode_extents(&self.config.medium, lba, allocation_length, &parts)
                     .map(Next::Done)
             }
+            (Continuation::Load, MediaReply::Done) => Ok(Next::Change(Change::Medium(MediumState::Ready))),
+            (Continuation::Fail(sense), _) => Err(sense),
             (Continuation::Status(status), MediaReply::Done) => {
                 Ok(Next::Done(Completion::without_data(status)))
             }
@@ -582,7 +586,7 @@ impl LogicalUnit {
             Ok(Next::Copy(request)) => self.begin_copy(task, nexus, rule, request),
             Ok(Next::Reservation(request)) => self.request(task, nexus, rule, request),
             Ok(Next::DataOut { len, of }) => {
-                self.tasks.insert(task, nexus, rule, Phase::DataOut(of));
+                self.tasks.insert(task, nexus, rule, Phase::DataOut(Some(of)));
                 Step::DataOut(len)
             }
             Ok(Next::Media { op, then }) => {

@@ -1,14 +1,17 @@
-//! The I/O of an eject, by an initiator or by the operator.
+//! The I/O of an eject, by an initiator or by the operator, and of an initiator's load.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
+use lunkeep_common::scsi::Asc;
 
+use super::claims::renew_content;
+use super::error::RequestError;
 use super::unit::Unit;
 use crate::backend::SwappableDisk;
-use crate::image::DiskError;
+use crate::image::{Disk as _, DiskError};
 
 /// Runs `flush` if the disk is writable. With [`tracks_ejected`](super::context::Context::tracks_ejected), also
 /// makes the image safe to overwrite: waits for earlier writes first, and watches its files afterwards. The
@@ -28,8 +31,25 @@ pub(crate) async fn run<E: From<DiskError>>(
     steps.await.or_else(|error| if disk.ejected.is_stale() { Ok(()) } else { Err(error) })
 }
 
+/// Fails if the ejected image needs `lun insert`. If it has new content, ends its claims as that command does.
+pub(super) async fn prepare_load(unit: &Arc<Unit>) -> Result<(), RequestError> {
+    let _one_at_a_time = unit.ejecting.lock().await;
+    let unit = unit.clone();
+    let prepared = tokio::task::spawn_blocking(move || {
+        let Some(disk) = tracked_disk(&unit) else { return Ok(()) };
+        disk.ejected.prepare_load(disk.geometry(), || {
+            // This makes the monitor forget the old content.
+            let _maintenance = unit.health.maintenance();
+            renew_content(&unit).map_err(io::Error::other)?;
+            unit.lock().establish_unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED, None);
+            Ok(())
+        })
+    });
+    Ok(prepared.await.unwrap_or_else(|error| Err(error.into())).map_err(DiskError::Read)?)
+}
+
 fn tracked_disk(unit: &Unit) -> Option<&SwappableDisk> {
-    unit.config.disk.as_any()?.downcast_ref().filter(|_| unit.context.tracks_ejected.load(Ordering::Relaxed))
+    unit.swappable().filter(|_| unit.context.tracks_ejected.load(Ordering::Relaxed))
 }
 
 async fn drain(unit: &Unit) -> io::Result<()> {

@@ -33,8 +33,10 @@ pub(crate) async fn run(
     since: Instant,
     account: Option<&Arc<Account>>,
 ) -> Result<MediaReply, RequestError> {
-    if matches!(op, MediaOp::Flush) && task.is_some_and(|task| unit.lock().is_eject(task)) {
-        return run_eject(unit, since).await.map(|()| MediaReply::Done);
+    if let (MediaOp::Flush, Some(task)) = (&op, task)
+        && let Some(work) = eject_or_load(unit, task, since)
+    {
+        return work.await.map(|()| MediaReply::Done);
     }
     let counted = Operation::of(&op);
     let area = claims::area_for(unit, &op);
@@ -79,8 +81,18 @@ pub(crate) async fn run(
     result
 }
 
-fn run_eject(unit: &Arc<Unit>, since: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
-    eject::run(unit, run(unit, None, MediaOp::Flush, since, None).map(|flushed| flushed.map(drop))).boxed()
+/// The work that takes the place of the flush, if `task` ejects or loads the medium.
+fn eject_or_load(
+    unit: &Arc<Unit>,
+    task: TaskId,
+    since: Instant,
+) -> Option<BoxFuture<'_, Result<(), RequestError>>> {
+    let device = unit.lock();
+    if device.is_eject(task) {
+        let flush = run(unit, None, MediaOp::Flush, since, None).map(|flushed| flushed.map(drop));
+        return Some(eject::run(unit, flush).boxed());
+    }
+    device.is_load(task).then(|| eject::prepare_load(unit).boxed())
 }
 
 /// Runs `work` unless the unit's health blocks this kind of I/O, and records the outcome in the health state.

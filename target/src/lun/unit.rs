@@ -48,7 +48,7 @@ pub(crate) struct Unit {
     pub(super) metadata: Option<Arc<dyn Backend>>,
     /// Held while the content ID is replaced, so that the stored one and the reported one agree.
     pub(super) renewing_content: Mutex<()>,
-    /// Limits the ejects on a hung file system to one thread.
+    /// Limits the ejects and loads on a hung file system to one thread.
     pub(super) ejecting: tokio::sync::Mutex<()>,
     pub(crate) keeper: RecordKeeper,
     pub(super) context: Arc<Context>,
@@ -322,6 +322,10 @@ impl Unit {
             Ok(InterruptedCommands { refused, finishing, resumed, answer: unit.interrupted() })
         };
         self.with(noted, |noted| noted)
+    }
+
+    pub(crate) fn swappable(&self) -> Option<&backend::SwappableDisk> {
+        self.config.disk.as_any()?.downcast_ref()
     }
 
     /// Returns receivers that resolve when the present writes have ended. Lifts the rate limits for them.

@@ -430,7 +430,8 @@ impl ServerHandle {
         unit.lock().may_load().map_err(refused)
     }
 
-    /// Ejects the medium of a removable LUN, and flushes it.
+    /// Ejects the medium of a removable LUN, and flushes it. Only `lunkeep-target serve` first waits for the
+    /// writes in flight; in an embedded server, use [`Self::change_medium`] to modify the disk safely.
     ///
     /// # Errors
     /// Fails if the LUN does not exist, is not removable, or is being erased or changed, or if an initiator

@@ -312,6 +312,16 @@ impl HostFile {
         current_path(&self.file).filter(|path| !is_silly_name(path) && self.is_at(path))
     }
 
+    /// Whether the file's data will be gone once it is closed. Blocks.
+    pub(crate) fn is_deleted(&self) -> bool {
+        // SMB has no meaningful link count, so check the paths too.
+        self.device.is_none()
+            && !self.is_at(&self.path)
+            && self.current_path().is_none()
+            && (self.file.metadata().is_ok_and(|found| found.nlink() == 0)
+                || current_path(&self.file).is_some_and(|path| is_silly_name(&path)))
+    }
+
     /// Downgrades the lock to read-only, so that other readers can open the file.
     ///
     /// # Errors

@@ -1,11 +1,11 @@
 //! START STOP UNIT and PREVENT ALLOW MEDIUM REMOVAL (SBC-3 §5.25, §5.10). The opcode table rejects POWER
 //! CONDITION, because there is no power condition page.
 
-use lunkeep_common::scsi::{Asc, Sense, SenseKey};
+use lunkeep_common::scsi::{Asc, Sense};
 
 use super::super::config::LogicalUnitConfig;
 use super::super::media::MediaOp;
-use super::super::state::{Change, MediumState, State};
+use super::super::state::{Change, MediumState, NO_MEDIUM, State};
 use super::super::task_set::Continuation;
 use super::{Next, Outcome};
 
@@ -29,11 +29,12 @@ pub(super) fn start_stop(
         (true, true) if state.medium == MediumState::Absent && !state.preventing.is_empty() => {
             return Err(Sense::illegal_request(Asc::MEDIUM_REMOVAL_PREVENTED));
         }
-        (true, true) => MediumState::Ready,
-        (_, false) if state.medium == MediumState::Absent => {
-            return Err(Sense::new(SenseKey::NotReady, Asc::MEDIUM_NOT_PRESENT));
+        // Nothing needs a flush, but this step lets the caller check the medium.
+        (true, true) if state.medium == MediumState::Absent => {
+            return Ok(Next::Media { op: MediaOp::Flush, then: Continuation::Load });
         }
-        (true, false) => MediumState::Ready,
+        (_, false) if state.medium == MediumState::Absent => return Err(NO_MEDIUM),
+        (true, _) => MediumState::Ready,
         // Keep a fixed disk ready: Windows stops every disk at shutdown, even if other nodes still use it.
         (false, false) if !config.removable => MediumState::Ready,
         (false, false) => MediumState::Stopped,

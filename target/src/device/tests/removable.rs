@@ -17,6 +17,12 @@ const fn absent() -> Sense {
     Sense::new(SenseKey::NotReady, Asc::MEDIUM_NOT_PRESENT)
 }
 
+#[track_caller]
+fn failure(step: Step) -> Sense {
+    let Step::Done(completion) = step else { panic!("not completed: {step:?}") };
+    sense(completion)
+}
+
 #[test]
 fn eject_and_load_notify_other_nexuses() {
     let mut bench = removable();
@@ -40,8 +46,38 @@ fn eject_takes_effect_before_its_flush() {
     let (eject, _) = bench.begin_as(2, &EJECT, 0);
     assert_eq!(sense(bench.run_out(&write, &[0; 512])), absent());
     good(bench.run(&LOAD));
-    drop(bench.unit.media_done(eject, Ok(MediaReply::Done)));
+    let step = bench.unit.media_done(eject, Ok(MediaReply::Done));
+    assert_eq!(failure(step), Sense::unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED));
     good(bench.run_out(&write, &[0; 512]));
+}
+
+#[test]
+fn commands_from_before_an_eject_fail_after_a_load() {
+    for by_initiator in [false, true] {
+        let mut bench = removable();
+        let (write, _) = bench.begin_as(2, &write_cdb(Form::Ten, 0, 1), 512);
+        let (read, _) = bench.begin_as(2, &read_cdb(Form::Ten, 0, 1), 0);
+        if by_initiator {
+            good(bench.run(&EJECT));
+        } else {
+            bench.unit.eject(false).unwrap();
+        }
+        good(bench.run(&LOAD));
+        assert_eq!(failure(bench.unit.data_out(write, vec![vec![0; 512].into()])), absent());
+        let reply = MediaReply::Data(vec![0; 512].into());
+        assert_eq!(failure(bench.unit.media_done(read, Ok(reply))), absent());
+    }
+}
+
+#[test]
+fn pending_stop_or_load_does_not_undo_an_eject() {
+    let mut bench = removable();
+    for cdb in [[0x1b, 0, 0, 0, 0, 0], LOAD] {
+        let (task, _) = bench.begin_as(2, &cdb, 0);
+        good(bench.run(&EJECT));
+        assert_eq!(failure(bench.unit.media_done(task, Ok(MediaReply::Done))), absent());
+        assert!(!bench.unit.has_medium());
+    }
 }
 
 #[test]
