@@ -14,6 +14,7 @@ use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::backend::SwappableDisk;
 use crate::limits::{KNOWN_DISKS_MAX, KNOWN_NEXUSES_MAX};
 use crate::lun::unit::Unit;
 use crate::store::known_disks::Disks;
@@ -24,12 +25,13 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Capacity of each saver thread's request queue, which fills if the thread hangs.
 const REQUESTS_MAX: usize = 4096;
 
-pub(super) fn disk_of(unit: &Unit) -> u64 {
+pub(crate) fn disk_of(unit: &Unit) -> u64 {
     let naa = unit.config.device.identity.naa.iter();
     let naa = naa.fold(0, |folded: u64, byte| folded.rotate_left(8) ^ u64::from(*byte));
     // Include the block size in the disk's ID, because changing it changes which data each LBA refers to.
     naa ^ u64::from(unit.backend.geometry().logical_block ^ 512)
         ^ unit.config.reservations.store.medium().unwrap_or(0)
+        ^ unit.swappable().map_or(0, SwappableDisk::medium_id)
 }
 
 pub(super) fn name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
@@ -88,6 +90,11 @@ impl AbsentNexuses {
         {
             self.take(&oldest);
         }
+    }
+
+    pub(super) fn replace_disk(&mut self, old: u64, new: u64) {
+        let disks = self.by_nexus.values_mut().flat_map(|(_, disks)| disks.values_mut());
+        disks.filter(|disk| **disk == old).for_each(|disk| *disk = new);
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Disks> {

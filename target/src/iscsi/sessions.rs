@@ -85,6 +85,12 @@ impl Sessions {
         }
     }
 
+    /// Lets the initiators that know the disk `old` use `new` without a rescan.
+    pub(crate) fn replace_disk(&self, old: u64, new: u64) {
+        self.tables().absent.replace_disk(old, new);
+        self.all().iter().for_each(|session| session.view.replace_disk(old, new));
+    }
+
     /// The number of LUNs that sessions have yet to scan.
     pub(crate) fn unscanned(&self) -> usize {
         self.all().iter().map(|session| session.view.unscanned()).sum()

@@ -171,6 +171,12 @@ impl View {
         });
     }
 
+    pub(super) fn replace_disk(&self, old: u64, new: u64) {
+        self.update(|seen| {
+            seen.former.values_mut().filter(|disk| **disk == old).for_each(|disk| *disk = new)
+        });
+    }
+
     /// Tracks the initiator's rescan of `lun` with [`Scan::advance`]. Once the rescan is done, forgets the
     /// disk that had this LUN number before.
     pub(super) fn scan(&self, lun: Lun, isid: Isid, cdb: &[u8]) -> (Scan, bool) {

@@ -94,7 +94,7 @@ impl Manager {
             self.server.grow(&named.target, named.number, size).await?;
             return Ok(named.changed());
         }
-        named.lun.image().builtin().map_err(ApiError::conflict)?;
+        let format = named.lun.image().builtin().map_err(ApiError::conflict)?.format;
         may_grow(&named.lun, size)?;
         let resizable = self.server.check_resize(&named.target, named.number, size);
         resizable.map_err(|reason| ApiError::conflict(format!("{}: {reason}", named.name())))?;
@@ -104,7 +104,7 @@ impl Manager {
         let geometry = named.lun.disk.geometry();
         // Skip resizing a raw image to its current size, which would cut off a partial last block that is in
         // the file but not served.
-        if named.lun.format == crate::image::Format::Raw && size == geometry.size && !geometry.read_only {
+        if format == crate::image::Format::Raw && size == geometry.size && !geometry.read_only {
             return Ok(named.changed());
         }
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::grow(lun, parents, size);

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tokio::runtime::Handle;
+
 use super::changes::Scope;
 use super::model;
 use super::monitor::is_local;
@@ -60,12 +62,17 @@ impl Manager {
         };
         let found = blocking(find).await??;
         let health = self.health_of(&named)?;
+        let (server, address) = (self.server.clone(), named.address());
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
             if lun.disk.ejected.is_stale() {
                 // Otherwise the monitor could detach the new disk in place of the discarded one.
                 health.reset();
             }
-            media::load(lun, parents, found)
+            let ejected = lun.disk.medium_id();
+            media::load(lun, parents, found)?;
+            // This must be saved before an initiator can use the medium.
+            Handle::current().block_on(server.record_medium(&address.target, address.number, ejected));
+            Ok(())
         };
         self.change(&named, MediumChange::Loaded, "medium changed", work).await?;
         // The first comparison after the load ends the tracking.

@@ -35,6 +35,7 @@ impl DiskId {
             path: if is_rbd(&lun.path) { image.spec.path.clone() } else { lun.path.clone() },
             naa: Some(lun.naa),
             file,
+            medium: lun.disk.medium_id(),
             block: (file.is_some() || is_remote(&lun.path)).then(|| lun.disk.geometry().logical_block),
             is_overwritten: false,
         }
@@ -51,6 +52,7 @@ impl DiskId {
 
     fn may_share_file(&self, other: &Self) -> bool {
         self.is_overwritten == other.is_overwritten
+            && self.medium == other.medium
             && self.file.zip(other.file).is_none_or(|(own, other)| own == other)
     }
 }
@@ -113,11 +115,16 @@ impl Manager {
             };
             for (number, new) in grant.view(luns) {
                 if let Some(old) = before.get(&number).filter(|old| !old.is(&new)) {
+                    let known = if old.medium == 0 {
+                        old.path.to_string_lossy()
+                    } else {
+                        "an inserted medium".into()
+                    };
+                    let is_same_name = old.medium == 0 && old.path == new.path;
                     return Err(format!(
-                        "{initiator} is logged in to {target} and knows LUN {number} as {}; its writes would go \
+                        "{initiator} is logged in to {target} and knows LUN {number} as {known}; its writes would go \
                          to {}{}",
-                        old.path.display(),
-                        if old.path == new.path { "another disk or block size at " } else { "" },
+                        if is_same_name { "another disk or block size at " } else { "" },
                         new.path.display()
                     ));
                 }
@@ -222,7 +229,7 @@ impl Manager {
                     path,
                     naa,
                     block: config.image(address)?.block_size,
-                    is_overwritten: false,
+                    ..DiskId::default()
                 },
             ))
         };

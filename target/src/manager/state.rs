@@ -358,6 +358,8 @@ pub(super) struct DiskId {
     /// The image file's identity, or `None` if unknown. The NAA is not enough, since a file inherits the NAA
     /// of the file that it replaces.
     pub(super) file: Option<ImageId>,
+    /// See `SwappableDisk::medium_id`.
+    pub(super) medium: u64,
     /// The logical block size, if it is known.
     pub(super) block: Option<u32>,
     /// Another process has overwritten a file of the disk, so opening it again gives another disk.

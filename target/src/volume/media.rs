@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use twox_hash::XxHash64;
+
 use super::child::{self, Current, NotReplaced};
 use super::dependents::{Dependents, record_chain};
 use super::error::{VolumeError, at};
@@ -128,6 +130,11 @@ impl Rollback<'_> {
 /// message says otherwise.
 pub(crate) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Result<(), VolumeError> {
     let (image, file) = writable(lun)?;
+    // Another process may have extended a raw file since it was opened.
+    let len = file.len().map_err(at(&image.spec.path))?;
+    if image.format == Format::Raw && !file.is_device() && len > size {
+        return Err(VolumeError::WouldTruncate { path: image.spec.path, len });
+    }
     let rollback = Rollback { image: &image, file: &file, parents };
     let content: Arc<dyn BlockFile> = file.clone();
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
@@ -374,6 +381,7 @@ fn discard(lun: &PreparedLun, is_wanted: bool) -> Result<(), VolumeError> {
             Err(ExchangeError::Closed) => {}
             dropped => dropped?,
         }
+        lun.disk.ejected.set_stale();
         let file = lun.image().file.clone();
         file.inspect(|file| file.drop_companion());
     }
@@ -531,6 +539,9 @@ fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), Volum
         (Some(open.disk), Ok::<_, VolumeError>(()))
     };
     lun.disk.replace(DRAIN_TIMEOUT, work)?;
+    // Use the path, because a snapshot replaces the file.
+    let hash = XxHash64::oneshot(0, spec.path.as_os_str().as_encoded_bytes());
+    lun.disk.set_medium_id(if lun.is_own_image(&spec) { 0 } else { hash });
     lun.watch_closed_image();
     lun.set_image(LunImage { spec, format, file: Some(file) });
     lun.keep_image();

@@ -6,6 +6,7 @@ use std::time::UNIX_EPOCH;
 use lunkeep_tests::foreign;
 use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::{TIMEOUT, run};
+use lunkeep_tests::target::Target;
 use lunkeep_tests::wire::rw10;
 
 use super::*;
@@ -14,6 +15,7 @@ use super::*;
 const FAR: u32 = 20_000;
 const EJECT: u8 = 0x02;
 const LOAD: u8 = 0x03;
+const NO_MEDIUM: Sense = Some((2, 0x3a, 0));
 
 fn convert(folder: &Folder, from: &str, to: &str) {
     let (from, to) = (folder.name(from), folder.name(to));
@@ -70,8 +72,19 @@ fn eject(lab: &mut Lab, by_initiator: bool) {
     }
 }
 
+/// Returns the first result that is not a unit attention.
+fn try_load(lab: &mut Lab) -> Sense {
+    let mut results = (0..5).map(|_| sense(&lab.peer.command_in(0, &[0x1b, 0, 0, 0, LOAD, 0], 0)));
+    results.find(|result| !matches!(result, Some((6, ..)))).unwrap()
+}
+
+#[track_caller]
+fn assert_load_fails(lab: &mut Lab) {
+    assert_eq!((try_load(lab), lab.read(0), lab.write(0, 5)), (NO_MEDIUM, Err(NO_MEDIUM), NO_MEDIUM));
+}
+
 fn load(lab: &mut Lab) {
-    assert!((0..5).any(|_| lab.peer.command_in(0, &[0x1b, 0, 0, 0, LOAD, 0], 0).status == 0));
+    assert_eq!(try_load(lab), None);
     clear_attentions(&mut lab.peer, 0);
 }
 
@@ -117,8 +130,7 @@ fn initiator_cannot_use_the_old_metadata() {
                 lab.ctl(&["lun", "eject", "0"]).expect_success();
             }
             overwrite();
-            load(lab);
-            assert_eq!((lab.read(0), lab.write(0, 5)), (Err(READ_ERROR), WRITE_ERROR));
+            assert_load_fails(lab);
             lab.await_health(0, "failed", "by another process");
             eject(lab, by_initiator);
         });
@@ -184,9 +196,11 @@ fn own_changes_neither_fail_nor_end_the_check() {
         }
         if is_touched {
             touch(&path);
+            assert_load_fails(&mut lab);
+        } else {
+            load(&mut lab);
+            assert_eq!(lab.read(0), Ok(7), "{name}");
         }
-        load(&mut lab);
-        assert_eq!(lab.read(0), if is_touched { Err(READ_ERROR) } else { Ok(7) }, "{name}");
         lab.stop();
     }
 }
@@ -215,8 +229,7 @@ fn check_applies_to_unknown_file_systems() {
     let path = host.name("a.vhdx");
     let mut lab = ejected(&path);
     touch(&path);
-    load(&mut lab);
-    assert_eq!(lab.read(0), Err(READ_ERROR));
+    assert_load_fails(&mut lab);
     lab.stop();
 }
 
@@ -260,15 +273,28 @@ fn insert_loads_a_new_read_only_image_after_an_initiator_has_ejected() {
         initiator_eject(&mut lab);
         fs::copy(folder.file(&new), folder.file(&old)).unwrap();
         if is_loaded_first {
-            load(&mut lab);
-            assert_eq!(lab.read(0), Err(READ_ERROR));
-            initiator_eject(&mut lab);
+            assert_load_fails(&mut lab);
         }
         lab.ctl(&["lun", "insert", "0"]).expect_success();
         clear_attentions(&mut lab.peer, 0);
         assert_eq!(lab.peer.read_blocks(0, FAR, 1, 512).data.first(), Some(&9), "{format}");
         lab.stop();
     }
+}
+
+/// Returns a second initiator that has sent a write of 9 to each of the first `blocks`.
+fn queue_writes(lab: &Lab, blocks: u32) -> Peer {
+    let mut writer = Peer::login(lab.target.portal(), &lab.target.iqn(), 2);
+    clear_attentions(&mut writer, 0);
+    for lba in 0..blocks {
+        let write = writer.command_frame(0, &rw10(0x2a, lba, 1), 0xa1, 512).data([9; 512]);
+        writer.send(&write);
+    }
+    // Commands start in order, so the response to this one shows that the writes are queued.
+    let last = writer.command_frame(0, &[0; 6], 0x81, 0);
+    writer.send(&last);
+    assert!((0..=blocks).any(|_| writer.expect(0x21).word_at(16) == last.word_at(16)));
+    writer
 }
 
 #[test]
@@ -278,16 +304,7 @@ fn eject_completes_throttled_writes() {
         let path = folder.name("a.raw");
         let mut lab = written(&path);
         lab.ctl(&["lun", "limit", "0", "--iops", "1"]).expect_success();
-        let mut writer = Peer::login(lab.target.portal(), &lab.target.iqn(), 2);
-        clear_attentions(&mut writer, 0);
-        for lba in 0..24 {
-            let write = writer.command_frame(0, &rw10(0x2a, lba, 1), 0xa1, 512).data([9; 512]);
-            writer.send(&write);
-        }
-        // Commands start in order, so the response to this one shows that the writes are queued.
-        let last = writer.command_frame(0, &[0; 6], 0x81, 0);
-        writer.send(&last);
-        assert!((0..25).any(|_| writer.expect(0x21).word_at(16) == last.word_at(16)));
+        let writer = queue_writes(&lab, 24);
         eject(&mut lab, by_initiator);
         assert!(fs::read(&path).unwrap()[..24 * 512].iter().all(|byte| *byte == 9), "{by_initiator}");
         drop(writer);
@@ -308,7 +325,127 @@ fn overwrite_is_detected_with_coarse_timestamps() {
     let path = host.name("a.vhdx");
     let mut lab = ejected(&path);
     fs::File::options().write(true).open(&path).unwrap().write_all(b"vhdxfile").unwrap();
-    load(&mut lab);
-    assert_eq!(lab.read(0), Err(READ_ERROR));
+    assert_load_fails(&mut lab);
     lab.stop();
+}
+
+/// Serves `a.raw`, and returns a second initiator whose write of 9 to block 0 waits until fault 1 is removed.
+fn with_delayed_write(folder: &Folder, drain_timeout: u32) -> (Lab, Peer) {
+    let config = format!(
+        r#"faults = true
+        limits = {{ drain_timeout = {drain_timeout} }}
+        portal = [{{ listen = "127.0.0.1:0" }}]
+        [[target]]
+        name = "iqn.2026-11.org.example:eject"
+        lun = [{{ path = "a.raw", size = "1M", removable = true }}]"#
+    );
+    let lab = Lab::log_in(Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]), 1);
+    lab.ctl(&["fault", "delay", "600000", "--operation", "write"]).expect_success();
+    let writer = queue_writes(&lab, 1);
+    (lab, writer)
+}
+
+#[test]
+fn eject_can_be_repeated_after_a_timeout() {
+    for by_initiator in [false, true] {
+        let folder = Folder::new();
+        let (mut lab, mut writer) = with_delayed_write(&folder, 1);
+        if by_initiator {
+            assert_eq!(sense(&lab.peer.command_in(0, &[0x1b, 0, 0, 0, EJECT, 0], 0)), WRITE_ERROR);
+        } else {
+            let outcome = lab.ctl(&["lun", "eject", "0"]);
+            assert!(!outcome.success() && outcome.stderr.contains("eject it again"), "{}", outcome.stderr);
+        }
+        assert_eq!(lab.read(0), Err(NO_MEDIUM));
+        lab.ctl(&["fault", "remove", "1"]).expect_success();
+        writer.expect(0x21);
+        eject(&mut lab, by_initiator);
+        load(&mut lab);
+        assert_eq!(lab.read(0), Ok(9));
+        drop(writer);
+        lab.stop();
+    }
+}
+
+#[test]
+fn eject_fails_if_an_initiator_loads_the_medium_meanwhile() {
+    let folder = Folder::new();
+    let (mut lab, writer) = with_delayed_write(&folder, 600);
+    let socket = lab.socket().to_owned();
+    let eject =
+        std::thread::spawn(move || PROGRAMS.target(["ctl", "--socket", &socket, "lun", "eject", "0"]));
+    while sense(&lab.peer.command_in(0, &[0; 6], 0)) != NO_MEDIUM {
+        assert!(!eject.is_finished(), "the eject did not wait for the write");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    load(&mut lab);
+    lab.ctl(&["fault", "remove", "1"]).expect_success();
+    let outcome = eject.join().unwrap();
+    assert!(!outcome.success() && outcome.stderr.contains("loaded the medium again"), "{}", outcome.stderr);
+    assert_eq!((lab.read(0), lab.write(0, 8), lab.flush(0)), (Ok(9), None, None));
+    drop(writer);
+    lab.stop();
+}
+
+#[test]
+fn resized_raw_image_needs_an_insert() {
+    for size in [1 << 20, 32 << 20] {
+        let folder = Folder::new();
+        let mut lab = ejected(&folder.name("a.raw"));
+        folder.write("a.raw", vec![9; size]);
+        assert_load_fails(&mut lab);
+        lab.ctl(&["lun", "insert", "0"]).expect_success();
+        clear_attentions(&mut lab.peer, 0);
+        let last = u32::try_from(size / 512 - 1).unwrap();
+        assert_eq!(lab.peer.command_in(0, &rw10(0x25, 0, 0), 8).data[..4], last.to_be_bytes());
+        lab.stop();
+    }
+}
+
+#[test]
+fn loading_new_raw_content_changes_the_content_id_once() {
+    let folder = Folder::new();
+    let mut lab = ejected(&folder.name("a.raw"));
+    let content_id =
+        |lab: &mut Lab| lab.peer.command_in(0, &[0x12, 1, 0xd4, 0, 64, 0], 64).data[12..20].to_vec();
+    let old = content_id(&mut lab);
+    folder.write("a.raw", vec![9; 16 << 20]);
+    assert_eq!(try_load(&mut lab), None);
+    assert_eq!((lab.read(0), lab.read(0), lab.write(0, 8)), (Err(Some((6, 0x28, 0))), Ok(9), None));
+    let new = content_id(&mut lab);
+    assert_ne!(new, old);
+    initiator_eject(&mut lab);
+    assert_eq!((try_load(&mut lab), lab.read(0), content_id(&mut lab)), (None, Ok(8), new));
+    lab.stop();
+}
+
+#[test]
+fn grow_does_not_truncate_an_extended_raw_image() {
+    for start in [ejected, written] {
+        let folder = Folder::new();
+        let path = folder.name("a.raw");
+        let lab = start(&path);
+        fs::File::options().append(true).open(&path).unwrap().write_all(&vec![9; 2 << 20]).unwrap();
+        assert!(lab.ctl(&["lun", "grow", "0", "17M"]).expect_failure().contains("would truncate"));
+        lab.ctl(&["lun", "grow", "0", "18M"]).expect_success();
+        lab.stop();
+        assert_eq!(fs::read(&path).unwrap().last(), Some(&9));
+    }
+}
+
+#[test]
+fn replaced_image_accepts_no_write_after_a_load() {
+    for name in ["a.raw", "a.vhdx"] {
+        let folder = Folder::new();
+        let path = folder.name(name);
+        let mut lab = ejected(&path);
+        fs::rename(folder.write("copy", fs::read(&path).unwrap()), &path).unwrap();
+        load(&mut lab);
+        assert_eq!((lab.write(0, 8), lab.read(0)), (WRITE_ERROR, Ok(7)), "{name}");
+        eject(&mut lab, false);
+        lab.ctl(&["lun", "insert", "0", &path]).expect_success();
+        clear_attentions(&mut lab.peer, 0);
+        assert_eq!((lab.write(0, 8), lab.flush(0)), (None, None));
+        lab.stop();
+    }
 }

@@ -329,3 +329,53 @@ fn serve_refuses_images_whose_file_names_were_swapped() {
     shell(&folder, "mv a.raw old.raw; cp old.raw a.raw");
     serve();
 }
+
+/// Replaces the medium of LUN 0 with a new image.
+fn insert(target: &Target, folder: &Folder, name: &str) {
+    ctl(target, &["lun", "eject", "0"]);
+    folder.write(name, vec![0; 1 << 20]);
+    ctl(target, &["lun", "insert", "0", &folder.name(name)]);
+}
+
+#[test]
+fn writes_for_an_inserted_medium_are_refused_after_a_restart() {
+    let (folder, portal) = (Folder::new(), fixed_portal());
+    let (target, _peer, _) = write_at_start(&folder, &[&portal], "a.raw,removable");
+    insert(&target, &folder, "b.raw");
+    target.kill();
+    let (target, mut peer, status) = write_at_start(&folder, &[&portal], "a.raw,removable");
+    assert_eq!(status, 2);
+    for name in ["b.raw", "c.raw"] {
+        insert(&target, &folder, name);
+        assert!(peer.is_ready(0));
+        assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0, "{name}");
+    }
+}
+
+#[test]
+fn initiator_that_missed_an_insert_needs_no_rescan() {
+    let (folder, portal) = (Folder::new(), fixed_portal());
+    let (target, _peer, _) = write_at_start(&folder, &[&portal], "a.raw,removable");
+    ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
+    insert(&target, &folder, "b.raw");
+    let mut peer = Peer::login(target.portal(), IQN, 1);
+    assert!(peer.is_ready(0));
+    assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
+}
+
+#[test]
+fn reload_refuses_to_replace_an_inserted_medium() {
+    let folder = Folder::new();
+    let text = std::fs::read_to_string(configure(&folder, &["a"], "")).unwrap();
+    let with = |options| {
+        folder.write("lab.toml", text.replace("size", &format!("removable = true, {options} size")))
+    };
+    let target = Target::configured(PROGRAMS, &with(""), &[]);
+    let _peer = Peer::login(target.portal(), IQN, 1);
+    insert(&target, &folder, "b.raw");
+    ctl(&target, &["reload"]);
+    with("write_through = true,");
+    assert!(ctl_refused(&target, &["reload"]).contains("knows LUN 0 as an inserted medium"));
+    insert(&target, &folder, "a.raw");
+    ctl(&target, &["reload"]);
+}

@@ -12,7 +12,7 @@ use crate::lun::reports::Reports;
 use crate::lun::unit::Unit;
 
 impl ServerHandle {
-    fn unit_at(&self, target: &IscsiName, number: u16) -> Option<Arc<Unit>> {
+    pub(super) fn unit_at(&self, target: &IscsiName, number: u16) -> Option<Arc<Unit>> {
         self.shared.topology().targets.get(target)?.units.get(&number).cloned()
     }
 

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use lunkeep_common::name::{IscsiName, Tsih};
 
 use super::{ChangeError, Remaining, ServerHandle};
-use crate::iscsi::known_disks::Savers;
+use crate::backend::SwappableDisk;
+use crate::iscsi::known_disks::{Savers, disk_of};
 use crate::iscsi::session::SessionHandle;
 use crate::limits::LOGOUT_SECONDS;
 use crate::lun::unit::InterruptedCommands;
@@ -180,6 +181,16 @@ impl ServerHandle {
     /// Records which disk each initiator has used under each LUN number on other gateways.
     pub(crate) fn learn_disks(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
         self.shared.sessions.learn(target, news);
+    }
+
+    /// Records that initiators know a LUN's new medium in place of the one with the ID `ejected`. A unit
+    /// attention tells them of this change, but nothing would if a restart undid it.
+    pub(crate) async fn record_medium(&self, target: &IscsiName, number: u16, ejected: u64) {
+        let Some(unit) = self.unit_at(target, number) else { return };
+        let (disk, inserted) = (disk_of(&unit), unit.swappable().map_or(0, SwappableDisk::medium_id));
+        // No entry matches if the block size has changed too, so that still needs a rescan.
+        self.shared.sessions.replace_disk(disk ^ inserted ^ ejected, disk);
+        self.shared.sessions.savers.save_one().await;
     }
 
     pub(crate) fn known_disks_savers(&self) -> &Savers {
