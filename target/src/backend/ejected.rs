@@ -4,13 +4,14 @@
 //! [`SwappableDisk`](super::SwappableDisk) consults this before each request, swap or close. The files
 //! are compared with their state after this process last changed them.
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::{fmt, io};
 
 use super::file::HostFile;
 use super::file::host_file::baseline::Baseline;
-use crate::image::{BlockFile as _, Geometry};
+use crate::image::Geometry;
 
 /// What has happened to a medium's files since it was ejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,13 +32,13 @@ pub(crate) struct EjectedMedium {
     /// Whether `State::is_loaded` is set.
     is_tracked: AtomicBool,
     is_stale: AtomicBool,
-    /// Whether a file had been deleted when an initiator loaded the medium.
-    is_deleted: AtomicBool,
+    /// Whether a file had been deleted or replaced when an initiator loaded the medium.
+    is_displaced: AtomicBool,
 }
 
 #[derive(Default)]
 struct State {
-    files: Vec<(Weak<HostFile>, Baseline)>,
+    files: Vec<TrackedFile>,
     is_strict: bool,
     is_loaded: Option<IsLoaded>,
     /// The number of [`OwnChange`] guards.
@@ -45,20 +46,30 @@ struct State {
     is_overwritten: bool,
 }
 
+struct TrackedFile {
+    path: PathBuf,
+    file: Weak<HostFile>,
+    baseline: Baseline,
+}
+
 impl State {
+    fn open_files(&self) -> impl Iterator<Item = (Arc<HostFile>, &TrackedFile)> {
+        self.files.iter().filter_map(|tracked| Some((tracked.file.upgrade()?, tracked)))
+    }
+
     fn renew_baselines(&mut self) {
-        for (file, expected) in &mut self.files {
-            *expected = file.upgrade().map(|file| Baseline::of(&file)).unwrap_or_default();
+        for tracked in &mut self.files {
+            tracked.baseline = tracked.file.upgrade().map(|file| Baseline::of(&file)).unwrap_or_default();
         }
     }
 
     /// Whether a file has changed. Only a strict comparison fails; otherwise an error counts as a change.
     fn differs(&self) -> io::Result<bool> {
-        for (file, expected) in &self.files {
-            match file.upgrade().map(|file| expected.matches(&file)) {
-                None | Some(Ok(true)) => {}
-                Some(Err(error)) if self.is_strict => return Err(error),
-                Some(_) => return Ok(true),
+        for (file, tracked) in self.open_files() {
+            match tracked.baseline.matches(&file) {
+                Ok(true) => {}
+                Err(error) if self.is_strict => return Err(error),
+                _ => return Ok(true),
             }
         }
         Ok(false)
@@ -90,17 +101,17 @@ impl EjectedMedium {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the files of the open image. With `is_strict`, an overwrite makes the image stale. Blocks.
-    pub(crate) fn set_files(&self, files: &[Arc<HostFile>], is_strict: bool) {
+    /// Sets the paths and files of the open image. With `is_strict`, an overwrite makes it stale. Blocks.
+    pub(crate) fn set_files(&self, files: Vec<(PathBuf, Arc<HostFile>)>, is_strict: bool) {
         let mut state = self.lock();
-        let is_same = |known: &Weak<HostFile>, file| known.as_ptr() == Arc::as_ptr(file);
-        state.files.retain(|(known, _)| files.iter().any(|file| is_same(known, file)));
-        for file in files {
-            if !state.files.iter().any(|(known, _)| is_same(known, file)) {
-                let baseline =
-                    if state.is_loaded.is_some() { Baseline::of(file) } else { Baseline::default() };
-                state.files.push((Arc::downgrade(file), baseline));
-            }
+        let mut before = std::mem::take(&mut state.files);
+        for (path, file) in files {
+            let baseline = match before.iter_mut().find(|it| it.file.as_ptr() == Arc::as_ptr(&file)) {
+                Some(known) => std::mem::take(&mut known.baseline),
+                None if state.is_loaded.is_some() => Baseline::of(&file),
+                None => Baseline::default(),
+            };
+            state.files.push(TrackedFile { path, file: Arc::downgrade(&file), baseline });
         }
         state.is_strict = is_strict;
     }
@@ -119,12 +130,25 @@ impl EjectedMedium {
 
     /// Whether I/O must call [`Self::check`] or [`Self::begin_change`] first.
     pub(super) fn needs_check(&self) -> bool {
-        self.is_tracked.load(Ordering::Acquire) || self.is_stale() || self.is_deleted()
+        self.is_tracked.load(Ordering::Acquire)
+            || self.is_stale()
+            || self.is_displaced.load(Ordering::Acquire)
     }
 
-    /// Whether writes would be lost. The monitor needs a second after the load to find that out.
-    pub(super) fn is_deleted(&self) -> bool {
-        self.is_deleted.load(Ordering::Acquire)
+    /// Fails while writes would be lost, because a file was displaced before the load. The monitor needs a
+    /// second to find that out. Blocks only in that case.
+    pub(super) fn check_writable(&self) -> io::Result<()> {
+        if self.is_displaced.load(Ordering::Acquire) && self.check_paths(&self.lock()) {
+            return Err(io::Error::other("the image was deleted or replaced while it was ejected"));
+        }
+        Ok(())
+    }
+
+    /// Updates and returns `is_displaced`.
+    fn check_paths(&self, state: &State) -> bool {
+        let is_displaced = state.open_files().any(|(file, tracked)| file.is_displaced(&tracked.path));
+        self.is_displaced.store(is_displaced, Ordering::Release);
+        is_displaced
     }
 
     /// Checks that the open image can be loaded as it is. That includes a raw image with new content of the
@@ -136,18 +160,17 @@ impl EjectedMedium {
     ) -> io::Result<()> {
         let mut state = self.lock();
         self.refresh(&mut state)?;
-        let files: Vec<_> = state.files.iter().filter_map(|(file, _)| file.upgrade()).collect();
         if state.is_overwritten {
             state.renew_baselines();
-            for file in &files {
-                if file.len()?.abs_diff(geometry.size) >= geometry.logical_block.into() {
+            for (file, _) in state.open_files() {
+                if file.current_len()?.abs_diff(geometry.size) >= geometry.logical_block.into() {
                     return Err(io::Error::other("the ejected image was resized; `ctl lun insert` loads it"));
                 }
             }
             announce()?;
             state.is_overwritten = false;
         }
-        self.is_deleted.store(files.iter().any(|file| file.is_deleted()), Ordering::Release);
+        self.check_paths(&state);
         Ok(())
     }
 
@@ -192,7 +215,7 @@ impl EjectedMedium {
         let mut state = self.lock();
         (state.files, state.is_overwritten) = Default::default();
         self.is_stale.store(false, Ordering::Release);
-        self.is_deleted.store(false, Ordering::Release);
+        self.is_displaced.store(false, Ordering::Release);
     }
 
     fn refresh(&self, state: &mut State) -> io::Result<()> {

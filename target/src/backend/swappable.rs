@@ -220,11 +220,7 @@ impl SwappableDisk {
     }
 
     fn write(&self, work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>) -> Result<(), DiskError> {
-        if self.ejected.is_deleted() {
-            return Err(DiskError::Write(io::Error::other(
-                "the image was deleted or replaced while it was ejected",
-            )));
-        }
+        self.ejected.check_writable().map_err(DiskError::Write)?;
         self.change(work)
     }
 

@@ -44,6 +44,9 @@ impl LogicalUnit {
                     self.tasks.fail_after_eject();
                 }
                 if loaded {
+                    self.state.loads += 1;
+                    // A token may have been completed after the eject.
+                    self.tokens.changed(&(0..u64::MAX));
                     self.tasks.fail_after_load();
                     self.establish_unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED, Some(nexus));
                 }

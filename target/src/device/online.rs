@@ -195,6 +195,11 @@ impl LogicalUnit {
         self.state.medium != MediumState::Absent
     }
 
+    /// How often an initiator has loaded the medium.
+    pub(crate) const fn loads(&self) -> u64 {
+        self.state.loads
+    }
+
     /// Whether `task` is a START STOP UNIT that is flushing the medium that it has ejected.
     pub(crate) fn is_eject(&self, task: TaskId) -> bool {
         matches!(self.tasks.continuation(task), Some(Continuation::Ejected))
@@ -210,8 +215,8 @@ impl LogicalUnit {
         self.tasks.changing().into_iter().map(|(task, ..)| task)
     }
 
-    /// Ejects the medium. Flushing it is up to the caller. Pending commands fail, except for flushes and
-    /// writes that have reached [`Step::Media`](super::Step::Media).
+    /// Ejects the medium. Flushing it is up to the caller. Pending commands that need it fail, except for
+    /// SYNCHRONIZE CACHE and those with a write in flight.
     ///
     /// # Errors
     /// Fails if an erasure or another change is in progress, if the medium is not removable, or if an

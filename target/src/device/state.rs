@@ -56,6 +56,8 @@ pub(super) enum Change {
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) medium: MediumState,
+    /// How often an initiator has loaded the medium.
+    pub(super) loads: u64,
     /// The administrative medium change in progress.
     pub(super) exchange: Exchange,
     /// Nexuses that prevent the removal of the medium.
@@ -84,6 +86,7 @@ impl State {
         let saved = config.saved.clone().unwrap_or_else(|| SavedParameters::new(default_mode));
         Self {
             medium: MediumState::Ready,
+            loads: 0,
             exchange: Exchange::None,
             preventing: BTreeSet::new(),
             mode: saved.mode,

@@ -294,7 +294,7 @@ impl TaskSet {
     }
 
     /// Makes the tasks fail that could otherwise read, write or load the medium after its eject, when it may
-    /// have other content. Writes in flight and flushes complete normally.
+    /// have other content. Writes in flight and SYNCHRONIZE CACHE complete normally.
     pub(super) fn fail_after_eject(&mut self) {
         for task in self.tasks.values_mut() {
             match &mut task.phase {

@@ -173,7 +173,7 @@ impl View {
 
     pub(super) fn replace_disk(&self, old: u64, new: u64) {
         self.update(|seen| {
-            seen.former.values_mut().filter(|disk| **disk == old).for_each(|disk| *disk = new)
+            seen.former.values_mut().filter(|disk| **disk == old).for_each(|disk| *disk = new);
         });
     }
 

@@ -189,9 +189,10 @@ impl Manager {
         };
         let origin = new.same_as.as_deref().and_then(|origin| self.named(origin).ok());
         let path = new.path.as_deref().or(origin.as_ref().map(|origin| &*origin.lun.path));
+        let medium = origin.as_ref().map_or(0, |origin| origin.lun.disk.medium_id());
         let mut passed = match new.number {
             Some(_) => BTreeSet::new(),
-            None => self.retired_numbers(target, path).await?,
+            None => self.retired_numbers(target, path, medium).await?,
         };
         loop {
             let number = free_number(new.number, |number| passed.contains(&number) || is_there(number))?;

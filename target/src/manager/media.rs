@@ -24,8 +24,9 @@ impl Manager {
         request: model::ForceLun,
     ) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
+        let loads = self.server.loads(&named.target, named.number);
         self.server.eject(&named.target, named.number, request.force).await?;
-        if self.server.has_medium(&named.target, named.number) {
+        if self.server.loads(&named.target, named.number) > loads {
             return Err(ApiError::conflict(format!(
                 "{}: an initiator has loaded the medium again",
                 named.name()
@@ -70,7 +71,7 @@ impl Manager {
             }
             let ejected = lun.disk.medium_id();
             media::load(lun, parents, found)?;
-            // This must be saved before an initiator can use the medium.
+            // Save this before an initiator can use the medium, in case the server is killed.
             Handle::current().block_on(server.record_medium(&address.target, address.number, ejected));
             Ok(())
         };

@@ -4,6 +4,7 @@
 //! Linux and QEMU retry a command after a unit attention or a new login without comparing the LUN's identity,
 //! so writes for the old disk would land on the new one.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -48,6 +49,10 @@ impl DiskId {
         }
         let same_blocks = self.block.zip(other.block).is_none_or(|(own, other)| own == other);
         self.naa == other.naa && self.may_share_file(other) && same_blocks
+    }
+
+    fn name(&self) -> Cow<'_, str> {
+        if self.medium == 0 { self.path.to_string_lossy() } else { "an inserted medium".into() }
     }
 
     fn may_share_file(&self, other: &Self) -> bool {
@@ -115,17 +120,14 @@ impl Manager {
             };
             for (number, new) in grant.view(luns) {
                 if let Some(old) = before.get(&number).filter(|old| !old.is(&new)) {
-                    let known = if old.medium == 0 {
-                        old.path.to_string_lossy()
-                    } else {
-                        "an inserted medium".into()
-                    };
-                    let is_same_name = old.medium == 0 && old.path == new.path;
+                    let other = if old.name() == new.name() { "another disk or block size at " } else { "" };
+                    let undoes_insert = old.medium != 0 && new.medium == 0 && old.naa == new.naa;
                     return Err(format!(
-                        "{initiator} is logged in to {target} and knows LUN {number} as {known}; its writes would go \
-                         to {}{}",
-                        if is_same_name { "another disk or block size at " } else { "" },
-                        new.path.display()
+                        "{initiator} is logged in to {target} and knows LUN {number} as {}; its writes would go \
+                         to {other}{}{}",
+                        old.name(),
+                        new.name(),
+                        if undoes_insert { " (insert that first, if the LUN is still served)" } else { "" }
                     ));
                 }
             }
@@ -168,14 +170,16 @@ impl Manager {
         self.refuse_number(target, number, DiskId { path: new.path.clone(), ..DiskId::default() }).await
     }
 
-    /// The LUN numbers under which initiators may have seen a disk other than the image at `path`.
+    /// The LUN numbers under which initiators may have seen a disk other than the image at `path`, or the
+    /// `medium` that is inserted in its place.
     pub(super) async fn retired_numbers(
         &self,
         target: &IscsiName,
         path: Option<&Path>,
+        medium: u64,
     ) -> Result<BTreeSet<u16>, ApiError> {
         let path = path.filter(|path| is_remote(path) || path.exists()).map(real_name).unwrap_or_default();
-        let mut new = DiskId { file: file_at(&path), path, ..DiskId::default() };
+        let mut new = DiskId { file: file_at(&path), path, medium, ..DiskId::default() };
         if is_rbd(&new.path) {
             new.naa = self.peek_rbd(&new.path).await?;
         }

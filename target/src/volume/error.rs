@@ -140,6 +140,8 @@ pub(crate) enum VolumeError {
     Closed(PathBuf),
     #[error("{} already has {len} bytes; give at least that size, because a smaller one would truncate it", path.display())]
     WouldTruncate { path: PathBuf, len: u64 },
+    #[error("{} was truncated by another process; use `ctl lun reopen` first, or `ctl lun insert` if it is ejected", .0.display())]
+    Truncated(PathBuf),
     #[error(
         "{} was moved, replaced or removed while being served; nothing was changed. Move it back. If the initiators' \
          data is in an unlinked file, copy it from the LUN with `lunkeep-initiator copy` before the server stops",

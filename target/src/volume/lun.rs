@@ -192,8 +192,9 @@ impl PreparedLun {
     /// logged, since the format can be detected from the content.
     pub(crate) fn keep_image(&self) {
         let image = self.image().clone();
-        let files: Vec<_> = image.file.iter().cloned().chain(self.extents()).collect();
-        self.disk.ejected.set_files(&files, image.has_cached_metadata());
+        let own = image.file.iter().map(|file| (image.spec.path.clone(), file.clone()));
+        let extents = self.extents().into_iter().map(|file| (file.path().to_owned(), file));
+        self.disk.ejected.set_files(own.chain(extents).collect(), image.has_cached_metadata());
         if let Err(error) = self.keep_backing(&image) {
             tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
         }

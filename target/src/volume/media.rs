@@ -130,15 +130,13 @@ impl Rollback<'_> {
 /// message says otherwise.
 pub(crate) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Result<(), VolumeError> {
     let (image, file) = writable(lun)?;
-    // Another process may have extended a raw file since it was opened.
-    let len = file.len().map_err(at(&image.spec.path))?;
-    if image.format == Format::Raw && !file.is_device() && len > size {
-        return Err(VolumeError::WouldTruncate { path: image.spec.path, len });
-    }
     let rollback = Rollback { image: &image, file: &file, parents };
     let content: Arc<dyn BlockFile> = file.clone();
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let work = |disk: Arc<dyn Disk>| {
+        if let Err(error) = check_raw_length(&image, &file, disk.geometry().size, size) {
+            return (Some(disk), Err(error));
+        }
         let _parents = match rollback.leave(disk) {
             Ok(parents) => parents,
             Err(given_up) => return given_up,
@@ -155,6 +153,25 @@ pub(crate) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -
     // Even a failed resize may have changed the file's length.
     lun.keep_image();
     grown
+}
+
+/// Fails if another process has resized a raw file, so that growing it from `old` to `new` bytes would cut
+/// off data, or fill the place of lost data with zeros.
+fn check_raw_length(
+    image: &LunImage<Format>,
+    file: &HostFile,
+    old: u64,
+    new: u64,
+) -> Result<(), VolumeError> {
+    if image.format != Format::Raw || file.is_device() {
+        return Ok(());
+    }
+    let path = image.spec.path.clone();
+    match file.current_len().map_err(at(&path))? {
+        len if len < old => Err(VolumeError::Truncated(path)),
+        len if len > new => Err(VolumeError::WouldTruncate { path, len }),
+        _ => Ok(()),
+    }
 }
 
 /// Checks that a LUN can be snapshotted, and returns the snapshot's path.
@@ -329,7 +346,14 @@ pub(crate) fn find(
         && spec.format.is_none_or(|it| it == format)
         && spec.logical_block.is_none_or(|it| it == lun.disk.geometry().logical_block);
     let is_open = is_there && spec.path == now.path;
-    if !may_be_stale && (has_only_moved || is_open && spec == now) {
+    // Even a raw image has a cached size. A read-only image may have been overwritten by one with the same
+    // fixed timestamp.
+    let should_reopen = || {
+        (fences.since != SinceEject::Unchanged || now.read_only)
+            && is_same_file
+            && may_reopen(lun, parents, &spec).is_ok()
+    };
+    if !may_be_stale && (has_only_moved || is_open && spec == now && !should_reopen()) {
         if is_writable_file {
             lun.refuse_newer_state(&spec.path).map_err(at(&spec.path))?;
         }
@@ -532,6 +556,7 @@ fn open_other(
 /// Fails if I/O does not drain; the old image then stays.
 fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), VolumeError> {
     let (format, file) = (open.format, open.file);
+    let medium_id = if lun.is_own_image(&spec) { 0 } else { medium_id(&file) };
     let work = |old: Option<Arc<dyn Disk>>| {
         if let Some(Err(error)) = old.map(|old| old.close()) {
             tracing::error!(%error, "cannot close the image that was ejected");
@@ -539,13 +564,19 @@ fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), Volum
         (Some(open.disk), Ok::<_, VolumeError>(()))
     };
     lun.disk.replace(DRAIN_TIMEOUT, work)?;
-    // Use the path, because a snapshot replaces the file.
-    let hash = XxHash64::oneshot(0, spec.path.as_os_str().as_encoded_bytes());
-    lun.disk.set_medium_id(if lun.is_own_image(&spec) { 0 } else { hash });
+    lun.disk.set_medium_id(medium_id);
     lun.watch_closed_image();
     lun.set_image(LunImage { spec, format, file: Some(file) });
     lun.keep_image();
     Ok(())
+}
+
+/// Identifies a file wherever it is moved, and a block device by its path.
+fn medium_id(file: &HostFile) -> u64 {
+    match file.id().filter(|_| !file.is_device()) {
+        Some(id) => XxHash64::oneshot(id.inode, &id.born.unwrap_or(0).to_le_bytes()),
+        None => XxHash64::oneshot(0, file.path().as_os_str().as_encoded_bytes()),
+    }
 }
 
 #[cfg(test)]

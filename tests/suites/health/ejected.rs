@@ -370,7 +370,7 @@ fn eject_can_be_repeated_after_a_timeout() {
 #[test]
 fn eject_fails_if_an_initiator_loads_the_medium_meanwhile() {
     let folder = Folder::new();
-    let (mut lab, writer) = with_delayed_write(&folder, 600);
+    let (mut lab, mut writer) = with_delayed_write(&folder, 600);
     let socket = lab.socket().to_owned();
     let eject =
         std::thread::spawn(move || PROGRAMS.target(["ctl", "--socket", &socket, "lun", "eject", "0"]));
@@ -379,9 +379,18 @@ fn eject_fails_if_an_initiator_loads_the_medium_meanwhile() {
         std::thread::sleep(Duration::from_millis(20));
     }
     load(&mut lab);
+    clear_attentions(&mut writer, 0);
+    // Another eject must not hide the load. The response to the next command shows that it has begun.
+    let again = writer.command_frame(0, &[0x1b, 0, 0, 0, EJECT, 0], 0x81, 0);
+    writer.send(&again);
+    assert_eq!(sense(&writer.command_in(0, &[0; 6], 0)), NO_MEDIUM);
     lab.ctl(&["fault", "remove", "1"]).expect_success();
     let outcome = eject.join().unwrap();
     assert!(!outcome.success() && outcome.stderr.contains("loaded the medium again"), "{}", outcome.stderr);
+    for _ in ["write", "eject"] {
+        writer.expect(0x21);
+    }
+    load(&mut lab);
     assert_eq!((lab.read(0), lab.write(0, 8), lab.flush(0)), (Ok(9), None, None));
     drop(writer);
     lab.stop();
@@ -434,11 +443,56 @@ fn grow_does_not_truncate_an_extended_raw_image() {
 }
 
 #[test]
+fn grow_does_not_hide_a_truncation() {
+    let folder = Folder::new();
+    let lab = written(&folder.name("a.raw"));
+    let path = folder.write("a.raw", [0; 4096]);
+    lab.ctl(&["lun", "grow", "0", "32M"]).expect_failure();
+    lab.await_health(0, "failed", "truncated");
+    assert_eq!(fs::metadata(path).unwrap().len(), 4096);
+    lab.stop_with_failure();
+}
+
+#[test]
+fn insert_loads_a_copy_with_the_same_length_and_time() {
+    for format in ["vhdx", "qcow2"]
+        .into_iter()
+        .filter(|it| *it == "vhdx" || foreign::available(&["qemu-img", "qemu-nbd"]))
+    {
+        let (folder, [old, new]) = (Folder::new(), ["old", "new"].map(|name| format!("{name}.{format}")));
+        for (name, at) in [(&old, 0), (&new, 32 << 20)] {
+            let mut content = vec![0; 64 << 20];
+            content[at] = 9;
+            folder.write("source.raw", content);
+            convert(&folder, "source.raw", name);
+        }
+        let path = folder.name(&old);
+        touch(&path);
+        let mut lab = Lab::serve(&[format!("{path},ro,removable")]);
+        assert_eq!(lab.read(0), Ok(9));
+        initiator_eject(&mut lab);
+        assert_eq!(fs::metadata(&path).unwrap().len(), fs::copy(folder.file(&new), &path).unwrap());
+        touch(&path);
+        // The qcow2 headers are equal too.
+        if format == "vhdx" {
+            assert_load_fails(&mut lab);
+        }
+        lab.ctl(&["lun", "insert", "0"]).expect_success();
+        clear_attentions(&mut lab.peer, 0);
+        assert_eq!(lab.read(0), Ok(0), "{format}");
+        lab.stop();
+    }
+}
+
+#[test]
 fn replaced_image_accepts_no_write_after_a_load() {
-    for name in ["a.raw", "a.vhdx"] {
+    for (name, has_link) in [("a.raw", false), ("a.raw", true), ("a.vhdx", false)] {
         let folder = Folder::new();
         let path = folder.name(name);
         let mut lab = ejected(&path);
+        if has_link {
+            fs::hard_link(&path, folder.file("old")).unwrap();
+        }
         fs::rename(folder.write("copy", fs::read(&path).unwrap()), &path).unwrap();
         load(&mut lab);
         assert_eq!((lab.write(0, 8), lab.read(0)), (WRITE_ERROR, Ok(7)), "{name}");

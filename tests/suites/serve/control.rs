@@ -461,7 +461,7 @@ fn lun_stays_read_only_after_medium_change() {
         while sense(&mut peer, 0).is_some() {}
         assert_eq!(write(&mut peer, 0, 0, 1).sense_code(), Some((7, 0x27, 0)), "WRITE PROTECTED");
     }
-    drop(peer);
+    peer.logout();
     ctl(&target, &["lun", "remove", "0"]);
     ctl(&target, &["lun", "add", &disk]);
     let mut peer = login(&target, 1);

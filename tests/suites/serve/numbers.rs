@@ -379,3 +379,18 @@ fn reload_refuses_to_replace_an_inserted_medium() {
     insert(&target, &folder, "a.raw");
     ctl(&target, &["reload"]);
 }
+
+#[test]
+fn export_of_an_inserted_medium_gets_its_number_back() {
+    let folder = Folder::new();
+    let (target, _peer, _) = write_at_start(&folder, &[&fixed_portal()], "a.raw,removable");
+    insert(&target, &folder, "b.raw");
+    let other = "iqn.2026-11.org.example:other";
+    ctl(&target, &["target", "add", other]);
+    let _other_peer = Peer::login(target.portal(), other, 2);
+    for _ in 0..2 {
+        let added = ctl(&target, &["lun", "add", "--target", other, "--same-as", &format!("{IQN}/0")]);
+        assert_eq!(added["lun"], format!("{other}/0"));
+        ctl(&target, &["lun", "remove", &format!("{other}/0")]);
+    }
+}

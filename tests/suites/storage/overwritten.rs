@@ -118,6 +118,23 @@ fn ejected_device() {
 }
 
 #[test]
+fn insert_loads_the_new_content_and_size_of_a_raw_device() {
+    let Some(mut host) = Host::local().filter(|_| foreign::available(&["qemu-io"])) else { return };
+    host.run("prepare loop; ln -s \"$(losetup -nO BACK-FILE \"$(realpath mount/disk)\")\" below");
+    let server = Server::start(&mut host, "mount/disk,format=raw,removable,cache=writeback");
+    host.client("qemu-io", &["-f", "raw", server.url(), "-c", "write -P 1 4M 4k"]);
+    server.ctl(&mut host, "lun eject 0");
+    host.run("dd if=/dev/zero of=below bs=4k seek=1024 count=1 conv=notrunc status=none");
+    server.ctl(&mut host, "lun insert 0");
+    server.assert_reads(&mut host, 0);
+    server.ctl(&mut host, "lun eject 0");
+    host.run("truncate -s 20G below; losetup --set-capacity \"$(realpath mount/disk)\"");
+    server.ctl(&mut host, "lun insert 0");
+    host.client("qemu-io", &["-f", "raw", server.url(), "-c", "read 19G 4k"]);
+    host.run("stop TERM 0");
+}
+
+#[test]
 fn ejected_on_nfs() {
     check_ejected_on_share("nfs vers=4.2");
 }

@@ -312,14 +312,22 @@ impl HostFile {
         current_path(&self.file).filter(|path| !is_silly_name(path) && self.is_at(path))
     }
 
-    /// Whether the file's data will be gone once it is closed. Blocks.
-    pub(crate) fn is_deleted(&self) -> bool {
-        // SMB has no meaningful link count, so check the paths too.
+    /// Whether the file was deleted, or another file has its `path`. A move alone does not count. Blocks.
+    pub(crate) fn is_displaced(&self, path: &Path) -> bool {
+        let is_unlinked = || {
+            self.file.metadata().is_ok_and(|found| found.nlink() == 0)
+                || current_path(&self.file).is_some_and(|path| is_silly_name(&path))
+        };
+        // SMB has no meaningful link count, so look for the new path first.
         self.device.is_none()
-            && !self.is_at(&self.path)
-            && self.current_path().is_none()
-            && (self.file.metadata().is_ok_and(|found| found.nlink() == 0)
-                || current_path(&self.file).is_some_and(|path| is_silly_name(&path)))
+            && !self.is_at(path)
+            && (path.exists() || self.current_path().is_none() && is_unlinked())
+    }
+
+    /// The length now. For a block device, [`BlockFile::len`] gives the length that is in use. Blocks.
+    pub(crate) fn current_len(&self) -> io::Result<u64> {
+        // All I/O is positional, so the file offset is free to use.
+        Ok(rustix::fs::seek(&self.file, rustix::fs::SeekFrom::End(0))?)
     }
 
     /// Downgrades the lock to read-only, so that other readers can open the file.

@@ -29,6 +29,11 @@ impl ServerHandle {
         self.unit_at(target, number).is_some_and(|unit| unit.lock().has_medium())
     }
 
+    /// How often an initiator has loaded the LUN's medium.
+    pub(crate) fn loads(&self, target: &IscsiName, number: u16) -> Option<u64> {
+        self.unit_at(target, number).map(|unit| unit.lock().loads())
+    }
+
     /// Checks the images that are ejected from now on for overwrites.
     pub(crate) fn track_ejected_images(&self) {
         self.shared.topology().context.tracks_ejected.store(true, Ordering::Relaxed);

@@ -183,12 +183,12 @@ impl ServerHandle {
         self.shared.sessions.learn(target, news);
     }
 
-    /// Records that initiators know a LUN's new medium in place of the one with the ID `ejected`. A unit
-    /// attention tells them of this change, but nothing would if a restart undid it.
+    /// Records that initiators know a LUN's new medium in place of the one with the ID `ejected`. The
+    /// operator has asked for this change, so it needs no rescan, unlike a restart that undoes it.
     pub(crate) async fn record_medium(&self, target: &IscsiName, number: u16, ejected: u64) {
         let Some(unit) = self.unit_at(target, number) else { return };
         let (disk, inserted) = (disk_of(&unit), unit.swappable().map_or(0, SwappableDisk::medium_id));
-        // No entry matches if the block size has changed too, so that still needs a rescan.
+        // No entry matches if the block size has changed too, so returning initiators must then rescan.
         self.shared.sessions.replace_disk(disk ^ inserted ^ ejected, disk);
         self.shared.sessions.savers.save_one().await;
     }

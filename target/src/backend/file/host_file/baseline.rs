@@ -5,27 +5,32 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::time::{Duration, UNIX_EPOCH};
 
-use rustix::fs::{AtFlags, StatxFlags, statx};
+use rustix::fs::{Advice, AtFlags, StatxFlags, fadvise, statx};
 
 use super::HostFile;
 use super::device::WriteCounter;
-use super::read_guard::ReadGuard;
+use super::read_guard::{ReadGuard, hash_headers};
 use crate::image::ChangeCheck;
 
-/// The state of a file. If it could not be read, the file never matches.
+/// The state of a file and the hash of its headers, because a copy can have the same length and time. If
+/// they could not be read, the file never matches.
 #[derive(Debug, Default)]
-pub(crate) struct Baseline(Option<ReadGuard>);
+pub(crate) struct Baseline(Option<(ReadGuard, u64)>);
 
 impl Baseline {
     /// Blocks.
     pub(crate) fn of(file: &HostFile) -> Self {
-        Self(inspect(file, |file| ReadGuard::new(file, ChangeCheck::Time)).ok().inspect(await_next_tick))
+        let read =
+            |file: &File| Ok((ReadGuard::new(file, ChangeCheck::Time)?, hash_headers(file, u64::MAX)?));
+        Self(inspect(file, read).ok().inspect(|(guard, _)| await_next_tick(guard)))
     }
 
     /// Blocks.
     pub(crate) fn matches(&self, file: &HostFile) -> io::Result<bool> {
-        let Some(guard) = &self.0 else { return Ok(false) };
-        Ok(inspect(file, |file| guard.is_unchanged(file))? && file.try_check_header().is_ok())
+        let Some((guard, headers)) = &self.0 else { return Ok(false) };
+        let is_same =
+            |file: &File| Ok(guard.is_unchanged(file)? && hash_headers(file, u64::MAX)? == *headers);
+        Ok(inspect(file, is_same)? && file.try_check_header().is_ok())
     }
 }
 
@@ -44,6 +49,8 @@ fn inspect<T>(file: &HostFile, work: impl FnOnce(&File) -> io::Result<T>) -> io:
         // A sync through the image's descriptor would consume a writeback error that its next flush must report.
         let device = File::open(format!("/proc/self/fd/{}", file.file.as_raw_fd()))?;
         WriteCounter::count_buffered(&device);
+        // The cached pages would hide a write to an underlying file or device.
+        fadvise(&device, 0, None, Advice::DontNeed)?;
         return work(&device);
     }
     // This refreshes the attribute cache of a network file system; see statx(2).
