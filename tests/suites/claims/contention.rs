@@ -11,7 +11,7 @@ use lunkeep_tests::report::{full, table};
 use lunkeep_tests::slow_relay::SlowRelay;
 use tokio::task::JoinSet;
 
-use super::standby_rig::{Rig, SIZE, events, wait_for};
+use super::standby_rig::{PROGRAMS, Rig, SIZE, events, wait_for};
 
 const MIB: u64 = 1 << 20;
 
@@ -119,4 +119,13 @@ fn at_most_half_of_standbys_attempt_takeover() {
         format!("{attempts} of {STANDBYS} standbys attempted the takeover, with {commands} commands");
     table("standby-contention", &result);
     assert!((1..=STANDBYS / 2).contains(&attempts), "{result}");
+}
+
+#[test]
+fn standby_retries_an_aborted_fencing_probe() {
+    let rig = Rig::new();
+    // The probe, a PREEMPT AND ABORT, follows a REGISTER.
+    let fault = ["fault", "error", "b/00/00", "--operation", "0x5f", "--after", "1", "--times", "1"];
+    PROGRAMS.ctl(&rig.target, &fault);
+    assert_eq!(wait_for(&rig.start(1, &["--standby"]), "claimed")["epoch"], 1);
 }

@@ -41,6 +41,10 @@ impl Machine {
                     self.look();
                 }
             }
+            // An error such as BUSY or TASK ABORTED does not show that the command is unsupported.
+            (Step::Capabilities | Step::Probe, Answer::Failed(reason)) => {
+                self.withdraw(Failure::Command { reason });
+            }
             (Step::Capabilities, _) => self.unfit("it does not report what its reservations can do"),
             (Step::Look, Answer::Status(status)) => self.decide(&self.view(&status)),
             (Step::ReadEpoch, Answer::Block(block)) => match ClaimRecord::decode(&block) {

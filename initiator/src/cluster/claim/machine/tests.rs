@@ -501,6 +501,22 @@ fn target_without_fencing_is_rejected() {
 }
 
 #[test]
+fn transient_error_does_not_make_the_target_unfit() {
+    // The positions of REPORT CAPABILITIES and of the PREEMPT AND ABORT probe.
+    for failing in [1, 5] {
+        let (mut bench, mut machine) = (Bench::new(), machine(1));
+        machine.acquire().unwrap();
+        for index in 0..=failing {
+            let (id, command) = machine.poll_command().unwrap();
+            let real = bench.unit.run(1, &command);
+            machine.answer(id, if index == failing { Answer::Failed("busy".into()) } else { real });
+        }
+        assert_eq!(bench.run(&mut machine), [Event::Failed(Failure::Command { reason: "busy".into() })]);
+        assert_eq!((bench.unit.held, bench.unit.registered.len()), (None, 0));
+    }
+}
+
+#[test]
 fn claim_attempt_fails_after_too_many_lost_sessions() {
     let mut machine = machine(1);
     machine.acquire().unwrap();
