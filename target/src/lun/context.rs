@@ -35,7 +35,11 @@ pub(crate) struct Context {
 
 impl Context {
     /// Starts the threads without which the server cannot run.
-    pub(crate) fn new(drain_timeout: Duration, io_engine: IoEngine) -> io::Result<Self> {
+    pub(crate) fn new(
+        drain_timeout: Duration,
+        io_engine: IoEngine,
+        tracks_ejected: bool,
+    ) -> io::Result<Self> {
         Ok(Self {
             tasks: TaskTracker::new(),
             drain_timeout,
@@ -44,7 +48,7 @@ impl Context {
             events: Arc::default(),
             copies: Arc::new(Semaphore::new(COPIES_MAX.into())),
             next_task: AtomicU64::new(1 << 63),
-            tracks_ejected: AtomicBool::new(false),
+            tracks_ejected: tracks_ejected.into(),
             reactors: Arc::new(Reactors::start()?),
             _threads: ReservedThreads::start()?,
         })

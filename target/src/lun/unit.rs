@@ -48,7 +48,7 @@ pub(crate) struct Unit {
     pub(super) metadata: Option<Arc<dyn Backend>>,
     /// Held while the content ID is replaced, so that the stored one and the reported one agree.
     pub(super) renewing_content: Mutex<()>,
-    /// Limits the ejects and loads on a hung file system to one thread.
+    /// Orders ejects, loads and background flushes, and limits them to one thread on a hung file system.
     pub(super) ejecting: tokio::sync::Mutex<()>,
     pub(crate) keeper: RecordKeeper,
     pub(super) context: Arc<Context>,

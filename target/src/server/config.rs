@@ -46,6 +46,8 @@ pub(crate) struct ServerSetup {
     pub(crate) single_path: Vec<NamePattern>,
     pub(crate) chap_algorithms: BTreeSet<ChapAlgorithm>,
     pub(crate) known: KnownDisks,
+    /// Whether to check ejected images for overwrites from the first login, before a manager exists.
+    pub(crate) tracks_ejected: bool,
 }
 
 impl From<ServerConfig> for ServerSetup {
@@ -62,6 +64,7 @@ impl From<ServerConfig> for ServerSetup {
             single_path: Vec::new(),
             chap_algorithms: ChapAlgorithm::ALL.into(),
             known: KnownDisks::default(),
+            tracks_ejected: false,
         }
     }
 }

@@ -61,7 +61,7 @@ impl Server {
     pub(crate) async fn launch(config: ServerSetup) -> Result<Self, StartError> {
         let ServerSetup { io, discovery_sources, single_path, chap_algorithms, known, .. } = config;
         let groups: BTreeSet<_> = config.portals.iter().map(|portal| portal.group).collect();
-        let context = Context::new(config.settings.drain_timeout, io.engine);
+        let context = Context::new(config.settings.drain_timeout, io.engine, config.tracks_ejected);
         let context = Arc::new(context.map_err(|error| cannot_start_threads(&config.portals, &error))?);
         let sessions = Arc::new(Sessions::new(config.settings.sessions_max, known));
         let transport = Arc::downgrade(&sessions);

@@ -62,6 +62,7 @@ pub(crate) fn server_setup(
         single_path: spec.single_path.clone(),
         chap_algorithms: spec.chap_algorithms.clone(),
         known,
+        tracks_ejected: false,
     })
 }
 

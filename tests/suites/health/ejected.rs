@@ -1,6 +1,10 @@
 //! Media that another process overwrites while they are ejected.
 
 use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use lunkeep_tests::foreign;
@@ -502,4 +506,39 @@ fn replaced_image_accepts_no_write_after_a_load() {
         assert_eq!((lab.write(0, 8), lab.flush(0)), (None, None));
         lab.stop();
     }
+}
+
+#[test]
+fn check_applies_to_an_eject_during_startup() {
+    const IQN: &str = "iqn.2026-11.org.example:eject";
+    let folder = Folder::new();
+    let path = folder.name("a.vhdx");
+    // A full standard output stops the startup once the portal is open.
+    let (mut output, _unread) = UnixStream::pair().unwrap();
+    output.set_nonblocking(true).unwrap();
+    assert!((0..1 << 20).any(|_| output.write(&[0; 512]).is_err()));
+    output.set_nonblocking(false).unwrap();
+    let [_, a, b, c] = std::process::id().to_be_bytes();
+    let portal = SocketAddr::from(([127, a + 128, b, c], 3261));
+    let mut server = Command::new(PROGRAMS.target)
+        .args(["serve", "--json", "--iqn", IQN, "--listen", &portal.to_string()])
+        .args(["--disk", &format!("{path},size=16M,removable")])
+        .env("LUNKEEP_RUNTIME_DIR", folder.file("run"))
+        .stdout(OwnedFd::from(output))
+        .spawn()
+        .unwrap();
+    let results = std::panic::catch_unwind(|| {
+        let deadline = Instant::now() + TIMEOUT;
+        while TcpStream::connect(portal).is_err() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        let mut peer = Peer::login(portal, IQN, 1);
+        clear_attentions(&mut peer, 0);
+        let ejected = sense(&peer.command_in(0, &[0x1b, 0, 0, 0, EJECT, 0], 0));
+        touch(&path);
+        (ejected, sense(&peer.command_in(0, &[0x1b, 0, 0, 0, LOAD, 0], 0)))
+    });
+    server.kill().unwrap();
+    server.wait().unwrap();
+    assert_eq!(results.unwrap(), (None, NO_MEDIUM));
 }

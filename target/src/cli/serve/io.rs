@@ -148,7 +148,9 @@ pub(super) async fn start(
         tracing::info!(%error, "io_uring is unavailable; using threads for I/O");
     }
     let targets = || spec.targets.iter().zip(&prepared.targets);
-    let server = Server::launch(server_setup(spec, prepared, known)?).await;
+    let mut setup = server_setup(spec, prepared, known)?;
+    setup.tracks_ejected = true;
+    let server = Server::launch(setup).await;
     let server = server.map_err(|error| super::explain(&error, spec.is_tgtd))?;
     for (wanted, target) in targets() {
         for (number, lun) in wanted.images().filter(|(number, _)| target.luns.contains_key(number)) {
