@@ -128,4 +128,5 @@ fn standby_retries_an_aborted_fencing_probe() {
     let fault = ["fault", "error", "b/00/00", "--operation", "0x5f", "--after", "1", "--times", "1"];
     PROGRAMS.ctl(&rig.target, &fault);
     assert_eq!(wait_for(&rig.start(1, &["--standby"]), "claimed")["epoch"], 1);
+    assert_eq!(PROGRAMS.ctl(&rig.target, &["fault", "list"])["faults"][0]["met"], 1);
 }
