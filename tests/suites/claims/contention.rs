@@ -130,3 +130,14 @@ fn standby_retries_an_aborted_fencing_probe() {
     assert_eq!(wait_for(&rig.start(1, &["--standby"]), "claimed")["epoch"], 1);
     assert_eq!(PROGRAMS.ctl(&rig.target, &["fault", "list"])["faults"][0]["met"], 1);
 }
+
+#[test]
+fn standby_exits_if_the_fencing_probe_is_an_illegal_request() {
+    let rig = Rig::new();
+    let fault = ["fault", "error", "5/26/00", "--operation", "0x5f", "--after", "1", "--times", "1"];
+    PROGRAMS.ctl(&rig.target, &fault);
+    let outcome = rig.run(1, &["--standby", "--", "true"]);
+    assert!(!outcome.success());
+    let output = outcome.stdout + &outcome.stderr;
+    assert!(output.contains("it has no PREEMPT AND ABORT"), "{output}");
+}

@@ -1,5 +1,6 @@
 //! Encodes a claim's commands as SCSI, and interprets their completions.
 
+use lunkeep_common::claim_format::{ClaimKey, KeyKind};
 use lunkeep_common::scsi::cdb::{Cdb, CompareAndWrite};
 use lunkeep_common::scsi::persistent::{BasicList, Key, RegisterAndMoveList};
 use lunkeep_common::scsi::{Asc, SenseKey, Status};
@@ -116,6 +117,25 @@ pub fn answer(command: &Command, completion: Completion) -> Answer {
     result.unwrap_or_else(|error| refusal(command, &error))
 }
 
+fn is_capability_check(command: &Command) -> bool {
+    match command {
+        Command::PreemptAndAbort { victim, .. } => {
+            ClaimKey::of(*victim).is_some_and(|key| key.kind == KeyKind::Probe)
+        }
+        _ => matches!(command, Command::ReportCapabilities),
+    }
+}
+
+/// Whether the target would give the same error again.
+fn is_permanent(error: &CommandError) -> bool {
+    match error {
+        CommandError::Status { sense: Some(sense), .. } => {
+            sense.key == SenseKey::IllegalRequest && !error.is_absence()
+        }
+        _ => matches!(error, CommandError::Short { .. } | CommandError::Unreadable { .. }),
+    }
+}
+
 /// Interprets an error of `command`.
 #[must_use]
 pub fn refusal(command: &Command, error: &CommandError) -> Answer {
@@ -138,7 +158,7 @@ pub fn refusal(command: &Command, error: &CommandError) -> Answer {
             return Answer::Failed(NO_ROOM.into());
         }
     }
-    if error.is_not_supported() {
+    if error.is_not_supported() || is_capability_check(command) && is_permanent(error) {
         return Answer::NotSupported;
     }
     let name = reserve_out(command).map_or("a claim command", |out| out.name());
