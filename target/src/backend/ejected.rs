@@ -43,6 +43,8 @@ struct State {
     is_loaded: Option<IsLoaded>,
     /// The number of [`OwnChange`] guards.
     writers: usize,
+    /// Whether no own change has begun since an eject flushed the idle disk.
+    is_flushed: bool,
     is_overwritten: bool,
 }
 
@@ -128,6 +130,24 @@ impl EjectedMedium {
         Ok(())
     }
 
+    /// Records a flush. The disk must have been idle since that flush began.
+    pub(super) fn set_flushed(&self) {
+        self.lock().is_flushed = true;
+    }
+
+    /// Whether the medium is still ejected and has nothing to flush. Fails as [`Self::check`].
+    ///
+    /// A flush must then be skipped. As an own change it would hide an overwrite, and a VHDX would punch its
+    /// remaining free blocks out of the new content.
+    pub(super) fn is_flushed(&self) -> io::Result<bool> {
+        if !self.needs_check() {
+            return Ok(false);
+        }
+        let mut state = self.lock();
+        self.refresh(&mut state)?;
+        Ok(state.is_loaded.is_some() && state.is_flushed && state.writers == 0)
+    }
+
     /// Whether I/O must call [`Self::check`] or [`Self::begin_change`] first.
     pub(super) fn needs_check(&self) -> bool {
         self.is_tracked.load(Ordering::Acquire)
@@ -207,6 +227,7 @@ impl EjectedMedium {
         let mut state = self.lock();
         self.refresh(&mut state)?;
         state.writers += 1;
+        state.is_flushed = false;
         Ok(OwnChange(self))
     }
 

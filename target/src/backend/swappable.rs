@@ -221,12 +221,15 @@ impl SwappableDisk {
 
     fn write(&self, work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>) -> Result<(), DiskError> {
         self.ejected.check_writable().map_err(DiskError::Write)?;
-        self.change(work)
+        self.change(&self.enter(Access::ReadWrite), work)
     }
 
     /// Runs a write or a flush.
-    fn change(&self, work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>) -> Result<(), DiskError> {
-        let entered = self.enter(Access::ReadWrite);
+    fn change(
+        &self,
+        entered: &IoGuard<'_>,
+        work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
         let change = self.ejected.needs_check().then(|| self.ejected.begin_change());
         let _change = change.transpose().map_err(DiskError::Write)?;
         work(entered.disk()?)
@@ -237,8 +240,16 @@ impl SwappableDisk {
         if self.geometry().read_only {
             return self.ejected.track(is_loaded);
         }
-        // A background flush may still be writing.
-        self.while_idle(|_| self.ejected.track(is_loaded))
+        if self.ejected.is_flushed()? {
+            return Ok(());
+        }
+        self.while_idle(|disk| {
+            // An initiator may have loaded and written the medium since the caller's flush.
+            disk.flush().map_err(io::Error::other)?;
+            self.ejected.track(is_loaded)?;
+            self.ejected.set_flushed();
+            Ok(())
+        })
     }
 
     /// Calls `work` while the disk has no other I/O.
@@ -454,7 +465,11 @@ impl Disk for SwappableDisk {
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        self.change(|disk| disk.flush())
+        let entered = self.enter(Access::ReadWrite);
+        if self.ejected.is_flushed().map_err(DiskError::Write)? {
+            return Ok(());
+        }
+        self.change(&entered, |disk| disk.flush())
     }
 
     fn is_volatile(&self) -> bool {

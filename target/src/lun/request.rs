@@ -137,13 +137,10 @@ fn schedule_background_flush(unit: &Arc<Unit>) {
         tokio::time::sleep(BACKGROUND_FLUSH_DELAY).await;
         let Some(unit) = unit.upgrade() else { return };
         let is_volatile = || async { unit.backend.is_volatile().await.unwrap_or(false) };
-        // An eject must outlast this flush, or a copy over the image would count as this process's change.
-        let ejecting = unit.ejecting.lock().await;
         let flushed = match is_volatile().await {
             true => run(&unit, None, MediaOp::Flush, Instant::now(), None).await.map(drop),
             false => Ok(()),
         };
-        drop(ejecting);
         unit.flush_scheduled.store(false, Ordering::Release);
         match flushed {
             // Flush again, since more writes completed during this flush.

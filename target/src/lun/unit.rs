@@ -48,7 +48,7 @@ pub(crate) struct Unit {
     pub(super) metadata: Option<Arc<dyn Backend>>,
     /// Held while the content ID is replaced, so that the stored one and the reported one agree.
     pub(super) renewing_content: Mutex<()>,
-    /// Orders ejects, loads and background flushes, and limits them to one thread on a hung file system.
+    /// Orders ejects and loads, and limits them to one thread on a hung file system.
     pub(super) ejecting: tokio::sync::Mutex<()>,
     pub(crate) keeper: RecordKeeper,
     pub(super) context: Arc<Context>,

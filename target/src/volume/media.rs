@@ -324,7 +324,9 @@ pub(crate) fn find(
 ) -> Result<Loadable, VolumeError> {
     let is_overwritten = fences.since == SinceEject::Overwritten;
     let LunImage { spec: now, file, format } = lun.image().clone();
-    let may_be_stale = fences.since != SinceEject::Unchanged && lun.image().has_cached_metadata();
+    // A read-only image may have been overwritten by one with the same fixed timestamp.
+    let may_have_changed = fences.since != SinceEject::Unchanged || now.read_only;
+    let may_be_stale = may_have_changed && lun.image().has_cached_metadata();
     if file.is_none() && !is_overwritten && !is_remote(&now.path) {
         return Err(VolumeError::Closed(now.path));
     }
@@ -346,13 +348,8 @@ pub(crate) fn find(
         && spec.format.is_none_or(|it| it == format)
         && spec.logical_block.is_none_or(|it| it == lun.disk.geometry().logical_block);
     let is_open = is_there && spec.path == now.path;
-    // Even a raw image has a cached size. A read-only image may have been overwritten by one with the same
-    // fixed timestamp.
-    let should_reopen = || {
-        (fences.since != SinceEject::Unchanged || now.read_only)
-            && is_same_file
-            && may_reopen(lun, parents, &spec).is_ok()
-    };
+    // Even a raw image has a cached size.
+    let should_reopen = || may_have_changed && is_same_file && may_reopen(lun, parents, &spec).is_ok();
     if !may_be_stale && (has_only_moved || is_open && spec == now && !should_reopen()) {
         if is_writable_file {
             lun.refuse_newer_state(&spec.path).map_err(at(&spec.path))?;
@@ -362,6 +359,8 @@ pub(crate) fn find(
         may_reopen(lun, parents, &spec)?;
         fences.check(lun, &spec)?;
         Ok(Loadable::Again(spec, fences.state.clone()))
+    } else if has_only_moved {
+        open_other(lun, parents, LunSpec { path: spec.path, format: Some(format), ..now }, fences)
     } else {
         open_other(lun, parents, spec, fences)
     }

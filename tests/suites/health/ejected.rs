@@ -142,6 +142,54 @@ fn initiator_cannot_use_the_old_metadata() {
 }
 
 #[test]
+fn late_flush_and_repeated_eject_do_not_write_the_image() {
+    const BLOCKS: u32 = 128;
+    let folder = Folder::new();
+    let path = folder.name("a.vhdx");
+    PROGRAMS.target(["image", "create", &path, "--size", "128M", "--block-size", "1M"]).expect_success();
+    let mut lab = serve_with_faults(&folder, "a.vhdx", 600);
+    for block in 0..BLOCKS {
+        assert_eq!(sense(&lab.peer.write_blocks(0, block * 2048, &[7; 512], 512)), None);
+    }
+    // Each flush punches holes for only some of the freed blocks.
+    let list = [&[0, 22, 0, 16][..], &[0; 12], &(BLOCKS * 2048).to_be_bytes(), &[0; 4]].concat();
+    assert_eq!(sense(&lab.peer.command_out(0, &rw10(0x42, 0, 24), &list)), None);
+    lab.ctl(&["fault", "delay", "600000", "--operation", "0x35"]).expect_success();
+    let flush = lab.peer.command_frame(0, &rw10(0x35, 0, 0), 0x81, 0);
+    lab.peer.send(&flush);
+    initiator_eject(&mut lab);
+    let modified = || fs::metadata(&path).unwrap().modified().unwrap();
+    let ejected_at = modified();
+    lab.ctl(&["fault", "remove", "1"]).expect_success();
+    lab.peer.expect(0x21);
+    assert_eq!(modified(), ejected_at);
+    for by_initiator in [true, false] {
+        eject(&mut lab, by_initiator);
+        assert_eq!(modified(), ejected_at);
+    }
+    load(&mut lab);
+    assert_eq!(lab.read(0), Ok(0));
+    lab.stop();
+}
+
+#[test]
+fn read_only_child_is_not_inserted_while_its_parent_is_missing() {
+    let folder = Folder::new();
+    let [parent, moved, child] = ["parent.vhdx", "moved", "child.vhdx"].map(|name| folder.name(name));
+    written(&parent).stop();
+    PROGRAMS.target(["image", "create", &child, "--parent", &parent]).expect_success();
+    let mut lab = Lab::serve(&[format!("{child},ro,removable")]);
+    eject(&mut lab, false);
+    fs::rename(&parent, &moved).unwrap();
+    assert!(lab.ctl(&["lun", "insert", "0"]).expect_failure().contains("parent.vhdx"));
+    fs::rename(&moved, &parent).unwrap();
+    lab.ctl(&["lun", "insert", "0"]).expect_success();
+    clear_attentions(&mut lab.peer, 0);
+    assert_eq!(lab.read(0), Ok(7));
+    lab.stop();
+}
+
+#[test]
 fn touching_an_ejected_image_loses_no_write() {
     let folder = Folder::new();
     let path = folder.name("a.vhdx");
@@ -197,6 +245,7 @@ fn own_changes_neither_fail_nor_end_the_check() {
             "lun reopen 0 --force",
         ] {
             lab.ctl(&line.split(' ').collect::<Vec<_>>()).expect_success();
+            eject(&mut lab, false);
         }
         if is_touched {
             touch(&path);
@@ -333,17 +382,22 @@ fn overwrite_is_detected_with_coarse_timestamps() {
     lab.stop();
 }
 
-/// Serves `a.raw`, and returns a second initiator whose write of 9 to block 0 waits until fault 1 is removed.
-fn with_delayed_write(folder: &Folder, drain_timeout: u32) -> (Lab, Peer) {
+fn serve_with_faults(folder: &Folder, name: &str, drain_timeout: u32) -> Lab {
     let config = format!(
         r#"faults = true
         limits = {{ drain_timeout = {drain_timeout} }}
         portal = [{{ listen = "127.0.0.1:0" }}]
         [[target]]
         name = "iqn.2026-11.org.example:eject"
-        lun = [{{ path = "a.raw", size = "1M", removable = true }}]"#
+        lun = [{{ path = "{name}", removable = true }}]"#
     );
-    let lab = Lab::log_in(Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]), 1);
+    Lab::log_in(Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]), 1)
+}
+
+/// Serves `a.raw`, and returns a second initiator whose write of 9 to block 0 waits until fault 1 is removed.
+fn with_delayed_write(folder: &Folder, drain_timeout: u32) -> (Lab, Peer) {
+    folder.write("a.raw", vec![0; 1 << 20]);
+    let lab = serve_with_faults(folder, "a.raw", drain_timeout);
     lab.ctl(&["fault", "delay", "600000", "--operation", "write"]).expect_success();
     let writer = queue_writes(&lab, 1);
     (lab, writer)
@@ -459,9 +513,9 @@ fn grow_does_not_hide_a_truncation() {
 
 #[test]
 fn insert_loads_a_copy_with_the_same_length_and_time() {
-    for format in ["vhdx", "qcow2"]
+    for (format, name) in [("vhdx", "old.vhdx"), ("qcow2", "old.qcow2"), ("qcow2", "moved.qcow2")]
         .into_iter()
-        .filter(|it| *it == "vhdx" || foreign::available(&["qemu-img", "qemu-nbd"]))
+        .filter(|it| it.0 == "vhdx" || foreign::available(&["qemu-img", "qemu-nbd"]))
     {
         let (folder, [old, new]) = (Folder::new(), ["old", "new"].map(|name| format!("{name}.{format}")));
         for (name, at) in [(&old, 0), (&new, 32 << 20)] {
@@ -481,9 +535,10 @@ fn insert_loads_a_copy_with_the_same_length_and_time() {
         if format == "vhdx" {
             assert_load_fails(&mut lab);
         }
-        lab.ctl(&["lun", "insert", "0"]).expect_success();
+        fs::rename(&path, folder.file(name)).unwrap();
+        lab.ctl(&["lun", "insert", "0", &folder.name(name)]).expect_success();
         clear_attentions(&mut lab.peer, 0);
-        assert_eq!(lab.read(0), Ok(0), "{format}");
+        assert_eq!(lab.read(0), Ok(0), "{name}");
         lab.stop();
     }
 }

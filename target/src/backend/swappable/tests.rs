@@ -1,7 +1,8 @@
 //! Tests that `SwappableDisk::exchange` has exclusive use of the disk, and that I/O waits until it is done.
 
+use std::path::Path;
 use std::sync::mpsc;
-use std::thread;
+use std::{fs, thread};
 
 use super::*;
 use crate::backend::file::{HostEnvironment, HostFile};
@@ -103,4 +104,48 @@ fn close_releases_disk_and_keeps_geometry() {
     assert!(medium.read_at(&mut [0; 512], 0).is_err() && medium.flush().is_err());
     assert_eq!(medium.geometry().size, 1 << 20);
     medium.close().unwrap();
+}
+
+/// Returns an ejected disk in the new file `path`, and the flag that loads it.
+fn ejected(path: &Path) -> (SwappableDisk, Arc<AtomicBool>) {
+    let env: Arc<dyn Environment> = Arc::new(HostEnvironment);
+    fs::write(path, [1; 8192]).unwrap();
+    let file = Arc::new(HostFile::open(path, Access::ReadWrite).unwrap());
+    let medium = SwappableDisk::new(Format::Raw.open(file.clone(), Access::ReadWrite, &env).unwrap());
+    medium.ejected.set_files(vec![(path.to_owned(), file)], true);
+    let is_loaded = Arc::new(AtomicBool::new(false));
+    let flag = is_loaded.clone();
+    medium.eject(Box::new(move || flag.load(Ordering::Relaxed))).unwrap();
+    (medium, is_loaded)
+}
+
+#[test]
+fn first_request_after_a_load_detects_an_overwrite() {
+    let requests: [fn(&SwappableDisk) -> bool; 4] = [
+        |disk| disk.read_at(&mut [0; 512], 0).is_ok(),
+        |disk| disk.write_at(&[IoSlice::new(&[5; 512])], 0).is_ok(),
+        |disk| disk.flush().is_ok(),
+        |disk| disk.map(0, 4096, Access::ReadWrite).is_some(),
+    ];
+    let folder = tempfile::tempdir().unwrap();
+    for (index, succeeds) in requests.into_iter().enumerate() {
+        let path = folder.path().join(index.to_string());
+        let (medium, is_loaded) = ejected(&path);
+        is_loaded.store(true, Ordering::Relaxed);
+        fs::write(&path, [9; 8192]).unwrap();
+        assert!(!succeeds(&medium), "request {index}");
+        assert_eq!(fs::read(&path).unwrap(), [9; 8192]);
+    }
+}
+
+#[test]
+fn ejected_disk_needs_a_flush_after_a_write_or_load() {
+    let folder = tempfile::tempdir().unwrap();
+    let (written, _) = ejected(&folder.path().join("written"));
+    let (loaded, is_loaded) = ejected(&folder.path().join("loaded"));
+    let are_flushed = || [&written, &loaded].map(|disk| disk.ejected.is_flushed().unwrap());
+    assert_eq!(are_flushed(), [true, true]);
+    written.write_at(&[IoSlice::new(&[5; 512])], 0).unwrap();
+    is_loaded.store(true, Ordering::Relaxed);
+    assert_eq!(are_flushed(), [false, false]);
 }
