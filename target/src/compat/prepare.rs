@@ -161,6 +161,7 @@ impl PreparedLun {
         current::PreparedLun {
             path: self.path.clone(),
             format: self.format.into(),
+            read_only: spec.read_only.into(),
             image: Mutex::new(current::LunImage { spec: spec.current(), format: format.into(), file }),
             created: self.created,
             naa: self.naa,

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
@@ -746,6 +747,7 @@ fn matches_settings(lun: &PreparedLun, wanted: &LunSettings) -> bool {
         && (wanted.driver.is_none() || lun.format.builtin().is_none())
         && wanted.block_size.is_none_or(|wanted| wanted == block)
         && wanted.read_only == now.read_only
+        && wanted.read_only == lun.read_only.load(Ordering::Relaxed)
 }
 
 fn images_of(plan: &Plan) -> impl Iterator<Item = (&IscsiName, u16, &LunSettings)> {

@@ -1,6 +1,7 @@
 //! Changes the options of a LUN in place. Its tasks, reservations and mode parameters stay.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::model;
 use super::refusal::ApiError;
@@ -90,6 +91,7 @@ impl Manager {
             let event = if read_only { "made read-only" } else { "made writable" };
             self.change(named, MediumChange::Same, event, work).await?;
         }
+        named.lun.read_only.store(read_only, Ordering::Relaxed);
         if properties == old {
             return Ok(());
         }

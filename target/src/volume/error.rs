@@ -155,6 +155,12 @@ pub(crate) enum VolumeError {
     )]
     MediumReplaced(PathBuf),
     #[error(
+        "a backing file or extent of {} was moved or replaced; give the image's path to insert the current \
+         files",
+        .0.display()
+    )]
+    BackingReplaced(PathBuf),
+    #[error(
         "{} has registrations as a separate LUN, and fenced initiators could write to it here: serve it with `lun \
          add`, which enforces its reservations, or insert it with `--read-only`",
         .0.display()

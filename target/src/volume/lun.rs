@@ -4,6 +4,7 @@ use std::any::Any;
 use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
@@ -95,6 +96,8 @@ pub(crate) struct PreparedLun {
     /// designator.
     pub(crate) naa: Naa,
     pub(crate) properties: Mutex<Properties>,
+    /// The LUN's `read_only` option, which applies to every medium.
+    pub(crate) read_only: AtomicBool,
     /// The disk, which can be exchanged while it is served.
     pub(crate) disk: Arc<SwappableDisk>,
     /// The logical unit's configuration, as passed to the server.

@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use twox_hash::XxHash64;
@@ -331,9 +332,12 @@ pub(crate) fn find(
         return Err(VolumeError::Closed(now.path));
     }
     let is_there = file.as_ref().is_none_or(|file| file.is_at(&now.path));
+    // A read-only image can be opened a second time, with its new backing files and extents.
+    let has_new_files = now.read_only && stale_name(lun, parents).is_some();
     let spec = match wanted {
-        None if is_there => now.clone(),
-        None => return Err(VolumeError::MediumReplaced(now.path)),
+        None if !is_there => return Err(VolumeError::MediumReplaced(now.path)),
+        None if has_new_files && !is_overwritten => return Err(VolumeError::BackingReplaced(now.path)),
+        None => now.clone(),
         Some(wanted) => resolve(lun, wanted, is_there, &fences.state)?,
     };
     let is_writable_file = file.is_some() && !now.read_only;
@@ -347,7 +351,7 @@ pub(crate) fn find(
         && spec.read_only == now.read_only
         && spec.format.is_none_or(|it| it == format)
         && spec.logical_block.is_none_or(|it| it == lun.disk.geometry().logical_block);
-    let is_open = is_there && spec.path == now.path;
+    let is_open = is_there && spec.path == now.path && !(has_new_files && spec.read_only);
     // Even a raw image has a cached size.
     let should_reopen = || may_have_changed && is_same_file && may_reopen(lun, parents, &spec).is_ok();
     if !may_be_stale && (has_only_moved || is_open && spec == now && !should_reopen()) {
@@ -375,9 +379,9 @@ fn resolve(
 ) -> Result<LunSpec, VolumeError> {
     let now = lun.image().spec.clone();
     let path = wanted.path.canonicalize().map_err(at(&wanted.path))?;
-    // Force the medium read-only if the LUN was opened read-only, because such a LUN does not persist its
-    // reservations.
-    let read_only = wanted.read_only || !lun.folder.is_authoritative();
+    // A LUN without authoritative state does not persist its reservations.
+    let read_only =
+        wanted.read_only || lun.read_only.load(Ordering::Relaxed) || !lun.folder.is_authoritative();
     if !read_only {
         // The later checks see only the resolved path.
         renamed::refuse_links(&wanted.path, state, lun.naa)?;

@@ -150,6 +150,7 @@ pub(super) fn open(
     Ok(PreparedLun {
         path,
         format: DiskFormat::Nbd,
+        read_only: spec.read_only.into(),
         image: Mutex::new(LunImage { spec, format: DiskFormat::Nbd, file: None }),
         created: false,
         naa,

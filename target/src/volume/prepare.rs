@@ -445,6 +445,7 @@ impl OpenedLun<'_> {
         let lun = PreparedLun {
             path,
             format,
+            read_only: spec.read_only.into(),
             image: Mutex::new(LunImage { spec, format, file: Some(file) }),
             created,
             naa,

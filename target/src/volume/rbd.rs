@@ -253,6 +253,7 @@ fn join(
     Ok(Some(PreparedLun {
         path: spec.path.clone(),
         format: Format::Raw.into(),
+        read_only: spec.read_only.into(),
         image: Mutex::new(LunImage { spec: spec.clone(), format: Format::Raw.into(), file: None }),
         created: lun.created(),
         naa,

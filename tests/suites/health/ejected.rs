@@ -190,6 +190,47 @@ fn read_only_child_is_not_inserted_while_its_parent_is_missing() {
 }
 
 #[test]
+fn replaced_backing_file_is_loaded_only_with_the_image_path() {
+    if !foreign::available(&["qemu-img", "qemu-nbd"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let path = folder.name("a.qcow2");
+    let base = folder.write("base.raw", vec![7; 1 << 20]);
+    let create = ["create", "-fqcow2", "-bbase.raw", "-Fraw", &path];
+    run(foreign::command("qemu-img").args(create), TIMEOUT).expect_success();
+    let mut lab = Lab::serve(&[format!("{path},ro,removable")]);
+    eject(&mut lab, false);
+    fs::rename(folder.write("new.raw", vec![9; 1 << 20]), base).unwrap();
+    assert!(lab.ctl(&["lun", "insert", "0"]).expect_failure().contains("give the image's path"));
+    lab.ctl(&["lun", "insert", "0", &path]).expect_success();
+    clear_attentions(&mut lab.peer, 0);
+    assert_eq!(lab.read(0), Ok(9));
+    lab.stop();
+}
+
+#[test]
+fn read_only_option_of_a_reload_applies_to_every_medium() {
+    let folder = Folder::new();
+    for name in ["a.raw", "b.raw"] {
+        folder.write(name, vec![0; 1 << 20]);
+    }
+    let mut lab = serve_with_faults(&folder, "a.raw", 600);
+    let config = fs::read_to_string(folder.file("lab.toml")).unwrap();
+    for read_only in [true, false] {
+        folder.write("lab.toml", config.replace("removable", &format!("read_only = {read_only}, removable")));
+        lab.ctl(&["reload"]).expect_success();
+        for name in ["a.raw", "b.raw", "a.raw"] {
+            eject(&mut lab, false);
+            lab.ctl(&["lun", "insert", "0", &folder.name(name)]).expect_success();
+            clear_attentions(&mut lab.peer, 0);
+            assert_eq!(lab.write(0, 8), read_only.then_some((7, 0x27, 0)), "{name}");
+        }
+    }
+    lab.stop();
+}
+
+#[test]
 fn touching_an_ejected_image_loses_no_write() {
     let folder = Folder::new();
     let path = folder.name("a.vhdx");
