@@ -66,12 +66,12 @@ enum Event {
     },
     Asked {
         node: usize,
-        race: u64,
+        request: u64,
         ask: CoordinatorRequest,
     },
     Replied {
         node: usize,
-        race: u64,
+        request: u64,
         reply: Reply,
     },
     Fault,
@@ -91,6 +91,8 @@ impl From<Word> for Event {
 
 #[derive(Default)]
 struct Node {
+    /// The running tie-break and the ID of its pending request. Like the driver, a node takes one reply or
+    /// timeout for each request, and ignores those of earlier requests.
     race: Option<(u64, Race)>,
     held: Option<u64>,
     states_published: u32,
@@ -103,7 +105,7 @@ pub(super) struct World {
     sim: Simulation<Event>,
     members: Members,
     nodes: Vec<Node>,
-    races: u64,
+    requests: u64,
     coordinators: Vec<Vec<u8>>,
     /// For each (node, coordinator) pair, the time until which the node cannot reach the coordinator.
     unreachable: BTreeMap<(usize, u8), u64>,
@@ -130,7 +132,7 @@ pub(super) fn run(plan: Plan, seed: u64) -> Findings {
         sim: Simulation::new(seed, count),
         members: Members::new(count, 2),
         nodes: (0..count).map(|_| Node::default()).collect(),
-        races: 0,
+        requests: 0,
         coordinators: vec![vec![0; 512]; plan.coordinators.into()],
         unreachable: BTreeMap::new(),
         views: BTreeMap::new(),
@@ -182,10 +184,10 @@ impl World {
                 self.installing.remove(&node);
                 self.start(node);
             }
-            Event::Asked { node, race, ask } => self.serve_coordinator(node, race, ask),
-            Event::Replied { node, race, reply } => {
+            Event::Asked { node, request, ask } => self.serve_coordinator(node, request, ask),
+            Event::Replied { node, request, reply } => {
                 if let Some((serial, running)) = &mut self.nodes[node].race
-                    && *serial == race
+                    && *serial == request
                 {
                     running.answer(&reply);
                     self.race(node);
@@ -252,9 +254,8 @@ impl World {
             }
             let Some(machine) = self.members.machine_mut(node) else { return };
             let Some(proposal) = machine.poll_race() else { break };
-            self.races += 1;
             let race = Race::new(CLUSTER, proposal, self.plan.coordinators);
-            self.nodes[node].race = Some((self.races, race));
+            self.nodes[node].race = Some((0, race));
             self.race(node);
         }
         self.check_single_view(node);
@@ -316,8 +317,10 @@ impl World {
     }
 
     fn race(&mut self, node: usize) {
-        let Some((race, running)) = &self.nodes[node].race else { return };
-        let (race, ask) = (*race, running.poll());
+        let Some((serial, running)) = &mut self.nodes[node].race else { return };
+        self.requests += 1;
+        *serial = self.requests;
+        let (request, ask) = (*serial, running.poll());
         match ask {
             CoordinatorRequest::Done(verdict) => {
                 self.nodes[node].race = None;
@@ -328,18 +331,18 @@ impl World {
             }
             CoordinatorRequest::Yield => {
                 let after = u64::try_from(self.plan.timing.limit().as_micros()).unwrap();
-                self.sim.own(node, after, Event::Replied { node, race, reply: Reply::Good });
+                self.sim.own(node, after, Event::Replied { node, request, reply: Reply::Good });
             }
             ask => {
                 // A command in flight arrives even if its sender dies.
                 let slow = self.sim.random.one_in(10);
-                self.sim.at(50..if slow { 2_000 * MS } else { 550 }, Event::Asked { node, race, ask });
-                self.sim.own(node, 500 * MS, Event::Replied { node, race, reply: Reply::Unreachable });
+                self.sim.at(50..if slow { 2_000 * MS } else { 550 }, Event::Asked { node, request, ask });
+                self.sim.own(node, 500 * MS, Event::Replied { node, request, reply: Reply::Unreachable });
             }
         }
     }
 
-    fn serve_coordinator(&mut self, node: usize, race: u64, ask: CoordinatorRequest) {
+    fn serve_coordinator(&mut self, node: usize, request: u64, ask: CoordinatorRequest) {
         let (CoordinatorRequest::Read { coordinator } | CoordinatorRequest::Swap { coordinator, .. }) = ask
         else {
             return;
@@ -359,9 +362,7 @@ impl World {
             CoordinatorRequest::Swap { .. } => Reply::Miscompare,
             _ => Reply::Block(block.clone()),
         };
-        // Tag the reply with `race`, the ID of the node's tie-break attempt, so that the node ignores the
-        // reply if it has restarted meanwhile.
-        self.sim.reach(node, 50..550, Event::Replied { node, race, reply });
+        self.sim.reach(node, 50..550, Event::Replied { node, request, reply });
     }
 
     /// Whether the connected nodes share one membership view, and have received each other's latest published
