@@ -5,7 +5,12 @@ mod sockets;
 #[path = "membership/world.rs"]
 mod world;
 
-use lunkeep_initiator::cluster::membership::Timing;
+use std::num::NonZeroU16;
+
+use lunkeep_initiator::cluster::keys::NodeId;
+use lunkeep_initiator::cluster::membership::{
+    CoordinatorRequest, Proposal, Race, Record, Reply, Timing, Verdict,
+};
 use lunkeep_tests::report::full;
 use lunkeep_tests::simulation::MS;
 use lunkeep_tests::simulation::runs::{check_invariants, expect_violation};
@@ -109,18 +114,33 @@ fn reinstall_with_blank_coordinators_causes_no_split_brain() {
     }
 }
 
-/// Regression seed: both nodes lose their tie-breaks, and then reconnect.
+/// The coordinator is never reachable, so partitioned nodes keep losing tie-breaks until they reconnect.
 #[test]
 fn halves_merge_after_both_lose_the_tie_break() {
-    let plan = Plan { coordinators: 3, timing: Timing::DEFAULT, faults: REINSTALLS, ..TWO_NODES };
-    assert_eq!(run(plan, 1_196_180_468_277_085_933).wrong, None);
+    let plan = Plan { coordinators_up_at: u64::MAX, timing: Timing::DEFAULT, ..TWO_NODES };
+    for seed in 0..20 {
+        assert_eq!(run(plan, seed).wrong, None, "seed {seed}");
+    }
 }
 
-/// Regression seeds: the coordinators hold a higher epoch than the reinstalled node's first view; they hold
-/// the same epoch; and a peer knows the node's old incarnation only from a state fragment.
+/// A reinstalled proposer may reuse an epoch, and must then move to a higher one.
+#[test]
+fn record_with_the_same_epoch_and_other_nodes_counts_as_newer() {
+    let (cluster, epoch) = (NonZeroU16::MIN, 4096);
+    let [a, b] = [0, 1].map(|number| NodeId::new(number).unwrap());
+    let mut race =
+        Race::new(cluster, Proposal { epoch, nodes: [a, b].into(), agreed: true, last_view: None }, 1);
+    race.answer(&Reply::Block(Record { cluster, epoch, nodes: [a].into() }.encode(512)));
+    assert_eq!(race.poll(), CoordinatorRequest::Yield);
+    race.answer(&Reply::Good);
+    assert_eq!(race.poll(), CoordinatorRequest::Done(Verdict { epoch, won: 0, newest: epoch + 1 }));
+}
+
+/// Regression seeds: the coordinators' record is newer than the reinstalled node's first view; and a peer
+/// knows the node's old incarnation only from a state fragment.
 #[test]
 fn cluster_regains_failover_after_reinstall() {
-    for (nodes, coordinators, seed) in [(2, 3, 443), (2, 3, 1685), (3, 0, 443)] {
+    for (nodes, coordinators, seed) in [(2, 3, 335), (3, 0, 443)] {
         let plan = Plan { nodes, coordinators, timing: Timing::DEFAULT, faults: REINSTALLS, ..TWO_NODES };
         assert_eq!(run(plan, seed).wrong, None, "{nodes} nodes, seed {seed}");
     }

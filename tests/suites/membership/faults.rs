@@ -141,7 +141,8 @@ impl World {
             (0..count).collect()
         } else if !self.halved && self.side.as_ref().is_some_and(|side| side.len() == count) {
             self.halved = true;
-            if self.plan.coordinators == 0 || !voters.is_multiple_of(2) {
+            let has_tie_break = self.plan.coordinators > 0 && self.plan.coordinators_up_at <= self.sim.now;
+            if !has_tie_break || !voters.is_multiple_of(2) {
                 return false;
             }
             let first = self.sim.random.index(voters);
