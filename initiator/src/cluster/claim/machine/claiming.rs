@@ -123,6 +123,10 @@ impl Machine {
 
             (_, Answer::Conflict) => self.withdraw(Failure::LostRace { now: None }),
             (_, Answer::Failed(reason)) => self.withdraw(Failure::Command { reason }),
+            (_, Answer::NotSupported) => {
+                let reason = "the target rejected a claim command as unsupported".into();
+                self.withdraw(Failure::Command { reason });
+            }
             (step, answer) => {
                 let reason = format!("{step:?} was answered with {answer:?}");
                 self.withdraw(Failure::Command { reason });

@@ -501,17 +501,19 @@ fn target_without_fencing_is_rejected() {
 }
 
 #[test]
-fn transient_error_does_not_make_the_target_unfit() {
-    // The positions of REPORT CAPABILITIES and of the PREEMPT AND ABORT probe.
-    for failing in [1, 5] {
+fn command_error_does_not_make_the_target_unfit() {
+    let busy = (Answer::Failed("busy".into()), "busy");
+    let rejected = (Answer::NotSupported, "the target rejected a claim command as unsupported");
+    // The positions of REPORT CAPABILITIES, READ FULL STATUS and the PREEMPT AND ABORT probe.
+    for (failing, (answer, reason)) in [(1, &busy), (2, &rejected), (5, &busy)] {
         let (mut bench, mut machine) = (Bench::new(), machine(1));
         machine.acquire().unwrap();
         for index in 0..=failing {
             let (id, command) = machine.poll_command().unwrap();
             let real = bench.unit.run(1, &command);
-            machine.answer(id, if index == failing { Answer::Failed("busy".into()) } else { real });
+            machine.answer(id, if index == failing { answer.clone() } else { real });
         }
-        assert_eq!(bench.run(&mut machine), [Event::Failed(Failure::Command { reason: "busy".into() })]);
+        assert_eq!(bench.run(&mut machine), [Event::Failed(Failure::Command { reason: (*reason).into() })]);
         assert_eq!((bench.unit.held, bench.unit.registered.len()), (None, 0));
     }
 }
