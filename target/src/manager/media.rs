@@ -14,8 +14,9 @@ use crate::backend::ejected::SinceEject;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
 use crate::lun::health::Block;
+use crate::volume::fences::Fences;
 use crate::volume::lun::PreparedLun;
-use crate::volume::media::{self, InsertContext};
+use crate::volume::media;
 
 impl Manager {
     /// Ejects the medium of a LUN.
@@ -58,8 +59,8 @@ impl Manager {
             }
             let path = wanted.as_ref().map_or_else(|| lun.image().spec.path.clone(), |it| it.path.clone());
             let state = manager.state.clone().or_fallback(&path, manager.fallback_state.as_deref());
-            let context = InsertContext { state, server: manager.server.clone(), since };
-            media::find(&lun, &manager.parents, wanted, &context).map_err(ApiError::conflict)
+            let fences = Fences { state, server: manager.server.clone() };
+            media::find(&lun, &manager.parents, wanted, since, &fences).map_err(ApiError::conflict)
         };
         let found = blocking(find).await??;
         let health = self.health_of(&named)?;

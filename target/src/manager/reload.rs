@@ -24,6 +24,7 @@ use super::model;
 use super::refusal::ApiError;
 use super::state::{Manager, Named, ServedTarget};
 use super::targets::all_ended;
+use super::update::changes_access;
 use crate::image::Disk as _;
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
@@ -34,6 +35,7 @@ use crate::settings::plan::{Plan, changed_access_settings};
 use crate::settings::spec::LunAddress;
 use crate::volume::check::check_images;
 use crate::volume::error::PrepareError;
+use crate::volume::fences::Fences;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::{self, Logins};
@@ -350,11 +352,12 @@ impl Manager {
         let mut unchanged = served.clone();
         unchanged.retain(|(_, lun)| !updated.iter().any(|(named, _)| Arc::ptr_eq(&named.lun, lun)));
         let mut seen = Seen::configured(&unchanged);
+        let mut in_place = Vec::new();
         for (named, image) in updated {
             let twin = seen.properties(&named.name(), &named.lun.properties_by(image)).err();
             wrong.extend(twin.map(|error| error.to_string()));
-            if image.read_only != named.lun.disk.geometry().read_only {
-                open.push((named.lun, image.clone()));
+            if changes_access(&named.lun, image) {
+                in_place.push((named.lun, image.clone()));
             }
         }
         for (name, number, image) in images_of(plan) {
@@ -391,10 +394,16 @@ impl Manager {
         let ceph = self.configuration.active().ceph.clone();
         let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());
         let (state, parents) = (self.state.clone(), self.parents.clone());
+        let fences = Fences { state: state.clone(), server: self.server.clone() };
         let looking = tokio::task::spawn_blocking(move || {
             let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, &image.image()));
             let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
             wrong.extend(closed.iter().filter_map(|(lun, image)| may_add_again(lun, image, &state).err()));
+            for (lun, image) in &in_place {
+                let checked = media::may_set_read_only(lun, &fences, &parents, image.read_only);
+                wrong.extend(checked.err().map(String::from));
+            }
+            open.extend(in_place);
             let written = open.iter().map(|(lun, image)| may_write(lun, image, (&state, &parents), &served));
             wrong.extend(written.filter_map(Result::err).map(String::from));
             let others = taken.iter().filter(|(named, wanted)| !matches_settings(&named.lun, wanted));

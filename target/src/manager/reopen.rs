@@ -186,7 +186,8 @@ fn plan(
     if !spec.read_only {
         lun.refuse_fenced(path, &state).map_err(VolumeError::from)?;
     }
-    if is_other && !spec.read_only {
+    // A closed image may have been replaced too, or served as another LUN.
+    if (is_other || file.is_none()) && !spec.read_only {
         refuse_other_state(lun, path, &state)?;
     }
     if is_other {

@@ -13,9 +13,16 @@ use crate::image::Disk as _;
 use crate::image::DiskFormat;
 use crate::lun::health::State;
 use crate::settings::lun::{Effect, LunSettings};
+use crate::volume::fences::Fences;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::seen::Seen;
 use crate::volume::{designator, media};
+
+/// Whether the `new` options change the write protection of the LUN's medium. A medium that was inserted
+/// read-only stays so unless the option itself changes.
+pub(super) fn changes_access(lun: &PreparedLun, new: &LunSettings) -> bool {
+    new.read_only != lun.read_only.load(Ordering::Relaxed) && new.read_only != lun.image().spec.read_only
+}
 
 impl Manager {
     pub(crate) async fn update_lun(
@@ -28,6 +35,7 @@ impl Manager {
         let old = old.ok_or_else(|| {
             refused("its options are those of the configuration or of another LUN; change them there")
         })?;
+        let names_access = request.options.contains("read_only");
         let options = model::Options::from(&old).with(request.options);
         let new = model::NewLun { path: Some(old.path.clone()), options, ..model::NewLun::default() };
         let new = lun_settings(&new)?.unwrap_or_default();
@@ -35,6 +43,11 @@ impl Manager {
             return Err(ApiError::malformed(format!("`{}` cannot be updated", option.key)));
         }
         self.may_update(&named, &new).map_err(refused)?;
+        if names_access && !old.read_only && !new.read_only && named.lun.image().spec.read_only {
+            return Err(refused(
+                "its medium was inserted with `--read-only`; insert its path again without that",
+            ));
+        }
         self.update(&named, &new).await?;
         self.configuration.additions().add_lun(&named.address(), &named.lun, Some(new));
         Ok(named.changed())
@@ -43,7 +56,7 @@ impl Manager {
     /// Checks that a LUN can get the `new` options without being removed. Does not block.
     pub(super) fn may_update(&self, named: &Named, new: &LunSettings) -> Result<(), &'static str> {
         let (lun, image) = (&named.lun, named.lun.image().spec.clone());
-        let changes_access = new.read_only != image.read_only;
+        let changes_access = changes_access(lun, new);
         let has_failed = || self.health_of(named).is_ok_and(|health| health.report().state == State::Failed);
         let is_ejected = || self.server.may_load(&named.target, named.number).is_ok();
         if gateway_of(lun).is_some() {
@@ -80,13 +93,13 @@ impl Manager {
             designator::record(&named.lun, &properties.identity, is_tgtd)?;
         }
         let read_only = new.read_only;
-        if read_only != named.lun.image().spec.read_only {
+        if changes_access(&named.lun, new) {
             let (server, target, number) = (self.server.clone(), named.target.clone(), named.number);
             let (state, fallback) = (self.state.clone(), self.fallback_state.clone());
             let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
-                let state = state.or_fallback(&lun.path, fallback.as_deref());
-                media::set_read_only(lun, &state, parents, read_only)
-                    .map(|()| server.follow_access(&target, number))
+                let fences = Fences { state: state.or_fallback(&lun.path, fallback.as_deref()), server };
+                media::set_read_only(lun, &fences, parents, read_only)
+                    .map(|()| fences.server.follow_access(&target, number))
             };
             let event = if read_only { "made read-only" } else { "made writable" };
             self.change(named, MediumChange::Same, event, work).await?;

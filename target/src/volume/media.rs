@@ -14,6 +14,7 @@ use twox_hash::XxHash64;
 use super::child::{self, Current, NotReplaced};
 use super::dependents::{Dependents, record_chain};
 use super::error::{VolumeError, at};
+use super::fences::Fences;
 use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
 use super::names::{check_unmodified, stale_name};
@@ -24,10 +25,9 @@ use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::{ExchangeError, Exchanged};
 use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
-use crate::server::ServerHandle;
-use crate::settings::paths::{is_remote, real_name};
+use crate::settings::paths::is_remote;
 use crate::settings::spec::LunSpec;
-use crate::store::{LunFolder, LunIdentity, StateLocation};
+use crate::store::{LunFolder, StateLocation};
 
 /// How long a change waits for I/O to drain. New I/O is held meanwhile.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -271,37 +271,6 @@ pub(crate) fn may_reopen(
     }
 }
 
-/// The context for checking an image before it is inserted as a medium. The image may have persistent
-/// reservation registrations from when it was served as a separate LUN.
-pub(crate) struct InsertContext {
-    pub(crate) state: StateLocation,
-    pub(crate) server: ServerHandle,
-    pub(crate) since: SinceEject,
-}
-
-impl InsertContext {
-    /// Refuses to insert the image in `spec` into `lun` as a writable medium if the image has registrations
-    /// of its own, because initiators fenced from it could then write to it. Call with the image locked, so
-    /// that no registration can be added.
-    fn check(&self, lun: &PreparedLun, spec: &LunSpec) -> Result<(), VolumeError> {
-        if spec.read_only {
-            return Ok(());
-        }
-        lun.refuse_fenced(&spec.path, &self.state)?;
-        let kept = lun.state_of(&spec.path, &self.state)?;
-        let Some((folder, LunIdentity { naa, .. })) = kept else { return Ok(()) };
-        // New fences are recorded in the LUN's own file, or in the index for a device.
-        let is_recorded = lun.is_own_image(spec) || spec.path.metadata().is_ok_and(|it| !it.is_file());
-        let is_enforced = is_recorded && naa == lun.naa && real_name(&folder) == lun.folder.current_path();
-        if is_enforced
-            || LunFolder::registered_in(&folder).is_none() && !self.server.has_registrations(&naa.to_bytes())
-        {
-            return Ok(());
-        }
-        Err(VolumeError::Registered(spec.path.clone()))
-    }
-}
-
 /// A medium that is ready to be loaded.
 pub(crate) enum Loadable {
     /// The current image, unchanged.
@@ -321,12 +290,13 @@ pub(crate) fn find(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     wanted: Option<LunSpec>,
-    fences: &InsertContext,
+    since: SinceEject,
+    fences: &Fences,
 ) -> Result<Loadable, VolumeError> {
-    let is_overwritten = fences.since == SinceEject::Overwritten;
+    let is_overwritten = since == SinceEject::Overwritten;
     let LunImage { spec: now, file, format } = lun.image().clone();
     // A read-only image may have been overwritten by one with the same fixed timestamp.
-    let may_have_changed = fences.since != SinceEject::Unchanged || now.read_only;
+    let may_have_changed = since != SinceEject::Unchanged || now.read_only;
     let may_be_stale = may_have_changed && lun.image().has_cached_metadata();
     if file.is_none() && !is_overwritten && !is_remote(&now.path) {
         return Err(VolumeError::Closed(now.path));
@@ -436,27 +406,40 @@ pub(crate) fn load(
     }
 }
 
+/// Checks that [`set_read_only`] is possible, and returns the options with which it reopens the image.
+///
+/// # Errors
+/// Fails if the image is closed or was replaced, or if writing to it would bypass a fence.
+pub(crate) fn may_set_read_only(
+    lun: &PreparedLun,
+    fences: &Fences,
+    parents: &Arc<ParentFolders>,
+    read_only: bool,
+) -> Result<LunSpec, VolumeError> {
+    let image = lun.image().clone();
+    let file = image.file.as_ref().ok_or_else(|| VolumeError::Closed(image.spec.path.clone()))?;
+    named(&image, file)?;
+    let spec = LunSpec { read_only, logical_block: Some(lun.disk.geometry().logical_block), ..image.spec };
+    may_reopen(lun, parents, &spec)?;
+    // A read-only image is loaded without this check.
+    fences.check(lun, &spec)?;
+    Ok(spec)
+}
+
 /// Reopens the image for reading only, or for writing. Requests wait meanwhile.
 ///
 /// # Errors
-/// Fails if the image was replaced or cannot be flushed, or as [`load`].
+/// As [`may_set_read_only`] and [`load`], or if the image cannot be flushed.
 pub(crate) fn set_read_only(
     lun: &PreparedLun,
-    state: &StateLocation,
+    fences: &Fences,
     parents: &Arc<ParentFolders>,
     read_only: bool,
 ) -> Result<(), VolumeError> {
-    let image = lun.image().clone();
-    let file = image.file.clone().ok_or_else(|| VolumeError::Closed(image.spec.path.clone()))?;
-    named(&image, &file)?;
-    let spec =
-        LunSpec { read_only, logical_block: Some(lun.disk.geometry().logical_block), ..image.spec.clone() };
-    // Drop these references, which hold the file lock that reopening needs.
-    drop((image, file));
-    may_reopen(lun, parents, &spec)?;
+    let spec = may_set_read_only(lun, fences, parents, read_only)?;
     // Flush now, so that `reopen` pauses I/O for less time. It flushes again and reports any error.
     drop(lun.disk.flush());
-    reopen(lun, state, parents, spec)
+    reopen(lun, &fences.state, parents, spec)
 }
 
 /// Closes `file` so that it can be locked again. Waits a limited time for threads that are still using it,
@@ -529,7 +512,7 @@ fn open_other(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     spec: LunSpec,
-    fences: &InsertContext,
+    fences: &Fences,
 ) -> Result<Loadable, VolumeError> {
     let (access, path) = (images::access_of(&spec), &spec.path);
     recover(path, parents)?;

@@ -18,6 +18,7 @@ pub(crate) mod designator;
 pub(crate) mod detach;
 mod displaced;
 pub(crate) mod error;
+pub(crate) mod fences;
 pub(crate) mod images;
 pub(crate) mod lun;
 pub(crate) mod media;

@@ -1,4 +1,4 @@
-//! A running server must not bypass a fence through `lun insert`, `lun reopen` or a reload.
+//! A running server must not bypass a fence through `lun insert`, `lun reopen`, `lun update` or a reload.
 
 use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::{Outcome, TIMEOUT, run};
@@ -18,9 +18,13 @@ fn serving_drive(rig: &mut Rig, state: &str, path: &str, work: impl FnOnce(&Rig)
     serving(rig, work);
 }
 
-fn lun(rig: &Rig, line: &str) -> Outcome {
+fn ctl(rig: &Rig, line: &str) -> Outcome {
     let mut command = rig.command(programs!().target);
-    run(command.args(["ctl", "--socket", "sock", "lun"]).args(line.split(' ')), TIMEOUT)
+    run(command.args(["ctl", "--socket", "sock"]).args(line.split(' ')), TIMEOUT)
+}
+
+fn lun(rig: &Rig, line: &str) -> Outcome {
+    ctl(rig, &format!("lun {line}"))
 }
 
 fn insert_in_turn(rig: &Rig, paths: [&str; 2]) {
@@ -81,6 +85,123 @@ fn fenced_file_cannot_replace_the_image_of_a_lun() {
             rig.run_suggested("mv old drive");
         });
     }
+}
+
+/// Sets the `read_only` option in the configuration, and runs `ctl` with `line`.
+fn reload_access(rig: &Rig, read_only: bool, line: &str) -> Outcome {
+    rig.run_suggested(&format!(
+        "sed -i 's/, read_only = [a-z]*//; s/number = 1/&, read_only = {read_only}/' lab.toml"
+    ));
+    ctl(rig, line)
+}
+
+#[track_caller]
+fn assert_write_protected(rig: &Rig) {
+    let response = node(rig, "b").write_blocks(1, 0, &[1; 512], 512);
+    assert_eq!(response.sense_code(), Some((7, 0x27, 0)));
+}
+
+#[track_caller]
+fn assert_stays_read_only(rig: &Rig) {
+    for line in ["reload --check", "reload"] {
+        let error = reload_access(rig, false, line).expect_failure();
+        assert!(error.contains("reservations"), "{error}");
+        assert_write_protected(rig);
+    }
+}
+
+#[test]
+fn reload_does_not_make_a_fenced_file_writable() {
+    for served in ["volume", "disk"] {
+        for lines in [&["reopen 1 --force"][..], &["eject 1", "insert 1 drive --format raw"]] {
+            let Some((mut rig, _device)) = fenced(served) else { return };
+            serving_drive(&mut rig, STATES[1], "drive", |rig| {
+                reload_access(rig, true, "reload").expect_success();
+                rig.run_suggested("mv disk drive");
+                for line in lines {
+                    lun(rig, line).expect_success();
+                }
+                assert_stays_read_only(rig);
+            });
+        }
+    }
+}
+
+#[test]
+fn reload_does_not_make_a_disk_with_newer_state_writable() {
+    let mut rig = Rig::new();
+    rig.run_suggested("mkdir lab && truncate -s 8M lab/disk");
+    serving_drive(&mut rig, "", "lab/disk", |_| ());
+    rig.run_suggested("cp -a lab older");
+    serving(&mut rig, reserve);
+    rig.run_suggested("mv lab newer && mv older lab");
+    serving(&mut rig, |rig| {
+        reload_access(rig, true, "reload").expect_success();
+        lun(rig, "eject 1").expect_success();
+        rig.run_suggested("cp -a newer/. lab");
+        lun(rig, "insert 1").expect_success();
+        assert_stays_read_only(rig);
+    });
+    assert!(serving(&mut rig, is_fenced));
+}
+
+#[test]
+fn update_does_not_make_a_fenced_file_writable() {
+    let Some((mut rig, _device)) = fenced("disk") else { return };
+    serving_drive(&mut rig, STATES[1], "drive", |rig| {
+        for line in ["remove 1", "add drive,format=raw,removable --number 1 --force", "eject 1"] {
+            lun(rig, line).expect_success();
+        }
+        rig.run_suggested("mv disk drive");
+        lun(rig, "insert 1 drive --format raw --read-only").expect_success();
+        lun(rig, "update 1 product=other").expect_success();
+        assert_write_protected(rig);
+        assert!(lun(rig, "update 1 ro=false").expect_failure().contains("inserted with `--read-only`"));
+        lun(rig, "update 1 ro").expect_success();
+        assert_refused(rig, "update 1 ro=false");
+        assert_write_protected(rig);
+    });
+}
+
+#[test]
+fn reload_of_another_option_keeps_a_medium_read_only() {
+    let mut rig = Rig::new();
+    rig.disk("drive");
+    serving_drive(&mut rig, "", "drive", |rig| {
+        for line in ["eject 1", "insert 1 drive --read-only"] {
+            lun(rig, line).expect_success();
+        }
+        rig.run_suggested("sed -i 's/number = 1/&, write_through = true/' lab.toml");
+        assert!(ctl(rig, "reload").expect_success().contains("changed"));
+        assert_write_protected(rig);
+    });
+}
+
+#[test]
+fn own_fenced_disk_can_become_writable_again() {
+    for own in ["volume", "disk"] {
+        let Some((mut rig, _device)) = fenced(own) else { return };
+        serving_drive(&mut rig, STATES[1], own, |rig| {
+            for read_only in [true, false] {
+                reload_access(rig, read_only, "reload").expect_success();
+            }
+            assert!(is_fenced(rig));
+        });
+    }
+}
+
+#[test]
+fn link_to_a_fenced_disk_cannot_replace_a_closed_image() {
+    let Some((mut rig, _device)) = fenced("disk") else { return };
+    serving_drive(&mut rig, STATES[1], "drive", |rig| {
+        rig.run_suggested("truncate -s 0 drive");
+        lun(rig, "reopen 1 --force").expect_failure();
+        rig.run_suggested("ln -sf disk drive");
+        let error = lun(rig, "reopen 1 --force").expect_failure();
+        assert!(error.contains("other state"), "{error}");
+        rig.run_suggested("rm drive && truncate -s 16M drive");
+        lun(rig, "reopen 1 --force").expect_success();
+    });
 }
 
 #[test]

@@ -113,6 +113,10 @@ impl Options {
         self
     }
 
+    pub(crate) fn contains(&self, key: &str) -> bool {
+        self.0.contains_key(key)
+    }
+
     /// The options that are set, with their values as [`LunOption::set`] takes them.
     pub(crate) fn values(&self) -> impl Iterator<Item = (&'static LunOption, String)> {
         self.0.iter().filter_map(|(key, value)| {
