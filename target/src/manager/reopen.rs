@@ -19,10 +19,11 @@ use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
-use crate::store::{LunFolder, StateLocation};
+use crate::store::StateLocation;
 use crate::volume::child::refuse_changed_parent;
 use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
+use crate::volume::fences::Fences;
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::names::{check_unmodified, stale_name};
@@ -41,11 +42,6 @@ enum ReopenError {
         .0.display()
     )]
     Missing(PathBuf),
-    #[error(
-        "{} now leads to a disk with other state ({}), which this LUN would ignore. Remove the LUN and add it again",
-        .0.display(), .1.display()
-    )]
-    OtherState(PathBuf, PathBuf),
     #[error("{} no longer leads to {}. Remove the LUN and add it again", .0.display(), .1.display())]
     OtherDevice(PathBuf, PathBuf),
     #[error("{0}. To reopen it anyway, unmount it on all initiators and use --force")]
@@ -80,9 +76,11 @@ impl Manager {
         named.refuse_rbd("it reconnects by itself when Ceph is available again")?;
         let health = self.health_of(&named)?;
         let (lun, parents, checked) = (named.lun.clone(), self.parents.clone(), health.clone());
-        let (state, fallback) = (self.state.clone(), self.fallback_state.clone());
+        let (state, fallback, server) =
+            (self.state.clone(), self.fallback_state.clone(), self.server.clone());
         let planning = tokio::task::spawn_blocking(move || {
-            plan(&lun, state.or_fallback(&lun.path, fallback.as_deref()), &parents, &checked, request.force)
+            let fences = Fences { state: state.or_fallback(&lun.path, fallback.as_deref()), server };
+            plan(&lun, &fences, &parents, &checked, request.force)
         });
         let plan = planning.await.map_err(|error| ApiError::failed(error.to_string()))?;
         let refused = |reason: &dyn Display| ApiError::conflict(format!("{}: {reason}", named.name()));
@@ -125,7 +123,7 @@ struct Plan {
 /// Plans the reopen, running every check that is possible while the old image is still open.
 fn plan(
     lun: &PreparedLun,
-    state: StateLocation,
+    fences: &Fences,
     parents: &Arc<ParentFolders>,
     health: &Health,
     force: bool,
@@ -133,7 +131,7 @@ fn plan(
     let LunImage { spec, format, file } = lun.image().clone();
     // Keep the current block size, since initiators cannot handle a change.
     let spec = LunSpec { logical_block: Some(lun.disk.geometry().logical_block), ..spec };
-    let path = &spec.path;
+    let (path, state) = (&spec.path, fences.state.clone());
     // Check the NBD backend directly too, since the health monitor may not have seen its failure yet.
     let has_failed = health.report().state == State::Failed
         || lun.disk.with_nbd(|it| it.is_poisoned() || it.failure().is_some()) == Some(true);
@@ -183,12 +181,14 @@ fn plan(
     if let Some(objection) = objection.filter(|_| !force) {
         return Err(ReopenError::NeedsForce(objection));
     }
-    if !spec.read_only {
-        lun.refuse_fenced(path, &state).map_err(VolumeError::from)?;
-    }
     // A closed image may have been replaced too, or served as another LUN.
-    if (is_other || file.is_none()) && !spec.read_only {
-        refuse_other_state(lun, path, &state)?;
+    if is_other || file.is_none() {
+        fences.check(lun, &spec)?;
+        if !spec.read_only && path.is_symlink() {
+            return Err(VolumeError::OtherState(path.clone(), state.folder_of(&real_name(path))).into());
+        }
+    } else if !spec.read_only {
+        lun.refuse_fenced(path, &state).map_err(VolumeError::from)?;
     }
     if is_other {
         let other = images::open_admitted(&spec, None, &state, parents, &mut Dependents::default(), false);
@@ -220,17 +220,6 @@ fn plan(
         refuse_changed_parent(format, content, &ancestors, &lineage).map_err(at(path))?;
     }
     Ok(Plan { spec, state, other: None, size, replaces_content })
-}
-
-/// Refuses a new file at `path` that a restart would serve with other reservations than those of `lun`.
-fn refuse_other_state(lun: &PreparedLun, path: &Path, state: &StateLocation) -> Result<(), ReopenError> {
-    let real = real_name(path);
-    let other = lun.state_of(&real, state).map_err(VolumeError::from)?;
-    let other = other.filter(|(_, identity)| identity.naa != lun.naa);
-    if path.is_symlink() || other.is_some_and(|(folder, _)| LunFolder::registered_in(&folder).is_some()) {
-        return Err(ReopenError::OtherState(path.into(), state.folder_of(&real)));
-    }
-    Ok(())
 }
 
 impl Plan {

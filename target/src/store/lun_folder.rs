@@ -572,8 +572,7 @@ impl LunFolder {
         self.summary.attach(recorded, Box::new(write));
     }
 
-    /// Like [`Self::watch_reservations`], for the user's index of disks. `write` is never awaited for long, and
-    /// only the first call has an effect.
+    /// Like [`Self::watch_reservations`], for the user's index of disks. `write` is never awaited for long.
     pub(crate) fn index_reservations(
         &self,
         recorded: Option<Revision>,

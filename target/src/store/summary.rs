@@ -49,6 +49,8 @@ struct Destination {
     /// Whether a thread is waiting for the writer. It will store the newest value, so one is enough.
     is_queued: AtomicBool,
     writer: Mutex<Option<Writer>>,
+    /// Replaces `writer` at the next write, so that the caller need not wait for a hung one.
+    next_writer: Mutex<Option<Writer>>,
 }
 
 impl fmt::Debug for SummaryCopy {
@@ -95,13 +97,18 @@ impl SummaryCopy {
         lock(&self.image.writer).insert(writer)(self.get());
     }
 
-    /// The same for the user's index. Does nothing if that has a writer already.
+    /// The same for the user's index. Only the first call uses `recorded`.
     pub(super) fn attach_index(self: &Arc<Self>, recorded: Option<Revision>, writer: Writer) {
-        if self.index.set(Arc::new(Destination { writer: Some(writer).into(), ..Default::default() })).is_ok()
-        {
+        let is_first = !self.is_indexed();
+        *lock(&self.index.get_or_init(Arc::default).next_writer) = Some(writer);
+        if is_first {
             self.continue_from(recorded);
-            self.flush_index();
         }
+        self.flush_index();
+    }
+
+    pub(crate) fn is_indexed(&self) -> bool {
+        self.index.get().is_some()
     }
 
     /// Changes the summary, and waits a limited time for it to be stored.
@@ -153,7 +160,10 @@ impl SummaryCopy {
     }
 
     fn write(&self, destination: &Destination) {
-        let writer = lock(&destination.writer);
+        let mut writer = lock(&destination.writer);
+        if let Some(next) = lock(&destination.next_writer).take() {
+            *writer = Some(next);
+        }
         destination.is_queued.store(false, Ordering::SeqCst);
         if let Some(write) = &*writer {
             write(self.get());

@@ -20,11 +20,11 @@ pub(super) struct Attribute<'a> {
 
 impl Attribute<'_> {
     /// Records the reservations in the open `file` at `path`, now and after each change. A read-only file is
-    /// touched only if the reservations that it has recorded change.
+    /// touched only if the reservations that it has recorded change, or if it has replaced the LUN's own.
     pub(super) fn watch_open(&self, file: &Arc<HostFile>, path: &Path, read_only: bool) -> io::Result<()> {
         let (folder, naa) = (self.folder, self.folder.identity().naa);
         let mut recorded = None;
-        if read_only || !folder.is_authoritative() {
+        if !folder.is_authoritative() || read_only && !self.is_unmarked_replacement(path)? {
             let served = served_as::of_lun(path, naa)?;
             let Some(served) = served.filter(|_| !folder.is_private()) else { return Ok(()) };
             if !served.is_current(folder.path()).map_err(io::Error::other)? {
@@ -41,6 +41,14 @@ impl Attribute<'_> {
             }
         });
         Ok(())
+    }
+
+    /// Whether the file at `path` has no attribute, although the next start would serve it as this LUN.
+    fn is_unmarked_replacement(&self, path: &Path) -> io::Result<bool> {
+        let state = || LunFolder::readable_state_in(self.folder.path());
+        Ok(served_as::read(path)?.is_none()
+            && !path.is_symlink()
+            && state().is_some_and(|(_, it)| it.naa == self.folder.identity().naa))
     }
 
     /// Records the reservations in the file that the LUN had open at `path`, and in any that continues it under

@@ -122,8 +122,8 @@ pub(crate) fn record(
     identity: &ChosenIdentity,
     is_tgtd: bool,
 ) -> Result<(), PrepareError> {
-    // `tgtd` updates its index itself.
-    if !is_tgtd {
+    // `tgtd` updates its index itself, and so does a LUN that loads its device again.
+    if !is_tgtd && !lun.folder.summary().is_indexed() {
         overlap::record(&lun.path, &lun.folder)
             .map_err(|error| failed(&lun.path, format!("cannot index its state: {error}")))?;
         user_index::watch(&lun.folder);

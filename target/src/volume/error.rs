@@ -166,6 +166,11 @@ pub(crate) enum VolumeError {
         .0.display()
     )]
     Registered(PathBuf),
+    #[error(
+        "{} now leads to a disk with other state ({}), which this LUN would ignore. Remove the LUN and add it again",
+        .0.display(), .1.display()
+    )]
+    OtherState(PathBuf, PathBuf),
     #[error("{} is a {found} image, not {wanted}", path.display())]
     OtherFormat { path: PathBuf, found: DiskFormat, wanted: DiskFormat },
     #[error("{} {}", path.display(), match format {

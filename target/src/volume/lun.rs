@@ -13,7 +13,7 @@ use super::attribute::Attribute;
 use super::backing::describe;
 use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
-use super::{overlap, renamed};
+use super::{overlap, renamed, user_index};
 use crate::backend::SwappableDisk;
 use crate::backend::file::host_file::served_as::{self, ServedAs};
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
@@ -21,7 +21,7 @@ use crate::backend::nbd::NbdBackend;
 use crate::device::Properties;
 #[cfg(feature = "cli")]
 use crate::gateway::GatewayLun;
-use crate::image::{self, Disk as _, DiskFormat, Format};
+use crate::image::{self, BlockFile as _, Disk as _, DiskFormat, Format};
 use crate::iscsi::target::LunSetup;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::io::Cache;
@@ -207,6 +207,9 @@ impl PreparedLun {
         {
             tracing::warn!(image = %self.path.display(), %error, "cannot record new fences in the image");
         }
+        if file.is_device() {
+            self.renew_index(&image.spec.path);
+        }
         if image.spec.path != self.path {
             return;
         }
@@ -220,6 +223,19 @@ impl PreparedLun {
         };
         if let Err(error) = kept {
             tracing::warn!(image = %self.path.display(), %error, "the next start may require an explicit format");
+        }
+    }
+
+    /// Indexes the loaded `device` if it has the LUN's name, which may have led to other storage before.
+    fn renew_index(&self, device: &Path) {
+        if self.folder.summary().is_indexed() && real_name(self.folder.identity().image.as_ref()) == device
+            // The index must not forget where unmounted state belongs.
+            && self.folder.current_path().is_dir()
+        {
+            if let Err(error) = overlap::record(device, &self.folder) {
+                tracing::warn!(image = %device.display(), %error, "cannot index its state");
+            }
+            user_index::watch(&self.folder);
         }
     }
 

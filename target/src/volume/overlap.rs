@@ -96,7 +96,7 @@ fn device_number(path: &Path) -> io::Result<Option<u64>> {
 }
 
 /// The file behind `path`, if that is a loop device or one of its partitions.
-fn backing_file(path: &Path) -> io::Result<Option<PathBuf>> {
+pub(super) fn backing_file(path: &Path) -> io::Result<Option<PathBuf>> {
     device_number(path)?.map_or(Ok(None), |_| Ok(extent::identify(path)?.and_then(|it| it.file)))
 }
 
@@ -275,7 +275,8 @@ pub(crate) fn state_unavailable(
 pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
     let is_indexed = folder.is_authoritative() && device_number(image)?.is_some();
     // A device's state is always `ROOT/luns/NAME`.
-    let Some(root) = folder.path().ancestors().nth(2).filter(|_| is_indexed) else { return Ok(()) };
+    let path = folder.moved_path()().unwrap_or_else(|| folder.path().into());
+    let Some(root) = path.ancestors().nth(2).filter(|_| is_indexed) else { return Ok(()) };
     let disk = Disk::find(root, image)?;
     if !disk.is_identified {
         return Ok(());
@@ -283,7 +284,7 @@ pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
     let (index, naa) = (Index { root, name: &disk.extent }, folder.identity().naa);
     // A leftover entry can only cause a refusal, which names it.
     let former = index.other_extents(naa).unwrap_or_default();
-    if LunFolder::registered_in(folder.path()).is_none() {
+    if LunFolder::registered_in(&path).is_none() {
         // Later registrations do not concern the storage that the LUN has left.
         former.iter().try_for_each(fs::remove_file)?;
     } else if !former.is_empty() && !index.contains(naa) {
@@ -292,7 +293,7 @@ pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
             "its persistent reservations were made for other storage; clearing them also unfences that storage"
         );
     }
-    index.add(naa, folder.path())
+    index.add(naa, &path)
 }
 
 /// Fails if `state` has registrations for `device` under another name, and the LUN would not use them; or

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use super::dependents::{Dependents, DependentsError};
 use super::images::ImageError;
-use super::overlap::{OtherState, move_command};
+use super::overlap::{OtherState, backing_file, move_command};
 #[cfg(feature = "cli")]
 use super::user_index;
 use crate::backend::file::host_file::served_as::{self, Bearer, ServedAs};
@@ -65,12 +65,41 @@ struct Image<'a> {
 /// Checks that `image` may be served writable with the state that it has at its present path.
 pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageError> {
     let failed = |source| ImageError::from(HostFileError::Io { path: image.into(), source });
-    let Some(found) = Image::inspect(image, state).map_err(failed)? else { return Ok(()) };
+    let Some(found) = Image::inspect(image, state).map_err(failed)? else {
+        return refuse_loop_device(image, state).map_err(failed);
+    };
     found
         .refusal()
         .or_else(|| found.refusal_to_move())
         .map_or_else(|| found.refuse_links(image, None), |text| Err(io::Error::other(text)))
         .map_err(failed)
+}
+
+/// Fails if the file behind `device` was separated from its registrations, and the device lacks them too.
+fn refuse_loop_device(device: &Path, state: &StateLocation) -> io::Result<()> {
+    let Some(path) = backing_file(device)? else { return Ok(()) };
+    let Some(file) = Image::inspect(&path, state)? else { return Ok(()) };
+    let Some((served, _)) = file.served.as_ref().filter(|(it, _)| it.has_registrations) else {
+        return Ok(());
+    };
+    // An error in the device's own state is reported when it is opened.
+    if let Ok(Some((folder, own))) = LunFolder::peek_state(state, device, Access::ReadWrite)
+        && own.naa == served.naa
+        && served.is_current(&folder).map_err(io::Error::other)?
+    {
+        return Ok(());
+    }
+    let (missing, former) = (file.missing_state().map_err(io::Error::other)?, file.former_state()?);
+    if missing.is_none() && former.is_none() {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "its file {} has persistent reservations under the name {}{}{}",
+        path.display(),
+        served.path.display(),
+        file.advice_to_keep(former.as_ref(), missing, &std::path::absolute(device)?),
+        file.advice_to_discard(former.as_ref(), missing.is_some())
+    )))
 }
 
 /// The part of [`refuse`] that concerns the links in `image`, for a medium of the open LUN `naa`.
@@ -195,7 +224,7 @@ impl<'a> Image<'a> {
             Some(children) => {
                 format!(", and {children}. Serve it read-only (`ro`) or serve a clone (`from=`)")
             }
-            None => self.advice_to_keep(former.as_ref(), missing),
+            None => self.advice_to_keep(former.as_ref(), missing, &self.path),
         };
         if has_copy {
             let forget = forget_command(&self.path);
@@ -383,7 +412,13 @@ impl<'a> Image<'a> {
         ))
     }
 
-    fn advice_to_keep(&self, former: Option<&FormerState>, missing: Option<&ServedAs>) -> String {
+    /// `disk` is this file or its loop device.
+    fn advice_to_keep(
+        &self,
+        former: Option<&FormerState>,
+        missing: Option<&ServedAs>,
+        disk: &Path,
+    ) -> String {
         let folder = self.state.folder_of(&self.path);
         let lacks_only_identity = |served: &ServedAs| {
             let record = LunFolder::summary_in(&folder, served.naa);
@@ -407,7 +442,7 @@ impl<'a> Image<'a> {
                 .map(|it| FormerState { start: it.folder.clone(), ..it })
                 .find(|it| served.is_current(&it.folder).unwrap_or(false))
         });
-        let command = |from: &Path| move_command(from, &self.path, self.state);
+        let command = |from: &Path| move_command(from, disk, self.state);
         let Some(found) = former.or(at_old_name.as_ref()) else {
             let command = command(Path::new("DIRECTORY"));
             return format!(
@@ -420,7 +455,7 @@ impl<'a> Image<'a> {
             let holder = &found.identity.image;
             text +=
                 &format!(", which takes them from the file that is now {holder}, whose data may be newer");
-        } else if LunFolder::registered_in(&self.state.folder_of(&self.path)).is_some() {
+        } else if LunFolder::registered_in(&self.state.folder_of(disk)).is_some() {
             text += ", which replaces the reservations under its present name";
         }
         text

@@ -182,10 +182,13 @@ fn own_fenced_disk_can_become_writable_again() {
     for own in ["volume", "disk"] {
         let Some((mut rig, _device)) = fenced(own) else { return };
         serving_drive(&mut rig, STATES[1], own, |rig| {
-            for read_only in [true, false] {
-                reload_access(rig, read_only, "reload").expect_success();
+            for script in ["", "mv lab.state moved && cp -a moved lab.state"] {
+                rig.run_suggested(script);
+                for read_only in [true, false] {
+                    reload_access(rig, read_only, "reload").expect_success();
+                }
+                assert!(is_fenced(rig));
             }
-            assert!(is_fenced(rig));
         });
     }
 }
@@ -201,6 +204,69 @@ fn link_to_a_fenced_disk_cannot_replace_a_closed_image() {
         assert!(error.contains("other state"), "{error}");
         rig.run_suggested("rm drive && truncate -s 16M drive");
         lun(rig, "reopen 1 --force").expect_success();
+    });
+}
+
+#[test]
+fn copy_that_is_loaded_read_only_records_a_fence() {
+    let mut rig = Rig::new();
+    rig.run_suggested("mkdir lab && truncate -s 8M lab/disk");
+    serving_drive(&mut rig, "", "lab/disk", |rig| {
+        reload_access(rig, true, "reload").expect_success();
+        rig.run_suggested("mv lab moved && cp -r moved lab");
+        lun(rig, "reopen 1 --force").expect_success();
+        reserve(rig);
+    });
+    configure(&rig, "", "lab/disk", NAAS[1]);
+    let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
+    assert!(error.contains("outdated copy"), "{error}");
+}
+
+#[test]
+fn copy_with_newer_state_is_not_reopened() {
+    let mut rig = Rig::new();
+    rig.run_suggested("mkdir lab && truncate -s 8M lab/disk");
+    serving_drive(&mut rig, "", "lab/disk", |_| ());
+    rig.run_suggested("cp -a lab older");
+    serving(&mut rig, reserve);
+    rig.run_suggested("mv lab newer && mv older lab");
+    serving(&mut rig, |rig| {
+        rig.run_suggested("mv lab older && cp -r newer lab");
+        assert!(lun(rig, "reopen 1 --force").expect_failure().contains("other state"));
+        for line in ["remove 1", "add lab/disk,format=raw --number 1 --force"] {
+            lun(rig, line).expect_success();
+        }
+        assert!(is_fenced(rig));
+    });
+}
+
+#[test]
+fn device_that_replaces_the_own_one_records_a_fence() {
+    let Some((mut rig, first)) = configured("") else { return };
+    let second = Loop::attach(&rig.disk("other")).unwrap();
+    rig.run_suggested(&format!("ln -s {} volume", first.0));
+    serving_drive(&mut rig, STATES[1], "volume", |rig| {
+        rig.run_suggested(&format!("ln -sf {} volume", second.0));
+        insert_in_turn(rig, ["volume", "volume"]);
+        reserve(rig);
+    });
+    configure(&rig, "", "other", NAAS[0]);
+    assert!(refusal(&rig, &["serve", "--check", "lab.toml"]).contains("its blocks were served"));
+    // The state directory has an index too.
+    rig.run_suggested("rm -r state");
+    configure(&rig, STATES[1], "other", NAAS[0]);
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
+fn loop_device_of_a_moved_file_needs_its_state() {
+    let Some((mut rig, _device)) = fenced("disk") else { return };
+    rig.run_suggested("mkdir moved && mv disk moved");
+    configure(&rig, STATES[1], "volume", NAAS[1]);
+    assert_needs_state_move(&mut rig);
+    serving_drive(&mut rig, STATES[1], "volume", |rig| {
+        insert_in_turn(rig, ["drive", "volume"]);
+        assert!(is_fenced(rig));
     });
 }
 
