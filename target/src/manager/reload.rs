@@ -399,11 +399,12 @@ impl Manager {
             let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, &image.image()));
             let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
             wrong.extend(closed.iter().filter_map(|(lun, image)| may_add_again(lun, image, &state).err()));
-            for (lun, image) in &in_place {
-                let checked = media::may_set_read_only(lun, &fences, &parents, image.read_only);
-                wrong.extend(checked.err().map(String::from));
+            for (lun, image) in in_place {
+                match media::may_set_read_only(&lun, &fences, &parents, image.read_only) {
+                    Ok(_) => open.push((lun, image)),
+                    Err(error) => wrong.push(error.into()),
+                }
             }
-            open.extend(in_place);
             let written = open.iter().map(|(lun, image)| may_write(lun, image, (&state, &parents), &served));
             wrong.extend(written.filter_map(Result::err).map(String::from));
             let others = taken.iter().filter(|(named, wanted)| !matches_settings(&named.lun, wanted));

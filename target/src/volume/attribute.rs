@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,17 +21,21 @@ pub(super) struct Attribute<'a> {
 
 impl Attribute<'_> {
     /// Records the reservations in the open `file` at `path`, now and after each change. A read-only file is
-    /// touched only if the reservations that it has recorded change, or if it has replaced the LUN's own.
+    /// touched only after a change, and only if it belongs to this LUN.
     pub(super) fn watch_open(&self, file: &Arc<HostFile>, path: &Path, read_only: bool) -> io::Result<()> {
         let (folder, naa) = (self.folder, self.folder.identity().naa);
         let mut recorded = None;
-        if !folder.is_authoritative() || read_only && !self.is_unmarked_replacement(path)? {
-            let served = served_as::of_lun(path, naa)?;
-            let Some(served) = served.filter(|_| !folder.is_private()) else { return Ok(()) };
-            if !served.is_current(folder.path()).map_err(io::Error::other)? {
-                return Ok(());
-            }
-            recorded = Some((served.revision, served.has_registrations));
+        if read_only || !folder.is_authoritative() {
+            recorded = match served_as::of_lun(path, naa)?.filter(|_| !folder.is_private()) {
+                Some(served) if served.is_current(folder.path()).map_err(io::Error::other)? => {
+                    Some((served.revision, served.has_registrations))
+                }
+                None if self.is_replacement(path)? => {
+                    let now = folder.summary().get();
+                    Some((now.revision, now.has_registrations))
+                }
+                _ => return Ok(()),
+            };
         }
         let (name, file) = (self.name.to_owned(), Arc::downgrade(file));
         folder.watch_reservations(served_as::last_revision(path, naa), move |summary| {
@@ -43,12 +48,14 @@ impl Attribute<'_> {
         Ok(())
     }
 
-    /// Whether the file at `path` has no attribute, although the next start would serve it as this LUN.
-    fn is_unmarked_replacement(&self, path: &Path) -> io::Result<bool> {
-        let state = || LunFolder::readable_state_in(self.folder.path());
-        Ok(served_as::read(path)?.is_none()
-            && !path.is_symlink()
-            && state().is_some_and(|(_, it)| it.naa == self.folder.identity().naa))
+    /// Whether the file at `path` continues this LUN at the next start, and has no other name or registrations.
+    fn is_replacement(&self, path: &Path) -> io::Result<bool> {
+        let folder = self.folder;
+        Ok(folder.is_authoritative()
+            && path.symlink_metadata().is_ok_and(|it| it.is_file() && it.nlink() == 1)
+            && served_as::read(path)?.is_none_or(|(it, _)| !it.has_registrations)
+            && LunFolder::readable_state_in(folder.path())
+                .is_some_and(|(_, it)| it.naa == folder.identity().naa))
     }
 
     /// Records the reservations in the file that the LUN had open at `path`, and in any that continues it under

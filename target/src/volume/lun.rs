@@ -207,7 +207,8 @@ impl PreparedLun {
         {
             tracing::warn!(image = %self.path.display(), %error, "cannot record new fences in the image");
         }
-        if file.is_device() {
+        // A read-only device may belong to another LUN.
+        if file.is_device() && !image.spec.read_only {
             self.renew_index(&image.spec.path);
         }
         if image.spec.path != self.path {

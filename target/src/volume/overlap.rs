@@ -139,7 +139,7 @@ fn refuse_duplicate_id(device: &Path, state: &StateLocation, other: &Path) -> io
 }
 
 /// Lists the entries of all indexes for the blocks of `image`.
-fn holders(image: &Path, state: &StateLocation) -> io::Result<Vec<Holder>> {
+pub(super) fn holders(image: &Path, state: &StateLocation) -> io::Result<Vec<Holder>> {
     let mut holders = Vec::new();
     if let Some(root) = root()
         && stat::is_dir(&root).map_err(unusable)?

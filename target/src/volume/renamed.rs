@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use super::dependents::{Dependents, DependentsError};
 use super::images::ImageError;
-use super::overlap::{OtherState, backing_file, move_command};
+use super::overlap::{OtherState, backing_file, holders, move_command};
 #[cfg(feature = "cli")]
 use super::user_index;
 use crate::backend::file::host_file::served_as::{self, Bearer, ServedAs};
@@ -79,15 +79,22 @@ pub(crate) fn refuse(image: &Path, state: &StateLocation) -> Result<(), ImageErr
 fn refuse_loop_device(device: &Path, state: &StateLocation) -> io::Result<()> {
     let Some(path) = backing_file(device)? else { return Ok(()) };
     let Some(file) = Image::inspect(&path, state)? else { return Ok(()) };
-    let Some((served, _)) = file.served.as_ref().filter(|(it, _)| it.has_registrations) else {
+    let Some((served, bearer)) = file.served.as_ref().filter(|(it, _)| it.has_registrations) else {
         return Ok(());
     };
     // An error in the device's own state is reported when it is opened.
-    if let Ok(Some((folder, own))) = LunFolder::peek_state(state, device, Access::ReadWrite)
-        && own.naa == served.naa
-        && served.is_current(&folder).map_err(io::Error::other)?
-    {
-        return Ok(());
+    if let Ok(Some((folder, own))) = LunFolder::peek_state(state, device, Access::ReadWrite) {
+        let is_newer = if own.naa == served.naa {
+            served.is_current(&folder).map_err(io::Error::other)?
+        } else {
+            // Serving a device leaves the attribute as it is. The file cannot have been served since if it is
+            // still marked as a copy, or if the device has registrations for these blocks.
+            (*bearer == Bearer::Copy || LunFolder::registered_in(&folder).is_some())
+                && holders(device, state)?.iter().any(|it| it.naa == own.naa)
+        };
+        if is_newer {
+            return Ok(());
+        }
     }
     let (missing, former) = (file.missing_state().map_err(io::Error::other)?, file.former_state()?);
     if missing.is_none() && former.is_none() {

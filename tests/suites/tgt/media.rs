@@ -271,6 +271,49 @@ fn loop_device_of_a_moved_file_needs_its_state() {
 }
 
 #[test]
+fn loop_device_keeps_state_that_is_newer_than_the_attribute() {
+    for (before, after) in [("cp -a disk copy", "rm disk"), ("rm -r disk.lunkeep lab.state", "mv disk moved")]
+    {
+        let Some((mut rig, original)) = fenced("disk") else { return };
+        rig.run_suggested(before);
+        let copy = rig.folder.file("copy");
+        let device = if copy.exists() { Loop::attach(&copy).unwrap() } else { original };
+        configure(&rig, STATES[1], &device.0, NAAS[1]);
+        serving(&mut rig, reserve);
+        rig.run_suggested(after);
+        assert!(serving(&mut rig, is_fenced));
+    }
+}
+
+#[test]
+fn device_that_is_inserted_read_only_keeps_its_own_state() {
+    let Some((mut rig, _device)) = fenced("disk") else { return };
+    let drive = Loop::attach(&rig.folder.file("drive")).unwrap();
+    rig.run_suggested(&format!("ln -s {} link", drive.0));
+    serving_drive(&mut rig, STATES[1], "link", |rig| {
+        lun(rig, "eject 1").expect_success();
+        rig.run_suggested("ln -sf volume link");
+        lun(rig, "insert 1 link --format raw --read-only").expect_success();
+        reserve(rig);
+    });
+    configure(&rig, STATES[1], "disk", NAAS[0]);
+    assert!(serving(&mut rig, is_fenced));
+}
+
+#[test]
+fn copy_on_a_frozen_file_system_is_reopened_read_only() {
+    let mut rig = Rig::new();
+    let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };
+    rig.run_suggested("truncate -s 8M ext4/disk");
+    serving_drive(&mut rig, STATES[1], "ext4/disk", |rig| {
+        reload_access(rig, true, "reload").expect_success();
+        rig.run_suggested("mv ext4/disk ext4/old && cp ext4/old ext4/disk");
+        let _frozen = mount.freeze();
+        lun(rig, "reopen 1 --force").expect_success();
+    });
+}
+
+#[test]
 fn own_fenced_disk_can_be_reopened_and_inserted_again() {
     for own in ["volume", "disk"] {
         let Some((mut rig, _device)) = fenced(own) else { return };
