@@ -273,9 +273,10 @@ pub(crate) fn state_unavailable(
 
 /// If `folder` is the state of a block device with a unique ID, adds it to the index of its state directory.
 pub(super) fn record(image: &Path, folder: &LunFolder) -> io::Result<()> {
-    let is_indexed = folder.is_authoritative() && device_number(image)?.is_some();
-    // A device's state is always `ROOT/luns/NAME`.
+    // A device's state is `ROOT/luns/NAME`, unless it has been moved out of there while it was served.
     let path = folder.moved_path()().unwrap_or_else(|| folder.path().into());
+    let is_indexed =
+        folder.is_authoritative() && folder_of(&path).ends_with("luns") && device_number(image)?.is_some();
     let Some(root) = path.ancestors().nth(2).filter(|_| is_indexed) else { return Ok(()) };
     let disk = Disk::find(root, image)?;
     if !disk.is_identified {

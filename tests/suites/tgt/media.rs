@@ -259,6 +259,16 @@ fn device_that_replaces_the_own_one_records_a_fence() {
 }
 
 #[test]
+fn no_index_is_created_outside_a_state_directory() {
+    let Some((mut rig, device)) = configured("") else { return };
+    serving_drive(&mut rig, STATES[1], &device.0, |rig| {
+        rig.run_suggested("mv lab.state/luns moved");
+        lun(rig, "reopen 1 --force").expect_success();
+        assert!(!rig.folder.file("index").exists());
+    });
+}
+
+#[test]
 fn loop_device_of_a_moved_file_needs_its_state() {
     let Some((mut rig, _device)) = fenced("disk") else { return };
     rig.run_suggested("mkdir moved && mv disk moved");
