@@ -1,0 +1,150 @@
+//! Checks the images of a reload before anything is changed.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::{Use, images_of, lines};
+use crate::image::Disk as _;
+use crate::manager::refusal::ApiError;
+use crate::manager::state::{Manager, Named};
+use crate::manager::update::changes_access;
+use crate::settings::lun::LunSettings;
+use crate::settings::model::ServeSpec;
+use crate::settings::paths::real_name;
+use crate::settings::plan::Plan;
+use crate::settings::spec::LunAddress;
+use crate::volume::check::check_images;
+use crate::volume::fences::Fences;
+use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
+use crate::volume::seen::Seen;
+use crate::volume::writable::{may_add_again, may_write};
+use crate::volume::{media, rbd};
+
+impl Manager {
+    /// Checks the images without creating or changing any. Returns the optional LUNs that could not be served.
+    ///
+    /// # Errors
+    /// Lists every other image that could not be served.
+    pub(super) async fn check_planned_images(
+        &self,
+        plan: &Plan,
+        config: &ServeSpec,
+    ) -> Result<FailedLuns, ApiError> {
+        let (mut new, mut open, mut closed, mut wrong) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut served = self.served_where(|own| plan.keeps(own));
+        let updated = plan.updated_luns.iter().map(|(lun, image)| Ok((self.named(&lun.to_string())?, image)));
+        let updated = updated.collect::<Result<Vec<_>, ApiError>>()?;
+        let mut unchanged = served.clone();
+        unchanged.retain(|(_, lun)| !updated.iter().any(|(named, _)| Arc::ptr_eq(&named.lun, lun)));
+        let mut seen = Seen::configured(&unchanged);
+        let mut in_place = Vec::new();
+        for (named, image) in updated {
+            let twin = seen.properties(&named.name(), &named.lun.properties_by(image)).err();
+            wrong.extend(twin.map(|error| error.to_string()));
+            if changes_access(&named.lun, image) {
+                in_place.push((named.lun, image.clone()));
+            }
+        }
+        for (name, number, image) in images_of(plan) {
+            let own = LunAddress { target: name.clone(), number };
+            let place = own.to_string();
+            let user = self.in_use(image, plan, (name, number));
+            if let Ok(Some(Use::Medium(lun) | Use::State(lun))) = &user {
+                // Do not check this image, since `ctl` has already added the LUN and the image stays open.
+                if plan.keeps(&own) && self.named(&place).is_ok() {
+                    continue;
+                }
+                closed.push((lun.clone(), image.clone()));
+            }
+            match user {
+                Ok(None | Some(Use::State(_))) => {
+                    let optional = self.may_fail(&own, image);
+                    new.push((own, LunSettings { optional, ..image.clone() }));
+                }
+                Ok(Some(Use::Medium(lun))) => {
+                    let twin = seen.properties(&place, &lun.properties_by(image)).err();
+                    wrong.extend(twin.map(|error| error.to_string()));
+                    served.push((place, lun.clone()));
+                    open.push((lun, image.clone()));
+                }
+                Err(refusal) => wrong.push(refusal.reason),
+            }
+        }
+        let names = plan.added_targets.iter().map(|(name, _)| name);
+        let names = names.filter(|name| self.inventory().contains_key(*name));
+        wrong.extend(names.map(|name| format!("target {name} was added by `ctl` already: remove it first")));
+        let regrouped =
+            plan.changed_targets.iter().map(|(name, spec)| self.check_group_logins(plan, name, &spec.access));
+        wrong.extend(regrouped.filter_map(Result::err).map(|refusal| refusal.reason));
+        let ceph = self.configuration.active().ceph.clone();
+        let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());
+        let (state, parents) = (self.state.clone(), self.parents.clone());
+        let fences = Fences { state: state.clone(), server: self.server.clone() };
+        let looking = tokio::task::spawn_blocking(move || {
+            let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, &image.image()));
+            let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
+            wrong.extend(closed.iter().filter_map(|(lun, image)| may_add_again(lun, image, &state).err()));
+            for (lun, image) in in_place {
+                match media::may_set_read_only(&lun, &fences, &parents, image.read_only) {
+                    Ok(_) => open.push((lun, image)),
+                    Err(error) => wrong.push(error.into()),
+                }
+            }
+            let written = open.iter().map(|(lun, image)| may_write(lun, image, (&state, &parents), &served));
+            wrong.extend(written.filter_map(Result::err).map(String::from));
+            let others = taken.iter().filter(|(named, wanted)| !matches_settings(&named.lun, wanted));
+            wrong.extend(others.map(|(named, _)| {
+                format!(
+                    "{} was added by `ctl` with a different image or options than in the configuration: remove it first",
+                    named.name()
+                )
+            }));
+            new.retain(|(_, image)| {
+                let refusal = leaving.refuse(&image.path).err();
+                wrong.extend(refusal.iter().map(|refusal| refusal.reason.clone()));
+                refusal.is_none()
+            });
+            let (optional, needed): (Vec<_>, Vec<_>) =
+                new.iter().map(|(_, image)| image).partition(|image| image.optional);
+            wrong.extend(rbd::probe(needed.into_iter(), &ceph).iter().map(ToString::to_string));
+            let probe = |image| rbd::probe(std::iter::once(image), &ceph).pop().map(|error| (image, error));
+            let mut errors: Vec<_> = optional.into_iter().filter_map(probe).collect();
+            let images = new.iter().map(|(own, image)| (own.to_string(), image));
+            errors.extend(check_images(images, &state, &parents, seen.stored(&served)));
+            let mut broken = FailedLuns::new();
+            for (image, error) in errors {
+                match new.iter().find(|(_, own)| std::ptr::eq(own, image) && image.optional) {
+                    Some((own, _)) => drop(broken.insert(own.clone(), FailedLun::new(image, &error))),
+                    None => wrong.push(error.to_string()),
+                }
+            }
+            (wrong, broken)
+        });
+        let (more, broken) = looking.await.map_err(|error| ApiError::failed(error.to_string()))?;
+        wrong.extend(more);
+        if wrong.is_empty() { Ok(broken) } else { Err(ApiError::conflict(lines(&wrong))) }
+    }
+
+    /// Finds the LUNs that the reload would add, but whose address is taken by a LUN added with `ctl`.
+    /// Returns each existing LUN with the settings that `config` specifies for that address.
+    fn taken(&self, plan: &Plan, config: &ServeSpec) -> Vec<(Named, LunSettings)> {
+        let added = plan.added_luns.iter().map(|(lun, _)| lun).filter(|lun| plan.keeps(lun));
+        let named = |lun: &LunAddress| Some((self.named(&lun.to_string()).ok()?, config.image(lun)?.clone()));
+        added.filter_map(named).collect()
+    }
+}
+
+/// Whether the running `lun` has the image and options that `wanted` specifies, so that restarting with
+/// `wanted` would not change it.
+fn matches_settings(lun: &PreparedLun, wanted: &LunSettings) -> bool {
+    let now = lun.image().spec.clone();
+    let path = real_name(&wanted.path);
+    let block = lun.disk.geometry().logical_block;
+    (&now.path, &lun.path) == (&path, &path)
+        && lun.properties_by(wanted) == lun.properties()
+        && wanted.format.is_none_or(|format| format.name() == lun.format.name())
+        && (wanted.driver.is_none() || lun.format.builtin().is_none())
+        && wanted.block_size.is_none_or(|wanted| wanted == block)
+        && wanted.read_only == now.read_only
+        && wanted.read_only == lun.read_only.load(Ordering::Relaxed)
+}
