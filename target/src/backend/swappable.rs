@@ -298,7 +298,7 @@ impl SwappableDisk {
     ) -> Result<T, ExchangeError<E>> {
         let (old, mut guard) = self.take(timeout).map_err(|busy| ExchangeError::Busy(busy.0))?;
         let (disk, result) = work(old);
-        if disk.is_some() {
+        if disk.is_some() && result.is_ok() {
             self.ejected.reset();
         }
         guard.put(disk);

@@ -26,7 +26,7 @@ use crate::volume::error::{VolumeError, at};
 use crate::volume::fences::Fences;
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
-use crate::volume::names::{check_unmodified, stale_name};
+use crate::volume::names::{SameFile, check_unmodified, stale_name};
 use crate::volume::recovery::settle;
 use crate::volume::{media, nbd};
 
@@ -80,7 +80,7 @@ impl Manager {
             (self.state.clone(), self.fallback_state.clone(), self.server.clone());
         let planning = tokio::task::spawn_blocking(move || {
             let fences = Fences { state: state.or_fallback(&lun.path, fallback.as_deref()), server };
-            plan(&lun, &fences, &parents, &checked, request.force)
+            plan(&lun, fences, &parents, &checked, request.force)
         });
         let plan = planning.await.map_err(|error| ApiError::failed(error.to_string()))?;
         let refused = |reason: &dyn Display| ApiError::conflict(format!("{}: {reason}", named.name()));
@@ -109,7 +109,7 @@ impl Manager {
 
 struct Plan {
     spec: LunSpec,
-    state: StateLocation,
+    fences: Fences,
     /// The new file at the image's path, if the image was replaced. It is opened before the old file is
     /// closed, so that a failure leaves the old file readable.
     other: Option<OpenImage>,
@@ -123,7 +123,7 @@ struct Plan {
 /// Plans the reopen, running every check that is possible while the old image is still open.
 fn plan(
     lun: &PreparedLun,
-    fences: &Fences,
+    fences: Fences,
     parents: &Arc<ParentFolders>,
     health: &Health,
     force: bool,
@@ -131,7 +131,7 @@ fn plan(
     let LunImage { spec, format, file } = lun.image().clone();
     // Keep the current block size, since initiators cannot handle a change.
     let spec = LunSpec { logical_block: Some(lun.disk.geometry().logical_block), ..spec };
-    let (path, state) = (&spec.path, fences.state.clone());
+    let path = &spec.path;
     // Check the NBD backend directly too, since the health monitor may not have seen its failure yet.
     let has_failed = health.report().state == State::Failed
         || lun.disk.with_nbd(|it| it.is_poisoned() || it.failure().is_some()) == Some(true);
@@ -140,7 +140,7 @@ fn plan(
             return Err(ReopenError::NeedsForce(Objection::Healthy));
         }
         // Treat the content as replaced, since the NBD server may now export a different disk.
-        return Ok(Plan { spec, state, other: None, size: None, replaces_content: true });
+        return Ok(Plan { spec, fences, other: None, size: None, replaces_content: true });
     }
     // If a device has returned under another node, its former node may be another disk.
     let name = Path::new(&lun.folder.identity().image);
@@ -181,23 +181,24 @@ fn plan(
     if let Some(objection) = objection.filter(|_| !force) {
         return Err(ReopenError::NeedsForce(objection));
     }
-    // A closed image may have been replaced too, or served as another LUN.
-    if is_other || file.is_none() {
-        fences.check(lun, &spec)?;
-        if !spec.read_only && path.is_symlink() {
-            return Err(VolumeError::OtherState(path.clone(), state.folder_of(&real_name(path))).into());
-        }
-    } else if !spec.read_only {
-        lun.refuse_fenced(path, &state).map_err(VolumeError::from)?;
-    }
+    check_fences(lun, &fences, &spec, is_other || file.is_none())?;
     if is_other {
-        let other = images::open_admitted(&spec, None, &state, parents, &mut Dependents::default(), false);
+        let file = images::lock(&spec, |_| check_fences(lun, &fences, &spec, true))?;
+        let other = images::open_admitted(
+            &spec,
+            file,
+            None,
+            &fences.state,
+            parents,
+            &mut Dependents::default(),
+            false,
+        );
         let other = other.map_err(VolumeError::from)?;
         return Ok(Plan {
             size: Some(other.disk.geometry().size),
             other: Some(other),
             spec,
-            state,
+            fences,
             replaces_content: true,
         });
     }
@@ -219,7 +220,24 @@ fn plan(
         let lineage = parents.separate().lineage(&file).map_err(at(path))?;
         refuse_changed_parent(format, content, &ancestors, &lineage).map_err(at(path))?;
     }
-    Ok(Plan { spec, state, other: None, size, replaces_content })
+    Ok(Plan { spec, fences, other: None, size, replaces_content })
+}
+
+/// Checks that reopening bypasses no fence. `is_new` is true for another file, and for a closed image, which
+/// may have been replaced or served as another LUN.
+fn check_fences(lun: &PreparedLun, fences: &Fences, spec: &LunSpec, is_new: bool) -> Result<(), VolumeError> {
+    let (path, state) = (&spec.path, &fences.state);
+    if spec.read_only {
+        return Ok(());
+    }
+    if !is_new {
+        return Ok(lun.refuse_fenced(path, state)?);
+    }
+    fences.check(lun, spec)?;
+    if path.is_symlink() {
+        return Err(VolumeError::OtherState(path.clone(), state.folder_of(&real_name(path))));
+    }
+    Ok(())
 }
 
 impl Plan {
@@ -232,8 +250,12 @@ impl Plan {
         health: &Health,
         reopened: impl FnOnce(bool),
     ) -> Result<(), VolumeError> {
-        let Self { spec, state, other, .. } = self;
+        let Self { spec, fences, other, .. } = self;
         let work = |old: Option<Arc<dyn Disk>>| {
+            let same = match other.is_none().then(|| SameFile::of(lun)).transpose() {
+                Ok(same) => same,
+                Err(error) => return (old, Err(error)),
+            };
             let is_overwritten = health.finding().block == Block::Everything;
             let old = old.filter(|_| !is_overwritten);
             let is_clean = old.is_some_and(|old| old.flush().and_then(|()| old.close()).is_ok());
@@ -245,15 +267,20 @@ impl Plan {
             let was_closed = file.is_none();
             media::release(file.filter(|_| other.is_none()));
             let writes_lost = !spec.read_only && (!is_clean || other.is_some());
+            let open = || {
+                let file = images::lock(&spec, |file| {
+                    same.iter().try_for_each(|same| same.check(file))?;
+                    check_fences(lun, &fences, &spec, was_closed)
+                })?;
+                open_uncached(&spec, file, was_closed, &fences.state, parents)
+            };
             let opened = match other {
                 None if lun.format == DiskFormat::Nbd => nbd::connect(&spec).map_err(VolumeError::from),
-                _ => other.map_or_else(|| open_uncached(&spec, was_closed, &state, parents), Ok).map(
-                    |OpenImage { format, disk, file }| {
-                        let spec = lun.image().spec.clone();
-                        lun.set_image(LunImage { spec, format, file: Some(file) });
-                        disk
-                    },
-                ),
+                _ => other.map_or_else(open, Ok).map(|OpenImage { format, disk, file }| {
+                    let spec = lun.image().spec.clone();
+                    lun.set_image(LunImage { spec, format, file: Some(file) });
+                    disk
+                }),
             };
             match opened {
                 Ok(disk) => {
@@ -275,12 +302,12 @@ impl Plan {
 /// pages cached and marks them clean, so they would be read back as if they were durable.
 fn open_uncached(
     spec: &LunSpec,
+    file: Arc<HostFile>,
     was_closed: bool,
     state: &StateLocation,
     parents: &Arc<ParentFolders>,
 ) -> Result<OpenImage, VolumeError> {
     let access = images::access_of(spec);
-    let file = Arc::new(HostFile::open(&spec.path, access)?);
     if let Some(descriptor) = file.descriptor().upgrade().filter(|_| access == Access::ReadWrite) {
         // Only clean pages are dropped. The sync also proves that the storage works again.
         let dropped = file.sync_data().and_then(|()| Ok(fadvise(&*descriptor, 0, None, Advice::DontNeed)?));

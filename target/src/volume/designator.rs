@@ -75,6 +75,11 @@ fn by_designator(
     Ok(found)
 }
 
+/// The path after which the state of `image` is named. Links to a block device are not resolved.
+pub(super) fn state_name(image: &Path, is_device: bool) -> PathBuf {
+    std::path::absolute(image).ok().filter(|_| is_device).unwrap_or_else(|| real_name(image))
+}
+
 /// Fails if initiators would mistake `lun` for an earlier LUN that has persistent reservation registrations,
 /// unless `lun` uses that LUN's state. A new, empty disk is allowed.
 pub(crate) fn refuse_fenced(
@@ -88,10 +93,8 @@ pub(crate) fn refuse_fenced(
     if !exists && lun.from.is_none() {
         return Ok(());
     }
-    // A block device's state directory is named after the configured path, without resolving links.
     let is_device = file.is_some_and(|it| !it.is_file());
-    let given = std::path::absolute(&lun.path).ok().filter(|_| is_device);
-    let image = given.unwrap_or_else(|| real_name(&lun.path));
+    let image = state_name(&lun.path, is_device);
     if exists && lun.read_only {
         // Its new state would let a writable LUN pass.
         user_index::refuse_unmounted(&image, state).map_err(refused)?;
@@ -126,7 +129,7 @@ pub(crate) fn record(
     if !is_tgtd && !lun.folder.summary().is_indexed() {
         overlap::record(&lun.path, &lun.folder)
             .map_err(|error| failed(&lun.path, format!("cannot index its state: {error}")))?;
-        user_index::watch(&lun.folder);
+        user_index::watch(&lun.folder, lun.folder.identity().image.as_ref());
     }
     let own = lun.folder.path();
     let Some(marker) = marker(identity).filter(|marker| !is_remote(&lun.path) && !own.join(marker).exists())

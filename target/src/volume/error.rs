@@ -167,7 +167,8 @@ pub(crate) enum VolumeError {
     )]
     Registered(PathBuf),
     #[error(
-        "{} now leads to a disk with other state ({}), which this LUN would ignore. Remove the LUN and add it again",
+        "{} now leads to a disk with other state ({}), which this LUN would ignore. Put the previous disk back, or \
+         remove the LUN and add it again. After adding it, an initiator that only the running LUN has fenced can write",
         .0.display(), .1.display()
     )]
     OtherState(PathBuf, PathBuf),

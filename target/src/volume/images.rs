@@ -174,16 +174,35 @@ fn format_of(lun: &LunSpec, file: &HostFile, access: Access) -> Result<DiskForma
     }
 }
 
-/// Opens an image that is not served yet, after checking it with [`admit`].
+/// Locks the file of `lun` and then calls `check`, which may inspect it by its path. Before the lock, the
+/// file can be replaced, and another server can add a fence.
+pub(crate) fn lock<E: From<HostFileError>>(
+    lun: &LunSpec,
+    check: impl FnOnce(&HostFile) -> Result<(), E>,
+) -> Result<Arc<HostFile>, E> {
+    let file = HostFile::open(&lun.path, access_of(lun))?;
+    check(&file)?;
+    Ok(still_named(file)?)
+}
+
+/// Fails if `file` has lost its path, so that a check of that path may have seen another file.
+pub(super) fn still_named(file: HostFile) -> Result<Arc<HostFile>, HostFileError> {
+    if !file.is_at(file.path()) {
+        return Err(HostFileError::Replaced { path: file.path().into() });
+    }
+    Ok(Arc::new(file))
+}
+
+/// Opens the image in the locked `file`, which is not served yet, after checking it with [`admit`].
 pub(crate) fn open_admitted(
     lun: &LunSpec,
+    file: Arc<HostFile>,
     before: Option<&ServedImage>,
     state: &StateLocation,
     parents: &Arc<ParentFolders>,
     dependents: &mut Dependents,
     break_children: bool,
 ) -> Result<OpenImage, ImageError> {
-    let file = Arc::new(HostFile::open(&lun.path, access_of(lun))?);
     let lun = as_before(lun, before, &file)?;
     if admit(&lun, &file, dependents, break_children)? {
         let failed = |source| ImageError::Open { path: lun.path.clone(), source };

@@ -227,25 +227,30 @@ impl PreparedLun {
         }
     }
 
-    /// Indexes the loaded `device` if it has the LUN's name, which may have led to other storage before.
+    /// Indexes the loaded `device` if the LUN was opened with it, or if the LUN's name now leads to it.
     fn renew_index(&self, device: &Path) {
-        if self.folder.summary().is_indexed() && real_name(self.folder.identity().image.as_ref()) == device
+        let name = self.configured_name(device);
+        if self.folder.summary().is_indexed() && (name.is_some() || device == self.path)
             // The index must not forget where unmounted state belongs.
             && self.folder.current_path().is_dir()
         {
             if let Err(error) = overlap::record(device, &self.folder) {
                 tracing::warn!(image = %device.display(), %error, "cannot index its state");
             }
-            user_index::watch(&self.folder);
+            user_index::watch(&self.folder, name.unwrap_or(device));
         }
+    }
+
+    /// The name in the LUN's state, if it leads to the canonical `path`. Blocks.
+    fn configured_name(&self, path: &Path) -> Option<&Path> {
+        Some(Path::new(&self.folder.identity().image)).filter(|name| real_name(name) == path)
     }
 
     /// Checks that no fence is bypassed if this LUN opens the canonical `path` for writing, apart from those
     /// in the state of `path` itself. Blocks.
     pub(crate) fn refuse_fenced(&self, path: &Path, state: &StateLocation) -> Result<(), ImageError> {
         // A device's state is stored under its configured name.
-        let name = Path::new(&self.folder.identity().image);
-        let name = if real_name(name) == path { name } else { path };
+        let name = self.configured_name(path).unwrap_or(path);
         let failed = |source| HostFileError::Io { path: path.into(), source };
         overlap::refuse(name, state, Some(&self.folder.current_path())).map_err(failed)?;
         renamed::refuse(path, state)?;
@@ -261,7 +266,7 @@ impl PreparedLun {
         {
             return Err(io::Error::other(
                 "another server has changed this LUN's persistent reservations. To load them, restart this server, \
-                 or run `ctl lun remove` and `ctl lun add`",
+                 or run `ctl lun remove` and `ctl lun add`. An initiator that only this server has fenced can then write",
             ));
         }
         Ok(())

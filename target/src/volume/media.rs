@@ -17,7 +17,7 @@ use super::error::{VolumeError, at};
 use super::fences::Fences;
 use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
-use super::names::{check_unmodified, stale_name};
+use super::names::{SameFile, check_unmodified, stale_name};
 use super::recovery::recover;
 use super::{renamed, sector_size};
 use crate::backend::ejected::SinceEject;
@@ -276,7 +276,7 @@ pub(crate) enum Loadable {
     /// The current image, unchanged.
     Same,
     /// The current image, to be reopened.
-    Again(LunSpec, StateLocation),
+    Again(LunSpec, Fences),
     /// Another image, already open.
     Other(LunSpec, OpenImage),
 }
@@ -332,7 +332,7 @@ pub(crate) fn find(
     } else if is_open {
         may_reopen(lun, parents, &spec)?;
         fences.check(lun, &spec)?;
-        Ok(Loadable::Again(spec, fences.state.clone()))
+        Ok(Loadable::Again(spec, fences.clone()))
     } else if has_only_moved {
         open_other(lun, parents, LunSpec { path: spec.path, format: Some(format), ..now }, fences)
     } else {
@@ -401,7 +401,7 @@ pub(crate) fn load(
 ) -> Result<(), VolumeError> {
     match found {
         Loadable::Same => Ok(()),
-        Loadable::Again(spec, state) => reopen(lun, &state, parents, spec),
+        Loadable::Again(spec, fences) => reopen(lun, &fences, parents, spec),
         Loadable::Other(spec, open) => insert(lun, spec, open),
     }
 }
@@ -439,7 +439,7 @@ pub(crate) fn set_read_only(
     let spec = may_set_read_only(lun, fences, parents, read_only)?;
     // Flush now, so that `reopen` pauses I/O for less time. It flushes again and reports any error.
     drop(lun.disk.flush());
-    reopen(lun, &fences.state, parents, spec)
+    reopen(lun, fences, parents, spec)
 }
 
 /// Closes `file` so that it can be locked again. Waits a limited time for threads that are still using it,
@@ -460,22 +460,27 @@ pub(crate) fn release(mut file: Option<Arc<HostFile>>) {
 /// As [`load`].
 fn reopen(
     lun: &PreparedLun,
-    state: &StateLocation,
+    fences: &Fences,
     parents: &Arc<ParentFolders>,
     spec: LunSpec,
 ) -> Result<(), VolumeError> {
     refuse_stale(stale_name(lun, parents))?;
     check_unmodified(lun, parents)?;
     let before = lun.image().spec.clone();
-    let open = |spec: &LunSpec| {
-        images::open_admitted(spec, None, state, parents, &mut Dependents::default(), false)
-            .map_err(VolumeError::from)
-    };
     let work = |disk: Arc<dyn Disk>| {
         // Keep the old disk if the flush fails, because reopening would hide that writes were lost.
         if let Err(error) = disk.flush() {
             return (Some(disk), Err(error.into()));
         }
+        let same = match SameFile::of(lun) {
+            Ok(same) => same,
+            Err(error) => return (Some(disk), Err(error)),
+        };
+        let open = |spec: &LunSpec| {
+            let file = images::lock(spec, |file| same.check(file).and_then(|()| fences.check(lun, spec)))?;
+            images::open_admitted(spec, file, None, &fences.state, parents, &mut Dependents::default(), false)
+                .map_err(VolumeError::from)
+        };
         let closed = disk.close().map_err(VolumeError::from);
         drop(disk);
         // Release the file lock, which was taken for the old access mode.
@@ -516,8 +521,7 @@ fn open_other(
 ) -> Result<Loadable, VolumeError> {
     let (access, path) = (images::access_of(&spec), &spec.path);
     recover(path, parents)?;
-    let file = Arc::new(HostFile::open(path, access)?);
-    fences.check(lun, &spec)?;
+    let file = images::lock(&spec, |_| fences.check(lun, &spec))?;
     // Use the inserted image's state directory only to look up its format and sector size. The LUN keeps
     // using its own state.
     let before = LunFolder::peek_image(&fences.state, path, Access::ReadOnly);

@@ -10,8 +10,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::backing::parent_name;
-use super::lun::PreparedLun;
-use crate::backend::file::{HostFile, ParentFolders};
+use super::error::{VolumeError, at};
+use super::lun::{LunImage, PreparedLun};
+use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::backend::nbd::NbdBackend;
 use crate::image::Format;
 use crate::image::qemu::extent_names;
@@ -51,4 +52,28 @@ pub(crate) fn stale_name(lun: &PreparedLun, parents: &ParentFolders) -> Option<P
     }
     let is_stale = |(name, file): &(PathBuf, Arc<HostFile>)| !file.is_at(name);
     names.into_iter().find(is_stale).map(|(name, _)| name)
+}
+
+/// Identifies the file of a LUN while it is closed for a reopen. Any file may follow an image that was
+/// already closed.
+pub(crate) struct SameFile(Option<(u64, u64)>);
+
+impl SameFile {
+    /// Fails if the open file has lost its path, because closing it could then discard its data. Blocks.
+    pub(crate) fn of(lun: &PreparedLun) -> Result<Self, VolumeError> {
+        let LunImage { spec, file, .. } = lun.image().clone();
+        if file.is_some_and(|file| !file.is_at(&spec.path)) {
+            return Err(VolumeError::Replaced(spec.path));
+        }
+        Ok(Self(lun.key()))
+    }
+
+    /// Fails if `file`, which was opened at the same path, is another one.
+    pub(crate) fn check(&self, file: &HostFile) -> Result<(), VolumeError> {
+        let key = file.key().map_err(at(file.path()))?;
+        if self.0.is_some_and(|old| old != (key.device, key.inode)) {
+            return Err(HostFileError::Replaced { path: file.path().into() }.into());
+        }
+        Ok(())
+    }
 }

@@ -22,7 +22,7 @@ use super::recovery::recover;
 use super::seen::Seen;
 use super::server_config::{WRITE_THROUGH, unit_config};
 use super::snapshots::space;
-use super::{dependents, displaced, nbd, probe, renamed, sector_size, swapped};
+use super::{dependents, displaced, nbd, overlap, probe, renamed, sector_size, swapped};
 #[cfg(feature = "cli")]
 use super::{numbers, rbd};
 use crate::backend::SwappableDisk;
@@ -300,8 +300,16 @@ impl Opening {
         let created = self.made.is_some();
         self.seen.image(place, &spec.path)?;
         let access = images::access_of(spec);
+        // Until the image is locked, another server can add a fence. Report an error only after the checks,
+        // whose advice is more specific.
+        let file = HostFile::open(&spec.path, access);
         swapped::refuse(&spec.path, state, access)?;
         if !created && !spec.read_only {
+            if let Ok(file) = &file {
+                overlap::refuse(&designator::state_name(&spec.path, file.is_device()), state, None).map_err(
+                    |source| ImageError::from(HostFileError::Io { path: spec.path.clone(), source }),
+                )?;
+            }
             renamed::refuse(&spec.path, state)?;
         }
         // Read the state, then open the image, and only then create missing state. Damaged state is thus
@@ -312,6 +320,7 @@ impl Opening {
             if created { spec.clone() } else { sector_size::resolve(spec, before.as_ref(), state, access)? };
         let image = images::open_admitted(
             &spec,
+            file.and_then(images::still_named).map_err(ImageError::from)?,
             before.as_ref(),
             state,
             &self.parents,

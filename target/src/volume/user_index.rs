@@ -82,9 +82,9 @@ struct Entry {
 }
 
 impl Entry {
-    fn new(lun: &LunFolder) -> io::Result<Self> {
+    fn new(lun: &LunFolder, image: PathBuf) -> io::Result<Self> {
         let root = state_index::root().ok_or_else(|| io::Error::other("there is no home directory"))?;
-        let (image, folder) = (PathBuf::from(&lun.identity().image), real_name(lun.path()));
+        let folder = real_name(lun.path());
         // A file that replaces the image continues the LUN. A renamed image is recognised by its attribute.
         let name = if image.is_file() {
             Name::of_path(&image)
@@ -238,14 +238,20 @@ pub(super) fn refuse_outdated(folder: &Path, naa: Naa) -> io::Result<()> {
     )))
 }
 
-/// Keeps the index current while `folder` is open. A failure is only logged, because a server must work
-/// without a home directory, and a fence must succeed on a full one.
-pub(crate) fn watch(folder: &LunFolder) {
-    let image = PathBuf::from(&folder.identity().image);
+/// Keeps the entry of `image` current while its state `folder` is open. A failure is only logged, because a
+/// server must work without a home directory, and a fence must succeed on a full one.
+pub(crate) fn watch(folder: &LunFolder, image: &Path) {
+    let image = image.to_owned();
     if !folder.is_authoritative() || !lacks_pointer(&image) {
         return;
     }
-    let entry = Entry::new(folder).map_err(|error| error.to_string());
+    let entry = Entry::new(folder, image.clone()).map_err(|error| error.to_string());
+    if let Err(error) = &entry
+        && folder.summary().is_indexed()
+    {
+        tracing::warn!(image = %image.display(), %error, "cannot renew its entry in the index of disks");
+        return;
+    }
     let mark = entry.as_ref().ok().filter(|_| !image.is_file()).map(|it| mark_of(&it.root, it.naa));
     let (pruning, warning, moved_path) = (Once::new(), Once::new(), folder.moved_path());
     folder.index_reservations(mark.as_deref().and_then(registered::revision_in), move |summary| {

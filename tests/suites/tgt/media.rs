@@ -1,5 +1,7 @@
 //! A running server must not bypass a fence through `lun insert`, `lun reopen`, `lun update` or a reload.
 
+mod races;
+
 use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::{Outcome, TIMEOUT, run};
 use lunkeep_tests::programs;
@@ -7,7 +9,7 @@ use lunkeep_tests::programs;
 use super::device_state::configured;
 use super::front_end::{Loop, is_fenced, node, reserve};
 use super::rig::Rig;
-use super::switching::{NAAS, STATES, assert_needs_state_move, configure, refusal, serving};
+use super::switching::{NAAS, STATES, assert_needs_state_move, configure, refusal, serving, start_tgtd};
 
 const READ_CAPACITY: [u8; 10] = [0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
@@ -44,6 +46,17 @@ fn fenced(path: &str) -> Option<(Rig, Loop)> {
     rig.run_suggested("cp -a lab.state saved");
     serving(&mut rig, reserve);
     Some((rig, device))
+}
+
+/// Configures `lab/disk`. `newer` is a copy of `lab` in which a node was fenced, and `drive` is another image.
+fn outdated_lab() -> Rig {
+    let mut rig = Rig::new();
+    rig.run_suggested("mkdir lab && truncate -s 8M lab/disk drive");
+    serving_drive(&mut rig, "", "lab/disk", |_| ());
+    rig.run_suggested("cp -a lab older");
+    serving(&mut rig, reserve);
+    rig.run_suggested("mv lab newer && mv older lab");
+    rig
 }
 
 #[track_caller]
@@ -129,12 +142,7 @@ fn reload_does_not_make_a_fenced_file_writable() {
 
 #[test]
 fn reload_does_not_make_a_disk_with_newer_state_writable() {
-    let mut rig = Rig::new();
-    rig.run_suggested("mkdir lab && truncate -s 8M lab/disk");
-    serving_drive(&mut rig, "", "lab/disk", |_| ());
-    rig.run_suggested("cp -a lab older");
-    serving(&mut rig, reserve);
-    rig.run_suggested("mv lab newer && mv older lab");
+    let mut rig = outdated_lab();
     serving(&mut rig, |rig| {
         reload_access(rig, true, "reload").expect_success();
         lun(rig, "eject 1").expect_success();
@@ -188,6 +196,7 @@ fn own_fenced_disk_can_become_writable_again() {
                     reload_access(rig, read_only, "reload").expect_success();
                 }
                 assert!(is_fenced(rig));
+                assert_eq!(node(rig, "a").write_blocks(1, 0, &[1; 512], 512).status, 0);
             }
         });
     }
@@ -224,12 +233,7 @@ fn copy_that_is_loaded_read_only_records_a_fence() {
 
 #[test]
 fn copy_with_newer_state_is_not_reopened() {
-    let mut rig = Rig::new();
-    rig.run_suggested("mkdir lab && truncate -s 8M lab/disk");
-    serving_drive(&mut rig, "", "lab/disk", |_| ());
-    rig.run_suggested("cp -a lab older");
-    serving(&mut rig, reserve);
-    rig.run_suggested("mv lab newer && mv older lab");
+    let mut rig = outdated_lab();
     serving(&mut rig, |rig| {
         rig.run_suggested("mv lab older && cp -r newer lab");
         assert!(lun(rig, "reopen 1 --force").expect_failure().contains("other state"));
@@ -259,6 +263,47 @@ fn device_that_replaces_the_own_one_records_a_fence() {
 }
 
 #[test]
+fn original_device_records_a_fence_after_its_link_has_changed() {
+    let Some((mut rig, first)) = configured("") else { return };
+    let second = Loop::attach(&rig.disk("other")).unwrap();
+    rig.run_suggested(&format!("ln -s {} volume", first.0));
+    serving_drive(&mut rig, STATES[1], "volume", |rig| {
+        rig.run_suggested(&format!("ln -sf {} volume", second.0));
+        insert_in_turn(rig, ["volume", &first.0]);
+        reserve(rig);
+    });
+    configure(&rig, "", "disk", NAAS[0]);
+    assert!(refusal(&rig, &["serve", "--check", "lab.toml"]).contains("its blocks were served"));
+}
+
+#[test]
+fn damaged_record_does_not_admit_a_copy_with_newer_state() {
+    serving(&mut outdated_lab(), |rig| {
+        insert_in_turn(rig, ["lab/disk", "drive"]);
+        rig.run_suggested(
+            "mv lab older && cp -r newer lab && echo bad >older/disk.lunkeep/reservations.json",
+        );
+        lun(rig, "eject 1").expect_success();
+        let error = lun(rig, "insert 1 lab/disk --format raw").expect_failure();
+        assert!(error.contains("other state") && error.contains("has fenced can write"), "{error}");
+    });
+}
+
+#[test]
+fn hard_link_that_is_loaded_read_only_is_not_marked() {
+    let mut rig = Rig::new();
+    rig.run_suggested("truncate -s 8M drive other");
+    serving_drive(&mut rig, "", "drive", |rig| {
+        reload_access(rig, true, "reload").expect_success();
+        rig.run_suggested("ln -f other drive");
+        lun(rig, "reopen 1 --force").expect_success();
+        reserve(rig);
+    });
+    configure(&rig, "", "other", NAAS[0]);
+    assert!(!serving(&mut rig, is_fenced));
+}
+
+#[test]
 fn no_index_is_created_outside_a_state_directory() {
     let Some((mut rig, device)) = configured("") else { return };
     serving_drive(&mut rig, STATES[1], &device.0, |rig| {
@@ -272,6 +317,9 @@ fn no_index_is_created_outside_a_state_directory() {
 fn loop_device_of_a_moved_file_needs_its_state() {
     let Some((mut rig, _device)) = fenced("disk") else { return };
     rig.run_suggested("mkdir moved && mv disk moved");
+    start_tgtd(&mut rig);
+    rig.refused("-m lu -o new -t 1 -l 2 -b volume", "state move");
+    rig.kill();
     configure(&rig, STATES[1], "volume", NAAS[1]);
     assert_needs_state_move(&mut rig);
     serving_drive(&mut rig, STATES[1], "volume", |rig| {
@@ -481,12 +529,7 @@ fn disk_that_another_server_has_fenced_is_not_inserted() {
         ("cp -r newer/. lab", "drive"),
         ("rm -r lab; cp -r newer lab", "drive"),
     ] {
-        let mut rig = Rig::new();
-        rig.run_suggested("mkdir lab && truncate -s 8M lab/disk drive");
-        serving_drive(&mut rig, "", "lab/disk", |_| ());
-        rig.run_suggested("cp -a lab older");
-        serving(&mut rig, reserve);
-        rig.run_suggested("mv lab newer && mv older lab");
+        let mut rig = outdated_lab();
         serving(&mut rig, |rig| {
             insert_in_turn(rig, ["lab/disk", ejected]);
             rig.run_suggested(script);

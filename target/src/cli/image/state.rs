@@ -153,7 +153,7 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
                 locked.note_served_as(&ServedAs::new(naa, summary, path.clone()));
             });
             overlap::forget(moved.identity().image.as_ref(), &location, &kept);
-            user_index::watch(&moved);
+            user_index::watch(&moved, moved.identity().image.as_ref());
             let kept: Vec<_> = kept.iter().map(|folder| folder.to_string_lossy()).collect();
             let rest = if kept.is_empty() {
                 String::new()

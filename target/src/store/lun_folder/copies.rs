@@ -36,6 +36,22 @@ impl LunFolder {
         Ok(stored.has_registrations && !stored.is_lost && self.summary.is_foreign(stored.revision))
     }
 
+    /// Whether `folder` is this open state, or a copy of it without later changes.
+    pub(crate) fn includes(&self, folder: &Path) -> Result<bool, StoreError> {
+        let own = self.current_path();
+        if is_same(folder, &own) {
+            return Ok(true);
+        }
+        // The LUN enforces the reservations in memory, even if their stored record has been damaged since.
+        let (live, copy) = (self.summary.get(), Self::summary_in(folder, self.identity.naa)?);
+        if live.is_lost || copy.is_lost {
+            return Ok(false);
+        }
+        let list = own.join(REVISIONS);
+        Ok(live.revision.follows(copy.revision, &list).map_err(StoreError::host("read", &list))?
+            == Some(true))
+    }
+
     /// Checks that no fence is lost if the state of LUN `naa` in `source` is served from `destination`.
     pub(crate) fn check_copies(
         source: &Path,
