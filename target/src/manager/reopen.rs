@@ -252,13 +252,13 @@ impl Plan {
     ) -> Result<(), VolumeError> {
         let Self { spec, fences, other, .. } = self;
         let work = |old: Option<Arc<dyn Disk>>| {
+            let is_overwritten = health.finding().block == Block::Everything;
+            let is_flushed = !is_overwritten && old.as_ref().is_some_and(|old| old.flush().is_ok());
             let same = match other.is_none().then(|| SameFile::of(lun)).transpose() {
                 Ok(same) => same,
                 Err(error) => return (old, Err(error)),
             };
-            let is_overwritten = health.finding().block == Block::Everything;
-            let old = old.filter(|_| !is_overwritten);
-            let is_clean = old.is_some_and(|old| old.flush().and_then(|()| old.close()).is_ok());
+            let is_clean = old.is_some_and(|old| is_flushed && old.close().is_ok());
             let file = lun.image().file.take();
             if let Some(file) = file.as_ref().filter(|_| !is_clean) {
                 // Discard the sidecar file, since its metadata may point at data that never reached the disk.

@@ -148,6 +148,8 @@ pub(crate) enum VolumeError {
         .0.display()
     )]
     Replaced(PathBuf),
+    #[error("{} was replaced while it was closed. Move it back, and run `ctl lun reopen`", .0.display())]
+    ReplacedWhileClosed(PathBuf),
     #[error(
         "{} was moved, replaced or removed since it was inserted: give its path to insert the current file. The initiators' \
          earlier data is in the former file, which they get if they load the medium themselves while the LUN is healthy",
@@ -242,7 +244,7 @@ pub(crate) enum VolumeError {
     Unchanged(Box<Self>),
     #[error("{0}; the LUN is still a clone")]
     StillClone(Box<Self>),
-    #[error("{0}; the LUN stays failed")]
+    #[error("{0}; the LUN is unavailable until a reopen succeeds")]
     StillFailed(Box<Self>),
     /// The disk could not be opened again after a failed change.
     #[error("{cause}; it is no longer served{}", reopening.as_ref().map(|error| format!(": {error}")).unwrap_or_default())]
@@ -271,6 +273,7 @@ pub(crate) enum VolumeError {
 
 impl VolumeError {
     pub(crate) fn not_served(self, reopening: Option<Self>) -> Self {
+        let reopening = reopening.filter(|error| error.to_string() != self.to_string());
         Self::NotServed { cause: Box::new(self), reopening: reopening.map(Box::new) }
     }
 }

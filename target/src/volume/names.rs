@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::backing::parent_name;
 use super::error::{VolumeError, at};
 use super::lun::{LunImage, PreparedLun};
-use crate::backend::file::{HostFile, HostFileError, ParentFolders};
+use crate::backend::file::{HostFile, ParentFolders};
 use crate::backend::nbd::NbdBackend;
 use crate::image::Format;
 use crate::image::qemu::extent_names;
@@ -72,7 +72,7 @@ impl SameFile {
     pub(crate) fn check(&self, file: &HostFile) -> Result<(), VolumeError> {
         let key = file.key().map_err(at(file.path()))?;
         if self.0.is_some_and(|old| old != (key.device, key.inode)) {
-            return Err(HostFileError::Replaced { path: file.path().into() }.into());
+            return Err(VolumeError::ReplacedWhileClosed(file.path().into()));
         }
         Ok(())
     }

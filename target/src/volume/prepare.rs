@@ -312,8 +312,8 @@ impl Opening {
             }
             renamed::refuse(&spec.path, state)?;
         }
-        // Read the state, then open the image, and only then create missing state. Damaged state is thus
-        // found before the image is touched, and an image that cannot be opened gets no state.
+        // Read the state, then load the image, and only then create missing state. Damaged state is thus
+        // found before the image is changed, and an image that cannot be opened gets no state.
         let before = LunFolder::peek_image(state, &spec.path, access)?;
         let given = &spec.path;
         let spec =

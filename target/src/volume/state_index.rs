@@ -252,8 +252,8 @@ fn configured_root() -> Option<PathBuf> {
 /// The error for an index of disks that cannot be used.
 pub(super) fn unusable(problem: impl Display) -> io::Error {
     io::Error::other(format!(
-        "cannot read the index of disks: {problem}. To do without the fences that it records, set \
-         LUNKEEP_TGTD_STATE to another directory"
+        "cannot read the index of disks: {problem}. Correct that; or to do without the fences that it \
+         records, set LUNKEEP_TGTD_STATE to another directory"
     ))
 }
 

@@ -101,9 +101,11 @@ fn assert_late_replacement_is_refused(line: &str, call: &str, is_kept: bool) {
         let outcome = race(rig, line, (call, "lab/disk"), "mv lab/disk old && mv other lab/disk");
         peer.is_ready(1);
         assert_eq!(peer.read_blocks(1, 0, 1, 512).data.first(), is_kept.then_some(&7));
-        assert!(outcome.expect_failure().contains("replaced"));
+        let error = outcome.expect_failure();
+        assert_eq!(error.matches("Move it back").count(), 1, "{error}");
         rig.run_suggested("mv old lab/disk");
-        run_all(rig, &["reopen 1 --force"]);
+        // The health monitor may or may not have failed a LUN that kept its file.
+        run_all(rig, &[if is_kept { "reopen 1 --force" } else { "reopen 1" }]);
         assert!(peer.is_ready(1) && !is_fenced(rig));
         assert_eq!(peer.read_blocks(1, 0, 1, 512).data, [7; 512]);
     });
@@ -134,6 +136,7 @@ fn update_refuses_a_file_that_replaces_the_closed_one() {
 #[test]
 fn reopen_keeps_an_open_file_that_is_replaced() {
     assert_late_replacement_is_refused("reopen 1 --force", "lseek", true);
+    assert_late_replacement_is_refused("reopen 1 --force", "fdatasync", true);
 }
 
 #[test]
