@@ -585,6 +585,8 @@ fn assert_fence_is_recorded(script: &str, folder: &str) {
             {script}"#
         ));
         reserve(rig);
+        // Closing fails if the health monitor has seen damage by the script, and so would the server's exit.
+        drop(lun(rig, "remove 1"));
     });
     configure(&rig, &format!("state = '{folder}/state'"), &format!("{folder}/disk"), NAAS[1]);
     rig.run_suggested(&format!("mv {folder}/state current && mv older {folder}/state"));

@@ -8,6 +8,8 @@ use lunkeep_tests::{inject, traced_folder};
 
 use super::{Rig, ctl, fenced, is_fenced, lun, node, outdated_lab, serving, serving_drive};
 
+const SYNCHRONIZE_CACHE: [u8; 10] = [0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+
 /// Runs `ctl lun` with `line`, and runs `script` while the server is paused in the system call `call` on `file`.
 fn race(rig: &Rig, line: &str, (call, file): (&str, &str), script: &str) -> Outcome {
     let status: serde_json::Value = ctl(rig, "status --json").expect_success().parse().unwrap();
@@ -98,6 +100,8 @@ fn assert_late_replacement_is_refused(line: &str, call: &str, is_kept: bool) {
         run_all(rig, &UNCONFIGURE);
         let mut peer = node(rig, "a");
         assert_eq!(peer.write_blocks(1, 0, &[7; 512], 512).status, 0);
+        // Otherwise the background flush could be paused in place of the command.
+        assert_eq!(peer.command_in(1, &SYNCHRONIZE_CACHE, 0).status, 0);
         let outcome = race(rig, line, (call, "lab/disk"), "mv lab/disk old && mv other lab/disk");
         peer.is_ready(1);
         assert_eq!(peer.read_blocks(1, 0, 1, 512).data.first(), is_kept.then_some(&7));
