@@ -35,6 +35,8 @@ prepare() {
 		truncate -s 512M backing/fs
 		"mkfs.$1" -q backing/fs
 		mount -o loop backing/fs mount
+		# The loop device holds the tmpfs. Deleting $WORK would leave the next mount attached to that, and neither is freed.
+		umount --lazy backing
 		mount --bind mount backing
 		;;
 	loop) ln -s "$(attach backing/disk 64M)" mount/disk ;;
