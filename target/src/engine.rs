@@ -13,7 +13,7 @@ pub use crate::server::{
     TargetStatus, config, counters, events, faults, shape_of, trace,
 };
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::SessionSelector as Which;
 

@@ -81,7 +81,7 @@ pub use task_management::{
 pub use text::{TextRequest, TextResponse};
 pub use wire::WirePdu;
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::MappedRange as Lent;
 

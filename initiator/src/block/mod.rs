@@ -43,7 +43,7 @@ pub use delivery::{IoGate, Limits, Policy, PolicyEvent, Reaction, ReconnectLimit
 #[doc(inline)]
 pub use io::{Cause, Event, Geometry, Io, IoError, Outcome};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::{IoGate as Leave, PolicyEvent as Occasion};
 

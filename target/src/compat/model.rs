@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::manager::model::*;
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::{
     EventsQuery as EventsAsked, HistoryQuery as HistoryAsked, ReservationsQuery as ReservationsAsked,

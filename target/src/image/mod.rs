@@ -95,6 +95,6 @@ pub use storage::Storage;
 #[doc(hidden)]
 pub use vhd::Layer as VhdLayer;
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::{MetadataSidecar as Remnant, PinCounts as Loans, sidecar as remnant};

@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use super::BlockFile;
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::MetadataSidecar as Remnant;
 

@@ -1,8 +1,8 @@
 //! Reports the holder of a LUN's claim from its claim record (`lunkeep_common::claim_format`).
 //!
-//! The server stores the record of a whole-disk claim. Other claims keep their record in the LUN's last MiB,
-//! which is read only while such a claim's key is registered: otherwise it holds user data. A disk may stall,
-//! so each LUN has at most one read in flight, and after [`TIMEOUT`] the cached record is reported.
+//! The server stores the record of a whole-disk claim. Other claims keep their record in the LUN's last MiB.
+//! That range may hold user data instead, so it is not read unless one of their keys is registered. A disk may
+//! stall, so each LUN has at most one read in flight, and after [`TIMEOUT`] the cached record is reported.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

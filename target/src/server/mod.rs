@@ -17,6 +17,6 @@ pub use crate::iscsi::error::StartError;
 pub use crate::iscsi::{faults, trace};
 pub use crate::telemetry::{counters, events};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::SessionSelector as Which;

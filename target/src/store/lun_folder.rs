@@ -405,7 +405,8 @@ impl LunFolder {
     }
 
     /// Whether the reservation record that LUN `naa` has in `folder` is `revision` or a successor of it.
-    /// Returns `None` if it has had more changes, but its history is unknown.
+    /// Returns `None` if the record has a higher sequence number, but `revisions` does not cover `revision`. A
+    /// lost or invalid record passes, because it permits no write.
     pub(crate) fn has_revision(
         folder: &Path,
         naa: Naa,

@@ -14,7 +14,7 @@ use super::error::StoreError;
 use crate::device::reservation::Record;
 use crate::device::{AccessState, PortGroup, RemoteChange};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::Version as SwapTicket;
 

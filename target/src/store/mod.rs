@@ -75,6 +75,6 @@ pub use parameters::{FileParameters, MemoryParameters, ParameterStore};
 pub use ports::{PortNumbers, TooManyPorts};
 pub use reservations::FileState;
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::Version as SwapTicket;

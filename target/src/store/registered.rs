@@ -223,7 +223,7 @@ mod tests {
     use crate::store::reservations::Kept;
 
     #[test]
-    fn marker_never_goes_back() {
+    fn marker_sequence_number_never_decreases() {
         let folder = tempfile::tempdir().unwrap();
         let (naa, path) = (Naa::generate([1; 8]), file_in(folder.path()));
         let restored = Revision::new_history().sequence;

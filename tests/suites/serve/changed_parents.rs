@@ -375,7 +375,7 @@ fn qemu_opens_the_result_of_an_online_merge() {
 }
 
 #[test]
-fn commands_do_not_adopt_a_replaced_parent() {
+fn lun_commands_refuse_a_replaced_parent() {
     if !foreign::available(&["qemu-io"]) {
         return;
     }
@@ -425,7 +425,7 @@ fn changed_snapshot_without_a_child_is_refused() {
 }
 
 #[test]
-fn checksum_overrides_the_write_id() {
+fn parent_with_same_checksum_and_other_write_id_is_accepted() {
     let folder = pair();
     // A merge by release 0.1.1 keeps the content, but not the write ID.
     patch_footers(&open(&folder, "p.vhd"), 456, &[0; 16]);

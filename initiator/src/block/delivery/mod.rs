@@ -94,7 +94,7 @@ macro_rules! safeguard_enabled {
 }
 use safeguard_enabled;
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::{IoGate as Leave, PolicyEvent as Occasion, RetryQueue as Delivery};
 

@@ -12,7 +12,7 @@ pub use lunkeep_common::claim_format::{ClaimKey, KeyFlags, KeyKind, NodeId, name
 pub(crate) use peers::is_parked_by_cli;
 pub use peers::{Origin, Peers};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::EvictionProof as Departure;
 

@@ -43,7 +43,7 @@ pub(super) fn waits((socket, _): &Subreaper) -> bool {
     matches!((&*socket).read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }
 
-/// Runs a warden whose guard is at the other end of standard input.
+/// Runs the subreaper process of one program. Standard input is a socket to the watchdog that started it.
 ///
 /// # Errors
 /// Fails if standard input is not a socket, or the process cannot become a subreaper.

@@ -36,7 +36,7 @@ use super::task_set::{Continuation, Phase};
 use super::unit::{Attached, LogicalUnit};
 use records::ListId;
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::CopyIo as Leg;
 

@@ -14,12 +14,12 @@
 //! command passes the gate and enters the task set atomically, so it is either drained in step 3 or rejected.
 //!
 //! At most one command is in steps 1 to 4, and one in step 5. The others queue in arrival order. A command
-//! that excludes no I/O may overtake one that waits in step 3 (`Reservations::overtakes`), so that a node
+//! that revokes no access may overtake one that waits in step 3 (`Reservations::overtakes`), so that a node
 //! that registers or defends its reservation does not wait for another node's writes. A change takes effect
-//! at step 6, after any command that overtook it; that is why it is evaluated twice. The fence's sender and
-//! the nexuses that it excludes cannot overtake it, so they cannot escape a fence that has started.
-//! PERSISTENT RESERVE IN never waits and reports the current record. Heartbeats do not wait either
-//! (`Reservations::heartbeat`).
+//! at step 6, after any command that overtook it; that is why it is evaluated twice. The overtaking command
+//! must not change the registration of the waiting command's sender, or of a nexus that is losing access,
+//! unless it is a CLEAR. PERSISTENT RESERVE IN never waits and reports the current record. Nor does a
+//! heartbeat wait, which is a REGISTER that changes only PRGENERATION (`Reservations::heartbeat`).
 //!
 //! With a store that gateways share, the steps after a successful write differ: see `follow`.
 //!
@@ -50,7 +50,7 @@ use super::task_set::{Aborted, Continuation, Phase};
 use super::unit::LogicalUnit;
 use crate::limits::{FENCE_ROUNDS_OVERTAKEN_MAX, RESERVATION_COMMANDS_WAITING_MAX};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::RemoteChange as Followed;
 

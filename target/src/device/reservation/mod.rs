@@ -29,6 +29,6 @@ pub use read::{Reported, read};
 pub use record::{Holder, Record, Registration, Reservation};
 pub use request::{Parameters, PrOut};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::PrContext as World;

@@ -84,7 +84,7 @@ pub use pack::compact;
 pub use recover::recover_unflushed;
 pub(super) use recover::{is_recoverable, stamp};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::recover_unflushed as take_up;
 

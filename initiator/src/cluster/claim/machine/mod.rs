@@ -61,6 +61,6 @@ pub use trigger::Trigger;
 pub(crate) use view::DEFAULT_CLUSTER;
 pub use view::{Holder, Registrations, TagCollision, View};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::{EvictionProof as Departure, TagCollision as Namesake};

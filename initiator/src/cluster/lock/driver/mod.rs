@@ -30,7 +30,7 @@ use crate::cluster::keys::EvictionProof;
 use crate::cluster::lock::{LockError, Mode, RequestId, Resource, Span};
 use task::{Message, Task};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::{FailureDetector as Judge, PendingAnswer as Asked};
 

@@ -31,7 +31,7 @@ use crate::cluster::membership::{
 };
 use crate::limits::{MEMBER_EVENTS_KEPT, PEER_STATE_LEN_MAX};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::{StateFile as Memory, StateFileError as MemoryError};
 

@@ -31,6 +31,6 @@ pub use mac::{SEAL_LEN, Secret};
 pub use state::{Durable, Machine, PeerStatus, Proposal, Transmit, round};
 pub use view::{Incarnation, QuorumBasis, View};
 
-// Released names.
+// Aliases for the names in earlier releases.
 #[doc(hidden)]
 pub use self::{CoordinatorRequest as Ask, NoViewReason as Why, QuorumBasis as Grounds};
