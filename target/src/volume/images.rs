@@ -705,6 +705,20 @@ mod tests {
     }
 
     #[test]
+    fn lock_fails_if_file_is_replaced_during_check() {
+        let folder = tempfile::tempdir().unwrap();
+        let [path, other] = ["a.raw", "b.raw"].map(|name| folder.path().join(name));
+        for file in [&path, &other] {
+            std::fs::write(file, [0; 512]).unwrap();
+        }
+        let locked = lock(&lun(&path, None), |_| {
+            std::fs::rename(&other, &path).unwrap();
+            Ok(())
+        });
+        assert!(matches!(locked, Err(HostFileError::Replaced { .. })));
+    }
+
+    #[test]
     fn raw_disk_uses_given_block_size() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");

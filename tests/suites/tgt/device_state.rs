@@ -329,6 +329,36 @@ fn frozen_index_stops_neither_a_fence_nor_the_removal_of_its_lun() {
 }
 
 #[test]
+fn reopen_with_a_frozen_index_keeps_the_fence() {
+    let Some((mut rig, _device)) = configured("state = 'lab.state'\ncontrol = 'sock'") else { return };
+    let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };
+    rig.run_suggested(&format!("ln -s {} state", mount.path()));
+    serving(&mut rig, |rig| {
+        rig.run_suggested("cp -a lab.state older");
+        let _frozen = mount.freeze();
+        reserve(rig);
+        rig.run_suggested("lunkeep-target ctl --socket sock lun reopen 1 --force");
+        assert!(is_fenced(rig));
+    });
+    rig.run_suggested("rm -r lab.state && mv older lab.state");
+    assert_refused(&rig, "older copy");
+}
+
+#[test]
+fn reopen_is_refused_while_state_is_unmounted() {
+    let Some((mut rig, device)) = configured("state = 'tmpfs/state'\ncontrol = 'sock'") else { return };
+    let Some(mount) = Mount::tmpfs(&rig.folder, "8M") else { return };
+    serving(&mut rig, |rig| {
+        reserve(rig);
+        drop(mount);
+        let error = refusal(rig, &["ctl", "--socket", "sock", "lun", "reopen", "1", "--force"]);
+        assert!(error.contains("is not mounted"), "{error}");
+    });
+    configure(&rig, "state = 'other'", &device.0, NAAS[0]);
+    assert_refused(&rig, "is not mounted");
+}
+
+#[test]
 fn unmounted_state_is_refused() {
     let Some((mut rig, _device)) = configured("state = 'tmpfs/state'") else { return };
     let Some(mount) = Mount::tmpfs(&rig.folder, "8M") else { return };

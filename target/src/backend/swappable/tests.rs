@@ -139,6 +139,19 @@ fn first_request_after_a_load_detects_an_overwrite() {
 }
 
 #[test]
+fn overwritten_disk_fails_until_a_replacement_succeeds() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("disk");
+    let (medium, is_loaded) = ejected(&path);
+    fs::write(&path, [9; 4096]).unwrap();
+    is_loaded.store(true, Ordering::Relaxed);
+    assert!(medium.replace(TIMEOUT, |old| (old, Err::<(), ()>(()))).is_err());
+    assert!(medium.read_at(&mut [0; 512], 0).is_err());
+    assert!(medium.replace(TIMEOUT, |_| (Some(disk(8192)), Ok::<(), ()>(()))).is_ok());
+    assert_eq!(first_byte(&medium), 0);
+}
+
+#[test]
 fn ejected_disk_needs_a_flush_after_a_write_or_load() {
     let folder = tempfile::tempdir().unwrap();
     let (written, _) = ejected(&folder.path().join("written"));
