@@ -76,6 +76,8 @@ struct State {
     changes: u64,
     /// A disk swap is in progress, or is waiting for I/O to drain.
     exchanging: bool,
+    /// The last disk was dropped although it may lack acknowledged writes, and none has replaced it.
+    is_abandoned: bool,
 }
 
 /// Guard for one operation on the current disk.
@@ -128,6 +130,7 @@ impl SwappableDisk {
             writers: 0,
             changes: 0,
             exchanging: false,
+            is_abandoned: false,
         };
         Self {
             state: Mutex::new(state),
@@ -194,6 +197,18 @@ impl SwappableDisk {
     pub(crate) fn write_version(&self) -> Option<u64> {
         let state = self.lock();
         (state.writers == 0 && !state.exchanging).then_some(state.changes)
+    }
+
+    /// Records that the disk that is being replaced may lack acknowledged writes. This lasts until another disk
+    /// is served.
+    #[cfg(feature = "cli")]
+    pub(crate) fn abandon(&self) {
+        self.lock().is_abandoned = true;
+    }
+
+    #[cfg(feature = "cli")]
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.lock().is_abandoned
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -383,6 +398,7 @@ impl ResumeGuard<'_> {
             self.0.storage.store(disk.storage().id.map_or(0, u64::from), Ordering::Relaxed);
             (state.geometry, state.depth) = (disk.geometry(), disk.chain_depth());
             state.discard_zeroes = disk.discard_zeroes();
+            state.is_abandoned = false;
         }
         (state.disk, state.cache_id) = (disk, None);
     }

@@ -12,10 +12,11 @@ use super::model;
 use super::refusal::ApiError;
 use super::state::{Manager, Named};
 use crate::image::Disk as _;
-use crate::lun::health::{Health, Io, Report, State};
+use crate::lun::health::{Block, Health, Io, Report, State};
 use crate::settings::spec::LunAddress;
 use crate::store::audit::timestamp;
 use crate::volume::lun::PreparedLun;
+use crate::volume::media;
 
 /// Options of the health check.
 #[derive(Default, Serialize, Deserialize)]
@@ -199,6 +200,13 @@ impl Manager {
         let health = self.server.health(&named.target, named.number);
         health.ok_or_else(|| ApiError::absent(format!("there is no LUN {}", named.name())))
     }
+}
+
+/// Describes how another process has overwritten the image, if it is known to have. Blocks.
+pub(super) fn damage(lun: &PreparedLun, health: &Health) -> Option<String> {
+    let found = Some(health.finding()).filter(|it| it.block == Block::Everything).map(|it| it.reason);
+    // The monitor checks only once a second, and a shorter raw file opens without an error.
+    found.or_else(|| media::is_truncated(lun).then(|| "the image was truncated by another process".into()))
 }
 
 /// Flushes the disk in the background and records the result in `health`. This detects a disk that a failed

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use rustix::fs::{Advice, fadvise};
 
-use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
+use super::{health, model};
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::device::MediumChange;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
@@ -118,6 +118,8 @@ struct Plan {
     /// Whether to treat the LUN's content as replaced. False only if the reopened file is known to be the
     /// same image as before.
     replaces_content: bool,
+    /// Whether another process has overwritten the image.
+    is_damaged: bool,
 }
 
 /// Plans the reopen, running every check that is possible while the old image is still open.
@@ -140,7 +142,7 @@ fn plan(
             return Err(ReopenError::NeedsForce(Objection::Healthy));
         }
         // Treat the content as replaced, since the NBD server may now export a different disk.
-        return Ok(Plan { spec, fences, other: None, size: None, replaces_content: true });
+        return Ok(Plan { spec, fences, other: None, size: None, replaces_content: true, is_damaged: false });
     }
     // If a device has returned under another node, its former node may be another disk.
     let name = Path::new(&lun.folder.identity().image);
@@ -166,9 +168,8 @@ fn plan(
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(path));
     // Check the files for damage now, because the health monitor may not have detected it yet, or QEMU may
     // have died before the monitor's check.
-    let damage = check_unmodified(lun, parents).err().map(|error| error.to_string());
-    let damage =
-        Some(health.finding()).filter(|it| it.block == Block::Everything).map(|it| it.reason).or(damage);
+    let modified = check_unmodified(lun, parents).err().map(|error| error.to_string());
+    let damage = health::damage(lun, health).or(modified);
     let objection = if is_other {
         Some(Objection::OtherFile(path.clone()))
     } else if let Some(replaced) = &replaced {
@@ -200,6 +201,7 @@ fn plan(
             spec,
             fences,
             replaces_content: true,
+            is_damaged: damage.is_some(),
         });
     }
     let replaces_content = file.is_none() || replaced.is_some() || damage.is_some();
@@ -220,7 +222,7 @@ fn plan(
         let lineage = parents.separate().lineage(&file).map_err(at(path))?;
         refuse_changed_parent(format, content, &ancestors, &lineage).map_err(at(path))?;
     }
-    Ok(Plan { spec, fences, other: None, size, replaces_content })
+    Ok(Plan { spec, fences, other: None, size, replaces_content, is_damaged: damage.is_some() })
 }
 
 /// Checks that reopening bypasses no fence. `is_new` is true for another file, and for a closed image, which
@@ -250,7 +252,7 @@ impl Plan {
         health: &Health,
         reopened: impl FnOnce(bool),
     ) -> Result<(), VolumeError> {
-        let Self { spec, fences, other, .. } = self;
+        let Self { spec, fences, other, is_damaged, .. } = self;
         let work = |old: Option<Arc<dyn Disk>>| {
             let is_overwritten = health.finding().block == Block::Everything;
             let is_flushed = !is_overwritten && old.as_ref().is_some_and(|old| old.flush().is_ok());
@@ -258,6 +260,9 @@ impl Plan {
                 Ok(same) => same,
                 Err(error) => return (old, Err(error)),
             };
+            if old.is_some() && (is_damaged || !is_flushed) {
+                lun.disk.abandon();
+            }
             let is_clean = old.is_some_and(|old| is_flushed && old.close().is_ok());
             let file = lun.image().file.take();
             if let Some(file) = file.as_ref().filter(|_| !is_clean) {

@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::health::damage;
 use super::state::Manager;
 use crate::image::{Disk as _, DiskError};
-use crate::lun::health::{Block, Health};
+use crate::lun::health::Health;
 use crate::volume::error::CloseError;
 use crate::volume::lun::PreparedLun;
 use crate::volume::parallel::parallel_map;
@@ -29,18 +30,18 @@ impl Manager {
         let until = Instant::now() + LEAVING_TIMEOUT;
         let closed = parallel_map(self.units(), |(lun, health)| {
             let path = lun.image().spec.path.clone();
-            let closed = self.busy.during(&lun, || {
+            let (damage, closed) = self.busy.during(&lun, || {
                 // Flush first: the close has a timeout, which a disk with much dirty data could exceed.
                 drop(lun.disk.flush());
-                lun.close()
+                let abandoned =
+                    lun.disk.is_abandoned().then(|| "the image has failed, and was not reopened".into());
+                (damage(&lun, &health).or(abandoned), lun.close())
             });
-            // Report an error if another process overwrote the image. `lun.close()` does not report this,
-            // because the health monitor has already closed the disk.
-            let finding = health.finding();
+            // Closing can succeed although the image lacks acknowledged writes.
             let had_no_writes = lun.disk.geometry().read_only || lun.disk.ejected.is_stale();
-            let overwritten = (finding.block == Block::Everything && !had_no_writes)
-                .then(|| DiskError::Write(io::Error::other(finding.reason)).into());
-            closed.err().or(overwritten).map(|error| (path, error))
+            let damage = damage.filter(|_| !had_no_writes);
+            let damage = damage.map(|reason| DiskError::Write(io::Error::other(reason)).into());
+            closed.err().or(damage).map(|error| (path, error))
         });
         let mut failed: Vec<_> = closed.into_iter().flatten().collect();
         let held = self.leaving.wait(until).into_iter();

@@ -175,6 +175,14 @@ fn check_raw_length(
     }
 }
 
+/// Whether another process has truncated the LUN's raw file while it was loaded and writable. Blocks.
+pub(crate) fn is_truncated(lun: &PreparedLun) -> bool {
+    let Ok((image, file)) = writable(lun) else { return false };
+    let size = lun.disk.geometry().size;
+    lun.disk.ejected.compare() != SinceEject::Overwritten
+        && matches!(check_raw_length(&image, &file, size, u64::MAX), Err(VolumeError::Truncated(_)))
+}
+
 /// Checks that a LUN can be snapshotted, and returns the snapshot's path.
 ///
 /// # Errors

@@ -170,6 +170,20 @@ fn overwritten_image_refuses_all_io() {
 }
 
 #[test]
+fn stop_fails_right_after_a_truncation() {
+    for (name, reopen) in [("a.raw", false), ("a.raw", true), ("a.vhdx", true)] {
+        let folder = Folder::new();
+        let mut lab = Lab::serve(&[new_disk(&folder, name)]);
+        assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+        open(&folder.file(name)).set_len(0).unwrap();
+        if reopen {
+            lab.ctl(&["lun", "reopen", "0", "--force"]).expect_failure();
+        }
+        lab.stop_with_failure();
+    }
+}
+
+#[test]
 fn overwrite_is_detected_while_the_lun_is_written() {
     for name in ["a.vhdx", "a.vhd"] {
         for stops_at_once in [false, true] {
