@@ -199,7 +199,8 @@ fn candidates(holders: &[Holder], image: &Path, state: &StateLocation) -> io::Re
         found.push(OtherState::new(beside.clone(), beside));
     }
     if let Some(file) = backing_file(image)? {
-        let named = [&StateLocation::BesideImage, state].map(|location| location.folder_of(&file));
+        let named =
+            [&StateLocation::BesideImage, state].map(|location| location.folder_of(extent::last_name(&file)));
         let folders =
             named.into_iter().filter(|folder| stat::is_dir(folder).unwrap_or(true)).chain(states_of(&file)?);
         found.extend(folders.map(|folder| OtherState::new(folder.clone(), folder)));

@@ -16,6 +16,7 @@ use std::sync::Once;
 use serde::{Deserialize, Serialize};
 
 use super::state_index::{self, Disk, Holder, Index, Name, set_link};
+use crate::backend::file::extent;
 use crate::image::Access;
 use crate::settings::paths::{folder_of, is_remote, real_name};
 use crate::store::files::HostFiles;
@@ -158,9 +159,8 @@ pub(super) fn holders(image: &Path) -> io::Result<Vec<Holder>> {
     let disk = Disk::find(&root, image)?;
     let mut found = Index { root: &root, name: &disk.extent }.holders().map_err(state_index::unusable)?;
     if let Some(file) = &disk.file {
-        found.extend(
-            Index { root: &root, name: &Name::of_path(file) }.holders().map_err(state_index::unusable)?,
-        );
+        let name = &Name::of_path(extent::last_name(file));
+        found.extend(Index { root: &root, name }.holders().map_err(state_index::unusable)?);
     }
     Ok(found)
 }

@@ -17,6 +17,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::replaced;
+use crate::backend::file::extent::deleted_name;
 use crate::backend::file::{HostFile, extent};
 use crate::image::{Access, DiskFormat, Format};
 use crate::store::claims::ImageId;
@@ -45,11 +46,7 @@ pub(super) struct Store {
 impl Store {
     pub(super) fn find(root: &Path, path: &Path) -> io::Result<Self> {
         let (metadata, disk) = (path.metadata()?, Disk::find(root, path)?);
-        if disk
-            .file
-            .as_ref()
-            .is_some_and(|file| file.to_string_lossy().ends_with(" (deleted)") && !file.exists())
-        {
+        if disk.file.as_deref().and_then(deleted_name).is_some() {
             return Err(io::Error::other(
                 "its backing file was deleted, so earlier reservations cannot be found",
             ));
