@@ -99,9 +99,12 @@ impl RecordKeeper {
         deadline.max(now + RECORD_TIME_MIN)
     }
 
-    /// Whether `self` has the same version of the reservation record that `earlier` last loaded or wrote.
+    /// Whether `self` has loaded the reservation record that `earlier` last loaded or wrote.
     pub(crate) fn follows(&self, earlier: &Self) -> bool {
-        self.ticket() == earlier.ticket()
+        let (version, record) = earlier.stored().clone();
+        let (own_version, own) = &*self.stored();
+        // A copy of the state can reach the same version through other changes.
+        *own_version == version && (*own == record || !own.may_have_registrations())
     }
 
     /// Makes later changes through this `RecordKeeper` fail, so that its replacement can take over the

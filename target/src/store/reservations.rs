@@ -27,6 +27,10 @@ use crate::device::reservation::{Holder, Record, Registration, Reservation};
 /// An empty marker file, created after the reservation record so that the record's deletion can be detected.
 pub(super) const MARKER: &str = "has-reservations";
 
+/// The error for an open LUN whose state was replaced by a copy with later changes.
+pub(crate) const SUPERSEDED: &str = "another server has changed this LUN's persistent reservations. To load \
+                                     them, restart this server, or run `ctl lun remove` and `ctl lun add`";
+
 /// Stores the reservation record of one LUN in a file.
 #[derive(Debug)]
 pub struct FileState {
@@ -47,7 +51,7 @@ impl FileState {
         }
     }
 
-    /// Creates the store for both the reservation record and the metadata area in the LUN's state directory.
+    /// Creates the store in a LUN's state directory. It holds the reservation record and the claims' metadata.
     pub(super) fn in_folder(files: FollowedFiles, folder: &Path, naa: Naa, copy: Arc<SummaryCopy>) -> Self {
         let record = Mutex::new(RecordFile::new(files.clone(), file_in(folder), naa));
         Self { record, claims: Some(FileClaims::new(files, folder, naa)), copy: Some(copy) }
@@ -119,13 +123,18 @@ impl LunStateStore for FileState {
     ) -> Result<Option<Version>, LunStateError> {
         let mut file = self.record();
         let Some(copy) = &self.copy else { return file.swap_if(expected, record, wanted) };
+        // An unreadable record must not prevent a fence, which also repairs it.
+        let stored = file.read().ok().flatten().map(|(kept, _)| kept.summary());
+        if stored.is_some_and(|stored| copy.is_foreign(stored)) {
+            return Err(StoreError::host("replace", &file.path)(std::io::Error::other(SUPERSEDED)).into());
+        }
         // After a kill, the copy must neither lack a registration nor be newer than the record.
         if record.may_have_registrations() {
             copy.set(Summary { has_registrations: true, ..copy.get() });
         }
         file.continue_sequence();
         file.retire(copy.get().revision);
-        copy.attempt(file.successor(expected, record).revision());
+        copy.attempt(stored.map(|it| it.revision), file.successor(expected, record).revision());
         let swapped = file.swap_if(expected, record, wanted)?;
         if let Some(summary) = swapped.and(file.kept.as_ref()).map(Kept::summary) {
             file.list(summary.revision);

@@ -37,8 +37,8 @@ type Writer = Box<dyn Fn(Summary) + Send>;
 #[derive(Default)]
 pub(crate) struct SummaryCopy {
     value: Mutex<Summary>,
-    /// The last revision that this process has tried to store.
-    attempted: Mutex<Revision>,
+    /// The stored revision that this process has last tried to replace, and its replacement.
+    attempted: Mutex<[Revision; 2]>,
     image: Arc<Destination>,
     index: OnceLock<Arc<Destination>>,
 }
@@ -73,14 +73,19 @@ impl SummaryCopy {
         *lock(&self.value)
     }
 
-    /// Call before storing `revision`, which reaches the record before the summary, and may stay after an error.
-    pub(super) fn attempt(&self, revision: Revision) {
-        *lock(&self.attempted) = revision;
+    /// Call before replacing the revision `old` with `new`. The record changes before the summary does, and may
+    /// have either revision after an error.
+    pub(super) fn attempt(&self, old: Option<Revision>, new: Revision) {
+        let mut attempted = lock(&self.attempted);
+        *attempted = [old.unwrap_or(attempted[1]), new];
     }
 
-    /// Whether the `stored` revision includes a change by another process.
-    pub(super) fn is_foreign(&self, stored: Revision) -> bool {
-        *lock(&self.attempted) != stored && self.get().lacks(stored)
+    /// Whether the `stored` record may have a fence that another process has made.
+    pub(super) fn is_foreign(&self, stored: Summary) -> bool {
+        stored.has_registrations
+            && !stored.is_lost
+            && !lock(&self.attempted).contains(&stored.revision)
+            && self.get().lacks(stored.revision)
     }
 
     /// A lost record must not make the `recorded` revision go back.

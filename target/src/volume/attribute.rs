@@ -66,7 +66,7 @@ impl Attribute<'_> {
             return;
         }
         let (name, state, moved_state) = (self.name.to_owned(), folder.current_path(), folder.moved_path());
-        let opened = folder.path().to_owned();
+        let (opened, is_authoritative) = (folder.path().to_owned(), folder.is_authoritative());
         folder.watch_reservations(None, move |summary| {
             let now = moved_state().unwrap_or_else(|| real_name(&opened));
             let moved = moved_along(&path, &state, &now);
@@ -75,7 +75,30 @@ impl Attribute<'_> {
                     served_as::warn_unrecorded(path, &error);
                 }
             }
+            let lun = ServedAs::new(naa, summary, name.clone());
+            if is_authoritative && let Err(error) = mark_replacement(&lun, &opened) {
+                served_as::warn_unrecorded(&name, &error);
+            }
         });
+    }
+}
+
+/// If a copy of the state that lacks the registrations of `lun` has taken the place of its `state`, records them
+/// in the file that has its name. That file may be a copy too, whose attribute would accept the state.
+fn mark_replacement(lun: &ServedAs, state: &Path) -> io::Result<()> {
+    if !lun.has_registrations || !lun.path.symlink_metadata().is_ok_and(|it| it.is_file()) {
+        return Ok(());
+    }
+    let found = LunFolder::state_in(state).map_err(io::Error::other)?;
+    let Some((state, _)) = found.filter(|(_, identity)| identity.naa == lun.naa) else { return Ok(()) };
+    let accepts = |served: &ServedAs| served.is_current(&state).map_err(io::Error::other);
+    if accepts(lun)? {
+        return Ok(());
+    }
+    match served_as::read(&lun.path)? {
+        // This attribute refuses the state too, and may protect other fences.
+        Some((old, _)) if old.has_registrations && (old.naa != lun.naa || !accepts(&old)?) => Ok(()),
+        _ => served_as::initialize(&lun.path, lun),
     }
 }
 

@@ -170,7 +170,7 @@ pub(crate) enum VolumeError {
     Registered(PathBuf),
     #[error(
         "{} now leads to a disk with other state ({}), which this LUN would ignore. Put the previous disk back, or \
-         remove the LUN and add it again. After adding it, an initiator that only the running LUN has fenced can write",
+         remove the LUN and add it again. If that is another disk, this LUN's fences do not apply to it",
         .0.display(), .1.display()
     )]
     OtherState(PathBuf, PathBuf),

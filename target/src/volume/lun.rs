@@ -28,6 +28,7 @@ use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{absolute, is_rbd, real_name};
 use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
+use crate::store::reservations::SUPERSEDED;
 use crate::store::{LunFolder, LunIdentity, Naa, PortNumbers, StateLocation, StoreError};
 
 /// Targets with open disks.
@@ -264,10 +265,7 @@ impl PreparedLun {
         if served.is_some_and(|it| it.is_newer_than(self.folder.summary().get()))
             || self.folder.is_superseded().map_err(io::Error::other)?
         {
-            return Err(io::Error::other(
-                "another server has changed this LUN's persistent reservations. To load them, restart this server, \
-                 or run `ctl lun remove` and `ctl lun add`. An initiator that only this server has fenced can then write",
-            ));
+            return Err(io::Error::other(SUPERSEDED));
         }
         Ok(())
     }
@@ -364,8 +362,12 @@ impl PreparedLun {
     /// Completes the updates of the attribute and the index for which a command has stopped waiting. Blocks.
     fn flush_summary(&self) {
         let (summary, image) = (self.folder.summary(), self.image().clone());
-        if image.file.is_some() && image.spec.path == self.path {
+        if let Some(file) = image.file.filter(|_| image.spec.path == self.path) {
             summary.flush_image();
+            if !file.is_at(&self.path) {
+                // The next start opens the file that has taken its name.
+                self.watch_closed_image();
+            }
         } else if !summary.try_flush_image() {
             tracing::warn!(image = %self.path.display(), "its file system does not respond, so it may not record a fence");
         }

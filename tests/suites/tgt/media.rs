@@ -1,5 +1,6 @@
 //! A running server must not bypass a fence through `lun insert`, `lun reopen`, `lun update` or a reload.
 
+mod copies;
 mod races;
 
 use lunkeep_tests::mount::Mount;
@@ -285,7 +286,7 @@ fn damaged_record_does_not_admit_a_copy_with_newer_state() {
         );
         lun(rig, "eject 1").expect_success();
         let error = lun(rig, "insert 1 lab/disk --format raw").expect_failure();
-        assert!(error.contains("other state") && error.contains("has fenced can write"), "{error}");
+        assert!(error.contains("other state") && error.contains("fences do not apply"), "{error}");
     });
 }
 
@@ -326,6 +327,27 @@ fn loop_device_of_a_moved_file_needs_its_state() {
         insert_in_turn(rig, ["drive", "volume"]);
         assert!(is_fenced(rig));
     });
+}
+
+#[test]
+fn loop_device_of_a_deleted_name_needs_its_state() {
+    for state in STATES {
+        let Some((mut rig, device)) = configured(state) else { return };
+        configure(&rig, state, "disk", NAAS[0]);
+        serving(&mut rig, reserve);
+        rig.run_suggested("ln disk link && rm disk");
+        configure(&rig, STATES[1], &device.0, NAAS[1]);
+        assert_needs_state_move(&mut rig);
+    }
+}
+
+#[test]
+fn loop_device_of_a_replaced_file_is_another_disk() {
+    let Some((mut rig, _device)) = fenced("disk") else { return };
+    rig.disk("disk");
+    assert!(serving(&mut rig, is_fenced));
+    configure(&rig, STATES[1], "volume", NAAS[1]);
+    assert!(!serving(&mut rig, is_fenced));
 }
 
 #[test]
@@ -413,7 +435,7 @@ fn inserted_disk_keeps_its_block_size() {
 }
 
 #[test]
-fn link_to_a_copy_needs_the_state_of_the_original() {
+fn link_to_a_copy_of_a_fenced_disk_is_not_served() {
     let Some((mut rig, _device)) = fenced("disk") else { return };
     serving_drive(&mut rig, STATES[1], "disk", |rig| {
         rig.run_suggested("cp disk copy && mv disk old && ln -s copy disk");
@@ -585,7 +607,7 @@ fn assert_fence_is_recorded(script: &str, folder: &str) {
             {script}"#
         ));
         reserve(rig);
-        // Closing fails if the health monitor has seen damage by the script, and so would the server's exit.
+        // The server would exit with 1 if the script has damaged the image.
         drop(lun(rig, "remove 1"));
     });
     configure(&rig, &format!("state = '{folder}/state'"), &format!("{folder}/disk"), NAAS[1]);

@@ -32,8 +32,7 @@ impl LunFolder {
 
     /// Whether this open state was replaced by a copy in which another server has changed the reservations.
     pub(crate) fn is_superseded(&self) -> Result<bool, StoreError> {
-        let stored = Self::summary_in(&self.current_path(), self.identity.naa)?;
-        Ok(stored.has_registrations && !stored.is_lost && self.summary.is_foreign(stored.revision))
+        Ok(self.summary.is_foreign(Self::summary_in(&self.current_path(), self.identity.naa)?))
     }
 
     /// Whether `folder` is this open state, or a copy of it without later changes.

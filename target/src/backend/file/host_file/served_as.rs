@@ -112,8 +112,7 @@ pub(crate) fn last_revision(image: &Path, naa: Naa) -> Option<Revision> {
     of_lun(image, naa).map_or_else(|_| Some(Revision::new_history()), |served| Some(served?.revision))
 }
 
-/// Durably sets the attribute of an `image` that has not been served yet.
-#[cfg(feature = "cli")]
+/// Durably sets the attribute of an `image` that this process does not serve.
 pub(crate) fn initialize(image: &Path, lun: &ServedAs) -> io::Result<()> {
     let file = File::open(image)?;
     write(&file, &lun.encode(&file_id(&file.metadata()?)))?;
