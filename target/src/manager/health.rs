@@ -11,12 +11,14 @@ use super::io::{LunIoStatus, Memory};
 use super::model;
 use super::refusal::ApiError;
 use super::state::{Manager, Named};
+use crate::backend::file::ParentFolders;
 use crate::image::Disk as _;
 use crate::lun::health::{Block, Health, Io, Report, State};
 use crate::settings::spec::LunAddress;
 use crate::store::audit::timestamp;
 use crate::volume::lun::PreparedLun;
 use crate::volume::media;
+use crate::volume::names::check_unmodified;
 
 /// Options of the health check.
 #[derive(Default, Serialize, Deserialize)]
@@ -203,10 +205,12 @@ impl Manager {
 }
 
 /// Describes how another process has overwritten the image, if it is known to have. Blocks.
-pub(super) fn damage(lun: &PreparedLun, health: &Health) -> Option<String> {
+pub(super) fn damage(lun: &PreparedLun, parents: &ParentFolders, health: &Health) -> Option<String> {
     let found = Some(health.finding()).filter(|it| it.block == Block::Everything).map(|it| it.reason);
-    // The monitor checks only once a second, and a shorter raw file opens without an error.
-    found.or_else(|| media::is_truncated(lun).then(|| "the image was truncated by another process".into()))
+    // The monitor checks only once a second, and QEMU may have died before its check.
+    found
+        .or_else(|| Some(check_unmodified(lun, parents).err()?.to_string()))
+        .or_else(|| media::is_truncated(lun).then(|| "the image was truncated by another process".into()))
 }
 
 /// Flushes the disk in the background and records the result in `health`. This detects a disk that a failed

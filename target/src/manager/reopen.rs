@@ -26,7 +26,7 @@ use crate::volume::error::{VolumeError, at};
 use crate::volume::fences::Fences;
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
-use crate::volume::names::{SameFile, check_unmodified, stale_name};
+use crate::volume::names::{SameFile, stale_name};
 use crate::volume::recovery::settle;
 use crate::volume::{media, nbd};
 
@@ -166,10 +166,7 @@ fn plan(
     // this file, losing the writes made after the reopen.
     settle(path).map_err(VolumeError::from)?;
     let is_other = file.as_ref().is_some_and(|file| !file.is_at(path));
-    // Check the files for damage now, because the health monitor may not have detected it yet, or QEMU may
-    // have died before the monitor's check.
-    let modified = check_unmodified(lun, parents).err().map(|error| error.to_string());
-    let damage = health::damage(lun, health).or(modified);
+    let damage = health::damage(lun, parents, health);
     let objection = if is_other {
         Some(Objection::OtherFile(path.clone()))
     } else if let Some(replaced) = &replaced {

@@ -30,23 +30,29 @@ impl Manager {
         let until = Instant::now() + LEAVING_TIMEOUT;
         let closed = parallel_map(self.units(), |(lun, health)| {
             let path = lun.image().spec.path.clone();
-            let (damage, closed) = self.busy.during(&lun, || {
+            let closed = self.busy.during(&lun, || {
                 // Flush first: the close has a timeout, which a disk with much dirty data could exceed.
                 drop(lun.disk.flush());
-                let abandoned =
-                    lun.disk.is_abandoned().then(|| "the image has failed, and was not reopened".into());
-                (damage(&lun, &health).or(abandoned), lun.close())
+                let loss = self.loss(&lun, &health).map(|reason| DiskError::Write(io::Error::other(reason)));
+                lun.close().err().or(loss.map(CloseError::from))
             });
-            // Closing can succeed although the image lacks acknowledged writes.
-            let had_no_writes = lun.disk.geometry().read_only || lun.disk.ejected.is_stale();
-            let damage = damage.filter(|_| !had_no_writes);
-            let damage = damage.map(|reason| DiskError::Write(io::Error::other(reason)).into());
-            closed.err().or(damage).map(|error| (path, error))
+            closed.map(|error| (path, error))
         });
         let mut failed: Vec<_> = closed.into_iter().flatten().collect();
         let held = self.leaving.wait(until).into_iter();
         failed.extend(held.map(|lun| (lun.image().spec.path.clone(), CloseError::Held)));
         failed
+    }
+
+    /// Why the image may lack acknowledged writes even if closing it succeeds. Blocks.
+    fn loss(&self, lun: &PreparedLun, health: &Health) -> Option<String> {
+        if lun.disk.geometry().read_only {
+            return None;
+        }
+        let abandoned =
+            || lun.disk.is_abandoned().then(|| "the image has failed, and was not reopened".into());
+        // An ejected medium may be overwritten.
+        damage(lun, &self.parents, health).or_else(abandoned).filter(|_| !lun.disk.ejected.is_stale())
     }
 
     /// Moves RBD LUNs to other gateways while initiators are still connected and can learn the new path.

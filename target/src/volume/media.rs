@@ -175,12 +175,14 @@ fn check_raw_length(
     }
 }
 
-/// Whether another process has truncated the LUN's raw file while it was loaded and writable. Blocks.
+/// Whether another process has truncated the LUN's raw file or fixed VHD while it was loaded and writable.
+/// [`check_unmodified`] covers the other formats. Blocks.
 pub(crate) fn is_truncated(lun: &PreparedLun) -> bool {
-    let Ok((image, file)) = writable(lun) else { return false };
-    let size = lun.disk.geometry().size;
-    lun.disk.ejected.compare() != SinceEject::Overwritten
-        && matches!(check_raw_length(&image, &file, size, u64::MAX), Err(VolumeError::Truncated(_)))
+    let Ok((_, file)) = writable(lun) else { return false };
+    file.header_guard().is_none()
+        && !file.is_device()
+        && lun.disk.ejected.compare() != SinceEject::Overwritten
+        && file.current_len().is_ok_and(|len| len < lun.disk.geometry().size)
 }
 
 /// Checks that a LUN can be snapshotted, and returns the snapshot's path.

@@ -171,14 +171,32 @@ fn overwritten_image_refuses_all_io() {
 
 #[test]
 fn stop_fails_right_after_a_truncation() {
-    for (name, reopen) in [("a.raw", false), ("a.raw", true), ("a.vhdx", true)] {
-        let folder = Folder::new();
-        let mut lab = Lab::serve(&[new_disk(&folder, name)]);
-        assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
-        open(&folder.file(name)).set_len(0).unwrap();
-        if reopen {
-            lab.ctl(&["lun", "reopen", "0", "--force"]).expect_failure();
+    for (name, option, len) in
+        [("a.raw", "", 0), ("a.vhdx", "", 1 << 20), ("a.vhd", "", 1 << 20), ("a.vhd", ",fixed", 1 << 20)]
+    {
+        for reopen in [false, true] {
+            let folder = Folder::new();
+            let mut lab = Lab::serve(&[new_disk(&folder, name) + option]);
+            assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+            open(&folder.file(name)).set_len(len).unwrap();
+            if reopen {
+                lab.ctl(&["lun", "reopen", "0", "--force"]).expect_failure();
+            }
+            lab.stop_with_failure();
         }
+    }
+}
+
+#[test]
+fn allocation_does_not_hide_a_truncation() {
+    for name in ["a.vhdx", "a.vhd"] {
+        let folder = Folder::new();
+        let mut lab = Lab::serve(&[format!("{},size=1G", folder.name(name))]);
+        let len = fs::metadata(folder.file(name)).unwrap().len();
+        assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+        open(&folder.file(name)).set_len(len).unwrap();
+        assert_eq!(sense(&lab.peer.write_blocks(0, 1 << 20, &[2; 512], 512)), WRITE_ERROR, "{name}");
+        assert_eq!(lab.read(0), Err(READ_ERROR), "{name}");
         lab.stop_with_failure();
     }
 }

@@ -1,8 +1,8 @@
 //! Detects that another process, such as `cp`, has overwritten an image that this process is writing.
 //!
 //! The modification time says nothing about such a file. Instead, one header sector is compared with what
-//! this process last stored there: periodically, and before each write to it, which would hide the change. A
-//! read that finds the file too short also counts, since the copy may have the same header.
+//! this process last stored there: periodically, and before each write to it or resize, which would hide the
+//! change. A file that is too short then, or for any read, also counts, since the copy may have the same header.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -10,18 +10,25 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use rustix::fs::{SeekFrom, seek};
+
 use crate::backend::buffer::Buffer;
 
 type Sector = [u8; 512];
 
+/// The size and alignment of reads, as O_DIRECT requires.
+const BLOCK: usize = 4096;
+
 #[derive(Debug)]
 pub(crate) struct HeaderGuard {
-    /// A multiple of 4096, as O_DIRECT requires.
+    /// A multiple of [`BLOCK`].
     offset: u64,
     /// Locked while the sector is read or written. `None` if its content is unknown after an error.
     expected: Mutex<Option<Sector>>,
     /// The length that the file has at least, unless another process has truncated it.
     min_len: AtomicU64,
+    /// Counts this process's truncations, each before it happens.
+    truncations: AtomicU64,
     is_overwritten: AtomicBool,
     is_enabled: AtomicBool,
 }
@@ -32,6 +39,7 @@ impl HeaderGuard {
             offset,
             expected: Mutex::new(read_sector(file, offset).ok()),
             min_len: AtomicU64::new(len),
+            truncations: AtomicU64::new(0),
             is_overwritten: AtomicBool::new(false),
             is_enabled: AtomicBool::new(true),
         }
@@ -74,16 +82,27 @@ impl HeaderGuard {
         {
             self.is_overwritten.store(true, Ordering::Relaxed);
         }
+        self.check_len(file);
         self.status()
+    }
+
+    /// Notes if the file is truncated. A read confirms that, since a network file system may cache the length.
+    fn check_len(&self, file: &File) {
+        let end = self.min_len.load(Ordering::SeqCst);
+        // All I/O is positional, so the file offset is free to use.
+        if seek(file, SeekFrom::End(0)).is_ok_and(|len| len < end) {
+            drop(self.read(end, || read_block(file, (end - 1) & !(BLOCK as u64 - 1), end)));
+        }
     }
 
     /// Calls `read`, which reads up to the offset `end`, and notes if it finds the file truncated.
     pub(super) fn read<T>(&self, end: u64, read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        // Checked before and after the read, since this process may resize the file meanwhile.
-        let must_exist = || end <= self.min_len.load(Ordering::SeqCst);
-        let (existed, result) = (must_exist(), read());
+        // This process may shorten the file during the read, and even extend it again.
+        let truncations = self.truncations.load(Ordering::SeqCst);
+        let (existed, result) = (end <= self.min_len.load(Ordering::SeqCst), read());
+        let must_exist = existed && self.truncations.load(Ordering::SeqCst) == truncations;
         let is_short = result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::UnexpectedEof);
-        if is_short && existed && must_exist() && self.is_enabled.load(Ordering::Relaxed) {
+        if is_short && must_exist && self.is_enabled.load(Ordering::Relaxed) {
             self.is_overwritten.store(true, Ordering::Relaxed);
         }
         result
@@ -93,7 +112,9 @@ impl HeaderGuard {
     /// image.
     pub(super) fn set_len(&self, file: &File, len: u64) -> io::Result<()> {
         self.check(file)?;
-        self.min_len.fetch_min(len, Ordering::SeqCst);
+        if self.min_len.fetch_min(len, Ordering::SeqCst) > len {
+            self.truncations.fetch_add(1, Ordering::SeqCst);
+        }
         file.set_len(len).map(|()| self.min_len.store(len, Ordering::SeqCst))
     }
 
@@ -105,8 +126,20 @@ impl HeaderGuard {
         offset: u64,
         write: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
-        let end = || offset + bufs.iter().map(|buf| buf.len() as u64).sum::<u64>();
-        if offset >= self.sector_end() || end() <= self.offset {
+        let end = offset + bufs.iter().map(|buf| buf.len() as u64).sum::<u64>();
+        let extends = end > self.min_len.load(Ordering::SeqCst);
+        if extends {
+            // The write would fill the place of truncated data with zeros.
+            self.check_len(file);
+        }
+        let write = || {
+            write()?;
+            if extends {
+                self.min_len.fetch_max(end, Ordering::SeqCst);
+            }
+            Ok(())
+        };
+        if offset >= self.sector_end() || end <= self.offset {
             return self.status().and_then(|()| write());
         }
         let mut expected = self.lock();
@@ -124,9 +157,15 @@ impl HeaderGuard {
 }
 
 fn read_sector(file: &File, offset: u64) -> io::Result<Sector> {
-    let mut block = Buffer::aligned(4096, 4096);
+    let block = read_block(file, offset, offset + size_of::<Sector>() as u64)?;
+    block.first_chunk().copied().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+}
+
+/// Reads the block at the aligned `offset`. Fails if the file ends before `end`.
+fn read_block(file: &File, offset: u64, end: u64) -> io::Result<Buffer> {
+    let mut block = Buffer::aligned(BLOCK, BLOCK);
     let len = file.read_at(&mut block, offset)?;
-    block[..len].first_chunk().copied().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    if offset + (len as u64) < end { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(block) }
 }
 
 #[cfg(test)]
@@ -146,6 +185,39 @@ mod tests {
         }
         file.write_all_at(&[5], 4200).unwrap();
         assert!(write(&[4; 512], 4096).is_err() && write(&[4], 0).is_err());
+    }
+
+    #[test]
+    fn own_growth_does_not_hide_a_truncation() {
+        for by_write in [false, true] {
+            let file = tempfile::tempfile().unwrap();
+            file.set_len(4096).unwrap();
+            let guard = HeaderGuard::new(&file, 4096, 0);
+            let grow = |len| match by_write {
+                true => {
+                    guard.write(&file, &[IoSlice::new(&[1])], len - 1, || file.write_all_at(&[1], len - 1))
+                }
+                false => guard.set_len(&file, len),
+            };
+            grow(9000).and_then(|()| guard.check(&file)).unwrap();
+            file.set_len(8999).unwrap();
+            assert!(grow(16384).is_err());
+            assert_eq!(file.metadata().unwrap().len(), 8999);
+        }
+    }
+
+    #[test]
+    fn own_truncation_during_a_read_is_no_overwrite() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(8192).unwrap();
+        let guard = HeaderGuard::new(&file, 8192, 0);
+        let short = guard.read(8192, || {
+            guard.set_len(&file, 4096).unwrap();
+            let short = file.read_exact_at(&mut [0], 8191);
+            guard.set_len(&file, 8192).unwrap();
+            short
+        });
+        assert!(short.is_err() && guard.status().is_ok());
     }
 
     #[test]
