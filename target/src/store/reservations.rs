@@ -29,7 +29,8 @@ pub(super) const MARKER: &str = "has-reservations";
 
 /// The error for an open LUN whose state was replaced by a copy with later changes.
 pub(crate) const SUPERSEDED: &str = "another server has changed this LUN's persistent reservations. To load \
-                                     them, restart this server, or run `ctl lun remove` and `ctl lun add`";
+                                     them, restart this server, or run `ctl lun remove` and `ctl lun add`. \
+                                     The LUN is then refused if they lack a change by this server";
 
 /// Stores the reservation record of one LUN in a file.
 #[derive(Debug)]
@@ -335,6 +336,11 @@ impl<F: Files> RecordFile<F> {
 #[must_use]
 pub fn file_in(folder: &Path) -> PathBuf {
     folder.join("reservations.json")
+}
+
+/// Path of the reservation record in `folder`, if it would count as lost rather than empty once it is deleted.
+pub(crate) fn deletable_record(folder: &Path) -> Option<PathBuf> {
+    folder.join(MARKER).exists().then(|| file_in(folder))
 }
 
 /// The stored form of a reservation record.

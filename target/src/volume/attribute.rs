@@ -98,7 +98,7 @@ fn mark_replacement(lun: &ServedAs, state: &Path) -> io::Result<()> {
     match served_as::read(&lun.path)? {
         // This attribute refuses the state too, and may protect other fences.
         Some((old, _)) if old.has_registrations && (old.naa != lun.naa || !accepts(&old)?) => Ok(()),
-        _ => served_as::initialize(&lun.path, lun),
+        _ => served_as::mark_copy(lun),
     }
 }
 

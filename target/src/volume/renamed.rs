@@ -24,6 +24,7 @@ use crate::image::{Access, Format};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::claims::ImageId;
 use crate::store::lun_folder::copies::forget_command;
+use crate::store::reservations::deletable_record;
 use crate::store::{LunFolder, LunIdentity, Naa, StateLocation, StoreError, stat};
 
 /// The most symbolic links that Linux follows in one path (`path_resolution(7)`).
@@ -220,6 +221,10 @@ impl<'a> Image<'a> {
             if let (Some(served), Ok(Some((folder, _)))) = (missing, &self.own) {
                 text += gap_note(folder, served);
             }
+            if matches!(self.served, Some((_, Bearer::Copy))) {
+                text += ". The file is a copy too, and may lack data; if the original still exists, put it back \
+                         with its state";
+            }
         } else if name == self.path && self.has_state() {
             text += match self.own {
                 Ok(None) => ", and identity.json is missing from its present state",
@@ -234,6 +239,15 @@ impl<'a> Image<'a> {
             None => self.advice_to_keep(former.as_ref(), missing, &self.path),
         };
         if has_copy {
+            if let Ok(Some((folder, _))) = &self.own
+                && let Some(record) = deletable_record(folder)
+            {
+                text += &format!(
+                    ". If they are lost, delete {}, which refuses all I/O until an initiator replaces the lost \
+                     reservations",
+                    record.display()
+                );
+            }
             let forget = forget_command(&self.path);
             return Some(
                 text + &format!(". To use the copy, which enforces only its own fences, run `{forget}`"),

@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use super::{
     Rig, assert_refused, insert_in_turn, is_fenced, lun, node, outdated_lab, refusal, reserve, serving,
 };
+use crate::tgt::switching::replace_lost;
 
 const ADD: &str = "add lab/disk,format=raw --number 1 --force";
 const FORGET: &str = "lunkeep-target image forget --name --force lab/disk";
@@ -91,10 +92,28 @@ fn copy_without_the_fence_needs_the_state_after_a_restart() {
     assert!(target.daemon().wait(TIMEOUT).is_some());
     target.kill();
     let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
-    assert!(error.contains("outdated copy"), "{error}");
+    assert!(error.contains("outdated copy") && error.contains("The file is a copy too"), "{error}");
     let advice = error.split('`').find(|part| part.contains("state move")).expect(&error);
     rig.run_suggested(&advice.replace("DIRECTORY", "moved/disk.lunkeep"));
     assert!(serving(&mut rig, is_fenced));
+}
+
+#[test]
+fn overwritten_fence_can_be_recovered_without_admitting_a_write() {
+    let mut rig = copied_lab(5);
+    serving(&mut rig, |rig| {
+        reserve(rig);
+        rig.run_suggested("cp -a other/disk.lunkeep lab");
+        assert_eq!(register(rig), 2);
+    });
+    let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
+    let (_, advice) = error.split_once("If they are lost, delete ").expect(&error);
+    std::fs::remove_file(advice.split(',').next().unwrap()).unwrap();
+    serving(&mut rig, |rig| {
+        assert_ne!(node(rig, "b").write_blocks(1, 0, &[1; 512], 512).status, 0);
+        replace_lost(rig, "a");
+        assert!(is_fenced(rig));
+    });
 }
 
 #[test]

@@ -112,10 +112,18 @@ pub(crate) fn last_revision(image: &Path, naa: Naa) -> Option<Revision> {
     of_lun(image, naa).map_or_else(|_| Some(Revision::new_history()), |served| Some(served?.revision))
 }
 
-/// Durably sets the attribute of an `image` that this process does not serve.
+/// Durably sets the attribute of an `image` that has not been served yet.
+#[cfg(feature = "cli")]
 pub(crate) fn initialize(image: &Path, lun: &ServedAs) -> io::Result<()> {
     let file = File::open(image)?;
     write(&file, &lun.encode(&file_id(&file.metadata()?)))?;
+    file.sync_all()
+}
+
+/// Durably sets the attribute of the file that has replaced the image of `lun`.
+pub(crate) fn mark_copy(lun: &ServedAs) -> io::Result<()> {
+    let file = File::open(&lun.path)?;
+    write(&file, &lun.encode(OTHER_FILE))?;
     file.sync_all()
 }
 
