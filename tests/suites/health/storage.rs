@@ -1,6 +1,9 @@
 //! Host storage that fills up, fails or hangs. These tests mount file systems and need root.
 
+use std::process::Command;
+
 use lunkeep_tests::mount::Mount;
+use lunkeep_tests::process::{TIMEOUT, run};
 
 use super::*;
 
@@ -83,6 +86,26 @@ fn failed_fsync_fails_lun_until_reopen() {
     assert_eq!(flush(&mut other, 0), WRITES_LOST, "the loss must be reported to every initiator");
     drop(other);
     lab.stop();
+}
+
+#[test]
+fn stop_fails_after_a_failed_flush_and_reopen() {
+    let folder = Folder::new();
+    let Some(below) = Mount::tmpfs(&folder, "32M") else { return };
+    let Some(host) = Mount::ext4(&folder, &below.name("device")) else { return };
+    let image = host.name("sick.raw");
+    let mut lab = Lab::serve_with(&[format!("{image},size=16M")], &["--state", &folder.name("state")]);
+    run(Command::new("sync").args(["-f", &image]), TIMEOUT).expect_success();
+    fs::write(below.name("filler"), vec![1; 32 << 20]).unwrap_err();
+    assert_eq!((lab.write(0, 7), lab.flush(0)), (None, WRITE_ERROR));
+    lab.await_health(0, "failed", "a flush failed");
+    fs::remove_file(below.name("filler")).unwrap();
+
+    // The reopen closes the image, and then cannot open it for writing.
+    run(Command::new("chattr").args(["+i", &image]), TIMEOUT).expect_success();
+    lab.ctl(&["lun", "reopen", "0"]).expect_failure();
+    let log = lab.stop_with_failure();
+    assert!(log.contains("was not reopened"), "{log}");
 }
 
 #[test]

@@ -315,6 +315,20 @@ fn replaced_image_in_an_unwritable_directory_keeps_its_fence() {
 }
 
 #[test]
+fn index_finds_the_fence_of_a_deleted_backing_name() {
+    let mut rig = Rig::new();
+    let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };
+    let in_mount = |rig: &Rig, line| rig.run_suggested(&format!("cd {} && {line}", mount.path()));
+    in_mount(&rig, "truncate -s 8M disk && chattr +i .");
+    configure(&rig, STATES[1], &mount.name("disk"), NAAS[0]);
+    serving(&mut rig, reserve);
+    let device = Loop::attach(mount.name("disk").as_ref()).unwrap();
+    in_mount(&rig, "chattr -i . && ln disk link && rm disk");
+    configure(&rig, "state = 'other'", &device.0, NAAS[1]);
+    assert_needs_state_move(&mut rig);
+}
+
+#[test]
 fn frozen_index_stops_neither_a_fence_nor_the_removal_of_its_lun() {
     let Some((mut rig, _device)) = configured("state = 'lab.state'\ncontrol = 'sock'") else { return };
     let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };

@@ -6,7 +6,8 @@ use lunkeep_tests::target::Target;
 use rustix::process::Signal;
 
 use super::{
-    Rig, assert_refused, insert_in_turn, is_fenced, lun, node, outdated_lab, refusal, reserve, serving,
+    NAAS, Rig, assert_needs_state_move, assert_refused, configure, insert_in_turn, is_fenced, lun, node,
+    outdated_lab, refusal, reserve, serving,
 };
 use crate::tgt::switching::replace_lost;
 
@@ -96,6 +97,23 @@ fn copy_without_the_fence_needs_the_state_after_a_restart() {
     let advice = error.split('`').find(|part| part.contains("state move")).expect(&error);
     rig.run_suggested(&advice.replace("DIRECTORY", "moved/disk.lunkeep"));
     assert!(serving(&mut rig, is_fenced));
+}
+
+#[test]
+fn image_of_another_lun_keeps_its_fence_in_a_replaced_directory() {
+    let mut rig = copied_lab(0);
+    rig.run_suggested("cp lab.toml saved.toml && mkdir away");
+    configure(&rig, "", "drive", NAAS[0]);
+    serving(&mut rig, reserve);
+    rig.run_suggested("mv saved.toml lab.toml");
+    serving(&mut rig, |rig| {
+        assert_eq!(register(rig), 0);
+        rig.run_suggested("mv lab moved && mv other lab && mv drive lab/disk");
+        lun(rig, "remove 1").expect_success();
+    });
+    rig.run_suggested("mv lab/disk away");
+    configure(&rig, "", "away/disk", NAAS[0]);
+    assert_needs_state_move(&mut rig);
 }
 
 #[test]
