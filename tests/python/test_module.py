@@ -3,14 +3,28 @@
 import os
 import resource
 import select
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import lunkeep
 import pytest
+
+
+@pytest.fixture
+def mock_program(tmp_path, monkeypatch):
+    """Replaces a program with a shell script."""
+
+    def install(name, script):
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+        monkeypatch.setenv("LUNKEEP_PROGRAMS", str(tmp_path))
+
+    return install
 
 
 def test_preempt_fences_holder(lunkeep_target, lunkeep_disk, tmp_path):
@@ -102,6 +116,82 @@ def test_snapshot_of_concurrently_added_disks():
 def test_initiator_timeout_is_an_error(lunkeep_target, lunkeep_disk):
     with pytest.raises(lunkeep.Error, match="timed out"):
         lunkeep_target.run_initiator("a", "claim", lunkeep_disk.url, "--", "sleep", "600", timeout=0.5)
+
+
+def test_initiator_timeout_shows_output(lunkeep_target, mock_program):
+    mock_program("lunkeep-initiator", "echo first; echo second >&2; exec sleep 600")
+    with pytest.raises(lunkeep.Error, match="first\nsecond"):
+        lunkeep_target.run_initiator("a", timeout=2)
+
+
+def test_silent_start_failure_gives_exit_code(mock_program):
+    mock_program("lunkeep-target", "kill -9 $$")
+    with pytest.raises(lunkeep.Error, match="exit code -9"):
+        lunkeep.Target()
+
+
+def test_control_socket_is_required():
+    with pytest.raises(lunkeep.Error, match="has no control socket"):
+        lunkeep.Target(options=["--no-control"])
+
+
+def test_fault_refuses_node_name(lunkeep_target, lunkeep_disk, tmp_path):
+    with pytest.raises(lunkeep.Error, match="--initiator-name"):
+        lunkeep_disk.inject("drop", initiator="a")
+    name = "iqn.2026-11.org.example:a"
+    lunkeep_disk.inject("error", answer="3/11/00", operation="read", initiator=name)
+    read = ["read", lunkeep_disk.url, "-o", str(tmp_path / "out"), "--initiator-name", name]
+    assert lunkeep_target.run_initiator("a", *read).returncode == 5
+
+
+def test_long_socket_path(tmp_path, monkeypatch):
+    deep = tmp_path / ("x" * 120)
+    deep.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(deep))
+    for options in [[], ["--state", str(deep / "state")]]:
+        with lunkeep.Target(options=options) as target:
+            assert target.disks[0].reservations().generation == 0
+
+
+def test_stop_after_directory_has_moved(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with lunkeep.Target() as target:
+        target.directory.rename(tmp_path / "moved")
+    assert target.log == (tmp_path / "moved/log").read_text() != ""
+
+
+def test_request_reports_crash():
+    with pytest.raises(lunkeep.Error), lunkeep.Target() as target:
+        pid = target.request("GET", "/v1/status")["pid"]
+        os.kill(pid, signal.SIGKILL)
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        with pytest.raises(lunkeep.Error) as error:
+            target.disks[0].reservations()
+    error.match("has exited")
+
+
+def test_interrupt_leaves_target_running():
+    script = """
+import lunkeep, os, signal
+signal.signal(signal.SIGINT, lambda *_: None)
+with lunkeep.Target() as target:
+    os.killpg(0, signal.SIGINT)
+    print(target.run_initiator("a", "info", target.disks[0].url).returncode)
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], text=True, start_new_session=True) == "0\n"
+
+
+def test_moved_installation_does_not_fall_back_to_path(tmp_path):
+    site, target = tmp_path / "site", lunkeep.program("lunkeep-target")
+    shutil.copytree(os.path.dirname(lunkeep.__file__), site / "lunkeep")
+    for directory in ["bin", "lunkeep-0.dist-info"]:
+        (site / directory).mkdir()
+    (site / "bin/lunkeep-target").symlink_to(target)
+    (site / "lunkeep-0.dist-info/RECORD").write_text("bin/lunkeep-target,,\n")
+    script = "import lunkeep, os; os.rename('site', 'moved'); lunkeep.program('lunkeep-target')"
+    env = {**os.environ, "LUNKEEP_PROGRAMS": "", "PYTHONPATH": str(site), "PATH": str(target.parent)}
+    run = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=env, capture_output=True, check=False)
+    assert f"lunkeep-target is not in {site}/bin" in run.stderr.decode()
 
 
 def test_target_starts_with_many_open_files():

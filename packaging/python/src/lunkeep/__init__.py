@@ -41,21 +41,26 @@ class Error(Exception):
     """The target did not start, refused a request or failed."""
 
 
+def _find_packaged_programs() -> Path | None:
+    """Return the directory of the wheel's programs, or None if this module was not installed from a wheel."""
+    try:
+        files = importlib.metadata.files("lunkeep") or []
+    except importlib.metadata.PackageNotFoundError:
+        return None
+    paths = [Path(str(file.locate())) for file in files if file.name == "lunkeep-target"]
+    # `pip install --target` records the wrong path.
+    paths.append(Path(__file__).parent.parent / "bin" / "lunkeep-target")
+    return next((path.parent.resolve() for path in paths if os.path.exists(path)), None)
+
+
+# Found once, so that moving the environment does not select another version from PATH.
+_PACKAGED_PROGRAMS = _find_packaged_programs()
+
+
 def program(name: Literal["lunkeep-target", "lunkeep-initiator"]) -> Path:
-    """Find a program: in the directory $LUNKEEP_PROGRAMS if set, else in this package, else in PATH."""
-    directory = os.environ.get("LUNKEEP_PROGRAMS") or None
-    if directory is None:
-        try:
-            files = importlib.metadata.files("lunkeep") or []
-        except importlib.metadata.PackageNotFoundError:
-            files = []
-        for file in files:
-            if file.name == name and (path := Path(str(file.locate()))).exists():
-                return path.resolve()
-        # `pip install --target` records the wrong path.
-        if files and (path := Path(__file__).parent.parent / "bin" / name).exists():
-            return path.resolve()
-    if found := shutil.which(name, path=directory):
+    """Find a program: in the directory $LUNKEEP_PROGRAMS if set, else in the wheel if installed, else in PATH."""
+    directory = os.environ.get("LUNKEEP_PROGRAMS") or _PACKAGED_PROGRAMS
+    if found := shutil.which(os.path.join(directory or "", name)):
         return Path(found).absolute()
     raise Error(f"{name} is not in {directory or 'the lunkeep package or PATH'}")
 
@@ -124,6 +129,9 @@ class Disk:
         "other" or an opcode such as "0x2a") and `initiator` (an IQN) select the commands. The first
         `after` of them pass, and the next `times` are affected.
         """
+        # The target accepts any name, so a node's name would give a fault that never fires.
+        if initiator is not None and not initiator.lower().startswith(("iqn.", "eui.", "naa.")):
+            raise Error(f"{initiator!r} is not an iSCSI name; give the node one with --initiator-name")
         fault = self.target.request(
             "POST",
             "/v1/faults",
@@ -183,10 +191,15 @@ class Target:
         command = [str(program("lunkeep-target")), "serve", "--json", "--allow-faults", "--listen", "127.0.0.1:0"]
         # An empty LUNKEEP_RUNTIME_DIR hides this server from the user's own `ctl` commands.
         environment = {**os.environ, "LUNKEEP_RUNTIME_DIR": ""}
-        with open(self.directory / "log", "wb") as log:
-            self._process = subprocess.Popen(
-                [*command, *options], env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log
-            )
+        self._log = cleanup.enter_context((self.directory / "log").open("w+b"))
+        self._process = subprocess.Popen(
+            [*command, *options],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=self._log,
+            start_new_session=True,  # Ctrl-C at a Python prompt must not stop the target.
+        )
         cleanup.enter_context(self._process)
         cleanup.callback(self._process.kill)
         cleanup.enter_context(_watchdog(self._process.pid, self.directory))
@@ -195,12 +208,19 @@ class Target:
         # select() cannot wait for descriptors above 1023.
         poll = select.poll()
         poll.register(output, select.POLLIN)
-        line = output.readline().decode(errors="replace") if poll.poll(_TIMEOUT * 1000) else ""
+        if not poll.poll(_TIMEOUT * 1000):
+            raise Error(f"the target did not start within {_TIMEOUT} seconds: {self.log}")
+        line = output.readline().decode(errors="replace")
         with contextlib.suppress(ValueError):
             if (served := json.loads(line)).get("control"):
                 return served
-        reason = self.log + line or f"its log is empty; is {self.directory.parent} full?"
-        raise Error(f"the target did not start: {reason}")
+            if served.get("event") == "serving":
+                raise Error(f"the target has no control socket, which this module needs: {self.log}")
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(_GRACE)
+        free = shutil.disk_usage(self.directory).free
+        reason = self.log + line or f"its log is empty, with {free} bytes free in {self.directory.parent}"
+        raise Error(f"the target did not start (exit code {self._process.returncode}): {reason}")
 
     def __enter__(self) -> Target:  # noqa: PYI034 (typing.Self needs Python 3.11)
         return self
@@ -213,7 +233,9 @@ class Target:
         """What the target has written to standard error, also after `stop`."""
         if self._last_log is not None:
             return self._last_log
-        return (self.directory / "log").read_text(errors="replace")
+        # The file may have been moved or deleted, and the target shares its offset.
+        log = self._log.fileno()
+        return os.pread(log, os.fstat(log).st_size, 0).decode(errors="replace")
 
     def add_disk(
         self,
@@ -267,7 +289,10 @@ class Target:
                         stdout, stderr = run.communicate(timeout=timeout)
                 finally:
                     _terminate(run)
-        except (OSError, subprocess.TimeoutExpired) as error:
+        except subprocess.TimeoutExpired as error:
+            output = ((error.stdout or b"") + (error.stderr or b"")).decode(errors="backslashreplace")
+            raise Error(f"lunkeep-initiator: {error}\n{output}".rstrip()) from error
+        except OSError as error:
             raise Error(f"lunkeep-initiator: {error}") from error
         return subprocess.CompletedProcess(command, run.returncode, stdout, stderr)
 
@@ -282,7 +307,7 @@ class Target:
         try:
             connection.sock = socket.socket(socket.AF_UNIX)
             connection.sock.settimeout(_TIMEOUT)
-            connection.sock.connect(self._socket)
+            _connect(connection.sock, self._socket)
             if method == "GET":
                 query = {key: json.dumps(value) if isinstance(value, bool) else value for key, value in given.items()}
                 connection.request(method, f"{route}?{urlencode(query)}" if query else route)
@@ -293,6 +318,10 @@ class Target:
             is_json = response.status >= 400 or response.headers.get_content_type() == "application/json"
             body: Any = json.load(response) if is_json else response.read().decode()
         except (OSError, ValueError, http.client.HTTPException) as error:
+            with contextlib.suppress(ChildProcessError):
+                # Reaping the target would free the process ID that the watchdog still holds.
+                if os.waitid(os.P_PID, self._process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                    raise Error(f"{method} {route}: the target has exited: {self.log}") from error
             raise Error(f"{method} {route}: no valid answer from the target: {error}") from error
         finally:
             connection.close()
@@ -314,6 +343,15 @@ class Target:
             self._discard()
         if code != 0:
             raise Error(f"the target {'did not stop' if code is None else f'exited with {code}'}: {self.log}")
+
+
+def _connect(client: socket.socket, path: str) -> None:
+    """Connect to a Unix socket, even if its path exceeds the 108 bytes of `sun_path` (unix(7))."""
+    file = os.open(path, os.O_PATH)
+    try:
+        client.connect(f"/proc/self/fd/{file}")
+    finally:
+        os.close(file)
 
 
 def _discard(cleanup: contextlib.ExitStack, owner: int) -> None:
