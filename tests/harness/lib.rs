@@ -23,6 +23,7 @@ pub mod inject;
 pub mod lab;
 pub mod liar;
 pub mod load;
+pub mod manual;
 pub mod mount;
 pub mod network;
 pub mod nz4k;

@@ -1,14 +1,14 @@
 //! Runs the `sh` blocks of the README and the guides as written, and checks the links of the manual.
 
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use lunkeep_tests::process::{self, Outcome};
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::{Folder, Programs};
-use lunkeep_tests::{foreign, programs};
+use lunkeep_tests::{foreign, manual, programs};
 
 const PROGRAMS: Programs = programs!();
 
@@ -141,42 +141,15 @@ fn readme_states_the_guarantees_verbatim() {
     assert_eq!(readme, page);
 }
 
-/// The Markdown files in a directory of the repository.
-fn pages(directory: &str) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = std::fs::read_dir(repository().join(directory)).unwrap();
-    entries.map(|entry| entry.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "md"))
-}
-
-/// Whether a heading of the page has this anchor, by GitHub's rules.
-fn has_anchor(page: &Path, anchor: &str) -> bool {
-    let text = std::fs::read_to_string(page).unwrap();
-    text.lines().filter(|line| line.starts_with('#')).any(|line| {
-        let heading = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-        heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).eq(anchor.chars())
-    })
-}
-
 #[test]
 fn links_and_anchors_resolve() {
-    let mut broken = Vec::new();
-    for page in pages(".").chain(pages("docs")) {
-        let text = std::fs::read_to_string(&page).unwrap();
-        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-        for link in links.filter(|link| !link.contains("://")) {
-            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
-            if !target.exists() || !(anchor.is_empty() || has_anchor(&target, anchor)) {
-                broken.push(format!("{}: {link}", page.display()));
-            }
-        }
-    }
-    assert!(broken.is_empty(), "{broken:#?}");
+    manual::assert_links_resolve(repository());
 }
 
 #[test]
 fn readme_lists_every_page() {
     let readme = std::fs::read_to_string(repository().join("README.md")).unwrap();
-    for page in pages("docs") {
+    for page in manual::pages(&repository().join("docs")) {
         let link = format!("(docs/{})", page.file_name().unwrap().display());
         assert!(readme.contains(&link), "README.md has no link {link}");
     }

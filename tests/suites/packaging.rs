@@ -13,6 +13,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use lunkeep_tests::foreign;
+use lunkeep_tests::manual;
 use lunkeep_tests::process::{self, Outcome};
 use lunkeep_tests::programs;
 use lunkeep_tests::report::{full, skip};
@@ -26,6 +27,13 @@ fn repository() -> &'static Path {
 
 fn run(command: &mut Command, limit: u64) -> Outcome {
     process::run(command, Duration::from_secs(limit))
+}
+
+#[test]
+fn packaged_manual_has_no_broken_links() {
+    let folder = Folder::new();
+    run(Command::new(repository().join("packaging/install-docs")).arg(folder.path()), 120).expect_success();
+    manual::assert_links_resolve(folder.path());
 }
 
 #[test]

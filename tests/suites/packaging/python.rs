@@ -5,6 +5,7 @@ use std::os::unix::fs::symlink;
 use std::process::Command;
 
 use lunkeep_tests::foreign;
+use lunkeep_tests::manual;
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::Folder;
 
@@ -65,6 +66,9 @@ fn released_tarball_deb_and_wheel_can_serve_a_disk() {
     run(shell.arg(env!("CARGO_PKG_VERSION")).current_dir(folder.path()), 1800).expect_success();
     for bin in ["tar/bin", "deb/usr/bin", "venv/bin"] {
         serves_a_disk(&folder.file(bin));
+    }
+    for root in ["tar", "deb/usr/share/doc/lunkeep", "venv/share/doc/lunkeep"] {
+        manual::assert_links_resolve(&folder.file(root));
     }
     run_tests(Command::new(folder.file("venv/bin/pytest")), &folder);
 }
