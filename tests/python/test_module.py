@@ -78,6 +78,8 @@ def test_stop_cleans_up_and_reports_crash():
     assert not target.directory.exists()
     with pytest.raises(lunkeep.Error, match="has been stopped"):
         target.disks[0].reservations()
+    with pytest.raises(lunkeep.Error, match="has been stopped"):
+        target.run_initiator("a", "info", target.disks[0].url)
 
     with pytest.raises(lunkeep.Error, match="exited with -9"), lunkeep.Target() as target:
         os.kill(target.request("GET", "/v1/status")["pid"], signal.SIGKILL)
@@ -153,6 +155,15 @@ def test_long_socket_path(tmp_path, monkeypatch):
             assert target.disks[0].reservations().generation == 0
 
 
+@pytest.mark.parametrize("length", [79, 80])
+def test_claim_with_long_tmpdir(lunkeep_target, lunkeep_disk, monkeypatch, length):
+    with tempfile.TemporaryDirectory(dir="/tmp") as parent:
+        deep = f"{parent}/".ljust(length, "x")
+        os.mkdir(deep)
+        monkeypatch.setenv("TMPDIR", deep)
+        assert lunkeep_target.run_initiator("a", "claim", lunkeep_disk.url, "--", "true").returncode == 0
+
+
 def test_stop_after_directory_has_moved(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with lunkeep.Target() as target:
@@ -181,13 +192,14 @@ with lunkeep.Target() as target:
     assert subprocess.check_output([sys.executable, "-c", script], text=True, start_new_session=True) == "0\n"
 
 
-def test_moved_installation_does_not_fall_back_to_path(tmp_path):
+def test_wheel_never_uses_another_installation(tmp_path):
+    """After `pip install --target` and a move, both RECORD and PATH lead to other programs."""
     site, target = tmp_path / "site", lunkeep.program("lunkeep-target")
     shutil.copytree(os.path.dirname(lunkeep.__file__), site / "lunkeep")
     for directory in ["bin", "lunkeep-0.dist-info"]:
         (site / directory).mkdir()
     (site / "bin/lunkeep-target").symlink_to(target)
-    (site / "lunkeep-0.dist-info/RECORD").write_text("bin/lunkeep-target,,\n")
+    (site / "lunkeep-0.dist-info/RECORD").write_text(f"{os.path.relpath(target, site)},,\n")
     script = "import lunkeep, os; os.rename('site', 'moved'); lunkeep.program('lunkeep-target')"
     env = {**os.environ, "LUNKEEP_PROGRAMS": "", "PYTHONPATH": str(site), "PATH": str(target.parent)}
     run = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=env, capture_output=True, check=False)

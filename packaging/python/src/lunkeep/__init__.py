@@ -25,6 +25,7 @@ __all__ = ["Disk", "Error", "Registration", "Reservations", "Target", "program"]
 
 _TIMEOUT = 120  # Seconds for the target to start, answer or stop.
 _GRACE = 10  # Seconds between SIGTERM and SIGKILL.
+_TMPDIR_MAX = 79  # Bytes. With more, the path of a claim's NBD socket exceeds `sun_path`.
 _DEFAULT_SIZE = 64 << 20
 _Format = Literal["raw", "vhd", "vhdx"]
 
@@ -47,9 +48,9 @@ def _find_packaged_programs() -> Path | None:
         files = importlib.metadata.files("lunkeep") or []
     except importlib.metadata.PackageNotFoundError:
         return None
-    paths = [Path(str(file.locate())) for file in files if file.name == "lunkeep-target"]
-    # `pip install --target` records the wrong path.
-    paths.append(Path(__file__).parent.parent / "bin" / "lunkeep-target")
+    # `pip install --target` records a wrong path, which may lead to another installation.
+    paths = [Path(__file__).parent.parent / "bin" / "lunkeep-target"]
+    paths += [Path(str(file.locate())) for file in files if file.name == "lunkeep-target"]
     return next((path.parent.resolve() for path in paths if os.path.exists(path)), None)
 
 
@@ -131,7 +132,10 @@ class Disk:
         """
         # The target accepts any name, so a node's name would give a fault that never fires.
         if initiator is not None and not initiator.lower().startswith(("iqn.", "eui.", "naa.")):
-            raise Error(f"{initiator!r} is not an iSCSI name; give the node one with --initiator-name")
+            raise Error(
+                f"{initiator!r} is not an iSCSI name; give the node one with --initiator-name, "
+                'or use Target.request("POST", "/v1/faults", ...) for a client with a nonstandard name'
+            )
         fault = self.target.request(
             "POST",
             "/v1/faults",
@@ -279,7 +283,11 @@ class Target:
 
     def run_initiator(self, node: str, *arguments: str, timeout: float = _TIMEOUT) -> subprocess.CompletedProcess[str]:
         """Run lunkeep-initiator and capture its text output. Each `node` is an initiator with its own name."""
+        if not self._discard.alive:
+            raise Error("lunkeep-initiator: the target has been stopped")
         environment = {**os.environ, "LUNKEEP_INITIATOR_STATE": str(self.directory / f"initiator-{node}")}
+        if len(os.fsencode(environment.get("TMPDIR", ""))) > _TMPDIR_MAX:
+            del environment["TMPDIR"]
         command = [str(program("lunkeep-initiator")), *arguments]
         pipe = subprocess.PIPE
         try:
