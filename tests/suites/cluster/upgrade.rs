@@ -124,6 +124,11 @@ fn rolling_upgrade_from_0_1_1() {
     roll("0.1.1", "1321604");
 }
 
+#[test]
+fn rolling_upgrade_from_0_1_2() {
+    roll("0.1.2", "22e2b4b0");
+}
+
 fn roll(release: &str, commit: &str) {
     let Some(released) = released(release, commit) else { return };
     // The target may be upgraded before the nodes or after them.

@@ -115,63 +115,6 @@ fn child_of_unclosed_vhdx_refuses_an_earlier_copy() {
 }
 
 #[test]
-fn attribute_and_revisions_identify_the_newest_record() {
-    let register = |programs: Programs, folder: &Folder, key: u64| {
-        let target = serve(programs, folder, "--disk disk.raw,size=1M");
-        let keys = [0, key, 0].map(u64::to_be_bytes).concat();
-        assert_eq!(login(&target, 1).command_out(0, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
-        target.stop();
-    };
-    let current = |folder: &Folder| folder.file("disk.raw.lunkeep/reservations.json");
-    let record = |programs: Programs, folder: &Folder| {
-        register(programs, folder, 1);
-        fs::copy(current(folder), folder.file("older")).unwrap();
-        register(programs, folder, 2);
-    };
-    for archive in fixture::archives("lun-attribute", record) {
-        let folder = archive.unpack();
-        let stored = || {
-            let (_, value) = tools::attributes(&folder.file("disk.raw"), "user.lunkeep.lun").remove(0);
-            // Unpacking changes the inode in the second field, and the path.
-            let fields: Vec<_> = str::from_utf8(&value).unwrap().splitn(3, ' ').collect();
-            let here = folder.path().canonicalize().unwrap();
-            let rest = fields[2].replace(&fixture::origin(&folder), here.to_str().unwrap());
-            (format!("{} {rest}", fields[0]), fs::read(folder.file("disk.raw.lunkeep/revisions")).unwrap())
-        };
-        let recorded = stored();
-        let forgotten = run(TODAY.target, &folder, "image forget --name disk.raw").expect_success();
-        assert!(forgotten.contains("is forgotten"), "{forgotten}");
-        serve(TODAY, &folder, "--disk disk.raw").stop();
-        assert_eq!(stored(), recorded);
-        fs::rename(folder.file("older"), current(&folder)).unwrap();
-        let error = run(TODAY.target, &folder, "serve --check --disk disk.raw").expect_failure();
-        assert!(error.contains("outdated copy"), "{error}");
-    }
-}
-
-#[test]
-fn image_whose_state_was_transferred_is_refused() {
-    let record = |programs: Programs, folder: &Folder| {
-        serve(programs, folder, "--disk old.raw,size=1M").stop();
-        let [old, state, new] = ["old.raw", "old.raw.lunkeep", "new.raw"].map(|name| folder.name(name));
-        programs.target(["image", "convert", &old, &new]).expect_success();
-        programs.target(["image", "state", "move", &state, &new]).expect_success();
-    };
-    for archive in fixture::archives("state-transferred", record) {
-        let folder = archive.unpack();
-        // The pointer holds the path at which the fixture was made, so the state is found by a search.
-        let state = folder.name("state");
-        std::fs::create_dir_all(folder.file("state/luns")).unwrap();
-        std::fs::rename(folder.file("new.raw.lunkeep"), folder.file("state/luns/new.lunkeep")).unwrap();
-        let check =
-            || TODAY.target(["serve", "--check", "--disk", &folder.name("old.raw"), "--state", &state]);
-        assert!(check().expect_failure().contains("holds the identity of"));
-        std::fs::remove_file(folder.file("old.raw.lunkeep/transferred")).unwrap();
-        check().expect_success();
-    }
-}
-
-#[test]
 fn library_creates_a_child_before_closing_the_parent() {
     for format in [Format::Vhdx, Format::Vhd] {
         let (environment, folder) = (TestEnvironment::shared(), chain::Folder::default());

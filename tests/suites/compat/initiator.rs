@@ -60,7 +60,9 @@ fn claim_epoch_in_metadata_area_survives_upgrade() {
         let target = serve(programs, folder, DISK);
         assert_eq!([(); 2].map(|()| claim(programs, folder, &target, "--layout whole-disk")), [1, 2]);
         target.stop();
-        fs::remove_file(folder.file("disk.img.lunkeep/reservations.json")).unwrap();
+        for name in ["reservations.json", "has-reservations"] {
+            fs::remove_file(folder.file("disk.img.lunkeep").join(name)).unwrap();
+        }
     };
     for archive in fixture::archives("claim-whole-disk", record) {
         let folder = archive.unpack();

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::PathBuf;
 
+use lunkeep_tests::foreign;
 use lunkeep_tests::http::Door;
 use lunkeep_tests::process::{self, TIMEOUT};
 use lunkeep_tests::target::{Folder, Programs};
@@ -28,14 +30,29 @@ fn assert_kept(name: &str, list: fn(Programs) -> Facts) {
 fn assert_kept_or(name: &str, still_holds: fn(&str) -> bool, list: fn(Programs) -> Facts) {
     let text = |facts: Facts| facts.into_iter().map(|fact| fact + "\n").collect::<String>();
     let releases = fixture::files(name, |programs, path| fs::write(path, text(list(programs))).unwrap());
-    let today = list(TODAY);
+    assert_subsets(&releases, &list(TODAY), still_holds);
+}
+
+#[track_caller]
+fn assert_subsets(releases: &[PathBuf], today: &Facts, still_holds: fn(&str) -> bool) {
     for path in releases {
-        let released = fs::read_to_string(&path).unwrap();
+        let released = fs::read_to_string(path).unwrap();
         assert!(!released.is_empty(), "{} is empty", path.display());
         let lost: Vec<_> =
             released.lines().filter(|fact| !today.contains(*fact) && !still_holds(fact)).collect();
         assert!(lost.is_empty(), "no longer true of {}:\n{}", path.display(), lost.join("\n"));
     }
+}
+
+#[test]
+fn python_module_is_backward_compatible() {
+    if !foreign::available(&["python3"]) {
+        return;
+    }
+    let mut command = foreign::command("python3");
+    command.arg(fixture::root().join("pin_python.py")).arg(foreign::root());
+    let today = process::run(&mut command, TIMEOUT).expect_success().lines().map(str::to_owned).collect();
+    assert_subsets(&fixture::files("python.txt", |_, _| {}), &today, |_| false);
 }
 
 #[test]
@@ -142,6 +159,7 @@ fn configuration_keys_are_accepted() {
         fs::copy(path, folder.file("config.toml")).unwrap();
         folder.write("user.secret", secrets[0].1);
         folder.write("own.secret", secrets[1].1);
+        folder.write("read.token", "a-token-that-only-reads");
         folder.write("data.img", [0; 4096]);
         fs::create_dir(folder.file("parents")).unwrap();
         let mut command = if path.ends_with("node.toml") {
@@ -149,9 +167,11 @@ fn configuration_keys_are_accepted() {
         } else {
             tools::command(TODAY.target, &folder, "serve config.toml --check")
         };
-        process::run(command.envs(secrets), TIMEOUT).expect_success();
+        let outcome = process::run(command.envs(secrets), TIMEOUT);
+        // A group is read from Ceph, which this file cannot reach. A rejected key would give 2.
+        assert_eq!(outcome.code(), Some(path.ends_with("target-group.toml").into()), "{outcome}");
     };
-    for name in ["target.toml", "target-env.toml", "target-ceph.toml", "node.toml"] {
+    for name in ["target.toml", "target-env.toml", "target-ceph.toml", "target-group.toml", "node.toml"] {
         // Pass an empty `write` callback, because these fixtures are not generated. A release has its own
         // fixture only if it adds configuration keys.
         fixture::files(name, |_, _| {}).iter().for_each(|path| check(path));
@@ -294,6 +314,61 @@ fn snapshot_output_is_backward_compatible() {
             "ctl --socket sock --json lun limit 1 --iops 100 --bandwidth 10M",
             "ctl --socket sock --json gateway list",
             "ctl --socket sock save",
+        ];
+        outputs(&mut facts, programs.target, &folder, "", &lines);
+        facts
+    });
+}
+
+#[test]
+fn management_output_is_backward_compatible() {
+    assert_kept("output-management.txt", |programs| {
+        let (mut facts, folder) = (Facts::new(), Folder::new());
+        folder.write("user.secret", "correct-horse-battery");
+        folder.write(
+            "targets.conf",
+            format!("<target {IQN}>\nbacking-store {}\n</target>\n", folder.name("c.img")),
+        );
+        run(programs.target, &folder, "image create golden.vhdx --size 8M").expect_success();
+        let target =
+            serve(programs, &folder, "--disk a.vhdx,size=8M --disk b.vhdx,from=golden.vhdx --control sock");
+        let session = login(&target, 1);
+        let lines = [
+            "ctl --socket sock --json lun list",
+            "ctl --socket sock --json target list",
+            "ctl --socket sock --json session connections",
+            "ctl --socket sock --json lun detach 1",
+            "ctl --socket sock lun add d.img,size=1M",
+            "ctl --socket sock --json lun update 2 write_through",
+            "ctl --socket sock --json target login URL preset=tgt",
+            "ctl --socket sock --json access allow iqn.2026-11.org.example:a",
+            "ctl --socket sock --json access others allow",
+            "ctl --socket sock --json access from 127.0.0.0/8",
+            "ctl --socket sock --json access set-chap alice --secret-file user.secret",
+            "ctl --socket sock --json access show",
+            "ctl --socket sock --json access remove-chap alice --force",
+            "ctl --socket sock --json access revoke iqn.2026-11.org.example:a",
+            "ctl --socket sock snapshot cancel unknown",
+            "ctl --socket sock group show",
+            "ctl --socket sock lun remove 2",
+            "backup create dir --socket sock --json",
+            "backup create dir --socket sock --full --json",
+            "backup create dir --socket missing.sock",
+            "backup list dir --json",
+            "backup verify dir --json",
+            "backup prune dir --keep 1 --json",
+            "backup restore dir --to new --new-identities --json",
+            "backup verify missing",
+        ];
+        outputs(&mut facts, programs.target, &folder, IQN, &lines);
+        drop(session);
+        target.stop();
+        let lines = [
+            "image convert b.vhdx c.img",
+            "image state move b.vhdx.lunkeep c.img --json",
+            "image forget --name --force c.img --json",
+            "import targets.conf -o lab.toml",
+            "import missing.conf -o other.toml",
         ];
         outputs(&mut facts, programs.target, &folder, "", &lines);
         facts

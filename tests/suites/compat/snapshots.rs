@@ -56,6 +56,8 @@ fn children_xattr_prevents_snapshot_deletion() {
         fs::create_dir(folder.file("other")).unwrap();
         let create = "image create other/child.vhdx --parent disk.one.vhdx --parent-dir .";
         run(programs.target, folder, create).expect_success();
+        // Only the attribute may lead to the child.
+        fs::remove_dir_all(folder.file("lunkeep-children")).unwrap();
     });
     for archive in archives {
         // `in_place = false` is the negative control: the extended attribute still names the directory in
@@ -63,10 +65,9 @@ fn children_xattr_prevents_snapshot_deletion() {
         for in_place in [true, false] {
             let folder = archive.unpack();
             let parent = folder.file("disk.one.vhdx");
-            let [(name, value)] = &tools::attributes(&parent, "user.lunkeep.children")[..] else {
-                panic!("the fixture has no children attribute");
-            };
-            assert_eq!(*value, format!("{}/other", fixture::origin(&folder)).into_bytes());
+            let recorded = format!("{}/other", fixture::origin(&folder)).into_bytes();
+            let attributes = tools::attributes(&parent, "user.lunkeep.children");
+            let (name, _) = attributes.iter().find(|(_, value)| *value == recorded).unwrap();
             if in_place {
                 let here = folder.file("other");
                 setxattr(&parent, name, here.as_os_str().as_bytes(), XattrFlags::REPLACE).unwrap();

@@ -143,7 +143,10 @@ fn view(programs: Programs, target: &Target) -> Value {
 /// had never moved.
 pub(super) fn rebind(folder: &Folder) {
     let here = folder.path().canonicalize().unwrap();
-    let image = tools::find(&here, &|name| name.starts_with("disk."))[0].metadata().unwrap();
+    let image = tools::find(&here, &|name| name.starts_with("disk.")).swap_remove(0);
+    // Against the cache record, unpacking looks like a change by another program.
+    _ = rustix::fs::removexattr(&image, "user.lunkeep.cache");
+    let image = image.metadata().unwrap();
     let born = image.created().ok().map(|time| time.duration_since(UNIX_EPOCH).unwrap().as_nanos());
     let records = tools::find(&here, &|name| {
         ["content.json", "identity.json", "image.json", "moved.json"].contains(&name)
