@@ -27,7 +27,7 @@ pub use queue::{Queue, Sink};
 pub const COMMIT: Option<&str> =
     if env!("BUILD_COMMIT").is_empty() { None } else { Some(env!("BUILD_COMMIT")) };
 
-/// What `--version` prints after the program's name: `0.1.2` or `0.1.2 (COMMIT)`.
+/// What `--version` prints after the program's name: `VERSION` or `VERSION (COMMIT)`.
 pub const LONG_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("BUILD_SUFFIX"));
 
 /// Queue capacity of each stream, in bytes.
