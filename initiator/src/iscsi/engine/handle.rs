@@ -201,13 +201,16 @@ impl LunHandle {
         loop {
             match self.run(&TestUnitReady).await {
                 Ok(()) => return Ok(attentions),
-                Err(Error::Command { error, .. })
-                    if attentions.len() < UNIT_ATTENTIONS_MAX as usize
-                        && let Some(asc) = error.unit_attention() =>
-                {
-                    attentions.push(asc);
+                Err(failure) => {
+                    if let Error::Command { error, .. } = &failure
+                        && let Some(asc) = error.unit_attention()
+                        && attentions.len() < UNIT_ATTENTIONS_MAX as usize
+                    {
+                        attentions.push(asc);
+                    } else {
+                        return Err(failure);
+                    }
                 }
-                Err(error) => return Err(error),
             }
         }
     }
