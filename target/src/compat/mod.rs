@@ -11,7 +11,7 @@ pub mod spec;
 mod tables;
 
 pub mod addresses {
-    pub use crate::settings::addresses::{has_ipv6, of_host, reachable};
+    pub use crate::settings::portal_addresses::{has_ipv6, of_host, reachable};
 }
 
 pub mod child;
@@ -128,11 +128,11 @@ pub mod control {
 
     pub mod listen {
         pub use crate::http::listen::ControlSocket;
-        pub use crate::settings::address::ControlError;
+        pub use crate::settings::control_socket::ControlError;
     }
 
     pub mod address {
-        pub use crate::settings::address::{NAME, Reachable};
+        pub use crate::settings::control_socket::{NAME, Reachable};
     }
 
     pub mod model {

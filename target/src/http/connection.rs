@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,11 +20,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::page::Page;
-use super::pages::PAGES;
+use super::pages::{Content, PAGES, Page};
 use super::routes::{BACKUPS, TRACE};
 use super::routes::{ROUTES, Route};
 use super::slot::ConnectionSlot;
+use super::{metrics, openapi};
 use crate::limits::CONTROL_BODY_LEN_MAX;
 use crate::manager::changes;
 use crate::manager::refusal::{ApiError, Body};
@@ -293,7 +293,13 @@ fn respond(status: StatusCode, value: &impl serde::Serialize) -> Response<Full<B
 }
 
 fn show(page: &Page, manager: &Manager) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(page.bytes(manager)));
+    // Built only once, since clients without a token can request it at any rate.
+    static DESCRIPTION: LazyLock<Bytes> = LazyLock::new(|| openapi::document().into());
+    let mut response = Response::new(Full::new(match page.content {
+        Content::Status => Bytes::from_static(include_bytes!("status.html")),
+        Content::Metrics => metrics::of(manager).into(),
+        Content::OpenApi => DESCRIPTION.clone(),
+    }));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(page.content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::accept::accept;
 use super::connection::Gate;
 use crate::manager::state::Manager;
-use crate::settings::address::{self, ControlError, Reachable};
+use crate::settings::control_socket::{self, ControlError, Reachable};
 
 /// Maximum number of connections that the kernel queues for `accept`.
 const BACKLOG: i32 = 16;
@@ -53,7 +53,7 @@ impl ControlSocket {
     /// # Errors
     /// Fails if the path is another kind of file, has no directory, or is not a valid socket address.
     pub fn check(path: &Path) -> Result<Reachable, ControlError> {
-        address::check(path)
+        control_socket::check(path)
     }
 
     /// The socket's path.

@@ -1,15 +1,14 @@
 //! The control interface: JSON over HTTP/1.1, on a Unix socket ([`listen`]) and optionally TCP ([`web`]).
 //!
 //! [`routes`] lists each method, path and handler, and [`schema`] describes requests and responses. The OpenAPI
-//! document is generated from both. `connection` serves a client, and `metrics` and `pages` have the content
-//! that is not JSON. [`registry`] lists the user's servers.
+//! document is generated from both. `connection` serves a client, and `pages` lists the resources
+//! that are not JSON. [`registry`] lists the user's servers.
 
 mod accept;
 mod connection;
 pub(crate) mod listen;
 mod metrics;
 mod openapi;
-mod page;
 mod pages;
 pub(crate) mod registry;
 pub(crate) mod routes;

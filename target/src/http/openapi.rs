@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hyper::Method;
 use serde_json::{Map, Value, json};
 
-use super::page::Page;
+use super::pages::PAGES;
 use super::routes::TRACE;
 use super::routes::{ROUTES, Route};
 use super::schema::{Field, Schema, Shape};
@@ -25,7 +25,7 @@ pub(super) const REFUSALS: [(u16, &str); 8] = [
 
 /// The document, pretty-printed so that diffs are readable.
 #[must_use]
-pub(super) fn document(pages: &[Page]) -> String {
+pub(super) fn document() -> String {
     let mut paths: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
     let mut known = BTreeMap::new();
     for route in ROUTES {
@@ -34,7 +34,7 @@ pub(super) fn document(pages: &[Page]) -> String {
         paths.entry(route.path).or_default().insert(method, operation(route, &mut known));
     }
     collect(&schemas::ERROR, &mut known);
-    for page in pages {
+    for page in PAGES {
         let kind = page.content_type.split(';').next().unwrap_or_default();
         let answer =
             json!({"description": page.summary, "content": { kind: {"schema": {"type": "string"}} }});
@@ -169,22 +169,21 @@ fn object(schema: &Schema) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::pages::PAGES;
 
     /// `LUNKEEP_WRITE=1` regenerates the file.
     #[test]
     fn openapi_document_is_current() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/openapi.json");
         if std::env::var_os("LUNKEEP_WRITE").is_some() {
-            std::fs::write(path, document(PAGES)).unwrap();
+            std::fs::write(path, document()).unwrap();
         }
         let kept = std::fs::read_to_string(path).unwrap();
-        assert!(kept == document(PAGES), "docs/openapi.json is old: run this test with LUNKEEP_WRITE=1");
+        assert!(kept == document(), "docs/openapi.json is old: run this test with LUNKEEP_WRITE=1");
     }
 
     #[test]
     fn every_ref_in_openapi_document_resolves() {
-        let text = document(PAGES);
+        let text = document();
         let document: Value = serde_json::from_str(&text).unwrap();
         for part in text.split("\"$ref\": \"#").skip(1) {
             let pointer = part.split('"').next().unwrap();

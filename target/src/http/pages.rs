@@ -1,33 +1,44 @@
-//! Content outside the JSON API: the status page, metrics and the OpenAPI document.
+//! The resources outside the JSON API: the status page, metrics and the OpenAPI document.
 
-use std::sync::LazyLock;
+/// A resource served by GET.
+pub(super) struct Page {
+    pub(super) path: &'static str,
+    /// Summary for the OpenAPI document.
+    pub(super) summary: &'static str,
+    pub(super) content_type: &'static str,
+    pub(super) content: Content,
+}
 
-use bytes::Bytes;
+pub(super) enum Content {
+    Status,
+    Metrics,
+    OpenApi,
+}
 
-use super::page::{Content, Page};
-use super::{metrics, openapi};
+impl Page {
+    /// Whether the page is served over TCP without a token, because it reveals nothing about this server.
+    pub(super) fn is_public(&self) -> bool {
+        matches!(self.content, Content::Status | Content::OpenApi)
+    }
+}
 
-static STATUS: LazyLock<Bytes> = LazyLock::new(|| Bytes::from_static(include_bytes!("status.html")));
-static DESCRIPTION: LazyLock<Bytes> = LazyLock::new(|| openapi::document(PAGES).into());
-
-/// All pages.
 pub(super) static PAGES: &[Page] = &[
     Page {
         path: "/",
         summary: "The status page, for a browser",
         content_type: "text/html; charset=utf-8",
-        content: Content::Public(&STATUS),
+        content: Content::Status,
     },
     Page {
         path: "/metrics",
         summary: "Metrics in the text format of Prometheus",
         content_type: lunkeep_console::metrics::CONTENT_TYPE,
-        content: Content::Private(metrics::of),
+        content: Content::Metrics,
     },
     Page {
         path: "/openapi.json",
         summary: "This description",
         content_type: "application/json",
-        content: Content::Public(&DESCRIPTION),
+        content: Content::OpenApi,
     },
 ];

@@ -16,9 +16,9 @@ use crate::device::MediumChange;
 use crate::gateway::{GatewayError, GatewayLun};
 use crate::image::Disk as _;
 use crate::settings::access::AccessRules;
-use crate::settings::addresses;
 use crate::settings::ceph;
 use crate::settings::plan::Plan;
+use crate::settings::portal_addresses;
 use crate::settings::spec::LunSpec;
 use crate::volume::error::VolumeError;
 use crate::volume::lun::{PreparedLun, gateway_of};
@@ -68,10 +68,10 @@ impl Manager {
         let opening = tokio::task::spawn_blocking(move || {
             leaving.refuse(&spec.path)?;
             let lun = rbd::open(&spec, export, &ceph, &state)?;
-            let interfaces = addresses::of_host();
+            let interfaces = portal_addresses::of_host();
             let portals = in_force.portals.iter().zip(bound);
             let reachable = portals.flat_map(|(portal, bound)| {
-                addresses::reachable(bound, portal.announce.as_ref(), &interfaces)
+                portal_addresses::reachable(bound, portal.announce.as_ref(), &interfaces)
             });
             if let Some(gateway) = gateway_of(&lun) {
                 gateway.set_portals(reachable.collect());

@@ -4,12 +4,10 @@
 //! options of a LUN are defined once, in [`lun`]. [`plan`] finds the differences between two configurations.
 
 pub(crate) mod access;
-pub(crate) mod address;
-#[cfg(feature = "cli")]
-pub(crate) mod addresses;
 pub(crate) mod ceph;
 #[cfg(feature = "cli")]
 pub(crate) mod config;
+pub(crate) mod control_socket;
 pub(crate) mod disk_flag;
 #[cfg(feature = "cli")]
 pub(crate) mod group;
@@ -22,6 +20,8 @@ pub(crate) mod name;
 pub(crate) mod paths;
 #[cfg(feature = "cli")]
 pub(crate) mod plan;
+#[cfg(feature = "cli")]
+pub(crate) mod portal_addresses;
 pub(crate) mod secret;
 pub(crate) mod spec;
 pub(crate) mod token;

@@ -8,8 +8,8 @@ use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::name::IscsiName;
 
 use super::access::AccessRules;
-use super::address;
 use super::ceph::{self, CephSpec};
+use super::control_socket;
 use super::io::Engine;
 use super::login::LoginKeys;
 use super::lun::LunSettings;
@@ -174,7 +174,7 @@ impl ServeSpec {
             (Control::InState, StateLocation::Folder(folder)) => folder,
             (Control::InState, StateLocation::BesideImage) => first_state?,
         };
-        Some(absolute(&folder.join(address::NAME)))
+        Some(absolute(&folder.join(control_socket::NAME)))
     }
 
     /// Checks that all listen addresses can be bound together.

@@ -13,8 +13,8 @@ use super::seen::Seen;
 use super::source::Source;
 use super::{displaced, nbd, renamed, sector_size, swapped};
 use crate::backend::file::{HostFileError, ParentFolders};
-use crate::settings::address::{self, ControlError};
 use crate::settings::ceph;
+use crate::settings::control_socket::{self, ControlError};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{absolute, folder_of, is_nbd, is_rbd};
@@ -175,7 +175,7 @@ fn check_control(spec: &ServeSpec) -> Result<(), PrepareError> {
     let Some(path) = spec.control_path(states.first().map(PathBuf::as_path)) else { return Ok(()) };
     let folder = folder_of(&path);
     let comes = folder.starts_with("/run") || states.iter().any(|state| state.starts_with(folder));
-    match address::check(&path) {
+    match control_socket::check(&path) {
         Err(ControlError::NoFolder(_)) if comes => Ok(()),
         checked => Ok(checked.map(drop)?),
     }

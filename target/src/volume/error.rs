@@ -14,7 +14,7 @@ use crate::backend::ExchangeError;
 use crate::backend::file::HostFileError;
 use crate::image::{DiskError, DiskFormat, Format, OpenError};
 use crate::limits::MAX_CHAIN_DEPTH;
-use crate::settings::address::ControlError;
+use crate::settings::control_socket::ControlError;
 use crate::settings::spec::LunAddress;
 use crate::store::lun_state::LunStateError;
 use crate::store::{StoreError, TooManyPorts};

@@ -14,7 +14,7 @@ use tokio::net::UnixStream;
 use crate::cli::Exit;
 use crate::limits::CONTROL_ANSWER_LEN_MAX;
 use crate::manager::refusal::Body;
-use crate::settings::address::Reachable;
+use crate::settings::control_socket::Reachable;
 
 /// Why a `ctl` command failed.
 #[derive(Debug, thiserror::Error)]

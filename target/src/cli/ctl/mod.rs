@@ -27,7 +27,7 @@ use serde::de::DeserializeOwned;
 use super::{Exit, output};
 use crate::http::registry;
 use crate::manager::model;
-use crate::settings::address;
+use crate::settings::control_socket;
 use crate::store::StateLocation;
 use client::{Client, Failure};
 
@@ -164,10 +164,10 @@ impl Place {
     pub(super) fn socket(&self) -> Result<PathBuf, String> {
         match (&self.socket, &self.state, &self.image) {
             (Some(socket), ..) => Ok(socket.clone()),
-            (None, Some(state), _) => Ok(state.join(address::NAME)),
+            (None, Some(state), _) => Ok(state.join(control_socket::NAME)),
             (None, None, Some(image)) => {
                 let image = image.canonicalize().map_err(|e| format!("{}: {e}", image.display()))?;
-                Ok(StateLocation::BesideImage.folder_of(&image).join(address::NAME))
+                Ok(StateLocation::BesideImage.folder_of(&image).join(control_socket::NAME))
             }
             (None, None, None) => match std::env::var_os(VARIABLE) {
                 Some(socket) => Ok(socket.into()),

@@ -37,9 +37,9 @@ use crate::manager::known::KnownRecords;
 use crate::manager::membership::Group;
 use crate::manager::state::Manager;
 use crate::server::{ShutdownReport, StartError};
-use crate::settings::address::ControlError;
-use crate::settings::addresses;
+use crate::settings::control_socket::ControlError;
 use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::settings::portal_addresses;
 use crate::settings::spec::{Control, PortalSpec};
 use crate::store::StateLocation;
 use crate::store::files::descriptors;
@@ -136,7 +136,7 @@ fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
     let mut spec = args.settings(io_args.allow_short_secrets)?;
     io_args.apply(&mut spec)?;
     spec.apply_ceph()?;
-    if spec.default_portals && !addresses::has_ipv6() {
+    if spec.default_portals && !portal_addresses::has_ipv6() {
         spec.portals.retain(|portal| portal.listen.is_ipv4());
     }
     spec.check_addresses()?;
@@ -394,7 +394,9 @@ fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: 
     let portals: Vec<(PortalSpec, SocketAddr)> =
         spec.portals.iter().cloned().zip(bound.iter().copied()).collect();
     let mut facts =
-        ServerInfo::of(prepared, &spec.discovery, &portals, &addresses::of_host(), doors, |format| format);
+        ServerInfo::of(prepared, &spec.discovery, &portals, &portal_addresses::of_host(), doors, |format| {
+            format
+        });
     // If the access rules restrict source addresses, report the rules from `spec`, because `prepared` has
     // only the initiator names.
     for (shown, TargetSpec { access, .. }) in facts.targets.iter_mut().zip(&spec.targets) {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use rustix::process::geteuid;
 
-use crate::settings::address;
+use crate::settings::control_socket;
 use crate::store::files::{HostFiles, can_make_files_in};
 use crate::store::lun_folder::make_folder;
 use crate::store::runtime;
@@ -43,7 +43,7 @@ impl RunDirectory {
     }
 
     pub(super) fn control_socket(&self) -> PathBuf {
-        self.0.join(address::NAME)
+        self.0.join(control_socket::NAME)
     }
 
     pub(super) fn lock(&self) -> PathBuf {

@@ -12,7 +12,7 @@ use super::paths::RunDirectory;
 use super::wire::{self, Call, Reply};
 use crate::cli::output;
 use crate::limits::CONTROL_ANSWER_LEN_MAX;
-use crate::settings::address::Reachable;
+use crate::settings::control_socket::Reachable;
 use crate::store::runtime::within;
 
 pub(super) fn run(arguments: &[OsString]) -> ExitCode {

@@ -24,7 +24,7 @@ use super::paths::{RunDirectory, state_directory};
 use super::wire::{self, Call, Reply};
 use crate::cli::{self, output, serve};
 use crate::limits::CONTROL_BODY_LEN_MAX;
-use crate::settings::address::Reachable;
+use crate::settings::control_socket::Reachable;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::parse_listen;
 use crate::store::runtime::within;
