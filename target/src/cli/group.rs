@@ -6,7 +6,7 @@ use clap::{Parser, Subcommand};
 
 use super::ceph_flags::CephFlags;
 use super::{Exit, output};
-use crate::manager::membership::Group;
+use crate::manager::gateway::config_store::ConfigStore;
 
 /// Repair the shared configuration of a gateway group. For normal changes through a running gateway, use
 /// `ctl group`
@@ -46,7 +46,7 @@ pub(super) fn run(GroupArgs { command }: &GroupArgs) -> Exit {
         output::line(format!("stored as version {version}; running gateways apply it now"));
         Ok(())
     };
-    match Group::restore(file, &ceph.config(), *allow_short_secrets, *force).and_then(say) {
+    match ConfigStore::restore(file, &ceph.config(), *allow_short_secrets, *force).and_then(say) {
         Ok(()) => Exit::Success,
         Err(error) => {
             output::error_lines(error);

@@ -179,13 +179,9 @@ pub mod control {
                 spec: ServeSpec,
                 read: Reader,
             ) -> Self {
-                Self::serving(
-                    server,
-                    portals,
-                    prepared.into_current(),
-                    spec.current(),
-                    Box::new(move || read().map(ServeSpec::current)),
-                )
+                let read = Box::new(move || read().map(ServeSpec::current));
+                let source = crate::manager::state::ConfigSource { read, file: None, group: None };
+                Self::serving(server, portals, prepared.into_current(), spec.current(), source)
             }
         }
     }

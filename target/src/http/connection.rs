@@ -191,7 +191,7 @@ async fn answer_to(
     if let Some(user) = user {
         user.admit();
     }
-    let value = done.map_err(|error| ApiError::failed(error.to_string()))??;
+    let value = done??;
     Ok(respond(StatusCode::OK, &value))
 }
 

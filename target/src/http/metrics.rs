@@ -8,7 +8,7 @@ use lunkeep_console::metrics::Text;
 use crate::image::Disk as _;
 use crate::limits::METRICS_LUNS_MAX;
 use crate::lun::health::State;
-use crate::manager::gateways::LunGateway;
+use crate::manager::gateway::status::{Gateways, LunGateway};
 use crate::manager::io::LunIoStatus;
 use crate::manager::state::Manager;
 use crate::server::TargetStatus;
@@ -21,32 +21,16 @@ pub(super) fn of(manager: &Manager) -> String {
     let mut text = Text::default();
     text.process();
     text.single("targets", "gauge", "Targets that are served.", targets.len());
-    text.single(
-        "luns",
-        "gauge",
-        "LUNs that are served.",
-        targets.iter().map(|target| target.luns.len()).sum::<usize>(),
-    );
+    let served: usize = targets.iter().map(|target| target.luns.len()).sum();
+    text.single("luns", "gauge", "LUNs that are served.", served);
     text.single("sessions", "gauge", "Sessions that are logged in.", sessions.len());
-    text.single(
-        "draining",
-        "gauge",
-        "1 while the server is draining and refuses logins.",
-        u8::from(manager.server.is_draining()),
-    );
+    let draining = u8::from(manager.server.is_draining());
+    text.single("draining", "gauge", "1 while the server is draining and refuses logins.", draining);
     text.single("sessions_begun_total", "counter", "Sessions that began.", totals.sessions_begun);
-    text.single(
-        "connections_failed_total",
-        "counter",
-        "Connections that failed, during or after login.",
-        totals.connections_failed,
-    );
-    text.single(
-        "faults",
-        "gauge",
-        "Active injected faults.",
-        manager.server.faults().iter().filter(|fault| !fault.over).count(),
-    );
+    let about = "Connections that failed, during or after login.";
+    text.single("connections_failed_total", "counter", about, totals.connections_failed);
+    let faults = manager.server.faults().iter().filter(|fault| !fault.over).count();
+    text.single("faults", "gauge", "Active injected faults.", faults);
     text.head("erasures_total", "counter", "Erasures of a medium (FORMAT UNIT, SANITIZE) that ended.");
     text.value("erasures_total", &[("outcome", "done")], totals.erasures);
     text.value("erasures_total", &[("outcome", "failed")], totals.erasures_failed);
@@ -61,17 +45,15 @@ pub(super) fn of(manager: &Manager) -> String {
     ] {
         text.value("commands_failed_total", &[("status", status)], count);
     }
-    text.head(
-        "operation_duration_seconds",
-        "histogram",
-        "Duration of I/O operations on all LUNs, including queueing.",
-    );
+    let about = "Duration of I/O operations on all LUNs, including queueing.";
+    text.head("operation_duration_seconds", "histogram", about);
     for operation in Operation::ALL {
         histogram(&mut text, "operation_duration_seconds", operation.name(), totals.operations.of(operation));
     }
-    let states = manager.with_health().into_iter().map(|(at, _, health)| (at, health.report().state));
+    let states =
+        manager.inventory.with_health().into_iter().map(|(at, _, health)| (at, health.report().state));
     let states: Vec<_> =
-        states.chain(manager.failed_luns().into_keys().map(|at| (at, State::Failed))).collect();
+        states.chain(manager.inventory.failed_luns().into_keys().map(|at| (at, State::Failed))).collect();
     text.head("luns_by_health", "gauge", "LUNs in each health state.");
     for state in State::ALL {
         let count = states.iter().filter(|(_, own)| *own == state).count();
@@ -92,7 +74,7 @@ pub(super) fn of(manager: &Manager) -> String {
 }
 
 fn gateways(text: &mut Text, manager: &Manager) {
-    let gateways = manager.known_gateways().gateways;
+    let gateways = Gateways::of(&manager.inventory).gateways;
     if gateways.is_empty() {
         return;
     }
@@ -100,7 +82,7 @@ fn gateways(text: &mut Text, manager: &Manager) {
     gateways.iter().for_each(|it| text.value("gateway_up", &[("gateway", &it.name)], u8::from(it.up)));
     text.head("gateway_luns", "gauge", "LUNs that the gateway owns.");
     gateways.iter().for_each(|it| text.value("gateway_luns", &[("gateway", &it.name)], it.luns.len()));
-    let luns = manager.inventoried().into_iter();
+    let luns = manager.inventory.luns().into_iter();
     let luns: Vec<_> = luns.filter_map(|(at, lun)| Some((at, LunGateway::of(&lun)?))).collect();
     let takeovers: u64 = luns.iter().map(|(_, lun)| lun.takeovers).sum();
     text.single("takeovers_total", "counter", "LUNs taken over from a failed gateway.", takeovers);
@@ -113,11 +95,12 @@ fn gateways(text: &mut Text, manager: &Manager) {
 }
 
 fn io(text: &mut Text, manager: &Manager) {
-    let memory = manager.memory();
+    let memory = manager.server.memory();
     text.single("memory_budget_bytes", "gauge", "Memory budget for data in flight.", memory.budget);
     text.single("memory_used_bytes", "gauge", "Part of the memory budget in use.", memory.used);
-    let luns = manager.inventoried().into_iter().take(METRICS_LUNS_MAX).filter_map(|(at, lun)| {
-        manager.io_status(&at.target, at.number, &lun).map(|io| (at.target, at.number.to_string(), io))
+    let luns = manager.inventory.luns().into_iter().take(METRICS_LUNS_MAX).filter_map(|(at, lun)| {
+        LunIoStatus::of(&manager.server, &at.target, at.number, &lun)
+            .map(|io| (at.target, at.number.to_string(), io))
     });
     let luns: Vec<_> = luns.collect();
     text.head("lun_io_info", "gauge", "The I/O engine and cache mode of the LUN.");
@@ -148,11 +131,8 @@ struct Lun<'a> {
     chain: usize,
 }
 
-/// One LUN's samples of a metric, each with an optional operation label.
-type Values = Vec<(Option<&'static str>, f64)>;
-
 fn luns(text: &mut Text, manager: &Manager, targets: &[TargetStatus]) {
-    let inventory = manager.inventory();
+    let inventory = manager.inventory.targets();
     let all = targets.iter().flat_map(|target| {
         let own = inventory.get(&target.name);
         target.luns.iter().filter_map(move |status| {
@@ -168,68 +148,41 @@ fn luns(text: &mut Text, manager: &Manager, targets: &[TargetStatus]) {
         })
     });
     let mut all: Vec<Lun<'_>> = all.collect();
-    text.single(
-        "luns_without_series",
-        "gauge",
-        "LUNs omitted from the per-LUN series because of the series limit.",
-        all.len().saturating_sub(METRICS_LUNS_MAX),
-    );
+    let about = "LUNs omitted from the per-LUN series because of the series limit.";
+    text.single("luns_without_series", "gauge", about, all.len().saturating_sub(METRICS_LUNS_MAX));
     all.truncate(METRICS_LUNS_MAX);
-    let mut each = |name: &str, kind: &str, about: &str, values: &dyn Fn(&Lun<'_>) -> Values| {
-        text.head(name, kind, about);
+    let mut counter = |name: &str, about: &str, value: fn(&OperationTotals) -> f64| {
+        text.head(name, "counter", about);
         for lun in &all {
-            for (operation, value) in values(lun) {
-                let mut labels = vec![("target", lun.target), ("lun", lun.number.as_str())];
-                labels.extend(operation.map(|operation| ("operation", operation)));
-                text.value(name, &labels, value);
+            for operation in Operation::ALL {
+                let labels = [("target", lun.target), ("lun", &lun.number), ("operation", operation.name())];
+                text.value(name, &labels, value(lun.status.totals.of(operation)));
             }
         }
     };
-    let by = |value: fn(&OperationTotals) -> f64| {
-        move |lun: &Lun<'_>| {
-            Operation::ALL
-                .iter()
-                .map(|&op| (Some(op.name()), value(lun.status.totals.of(op))))
-                .collect::<Values>()
+    counter("lun_operations_total", "Operations on the medium.", |op| op.count as f64);
+    counter("lun_errors_total", "Operations on the medium that failed.", |op| op.errors as f64);
+    counter("lun_bytes_total", "Bytes transferred.", |op| op.bytes as f64);
+    counter("lun_operation_seconds_total", "Total duration of I/O operations.", |op| op.nanos as f64 / 1e9);
+    let mut gauge = |name: &str, about: &str, value: fn(&Lun<'_>) -> Option<f64>| {
+        text.head(name, "gauge", about);
+        for (lun, value) in all.iter().filter_map(|lun| Some((lun, value(lun)?))) {
+            text.value(name, &[("target", lun.target), ("lun", &lun.number)], value);
         }
     };
-    #[expect(clippy::cast_precision_loss, reason = "a float is what the format has")]
-    let float = |value: u64| value as f64;
-    each("lun_operations_total", "counter", "Operations on the medium.", &by(|op| op.count as f64));
-    each("lun_errors_total", "counter", "Operations on the medium that failed.", &by(|op| op.errors as f64));
-    each("lun_bytes_total", "counter", "Bytes transferred.", &by(|op| op.bytes as f64));
-    each(
-        "lun_operation_seconds_total",
-        "counter",
-        "Total duration of I/O operations.",
-        &by(|op| op.nanos as f64 / 1e9),
-    );
-    each("lun_size_bytes", "gauge", "Size of the LUN.", &|lun| vec![(None, float(lun.size))]);
-    each("lun_chain_files", "gauge", "Files in the image chain, including parents.", &|lun| {
-        vec![(None, float(lun.chain as u64))]
+    gauge("lun_size_bytes", "Size of the LUN.", |lun| Some(lun.size as f64));
+    gauge("lun_chain_files", "Files in the image chain, including parents.", |lun| Some(lun.chain as f64));
+    gauge("lun_medium", "1 while a medium is loaded.", |lun| Some(lun.status.medium.into()));
+    let about = "Part of the medium that is erased, while FORMAT UNIT or SANITIZE runs.";
+    gauge("lun_erased_ratio", about, |lun| Some(f64::from(lun.status.erasing?) / 65536.0));
+    gauge("lun_reserved", "1 while an initiator holds a reservation.", |lun| {
+        Some(lun.status.reserved.into())
     });
-    each("lun_medium", "gauge", "1 while a medium is loaded.", &|lun| {
-        vec![(None, f64::from(u8::from(lun.status.medium)))]
-    });
-    each(
-        "lun_erased_ratio",
-        "gauge",
-        "Part of the medium that is erased, while FORMAT UNIT or SANITIZE runs.",
-        &|lun| lun.status.erasing.map(|parts| (None, f64::from(parts) / 65536.0)).into_iter().collect(),
-    );
-    each("lun_reserved", "gauge", "1 while an initiator holds a reservation.", &|lun| {
-        vec![(None, f64::from(u8::from(lun.status.reserved)))]
-    });
-    each("lun_registrations", "gauge", "Registrations for persistent reservations.", &|lun| {
-        vec![(None, float(lun.status.record.registrations.len() as u64))]
-    });
-    each(
-        "lun_reservation_generation",
-        "gauge",
-        "PRGENERATION, incremented on each change of registrations.",
-        &|lun| vec![(None, f64::from(lun.status.record.generation))],
-    );
-    each("lun_tasks", "gauge", "Commands in flight.", &|lun| vec![(None, float(lun.status.tasks as u64))]);
+    let about = "Registrations for persistent reservations.";
+    gauge("lun_registrations", about, |lun| Some(lun.status.record.registrations.len() as f64));
+    let about = "PRGENERATION, incremented on each change of registrations.";
+    gauge("lun_reservation_generation", about, |lun| Some(lun.status.record.generation.into()));
+    gauge("lun_tasks", "Commands in flight.", |lun| Some(lun.status.tasks as f64));
     text.head("lun_info", "gauge", "The image of the LUN.");
     for lun in &all {
         text.value("lun_info", &[("target", lun.target), ("lun", &lun.number), ("path", &lun.path)], 1);

@@ -11,10 +11,11 @@ use serde_json::Value;
 use super::schema::Schema;
 use super::schemas as s;
 use crate::manager::access::model as access;
+use crate::manager::gateway::status as gateways;
 use crate::manager::refusal::ApiError;
 use crate::manager::snapshots::model as snapshots;
 use crate::manager::state::Manager;
-use crate::manager::{connections, detach, gateways, group, health, io, listing, model, save};
+use crate::manager::{connections, detach, group, health, io, listing, model, save};
 use crate::volume::backup::model as backup;
 
 /// The future that a handler returns.

@@ -2,51 +2,28 @@
 
 pub(crate) mod model;
 
-use std::sync::Arc;
-
 use lunkeep_common::name::IscsiName;
 
 use self::model::{
     AccessChanged, AccessQuery, Account, ChangeAccess, Initiator, LoginQuery, MappedLun, TargetLogin,
 };
 use super::changes::Scope;
+use super::gateway::rbd::check_group_logins;
 use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed, secret_file};
-use super::state::{Manager, ServedTarget};
+use super::state::Manager;
 use super::targets::all_ended;
 use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Selector};
 use crate::iscsi::config::LunMap;
 use crate::iscsi::sources::Sources;
-use crate::iscsi::target::LoginPolicy;
 use crate::server::Excluded;
 use crate::settings::access::AccessRules;
-use crate::settings::login::LoginKeys;
 use crate::settings::model::TargetSpec;
 use crate::settings::plan::Plan;
 use crate::settings::secret;
 use crate::settings::spec::{Authentication, Credential};
-use crate::volume::server_config::{authentication, login_policy};
 
 impl Manager {
-    /// A target's current settings, without its LUNs.
-    pub(super) fn target_spec(&self, name: &IscsiName) -> Result<TargetSpec, ApiError> {
-        let spec = self.inventory().get(name).map(ServedTarget::spec);
-        spec.ok_or_else(|| ApiError::absent(format!("there is no target {name}")))
-    }
-
-    /// The access rules of `target`, or of discovery sessions if `target` is `None`.
-    pub(super) fn access(&self, target: Option<&IscsiName>) -> Result<AccessRules, ApiError> {
-        target.map_or_else(|| Ok(self.discovery().clone()), |name| Ok(self.target_spec(name)?.access))
-    }
-
-    pub(super) fn login_policy(
-        &self,
-        access: &AccessRules,
-        keys: &LoginKeys,
-    ) -> Result<LoginPolicy, ApiError> {
-        login_policy(access, keys, &self.configuration.active().settings).map_err(ApiError::malformed)
-    }
-
     /// Puts the settings of `spec` in force, apart from its LUNs and portal groups.
     pub(super) async fn set_target(
         &self,
@@ -55,38 +32,28 @@ impl Manager {
         again: bool,
     ) -> Result<Excluded, ApiError> {
         let TargetSpec { alias, access, login, redirect, .. } = spec;
-        let policy = self.login_policy(&access, &login)?;
-        if self.extends_view(name, &access) {
-            self.record_active(name, &access, self.served_luns(name)).await?;
+        let policy = self.configuration.login_policy(&access, &login)?;
+        if self.history.extends_view(name, &access) {
+            self.history.record_export(name, &access, self.inventory.luns_of(name)).await?;
         }
         let excluded = self.server.set_target(name, (alias.clone(), redirect.clone()), policy, again).await?;
-        if let Some(own) = self.inventory().get_mut(name) {
+        if let Some(own) = self.inventory.targets().get_mut(name) {
             (own.alias, own.access, own.login, own.redirect) = (alias, access, login, redirect);
         }
         Ok(excluded)
-    }
-
-    pub(super) fn set_discovery(&self, access: AccessRules) {
-        let mut own = self.discovery();
-        self.server.set_discovery_sources(access.sources.clone());
-        self.server.set_discovery_authentication(authentication(&access.authentication));
-        *own = access;
     }
 
     fn subject(&self, target: Option<&str>, discovery: bool) -> Result<Option<IscsiName>, ApiError> {
         match (target, discovery) {
             (Some(_), true) => Err(ApiError::malformed("specify at most one of `target` and `discovery`")),
             (None, true) => Ok(None),
-            (target, false) => self.target(target).map(Some),
+            (target, false) => self.inventory.target(target).map(Some),
         }
     }
 
-    pub(crate) async fn show_access(
-        self: Arc<Self>,
-        request: AccessQuery,
-    ) -> Result<model::AccessRules, ApiError> {
+    pub(crate) async fn show_access(&self, request: AccessQuery) -> Result<model::AccessRules, ApiError> {
         let target = self.subject(request.target.as_deref(), request.discovery)?;
-        let rules = self.access(target.as_ref())?;
+        let rules = self.inventory.access(target.as_ref())?;
         let (chap, mutual_chap) = accounts(&rules.authentication);
         Ok(model::AccessRules {
             target: target.map(|name| name.to_string()),
@@ -98,21 +65,21 @@ impl Manager {
         })
     }
 
-    pub(crate) async fn change_access(
-        self: Arc<Self>,
-        request: ChangeAccess,
-    ) -> Result<AccessChanged, ApiError> {
+    pub(crate) async fn change_access(&self, request: ChangeAccess) -> Result<AccessChanged, ApiError> {
         let target = self.subject(request.target.as_deref(), request.discovery)?;
         let under_way =
             self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
-        let old = self.access(target.as_ref())?;
+        let old = self.inventory.access(target.as_ref())?;
         let (new, notes) = match self.changed(&old, target.as_ref(), &request) {
             // The request may be retrying a revocation that this gateway has applied but others have not.
             // Check the other gateways first, since the error "there is no entry" would suggest that the
             // revocation is complete.
             Err(refusal) if !request.remove_initiators.is_empty() || !request.remove_chap.is_empty() => {
                 drop(under_way);
-                return self.await_group().await.and(Err(refusal));
+                if let Some(rollout) = &self.rollout {
+                    rollout.await_latest().await?;
+                }
+                return Err(refusal);
             }
             changed => changed?,
         };
@@ -122,35 +89,29 @@ impl Manager {
             || request.mutual_chap.is_some()
             || request.set_initiators.iter().any(|entry| !entry.chap.is_empty());
         let users = if adds_secrets { Some(self.users.lock().await) } else { None };
-        self.check_own_secrets([(target.as_ref(), &new)], &[])?;
+        self.inventory.check_own_secrets([(target.as_ref(), &new)], &[])?;
         let mut changed =
             AccessChanged { target: target.as_ref().map(ToString::to_string), notes, ..Default::default() };
         let Some(name) = target else {
-            self.set_discovery(new);
+            self.inventory.set_discovery(new);
             return Ok(changed);
         };
-        self.check_group_logins(&Plan::default(), &name, &new)?;
-        self.remember_numbers();
+        check_group_logins(&self.inventory, &self.configuration, &Plan::default(), &name, &new)?;
+        self.numbers.remember();
         if !request.force {
-            let (luns, advice) =
-                (self.served_disks(&name), "Remove the old disk on the initiator and use --force");
-            let allowed = self.refuse_swap(&name, Some(&new), &luns);
-            allowed.map_err(|reason| ApiError::conflict(format!("{reason}. {advice}")))?;
-            if self.extends_view(&name, &new) {
-                self.check_history(&name, &new, &luns, advice).await?;
-            }
+            self.numbers.check_access(&name, &new).await?;
         }
-        if self.configuration.group.is_some() {
+        if let Some(rollout) = &self.rollout {
             if request.within.is_some() {
                 return Err(ApiError::conflict("`within` cannot be set for a group of gateways"));
             }
-            changed.notes.extend(self.share_access(&name, new, (under_way, users)).await?);
+            changed.notes.extend(rollout.share_access(&name, new, (under_way, users)).await?);
             let note = "each gateway has ended the sessions that this excludes; they are not counted";
             changed.notes.extend(request.end_sessions.then(|| note.into()));
             return Ok(changed);
         }
-        let excluded =
-            self.set_target(&name, TargetSpec { access: new, ..self.target_spec(&name)? }, false).await?;
+        let spec = TargetSpec { access: new, ..self.inventory.target_spec(&name)? };
+        let excluded = self.set_target(&name, spec, false).await?;
         drop(users);
         if request.others.as_deref() == Some(Others::Deny.name()) {
             self.configuration.additions().denials.insert(name);
@@ -187,9 +148,9 @@ impl Manager {
                 .remove(&selector)
                 .ok_or_else(|| ApiError::absent(format!("there is no entry for {selector}")))?;
         }
-        let failed = self.failed_luns().into_keys().filter(|lun| Some(&lun.target) == target);
+        let failed = self.inventory.failed_luns().into_keys().filter(|lun| Some(&lun.target) == target);
         let mut numbers: Vec<u16> = failed.map(|lun| lun.number).collect();
-        numbers.extend(target.into_iter().flat_map(|name| self.served_disks(name).into_keys()));
+        numbers.extend(target.into_iter().flat_map(|name| self.inventory.luns_of(name).into_keys()));
         for entry in &request.set_initiators {
             let selector = selector(entry.name.as_deref(), &entry.from)?;
             let users =
@@ -226,20 +187,21 @@ impl Manager {
         Ok((new, notes))
     }
 
-    pub(crate) async fn show_login(self: Arc<Self>, request: LoginQuery) -> Result<TargetLogin, ApiError> {
-        let name = self.target(request.target.as_deref())?;
-        let login = self.target_spec(&name)?.login.in_force(&self.configuration.active().settings.offer);
+    pub(crate) async fn show_login(&self, request: LoginQuery) -> Result<TargetLogin, ApiError> {
+        let name = self.inventory.target(request.target.as_deref())?;
+        let login =
+            self.inventory.target_spec(&name)?.login.in_force(&self.configuration.active().settings.offer);
         Ok(TargetLogin { target: Some(name.to_string()), login: login.map_err(ApiError::failed)? })
     }
 
     /// Changes a target's login keys. Existing sessions keep the values that they negotiated.
-    pub(crate) async fn change_login(self: Arc<Self>, request: TargetLogin) -> Result<TargetLogin, ApiError> {
-        let name = self.target(request.target.as_deref())?;
+    pub(crate) async fn change_login(&self, request: TargetLogin) -> Result<TargetLogin, ApiError> {
+        let name = self.inventory.target(request.target.as_deref())?;
         let _under_way = self.changes.begin(vec![Scope::Settings(name.clone())])?;
-        let mut spec = self.target_spec(&name)?;
+        let mut spec = self.inventory.target_spec(&name)?;
         spec.login = spec.login.changed_by(&request.login).map_err(ApiError::malformed)?;
         self.set_target(&name, spec, false).await?;
-        self.clone().show_login(LoginQuery { target: Some(name.to_string()) }).await
+        self.show_login(LoginQuery { target: Some(name.to_string()) }).await
     }
 }
 

@@ -7,12 +7,13 @@
 use std::future::poll_fn;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use lunkeep_common::name::IscsiName;
 
 use super::refusal::ApiError;
+use super::sync::lock;
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunAddress;
 use crate::store::Naa;
@@ -182,7 +183,7 @@ impl Drop for Change<'_> {
 
 impl Changes {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Begins an administrative change, and locks the objects in `touches` against conflicting changes.
@@ -229,6 +230,17 @@ impl Changes {
         while self.state().find_conflicting_scope(std::slice::from_ref(scope), Duration::MAX).is_some() {
             tokio::time::sleep(PAUSE).await;
         }
+    }
+
+    /// Waits for the end of the change that caused `error`. Returns `error` at the `deadline`, or at once if
+    /// the server is shutting down.
+    pub(crate) async fn wait_out(
+        &self,
+        error: BeginChangeError,
+        deadline: tokio::time::Instant,
+    ) -> Result<(), BeginChangeError> {
+        let BeginChangeError::UnderWay(other) = &error else { return Err(error) };
+        tokio::time::timeout_at(deadline, self.over(other)).await.map_err(|_| error)
     }
 
     /// The progress of `job`, if it is running.

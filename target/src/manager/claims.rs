@@ -5,16 +5,18 @@
 //! stall, so each LUN has at most one read in flight, and after [`TIMEOUT`] the cached record is reported.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use lunkeep_common::claim_format::{ClaimKey, ClaimRecord, KeyFlags, KeyKind, Layout};
 
+use super::inventory::Inventory;
 use super::model;
+use super::sync::lock;
 use crate::backend::pool::Pool;
 use crate::device::reservation::Record;
 use crate::image::Disk as _;
-use crate::server::ServerHandle;
+use crate::server::{ServerHandle, TargetStatus};
 use crate::store::Naa;
 use crate::store::claims::ImageId;
 use crate::volume::lun::PreparedLun;
@@ -41,21 +43,19 @@ impl Claims {
     }
 
     fn seen(&self) -> MutexGuard<'_, HashMap<Naa, Seen>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.seen)
     }
 
     /// Rereads and caches the claim record of each LUN that stores this record in the last MiB of its medium.
-    pub(crate) async fn look(
-        self: &Arc<Self>,
-        luns: impl IntoIterator<Item = (Arc<PreparedLun>, Arc<Record>)>,
-    ) {
+    pub(crate) async fn refresh(self: &Arc<Self>, inventory: &Inventory, targets: &[TargetStatus]) {
+        let luns = targets.iter().flat_map(|target| {
+            let own = inventory.luns_of(&target.name);
+            target.luns.iter().filter_map(move |lun| Some((own.get(&lun.number)?.clone(), &lun.record)))
+        });
         let mut looks = Vec::new();
         for (lun, record) in luns {
-            if !record
-                .registrations
-                .values()
-                .any(|own| ClaimKey::of(own.key).is_some() && !KeyFlags::of(own.key).whole_disk)
-            {
+            let mut keys = record.registrations.values().map(|own| own.key);
+            if !keys.any(|key| ClaimKey::of(key).is_some() && !KeyFlags::of(key).whole_disk) {
                 self.seen().remove(&lun.naa);
                 continue;
             }
@@ -68,14 +68,8 @@ impl Claims {
                 }));
             }
         }
-        let all = async {
-            for look in looks {
-                // If the read panicked, keep the cached claim record.
-                let _ = look.await;
-            }
-        };
-        // Ignore a timeout: the reads continue, and the next request reports their results.
-        let _ = tokio::time::timeout(TIMEOUT, all).await;
+        // After a panic the cached record stays. After a timeout the reads continue, for the next request.
+        let _ = tokio::time::timeout(TIMEOUT, futures_util::future::join_all(looks)).await;
     }
 
     /// The claim on a LUN, according to the most recently read claim record.

@@ -2,18 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+
 use std::sync::Weak;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use lunkeep_common::name::IscsiName;
 
-use super::membership::Group;
+use super::refusal::ApiError;
+use super::sync::lock;
+use crate::iscsi::target::LoginPolicy;
+use crate::settings::access::AccessRules;
+use crate::settings::login::LoginKeys;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::ServeSpec;
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::PreparedLun;
+use crate::volume::server_config::login_policy;
 
 /// Rereads the flags and the configuration file.
 pub(crate) type Reader = Box<dyn Fn() -> Result<ServeSpec, String> + Send + Sync>;
@@ -25,10 +30,7 @@ pub struct Configuration {
     /// Targets that still have sessions which the configuration no longer allows.
     unsettled: Mutex<BTreeSet<IscsiName>>,
     additions: Mutex<Additions>,
-    /// Where changes are saved.
-    pub(crate) file: Option<PathBuf>,
-    /// The gateway group that supplies the shared part of the configuration.
-    pub(crate) group: Option<Arc<Group>>,
+
     /// Rereads the configuration.
     pub(crate) read: Reader,
     /// The name to use for an unnamed target. A target defined by command-line flags can omit its name, which
@@ -42,32 +44,44 @@ impl Configuration {
             in_force: Mutex::new(Arc::new(spec)),
             unsettled: Mutex::default(),
             additions: Mutex::default(),
-            file: None,
-            group: None,
+
             read,
             kept,
         }
     }
 
     pub(crate) fn unsettled(&self) -> MutexGuard<'_, BTreeSet<IscsiName>> {
-        self.unsettled.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.unsettled)
     }
 
     pub(crate) fn additions(&self) -> MutexGuard<'_, Additions> {
-        self.additions.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.additions)
     }
 
     pub(crate) fn active(&self) -> Arc<ServeSpec> {
-        self.in_force.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.in_force).clone()
     }
 
     pub(crate) fn activate(&self, spec: ServeSpec) {
-        *self.in_force.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(spec);
+        *lock(&self.in_force) = Arc::new(spec);
     }
 
     /// A copy of the active configuration, in which every target has a name.
     pub(crate) fn current(&self) -> ServeSpec {
         self.named(ServeSpec::clone(&self.active()))
+    }
+
+    /// Whether a group of gateways shares the targets.
+    pub(super) fn is_shared(&self) -> bool {
+        self.active().ceph.group.is_some()
+    }
+
+    pub(super) fn login_policy(
+        &self,
+        access: &AccessRules,
+        keys: &LoginKeys,
+    ) -> Result<LoginPolicy, ApiError> {
+        login_policy(access, keys, &self.active().settings).map_err(ApiError::malformed)
     }
 
     /// Fills in the name of an unnamed target.

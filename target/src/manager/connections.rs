@@ -1,7 +1,5 @@
 //! Lists and closes the connections of sessions.
 
-use std::sync::Arc;
-
 use lunkeep_common::name::{Cid, Tsih};
 use serde::{Deserialize, Serialize};
 
@@ -57,7 +55,7 @@ pub(crate) struct ConnectionsClosed {
 }
 
 impl Manager {
-    pub(crate) async fn connections(self: Arc<Self>, _: Nothing) -> Result<Connections, ApiError> {
+    pub(crate) async fn connections(&self, _: Nothing) -> Result<Connections, ApiError> {
         let all = self.server.connections().into_iter().map(|own| Connection {
             session: own.tsih.0,
             connection: own.cid.0,
@@ -71,7 +69,7 @@ impl Manager {
     }
 
     pub(crate) async fn close_connection(
-        self: Arc<Self>,
+        &self,
         request: CloseConnection,
     ) -> Result<ConnectionsClosed, ApiError> {
         let CloseConnection { session, connection } = request;

@@ -29,9 +29,9 @@ pub(crate) struct DetachLun {
 }
 
 impl Manager {
-    pub(crate) async fn detach_lun(self: Arc<Self>, request: DetachLun) -> Result<LunChanged, ApiError> {
+    pub(crate) async fn detach_lun(&self, request: DetachLun) -> Result<LunChanged, ApiError> {
         if request.cancel {
-            let named = self.named(&request.lun)?;
+            let named = self.inventory.named(&request.lun)?;
             if !self.changes.cancel_job(&Job::Detach(named.lun.naa)).await {
                 return Err(ApiError::conflict(format!("LUN {} is not being detached", named.name())));
             }
@@ -55,7 +55,7 @@ impl Manager {
         let progress = change.report_progress(Job::Detach(named.lun.naa));
         let work =
             move |lun: &PreparedLun, parents: &Arc<ParentFolders>| detach::run(lun, parents, &progress);
-        self.change(&named, MediumChange::Same, "detached from its parent", work).await?;
+        self.maintenance.change(&named, MediumChange::Same, "detached from its parent", work).await?;
         Ok(named.changed())
     }
 }

@@ -1,19 +1,18 @@
 //! Fault injection for testing. It must be enabled at startup, so that a mistyped command cannot break a
 //! production server.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use lunkeep_common::name::Tsih;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
+use super::inventory::Named;
 use super::model;
 use super::refusal::ApiError;
 use super::requests::iscsi_name;
-use super::state::{Manager, Named};
+use super::state::Manager;
 use crate::device::Completion;
+use crate::server::FaultError;
 use crate::server::faults::{Fault, FaultEffect, FaultOperation, FaultStatus};
-use crate::server::{FaultError, SessionSelector};
 use crate::settings::spec::LunAddress;
 
 /// Injectable statuses that have no sense data.
@@ -24,12 +23,8 @@ const STATUSES: [(&str, Status); 3] = [
 ];
 
 impl Manager {
-    fn are_faults_allowed(&self) -> bool {
-        self.configuration.active().faults
-    }
-
     fn faults_allowed(&self) -> Result<(), ApiError> {
-        if self.are_faults_allowed() {
+        if self.configuration.active().faults {
             return Ok(());
         }
         Err(ApiError::conflict(
@@ -37,16 +32,14 @@ impl Manager {
         ))
     }
 
-    /// Lists the injected faults.
-    pub(crate) async fn faults(self: Arc<Self>, _: model::Nothing) -> Result<model::Faults, ApiError> {
+    pub(crate) async fn faults(&self, _: model::Nothing) -> Result<model::Faults, ApiError> {
         let faults = self.server.faults().iter().map(describe).collect();
-        Ok(model::Faults { allowed: self.are_faults_allowed(), faults })
+        Ok(model::Faults { allowed: self.configuration.active().faults, faults })
     }
 
-    /// Injects a command fault.
-    pub(crate) async fn add_fault(self: Arc<Self>, asked: model::AddFault) -> Result<model::Fault, ApiError> {
+    pub(crate) async fn add_fault(&self, asked: model::AddFault) -> Result<model::Fault, ApiError> {
         self.faults_allowed()?;
-        let lun = asked.lun.as_deref().map(|lun| self.named(lun)).transpose()?;
+        let lun = asked.lun.as_deref().map(|lun| self.inventory.named(lun)).transpose()?;
         let fault = Fault {
             effect: effect(&asked)?,
             lun: lun.map(|Named { target, number, .. }| (target, number)),
@@ -64,7 +57,7 @@ impl Manager {
 
     /// Removes one fault, or all of them.
     pub(crate) async fn remove_faults(
-        self: Arc<Self>,
+        &self,
         asked: model::RemoveFaults,
     ) -> Result<model::FaultsRemoved, ApiError> {
         let removed = self.server.remove_faults(asked.fault);
@@ -74,13 +67,12 @@ impl Manager {
         }
     }
 
-    /// Forces a unit attention condition.
     pub(crate) async fn force_attention(
-        self: Arc<Self>,
+        &self,
         asked: model::ForceAttention,
     ) -> Result<model::SessionsHit, ApiError> {
         self.faults_allowed()?;
-        let Named { target, number, .. } = self.named(&asked.lun)?;
+        let Named { target, number, .. } = self.inventory.named(&asked.lun)?;
         let initiator = asked.initiator.as_deref().map(iscsi_name).transpose()?;
         let [code, qualifier] = hexadecimal(&asked.code).ok_or_else(|| {
             ApiError::malformed(format!("invalid ASC/ASCQ {:?}: expected a value such as 29/00", asked.code))
@@ -90,53 +82,27 @@ impl Manager {
         Ok(model::SessionsHit { sessions })
     }
 
-    /// Drops connections.
     pub(crate) async fn disconnect(
-        self: Arc<Self>,
+        &self,
         asked: model::WhichSessions,
     ) -> Result<model::SessionsHit, ApiError> {
         self.faults_allowed()?;
-        let which = self.which(asked.session, asked.target.as_deref())?;
+        let which = self.inventory.which(asked.session, asked.target.as_deref())?;
         Ok(model::SessionsHit { sessions: self.server.disconnect(&which) })
     }
 
-    /// Freezes connections.
-    pub(crate) async fn freeze(
-        self: Arc<Self>,
-        asked: model::FreezeSessions,
-    ) -> Result<model::SessionsHit, ApiError> {
+    pub(crate) async fn freeze(&self, asked: model::FreezeSessions) -> Result<model::SessionsHit, ApiError> {
         self.faults_allowed()?;
-        let which = self.which(asked.session, asked.target.as_deref())?;
+        let which = self.inventory.which(asked.session, asked.target.as_deref())?;
         let time = Duration::from_secs(asked.seconds);
         Ok(model::SessionsHit { sessions: self.server.freeze(&which, time) })
     }
 
     /// Simulates a power loss.
-    pub(crate) async fn power_cycle(
-        self: Arc<Self>,
-        asked: model::PowerCycle,
-    ) -> Result<model::SessionsHit, ApiError> {
+    pub(crate) async fn power_cycle(&self, asked: model::PowerCycle) -> Result<model::SessionsHit, ApiError> {
         self.faults_allowed()?;
         let outage = Duration::from_secs(asked.seconds.unwrap_or(0));
         Ok(model::SessionsHit { sessions: self.server.power_cycle(outage, asked.only_aptpl).await? })
-    }
-
-    /// Selects an existing session or target. Exactly one of the two must be given.
-    pub(crate) fn which(
-        &self,
-        session: Option<u16>,
-        target: Option<&str>,
-    ) -> Result<SessionSelector, ApiError> {
-        match (session, target) {
-            (Some(tsih), None) => {
-                if !self.server.sessions().iter().any(|session| session.tsih.0 == tsih) {
-                    return Err(ApiError::absent(format!("there is no session {tsih}")));
-                }
-                Ok(SessionSelector::Session(Tsih(tsih)))
-            }
-            (None, Some(target)) => Ok(SessionSelector::Target(self.target(Some(target))?)),
-            _ => Err(ApiError::malformed("specify exactly one of `session` and `target`")),
-        }
     }
 }
 

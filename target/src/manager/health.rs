@@ -1,20 +1,18 @@
 //! The health of LUNs in the control interface: `/health`, and the types that add health to the public
 //! [`model`].
 
-use std::sync::Arc;
-
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use super::gateways::LunGateway;
+use super::gateway::rollout::Rollout;
+use super::gateway::status::LunGateway;
 use super::io::{LunIoStatus, Memory};
 use super::model;
 use super::refusal::ApiError;
-use super::state::{Manager, Named};
+use super::state::Manager;
 use crate::backend::file::ParentFolders;
-use crate::image::Disk as _;
+
 use crate::lun::health::{Block, Health, Io, Report, State};
-use crate::settings::spec::LunAddress;
 use crate::store::audit::timestamp;
 use crate::volume::lun::PreparedLun;
 use crate::volume::media;
@@ -164,11 +162,11 @@ impl Manager {
     /// Serves `/health`. The status code is 200 unless the client sets `strict`: a liveness probe that
     /// restarted the server for one failed LUN would interrupt the healthy LUNs, and lose the data of an open
     /// but deleted image.
-    pub(crate) async fn health(self: Arc<Self>, asked: HealthQuery) -> Result<ServerHealth, ApiError> {
-        let states = self.with_health().into_iter().map(|(.., health)| health.report().state);
-        let unopened = (!self.failed().is_empty()).then_some(State::Failed);
+    pub(crate) async fn health(&self, asked: HealthQuery) -> Result<ServerHealth, ApiError> {
+        let states = self.inventory.with_health().into_iter().map(|(.., health)| health.report().state);
+        let unopened = (!self.inventory.failed().is_empty()).then_some(State::Failed);
         let worst = states.chain(unopened).max().unwrap_or_default();
-        let is_behind = self.is_behind_group();
+        let is_behind = self.rollout.as_ref().map(Rollout::is_behind);
         let is_degraded = worst >= State::Stalled || is_behind == Some(true);
         if asked.strict && is_degraded {
             let reason = match worst >= State::Stalled {
@@ -190,18 +188,6 @@ impl Manager {
             group: is_behind.map(|is_behind| if is_behind { "failed" } else { "ok" }.into()),
         })
     }
-
-    /// Returns every served LUN with its address and health state.
-    pub(crate) fn with_health(&self) -> Vec<(LunAddress, Arc<PreparedLun>, Arc<Health>)> {
-        let luns = self.inventoried().into_iter();
-        luns.filter_map(|(at, lun)| self.server.health(&at.target, at.number).map(|health| (at, lun, health)))
-            .collect()
-    }
-
-    pub(crate) fn health_of(&self, named: &Named) -> Result<Arc<Health>, ApiError> {
-        let health = self.server.health(&named.target, named.number);
-        health.ok_or_else(|| ApiError::absent(format!("there is no LUN {}", named.name())))
-    }
 }
 
 /// Describes how another process has overwritten the image, if it is known to have. Blocks.
@@ -211,14 +197,4 @@ pub(super) fn damage(lun: &PreparedLun, parents: &ParentFolders, health: &Health
     found
         .or_else(|| Some(check_unmodified(lun, parents).err()?.to_string()))
         .or_else(|| media::is_truncated(lun).then(|| "the image was truncated by another process".into()))
-}
-
-/// Flushes the disk in the background and records the result in `health`. This detects a disk that a failed
-/// administrative operation has left poisoned or closed.
-pub(crate) fn probe(lun: Arc<PreparedLun>, health: Arc<Health>) {
-    tokio::task::spawn_blocking(move || {
-        if let Ok(_in_flight) = health.admit(Io::Flush) {
-            health.observe(Io::Flush, lun.disk.flush().as_ref().copied());
-        }
-    });
 }

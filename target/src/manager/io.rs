@@ -1,15 +1,15 @@
 //! Cache modes and I/O limits in the control interface.
 
 use std::num::NonZeroU64;
-use std::sync::Arc;
 
 use lunkeep_common::name::IscsiName;
 use serde::{Deserialize, Serialize};
 
 use super::refusal::ApiError;
 use super::state::Manager;
+use crate::server::ServerHandle;
 use crate::server::config::IoLimits;
-use crate::settings::io::{Cache, LunIo};
+use crate::settings::io::Cache;
 use crate::settings::plan::IoChange;
 use crate::volume::lun::PreparedLun;
 
@@ -52,8 +52,25 @@ pub(crate) struct Memory {
     pub(crate) used: u64,
 }
 
+impl LunIoStatus {
+    pub(crate) fn of(
+        server: &ServerHandle,
+        target: &IscsiName,
+        number: u16,
+        lun: &PreparedLun,
+    ) -> Option<Self> {
+        let status = server.io_status(target, number).ok()?;
+        Some(Self {
+            engine: status.engine.into(),
+            cache: lun.cache().name().into(),
+            iops: status.limits.iops.map(u64::from),
+            bandwidth: status.limits.bandwidth.map(u64::from),
+        })
+    }
+}
+
 impl Manager {
-    pub(crate) async fn limit_lun(self: Arc<Self>, request: LunLimits) -> Result<LunLimits, ApiError> {
+    pub(crate) async fn limit_lun(&self, request: LunLimits) -> Result<LunLimits, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let now = self.server.io_status(&named.target, named.number)?.limits;
         let iops = request.iops.map_or(now.iops, NonZeroU64::new);
@@ -62,38 +79,9 @@ impl Manager {
         Ok(LunLimits { lun: named.name(), iops: iops.map(u64::from), bandwidth: bandwidth.map(u64::from) })
     }
 
-    /// Sets the I/O limits of a newly added LUN. A `same_as` LUN has no settings of its own, and keeps the
-    /// original LUN's limits.
-    pub(crate) fn limit_new(&self, target: &IscsiName, number: u16, io: LunIo) -> Result<(), ApiError> {
-        if io.limits != IoLimits::default() {
-            self.server.set_io_limits(target, number, io.limits)?;
-        }
-        Ok(())
-    }
-
-    pub(crate) fn io_status(
-        &self,
-        target: &IscsiName,
-        number: u16,
-        lun: &PreparedLun,
-    ) -> Option<LunIoStatus> {
-        let status = self.server.io_status(target, number).ok()?;
-        Some(LunIoStatus {
-            engine: status.engine.into(),
-            cache: lun.cache().name().into(),
-            iops: status.limits.iops.map(u64::from),
-            bandwidth: status.limits.bandwidth.map(u64::from),
-        })
-    }
-
-    pub(crate) fn memory(&self) -> Memory {
-        let memory = self.server.memory();
-        Memory { budget: memory.budget, used: memory.used }
-    }
-
     /// Rejects new I/O settings that cannot be applied: `cache=none` on a LUN that is served through QEMU.
     pub(super) fn check_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), String> {
-        let uses_nbd = self.named(&lun.to_string()).is_ok_and(|named| named.lun.format.builtin().is_none());
+        let uses_nbd = self.inventory.at(lun).is_ok_and(|named| named.lun.format.builtin().is_none());
         if uses_nbd && old.is_some() && new.cache == Cache::None {
             return Err(format!("LUN {lun} is served through QEMU, and cannot use cache=none"));
         }
@@ -103,7 +91,7 @@ impl Manager {
     /// Applies only the I/O settings that differ between `old` and `new`, so that a limit set by `ctl` stays
     /// until that limit changes in the configuration file.
     pub(crate) async fn change_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), ApiError> {
-        let named = self.named(&lun.to_string())?;
+        let named = self.inventory.at(lun)?;
         let mut limits = self.server.io_status(&lun.target, lun.number)?.limits;
         if old.is_none_or(|old| old.limits.iops != new.limits.iops) {
             limits.iops = new.limits.iops;
@@ -112,16 +100,11 @@ impl Manager {
             limits.bandwidth = new.limits.bandwidth;
         }
         self.server.set_io_limits(&lun.target, lun.number, limits)?;
-        let is_switched = old.is_none_or(|old| old.cache != new.cache);
-        if is_switched { set_cache(&named.lun, new.cache).await } else { Ok(()) }
+        if old.is_none_or(|old| old.cache != new.cache) {
+            let cache = new.cache;
+            let switched = tokio::task::spawn_blocking(move || named.lun.set_cache(cache)).await?;
+            switched.map_err(|error| ApiError::conflict(error.to_string()))?;
+        }
+        Ok(())
     }
-}
-
-async fn set_cache(lun: &Arc<PreparedLun>, cache: Cache) -> Result<(), ApiError> {
-    let lun = lun.clone();
-    let switching = tokio::task::spawn_blocking(move || lun.set_cache(cache));
-    switching
-        .await
-        .map_err(|error| ApiError::failed(error.to_string()))?
-        .map_err(|error| ApiError::conflict(error.to_string()))
 }

@@ -9,13 +9,16 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::refusal::ApiError;
+use super::sync::lock;
 use crate::backend::ExchangeError;
 use crate::gateway::GatewayLun;
-use crate::server::Remaining;
+use crate::server::{Remaining, ServerHandle};
 use crate::settings::paths::real_name;
 use crate::volume::error::CloseError;
 use crate::volume::lun::{PreparedLun, gateway_of};
 
+/// How long a removal waits for the image to close. The disk may have much to flush, or may hang.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of one attempt to drain I/O.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Polling interval while waiting for a RADOS client with abandoned writes to shut down.
@@ -33,7 +36,7 @@ struct Open {
 
 impl Leaving {
     fn lock(&self) -> MutexGuard<'_, Vec<Arc<PreparedLun>>> {
-        self.0.luns.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.luns)
     }
 
     /// Blocks until all images are closed or `until` passes. Returns the LUNs that are still open.
@@ -107,6 +110,46 @@ impl Leaving {
             leaving.0.closed.notify_all();
         });
         closing
+    }
+
+    /// As [`Self::close`], for a LUN that `server` has served.
+    pub(super) fn close_later(
+        &self,
+        server: &ServerHandle,
+        lun: Arc<PreparedLun>,
+        remaining: Remaining,
+    ) -> oneshot::Receiver<Result<(), CloseError>> {
+        let server = server.clone();
+        self.close(lun, remaining, move |naa| server.closed_with_loss(naa))
+    }
+
+    /// Closes the images of removed LUNs, continuing after errors.
+    pub(super) async fn close_all(
+        &self,
+        server: &ServerHandle,
+        luns: Vec<Arc<PreparedLun>>,
+    ) -> Result<(), ApiError> {
+        let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
+        let close = |lun: Arc<PreparedLun>| {
+            let path = lun.image().spec.path.clone();
+            (path, self.close_later(server, lun, Remaining::default()))
+        };
+        let mut failed = Vec::new();
+        for (path, closing) in luns.into_iter().map(close).collect::<Vec<_>>() {
+            let reason = match tokio::time::timeout_at(until, closing).await {
+                Ok(Ok(Ok(()))) => continue,
+                // The removal succeeds even if the image was deleted.
+                Ok(Ok(Err(gone @ CloseError::Gone))) => {
+                    tracing::error!("{}: {gone}", path.display());
+                    continue;
+                }
+                Ok(Ok(Err(error))) => format!("could not be closed: {error}"),
+                Ok(Err(error)) => format!("could not be closed: {error}"),
+                Err(_) => "its storage does not respond: the image stays open until it does".into(),
+            };
+            failed.push(format!("{}: it is no longer served, but {reason}", path.display()));
+        }
+        if failed.is_empty() { Ok(()) } else { Err(ApiError::failed(failed.join("; "))) }
     }
 }
 

@@ -42,7 +42,7 @@ pub(crate) struct LunList {
 }
 
 /// A LUN and its files.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ListedLun {
     /// The target.
@@ -126,10 +126,10 @@ fn usage(image: &Path, parents: Vec<PathBuf>) -> (Option<u64>, Option<u64>) {
 }
 
 impl Manager {
-    pub(crate) async fn list_luns(self: Arc<Self>, request: LunsQuery) -> Result<LunList, ApiError> {
-        let only = request.target.as_deref().map(|target| self.target(Some(target))).transpose()?;
+    pub(crate) async fn list_luns(&self, request: LunsQuery) -> Result<LunList, ApiError> {
+        let only = request.target.as_deref().map(|target| self.inventory.target(Some(target))).transpose()?;
         let (mut luns, mut devices) = (BTreeMap::new(), HashMap::<_, Vec<_>>::new());
-        for (at, lun, health) in self.with_health() {
+        for (at, lun, health) in self.inventory.with_health() {
             if only.as_ref().is_some_and(|target| *target != at.target) {
                 continue;
             }
@@ -155,28 +155,22 @@ impl Manager {
                 read_only: geometry.read_only,
                 size: Some(geometry.size),
                 physical_block: lun.disk.chosen_physical_block(),
-                disk_usage: None,
-                snapshot_usage: None,
-                stale_name: None,
                 golden: others.into_iter().next(),
                 progress: self.changes.progress(&Job::Detach(lun.naa)).map(|progress| progress.fraction()),
+                ..ListedLun::default()
             };
             luns.insert(at, listed);
         }
-        let measure = |images: Vec<(_, Option<_>, PathBuf, _)>| {
+        let measure = |images: Vec<_>| {
             let parents = self.parents.clone();
-            let all = move || {
-                let images = images.into_iter();
-                images
-                    .map(|(at, lun, path, own)| {
-                        let stale = |(lun, is_overwritten): (Arc<PreparedLun>, bool)| {
-                            let is_modified = is_overwritten || check_unmodified(&lun, &parents).is_err();
-                            stale_name(&lun, &parents).or_else(|| is_modified.then(|| path.clone()))
-                        };
-                        (at, usage(&path, own), lun.and_then(stale))
-                    })
-                    .collect::<Vec<_>>()
+            let one = move |(at, lun, path, own): (_, Option<_>, PathBuf, _)| {
+                let stale = |(lun, is_overwritten): (Arc<PreparedLun>, bool)| {
+                    let is_modified = is_overwritten || check_unmodified(&lun, &parents).is_err();
+                    stale_name(&lun, &parents).or_else(|| is_modified.then(|| path.clone()))
+                };
+                (at, usage(&path, own), lun.and_then(stale))
             };
+            let all = move || images.into_iter().map(one).collect::<Vec<_>>();
             tokio::time::timeout(TIMEOUT, tokio::task::spawn_blocking(all))
         };
         let measured = join_all(devices.into_values().map(measure)).await;
@@ -184,20 +178,14 @@ impl Manager {
             luns.entry(at)
                 .and_modify(|lun| ((lun.disk_usage, lun.snapshot_usage), lun.stale_name) = (used, stale));
         }
-        for (at, failed) in self.failed_luns() {
+        for (at, failed) in self.inventory.failed_luns() {
             let listed = ListedLun {
                 target: at.target.to_string(),
                 number: at.number,
                 path: failed.path,
                 state: State::Failed.name().into(),
                 read_only: failed.read_only,
-                size: None,
-                physical_block: None,
-                disk_usage: None,
-                snapshot_usage: None,
-                stale_name: None,
-                golden: None,
-                progress: None,
+                ..ListedLun::default()
             };
             luns.extend(only.as_ref().is_none_or(|target| *target == at.target).then_some((at, listed)));
         }
@@ -209,8 +197,8 @@ impl Manager {
         Ok(LunList { luns: luns.into_values().collect(), golden_images })
     }
 
-    pub(crate) async fn list_targets(self: Arc<Self>, _: Nothing) -> Result<TargetList, ApiError> {
-        let all = self.clone().list_luns(LunsQuery { target: None }).await?.luns;
+    pub(crate) async fn list_targets(&self, _: Nothing) -> Result<TargetList, ApiError> {
+        let all = self.list_luns(LunsQuery { target: None }).await?.luns;
         let targets = self.server.targets().into_iter().map(|target| {
             let luns = || all.iter().filter(|lun| lun.target == target.name.as_str());
             ListedTarget {

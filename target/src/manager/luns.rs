@@ -2,91 +2,74 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use lunkeep_common::config::size;
 use lunkeep_common::name::IscsiName;
 
 use super::changes::{BeginChangeError, Change, Scope};
-use super::claims::{self};
-use super::group::{LOCAL, UNDONE};
+
+use super::gateway::{known, rbd};
+use super::inventory::{DiskId, Named};
+use super::model;
 use super::refusal::ApiError;
 use super::requests::{free_number, lun_settings};
-use super::state::{DiskId, Manager, Named};
+use super::state::Manager;
 use super::temporary::Temporary;
-use super::{health, model, rbd};
 use crate::backend::file::ParentFolders;
 use crate::device::{AccessState, MediumChange};
 use crate::image::Disk;
 use crate::iscsi::target::LunSetup;
-use crate::server::config::{ReservationConfig, UnitConfig};
-use crate::server::{ChangeError, Remaining};
+use crate::server::ChangeError;
+use crate::server::config::{PortalGroups, ReservationConfig, UnitConfig};
 use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunAddress;
 use crate::store::registered::{MarkedState, mark_of};
-use crate::volume::error::{CloseError, VolumeError};
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::prepare::OpenLun;
 use crate::volume::rbd::hand_over;
 use crate::volume::seen::refuse_duplicate_identity;
 use crate::volume::{designator, media};
 
-/// How long a removal waits for the image to close. The disk may have much to flush, or may hang.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
-
 impl Manager {
-    /// Adds a LUN.
-    pub(crate) async fn add_lun(
-        self: Arc<Self>,
-        request: model::AddLun,
-    ) -> Result<model::LunChanged, ApiError> {
-        let target = self.target(request.target.as_deref())?;
+    pub(crate) async fn add_lun(&self, request: model::AddLun) -> Result<model::LunChanged, ApiError> {
+        let target = self.inventory.target(request.target.as_deref())?;
         let image = lun_settings(&request.lun)?;
         let io = image.as_ref().map(LunSettings::io).unwrap_or_default();
         let (number, change) = self.begin_addition(&target, &request.lun).await?;
         if let Some(image) = image.as_ref().filter(|_| !request.force) {
-            self.refuse_number_early(&target, number, image).await?;
+            self.numbers.check_before_creating(&target, number, image).await?;
         }
-        let logins = self.logins(&target)?;
+        let logins = self.inventory.logins(&target)?;
         let opened = self.open((&target, &logins), number, &request.lun, &BTreeMap::new()).await?;
         if !request.force
-            && let Err(refusal) = self.refuse_number(&target, number, DiskId::of(opened.lun())).await
+            && let Err(refusal) = self.numbers.check_addition(&target, number, DiskId::of(opened.lun())).await
         {
             opened.give_up();
             return Err(refusal);
         }
         let lun = self.serve_lun(&target, number, opened, Some(&change)).await?;
-        self.limit_new(&target, number, io)?;
+        self.inventory.limit_new(&target, number, io)?;
         drop(change);
         let named = Named { target, number, lun };
-        let (address, changed) = (named.address(), named.changed());
-        let undo = async { self.end_lun(named).await.map_or(LOCAL, |_| UNDONE) };
-        self.share(Temporary::LunAdded(address), undo).await?;
+        let changed = named.changed();
+        self.share(Temporary::LunAdded(named.address()), self.end_lun(named)).await?;
         Ok(changed)
     }
 
-    /// Stops serving a LUN.
-    pub(crate) async fn remove_lun(
-        self: Arc<Self>,
-        request: model::LunName,
-    ) -> Result<model::LunRemoved, ApiError> {
-        if let Some(address) = self.failed_at(&request.lun) {
+    pub(crate) async fn remove_lun(&self, request: model::LunName) -> Result<model::LunRemoved, ApiError> {
+        if let Some(address) = self.inventory.failed_at(&request.lun) {
             let _under_way = self.changes.begin(vec![Scope::Lun(address.clone())])?;
-            self.failed().remove(&address);
+            self.inventory.failed().remove(&address);
             return Ok(model::LunRemoved { lun: address.to_string(), closed: true });
         }
-        let named = self.named(&request.lun)?;
+        let named = self.inventory.named(&request.lun)?;
         let _under_way = self.changes.begin_removal(named.touched(), self.server.drain_timeout())?;
-        let named = self.still(named)?;
+        let named = self.inventory.still(named)?;
         let lun = named.name();
         Ok(model::LunRemoved { lun, closed: self.end_lun(named).await? })
     }
 
-    /// Makes a LUN larger.
-    pub(crate) async fn grow_lun(
-        self: Arc<Self>,
-        request: model::GrowLun,
-    ) -> Result<model::LunChanged, ApiError> {
+    pub(crate) async fn grow_lun(&self, request: model::GrowLun) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let size = request.size;
         let access = gateway_of(&named.lun).map(|lun| lun.status().access);
@@ -108,67 +91,32 @@ impl Manager {
             return Ok(named.changed());
         }
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::grow(lun, parents, size);
-        self.change(&named, MediumChange::Same, &format!("grown to {}", size::display(size)), work).await?;
+        let event = format!("grown to {}", size::display(size));
+        self.maintenance.change(&named, MediumChange::Same, &event, work).await?;
         Ok(named.changed())
-    }
-
-    /// Closes a removed LUN's image in the background; see
-    /// [`Leaving::close`](super::leaving::Leaving::close).
-    pub(super) fn close_later(
-        &self,
-        lun: Arc<PreparedLun>,
-        remaining: Remaining,
-    ) -> tokio::sync::oneshot::Receiver<Result<(), CloseError>> {
-        let server = self.server.clone();
-        self.leaving.close(lun, remaining, move |naa| server.closed_with_loss(naa))
-    }
-
-    /// Closes the images of removed LUNs, continuing after errors.
-    pub(super) async fn close_all(&self, luns: Vec<Arc<PreparedLun>>) -> Result<(), ApiError> {
-        let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
-        let close = |lun: Arc<PreparedLun>| {
-            let path = lun.image().spec.path.clone();
-            (path, self.close_later(lun, Remaining::default()))
-        };
-        let mut failed = Vec::new();
-        for (path, closing) in luns.into_iter().map(close).collect::<Vec<_>>() {
-            let reason = match tokio::time::timeout_at(until, closing).await {
-                Ok(Ok(Ok(()))) => continue,
-                // The removal succeeds even if the image was deleted.
-                Ok(Ok(Err(gone @ CloseError::Gone))) => {
-                    tracing::error!("{}: {gone}", path.display());
-                    continue;
-                }
-                Ok(Ok(Err(error))) => format!("could not be closed: {error}"),
-                Ok(Err(error)) => format!("could not be closed: {error}"),
-                Err(_) => "its storage does not respond: the image stays open until it does".into(),
-            };
-            failed.push(format!("{}: it is no longer served, but {reason}", path.display()));
-        }
-        if failed.is_empty() { Ok(()) } else { Err(ApiError::failed(failed.join("; "))) }
     }
 
     /// Removes a LUN, and closes its image unless another target exports it. Returns whether it was closed.
     pub(crate) async fn end_lun(&self, named: Named) -> Result<bool, ApiError> {
-        self.record_removal(&named.target, vec![named.number]).await;
+        self.history.record_removal(&named.target, vec![named.number]).await;
         hand_over(vec![named.lun.clone()]).await;
-        self.remember_numbers();
+        self.numbers.remember();
         let removed = self.server.remove_lun(&named.target, named.number).await;
         if matches!(removed, Ok(_) | Err(ChangeError::StillBusy { .. }))
-            && let Some(target) = self.inventory().get_mut(&named.target)
+            && let Some(target) = self.inventory.targets().get_mut(&named.target)
         {
             target.luns.remove(&named.number);
         }
         match removed {
             Ok(removed) => {
                 if removed.last {
-                    self.close_all(vec![named.lun]).await?;
+                    self.leaving.close_all(&self.server, vec![named.lun]).await?;
                 }
                 Ok(removed.last)
             }
             Err(error) => {
                 if let ChangeError::StillBusy { last: true, remaining, .. } = &error {
-                    drop(self.close_later(named.lun, remaining.clone()));
+                    drop(self.leaving.close_later(&self.server, named.lun, remaining.clone()));
                 }
                 Err(error.into())
             }
@@ -184,20 +132,21 @@ impl Manager {
         new: &model::NewLun,
     ) -> Result<(u16, Change<'_>), ApiError> {
         let is_there = |number: u16| {
-            let is_served = self.inventory().get(target).is_some_and(|own| own.luns.contains_key(&number));
-            is_served || self.failed().contains_key(&LunAddress { target: target.clone(), number })
+            let is_served =
+                self.inventory.targets().get(target).is_some_and(|own| own.luns.contains_key(&number));
+            is_served || self.inventory.failed().contains_key(&LunAddress { target: target.clone(), number })
         };
-        let origin = new.same_as.as_deref().and_then(|origin| self.named(origin).ok());
+        let origin = new.same_as.as_deref().and_then(|origin| self.inventory.named(origin).ok());
         let path = new.path.as_deref().or(origin.as_ref().map(|origin| &*origin.lun.path));
         let medium = origin.as_ref().map_or(0, |origin| origin.lun.disk.medium_id());
         let mut passed = match new.number {
             Some(_) => BTreeSet::new(),
-            None => self.retired_numbers(target, path, medium).await?,
+            None => self.numbers.retired(target, path, medium).await?,
         };
         loop {
             let number = free_number(new.number, |number| passed.contains(&number) || is_there(number))?;
             let lun = Scope::Lun(LunAddress { target: target.clone(), number });
-            match self.changes.begin([lun].into_iter().chain(self.source(new)).collect()) {
+            match self.changes.begin([lun].into_iter().chain(self.inventory.source(new)).collect()) {
                 Ok(change) if !is_there(number) => return Ok((number, change)),
                 Ok(_) | Err(BeginChangeError::UnderWay(Scope::Lun(_))) if new.number.is_none() => {}
                 Err(not_now) => return Err(not_now.into()),
@@ -206,15 +155,6 @@ impl Manager {
                 }
             }
             passed.insert(number);
-        }
-    }
-
-    /// The object to lock against concurrent requests while adding the LUN `new`: either its image file or
-    /// the logical unit that `same_as` names.
-    pub(super) fn source(&self, new: &model::NewLun) -> Option<Scope> {
-        match (&new.path, &new.same_as) {
-            (Some(path), _) => Some(Scope::image(path)),
-            (None, origin) => Some(self.named(origin.as_deref()?).ok()?.unit()),
         }
     }
 
@@ -228,19 +168,20 @@ impl Manager {
         change: Option<&Change<'_>>,
     ) -> Result<Arc<PreparedLun>, ApiError> {
         let lun = opened.lun().clone();
-        let groups = self.inventory().get(target).map(|own| own.portal_groups.clone()).unwrap_or_default();
+        let groups =
+            self.inventory.targets().get(target).map(|own| own.portal_groups.clone()).unwrap_or_default();
         let adding = async {
             self.keep_ports(target, &groups, [&lun])?;
             self.record_export(target, number, &lun)?;
-            let mut luns = self.served_luns(target);
+            let mut luns = self.inventory.luns_of(target);
             luns.insert(number, lun.clone());
-            self.read_known_disks(target, &luns).await;
-            self.record_active(target, &self.access(Some(target))?, luns).await?;
+            known::learn_disks(&self.server, &self.configuration.active(), target, &luns).await;
+            self.history.record_export(target, &self.inventory.access(Some(target))?, luns).await?;
             let _one_at_a_time = self.additions.lock().await;
             change.map_or(Ok(()), Change::check_still_valid)?;
             self.refuse_duplicate_identity(target, number, &opened)?;
             self.server.serve_lun(target, self.setup_of(&lun, number)).await?;
-            if let Some(own) = self.inventory().get_mut(target) {
+            if let Some(own) = self.inventory.targets().get_mut(target) {
                 own.luns.insert(number, lun.clone());
             }
             self.monitor.wake();
@@ -258,6 +199,28 @@ impl Manager {
                 Err(refusal)
             }
         }
+    }
+
+    /// Assigns relative port identifiers to a target's ports and stores them in each LUN's state. Must
+    /// precede serving the LUNs.
+    pub(crate) fn keep_ports<'a>(
+        &self,
+        target: &IscsiName,
+        groups: &PortalGroups,
+        luns: impl IntoIterator<Item = &'a Arc<PreparedLun>>,
+    ) -> Result<(), ApiError> {
+        for lun in luns {
+            let known = lun.folder.port_numbers()?;
+            let served = self.server.ports_in(target, groups);
+            let all = self.server.number_ports(served.clone(), &known)?;
+            let mut ports: BTreeSet<_> = known.iter().map(|(port, _)| port.clone()).collect();
+            ports.extend(served);
+            let own = all.only(&ports);
+            if own != known {
+                lun.folder.keep_port_numbers(&own)?;
+            }
+        }
+        Ok(())
     }
 
     /// Persists the LUN number and the configured designator with which `lun` is about to be served.
@@ -305,50 +268,7 @@ impl Manager {
     ) -> Result<(), ApiError> {
         let place = LunAddress { target: target.clone(), number }.to_string();
         let OpenLun::New(lun, _) = opened else { return Ok(()) };
-        Ok(refuse_duplicate_identity(lun, &place, &self.served())?)
-    }
-
-    pub(crate) async fn change<T: Send + 'static>(
-        &self,
-        named: &Named,
-        change: MediumChange,
-        event: &str,
-        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, VolumeError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        self.change_as(named, change, change != MediumChange::Same, event, work).await
-    }
-
-    /// As [`Self::change`]. If `replaces_content` is set, also invalidates cluster nodes' claims on the LUN.
-    pub(crate) async fn change_as<T: Send + 'static>(
-        &self,
-        named: &Named,
-        change: MediumChange,
-        replaces_content: bool,
-        event: &str,
-        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, VolumeError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let (lun, parents, busy) = (named.lun.clone(), self.parents.clone(), self.busy.clone());
-        let health = self.health_of(named)?;
-        let (server, LunAddress { target, number }) = (self.server.clone(), named.address());
-        let work = move |_: &dyn Disk| {
-            let file = || lun.image().file.as_ref().map(Arc::downgrade).unwrap_or_default();
-            let before = file();
-            let done = busy.during(&lun, || work(&lun, &parents))?;
-            if !before.ptr_eq(&file()) {
-                server.reopened(&target, number, false);
-                claims::bind_content(&lun);
-            }
-            Ok(done)
-        };
-        let changed = self
-            .server
-            .change_medium_as(&named.target, named.number, change, replaces_content, event, work)
-            .await;
-        if let Err(ChangeError::Work { .. }) = changed {
-            health::probe(named.lun.clone(), health);
-        }
-        self.monitor.wake();
-        Ok(changed?)
+        Ok(refuse_duplicate_identity(lun, &place, &self.inventory.served())?)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
 
 use super::changes::Scope;
 use super::model;
@@ -19,11 +20,7 @@ use crate::volume::lun::PreparedLun;
 use crate::volume::media;
 
 impl Manager {
-    /// Ejects the medium of a LUN.
-    pub(crate) async fn eject_medium(
-        self: Arc<Self>,
-        request: model::ForceLun,
-    ) -> Result<model::LunChanged, ApiError> {
+    pub(crate) async fn eject_medium(&self, request: model::ForceLun) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let loads = self.server.loads(&named.target, named.number);
         self.server.eject(&named.target, named.number, request.force).await?;
@@ -36,7 +33,6 @@ impl Manager {
         Ok(named.changed())
     }
 
-    /// Puts a medium into a LUN.
     pub(crate) async fn insert_medium(
         self: Arc<Self>,
         request: model::InsertMedium,
@@ -46,7 +42,7 @@ impl Manager {
         let wanted = request.path.as_deref().map(|path| medium_spec(path, &request)).transpose()?;
         let written = wanted.iter().filter(|wanted| !wanted.read_only);
         let _opening = self.changes.begin(written.map(|wanted| Scope::image(&wanted.path)).collect())?;
-        let (manager, lun, health) = (self.clone(), named.lun.clone(), self.health_of(&named)?);
+        let (manager, lun, health) = (self.clone(), named.lun.clone(), self.inventory.health_of(&named)?);
         let find = move || {
             wanted.iter().try_for_each(|wanted| manager.leaving.refuse(&wanted.path))?;
             let finding = health.finding();
@@ -62,8 +58,8 @@ impl Manager {
             let fences = Fences { state, server: manager.server.clone() };
             media::find(&lun, &manager.parents, wanted, since, &fences).map_err(ApiError::conflict)
         };
-        let found = blocking(find).await??;
-        let health = self.health_of(&named)?;
+        let found = spawn_blocking(find).await??;
+        let health = self.inventory.health_of(&named)?;
         let (server, address) = (self.server.clone(), named.address());
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
             if lun.disk.ejected.is_stale() {
@@ -76,18 +72,14 @@ impl Manager {
             Handle::current().block_on(server.record_medium(&address.target, address.number, ejected));
             Ok(())
         };
-        self.change(&named, MediumChange::Loaded, "medium changed", work).await?;
+        self.maintenance.change(&named, MediumChange::Loaded, "medium changed", work).await?;
         // The first comparison after the load ends the tracking.
         let disk = named.lun.disk.clone();
-        blocking(move || disk.ejected.check())
+        spawn_blocking(move || disk.ejected.check())
             .await?
             .map_err(|error| ApiError::conflict(error.to_string()))?;
         Ok(named.changed())
     }
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| ApiError::failed(error.to_string()))
 }
 
 /// Compares the ejected files. A device or a remote file can be written without a trace. Blocks.

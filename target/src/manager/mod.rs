@@ -1,9 +1,8 @@
 //! The running server's targets and LUNs, and the requests that inspect and change them.
 //!
-//! [`state::Manager`] holds the served targets and LUNs, and each other module adds a group of request
-//! handlers to it. [`model`] defines the request and response types. `changes` keeps conflicting requests
-//! from running concurrently. A configuration change is `temporary` until [`save`] writes it to the
-//! configuration file. Changes to the images themselves need no save.
+//! Start at [`state`], which says who owns which state. The other modules are those owners, or add a group of
+//! request handlers to the `Manager`. [`model`] defines the request and response types. A configuration change
+//! is `temporary` until [`save`] writes it to the configuration file. Changes to images need no save.
 
 pub(crate) mod access;
 pub(crate) mod changes;
@@ -11,35 +10,34 @@ mod claims;
 pub(crate) mod configuration;
 pub(crate) mod connections;
 pub(crate) mod detach;
+
 mod faults;
-pub(crate) mod gateways;
+pub(crate) mod gateway;
 pub(crate) mod group;
 pub(crate) mod health;
-mod history;
+pub(crate) mod inventory;
 pub(crate) mod io;
-pub(crate) mod known;
 mod leaving;
 pub(crate) mod listing;
 mod luns;
+mod maintenance;
 mod media;
-pub(crate) mod membership;
 pub(crate) mod model;
 mod monitor;
 mod numbers;
 mod open;
-mod rbd;
 pub(crate) mod refusal;
 mod reload;
-mod renames;
 mod reopen;
 mod requests;
 pub(crate) mod save;
 mod shutdown;
 pub(crate) mod snapshots;
 pub(crate) mod state;
+mod sync;
 pub(crate) mod targets;
 mod temporary;
 pub(crate) mod trace;
-mod traces;
+
 mod update;
 mod views;

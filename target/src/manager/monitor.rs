@@ -66,7 +66,7 @@ impl Manager {
         volumes: &mut Volumes,
     ) -> HashMap<*const Health, Watched> {
         let mut now = HashMap::with_capacity(before.len());
-        for (address, lun, health) in self.with_health() {
+        for (address, lun, health) in self.inventory.with_health() {
             let key = Arc::as_ptr(&health);
             if now.contains_key(&key) {
                 continue;

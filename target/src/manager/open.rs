@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun as WireLun;
 
+use super::gateway::renames;
 use super::model;
 use super::refusal::ApiError;
 use super::requests::lun_settings;
@@ -13,20 +15,19 @@ use super::state::Manager;
 use crate::settings::ceph;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_rbd;
-use crate::settings::spec::LunAddress;
+use crate::settings::portal_addresses;
+use crate::settings::spec::{LunAddress, LunSpec};
 use crate::volume::designator;
 use crate::volume::lun::PreparedLun;
 use crate::volume::lun::gateway_of;
 use crate::volume::prepare::OpenLun;
-use crate::volume::rbd::{Export, Logins};
+use crate::volume::rbd::{self, Export, Logins};
+
+/// Timeout for opening an RBD LUN. Longer than the timeout for joining the LUN's gateway group, which gives a
+/// more specific error.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(35);
 
 impl Manager {
-    /// The login restrictions of a served target.
-    pub(crate) fn logins(&self, target: &IscsiName) -> Result<Logins, ApiError> {
-        let found = self.inventory().get(target).map(|own| Logins::new(&own.access));
-        found.ok_or_else(|| ApiError::absent(format!("there is no target {target}")))
-    }
-
     /// Opens LUN `number` of `target`. It must not duplicate a served LUN, nor any of `others`, which are
     /// open but not yet served.
     pub(crate) async fn open(
@@ -67,14 +68,11 @@ impl Manager {
         same_as: &str,
         others: &BTreeMap<u16, OpenLun>,
     ) -> Result<OpenLun, ApiError> {
-        let named = self.named(same_as)?;
+        let named = self.inventory.named(same_as)?;
         if gateway_of(&named.lun).is_some() {
             return Err(ApiError::conflict(ceph::no_same_as(named.name())));
         }
-        let taken = self
-            .inventory()
-            .get(target)
-            .is_some_and(|own| own.luns.values().any(|lun| Arc::ptr_eq(lun, &named.lun)));
+        let taken = self.inventory.luns_of(target).values().any(|lun| Arc::ptr_eq(lun, &named.lun));
         if taken || others.values().any(|other| Arc::ptr_eq(other.lun(), &named.lun)) {
             return Err(ApiError::conflict(format!(
                 "target {target} exports {same_as} already: an initiator would see it as two disks"
@@ -91,7 +89,7 @@ impl Manager {
         spec: LunSettings,
         others: &BTreeMap<u16, OpenLun>,
     ) -> Result<OpenLun, ApiError> {
-        let mut served = self.served();
+        let mut served = self.inventory.served();
         let soon = others.iter().map(|(number, lun)| (format!("{target}/{number}"), lun.lun().clone()));
         served.extend(soon);
         self.open_unique_image((target, logins), number, spec, served).await
@@ -126,6 +124,48 @@ impl Manager {
             designator::refuse_fenced(&spec, &state, fallback.is_some())?;
             Ok(OpenLun::open_image(&spec, &state, &parents, &place, &served)?)
         });
-        opening.await.map_err(|error| ApiError::failed(error.to_string()))?
+        opening.await?
+    }
+
+    /// Opens an RBD image to be served as the LUN `place`, and joins the image's gateway group.
+    async fn open_rbd(
+        &self,
+        spec: LunSpec,
+        export: Export,
+        place: String,
+        served: &[(String, Arc<PreparedLun>)],
+    ) -> Result<OpenLun, ApiError> {
+        if let Some((first, _)) = served.iter().find(|(_, lun)| lun.image().spec.path == spec.path) {
+            return Err(ApiError::conflict(format!(
+                "{} is given twice, as {first} and as {place}; an RBD image can back only one LUN",
+                spec.path.display()
+            )));
+        }
+        if let Some(golden) = &export.golden {
+            renames::refuse_old_name(&self.inventory, golden).await?;
+        }
+        let in_force = self.configuration.active();
+        ceph::needs_aptpl(&in_force.settings).map_err(ApiError::conflict)?;
+        let (ceph, bound) = (self.configuration.active().ceph.clone(), self.portals.clone());
+        let (state, leaving) = (self.state.clone(), self.leaving.clone());
+        let opening = tokio::task::spawn_blocking(move || {
+            leaving.refuse(&spec.path)?;
+            let lun = rbd::open(&spec, export, &ceph, &state)?;
+            let interfaces = portal_addresses::of_host();
+            let portals = in_force.portals.iter().zip(bound);
+            let reachable = portals.flat_map(|(portal, bound)| {
+                portal_addresses::reachable(bound, portal.announce.as_ref(), &interfaces)
+            });
+            if let Some(gateway) = gateway_of(&lun) {
+                gateway.set_portals(reachable.collect());
+            }
+            Ok(OpenLun::New(Arc::new(lun), None))
+        });
+        // Time out, because a hung open would block later changes to the group's configuration. A LUN that
+        // opens after the timeout is closed again.
+        let Ok(opened) = tokio::time::timeout(OPEN_TIMEOUT, opening).await else {
+            return Err(ApiError::failed(format!("{place}: Ceph or the state directory does not respond")));
+        };
+        opened?
     }
 }

@@ -2,6 +2,7 @@
 
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinError;
 
 use crate::server::ChangeError;
 use crate::store::{StoreError, TooManyPorts};
@@ -59,6 +60,13 @@ impl From<ChangeError> for ApiError {
             | ChangeError::Shape { .. }
             | ChangeError::Work { .. } => Self::failed(reason),
         }
+    }
+}
+
+/// A task has panicked, or the runtime is stopping.
+impl From<JoinError> for ApiError {
+    fn from(error: JoinError) -> Self {
+        Self::failed(error.to_string())
     }
 }
 

@@ -13,7 +13,7 @@ mod check;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::path::PathBuf;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,16 +21,18 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::escape;
 
 use super::changes::{self, BeginChangeError, Scope};
+use super::gateway::renames;
+use super::gateway::rollout::Rollout;
+use super::inventory::ServedTarget;
 use super::model;
 use super::refusal::ApiError;
-use super::state::{Manager, ServedTarget};
+use super::state::Manager;
 use super::targets::all_ended;
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{is_rbd, is_remote, real_name};
-use crate::settings::plan::IoChange;
-use crate::settings::plan::{Plan, changed_access_settings};
+use crate::settings::plan::{IoChange, Plan, changed_access_settings};
 use crate::settings::spec::LunAddress;
 use crate::volume::error::PrepareError;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
@@ -60,20 +62,42 @@ fn lines(reasons: &[String]) -> String {
     reasons.iter().map(escape).collect::<Vec<_>>().join("\n")
 }
 
+/// Why a reload failed.
+pub(super) enum ReloadError {
+    Busy(BeginChangeError),
+    /// It was refused, and the message must say that nothing was changed.
+    Unchanged(ApiError),
+    Other(ApiError),
+}
+
+impl ReloadError {
+    /// The error without the assurance that nothing was changed.
+    pub(super) fn cause(self) -> ApiError {
+        match self {
+            Self::Busy(error) => error.into(),
+            Self::Unchanged(error) | Self::Other(error) => error,
+        }
+    }
+}
+
+impl From<ApiError> for ReloadError {
+    fn from(error: ApiError) -> Self {
+        Self::Other(error)
+    }
+}
+
+impl From<ReloadError> for ApiError {
+    fn from(error: ReloadError) -> Self {
+        let outcome = if matches!(error, ReloadError::Unchanged(_)) { "\nnothing was changed" } else { "" };
+        let Self { status, reason } = error.cause();
+        Self { status, reason: reason + outcome }
+    }
+}
+
 impl Manager {
     /// Rereads and applies the configuration.
     pub(crate) async fn reload(self: Arc<Self>, request: model::Reload) -> Result<model::Reloaded, ApiError> {
-        self.try_reload(request, None).await?
-    }
-
-    /// Reloads only the settings that gateways share, taking them from `group`. The configuration file is not
-    /// read.
-    pub(super) async fn reload_shared(
-        self: &Arc<Self>,
-        group: &ServeSpec,
-        request: model::Reload,
-    ) -> Result<model::Reloaded, ApiError> {
-        self.clone().try_reload(request, Some(group)).await?
+        Ok(self.try_reload(None, request).await?)
     }
 
     /// As [`Self::reload`], but waits for conflicting changes: the sender of a signal cannot be asked to
@@ -81,67 +105,62 @@ impl Manager {
     pub(crate) async fn reload_when_possible(self: Arc<Self>) -> Result<model::Reloaded, ApiError> {
         let reload = async {
             loop {
-                match self.clone().try_reload(model::Reload::default(), None).await {
-                    Err(BeginChangeError::UnderWay(other)) => self.changes.over(&other).await,
-                    done => return done?,
+                match self.try_reload(None, model::Reload::default()).await {
+                    Err(ReloadError::Busy(BeginChangeError::UnderWay(other))) => {
+                        self.changes.over(&other).await
+                    }
+                    done => return Ok(done?),
                 }
             }
         };
         changes::make(reload).await
     }
 
-    async fn try_reload(
-        self: Arc<Self>,
-        request: model::Reload,
+    /// With `group`, reloads only the settings that gateways share, taking them from there instead of the file.
+    pub(super) async fn try_reload(
+        self: &Arc<Self>,
         group: Option<&ServeSpec>,
-    ) -> Result<Result<model::Reloaded, ApiError>, BeginChangeError> {
-        let _alone = self.changes.begin(vec![Scope::Configuration])?;
-        let mut renamed = Vec::new();
-        let reading = async {
-            let read = self.read_again(group, &mut renamed).await?;
-            let images = self.images_touched_by(&read.2).await?;
-            Ok((read, images))
+        request: model::Reload,
+    ) -> Result<model::Reloaded, ReloadError> {
+        let _alone = self.changes.begin(vec![Scope::Configuration]).map_err(ReloadError::Busy)?;
+        let mut old = self.configuration.current();
+        let new = match group {
+            Some(group) => old.clone().with_shared(group),
+            None => self.read_file(&old).await?,
         };
-        let ((old, new, plan), mut touched) = match reading.await {
-            Ok(read) => read,
-            Err(refusal) => return Ok(Err(refusal)),
-        };
+        let renamed = renames::follow(&self.inventory, &mut old, &new).await.map_err(refused)?;
+        let plan = self.plan(&old, &new)?;
+        let mut touched = images_touched_by(&plan).await?;
         touched.extend(self.touched_by(&plan));
-        let under_way = self.changes.begin(touched)?;
-        let mut reloaded = self.put_in_force(request, &old, new, plan).await;
+        let under_way = self.changes.begin(touched).map_err(ReloadError::Busy)?;
+        let mut report = self.put_in_force(request, &old, new, plan).await?;
         drop(under_way);
-        if let (Ok(report), false) = (&mut reloaded, request.check) {
-            if group.is_none() && self.is_behind_group() == Some(true) {
-                report
-                    .notes
-                    .push("the group's configuration is not fully applied here; see `ctl group show`".into());
-            }
-            let is_renamed = !renamed.is_empty();
-            self.show_renames(renamed).await;
-            // Record the new names of renamed RBD images in the LUN number history. This also recreates the
-            // history if it was deleted.
-            if (is_renamed || group.is_none())
-                && let Err(refusal) = self.record_all(&self.configuration.active()).await
-            {
-                report.notes.push(refusal.reason);
-            }
-            for address in self.failed_origins_first() {
-                match self.open_failed(&address).await {
-                    Ok(_) => report.added.push(address.to_string()),
-                    Err(refusal) => {
-                        report.notes.push(format!("LUN {address} is not served: {}", refusal.reason))
-                    }
-                }
+        if request.check {
+            return Ok(report);
+        }
+        if group.is_none() && self.rollout.as_ref().is_some_and(Rollout::is_behind) {
+            let note = "the group's configuration is not fully applied here; see `ctl group show`";
+            report.notes.push(note.into());
+        }
+        let is_renamed = !renamed.is_empty();
+        renames::show(&self.inventory, renamed).await;
+        // Record the new names of renamed RBD images in the LUN number history. This also recreates the
+        // history if it was deleted.
+        if (is_renamed || group.is_none())
+            && let Err(refusal) = self.history.record_all(&self.configuration.active()).await
+        {
+            report.notes.push(refusal.reason);
+        }
+        let config = self.configuration.current();
+        let mut failed = Vec::from_iter(self.inventory.failed_luns().into_keys());
+        failed.sort_by_key(|address| matches!(config.lun(address), Some(LunSource::SameAs(_))));
+        for address in failed {
+            match self.open_failed(&address).await {
+                Ok(_) => report.added.push(address.to_string()),
+                Err(refusal) => report.notes.push(format!("LUN {address} is not served: {}", refusal.reason)),
             }
         }
-        Ok(reloaded)
-    }
-
-    fn failed_origins_first(&self) -> Vec<LunAddress> {
-        let (config, mut failed) =
-            (self.configuration.current(), Vec::from_iter(self.failed_luns().into_keys()));
-        failed.sort_by_key(|address| matches!(config.lun(address), Some(LunSource::SameAs(_))));
-        failed
+        Ok(report)
     }
 
     /// Serves a configured LUN that could not be opened before.
@@ -156,75 +175,53 @@ impl Manager {
         let serving = async {
             let opened = self.open_configured(address, &config).await?;
             let Some(opened) = opened else { return Ok(()) };
-            if let Err(refusal) = self.check_configured(address, opened.lun()).await {
+            if let Err(refusal) = self.history.check_configured(address, opened.lun()).await {
                 opened.give_up();
                 return Err(refusal);
             }
             self.put(address, &config, Some(opened)).await
         };
         if let Err(refusal) = serving.await {
-            self.failed().entry(address.clone()).and_modify(|lun| lun.reason.clone_from(&refusal.reason));
+            let mut failed = self.inventory.failed();
+            failed.entry(address.clone()).and_modify(|lun| lun.reason.clone_from(&refusal.reason));
             return Err(refusal);
         }
-        self.failed().remove(address);
+        self.inventory.failed().remove(address);
         if let Some(LunSource::Image(image)) = config.lun(address) {
-            self.limit_new(&address.target, address.number, image.io())?;
+            self.inventory.limit_new(&address.target, address.number, image.io())?;
         }
-        Ok(self.named(&address.to_string())?.changed())
-    }
-
-    /// The images that the reload `plan` will open, as `Scope`s to lock against concurrent changes.
-    async fn images_touched_by(&self, plan: &Plan) -> Result<Vec<Scope>, ApiError> {
-        let paths: Vec<_> = images_of(plan).map(|(.., image)| image.path.clone()).collect();
-        let finding =
-            tokio::task::spawn_blocking(move || paths.iter().map(|path| Scope::image(path)).collect());
-        match tokio::time::timeout(CHECK_TIMEOUT, finding).await {
-            Ok(found) => found.map_err(|error| ApiError::failed(error.to_string())),
-            Err(_) => Err(unchanged(NO_ANSWER.into())),
-        }
+        Ok(self.inventory.at(address)?.changed())
     }
 
     /// The targets and LUNs that the reload `plan` affects, as `Scope`s to lock against concurrent changes.
     /// `images_touched_by` does the same for images.
     fn touched_by(&self, plan: &Plan) -> Vec<Scope> {
-        let targets = plan.removed_targets.iter().flat_map(|name| self.touched(name));
+        let targets = plan.removed_targets.iter().flat_map(|name| self.inventory.touched(name));
         let added = plan.added_targets.iter().map(|(name, _)| Scope::Target(name.clone()));
         let changed = plan.changed_targets.iter().map(|(name, _)| Scope::Settings(name.clone()));
         let origins = plan.added_luns.iter().filter_map(|(_, source)| match source {
-            LunSource::SameAs(origin) => Some(self.named(&origin.to_string()).ok()?.unit()),
+            LunSource::SameAs(origin) => Some(self.inventory.at(origin).ok()?.unit()),
             LunSource::Image(_) => None,
         });
         let luns = plan.removed_luns.iter().chain(plan.added_luns.iter().map(|(lun, _)| lun));
         let luns = luns.chain(plan.updated_luns.iter().map(|(lun, _)| lun));
         let luns = luns.chain(plan.io.iter().filter(|change| change.old.is_some()).map(|change| &change.lun));
-        let luns = luns.flat_map(|lun| match self.named(&lun.to_string()) {
+        let luns = luns.flat_map(|lun| match self.inventory.at(lun) {
             Ok(named) => named.touched(),
             Err(_) => vec![Scope::Lun(lun.clone())],
         });
         targets.chain(added).chain(changed).chain(origins).chain(luns).collect()
     }
 
-    /// Rereads the configuration. Returns the active configuration, the new one and the plan of changes. Sets
-    /// `renamed` to the LUNs whose RBD images were renamed.
-    async fn read_again(
-        self: &Arc<Self>,
-        group: Option<&ServeSpec>,
-        renamed: &mut Vec<(LunAddress, PathBuf)>,
-    ) -> Result<(ServeSpec, ServeSpec, Plan), ApiError> {
-        let mut old = self.configuration.current();
-        let new = match group {
-            Some(group) => old.clone().with_shared(group),
-            None => self.read_file(&old).await?,
-        };
-        *renamed = self.follow_renames(&mut old, &new).await.map_err(|refusal| unchanged(refusal.reason))?;
+    fn plan(&self, old: &ServeSpec, new: &ServeSpec) -> Result<Plan, ReloadError> {
         let may_update = |lun: &LunAddress, settings: &LunSettings| {
-            self.named(&lun.to_string()).is_ok_and(|named| {
+            self.inventory.at(lun).is_ok_and(|named| {
                 // If the configured LUN was replaced through `ctl`, do not update the replacement in place.
                 let is_configured = self.configuration.additions().lun(lun, &named.lun).is_none();
                 is_configured && self.may_update(&named, settings).is_ok()
             })
         };
-        let mut plan = Plan::between(&old, &new, &may_update).map_err(|restart| {
+        let mut plan = Plan::between(old, new, &may_update).map_err(|restart| {
             unchanged(format!("changing {} requires a restart of the server", restart.join(", ")))
         })?;
         for name in self.configuration.unsettled().iter() {
@@ -233,17 +230,17 @@ impl Manager {
                 plan.changed_targets.push((name.clone(), spec.clone()));
             }
         }
-        Ok((old, new, plan))
+        Ok(plan)
     }
 
-    async fn read_file(self: &Arc<Self>, active: &ServeSpec) -> Result<ServeSpec, ApiError> {
-        let reader = self.clone();
-        let reading = tokio::task::spawn_blocking(move || (reader.configuration.read)());
-        let read = reading.await.map_err(|error| ApiError::failed(error.to_string()))?;
+    async fn read_file(&self, active: &ServeSpec) -> Result<ServeSpec, ReloadError> {
+        let configuration = self.configuration.clone();
+        let read =
+            tokio::task::spawn_blocking(move || (configuration.read)()).await.map_err(ApiError::from)?;
         let file = self.configuration.named(read.map_err(unchanged)?);
-        match &self.configuration.group {
-            Some(group) if file.ceph.group == active.ceph.group => {
-                group.overlay(file, active).map_err(unchanged)
+        match &self.rollout {
+            Some(Rollout { store, .. }) if file.ceph.group == active.ceph.group => {
+                store.overlay(file, active).map_err(unchanged)
             }
             _ => Ok(file),
         }
@@ -255,7 +252,7 @@ impl Manager {
         old: &ServeSpec,
         mut new: ServeSpec,
         mut plan: Plan,
-    ) -> Result<model::Reloaded, ApiError> {
+    ) -> Result<model::Reloaded, ReloadError> {
         self.carry_over_unsaved(&mut plan, old);
         plan.io.iter().try_for_each(|change| self.check_io(change)).map_err(unchanged)?;
         let looking = {
@@ -268,27 +265,28 @@ impl Manager {
                 // In a gateway group, exclude LUNs that cannot be opened from the check for reused LUN
                 // numbers, since their identity is unknown. `open_failed` checks them later.
                 broken.keys().filter(|_| new.ceph.group.is_some()).for_each(|lun| drop(plan.leave_out(lun)));
-                let numbers = manager.refuse_renumbering(&plan, &new).await;
+                let numbers = manager.numbers.check_reload(&plan, &new).await;
                 numbers.map(|()| broken).map_err(|refusal| ApiError::conflict(escape(refusal.reason)))
             })
         };
         // Spawned so that the timeout fires even if the check blocks on a file.
         let looked = match tokio::time::timeout(CHECK_TIMEOUT, tokio::spawn(looking)).await {
-            Ok(looked) => looked.map_err(|error| ApiError::failed(error.to_string()))?,
+            Ok(looked) => looked.map_err(ApiError::from)?,
             Err(_) => Err(ApiError::conflict(NO_ANSWER)),
         };
-        let mut broken = leave_out(&mut plan, looked.map_err(|refusal| unchanged(refusal.reason))?);
+        let mut broken = leave_out(&mut plan, looked.map_err(refused)?);
         let users = plan.changed_targets.iter().chain(&plan.added_targets);
         // Also check these CHAP secrets against the running server's, because targets added by `ctl` survive
         // the reload but are not in the file.
         let users: Vec<_> = users.map(|(name, spec)| (Some(name), &spec.access)).collect();
-        let discovery = self.discovery().updated(&old.discovery_access(), &new.discovery_access());
+        let discovery = self.inventory.discovery().updated(&old.discovery_access(), &new.discovery_access());
         // Take the `users` lock only if CHAP users may change, because it stays held across the disk I/O
         // below.
         let are_same = users.is_empty() && old.discovery == new.discovery;
         let _users = if are_same { None } else { Some(self.users.lock().await) };
-        self.check_own_secrets(users.into_iter().chain([(None, &discovery)]), &plan.removed_targets)
-            .map_err(|refusal| unchanged(refusal.reason))?;
+        self.inventory
+            .check_own_secrets(users.into_iter().chain([(None, &discovery)]), &plan.removed_targets)
+            .map_err(refused)?;
         if request.check {
             let mut report = report(&plan, old, &new);
             let note =
@@ -297,19 +295,23 @@ impl Manager {
             return Ok(report);
         }
         if old.single_path != new.single_path {
-            self.record_all(&new).await.map_err(|refusal| unchanged(refusal.reason))?;
+            self.history.record_all(&new).await.map_err(refused)?;
         }
-        let (opened, failed) = self.open_all(&plan).await.map_err(|mut refusal| {
-            refusal.reason.push_str("\nnothing was changed");
-            refusal
-        })?;
+        let mut opened = Opened::new();
+        let failed = match self.open_into(&plan, &mut opened).await {
+            Ok(failed) => failed,
+            Err(refusal) => {
+                give_up(opened);
+                return Err(ReloadError::Unchanged(refusal));
+            }
+        };
         broken.extend(leave_out(&mut plan, failed));
         let report = model::Reloaded { done: true, ..report(&plan, old, &new) };
         self.apply_server_access(&new, discovery);
         self.configuration.additions().adopt(&plan);
         let applied = self.apply(plan, opened, old, &mut new).await;
         broken.retain(|lun, _| new.lun(lun).is_some());
-        self.failed().extend(broken);
+        self.inventory.failed().extend(broken);
         self.configuration.activate(new);
         applied?;
         tracing::info!(
@@ -323,50 +325,34 @@ impl Manager {
 
     /// Applies the new discovery authentication, address lists and web token.
     fn apply_server_access(&self, new: &ServeSpec, discovery: AccessRules) {
-        self.set_discovery(discovery);
+        self.inventory.set_discovery(discovery);
         self.server.set_single_path(new.single_path.clone());
         let ServeSpec { discovery, discovery_sources, single_path, web, .. } = new.clone();
-        self.configuration.activate(ServeSpec {
-            discovery,
-            discovery_sources,
-            single_path,
-            web,
-            ..self.configuration.current()
-        });
+        let old = self.configuration.current();
+        self.configuration.activate(ServeSpec { discovery, discovery_sources, single_path, web, ..old });
     }
 
     /// Whether `lun` may be added as failed. A working LUN is never replaced by an image that fails to open.
     fn may_fail(&self, lun: &LunAddress, image: &LunSettings) -> bool {
-        image.optional && self.named(&lun.to_string()).is_err()
+        image.optional && self.inventory.at(lun).is_err()
     }
 
-    /// Opens the images of the LUNs that the reload adds, except images that a served LUN still uses. Also
-    /// returns the optional LUNs that failed.
-    async fn open_all(&self, plan: &Plan) -> Result<(Opened, FailedLuns), ApiError> {
-        let mut opened = Opened::new();
-        match self.open_into(plan, &mut opened).await {
-            Ok(failed) => Ok((opened, failed)),
-            Err(refusal) => {
-                give_up(opened);
-                Err(refusal)
-            }
-        }
-    }
-
+    /// Opens the images of the LUNs that the reload adds, except images that a served LUN still uses. Returns
+    /// the optional LUNs that failed.
     async fn open_into(&self, plan: &Plan, opened: &mut Opened) -> Result<FailedLuns, ApiError> {
         let mut failed = FailedLuns::new();
         for (name, number, image) in images_of(plan) {
             if self.in_use(image, plan, (name, number))?.is_some() {
                 continue;
             }
-            let mut served = self.served_where(|own| plan.keeps(own));
+            let mut served = self.inventory.served_where(|own| plan.keeps(own));
             served.extend(opened.iter().flat_map(|(target, luns)| {
                 luns.iter().map(move |(number, lun)| (format!("{target}/{number}"), lun.lun().clone()))
             }));
             let mut targets = plan.added_targets.iter().chain(&plan.changed_targets);
             let logins = match targets.find(|(target, _)| target == name) {
                 Some((_, spec)) => Logins::new(&spec.access),
-                None => self.logins(name)?,
+                None => self.inventory.logins(name)?,
             };
             let address = LunAddress { target: name.clone(), number };
             match self.open_unique_image((name, &logins), number, image.clone(), served).await {
@@ -393,13 +379,9 @@ impl Manager {
         to: (&IscsiName, u16),
     ) -> Result<Option<Use>, ApiError> {
         let path = real_name(&wanted.path);
-        let inventory = self.inventory();
-        let luns_of = |(name, target): (&IscsiName, &ServedTarget)| {
-            let own = |number: &u16| LunAddress { target: name.clone(), number: *number };
-            target.luns.iter().map(|(number, lun)| (own(number), lun.clone())).collect::<Vec<_>>()
-        };
+
         let to = LunAddress { target: to.0.clone(), number: to.1 };
-        let mut luns: Vec<_> = inventory.iter().flat_map(luns_of).collect();
+        let mut luns = self.inventory.luns();
         // Check the LUN at `to` first, because it may already serve the image and share it with other
         // targets.
         luns.sort_by_key(|(own, _)| *own != to);
@@ -432,7 +414,7 @@ impl Manager {
     /// Whether the served `lun` uses the image that `config` specifies for it, either as the image that it
     /// was created with or as its loaded medium.
     fn has(&self, lun: &LunAddress, config: &ServeSpec) -> bool {
-        let (Ok(named), Some(wanted)) = (self.named(&lun.to_string()), config.image(lun)) else {
+        let (Ok(named), Some(wanted)) = (self.inventory.at(lun), config.image(lun)) else {
             return false;
         };
         let path = real_name(&wanted.path);
@@ -455,12 +437,12 @@ impl Manager {
             refusal.is_some()
         };
         for lun in &plan.removed_luns {
-            self.failed().remove(lun);
+            self.inventory.failed().remove(lun);
             // `ctl` may already have removed the LUN.
-            let Ok(named) = self.named(&lun.to_string()) else { continue };
+            let Ok(named) = self.inventory.at(lun) else { continue };
             let (was, comes_again) = (self.has(lun, old), self.has(lun, &wanted));
             if fails(lun, self.end_lun(named).await.map(drop)) {
-                let stays = self.named(&lun.to_string()).is_ok();
+                let stays = self.inventory.at(lun).is_ok();
                 // Removing the old LUN failed. Do not add its replacement if the old LUN is still served, or
                 // if both use the same image, which is still open or may lack the last writes.
                 if stays || comes_again {
@@ -472,7 +454,7 @@ impl Manager {
             }
         }
         for name in &plan.removed_targets {
-            let is_there = || self.inventory().contains_key(name);
+            let is_there = || self.inventory.has_target(name);
             if is_there() && fails(name, self.end_target(name, None).await.map(drop)) && is_there() {
                 new.targets.extend(old.target(name).cloned());
             }
@@ -485,7 +467,7 @@ impl Manager {
             }
         }
         for (lun, image) in &plan.updated_luns {
-            if fails(lun, async { self.update(&self.named(&lun.to_string())?, image).await }.await) {
+            if fails(lun, async { self.update(&self.inventory.at(lun)?, image).await }.await) {
                 new.put_lun(lun, old.lun(lun).cloned());
             }
         }
@@ -503,10 +485,8 @@ impl Manager {
                 refusal.reason.push_str("; it is served as before");
                 plan.io.retain(|change| change.lun != *lun);
                 if let Some(LunSource::Image(before)) = old.lun(lun) {
-                    fails(
-                        lun,
-                        self.change_io(&IoChange { lun: lun.clone(), old: None, new: before.io() }).await,
-                    );
+                    let change = IoChange { lun: lun.clone(), old: None, new: before.io() };
+                    fails(lun, self.change_io(&change).await);
                 }
             }
             new.put_lun(lun, old.lun(lun).filter(|_| is_back).cloned());
@@ -517,8 +497,7 @@ impl Manager {
             // Skip the change if the LUN could not be added, or `ctl` has removed or replaced it.
             if self.has(&change.lun, &wanted)
                 && fails(&change.lun, self.change_io(change).await)
-                && let (Ok(named), Some(image)) =
-                    (self.named(&change.lun.to_string()), new.image(&change.lun))
+                && let (Ok(named), Some(image)) = (self.inventory.at(&change.lun), new.image(&change.lun))
             {
                 // Record the cache mode actually in use, so that the next reload retries the change.
                 let actual = LunSettings { cache: named.lun.cache(), ..image.clone() };
@@ -537,7 +516,7 @@ impl Manager {
     /// Adjusts the reload `plan` to preserve unsaved target settings made with `ctl`, except settings that
     /// the new configuration also changes.
     fn carry_over_unsaved(&self, plan: &mut Plan, old: &ServeSpec) {
-        let inventory = self.inventory();
+        let inventory = self.inventory.targets();
         if old.ceph.group.is_some() {
             // Skip changes to targets that were removed only on this gateway, so that the rest of the group's
             // configuration can still be applied.
@@ -570,23 +549,20 @@ impl Manager {
         mut luns: BTreeMap<u16, OpenLun>,
     ) -> Result<(), ApiError> {
         let logins = Logins::new(&spec.access);
-        for (number, source) in &spec.luns {
-            if let (LunSource::Image(image), false) = (source, luns.contains_key(number)) {
-                match self.open_image((name, &logins), *number, image.clone(), &luns).await {
-                    Ok(lun) => drop(luns.insert(*number, lun)),
-                    Err(refusal) => {
-                        luns.into_values().for_each(OpenLun::give_up);
-                        return Err(refusal);
-                    }
+        let opening = async {
+            for (number, image) in spec.images() {
+                if !luns.contains_key(&number) {
+                    let lun = self.open_image((name, &logins), number, image.clone(), &luns).await?;
+                    luns.insert(number, lun);
                 }
             }
-        }
-        let target = ServedTarget::new(name.clone(), spec.clone());
-        if let Err(refusal) = self.keep_ports(name, &target.portal_groups, luns.values().map(OpenLun::lun)) {
+            self.keep_ports(name, &spec.portal_groups, luns.values().map(OpenLun::lun))
+        };
+        if let Err(refusal) = opening.await {
             luns.into_values().for_each(OpenLun::give_up);
             return Err(refusal);
         }
-        self.serve_target(target, luns, None).await
+        self.serve_target(ServedTarget::new(name.clone(), spec.clone()), luns, None).await
     }
 
     /// Adds a LUN to an existing target as `config` describes it, using `early` if it is already open.
@@ -612,9 +588,10 @@ impl Manager {
     ) -> Result<Option<OpenLun>, ApiError> {
         let (target, others) = (&lun.target, BTreeMap::new());
         Ok(Some(match config.lun(lun) {
-            _ if self.named(&lun.to_string()).is_ok() => return Ok(None),
+            _ if self.inventory.at(lun).is_ok() => return Ok(None),
             Some(LunSource::Image(image)) => {
-                self.open_image((target, &self.logins(target)?), lun.number, image.clone(), &others).await?
+                self.open_image((target, &self.inventory.logins(target)?), lun.number, image.clone(), &others)
+                    .await?
             }
             Some(LunSource::SameAs(origin)) if self.has(origin, config) => {
                 self.open_same(target, &origin.to_string(), &others)?
@@ -628,8 +605,22 @@ impl Manager {
     }
 }
 
-fn unchanged(reason: String) -> ApiError {
-    ApiError::conflict(format!("{reason}\nnothing was changed"))
+fn refused(error: ApiError) -> ReloadError {
+    unchanged(error.reason)
+}
+
+fn unchanged(reason: String) -> ReloadError {
+    ReloadError::Unchanged(ApiError::conflict(reason))
+}
+
+/// The images that the reload `plan` will open, as `Scope`s to lock against concurrent changes.
+async fn images_touched_by(plan: &Plan) -> Result<Vec<Scope>, ReloadError> {
+    let paths: Vec<_> = images_of(plan).map(|(.., image)| image.path.clone()).collect();
+    let finding = tokio::task::spawn_blocking(move || paths.iter().map(|path| Scope::image(path)).collect());
+    match tokio::time::timeout(CHECK_TIMEOUT, finding).await {
+        Ok(found) => Ok(found.map_err(ApiError::from)?),
+        Err(_) => Err(unchanged(NO_ANSWER.into())),
+    }
 }
 
 fn images_of(plan: &Plan) -> impl Iterator<Item = (&IscsiName, u16, &LunSettings)> {

@@ -65,16 +65,13 @@ enum Objection {
 }
 
 impl Manager {
-    pub(crate) async fn reopen_lun(
-        self: Arc<Self>,
-        request: model::ForceLun,
-    ) -> Result<model::LunChanged, ApiError> {
-        if let Some(address) = self.failed_at(&request.lun) {
+    pub(crate) async fn reopen_lun(&self, request: model::ForceLun) -> Result<model::LunChanged, ApiError> {
+        if let Some(address) = self.inventory.failed_at(&request.lun) {
             return self.open_failed(&address).await;
         }
         let (named, _under_way) = self.begin(&request.lun)?;
         named.refuse_rbd("it reconnects by itself when Ceph is available again")?;
-        let health = self.health_of(&named)?;
+        let health = self.inventory.health_of(&named)?;
         let (lun, parents, checked) = (named.lun.clone(), self.parents.clone(), health.clone());
         let (state, fallback, server) =
             (self.state.clone(), self.fallback_state.clone(), self.server.clone());
@@ -82,7 +79,7 @@ impl Manager {
             let fences = Fences { state: state.or_fallback(&lun.path, fallback.as_deref()), server };
             plan(&lun, fences, &parents, &checked, request.force)
         });
-        let plan = planning.await.map_err(|error| ApiError::failed(error.to_string()))?;
+        let plan = planning.await?;
         let refused = |reason: &dyn Display| ApiError::conflict(format!("{}: {reason}", named.name()));
         let plan = plan.map_err(|error| refused(&error))?;
         if let Some(size) = plan.size {
@@ -95,14 +92,8 @@ impl Manager {
         };
         // Report the medium as replaced, since its content may differ from what initiators have cached. Set
         // `force` to proceed despite a reservation, which a LUN used by a cluster always has.
-        self.change_as(
-            &named,
-            MediumChange::Replaced { force: true },
-            replaces_content,
-            "image reopened",
-            work,
-        )
-        .await?;
+        let change = MediumChange::Replaced { force: true };
+        self.maintenance.change_as(&named, change, replaces_content, "image reopened", work).await?;
         Ok(named.changed())
     }
 }

@@ -13,17 +13,22 @@ use lunkeep_common::name::IscsiName;
 use serde::{Deserialize, Serialize};
 use toml_edit::{InlineTable, Value};
 
-use super::changes::{BeginChangeError, Scope};
+use super::changes::Scope;
+use super::configuration::Configuration;
+use super::gateway::rollout::Rollout;
+use super::inventory::Inventory;
 use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed};
 use super::state::Manager;
 use super::temporary::Temporary;
-use crate::backend::file::bounded;
+use crate::backend::file::{ParentFolders, bounded};
+use crate::gateway::group::{GroupStore, Revision};
 use crate::image::Disk as _;
 use crate::server::config::{PortalGroups, Redirect};
 use crate::settings::config::edit::{EditError, Editor};
 use crate::settings::config::secret_files::SecretFiles;
 use crate::settings::config::write::{self, list, table};
+use crate::settings::group::Stored;
 use crate::settings::lun::{Effect, Kind, LunOption, LunSettings, OPTIONS};
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::name;
@@ -103,18 +108,20 @@ impl From<SaveError> for ApiError {
 }
 
 impl Manager {
-    /// Sets the configuration file that `ctl save` writes to.
-    pub(crate) fn saving_to(mut self, file: Option<PathBuf>) -> Self {
-        self.configuration.file = file;
-        self
-    }
-
-    pub(crate) async fn save(self: Arc<Self>, request: Save) -> Result<Saved, ApiError> {
+    pub(crate) async fn save(&self, request: Save) -> Result<Saved, ApiError> {
         if let Some(group) = self.configuration.current().ceph.group {
-            let (saved, notes) = self.save_to_group(self.selected(&request)?, request.check).await?;
-            return Ok(Saved { file: group.to_string().into(), saved, notes });
+            let rollout = self.own_group()?;
+            let changes = self.selected(&request)?;
+            let current = rollout.store.call(GroupStore::read).await?;
+            let mut saved = Saved { file: group.to_string().into(), saved: Vec::new(), notes: Vec::new() };
+            if !request.check && !changes.is_empty() {
+                let version = self.store_in_group(rollout, current, &changes).await?;
+                saved.notes = rollout.await_gateways(version, false).await?;
+                saved.saved = changes.iter().map(ToString::to_string).collect();
+            }
+            return Ok(saved);
         }
-        let file = self.configuration.file.as_deref().ok_or_else(|| {
+        let file = self.config_file.as_deref().ok_or_else(|| {
             ApiError::conflict(
                 "the server was started without a configuration file, so changes cannot be saved",
             )
@@ -129,25 +136,66 @@ impl Manager {
             let scopes = changes.iter().map(Temporary::scope).chain([Scope::Configuration]);
             match self.changes.begin(scopes.collect()) {
                 Ok(_under_way) if self.selected(&request)? == changes => {
-                    self.write(file, &changes)?;
+                    let Self { inventory, configuration, parents, .. } = self;
+                    FileWriter { inventory, configuration, parents }.write(file, &changes)?;
                     let saved = changes.iter().map(ToString::to_string).collect();
                     return Ok(Saved { file: absolute(file), saved, notes: Vec::new() });
                 }
                 Ok(_) => {}
-                Err(BeginChangeError::UnderWay(other)) => {
-                    let over = tokio::time::timeout_at(deadline, self.changes.over(&other)).await;
-                    over.map_err(|_| BeginChangeError::UnderWay(other))?;
-                }
-                Err(ending) => return Err(ending.into()),
+                Err(busy) => self.changes.wait_out(busy, deadline).await?,
             }
         }
     }
 
+    /// Stores `changes` as the version of the group's configuration that follows `current`, and returns its number.
+    async fn store_in_group(
+        &self,
+        rollout: &Rollout,
+        current: Revision,
+        changes: &[Temporary],
+    ) -> Result<u64, ApiError> {
+        let scopes = changes.iter().map(Temporary::scope).chain([Scope::Configuration]);
+        let _under_way = self.changes.begin(scopes.collect())?;
+        rollout.refuse_outdated(&current)?;
+        let mut new = self.configuration.current();
+        let added = self.configuration.additions().clone();
+        changes.iter().try_for_each(|change| change.record(&self.inventory, &added, &mut new))?;
+        let version = rollout.publish(current, &Stored::of(&new).map_err(ApiError::conflict)?, false).await?;
+        changes.iter().for_each(|change| change.adopt(&self.configuration, &new));
+        Ok(version)
+    }
+
+    /// In a group of gateways, saves a `change` that exposes new disks, since a redirected initiator must find
+    /// the same disks on every gateway. Runs `undo` if the change cannot be stored.
+    pub(super) async fn share<T>(
+        &self,
+        change: Temporary,
+        undo: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<(), ApiError> {
+        let Some(rollout) = &self.rollout else { return Ok(()) };
+        if !Temporary::all(&self.inventory, &self.configuration).contains(&change) {
+            return Ok(());
+        }
+        let storing = async {
+            let current = rollout.store.call(GroupStore::read).await?;
+            self.store_in_group(rollout, current, &[change]).await
+        };
+        let refusal = match storing.await {
+            Ok(version) => return rollout.await_gateways(version, false).await.map(drop),
+            Err(refusal) => refusal,
+        };
+        let outcome = match undo.await {
+            Ok(_) => "the change was undone",
+            Err(_) => "the change is in force on this gateway only; repeat it with `ctl save`",
+        };
+        Err(ApiError { reason: format!("{}; {outcome}", refusal.reason), ..refusal })
+    }
+
     fn selected(&self, request: &Save) -> Result<Vec<Temporary>, ApiError> {
-        let mut changes = self.temporary();
+        let mut changes = Temporary::all(&self.inventory, &self.configuration);
         changes.retain(|change| !matches!(change, Temporary::Medium(_)));
         let added = self.configuration.additions().clone();
-        for name in added.denials.difference(&added.targets).filter(|name| self.target_spec(name).is_ok()) {
+        for name in added.denials.difference(&added.targets).filter(|name| self.inventory.has_target(name)) {
             let change = Temporary::Access(Some(name.clone()));
             changes.extend((!changes.contains(&change)).then_some(change));
         }
@@ -162,12 +210,12 @@ impl Manager {
             }
             (Some(lun), None) => {
                 let lun = match lun.parse() {
-                    Ok(number) => LunAddress { target: self.target(None)?, number },
+                    Ok(number) => LunAddress { target: self.inventory.target(None)?, number },
                     Err(_) => parsed(lun)?,
                 };
                 // Match I/O limit changes by logical unit, not by address, since several targets may export
                 // the unit.
-                let unit = |lun: &LunAddress| self.named(&lun.to_string()).ok().map(|named| named.lun.naa);
+                let unit = |lun: &LunAddress| self.inventory.at(lun).ok().map(|named| named.lun.naa);
                 changes.retain(|change| match change {
                     Temporary::TargetAdded(name) => *name == lun.target,
                     Temporary::Limits(own) => unit(own) == unit(&lun),
@@ -180,7 +228,16 @@ impl Manager {
         }
         Ok(changes)
     }
+}
 
+/// Writes what is served into the configuration file.
+struct FileWriter<'a> {
+    inventory: &'a Inventory,
+    configuration: &'a Configuration,
+    parents: &'a ParentFolders,
+}
+
+impl FileWriter<'_> {
     fn write(&self, file: &Path, changes: &[Temporary]) -> Result<(), SaveError> {
         if changes.is_empty() {
             return Ok(());
@@ -216,7 +273,7 @@ impl Manager {
         secrets.keep();
         editor.write()?;
         secrets.remove_unused(&after);
-        changes.iter().for_each(|change| self.adopt(change, &after));
+        changes.iter().for_each(|change| change.adopt(self.configuration, &after));
         tracing::info!(file = %file.display(), changes = changes.len(), "configuration saved");
         Ok(())
     }
@@ -232,22 +289,22 @@ impl Manager {
             Temporary::TargetAdded(name) => {
                 editor.remove_target(name);
                 editor.add_target(self.target_keys(name, secrets)?);
-                for (address, _) in self.inventoried().iter().filter(|(own, _)| own.target == *name) {
+                for (address, _) in self.inventory.luns().iter().filter(|(own, _)| own.target == *name) {
                     editor.add_lun(name, self.lun_keys(editor, address)?);
                 }
             }
             Temporary::TargetRemoved(name) => editor.remove_target(name),
             Temporary::Redirect(name) => {
-                let redirect = self.inventory().get(name).and_then(|target| target.redirect.clone());
+                let redirect = self.inventory.targets().get(name).and_then(|target| target.redirect.clone());
                 editor.set_target_key(name, "redirect", redirect.as_ref().map(redirect_value));
             }
             Temporary::Access(target) => {
-                let (old, new) = (before.access(target.as_ref()), self.access(target.as_ref()));
+                let (old, new) = (before.access(target.as_ref()), self.inventory.access(target.as_ref()));
                 let rules = (&old.unwrap_or_default(), &new.map_err(SaveError::Gone)?);
                 editor.set_access(target.as_ref(), rules, &mut |_, credential| secrets.name(credential));
             }
             Temporary::Login(name) => {
-                let keys = self.target_spec(name).map_err(SaveError::Gone)?.login;
+                let keys = self.inventory.target_spec(name).map_err(SaveError::Gone)?.login;
                 editor.set_target_key(name, "login", write::login(&keys));
             }
             Temporary::LunAdded(lun) => {
@@ -256,7 +313,8 @@ impl Manager {
             }
             Temporary::LunRemoved(lun) => editor.remove_lun(lun),
             Temporary::Limits(lun) => {
-                let limits = self.with_limits(lun, LunSettings::default())?;
+                let limits =
+                    self.inventory.with_limits(lun, LunSettings::default()).map_err(SaveError::Gone)?;
                 for option in
                     OPTIONS.iter().filter(|option| matches!(option.kind, Kind::Limit | Kind::SizeLimit))
                 {
@@ -270,7 +328,7 @@ impl Manager {
     }
 
     fn target_keys(&self, name: &IscsiName, secrets: &mut SecretFiles<'_>) -> Result<InlineTable, SaveError> {
-        let target = self.target_spec(name).map_err(SaveError::Gone)?;
+        let target = self.inventory.target_spec(name).map_err(SaveError::Gone)?;
         let groups = match &target.portal_groups {
             PortalGroups::All => None,
             PortalGroups::Only(groups) => list(groups.iter().map(|group| i64::from(group.0))),
@@ -289,7 +347,7 @@ impl Manager {
     /// an error instead of being recreated. If the image is a full copy of its source, omits `from` for the
     /// same reason.
     fn lun_keys(&self, editor: &Editor, address: &LunAddress) -> Result<InlineTable, SaveError> {
-        let lun = self.named(&address.to_string()).map_err(SaveError::Gone)?.lun;
+        let lun = self.inventory.at(address).map_err(SaveError::Gone)?.lun;
         let number = ("number", Some(i64::from(address.number).into()));
         let added = self.configuration.additions().lun(address, &lun).flatten().cloned();
         let Some(mut settings) = added else {
@@ -303,26 +361,16 @@ impl Manager {
         } else {
             (settings.from, settings.from_format) = (None, None);
         }
-        let settings = self.with_limits(address, settings)?;
+        let settings = self.inventory.with_limits(address, settings).map_err(SaveError::Gone)?;
         let saved = settings.options().filter(|(option, _)| option.effect != Effect::Create);
         let options = saved.map(|(option, text)| (option.key, Some(option_value(editor, option, &text))));
         Ok(table([number, ("path", Some(editor.path_value(&settings.path)))].into_iter().chain(options)))
     }
 
-    /// Returns `settings` with the LUN's current IOPS and bandwidth limits.
-    fn with_limits(&self, lun: &LunAddress, settings: LunSettings) -> Result<LunSettings, SaveError> {
-        let limits = self
-            .server
-            .io_status(&lun.target, lun.number)
-            .map_err(|error| SaveError::Gone(error.into()))?
-            .limits;
-        Ok(LunSettings { iops: limits.iops, bandwidth: limits.bandwidth, ..settings })
-    }
-
     /// The address of the LUN that defines `unit` by `path` rather than by `same_as`.
     fn origin(&self, unit: &Arc<PreparedLun>) -> Option<LunAddress> {
         let (config, added) = (self.configuration.current(), self.configuration.additions().clone());
-        let exports = self.inventoried().into_iter().filter(|(_, lun)| Arc::ptr_eq(lun, unit));
+        let exports = self.inventory.luns().into_iter().filter(|(_, lun)| Arc::ptr_eq(lun, unit));
         exports.map(|(address, _)| address).find(|address| match added.lun(address, unit) {
             Some(image) => image.is_some(),
             None => matches!(config.lun(address), Some(LunSource::Image(_))),
@@ -333,13 +381,13 @@ impl Manager {
     /// hung LUN's storage.
     fn real_names(&self, spec: &ServeSpec, in_force: &ServeSpec) -> io::Result<BTreeMap<PathBuf, PathBuf>> {
         let (mut names, added) = (BTreeMap::new(), self.configuration.additions().clone());
-        for (address, lun) in self.inventoried() {
+        for (address, lun) in self.inventory.luns() {
             let opened = added.lun(&address, &lun).unwrap_or_else(|| match in_force.lun(&address) {
                 Some(LunSource::Image(image)) => Some(image),
                 _ => None,
             });
             names.extend(opened.map(|image| (absolute(&image.path), lun.path.clone())));
-            let ancestors = lun.files(&self.parents).into_iter().skip(1);
+            let ancestors = lun.files(self.parents).into_iter().skip(1);
             names.extend(ancestors.map(|file| (file.path().to_owned(), file.path().to_owned())));
         }
         let mut real = BTreeMap::new();
@@ -370,7 +418,7 @@ impl Manager {
         for (name, target) in spec.targets.iter().filter_map(|target| Some((target.name.clone()?, target))) {
             for (&number, source) in &target.luns {
                 let address = LunAddress { target: name.clone(), number };
-                let served = self.named(&address.to_string()).ok().map(|named| named.lun);
+                let served = self.inventory.at(&address).ok().map(|named| named.lun);
                 let image = match source {
                     LunSource::Image(image) => image,
                     LunSource::SameAs(origin) => {
@@ -400,7 +448,7 @@ impl Manager {
             let clone = lun.image().spec.path.clone();
             // A parent image may be in the same directory as any file in `roots`.
             let mut roots = vec![clone.clone()];
-            for parent in lun.files(&self.parents).iter().skip(1).map(|file| file.path().to_owned()) {
+            for parent in lun.files(self.parents).iter().skip(1).map(|file| file.path().to_owned()) {
                 if written.contains(&parent) {
                     return Err(Conflict::WritableGolden(parent));
                 }
@@ -412,42 +460,6 @@ impl Manager {
             }
         }
         Ok(())
-    }
-
-    /// Copies the settings affected by `change` from `saved` into the active configuration, so that the next
-    /// reload does not see them as changed.
-    pub(super) fn adopt(&self, change: &Temporary, saved: &ServeSpec) {
-        let mut spec = self.configuration.current();
-        match change {
-            Temporary::TargetAdded(name) | Temporary::TargetRemoved(name) => {
-                spec.targets.retain(|target| target.name.as_ref() != Some(name));
-                spec.targets.extend(saved.target(name).cloned());
-                self.configuration.additions().forget_target(name);
-            }
-            Temporary::Redirect(name) => {
-                if let Some(target) = spec.targets.iter_mut().find(|own| own.name.as_ref() == Some(name)) {
-                    target.redirect = saved.target(name).and_then(|target| target.redirect.clone());
-                }
-            }
-            Temporary::Access(target) => {
-                self.configuration.additions().denials.retain(|name| Some(name) != target.as_ref());
-                saved
-                    .access(target.as_ref())
-                    .into_iter()
-                    .for_each(|own| spec.set_access(target.as_ref(), own));
-            }
-            Temporary::Login(name) => {
-                if let (Some(own), Some(saved)) = (spec.target_mut(name), saved.target(name)) {
-                    own.login.clone_from(&saved.login);
-                }
-            }
-            Temporary::LunAdded(lun) | Temporary::LunRemoved(lun) | Temporary::Limits(lun) => {
-                spec.put_lun(lun, saved.lun(lun).cloned());
-                self.configuration.additions().luns.remove(lun);
-            }
-            Temporary::Medium(_) => {}
-        }
-        self.configuration.activate(spec);
     }
 }
 

@@ -30,7 +30,7 @@ impl Manager {
         let until = Instant::now() + LEAVING_TIMEOUT;
         let closed = parallel_map(self.units(), |(lun, health)| {
             let path = lun.image().spec.path.clone();
-            let closed = self.busy.during(&lun, || {
+            let closed = self.maintenance.busy.during(&lun, || {
                 // Flush first: the close has a timeout, which a disk with much dirty data could exceed.
                 drop(lun.disk.flush());
                 let loss = self.loss(&lun, &health).map(|reason| DiskError::Write(io::Error::other(reason)));
@@ -60,9 +60,8 @@ impl Manager {
         rbd::hand_over(self.units().into_iter().map(|(lun, _)| lun).collect()).await;
     }
 
-    /// Flushes every image.
     pub(crate) async fn flush(&self) {
-        let (mut units, busy) = (self.units(), self.busy.clone());
+        let (mut units, busy) = (self.units(), self.maintenance.busy.clone());
         units.retain(|(lun, _)| !lun.disk.geometry().read_only);
         // Ignore a failed flush here: it fails again when the image is closed, and is reported then.
         let flush = move || parallel_map(units, |(lun, _)| drop(busy.during(&lun, || lun.disk.flush())));
@@ -73,7 +72,7 @@ impl Manager {
     pub(crate) fn busy_images(&self) -> BTreeSet<PathBuf> {
         let leaving = self.leaving.wait(Instant::now());
         let mut paths: BTreeSet<_> = leaving.iter().map(|lun| lun.image().spec.path.clone()).collect();
-        paths.extend(self.busy.lock().iter().cloned());
+        paths.extend(self.maintenance.busy.lock().iter().cloned());
         // Include images with writes in flight, because a session cannot close until its writes complete.
         let writing = self.units().into_iter().filter(|(_, health)| health.write_version().is_none());
         paths.extend(writing.map(|(lun, _)| lun.image().spec.path.clone()));
@@ -83,7 +82,7 @@ impl Manager {
     /// All logical units with their health. A unit that several targets export is listed once.
     fn units(&self) -> Vec<(Arc<PreparedLun>, Arc<Health>)> {
         let mut seen = HashSet::new();
-        let once = self.inventoried().into_iter().filter(|(_, lun)| seen.insert(Arc::as_ptr(lun)));
+        let once = self.inventory.luns().into_iter().filter(|(_, lun)| seen.insert(Arc::as_ptr(lun)));
         // Use the default health for a LUN that is being removed: the server no longer has the LUN, but its
         // image must still be closed.
         once.map(|(at, lun)| (lun, self.server.health(&at.target, at.number).unwrap_or_default())).collect()

@@ -1,13 +1,15 @@
 //! Temporary changes: the differences between what is served and the active configuration. Finding them needs
 //! no file I/O.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use lunkeep_common::name::IscsiName;
 
 use super::changes::Scope;
-use super::state::Manager;
+use super::configuration::{Additions, Configuration};
+use super::inventory::Inventory;
+use super::refusal::ApiError;
+use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::spec::LunAddress;
 
@@ -40,6 +42,129 @@ impl Temporary {
             }
         }
     }
+
+    /// The changes that a restart would undo.
+    pub(crate) fn all(inventory: &Inventory, configuration: &Configuration) -> Vec<Self> {
+        let (config, added) = (configuration.current(), configuration.additions().clone());
+        let targets = inventory.targets().clone();
+        let failed = inventory.failed_luns();
+        let mut changes = Vec::new();
+        changes.extend((*inventory.discovery() != config.discovery_access()).then_some(Self::Access(None)));
+        for target in &config.targets {
+            let Some(name) = &target.name else { continue };
+            let Some(own) = targets.get(name) else {
+                changes.push(Self::TargetRemoved(name.clone()));
+                continue;
+            };
+            if added.targets.contains(name) {
+                continue;
+            }
+            changes.extend((own.redirect != target.redirect).then(|| Self::Redirect(name.clone())));
+            changes.extend((own.access != target.access).then(|| Self::Access(Some(name.clone()))));
+            changes.extend((own.login != target.login).then(|| Self::Login(name.clone())));
+            let gone = target.luns.keys().filter(|number| !own.luns.contains_key(number));
+            let gone = gone.map(|&number| LunAddress { target: name.clone(), number });
+            changes.extend(gone.filter(|lun| !failed.contains_key(lun)).map(Self::LunRemoved));
+        }
+        changes.extend(
+            added.targets.iter().filter(|name| targets.contains_key(*name)).cloned().map(Self::TargetAdded),
+        );
+        for (address, lun) in inventory.luns() {
+            if added.targets.contains(&address.target) {
+                // Do not list the LUN separately, because `TargetAdded` covers all LUNs of the new target.
+            } else if added.lun(&address, &lun).is_some() {
+                changes.push(Self::LunAdded(address.clone()));
+            } else if let Some(LunSource::Image(configured)) = config.lun(&address)
+                && let Ok(now) = inventory.server.io_status(&address.target, address.number)
+                && configured.io().limits != now.limits
+            {
+                changes.push(Self::Limits(address.clone()));
+            }
+            if lun.properties().removable && lun.image().spec.path != lun.path {
+                changes.push(Self::Medium(address));
+            }
+        }
+        changes
+    }
+
+    /// Copies the settings that this change affects.
+    fn copy(&self, from: &ServeSpec, to: &mut ServeSpec) {
+        match self {
+            Self::TargetAdded(name) | Self::TargetRemoved(name) => {
+                to.targets.retain(|target| target.name.as_ref() != Some(name));
+                to.targets.extend(from.target(name).cloned());
+            }
+            Self::Redirect(name) | Self::Login(name) => {
+                match (self, from.target(name), to.target_mut(name)) {
+                    (Self::Redirect(_), Some(from), Some(to)) => to.redirect.clone_from(&from.redirect),
+                    (_, Some(from), Some(to)) => to.login.clone_from(&from.login),
+                    _ => {}
+                }
+            }
+            Self::Access(target) => {
+                from.access(target.as_ref())
+                    .into_iter()
+                    .for_each(|rules| to.set_access(target.as_ref(), rules));
+            }
+            Self::LunAdded(lun) | Self::LunRemoved(lun) | Self::Limits(lun) => {
+                to.put_lun(lun, from.lun(lun).cloned())
+            }
+            Self::Medium(_) => {}
+        }
+    }
+
+    /// Applies this change to the `spec` of a group of gateways.
+    pub(super) fn record(
+        &self,
+        inventory: &Inventory,
+        added: &Additions,
+        spec: &mut ServeSpec,
+    ) -> Result<(), ApiError> {
+        let mut served = ServeSpec::default();
+        inventory.copy_settings(&mut served);
+        let luns = match self {
+            Self::Limits(lun) => {
+                let limited = spec.image(lun).cloned().map(|image| inventory.with_limits(lun, image));
+                served.put_lun(lun, limited.transpose()?.map(LunSource::Image));
+                Vec::new()
+            }
+            Self::LunAdded(lun) => vec![inventory.at(lun)?],
+            Self::TargetAdded(name) | Self::TargetRemoved(name) => {
+                inventory.named_where(|at| at.target == *name)
+            }
+            Self::Access(Some(name)) | Self::Login(name) => {
+                inventory.target_spec(name).map(|_| Vec::new())?
+            }
+            _ => Vec::new(),
+        };
+        for named in luns {
+            let lun = named.address();
+            let image = added.lun(&lun, &named.lun).flatten().cloned();
+            let image = image.ok_or_else(|| ApiError::conflict(format!("a group cannot share LUN {lun}")))?;
+            // Omit the creation options, so that a missing image is an error and is not created again.
+            let image = LunSettings { size: None, from: None, from_format: None, ..image };
+            served.put_lun(&lun, Some(LunSource::Image(inventory.with_limits(&lun, image)?)));
+        }
+        self.copy(&served, spec);
+        Ok(())
+    }
+
+    /// Takes this change from `saved` into the active configuration, so that the next reload does not see it.
+    pub(super) fn adopt(&self, configuration: &Configuration, saved: &ServeSpec) {
+        let mut spec = configuration.current();
+        self.copy(saved, &mut spec);
+        match self {
+            Self::TargetAdded(name) | Self::TargetRemoved(name) => {
+                configuration.additions().forget_target(name)
+            }
+            Self::Access(Some(name)) => _ = configuration.additions().denials.remove(name),
+            Self::LunAdded(lun) | Self::LunRemoved(lun) | Self::Limits(lun) => {
+                _ = configuration.additions().luns.remove(lun)
+            }
+            _ => {}
+        }
+        configuration.activate(spec);
+    }
 }
 
 impl fmt::Display for Temporary {
@@ -55,63 +180,5 @@ impl fmt::Display for Temporary {
             Self::Medium(_) => "medium changed",
         };
         write!(f, "{}: {what}", self.scope())
-    }
-}
-
-impl Manager {
-    /// The changes that a restart would undo.
-    pub(crate) fn temporary(&self) -> Vec<Temporary> {
-        let (config, added) = (self.configuration.current(), self.configuration.additions().clone());
-        let settings: BTreeMap<_, _> =
-            self.inventory().iter().map(|(name, target)| (name.clone(), target.spec())).collect();
-        let (served, failed) = (self.inventoried(), self.failed_luns());
-        let mut changes = Vec::new();
-        changes.extend((*self.discovery() != config.discovery_access()).then_some(Temporary::Access(None)));
-        for target in &config.targets {
-            let Some(name) = target
-                .name
-                .clone()
-                .filter(|name| !added.targets.contains(name) || !settings.contains_key(name))
-            else {
-                continue;
-            };
-            let Some(own) = settings.get(&name) else {
-                changes.push(Temporary::TargetRemoved(name));
-                continue;
-            };
-            changes.extend((own.redirect != target.redirect).then(|| Temporary::Redirect(name.clone())));
-            changes.extend((own.access != target.access).then(|| Temporary::Access(Some(name.clone()))));
-            changes.extend((own.login != target.login).then(|| Temporary::Login(name.clone())));
-            let inventory = self.inventory();
-            let is_gone =
-                |number: &&u16| inventory.get(&name).is_none_or(|own| !own.luns.contains_key(number));
-            let gone = target.luns.keys().filter(is_gone);
-            let gone = gone.map(|&number| LunAddress { target: name.clone(), number });
-            changes.extend(gone.filter(|lun| !failed.contains_key(lun)).map(Temporary::LunRemoved));
-        }
-        let targets = added.targets.iter().filter(|name| settings.contains_key(*name));
-        changes.extend(targets.cloned().map(Temporary::TargetAdded));
-        for (address, lun) in served {
-            if added.targets.contains(&address.target) {
-                // Do not list the LUN separately, because `TargetAdded` covers all LUNs of the new target.
-            } else if added.lun(&address, &lun).is_some() {
-                changes.push(Temporary::LunAdded(address.clone()));
-            } else if self.has_other_limits(&address, &config) {
-                changes.push(Temporary::Limits(address.clone()));
-            }
-            if lun.properties().removable && lun.image().spec.path != lun.path {
-                changes.push(Temporary::Medium(address));
-            }
-        }
-        changes
-    }
-
-    fn has_other_limits(&self, lun: &LunAddress, config: &ServeSpec) -> bool {
-        let (Some(LunSource::Image(configured)), Ok(now)) =
-            (config.lun(lun), self.server.io_status(&lun.target, lun.number))
-        else {
-            return false;
-        };
-        configured.io().limits != now.limits
     }
 }

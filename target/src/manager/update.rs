@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::inventory::Named;
 use super::model;
 use super::refusal::ApiError;
 use super::requests::lun_settings;
-use super::state::{Manager, Named};
+use super::state::Manager;
 use crate::backend::file::ParentFolders;
 use crate::device::{MediumChange, Properties};
 use crate::image::Disk as _;
@@ -25,10 +26,7 @@ pub(super) fn changes_access(lun: &PreparedLun, new: &LunSettings) -> bool {
 }
 
 impl Manager {
-    pub(crate) async fn update_lun(
-        self: Arc<Self>,
-        request: model::UpdateLun,
-    ) -> Result<model::LunChanged, ApiError> {
+    pub(crate) async fn update_lun(&self, request: model::UpdateLun) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let refused = |reason: &str| ApiError::conflict(format!("{}: {reason}", named.name()));
         let old = self.configuration.additions().lun(&named.address(), &named.lun).flatten().cloned();
@@ -57,7 +55,8 @@ impl Manager {
     pub(super) fn may_update(&self, named: &Named, new: &LunSettings) -> Result<(), &'static str> {
         let (lun, image) = (&named.lun, named.lun.image().spec.clone());
         let changes_access = changes_access(lun, new);
-        let has_failed = || self.health_of(named).is_ok_and(|health| health.report().state == State::Failed);
+        let has_failed =
+            || self.inventory.health_of(named).is_ok_and(|health| health.report().state == State::Failed);
         let is_ejected = || self.server.may_load(&named.target, named.number).is_ok();
         if gateway_of(lun).is_some() {
             Err("the gateways of an RBD LUN share its options; remove the LUN and add it again")
@@ -102,7 +101,7 @@ impl Manager {
                     .map(|()| fences.server.follow_access(&target, number))
             };
             let event = if read_only { "made read-only" } else { "made writable" };
-            self.change(named, MediumChange::Same, event, work).await?;
+            self.maintenance.change(named, MediumChange::Same, event, work).await?;
         }
         named.lun.read_only.store(read_only, Ordering::Relaxed);
         if properties == old {
@@ -118,14 +117,14 @@ impl Manager {
             // Flush the cached writes now, since initiators stop sending flushes once they see no write
             // cache.
             let flush = |lun: &PreparedLun, _: &Arc<ParentFolders>| Ok(lun.disk.flush()?);
-            self.change(named, MediumChange::Same, "flushed", flush).await?;
+            self.maintenance.change(named, MediumChange::Same, "flushed", flush).await?;
         }
         Ok(())
     }
 
     /// Checks that no other LUN uses any of the identifiers in `properties`.
     fn refuse_taken(&self, named: &Named, properties: &Properties) -> Result<(), ApiError> {
-        let mut others = self.served();
+        let mut others = self.inventory.served();
         others.retain(|(_, other)| !Arc::ptr_eq(other, &named.lun));
         let mut seen = Seen::configured(&others);
         others.iter().for_each(|(place, other)| drop(seen.naa(place, other.naa)));

@@ -1,19 +1,20 @@
 //! The read-only routes (status, sessions, reservations, history, events), and `drain`.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::persistent::ReservationType;
 
-use super::gateways::LunGateway;
+use super::gateway::rbd::confirm_reservations;
+use super::gateway::status::LunGateway;
 use super::health::{self, LunHealth};
+use super::io::{LunIoStatus, Memory};
 use super::model;
-use super::rbd::confirm_reservations;
 use super::refusal::ApiError;
-use super::state::{Manager, Named};
+use super::state::Manager;
 use super::targets::sessions_ended;
+use super::temporary::Temporary;
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Reservation};
 use crate::image::Disk as _;
@@ -33,24 +34,27 @@ impl Manager {
     /// How many LUNs are served.
     #[must_use]
     pub fn luns(&self) -> usize {
-        self.inventory().values().map(|target| target.luns.len()).sum()
+        self.inventory.targets().values().map(|target| target.luns.len()).sum()
     }
 
-    /// Reports the targets and LUNs.
-    pub(crate) async fn status(self: Arc<Self>, _: model::Nothing) -> Result<health::Status, ApiError> {
+    pub(crate) async fn status(&self, _: model::Nothing) -> Result<health::Status, ApiError> {
         self.await_reports().await;
         let targets = self.server.targets();
-        self.look_for_claims(&targets).await;
+        self.claims.refresh(&self.inventory, &targets).await;
         let targets = targets.into_iter().map(|target| self.target_view(target));
+        let memory = self.server.memory();
         Ok(health::Status {
             version: env!("CARGO_PKG_VERSION").into(),
             pid: std::process::id(),
             draining: self.server.is_draining(),
             portals: self.portals.iter().map(ToString::to_string).collect(),
             targets: targets.collect(),
-            memory: Some(self.memory()),
+            memory: Some(Memory { budget: memory.budget, used: memory.used }),
             warnings: self.server.warnings(),
-            temporary: self.temporary().iter().map(ToString::to_string).collect(),
+            temporary: Temporary::all(&self.inventory, &self.configuration)
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
         })
     }
 
@@ -62,7 +66,7 @@ impl Manager {
     /// Waits briefly until all gateways have reported that they enforce each LUN's latest reservation change,
     /// which another gateway may have only just completed.
     async fn await_reports(&self) {
-        let (mut luns, deadline) = (self.inventoried(), Instant::now() + REPORT_TIMEOUT);
+        let (mut luns, deadline) = (self.inventory.luns(), Instant::now() + REPORT_TIMEOUT);
         loop {
             luns.retain(|(at, _)| self.has_pending_change(&at.target, at.number));
             if luns.is_empty() || Instant::now() >= deadline {
@@ -72,35 +76,18 @@ impl Manager {
         }
     }
 
-    /// Refreshes the claim records of these targets' LUNs.
-    async fn look_for_claims(&self, targets: &[TargetStatus]) {
-        let luns: Vec<_> = {
-            let inventory = self.inventory();
-            let of = |target: &TargetStatus| {
-                let own = inventory.get(&target.name);
-                let luns = target.luns.iter();
-                let luns =
-                    luns.filter_map(|lun| Some((own?.luns.get(&lun.number)?.clone(), lun.record.clone())));
-                luns.collect::<Vec<_>>()
-            };
-            targets.iter().flat_map(of).collect()
-        };
-        self.claims.look(luns).await;
-    }
-
     fn target_view(&self, target: TargetStatus) -> health::Target {
-        let health = |lun: &LunStatus| Some(LunHealth::of(&*self.server.health(&target.name, lun.number)?));
-        let health: Vec<_> = target.luns.iter().map(health).collect();
-        let own = self.inventory().get(&target.name).map(|own| own.luns.clone()).unwrap_or_default();
-        let luns = target.luns.iter().zip(health).filter_map(|(status, health)| {
+        let own = self.inventory.luns_of(&target.name);
+        let luns = target.luns.iter().filter_map(|status| {
             let lun = own.get(&status.number)?;
             let is_unusable = lun.disk.with_nbd(|backend| backend.is_unusable()) == Some(true);
+            let health = self.server.health(&target.name, status.number).map(|health| LunHealth::of(&health));
             let health = health.map(|health| LunHealth {
                 reads_refused: health.reads_refused || is_unusable,
                 writes_refused: health.writes_refused || is_unusable,
                 ..health
             });
-            let io = self.io_status(&target.name, status.number, lun);
+            let io = LunIoStatus::of(&self.server, &target.name, status.number, lun);
             let reservations_pending = self.has_pending_change(&target.name, status.number);
             let gateway = LunGateway::of(lun).map(|gateway| LunGateway { reservations_pending, ..gateway });
             let properties = lun.properties();
@@ -128,12 +115,13 @@ impl Manager {
             };
             Some(health::Lun { lun, health, io, gateway, reservations_lost: status.record.lost })
         });
-        let failed = self.failed_luns().into_iter().filter(|(at, _)| at.target == target.name);
+        let failed = self.inventory.failed_luns().into_iter().filter(|(at, _)| at.target == target.name);
         let failed = failed.map(|(at, lun)| health::FailedLun {
             number: at.number,
             path: lun.path,
             reason: lun.reason,
         });
+        let sources = self.inventory.targets().get(&target.name).map(|own| own.access.sources.to_strings());
         health::Target {
             failed_luns: failed.collect(),
             name: target.name.to_string(),
@@ -142,11 +130,7 @@ impl Manager {
                 PortalGroups::All => None,
                 PortalGroups::Only(groups) => Some(groups.iter().map(|group| group.0).collect()),
             },
-            allow_from: self
-                .inventory()
-                .get(&target.name)
-                .map(|own| own.access.sources.to_strings())
-                .filter(|all| !all.is_empty()),
+            allow_from: sources.filter(|all| !all.is_empty()),
             redirect: target.redirect.as_ref().map(|redirect| model::Redirect {
                 to: redirect.to.to_string(),
                 permanent: redirect.permanent,
@@ -156,8 +140,7 @@ impl Manager {
         }
     }
 
-    /// Lists the sessions.
-    pub(crate) async fn sessions(self: Arc<Self>, _: model::Nothing) -> Result<model::Sessions, ApiError> {
+    pub(crate) async fn sessions(&self, _: model::Nothing) -> Result<model::Sessions, ApiError> {
         let sessions = self.server.sessions().into_iter().map(|session| {
             let totals = session.totals;
             let failed =
@@ -185,36 +168,29 @@ impl Manager {
 
     /// Lists the registrations and reservation holder of each LUN.
     pub(crate) async fn reservations(
-        self: Arc<Self>,
+        &self,
         request: model::ReservationsQuery,
     ) -> Result<model::Reservations, ApiError> {
-        let only = request.lun.as_deref().map(|lun| self.named(lun)).transpose()?;
-        let only = only.map(|Named { target, number, .. }| (target, number));
+        let only = request.lun.as_deref().map(|lun| self.inventory.named(lun)).transpose()?;
+        let only = only.map(|named| named.address());
         // Confirm that this gateway's copy of the reservations is current. Include LUNs that seem to have no
         // registrations, because this gateway may have been evicted and missed new registrations.
-        let mut asked = self.inventoried();
-        asked.retain(|(at, _)| {
-            only.as_ref().is_none_or(|(name, number)| *name == at.target && *number == at.number)
-        });
-        let asked = asked.into_iter().map(|(at, lun)| Named { target: at.target, number: at.number, lun });
+        let asked = self.inventory.named_where(|at| only.as_ref().is_none_or(|only| only == at)).into_iter();
         futures_util::future::try_join_all(asked.map(confirm_reservations)).await?;
-        let here: BTreeSet<_> = self
-            .server
-            .sessions()
-            .into_iter()
-            .filter_map(|session| Some((session.initiator, session.target?)))
-            .collect();
+        let sessions = self.server.sessions().into_iter();
+        let here: BTreeSet<_> =
+            sessions.filter_map(|session| Some((session.initiator, session.target?))).collect();
         let mut luns = Vec::new();
         let targets = self.server.targets();
-        self.look_for_claims(&targets).await;
+        self.claims.refresh(&self.inventory, &targets).await;
         for target in targets {
             let wanted = |status: &&LunStatus| match &only {
-                Some((name, number)) => *name == target.name && *number == status.number,
+                Some(only) => only.target == target.name && only.number == status.number,
                 None => status.record.may_have_registrations(),
             };
             for status in target.luns.iter().filter(wanted) {
                 let address = LunAddress { target: target.name.clone(), number: status.number };
-                let Ok(named) = self.named(&address.to_string()) else { continue };
+                let Ok(named) = self.inventory.at(&address) else { continue };
                 let path = named.lun.image().spec.path.clone();
                 let is_here = |nexus: &Nexus| here.contains(&(nexus.initiator.clone(), nexus.target.clone()));
                 let claim = self.claims.of(named.lun.naa, &status.record);
@@ -226,49 +202,28 @@ impl Manager {
     }
 
     /// Reads a LUN's reservation audit trail.
-    pub(crate) async fn history(
-        self: Arc<Self>,
-        request: model::HistoryQuery,
-    ) -> Result<model::History, ApiError> {
-        let named = self.named(&request.lun)?;
+    pub(crate) async fn history(&self, request: model::HistoryQuery) -> Result<model::History, ApiError> {
+        let named = self.inventory.named(&request.lun)?;
         confirm_reservations(named.clone()).await?;
         if let Some(reports) = self.server.reports(&named.target, named.number) {
             reports.flush().await;
         }
         let (trail, limit) = (named.lun.folder.audit_trail(), request.limit.unwrap_or(HISTORY_DEFAULT));
-        let reading = tokio::task::spawn_blocking(move || trail.last(limit)).await;
-        let lines = reading
-            .map_err(|error| ApiError::failed(error.to_string()))?
+        let lines = tokio::task::spawn_blocking(move || trail.last(limit))
+            .await?
             .map_err(|error| ApiError::failed(format!("the audit trail cannot be read: {error}")))?;
-        let entry = |line: &serde_json::Value| -> Option<model::HistoryEntry> {
-            let text = |name: &str| line.get(name)?.as_str().map(str::to_owned);
-            let number = |name: &str| line.get(name)?.as_u64();
-            Some(model::HistoryEntry {
-                time: text("time")?,
-                action: text("action")?,
-                outcome: text("outcome")?,
-                initiator: text("initiator")?,
-                isid: text("isid")?,
-                key: text("key")?,
-                service_action_key: text("service_action_key")?,
-                generation: u32::try_from(number("generation")?).ok()?,
-                registrations: usize::try_from(number("registrations")?).ok()?,
-                reservation_type: number("reservation_type").and_then(|kind| u8::try_from(kind).ok()),
-                holder: text("holder"),
-                removed: line.get("removed")?.as_array()?.len(),
-                aborted_commands: usize::try_from(number("aborted_commands")?).ok()?,
-            })
+        let entry = |mut line: serde_json::Value| {
+            // The audit trail lists the removed registrations, and the response counts them.
+            let removed = line.get_mut("removed")?;
+            *removed = removed.as_array()?.len().into();
+            serde_json::from_value(line).ok()
         };
         // Skip lines that were truncated by a full disk.
-        let lun = LunAddress { target: named.target, number: named.number }.to_string();
-        Ok(model::History { lun, entries: lines.iter().filter_map(entry).collect() })
+        Ok(model::History { lun: named.name(), entries: lines.into_iter().filter_map(entry).collect() })
     }
 
     /// Lists recent events, optionally waiting for one.
-    pub(crate) async fn events(
-        self: Arc<Self>,
-        request: model::EventsQuery,
-    ) -> Result<model::Events, ApiError> {
+    pub(crate) async fn events(&self, request: model::EventsQuery) -> Result<model::Events, ApiError> {
         self.await_reports().await;
         let events = self.server.events();
         let after = request.after.unwrap_or(0);
@@ -294,8 +249,7 @@ impl Manager {
         Ok(model::Events { events: events.collect(), last })
     }
 
-    /// Starts or ends draining.
-    pub(crate) async fn drain(self: Arc<Self>, request: model::Drain) -> Result<model::Drained, ApiError> {
+    pub(crate) async fn drain(&self, request: model::Drain) -> Result<model::Drained, ApiError> {
         if request.off && request.within.is_some() {
             return Err(ApiError::malformed("`within` cannot be combined with `off`"));
         }

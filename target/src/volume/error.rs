@@ -237,6 +237,8 @@ pub(crate) enum VolumeError {
     Interrupted,
     #[error("interrupted; {} was not created", .0.display())]
     Cancelled(PathBuf),
+    #[error("another LUN of the target failed or did not respond")]
+    OtherLun,
     /// An error held as text, because several threads share it, or it comes from a caller or the public API.
     #[error("{0}")]
     Reported(String),

@@ -297,6 +297,18 @@ fn node_stays_fenced_after_snapshot_revert() {
 }
 
 #[test]
+fn aborted_snapshot_reports_only_the_lun_that_failed() {
+    let folder = Folder::new();
+    let lab = Lab::with_history(&folder, 3);
+    fs::rename(folder.file(IMAGES[2]), folder.file("c/moved.vhdx")).unwrap();
+    for line in ["snapshot create s3", "snapshot revert s1"] {
+        let error = lab.try_ctl(line).stderr;
+        assert!(error.contains("LUN 2: ") && error.contains("took effect on no LUN"), "{error}");
+        assert!(!error.contains("another LUN"), "{error}");
+    }
+}
+
+#[test]
 fn snapshot_is_refused_if_target_has_writable_raw_lun() {
     let folder = Folder::new();
     let lab = Lab::with_history(&folder, 3);

@@ -3,6 +3,9 @@
 //! A module and its submodules are treated as one. Using an item that the layer's `mod.rs` re-exports counts
 //! as importing `mod.rs`, and hence every module of the layer, because the re-export hides the item's origin.
 //! Unit tests are not checked.
+//!
+//! Many modules add methods to `Manager`, and calling one needs no import. So a call on `self` or `manager`
+//! counts as an import of the module that defines the method.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,8 +50,41 @@ fn imports(files: &[SourceFile], layer: &str) -> Imports {
             }
         }
     }
+    let files: Vec<_> = files.iter().filter(in_layer).collect();
+    for (caller, callee) in method_calls(&files) {
+        imports.entry(caller.into()).or_default().insert(callee.into());
+    }
     imports.insert("mod.rs".into(), modules);
     imports
+}
+
+/// The pairs of modules in which the first calls a method that the second adds to `Manager`.
+fn method_calls<'a>(files: &[&'a SourceFile]) -> Vec<(&'a str, &'a str)> {
+    let mut defined = BTreeMap::new();
+    let mut calls = Vec::new();
+    for file in files {
+        let module = file.module[1].as_str();
+        // rustfmt ends each top-level item with a brace in the first column.
+        for item in file.code.split("\n}") {
+            let is_manager = item.contains("impl Manager {");
+            let tokens = tokens(&item.replace(".clone()", ""));
+            let words: Vec<&str> = tokens.iter().map(|(_, word)| word.as_str()).collect();
+            for at in 0..words.len() {
+                match words[at..] {
+                    ["fn", name, ..] if is_manager => drop(defined.insert(name.to_owned(), module)),
+                    ["self", ".", name, "(", ..] | ["Self", "::", name, ..] if is_manager => {
+                        calls.push((module, name.to_owned()));
+                    }
+                    ["manager", ".", name, "(", ..] | ["Manager", "::", name, ..] => {
+                        calls.push((module, name.to_owned()));
+                    }
+                    _ => {}
+                }
+            }
+        }
+    }
+    let calls = calls.into_iter().filter_map(|(caller, name)| Some((caller, *defined.get(&name)?)));
+    calls.filter(|(caller, callee)| caller != callee).collect()
 }
 
 /// Repeatedly removes modules that have no imports or no importers, and reports the rest as a cycle.
@@ -90,4 +126,23 @@ fn detects_cycles_in_any_syntax() {
     {
         assert_eq!(check(good), [""; 0], "{good:?}");
     }
+}
+
+#[test]
+fn detects_cycles_of_method_calls() {
+    let check = |text: &str| {
+        let files = [("a", "impl Manager {\n fn save(&self) { self.reload() }\n}"), ("b", text)];
+        violations(
+            &files
+                .map(|(name, text)| SourceFile::new(&format!("target/src/manager/{name}.rs"), text).unwrap()),
+        )
+    };
+    let reload = |body: &str| format!("impl Manager {{\n fn reload(&self) {{ {body} }}\n}}");
+    for bad in ["self.save()", "self\n.clone()\n.save()", "spawn(|| manager.save())", "it.map(Self::save)"] {
+        assert_eq!(check(&reload(bad)).len(), 1, "{bad}");
+    }
+    for good in ["self.reload()", "self.store.save()", "self.save.len()"] {
+        assert_eq!(check(&reload(good)), [""; 0], "{good}");
+    }
+    assert_eq!(check(&(reload("") + "\nimpl Store {\n fn f(&self) { self.save() }\n}")), [""; 0]);
 }

@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use super::client::Failure;
 use super::{CtlContext, table};
-use crate::manager::gateways::{DrainGateway, Gateway, Gateways, MoveLun};
+use crate::manager::gateway::status::{DrainGateway, Gateway, Gateways, MoveLun};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

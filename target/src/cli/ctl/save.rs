@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::client::Failure;
 use super::{CtlContext, access, of_target};
 use crate::cli::output;
-use crate::manager::group::STORED;
+use crate::manager::gateway::rollout::STORED;
 use crate::manager::health::Status;
 use crate::manager::save::{Save, Saved};
 use crate::manager::targets::NOT_ENDED;

@@ -33,9 +33,9 @@ use crate::http::web::WebListener;
 use crate::iscsi::access::Others;
 use crate::limits::LOGOUT_SECONDS;
 use crate::manager::configuration::Reader;
-use crate::manager::known::KnownRecords;
-use crate::manager::membership::Group;
-use crate::manager::state::Manager;
+use crate::manager::gateway::config_store::ConfigStore;
+use crate::manager::gateway::known::KnownRecords;
+use crate::manager::state::{ConfigSource, Manager};
 use crate::server::{ShutdownReport, StartError};
 use crate::settings::control_socket::ControlError;
 use crate::settings::model::{ServeSpec, TargetSpec};
@@ -98,7 +98,7 @@ pub(super) fn launch(args: Launch) -> Exit {
             return Exit::Usage;
         }
     };
-    let group = match Group::join(&mut spec) {
+    let group = match ConfigStore::join(&mut spec) {
         Ok(group) => group,
         Err(error) => {
             output::error_lines(error);
@@ -148,7 +148,7 @@ fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
 /// LUNs, because the change may have completed without waiting for this gateway to apply it.
 async fn open(
     spec: &mut Arc<ServeSpec>,
-    group: Option<&Group>,
+    group: Option<&ConfigStore>,
     signals: &mut Signals,
 ) -> Result<(Prepared, FailedLuns), Exit> {
     for _ in 0..OPEN_ATTEMPTS_MAX {
@@ -197,7 +197,7 @@ async fn open(
     Err(Exit::Failure)
 }
 
-async fn serve(mut spec: Arc<ServeSpec>, group: Option<Group>, args: Launch) -> Exit {
+async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, args: Launch) -> Exit {
     let mut signals = match Signals::new(args.config.is_none()) {
         Ok(signals) => signals,
         Err(error) => {
@@ -255,14 +255,15 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<Group>, args: Launch) -> 
     });
     let doors = Endpoints { socket: at, web: web.as_ref().map(WebListener::address) };
     announce(spec, &prepared, &server.portals(), doors, args.json);
+    let source = ConfigSource { read: args.read, file: args.config, group };
     let manager =
-        Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), args.read);
-    *manager.failed() = failed;
-    let manager = Arc::new(manager.saving_to(args.config).in_group(group));
+        Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), source);
+    *manager.inventory.failed() = failed;
+    let manager = Arc::new(manager);
     if let Err(error) = manager.start_monitor() {
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
     }
-    shared_records.keep(&manager);
+    shared_records.keep(spec, &manager.inventory);
     tokio::spawn(manager.clone().resume_merges());
     let stop_control = CancellationToken::new();
     tokio::spawn(stop_control.clone().run_until_cancelled_owned(manager.clone().follow_group()));
@@ -289,7 +290,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<Group>, args: Launch) -> 
     drop(listed);
     stop_control.cancel();
     manager.stop_monitor();
-    manager.cancel_merges();
+    manager.changes.cancel();
     clone::set_cancelled(true);
     tokio::spawn(report_waits(manager.clone()));
     let handle = server.handle();

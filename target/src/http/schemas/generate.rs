@@ -8,8 +8,9 @@ use schemars::SchemaGenerator;
 use serde_json::{Map, Value};
 
 use crate::manager::access::model as access;
+use crate::manager::gateway::status as gateways;
 use crate::manager::snapshots::model as snapshots;
-use crate::manager::{connections, detach, gateways, group, health, io, listing, model, refusal, save};
+use crate::manager::{connections, detach, group, health, io, listing, model, refusal, save};
 use crate::volume::backup::model as backup;
 
 const HEADER: &str = "\

@@ -5,8 +5,10 @@ use std::sync::atomic::Ordering;
 
 use super::{Use, images_of, lines};
 use crate::image::Disk as _;
+use crate::manager::gateway::rbd::check_group_logins;
+use crate::manager::inventory::Named;
 use crate::manager::refusal::ApiError;
-use crate::manager::state::{Manager, Named};
+use crate::manager::state::Manager;
 use crate::manager::update::changes_access;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::ServeSpec;
@@ -31,8 +33,8 @@ impl Manager {
         config: &ServeSpec,
     ) -> Result<FailedLuns, ApiError> {
         let (mut new, mut open, mut closed, mut wrong) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let mut served = self.served_where(|own| plan.keeps(own));
-        let updated = plan.updated_luns.iter().map(|(lun, image)| Ok((self.named(&lun.to_string())?, image)));
+        let mut served = self.inventory.served_where(|own| plan.keeps(own));
+        let updated = plan.updated_luns.iter().map(|(lun, image)| Ok((self.inventory.at(lun)?, image)));
         let updated = updated.collect::<Result<Vec<_>, ApiError>>()?;
         let mut unchanged = served.clone();
         unchanged.retain(|(_, lun)| !updated.iter().any(|(named, _)| Arc::ptr_eq(&named.lun, lun)));
@@ -51,7 +53,7 @@ impl Manager {
             let user = self.in_use(image, plan, (name, number));
             if let Ok(Some(Use::Medium(lun) | Use::State(lun))) = &user {
                 // Do not check this image, since `ctl` has already added the LUN and the image stays open.
-                if plan.keeps(&own) && self.named(&place).is_ok() {
+                if plan.keeps(&own) && self.inventory.named(&place).is_ok() {
                     continue;
                 }
                 closed.push((lun.clone(), image.clone()));
@@ -71,10 +73,11 @@ impl Manager {
             }
         }
         let names = plan.added_targets.iter().map(|(name, _)| name);
-        let names = names.filter(|name| self.inventory().contains_key(*name));
+        let names = names.filter(|name| self.inventory.has_target(name));
         wrong.extend(names.map(|name| format!("target {name} was added by `ctl` already: remove it first")));
-        let regrouped =
-            plan.changed_targets.iter().map(|(name, spec)| self.check_group_logins(plan, name, &spec.access));
+        let regrouped = plan.changed_targets.iter().map(|(name, spec)| {
+            check_group_logins(&self.inventory, &self.configuration, plan, name, &spec.access)
+        });
         wrong.extend(regrouped.filter_map(Result::err).map(|refusal| refusal.reason));
         let ceph = self.configuration.active().ceph.clone();
         let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());
@@ -120,7 +123,7 @@ impl Manager {
             }
             (wrong, broken)
         });
-        let (more, broken) = looking.await.map_err(|error| ApiError::failed(error.to_string()))?;
+        let (more, broken) = looking.await?;
         wrong.extend(more);
         if wrong.is_empty() { Ok(broken) } else { Err(ApiError::conflict(lines(&wrong))) }
     }
@@ -129,7 +132,7 @@ impl Manager {
     /// Returns each existing LUN with the settings that `config` specifies for that address.
     fn taken(&self, plan: &Plan, config: &ServeSpec) -> Vec<(Named, LunSettings)> {
         let added = plan.added_luns.iter().map(|(lun, _)| lun).filter(|lun| plan.keeps(lun));
-        let named = |lun: &LunAddress| Some((self.named(&lun.to_string()).ok()?, config.image(lun)?.clone()));
+        let named = |lun: &LunAddress| Some((self.inventory.at(lun).ok()?, config.image(lun)?.clone()));
         added.filter_map(named).collect()
     }
 }

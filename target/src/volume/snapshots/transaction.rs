@@ -23,12 +23,36 @@ use crate::volume::recovery::settle;
 /// How long a paused LUN waits for the others. Initiators usually time out after 30 s.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) const ABORTED: &str = "another LUN of the target failed or did not respond";
+/// Why a LUN's part of a transaction failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Own,
+    OtherLun,
+    /// Another LUN aborted the transaction, and this one could not be rolled back.
+    Both,
+}
+
+impl Cause {
+    pub(crate) fn of(error: &VolumeError) -> Self {
+        match error {
+            VolumeError::OtherLun => Self::OtherLun,
+            VolumeError::NotServed { cause, .. } if Self::of(cause) != Self::Own => Self::Both,
+            // `new_file::replace` wraps the error of its callback.
+            VolumeError::Io(error) => {
+                error.get_ref().and_then(|inner| inner.downcast_ref()).map_or(Self::Own, Self::of)
+            }
+            _ => Self::Own,
+        }
+    }
+}
 
 #[derive(Clone, Debug)]
 pub(crate) enum Outcome {
     Committed,
-    Aborted(String),
+    /// A LUN failed or did not respond.
+    Aborted,
+    /// Recording the commit failed.
+    NotRecorded(String),
     /// Recording the commit in the coordinator's catalog failed, and so did undoing that write. After a power
     /// cut, the catalog may show the transaction as either committed or aborted.
     InDoubt(String),
@@ -110,7 +134,7 @@ impl Transaction {
             return Outcome::Committed;
         };
         match self.forget() {
-            Ok(()) => Outcome::Aborted(error.to_string()),
+            Ok(()) => Outcome::NotRecorded(error.to_string()),
             Err(_) => {
                 Outcome::InDoubt(format!("{error}; a restart completes or undoes the operation on all LUNs"))
             }
@@ -179,12 +203,13 @@ impl Voter {
         let waited = transaction.changed.wait_timeout_while(state, TIMEOUT, waits);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         if waits(&mut state) {
-            state.outcome = Some(Outcome::Aborted(ABORTED.into()));
+            state.outcome = Some(Outcome::Aborted);
             transaction.changed.notify_all();
         }
         match &state.outcome {
             None | Some(Outcome::Committed) => Ok(()),
-            Some(Outcome::Aborted(reason) | Outcome::InDoubt(reason)) => {
+            Some(Outcome::Aborted) => Err(VolumeError::OtherLun),
+            Some(Outcome::NotRecorded(reason) | Outcome::InDoubt(reason)) => {
                 Err(VolumeError::Reported(reason.clone()))
             }
         }
@@ -193,7 +218,7 @@ impl Voter {
 
 impl Drop for Voter {
     fn drop(&mut self) {
-        self.transaction.state().outcome.get_or_insert(Outcome::Aborted(ABORTED.into()));
+        self.transaction.state().outcome.get_or_insert(Outcome::Aborted);
         self.transaction.changed.notify_all();
     }
 }

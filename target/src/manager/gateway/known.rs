@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
 
-use super::membership::blocking;
-use super::state::Manager;
+use super::config_store::call_ceph;
 use crate::gateway::GatewayError;
 use crate::gateway::known::{InitiatorDisks, KnownRecord, Places};
 use crate::iscsi::known_disks::learn;
+use crate::manager::inventory::Inventory;
+use crate::server::ServerHandle;
 use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
 use crate::volume::lun::{Prepared, PreparedLun, gateway_of};
@@ -35,7 +36,7 @@ fn places<'a>(luns: impl IntoIterator<Item = &'a Arc<PreparedLun>>) -> Option<Pl
 
 async fn read(spec: &ServeSpec, target: &IscsiName, places: Option<Places>) -> Option<KnownRecord> {
     let (gateway, places, name) = (spec.ceph.gateway.clone()?, places?, target.clone());
-    let record = blocking(move || KnownRecord::read(&name, gateway, &places)).await;
+    let record = call_ceph(move || KnownRecord::read(&name, gateway, &places)).await;
     record.inspect_err(|refusal| warn(target, &refusal.reason)).ok()
 }
 
@@ -83,25 +84,23 @@ impl KnownRecords {
     }
 
     /// Starts a thread that periodically exchanges the known-disk records with the other gateways.
-    pub(crate) fn keep(mut self, manager: &Arc<Manager>) {
-        let Some(gateway) = manager.configuration.active().ceph.gateway.clone() else { return };
-        let (logins, manager) = (manager.server.known_disks_savers().add(), Arc::downgrade(manager));
+    pub(crate) fn keep(mut self, spec: &ServeSpec, inventory: &Arc<Inventory>) {
+        let Some(gateway) = spec.ceph.gateway.clone() else { return };
+        let logins = inventory.server.known_disks_savers().add();
+        let inventory = Arc::downgrade(inventory);
         let work = move || {
             let mut errors = BTreeMap::new();
-            while let Some(targets) =
-                manager.upgrade().map(|it| Vec::from_iter(it.inventory().keys().cloned()))
-            {
+            loop {
                 // Use each `SaveRequest` only as a wake-up. Drop it without reporting success, because the
                 // requester is waiting for a local save, and this thread writes to Ceph.
                 drop(logins.recv_timeout(INTERVAL));
                 logins.try_iter().for_each(drop);
-                let Some(local) = manager.upgrade().map(|it| it.server.known_disks()) else { return };
+                let found = inventory.upgrade().map(|it| (it.target_names(), it.server.known_disks()));
+                let Some((targets, local)) = found else { return };
                 self.0.retain(|target, _| targets.contains(target));
                 for target in targets {
-                    let error = self
-                        .exchange(&manager, &gateway, &target, &local)
-                        .err()
-                        .map(|error| error.to_string());
+                    let exchanged = self.exchange(&inventory, &gateway, &target, &local);
+                    let error = exchanged.err().map(|error| error.to_string());
                     if errors.insert(target.clone(), error.clone()).flatten() != error {
                         error.iter().for_each(|error| warn(&target, error));
                     }
@@ -115,16 +114,16 @@ impl KnownRecords {
 
     fn exchange(
         &mut self,
-        manager: &Weak<Manager>,
+        inventory: &Weak<Inventory>,
         gateway: &str,
         target: &IscsiName,
         local: &KnownDisks,
     ) -> Result<(), GatewayError> {
         // Keep no reference to a LUN during the Ceph calls, which may hang.
-        let found = |manager: Arc<Manager>| {
-            Some((places(manager.served_luns(target).values())?, manager.server.clone()))
+        let found = |inventory: Arc<Inventory>| {
+            Some((places(inventory.luns_of(target).values())?, inventory.server.clone()))
         };
-        let Some((places, server)) = manager.upgrade().and_then(found) else { return Ok(()) };
+        let Some((places, server)) = inventory.upgrade().and_then(found) else { return Ok(()) };
         let record = self.0.entry(target.clone()).or_insert_with(|| KnownRecord::new(target, gateway.into()));
         // Overwrite this gateway's entries in Ceph where they differ from the local record. This discards
         // rescans made by sessions that have since logged out. Otherwise, if a tool rescanned a replaced LUN
@@ -141,13 +140,14 @@ impl KnownRecords {
     }
 }
 
-impl Manager {
-    /// Reads the disks that initiators have used through any gateway. Call it before serving `luns` in
-    /// `target`.
-    pub(super) async fn read_known_disks(&self, target: &IscsiName, luns: &BTreeMap<u16, Arc<PreparedLun>>) {
-        if let Some(mut record) = read(&self.configuration.active(), target, places(luns.values())).await {
-            self.server
-                .learn_disks(target, &initial_entries(&mut record, target, &self.server.known_disks()));
-        }
+/// Reads the disks that initiators have used through any gateway. Call it before serving `luns` in `target`.
+pub(crate) async fn learn_disks(
+    server: &ServerHandle,
+    spec: &ServeSpec,
+    target: &IscsiName,
+    luns: &BTreeMap<u16, Arc<PreparedLun>>,
+) {
+    if let Some(mut record) = read(spec, target, places(luns.values())).await {
+        server.learn_disks(target, &initial_entries(&mut record, target, &server.known_disks()));
     }
 }

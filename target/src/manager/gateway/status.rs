@@ -5,11 +5,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::model;
-use super::refusal::ApiError;
-use super::state::Manager;
 use crate::device::AccessState;
 use crate::gateway::LunStatus;
+use crate::manager::inventory::Inventory;
+use crate::manager::refusal::ApiError;
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::parallel::parallel_map;
@@ -79,7 +78,7 @@ pub(crate) struct DrainGateway {
 }
 
 /// The status of the LUN's gateway group. `None` for a file, or an RBD image served without `--gateway`.
-fn group_status(lun: &PreparedLun) -> Option<LunStatus> {
+pub(crate) fn group_status(lun: &PreparedLun) -> Option<LunStatus> {
     Some(gateway_of(lun)?.status()).filter(|status| !status.gateways.is_empty())
 }
 
@@ -95,14 +94,10 @@ impl LunGateway {
     }
 }
 
-impl Manager {
-    pub(crate) async fn gateways(self: Arc<Self>, _: model::Nothing) -> Result<Gateways, ApiError> {
-        Ok(self.known_gateways())
-    }
-
-    pub(crate) fn known_gateways(&self) -> Gateways {
+impl Gateways {
+    pub(crate) fn of(inventory: &Inventory) -> Self {
         let mut all = BTreeMap::new();
-        for (address, lun) in self.inventoried() {
+        for (address, lun) in inventory.luns() {
             let Some(status) = group_status(&lun) else { continue };
             for member in status.gateways {
                 let gateway = all.entry(member.name.clone()).or_insert_with(|| Gateway {
@@ -120,43 +115,23 @@ impl Manager {
                 }
             }
         }
-        Gateways { gateways: all.into_values().collect() }
+        Self { gateways: all.into_values().collect() }
     }
+}
 
-    pub(crate) async fn move_lun(self: Arc<Self>, request: MoveLun) -> Result<Gateways, ApiError> {
-        let named = self.named(&request.lun)?;
-        if group_status(&named.lun).is_none() {
-            return Err(ApiError::conflict(format!("LUN {} is not in a gateway group", named.name())));
-        }
-        let address = LunAddress { target: named.target, number: named.number };
-        self.change_groups(vec![(address, named.lun)], move |lun| lun.move_to(&request.gateway)).await
-    }
-
-    pub(crate) async fn drain_gateway(self: Arc<Self>, request: DrainGateway) -> Result<Gateways, ApiError> {
-        let knows = |status: LunStatus| status.gateways.iter().any(|it| it.name == request.gateway);
-        let mut luns = self.inventoried();
-        luns.retain(|(_, lun)| group_status(lun).is_some_and(knows));
-        if luns.is_empty() {
-            return Err(ApiError::absent(format!("there is no gateway {}", request.gateway)));
-        }
-        self.change_groups(luns, move |lun| lun.drain(&request.gateway, !request.off)).await
-    }
-
-    /// Applies `change` to each of `luns`, continuing after errors.
-    async fn change_groups(
-        &self,
-        luns: Vec<(LunAddress, Arc<PreparedLun>)>,
-        change: impl Fn(&crate::gateway::GatewayLun) -> Result<(), String> + Send + Sync + 'static,
-    ) -> Result<Gateways, ApiError> {
-        let change = move |(address, lun): (LunAddress, Arc<PreparedLun>)| {
-            change(gateway_of(&lun)?).err().map(|error| format!("LUN {address}: {error}"))
-        };
-        let results = tokio::task::spawn_blocking(move || parallel_map(luns, change)).await;
-        let results = results.map_err(|error| ApiError::failed(error.to_string()))?;
-        match results.into_iter().flatten().collect::<Vec<_>>().as_slice() {
-            [] => Ok(self.known_gateways()),
-            [only] => Err(ApiError::conflict(only)),
-            [first, others @ ..] => Err(ApiError::conflict(format!("{first} (and {} more)", others.len()))),
-        }
+/// Applies `change` to each of `luns`, continuing after errors.
+pub(crate) async fn change_all(
+    inventory: &Inventory,
+    luns: Vec<(LunAddress, Arc<PreparedLun>)>,
+    change: impl Fn(&crate::gateway::GatewayLun) -> Result<(), String> + Send + Sync + 'static,
+) -> Result<Gateways, ApiError> {
+    let change = move |(address, lun): (LunAddress, Arc<PreparedLun>)| {
+        change(gateway_of(&lun)?).err().map(|error| format!("LUN {address}: {error}"))
+    };
+    let results = tokio::task::spawn_blocking(move || parallel_map(luns, change)).await?;
+    match results.into_iter().flatten().collect::<Vec<_>>().as_slice() {
+        [] => Ok(Gateways::of(inventory)),
+        [only] => Err(ApiError::conflict(only)),
+        [first, others @ ..] => Err(ApiError::conflict(format!("{first} (and {} more)", others.len()))),
     }
 }

@@ -1,71 +1,67 @@
-//! This server's access to the configuration of its [group](super::group).
+//! Reads and writes the configuration that a group of gateways keeps in Ceph.
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::refusal::ApiError;
 use crate::ceph::ClientConfig;
 use crate::gateway::GatewayError;
 use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision, lost};
+use crate::manager::refusal::ApiError;
+use crate::manager::sync::lock;
 use crate::settings::ceph::CephSpec;
 use crate::settings::group::Stored;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::store::rules_version::RulesVersion;
 use crate::volume::{numbers, rbd};
 
-pub(super) const POLL: Duration = Duration::from_millis(250);
+pub(crate) const POLL: Duration = Duration::from_millis(250);
 /// Timeout for Ceph calls, since OSD requests have no timeout of their own.
 const CEPH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// This server's membership in its gateway group.
+/// This gateway's connection to its group's configuration.
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct ConfigStore {
     store: GroupStore,
-    pub(super) gateway: String,
+    pub(crate) gateway: String,
     /// The group-wide settings that this server's configuration file may contain without counting as edited:
     /// the settings at startup, and the settings last applied to the group through this server.
-    pub(super) own: Mutex<[Stored; 2]>,
-    pub(super) report: Mutex<Report>,
+    pub(crate) own: Mutex<[Stored; 2]>,
+    pub(crate) report: Mutex<Report>,
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn call_ceph<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, GatewayError> + Send + 'static,
 ) -> Result<T, ApiError> {
     match timeout(CEPH_TIMEOUT, tokio::task::spawn_blocking(work)).await {
-        Ok(Ok(done)) => done.map_err(|error| ApiError::conflict(error.to_string())),
-        Ok(Err(error)) => Err(ApiError::failed(error.to_string())),
+        Ok(done) => done?.map_err(|error| ApiError::conflict(error.to_string())),
         Err(_) => Err(ApiError::failed(GatewayError::Timeout.to_string())),
     }
 }
 
 /// Fails if the group has no stored configuration (version 0). For callers that expect an existing group.
-pub(super) fn require_configured(revision: Revision) -> Result<Revision, ApiError> {
+pub(crate) fn require_configured(revision: Revision) -> Result<Revision, ApiError> {
     if revision.version > 0 { Ok(revision) } else { Err(ApiError::conflict(lost().to_string())) }
 }
 
-pub(super) fn stored_of(revision: &Revision) -> Result<Stored, ApiError> {
+pub(crate) fn stored_of(revision: &Revision) -> Result<Stored, ApiError> {
     let secrets = revision.secrets.as_deref().map(String::as_str);
     Stored::decode(revision.text.clone(), secrets).map_err(ApiError::conflict)
 }
 
 /// Combines this server's local settings from `own` with the gateway group's shared settings from `stored`.
-pub(super) fn settings_of(stored: &Stored, version: u64, own: ServeSpec) -> Result<ServeSpec, ApiError> {
+pub(crate) fn settings_of(stored: &Stored, version: u64, own: ServeSpec) -> Result<ServeSpec, ApiError> {
     let mut spec = own.with_shared(&stored.parse().map_err(ApiError::conflict)?);
     spec.ceph.has_changed = version > 1;
     spec.check_rbd().map_err(ApiError::conflict)?;
     Ok(spec)
 }
 
-pub(super) fn luns_of(spec: &ServeSpec) -> BTreeSet<LunPlace> {
+pub(crate) fn luns_of(spec: &ServeSpec) -> BTreeSet<LunPlace> {
     let mut luns = BTreeSet::new();
     for target in &spec.targets {
         let Some(name) = &target.name else { continue };
@@ -78,7 +74,7 @@ pub(super) fn luns_of(spec: &ServeSpec) -> BTreeSet<LunPlace> {
 
 /// Refuses a `file` without targets, unless forced: the operator may have given a gateway's local
 /// configuration file instead of the group's.
-pub(super) fn refuse_no_targets(file: &Path, loaded: &ServeSpec, force: bool) -> Result<(), String> {
+pub(crate) fn refuse_no_targets(file: &Path, loaded: &ServeSpec, force: bool) -> Result<(), String> {
     if loaded.targets.is_empty() && !force {
         return Err(format!("{} has no [[target]]; use --force to remove all targets", file.display()));
     }
@@ -114,7 +110,7 @@ fn send_report(store: &GroupStore, gateway: &str, report: Report) -> Result<Head
     Ok(head)
 }
 
-impl Group {
+impl ConfigStore {
     /// Replaces the shared settings in `spec` with the group's stored configuration, if there is one. Changes
     /// nothing in Ceph. Blocks.
     pub(crate) fn join(spec: &mut ServeSpec) -> Result<Option<Self>, String> {
@@ -230,15 +226,15 @@ impl Group {
         sent.map(drop).map_err(|it| format!("cannot report to the group: {}", it.reason))
     }
 
-    pub(super) async fn call<T: Send + 'static>(
+    pub(crate) async fn call<T: Send + 'static>(
         &self,
         work: impl FnOnce(&GroupStore) -> Result<T, GatewayError> + Send + 'static,
     ) -> Result<T, ApiError> {
         let store = self.store.clone();
-        blocking(move || work(&store)).await
+        call_ceph(move || work(&store)).await
     }
 
-    pub(super) async fn publish(
+    pub(crate) async fn publish(
         &self,
         current: Revision,
         new: &Stored,
@@ -253,7 +249,7 @@ impl Group {
     /// Combines the local settings from the reloaded configuration `file` with the group-wide settings from
     /// `active`. Fails if the group-wide settings in the file were edited, rather than silently ignoring the
     /// edit.
-    pub(super) fn overlay(&self, mut file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, String> {
+    pub(crate) fn overlay(&self, mut file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, String> {
         let shared = Stored::of(&file)?;
         if has_shared_part(&file) && !lock(&self.own).contains(&shared) && shared != Stored::of(active)? {
             return Err("the targets, [discovery] and single_path belong to the group; change them with `ctl group apply FILE`".into());
@@ -264,7 +260,7 @@ impl Group {
 
     /// Periodically publishes which configuration version this gateway has applied, and sends each new
     /// version of the group's configuration to `versions`. Never returns.
-    pub(super) async fn watch(self: Arc<Self>, versions: watch::Sender<Head>) {
+    pub(crate) async fn watch(self: Arc<Self>, versions: watch::Sender<Head>) {
         loop {
             let group = self.clone();
             // Wait without a timeout, because retrying a hung Ceph call would accumulate blocked threads.

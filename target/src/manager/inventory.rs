@@ -1,0 +1,440 @@
+//! The targets and LUNs that are served, and their lookup by the names that requests use.
+//!
+//! The inventory lists every served image; a removed one is in [`leaving`](super::leaving) until it is closed.
+//! Its locks are never held while waiting for a file.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use lunkeep_common::name::{IscsiName, Tsih};
+
+use super::changes::Scope;
+use crate::settings::paths::{is_rbd, is_remote};
+use crate::store::Naa;
+use crate::store::claims::ImageId;
+
+use super::model;
+use super::refusal::ApiError;
+use super::requests::{iscsi_name, parsed};
+use super::sync::lock;
+use crate::image::Disk as _;
+use crate::lun::health::{Block, Health};
+use crate::server::config::{IoLimits, PortalGroups, Redirect};
+use crate::server::{ServerHandle, SessionSelector};
+use crate::settings::access::AccessRules;
+use crate::settings::io::LunIo;
+use crate::settings::login::LoginKeys;
+use crate::settings::lun::LunSettings;
+use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::settings::spec::LunAddress;
+use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun, PreparedTarget};
+use crate::volume::rbd::Logins;
+use crate::volume::server_config::authentication;
+
+/// What `server` serves.
+#[derive(Debug)]
+pub(crate) struct Inventory {
+    pub(super) server: ServerHandle,
+    targets: Mutex<BTreeMap<IscsiName, ServedTarget>>,
+    discovery: Mutex<AccessRules>,
+    failed: Mutex<FailedLuns>,
+}
+
+/// A target with the settings that are in force.
+#[derive(Clone, Debug)]
+pub(crate) struct ServedTarget {
+    pub(crate) name: IscsiName,
+    pub(crate) alias: Option<String>,
+    /// The LUNs by number. Targets that export the same logical unit share one `Arc`.
+    pub(crate) luns: BTreeMap<u16, Arc<PreparedLun>>,
+    pub(crate) access: AccessRules,
+    pub(crate) login: LoginKeys,
+    pub(crate) portal_groups: PortalGroups,
+    pub(crate) redirect: Option<Redirect>,
+}
+
+impl ServedTarget {
+    /// Creates a target that has no LUNs yet.
+    pub(super) fn new(name: IscsiName, spec: TargetSpec) -> Self {
+        let TargetSpec { alias, access, login, portal_groups, redirect, .. } = spec;
+        Self { name, alias, luns: BTreeMap::new(), access, login, portal_groups, redirect }
+    }
+
+    /// The target's settings, without its LUNs.
+    pub(super) fn spec(&self) -> TargetSpec {
+        let Self { name, alias, access, login, portal_groups, redirect, .. } = self.clone();
+        TargetSpec { name: Some(name), alias, luns: BTreeMap::new(), access, login, portal_groups, redirect }
+    }
+}
+
+/// An existing LUN, resolved from its name in a request.
+#[derive(Clone)]
+pub(crate) struct Named {
+    pub(crate) target: IscsiName,
+    pub(crate) number: u16,
+    pub(crate) lun: Arc<PreparedLun>,
+}
+
+impl Named {
+    pub(super) fn address(&self) -> LunAddress {
+        LunAddress { target: self.target.clone(), number: self.number }
+    }
+
+    pub(crate) fn name(&self) -> String {
+        self.address().to_string()
+    }
+
+    /// The objects to lock for an administrative operation on this LUN: its address, and its logical unit,
+    /// which other targets may also export.
+    pub(crate) fn touched(&self) -> Vec<Scope> {
+        vec![Scope::Lun(self.address()), self.unit()]
+    }
+
+    pub(crate) fn unit(&self) -> Scope {
+        Scope::Unit(self.lun.naa, self.address())
+    }
+
+    pub(crate) fn changed(&self) -> model::LunChanged {
+        let path = self.lun.image().spec.path.clone();
+        model::LunChanged { lun: self.name(), path, size: self.lun.disk.geometry().size }
+    }
+}
+
+impl FailedLun {
+    pub(super) fn refusal(&self, address: &LunAddress) -> ApiError {
+        ApiError::conflict(format!("LUN {address} is not served: {}. `lun reopen` tries again", self.reason))
+    }
+}
+
+/// The disks of a target, by LUN number.
+pub(crate) type Disks = BTreeMap<u16, DiskId>;
+
+/// Identifies a disk, to detect that a LUN number is reused for a different disk.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DiskId {
+    pub(super) path: PathBuf,
+    /// `None` for an image that has no identity yet, or whose identity was not read.
+    pub(super) naa: Option<Naa>,
+    /// The image file's identity, or `None` if unknown. The NAA is not enough, since a file inherits the NAA
+    /// of the file that it replaces.
+    pub(super) file: Option<ImageId>,
+    /// See `SwappableDisk::medium_id`.
+    pub(super) medium: u64,
+    /// The logical block size, if it is known.
+    pub(super) block: Option<u32>,
+    /// Another process has overwritten a file of the disk, so opening it again gives another disk.
+    pub(super) is_overwritten: bool,
+}
+
+impl DiskId {
+    pub(super) fn of(lun: &PreparedLun) -> Self {
+        let image = lun.image();
+        let file = image.file.as_ref().filter(|_| image.spec.path == lun.path).and_then(|file| file.id());
+        Self {
+            // Use an RBD image's current name, since it may have been renamed.
+            path: if is_rbd(&lun.path) { image.spec.path.clone() } else { lun.path.clone() },
+            naa: Some(lun.naa),
+            file,
+            medium: lun.disk.medium_id(),
+            block: (file.is_some() || is_remote(&lun.path)).then(|| lun.disk.geometry().logical_block),
+            is_overwritten: false,
+        }
+    }
+
+    /// Whether `other` is the same disk as the previously seen `self`.
+    pub(super) fn is(&self, other: &Self) -> bool {
+        if self.naa.is_none() {
+            return self.path == other.path;
+        }
+        let same_blocks = self.block.zip(other.block).is_none_or(|(own, other)| own == other);
+        self.naa == other.naa && self.may_share_file(other) && same_blocks
+    }
+
+    pub(super) fn name(&self) -> Cow<'_, str> {
+        if self.medium == 0 { self.path.to_string_lossy() } else { "an inserted medium".into() }
+    }
+
+    pub(super) fn may_share_file(&self, other: &Self) -> bool {
+        self.is_overwritten == other.is_overwritten
+            && self.medium == other.medium
+            && self.file.zip(other.file).is_none_or(|(own, other)| own == other)
+    }
+}
+
+impl Inventory {
+    pub(super) fn new(server: ServerHandle, targets: Vec<PreparedTarget>, spec: &ServeSpec) -> Self {
+        let targets = targets.into_iter().map(|target| {
+            let PreparedTarget { name, alias, luns, authentication, access, portal_groups, redirect } =
+                target;
+            let (access, login) = match spec.target(&name) {
+                Some(own) => (own.access.clone(), own.login.clone()),
+                None => (AccessRules::of_list(authentication, access), LoginKeys::default()),
+            };
+            (name.clone(), ServedTarget { name, alias, luns, access, login, portal_groups, redirect })
+        });
+        let discovery = Mutex::new(spec.discovery_access());
+        Self { server, targets: Mutex::new(targets.collect()), discovery, failed: Mutex::default() }
+    }
+
+    pub(crate) fn targets(&self) -> MutexGuard<'_, BTreeMap<IscsiName, ServedTarget>> {
+        lock(&self.targets)
+    }
+
+    pub(super) fn target_names(&self) -> Vec<IscsiName> {
+        self.targets().keys().cloned().collect()
+    }
+
+    pub(super) fn has_target(&self, name: &IscsiName) -> bool {
+        self.targets().contains_key(name)
+    }
+
+    fn with_target<T>(&self, name: &IscsiName, read: impl FnOnce(&ServedTarget) -> T) -> Result<T, ApiError> {
+        self.targets()
+            .get(name)
+            .map(read)
+            .ok_or_else(|| ApiError::absent(format!("there is no target {name}")))
+    }
+
+    /// The access rules for discovery sessions.
+    pub(super) fn discovery(&self) -> MutexGuard<'_, AccessRules> {
+        lock(&self.discovery)
+    }
+
+    /// The configured LUNs that could not be opened. Their LUN numbers stay reserved.
+    pub(crate) fn failed(&self) -> MutexGuard<'_, FailedLuns> {
+        lock(&self.failed)
+    }
+
+    pub(crate) fn failed_luns(&self) -> FailedLuns {
+        self.failed().clone()
+    }
+
+    /// Resolves `text` to a LUN address, and returns the address only if that LUN failed to open.
+    pub(crate) fn failed_at(&self, text: &str) -> Option<LunAddress> {
+        self.address(text).ok().filter(|address| self.failed().contains_key(address))
+    }
+
+    /// The errors of a target's writable LUNs that could not be opened.
+    pub(super) fn unopened(&self, target: &IscsiName) -> impl Iterator<Item = ApiError> {
+        let failed =
+            self.failed_luns().into_iter().filter(move |(at, lun)| at.target == *target && !lun.read_only);
+        failed.map(|(at, lun)| lun.refusal(&at))
+    }
+
+    /// Looks up a target by name; without a name, the only target.
+    pub(crate) fn target(&self, name: Option<&str>) -> Result<IscsiName, ApiError> {
+        if let Some(name) = name.map(iscsi_name).transpose()? {
+            return self.with_target(&name, |_| ()).map(|()| name);
+        }
+        let reason = match Vec::from_iter(self.targets().keys()).as_slice() {
+            [only] => return Ok((*only).clone()),
+            [] => "no target is served; add one with `ctl target add`".into(),
+            all => format!("{} targets are served: specify one, as TARGET/NUMBER or by name", all.len()),
+        };
+        Err(ApiError::malformed(reason))
+    }
+
+    fn address(&self, text: &str) -> Result<LunAddress, ApiError> {
+        match text.parse::<u16>() {
+            Ok(number) => Ok(LunAddress { target: self.target(None)?, number }),
+            Err(_) => {
+                let LunAddress { target, number } = parsed(text)?;
+                Ok(LunAddress { target: self.target(Some(target.as_str()))?, number })
+            }
+        }
+    }
+
+    pub(super) fn named(&self, text: &str) -> Result<Named, ApiError> {
+        self.at(&self.address(text)?)
+    }
+
+    pub(super) fn at(&self, address: &LunAddress) -> Result<Named, ApiError> {
+        let LunAddress { target, number } = address.clone();
+        let lun = self.with_target(&target, |own| own.luns.get(&number).cloned())?;
+        let lun = lun.ok_or_else(|| match self.failed().get(address) {
+            Some(failed) => failed.refusal(address),
+            None => ApiError::absent(format!("target {target} has no LUN {number}")),
+        })?;
+        Ok(Named { target, number, lun })
+    }
+
+    /// Checks that a LUN was not removed or replaced since the lookup that returned `before`. Call it after
+    /// locking the LUN.
+    pub(super) fn still(&self, before: Named) -> Result<Named, ApiError> {
+        let now = self.at(&before.address())?;
+        if Arc::ptr_eq(&now.lun, &before.lun) {
+            return Ok(now);
+        }
+        Err(ApiError::conflict(format!("another LUN was just added as {}; nothing was changed", now.name())))
+    }
+
+    /// The LUNs of all served targets, each with its address.
+    pub(crate) fn luns(&self) -> Vec<(LunAddress, Arc<PreparedLun>)> {
+        let targets = self.targets();
+        let all = targets.values().flat_map(|target| {
+            let at = |number: &u16| LunAddress { target: target.name.clone(), number: *number };
+            target.luns.iter().map(move |(number, lun)| (at(number), lun.clone()))
+        });
+        all.collect()
+    }
+
+    /// The LUNs of `target`; none if it is not served.
+    pub(super) fn luns_of(&self, target: &IscsiName) -> BTreeMap<u16, Arc<PreparedLun>> {
+        self.with_target(target, |own| own.luns.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn named_where(&self, wanted: impl Fn(&LunAddress) -> bool) -> Vec<Named> {
+        let luns = self.luns().into_iter().filter(|(at, _)| wanted(at));
+        luns.map(|(at, lun)| Named { target: at.target, number: at.number, lun }).collect()
+    }
+
+    pub(super) fn writable_luns(&self, target: &IscsiName) -> Vec<Named> {
+        let mut luns = self.named_where(|at| at.target == *target);
+        luns.retain(|named| !named.lun.disk.geometry().read_only);
+        luns
+    }
+
+    /// Every LUN that is served, with its name.
+    pub(crate) fn served(&self) -> Vec<(String, Arc<PreparedLun>)> {
+        self.served_where(|_| true)
+    }
+
+    /// The served LUNs whose address matches `wanted`.
+    pub(crate) fn served_where(
+        &self,
+        wanted: impl Fn(&LunAddress) -> bool,
+    ) -> Vec<(String, Arc<PreparedLun>)> {
+        let all = self.luns().into_iter();
+        all.filter(|(own, _)| wanted(own)).map(|(own, lun)| (own.to_string(), lun)).collect()
+    }
+
+    /// Returns every served LUN with its address and health state.
+    pub(crate) fn with_health(&self) -> Vec<(LunAddress, Arc<PreparedLun>, Arc<Health>)> {
+        let luns = self.luns().into_iter();
+        luns.filter_map(|(at, lun)| self.server.health(&at.target, at.number).map(|health| (at, lun, health)))
+            .collect()
+    }
+
+    pub(crate) fn health_of(&self, named: &Named) -> Result<Arc<Health>, ApiError> {
+        let health = self.server.health(&named.target, named.number);
+        health.ok_or_else(|| ApiError::absent(format!("there is no LUN {}", named.name())))
+    }
+
+    pub(super) fn disks_of(&self, target: &IscsiName) -> Disks {
+        let describe = |(number, lun): (u16, Arc<PreparedLun>)| {
+            let finding = self.server.health(target, number).map(|health| health.finding());
+            let is_overwritten = finding.is_some_and(|it| it.overwritten && it.block == Block::Everything);
+            (number, DiskId { is_overwritten, ..DiskId::of(&lun) })
+        };
+        self.luns_of(target).into_iter().map(describe).collect()
+    }
+
+    /// The `Scope`s that removing a target affects: the target and each of its logical units.
+    pub(super) fn touched(&self, target: &IscsiName) -> Vec<Scope> {
+        let luns = self.named_where(|at| at.target == *target);
+        [Scope::Target(target.clone())].into_iter().chain(luns.iter().map(Named::unit)).collect()
+    }
+
+    /// The object to lock against concurrent requests while adding the LUN `new`: either its image file or
+    /// the logical unit that `same_as` names.
+    pub(super) fn source(&self, new: &model::NewLun) -> Option<Scope> {
+        match (&new.path, &new.same_as) {
+            (Some(path), _) => Some(Scope::image(path)),
+            (None, origin) => Some(self.named(origin.as_deref()?).ok()?.unit()),
+        }
+    }
+
+    /// Selects an existing session or target. Exactly one of the two must be given.
+    pub(crate) fn which(
+        &self,
+        session: Option<u16>,
+        target: Option<&str>,
+    ) -> Result<SessionSelector, ApiError> {
+        match (session, target) {
+            (Some(tsih), None) => {
+                if !self.server.sessions().iter().any(|session| session.tsih.0 == tsih) {
+                    return Err(ApiError::absent(format!("there is no session {tsih}")));
+                }
+                Ok(SessionSelector::Session(Tsih(tsih)))
+            }
+            (None, Some(target)) => Ok(SessionSelector::Target(self.target(Some(target))?)),
+            _ => Err(ApiError::malformed("specify exactly one of `session` and `target`")),
+        }
+    }
+
+    /// A target's current settings, without its LUNs.
+    pub(super) fn target_spec(&self, name: &IscsiName) -> Result<TargetSpec, ApiError> {
+        self.with_target(name, ServedTarget::spec)
+    }
+
+    /// Sets the discovery rules and the targets of `spec` to those in force, without any LUNs.
+    pub(super) fn copy_settings(&self, spec: &mut ServeSpec) {
+        spec.set_access(None, self.discovery().clone());
+        spec.targets = self.targets().values().map(ServedTarget::spec).collect();
+    }
+
+    /// The login restrictions of a served target.
+    pub(super) fn logins(&self, target: &IscsiName) -> Result<Logins, ApiError> {
+        self.with_target(target, |own| Logins::new(&own.access))
+    }
+
+    /// The access rules of `target`, or of discovery sessions if `target` is `None`.
+    pub(super) fn access(&self, target: Option<&IscsiName>) -> Result<AccessRules, ApiError> {
+        target.map_or_else(|| Ok(self.discovery().clone()), |name| Ok(self.target_spec(name)?.access))
+    }
+
+    pub(super) fn set_discovery(&self, access: AccessRules) {
+        let mut own = self.discovery();
+        self.server.set_discovery_sources(access.sources.clone());
+        self.server.set_discovery_authentication(authentication(&access.authentication));
+        *own = access;
+    }
+
+    /// Checks that no mutual CHAP secret would equal a user's secret once the `new` rules are in force and the
+    /// targets in `gone` are removed. Rules without a target are those of discovery.
+    pub(crate) fn check_own_secrets<'a>(
+        &self,
+        new: impl IntoIterator<Item = (Option<&'a IscsiName>, &'a AccessRules)>,
+        gone: &[IscsiName],
+    ) -> Result<(), ApiError> {
+        let discovery = self.discovery().clone();
+        let targets = self.targets();
+        let stay = targets.iter().filter(|(name, _)| !gone.contains(name));
+        let mut rules: BTreeMap<_, _> = stay.map(|(name, target)| (Some(name), &target.access)).collect();
+        rules.insert(None, &discovery);
+        for (name, access) in new {
+            rules.insert(name, access);
+        }
+        let all = || rules.values().flat_map(|access| access.authentications());
+        all().try_for_each(|one| one.check_own_secret(all())).map_err(ApiError::conflict)
+    }
+
+    /// Returns `settings` with the LUN's current IOPS and bandwidth limits.
+    pub(super) fn with_limits(
+        &self,
+        lun: &LunAddress,
+        settings: LunSettings,
+    ) -> Result<LunSettings, ApiError> {
+        let limits = self.server.io_status(&lun.target, lun.number)?.limits;
+        Ok(LunSettings { iops: limits.iops, bandwidth: limits.bandwidth, ..settings })
+    }
+
+    /// Sets the I/O limits of a newly added LUN. A `same_as` LUN has no settings of its own, and keeps the
+    /// original LUN's limits.
+    pub(crate) fn limit_new(&self, target: &IscsiName, number: u16, io: LunIo) -> Result<(), ApiError> {
+        if io.limits != IoLimits::default() {
+            self.server.set_io_limits(target, number, io.limits)?;
+        }
+        Ok(())
+    }
+
+    /// Removes a target from the inventory, and returns its LUNs with the given numbers.
+    pub(super) fn take_out(&self, name: &IscsiName, numbers: &[u16]) -> Vec<Arc<PreparedLun>> {
+        self.failed().retain(|lun, _| lun.target != *name);
+        let taken = self.targets().remove(name);
+        let luns = taken.into_iter().flat_map(|target| target.luns);
+        luns.filter(|(number, _)| numbers.contains(number)).map(|(_, lun)| lun).collect()
+    }
+}

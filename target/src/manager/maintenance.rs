@@ -1,0 +1,120 @@
+//! Changes the image of a served LUN while its I/O is paused.
+
+use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::thread::Thread;
+
+use super::claims;
+use super::inventory::{Inventory, Named};
+use super::refusal::ApiError;
+use super::sync::lock;
+use crate::backend::file::ParentFolders;
+use crate::device::MediumChange;
+use crate::image::Disk;
+use crate::lun::health::{Health, Io};
+use crate::server::ChangeError;
+use crate::settings::spec::LunAddress;
+use crate::volume::error::VolumeError;
+use crate::volume::lun::PreparedLun;
+
+/// Runs changes to served images, and reports them to the server, the health monitor and the shutdown.
+#[derive(Debug)]
+pub(crate) struct Maintenance {
+    pub(super) inventory: Arc<Inventory>,
+    pub(super) parents: Arc<ParentFolders>,
+    pub(super) monitor: Arc<Monitor>,
+    pub(super) busy: BusyImages,
+}
+
+impl Maintenance {
+    pub(crate) async fn change<T: Send + 'static>(
+        &self,
+        named: &Named,
+        change: MediumChange,
+        event: &str,
+        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, VolumeError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        self.change_as(named, change, change != MediumChange::Same, event, work).await
+    }
+
+    /// As [`Self::change`]. If `replaces_content` is set, also invalidates cluster nodes' claims on the LUN.
+    pub(crate) async fn change_as<T: Send + 'static>(
+        &self,
+        named: &Named,
+        change: MediumChange,
+        replaces_content: bool,
+        event: &str,
+        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, VolumeError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let (lun, parents, busy) = (named.lun.clone(), self.parents.clone(), self.busy.clone());
+        let health = self.inventory.health_of(named)?;
+        let (server, LunAddress { target, number }) = (self.inventory.server.clone(), named.address());
+        let work = move |_: &dyn Disk| {
+            let file = || lun.image().file.as_ref().map(Arc::downgrade).unwrap_or_default();
+            let before = file();
+            let done = busy.during(&lun, || work(&lun, &parents))?;
+            if !before.ptr_eq(&file()) {
+                server.reopened(&target, number, false);
+                claims::bind_content(&lun);
+            }
+            Ok(done)
+        };
+        let changed = self
+            .inventory
+            .server
+            .change_medium_as(&named.target, named.number, change, replaces_content, event, work)
+            .await;
+        if let Err(ChangeError::Work { .. }) = changed {
+            probe(named.lun.clone(), health);
+        }
+        self.monitor.wake();
+        Ok(changed?)
+    }
+}
+
+/// Flushes the disk in the background and records the result in `health`. This detects a disk that a failed
+/// administrative operation has left poisoned or closed.
+fn probe(lun: Arc<PreparedLun>, health: Arc<Health>) {
+    tokio::task::spawn_blocking(move || {
+        if let Ok(_in_flight) = health.admit(Io::Flush) {
+            health.observe(Io::Flush, lun.disk.flush().as_ref().copied());
+        }
+    });
+}
+
+/// Controls the monitor's thread.
+#[derive(Debug, Default)]
+pub(crate) struct Monitor {
+    pub(super) thread: OnceLock<Thread>,
+    pub(super) stopped: AtomicBool,
+}
+
+impl Monitor {
+    /// Wakes the monitor to run its checks now, so that newly opened files are watched from the start.
+    pub(crate) fn wake(&self) {
+        self.thread.get().into_iter().for_each(Thread::unpark);
+    }
+}
+
+/// The images that are being flushed, closed or changed.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BusyImages(Arc<Mutex<Vec<PathBuf>>>);
+
+impl BusyImages {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Vec<PathBuf>> {
+        lock(&self.0)
+    }
+
+    /// Marks the image of `lun` as busy while `work` runs.
+    pub(crate) fn during<T>(&self, lun: &PreparedLun, work: impl FnOnce() -> T) -> T {
+        let path = lun.image().spec.path.clone();
+        self.lock().push(path.clone());
+        let result = work();
+        let mut paths = self.lock();
+        if let Some(at) = paths.iter().position(|other| *other == path) {
+            paths.swap_remove(at);
+        }
+        result
+    }
+}

@@ -1,0 +1,408 @@
+//! The LUNs that a snapshot command covers, and the transaction that changes all of them or none.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
+
+use futures_util::future::join_all;
+use lunkeep_common::name::IscsiName;
+
+use super::model::{SnapshotChanged, SnapshotFile, TargetSnapshot};
+use crate::backend::file::bounded::{self, Call};
+use crate::backend::file::{HostEnvironment, ParentFolders, new_file};
+use crate::device::MediumChange;
+use crate::image::{BlockFile as _, Disk as _, DiskFormat, Environment as _, Format};
+use crate::manager::changes::{Change, Changes, Job};
+use crate::manager::inventory::{Inventory, Named};
+use crate::manager::maintenance::Maintenance;
+use crate::manager::refusal::ApiError;
+use crate::store::snapshots::{Action, Catalog, Entry, file_of};
+use crate::volume::backup::freeze;
+use crate::volume::dependents::Dependents;
+use crate::volume::error::VolumeError;
+use crate::volume::lun::{LunImage, PreparedLun, gateway_of};
+use crate::volume::parallel::parallel_map;
+use crate::volume::recovery::settle;
+use crate::volume::snapshots::transaction::{Cause, Outcome, Participant, Transaction};
+use crate::volume::snapshots::tree::Tree;
+use crate::volume::snapshots::{Volume, delete, replace, space};
+use crate::volume::{child, media};
+
+/// A LUN that can have snapshots.
+pub(super) struct Member {
+    pub(super) named: Named,
+    volume: Volume,
+}
+
+impl Deref for Member {
+    type Target = Volume;
+
+    fn deref(&self) -> &Volume {
+        &self.volume
+    }
+}
+
+impl Member {
+    pub(super) fn load(named: Named, parents: &ParentFolders) -> Result<Self, ApiError> {
+        Ok(Self { volume: Volume::load(&named.lun, parents).map_err(ApiError::conflict)?, named })
+    }
+
+    /// Checks that a writable LUN can have snapshots.
+    fn check(named: &Named) -> Result<(), ApiError> {
+        let LunImage { spec, format, file } = named.lun.image().clone();
+        let reason = match file {
+            _ if gateway_of(&named.lun).is_some() => {
+                "is an RBD image, for which there is `lun snapshot`".into()
+            }
+            _ if format == DiskFormat::Nbd => "is an NBD export".into(),
+            _ if format.builtin().is_none() => format!("is a {format} image that QEMU writes"),
+            None => "is closed".into(),
+            Some(file) if file.is_device() => "is a block device".into(),
+            _ if format != Format::Vhd && format != Format::Vhdx => format!("is a {format} image"),
+            _ if spec.path != named.lun.path => "has an inserted medium".into(),
+            _ => return Ok(()),
+        };
+        Err(ApiError::conflict(format!(
+            "LUN {} {reason}; nothing was changed. A target's snapshot needs every LUN to be a VHDX or VHD file, or read-only",
+            named.name()
+        )))
+    }
+
+    pub(super) fn may_snapshot(&self, name: &str) -> Result<(), VolumeError> {
+        child::may_have_child(&self.image, self.format, self.named.lun.disk.chain_depth())?;
+        child::snapshot_path(&self.image, Some(name)).map(drop)
+    }
+
+    fn refused(&self, reason: impl std::fmt::Display) -> ApiError {
+        ApiError::conflict(format!("LUN {}: {reason}; nothing was changed", self.named.name()))
+    }
+}
+
+/// The writable LUNs of a target.
+pub(super) struct Group {
+    pub(super) target: IscsiName,
+    pub(super) members: Vec<Member>,
+    /// One error for each writable LUN that cannot have snapshots, and so is not in `members`.
+    pub(super) excluded: Vec<ApiError>,
+    hung: Hung,
+}
+
+/// The writable LUNs whose snapshots are unknown because their storage hangs, by number.
+pub(super) type Hung = BTreeMap<u16, ApiError>;
+
+/// Finds the target's writable LUNs for which reading the snapshot catalog times out. Blocks.
+pub(super) fn hung(inventory: &Inventory, target: &IscsiName) -> Hung {
+    let start = |named: Named| {
+        let call = Call::start(&named.lun.path, named.lun.disk.storage(), |image| {
+            bounded::ping(image);
+            drop(Catalog::load(image));
+        });
+        (named, call)
+    };
+    let luns = inventory.writable_luns(target).into_iter().filter(|named| Member::check(named).is_ok());
+    let calls: Vec<_> = luns.map(start).collect();
+    let failed = |(named, call): (Named, Call<()>)| {
+        let reason = format!("LUN {}: cannot read the snapshots of {}", named.name(), call.wait().err()?);
+        Some((named.number, ApiError::conflict(reason)))
+    };
+    calls.into_iter().filter_map(failed).collect()
+}
+
+impl Group {
+    /// Collects the target's writable LUNs that are not `hung`. If `settles` is set, first resolves any
+    /// snapshot transactions left pending by an error. Blocks.
+    pub(super) fn load(
+        maintenance: &Maintenance,
+        target: IscsiName,
+        hung: Hung,
+        settles: bool,
+    ) -> Result<Self, ApiError> {
+        let (mut members, mut excluded) = (Vec::new(), Vec::new());
+        let Maintenance { inventory, parents, .. } = maintenance;
+        let writable = inventory.writable_luns(&target);
+        for named in writable.into_iter().filter(|named| !hung.contains_key(&named.number)) {
+            match Member::check(&named) {
+                Ok(()) => members.push(named),
+                Err(refusal) => excluded.push(refusal),
+            }
+        }
+        excluded.extend(inventory.unopened(&target));
+        if settles {
+            members.iter().try_for_each(|named| settle(&named.lun.path))?;
+        }
+        let members = members.into_iter().map(|named| Member::load(named, parents));
+        Ok(Self { target, members: members.collect::<Result<_, _>>()?, excluded, hung })
+    }
+
+    /// Collects the target's writable LUNs for a read-only request, without resolving pending transactions.
+    pub(super) fn inspect(maintenance: &Maintenance, target: IscsiName) -> Result<Self, ApiError> {
+        let hung = hung(&maintenance.inventory, &target);
+        Self::load(maintenance, target, hung, false)
+    }
+
+    /// Builds a `Group` with this LUN as its only member. The LUN's image must be a writable file.
+    pub(super) fn alone(named: Named, parents: &ParentFolders) -> Result<Self, ApiError> {
+        let (image, _) = media::writable(&named.lun).map_err(ApiError::conflict)?;
+        // A transaction would leave a catalog next to a device node.
+        new_file::place_of(&image.spec.path).map_err(|error| ApiError::conflict(error.to_string()))?;
+        settle(&image.spec.path)?;
+        let target = named.target.clone();
+        let members = vec![Member::load(named, parents)?];
+        Ok(Self { target, members, excluded: Vec::new(), hung: Hung::new() })
+    }
+
+    pub(super) fn refuse_hung(&self) -> Result<(), ApiError> {
+        self.hung.values().next().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Whether `members` includes every LUN that was snapshotted together under `name`.
+    fn has_all_of(&self, name: &str) -> bool {
+        let entries: Vec<_> = self.entries(name).map(|(_, entry)| entry).collect();
+        let is_whole =
+            |entry: &&Entry| entries.iter().filter(|other| other.set == entry.set).count() >= entry.luns;
+        !entries.is_empty() && entries.iter().all(is_whole)
+    }
+
+    pub(super) fn entries<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a Member, &'a Entry)> {
+        self.members.iter().filter_map(move |member| Some((member, member.catalog.entry(name)?)))
+    }
+
+    /// Explains why the snapshot `name` is partial, meaning that a revert would not restore the whole target
+    /// to one point in time. Returns `None` otherwise.
+    pub(super) fn why_partial(&self, name: &str) -> Option<String> {
+        let (_, first) = self.entries(name).next()?;
+        if self.members.len() + self.excluded.len() > self.entries(name).count() {
+            Some("not every writable LUN has it".into())
+        } else if first.luns > self.members.len() {
+            Some(format!("it was taken of {} LUNs, and not all are served writable", first.luns))
+        } else {
+            let is_one = self
+                .entries(name)
+                .all(|(_, entry)| entry.set == first.set && entry.luns == self.members.len());
+            (!is_one).then(|| "it was not taken of all LUNs at one instant".into())
+        }
+    }
+
+    /// Keeps only the LUNs that have the snapshot `name`. Fails if the snapshot belongs to a different disk
+    /// that had the same file name.
+    pub(super) fn select(&mut self, name: &str) -> Result<(), ApiError> {
+        if !self.has_all_of(name) {
+            self.refuse_hung()?;
+        }
+        self.members.retain(|member| member.catalog.entry(name).is_some());
+        if self.members.is_empty() {
+            return Err(ApiError::absent(format!("target {} has no snapshot {name}", self.target)));
+        }
+        match self.members.iter().find(|member| Tree::of(member).is_foreign(name)) {
+            Some(member) => Err(member.refused(format_args!(
+                "snapshot {name} was taken of another disk that had the name {}, or its parent has been changed. \
+                 In the first case you can clone {}; otherwise remove that file",
+                member.image.display(),
+                file_of(&member.image, name).display()
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Flushes the LUNs before the transaction, so that no LUN has its I/O paused while another LUN writes
+    /// back a large cache.
+    fn flush(&self) {
+        let luns = self.members.iter().map(|member| &member.named.lun).collect();
+        // Ignore a failed flush here: it fails again in the transaction.
+        parallel_map(luns, |lun| drop(lun.disk.flush()));
+    }
+
+    pub(super) fn changed(&self, name: String) -> SnapshotChanged {
+        let luns = self.members.iter().map(|member| member.named.number).collect();
+        SnapshotChanged { target: self.target.to_string(), name, luns }
+    }
+
+    pub(super) fn describe(&self, changes: &Changes) -> Vec<TargetSnapshot> {
+        let mut snapshots: Vec<TargetSnapshot> = Vec::new();
+        let trees: Vec<_> = self.members.iter().map(|member| Tree::of(member)).collect();
+        for Entry { name, created, .. } in self.members.iter().flat_map(|member| &member.catalog.snapshots) {
+            if snapshots.iter().any(|known| known.name == *name) {
+                continue;
+            }
+            let file = |(member, _): (&Member, _)| {
+                let path = file_of(&member.image, name);
+                let disk_usage = path.metadata().map_or(0, |found| found.blocks().saturating_mul(512));
+                SnapshotFile { number: member.named.number, path, disk_usage }
+            };
+            let progress = changes.progress(&Job::Merge(self.target.clone(), name.clone()));
+            let progress = progress.map(|progress| progress.fraction());
+            let is_deleting = progress.is_some() || self.entries(name).any(|(_, entry)| entry.deleting);
+            let state = match self.why_partial(name) {
+                _ if is_deleting => "deleting",
+                _ if trees.iter().any(|tree| tree.is_foreign(name)) => "foreign",
+                Some(_) => "partial",
+                None => "complete",
+            };
+            snapshots.push(TargetSnapshot {
+                target: self.target.to_string(),
+                name: name.clone(),
+                created: *created,
+                parent: trees.iter().find_map(|tree| tree.parent(name)).map(Into::into),
+                state: state.into(),
+                current: !is_deleting
+                    && self.entries(name).all(|(member, _)| member.chosen().as_ref() == Some(name)),
+                progress,
+                files: self.entries(name).map(file).collect(),
+            });
+        }
+        snapshots.sort_by_key(|snapshot| snapshot.created);
+        snapshots
+    }
+
+    pub(super) async fn create(&self, maintenance: &Maintenance, name: &str) -> Result<(), ApiError> {
+        for member in &self.members {
+            member.may_snapshot(name).map_err(|reason| member.refused(reason))?;
+        }
+        self.flush();
+        let (luns, created) = (self.members.len(), HostEnvironment.unix_time());
+        let action = Action::Create { name: name.into(), luns, created };
+        let event = format!("snapshot {name} created");
+        let work = std::iter::repeat(replace::create);
+        transact(maintenance, &self.members, Vec::new(), action, MediumChange::Same, &event, work).await
+    }
+
+    /// Reverts to the snapshot `name`, or to each image's parent if `name` is `None`.
+    pub(super) async fn revert(
+        &self,
+        maintenance: &Maintenance,
+        name: Option<&str>,
+        force: bool,
+    ) -> Result<(), ApiError> {
+        let mut work = Vec::new();
+        for member in &self.members {
+            let (server, target, number) =
+                (maintenance.inventory.server.clone(), self.target.clone(), member.named.number);
+            server.may_replace_content(&target, number, force)?;
+            let snapshot = name.map(|name| file_of(&member.image, name));
+            work.push(move |lun: &PreparedLun, parents: &Arc<ParentFolders>, participant| {
+                replace::revert(lun, parents, participant, snapshot, || {
+                    server.end_claims(&target, number).map_err(VolumeError::Reported)
+                })
+            });
+        }
+        self.flush();
+        let event = name.map_or("reset to its parent".into(), |name| format!("reverted to snapshot {name}"));
+        let change = MediumChange::Replaced { force };
+        transact(maintenance, &self.members, Vec::new(), Action::Revert, change, &event, work).await
+    }
+
+    pub(super) async fn delete(
+        mut self,
+        maintenance: &Maintenance,
+        change: &Change<'_>,
+        name: String,
+    ) -> Result<SnapshotChanged, ApiError> {
+        self.select(&name)?;
+        let mut dependents = Dependents::default();
+        let plan = |member: &Member| {
+            delete::plan(member, &name, &mut dependents, &maintenance.parents)
+                .map_err(|reason| member.refused(reason))
+        };
+        let plans = self.members.iter().map(plan).collect::<Result<Vec<_>, _>>()?;
+        let merges: Vec<_> = self.members.iter().map(|member| &*member.named.lun).zip(&plans).collect();
+        delete::check_readers(&merges, &maintenance.inventory.served(), &maintenance.parents)
+            .and_then(|()| delete::check_space(&merges, &maintenance.parents))
+            .map_err(|reason| ApiError::conflict(format!("{reason}; nothing was changed")))?;
+        let progress = change.report_progress(Job::Merge(self.target.clone(), name.clone()));
+        change.narrow(self.members.iter().flat_map(|member| member.named.touched()).collect());
+        let work = plans.into_iter().map(|plan| {
+            let progress = progress.clone();
+            move |lun: &PreparedLun, parents: &Arc<ParentFolders>, participant| {
+                delete::run(lun, parents, participant, plan, &progress)
+            }
+        });
+        let work: Vec<_> = work.collect();
+        self.flush();
+        let (action, event) = (Action::Delete { name: name.clone() }, format!("snapshot {name} deleted"));
+        transact(maintenance, &self.members, Vec::new(), action, MediumChange::Same, &event, work).await?;
+        Ok(self.changed(name))
+    }
+}
+
+/// Runs `action` on all `members` as one transaction. Each closure in `work` changes one LUN, and calls
+/// `commit` while that LUN's I/O is paused. Each LUN in `copies` gets a reflink copy at the same instant.
+pub(super) async fn transact<W>(
+    maintenance: &Maintenance,
+    members: &[Member],
+    copies: Vec<(Named, PathBuf)>,
+    action: Action,
+    change: MediumChange,
+    event: &str,
+    work: impl IntoIterator<Item = W>,
+) -> Result<(), ApiError>
+where
+    W: FnOnce(&PreparedLun, &Arc<ParentFolders>, Participant) -> Result<(), VolumeError> + Send + 'static,
+{
+    let volumes: Vec<&Volume> = members.iter().map(Deref::deref).collect();
+    if !matches!(action, Action::Create { .. }) {
+        space::use_reserves(&volumes.iter().map(|volume| &*volume.image).collect::<Vec<_>>());
+    }
+    let transaction = Transaction::new(volumes.first().copied(), volumes.len() + copies.len())
+        .map_err(|error| ApiError::failed(error.to_string()))?;
+    let run = |named, work| take_part(maintenance, named, change, event, work);
+    let mut failures = match transaction.prepare(&volumes, &action) {
+        Ok(participants) => {
+            let changes = members.iter().zip(work).zip(participants).map(|((member, work), participant)| {
+                run(member.named.clone(), Box::new(move |lun, parents| work(lun, parents, participant)))
+            });
+            let visits = copies.into_iter().map(|(named, copy)| {
+                let voter = transaction.voter();
+                run(named, Box::new(move |lun, _| freeze::reflink(lun, &copy, &voter)))
+            });
+            let all = join_all(changes.chain(visits));
+            all.await.into_iter().flatten().collect()
+        }
+        Err(error) => vec![(Cause::Own, error.into())],
+    };
+    let (outcome, unsettled) = transaction.end(&volumes);
+    members.iter().for_each(|member| space::keep_reserve(&member.image, media::is_child(&member.named.lun)));
+    let later = |error| ApiError::failed(format!("{error}; the next snapshot command or restart cleans up"));
+    let unsettled = unsettled.into_iter().map(later);
+    // If the transaction committed, only warn about a failed cleanup, because the action is already
+    // complete and durable. The exception is a snapshot deletion, where a failed cleanup is an error.
+    if matches!(outcome, Some(Outcome::Committed)) && !matches!(action, Action::Delete { .. }) {
+        unsettled.for_each(|error| tracing::warn!("{}", error.reason));
+    } else {
+        failures.extend(unsettled.map(|error| (Cause::Own, error)));
+    }
+    // Report the root cause first.
+    failures.sort_by_key(|(cause, _)| *cause != Cause::Own);
+    let Some(((_, first), others)) = failures.split_first() else { return Ok(()) };
+    let others = others.iter().filter(|(cause, _)| *cause != Cause::OtherLun);
+    let mut reasons = vec![&*first.reason];
+    reasons.extend(others.map(|(_, error)| &*error.reason));
+    reasons.extend(match (outcome, action) {
+        (Some(Outcome::InDoubt(_)), _) => None,
+        (Some(Outcome::Committed), Action::Delete { .. }) => Some(
+            "the snapshot is deleted and the LUNs keep their data; repeat the command to finish the merge",
+        ),
+        (Some(Outcome::Committed), _) => Some("the operation took effect on all LUNs"),
+        _ => Some("the operation took effect on no LUN"),
+    });
+    Err(ApiError { status: first.status, reason: reasons.join("; ") })
+}
+
+type Work = dyn FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<(), VolumeError> + Send;
+
+/// Runs one LUN's part of a transaction, and returns its failure.
+async fn take_part(
+    maintenance: &Maintenance,
+    named: Named,
+    change: MediumChange,
+    event: &str,
+    work: Box<Work>,
+) -> Option<(Cause, ApiError)> {
+    // The server returns only the text of the error.
+    let (sender, cause) = mpsc::channel();
+    let work =
+        move |lun: &_, parents: &_| work(lun, parents).inspect_err(|error| _ = sender.send(Cause::of(error)));
+    let error = maintenance.change_as(&named, change, false, event, work).await.err()?;
+    Some((cause.try_recv().unwrap_or(Cause::Own), error))
+}
