@@ -147,7 +147,7 @@ impl Manager {
         }
     }
 
-    /// Stores `changes` as the version of the group's configuration that follows `current`, and returns its number.
+    /// Stores `changes` as the group's next version after `current`, and returns its number.
     async fn store_in_group(
         &self,
         rollout: &Rollout,

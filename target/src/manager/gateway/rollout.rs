@@ -73,7 +73,7 @@ impl Rollout {
         all.filter(|gateway| gateway.up).map(|gateway| gateway.name).collect()
     }
 
-    /// Marks this server's LUNs so that only gateways in `group` may serve them. Fails while a gateway
+    /// Marks this server's LUNs so that only gateways in the group may serve them. Fails while a gateway
     /// outside the group is serving one of them.
     pub(crate) async fn restrict_luns(&self) -> Result<(), ApiError> {
         let mut luns = self.inventory.luns();
@@ -100,7 +100,6 @@ impl Rollout {
 
     pub(crate) async fn publish(
         &self,
-
         current: Revision,
         new: &Stored,
         force: bool,
@@ -126,7 +125,6 @@ impl Rollout {
         let updated = reports.iter().filter(|(_, report)| report.applied >= version);
         let updated: BTreeSet<_> = updated.map(|(name, _)| name.clone()).collect();
         let outdated = reports.keys().find(|name| !updated.contains(*name)).cloned();
-
         let mut lists = self.store.call(GroupStore::lun_lists).await?;
         lists.retain(|(own, _), _| *own <= version);
         let listed: BTreeSet<_> = lists.values().flat_map(|list| &list.luns).cloned().collect();
