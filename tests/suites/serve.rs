@@ -18,14 +18,14 @@ mod control;
 mod dependents;
 #[path = "serve/detach.rs"]
 mod detach;
-#[path = "serve/displaced.rs"]
-mod displaced;
 #[path = "serve/empty.rs"]
 mod empty;
 #[path = "serve/faults.rs"]
 mod faults;
 #[path = "serve/formats.rs"]
 mod formats;
+#[path = "serve/gone_children.rs"]
+mod gone_children;
 #[path = "serve/hung.rs"]
 mod hung;
 #[path = "serve/identity.rs"]

@@ -165,7 +165,7 @@ impl<T> Uring<T> {
                 continue;
             }
             let slot = usize::try_from(completion.user_data()).unwrap_or(usize::MAX);
-            let Some(InFlight { transfer, context, extent }) =
+            let Some(InFlight { transfer, context, extent: _extent }) =
                 self.slots.get_mut(slot).and_then(Option::take)
             else {
                 continue;
@@ -173,8 +173,6 @@ impl<T> Uring<T> {
             self.free_slots.push(slot);
             let result = usize::try_from(completion.result())
                 .map_err(|_| io::Error::from_raw_os_error(-completion.result()));
-            // The retry on the thread pool finds out how the file has changed.
-            let result = if extent.is_valid() { result } else { Err(rustix::io::Errno::AGAIN.into()) };
             let read = if let Transfer::Read(buffer) = transfer { Some(buffer) } else { None };
             finished.push(Finished { read, result, context });
         }

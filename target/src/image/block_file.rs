@@ -8,8 +8,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use uuid::Uuid;
-
 use super::{Extent, Loan};
 
 /// How the storage frees space.
@@ -36,16 +34,6 @@ pub struct FileVersion {
     /// Modification time since the Unix epoch.
     pub(crate) modified: Duration,
     pub(crate) inode: u64,
-}
-
-/// What shows, besides its length, that another process has modified a file.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChangeCheck {
-    /// A new modification time.
-    Time,
-    /// A new modification time together with new headers.
-    Headers,
 }
 
 /// A host file or device with positioned I/O. All methods take `&self` and may run concurrently.
@@ -101,16 +89,10 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         Ok(None)
     }
 
-    /// If the file is open read-only, makes its reads fail while it differs from its present state.
+    /// Notes that an image's metadata is about to be loaded, so that a later overwrite can be recognized.
     #[doc(hidden)]
-    fn guard_reads(&self, _check: ChangeCheck) -> io::Result<()> {
+    fn note_loaded(&self) -> io::Result<()> {
         Ok(())
-    }
-
-    /// The checksum that was recorded for this VHD as a snapshot, given its unique ID and write ID.
-    #[doc(hidden)]
-    fn snapshot_checksum(&self, _ids: (Uuid, Uuid)) -> io::Result<Option<u64>> {
-        Ok(None)
     }
 
     /// The checksum that was last cached for this file under `key`.

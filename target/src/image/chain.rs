@@ -16,8 +16,8 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::{
-    Access, BlockFile, BlockStatus, ChangeCheck, CheckReport, Disk, DiskError, Environment, Format,
-    ImageInfo, OpenError, OpenErrorKind, Severity, qcow2, unclosed_parent, vhdx,
+    Access, BlockFile, BlockStatus, CheckReport, Disk, DiskError, Environment, Format, ImageInfo, OpenError,
+    OpenErrorKind, Severity, qcow2, unclosed_parent, vhdx,
 };
 use crate::limits::MAX_CHAIN_DEPTH;
 
@@ -140,14 +140,6 @@ pub(super) fn parent_error(child: Format, parent: &ParentFile, error: &OpenError
     OpenError::new(error.kind(), Some(child), "parent", format!("{}: {error}", parent.label))
 }
 
-/// Makes reads of `file`, if it is read-only, fail once another process has modified it. `format` is that of
-/// the image which reads from it. Only the writer of a closed VHDX must change the headers (MS-VHDX 2.2.2).
-pub(crate) fn guard_reads(format: Format, file: &Arc<dyn BlockFile>) -> Result<(), OpenError> {
-    let is_closed_vhdx = format == Format::Vhdx && !vhdx::is_unclosed(file)?;
-    let check = if is_closed_vhdx { ChangeCheck::Headers } else { ChangeCheck::Time };
-    file.guard_reads(check).map_err(|error| OpenError::io(format, "file", error))
-}
-
 impl Lineage {
     /// Creates a `Lineage` that cannot locate parent images, so opening a differencing disk with it fails.
     #[must_use]
@@ -168,7 +160,7 @@ impl Lineage {
     /// [`OpenErrorKind::ParentNeeded`] if no file matches, or the error from opening the parent.
     pub fn open_parent(&self, link: &Link, env: &Arc<dyn Environment>) -> Result<Backing, OpenError> {
         let FoundParent { parent, lineage } = self.find(link)?;
-        guard_reads(link.format, &parent.file)?;
+        parent.file.note_loaded().map_err(|error| OpenError::io(link.format, "file", error))?;
         let disk = self.open(link, (&parent, &lineage), env)?;
         unclosed_parent::verify(&link.ids, &parent.file, &*disk, &parent.label)?;
         Backing::new(link.format, &*parent.file, &parent.label, disk)
@@ -203,7 +195,7 @@ impl Lineage {
         self.check_depth(child, 1)?;
         // Call `shared` only to notify the `ParentSource` which file was chosen as the parent.
         drop(self.source.as_ref().and_then(|source| source.shared(parent.key)));
-        guard_reads(child, &parent.file)?;
+        parent.file.note_loaded().map_err(|error| OpenError::io(child, "file", error))?;
         let disk = open().map_err(|e| parent_error(child, parent, &e))?;
         Backing::new(child, &*parent.file, &parent.label, disk)
     }

@@ -1,32 +1,10 @@
 //! Where a range of a disk lies in a host file, for I/O that bypasses the [`Disk`](super::Disk).
 
 use std::fs::File;
-use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::loan::{PinCounts, PinGuard};
-
-/// The length and modification time of a host file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FileState {
-    pub(crate) len: u64,
-    /// Nanoseconds since the Unix epoch, wrapping.
-    pub(crate) modified: i64,
-}
-
-impl FileState {
-    pub(crate) fn of(file: &File) -> io::Result<Self> {
-        let found = file.metadata()?;
-        let modified = found.mtime().wrapping_mul(1_000_000_000).wrapping_add(found.mtime_nsec());
-        Ok(Self { len: found.len(), modified })
-    }
-
-    pub(crate) fn matches(self, file: &File) -> bool {
-        Self::of(file).is_ok_and(|now| now == self)
-    }
-}
 
 /// The location of a contiguous range in a host file. The range is pinned there until the extent is dropped,
 /// which must not happen before the I/O has ended.
@@ -42,23 +20,11 @@ pub struct Extent {
     /// Up to two pins: the image format pins the block, and `SwappableDisk` pins the whole disk.
     pins: [Option<PinGuard>; 2],
     unsynced: Option<Arc<AtomicBool>>,
-    expected: Option<FileState>,
 }
 
 impl Extent {
     pub(crate) const fn new(file: Arc<File>, device: u64, offset: u64, alignment: usize) -> Self {
-        Self { file, device, offset, alignment, pins: [None, None], unsynced: None, expected: None }
-    }
-
-    /// Makes the extent valid only while its file is in the state `expected`.
-    pub(crate) const fn expecting(mut self, expected: Option<FileState>) -> Self {
-        self.expected = expected;
-        self
-    }
-
-    /// Whether data that was just read from the extent may be used.
-    pub(crate) fn is_valid(&self) -> bool {
-        self.expected.is_none_or(|expected| expected.matches(&self.file))
+        Self { file, device, offset, alignment, pins: [None, None], unsynced: None }
     }
 
     /// Increments the pin counter at index `place` in `loans`; dropping the extent decrements it. Returns

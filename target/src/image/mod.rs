@@ -64,7 +64,6 @@ pub mod vhd;
 pub mod vhdx;
 pub(crate) mod vmdk;
 
-pub(crate) use block_file::ChangeCheck;
 #[doc(hidden)]
 pub use block_file::FileVersion;
 pub use block_file::{BlockFile, Deallocation};
@@ -75,7 +74,6 @@ pub use disk::{BlockStatus, Disk, DiskError, Geometry};
 pub use environment::{Access, Environment};
 pub use error::{CreateError, OpenError, OpenErrorKind};
 pub use extent::Extent;
-pub(crate) use extent::FileState;
 #[doc(hidden)]
 pub use flush_gate::FlushGate;
 pub use format::{Format, decide};

@@ -192,7 +192,6 @@ impl Manager {
         let role =
             Role::Image { size: geometry.size, is_raw: image.format == Format::Raw, writer: writer.clone() };
         let own = image.file.as_ref().and_then(|file| Watch::new(file, &image.spec.path, role));
-        let format = image.format.known();
         drop(image);
         let parent_of = |child: &Watch| {
             let parent = self.parents.files.of(child.key)?;
@@ -202,14 +201,7 @@ impl Manager {
         let extents = extents
             .iter()
             .filter_map(|file| Watch::new(file, file.path(), Role::Extent { writer: writer.clone() }));
-        let mut files: Vec<_> = std::iter::successors(own, parent_of).take(depth).chain(extents).collect();
-        if format == Some(Format::Qcow2) {
-            files
-                .iter_mut()
-                .skip((!geometry.read_only).into())
-                .for_each(|file| file.mtime_means_overwrite = true);
-        }
-        files.into_iter().map(Arc::new).collect()
+        std::iter::successors(own, parent_of).take(depth).chain(extents).map(Arc::new).collect()
     }
 
     fn announce(&self, lun: &LunAddress, image: &std::path::Path, Report { state, reason, .. }: &Report) {

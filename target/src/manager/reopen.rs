@@ -19,7 +19,6 @@ use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
-use crate::store::StateLocation;
 use crate::volume::child::refuse_changed_parent;
 use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
@@ -173,15 +172,7 @@ fn plan(
     check_fences(lun, &fences, &spec, is_other || file.is_none())?;
     if is_other {
         let file = images::lock(&spec, |_| check_fences(lun, &fences, &spec, true))?;
-        let other = images::open_admitted(
-            &spec,
-            file,
-            None,
-            &fences.state,
-            parents,
-            &mut Dependents::default(),
-            false,
-        );
+        let other = images::open_admitted(&spec, file, None, parents, &mut Dependents::default(), false);
         let other = other.map_err(VolumeError::from)?;
         return Ok(Plan {
             size: Some(other.disk.geometry().size),
@@ -265,7 +256,7 @@ impl Plan {
                     same.iter().try_for_each(|same| same.check(file))?;
                     check_fences(lun, &fences, &spec, was_closed)
                 })?;
-                open_uncached(&spec, file, was_closed, &fences.state, parents)
+                open_uncached(&spec, file, was_closed, parents)
             };
             let opened = match other {
                 None if lun.format == DiskFormat::Nbd => nbd::connect(&spec).map_err(VolumeError::from),
@@ -297,7 +288,6 @@ fn open_uncached(
     spec: &LunSpec,
     file: Arc<HostFile>,
     was_closed: bool,
-    state: &StateLocation,
     parents: &Arc<ParentFolders>,
 ) -> Result<OpenImage, VolumeError> {
     let access = images::access_of(spec);
@@ -311,6 +301,6 @@ fn open_uncached(
         images::admit(spec, &file, &mut Dependents::default(), false)?;
     }
     let image = images::open_file(spec, file, access, parents)?;
-    images::verify(&image, state, parents)?;
+    images::verify(&image, parents)?;
     Ok(image)
 }

@@ -19,6 +19,7 @@ use super::lun_folder::make_folder;
 use super::record::{self, Record, hex};
 
 pub(crate) const FOLDER: &str = "lunkeep-children";
+const ASIDE: &str = ".earlier.json";
 
 /// The key, in place of an identity, for the directories in which `parent` has had children. It derives from
 /// the file name, because a merge changes an image's identity, and raw and qcow2 images have none.
@@ -66,10 +67,9 @@ impl ChildRecord {
         record::save(&HostFiles, &self.file(folder, id), self)
     }
 
-    /// Lists the `ChildRecord` files of a parent image. `id` is the parent's identity, and `folder` is its
-    /// directory.
-    pub(crate) fn files(folder: &Path, id: Uuid) -> Result<Vec<PathBuf>, StoreError> {
-        let (folder, prefix) = (folder.join(FOLDER), id.to_string());
+    /// Lists the record files of all parent images in `folder`.
+    pub(crate) fn all_files(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
+        let folder = folder.join(FOLDER);
         let names = match folder.read_dir() {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
                 return Ok(Vec::new());
@@ -77,9 +77,25 @@ impl ChildRecord {
             entries => entries.and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect()),
         };
         let mut names: Vec<_> = names.map_err(StoreError::host("read", &folder))?;
-        names.retain(|name| name.to_str().is_some_and(|n| n.starts_with(&prefix) && n.ends_with(".json")));
+        names.retain(|name| name.to_str().is_some_and(|n| n.ends_with(".json")));
         names.sort();
         Ok(names.into_iter().map(|name| folder.join(name)).collect())
+    }
+
+    /// Whether the record `file` belongs to the parent with the identity or key `key`.
+    pub(crate) fn has_key(file: &Path, key: Uuid) -> bool {
+        let name = file.file_name().unwrap_or_default().as_encoded_bytes();
+        name.starts_with(key.hyphenated().encode_lower(&mut Uuid::encode_buffer()).as_bytes())
+    }
+
+    /// Frees the name of the record `file` for another child at the same path. A rename keeps its hard links.
+    pub(crate) fn set_aside(file: &Path, number: u64) -> Result<(), StoreError> {
+        let aside = file.with_extension(format!("{number}{ASIDE}"));
+        HostFiles.rename(file, &aside).map_err(StoreError::host("rename", file))
+    }
+
+    pub(crate) fn is_set_aside(file: &Path) -> bool {
+        file.as_os_str().as_encoded_bytes().ends_with(ASIDE.as_bytes())
     }
 
     pub(crate) fn load(file: &Path) -> Result<Option<Self>, StoreError> {

@@ -1,6 +1,7 @@
 //! Records which disk each initiator knows under each LUN number, for the next server that starts on the same
 //! address.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -10,6 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::error::StoreError;
 use super::files::HostFiles;
 use super::record::{self, Record};
+
+/// How many files of other addresses a directory keeps.
+const PAST_FILES_MAX: usize = 16;
 
 /// Maps each LUN number to an 8-byte fingerprint of its disk, which covers the NAA designator and block size.
 pub(crate) type Disks = BTreeMap<u16, u64>;
@@ -43,6 +47,17 @@ impl KnownDisks {
         paths
             .filter(|path| portal_of(path).is_some_and(|own| portals.iter().any(|at| overlaps(own, at))))
             .collect()
+    }
+
+    /// Removes the oldest files in `folder`, except those of `portals`. A server that is still running writes
+    /// its file again.
+    pub(crate) fn prune(folder: &Path, portals: &[SocketAddr]) {
+        let own = Self::files(folder, portals);
+        let paths = folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut others: Vec<_> =
+            paths.filter(|path| portal_of(path).is_some() && !own.contains(path)).collect();
+        others.sort_by_cached_key(|path| Reverse(path.metadata().and_then(|found| found.modified()).ok()));
+        others.iter().skip(PAST_FILES_MAX).for_each(|path| drop(std::fs::remove_file(path)));
     }
 
     pub(crate) fn load(path: &Path) -> Result<Self, StoreError> {

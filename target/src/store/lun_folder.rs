@@ -12,7 +12,6 @@ pub use self::place::aside_of;
 pub(crate) use self::place::retired_name;
 use self::place::{StatePaths, follow};
 use super::audit::AuditTrail;
-use super::backing::BackingFiles;
 use super::claims::{FileClaims, ImageId};
 use super::error::StoreError;
 use super::files::followed::FollowedFiles;
@@ -59,11 +58,6 @@ const RESTORED: &str = "restored";
 const TRANSFERRED: &str = "transferred";
 /// Subdirectory of the directory that [`StateLocation::Folder`] names.
 const LUNS: &str = "luns";
-
-/// `IMAGE.lunkeep`, if that exists.
-fn adjacent_folder(image: &Path) -> Option<PathBuf> {
-    Some(StateLocation::BesideImage.folder_of(image)).filter(|folder| folder.is_dir())
-}
 
 /// Where the LUNs' state directories are placed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -469,32 +463,6 @@ impl LunFolder {
             return Ok(());
         }
         record::save(&self.files, &path, &SectorSize { bytes })
-    }
-
-    /// The recorded backing files of `image`, and the path of that record. Creates and locks nothing.
-    pub(crate) fn peek_backing(
-        location: &StateLocation,
-        image: &Path,
-    ) -> Result<Option<(BackingFiles, PathBuf)>, StoreError> {
-        // Treat an inaccessible state directory as absent, because `image` may be a clone's source whose
-        // state this user cannot read. If `image` is the LUN's own image, opening the LUN reports the error.
-        let image = image.canonicalize().unwrap_or_else(|_| image.into());
-        let in_state = || {
-            Some(StatePaths::find(location, &image).ok()?.look(&HostFiles, Access::ReadOnly).ok()??.folder)
-        };
-        let path = adjacent_folder(&image).or_else(in_state).map(|folder| folder.join(BACKING));
-        let Some(path) = path.filter(|path| File::open(path).is_ok()) else { return Ok(None) };
-        Ok(record::load(&HostFiles, &path)?.map(|files| (files, path)))
-    }
-
-    /// Records the backing files of `image`. The record is stored next to the image if possible, so that
-    /// commands without `--state` find it after a move.
-    pub(crate) fn keep_backing(&self, image: &Path, files: &BackingFiles) -> Result<(), StoreError> {
-        let path = adjacent_folder(image).as_ref().unwrap_or(&self.path).join(BACKING);
-        if record::load::<BackingFiles>(&HostFiles, &path)?.unwrap_or_default() == *files {
-            return Ok(());
-        }
-        record::save(&HostFiles, &path, files)
     }
 
     /// Records the LUN's number in `target`. Returns the previous one if it differs.

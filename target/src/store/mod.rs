@@ -54,7 +54,6 @@ pub mod reservations;
 pub(crate) mod revisions;
 pub(crate) mod rules_version;
 pub(crate) mod runtime;
-pub(crate) mod snapshot_checksums;
 pub(crate) mod snapshots;
 pub(crate) mod stat;
 pub(crate) mod summary;

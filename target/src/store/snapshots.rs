@@ -3,7 +3,6 @@
 //! The catalog is stored next to the image, not in the state directory, because the snapshot files are too,
 //! and because it is needed when a crash has left no file under the image's name.
 
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -13,11 +12,11 @@ use super::error::StoreError;
 use super::files::HostFiles;
 use super::record::{self, Record};
 use crate::image::Format;
+use crate::image::advice::shell;
 
 const SUFFIX: &str = ".lunkeep-snapshots";
 
-/// The lowest transaction ID. Smaller numbers in `Catalog::committed` are the marks of snapshots that have a
-/// checksum. Release 0.1.1 keeps them, whereas it would refuse a new field.
+/// The lowest transaction ID. Release 0.1.2 stores smaller numbers in `Catalog::committed` for another purpose.
 pub(crate) const FIRST_TRANSACTION: u64 = 1 << 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +99,15 @@ impl Catalog {
 
     /// Loads the catalog, or returns `None` if the image has none.
     pub(crate) fn load(image: &Path) -> Result<Option<Self>, StoreError> {
-        load_beside(image, SUFFIX)
+        match record::load(&HostFiles, &Self::path(image)) {
+            Err(StoreError::Host { source, .. })
+                if matches!(source.kind(), ErrorKind::InvalidFilename | ErrorKind::NotADirectory)
+                    || source.kind() == ErrorKind::PermissionDenied && !image.exists() =>
+            {
+                Ok(None)
+            }
+            loaded => loaded,
+        }
     }
 
     pub(crate) fn save(&self, image: &Path) -> Result<(), StoreError> {
@@ -114,23 +121,6 @@ impl Catalog {
         catalog.save(image)
     }
 
-    /// The marks of the snapshots of `image` that have a checksum.
-    pub(super) fn marks(image: &Path) -> Result<BTreeSet<u32>, StoreError> {
-        let committed = Self::load(image)?.unwrap_or_default().committed;
-        Ok(committed.into_iter().filter_map(|id| id.try_into().ok()).collect())
-    }
-
-    /// Replaces the marks. The caller holds the lock on the image.
-    pub(super) fn set_marks(image: &Path, marks: &BTreeSet<u32>) -> Result<(), StoreError> {
-        if Self::marks(image)? == *marks {
-            return Ok(());
-        }
-        Self::update(image, |catalog| {
-            catalog.committed.retain(|id| *id >= FIRST_TRANSACTION);
-            catalog.committed.extend(marks.iter().copied().map(u64::from));
-        })
-    }
-
     pub(crate) fn entry(&self, name: &str) -> Option<&Entry> {
         self.snapshots.iter().find(|entry| entry.name == name)
     }
@@ -141,20 +131,7 @@ impl Catalog {
     }
 }
 
-/// Loads the record whose name is that of `image` followed by `suffix`, if there is one.
-pub(super) fn load_beside<R: Record>(image: &Path, suffix: &str) -> Result<Option<R>, StoreError> {
-    match record::load(&HostFiles, &with_suffix(image, suffix)) {
-        Err(StoreError::Host { source, .. })
-            if matches!(source.kind(), ErrorKind::InvalidFilename | ErrorKind::NotADirectory)
-                || source.kind() == ErrorKind::PermissionDenied && !image.exists() =>
-        {
-            Ok(None)
-        }
-        loaded => loaded,
-    }
-}
-
-pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()
@@ -206,7 +183,7 @@ pub(crate) fn backed_up_image(file: &Path) -> Option<PathBuf> {
 }
 
 /// The images of which `file` could be a snapshot, judging by its name, each with that snapshot's name.
-pub(super) fn possible_owners(file: &Path) -> Vec<(PathBuf, String)> {
+pub(crate) fn possible_owners(file: &Path) -> Vec<(PathBuf, String)> {
     let Ok(file) = file.canonicalize() else { return Vec::new() };
     let (whole, (_, extension)) = (file.file_name().unwrap_or_default().to_string_lossy(), split(&file));
     let stems = whole.match_indices('.').map(|(at, _)| whole.split_at(at).0);
@@ -230,9 +207,12 @@ pub(crate) fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, Sto
 pub(crate) fn refuse_deleted(file: &Path) -> Result<(), String> {
     let owners = owners(file).map_err(|error| error.to_string())?;
     match owners.into_iter().find(|(_, catalog, name)| catalog.is_deleting(name)) {
-        Some((.., name)) => Err(format!(
-            "{} is a deleted snapshot whose merge has not finished; `ctl snapshot delete {name}` finishes it",
-            file.display()
+        Some((image, _, name)) => Err(format!(
+            "{} is a deleted snapshot whose merge has not finished; while its image is served, \
+             `lunkeep-target ctl --image {} snapshot delete {}` finishes it",
+            file.display(),
+            shell(&image.to_string_lossy()),
+            shell(&name)
         )),
         None => Ok(()),
     }

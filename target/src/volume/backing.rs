@@ -4,7 +4,6 @@
 
 use std::fs::Metadata;
 use std::io;
-use std::iter::repeat;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,8 +12,9 @@ use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolde
 use crate::image::advice::shell;
 use crate::image::qemu::extent_names;
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Environment, Format, QemuFormat};
+use crate::settings::paths::real_name;
+use crate::store::StateLocation;
 use crate::store::backing::{BackingFile, BackingFiles};
-use crate::store::{LunFolder, StateLocation};
 
 pub(super) fn parent_name(file: &HostFile) -> Option<Vec<u8>> {
     let name = |format| DiskFormat::Qemu(format).parent_name(file).ok().flatten();
@@ -47,7 +47,7 @@ fn describe_layer(child: &HostFile, file: &HostFile) -> io::Result<Vec<BackingFi
 }
 
 /// Builds the `BackingFiles` record for `chain`, which is an image followed by its backing files.
-pub(super) fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
+fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
     let mut files = Vec::new();
     for pair in chain.windows(2) {
         files.extend(describe_layer(&pair[0], &pair[1])?);
@@ -55,66 +55,58 @@ pub(super) fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
     Ok(BackingFiles { files })
 }
 
-/// Loads the recorded lists of backing files for `file`, from its extended attribute and its state directory.
-/// Each list comes with instructions for discarding it, for use in error messages.
-fn records_of(
-    file: &HostFile,
-    name: &Path,
-    state: &StateLocation,
-) -> io::Result<Vec<(BackingFiles, String)>> {
-    let forget =
-        format!("run `lunkeep-target image forget --backing {}`", shell(&file.path().to_string_lossy()));
-    let attached = file.descriptor().upgrade().and_then(|open| BackingFiles::attached_to(&open));
-    let stored = LunFolder::peek_backing(state, name).map_err(io::Error::other)?;
-    let stored = stored.map(|(files, record)| (files, format!("delete {}", record.display())));
-    Ok(attached.map(|files| (files, forget)).into_iter().chain(stored).collect())
+/// Records the backing files of the first file in `chain`, which is about to be written. `state` is the state
+/// directory of its LUN.
+pub(super) fn record(chain: &[Arc<HostFile>], state: &Path) -> io::Result<()> {
+    let Some(image) = chain.first() else { return Ok(()) };
+    BackingFiles::remove_copy(state);
+    attach(image, &describe(chain)?)
 }
 
-/// Discards the `BackingFiles` records of `image`. Fails if the image is open for writing.
+fn attach(image: &HostFile, files: &BackingFiles) -> io::Result<()> {
+    BackingFiles::remove_copy(&StateLocation::BesideImage.folder_of(&real_name(image.path())));
+    image.descriptor().upgrade().map_or(Ok(()), |open| files.attach_to(&open))
+}
+
+/// Discards the record of `image`. Fails if the image is open for writing.
 #[cfg(feature = "cli")]
 pub(crate) fn forget(image: &Path) -> io::Result<()> {
     let file = HostFile::open(image, Access::ReadOnly).map_err(io::Error::other)?;
     if !Format::Qcow2.may_be_in(&file)? {
         return Err(io::Error::other("it is not a qcow2 image"));
     }
-    file.descriptor().upgrade().map_or(Ok(()), |open| BackingFiles::default().attach_to(&open))?;
-    let stored = LunFolder::peek_backing(&StateLocation::BesideImage, image).map_err(io::Error::other)?;
-    stored.map_or(Ok(()), |(_, record)| std::fs::remove_file(record))
+    attach(&file, &BackingFiles::default())
 }
 
-/// Fails if a backing file of the open qcow2 image has changed. Also applies this check to each backing file
-/// that has itself been a writable LUN.
+/// Applies [`check_chain`] to an open image, if it is a qcow2 image.
 pub(super) fn refuse_changed(
     (image, format, disk): (&Arc<HostFile>, DiskFormat, &dyn Disk),
-    state: &StateLocation,
     parents: &ParentFolders,
 ) -> Result<(), HostFileError> {
     if format.known() != Some(Format::Qcow2) {
         return Ok(());
     }
-    check_chain(&parents.files.chain(image, disk.chain_depth()), image.path(), state)
+    check_chain(&parents.files.chain(image, disk.chain_depth()))
 }
 
-/// Checks that the backing files still match their records. `chain` is a qcow2 image followed by its backing
-/// files, and `name` is the image path used to find the state directory.
-pub(super) fn check_chain(
-    chain: &[Arc<HostFile>],
-    name: &Path,
-    state: &StateLocation,
-) -> Result<(), HostFileError> {
-    for (at, file) in chain.iter().enumerate().take(chain.len().saturating_sub(1)) {
+/// Fails if a file in `chain`, which is a qcow2 image followed by its backing files, holds data and has recorded
+/// another state of a file below it.
+pub(super) fn check_chain(chain: &[Arc<HostFile>]) -> Result<(), HostFileError> {
+    for (at, file) in chain.iter().enumerate() {
         let failed = |source| HostFileError::Io { path: file.path().into(), source };
-        let records = records_of(file, if at == 0 { name } else { file.path() }, state).map_err(failed)?;
-        for ((kept, remedy), below) in
-            records.iter().flat_map(|record| repeat(record).zip(at + 1..chain.len()))
-        {
+        let Some(kept) = file.descriptor().upgrade().and_then(|open| BackingFiles::attached_to(&open)) else {
+            continue;
+        };
+        for below in at + 1..chain.len() {
             let layer = describe_layer(&chain[below - 1], &chain[below]).map_err(failed)?;
             if let Some(BackingFile { name, .. }) = layer.iter().find(|now| kept.has_changed(now))
                 && !chain[at..below].iter().all(|above| is_empty(above.clone()))
             {
                 return Err(failed(io::Error::other(format!(
                     "its backing file {name:?} has another size or modification time than when the image was \
-                     written. Restore that file. If it holds the same disk, or you have rebased the image, {remedy}"
+                     written. Restore that file. If it holds the same disk, or you have rebased the image, run \
+                     `lunkeep-target image forget --backing {}`",
+                    shell(&file.path().to_string_lossy())
                 ))));
             }
         }

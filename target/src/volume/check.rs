@@ -11,7 +11,7 @@ use super::error::PrepareError;
 use super::images::{self, ImageError, OpenImage};
 use super::seen::Seen;
 use super::source::Source;
-use super::{displaced, nbd, renamed, sector_size, swapped};
+use super::{nbd, renamed, sector_size, swapped};
 use crate::backend::file::{HostFileError, ParentFolders};
 use crate::settings::ceph;
 use crate::settings::control_socket::{self, ControlError};
@@ -116,12 +116,11 @@ pub(super) fn check_lun(
     let image = images::check(lun, before.as_ref(), parents)?;
     if let Some(image) = &image {
         sector_size::check_physical(settings, image.disk.geometry())?;
-        refuse_changed((&image.file, image.format, &*image.disk), state, parents)
-            .map_err(ImageError::from)?;
+        refuse_changed((&image.file, image.format, &*image.disk), parents).map_err(ImageError::from)?;
         let lun = LunSpec { format: Some(image.format), ..lun.clone() };
         images::admit(&lun, &image.file, &mut seen.dependents, settings.break_children)?;
         if lun.read_only {
-            images::verify(image, state, parents)?;
+            images::verify(image, parents)?;
         }
     }
     let kept = LunFolder::peek(state, &lun.path, access)?;
@@ -157,10 +156,7 @@ pub(super) fn refuse_to_replace(lun: &LunSettings, state: &StateLocation) -> Res
             let (image, aside) = (lun.path.clone(), aside_of(&folder));
             Err(PrepareError::Vanished { image, folder, aside })
         }
-        None => displaced::refuse_unmounted(&lun.path).map_err(|reason| {
-            ImageError::from(HostFileError::Io { path: lun.path.clone(), source: io::Error::other(reason) })
-                .into()
-        }),
+        None => Ok(()),
     }
 }
 

@@ -8,7 +8,7 @@ use lunkeep_common::text::escape;
 use uuid::Uuid;
 
 use super::error::{VolumeError, at};
-use super::{altered, dependents, displaced, images};
+use super::{altered, dependents, images};
 use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, host_parents};
 use crate::image::advice::shell;
@@ -120,7 +120,6 @@ pub(crate) fn create(
     proceed()?;
     let file = new.file();
     let id = host_children::identity_at(parent, format).map_err(at(parent))?;
-    displaced::refuse_earlier_clone(parent, id, path)?;
     dependents::record_new(parent, id, path)?;
     if let Err(error) = new.commit(existing) {
         // Remove the record, unless an image now exists at `path` and may need it.
@@ -129,6 +128,7 @@ pub(crate) fn create(
         }
         return Err(error.into());
     }
+    dependents::prune_records(parent, id, path);
     Ok((size, file))
 }
 
@@ -159,7 +159,6 @@ fn build(
     let disk =
         format.open_in(Arc::clone(&file), Access::ReadOnly, &environment, &lineage).map_err(at(parent))?;
     may_have_child(parent, format, disk.chain_depth())?;
-    altered::refuse_changed_snapshot(&*disk).map_err(at(parent))?;
     dependents::record_ancestors(&parents.files.chain(&host, disk.chain_depth()));
     let geometry = disk.geometry();
     let size = size.unwrap_or(geometry.size);

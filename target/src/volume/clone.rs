@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use super::child;
 use super::error::VolumeError;
 use super::images::{self, ImageError};
 use super::source::{Progress, Request, Source};
-use super::{child, displaced};
 use crate::backend::file::new_file::{Existing, NewFile};
-use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, host_children};
+use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders};
 use crate::image::copy::copy_with;
 use crate::image::{
     Access, Allocation, BlockFile, CreateOptions, DiskFormat, Environment, FileKey, Format, Geometry,
@@ -54,11 +54,7 @@ impl Golden {
             return Ok(None);
         }
         let source = self.open(lun, parents).map_err(|reason| self.failed(lun, reason))?;
-        let (format, _) = self.plan(lun, source.geometry(lun.logical_block))?;
-        if let Ok(id) = host_children::identity_at(&self.path, format) {
-            displaced::refuse_earlier_clone(&self.path, id, &lun.path)
-                .map_err(|reason| self.failed(lun, reason))?;
-        }
+        self.plan(lun, source.geometry(lun.logical_block))?;
         Ok(Some(source))
     }
 
@@ -145,8 +141,7 @@ impl Golden {
         if let DiskFormat::Builtin(format) = source.format {
             images::refuse_unrecovered_backing(&source.file, format, &source.lineage)?;
         }
-        super::altered::refuse(&source.file, source.format, &*source.disk)
-            .map_err(super::error::at(&self.path))?;
+        super::altered::refuse(&source.file, source.format).map_err(super::error::at(&self.path))?;
         Ok(source)
     }
 

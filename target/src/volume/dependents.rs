@@ -2,7 +2,12 @@
 //!
 //! Only a child stores the link, so children are found by reading the files in the parent's directory and in
 //! the directories that its [records](ChildRecord) name. Children that are open also hold a lock on the parent.
+//!
+//! A recorded child that is not found is *missing*. If it is also [gone](Recorded::is_gone), it does not keep the
+//! user from writing the parent by name. Merges and deletions are refused for every missing child.
 
+mod error;
+mod gone;
 mod records;
 
 use std::collections::hash_map::Entry;
@@ -15,93 +20,19 @@ use std::sync::Arc;
 use rustix::fs::{Access, access};
 use uuid::Uuid;
 
-use self::records::{Recorded, recorded_directories, records};
+pub(crate) use self::error::DependentsError;
+use self::error::list;
+use self::records::{Recorded, recorded_directories};
 pub(crate) use self::records::{
-    record, record_ancestors, record_chain, record_directory, record_file, record_new, unrecord,
+    prune_records, record, record_ancestors, record_chain, record_directory, record_file, record_new,
+    unrecord,
 };
-use crate::backend::file::{HostEnvironment, HostFile, HostFileError, bounded, host_children, host_parents};
-use crate::image::advice::shell;
+use crate::backend::file::{HostEnvironment, HostFile, bounded, host_children, host_parents};
 use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind, QemuFormat, vhd};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::children::{self, ChildRecord};
 use crate::store::replace::{file_at, leads_to};
-use crate::store::{LunFolder, StateLocation, StoreError, snapshots};
-
-/// How many children an error names.
-const NAMED_MAX: usize = 5;
-
-/// Why an image may not be changed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum DependentsError {
-    #[error("{} based on it", subject(.0))]
-    Children(Vec<PathBuf>),
-    #[error(
-        "{} recorded as based on it and cannot be found or read as its child. If a child or its parent \
-         has moved, first link and serve the child again. Then run `lunkeep-target image forget {}`",
-        subject(children), shell(&parent.to_string_lossy())
-    )]
-    Missing { parent: PathBuf, children: Vec<PathBuf> },
-    #[error("{} recorded as based on it, and this user lacks the permission to check that", subject(.0))]
-    Denied(Vec<PathBuf>),
-    #[error("its child has no checksum of it, and would refuse the changed file. First run `lunkeep-target image rebase --parent {} {}`", shell(&parent.to_string_lossy()), shell(&child.to_string_lossy()))]
-    NoChecksum { parent: PathBuf, child: PathBuf },
-    #[error("it is snapshot {name} of {}", image.display())]
-    Snapshot { name: String, image: PathBuf },
-    #[error("{} has the same extent files, and would change too", .0.display())]
-    SharedExtent(PathBuf),
-    #[error(
-        "it shares its data with {0}, which has its own reservations in {0}.lunkeep and should be used instead"
-    )]
-    OtherLun(PathBuf),
-    #[error("it is part of a backup, of which `backup restore` makes a writable copy")]
-    Backup,
-    #[error("it has other hard links, whose content would change too")]
-    HardLinked,
-    #[error("cannot look for images that are based on it: {0}")]
-    Search(#[from] io::Error),
-    #[error("cannot read the records of images that are based on it: {0}")]
-    Record(#[from] StoreError),
-}
-
-fn subject(paths: &[PathBuf]) -> String {
-    let names: Vec<_> = paths.iter().take(NAMED_MAX).map(|path| path.to_string_lossy()).collect();
-    match (paths.len(), names.join(", ")) {
-        (1, name) => format!("{name} is"),
-        (..=NAMED_MAX, names) => format!("{names} are"),
-        (all, names) => format!("{names} and {} more are", all - NAMED_MAX),
-    }
-}
-
-impl DependentsError {
-    /// Advice to append to the error message when dependent images prevent a deletion.
-    pub(crate) const fn advice(&self) -> &'static str {
-        match self {
-            Self::Children(_) => {
-                ". Remove such images, unless other images are based on them, or detach them with `ctl lun detach` or \
-                 `image convert`"
-            }
-            _ => "",
-        }
-    }
-
-    /// Describes the consequence of overriding this error with `break_children`.
-    pub(crate) const fn loss(&self) -> &'static str {
-        match self {
-            Self::Snapshot { .. } => "destroys that snapshot",
-            _ => "makes the images that are based on it unusable",
-        }
-    }
-
-    /// Converts this error into the error for serving `image` as a writable LUN.
-    pub(crate) fn of_lun(&self, image: &Path) -> HostFileError {
-        let source = io::Error::other(format!(
-            "cannot be served writable: {self}. Serve it read-only (`ro`) or serve a clone (`from=`). The option \
-             `break_children` overrides this, and {}",
-            self.loss()
-        ));
-        HostFileError::Io { path: image.into(), source }
-    }
-}
+use crate::store::{LunFolder, StateLocation, snapshots};
 
 /// Finds dependent images. Caches its directory scans, so that an operation on many LUNs reads each directory
 /// once.
@@ -110,16 +41,48 @@ pub(crate) struct Dependents {
     folders: HashMap<(PathBuf, &'static str), Vec<(PathBuf, Link)>>,
     /// Cached directory scans: the overlay images in each directory, each paired with its backing file.
     overlays: HashMap<(PathBuf, bool), Vec<(PathBuf, PathBuf)>>,
+    /// The image that last passed [`Self::protect`], and its children that are gone.
+    gone: Option<(PathBuf, Vec<Recorded>)>,
 }
 
 impl Dependents {
-    /// Checks that the locked `file` can be modified without breaking another image, a snapshot or a backup.
-    pub(crate) fn protect(&mut self, file: &Arc<HostFile>, format: Format) -> Result<(), DependentsError> {
-        protect_vmdk_state(file.path())?;
-        let Some((format, id)) = identity(file, format)? else { return self.protect_overlays(file.path()) };
-        self.protect_children(file.path(), format, id, &[])?;
-        protect_backup(file.path())?;
-        protect_snapshot(file.path(), id, |image| !image.exists())
+    /// Checks that the user may write or replace the locked `file` without breaking another image, a snapshot or
+    /// a backup. `format` is `None` if QEMU writes it. Changes nothing; see [`Self::forget_gone`].
+    pub(crate) fn protect(
+        &mut self,
+        file: &Arc<HostFile>,
+        format: Option<Format>,
+    ) -> Result<(), DependentsError> {
+        self.gone = None;
+        let image = real_name(file.path());
+        let mut search = self.find_overlays(&image, format.is_none())?;
+        let identity = format.map(|format| identity(file, format)).transpose()?.flatten();
+        if let Some((format, id)) = identity {
+            search.extend(self.find(&image, format, id)?);
+        }
+        let gone = search.missing.extract_if(.., |record| record.is_gone()).collect();
+        search.require_none(file.path())?;
+        if let Some((_, id)) = identity {
+            protect_backup(&image)?;
+            protect_snapshot(&image, id, |owner| !owner.exists())?;
+        }
+        self.gone = Some((image, gone));
+        Ok(())
+    }
+
+    /// Forgets the gone children of the image that has just passed [`Self::protect`], and is about to be
+    /// written. Returns the warning for the user, if it had any.
+    pub(crate) fn forget_gone(&mut self) -> Option<String> {
+        let (parent, gone) = self.gone.take().filter(|(_, gone)| !gone.is_empty())?;
+        let children: Vec<_> = gone.iter().map(Recorded::expected_path).collect();
+        // A record that this user cannot remove only repeats the warning.
+        gone.iter().for_each(|record| drop(ChildRecord::remove(&record.file)));
+        gone::forget_directories(&parent);
+        Some(format!(
+            "forgot the children of {} that are gone: {}. If one returns, it will not open with the changed image",
+            parent.display(),
+            list(&children)
+        ))
     }
 
     /// Checks that the known children of `parent` stay valid if its file changes but its content does not.
@@ -175,48 +138,30 @@ impl Dependents {
         id: Uuid,
         known: &[PathBuf],
     ) -> Result<(), DependentsError> {
-        self.protect_overlays(parent)?;
-        let mut search = self.find(parent, format, id)?;
+        let mut search = self.find_overlays(&real_name(parent), false)?;
+        search.extend(self.find(parent, format, id)?);
         search.children.retain(|child| !known.contains(child));
         search.require_none(parent)
     }
 
-    /// Checks that QEMU can write to `image` without breaking another image that is based on it or shares its
-    /// extent files.
-    pub(crate) fn protect_for_qemu(&mut self, image: &Path) -> Result<(), DependentsError> {
-        let image = image.canonicalize()?;
-        let mut descriptors = host_children::descriptors(folder_of(&image))?;
-        let own = descriptors.extract_if(.., |(descriptor, _)| real_name(descriptor) == image);
-        let extents: Vec<_> = own.flat_map(|(_, extents)| extents).collect();
-        let shares = |(_, others): &(_, Vec<PathBuf>)| others.iter().any(|other| extents.contains(other));
-        if let Some((other, _)) = descriptors.into_iter().find(shares) {
-            return Err(DependentsError::SharedExtent(other));
-        }
-        protect_vmdk_state(&image)?;
-        self.protect_overlays(&image)?;
-        let mut overlays = Vec::new();
-        for file in extents.iter().chain([&image]) {
-            overlays.extend(self.overlays(file, true)?);
-        }
-        if overlays.is_empty() { Ok(()) } else { Err(DependentsError::Children(overlays)) }
-    }
-
-    fn protect_overlays(&mut self, image: &Path) -> Result<(), DependentsError> {
-        let image = real_name(image);
-        let mut names = vec![image.clone()];
-        if QemuFormat::of_extension(&image) == Some(QemuFormat::Vmdk) {
-            let descriptors = host_children::descriptors(folder_of(&image))?.into_iter();
-            let own = descriptors.filter(|(_, extents)| extents.contains(&image));
-            names.extend(own.map(|(descriptor, _)| real_name(&descriptor)));
-        }
-        for name in names {
-            let overlays = self.overlays(&name, false)?;
-            if !overlays.is_empty() {
-                return Err(DependentsError::Children(overlays));
+    /// Looks for the overlays of the canonical path `image`, or of another file of the same VMDK. For `any_name`,
+    /// see [`host_children::overlays`].
+    fn find_overlays(&mut self, image: &Path, any_name: bool) -> Result<ChildSearch, DependentsError> {
+        let mut names = BTreeSet::from([image.to_owned()]);
+        if QemuFormat::of_extension(image) == Some(QemuFormat::Vmdk) {
+            for (descriptor, mut files) in host_children::descriptors(folder_of(image))? {
+                files.push(real_name(&descriptor));
+                if files.iter().any(|file| file == image) {
+                    names.extend(files);
+                }
             }
-            self.recorded_overlays(&name)?.require_none(&name)?;
         }
-        Ok(())
+        let mut search = ChildSearch::default();
+        for name in names {
+            search.extend(self.recorded_overlays(&name)?);
+            search.extend(ChildSearch { children: self.overlays(&name, any_name)?, missing: Vec::new() });
+        }
+        Ok(search)
     }
 
     /// The overlays in `folder`, each with its backing file. See [`host_children::overlays`].
@@ -229,28 +174,29 @@ impl Dependents {
 
     /// Looks for the overlays that have been served with the canonical path `image` as their backing file.
     fn recorded_overlays(&mut self, image: &Path) -> Result<ChildSearch, DependentsError> {
-        let (mut children, mut missing) = (BTreeSet::new(), Vec::new());
-        let (names, mut all) = (backing_names(image)?, Vec::new());
-        for name in &names {
-            all.extend(records(name, children::overlay_key(name))?);
-        }
-        for record in all {
+        let mut search = ChildSearch::default();
+        for mut record in Recorded::all(image, children::overlay_key(image))? {
             let folders = record.places.iter().map(|place| folder_of(place).to_owned()).collect();
             let mut backing = HashMap::new();
             for folder in responding(&folders, folder_of(image))? {
                 backing.extend(self.overlays_in(&folder, true)?.iter().cloned());
             }
             let places = record.places.each_ref().map(|place| real_name(place));
-            // In a copied tree, an overlay with an absolute link still uses the original backing file.
-            let uses_copy = backing.get(&places[0]).is_some_and(|file| file.file_name() == image.file_name());
-            match places.into_iter().find(|place| backing.get(place).is_some_and(|file| names.contains(file)))
+            let [of_relative, of_absolute] = places.each_ref().map(|place| backing.get(place));
+            let is_copy = |file: &PathBuf| file.file_name() == image.file_name();
+            if let Some(child) =
+                places.iter().find(|place| backing.get(*place).is_some_and(|file| file == image))
             {
-                Some(child) => drop(children.insert(child)),
-                None if uses_copy => {}
-                None => missing.push(record),
+                search.children.push(child.clone());
+            // In a copied tree, an overlay with an absolute link still uses the original backing file.
+            } else if !of_relative.is_some_and(is_copy) {
+                if of_absolute.is_some_and(is_copy) {
+                    record.ignore_absolute();
+                }
+                search.missing.push(record);
             }
         }
-        Ok(ChildSearch { children: children.into_iter().collect(), missing })
+        Ok(search)
     }
 
     /// The qcow2, VMDK and VDI images that have `image` as their backing file, in its own directory or a
@@ -292,7 +238,7 @@ impl Dependents {
         id: Uuid,
     ) -> Result<ChildSearch, DependentsError> {
         let parent = parent.canonicalize()?;
-        let mut missing = records(&parent, id)?;
+        let mut missing = Recorded::all(&parent, id)?;
         let places = missing.iter().flat_map(|record| &record.places).chain([&parent]);
         let folders = places.map(|place| folder_of(place).to_owned()).chain(recorded_directories(&parent)?);
         let folders = responding(&folders.collect(), folder_of(&parent))?;
@@ -324,46 +270,13 @@ impl Dependents {
         // Drop images that open a copy of `parent`, which has the same UUID. Keep images that find no parent
         // at all, since a rename may have broken the link. Also drop `parent` itself, which has its child's
         // UUID during a merge.
-        linked.retain(|child, link| {
+        let (linked, others) = linked.into_iter().partition(|(child, link)| {
             parent_of(child, link).is_none_or(|opened| leads_to(&opened, key)) && !leads_to(child, key)
         });
-        // In a copied tree, the absolute path leads to the original's child, which says nothing about where
-        // the copy's child is.
         missing.retain(|Recorded { places: [_, absolute], .. }| !is_among(&linked, absolute));
+        missing.iter_mut().filter(|it| is_among(&others, &it.places[1])).for_each(Recorded::ignore_absolute);
         Ok(ChildSearch { children: linked.into_keys().collect(), missing })
     }
-}
-
-/// The paths under which the overlays of `image` may be recorded: its own, and those that it had before a
-/// rename. A former path that now leads to another file is left out, since `image` may be a copy of that file.
-fn backing_names(image: &Path) -> io::Result<BTreeSet<PathBuf>> {
-    let mut names = BTreeSet::from([image.to_owned()]);
-    let Ok(key) = file_at(image) else { return Ok(names) };
-    for former in host_children::backing_paths(image)? {
-        let name = former.file_name().unwrap_or_default();
-        let folders = responding(&[folder_of(&former).to_owned()].into(), folder_of(image))?;
-        let paths = folders.into_iter().map(|folder| folder.join(name));
-        names.extend(
-            paths.filter(|path| path.try_exists().is_ok_and(|exists| !exists) || leads_to(path, key)),
-        );
-    }
-    Ok(names)
-}
-
-/// Fails if `image` is a VMDK extent whose descriptor has been served as a LUN, or a descriptor with an
-/// extent that has been. Initiators fenced from that LUN could otherwise reach the same data through `image`.
-fn protect_vmdk_state(image: &Path) -> Result<(), DependentsError> {
-    let image = real_name(image);
-    if QemuFormat::of_extension(&image) != Some(QemuFormat::Vmdk) {
-        return Ok(());
-    }
-    let descriptors = host_children::descriptors(folder_of(&image))?.into_iter();
-    let mut others = descriptors.flat_map(|(descriptor, extents)| match real_name(&descriptor) {
-        own if own == image => extents,
-        other => Vec::from_iter(extents.contains(&image).then_some(other)),
-    });
-    let other = others.find(|other| *other != image && StateLocation::BesideImage.folder_of(other).exists());
-    other.map_or(Ok(()), |other| Err(DependentsError::OtherLun(other)))
 }
 
 /// Fails if `image` belongs to a backup: it is named `N-NAME.vhdx`, next to a manifest `backup-N.json`.
@@ -388,6 +301,7 @@ fn responding(folders: &BTreeSet<PathBuf>, own: &Path) -> io::Result<BTreeSet<Pa
 }
 
 /// The result of a search for an image's children.
+#[derive(Default)]
 pub(crate) struct ChildSearch {
     /// Canonical paths.
     pub(crate) children: Vec<PathBuf>,
@@ -396,6 +310,13 @@ pub(crate) struct ChildSearch {
 }
 
 impl ChildSearch {
+    fn extend(&mut self, other: Self) {
+        self.children.extend(other.children);
+        self.children.sort();
+        self.children.dedup();
+        self.missing.extend(other.missing);
+    }
+
     /// Fails if `parent` has children, or may have.
     fn require_none(self, parent: &Path) -> Result<(), DependentsError> {
         if !self.children.is_empty() {
@@ -410,7 +331,7 @@ impl ChildSearch {
         if children.is_empty() {
             Ok(())
         } else {
-            Err(DependentsError::Missing { parent: parent.into(), children })
+            Err(DependentsError::Missing { parent: real_name(parent), children })
         }
     }
 }
@@ -454,12 +375,22 @@ pub(crate) fn forget_missing(
     identity: Option<(Format, Uuid)>,
 ) -> Result<Vec<PathBuf>, DependentsError> {
     let mut dependents = Dependents::default();
-    let mut missing = dependents.recorded_overlays(&real_name(parent))?.missing;
+    let parent = &real_name(parent);
+    // The records of overlays outlive a deleted backing file.
+    let overlays = if parent.exists() {
+        dependents.find_overlays(parent, false)
+    } else {
+        dependents.recorded_overlays(parent)
+    };
+    let mut missing = overlays?.missing;
     if let Some((format, id)) = identity {
         missing.extend(dependents.find(parent, format, id)?.missing);
     }
     let missing = missing.into_iter().filter(|record| !record.places.iter().any(|place| is_denied(place)));
-    missing.map(|record| Ok(ChildRecord::remove(&record.file).map(|()| record.expected_path())?)).collect()
+    let forget = |record: Recorded| Ok(ChildRecord::remove(&record.file).map(|()| record.expected_path())?);
+    let forgotten = missing.map(forget).collect();
+    gone::forget_directories(parent);
+    forgotten
 }
 
 fn is_denied(path: &Path) -> bool {

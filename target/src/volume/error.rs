@@ -8,7 +8,6 @@ use lunkeep_common::config::size;
 use lunkeep_common::name::{IscsiName, NameError};
 
 use super::dependents::DependentsError;
-use super::displaced::Displaced;
 use super::images::ImageError;
 use crate::backend::ExchangeError;
 use crate::backend::file::HostFileError;
@@ -190,8 +189,6 @@ pub(crate) enum VolumeError {
     ParentFormat { path: PathBuf, found: Format, child: Format },
     #[error("the size {size} does not match the parent's {parent} bytes: a {format} child {rule}")]
     ChildSize { size: u64, parent: u64, format: Format, rule: &'static str },
-    #[error(transparent)]
-    Displaced(#[from] Displaced),
     #[error("{}: it has no parent", .0.display())]
     NoParent(PathBuf),
     #[error("{} cannot be written: it is the parent of {}, which is {lun}", path.display(), child.display())]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::dependents::{self, Dependents};
-use super::{altered, backing, snapshot_checksums};
+use super::{altered, backing, snapshots};
 use crate::backend::file::mount_options::{self, Hazard};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
@@ -13,11 +13,11 @@ use crate::image::{
     Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, DiskFormat, Environment, FileKey,
     Format, Lineage, OpenError, QemuFormat, chain, qcow2, raw, vhd,
 };
-use crate::settings::paths::{folder_of, real_name};
+use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
+use crate::store::ServedImage;
 use crate::store::files::can_make_files_in;
 use crate::store::snapshots::refuse_deleted;
-use crate::store::{ServedImage, StateLocation};
 
 mod mistakes;
 mod qemu;
@@ -154,11 +154,7 @@ pub(crate) fn admit(
         Some(hazard) => tracing::warn!(image = %lun.path.display(), "{hazard}"),
         None => {}
     }
-    let protected = match format.builtin() {
-        Some(format) => dependents.protect(file, format),
-        None => dependents.protect_for_qemu(file.path()),
-    };
-    match protected {
+    match dependents.protect(file, format.builtin()) {
         Err(error) if !break_children => Err(error.of_lun(&lun.path).into()),
         found => Ok(found.is_err()),
     }
@@ -198,7 +194,6 @@ pub(crate) fn open_admitted(
     lun: &LunSpec,
     file: Arc<HostFile>,
     before: Option<&ServedImage>,
-    state: &StateLocation,
     parents: &Arc<ParentFolders>,
     dependents: &mut Dependents,
     break_children: bool,
@@ -214,7 +209,8 @@ pub(crate) fn open_admitted(
         tracing::warn!(image = %lun.path.display(), "the images that were based on this one no longer open");
     }
     let image = open_file(&lun, file, access_of(&lun), parents)?;
-    verify(&image, state, parents)?;
+    verify(&image, parents)?;
+    dependents.forget_gone().inspect(|warning| tracing::warn!("{warning}"));
     Ok(image)
 }
 
@@ -222,18 +218,17 @@ pub(crate) fn open_admitted(
 /// later checks. Every image that a LUN opens by name must pass this.
 pub(crate) fn verify(
     OpenImage { format, disk, file }: &OpenImage,
-    state: &StateLocation,
     parents: &Arc<ParentFolders>,
 ) -> Result<(), ImageError> {
-    backing::refuse_changed((file, *format, &**disk), state, parents)?;
+    backing::refuse_changed((file, *format, &**disk), parents)?;
     if disk.geometry().read_only {
-        altered::refuse(file, *format, &**disk)
+        altered::refuse(file, *format)
             .map_err(|source| HostFileError::Io { path: file.path().into(), source })?;
     } else if *format == Format::Vhd {
         try_complete_fingerprint(file.path(), &**disk);
-        if let Err(error) = snapshot_checksums::update(&real_name(file.path()), &**disk, parents) {
-            tracing::warn!(image = %file.path().display(), %error, "cannot record the checksums of the snapshots");
-        }
+    }
+    if let [_, parent] = &parents.files.chain(file, disk.chain_depth().min(2))[..] {
+        snapshots::renamed::warn_if_renamed(file.path(), parent.path());
     }
     Ok(())
 }
@@ -359,7 +354,7 @@ fn open_builtin(
     let content: Arc<dyn BlockFile> = file.clone();
     // A raw image has no cached metadata, so it always reads as the file does.
     if access == Access::ReadOnly && format != Format::Raw {
-        chain::guard_reads(format, &content).map_err(failed)?;
+        file.note_loaded().map_err(host_failed)?;
     }
     // Call `track_cache` first, because it checks whether a killed server's writes are recoverable. Opening
     // the disk runs crash recovery, which modifies the image and removes its sidecar file.
@@ -490,7 +485,7 @@ pub(crate) fn check_recovery_is_safe(file: &Arc<HostFile>, format: Format) -> Re
     if !recover_unflushed(file, format, Access::ReadOnly).unwrap_or(false) {
         return Ok(());
     }
-    Dependents::default().protect(file, format).map_err(|error| {
+    Dependents::default().protect(file, Some(format)).map_err(|error| {
         unrecovered(
             file,
             &format!("They would change it, but {error}. Serve it with `break_children` to apply them"),

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use lunkeep_common::name::IscsiName;
 
 use super::attribute::Attribute;
-use super::backing::describe;
+use super::backing;
 use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
 use super::{overlap, renamed, user_index};
@@ -316,18 +316,12 @@ impl PreparedLun {
         }
     }
 
-    /// Records the backing files of a writable qcow2 `image` in an extended attribute and in the state
-    /// directory. An inserted medium has no state directory, so it gets only the attribute.
+    /// Records the backing files of `image`, if it is a writable qcow2 image.
     fn keep_backing(&self, image: &LunImage) -> io::Result<()> {
         let is_overlay = image.format.known() == Some(Format::Qcow2) && !image.spec.read_only;
         let Some(file) = image.file.as_ref().filter(|_| is_overlay) else { return Ok(()) };
         let below = self.disk.with_nbd(|it| it.backing().to_vec()).unwrap_or_default();
-        let files = describe(&[vec![file.clone()], below].concat())?;
-        let attached = file.descriptor().upgrade().map_or(Ok(()), |open| files.attach_to(&open));
-        if image.spec.path == self.path {
-            self.folder.keep_backing(&self.path, &files).map_err(io::Error::other)?;
-        }
-        attached
+        backing::record(&[vec![file.clone()], below].concat(), self.folder.path())
     }
 
     /// Records the LUN's number in `target`, and returns a warning if the number has changed. A failure is

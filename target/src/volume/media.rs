@@ -488,7 +488,7 @@ fn reopen(
         };
         let open = |spec: &LunSpec| {
             let file = images::lock(spec, |file| same.check(file).and_then(|()| fences.check(lun, spec)))?;
-            images::open_admitted(spec, file, None, &fences.state, parents, &mut Dependents::default(), false)
+            images::open_admitted(spec, file, None, parents, &mut Dependents::default(), false)
                 .map_err(VolumeError::from)
         };
         let closed = disk.close().map_err(VolumeError::from);
@@ -540,12 +540,14 @@ fn open_other(
         Some(_) => sector_size::resolve(&spec, before.as_ref(), &fences.state, Access::ReadOnly)?,
         None => spec,
     };
+    let mut dependents = Dependents::default();
     let open = images::as_before(&spec, before.as_ref(), &file).and_then(|spec| {
-        images::admit(&spec, &file, &mut Dependents::default(), false)?;
+        images::admit(&spec, &file, &mut dependents, false)?;
         images::open_file(&spec, file, access, parents)
     });
     let open = open?;
-    images::verify(&open, &fences.state, parents)?;
+    images::verify(&open, parents)?;
+    dependents.forget_gone().inspect(|warning| tracing::warn!("{warning}"));
     record_chain(&open.file, open.disk.chain_depth(), open.format, parents);
     Ok(Loadable::Other(LunSpec { format: Some(open.format), ..spec }, open))
 }

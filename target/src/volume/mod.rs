@@ -16,7 +16,6 @@ pub(crate) mod created;
 pub(crate) mod dependents;
 pub(crate) mod designator;
 pub(crate) mod detach;
-mod displaced;
 pub(crate) mod error;
 pub(crate) mod fences;
 pub(crate) mod images;
@@ -37,7 +36,6 @@ pub(crate) mod renamed;
 pub(crate) mod sector_size;
 pub(crate) mod seen;
 pub(crate) mod server_config;
-mod snapshot_checksums;
 pub(crate) mod snapshots;
 pub(crate) mod source;
 #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only `tgtd` indexes LUN numbers and IDs"))]

@@ -22,7 +22,7 @@ use super::recovery::recover;
 use super::seen::Seen;
 use super::server_config::{WRITE_THROUGH, unit_config};
 use super::snapshots::space;
-use super::{dependents, displaced, nbd, overlap, probe, renamed, sector_size, swapped};
+use super::{dependents, nbd, overlap, probe, renamed, sector_size, swapped};
 #[cfg(feature = "cli")]
 use super::{numbers, rbd};
 use crate::backend::SwappableDisk;
@@ -322,7 +322,6 @@ impl Opening {
             &spec,
             file.and_then(images::still_named).map_err(ImageError::from)?,
             before.as_ref(),
-            state,
             &self.parents,
             &mut self.seen.dependents,
             settings.break_children,
@@ -354,8 +353,6 @@ impl Opening {
         dependents::record_chain(&image.file, disk.chain_depth(), image.format, &self.parents);
         if needs_traces {
             mounts::remember(&path);
-            let clone = golden.iter().zip(image.format.builtin());
-            clone.for_each(|(golden, format)| displaced::link_record(&golden.path, format, &path));
         }
 
         if image.format == Format::Qcow2 {

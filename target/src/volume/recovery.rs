@@ -9,7 +9,7 @@ use lunkeep_common::claim_format::Layout;
 
 use super::error::PrepareError;
 use super::images::ImageError;
-use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children};
+use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, new_file};
 use crate::image::{Access, BlockFile, Environment, FileKey, Format, Geometry, tools};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::StoreError;
@@ -19,10 +19,11 @@ use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of};
 /// The locked file of an image that is not being served, and the directories to search for its parents.
 type Idle<'a> = (&'a Arc<HostFile>, &'a Arc<ParentFolders>);
 
-/// Resolves a transaction left pending by a crash, before the image at `path` is opened.
-/// Returns whether there was one.
+/// Removes the temporary files and resolves the transaction that a crash has left, before the image at `path` is
+/// opened. Returns whether there was a transaction.
 pub(crate) fn recover(path: &Path, parents: &Arc<ParentFolders>) -> Result<bool, PrepareError> {
     let image = real_name(path);
+    new_file::remove_abandoned_once(folder_of(&image));
     let Some(pending) = Catalog::load(&image)?.and_then(|catalog| catalog.pending) else { return Ok(false) };
     // Lock the image first, because another server may be in the middle of the transaction. Fall back to the
     // image's backup path: on a file system without hard links, the file briefly exists only there.

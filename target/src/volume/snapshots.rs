@@ -6,6 +6,7 @@
 
 mod checksums;
 pub(crate) mod delete;
+pub(super) mod renamed;
 pub(crate) mod replace;
 pub(crate) mod space;
 pub(crate) mod transaction;

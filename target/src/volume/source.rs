@@ -31,7 +31,6 @@ use crate::image::{
     QemuFormat, advice, padded_file, qcow2, raw, vmdk,
 };
 use crate::limits::CONTAINERS_MAX;
-use crate::store::StateLocation;
 
 /// The progress, in bytes, of one step of opening or copying an image.
 #[derive(Clone, Copy, Debug)]
@@ -173,13 +172,7 @@ impl Request<'_> {
             qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
         }
         if format.known() == Some(Format::Qcow2) {
-            // Fall back to the `FileKey` of the original file (`outermost`), because the backing files of an
-            // image that was unpacked to a temporary file are registered under that key.
-            let files = &self.parents.files;
-            let parent = files.of(file.key().map_err(at(path))?).or_else(|| files.of(outermost));
-            let below = parent.map(|parent| files.chain(&parent, disk.chain_depth().saturating_sub(1)));
-            let chain = [vec![file.clone()], below.unwrap_or_default()].concat();
-            check_chain(&chain, &current.name, &StateLocation::BesideImage)?;
+            check_chain(&self.parents.files.chain(&file, disk.chain_depth()))?;
         }
         // A block device may be copied while it is mounted.
         let own = Some(file.clone()).filter(|file| !file.is_device());

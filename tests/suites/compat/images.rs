@@ -58,7 +58,7 @@ fn interrupted_vhd_merge_is_finished() {
 }
 
 #[test]
-fn vhd_snapshot_matches_recorded_checksum() {
+fn vhd_snapshot_with_a_recorded_checksum_opens() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, "--disk disk.vhd,size=8M");
         programs.ctl(&target, &["snapshot", "create", "a"]);
@@ -77,8 +77,7 @@ fn vhd_snapshot_matches_recorded_checksum() {
     for archive in fixture::archives("snapshot-checksum-mark", record) {
         let folder = archive.unpack();
         fs::remove_file(folder.file("disk.vhd.lunkeep-checksums")).unwrap();
-        let refused = run(TODAY.target, &folder, "image create --parent disk.b.vhd clone.vhd");
-        assert!(refused.stderr.contains("forget --checksums"), "{refused}");
+        run(TODAY.target, &folder, "image create --parent disk.b.vhd clone.vhd").expect_success();
     }
 }
 

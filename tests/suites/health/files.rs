@@ -253,7 +253,6 @@ fn changes_to_parent_images_are_detected() {
     fs::copy(folder.file("a.base.vhdx"), folder.file("saved")).unwrap();
     fs::remove_file(folder.file("a.base.vhdx")).unwrap();
     open(&folder.file("b.base.vhdx")).write_all_at(&[1; 4096], 64 << 10).unwrap();
-    let written = folder.file("c.base.vhd").metadata().unwrap().modified().unwrap();
     replace(&folder.file("c.base.vhd"), &folder.file("c.base.vhd"));
 
     lab.await_health(0, "failed", "a.base.vhdx was deleted");
@@ -266,29 +265,8 @@ fn changes_to_parent_images_are_detected() {
 
     lab.await_health(1, "failed", "b.base.vhdx was modified");
     assert_eq!(lab.read(1), Err(READ_ERROR));
-    // A VHD with other content can have the same headers.
-    lab.await_health(2, "failed", "replaced by another file");
-    open(&folder.file("c.base.vhd")).set_modified(written).unwrap();
     lab.await_health(2, "ok", "replaced by a copy");
     lab.stop_with_failure();
-}
-
-#[test]
-fn write_to_a_vhd_parent_fails_the_lun() {
-    let folder = Folder::new();
-    let mut lab = Lab::serve(&[new_disk(&folder, "a.vhd")]);
-    assert_eq!(lab.write(0, 7), None);
-    lab.ctl(&["lun", "snapshot", "0", "--name", "base"]).expect_success();
-    std::thread::sleep(TWO_ROUNDS);
-    let parent = open(&folder.file("a.base.vhd"));
-    parent.write_all_at(&[1; 512], 1_500_000).unwrap();
-    lab.await_health(0, "failed", "a.base.vhd was modified");
-    assert_eq!(lab.read(0), Err(READ_ERROR));
-    let error = lab.ctl(&["lun", "reopen", "0", "--force"]).stderr;
-    assert!(error.contains("has been modified since"), "{error}");
-    parent.write_all_at(&[0; 512], 1_500_000).unwrap();
-    lab.ctl(&["lun", "reopen", "0", "--force"]).expect_success();
-    lab.await_health(0, "ok", "");
 }
 
 #[test]

@@ -448,26 +448,6 @@ fn lun_clone_is_refused_if_source_file_was_replaced() {
 }
 
 #[test]
-fn lun_fails_and_refuses_reopen_if_backing_file_is_modified() {
-    if !has_qemu() {
-        return;
-    }
-    for disk in ["a.qcow2", "a.qcow2,ro"] {
-        let folder = Folder::new();
-        let base = fs::File::options().write(true).open(folder.write("base.raw", vec![1; MIB])).unwrap();
-        qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2").expect_success();
-        let mut lab = Lab::serve(&[folder.name(disk)]);
-        wait_until("reads fail", || {
-            std::os::unix::fs::FileExt::write_all_at(&base, &[2], 512 << 10).unwrap();
-            lab.read(0).is_err()
-        });
-        assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("modified by another process"));
-        lab.await_health(0, "failed", "modified by another process");
-        lab.target.kill();
-    }
-}
-
-#[test]
 fn forced_reopen_refuses_a_changed_backing_file() {
     if !has_qemu() {
         return;

@@ -156,10 +156,6 @@ fn image_with_overlays_is_refused_for_writing() {
     Lab::serve(&[format!("{},format=qcow2", folder.name("cloud.img"))]).stop();
     assert_refused(base.to_str().unwrap(), "cloud.img is based on it");
 
-    qemu(&folder, "qemu-img create -f vmdk -o subformat=monolithicFlat flat.vmdk 1M").expect_success();
-    fs::copy(folder.file("flat.vmdk"), folder.file("copy.vmdk")).unwrap();
-    assert_refused(&folder.name("copy.vmdk"), "flat.vmdk has the same extent files");
-
     fs::create_dir(folder.file("Snapshots")).unwrap();
     let (base, child) = (create(&folder, "base.vdi", "8M"), create(&folder, "Snapshots/child.vdi", "8M"));
     patch(&child, 0x1a8, &fs::read(&base).unwrap()[0x188..0x198]);
@@ -257,20 +253,6 @@ fn gzipped_image_is_reported_as_compressed_despite_format_option() {
     );
 }
 
-/// Each would have its own reservations for the same data, so even serving them in turn is refused.
-#[test]
-fn vmdk_and_its_extent_file_cannot_both_be_served() {
-    if !has_qemu() {
-        return;
-    }
-    for [first, second] in [["a.vmdk", "a-flat.vmdk,format=raw"], ["a-flat.vmdk,format=raw", "a.vmdk"]] {
-        let folder = Folder::new();
-        qemu(&folder, "qemu-img create -f vmdk -o subformat=monolithicFlat a.vmdk 4M").expect_success();
-        Target::serve(PROGRAMS, ["--disk", &folder.name(first)]).stop();
-        assert!(refusal(&["--disk", &folder.name(second)]).contains("has its own reservations"));
-    }
-}
-
 #[test]
 fn changed_backing_file_is_refused() {
     if !has_qemu() {
@@ -291,28 +273,24 @@ fn changed_backing_file_is_refused() {
     base(1, 250);
     qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2").expect_success();
     write();
-    assert_eq!(fs::read_to_string(&record).unwrap(), include_str!("../../../fixtures/backing-1.json"));
     let mut attribute = [0; 512];
     let len = rustix::fs::getxattr(&image, "user.lunkeep.backing", &mut attribute[..]).unwrap();
-    assert_eq!(attribute[..len], fs::read(&record).unwrap());
+    assert_eq!(attribute[..len], *include_bytes!("../../../fixtures/backing-1.json"));
+    // Release 0.1.2 kept a copy here, which may describe an earlier image of that name.
+    fs::write(&record, &attribute[..len]).unwrap();
 
     base(2, 500);
     for disk in [&image, &format!("{image},ro"), &folder.name(&format!("copy.vhdx,from={image}"))] {
         assert_refused(disk, &format!("`lunkeep-target image forget --backing {image}`"));
     }
-    // The target records the backing file's identity in an extended attribute and in `backing.json`. Check
-    // that each alone detects the changed backing file: a renamed image has only the attribute, and a gzipped
-    // image only `backing.json`.
     fs::rename(&image, folder.file("renamed.qcow2")).unwrap();
     assert_refused(&folder.name("renamed.qcow2"), "backing file");
-    qemu(&folder, "gzip -k renamed.qcow2").expect_success();
-    fs::rename(folder.file("renamed.qcow2.gz"), folder.file("a.qcow2.gz")).unwrap();
-    assert_refused(&folder.name(&format!("copy.vhdx,from={image}.gz")), &format!("delete {record}"));
     fs::rename(folder.file("renamed.qcow2"), &image).unwrap();
     assert!(refusal(&["--check", "--disk", &image]).contains("backing file"));
     // Restore the original base as tar would, with its modification time truncated to whole seconds.
     base(1, 0);
     write();
+    assert!(!fs::exists(&record).unwrap());
     base(1, 9000);
     PROGRAMS.target(["image", "forget", "--backing", &image]).expect_success();
     write();
@@ -362,7 +340,6 @@ fn changes_to_extent_file_of_backing_vmdk_are_refused_or_detected() {
     assert_eq!(peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, 0);
     let extent = fs::File::options().write(true).open(folder.file("b-flat.vmdk")).unwrap();
     extent.write_all_at(&[9; 512], 512 << 10).unwrap();
-    assert_eq!(sense(&peer.read_blocks(0, 1024, 1, 512)), READ_ERROR);
     target.kill();
 
     fs::rename(folder.file("state"), folder.file("moved")).unwrap();

@@ -395,36 +395,6 @@ fn lun_commands_refuse_a_replaced_parent() {
 }
 
 #[test]
-fn changed_snapshot_without_a_child_is_refused() {
-    if !foreign::available(&["qemu-io"]) {
-        return;
-    }
-    let folder = Folder::new();
-    image(&folder, "create --size 8M d.vhd");
-    let target = serve(&folder, "d.vhd");
-    ctl(&target, &["snapshot", "create", "a"]);
-    target.stop();
-    let target = serve_and_write(&folder, "d.vhd", 1);
-    ctl(&target, &["snapshot", "create", "b"]);
-    ctl(&target, &["snapshot", "revert", "a"]);
-    shell(&folder, "cp d.b.vhd saved");
-    write_with_qemu(&folder, "d.b.vhd", 2);
-    let clone = folder.name("clone.vhdx");
-    let read_only = folder.name("d.b.vhd,ro");
-    for command in [
-        &["snapshot", "revert", "b"][..],
-        &["lun", "add", &read_only],
-        &["lun", "clone", "0", &clone, "--snapshot", "b"],
-    ] {
-        let error = ctl_refused(&target, command);
-        assert!(error.contains("modified since that snapshot"), "{error}");
-    }
-    assert!(run(&folder, "image check d.b.vhd").stdout.contains("modified since that snapshot"));
-    shell(&folder, "mv saved d.b.vhd");
-    ctl(&target, &["snapshot", "revert", "b"]);
-}
-
-#[test]
 fn parent_with_same_checksum_and_other_write_id_is_accepted() {
     let folder = pair();
     // A merge by release 0.1.1 keeps the content, but not the write ID.
@@ -470,61 +440,12 @@ fn overwrite_sector(folder: &Folder, name: &str, old: u8, new: u8) {
     open(folder, name).write_all_at(&[new; 512], sector as u64 * 512).unwrap();
 }
 
-/// Removes the write IDs, fingerprints and checksums, which release 0.1.1 does not store.
+/// Removes the write IDs and fingerprints, which release 0.1.1 does not store.
 fn as_from_earlier_release(folder: &Folder, images: &[&str]) {
     for file in images.iter().map(|name| open(folder, name)) {
         patch_footers(&file, 456, &[0; 16]);
         patch(&file, HEADER, 448, &[0; 44]);
     }
-    image(folder, &format!("forget --checksums {}", images[0]));
-}
-
-#[test]
-fn first_start_protects_a_side_branch_from_an_earlier_release() {
-    let folder = Folder::new();
-    let target = serve(&folder, "d.vhd,size=8M");
-    ctl(&target, &["snapshot", "create", "a"]);
-    assert_eq!(login(&target).write_blocks(0, LBA, &[1; 512], 512).status, 0);
-    ctl(&target, &["snapshot", "create", "b"]);
-    ctl(&target, &["snapshot", "revert", "a", "--force"]);
-    target.stop();
-    image(&folder, "create --parent d.b.vhd clone.vhd");
-    as_from_earlier_release(&folder, &["d.vhd", "d.a.vhd", "d.b.vhd", "clone.vhd"]);
-    serve(&folder, "d.vhd").kill();
-
-    overwrite_sector(&folder, "d.b.vhd", 1, 2);
-    let target = serve(&folder, "d.vhd");
-    assert!(ctl_refused(&target, &["snapshot", "revert", "b"]).contains("modified since that snapshot"));
-    assert_refused(&folder, "image digest clone.vhd");
-    overwrite_sector(&folder, "d.b.vhd", 2, 1);
-    image(&folder, "digest clone.vhd");
-    ctl(&target, &["snapshot", "revert", "b"]);
-}
-
-#[test]
-fn first_start_protects_offline_snapshots_from_an_earlier_release() {
-    let folder = Folder::new();
-    for byte in [1, 2] {
-        write(&folder, "d.vhd,size=8M", byte);
-        image(&folder, "snapshot d.vhd");
-    }
-    image(&folder, "create --parent d.2.vhd sibling.vhd");
-    as_from_earlier_release(&folder, &["d.vhd", "d.1.vhd", "d.2.vhd", "sibling.vhd"]);
-    serve(&folder, "d.vhd").stop();
-    overwrite_sector(&folder, "d.2.vhd", 2, 3);
-    assert_refused(&folder, "image digest sibling.vhd");
-    overwrite_sector(&folder, "d.2.vhd", 3, 2);
-    image(&folder, "digest d.vhd");
-    // The later snapshot hides this sector.
-    overwrite_sector(&folder, "d.1.vhd", 1, 3);
-    assert_refused(&folder, "image digest d.vhd");
-    assert_refused(&folder, "image create --parent d.1.vhd clone.vhd");
-
-    // Without its children, it is an ordinary image.
-    shell(&folder, "rm d.vhd d.2.vhd sibling.vhd");
-    image(&folder, "forget d.1.vhd");
-    write(&folder, "d.1.vhd", 4);
-    image(&folder, "create --parent d.1.vhd clone.vhd");
 }
 
 #[test]
@@ -544,60 +465,6 @@ fn any_writable_open_records_the_checksum() {
 }
 
 #[test]
-fn no_read_returns_data_of_an_overwritten_parent() {
-    for (format, served) in [("vhd", "c.X"), ("vhdx", "c.X"), ("vhd", "p.X,ro"), ("vhdx", "p.X,ro")] {
-        // Short reads use the page cache at once; long ones go to io_uring or a thread.
-        for (first, blocks) in [(LBA, 1), (8192, 4096)] {
-            let (folder, named) = (Folder::new(), |text: &str| text.replace('X', format));
-            write(&folder, &named("p.X,size=8M"), 1);
-            shell(&folder, &named("cp p.X saved; cp p.X new.X"));
-            write(&folder, &named("new.X"), 2);
-            image(&folder, &named("create --parent p.X c.X"));
-            let target = serve(&folder, &named(served));
-            let mut peer = login(&target);
-            let before = peer.read_blocks(0, first, blocks, 512);
-            assert_eq!(before.data[(LBA - first) as usize * 512], 1);
-
-            shell(&folder, &named("dd if=new.X of=p.X bs=1M conv=notrunc"));
-            assert_ne!(peer.read_blocks(0, first, blocks, 512).status, 0, "{served} {format} {blocks}");
-            shell(&folder, &named("cp saved p.X"));
-            drop(peer);
-            ctl(&target, &["lun", "reopen", "0", "--force"]);
-            let mut peer = login(&target);
-            let mut reads = (0..4).map(|_| peer.read_blocks(0, first, blocks, 512));
-            assert!(reads.find(|read| read.status == 0).unwrap().data == before.data);
-        }
-    }
-}
-
-#[test]
-fn touched_vhdx_parent_stays_readable() {
-    let folder = Folder::new();
-    write(&folder, "p.vhdx,size=8M", 1);
-    image(&folder, "create --parent p.vhdx c.vhdx");
-    let target = serve(&folder, "c.vhdx");
-    let mut peer = login(&target);
-    for (year, first, blocks) in [(2001, LBA, 1), (2002, 8192, 4096)] {
-        shell(&folder, &format!("touch -d {year}-01-01 p.vhdx"));
-        assert_eq!(peer.read_blocks(0, first, blocks, 512).data[(LBA - first) as usize * 512], 1);
-    }
-}
-
-#[test]
-fn read_only_image_fails_after_a_write_that_keeps_its_headers() {
-    for name in ["d.vhd", "d.vhdx"] {
-        let folder = Folder::new();
-        write(&folder, &format!("{name},size=8M"), 1);
-        serve_and_write(&folder, name, 2).kill();
-        let target = serve(&folder, &format!("{name},ro"));
-        let mut peer = login(&target);
-        assert_eq!(peer.read_blocks(0, LBA, 1, 512).data, [2; 512]);
-        overwrite_sector(&folder, name, 2, 1);
-        assert_ne!(peer.read_blocks(0, LBA, 1, 512).status, 0);
-    }
-}
-
-#[test]
 fn reopen_refuses_an_image_that_got_a_child_while_it_was_closed() {
     let folder = pair();
     let target = serve(&folder, "c.vhd");
@@ -608,27 +475,6 @@ fn reopen_refuses_an_image_that_got_a_child_while_it_was_closed() {
     patch_footers(&open(&folder, "c.vhd"), 84, &[0]);
     image(&folder, "create --parent c.vhd top.vhd");
     assert!(ctl_refused(&target, &reopen).contains("top.vhd"));
-}
-
-#[test]
-fn changed_side_branch_is_neither_merged_nor_forgotten() {
-    let folder = Folder::new();
-    let target = serve(&folder, "d.vhd,size=8M");
-    for (name, byte) in [("a", 1), ("b", 2), ("c", 3)] {
-        assert_eq!(login(&target).write_blocks(0, LBA, &[byte; 512], 512).status, 0);
-        ctl(&target, &["snapshot", "create", name]);
-    }
-    ctl(&target, &["snapshot", "revert", "a", "--force"]);
-    patch_footers(&open(&folder, "d.c.vhd"), 456, &[0; 16]);
-    overwrite_sector(&folder, "d.c.vhd", 3, 4);
-    assert!(ctl_refused(&target, &["snapshot", "delete", "b"]).contains("modified since that snapshot"));
-
-    shell(&folder, "mv d.c.vhd away");
-    ctl(&target, &["snapshot", "create", "e"]);
-    target.stop();
-    serve(&folder, "d.vhd").stop();
-    shell(&folder, "mv away d.c.vhd");
-    assert_refused(&folder, "image create --parent d.c.vhd clone.vhd");
 }
 
 #[test]
@@ -645,105 +491,73 @@ fn refused_reopen_keeps_a_replaced_grandparent_open() {
     assert_eq!(login(&target).read_blocks(0, LBA, 1, 512).data, [2; 512]);
 }
 
-#[test]
-fn lost_checksums_are_not_recorded_again_until_they_are_forgotten() {
+/// The parent, and the LUN that reads it.
+const READERS: [(&str, &str); 6] = [
+    ("p.vhd", "c.vhd"),
+    ("p.vhdx", "c.vhdx"),
+    ("p.vhd", "p.vhd,ro"),
+    ("p.vhdx", "p.vhdx,ro"),
+    ("p.raw", "c.qcow2"),
+    ("p.raw", "c.qcow2,ro"),
+];
+
+/// Short reads use the page cache at once; long ones go to io_uring or a thread.
+const READS: [(u32, u16); 2] = [(LBA, 1), (8192, 4096)];
+
+fn serve_reader(parent: &str, lun: &str) -> (Folder, Target) {
     let folder = Folder::new();
-    let target = serve(&folder, "d.vhd,size=8M");
-    ctl(&target, &["snapshot", "create", "a"]);
-    assert_eq!(login(&target).write_blocks(0, LBA, &[1; 512], 512).status, 0);
-    ctl(&target, &["snapshot", "create", "b"]);
-    ctl(&target, &["snapshot", "revert", "a", "--force"]);
-    target.stop();
-    shell(&folder, "rm d.vhd.lunkeep-checksums");
-    overwrite_sector(&folder, "d.b.vhd", 1, 2);
-
-    let target = serve_and_write(&folder, "d.vhd", 3);
-    ctl(&target, &["snapshot", "create", "c"]);
-    let revert = ["snapshot", "revert", "b", "--force"];
-    assert!(ctl_refused(&target, &revert).contains("forget --checksums"));
-    assert!(run(&folder, "image create --parent d.b.vhd clone.vhd").stderr.contains("forget --checksums"));
-    assert_eq!(login(&target).read_blocks(0, LBA, 1, 512).data, [3; 512]);
-    target.stop();
-
-    image(&folder, "forget --checksums d.vhd");
-    let target = serve(&folder, "d.vhd");
-    overwrite_sector(&folder, "d.b.vhd", 2, 1);
-    assert!(ctl_refused(&target, &revert).contains("modified since that snapshot"));
-
-    // Deleting the last snapshot with a checksum removes the file, which must not count as a loss.
-    ctl(&target, &["snapshot", "create", "e"]);
-    for name in ["b", "a", "c"] {
-        ctl(&target, &["snapshot", "delete", name]);
+    write(&folder, &format!("{parent},size=8M"), 1);
+    if lun.contains("qcow2") {
+        shell(&folder, "qemu-img create -f qcow2 -F raw -b p.raw c.qcow2");
+    } else if !lun.starts_with(parent) {
+        image(&folder, &format!("create --parent {parent} {lun}"));
     }
-    assert!(!folder.file("d.vhd.lunkeep-checksums").exists());
-    ctl(&target, &["snapshot", "revert", "e", "--force"]);
+    let target = serve(&folder, lun);
+    (folder, target)
 }
 
 #[test]
-fn outdated_checksum_file_does_not_let_a_changed_snapshot_pass() {
-    let folder = Folder::new();
-    let target = serve(&folder, "d.vhd,size=8M");
-    ctl(&target, &["snapshot", "create", "a"]);
-    for (name, byte) in [("b", 1), ("c", 2)] {
-        shell(&folder, "test ! -e d.vhd.lunkeep-checksums || cp d.vhd.lunkeep-checksums older");
-        let mut peer = login(&target);
-        assert!(peer.is_ready(0));
-        assert_eq!(peer.write_blocks(0, LBA, &[byte; 512], 512).status, 0);
-        ctl(&target, &["snapshot", "create", name]);
-        ctl(&target, &["snapshot", "revert", "a", "--force"]);
+fn touching_or_syncing_a_served_parent_only_warns() {
+    if !foreign::available(&["qemu-img", "qemu-nbd"]) {
+        return;
     }
-    target.stop();
-    shell(&folder, "cp older d.vhd.lunkeep-checksums");
-    overwrite_sector(&folder, "d.c.vhd", 2, 3);
-
-    let target = serve(&folder, "d.vhd");
-    assert!(ctl_refused(&target, &["snapshot", "revert", "c", "--force"]).contains("older than snapshot c"));
-    ctl(&target, &["snapshot", "revert", "b", "--force"]);
-}
-
-/// Serves `d.vhd`, whose snapshot `b` is a side branch.
-fn serve_with_branch(folder: &Folder) -> Target {
-    let target = serve(folder, "d.vhd,size=8M");
-    ctl(&target, &["snapshot", "create", "a"]);
-    assert_eq!(login(&target).write_blocks(0, LBA, &[1; 512], 512).status, 0);
-    ctl(&target, &["snapshot", "create", "b"]);
-    ctl(&target, &["snapshot", "revert", "a", "--force"]);
-    target
-}
-
-#[test]
-fn changed_snapshot_is_not_cloned_after_it_has_left_the_catalog() {
-    for command in ["rm d.vhd.lunkeep-snapshots", "mv d.vhd e.vhd"] {
-        let folder = Folder::new();
-        serve_with_branch(&folder).stop();
-        overwrite_sector(&folder, "d.b.vhd", 1, 2);
-        shell(&folder, command);
-        let error = run(&folder, "image create --parent d.b.vhd clone.vhd").expect_failure();
-        assert!(error.contains("modified since that snapshot"), "{command}: {error}");
+    for (parent, lun) in READERS {
+        let is_writable = !lun.ends_with(",ro");
+        let changes = [("touch X", "was touched"), ("cp X new; mv new X", "replaced by a copy")];
+        for (change, warning) in changes.into_iter().take(if lun.starts_with(parent) { 1 } else { 2 }) {
+            let (folder, target) = serve_reader(parent, lun);
+            super::hung::wait_until("the monitor warns", || {
+                shell(&folder, &change.replace('X', parent));
+                target.log().contains(warning)
+            });
+            let mut peer = login(&target);
+            for (first, blocks) in READS {
+                let read = peer.read_blocks(0, first, blocks, 512);
+                assert_eq!(read.data[(LBA - first) as usize * 512], 1, "{lun}: {change}");
+            }
+            assert_eq!(peer.write_blocks(0, 0, &[2; 512], 512).status == 0, is_writable, "{lun}: {change}");
+            drop(peer);
+            if is_writable && lun.contains("vhd") {
+                ctl(&target, &["snapshot", "create", "s"]);
+            }
+            target.stop();
+        }
     }
 }
 
 #[test]
-fn damaged_checksum_file_affects_only_its_snapshots() {
-    let folder = Folder::new();
-    let target = serve_with_branch(&folder);
-    folder.write("d.vhd.lunkeep-checksums", "damaged");
-    ctl(&target, &["snapshot", "create", "c"]);
-    ctl(&target, &["snapshot", "revert", "a", "--force"]);
-    assert!(ctl_refused(&target, &["snapshot", "revert", "b", "--force"]).contains("forget --checksums"));
-}
-
-#[test]
-fn lun_stays_open_if_a_change_finds_its_checksum_file_lost() {
-    let folder = Folder::new();
-    let target = serve_and_write(&folder, "d.vhd,size=8M", 1);
-    ctl(&target, &["snapshot", "create", "a"]);
-    ctl(&target, &["snapshot", "create", "b"]);
-    target.stop();
-    as_from_earlier_release(&folder, &["d.vhd", "d.b.vhd", "d.a.vhd"]);
-
-    let target = serve(&folder, "d.vhd");
-    shell(&folder, "rm d.vhd.lunkeep-checksums");
-    assert!(ctl_refused(&target, &["lun", "grow", "0", "16M"]).contains("forget --checksums"));
-    assert_eq!(login(&target).read_blocks(0, LBA, 1, 512).data, [1; 512]);
+fn read_of_a_truncated_parent_fails() {
+    if !foreign::available(&["qemu-img", "qemu-nbd"]) {
+        return;
+    }
+    for (parent, lun) in READERS {
+        for (first, blocks) in READS {
+            let (folder, target) = serve_reader(parent, lun);
+            let mut peer = login(&target);
+            assert_eq!(peer.read_blocks(0, first, blocks, 512).status, 0);
+            open(&folder, parent).set_len(1 << 20).unwrap();
+            assert_ne!(peer.read_blocks(0, first, blocks, 512).status, 0, "{lun}: {blocks}");
+            target.kill();
+        }
+    }
 }

@@ -122,7 +122,6 @@ fn assert_protected_after_moves(folder: &Folder, parent: &str) {
         assert_refused(folder, &resize, "is based on it");
     }
     shell(folder, "rm -r new/vm");
-    run(folder, &format!("image forget new/{parent}")).expect_success();
     run(folder, &resize).expect_success();
 }
 
@@ -173,7 +172,7 @@ fn backing_file_stays_protected_when_overlay_moves_alone() {
             (format!("serve --check --disk base.{base}"), format!("image forget base.{base}"));
         run(&folder, &forget).expect_success();
         assert_refused(&folder, &serve, &format!("{overlay} is based on it"));
-        shell(&folder, &format!("mv {overlay} away"));
+        shell(&folder, &format!("mv {overlay} {overlay}.lunkeep away"));
         assert_refused(&folder, &serve, &format!("{overlay} is recorded as based on it"));
         run(&folder, &forget).expect_success();
         run(&folder, &serve).expect_success();
@@ -188,22 +187,6 @@ fn served_overlay() -> Option<Folder> {
     let disk = folder.name("lab/vm/top.qcow2") + ",ro";
     Target::serve(PROGRAMS, ["--disk", &disk, "--parent-dir", &folder.name("lab")]).stop();
     Some(folder)
-}
-
-#[test]
-fn renamed_backing_file_stays_protected() {
-    for (change, parent) in [
-        ("mv lab/gold/base.raw lab/gold/new.raw", "lab/gold/new.raw"),
-        ("mv lab/gold/base.raw new.raw", "new.raw"),
-        ("ln lab/gold/base.raw new.raw", "new.raw"),
-        ("mv lab/gold/base.raw lab/gold/new.raw; cp -a lab copy; rm -r lab", "copy/gold/new.raw"),
-    ] {
-        let Some(folder) = served_overlay() else { return };
-        shell(&folder, "cp -a lab/gold/base.raw lab/gold/copy.raw");
-        run(&folder, "image resize --size 16M lab/gold/copy.raw").expect_success();
-        shell(&folder, change);
-        assert_refused(&folder, &format!("image resize --size 16M {parent}"), "top.qcow2 is ");
-    }
 }
 
 #[test]
@@ -257,10 +240,12 @@ fn parent_in_copied_tree_stays_protected_when_its_child_moves() {
     shell(&folder, "mkdir -p lab/vm away");
     run(&folder, "image create --size 8M lab/g.vhdx").expect_success();
     run(&folder, "image create --parent lab/g.vhdx lab/vm/c.vhdx").expect_success();
-    shell(&folder, "cp -r lab copy; mv copy/vm/c.vhdx away");
+    Target::serve(PROGRAMS, ["--disk", &folder.name("lab/vm/c.vhdx"), "--parent-dir", &folder.name("lab")])
+        .stop();
+    shell(&folder, "cp -a lab copy; mv copy/vm/* away");
     let resize = "image resize --size 16M copy/g.vhdx";
     assert_refused(&folder, resize, "copy/vm/c.vhdx is recorded");
-    run(&folder, "image forget copy/g.vhdx").expect_success();
+    shell(&folder, "rm -r away");
     run(&folder, resize).expect_success();
     assert_refused(&folder, "image resize --size 16M lab/g.vhdx", "is based on it");
 }
@@ -271,7 +256,7 @@ fn child_record_follows_merge_with_replace() {
     run(&folder, "image merge --replace --break-children one.vhdx").expect_success();
     assert!(run(&folder, "image forget base.vhdx").expect_success().contains("no recorded child is missing"));
     shell(&folder, "mkdir away; mv one.vhdx away");
-    assert_refused(&folder, "image resize --size 16M base.vhdx", "one.vhdx is recorded");
+    assert!(run(&folder, "image forget base.vhdx").expect_success().contains("one.vhdx: forgotten"));
 }
 
 #[test]
@@ -310,19 +295,6 @@ fn copy_of_parent_image_can_be_resized() {
     let folder = image_tree("vhdx");
     shell(&folder, "cp golden.vhdx copy.vhdx");
     run(&folder, "image resize --size 16M copy.vhdx").expect_success();
-}
-
-/// `image forget` removes the missing child from the parent's list of children, which allows the resize.
-#[test]
-fn parent_cannot_be_resized_while_it_lists_a_missing_child() {
-    let folder = image_tree("vhdx");
-    let resize = "image resize --size 16M golden.vhdx";
-    shell(&folder, "mkdir away; mv one.vhdx away");
-    assert!(run(&folder, "image forget golden.vhdx").expect_success().contains("one.vhdx: forgotten"));
-    shell(&folder, "rm two.vhdx");
-    assert_refused(&folder, resize, "image forget");
-    run(&folder, "image forget golden.vhdx").expect_success();
-    run(&folder, resize).expect_success();
 }
 
 #[test]

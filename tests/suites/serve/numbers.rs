@@ -295,6 +295,22 @@ fn disk_swap_is_detected_after_portal_list_changes() {
     assert_eq!([status, write_at_start(&folder, &[&new, &kept], "b.raw").2], [0, 2]);
 }
 
+#[test]
+fn files_of_past_ports_are_removed_and_a_running_server_keeps_its_own() {
+    let (folder, portal) = (Folder::new(), fixed_portal());
+    std::fs::create_dir(folder.file("state")).unwrap();
+    for port in 1..=40 {
+        let past = std::fs::File::open(folder.write(&format!("state/initiators-127.0.0.1-{port}.json"), ""));
+        past.unwrap().set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(port)).unwrap();
+    }
+    let _running = write_at_start(&folder, &[&portal], "a.raw");
+    let is_kept = |port: &u16| folder.file(&format!("state/initiators-127.0.0.1-{port}.json")).exists();
+    assert!((1..=40).filter(is_kept).eq(25..=40));
+    let own = folder.file(&format!("state/initiators-{}.json", portal.replace(':', "-")));
+    std::fs::remove_file(&own).unwrap();
+    super::hung::wait_until("the file is written again", || own.exists());
+}
+
 /// The server keeps `initiators-*.json` in both its runtime and its state directory. Either copy must
 /// suffice.
 #[test]

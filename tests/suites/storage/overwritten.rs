@@ -1,4 +1,4 @@
-//! Another program overwrites a parent, or a read-only or ejected image, on a device or a share.
+//! Another program overwrites a parent or an ejected image on a device or a share, or only seems to.
 
 use lunkeep_tests::foreign;
 use serde_json::Value;
@@ -27,49 +27,11 @@ impl Server {
     fn assert_reads(&self, host: &mut Host, byte: u8) {
         host.client("qemu-io", &["-r", "-f", "raw", self.url(), "-c", &format!("read -P {byte} 4M 4k")]);
     }
-
-    #[track_caller]
-    fn assert_read_fails(&self, host: &mut Host) {
-        let read = host.try_client("qemu-io", &["-r", "-f", "raw", self.url(), "-c", "read 4M 4k"]);
-        assert!(!read.success(), "{read}");
-        host.run("retry grep -q 'modified by another process' serve.log");
-    }
 }
 
 /// A command that changes the data at 4 MiB of a fixed VHD, and no header.
 fn overwrite(path: &str) -> String {
     format!("echo changed | dd of={path} bs=4M seek=1 conv=notrunc status=none")
-}
-
-fn check_device(host: Option<Host>, storage: &str) {
-    let Some(mut host) = host.filter(|_| foreign::available(&["qemu-io"])) else { return };
-    let host = &mut host;
-    host.run(&format!("prepare {storage}"));
-    for disk in ["backing/parent.vhd,ro", "child.vhd"] {
-        for change in
-            [&overwrite("backing/parent.vhd"), "blkdiscard --force --offset 4M --length 1M mount/disk"]
-        {
-            host.run("load 0 --size 8M --format vhd --fixed; rm -rf child.vhd*");
-            // Use a node of the test's own, because the child is recorded next to it.
-            host.run("rm -f backing/parent.vhd; cp -a \"$(realpath mount/disk)\" backing/parent.vhd");
-            host.run("\"$TARGET\" image create --parent backing/parent.vhd child.vhd");
-            let server = Server::start(host, disk);
-            server.assert_reads(host, 0);
-            host.run("touch backing/parent.vhd");
-            server.assert_reads(host, 0);
-            host.run(change);
-            server.assert_read_fails(host);
-            host.run("stop KILL 137");
-        }
-    }
-}
-
-/// Puts `parent.FORMAT` on a loop device, with a node of the test's own, and serves a child of it.
-fn serve_child_of_device(host: &mut Host, format: &str) -> Server {
-    host.run(&format!("prepare loop; load 0 --size 8M --format {format} --fixed"));
-    host.run(&format!("cp -a \"$(realpath mount/disk)\" backing/parent.{format}"));
-    host.run(&format!("\"$TARGET\" image create --parent backing/parent.{format} backing/child.{format}"));
-    Server::start(host, &format!("backing/child.{format}"))
 }
 
 fn check_share(storage: &str) {
@@ -86,8 +48,6 @@ fn check_share(storage: &str) {
     // An SMB server sets the times of these writes late, which must not fail the LUN.
     host.run("sleep 35; sync; ls -l mount");
     server.assert_reads(host, 1);
-    host.run(&overwrite("mount/d.b.vhd"));
-    server.assert_read_fails(host);
 }
 
 /// Ejects the fixed VHD at `path`. The LUN must survive the script `harmless`, and fail after a write to `alias`.
@@ -144,31 +104,6 @@ fn ejected_on_smb() {
     check_ejected_on_share("smb vers=3,nobrl");
 }
 
-#[test]
-fn loop_device() {
-    check_device(Host::local(), "loop");
-}
-
-#[test]
-fn changes_refuse_a_written_parent_device() {
-    let Some(mut host) = Host::local().filter(|_| foreign::available(&["qemu-io"])) else { return };
-    let host = &mut host;
-    let server = serve_child_of_device(host, "vhdx");
-    // This changes data of the fixed VHDX, and no header.
-    host.run("echo changed | dd of=backing/parent.vhdx bs=1M seek=8 conv=notrunc status=none");
-    for command in ["snapshot create a", "lun grow 0 16M"] {
-        let ctl = format!("\"$TARGET\" ctl --socket {} {command}", server.0["control"]);
-        let error = host.run(&format!("if {ctl} 2>&1; then exit 1; fi"));
-        assert!(error.contains("modified by another process"), "{command}: {error}");
-    }
-    server.assert_read_fails(host);
-
-    // A child that is opened later does not depend on the first one's view of the device.
-    host.run("\"$TARGET\" image create --parent backing/parent.vhdx backing/later.vhdx");
-    server.ctl(host, "lun add backing/later.vhdx");
-    server.ctl(host, "lun grow 1 16M");
-}
-
 /// A reboot clears `/dev`, and with it the record that protects a golden device from writes.
 #[test]
 fn child_refuses_golden_device_that_was_written_after_a_reboot() {
@@ -208,19 +143,6 @@ fn child_refuses_golden_device_that_was_written_after_a_reboot() {
     }
 }
 
-/// Runs in a guest, because the setting outlives the loop device's use.
-#[test]
-fn write_is_detected_after_statistics_are_turned_off() {
-    let Some(mut host) = Host::guest().filter(|_| foreign::available(&["qemu-io"])) else { return };
-    let host = &mut host;
-    host.run("modprobe loop");
-    let server = serve_child_of_device(host, "vhd");
-    server.assert_reads(host, 0);
-    host.run("echo 0 >\"/sys/block/$(basename \"$(realpath mount/disk)\")/queue/iostats\"");
-    host.run(&overwrite("backing/parent.vhd"));
-    server.assert_read_fails(host);
-}
-
 /// Runs in a guest, because clones are recorded in `/dev`.
 #[test]
 fn clone_finds_renumbered_golden_device() {
@@ -231,11 +153,6 @@ fn clone_finds_renumbered_golden_device() {
         Server::start(host, "clone.vhd,from=mount/disk").assert_reads(host, 0);
         host.run("stop TERM 0; ln -sfn \"$(losetup --find --show backing/disk)\" mount/disk");
     }
-}
-
-#[test]
-fn dm_thin() {
-    check_device(Host::guest(), "thin");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{XattrFlags, getxattr, listxattr, setxattr};
+use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::Errno;
 use uuid::Uuid;
 
@@ -25,8 +25,8 @@ use crate::store::replace::probe;
 /// Name prefix of the extended attributes on a parent image that list the directories of its children, one
 /// directory per attribute.
 const CHILD_FOLDER: &str = "user.lunkeep.children-1.";
-/// Name prefix of the extended attributes that list the paths under which a file has been a backing file.
-const BACKING_PATH: &str = "user.lunkeep.backing-path-1.";
+/// How many of those an image gets. ext4 has one block for all attributes, including the ACL.
+const CHILD_FOLDERS_MAX: usize = 8;
 
 /// Returns the sorted paths of the child images in the same directory as `path`. A child's parent reference
 /// must match both the file name of `path` and the UUID of `file`. Unreadable files are skipped.
@@ -94,47 +94,41 @@ pub(crate) fn note_folder(parent: &Path, folder: &Path) {
     let (Ok(parent), Ok(folder)) = (parent.canonicalize(), folder.canonicalize()) else { return };
     // A search for children covers the parent's own directory. Record `folder` only if it is a different
     // directory, or if the parent has several hard links.
-    if folder_of(&parent) != folder || parent.metadata().is_ok_and(|found| found.nlink() > 1) {
-        note_path(&parent, CHILD_FOLDER, &folder);
+    if folder_of(&parent) == folder && !parent.metadata().is_ok_and(|found| found.nlink() > 1) {
+        return;
     }
-}
-
-/// Records the canonical path of a backing file in an extended attribute, which follows it through renames.
-pub(crate) fn note_backing_path(path: &Path) {
-    note_path(path, BACKING_PATH, path);
-}
-
-/// The paths that [`note_backing_path`] has recorded for `file`.
-pub(crate) fn backing_paths(file: &Path) -> io::Result<Vec<PathBuf>> {
-    noted_paths(file, BACKING_PATH)
-}
-
-fn note_path(parent: &Path, prefix: &str, path: &Path) {
-    let value = path.as_os_str().as_bytes();
-    let name = format!("{prefix}{:08x}", crc32c::crc32c(value));
     // Check first: on a frozen file system `setxattr` blocks even if the attribute exists.
-    if getxattr(parent, &name, &mut [0; 0][..]).is_err() {
-        let _ = setxattr(parent, name, value, XattrFlags::CREATE);
+    if noted_folders(&parent).is_ok_and(|noted| noted.len() < CHILD_FOLDERS_MAX && !noted.contains(&folder)) {
+        let _ = setxattr(&parent, attribute_of(&folder), folder.as_os_str().as_bytes(), XattrFlags::CREATE);
     }
+}
+
+/// Undoes [`note_folder`], if permitted.
+pub(crate) fn forget_folder(parent: &Path, folder: &Path) {
+    let _ = removexattr(parent, attribute_of(folder));
+}
+
+fn attribute_of(folder: &Path) -> String {
+    format!("{CHILD_FOLDER}{:08x}", crc32c::crc32c(folder.as_os_str().as_bytes()))
 }
 
 /// The directories that may contain child images of `parent`, as recorded by [`note_folder`].
 pub(crate) fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
-    noted_paths(parent, CHILD_FOLDER)
-}
-
-fn noted_paths(parent: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
     let (mut names, mut value) = (vec![0; ATTRIBUTE_LEN_MAX], vec![0; ATTRIBUTE_LEN_MAX]);
     let len = match listxattr(parent, &mut names[..]) {
         Err(Errno::OPNOTSUPP) => 0,
         listed => listed?,
     };
-    let names = names[..len].split(|byte| *byte == 0).filter(|name| name.starts_with(prefix.as_bytes()));
+    let names =
+        names[..len].split(|byte| *byte == 0).filter(|name| name.starts_with(CHILD_FOLDER.as_bytes()));
     let path = |name: &[u8]| {
-        let len = getxattr(parent, OsStr::from_bytes(name), &mut value[..])?;
-        Ok(OsStr::from_bytes(&value[..len]).into())
+        match getxattr(parent, OsStr::from_bytes(name), &mut value[..]) {
+            // Another process has just removed it.
+            Err(Errno::NODATA) => None,
+            len => Some(len.map(|len| OsStr::from_bytes(&value[..len]).into()).map_err(Into::into)),
+        }
     };
-    names.map(path).collect()
+    names.filter_map(path).collect()
 }
 
 /// The differencing disks of `format` in `folder`. Missing and inaccessible files are skipped.

@@ -20,28 +20,25 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev};
 use smallvec::SmallVec;
-use uuid::Uuid;
 
 use self::cache_record::CacheState;
 use self::device::Device;
 use self::direct::Direct;
 use self::header_guard::HeaderGuard;
-use self::read_guard::ReadGuard;
+use super::stamps::{self, Stamp};
 use super::{host_lock, lock_holder};
-use crate::image::{Access, BlockFile, ChangeCheck, Deallocation, Extent, FileKey, FileVersion, Storage};
+use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey, FileVersion, Storage};
 use crate::store::claims::ImageId;
 use crate::store::files::followed::current_path;
 use crate::store::replace::is_smb;
-use crate::store::snapshot_checksums;
 
 pub(crate) mod baseline;
 mod cache_record;
 mod checksum_cache;
-mod device;
+pub(super) mod device;
 mod direct;
 pub(crate) mod header_guard;
 mod mount;
-pub(crate) mod read_guard;
 pub(crate) mod served_as;
 mod sidecar;
 mod sys;
@@ -160,7 +157,8 @@ pub struct HostFile {
     is_on_nfs: bool,
     writeback_failed: AtomicBool,
     cache: CacheState,
-    read_guard: OnceLock<ReadGuard>,
+    /// The state in which a read-only image was loaded.
+    stamp: OnceLock<Stamp>,
     header_guard: OnceLock<Arc<HeaderGuard>>,
 }
 
@@ -262,7 +260,7 @@ impl HostFile {
             is_on_nfs: false,
             writeback_failed: AtomicBool::new(false),
             cache: CacheState::default(),
-            read_guard: OnceLock::new(),
+            stamp: OnceLock::new(),
             header_guard: OnceLock::new(),
             path: path.to_owned(),
             key: OnceLock::new(),
@@ -379,12 +377,17 @@ impl HostFile {
         self.device.as_ref().map(|device| device.sector)
     }
 
-    /// Fails if another process has modified the file since [`BlockFile::guard_reads`].
+    /// Fails if the file's length or headers have changed since [`BlockFile::note_loaded`].
     pub(crate) fn check_unchanged(&self) -> io::Result<()> {
-        match self.read_guard.get() {
-            Some(guard) if !guard.is_unchanged(&self.file)? => Err(read_guard::modified(&self.path)),
+        match self.stamp.get() {
+            Some(stamp) if !stamp.has_same_headers(&self.file)? => Err(stamps::modified(&self.path)),
             _ => Ok(()),
         }
+    }
+
+    /// Whether not even the modification time has changed since [`BlockFile::note_loaded`].
+    pub(super) fn is_untouched(&self) -> bool {
+        self.stamp.get().is_none_or(|stamp| stamp.is_untouched(&self.file).unwrap_or(false))
     }
 
     /// Makes writes and syncs fail once another process is found to have changed the sector at `offset`, or
@@ -460,11 +463,6 @@ impl HostFile {
         self.header_guard().inspect(|guard| guard.disable());
     }
 
-    /// Whether a new modification time alone makes reads fail.
-    pub(crate) fn is_guarded_by_time(&self) -> bool {
-        self.read_guard.get().is_some_and(ReadGuard::is_by_time)
-    }
-
     /// Makes the modification time final and durable, which `fdatasync` does not.
     pub(crate) fn sync_modified(&self) -> io::Result<()> {
         // An SMB server updates the time some seconds after a write, unless the client has set it.
@@ -494,11 +492,10 @@ impl BlockFile for HostFile {
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        let read = match self.header_guard() {
+        match self.header_guard() {
             Some(guard) => guard.read(offset.saturating_add(buf.len() as u64), || self.read(buf, offset)),
             None => self.read(buf, offset),
-        };
-        self.check_unchanged().and(read)
+        }
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
@@ -509,7 +506,7 @@ impl BlockFile for HostFile {
         let len = buf.len();
         match preadv2(&self.file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
             // A short read is a partial miss or the end of the file. The blocking read handles both.
-            Ok(n) => Ok(n == len && self.read_guard.get().is_none_or(|guard| guard.is_untouched(&self.file))),
+            Ok(n) => Ok(n == len),
             Err(Errno::AGAIN | Errno::INTR) => Ok(false),
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
                 self.cannot_read_without_waiting.store(true, Ordering::Relaxed);
@@ -530,16 +527,11 @@ impl BlockFile for HostFile {
         Ok(found.is_file().then(|| FileVersion { created, modified, inode: found.ino() }))
     }
 
-    fn guard_reads(&self, check: ChangeCheck) -> io::Result<()> {
-        if !fcntl_getfl(&self.file)?.contains(OFlags::RDWR) {
-            let guard = ReadGuard::new(&self.file, check)?;
-            self.read_guard.get_or_init(|| guard);
+    fn note_loaded(&self) -> io::Result<()> {
+        if self.stamp.get().is_none() && !fcntl_getfl(&self.file)?.contains(OFlags::RDWR) {
+            drop(self.stamp.set(Stamp::of(&self.file)?));
         }
         Ok(())
-    }
-
-    fn snapshot_checksum(&self, ids: (Uuid, Uuid)) -> io::Result<Option<u64>> {
-        snapshot_checksums::find(&self.path, ids).map_err(io::Error::other)
     }
 
     fn cached_checksum(&self, key: u64) -> Option<u64> {
@@ -557,10 +549,8 @@ impl BlockFile for HostFile {
     fn extent(&self, offset: u64, len: u64) -> Option<Extent> {
         let alignment = self.direct.alignment().unwrap_or(1);
         let is_aligned = (offset | len).is_multiple_of(alignment as u64);
-        let expected = self.read_guard.get().map(ReadGuard::expected);
-        (self.has_extents && is_aligned).then(|| {
-            Extent::new(self.file.clone(), self.device_number, offset, alignment).expecting(expected)
-        })
+        (self.has_extents && is_aligned)
+            .then(|| Extent::new(self.file.clone(), self.device_number, offset, alignment))
     }
 
     fn set_direct_io(&self, block: Option<u32>) -> io::Result<()> {
@@ -695,8 +685,12 @@ impl BlockFile for HostFile {
     }
 
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
-        let data = self.data_in(offset..self.len()?);
-        self.check_unchanged().and(data)
+        let len = self.len()?;
+        // The part that a truncation has removed must not pass for a hole.
+        if self.stamp.get().is_some_and(|stamp| len < stamp.len) {
+            return Err(stamps::modified(&self.path));
+        }
+        self.data_in(offset..len)
     }
 }
 

@@ -350,11 +350,7 @@ impl ParentSource for HostParents {
         // An overwritten parent may keep its identity, but the open disk's tables are then outdated.
         let files = &self.folders.files;
         disk.filter(|_| {
-            files
-                .handles(key)
-                .iter()
-                .chain(&files.dependencies(key))
-                .all(|file| file.check_unchanged().is_ok())
+            files.handles(key).iter().chain(&files.dependencies(key)).all(|file| file.is_untouched())
         })
     }
 

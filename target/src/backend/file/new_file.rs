@@ -2,12 +2,13 @@
 //! and is removed if it is dropped before that. A file that it replaces is kept until the replacement has
 //! succeeded.
 
+use std::collections::BTreeSet;
 use std::fs::{File, Permissions, hard_link};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
 
 use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
 use rustix::io::Errno;
@@ -211,7 +212,7 @@ pub fn place_of(path: &Path) -> Result<PathBuf, HostFileError> {
 }
 
 /// Whether `path` is the temporary name of a [`NewFile`].
-pub(super) fn is_temporary(path: &Path) -> bool {
+pub(crate) fn is_temporary(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
 }
 
@@ -263,14 +264,23 @@ pub fn imitate(file: &File, path: &Path) {
     }
 }
 
+/// Removes what a crash has left in `folder`. Reads it once per process, however many images it holds.
+pub(crate) fn remove_abandoned_once(folder: &Path) {
+    static VISITED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+    let is_first = VISITED.lock().unwrap_or_else(PoisonError::into_inner).insert(folder.into());
+    if is_first {
+        remove_abandoned(folder);
+    }
+}
+
 /// Removes abandoned temporary files.
 pub(crate) fn remove_abandoned(folder: &Path) {
     let Ok(entries) = folder.read_dir() else { return };
     for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)) {
-        // Skip recently written files, because their creator may not have locked them yet.
-        let written = entry.metadata().and_then(|found| found.modified());
+        // A file is locked before it is written, so only a recent empty one can be in use without a lock.
+        let is_recent = |time: SystemTime| time.elapsed().is_ok_and(|age| age < Duration::from_secs(60));
         let is_old =
-            written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age > Duration::from_secs(60)));
+            entry.metadata().is_ok_and(|found| found.len() > 0 || !found.modified().is_ok_and(is_recent));
         // Remove a file only if it can be locked, which shows that it is unused. Without lock support,
         // nothing is removed. Open it for writing, as an exclusive lock on NFS requires (flock(2)).
         let open = || File::options().write(true).open(entry.path());
@@ -284,8 +294,6 @@ pub(crate) fn remove_abandoned(folder: &Path) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
     use super::*;
 
     fn names(folder: &Path) -> Vec<String> {

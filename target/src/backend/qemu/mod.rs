@@ -23,7 +23,6 @@ use socket2::Socket;
 pub(crate) use self::chain::Chain;
 use self::process::Process;
 use super::file::HostFile;
-use super::file::stamps::Stamps;
 use super::nbd::{Files, NbdBackend, Options, Server, connect_unix};
 use crate::image::{Access, BlockFile as _, Disk, OpenError, OpenErrorKind, QemuFormat};
 
@@ -91,13 +90,12 @@ impl Chain {
         command.args(["--aio=threads", "--cache=writeback", "--socket"]).arg(&path);
         command.arg(if is_writable { "--discard=unmap" } else { "--read-only" }).arg(format!("json:{graph}"));
         let with_length = |file| (Arc::downgrade(file), AtomicU64::new(length(file).unwrap_or(0)));
-        let is_written = |file| is_writable && self.own_files().any(|own| Arc::ptr_eq(own, file));
+        files.iter().try_for_each(|file| file.note_loaded())?;
         let server = Qemu {
             process: Process::spawn(command, files.clone(), image.path())?,
             format: self.format,
             written: is_writable.then(|| Arc::downgrade(image)),
             lengths: files.iter().map(with_length).collect(),
-            unwritten: Stamps::of(files.iter().filter(|file| !is_written(file)).cloned()),
             stopped_for: OnceLock::new(),
         };
         let connected = server.connect(&path).and_then(|socket| {
@@ -135,8 +133,6 @@ struct Qemu {
     written: Option<Weak<HostFile>>,
     /// The largest size seen for each file, used to detect truncation by another process.
     lengths: Vec<(Weak<HostFile>, AtomicU64)>,
-    /// The files that QEMU only reads.
-    unwritten: Stamps,
     /// Why this process killed QEMU, if it did.
     stopped_for: OnceLock<String>,
 }
@@ -195,9 +191,8 @@ impl Server for Qemu {
         self.written()?.cache_id()
     }
 
-    /// Stops QEMU if another process has truncated an image file, or modified one that QEMU only reads. QEMU
-    /// would read the truncated part as zeros, and its next allocation would hide the truncation from the
-    /// health monitor. It would also copy wrong data from a modified backing file into the image.
+    /// Stops QEMU if another process has truncated an image file. QEMU would read the truncated part as zeros,
+    /// and its next allocation would hide the truncation from the health monitor.
     fn check(&self, writes: bool) -> io::Result<()> {
         if let Some(reason) = self.stopped_for.get() {
             return Err(io::Error::other(reason.clone()));
@@ -213,7 +208,6 @@ impl Server for Qemu {
             }
             longest.fetch_max(len, Ordering::AcqRel);
         }
-        self.unwritten.check().map_err(|error| self.stop_for(error.to_string()))?;
         self.written().filter(|_| writes).inspect(|image| image.renew_cache_record());
         Ok(())
     }

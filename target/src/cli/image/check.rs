@@ -81,9 +81,7 @@ pub(super) fn check(args: &CheckArgs) -> CheckExit {
                 };
             }
         };
-    if let Ok(disk) = opened.disk(Access::ReadOnly)
-        && let Err(error) = altered::refuse(&opened.host, opened.format.into(), &*disk)
-    {
+    if let Err(error) = altered::refuse(&opened.host, opened.format.into()) {
         report.found(Severity::Error, error.to_string());
     }
     if args.json {

@@ -12,9 +12,7 @@ use crate::backend::file::host_file::served_as::{self, Bearer};
 use crate::backend::file::{HostFile, host_children};
 use crate::cli::output;
 use crate::image::{Access, Format};
-use crate::settings::paths::real_name;
 use crate::store::replace::probe;
-use crate::store::snapshot_checksums::SnapshotChecksums;
 use crate::volume::dependents::{self, Dependents, DependentsError};
 
 /// The option for modifying an image that has child images.
@@ -31,10 +29,9 @@ impl ChildrenArgs {
     pub(super) fn allow(self, image: &Path, found: Result<(), DependentsError>) -> Result<bool, String> {
         match found {
             Err(error) if !self.break_children => Err(format!(
-                "{} cannot be changed: {error}. `image convert` makes an independent copy of an image. \
-                 --break-children overrides this, and {}",
+                "{} cannot be changed: {}",
                 image.display(),
-                error.loss()
+                error.explain(image, "--break-children")
             )),
             found => Ok(found.is_err()),
         }
@@ -42,7 +39,10 @@ impl ChildrenArgs {
 
     /// Looks up the images that depend on the locked `file`, and passes the result to [`Self::allow`].
     pub(super) fn allow_change(self, file: &Arc<HostFile>, format: Format) -> Result<bool, String> {
-        self.allow(file.path(), Dependents::default().protect(file, format))
+        let mut dependents = Dependents::default();
+        let is_overridden = self.allow(file.path(), dependents.protect(file, Some(format)))?;
+        dependents.forget_gone().iter().for_each(output::note);
+        Ok(is_overridden)
     }
 }
 
@@ -73,8 +73,8 @@ pub(super) struct ForgetArgs {
     /// children
     #[arg(long)]
     backing: bool,
-    /// Forget the recorded checksums of a VHD's snapshots, instead of missing children
-    #[arg(long, conflicts_with = "backing")]
+    /// Does nothing
+    #[arg(long, conflicts_with = "backing", hide = true)]
     checksums: bool,
     /// Forget the name under which a copy's original was served, instead of missing children
     #[arg(long, conflicts_with_all = ["backing", "checksums"])]
@@ -96,13 +96,8 @@ pub(super) fn forget(
         return output.say(&json!({ "file": path }), failed(&text));
     }
     if *checksums {
-        let text = if SnapshotChecksums::forget(&real_name(path)).map_err(|e| failed(&e))? {
-            "the checksums of its snapshots are recorded again when it is next served writable"
-        } else {
-            probe(path).map_err(|e| failed(&e))?;
-            "it has no snapshot checksums"
-        };
-        return output.say(&json!({ "file": path }), failed(&text));
+        probe(path).map_err(|e| failed(&e))?;
+        return output.say(&json!({ "file": path }), failed(&"it has no snapshot checksums"));
     }
     if *name {
         let file = HostFile::open(path, Access::ReadWrite).map_err(|e| e.to_string())?;

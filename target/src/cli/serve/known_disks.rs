@@ -44,6 +44,7 @@ impl Record {
             }
             folders.extend(runtime::create().ok().flatten());
         }
+        folders.iter().for_each(|folder| KnownDisks::prune(folder, &portals));
         let mut copies: Vec<_> =
             folders.iter().flat_map(|folder| KnownDisks::files(folder, &portals)).collect();
         copies.sort_by_cached_key(|path| Reverse(path.metadata().and_then(|found| found.modified()).ok()));
@@ -94,6 +95,13 @@ fn save_changes(
         let first = requests.recv_timeout(INTERVAL).ok();
         let waiting: Vec<_> = first.into_iter().chain(requests.try_iter()).collect();
         is_last = !running.load(Ordering::SeqCst);
+        // Other servers remove the oldest files, so write a removed one again, and leave a recent one at the end.
+        let is_due = |known: &mut KnownDisks| {
+            !known.nexuses.is_empty() && (is_last || !paths.iter().all(|path| path.exists()))
+        };
+        if saved.take_if(is_due).is_some() {
+            version = None;
+        }
         let now = Some(server.known_disks_version());
         if std::mem::replace(&mut version, now) == now && waiting.is_empty() && !is_last {
             continue;

@@ -3,9 +3,8 @@
 /// Phrases in the server's errors, and their replacements.
 const ADVICE: [(&str, &str); 4] = [
     (
-        "Serve it read-only (`ro`) or serve a clone (`from=`). The option `break_children` overrides this, and makes \
-         the images that are based on it unusable",
-        "Serve it read-only, with --params readonly=1, or serve a copy",
+        "The option ro serves it read-only; break_children overrides this, and makes its children unusable",
+        "The option --params readonly=1 serves it read-only",
     ),
     (
         ". To export it through several targets, give it once and write `same_as = \"TARGET/NUMBER\"` in the other \

@@ -4,18 +4,14 @@
 
 use std::hash::Hasher as _;
 use std::io;
-use std::path::Path;
 
 use twox_hash::XxHash64;
-use uuid::Uuid;
 
 use super::fingerprint::Stamp;
-use super::footer::MERGING;
 use super::layer::Layer;
 use super::layout::find_footer;
-use crate::image::chain::Backing;
 use crate::image::checksum::{ReadParent, difference};
-use crate::image::{Disk, Format, OpenError, OpenErrorKind};
+use crate::image::{Disk, Format, OpenError};
 
 fn hash(bytes: &[u8], values: &[u64]) -> u64 {
     let mut hasher = XxHash64::with_seed(0);
@@ -74,65 +70,6 @@ pub(crate) fn checksum(disk: &dyn Disk, is_cancelled: &dyn Fn() -> bool) -> Resu
         layer.file.cache_checksum(stamp.local, sum);
     }
     Ok(sum)
-}
-
-/// Whether `disk` is a snapshot with another checksum than was recorded for it.
-pub(crate) fn is_changed_snapshot(disk: &dyn Disk) -> Result<bool, OpenError> {
-    let Some(layer) = disk.vhd_layer() else { return Ok(false) };
-    let footer = find_footer(&*layer.file)?.footer;
-    let unverifiable = |error: io::Error| {
-        OpenError::new(OpenErrorKind::ParentNeeded, Some(Format::Vhd), "checksum", error.to_string())
-    };
-    match layer.file.snapshot_checksum((footer.unique_id(), footer.write_id())).map_err(unverifiable)? {
-        Some(sum) if footer.write_id() != MERGING => Ok(checksum(disk, &|| false)? != sum),
-        _ => Ok(false),
-    }
-}
-
-/// The write ID of `disk`, which is nil if it has none.
-pub(crate) fn write_id(disk: &dyn Disk) -> Result<Uuid, OpenError> {
-    disk.vhd_layer().map_or(Ok(Uuid::nil()), |layer| Ok(find_footer(&*layer.file)?.footer.write_id()))
-}
-
-/// An open parent in a VHD chain.
-pub(crate) struct Ancestor {
-    parent: Backing,
-    /// The checksum that its child has recorded.
-    recorded: Option<u64>,
-}
-
-impl Ancestor {
-    pub(crate) fn path(&self) -> &Path {
-        self.parent.label.as_ref()
-    }
-
-    pub(crate) const fn id(&self) -> Uuid {
-        self.parent.id
-    }
-
-    pub(crate) const fn write_id(&self) -> Uuid {
-        self.parent.write_id
-    }
-
-    /// False without a write ID, because it may then have further children from an earlier release.
-    pub(crate) const fn is_verified_by_children(&self) -> bool {
-        self.recorded.is_some() && !self.parent.write_id.is_nil()
-    }
-
-    pub(crate) fn checksum(&self) -> Result<u64, OpenError> {
-        self.recorded.map_or_else(|| checksum(&**self.parent.disk(), &|| false), Ok)
-    }
-}
-
-/// The ancestors of `disk`, nearest first, without partly merged ones. Empty unless it is a VHD.
-pub(crate) fn ancestors(disk: &dyn Disk) -> Vec<Ancestor> {
-    let parent_of = |disk: &dyn Disk| {
-        let layer = disk.vhd_layer()?;
-        Some(Ancestor { parent: layer.link.as_ref()?.parent.clone(), recorded: recorded(&layer) })
-    };
-    std::iter::successors(parent_of(disk), |child| parent_of(&**child.parent.disk()))
-        .filter(|ancestor| ancestor.parent.write_id != MERGING)
-        .collect()
 }
 
 /// Caches `sum`, which the caller knows to be the checksum of `disk`.

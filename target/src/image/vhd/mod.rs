@@ -50,7 +50,7 @@ use super::{
     Access, BlockFile, CheckReport, ChildOptions, CreateError, CreateOptions, Disk, Environment, FileSize,
     Format, ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord,
 };
-pub(crate) use checksum::{Ancestor, ancestors, checksum, is_changed_snapshot, keep_checksum, write_id};
+pub(crate) use checksum::{checksum, keep_checksum};
 use dynamic::DynamicDisk;
 pub(super) use footer::MERGING;
 use footer::{Footer, Kind};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::checksum::{checksum, is_changed_snapshot, keep_checksum, stamp};
+use super::checksum::{checksum, keep_checksum, stamp};
 use super::fingerprint::{Content, Fingerprint};
 use super::footer::{Footer, MERGING, seconds_since_2000};
 use super::header::Header;
@@ -205,9 +205,6 @@ pub(super) fn check(child: Child<'_>, parent: &Backing) -> Result<(), OpenError>
         })
     };
     let recorded = child.2.fingerprint().filter(|recorded| recorded.parent == parent.id);
-    if recorded.is_none_or(|recorded| recorded.content.is_none()) && is_changed_snapshot(&**parent.disk())? {
-        return Err(modified(parent));
-    }
     let Some(recorded) = recorded else {
         return by_time(predates_link(child, parent)?);
     };

@@ -17,7 +17,7 @@ use crate::backend::SwappableDisk;
 use crate::backend::file::HostFile;
 use crate::backend::file::host_file::header_guard::HeaderGuard;
 use crate::backend::file::host_file::is_silly_name;
-use crate::backend::file::host_file::read_guard::hash_headers;
+use crate::backend::file::stamps::hash_headers;
 use crate::image::FileKey;
 use crate::lun::health::{Block, Finding, Health, State};
 use crate::store::files::followed::current_path;
@@ -103,10 +103,6 @@ pub(super) struct Watch {
     path: PathBuf,
     role: Role,
     header: Option<Arc<HeaderGuard>>,
-    /// Whether a new modification time alone counts as an overwrite. Set for the read-only files of a qcow2
-    /// LUN, because another qcow2 image can have an identical header, and the cached mapping tables would
-    /// then point to the wrong data. Also set for any other file whose reads then fail.
-    pub(super) mtime_means_overwrite: bool,
     /// Locked for a whole check, which may hang.
     history: Mutex<History>,
     /// The result of the last check, and whether the file can still grow while its file system is low on
@@ -185,7 +181,6 @@ impl Watch {
             path: path.into(),
             header: file.header_guard().filter(|_| matches!(role, Role::Image { .. })).cloned(),
             role,
-            mtime_means_overwrite: file.is_guarded_by_time(),
             history,
             result,
         })
@@ -364,9 +359,7 @@ impl Watch {
         if let Some(before) = before {
             // A new modification time alone does not prove an overwrite (`touch -m`, `fallocate
             // --dig-holes`), and failing the LUN would discard its unflushed writes.
-            if same_sample == Some(false)
-                || (is_local && !is_raw && (len != before.len || self.mtime_means_overwrite))
-            {
+            if same_sample == Some(false) || (is_local && !is_raw && len != before.len) {
                 // Keep serving a raw image, since it has no cached metadata that could be stale.
                 let block = if is_raw { Block::Nothing } else { Block::Everything };
                 history.modified = Some(self.overwritten(block, "modified"));
@@ -427,13 +420,9 @@ impl Watch {
     }
 
     /// Whether this file is a parent image, and its replacement has the same length and headers, as after a
-    /// restore from backup. Where headers do not identify the content, it must also have the same modification time.
+    /// restore from backup.
     fn is_copy(&self, file: &File, own: &Statx, named: &Statx, history: &mut History) -> bool {
         if !matches!(self.role, Role::Parent) || own.stx_size != named.stx_size {
-            return false;
-        }
-        let modified = |found: io::Result<std::fs::Metadata>| found.and_then(|found| found.modified()).ok();
-        if self.mtime_means_overwrite && modified(file.metadata()) != modified(self.path.metadata()) {
             return false;
         }
         if history.successor != Some((named.stx_ino, true)) {

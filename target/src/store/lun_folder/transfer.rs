@@ -8,13 +8,11 @@ use rustix::process::geteuid;
 
 use super::moves::{mark, save_pointer, write};
 use super::place::{Found, StatePaths, aside_of, follow, is_same, retired_name};
-use super::{BACKING, LOCK, LunFolder, StateLocation, TRANSFERRED, lock, make_folder};
+use super::{LOCK, LunFolder, StateLocation, TRANSFERRED, lock, make_folder};
 use crate::image::Access;
-use crate::store::backing::BackingFiles;
 use crate::store::error::StoreError;
 use crate::store::files::{Files as _, HostFiles};
 use crate::store::identity::Naa;
-use crate::store::record;
 
 fn adjacent(image: impl AsRef<Path>) -> PathBuf {
     StateLocation::BesideImage.folder_of(image.as_ref())
@@ -136,11 +134,6 @@ pub(crate) fn transfer(
         let retired = LunFolder::state_in(&other)?.map(|(_, own)| retired_name(&other, own.naa));
         renames.push((retired.filter(|name| !name.exists()).unwrap_or_else(|| aside_of(&other)), other));
     }
-    // A `BackingFiles` record describes one image file, so prefer the destination image's own record to that
-    // of the old image.
-    let backing_in = |folder: &Path| record::load::<BackingFiles>(files, &folder.join(BACKING));
-    let own_backing = backing_in(&new_adjacent)?.filter(|_| !place.is_file_of(&identity));
-    let backing = own_backing.or(backing_in(&old_adjacent)?);
     let mut vacated = vec![folder.clone(), old_adjacent];
     vacated.retain(|old| leads_to_state(old) && !is_same(old, &place.folder) && !is_same(old, &new_adjacent));
 
@@ -163,7 +156,6 @@ pub(crate) fn transfer(
     // Use the new start number, or the state would look outdated when it is moved back.
     let moved = Found { identity: place.own(files)?.unwrap_or(found.identity), folder: place.folder };
     vacated.iter().try_for_each(|old| save_pointer(files, old, &moved))?;
-    backing.iter().try_for_each(|backing| settled.keep_backing(&place.image, backing))?;
     renames.iter().for_each(|(to, other)| return_sockets(to, other));
     Ok((settled, renames.into_iter().map(|(to, _)| to).collect()))
 }

@@ -1,13 +1,18 @@
 //! Saves and loads the records that tell where an image's children are.
+//!
+//! A served child has a hard link to its record in `IMAGE.lunkeep`, so the link count tells a moved child from
+//! a deleted one.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::gone;
 use crate::backend::file::new_file::imitate;
 use crate::backend::file::{HostFile, ParentFolders, bounded, host_children};
 use crate::image::{BlockFile, DiskFormat, Format};
@@ -15,36 +20,67 @@ use crate::settings::paths::{folder_of, real_name, relative};
 use crate::store::children::{self, ChildRecord};
 use crate::store::files::can_make_files_in;
 use crate::store::mounts::is_mount_point;
-use crate::store::{StoreError, snapshots};
+use crate::store::replace::{file_at, leads_to};
+use crate::store::{StateLocation, StoreError, snapshots};
 use crate::volume::backing::parent_name;
+
+/// Follows the path of a missing child whose name another child has taken.
+const EARLIER: &str = " (an earlier file of that name)";
 
 /// A recorded child image. `file` is its `ChildRecord` file, and `places` are the child's possible locations,
 /// from the recorded relative and absolute paths.
 pub(super) struct Recorded {
     pub(super) file: PathBuf,
     pub(super) places: [PathBuf; 2],
+    pub(super) mount: Option<PathBuf>,
 }
 
 impl Recorded {
-    /// The path to report for a missing child. In a copied tree, the absolute path is the original's child.
+    /// Loads the record `file` of a parent in `folder`.
+    pub(super) fn load(folder: &Path, file: &Path) -> Result<Option<Self>, StoreError> {
+        let Some(record) = ChildRecord::load(file)? else { return Ok(None) };
+        let mut places = [folder.join(record.relative), record.absolute];
+        if ChildRecord::is_set_aside(file) {
+            places.iter_mut().for_each(|place| place.as_mut_os_string().push(EARLIER));
+        }
+        Ok(Some(Self { file: file.into(), places, mount: record.mount }))
+    }
+
+    /// The records that `parent` has under `key`.
+    pub(super) fn all(parent: &Path, key: Uuid) -> Result<Vec<Self>, StoreError> {
+        let folder = folder_of(parent);
+        let mut files = ChildRecord::all_files(folder)?;
+        files.retain(|file| ChildRecord::has_key(file, key));
+        files.iter().filter_map(|file| Self::load(folder, file).transpose()).collect()
+    }
+
+    /// Whether the child was deleted, as far as one can tell: it is neither unmounted nor known to have moved.
+    pub(super) fn is_gone(&self) -> bool {
+        self.places.iter().all(|place| is_absent(place))
+            && self.is_mounted()
+            && self.file.metadata().is_ok_and(|found| found.nlink() <= 1)
+    }
+
+    pub(super) fn is_mounted(&self) -> bool {
+        self.mount.as_deref().is_none_or(|mount| mount.exists() && is_mount_point(mount))
+    }
+
+    /// For a record in a copied tree, whose absolute path leads to the original's child.
+    pub(super) fn ignore_absolute(&mut self) {
+        self.places[1] = real_name(&self.places[0]);
+    }
+
+    /// The path to report for a missing child.
     pub(super) fn expected_path(&self) -> PathBuf {
         let [relative, absolute] = &self.places;
-        match (absolute.exists(), folder_of(relative).exists()) {
-            (false, _) => absolute.clone(),
-            (true, true) => real_name(relative),
-            (true, false) => relative.clone(),
-        }
+        if relative.exists() { real_name(relative) } else { absolute.clone() }
     }
 }
 
-pub(super) fn records(parent: &Path, id: Uuid) -> Result<Vec<Recorded>, StoreError> {
-    let (folder, mut records) = (folder_of(parent), Vec::new());
-    for file in ChildRecord::files(folder, id)? {
-        if let Some(ChildRecord { relative, absolute, .. }) = ChildRecord::load(&file)? {
-            records.push(Recorded { file, places: [folder.join(relative), absolute] });
-        }
-    }
-    Ok(records)
+/// Whether `path` is known not to exist.
+pub(super) fn is_absent(path: &Path) -> bool {
+    path.symlink_metadata()
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
 }
 
 fn record_of(parent: &Path, child: &Path) -> (PathBuf, ChildRecord) {
@@ -70,11 +106,42 @@ pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreE
 /// moved away, so that one stays recorded as missing.
 pub(crate) fn record_new(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreError> {
     if record_file(parent, id, child).exists() && !child.exists() {
-        let mut earlier = child.as_os_str().to_owned();
-        earlier.push(" (an earlier file of that name)");
-        update_record(parent, id, earlier.as_ref())?;
+        let file = record_file(parent, id, child);
+        // Each moved child keeps its own record. The others share one.
+        let moved = file.metadata().ok().filter(|found| found.nlink() > 1 && !is_linked(&file, child));
+        // Without the permission for this, saving the new record decides whether to continue.
+        drop(ChildRecord::set_aside(&file, moved.map_or(0, |found| found.ino())));
     }
     record(parent, id, child)
+}
+
+/// Removes records of gone children, once the new `child` of `parent` exists. A failure is only logged.
+pub(crate) fn prune_records(parent: &Path, id: Uuid, child: &Path) {
+    let newest = record_file(parent, id, child);
+    let parent = real_name(parent);
+    let records = parent.with_file_name(children::FOLDER);
+    if let Ok(Err(error)) = bounded::call(&records, move |_| gone::prune(&parent, &newest)) {
+        tracing::debug!(%error, "cannot remove the records of deleted children");
+    }
+}
+
+/// Hard-links `record` into the state directory beside `child`, if both exist on one file system.
+fn link_record(record: &Path, child: &Path) {
+    if record.exists() && !is_linked(record, child) {
+        let link = link_of(child);
+        drop(fs::remove_file(&link));
+        if let Err(error) = fs::hard_link(record, &link) {
+            tracing::debug!(%error, "cannot create {}", link.display());
+        }
+    }
+}
+
+fn link_of(child: &Path) -> PathBuf {
+    StateLocation::BesideImage.folder_of(&real_name(child)).join("child.json")
+}
+
+fn is_linked(record: &Path, child: &Path) -> bool {
+    file_at(record).is_ok_and(|record| leads_to(&link_of(child), record))
 }
 
 /// Records the directories of the open `chain`, which is about to get a child. A failure is only logged.
@@ -119,7 +186,8 @@ fn update_record(parent: &Path, key: Uuid, child: &Path) -> Result<(), StoreErro
 
 /// The directories that [`record_directory`] has recorded for the canonical path `parent`.
 pub(super) fn recorded_directories(parent: &Path) -> io::Result<BTreeSet<PathBuf>> {
-    let records = records(parent, children::directory_key(parent)).map_err(io::Error::other)?.into_iter();
+    let records =
+        Recorded::all(parent, children::directory_key(parent)).map_err(io::Error::other)?.into_iter();
     Ok(records.flat_map(|record| record.places).chain(host_children::noted_folders(parent)?).collect())
 }
 
@@ -156,20 +224,27 @@ pub(crate) fn record_chain(image: &Arc<HostFile>, depth: usize, format: DiskForm
     for pair in parents.files.chain(image, depth).windows(2) {
         let (child, parent) = (real_name(pair[0].path()), real_name(pair[1].path()));
         let is_overlay = !is_differencing && !pair[1].is_device() && parent_name(&pair[0]).is_some();
-        if folder_of(&child) == folder_of(&parent) && !is_overlay {
+        let image = real_name(image.path());
+        let is_own = |file: &Path| file == image || snapshots::name_of(&image, file).is_some();
+        // Whether the image, with its snapshots, is a clone of `parent`.
+        let is_clone = is_own(&child) && !is_own(&parent);
+        let is_elsewhere = folder_of(&child) != folder_of(&parent);
+        if !is_elsewhere && !is_overlay && !is_clone {
             continue;
         }
-        let image = real_name(image.path());
         try_to_record(&parent, move |parent| {
             record_directory(parent, folder_of(&child))?;
-            if is_overlay {
-                host_children::note_backing_path(parent);
-                return update_record(parent, children::overlay_key(parent), &child);
+            let (key, child) = match format.builtin().filter(|_| is_clone && is_differencing) {
+                _ if is_overlay => (Some(children::overlay_key(parent)), child),
+                format => (format.and_then(|format| host_children::identity_at(parent, format).ok()), image),
+            };
+            let Some(key) = key else { return Ok(()) };
+            let file = record_file(parent, key, &child);
+            if is_overlay || is_elsewhere && !file.exists() {
+                update_record(parent, key, &child)?;
             }
-            let is_own = child == image || snapshots::name_of(&image, &child).is_some();
-            let id = format.builtin().and_then(|format| host_children::identity_at(parent, format).ok());
-            let id = id.filter(|id| is_own && !record_file(parent, *id, &image).exists());
-            id.map_or(Ok(()), |id| record(parent, id, &image))
+            link_record(&file, &child);
+            Ok(())
         });
     }
 }

@@ -6,11 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::Volume;
-use crate::backend::file::ParentFolders;
-use crate::image::{Disk, FileKey, Format, vhd};
-use crate::volume::altered::refuse_changed_snapshot;
+use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
+use crate::image::{Access, Disk, Environment, FileKey, Format, vhd};
 use crate::volume::error::{VolumeError, at};
-use crate::volume::snapshot_checksums::open;
 
 /// The path, inode and checksum of each snapshot, oldest first.
 pub(super) struct Checksums(Vec<(PathBuf, FileKey, u64)>);
@@ -27,8 +25,7 @@ impl Checksums {
         };
         let later = volume.chain.iter().rev().map(PathBuf::as_path).skip_while(|path| *path != child).skip(1);
         let take = |path: &Path| {
-            let (key, disk) = open(path, parents).map_err(at(path))?;
-            refuse_changed_snapshot(&*disk).map_err(at(path))?;
+            let (key, disk) = open(path, parents)?;
             Ok((path.into(), key, vhd::checksum(&*disk, &|| false).map_err(at(path))?))
         };
         once(child).chain(later).map(take).collect::<Result<_, _>>().map(Self)
@@ -55,4 +52,14 @@ impl Checksums {
             held.push(disk);
         }
     }
+}
+
+/// Opens the VHD at `path` read-only.
+fn open(path: &Path, parents: &Arc<ParentFolders>) -> Result<(FileKey, Arc<dyn Disk>), VolumeError> {
+    let file = HostFile::open(path, Access::ReadOnly)?;
+    let key = file.key().map_err(at(path))?;
+    let lineage = parents.lineage(&file).map_err(at(path))?;
+    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+    let disk = Format::Vhd.open_in(Arc::new(file), Access::ReadOnly, &environment, &lineage);
+    Ok((key, disk.map_err(at(path))?))
 }

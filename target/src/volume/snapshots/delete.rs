@@ -10,8 +10,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use uuid::Uuid;
-
 use super::checksums::Checksums;
 use super::space::{self, Need};
 use super::transaction::Participant;
@@ -27,14 +25,13 @@ use crate::settings::spec::LunSpec;
 use crate::store::snapshots::{Action, Catalog, Pending, file_of};
 use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
+use crate::volume::images;
 use crate::volume::lun::PreparedLun;
 use crate::volume::media::{self, Rollback};
 use crate::volume::recovery::settle;
-use crate::volume::{images, snapshot_checksums};
 
 pub(crate) struct Plan {
     name: String,
-    id: Uuid,
     snapshot: PathBuf,
     /// The only file that reads from the snapshot.
     child: Option<PathBuf>,
@@ -86,7 +83,7 @@ pub(crate) fn plan(
         dependents.protect_rewrite(child, *format, &file).map_err(at(child))?;
     }
     let checksums = Checksums::take(volume, child.as_deref(), parents)?;
-    Ok(Plan { name: name.into(), id, snapshot, child, checksums })
+    Ok(Plan { name: name.into(), snapshot, child, checksums })
 }
 
 /// Fails if a snapshot that `plans` would merge into is also an ancestor of another served LUN, such as a
@@ -192,10 +189,7 @@ pub(crate) fn run(
     match merge {
         Some(merge) => deletion.end(snapshot, merge, merged.map(|()| removal.backup(path))),
         None => merged.and_then(|()| std::fs::remove_file(&plan.snapshot).map_err(at(&plan.snapshot))),
-    }?;
-    // A checksum that remains is harmless, because it applies only to that snapshot's identity.
-    drop(snapshot_checksums::remove(path, &plan.name, plan.id));
-    Ok(())
+    }
 }
 
 fn locking_failed(error: HostFileError) -> VolumeError {

@@ -10,11 +10,11 @@ use super::transaction::Participant;
 use crate::backend::file::ParentFolders;
 use crate::image::{Disk, DiskError, vhd};
 use crate::volume::child::NotReplaced;
-use crate::volume::error::{VolumeError, at};
+use crate::volume::error::VolumeError;
 use crate::volume::images::{OpenImage, try_complete_fingerprint};
 use crate::volume::lun::PreparedLun;
+use crate::volume::media;
 use crate::volume::recovery::claim_record_at;
-use crate::volume::{media, snapshot_checksums};
 
 pub(crate) fn create(
     lun: &PreparedLun,
@@ -46,10 +46,6 @@ pub(crate) fn revert(
     snapshot: Option<PathBuf>,
     end_claims: impl FnOnce() -> Result<(), VolumeError>,
 ) -> Result<(), VolumeError> {
-    if let Some(snapshot) = &snapshot {
-        let image = lun.image().spec.path.clone();
-        snapshot_checksums::before_revert(&image, &*lun.disk, snapshot).map_err(at(&image))?;
-    }
     // The claim record can be read before I/O is paused, because initiators' commands are already being
     // rejected.
     let record = claim_block(&*lun.disk)?;

@@ -3,43 +3,37 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{Advice, AtFlags, StatxFlags, fadvise, statx};
 
 use super::HostFile;
 use super::device::WriteCounter;
-use super::read_guard::{ReadGuard, hash_headers};
-use crate::image::ChangeCheck;
+use crate::backend::file::stamps::Stamp;
 
-/// The state of a file and the hash of its headers, because a copy can have the same length and time. If
-/// they could not be read, the file never matches.
+/// If the file could not be read, it never matches.
 #[derive(Debug, Default)]
-pub(crate) struct Baseline(Option<(ReadGuard, u64)>);
+pub(crate) struct Baseline(Option<Stamp>);
 
 impl Baseline {
     /// Blocks.
     pub(crate) fn of(file: &HostFile) -> Self {
-        let read =
-            |file: &File| Ok((ReadGuard::new(file, ChangeCheck::Time)?, hash_headers(file, u64::MAX)?));
-        Self(inspect(file, read).ok().inspect(|(guard, _)| await_next_tick(guard)))
+        Self(inspect(file, Stamp::of).ok().inspect(|stamp| await_next_tick(stamp.modified)))
     }
 
     /// Blocks.
     pub(crate) fn matches(&self, file: &HostFile) -> io::Result<bool> {
-        let Some((guard, headers)) = &self.0 else { return Ok(false) };
-        let is_same =
-            |file: &File| Ok(guard.is_unchanged(file)? && hash_headers(file, u64::MAX)? == *headers);
-        Ok(inspect(file, is_same)? && file.try_check_header().is_ok())
+        let Some(stamp) = &self.0 else { return Ok(false) };
+        Ok(inspect(file, |file| stamp.is_untouched(file))? && file.try_check_header().is_ok())
     }
 }
 
 /// Waits until a write would give the file another modification time. Linux takes it from a clock that ticks
 /// at least every 10 ms, and some file systems store whole seconds, or even ones (FAT).
-fn await_next_tick(guard: &ReadGuard) {
-    let modified = Duration::from_nanos(guard.expected().modified.cast_unsigned());
-    let tick = Duration::from_millis(if modified.subsec_nanos() == 0 { 2020 } else { 20 });
-    let age = (UNIX_EPOCH + modified).elapsed().unwrap_or_default();
+fn await_next_tick(modified: SystemTime) {
+    let is_coarse = modified.duration_since(UNIX_EPOCH).is_ok_and(|time| time.subsec_nanos() == 0);
+    let tick = Duration::from_millis(if is_coarse { 2020 } else { 20 });
+    let age = modified.elapsed().unwrap_or_default();
     std::thread::sleep(tick.saturating_sub(age));
 }
 

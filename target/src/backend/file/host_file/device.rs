@@ -78,15 +78,14 @@ fn has_statistics(sysfs: &Path) -> bool {
 
 /// Detects writes and discards that reach a device from this host, by its I/O statistics.
 #[derive(Debug)]
-pub(super) struct WriteCounter {
-    sysfs: PathBuf,
+pub(crate) struct WriteCounter {
     stat: File,
     initial: [u64; 2],
 }
 
 impl WriteCounter {
     /// Returns `None` if the statistics are turned off, or sysfs is not available.
-    pub(super) fn open(device: &File) -> io::Result<Option<Self>> {
+    pub(crate) fn open(device: &File) -> io::Result<Option<Self>> {
         let sysfs = sysfs_of(device)?;
         if !has_statistics(&sysfs) {
             return Ok(None);
@@ -100,21 +99,16 @@ impl WriteCounter {
             stat => stat?,
         };
         Self::count_buffered(device);
-        Ok(Some(Self { initial: Self::read(&stat)?, stat, sysfs }))
-    }
-
-    /// Whether the statistics are still turned on.
-    pub(super) fn is_counting(&self) -> bool {
-        has_statistics(&self.sysfs)
+        Ok(Some(Self { initial: Self::read(&stat)?, stat }))
     }
 
     /// Sends buffered writes to the device, so that they are counted.
-    pub(super) fn count_buffered(device: &File) {
+    pub(crate) fn count_buffered(device: &File) {
         // A read-only device may reject the flush.
         drop(device.sync_data());
     }
 
-    pub(super) fn is_unchanged(&self) -> io::Result<bool> {
+    pub(crate) fn is_unchanged(&self) -> io::Result<bool> {
         Ok(Self::read(&self.stat)? == self.initial)
     }
 
