@@ -36,6 +36,14 @@ pub struct FileVersion {
     pub(crate) inode: u64,
 }
 
+/// Unused; part of the interface of release 0.1.2.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangeCheck {
+    Time,
+    Headers,
+}
+
 /// A host file or device with positioned I/O. All methods take `&self` and may run concurrently.
 ///
 /// Holes and bytes that were never written read as zero. Nothing is durable until [`BlockFile::sync_data`]
@@ -93,6 +101,18 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
     #[doc(hidden)]
     fn note_loaded(&self) -> io::Result<()> {
         Ok(())
+    }
+
+    /// Never called; part of the interface of release 0.1.2.
+    #[doc(hidden)]
+    fn guard_reads(&self, _check: ChangeCheck) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Never called; part of the interface of release 0.1.2.
+    #[doc(hidden)]
+    fn snapshot_checksum(&self, _ids: (uuid::Uuid, uuid::Uuid)) -> io::Result<Option<u64>> {
+        Ok(None)
     }
 
     /// The checksum that was last cached for this file under `key`.
