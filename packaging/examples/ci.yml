@@ -3,9 +3,12 @@ test-with-iscsi:
   image: debian:bookworm-slim
   script:
     - apt-get update && apt-get install -y ./lunkeep_*.deb
-    - lunkeep-target serve --disk disk.vhdx,size=1G --listen 127.0.0.1:3260 --iqn iqn.2026-11.org.example:ci --json > ready.json &
-    - until [ -s ready.json ]; do sleep 0.1; done
-    - ./run-my-tests iscsi://127.0.0.1:3260/iqn.2026-11.org.example:ci/0
-    # From one golden image per test: snapshot once, then reset between tests.
-    - lunkeep-target ctl --image disk.vhdx lun snapshot 0 --name golden
-    - ./run-more-tests && lunkeep-target ctl --image disk.vhdx lun reset 0
+    - rm -f ready && mkfifo ready
+    - lunkeep-target serve --disk disk.vhdx,size=1G --listen 127.0.0.1:0 --iqn iqn.2026-11.org.example:ci --json > ready &
+    # If the target fails, it prints the error and the pipe closes.
+    - timeout 30 head -n 1 ready > serving.json
+    - export URL=$(grep -o 'iscsi://[^"]*' serving.json | sed -n 1p) && test -n "$URL"
+    - ./run-my-tests $URL
+    # From one golden image per test: snapshot once, then revert between tests.
+    - lunkeep-target ctl --image disk.vhdx snapshot create golden
+    - ./run-more-tests $URL && lunkeep-target ctl --image disk.vhdx snapshot revert golden

@@ -1,6 +1,6 @@
 //! `lunkeep-target`: see `lunkeep_target::cli`.
 
-/// Use mimalloc, because its huge pages halve the cost of large reads (docs/performance.md).
+/// Use mimalloc, because its huge pages halve the cost of large reads (docs/reference/performance.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -46,10 +46,10 @@ pub mod wire;
 
 /// Compiles the examples in the library guide.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/initiator-library.md")]
+#[doc = include_str!("../../docs/programming/library.md")]
 mod library_guide {}
 
 /// Compiles the examples in the locks guide.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/locks.md")]
+#[doc = include_str!("../../docs/programming/locks.md")]
 mod locks_guide {}

@@ -3,9 +3,16 @@
 use std::path::{Path, PathBuf};
 
 /// The Markdown files in a directory.
-pub fn pages(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn pages(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = std::fs::read_dir(directory).unwrap();
     entries.map(|entry| entry.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "md"))
+}
+
+/// The Markdown files in a directory and all its subdirectories.
+pub fn pages_below(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let nested = entries.filter(|path| path.is_dir()).flat_map(|path| pages_below(&path));
+    pages(directory).chain(nested).collect()
 }
 
 /// Whether a heading of the page has this anchor, by GitHub's rules.
@@ -17,10 +24,10 @@ fn has_anchor(page: &Path, anchor: &str) -> bool {
     })
 }
 
-/// Checks the relative links and anchors of the pages in `root` and `root/docs`.
+/// Checks the relative links and anchors of the pages in `root` and below `root/docs`.
 pub fn assert_links_resolve(root: &Path) {
     let mut broken = Vec::new();
-    for page in pages(root).chain(pages(&root.join("docs"))) {
+    for page in pages(root).chain(pages_below(&root.join("docs"))) {
         // The Debian package has symbolic links to its pages.
         let page = page.canonicalize().unwrap();
         let text = std::fs::read_to_string(&page).unwrap();

@@ -1,6 +1,6 @@
 //! Scenarios that run our initiator against any target: our own, Debian's tgt, or the kernel's LIO.
 //!
-//! The table in `docs/interoperability.md` that begins with "Scenario" lists what each target supports.
+//! The table in `docs/reference/interoperability.md` that begins with "Scenario" lists what each target supports.
 //! [`judge`] checks a target against its column: an unexpected pass fails too.
 
 mod block;
@@ -60,7 +60,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
 ];
 
 /// Runs all scenarios on the LUN `iscsi://ADDRESS:PORT/TARGET/LUN`, and compares the results with `column` of
-/// the scenario table in docs/interoperability.md.
+/// the scenario table in docs/reference/interoperability.md.
 ///
 /// # Panics
 /// If a scenario fails or contradicts the table.
@@ -82,11 +82,12 @@ pub fn judge(programs: Programs, column: &str, url: &str) {
             wrong.push(format!("{name}: {found}; the table says {expected:?}"));
         }
     }
-    assert!(wrong.is_empty(), "docs/interoperability.md, column {column:?}:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "docs/reference/interoperability.md, column {column:?}:\n{}", wrong.join("\n"));
 }
 
 fn documentation() -> String {
-    std::fs::read_to_string(foreign::root().join("docs/interoperability.md")).expect("cannot read docs")
+    std::fs::read_to_string(foreign::root().join("docs/reference/interoperability.md"))
+        .expect("cannot read docs")
 }
 
 /// Returns each scenario in the table, with its cell in the column whose heading begins with `column`.

@@ -1,4 +1,4 @@
-//! Programs and files of each release keep working (docs/compatibility.md).
+//! Programs and files of each release keep working (docs/reference/formats.md).
 
 /// Code that uses the whole public API of each release. The test is that it compiles.
 #[allow(warnings, clippy::all, reason = "generated, and never run")]

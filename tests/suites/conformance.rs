@@ -1,5 +1,5 @@
 //! Runs all of libiscsi's `iscsi-test-cu` against several kinds of LUN. Only the failures and skips that
-//! docs/conformance.md lists are allowed. `tests/run --full` also runs it against tgt, for comparison.
+//! docs/reference/conformance.md lists are allowed. `tests/run --full` also runs it against tgt, for comparison.
 //!
 //! Each kind runs on its own thread with its own target, because the resets and reservations of one run would
 //! disturb another.

@@ -2,7 +2,7 @@
 //! in guests.
 //!
 //! Every test boots its guests in its own network; `tests/lab/shell` provides the same setup interactively.
-//! docs/interoperability.md lists what these tests cover.
+//! docs/reference/interoperability.md lists what these tests cover.
 
 mod lab {
     mod claims;

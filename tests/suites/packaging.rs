@@ -34,6 +34,13 @@ fn packaged_manual_has_no_broken_links() {
     let folder = Folder::new();
     run(Command::new(repository().join("packaging/install-docs")).arg(folder.path()), 120).expect_success();
     manual::assert_links_resolve(folder.path());
+    // The messages and configuration files of releases up to 0.1.2 name these pages.
+    for page in ["serve", "control", "cluster", "backup", "from-tgt", "reservations"] {
+        assert!(folder.file(&format!("docs/{page}.md")).is_file(), "{page}");
+    }
+    if foreign::available_for("the rendered manual", &["mdbook"]) {
+        assert!(folder.file("book/start/tutorial.html").is_file());
+    }
 }
 
 #[test]
@@ -283,8 +290,7 @@ fn example_ci_job_runs() {
     for (name, program) in [("lunkeep-target", PROGRAMS.target), ("lunkeep-initiator", PROGRAMS.initiator)] {
         std::os::unix::fs::symlink(program, folder.file(name)).unwrap();
     }
-    let tests =
-        "#!/bin/sh\nexec lunkeep-initiator info ${1:-iscsi://127.0.0.1/iqn.2026-11.org.example:ci/0}\n";
+    let tests = "#!/bin/sh\nexec lunkeep-initiator info $1\n";
     for name in ["run-my-tests", "run-more-tests"] {
         let path = folder.write(name, tests);
         std::fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap();

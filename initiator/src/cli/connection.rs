@@ -23,42 +23,55 @@ pub(super) struct ConnectionArguments {
     pub(super) json: bool,
     /// Use this initiator name instead of the name stored in the state directory.
     #[arg(long, value_name = "IQN", value_parser = IscsiName::foreign)]
+    #[arg(help_heading = "Connection", hide_short_help = true)]
     initiator_name: Option<IscsiName>,
     /// Directory for this node's initiator name and ISIDs; created if missing
     /// [default: $XDG_STATE_HOME/lunkeep/initiator or ~/.local/state/lunkeep/initiator].
     #[arg(long, value_name = "DIR", env = login::STATE_VARIABLE)]
+    #[arg(help_heading = "Connection")]
     state: Option<PathBuf>,
     /// Path slot: a number that selects one of this node's ISIDs [default: the first free slot; `claim` and
     /// `lock` get a dedicated ISID].
     #[arg(long, value_name = "N")]
+    #[arg(help_heading = "Connection", hide_short_help = true)]
     slot: Option<u16>,
     /// CHAP user, unless the URL has one.
     #[arg(long, value_name = "NAME")]
+    #[arg(help_heading = "Connection")]
     chap_user: Option<String>,
-    /// File whose first line is the CHAP secret [default: $LUNKEEP_CHAP_SECRET]. A secret in the URL is visible to other
-    /// users of this machine.
+    /// File whose first line is the CHAP secret [default: $LUNKEEP_CHAP_SECRET].
+    ///
+    /// A secret in the URL is visible to other users of this machine.
     #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = "Connection")]
     chap_secret_file: Option<PathBuf>,
     /// Require the target to authenticate as this user (mutual CHAP).
     #[arg(long, value_name = "NAME")]
+    #[arg(help_heading = "Connection", hide_short_help = true)]
     target_user: Option<String>,
     /// File whose first line is the target's secret [default: $LUNKEEP_TARGET_SECRET].
     #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = "Connection", hide_short_help = true)]
     target_secret_file: Option<PathBuf>,
     /// Use CRC32C header digests.
     #[arg(long, value_name = "WHEN", default_value = "none")]
+    #[arg(help_heading = "Connection", hide_short_help = true)]
     header_digest: Digest,
     /// Use CRC32C data digests.
     #[arg(long, value_name = "WHEN", default_value = "none")]
+    #[arg(help_heading = "Connection", hide_short_help = true)]
     data_digest: Digest,
     /// Connections per session; the target may agree to fewer.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=i64::from(CONNECTIONS_MAX)))]
+    #[arg(help_heading = "Connection", hide_short_help = true)]
     connections: u16,
     /// Error recovery level, 0 to 2; the target may negotiate a lower one.
     #[arg(long, value_name = "LEVEL", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
+    #[arg(help_heading = "Connection", hide_short_help = true)]
     error_recovery_level: u8,
     /// Timeout for connecting, for logging in and for each command.
     #[arg(long, value_name = "SECONDS", default_value_t = login::TIMEOUT, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(help_heading = "Connection", hide_short_help = true)]
     timeout: u64,
 }
 

@@ -43,7 +43,7 @@ pub use failure::{Exit, Failure};
 
 use lunkeep_common::text::url;
 
-/// Discovers iSCSI targets, and reads, writes and copies their LUNs.
+/// Fails services over between nodes that share an iSCSI disk, and reads, writes and copies LUNs.
 #[derive(Debug, Parser)]
 #[command(name = "lunkeep-initiator", version = lunkeep_console::LONG_VERSION)]
 #[command(max_term_width = 100, after_help = EXIT_CODES)]
@@ -73,37 +73,37 @@ Environment: LUNKEEP_LOG sets the log level for standard error (error, warn, inf
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Demonstrate failover with a target and three nodes on this machine.
+    Demo(demo::Arguments),
+    /// Reserve (claim) a LUN for this node, and run a command while the claim is held.
+    Claim(claim::Arguments),
+    /// Run a cluster node, which hosts groups of LUNs and resources and takes them over from failed nodes.
+    Node(node::Arguments),
+    /// Show and manage a cluster.
+    Cluster(cluster::Arguments),
+    /// Run a command while holding a named lock on a shared LUN.
+    Lock(lock::Arguments),
+    /// Serve a LUN as a local block device, over the Network Block Device protocol.
+    Attach(attach::Arguments),
     /// List the targets that a portal offers.
     Discover(discover::Arguments),
     /// Show the properties of a LUN and the negotiated session parameters.
     Info(info::Arguments),
     /// Show and change the persistent reservations of a LUN.
     Pr(pr::Arguments),
-    /// Test a target for conformance to the standards.
-    Conformance(conformance::Arguments),
     /// Read a LUN into a file.
     Read(read::Arguments),
     /// Write a file to a LUN, and flush the LUN's cache.
     Write(write::Arguments),
     /// Copy between LUNs and files, and flush the destination.
     Copy(copy::Arguments),
-    /// Serve a LUN as a local block device, over the Network Block Device protocol.
-    Attach(attach::Arguments),
-    /// Reserve (claim) a LUN for this node, and run a command while the claim is held.
-    Claim(claim::Arguments),
-    /// Run a command while holding a named lock on a shared LUN.
-    Lock(lock::Arguments),
-    /// Demonstrate failover with a target and three nodes on this machine.
-    Demo(demo::Arguments),
     /// One node of the demonstration.
     #[command(hide = true)]
     DemoNode(demo::node::Arguments),
     /// Benchmark a LUN.
     Bench(bench::Arguments),
-    /// Run a cluster node, which hosts groups of LUNs and resources and takes them over from failed nodes.
-    Node(node::Arguments),
-    /// Show and manage a cluster.
-    Cluster(cluster::Arguments),
+    /// Test a target for conformance to the standards.
+    Conformance(conformance::Arguments),
     /// Generate manual pages and shell completions.
     #[command(hide = true)]
     Generate {

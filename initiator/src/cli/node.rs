@@ -19,7 +19,7 @@ use crate::node_daemon::{guard, preflight, settings};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Cluster configuration, the same on all nodes (docs/cluster.md).
+    /// Cluster configuration, the same on all nodes (docs/reference/cluster-configuration.md).
     #[arg(value_name = "FILE")]
     config: PathBuf,
     /// Name of this node in the configuration [default: the host name].

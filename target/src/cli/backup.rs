@@ -35,7 +35,7 @@ use crate::volume::backup::{Observer, verify};
 #[derive(Debug, Parser)]
 #[command(
     name = "backup",
-    after_help = "See docs/backup.md.\n\nExit codes: 0 success, 1 refused, failed or damaged, 2 invalid command line, 4 cannot connect to the control socket."
+    after_help = "See docs/operating/backup.md.\n\nExit codes: 0 success, 1 refused, failed or damaged, 2 invalid command line, 4 cannot connect to the control socket."
 )]
 pub(super) struct BackupArgs {
     /// Print the result as one line of JSON

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-/// The process's exit code. docs/serve.md lists the same codes.
+/// The process's exit code. docs/reference/output.md lists the same codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {

@@ -53,7 +53,7 @@ pub(super) fn document() -> String {
             "title": "Lunkeep target",
             "version": "1",
             "description": "The control interface of a running `lunkeep-target serve`: over its Unix socket, and over \
-                TCP with a token. Sizes are in bytes, times in seconds. See docs/control.md.",
+                TCP with a token. Sizes are in bytes, times in seconds. See docs/programming/api.md.",
             "license": {"name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0"},
         },
         "servers": [{"url": "/"}],

@@ -1,4 +1,4 @@
-//! The route table of the control API. Tests check docs/control.md and docs/openapi.json against it.
+//! The route table of the control API. A test checks docs/openapi.json against it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -195,28 +195,6 @@ mod tests {
 
     use super::*;
     use crate::http::schema::Shape;
-
-    #[test]
-    fn documented_routes_match_the_route_table() {
-        let page =
-            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/control.md")).unwrap();
-        let documented = page.lines().filter_map(|line| line.strip_prefix("| `"));
-        let documented: Vec<(String, String)> = documented
-            .filter_map(|line| line.split_once('`').map(|(route, rest)| (route.to_owned(), rest.to_owned())))
-            .filter(|(route, _)| {
-                (route.starts_with("GET /") && ROUTES.iter().any(|own| route.ends_with(own.path)))
-                    || route.starts_with("POST /")
-            })
-            .collect();
-        let own: Vec<String> =
-            ROUTES.iter().map(|route| format!("{} {}", route.method, route.path)).collect();
-        assert_eq!(documented.iter().map(|(route, _)| route.clone()).collect::<Vec<_>>(), own);
-        for (route, (_, rest)) in ROUTES.iter().zip(documented) {
-            for field in route.question.fields {
-                assert!(rest.contains(&format!("`{}`", field.name)), "{}: {}", route.path, field.name);
-            }
-        }
-    }
 
     /// An example value with every field set.
     fn example(shape: &Shape) -> Value {

@@ -1,4 +1,4 @@
-//! I/O settings: the server's engine and memory budget, and each LUN's cache mode and limits (docs/io.md).
+//! I/O settings: the server's engine and memory budget, and each LUN's cache mode and limits (docs/internals/io.md).
 
 use std::num::NonZeroU64;
 use std::str::FromStr;

@@ -63,7 +63,7 @@ macro_rules! option {
             flag: $flag,
             kind: Kind::$kind,
             effect: Effect::$effect,
-            #[cfg(test)]
+            #[cfg(any(test, feature = "cli"))]
             about: $about,
             set: |lun, text| $parse(text).map(|value| lun$(.$group)?.$field = value),
             get: |lun| lun$(.$group)?.$field.text(),
@@ -78,7 +78,7 @@ pub(crate) const OPTIONS: &[LunOption] = &[
     option!(driver, "driver=qemu", Text, Reopen, parsed, "`qemu` serves the image through qemu-nbd; absent: only if the image needs that"),
     option!(size, "size=10G", Size, Create, |text| size::parse(text).map(Some), "Create the image with this size when it is missing"),
     option!(fixed, "fixed", Flag, Create, flag, "Preallocate all blocks"),
-    option!(from, "from=GOLDEN", Path, Open, path, "Absolute path of the golden image from which a missing image is cloned"),
+    option!(from, "from=GOLDEN", Path, Open, path, "Golden image from which a missing image is cloned; in JSON, an absolute path"),
     option!(from_format, "from_format=qcow2", Text, Open, parsed, "Format of the golden image; absent: detected from name and content"),
     option!(block_size, "block=4096", Number, Reopen, block_size, "Logical block size, 512 or 4096"),
     option!(physical_block, "physical_block=512", Number, Reopen, block_size, "Physical block size, 512 or 4096; absent: that of the image, or 4096 if it records none"),
@@ -96,8 +96,8 @@ pub(crate) const OPTIONS: &[LunOption] = &[
     option!(revision in identity, "revision=TEXT", Text, Update, parsed, "Product revision level, at most 4 characters"),
     option!(write_through, "write_through", Flag, Update, flag, "Report no write cache, and make each write durable before it is acknowledged"),
     option!(cache, "cache=none", Text, Online, Cache::from_str, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
-    option!(iops, "iops=1000", Limit, Online, io::iops, "Limit in requests per second; absent or 0: none"),
-    option!(bandwidth, "bandwidth=100M", SizeLimit, Online, io::bandwidth, "Limit in bytes per second; absent or 0: none"),
+    option!(iops, "iops=1000", Limit, Online, io::iops, "Limit in requests per second; absent, or 0 in JSON: none"),
+    option!(bandwidth, "bandwidth=100M", SizeLimit, Online, io::bandwidth, "Limit in bytes per second; absent, or 0 in JSON: none"),
 ];
 
 /// One option of a LUN. Its value is handled as text in the syntax of `--disk`.
@@ -108,8 +108,8 @@ pub(crate) struct LunOption {
     pub(crate) flag: &'static str,
     pub(crate) kind: Kind,
     pub(crate) effect: Effect,
-    /// The option's description in the generated schemas.
-    #[cfg(test)]
+    /// The option's description in `--help` and in the generated schemas.
+    #[cfg(any(test, feature = "cli"))]
     pub(crate) about: &'static str,
     pub(crate) set: fn(&mut LunSettings, &str) -> Result<(), String>,
     /// `None` if the option has its default value.

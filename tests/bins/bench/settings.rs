@@ -15,7 +15,7 @@ Usage: tests/bench [--required | --quick] [--only TEXT]... [OPTION]...
 
 Compares lunkeep-target, on a raw file and on a dynamic VHDX, with tgt and with the disk (fio) under the loads of
 lunkeep-initiator bench. In the clone loads it serves a new differencing VHDX in every round, and tgt the raw file.
-docs/performance.md describes the method.
+docs/reference/performance.md describes the method.
 
 Loads:
   --required         the loads that have a required ratio to tgt; ends with a table of required and measured ratios.

@@ -36,7 +36,7 @@ pub(crate) struct Timers {
     config: &'static str,
 }
 
-/// Both sets of timers are documented in docs/membership.md.
+/// Both sets of timers are documented in docs/internals/membership.md.
 pub(crate) static TIMERS: [Timers; 2] = [
     Timers { name: "default", config: "" },
     Timers { name: "aggressive", config: "heartbeat = \"50ms\"\nmisses = 4\nself_fence = \"1s\"\n" },

@@ -22,7 +22,7 @@ const HELP: &str = "\
 Usage: tests/bench-images [--rounds N] [--dir DIR] [--only TEXT]... [--scale PERCENT] [--no-costs] [--help]
 
 Compares the image formats with QEMU's drivers for them (qemu-img bench) under the same requests, and prints tables
-for reading and for docs/performance.md at the end. A whole run takes about ten minutes.
+for reading and for docs/reference/performance.md at the end. A whole run takes about ten minutes.
 
   --rounds N       rounds of each load (5)
   --dir DIR        folder for the images, on a real file system (.build/bench-images)

@@ -1,5 +1,5 @@
 //! Behavior of a simulated node: it logs in, runs the state machine, and uses the claim by the rules in
-//! docs/claims.md.
+//! docs/operating/failover.md.
 
 use lunkeep_common::scsi::Status;
 use lunkeep_common::scsi::persistent::{BasicList, Key};

@@ -66,7 +66,10 @@ fn commands_and_flags_are_backward_compatible() {
                 let help = run(program, &folder, &format!("{command} -h")).expect_success();
                 let names = section(&help, "Commands:").into_iter().filter_map(|entry| first_word(&entry));
                 commands.extend(names.filter(|name| name != "help").map(|name| format!("{command} {name}")));
-                facts.extend(arguments(&help).into_iter().map(|fact| format!("{name}{command}: {fact}")));
+                // Only the long help has the rare flags. It has empty lines within its sections.
+                let long = run(program, &folder, &format!("{command} --help")).expect_success();
+                let all = [arguments(&help), arguments(&long.replace("\n\n  ", "\n  "))].concat();
+                facts.extend(all.into_iter().map(|fact| format!("{name}{command}: {fact}")));
             }
         }
         facts

@@ -13,7 +13,7 @@ const QCOW2: &str = "qcow2";
 
 /// A kind of LUN and the target that serves it.
 pub(crate) struct Kind {
-    /// The name in docs/conformance.md.
+    /// The name in docs/reference/conformance.md.
     pub(crate) name: &'static str,
     server: Server,
 }

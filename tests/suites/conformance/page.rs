@@ -1,4 +1,4 @@
-//! The part of docs/conformance.md about `iscsi-test-cu`: which tests fail or are skipped on which LUNs, and
+//! The part of docs/reference/conformance.md about `iscsi-test-cu`: which tests fail or are skipped on which LUNs, and
 //! why.
 
 use std::collections::BTreeSet;
@@ -17,19 +17,19 @@ pub(crate) struct Row {
     pub(crate) reason: String,
 }
 
-/// The tables of failed and skipped tests in docs/conformance.md.
+/// The tables of failed and skipped tests in docs/reference/conformance.md.
 pub(crate) struct Page {
     failed: Vec<Row>,
     skipped: Vec<Row>,
 }
 
 impl Page {
-    /// Parses docs/conformance.md.
+    /// Parses docs/reference/conformance.md.
     pub(crate) fn read() -> Self {
-        let page = std::fs::read_to_string(foreign::root().join("docs/conformance.md")).unwrap();
+        let page = std::fs::read_to_string(foreign::root().join("docs/reference/conformance.md")).unwrap();
         let section = |heading: &str| {
             let found = page.split("\n### ").find(|section| section.starts_with(heading));
-            rows(found.unwrap_or_else(|| panic!("no section {heading:?} in docs/conformance.md")))
+            rows(found.unwrap_or_else(|| panic!("no section {heading:?} in docs/reference/conformance.md")))
         };
         Self { failed: section("Faults of iscsi-test-cu"), skipped: section("Skipped by iscsi-test-cu") }
     }

@@ -61,7 +61,7 @@ fn synced_files_survive_host_failure() {
     assert!(there >= promised, "found only {there} of {promised} acknowledged records");
 }
 
-/// Follows the standby procedure in docs/howto.md.
+/// Follows the standby procedure in docs/operating/qemu.md.
 #[test]
 fn guest_survives_target_restart_and_moves_to_standby() {
     if !full_only() {

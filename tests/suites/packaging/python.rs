@@ -19,14 +19,15 @@ fn link_programs(folder: &Folder) {
     symlink(PROGRAMS.initiator, folder.file("bin/lunkeep-initiator")).unwrap();
 }
 
-/// Runs the Python module's tests and the example in docs/python.md.
+/// Runs the Python module's tests and the examples in docs/programming/python.md.
 fn run_tests(mut pytest: Command, folder: &Folder) {
     pytest.args(["-q", "-W", "error", "-p", "no:cacheprovider"]).env("PYTHONDONTWRITEBYTECODE", "1");
     pytest.arg(repository().join("tests/python")).current_dir(folder.path());
     if foreign::available_for("the manual's example", &["qemu-io"]) {
-        let page = fs::read_to_string(repository().join("docs/python.md")).unwrap();
-        let example = page.split("```").find_map(|block| block.strip_prefix("python\n")).unwrap();
-        pytest.arg(folder.write("test_example.py", example));
+        let page = fs::read_to_string(repository().join("docs/programming/python.md")).unwrap();
+        let examples: String = page.split("```").filter_map(|block| block.strip_prefix("python\n")).collect();
+        assert!(examples.contains("def test_"), "{page}");
+        pytest.arg(folder.write("test_example.py", examples));
     }
     run(&mut pytest, 600).expect_success();
 }

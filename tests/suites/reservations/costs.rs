@@ -1,4 +1,4 @@
-//! Measures command latency with many registrants, for docs/performance.md. No time is asserted; a unit test
+//! Measures command latency with many registrants, for docs/reference/performance.md. No time is asserted; a unit test
 //! of the target checks the scaling by counting operations.
 
 use std::fmt::Write as _;

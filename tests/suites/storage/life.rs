@@ -1,6 +1,6 @@
 //! The life cycle of an image on each kind of storage, with QEMU as the initiator. Each step must work or be
 //! refused with its cause, and the whole disk is verified after it. The results must match the table in
-//! `docs/storage.md`.
+//! `docs/reference/storage.md`.
 
 use std::fs;
 
@@ -17,7 +17,7 @@ const GROWN: usize = 96;
 /// The amount by which UNMAP may grow a file, since VHDX writes its log.
 const METADATA_BYTES: u64 = 256 << 10;
 
-/// The expected errors: part of the message, and the matching cell text in the table of `docs/storage.md`.
+/// The expected errors: part of the message, and the matching cell text in the table of `docs/reference/storage.md`.
 const CAUSES: &[(&str, &str)] = &[
     ("is a raw image, which cannot have a differencing disk", "no: raw"),
     ("is not a differencing disk", "no: no parent"),
@@ -37,7 +37,7 @@ struct Lifecycle<'a> {
 }
 
 impl Lifecycle<'_> {
-    /// Runs `lunkeep-target`, and describes the outcome in the words of the table in `docs/storage.md`.
+    /// Runs `lunkeep-target`, and describes the outcome in the words of the table in `docs/reference/storage.md`.
     #[track_caller]
     fn run_step(&mut self, arguments: &str) -> &'static str {
         let said = self.host.try_run(&format!("\"$TARGET\" {arguments}"));
@@ -145,7 +145,7 @@ impl Lifecycle<'_> {
     }
 }
 
-/// Tests the life cycle of one image format, and returns its row for the table in `docs/storage.md`.
+/// Tests the life cycle of one image format, and returns its row for the table in `docs/reference/storage.md`.
 fn run_lifecycle(host: &mut Host, format: &str, is_device: bool) -> Vec<&'static str> {
     let (name, flags) = match is_device {
         true => ("disk".into(), format!(",format={format} --state state")),
@@ -250,9 +250,9 @@ fn matches_the_docs(storage: &str, host: fn() -> Option<Host>, prepare: &str) {
         row
     };
     let rows: Vec<String> = labels.into_iter().zip(["raw", "vhd", "vhdx"]).map(row).collect();
-    let docs = fs::read_to_string(foreign::root().join("docs/storage.md")).unwrap();
+    let docs = fs::read_to_string(foreign::root().join("docs/reference/storage.md")).unwrap();
     for row in rows {
-        assert!(docs.lines().any(|line| line == row), "docs/storage.md lacks the row\n{row}");
+        assert!(docs.lines().any(|line| line == row), "docs/reference/storage.md lacks the row\n{row}");
     }
 }
 
@@ -265,7 +265,7 @@ macro_rules! storage {
 
         #[test]
         fn docs_list_only_tested_storage() {
-            let docs = fs::read_to_string(foreign::root().join("docs/storage.md")).unwrap();
+            let docs = fs::read_to_string(foreign::root().join("docs/reference/storage.md")).unwrap();
             let table = docs.lines().skip_while(|line| !line.starts_with("| Storage |")).skip(2);
             let rows = table.take_while(|line| line.starts_with('|'));
             let mut listed: Vec<_> = rows.map(|row| row.split('|').nth(1).unwrap().trim()).collect();

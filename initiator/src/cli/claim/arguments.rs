@@ -21,7 +21,15 @@ use crate::cluster::claim::{Mode, NodeId};
 /// The default cluster tag.
 pub(in super::super) const CLUSTER: &str = "1ee7";
 
-const AFTER: &str = "\
+const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}{after-help}\n\n{all-args}";
+
+const EXAMPLES: &str = "\
+Examples:
+  lunkeep-initiator claim $URL --standby -- ./service    on each node: one runs it, the others wait
+  lunkeep-initiator claim $URL --device /dev/lunkeep/db -- mkfs.ext4 /dev/lunkeep/db
+  lunkeep-initiator claim $URL --status";
+
+const NOTES: &str = "\
 COMMAND must access the LUN over NBD or through --device; any other session gets RESERVATION CONFLICT. NBD_SOCKET is the Unix socket, and NBD_URI \
 its URI for qemu, nbdcopy and nbd-client. LUNKEEP_DEVICE is the path of --device, LUNKEEP_EPOCH is the claim's epoch and LUNKEEP_KEY its reservation key.
 
@@ -33,7 +41,7 @@ Exit codes:
 If COMMAND uses the same codes, the events of --json tell them apart.";
 
 #[derive(Debug, Args)]
-#[command(after_help = AFTER)]
+#[command(help_template = TEMPLATE, after_help = EXAMPLES, after_long_help = format!("{EXAMPLES}\n\n{NOTES}"))]
 #[command(group = ArgGroup::new("waiting").args(["wait", "standby"]))]
 #[command(group = ArgGroup::new("task").args(["status", "release", "migrate"]).conflicts_with_all(["command", "socket", "device", "standby", "early", "layout"]))]
 pub(in super::super) struct Arguments {
@@ -42,69 +50,92 @@ pub(in super::super) struct Arguments {
     pub(super) url: url::Url,
     /// Who else may access the LUN.
     #[arg(long, value_name = "MODE", default_value = "exclusive")]
+    #[arg(help_heading = "Disk")]
     mode: ModeArgument,
     /// Disk layout: whether COMMAND gets the whole LUN, or the last MiB is set aside for claim metadata.
     #[arg(long, value_name = "LAYOUT", default_value = "auto")]
+    #[arg(help_heading = "Disk", hide_short_help = true)]
     layout: LayoutArgument,
-    /// Wait until the current owner gives up the LUN, for at most SECONDS if given.
+    /// Wait until the owner leaves, for at most SECONDS if given.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "4294967295")]
+    #[arg(help_heading = "Failover")]
     pub(super) wait: Option<u32>,
-    /// Wait for the LUN, and take it over if its owner dies or hangs. Only an owner that also uses --standby is replaced.
+    /// Wait, and take over if the owner dies or hangs.
+    ///
+    /// Only an owner that also uses --standby is replaced.
     #[arg(long, conflicts_with = "force")]
+    #[arg(help_heading = "Failover")]
     pub(super) standby: bool,
     /// With --standby: seconds without a heartbeat before the takeover, 0.25 or more [default: 2].
     #[arg(long, value_name = "SECONDS", requires = "standby", value_parser = standby_timeout)]
+    #[arg(help_heading = "Failover")]
     standby_timeout: Option<Duration>,
     /// If the target is down at startup, wait for it, for at most SECONDS if given.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "4294967295", conflicts_with = "task")]
+    #[arg(help_heading = "Failover", hide_short_help = true)]
     wait_for_target: Option<u32>,
-    /// Fence the owner, or all registered nodes, and take the LUN. Fenced nodes lose any data that they have
-    /// not written yet.
+    /// Fence the owner or all registrants, and take the LUN.
+    ///
+    /// Fenced nodes lose any data that they have not written yet.
     #[arg(long)]
+    #[arg(help_heading = "Failover")]
     pub(super) force: bool,
     /// Start COMMAND before the claim is granted, and queue its I/O until then. Use this option on the
     /// destination of a live migration.
     #[arg(long, requires = "waiting")]
+    #[arg(help_heading = "Failover", hide_short_help = true)]
     pub(super) early: bool,
-    /// Show the LUN's owner, disk layout and registered reservation keys.
+    /// Show the LUN's owner, layout and reservation keys.
     #[arg(long, conflicts_with_all = ["wait", "force"])]
+    #[arg(help_heading = "Maintenance")]
     pub(super) status: bool,
-    /// Remove the reservation that the last owner left on a parked (idle) LUN, so that any initiator can use
-    /// the LUN. If the LUN is in use, add --force.
+    /// Free a parked (idle) LUN for any initiator.
+    ///
+    /// This removes the reservation that the last owner left. If the LUN is in use, add --force.
     #[arg(long, conflicts_with = "mode")]
+    #[arg(help_heading = "Maintenance")]
     pub(super) release: bool,
     /// Convert an idle LUN to the whole-disk layout, which keeps no claim metadata in the last MiB. Lunkeep
     /// 0.1.0 cannot claim the LUN afterwards.
     #[arg(long, conflicts_with_all = ["mode", "force"])]
+    #[arg(help_heading = "Maintenance", hide_short_help = true)]
     pub(super) migrate: bool,
     /// Number of this node, 0 to 4095, unique in the cluster [default: derived from the initiator name].
     #[arg(long, value_name = "N", value_parser = node)]
+    #[arg(help_heading = "Failover")]
     node: Option<NodeId>,
     /// Tag that identifies the cluster in reservation keys, 1 to ffff. Nodes need the same tag to share a LUN
     /// or to take it over from each other.
     #[arg(long, value_name = "HEX", default_value = CLUSTER, value_parser = cluster)]
+    #[arg(help_heading = "Failover", hide_short_help = true)]
     cluster: NonZeroU16,
     /// Additional portal of the target, in any portal group; may be repeated. The claim moves to this portal
     /// if the current path fails or ALUA prefers this portal.
     #[arg(long = "portal", value_name = "HOST[:PORT]", value_parser = url::portal)]
+    #[arg(help_heading = "Failover", hide_short_help = true)]
     portals: Vec<TargetAddress>,
     /// Seconds that requests wait for an unreachable target. COMMAND is then stopped, because another node may own the LUN
     /// [default: 60, or 10 with --standby].
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86400))]
+    #[arg(help_heading = "Failover", hide_short_help = true)]
     patience: Option<u64>,
     /// Size of the buffer of unflushed writes, which an exclusive claim resends after a target crash. With 0,
     /// such a crash ends the claim.
     #[arg(long, value_name = "SIZE", default_value = "64M", value_parser = size::parse)]
+    #[arg(help_heading = "Disk", hide_short_help = true)]
     replay_buffer: u64,
     #[command(flatten)]
     pub(super) supervision: super::supervision::SupervisionArguments,
     /// Unix socket for NBD, created with mode 0600 [default: in a temporary directory]. Without COMMAND, the claim is held until SIGINT
     /// or SIGTERM.
     #[arg(long, value_name = "PATH")]
+    #[arg(help_heading = "Disk", hide_short_help = true)]
     pub(super) socket: Option<PathBuf>,
-    /// Provide the LUN as a block device, and make PATH a symbolic link to it. Needs root, and kernel NBD or nbdfuse. Without COMMAND, the
-    /// claim is held until SIGINT or SIGTERM.
+    /// Provide a block device, with PATH as a link to it.
+    ///
+    /// Needs root, and kernel NBD or nbdfuse. Without COMMAND, the claim is held until SIGINT or SIGTERM.
     #[arg(long, value_name = "PATH", conflicts_with = "early")]
+    #[arg(help_heading = "Disk")]
     pub(super) device: Option<PathBuf>,
     #[command(flatten)]
     pub(super) connection: ConnectionArguments,

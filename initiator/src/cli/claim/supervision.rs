@@ -17,6 +17,7 @@ pub(super) struct SupervisionArguments {
     /// this node's --standby-timeout].
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, value_parser = standby_timeout)]
     #[arg(requires_all = ["standby", "command"], conflicts_with_all = ["early", "wait", "force"])]
+    #[arg(help_heading = "Failover", hide_short_help = true)]
     pub(super) self_fence: Option<Option<Duration>>,
 }
 

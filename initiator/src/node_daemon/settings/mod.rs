@@ -2,7 +2,7 @@
 //!
 //! `tables` is the syntax of the file. `resolve` validates it and collects every problem, so that one run
 //! shows them all. A new key needs a field in `tables` and in `model`, a line in `resolve`, an entry in
-//! [`tables::KEYS`] and a row in docs/cluster.md.
+//! [`tables::KEYS`] and a row in docs/reference/cluster-configuration.md.
 
 mod checksum;
 mod model;

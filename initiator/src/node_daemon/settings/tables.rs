@@ -1,4 +1,4 @@
-//! The syntax of the configuration file. Every table rejects unknown keys. docs/cluster.md describes them.
+//! The syntax of the configuration file. Every table rejects unknown keys. docs/reference/cluster-configuration.md describes them.
 
 use std::collections::BTreeMap;
 

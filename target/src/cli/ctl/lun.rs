@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 use super::client::Failure;
 use super::{CtlContext, absolute, list, of_target, save, show};
 use crate::cli::output;
+use crate::cli::serve::help::disk_help;
 use crate::image::{DiskFormat, Format};
 use crate::manager::detach::DetachLun;
 use crate::manager::health::Status;
@@ -58,9 +59,8 @@ pub(super) enum Command {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("what").args(["disk", "same_as"]).required(true))]
 pub(super) struct AddArgs {
-    /// The image or rbd:POOL/IMAGE, with the options of `serve --disk`: size=10G, format=vhdx, fixed, ro, removable, block=4096, serial=TEXT, naa=HEX, vendor=TEXT, product=TEXT,
-    /// cache=none, iops=N, bandwidth=SIZE, from=GOLDEN, break_children, optional
-    #[arg(value_name = "PATH[,OPTIONS]")]
+    /// The image, with options such as size=10G or ro (--help lists them)
+    #[arg(value_name = "PATH[,OPTIONS]", long_help = disk_help("It is served as by `serve --disk`."))]
     disk: Option<LunSettings>,
     /// Share an existing LUN of another target
     #[arg(long, value_name = "TARGET/NUMBER")]

@@ -34,7 +34,7 @@ use client::{Client, Failure};
 /// Inspect and reconfigure a running server.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A LUN is named TARGET/NUMBER, or NUMBER if only one target is served. Without --save, changes last until `serve` exits, except changes to images (grow, snapshot, reset). See docs/control.md.
+A LUN is named TARGET/NUMBER, or NUMBER if only one target is served. Without --save, changes last until `serve` exits, except changes to images (grow, snapshot, reset). See docs/operating/luns.md.
 
 Exit codes: 0 success, 1 refused or failed, 2 invalid command line, 4 cannot connect to the control socket.")]
 pub struct CtlArgs {

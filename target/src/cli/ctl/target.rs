@@ -28,7 +28,7 @@ pub(super) enum Command {
         /// iSCSI name of the target
         name: String,
         /// Login keys to set, such as preset=tgt,header_digest=require; a preset resets the other keys. See
-        /// docs/serve.md
+        /// docs/reference/configuration.md
         #[arg(value_name = "KEY=VALUE,...")]
         keys: Option<LoginKeys>,
     },

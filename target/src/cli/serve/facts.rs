@@ -19,7 +19,7 @@ use crate::settings::spec::{Access, Authentication, PortalSpec};
 use crate::volume::lun::{Prepared, PreparedLun, PreparedTarget};
 use lunkeep_common::config::size;
 
-/// The document that `serve --json` prints; docs/serve.md describes it.
+/// The document that `serve --json` prints; docs/reference/output.md describes it.
 #[derive(Clone, Debug, Serialize)]
 pub struct ServerInfo<F = DiskFormat> {
     /// Always `serving`.

@@ -39,7 +39,7 @@ pub(crate) struct IoArgs {
     #[arg(long, value_name = "ACCESS", conflicts_with = "config")]
     others: Option<Others>,
 
-    /// Login keys to offer, such as preset=tgt,header_digest=require; see docs/serve.md
+    /// Login keys to offer, such as preset=tgt,header_digest=require; see docs/reference/configuration.md
     #[arg(long, value_name = "KEY=VALUE,...", conflicts_with = "config")]
     login: Option<LoginKeys>,
 
@@ -65,17 +65,17 @@ pub(crate) struct IoArgs {
 
     /// Run as one of several gateways that serve the same RBD images and target name. NAME must be unique
     /// among them
-    #[arg(long, value_name = "NAME", help_heading = "Ceph")]
+    #[arg(long, value_name = "NAME")]
     gateway: Option<String>,
 
     /// Store the target configuration in Ceph, shared with the other gateways. Locally configured targets are
     /// used only if the group has no targets yet
-    #[arg(long, value_name = "rbd:POOL/NAME", help_heading = "Ceph", value_parser = group_name)]
+    #[arg(long, value_name = "rbd:POOL/NAME", value_parser = group_name)]
     group: Option<ImageName>,
 
     /// Initiator without multipath: redirect its logins to the gateway that owns its LUNs. NAME may end in *;
     /// may be repeated
-    #[arg(long, value_name = "NAME", help_heading = "Ceph", conflicts_with = "config")]
+    #[arg(long, value_name = "NAME", conflicts_with = "config")]
     single_path: Vec<NamePattern>,
 
     #[command(flatten)]
@@ -90,7 +90,7 @@ impl IoArgs {
     /// Adds this struct's flags to the `serve` command, and makes `--disk` accept the per-LUN I/O options.
     pub(crate) fn add_to(serve: clap::Command) -> clap::Command {
         let disk = |text: &str| text.parse().map(|disk: LunSettings| DiskFlag(disk.image().builtin()));
-        Self::augment_args(serve).mut_arg("disk", |arg| arg.value_parser(disk))
+        super::help::arrange(Self::augment_args(serve).mut_arg("disk", |arg| arg.value_parser(disk)))
     }
 
     pub(crate) fn of(serve: &ArgMatches) -> Result<Self, clap::Error> {

@@ -4,6 +4,7 @@ mod args;
 mod check;
 pub(crate) mod connect;
 pub(crate) mod facts;
+pub(super) mod help;
 mod io;
 mod known_disks;
 mod log;

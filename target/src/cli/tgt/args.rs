@@ -57,7 +57,7 @@ pub(super) fn command() -> clap::Command {
         .infer_long_args(true)
         .args_override_self(true)
         .args(OPTIONS.iter().map(argument))
-        .after_help("See docs/from-tgt.md. Exit codes: 0 success, 22 refused, 107 no daemon.")
+        .after_help("See docs/operating/from-tgt.md. Exit codes: 0 success, 22 refused, 107 no daemon.")
 }
 
 /// What `tgtadm` is asked to do.

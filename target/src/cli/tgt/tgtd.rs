@@ -37,7 +37,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Start a tgtd-compatible server, to be configured with tgtadm
 #[derive(Debug, Parser)]
 #[command(name = "tgtd", version = lunkeep_console::LONG_VERSION, infer_long_args = true, args_override_self = true)]
-#[command(after_help = "See docs/from-tgt.md.")]
+#[command(after_help = "See docs/operating/from-tgt.md.")]
 struct Args {
     /// Stay in the foreground, and log to standard error
     #[arg(short, long, visible_alias = "nodaemonize", visible_short_alias = 'D')]

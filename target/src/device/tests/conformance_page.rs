@@ -1,4 +1,4 @@
-//! Keeps the tables in docs/conformance.md in step with the code.
+//! Keeps the tables in docs/reference/conformance.md in step with the code.
 
 use lunkeep_common::pdu::task_management::TaskManagementFunction;
 use lunkeep_common::scsi::opcode_table::TABLE;

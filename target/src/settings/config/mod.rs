@@ -4,7 +4,7 @@
 //! validates names, addresses, cross-references and secrets, and collects all problems so that one run
 //! reports them. [`ConfigError`] shows either kind of error with file, line, column, key and advice.
 //!
-//! docs/serve.md describes every key; a test checks it against [`tables::KEYS`].
+//! docs/reference/configuration.md describes every key; a test checks it against [`tables::KEYS`].
 
 pub(crate) mod edit;
 pub(crate) mod resolve;

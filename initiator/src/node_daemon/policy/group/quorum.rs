@@ -6,7 +6,7 @@
 //! new node    view without the old node ── delay ──────── start
 //! ```
 //!
-//! The old node's view expires before the others form theirs (docs/membership.md). The rest of the group
+//! The old node's view expires before the others form theirs (docs/internals/membership.md). The rest of the group
 //! starts without this delay.
 
 use std::time::Duration;
