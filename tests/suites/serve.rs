@@ -48,8 +48,6 @@ mod moved;
 mod numbers;
 #[path = "serve/optional.rs"]
 mod optional;
-#[path = "serve/outdated.rs"]
-mod outdated;
 #[path = "serve/overwritten.rs"]
 mod overwritten;
 #[path = "serve/power_cuts.rs"]
@@ -60,8 +58,6 @@ mod pressure;
 mod reload;
 #[path = "serve/removals.rs"]
 mod removals;
-#[path = "serve/renamed.rs"]
-mod renamed;
 #[path = "serve/save.rs"]
 mod save;
 #[path = "serve/sidecars.rs"]

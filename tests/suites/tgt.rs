@@ -5,14 +5,10 @@
 mod tgt {
     mod advice;
     mod callers;
-    mod device_state;
     mod equivalence;
     mod failures;
-    mod fences;
     mod front_end;
-    mod io_errors;
     mod media;
-    mod overlaps;
     mod rig;
     mod switching;
 }

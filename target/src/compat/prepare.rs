@@ -15,15 +15,42 @@ use crate::device::Properties;
 use crate::image::Format;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::spec::{Access, Authentication};
-use crate::store::{LunFolder, Naa, PortNumbers, StateLocation};
+use crate::store::{LunFolder, Naa, PortNumbers, StateLocation, StoreError, lun_folder::aside_of};
 use crate::volume::created::CreatedImage;
+use crate::volume::error::LunError;
 pub use crate::volume::error::{CloseError, PrepareError};
-use crate::volume::{lun as current, prepare};
+use crate::volume::lun as current;
+use crate::volume::open::{self, PendingLun};
+use crate::volume::rules::Twin;
+use crate::volume::rules::refusal::{Cause, Refused};
 
 pub type LunImage = current::LunImage<Format>;
 
 pub fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
-    crate::volume::check::check(&spec.clone().current(), &mut Vec::new())
+    let checked = open::check::check(&spec.clone().current(), &mut Vec::new());
+    checked.map_err(|errors| errors.into_iter().map(frozen).collect())
+}
+
+/// Converts a refusal to the variant that the releases have for its cause.
+fn frozen(error: LunError) -> PrepareError {
+    let refusal = match error {
+        LunError::Failed(error) => return error,
+        LunError::Refused(refusal) => refusal,
+    };
+    let source = std::io::Error::other(refusal.to_string());
+    let Refused { image, cause } = *refusal.first;
+    let beside = StateLocation::BesideImage.folder_of(&image);
+    PrepareError::Store(match cause {
+        Cause::ImageMissing(folder) => {
+            return PrepareError::Vanished { image, aside: aside_of(&folder), folder };
+        }
+        Cause::StateMissing(folder) => StoreError::Away { image, folder, word: beside.join("moved.json") },
+        Cause::Outdated(folder) => StoreError::Outdated { image, folder, beside },
+        Cause::Moved { image: original, .. } | Cause::Twin(Twin::Original(original)) => {
+            StoreError::Copied { aside: aside_of(&beside), folder: beside, original, image }
+        }
+        _ => StoreError::Host { action: "serve", path: image, source },
+    })
 }
 
 #[derive(Debug)]
@@ -77,7 +104,7 @@ fn convert<T, U>(
 
 impl Prepared {
     pub fn open(spec: &ServeSpec) -> Result<Self, PrepareError> {
-        let (prepared, _) = current::Prepared::open_all(&spec.clone().current())?;
+        let (prepared, _) = current::Prepared::open_all(&spec.clone().current()).map_err(frozen)?;
         let mut luns = prepared.targets.iter().flat_map(|target| target.luns.values());
         luns.try_for_each(|lun| builtin(lun.format, &lun.path).map(drop))
             .inspect_err(|_| drop(prepared.close()))?;
@@ -202,14 +229,15 @@ impl OpenLun {
     ) -> Result<Self, PrepareError> {
         let served =
             Vec::from_iter(served.iter().map(|(place, lun)| (place.clone(), Arc::new(lun.current()))));
-        let opened = prepare::OpenLun::open_image(&spec.clone().into(), state, parents, place, &served)?;
+        let opened =
+            PendingLun::open_image(&spec.clone().into(), state, parents, place, &served).map_err(frozen)?;
         if let Err(error) = builtin(opened.lun().format, &spec.path) {
             opened.give_up();
             return Err(error.into());
         }
         Ok(match opened {
-            prepare::OpenLun::New(lun, made) => Self::New(Arc::new(PreparedLun::frozen(&lun)), made),
-            prepare::OpenLun::Shared(lun) => Self::Shared(Arc::new(PreparedLun::frozen(&lun))),
+            PendingLun::New(lun, made) => Self::New(Arc::new(PreparedLun::frozen(&lun)), made),
+            PendingLun::Shared(lun) => Self::Shared(Arc::new(PreparedLun::frozen(&lun))),
         })
     }
 
@@ -225,7 +253,7 @@ impl OpenLun {
             let current = Arc::new(lun.current());
             lun.image().file = None;
             drop(lun);
-            prepare::OpenLun::New(current, made).give_up();
+            PendingLun::New(current, made).give_up();
         }
     }
 }

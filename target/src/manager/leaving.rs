@@ -161,7 +161,7 @@ mod tests {
     use crate::backend::file::ParentFolders;
     use crate::settings::disk_flag::DiskFlag;
     use crate::store::StateLocation;
-    use crate::volume::prepare::OpenLun;
+    use crate::volume::open::PendingLun;
 
     #[test]
     fn image_of_removed_lun_closes_after_pending_io_completes() {
@@ -169,7 +169,7 @@ mod tests {
         let DiskFlag(spec) = format!("{}/a.raw,size=1M", folder.path().display()).parse().unwrap();
         let parents = ParentFolders::new(&[]).unwrap();
         let open =
-            OpenLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[])
+            PendingLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[])
                 .unwrap();
         let lun = open.lun().clone();
         let (begun, has_begun) = mpsc::channel();
@@ -194,7 +194,7 @@ mod tests {
         assert!(lun.image().file.is_none());
         leaving.refuse(&spec.path).unwrap();
         // The image can be reopened even though a reference to the old LUN still exists.
-        OpenLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[])
+        PendingLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[])
             .unwrap();
         operation.join().unwrap().unwrap();
     }

@@ -23,12 +23,12 @@ use crate::server::ChangeError;
 use crate::server::config::{PortalGroups, ReservationConfig, UnitConfig};
 use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunAddress;
-use crate::store::registered::{MarkedState, mark_of};
+use crate::store::medium::MediumState;
 use crate::volume::lun::{PreparedLun, gateway_of};
-use crate::volume::prepare::OpenLun;
+use crate::volume::media;
+use crate::volume::open::PendingLun;
 use crate::volume::rbd::hand_over;
 use crate::volume::seen::refuse_duplicate_identity;
-use crate::volume::{designator, media};
 
 impl Manager {
     pub(crate) async fn add_lun(&self, request: model::AddLun) -> Result<model::LunChanged, ApiError> {
@@ -164,7 +164,7 @@ impl Manager {
         &self,
         target: &IscsiName,
         number: u16,
-        opened: OpenLun,
+        opened: PendingLun,
         change: Option<&Change<'_>>,
     ) -> Result<Arc<PreparedLun>, ApiError> {
         let lun = opened.lun().clone();
@@ -172,7 +172,7 @@ impl Manager {
             self.inventory.targets().get(target).map(|own| own.portal_groups.clone()).unwrap_or_default();
         let adding = async {
             self.keep_ports(target, &groups, [&lun])?;
-            self.record_export(target, number, &lun)?;
+            lun.keep_number(target, number);
             let mut luns = self.inventory.luns_of(target);
             luns.insert(number, lun.clone());
             known::learn_disks(&self.server, &self.configuration.active(), target, &luns).await;
@@ -223,30 +223,17 @@ impl Manager {
         Ok(())
     }
 
-    /// Persists the LUN number and the configured designator with which `lun` is about to be served.
-    pub(super) fn record_export(
-        &self,
-        target: &IscsiName,
-        number: u16,
-        lun: &PreparedLun,
-    ) -> Result<(), ApiError> {
-        lun.keep_number(target, number);
-        Ok(designator::record(lun, &lun.properties().identity, self.fallback_state.is_some())?)
-    }
-
     /// Builds the `LunSetup` for `lun`. In `tgtd` mode, initiators identify a LUN by target ID and LUN
-    /// number, not by its stored identity. The reservation store is then wrapped to keep a marker file
-    /// outside the state directory while the LUN has registrations, and to report a replaced image file as a
-    /// different disk.
+    /// number, not by its stored identity. The reservation store is then wrapped to report a replaced image
+    /// file as a different disk.
     fn setup_of(&self, lun: &PreparedLun, number: u16) -> LunSetup {
         let setup = lun.setup(number);
-        let Some(root) = &self.fallback_state else { return setup };
+        if self.fallback_state.is_none() {
+            return setup;
+        }
         let UnitConfig { device, disk, reservations, parameters } = &*setup.unit;
-        let store = Arc::new(MarkedState {
-            is_synced: false.into(),
-            summary: lun.folder.summary(),
+        let store = Arc::new(MediumState {
             store: reservations.store.clone(),
-            mark: lun.folder.is_authoritative().then(|| mark_of(root, lun.naa)),
             file: DiskId::of(lun).file.unwrap_or_default(),
         });
         let reservations = ReservationConfig { store, ..reservations.clone() };
@@ -264,10 +251,10 @@ impl Manager {
         &self,
         target: &IscsiName,
         number: u16,
-        opened: &OpenLun,
+        opened: &PendingLun,
     ) -> Result<(), ApiError> {
         let place = LunAddress { target: target.clone(), number }.to_string();
-        let OpenLun::New(lun, _) = opened else { return Ok(()) };
+        let PendingLun::New(lun, _) = opened else { return Ok(()) };
         Ok(refuse_duplicate_identity(lun, &place, &self.inventory.served())?)
     }
 }

@@ -15,7 +15,6 @@ use crate::backend::ejected::SinceEject;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
 use crate::lun::health::Block;
-use crate::volume::fences::Fences;
 use crate::volume::lun::PreparedLun;
 use crate::volume::media;
 
@@ -55,8 +54,7 @@ impl Manager {
             }
             let path = wanted.as_ref().map_or_else(|| lun.image().spec.path.clone(), |it| it.path.clone());
             let state = manager.state.clone().or_fallback(&path, manager.fallback_state.as_deref());
-            let fences = Fences { state, server: manager.server.clone() };
-            media::find(&lun, &manager.parents, wanted, since, &fences).map_err(ApiError::conflict)
+            media::find(&lun, &manager.parents, wanted, since, &state).map_err(ApiError::conflict)
         };
         let found = spawn_blocking(find).await??;
         let health = self.inventory.health_of(&named)?;

@@ -17,10 +17,9 @@ use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_rbd;
 use crate::settings::portal_addresses;
 use crate::settings::spec::{LunAddress, LunSpec};
-use crate::volume::designator;
 use crate::volume::lun::PreparedLun;
 use crate::volume::lun::gateway_of;
-use crate::volume::prepare::OpenLun;
+use crate::volume::open::PendingLun;
 use crate::volume::rbd::{self, Export, Logins};
 
 /// Timeout for opening an RBD LUN. Longer than the timeout for joining the LUN's gateway group, which gives a
@@ -35,8 +34,8 @@ impl Manager {
         (target, logins): (&IscsiName, &Logins),
         number: u16,
         new: &model::NewLun,
-        others: &BTreeMap<u16, OpenLun>,
-    ) -> Result<OpenLun, ApiError> {
+        others: &BTreeMap<u16, PendingLun>,
+    ) -> Result<PendingLun, ApiError> {
         if number > WireLun::NUMBER_MAX {
             return Err(ApiError::malformed(format!("LUN numbers go from 0 to {}", WireLun::NUMBER_MAX)));
         }
@@ -66,8 +65,8 @@ impl Manager {
         &self,
         target: &IscsiName,
         same_as: &str,
-        others: &BTreeMap<u16, OpenLun>,
-    ) -> Result<OpenLun, ApiError> {
+        others: &BTreeMap<u16, PendingLun>,
+    ) -> Result<PendingLun, ApiError> {
         let named = self.inventory.named(same_as)?;
         if gateway_of(&named.lun).is_some() {
             return Err(ApiError::conflict(ceph::no_same_as(named.name())));
@@ -78,7 +77,7 @@ impl Manager {
                 "target {target} exports {same_as} already: an initiator would see it as two disks"
             )));
         }
-        Ok(OpenLun::Shared(named.lun))
+        Ok(PendingLun::Shared(named.lun))
     }
 
     /// Opens the image for LUN `number` of `target`.
@@ -87,8 +86,8 @@ impl Manager {
         (target, logins): (&IscsiName, &Logins),
         number: u16,
         spec: LunSettings,
-        others: &BTreeMap<u16, OpenLun>,
-    ) -> Result<OpenLun, ApiError> {
+        others: &BTreeMap<u16, PendingLun>,
+    ) -> Result<PendingLun, ApiError> {
         let mut served = self.inventory.served();
         let soon = others.iter().map(|(number, lun)| (format!("{target}/{number}"), lun.lun().clone()));
         served.extend(soon);
@@ -102,7 +101,7 @@ impl Manager {
         number: u16,
         spec: LunSettings,
         served: Vec<(String, Arc<PreparedLun>)>,
-    ) -> Result<OpenLun, ApiError> {
+    ) -> Result<PendingLun, ApiError> {
         let place = LunAddress { target: target.clone(), number }.to_string();
         if is_rbd(&spec.path) {
             let export = Export {
@@ -121,8 +120,7 @@ impl Manager {
         let opening = tokio::task::spawn_blocking(move || {
             leaving.refuse(&spec.path)?;
             let state = state.or_fallback(&spec.path, fallback.as_deref());
-            designator::refuse_fenced(&spec, &state, fallback.is_some())?;
-            Ok(OpenLun::open_image(&spec, &state, &parents, &place, &served)?)
+            Ok(PendingLun::open_image(&spec, &state, &parents, &place, &served)?)
         });
         opening.await?
     }
@@ -134,7 +132,7 @@ impl Manager {
         export: Export,
         place: String,
         served: &[(String, Arc<PreparedLun>)],
-    ) -> Result<OpenLun, ApiError> {
+    ) -> Result<PendingLun, ApiError> {
         if let Some((first, _)) = served.iter().find(|(_, lun)| lun.image().spec.path == spec.path) {
             return Err(ApiError::conflict(format!(
                 "{} is given twice, as {first} and as {place}; an RBD image can back only one LUN",
@@ -159,7 +157,7 @@ impl Manager {
             if let Some(gateway) = gateway_of(&lun) {
                 gateway.set_portals(reachable.collect());
             }
-            Ok(OpenLun::New(Arc::new(lun), None))
+            Ok(PendingLun::New(Arc::new(lun), None))
         });
         // Time out, because a hung open would block later changes to the group's configuration. A LUN that
         // opens after the timeout is closed again.

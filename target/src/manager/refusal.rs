@@ -6,7 +6,7 @@ use tokio::task::JoinError;
 
 use crate::server::ChangeError;
 use crate::store::{StoreError, TooManyPorts};
-use crate::volume::error::PrepareError;
+use crate::volume::error::{LunError, PrepareError};
 
 /// An error with its HTTP status.
 #[derive(Clone, Debug)]
@@ -72,6 +72,12 @@ impl From<JoinError> for ApiError {
 
 impl From<PrepareError> for ApiError {
     fn from(error: PrepareError) -> Self {
+        Self::conflict(error.to_string())
+    }
+}
+
+impl From<LunError> for ApiError {
+    fn from(error: LunError) -> Self {
         Self::conflict(error.to_string())
     }
 }

@@ -36,7 +36,7 @@ use crate::settings::plan::{IoChange, Plan, changed_access_settings};
 use crate::settings::spec::LunAddress;
 use crate::volume::error::PrepareError;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
-use crate::volume::prepare::OpenLun;
+use crate::volume::open::PendingLun;
 use crate::volume::probe;
 use crate::volume::rbd::Logins;
 
@@ -55,7 +55,7 @@ enum Use {
 }
 
 /// LUNs that are open for the new configuration and not yet served.
-type Opened = BTreeMap<IscsiName, BTreeMap<u16, OpenLun>>;
+type Opened = BTreeMap<IscsiName, BTreeMap<u16, PendingLun>>;
 
 /// Joins the reasons, one per line. They are escaped, since file names can contain line breaks.
 fn lines(reasons: &[String]) -> String {
@@ -546,7 +546,7 @@ impl Manager {
         &self,
         name: &IscsiName,
         spec: &TargetSpec,
-        mut luns: BTreeMap<u16, OpenLun>,
+        mut luns: BTreeMap<u16, PendingLun>,
     ) -> Result<(), ApiError> {
         let logins = Logins::new(&spec.access);
         let opening = async {
@@ -556,10 +556,10 @@ impl Manager {
                     luns.insert(number, lun);
                 }
             }
-            self.keep_ports(name, &spec.portal_groups, luns.values().map(OpenLun::lun))
+            self.keep_ports(name, &spec.portal_groups, luns.values().map(PendingLun::lun))
         };
         if let Err(refusal) = opening.await {
-            luns.into_values().for_each(OpenLun::give_up);
+            luns.into_values().for_each(PendingLun::give_up);
             return Err(refusal);
         }
         self.serve_target(ServedTarget::new(name.clone(), spec.clone()), luns, None).await
@@ -570,7 +570,7 @@ impl Manager {
         &self,
         lun: &LunAddress,
         config: &ServeSpec,
-        early: Option<OpenLun>,
+        early: Option<PendingLun>,
     ) -> Result<(), ApiError> {
         let open = match early {
             None => self.open_configured(lun, config).await?,
@@ -585,7 +585,7 @@ impl Manager {
         &self,
         lun: &LunAddress,
         config: &ServeSpec,
-    ) -> Result<Option<OpenLun>, ApiError> {
+    ) -> Result<Option<PendingLun>, ApiError> {
         let (target, others) = (&lun.target, BTreeMap::new());
         Ok(Some(match config.lun(lun) {
             _ if self.inventory.at(lun).is_ok() => return Ok(None),
@@ -636,7 +636,7 @@ fn images_of(plan: &Plan) -> impl Iterator<Item = (&IscsiName, u16, &LunSettings
 }
 
 fn give_up(opened: Opened) {
-    opened.into_values().flat_map(BTreeMap::into_values).for_each(OpenLun::give_up);
+    opened.into_values().flat_map(BTreeMap::into_values).for_each(PendingLun::give_up);
 }
 
 /// Drops the `failed` LUNs from `plan`. Returns them together with the LUNs that are `same_as` them.

@@ -19,13 +19,14 @@ use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
+use crate::store::StateLocation;
 use crate::volume::child::refuse_changed_parent;
 use crate::volume::dependents::Dependents;
 use crate::volume::error::{VolumeError, at};
-use crate::volume::fences::Fences;
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::names::{SameFile, stale_name};
+use crate::volume::open::admit_medium;
 use crate::volume::recovery::settle;
 use crate::volume::{media, nbd};
 
@@ -72,11 +73,10 @@ impl Manager {
         named.refuse_rbd("it reconnects by itself when Ceph is available again")?;
         let health = self.inventory.health_of(&named)?;
         let (lun, parents, checked) = (named.lun.clone(), self.parents.clone(), health.clone());
-        let (state, fallback, server) =
-            (self.state.clone(), self.fallback_state.clone(), self.server.clone());
+        let (state, fallback) = (self.state.clone(), self.fallback_state.clone());
         let planning = tokio::task::spawn_blocking(move || {
-            let fences = Fences { state: state.or_fallback(&lun.path, fallback.as_deref()), server };
-            plan(&lun, fences, &parents, &checked, request.force)
+            let state = state.or_fallback(&lun.path, fallback.as_deref());
+            plan(&lun, state, &parents, &checked, request.force)
         });
         let plan = planning.await?;
         let refused = |reason: &dyn Display| ApiError::conflict(format!("{}: {reason}", named.name()));
@@ -99,7 +99,7 @@ impl Manager {
 
 struct Plan {
     spec: LunSpec,
-    fences: Fences,
+    state: StateLocation,
     /// The new file at the image's path, if the image was replaced. It is opened before the old file is
     /// closed, so that a failure leaves the old file readable.
     other: Option<OpenImage>,
@@ -115,7 +115,7 @@ struct Plan {
 /// Plans the reopen, running every check that is possible while the old image is still open.
 fn plan(
     lun: &PreparedLun,
-    fences: Fences,
+    state: StateLocation,
     parents: &Arc<ParentFolders>,
     health: &Health,
     force: bool,
@@ -132,13 +132,12 @@ fn plan(
             return Err(ReopenError::NeedsForce(Objection::Healthy));
         }
         // Treat the content as replaced, since the NBD server may now export a different disk.
-        return Ok(Plan { spec, fences, other: None, size: None, replaces_content: true, is_damaged: false });
+        return Ok(Plan { spec, state, other: None, size: None, replaces_content: true, is_damaged: false });
     }
     // If a device has returned under another node, its former node may be another disk.
     let name = Path::new(&lun.folder.identity().image);
     let is_renumbered = || name.canonicalize().map_or(file.is_none(), |node| node != real_name(path));
     if !spec.read_only && *path == lun.path && name != path && is_renumbered() {
-        lun.folder.check_in_place().map_err(VolumeError::from)?;
         return Err(ReopenError::OtherDevice(name.into(), path.clone()));
     }
     // Check extents and backing files here. Unlike VHD and VHDX parents they have no identifier, so reopening
@@ -169,16 +168,16 @@ fn plan(
     if let Some(objection) = objection.filter(|_| !force) {
         return Err(ReopenError::NeedsForce(objection));
     }
-    check_fences(lun, &fences, &spec, is_other || file.is_none())?;
+    admit_medium(lun, &spec, &state)?;
     if is_other {
-        let file = images::lock(&spec, |_| check_fences(lun, &fences, &spec, true))?;
+        let file = images::lock(&spec, |_| admit_medium(lun, &spec, &state))?;
         let other = images::open_admitted(&spec, file, None, parents, &mut Dependents::default(), false);
         let other = other.map_err(VolumeError::from)?;
         return Ok(Plan {
             size: Some(other.disk.geometry().size),
             other: Some(other),
             spec,
-            fences,
+            state,
             replaces_content: true,
             is_damaged: damage.is_some(),
         });
@@ -201,24 +200,7 @@ fn plan(
         let lineage = parents.separate().lineage(&file).map_err(at(path))?;
         refuse_changed_parent(format, content, &ancestors, &lineage).map_err(at(path))?;
     }
-    Ok(Plan { spec, fences, other: None, size, replaces_content, is_damaged: damage.is_some() })
-}
-
-/// Checks that reopening bypasses no fence. `is_new` is true for another file, and for a closed image, which
-/// may have been replaced or served as another LUN.
-fn check_fences(lun: &PreparedLun, fences: &Fences, spec: &LunSpec, is_new: bool) -> Result<(), VolumeError> {
-    let (path, state) = (&spec.path, &fences.state);
-    if spec.read_only {
-        return Ok(());
-    }
-    if !is_new {
-        return Ok(lun.refuse_fenced(path, state)?);
-    }
-    fences.check(lun, spec)?;
-    if path.is_symlink() {
-        return Err(VolumeError::OtherState(path.clone(), state.folder_of(&real_name(path))));
-    }
-    Ok(())
+    Ok(Plan { spec, state, other: None, size, replaces_content, is_damaged: damage.is_some() })
 }
 
 impl Plan {
@@ -231,7 +213,7 @@ impl Plan {
         health: &Health,
         reopened: impl FnOnce(bool),
     ) -> Result<(), VolumeError> {
-        let Self { spec, fences, other, is_damaged, .. } = self;
+        let Self { spec, state, other, is_damaged, .. } = self;
         let work = |old: Option<Arc<dyn Disk>>| {
             let is_overwritten = health.finding().block == Block::Everything;
             let is_flushed = !is_overwritten && old.as_ref().is_some_and(|old| old.flush().is_ok());
@@ -254,7 +236,7 @@ impl Plan {
             let open = || {
                 let file = images::lock(&spec, |file| {
                     same.iter().try_for_each(|same| same.check(file))?;
-                    check_fences(lun, &fences, &spec, was_closed)
+                    admit_medium(lun, &spec, &state)
                 })?;
                 open_uncached(&spec, file, was_closed, parents)
             };

@@ -19,7 +19,7 @@ use crate::server::{ChangeError, LoggedOut, RemovedTarget};
 use crate::settings::access::AccessRules;
 use crate::settings::name;
 use crate::settings::spec::{Credential, alias};
-use crate::volume::prepare::OpenLun;
+use crate::volume::open::PendingLun;
 use crate::volume::rbd::{Logins, hand_over};
 
 /// Part of the error message for a change that was applied, but whose affected sessions have not all closed.
@@ -65,7 +65,7 @@ impl Manager {
         };
         let redirect = request.redirect.as_ref().map(redirect).transpose()?;
         let alias = request.alias.as_deref().map(alias).transpose().map_err(ApiError::malformed)?;
-        let mut opened: BTreeMap<u16, OpenLun> = BTreeMap::new();
+        let mut opened: BTreeMap<u16, PendingLun> = BTreeMap::new();
         let options = request
             .luns
             .iter()
@@ -88,7 +88,7 @@ impl Manager {
                 "Choose another number, or add the target without this LUN and use `lun add --force`";
             self.history.check(&name, &access, &disks, advice).await?;
             // Do file I/O before taking the `users` lock.
-            self.keep_ports(&name, &portal_groups, opened.values().map(OpenLun::lun))?;
+            self.keep_ports(&name, &portal_groups, opened.values().map(PendingLun::lun))?;
             let users = self.users.lock().await;
             // Check the secrets again under the lock, because another request may have added CHAP users.
             self.inventory.check_own_secrets([(Some(&name), &access)], &[]).map(|()| users)
@@ -96,7 +96,7 @@ impl Manager {
         let users = match opening.await {
             Ok(users) => users,
             Err(refusal) => {
-                opened.into_values().for_each(OpenLun::give_up);
+                opened.into_values().for_each(PendingLun::give_up);
                 return Err(refusal);
             }
         };
@@ -169,13 +169,13 @@ impl Manager {
     pub(crate) async fn serve_target(
         &self,
         mut target: ServedTarget,
-        opened: BTreeMap<u16, OpenLun>,
+        opened: BTreeMap<u16, PendingLun>,
         change: Option<&Change<'_>>,
     ) -> Result<(), ApiError> {
         target.luns = opened.iter().map(|(number, lun)| (*number, lun.lun().clone())).collect();
         let name = target.name.clone();
         let adding = async {
-            target.luns.iter().try_for_each(|(number, lun)| self.record_export(&name, *number, lun))?;
+            target.luns.iter().for_each(|(number, lun)| drop(lun.keep_number(&name, *number)));
             known::learn_disks(&self.server, &self.configuration.active(), &name, &target.luns).await;
             self.history.record_export(&name, &target.access, target.luns.clone()).await?;
             let _one_at_a_time = self.additions.lock().await;
@@ -194,7 +194,7 @@ impl Manager {
         };
         let added = adding.await;
         if added.is_err() {
-            opened.into_values().for_each(OpenLun::give_up);
+            opened.into_values().for_each(PendingLun::give_up);
         }
         added
     }

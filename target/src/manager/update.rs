@@ -14,10 +14,9 @@ use crate::image::Disk as _;
 use crate::image::DiskFormat;
 use crate::lun::health::State;
 use crate::settings::lun::{Effect, LunSettings};
-use crate::volume::fences::Fences;
 use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::media;
 use crate::volume::seen::Seen;
-use crate::volume::{designator, media};
 
 /// Whether the `new` options change the write protection of the LUN's medium. A medium that was inserted
 /// read-only stays so unless the option itself changes.
@@ -85,20 +84,14 @@ impl Manager {
     pub(super) async fn update(&self, named: &Named, new: &LunSettings) -> Result<(), ApiError> {
         let (old, properties) = (named.lun.properties(), named.lun.properties_by(new));
         self.refuse_taken(named, &properties)?;
-        if properties.identity.naa != old.identity.naa {
-            let state = self.state.clone().or_fallback(&new.path, self.fallback_state.as_deref());
-            let is_tgtd = self.fallback_state.is_some();
-            designator::refuse_fenced(new, &state, is_tgtd)?;
-            designator::record(&named.lun, &properties.identity, is_tgtd)?;
-        }
         let read_only = new.read_only;
         if changes_access(&named.lun, new) {
             let (server, target, number) = (self.server.clone(), named.target.clone(), named.number);
             let (state, fallback) = (self.state.clone(), self.fallback_state.clone());
             let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
-                let fences = Fences { state: state.or_fallback(&lun.path, fallback.as_deref()), server };
-                media::set_read_only(lun, &fences, parents, read_only)
-                    .map(|()| fences.server.follow_access(&target, number))
+                let state = state.or_fallback(&lun.path, fallback.as_deref());
+                media::set_read_only(lun, &state, parents, read_only)
+                    .map(|()| server.follow_access(&target, number))
             };
             let event = if read_only { "made read-only" } else { "made writable" };
             self.maintenance.change(named, MediumChange::Same, event, work).await?;

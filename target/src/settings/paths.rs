@@ -30,6 +30,12 @@ pub(crate) fn real_name(path: &Path) -> PathBuf {
     })
 }
 
+/// The path after which the state of `image` is named. Links to a block device are not resolved.
+pub(crate) fn state_name(image: &Path) -> PathBuf {
+    let is_device = image.metadata().is_ok_and(|it| !it.is_file());
+    std::path::absolute(image).ok().filter(|_| is_device).unwrap_or_else(|| real_name(image))
+}
+
 /// Whether `path` names an RBD image. An existing file whose name starts with `rbd:` remains a file.
 pub(crate) fn is_rbd(path: &Path) -> bool {
     path.to_str().is_some_and(|text| text.starts_with(crate::ceph::ImageName::PREFIX)) && !path.exists()

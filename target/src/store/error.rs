@@ -3,17 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Empty for a device, which has no `IMAGE.lunkeep`.
-fn takeover_advice(original: &Path) -> String {
-    if original.metadata().is_ok_and(|it| !it.is_file()) {
-        return String::new();
-    }
-    format!(
-        "Only if that is the disk that was served, and {0} is a new one, delete {0}.lunkeep instead, which \
-         leaves it without reservations. ",
-        original.display()
-    )
-}
+use super::stat::owner_note;
 
 fn discard_advice(damaged: &Path) -> &'static str {
     if damaged.ends_with("reservations.json") {
@@ -27,7 +17,7 @@ fn discard_advice(damaged: &Path) -> &'static str {
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// A file operation failed.
-    #[error("cannot {action} {}: {source}", path.display())]
+    #[error("cannot {action} {}: {source}{}", path.display(), owner_note(path, source))]
     Host {
         /// The operation, as a verb.
         action: &'static str,
@@ -65,14 +55,8 @@ pub enum StoreError {
         /// The lock file.
         lock: PathBuf,
     },
-    /// The image was copied together with its state directory, so two images have the same identity.
-    #[error(
-        "state directory {} was copied: it holds the identity of {}, and two LUNs must not share \
-         an identity. Rename the directory {} to {} to give {} its own identity, which has no \
-         reservations; if it has had other state, put that back instead. {}After `image state move`, \
-         serve the new image, or repeat that command if it has failed",
-        folder.display(), original.display(), folder.display(), aside.display(), image.display(), takeover_advice(original)
-    )]
+    /// The image's state belongs to another image.
+    #[error("the state of {} in {} belongs to {}", image.display(), folder.display(), original.display())]
     Copied {
         /// The directory that holds the copied identity.
         folder: PathBuf,
@@ -84,14 +68,9 @@ pub enum StoreError {
         /// The image that was to be served.
         image: PathBuf,
     },
-    /// The LUN state found for this image belongs to a different file, which may still need it. That file
-    /// used to be at this image's path, or at the same relative path before the state directory was moved.
-    #[error(
-        "{} is not the file whose identity and reservations are in {}, and {}.lunkeep does not link it to them. If the \
-         original file was moved, or this is a new disk, rename {} to {}, where the original will find it. If this is \
-         the same disk, restored or converted, create an empty directory {}.lunkeep, replacing any existing one",
-        image.display(), folder.display(), image.display(), folder.display(), aside.display(), image.display()
-    )]
+    /// Not returned: a file that replaces an image continues its LUN.
+    #[doc(hidden)]
+    #[error("{} is not the file whose state is in {}", image.display(), folder.display())]
     Replaced {
         /// The image.
         image: PathBuf,
@@ -102,13 +81,7 @@ pub enum StoreError {
         aside: PathBuf,
     },
     /// The state is stale: the image has since been served with another copy of it.
-    #[error(
-        "the state of {} in {} is out of date: the image has since been served with another copy of the state, \
-         possibly on an unmounted file system or another host. Use that copy, or copy it here while the image is not \
-         served. Only if it is permanently lost, delete the directory {} and move {} to its place, then run `image \
-         forget --name --force` on the image: initiators fenced since then will be able to write",
-        image.display(), folder.display(), beside.display(), folder.display()
-    )]
+    #[error("the state of {} in {} is older than the image's last start", image.display(), folder.display())]
     Outdated {
         /// The image.
         image: PathBuf,
@@ -130,14 +103,7 @@ pub enum StoreError {
         source: Box<StoreError>,
     },
     /// The image has state, but it is missing from its recorded location.
-    #[error(
-        "the state of {} (identity and reservations) should be in {}, according to {}, but is missing. If its file \
-         system is not mounted, mount it; if the directory was moved, give the new path with --state DIR, or `state` \
-         in the configuration; if it was moved with another name of the image, use `image state move`; if another \
-         host has it, share it with that host. Only if it is permanently lost, delete \
-         the directory {}: initiators will see a new disk, and fenced initiators will be able to write to it",
-        image.display(), folder.display(), word.display(), word.parent().unwrap_or(word).display()
-    )]
+    #[error("the state of {} is missing from {}", image.display(), folder.display())]
     Away {
         /// The image.
         image: PathBuf,
@@ -172,7 +138,7 @@ impl StoreError {
     /// Whether the state is unavailable or ambiguous, rather than damaged. A read-only LUN can then be served
     /// with separate state.
     pub(super) const fn is_unavailable(&self) -> bool {
-        matches!(self, Self::Away { .. } | Self::Outdated { .. } | Self::Replaced { .. } | Self::Host { .. })
+        matches!(self, Self::Away { .. } | Self::Outdated { .. } | Self::Host { .. })
     }
 
     /// Whether the file system is full or over quota.

@@ -8,28 +8,26 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sha2::{Digest, Sha256};
 
+pub(crate) use self::aside::{Keep, aside_places};
 pub use self::place::aside_of;
-pub(crate) use self::place::retired_name;
 use self::place::{StatePaths, follow};
 use super::audit::AuditTrail;
 use super::claims::{FileClaims, ImageId};
 use super::error::StoreError;
 use super::files::followed::FollowedFiles;
 use super::files::{Files, HostFiles, can_make_files_in};
-use super::identity::{LunIdentity, LunNumbers, Moved, Naa, SectorSize, ServedImage, TargetName};
+use super::identity::{LunIdentity, LunNumbers, Naa, SectorSize, ServedImage, TargetName};
 use super::identity_lock::IdentityLock;
 use super::lun_state::{LunStateError, LunStateStore as _};
 use super::parameters::FileParameters;
 use super::ports::{KeptPorts, PortNumbers};
 use super::record::{self, hex};
 use super::reservations::{self, FileState};
-use super::revisions::Revision;
 use super::stat;
-use super::summary::{Summary, SummaryCopy};
 use crate::device::reservation::Record;
 use crate::image::{Access, raw};
 
-pub(crate) mod copies;
+mod aside;
 mod moves;
 mod place;
 #[cfg(feature = "cli")]
@@ -56,6 +54,8 @@ const RESTORED: &str = "restored";
 /// Marker file beside a `moved.json`: the state has moved to another image path. The server moves it back
 /// automatically only for the same inode.
 const TRANSFERRED: &str = "transferred";
+/// A file in the state of a copied disk, with the path of its original.
+const ORIGINAL: &str = "original";
 /// Subdirectory of the directory that [`StateLocation::Folder`] names.
 const LUNS: &str = "luns";
 
@@ -107,21 +107,31 @@ impl StateLocation {
         if real.is_file() && (is_here() || !falls_back()) { self } else { fallback }
     }
 
-    /// The legacy state directory of `image`, whose name always contains a hash of the image's absolute path.
-    fn earlier(&self, image: &Path) -> Option<PathBuf> {
-        match self {
-            Self::BesideImage => None,
-            Self::Folder(folder) => Some(folder_for(folder, image)),
+    /// The directories at the name `image`, in order of precedence. `IMAGE.lunkeep` is first, because the
+    /// last server to write the image left the state or a `moved.json` pointer there, if it could.
+    fn starts(&self, image: &Path) -> Vec<PathBuf> {
+        let mut starts = vec![Self::BesideImage.folder_of(image)];
+        if let Self::Folder(folder) = self {
+            // The second is the legacy name, whose hash is always that of the absolute path.
+            starts.extend([self.folder_of(image), folder_for(folder, image)]);
+            starts.dedup();
         }
+        starts
     }
 
-    /// Lists the state directories `NAME-HASH.lunkeep` whose `NAME` is the image's file name. Any `HASH`
-    /// matches, because moving the server's state directory can change it. Empty for `BesideImage`, where
-    /// similar names belong to other images.
+    /// Lists the state directories that may belong to `image` under another hash or name. Moving the server's
+    /// state directory can change the hash, and a device has several names. Omits state that was set aside.
+    /// Empty for `BesideImage`, where similar names belong to other images.
     fn renamed(&self, image: &Path) -> Result<Vec<PathBuf>, StoreError> {
         let Self::Folder(folder) = self else { return Ok(Vec::new()) };
-        let name = format!("{}-", image.file_name().unwrap_or_default().to_string_lossy());
-        folders_in(&folder.join(LUNS), &name)
+        let own = format!("{}-", image.file_name().unwrap_or_default().to_string_lossy());
+        let is_device = image.metadata().is_ok_and(|it| !it.is_file());
+        let mut folders = folders_in(&folder.join(LUNS), if is_device { "" } else { &own })?;
+        folders.retain(|folder| {
+            let name = folder.file_name().unwrap_or_default().to_string_lossy();
+            name.ends_with(".lunkeep") && (name.starts_with(&own) || !name.starts_with("old-"))
+        });
+        Ok(folders)
     }
 
     /// Lists the per-LUN state directories in this location, and those in the same `luns` directory as
@@ -149,6 +159,49 @@ fn folder_for(folder: &Path, image: &Path) -> PathBuf {
     folder.join(LUNS).join(format!("{name}-{hash}.lunkeep"))
 }
 
+/// The state of a disk that is not open.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredState {
+    pub(crate) folder: PathBuf,
+    pub(crate) identity: LunIdentity,
+    pub(crate) image: Option<ServedImage>,
+    pub(crate) sector_size: Option<u32>,
+    /// The disk of which this one is a copy.
+    pub(crate) original: Option<PathBuf>,
+    /// Whether it was created for a read-only LUN.
+    pub(crate) is_reader: bool,
+    pub(crate) is_restored: bool,
+}
+
+impl StoredState {
+    fn load(folder: PathBuf, identity: LunIdentity) -> Result<Self, StoreError> {
+        let sector_size = record::load::<SectorSize>(&HostFiles, &folder.join(SECTOR_SIZE))?;
+        Ok(Self {
+            identity,
+            image: record::load(&HostFiles, &folder.join(IMAGE))?,
+            sector_size: sector_size.map(|it| it.bytes),
+            original: None,
+            is_reader: folder.join(READER).exists(),
+            is_restored: folder.join(RESTORED).exists(),
+            folder: folder.canonicalize().unwrap_or(folder),
+        })
+    }
+
+    /// Follows any `moved.json` pointers from `folder`. `None` if the state is missing or unreadable.
+    pub(crate) fn at(folder: &Path) -> Option<Self> {
+        let found = follow(&HostFiles, folder).ok()??.found()?;
+        Self::load(found.folder, found.identity).ok()
+    }
+
+    pub(crate) fn has_registrations(&self) -> bool {
+        has_registrations(&self.folder, self.identity.naa)
+    }
+}
+
+fn has_registrations(folder: &Path, naa: Naa) -> bool {
+    FileState::new(reservations::file_in(folder), naa).may_have_registrations()
+}
+
 /// The open state directory of one LUN. It stays locked until it is dropped or
 /// [released](LunFolder::release_lock).
 #[derive(Debug)]
@@ -157,9 +210,8 @@ pub struct LunFolder {
     identity: LunIdentity,
     access: Access,
     lock: Arc<File>,
-    identity_lock: Arc<Mutex<Option<IdentityLock>>>,
+    identity_locks: Arc<Mutex<Vec<IdentityLock>>>,
     files: FollowedFiles,
-    summary: Arc<SummaryCopy>,
 }
 
 impl LunFolder {
@@ -171,8 +223,7 @@ impl LunFolder {
             access,
             files: FollowedFiles::beside(&lock),
             lock,
-            identity_lock: Arc::default(),
-            summary: Arc::default(),
+            identity_locks: Arc::default(),
         }
     }
 
@@ -223,15 +274,14 @@ impl LunFolder {
 
     /// Another handle to the directory, which shares its lock.
     pub(crate) fn share(&self) -> Self {
-        let Self { path, identity, access, lock, identity_lock, files, summary } = self;
+        let Self { path, identity, access, lock, identity_locks, files } = self;
         Self {
             path: path.clone(),
             identity: identity.clone(),
             access: *access,
             lock: lock.clone(),
-            identity_lock: identity_lock.clone(),
+            identity_locks: identity_locks.clone(),
             files: files.clone(),
-            summary: summary.clone(),
         }
     }
 
@@ -239,7 +289,12 @@ impl LunFolder {
     pub fn release_lock(&self) {
         // If this fails, closing the file releases the lock.
         let _ = self.lock.unlock();
-        *self.identity_lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.identity_locks.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    /// Holds `locks` for as long as the directory's lock.
+    pub(crate) fn hold(&self, locks: Vec<IdentityLock>) {
+        *self.identity_locks.lock().unwrap_or_else(PoisonError::into_inner) = locks;
     }
 
     #[doc(hidden)]
@@ -259,11 +314,6 @@ impl LunFolder {
         self.is_authoritative()
     }
 
-    /// Whether this state was created or copied for a read-only LUN, and so does not count for the image.
-    pub(crate) fn is_private(&self) -> bool {
-        [MOVED, READER].iter().any(|name| self.path.join(name).exists())
-    }
-
     /// The identity that [`LunFolder::settle`] would find, or `None` if it would create one. Creates and
     /// locks nothing.
     ///
@@ -274,35 +324,24 @@ impl LunFolder {
         image: &Path,
         access: Access,
     ) -> Result<Option<LunIdentity>, StoreError> {
-        Ok(Self::peek_state(location, image, access)?.map(|(_, identity)| identity))
+        Ok(StatePaths::find(location, image)?.look(&HostFiles, access)?.map(|found| found.identity))
     }
 
-    /// Like [`LunFolder::peek`], but also returns the directory that holds the identity.
-    pub(crate) fn peek_state(
+    /// The state that [`LunFolder::settle`] would find. Creates and locks nothing.
+    pub(crate) fn inspect(
         location: &StateLocation,
         image: &Path,
         access: Access,
-    ) -> Result<Option<(PathBuf, LunIdentity)>, StoreError> {
-        let found = StatePaths::find(location, image)?.look(&HostFiles, access)?;
-        Ok(found.map(|found| (found.folder, found.identity)))
+    ) -> Result<Option<StoredState>, StoreError> {
+        let place = StatePaths::find(location, image)?;
+        let Some(found) = place.look(&HostFiles, access)? else { return Ok(None) };
+        let original = place.original(&HostFiles, &found)?;
+        Ok(Some(StoredState { original, ..StoredState::load(found.folder, found.identity)? }))
     }
 
     /// Whether the state that was in `folder` has been given to another name.
     pub(crate) fn is_transferred(folder: &Path) -> bool {
         folder.join(TRANSFERRED).exists()
-    }
-
-    /// Whether a writable LUN may have started with the state in `folder`.
-    pub(crate) fn was_served_writable(folder: &Path) -> bool {
-        reservations::file_in(folder).try_exists().unwrap_or(true) && !folder.join(READER).exists()
-    }
-
-    /// Whether `image` has never been served writable under its present name, or an I/O error leaves that open.
-    pub(crate) fn may_be_new(location: &StateLocation, image: &Path) -> bool {
-        match StatePaths::find(location, image).and_then(|place| place.load(&HostFiles)) {
-            Ok(found) => found.is_none_or(|found| stat::exists(&found.folder.join(READER)).unwrap_or(true)),
-            Err(error) => error.failed_path().is_some(),
-        }
     }
 
     /// Finds a state directory for `image`, a file that does not exist. Such a directory suggests that the
@@ -320,11 +359,8 @@ impl LunFolder {
         };
         let image = above.join(image.file_name().unwrap_or_default());
         let beside = StateLocation::BesideImage.folder_of(&image);
-        let mut places = vec![(beside.clone(), true)];
-        if let StateLocation::Folder(state) = location {
-            places.extend([location.folder_of(&image), folder_for(state, &image)].map(|place| (place, true)));
-            places.extend(location.renamed(&image)?.into_iter().map(|place| (place, false)));
-        }
+        let own = location.starts(&image).into_iter().map(|place| (place, true));
+        let places = own.chain(location.renamed(&image)?.into_iter().map(|place| (place, false)));
         for (place, is_own) in places {
             let Some(lookup) = follow(&HostFiles, &place)? else { continue };
             let served = lookup.image();
@@ -369,90 +405,31 @@ impl LunFolder {
         Ok(Some((naa, record)))
     }
 
-    /// Whether the state in `folder` belongs to the image file `id` and has registrations. An unreadable
-    /// reservation record counts as having registrations.
-    pub(crate) fn has_registrations_of(folder: &Path, id: ImageId) -> Result<bool, StoreError> {
-        let identity = match record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY)) {
-            Ok(Some(identity)) => identity,
-            Err(error) if error.failed_path().is_some() => return Err(error),
-            _ => return Ok(false),
-        };
-        let record = || FileState::new(reservations::file_in(folder), identity.naa).load();
-        Ok((identity.inode, identity.born) == (id.inode, id.born)
-            && !record().is_ok_and(|(record, _)| !record.may_have_registrations()))
-    }
-
-    /// Follows any `moved.json` pointers from `folder` to the LUN's state. Returns the state's directory if
-    /// the state has registrations, has lost them, or cannot be read.
+    /// The directory to which `folder` leads, if it holds state that has registrations or has lost them.
     pub(crate) fn registered_in(folder: &Path) -> Option<PathBuf> {
-        let Ok(lookup) = follow(&HostFiles, folder) else { return Some(folder.into()) };
-        let lookup = lookup?;
-        let is_registered = |it: LunIdentity| {
-            Self::summary_in(&lookup.folder, it.naa).map_or(true, |it| it.has_registrations)
-        };
-        lookup.identity.is_none_or(is_registered).then_some(lookup.folder)
+        let found = follow(&HostFiles, folder).ok()??.found()?;
+        has_registrations(&found.folder, found.identity.naa).then_some(found.folder)
     }
 
-    /// The summary of the reservation record that LUN `naa` has in `folder`.
-    pub(crate) fn summary_in(folder: &Path, naa: Naa) -> Result<Summary, StoreError> {
-        FileState::new(reservations::file_in(folder), naa).summary()
+    /// The directory to which the pointer of the missing `image` leads, if the state is neither there nor in
+    /// `location`.
+    pub(crate) fn away_from(location: &StateLocation, image: &Path) -> Result<Option<PathBuf>, StoreError> {
+        let lookup = follow(&HostFiles, &StateLocation::BesideImage.folder_of(image))?;
+        let Some(away) = lookup.filter(|lookup| lookup.identity.is_none()) else { return Ok(None) };
+        Ok(away.naa.and_then(|naa| Self::with_designator(location, naa)).is_none().then_some(away.folder))
     }
 
-    /// Whether the reservation record that LUN `naa` has in `folder` is `revision` or a successor of it.
-    /// Returns `None` if the record has a higher sequence number, but `revisions` does not cover `revision`. A
-    /// lost or invalid record passes, because it permits no write.
-    pub(crate) fn has_revision(
-        folder: &Path,
-        naa: Naa,
-        revision: Revision,
-    ) -> Result<Option<bool>, StoreError> {
-        FileState::new(reservations::file_in(folder), naa).follows(revision)
-    }
-
-    /// Follows any `moved.json` pointers from `folder`, and returns the state's directory and the LUN's
-    /// identity. Returns `None` if the state is missing or invalid, and fails on an I/O error.
-    pub(crate) fn state_in(folder: &Path) -> Result<Option<(PathBuf, LunIdentity)>, StoreError> {
-        match follow(&HostFiles, folder) {
-            Err(error @ StoreError::Host { .. }) => Err(error),
-            lookup => Ok(lookup.ok().flatten().and_then(|it| Some((it.folder, it.identity?)))),
-        }
-    }
-
-    /// Like [`Self::state_in`], for advice and for searches, which another LUN's failed disk must not stop.
-    pub(crate) fn readable_state_in(folder: &Path) -> Option<(PathBuf, LunIdentity)> {
-        Self::state_in(folder).ok()?
-    }
-
-    /// The directory to which `moved.json` in `folder` points, or else `folder`. Fails only if its storage does.
-    pub(crate) fn destination_of(folder: &Path) -> Result<PathBuf, StoreError> {
-        match record::load::<Moved>(&HostFiles, &folder.join(MOVED)) {
-            Ok(Some(moved)) => Ok(moved.to.into()),
-            Err(error) if error.failed_path().is_some() => Err(error),
-            _ => Ok(folder.into()),
-        }
-    }
-
-    /// Locks the existing state directory `folder`. `None` if a server holds its lock.
-    pub(crate) fn lock_unused(folder: &Path) -> Option<File> {
-        File::open(folder.join(LOCK)).ok().filter(|lock| lock.try_lock().is_ok())
+    /// Searches `location` for the state of LUN `naa`.
+    pub(crate) fn with_designator(location: &StateLocation, naa: Naa) -> Option<StoredState> {
+        let folders = location.all(Path::new("")).ok()?;
+        folders.iter().filter_map(|folder| StoredState::at(folder)).find(|it| it.identity.naa == naa)
     }
 
     /// Whether a server holds the lock on the state directory `folder`.
     pub(crate) fn is_in_use(folder: &Path) -> bool {
+        // A shared lock, so that two callers do not mistake each other for a server.
         File::open(folder.join(LOCK))
-            .is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
-    }
-
-    /// The recorded sector size of `image`. Creates and locks nothing.
-    pub(crate) fn peek_sector_size(
-        location: &StateLocation,
-        image: &Path,
-        access: Access,
-    ) -> Result<Option<u32>, StoreError> {
-        let Some(found) = StatePaths::find(location, image)?.look(&HostFiles, access)? else {
-            return Ok(None);
-        };
-        Ok(record::load(&HostFiles, &found.folder.join(SECTOR_SIZE))?.map(|SectorSize { bytes }| bytes))
+            .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
     }
 
     /// Records the sector size.
@@ -514,12 +491,6 @@ impl LunFolder {
         &self.path
     }
 
-    /// Returns a function that gives the directory's new path, if a directory above it has been renamed.
-    pub(crate) fn moved_path(&self) -> impl Fn() -> Option<PathBuf> + use<> {
-        let files = self.files.clone();
-        move || files.moved_to()
-    }
-
     /// The directory's present canonical path.
     pub(crate) fn current_path(&self) -> PathBuf {
         self.files.moved_to().or_else(|| self.path.canonicalize().ok()).unwrap_or_else(|| self.path.clone())
@@ -528,31 +499,7 @@ impl LunFolder {
     /// The store for the LUN's reservations.
     #[must_use]
     pub fn reservations(&self) -> FileState {
-        FileState::in_folder(self.files.clone(), &self.path, self.identity.naa, self.summary.clone())
-    }
-
-    /// Calls `write` with the summary of the reservation record, now and whenever it changes. Replaces the
-    /// previous function. `recorded` is the revision that the image has now.
-    pub(crate) fn watch_reservations(
-        &self,
-        recorded: Option<Revision>,
-        write: impl Fn(Summary) + Send + 'static,
-    ) {
-        self.summary.attach(recorded, Box::new(write));
-    }
-
-    /// Like [`Self::watch_reservations`], for the user's index of disks. `write` is never awaited for long.
-    pub(crate) fn index_reservations(
-        &self,
-        recorded: Option<Revision>,
-        write: impl Fn(Summary) + Send + 'static,
-    ) {
-        self.summary.attach_index(recorded, Box::new(write));
-    }
-
-    /// The summary of the reservation record, which is kept current while the LUN is open.
-    pub(crate) fn summary(&self) -> Arc<SummaryCopy> {
-        self.summary.clone()
+        FileState::in_folder(self.files.clone(), &self.path, self.identity.naa)
     }
 
     /// The store for the LUN's saved mode pages and other parameters.
@@ -632,32 +579,10 @@ impl Settled<'_> {
         let image = if is_file { ImageId { inode, born } } else { ImageId::default() };
         let changed = self.image_changed;
         let folder = self.begin_in(&HostFiles)?;
-        let reservations = folder.reservations();
-        reservations.allocate();
-        folder.summary.initialize(reservations.summary()?);
+        folder.reservations().allocate();
+        remove_retired(&folder.path);
         FileClaims::new(folder.files.clone(), &folder.path, folder.identity.naa).start(image, changed);
         Ok(folder)
-    }
-
-    /// Takes the [`IdentityLock`], which lasts as long as the directory's lock.
-    pub(crate) fn lock_identity(&self) -> Result<(), StoreError> {
-        let LunFolder { path, identity, identity_lock, .. } = &self.folder;
-        // Ignore the `restored` marker file for a read-only LUN, because the file was merely copied with the
-        // rest of the writable LUN's state.
-        let is_restored = path.join(RESTORED).exists() && self.folder.is_authoritative();
-        let Some(lock) = IdentityLock::take(identity.naa, is_restored) else {
-            let other = if is_restored {
-                "the LUN that it was restored from, or another restore"
-            } else {
-                "a restored backup of it"
-            };
-            return Err(StoreError::host("serve", &identity.image)(std::io::Error::other(format!(
-                "another server on this host serves {other}, and initiators would take both for one disk. Stop that \
-                 server, or restore a copy with --new-identities"
-            ))));
-        };
-        *identity_lock.lock().unwrap_or_else(PoisonError::into_inner) = Some(lock);
-        Ok(())
     }
 
     /// See [`LunFolder::keep_sector_size`].
@@ -671,6 +596,15 @@ impl Settled<'_> {
             place.begin(files, &folder.identity, folder.access, random)?;
         }
         Ok(folder)
+    }
+}
+
+/// Removes the records that only 0.1.2 keeps current, so that they cannot mislead it after a downgrade.
+fn remove_retired(folder: &Path) {
+    for entry in folder.read_dir().into_iter().flatten().flatten() {
+        if entry.file_name().to_str().is_some_and(|name| name == "revisions" || name.starts_with("naa-")) {
+            drop(std::fs::remove_file(entry.path()));
+        }
     }
 }
 

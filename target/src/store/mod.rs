@@ -13,8 +13,8 @@
 //!   content once the call that stores it has returned.
 //! * A damaged file is an error that names the file, and so is state that is missing from its recorded
 //!   location. A new identity is created only if there was none.
-//! * Only one process at a time opens a directory ([`LunFolder`] locks it). An identity that was copied with
-//!   an image is refused while the original still uses it.
+//! * Only one process at a time opens a directory ([`LunFolder`] locks it).
+//! * State is never taken from another image that still exists. A copy of a disk gets a copy of its state.
 //!
 //! Reservations are accessed through two interfaces, [`LunStateStore`] and [`Ownership`], so that several
 //! gateways can share them. This module stores them as [a record in the state directory](FileState), along
@@ -30,15 +30,15 @@ pub(crate) mod claims;
 pub mod error;
 #[doc(hidden)]
 pub mod files;
-mod fstab;
 #[doc(hidden)]
 pub mod identity;
-mod identity_lock;
+pub(crate) mod identity_lock;
 pub(crate) mod known_disks;
 #[doc(hidden)]
 pub mod lun_folder;
 #[doc(hidden)]
 pub mod lun_state;
+pub(crate) mod medium;
 mod metadata_area;
 pub(crate) mod mounts;
 #[doc(hidden)]
@@ -47,16 +47,13 @@ pub mod parameters;
 pub mod ports;
 #[doc(hidden)]
 pub mod record;
-pub(crate) mod registered;
 pub(crate) mod replace;
 #[doc(hidden)]
 pub mod reservations;
-pub(crate) mod revisions;
 pub(crate) mod rules_version;
 pub(crate) mod runtime;
 pub(crate) mod snapshots;
 pub(crate) mod stat;
-pub(crate) mod summary;
 
 pub use audit::AuditTrail;
 pub use claims::ClaimStore;

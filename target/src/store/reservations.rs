@@ -5,12 +5,11 @@
 //! any other. A marker file distinguishes a deleted record from one that never existed.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, Isid, PortalGroupTag, TargetPort};
 use lunkeep_common::scsi::persistent::{Key, ReservationType};
 use serde::{Deserialize, Serialize};
-use twox_hash::XxHash64;
 
 use super::claims::{ClaimStore, FileClaims};
 use super::error::StoreError;
@@ -19,86 +18,46 @@ use super::files::followed::FollowedFiles;
 use super::identity::Naa;
 use super::lun_state::{LunStateError, LunStateStore, Version};
 use super::record::{self, Replacer};
-use super::revisions::{REVISIONS, Revision};
-use super::summary::{Summary, SummaryCopy};
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Registration, Reservation};
 
 /// An empty marker file, created after the reservation record so that the record's deletion can be detected.
 pub(super) const MARKER: &str = "has-reservations";
 
-/// The error for an open LUN whose state was replaced by a copy with later changes.
-pub(crate) const SUPERSEDED: &str = "another server has changed this LUN's persistent reservations. To load \
-                                     them, restart this server, or run `ctl lun remove` and `ctl lun add`. \
-                                     The LUN is then refused if they lack a change by this server";
-
 /// Stores the reservation record of one LUN in a file.
 #[derive(Debug)]
 pub struct FileState {
     record: Mutex<RecordFile<FollowedFiles>>,
     claims: Option<FileClaims>,
-    /// Set if the record is in an open state directory.
-    copy: Option<Arc<SummaryCopy>>,
 }
 
 impl FileState {
     /// Creates the store at `path` for the LUN `naa`, without accessing the file.
     #[must_use]
     pub fn new(path: PathBuf, naa: Naa) -> Self {
-        Self {
-            record: Mutex::new(RecordFile::new(FollowedFiles::FIXED, path, naa)),
-            claims: None,
-            copy: None,
-        }
+        Self { record: Mutex::new(RecordFile::new(FollowedFiles::FIXED, path, naa)), claims: None }
     }
 
     /// Creates the store in a LUN's state directory. It holds the reservation record and the claims' metadata.
-    pub(super) fn in_folder(files: FollowedFiles, folder: &Path, naa: Naa, copy: Arc<SummaryCopy>) -> Self {
+    pub(super) fn in_folder(files: FollowedFiles, folder: &Path, naa: Naa) -> Self {
         let record = Mutex::new(RecordFile::new(files.clone(), file_in(folder), naa));
-        Self { record, claims: Some(FileClaims::new(files, folder, naa)), copy: Some(copy) }
+        Self { record, claims: Some(FileClaims::new(files, folder, naa)) }
     }
 
     fn record(&self) -> MutexGuard<'_, RecordFile<FollowedFiles>> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the summary of the record. An invalid record counts as lost.
-    pub(super) fn summary(&self) -> Result<Summary, StoreError> {
-        let file = self.record();
-        Ok(match file.read() {
-            Ok(Some((kept, _))) => kept.summary(),
-            Ok(None) => Summary { revision: file.empty_revision(), ..Summary::default() },
-            Err(error @ StoreError::Host { .. }) => return Err(error),
-            Err(_) => Summary {
-                revision: Revision::last_in(&file.revisions()).unwrap_or(Revision::UNKNOWN),
-                has_registrations: true,
-                is_lost: true,
-            },
-        })
-    }
-
-    /// See [`Revision::follows`]. A lost or invalid record passes, because it permits no write.
-    pub(super) fn follows(&self, revision: Revision) -> Result<Option<bool>, StoreError> {
-        let file = self.record();
-        let own = match file.read() {
-            Ok(Some((kept, _))) if !kept.lost => kept.revision(),
-            Ok(None) => file.empty_revision(),
-            Err(error @ StoreError::Host { .. }) => return Err(error),
-            _ => return Ok(Some(true)),
-        };
-        own.follows(revision, &file.revisions()).map_err(StoreError::host("read", file.revisions()))
+    /// Whether the record has registrations, has lost them, or cannot be read.
+    pub(super) fn may_have_registrations(&self) -> bool {
+        self.record().read().map_or(true, |found| found.is_some_and(|(_, it)| it.may_have_registrations()))
     }
 
     /// Allocates the record's files now, so that reservation commands work after the file system has filled
     /// up. Blocks.
     pub(crate) fn allocate(&self) {
-        let mut file = self.record();
-        file.continue_sequence();
-        if let Err(error) = file.allocate() {
+        if let Err(error) = self.record().allocate() {
             tracing::warn!(%error, "cannot reserve space for the reservation record");
-        }
-        if let Ok(Some((kept, _))) = file.read() {
-            file.list(kept.revision());
         }
     }
 }
@@ -122,26 +81,7 @@ impl LunStateStore for FileState {
         record: &Record,
         wanted: &dyn Fn() -> bool,
     ) -> Result<Option<Version>, LunStateError> {
-        let mut file = self.record();
-        let Some(copy) = &self.copy else { return file.swap_if(expected, record, wanted) };
-        // An unreadable record must not prevent a fence, which also repairs it.
-        let stored = file.read().ok().flatten().map(|(kept, _)| kept.summary());
-        if stored.is_some_and(|stored| copy.is_foreign(stored)) {
-            return Err(StoreError::host("replace", &file.path)(std::io::Error::other(SUPERSEDED)).into());
-        }
-        // After a kill, the copy must neither lack a registration nor be newer than the record.
-        if record.may_have_registrations() {
-            copy.set(Summary { has_registrations: true, ..copy.get() });
-        }
-        file.continue_sequence();
-        file.retire(copy.get().revision);
-        copy.attempt(stored.map(|it| it.revision), file.successor(expected, record).revision());
-        let swapped = file.swap_if(expected, record, wanted)?;
-        if let Some(summary) = swapped.and(file.kept.as_ref()).map(Kept::summary) {
-            file.list(summary.revision);
-            copy.set(summary);
-        }
-        Ok(swapped)
+        self.record().swap_if(expected, record, wanted)
     }
 
     fn claims(&self) -> Option<&dyn ClaimStore> {
@@ -159,66 +99,11 @@ pub(super) struct RecordFile<F> {
     replacer: Replacer,
     /// Whether the file is damaged. It is left untouched until a new record replaces it.
     damaged: bool,
-    /// The sequence number of the empty record that stands in for a missing or damaged one.
-    first_sequence: u64,
-    list_failed: bool,
-}
-
-impl RecordFile<FollowedFiles> {
-    fn revisions(&self) -> PathBuf {
-        self.files.locate(&self.path).with_file_name(REVISIONS)
-    }
-
-    fn list(&mut self, revision: Revision) {
-        self.tolerate(revision.add_to(&self.revisions()));
-    }
-
-    /// Lists `revision` durably before it is replaced. After a power cut, the image may still record it.
-    fn retire(&mut self, revision: Revision) {
-        self.first_sequence = self.first_sequence.max(revision.sequence);
-        self.list(revision);
-        self.tolerate(self.files.sync_file(&self.path.with_file_name(REVISIONS)));
-    }
-
-    /// Logs the first failure to update the list. A fence must succeed on a full file system.
-    fn tolerate(&mut self, updated: std::io::Result<()>) {
-        if let Err(error) = updated
-            && !std::mem::replace(&mut self.list_failed, true)
-        {
-            let list = self.revisions();
-            tracing::warn!(%error, "cannot update {}; after a power cut, the state may look outdated", list.display());
-        }
-    }
-
-    /// The revision of the empty record that stands in for a missing one.
-    fn empty_revision(&self) -> Revision {
-        Kept::new(self.naa, self.unused_sequence(), &Record::default()).revision()
-    }
-
-    fn unused_sequence(&self) -> u64 {
-        Revision::last_in(&self.revisions()).map_or(0, |last| last.sequence + 1)
-    }
-
-    /// Makes the replacement of a missing or damaged record count as newer than any copy of it.
-    fn continue_sequence(&mut self) {
-        if self.kept.is_none() && !matches!(self.read(), Ok(Some(_))) {
-            self.first_sequence = self.unused_sequence();
-        }
-    }
 }
 
 impl<F: Files> RecordFile<F> {
     pub(super) fn new(files: F, path: PathBuf, naa: Naa) -> Self {
-        Self {
-            files,
-            path,
-            naa,
-            kept: None,
-            replacer: Replacer::default(),
-            damaged: false,
-            first_sequence: 0,
-            list_failed: false,
-        }
+        Self { files, path, naa, kept: None, replacer: Replacer::default(), damaged: false }
     }
 
     pub(super) fn load(&mut self) -> Result<(Record, Version), LunStateError> {
@@ -263,8 +148,7 @@ impl<F: Files> RecordFile<F> {
     /// unreadable record is left for [`Self::load`] to report.
     fn allocate(&mut self) -> Result<(), StoreError> {
         let Ok(found) = self.read() else { return Ok(()) };
-        let kept = found
-            .map_or_else(|| Kept::new(self.naa, self.first_sequence, &Record::default()), |(kept, _)| kept);
+        let kept = found.map_or_else(|| Kept::new(self.naa, 0, &Record::default()), |(kept, _)| kept);
         if !Replacer::has_room(&self.files, &self.path, &kept) {
             self.replacer.save(&self.files, &self.path, &kept)?;
         }
@@ -287,11 +171,6 @@ impl<F: Files> RecordFile<F> {
         self.swap_if(expected, record, &|| true).map(|ticket| ticket.unwrap_or(expected))
     }
 
-    /// The stored form of `record`, if it replaces `version`.
-    fn successor(&self, version: Version, record: &Record) -> Kept {
-        Kept::new(self.naa, version.0.max(self.first_sequence) + 1, record)
-    }
-
     fn swap_if(
         &mut self,
         expected: Version,
@@ -302,7 +181,7 @@ impl<F: Files> RecordFile<F> {
         if found != expected.0 {
             return Err(LunStateError::Replaced { expected: expected.0, found });
         }
-        let new = self.successor(expected, record);
+        let new = Kept::new(self.naa, found + 1, record);
         self.replacer.stage(&self.files, &self.path, &new)?;
         if !wanted() {
             return Ok(None);
@@ -324,8 +203,7 @@ impl<F: Files> RecordFile<F> {
             // Do not replace a damaged record with an empty one, which would let fenced initiators write.
             return;
         }
-        let old =
-            self.kept.clone().unwrap_or_else(|| Kept::new(self.naa, self.first_sequence, &Record::default()));
+        let old = self.kept.clone().unwrap_or_else(|| Kept::new(self.naa, 0, &Record::default()));
         if let Err(error) = self.replacer.save(&self.files, &self.path, &old) {
             tracing::error!(%error, "the reservations that the next start will load are unknown");
         }
@@ -336,11 +214,6 @@ impl<F: Files> RecordFile<F> {
 #[must_use]
 pub fn file_in(folder: &Path) -> PathBuf {
     folder.join("reservations.json")
-}
-
-/// Path of the reservation record in `folder`, if it would count as lost rather than empty once it is deleted.
-pub(crate) fn deletable_record(folder: &Path) -> Option<PathBuf> {
-    folder.join(MARKER).exists().then(|| file_in(folder))
 }
 
 /// The stored form of a reservation record.
@@ -405,17 +278,6 @@ impl Kept {
             registrations: registrations.collect(),
             lost: record.lost,
         }
-    }
-
-    /// Images store the digest, so a new field must be omitted while it has its default value.
-    fn revision(&self) -> Revision {
-        let digest = serde_json::to_vec(self).map_or(0, |text| XxHash64::oneshot(0, &text));
-        Revision { sequence: self.sequence, digest }
-    }
-
-    pub(super) fn summary(&self) -> Summary {
-        let has_registrations = self.lost || !self.registrations.is_empty();
-        Summary { revision: self.revision(), has_registrations, is_lost: self.lost }
     }
 
     /// Converts the stored form, rejecting inconsistent content even though its checksum was valid.

@@ -25,7 +25,7 @@ pub(crate) fn existing() -> io::Result<Option<PathBuf>> {
     directory().filter(|directory| directory.exists()).map(checked).transpose()
 }
 
-pub(super) fn directory() -> Option<PathBuf> {
+fn directory() -> Option<PathBuf> {
     if let Some(directory) = std::env::var_os(VARIABLE) {
         return (!directory.is_empty()).then(|| directory.into());
     }
@@ -49,7 +49,7 @@ pub(crate) fn checked(directory: PathBuf) -> io::Result<PathBuf> {
     Ok(directory)
 }
 
-pub(super) fn is_private(directory: &Metadata) -> bool {
+fn is_private(directory: &Metadata) -> bool {
     directory.is_dir() && is_own(directory) && directory.mode() & 0o022 == 0
 }
 

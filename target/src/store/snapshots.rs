@@ -114,6 +114,21 @@ impl Catalog {
         record::save(&HostFiles, &Self::path(image), self)
     }
 
+    /// Keeps the new disk `image` from taking over the snapshots of an earlier one. Their files stay.
+    pub(crate) fn set_aside(image: &Path) -> Result<(), StoreError> {
+        let catalog = Self::load(image)?.unwrap_or_default();
+        let mut files = catalog.snapshots.iter().map(|entry| file_of(image, &entry.name));
+        let Some(file) = files.find(|file| file.exists()) else { return Ok(()) };
+        let path = Self::path(image);
+        let aside = with_suffix(&path, ".old");
+        tracing::warn!(
+            image = %image.display(),
+            "this is a new disk; the snapshots of the earlier one, such as {}, are listed in {}",
+            file.display(), aside.display()
+        );
+        std::fs::rename(&path, &aside).map_err(StoreError::host("rename", path))
+    }
+
     /// Changes the stored catalog. The caller holds the lock on the image.
     pub(crate) fn update(image: &Path, change: impl FnOnce(&mut Self)) -> Result<(), StoreError> {
         let mut catalog = Self::load(image)?.unwrap_or_default();

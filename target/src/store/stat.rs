@@ -3,11 +3,14 @@
 
 use std::fs::{DirEntry, Metadata};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use rustix::io::Errno;
+use rustix::process::geteuid;
 
 use super::runtime::within;
+use crate::image::advice::shell;
 
 /// Whether the storage or a resource limit caused `error`, rather than a path that leads to no file that this
 /// user can read.
@@ -29,10 +32,6 @@ pub(crate) fn metadata(path: &Path) -> io::Result<Option<Metadata>> {
     optional(path, path.metadata())
 }
 
-pub(crate) fn exists(path: &Path) -> io::Result<bool> {
-    Ok(metadata(path)?.is_some())
-}
-
 pub(crate) fn is_dir(path: &Path) -> io::Result<bool> {
     Ok(metadata(path)?.is_some_and(|it| it.is_dir()))
 }
@@ -44,4 +43,27 @@ pub(crate) fn is_symlink(path: &Path) -> io::Result<bool> {
 /// Lists `folder`. A missing or inaccessible directory is empty.
 pub(crate) fn entries(folder: &Path) -> io::Result<Vec<DirEntry>> {
     Ok(optional(folder, folder.read_dir().and_then(Iterator::collect))?.unwrap_or_default())
+}
+
+/// Names the owner of `path`, or of the nearest directory above it, if `error` is a lack of permission.
+pub(crate) fn owner_note(path: &Path, error: &io::Error) -> String {
+    let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+    let path = std::path::absolute(path).ok().filter(|_| is_denied).unwrap_or_default();
+    let Some((path, found)) = path.ancestors().find_map(|it| Some((it, it.metadata().ok()?))) else {
+        return String::new();
+    };
+    let user = |id| if id == 0 { "root".into() } else { format!("user {id}") };
+    let own = geteuid().as_raw();
+    let state = path.ancestors().find(|it| it.extension().is_some_and(|it| it == "lunkeep"));
+    let advice = state
+        .filter(|_| found.uid() != own)
+        .map(|state| format!(". As root, run `chown -R {own} {}`", shell(&state.to_string_lossy())));
+    format!(
+        "; {} belongs to {} with mode {:o}, and this process runs as {}{}",
+        path.display(),
+        user(found.uid()),
+        found.mode() & 0o777,
+        user(own),
+        advice.unwrap_or_default()
+    )
 }

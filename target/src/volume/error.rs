@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 
 use lunkeep_common::config::size;
 use lunkeep_common::name::{IscsiName, NameError};
+use lunkeep_common::text::escape;
 
 use super::dependents::DependentsError;
 use super::images::ImageError;
+use super::rules::refusal::Refusal;
 use crate::backend::ExchangeError;
 use crate::backend::file::HostFileError;
 use crate::image::{DiskError, DiskFormat, Format, OpenError};
@@ -48,12 +50,7 @@ pub enum PrepareError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// A previously served image is missing, and would be replaced by an empty one.
-    #[error(
-        "{} was served before and is missing now: is its file system mounted? If the image was moved, move {}.lunkeep \
-         with it. To create an empty disk in its place, rename {}, which holds its identity and reservations, to {}, \
-         where a moved image finds them, and delete {}.lunkeep if it still exists",
-        image.display(), image.display(), folder.display(), aside.display(), image.display()
-    )]
+    #[error("{} is missing, but its state is in {}", image.display(), folder.display())]
     Vanished {
         /// The image.
         image: PathBuf,
@@ -121,6 +118,32 @@ pub enum PrepareError {
     },
 }
 
+/// Why a LUN was not opened.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LunError {
+    /// A rule forbids it.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error(transparent)]
+    Failed(PrepareError),
+}
+
+impl LunError {
+    /// The message for a terminal, with control characters escaped.
+    pub(crate) fn lines(&self) -> String {
+        match self {
+            Self::Refused(refusal) => Vec::from_iter(refusal.sentences().iter().map(escape)).join("\n"),
+            Self::Failed(error) => escape(error),
+        }
+    }
+}
+
+impl<E: Into<PrepareError>> From<E> for LunError {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
 /// A file system that has too little space.
 #[derive(Debug, thiserror::Error)]
 #[error("needs {} in {}, where {} are free", size::display(*needed), folder.display(), size::display(*free))]
@@ -161,18 +184,6 @@ pub(crate) enum VolumeError {
         .0.display()
     )]
     BackingReplaced(PathBuf),
-    #[error(
-        "{} has registrations as a separate LUN, and fenced initiators could write to it here: serve it with `lun \
-         add`, which enforces its reservations, or insert it with `--read-only`",
-        .0.display()
-    )]
-    Registered(PathBuf),
-    #[error(
-        "{} now leads to a disk with other state ({}), which this LUN would ignore. Put the previous disk back, or \
-         remove the LUN and add it again. If that is another disk, this LUN's fences do not apply to it",
-        .0.display(), .1.display()
-    )]
-    OtherState(PathBuf, PathBuf),
     #[error("{} is a {found} image, not {wanted}", path.display())]
     OtherFormat { path: PathBuf, found: DiskFormat, wanted: DiskFormat },
     #[error("{} {}", path.display(), match format {
@@ -265,7 +276,7 @@ pub(crate) enum VolumeError {
     #[error(transparent)]
     State(Box<LunStateError>),
     #[error(transparent)]
-    Prepare(Box<PrepareError>),
+    Lun(Box<LunError>),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -293,7 +304,13 @@ macro_rules! boxed {
     )*};
 }
 
-boxed!(Open: OpenError, Store: StoreError, State: LunStateError, Prepare: PrepareError);
+boxed!(Open: OpenError, Store: StoreError, State: LunStateError, Lun: LunError);
+
+impl From<PrepareError> for VolumeError {
+    fn from(error: PrepareError) -> Self {
+        LunError::Failed(error).into()
+    }
+}
 
 impl From<ImageError> for VolumeError {
     fn from(error: ImageError) -> Self {

@@ -534,7 +534,16 @@ pub(crate) fn check(
     if !exists(&lun.path)? {
         return how_to_create(lun).map(|_| None);
     }
-    let file = Arc::new(HostFile::open(&lun.path, access_of(lun))?);
+    check_file(lun, Arc::new(HostFile::open(&lun.path, access_of(lun))?), before, parents).map(Some)
+}
+
+/// As [`check`], for the locked `file` of an existing image.
+pub(super) fn check_file(
+    lun: &LunSpec,
+    file: Arc<HostFile>,
+    before: Option<&ServedImage>,
+    parents: &Arc<ParentFolders>,
+) -> Result<OpenImage, ImageError> {
     let lun = as_before(lun, before, &file)?;
     // Open the disk read-only, because opening it for writing would run crash recovery.
     match format_of(&lun, &file, access_of(&lun))? {
@@ -543,7 +552,6 @@ pub(crate) fn check(
         }
         _ => open_file(&lun, file, Access::ReadOnly, parents),
     }
-    .map(Some)
 }
 
 /// As [`validate_new`], and warns if creating an empty image looks like a mistake.

@@ -9,27 +9,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
 
-use super::attribute::Attribute;
 use super::backing;
 use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
-use super::{overlap, renamed, user_index};
+use super::rules::index;
 use crate::backend::SwappableDisk;
-use crate::backend::file::host_file::served_as::{self, ServedAs};
+use crate::backend::file::host_file::mark;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::backend::nbd::NbdBackend;
 use crate::device::Properties;
 #[cfg(feature = "cli")]
 use crate::gateway::GatewayLun;
-use crate::image::{self, BlockFile as _, Disk as _, DiskFormat, Format};
+use crate::image::{self, Disk as _, DiskFormat, Format};
 use crate::iscsi::target::LunSetup;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
-use crate::settings::paths::{absolute, is_rbd, real_name};
+use crate::settings::paths::{absolute, is_rbd};
 use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
-use crate::store::reservations::SUPERSEDED;
-use crate::store::{LunFolder, LunIdentity, Naa, PortNumbers, StateLocation, StoreError};
+use crate::store::{LunFolder, Naa, PortNumbers};
 
 /// Targets with open disks.
 #[derive(Debug)]
@@ -202,15 +200,9 @@ impl PreparedLun {
         if let Err(error) = self.keep_backing(&image) {
             tracing::warn!(image = %image.spec.path.display(), %error, "cannot record the backing files");
         }
-        let Some(file) = image.file else { return self.watch_closed_image() };
-        if self.is_own_image(&image.spec)
-            && let Err(error) = self.attribute().watch_open(&file, &image.spec.path, image.spec.read_only)
-        {
-            tracing::warn!(image = %self.path.display(), %error, "cannot record new fences in the image");
-        }
-        // A read-only device may belong to another LUN.
-        if file.is_device() && !image.spec.read_only {
-            self.renew_index(&image.spec.path);
+        let Some(file) = image.file else { return };
+        if !image.spec.read_only && self.is_own_image(&image.spec) {
+            set_mark(&file, &self.folder);
         }
         if image.spec.path != self.path {
             return;
@@ -228,92 +220,14 @@ impl PreparedLun {
         }
     }
 
-    /// Indexes the loaded `device` if the LUN was opened with it, or if the LUN's name now leads to it.
-    fn renew_index(&self, device: &Path) {
-        let name = self.configured_name(device);
-        if self.folder.summary().is_indexed() && (name.is_some() || device == self.path)
-            // The index must not forget where unmounted state belongs.
-            && self.folder.current_path().is_dir()
-        {
-            if let Err(error) = overlap::record(device, &self.folder) {
-                tracing::warn!(image = %device.display(), %error, "cannot index its state");
-            }
-            user_index::watch(&self.folder, name.unwrap_or(device));
-        }
-    }
-
-    /// The name in the LUN's state, if it leads to the canonical `path`. Blocks.
-    fn configured_name(&self, path: &Path) -> Option<&Path> {
-        Some(Path::new(&self.folder.identity().image)).filter(|name| real_name(name) == path)
-    }
-
-    /// Checks that no fence is bypassed if this LUN opens the canonical `path` for writing, apart from those
-    /// in the state of `path` itself. Blocks.
-    pub(crate) fn refuse_fenced(&self, path: &Path, state: &StateLocation) -> Result<(), ImageError> {
-        // A device's state is stored under its configured name.
-        let name = self.configured_name(path).unwrap_or(path);
-        let failed = |source| HostFileError::Io { path: path.into(), source };
-        overlap::refuse(name, state, Some(&self.folder.current_path())).map_err(failed)?;
-        renamed::refuse(path, state)?;
-        Ok(self.refuse_newer_state(path).map_err(failed)?)
-    }
-
-    /// Fails if another server has served this LUN since it was opened, with a copy of its state.
-    pub(super) fn refuse_newer_state(&self, path: &Path) -> io::Result<()> {
-        // Read the attribute first, so that it cannot be ahead through a change by this LUN.
-        let served = served_as::of_lun(path, self.naa)?;
-        if served.is_some_and(|it| it.is_newer_than(self.folder.summary().get()))
-            || self.folder.is_superseded().map_err(io::Error::other)?
-        {
-            return Err(io::Error::other(SUPERSEDED));
-        }
-        Ok(())
-    }
-
-    /// The state with which `path` would be served as a separate LUN. A new file that only continues this LUN
-    /// has none.
-    pub(crate) fn state_of(
-        &self,
-        path: &Path,
-        state: &StateLocation,
-    ) -> Result<Option<(PathBuf, LunIdentity)>, StoreError> {
-        match LunFolder::peek_state(state, path, image::Access::ReadWrite) {
-            Err(StoreError::Replaced { folder, .. })
-                if path == self.path && real_name(&folder) == self.folder.current_path() =>
-            {
-                Ok(None)
-            }
-            found => found,
-        }
-    }
-
-    /// Whether the image may have registrations that the state of this read-only LUN lacks. Blocks.
-    pub(crate) fn is_registered_elsewhere(&self) -> bool {
-        let is_own = |it: &ServedAs| it.naa == self.naa || it.path == self.path;
-        LunFolder::registered_in(self.folder.path()).is_some()
-            || served_as::read(&self.path)
-                .map_or(true, |served| served.is_some_and(|(it, _)| it.has_registrations && is_own(&it)))
-    }
-
     /// Whether `spec` names the LUN's own image rather than an inserted medium. After a move, the file is
-    /// recognised by its attribute. Blocks.
+    /// recognised by its mark. Blocks.
     pub(super) fn is_own_image(&self, spec: &LunSpec) -> bool {
-        // Snapshots have the attribute too, but are read-only.
-        spec.path == self.path || !spec.read_only && renamed::has_moved(&spec.path, &self.path, self.naa)
-    }
-
-    fn attribute(&self) -> Attribute<'_> {
-        Attribute { folder: &self.folder, name: &self.path }
-    }
-
-    /// Continues to record fences in the loaded image after it is closed, if it is the LUN's own. Blocks.
-    pub(super) fn watch_closed_image(&self) {
-        let LunImage { mut spec, file, .. } = self.image().clone();
-        let is_own = spec.path == self.path;
-        spec.path = file.and_then(|file| file.current_path()).unwrap_or(spec.path);
-        if is_own || self.is_own_image(&spec) {
-            self.attribute().watch_closed(spec.path);
-        }
+        let naa = self.folder.identity().naa;
+        let is_marked =
+            || mark::read(&spec.path).is_ok_and(|it| it.is_some_and(|it| it.naa == naa && !it.is_copy));
+        // Snapshots have the mark too, but are read-only.
+        spec.path == self.path || !spec.read_only && !self.path.exists() && is_marked()
     }
 
     /// Records the backing files of `image`, if it is a writable qcow2 image.
@@ -353,21 +267,6 @@ impl PreparedLun {
         })
     }
 
-    /// Completes the updates of the attribute and the index for which a command has stopped waiting. Blocks.
-    fn flush_summary(&self) {
-        let (summary, image) = (self.folder.summary(), self.image().clone());
-        if let Some(file) = image.file.filter(|_| image.spec.path == self.path) {
-            summary.flush_image();
-            if !file.is_at(&self.path) {
-                // The next start opens the file that has taken its name.
-                self.watch_closed_image();
-            }
-        } else if !summary.try_flush_image() {
-            tracing::warn!(image = %self.path.display(), "its file system does not respond, so it may not record a fence");
-        }
-        summary.flush_index();
-    }
-
     /// Closes the disk and unlocks the image.
     ///
     /// # Errors
@@ -377,7 +276,6 @@ impl PreparedLun {
             !file.is_at(file.path()) && (file.path().exists() || file.current_path().is_none())
         };
         let has_lost_extent = !self.disk.geometry().read_only && self.extents().iter().any(is_lost);
-        self.flush_summary();
         let closed = self.disk.close();
         #[cfg(feature = "cli")]
         gateway_of(self).iter().for_each(|gateway| gateway.leave());
@@ -411,6 +309,13 @@ impl PreparedLun {
     pub(crate) fn extents(&self) -> Vec<Arc<HostFile>> {
         self.disk.with_nbd(NbdBackend::extents).unwrap_or_default()
     }
+}
+
+/// Marks the disk `file` as that of the LUN whose state is `folder`.
+pub(super) fn set_mark(file: &HostFile, folder: &LunFolder) {
+    let identity = folder.identity();
+    file.set_mark(identity.naa, identity.image.as_ref());
+    index::record(folder);
 }
 
 /// The group membership of an RBD LUN; `None` for a file.

@@ -14,12 +14,12 @@ use twox_hash::XxHash64;
 use super::child::{self, Current, NotReplaced};
 use super::dependents::{Dependents, record_chain};
 use super::error::{VolumeError, at};
-use super::fences::Fences;
 use super::images::{self, ImageError, OpenImage};
 use super::lun::{LunImage, PreparedLun};
 use super::names::{SameFile, check_unmodified, stale_name};
+use super::open::admit_medium;
 use super::recovery::recover;
-use super::{renamed, sector_size};
+use super::sector_size;
 use crate::backend::ejected::SinceEject;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::{ExchangeError, Exchanged};
@@ -286,7 +286,7 @@ pub(crate) enum Loadable {
     /// The current image, unchanged.
     Same,
     /// The current image, to be reopened.
-    Again(LunSpec, Fences),
+    Again(LunSpec, StateLocation),
     /// Another image, already open.
     Other(LunSpec, OpenImage),
 }
@@ -301,7 +301,7 @@ pub(crate) fn find(
     parents: &Arc<ParentFolders>,
     wanted: Option<LunSpec>,
     since: SinceEject,
-    fences: &Fences,
+    state: &StateLocation,
 ) -> Result<Loadable, VolumeError> {
     let is_overwritten = since == SinceEject::Overwritten;
     let LunImage { spec: now, file, format } = lun.image().clone();
@@ -318,13 +318,12 @@ pub(crate) fn find(
         None if !is_there => return Err(VolumeError::MediumReplaced(now.path)),
         None if has_new_files && !is_overwritten => return Err(VolumeError::BackingReplaced(now.path)),
         None => now.clone(),
-        Some(wanted) => resolve(lun, wanted, is_there, &fences.state)?,
+        Some(wanted) => resolve(lun, wanted, is_there)?,
     };
-    let is_writable_file = file.is_some() && !now.read_only;
     let is_same_file = file.is_some_and(|file| file.is_at(&spec.path));
     if is_overwritten {
         discard(lun, is_same_file)?;
-        return open_other(lun, parents, spec, fences);
+        return open_other(lun, parents, spec, state);
     }
     let has_only_moved = !is_there
         && is_same_file
@@ -335,37 +334,25 @@ pub(crate) fn find(
     // Even a raw image has a cached size.
     let should_reopen = || may_have_changed && is_same_file && may_reopen(lun, parents, &spec).is_ok();
     if !may_be_stale && (has_only_moved || is_open && spec == now && !should_reopen()) {
-        if is_writable_file {
-            lun.refuse_newer_state(&spec.path).map_err(at(&spec.path))?;
-        }
         Ok(Loadable::Same)
     } else if is_open {
         may_reopen(lun, parents, &spec)?;
-        fences.check(lun, &spec)?;
-        Ok(Loadable::Again(spec, fences.clone()))
+        admit_medium(lun, &spec, state)?;
+        Ok(Loadable::Again(spec, state.clone()))
     } else if has_only_moved {
-        open_other(lun, parents, LunSpec { path: spec.path, format: Some(format), ..now }, fences)
+        open_other(lun, parents, LunSpec { path: spec.path, format: Some(format), ..now }, state)
     } else {
-        open_other(lun, parents, spec, fences)
+        open_other(lun, parents, spec, state)
     }
 }
 
 /// Completes the options of the `wanted` medium. `is_there` says whether the ejected file still has its path.
-fn resolve(
-    lun: &PreparedLun,
-    wanted: LunSpec,
-    is_there: bool,
-    state: &StateLocation,
-) -> Result<LunSpec, VolumeError> {
+fn resolve(lun: &PreparedLun, wanted: LunSpec, is_there: bool) -> Result<LunSpec, VolumeError> {
     let now = lun.image().spec.clone();
     let path = wanted.path.canonicalize().map_err(at(&wanted.path))?;
     // A LUN without authoritative state does not persist its reservations.
     let read_only =
         wanted.read_only || lun.read_only.load(Ordering::Relaxed) || !lun.folder.is_authoritative();
-    if !read_only {
-        // The later checks see only the resolved path.
-        renamed::refuse_links(&wanted.path, state, lun.naa)?;
-    }
     if path != now.path {
         return Ok(LunSpec { path, read_only, ..wanted });
     }
@@ -393,7 +380,6 @@ fn discard(lun: &PreparedLun, is_wanted: bool) -> Result<(), VolumeError> {
         file.inspect(|file| file.drop_companion());
     }
     if is_wanted {
-        lun.watch_closed_image();
         let file = lun.image().file.take();
         release(file);
     }
@@ -411,7 +397,7 @@ pub(crate) fn load(
 ) -> Result<(), VolumeError> {
     match found {
         Loadable::Same => Ok(()),
-        Loadable::Again(spec, fences) => reopen(lun, &fences, parents, spec),
+        Loadable::Again(spec, state) => reopen(lun, &state, parents, spec),
         Loadable::Other(spec, open) => insert(lun, spec, open),
     }
 }
@@ -422,7 +408,7 @@ pub(crate) fn load(
 /// Fails if the image is closed or was replaced, or if writing to it would bypass a fence.
 pub(crate) fn may_set_read_only(
     lun: &PreparedLun,
-    fences: &Fences,
+    state: &StateLocation,
     parents: &Arc<ParentFolders>,
     read_only: bool,
 ) -> Result<LunSpec, VolumeError> {
@@ -432,7 +418,7 @@ pub(crate) fn may_set_read_only(
     let spec = LunSpec { read_only, logical_block: Some(lun.disk.geometry().logical_block), ..image.spec };
     may_reopen(lun, parents, &spec)?;
     // A read-only image is loaded without this check.
-    fences.check(lun, &spec)?;
+    admit_medium(lun, &spec, state)?;
     Ok(spec)
 }
 
@@ -442,18 +428,17 @@ pub(crate) fn may_set_read_only(
 /// As [`may_set_read_only`] and [`load`], or if the image cannot be flushed.
 pub(crate) fn set_read_only(
     lun: &PreparedLun,
-    fences: &Fences,
+    state: &StateLocation,
     parents: &Arc<ParentFolders>,
     read_only: bool,
 ) -> Result<(), VolumeError> {
-    let spec = may_set_read_only(lun, fences, parents, read_only)?;
+    let spec = may_set_read_only(lun, state, parents, read_only)?;
     // Flush now, so that `reopen` pauses I/O for less time. It flushes again and reports any error.
     drop(lun.disk.flush());
-    reopen(lun, fences, parents, spec)
+    reopen(lun, state, parents, spec)
 }
 
-/// Closes `file` so that it can be locked again. Waits a limited time for threads that are still using it,
-/// such as the one that records a reservation change.
+/// Closes `file` so that it can be locked again. Waits a limited time for threads that are still using it.
 pub(crate) fn release(mut file: Option<Arc<HostFile>>) {
     let until = Instant::now() + RELEASE_TIMEOUT;
     while let Some(Err(shared)) = file.map(Arc::try_unwrap)
@@ -470,7 +455,7 @@ pub(crate) fn release(mut file: Option<Arc<HostFile>>) {
 /// As [`load`].
 fn reopen(
     lun: &PreparedLun,
-    fences: &Fences,
+    state: &StateLocation,
     parents: &Arc<ParentFolders>,
     spec: LunSpec,
 ) -> Result<(), VolumeError> {
@@ -487,7 +472,8 @@ fn reopen(
             Err(error) => return (Some(disk), Err(error)),
         };
         let open = |spec: &LunSpec| {
-            let file = images::lock(spec, |file| same.check(file).and_then(|()| fences.check(lun, spec)))?;
+            let file =
+                images::lock(spec, |file| same.check(file).and_then(|()| admit_medium(lun, spec, state)))?;
             images::open_admitted(spec, file, None, parents, &mut Dependents::default(), false)
                 .map_err(VolumeError::from)
         };
@@ -507,16 +493,7 @@ fn reopen(
             },
         }
     };
-    let (format, file) = lun.disk.exchange(DRAIN_TIMEOUT, work).inspect_err(|error| {
-        // The old image may have a new descriptor, through which later fences must be recorded.
-        if matches!(error, ExchangeError::Work(_)) {
-            lun.keep_image();
-        }
-    })?;
-    if spec.read_only && spec.path != lun.path {
-        // A moved image counts as the LUN's own only while it is writable.
-        lun.watch_closed_image();
-    }
+    let (format, file) = lun.disk.exchange(DRAIN_TIMEOUT, work)?;
     lun.set_image(LunImage { spec: LunSpec { format: Some(format), ..spec }, format, file: Some(file) });
     lun.keep_image();
     Ok(())
@@ -527,19 +504,16 @@ fn open_other(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     spec: LunSpec,
-    fences: &Fences,
+    state: &StateLocation,
 ) -> Result<Loadable, VolumeError> {
     let (access, path) = (images::access_of(&spec), &spec.path);
     recover(path, parents)?;
-    let file = images::lock(&spec, |_| fences.check(lun, &spec))?;
+    let file = images::lock(&spec, |_| admit_medium(lun, &spec, state))?;
     // Use the inserted image's state directory only to look up its format and sector size. The LUN keeps
     // using its own state.
-    let before = LunFolder::peek_image(&fences.state, path, Access::ReadOnly);
-    let before = before?;
-    let spec = match LunFolder::peek(&fences.state, path, Access::ReadOnly)? {
-        Some(_) => sector_size::resolve(&spec, before.as_ref(), &fences.state, Access::ReadOnly)?,
-        None => spec,
-    };
+    let stored = LunFolder::inspect(state, path, Access::ReadOnly)?;
+    let spec = if stored.is_some() { sector_size::resolve(&spec, stored.as_ref()) } else { spec };
+    let before = stored.and_then(|it| it.image);
     let mut dependents = Dependents::default();
     let open = images::as_before(&spec, before.as_ref(), &file).and_then(|spec| {
         images::admit(&spec, &file, &mut dependents, false)?;
@@ -567,7 +541,6 @@ fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), Volum
     };
     lun.disk.replace(DRAIN_TIMEOUT, work)?;
     lun.disk.set_medium_id(medium_id);
-    lun.watch_closed_image();
     lun.set_image(LunImage { spec, format, file: Some(file) });
     lun.keep_image();
     Ok(())

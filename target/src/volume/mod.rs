@@ -5,19 +5,16 @@
 //! [`dependents`] refuses changes to an image that others are based on.
 
 pub(crate) mod altered;
-mod attribute;
 pub(crate) mod backing;
 #[cfg(feature = "cli")]
 pub(crate) mod backup;
-pub(crate) mod check;
+pub(crate) mod change;
 pub(crate) mod child;
 pub(crate) mod clone;
 pub(crate) mod created;
 pub(crate) mod dependents;
-pub(crate) mod designator;
 pub(crate) mod detach;
 pub(crate) mod error;
-pub(crate) mod fences;
 pub(crate) mod images;
 pub(crate) mod lun;
 pub(crate) mod media;
@@ -25,22 +22,17 @@ pub(crate) mod names;
 pub(crate) mod nbd;
 #[cfg(feature = "cli")]
 pub(crate) mod numbers;
-pub(crate) mod overlap;
+pub(crate) mod open;
 pub(crate) mod parallel;
-pub(crate) mod prepare;
 pub(crate) mod probe;
 #[cfg(feature = "cli")]
 pub(crate) mod rbd;
 pub(crate) mod recovery;
-pub(crate) mod renamed;
+pub(crate) mod rules;
 pub(crate) mod sector_size;
 pub(crate) mod seen;
 pub(crate) mod server_config;
 pub(crate) mod snapshots;
 pub(crate) mod source;
-#[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only `tgtd` indexes LUN numbers and IDs"))]
-pub(crate) mod state_index;
-mod swapped;
-pub(crate) mod user_index;
 #[cfg(feature = "cli")]
 pub(crate) mod writable;

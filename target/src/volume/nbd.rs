@@ -25,7 +25,7 @@ use crate::image::{Access, Disk, DiskFormat};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{absolute, folder_of, local_state, real_name};
 use crate::settings::spec::{LunSpec, Serial};
-use crate::store::{LunFolder, StateLocation, StoreError, mounts, stat};
+use crate::store::{LunFolder, StateLocation, StoreError, stat};
 
 const BESIDE: &StateLocation = &StateLocation::BesideImage;
 
@@ -62,13 +62,12 @@ fn placeholders(url: &Path, state: &StateLocation) -> Result<Vec<PathBuf>, Image
 }
 
 /// Resolves the candidate paths `names` to the placeholder file of `url`. Returns the first candidate if none
-/// exists, and fails if they refer to different files or may be unmounted.
+/// exists, and fails if they refer to different files.
 fn resolve(url: &Path, names: &[PathBuf]) -> Result<PathBuf, ImageError> {
     let files = names.iter().map(|name| stat::optional(name, name.canonicalize()));
     let files = files.collect::<io::Result<Vec<_>>>().map_err(|error| failed(url, error))?;
     let mut found = names.iter().zip(files).filter_map(|(name, file)| Some((name, file?)));
     let Some((_, file)) = found.next() else {
-        mounts::refuse_new_state(&real_name(folder_of(&names[0]))).map_err(|error| failed(url, error))?;
         return Ok(names[0].clone());
     };
     let others: BTreeSet<_> =
@@ -125,7 +124,8 @@ pub(super) fn open(
                 failed(&path, io::Error::other("a target on this host serves this export already")).into()
             );
         }
-        spec.logical_block = spec.logical_block.or(LunFolder::peek_sector_size(BESIDE, &file, access)?);
+        let stored = LunFolder::inspect(BESIDE, &file, access)?;
+        spec.logical_block = spec.logical_block.or(stored.and_then(|it| it.sector_size));
     }
     let disk = Arc::new(SwappableDisk::new(connect(&spec)?).physical_block(settings.physical_block));
     sector_size::check_physical(settings, disk.geometry())?;
@@ -134,7 +134,6 @@ pub(super) fn open(
         path: file.clone(),
         source,
     })?;
-    mounts::remember(&real_name(&file));
 
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(PrepareError::Random)?;

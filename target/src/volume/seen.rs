@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::dependents::Dependents;
 use super::error::PrepareError;
 use super::lun::PreparedLun;
+use super::rules::Twin;
 use crate::device::{ChosenIdentity, Properties};
 use crate::settings::paths::real_name;
 use crate::store::Naa;
@@ -38,6 +39,8 @@ pub(crate) struct Seen {
     new_images: BTreeMap<PathBuf, String>,
     /// Maps each designator or serial number, as described in error messages, to the name of its LUN.
     identifiers: BTreeMap<String, String>,
+    /// The images that are copies of another disk, by their stored designator.
+    pub(super) copies: BTreeMap<Naa, PathBuf>,
     pub(super) dependents: Dependents,
 }
 
@@ -78,6 +81,12 @@ impl Seen {
 
     pub(crate) fn new_image(&mut self, place: &str, path: &Path) -> Result<(), PrepareError> {
         same_image(self.new_images.insert(real_name(path), place.into()), place, path)
+    }
+
+    /// The LUN that has the designator `naa`.
+    pub(super) fn twin(&self, naa: Naa) -> Option<Twin> {
+        let place = self.identifiers.get(&describe(naa))?.clone();
+        Some(Twin::Lun { place, copy: self.copies.get(&naa).cloned() })
     }
 
     pub(crate) fn naa(&mut self, place: &str, naa: Naa) -> Result<(), PrepareError> {

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use super::dependents::Dependents;
 use super::error::{VolumeError, at};
+use super::images;
 use super::lun::{LunImage, PreparedLun};
 use super::media::is_child;
-use super::{designator, images, renamed, swapped};
 use crate::backend::file::ParentFolders;
 use crate::image::{Access, BlockFile, Disk as _, chain};
 use crate::settings::lun::LunSettings;
@@ -47,20 +47,6 @@ pub(crate) fn may_write(
             admitted.map(drop).map_err(VolumeError::from)
         }),
     }
-}
-
-/// Checks that `lun` keeps its fences, and is not refused for them, if it is removed and added with `settings`.
-pub(crate) fn may_add_again(
-    lun: &PreparedLun,
-    settings: &LunSettings,
-    state: &StateLocation,
-) -> Result<(), String> {
-    lun.folder.check_in_place().map_err(|error| error.to_string())?;
-    designator::refuse_fenced(settings, state, false).map_err(|error| error.to_string())?;
-    let path = &settings.path;
-    swapped::refuse(path, state, images::access_of(&settings.image()))
-        .and_then(|()| if settings.read_only { Ok(()) } else { renamed::refuse(path, state) })
-        .map_err(|error| error.to_string())
 }
 
 /// Whether `path` is an ancestor of the LUN's image.

@@ -146,6 +146,26 @@ fn transferred_state_does_not_return_to_its_old_image() {
 }
 
 #[test]
+fn copy_remembers_its_original() {
+    let archives = fixture::archives("state-copied", |programs, folder| {
+        serve_and_fence(programs, folder, "--disk old.raw,size=2M");
+        run("cp", folder, "old.raw copy.raw").expect_success();
+        run("cp", folder, "-r old.raw.lunkeep copy.raw.lunkeep").expect_success();
+        serve(programs, folder, "--disk copy.raw").stop();
+    });
+    for archive in archives {
+        let folder = archive.unpack();
+        let record = folder.file("copy.raw.lunkeep/original");
+        let place = folder.path().canonicalize().unwrap();
+        let original = fs::read_to_string(&record).unwrap();
+        fs::write(record, original.replace(&fixture::origin(&folder), place.to_str().unwrap())).unwrap();
+        assert_served_fenced(&folder, "--disk copy.raw");
+        let _original = serve(TODAY, &folder, "--disk old.raw");
+        assert_refused(&folder, "--disk copy.raw");
+    }
+}
+
+#[test]
 fn restored_lun_rejects_writes_and_excludes_its_original() {
     let archives = fixture::archives("fenced-restored", |programs, folder| {
         let target = serve(programs, folder, "--disk disk.vhdx,size=8M");

@@ -322,10 +322,8 @@ fn parent_image_cannot_be_served_writable_as_raw() {
     assert_refused(&image_tree("vhd"), "serve --check --disk base.vhd,format=raw", "is based on it");
 }
 
-/// `image merge` must not write into a snapshot. After the image is renamed, creating a new image under the
-/// old name must be refused, because the snapshots would then appear to belong to the new image.
 #[test]
-fn snapshot_is_protected_from_merge_and_image_name_reuse() {
+fn snapshot_is_protected_from_merge() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("a.vhdx"))]);
     ctl(&target, &["snapshot", "create", "good"]);
@@ -333,7 +331,6 @@ fn snapshot_is_protected_from_merge_and_image_name_reuse() {
     assert_refused(&folder, "image merge a.vhdx", "is snapshot good of");
     shell(&folder, "mv a.vhdx b.vhdx");
     assert_refused(&folder, "image merge b.vhdx", "is snapshot good of");
-    assert_refused(&folder, "serve --check --disk a.vhdx,size=8M", "would take over its snapshots");
     shell(&folder, "mv b.vhdx a.vhdx");
     run(&folder, "image merge --replace a.vhdx").expect_success();
 }

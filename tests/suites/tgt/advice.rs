@@ -76,7 +76,8 @@ fn error_for_moved_state_directory_suggests_working_remedy() {
     Target::serve(programs!(), ["--disk", &rig.folder.name("other.raw"), "--state", &state]).stop();
     fs::rename(&state, &moved).unwrap();
     let add = "-m lu -o new -t 1 -l 2 -b other.raw";
-    assert_suggests(&rig, add, "move it back");
+    let error = rig.adm(add).expect_failure();
+    assert!(error.contains("put it back") && !error.contains("--state"), "{error}");
     fs::rename(&moved, &state).unwrap();
     rig.ok(add);
 }

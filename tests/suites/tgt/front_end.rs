@@ -101,31 +101,13 @@ pub(super) fn fill(path: &Path) {
     File::options().write(true).open(path).unwrap().write_all_at(b"x", 5 << 20).unwrap();
 }
 
-/// The two remedies that `tgtadm` suggests when it refuses a disk because of stored reservations.
-pub(super) struct Advice {
-    /// The command that keeps the reservations.
-    pub(super) command: String,
-    /// The path to delete in order to discard the reservations.
-    pub(super) record: String,
-}
-
-/// Runs a `tgtadm` command that must be refused because of reservations.
-pub(super) fn advice(rig: &Rig, line: &str) -> Advice {
-    let outcome = rig.adm(line);
-    assert!(outcome.code() == Some(22) && outcome.stderr.contains("persistent reservations"), "{outcome}");
-    let command = outcome.stderr.split('`').find(|part| part.contains("state move")).unwrap().into();
-    let record = outcome.stderr.split_whitespace().last().unwrap().into();
-    Advice { command, record }
-}
-
 #[test]
 fn fence_persists_when_block_device_path_changes() {
     let mut rig = Rig::ours();
     let disk = rig.disk("disk");
     fill(&disk);
-    fs::copy(&disk, rig.folder.file("copy")).unwrap();
-    let files = [disk.clone(), disk, rig.folder.file("copy"), rig.disk("blank")];
-    let [Some(first), Some(second), Some(copy), Some(blank)] = files.map(|file| Loop::attach(&file)) else {
+    let files = [disk.clone(), disk, rig.disk("blank")];
+    let [Some(first), Some(second), Some(blank)] = files.map(|file| Loop::attach(&file)) else {
         return skip("", "cannot attach loop devices");
     };
     std::os::unix::fs::symlink(&first.0, rig.folder.file("volume")).unwrap();
@@ -141,94 +123,9 @@ fn fence_persists_when_block_device_path_changes() {
         assert!(is_fenced(&rig));
     }
 
-    rig.ok("-m lu -o delete -t 1 -l 1");
-    let add = format!("-m lu -o new -t 1 -l 1 -b {}", copy.0);
-    rig.run_suggested(&advice(&rig, &add).command);
-    rig.ok(&add);
-    assert!(is_fenced(&rig));
     rig.start();
     assert_eq!(rig.serve(&blank.0), "");
     assert!(!is_fenced(&rig));
-}
-
-#[test]
-fn fence_persists_when_switching_between_file_and_its_loop_device() {
-    let rig = Rig::ours();
-    let disk = rig.disk("disk");
-    fill(&disk);
-    let Some(device) = Loop::attach(&disk) else { return skip("", "cannot attach loop devices") };
-    rig.serve("disk");
-    reserve(&rig);
-    let add = |number: u16, path: &str| format!("-m lu -o new -t 1 -l {number} -b {path}");
-    rig.refused(&add(2, &device.0), "cannot both be LUNs");
-    rig.ok("-m lu -o delete -t 1 -l 1");
-    rig.run_suggested(&advice(&rig, &add(2, &device.0)).command);
-    rig.ok(&add(1, &device.0));
-    assert!(is_fenced(&rig));
-
-    // The file and its loop device now share their stored reservations. `tgtd` must therefore refuse the file
-    // until the loop device's LUN is deleted.
-    rig.refused(&add(2, "disk"), "stop serving the other image");
-    rig.ok("-m lu -o delete -t 1 -l 1");
-    rig.ok(&add(1, "disk"));
-    assert!(is_fenced(&rig));
-}
-
-/// `tgtadm` refuses the renamed disk, and suggests a command that keeps its reservations.
-#[test]
-fn node_stays_fenced_after_disk_is_renamed_over_another() {
-    let rig = Rig::ours();
-    for name in ["disk", "other"] {
-        fill(&rig.disk(name));
-    }
-    rig.serve("other");
-    rig.ok("-m lu -o delete -t 1 -l 1");
-    rig.ok("-m lu -o new -t 1 -l 1 -b disk");
-    reserve(&rig);
-    rig.ok("-m lu -o delete -t 1 -l 1");
-    fs::rename(rig.folder.file("disk"), rig.folder.file("other")).unwrap();
-    let add = "-m lu -o new -t 1 -l 1 -b other";
-    rig.run_suggested(&advice(&rig, add).command);
-    rig.ok(add);
-    assert!(is_fenced(&rig));
-}
-
-#[test]
-fn moving_or_copying_image_does_not_bypass_fence() {
-    let mut rig = Rig::ours();
-    fill(&rig.disk("disk"));
-    rig.serve("disk");
-    rig.ok("-m lu -o update -t 1 -l 1 --params scsi_id=abc");
-    reserve(&rig);
-    rig.start();
-    rig.ok(&format!("-m target -o new -t 1 -T {TARGET}"));
-    rig.ok("-m target -o bind -t 1 -I ALL");
-    fs::create_dir(rig.folder.file("new.d")).unwrap();
-    fs::rename(rig.folder.file("disk"), rig.folder.file("new.d/moved")).unwrap();
-    fs::copy(rig.folder.file("new.d/moved"), rig.folder.file("new.d/copy")).unwrap();
-
-    // `tgtd` refuses the moved file under any LUN number, because it recognizes the reserved disk. It refuses
-    // a copy only if the copy gets the original's LUN number or `scsi_id`.
-    let moved = advice(&rig, "-m lu -o new -t 1 -l 2 -b new.d/moved");
-    let copied = advice(&rig, "-m lu -o new -t 1 -l 1 -b new.d/copy");
-    rig.ok("-m lu -o new -t 1 -l 3 -b new.d/copy");
-    advice(&rig, "-m lu -o update -t 1 -l 3 --params scsi_id=ABC");
-    rig.ok("-m lu -o delete -t 1 -l 3");
-
-    // Delete the path that the error names, so that the copy is served without reservations. The original
-    // disk must keep its reservations.
-    fs::remove_dir_all(&copied.record).unwrap();
-    rig.ok("-m lu -o new -t 1 -l 1 -b new.d/copy");
-    assert!(!is_fenced(&rig));
-    rig.ok("-m lu -o delete -t 1 -l 1");
-    assert_eq!(
-        rig.folder.file("state/index").read_dir().unwrap().count(),
-        2,
-        "expected index entries only for the original file and its scsi_id"
-    );
-    rig.run_suggested(&moved.command);
-    rig.ok("-m lu -o new -t 1 -l 1 -b new.d/moved");
-    assert!(is_fenced(&rig));
 }
 
 #[test]
@@ -405,7 +302,7 @@ fn fence_persists_while_state_directory_is_missing() {
 
     rig.ok("-m lu -o delete -t 1 -l 1");
     rename("disk", "renamed");
-    rig.refused("-m lu -o new -t 1 -l 1 -b renamed", "under another name");
+    rig.refused("-m lu -o new -t 1 -l 1 -b renamed", "has persistent reservations");
     rename("disk.lunkeep", "renamed.lunkeep");
     rig.ok("-m lu -o new -t 1 -l 1 -b renamed");
     assert!(is_fenced(&rig));

@@ -92,7 +92,6 @@ impl Rig {
         command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", self.folder.name("bin")));
         command.env("TGT_IPC_SOCKET", self.folder.file("tgt"));
         command.env("LUNKEEP_TGTD_STATE", self.folder.file("state"));
-        command.env("LIBMOUNT_FSTAB", self.folder.file("fstab"));
         // A test enables the runtime directory by creating it.
         if self.folder.file("runtime").exists() {
             command.env("LUNKEEP_RUNTIME_DIR", self.folder.file("runtime"));

@@ -1,10 +1,8 @@
 //! Identifies a block device by what the kernel reports in sysfs, since its name and number can change.
 
-use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::ops::Range;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -57,17 +55,6 @@ pub(crate) fn identify(path: &Path) -> io::Result<Option<Extent>> {
         return Ok(Some(Extent::whole(name, stat::optional(path, path.canonicalize())?)));
     }
     sysfs_folder(found.rdev())?.map_or(Ok(None), |device| in_sysfs(&device))
-}
-
-/// The former name of a loop device's backing `file`, if that name was deleted. Another hard link may remain.
-pub(crate) fn deleted_name(file: &Path) -> Option<&Path> {
-    let name = file.as_os_str().as_bytes().strip_suffix(b" (deleted)")?;
-    (!file.exists()).then(|| OsStr::from_bytes(name).as_ref())
-}
-
-/// The name under which the state of the backing `file` is found. A deleted name counts until another file takes it.
-pub(crate) fn last_name(file: &Path) -> &Path {
-    deleted_name(file).filter(|name| !name.exists()).unwrap_or(file)
 }
 
 /// Whether two block devices are on different disks that report the same ID. These can be two paths to one

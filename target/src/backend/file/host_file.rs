@@ -38,8 +38,8 @@ mod checksum_cache;
 pub(super) mod device;
 mod direct;
 pub(crate) mod header_guard;
+pub(crate) mod mark;
 mod mount;
-pub(crate) mod served_as;
 mod sidecar;
 mod sys;
 mod zeroing;
@@ -63,7 +63,7 @@ const ORPHANED_QEMU_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub enum HostFileError {
     /// A system call failed.
-    #[error("{}: {source}", path.display())]
+    #[error("{}: {source}{}", path.display(), crate::store::stat::owner_note(path, source))]
     Io {
         /// The file.
         path: PathBuf,

@@ -14,7 +14,7 @@ use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
 use rustix::io::Errno;
 use tempfile::TempPath;
 
-use super::host_file::{HostFile, HostFileError, served_as};
+use super::host_file::{HostFile, HostFileError, mark};
 use crate::image::{Access, BlockFile, FileKey};
 use crate::store::replace::{Replacement, file_at, is_smb, leads_to, rename_new};
 
@@ -68,7 +68,7 @@ impl NewFile {
             .map_err(failed)?;
         let (file, temporary) = temporary.into_parts();
         imitate(&file, path);
-        served_as::inherit(&file, path).map_err(failed)?;
+        mark::inherit(&file, path);
         let file = Arc::new(HostFile::locked(file, path, Access::ReadWrite)?);
         Ok(Self { temporary, file, path: path.to_owned() })
     }

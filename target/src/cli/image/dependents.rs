@@ -8,12 +8,13 @@ use serde_json::json;
 
 use super::OutputArgs;
 use super::open::Opened;
-use crate::backend::file::host_file::served_as::{self, Bearer};
+use crate::backend::file::host_file::mark;
 use crate::backend::file::{HostFile, host_children};
 use crate::cli::output;
 use crate::image::{Access, Format};
 use crate::store::replace::probe;
 use crate::volume::dependents::{self, Dependents, DependentsError};
+use crate::volume::rules::index;
 
 /// The option for modifying an image that has child images.
 #[derive(Clone, Copy, Debug, Args)]
@@ -76,18 +77,18 @@ pub(super) struct ForgetArgs {
     /// Does nothing
     #[arg(long, conflicts_with = "backing", hide = true)]
     checksums: bool,
-    /// Forget the name under which a copy's original was served, instead of missing children
+    /// Forget the state and the name with which the disk was last served, instead of missing children
     #[arg(long, conflicts_with_all = ["backing", "checksums"])]
     name: bool,
-    /// With --name, accept the original too. It may then be served with missing or outdated reservations
-    #[arg(long, requires = "name")]
+    /// Has no effect
+    #[arg(long, requires = "name", hide = true)]
     force: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
 
 pub(super) fn forget(
-    ForgetArgs { path, backing, checksums, name, force, output }: &ForgetArgs,
+    ForgetArgs { path, backing, checksums, name, output, .. }: &ForgetArgs,
 ) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     if *backing {
@@ -101,19 +102,13 @@ pub(super) fn forget(
     }
     if *name {
         let file = HostFile::open(path, Access::ReadWrite).map_err(|e| e.to_string())?;
-        let text = match served_as::read(path).map_err(|e| failed(&e))? {
-            Some((served, Bearer::Original)) if !force => {
-                return Err(failed(&format_args!(
-                    "it is not a copy, but the file that was served as {}, and must keep its reservations",
-                    served.path.display()
-                )));
-            }
-            Some(_) => file
-                .forget_served_as()
-                .map(|()| "its former name is forgotten, and any state at its path is accepted")
-                .map_err(|e| failed(&e))?,
-            None => "it has no recorded name",
-        };
+        let is_marked = mark::read(path).map_err(|e| failed(&e))?.is_some();
+        if is_marked {
+            file.remove_mark().map_err(|e| failed(&e))?;
+        }
+        let is_indexed = index::forget(&crate::settings::paths::state_name(path)).map_err(|e| failed(&e))?;
+        let text =
+            if is_marked || is_indexed { "its former name is forgotten" } else { "it has no recorded name" };
         return output.say(&json!({ "file": path }), failed(&text));
     }
     let identity = [Format::Vhdx, Format::Vhd]

@@ -12,7 +12,7 @@ use super::dependents::ChildrenArgs;
 use super::open::Opened;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
-use crate::backend::file::host_file::served_as;
+use crate::backend::file::host_file::mark;
 use crate::backend::file::host_parents;
 use crate::backend::file::new_file::{can_be_renamed, folder_of, imitate, replace};
 use crate::image::{Access, BlockFile, Format, Lineage, chain, merge, unclosed_parent, vhd, vhdx};
@@ -170,7 +170,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
             .map_err(|e| format!("{}: {e}", parent.display()))?;
         if let Some(file) = lock.host_file().map_err(failed)? {
             imitate(&file, &path);
-            served_as::inherit(&file, &path).map_err(failed)?;
+            mark::inherit(&file, &path);
         }
         replace(&path, opened.key, None, |swap| swap.install(&parent)).map_err(|e| image.failed(e))?;
         if let Some((grandparent, id)) = grandparent {

@@ -5,24 +5,24 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use lunkeep_common::name::IscsiName;
+use lunkeep_common::text::escape;
 use serde_json::json;
 
 use super::OutputArgs;
-use crate::backend::file::host_file::served_as::{self, ServedAs};
-use crate::backend::file::{HostFile, extent};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
+use crate::cli::tgt;
 use crate::gateway::offline::{self, Leftover};
-use crate::image::Access;
+use crate::settings::config;
+use crate::settings::paths::is_remote;
 use crate::store::StateLocation;
-use crate::store::lun_folder::transfer::transfer;
-use crate::volume::{overlap, renamed, user_index};
+use crate::volume::change::state;
 
 /// Size limit for an exported state file. It exceeds the largest state plus its metadata area.
 const FILE_LEN_MAX: u64 = 64 << 20;
 
-/// Manage LUN state (identity and reservations): move it between files or devices, or export, restore or
-/// remove it for RBD images
+/// Manage LUN state (identity and reservations): move or reset it for files and devices, or export, restore
+/// or remove it for RBD images
 #[derive(Debug, Args)]
 pub(super) struct StateArgs {
     #[command(subcommand)]
@@ -50,6 +50,20 @@ enum Command {
         /// The server's state directory, if it has one
         #[arg(long, value_name = "DIR")]
         state: Option<PathBuf>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Make files or block devices new disks, with a new identity and no reservations. Their data stays
+    Reset {
+        /// The images, or one configuration file (*.toml) for all of its images. Their state is kept as old-*
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<PathBuf>,
+        /// The server's state directory, if it has one
+        #[arg(long, value_name = "DIR")]
+        state: Option<PathBuf>,
+        /// Let the tgtd with this control port do it. The images may then be in use as its LUNs
+        #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0", conflicts_with = "state")]
+        tgtd: Option<u16>,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -130,6 +144,26 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// The disks that the arguments of `reset` name, and the location of their state.
+fn disks_of(images: &[PathBuf], state: Option<&Path>) -> Result<(Vec<PathBuf>, StateLocation), String> {
+    let given = state.map(|folder| StateLocation::Folder(folder.into()));
+    match images {
+        [file] if file.extension().is_some_and(|it| it == "toml") => {
+            let parser =
+                config::Parser { variable: &|name| std::env::var(name).ok(), allow_short_secrets: true };
+            let spec = parser.load(file).map_err(|error| error.to_string())?;
+            let images = spec.images().map(|lun| lun.path.clone()).filter(|path| !is_remote(path));
+            Ok((images.collect(), given.unwrap_or(spec.state.clone())))
+        }
+        _ => Ok((images.into(), given.unwrap_or(StateLocation::BesideImage))),
+    }
+}
+
+fn earlier_state(kept: &[PathBuf]) -> String {
+    let kept: Vec<_> = kept.iter().map(|folder| folder.to_string_lossy()).collect();
+    if kept.is_empty() { String::new() } else { format!("; its earlier state is in {}", kept.join(" and ")) }
+}
+
 pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
     let done = |image: &ImageName, common: &Common, text: &str| {
         common.output.say(&json!({ "file": image.to_string() }), format_args!("{image}: {text}"))
@@ -137,34 +171,25 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
     match command {
         Command::Move { from, image, state, output } => {
             let location = state.clone().map_or(StateLocation::BesideImage, StateLocation::Folder);
-            // Lock the image itself, to exclude a server that writes it but uses another state directory.
-            let locked = HostFile::open(image, Access::ReadOnly).map_err(|e| e.to_string())?;
-            renamed::refuse_outdated(image, from)?;
-            let random = getrandom::u64().map_err(|e| e.to_string())?.to_be_bytes();
-            let storage = |path: &Path| extent::identify(path).ok()?.map(|it| (it.base, it.bytes));
-            let has_same_data = |old: &Path| {
-                old.is_file() != image.is_file()
-                    && storage(old).is_some_and(|old| Some(old) == storage(image))
+            let kept = state::give(from, image, &location).map_err(|e| e.to_string())?;
+            let text = format!("{}: state moved{}", image.display(), earlier_state(&kept));
+            output.say(&json!({ "file": image.to_string_lossy(), "kept": kept }), escape(text))
+        }
+        Command::Reset { images, state, tgtd, output } => {
+            let (images, location) = disks_of(images, state.as_deref())?;
+            let kept = match tgtd {
+                Some(port) => images.iter().map(|it| tgt::reset(*port, it).map(|()| Vec::new())).collect(),
+                None => state::reset(&images, &location).map_err(|e| e.to_string()),
+            }?;
+            let disks = images.iter().zip(&kept);
+            let line = |(image, kept): (&PathBuf, &Vec<_>)| {
+                let now = if image.exists() { "is a new disk" } else { "does not exist, and has no state" };
+                escape(format!("{}: {now}{}", image.display(), earlier_state(kept)))
             };
-            let (moved, kept) =
-                transfer(from, (image, &location), has_same_data, random).map_err(|e| e.to_string())?;
-            let (naa, path) = (moved.identity().naa, PathBuf::from(&moved.identity().image));
-            moved.watch_reservations(served_as::last_revision(&path, naa), move |summary| {
-                locked.note_served_as(&ServedAs::new(naa, summary, path.clone()));
-            });
-            overlap::forget(moved.identity().image.as_ref(), &location, &kept);
-            user_index::watch(&moved, moved.identity().image.as_ref());
-            let kept: Vec<_> = kept.iter().map(|folder| folder.to_string_lossy()).collect();
-            let rest = if kept.is_empty() {
-                String::new()
-            } else {
-                format!("; its earlier state is in {}", kept.join(" and "))
-            };
-            let file = image.to_string_lossy();
-            output.say(
-                &json!({ "file": file, "kept": kept }),
-                lunkeep_common::text::escape(format!("{file}: state moved{rest}")),
-            )
+            let entry =
+                |(image, kept): (&PathBuf, _)| json!({ "file": image.to_string_lossy(), "kept": kept });
+            let text = Vec::from_iter(disks.clone().map(line)).join("\n");
+            output.say(&json!({ "images": Vec::from_iter(disks.map(entry)) }), text)
         }
         Command::Export { image, file, common } => {
             let bytes = offline::export(&common.ceph.config(), image).map_err(|e| format!("{image}: {e}"))?;
@@ -199,7 +224,7 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
                 Some(reason) => format!("{id}: kept: {reason}"),
                 None => format!("{id}: {}", if *check { "would be removed" } else { "removed" }),
             };
-            let lines: Vec<_> = found.iter().map(line).map(lunkeep_common::text::escape).collect();
+            let lines: Vec<_> = found.iter().map(line).map(escape).collect();
             let text =
                 if lines.is_empty() { "no deleted image has left a state".into() } else { lines.join("\n") };
             common.output.say(&json!({ "done": !check, "images": found }), text)

@@ -6,7 +6,9 @@ use serde::Serialize;
 
 use super::{Exit, output};
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
-use crate::volume::{check, rbd};
+use crate::volume::error::LunError;
+use crate::volume::open::check;
+use crate::volume::rbd;
 
 /// What `--json` prints.
 #[derive(Serialize)]
@@ -48,11 +50,14 @@ impl<'a> Target<'a> {
 pub(super) fn run(spec: &ServeSpec, config: Option<&Path>, json: bool) -> Exit {
     let mut notes = Vec::new();
     let mut errors = check::check(spec, &mut notes).err().unwrap_or_default();
-    errors.extend(rbd::probe(spec.images().filter(|lun| !lun.optional), &spec.ceph));
+    errors.extend(
+        rbd::probe(spec.images().filter(|lun| !lun.optional), &spec.ceph).into_iter().map(Into::into),
+    );
     notes.iter().for_each(output::note);
     notes.extend(spec.notes.iter().cloned());
+    errors.iter().map(LunError::lines).for_each(output::error_lines);
+    spec.io_config().err().iter().for_each(output::error);
     let errors: Vec<String> = errors.iter().map(ToString::to_string).chain(spec.io_config().err()).collect();
-    errors.iter().for_each(output::error);
     let exit = if errors.is_empty() { Exit::Success } else { Exit::Failure };
     if json {
         let targets = spec.targets.iter().map(Target::new).collect();

@@ -165,7 +165,7 @@ async fn open(
                 return Err(Exit::Failure);
             }
         };
-        let opened = opened.map_err(|error| error.to_string()).and_then(|it| it.map_err(|e| e.to_string()));
+        let opened = opened.map_err(|error| error.to_string()).and_then(|it| it.map_err(|e| e.lines()));
         let newer = async {
             let Some(group) = group else { return Ok(None) };
             if opened.is_ok() {
@@ -185,7 +185,7 @@ async fn open(
                 *spec = Arc::new(newer);
             }
             (_, Err(error)) => {
-                output::error(resources::advise(error, spec));
+                output::error_lines(resources::advise(error, spec));
                 return Err(Exit::Failure);
             }
             (Err(error), Ok((prepared, _))) => {

@@ -5,7 +5,7 @@
 //! storage is accessed, so a hung disk blocks only changes to the LUNs of its own target.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -17,8 +17,11 @@ use super::args::{Backing, Request, TargetOp};
 use super::error::{Error, Result};
 use super::keys;
 use super::luns::{self, Unit};
+use super::paths::StateDirectory;
 use super::show::{self, ShownTarget};
+use super::store::Store;
 use super::wire::Reply;
+use crate::image::advice::shell;
 use crate::manager::health;
 use crate::store::files::descriptors;
 
@@ -102,8 +105,8 @@ impl Records {
 
 pub(super) struct Admin {
     pub(super) api: Api,
-    /// The state directory.
-    state: PathBuf,
+    state: StateDirectory,
+    control_port: u16,
     nop: Nop,
     debug: bool,
     records: Mutex<Records>,
@@ -130,8 +133,8 @@ impl Drop for QueueGuard<'_> {
 }
 
 impl Admin {
-    pub(super) fn new(api: Api, state: PathBuf, nop: Nop, debug: bool) -> Self {
-        Self { api, state, nop, debug, records: Mutex::default(), idle: Condvar::new() }
+    pub(super) fn new(api: Api, state: StateDirectory, control_port: u16, nop: Nop, debug: bool) -> Self {
+        Self { api, state, control_port, nop, debug, records: Mutex::default(), idle: Condvar::new() }
     }
 
     fn records(&self) -> MutexGuard<'_, Records> {
@@ -391,10 +394,39 @@ impl Admin {
                 "too few file descriptors are left; raise tgtd's limit (LimitNOFILE, ulimit -n)",
             ));
         }
-        let mut unit = Unit::new(tid, number, backing, directory, &self.state)?;
-        let note = unit.add(&self.api, name)?;
+        let unit = Unit::new(tid, number, backing, directory, &self.state)?;
+        let path = unit.settings.path.to_string_lossy();
+        let note = unit.add(&self.api, name)?.then(|| {
+            format!(
+                "note: {path} keeps its persistent reservations. For a new disk without them, run `lunkeep-target \
+                 image state reset --tgtd={} {}`",
+                self.control_port,
+                shell(&path)
+            )
+        });
         self.records().target(tid)?.units.insert(unit.number, unit);
         Ok(note)
+    }
+
+    /// Makes the backing store `path` a new disk. If it is served, its LUN is removed and added again.
+    pub(super) fn reset(&self, path: &Path) -> Result<()> {
+        let failed = |error| Error::invalid(format_args!("{}: {error}", path.display()));
+        let store = Store::find(&self.state, path, true).map_err(failed)?;
+        let find = || {
+            self.records().targets.iter().find_map(|(tid, target)| {
+                let unit = target.units.values().find(|unit| unit.store.opened_as == store.opened_as)?;
+                Some((*tid, target.name.clone(), unit.clone()))
+            })
+        };
+        drop(self.current()?);
+        let _turn = find().map(|(tid, ..)| self.turn(Queue::Storage(tid)));
+        let Some((_, name, mut unit)) = find() else {
+            return store.reset().map(|()| store.forget()).map_err(failed);
+        };
+        luns::remove(&self.api, &name, unit.number)?;
+        let reset = store.reset().map_err(failed);
+        unit.backing.force = true;
+        unit.add(&self.api, &name).and(reset)
     }
 
     fn update_lun(&self, tid: u32, name: &str, served: &health::Lun, params: &str) -> Result<()> {

@@ -11,11 +11,7 @@ const ADVICE: [(&str, &str); 4] = [
          targets",
         "",
     ),
-    (
-        "give the new path with --state DIR, or `state` in the configuration; if it was moved with another name of \
-         the image, use `image state move`",
-        "move it back",
-    ),
+    ("Mount that, put it back, or give its new location with --state", "Mount that, or put it back"),
     ("give its path to insert the current file", "delete the LUN and add it again to serve the current file"),
 ];
 

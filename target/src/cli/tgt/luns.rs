@@ -11,14 +11,14 @@ use serde_json::json;
 use super::api::Api;
 use super::args::{Backing, number};
 use super::error::{Error, Result};
-use super::fences::Store;
+use super::paths::StateDirectory;
+use super::store::Store;
 use crate::image::Format;
 use crate::manager::model::{AddLun, NewLun, Options, UpdateLun};
 use crate::manager::{health, model};
 use crate::settings::identity::TgtIdentity;
 use crate::settings::io::Cache;
 use crate::settings::lun::{self, LunSettings};
-use crate::volume::state_index::{self, Name};
 
 /// The caching mode page as `tgt-admin` sets it for `write-cache off`, without its third byte.
 const CACHING_PAGE: (&str, &str) = ("8:0:18:", ":0:0xff:0xff:0:0:0xff:0xff:0xff:0xff:0x80:0x14:0:0:0:0:0:0");
@@ -34,22 +34,19 @@ pub(super) struct Unit {
     pub(super) settings: LunSettings,
     /// The backing store's path as the server reports it.
     real_path: PathBuf,
-    store: Store,
-    /// The names under which `state_index` lists this LUN's state directory. Empty if the LUN was opened
-    /// read-only, since a fenced initiator cannot write to it anyway.
-    names: Vec<Name>,
+    pub(super) store: Store,
     /// Whether a removable medium is loaded.
     online: bool,
 }
 
 impl Unit {
-    /// A relative backing store path is resolved against `directory`. `state` is tgtd's state directory.
+    /// A relative backing store path is resolved against `directory`.
     pub(super) fn new(
         tid: u32,
         lun: u64,
         backing: Backing,
         directory: Option<&Path>,
-        state: &Path,
+        state: &StateDirectory,
     ) -> Result<Self> {
         let number = u16::try_from(lun).ok().filter(|number| *number <= WireLun::NUMBER_MAX);
         let number =
@@ -85,9 +82,8 @@ impl Unit {
         // Like tgt, serve a backing store that is not writable as read-only.
         settings.read_only = backing.read_only || rustix::fs::access(&path, Access::WRITE_OK).is_err();
         let (real_path, identity) = (path.canonicalize().map_err(failed)?, TgtIdentity::new(tid, number));
-        state_index::require_mounted().map_err(failed)?;
-        let store = Store::find(state, &path).map_err(failed)?;
-        Ok(Self { number, backing, identity, settings, real_path, store, names: Vec::new(), online: true })
+        let store = Store::find(state, &path, !settings.read_only).map_err(failed)?;
+        Ok(Self { number, backing, identity, settings, real_path, store, online: true })
     }
 
     /// Whether `served` is this LUN.
@@ -148,33 +144,25 @@ impl Unit {
     /// The server's errors start with the link through which it opens a device.
     fn with_given_path(&self, error: Error) -> Error {
         let Error::Invalid(text) = &error else { return error };
-        let reason = text.strip_prefix(&format!("{}: ", self.store.opened_as.display()));
-        reason.map(|reason| self.failed(reason)).unwrap_or(error)
+        let link = self.store.opened_as.display().to_string();
+        let rest = text.strip_prefix(&link).filter(|rest| rest.starts_with([':', ' ']));
+        rest.map(|rest| Error::invalid(format_args!("{}{rest}", self.settings.path.display())))
+            .unwrap_or(error)
     }
 
-    /// Adds the LUN to `target`. Returns a note for the user if the disk keeps existing persistent
-    /// reservations.
-    pub(super) fn add(&mut self, api: &Api, target: &str) -> Result<Option<String>> {
-        let name = (!self.settings.read_only).then(|| Name::of_lun(target, self.number));
+    /// Adds the LUN to `target`. Returns whether the disk keeps earlier persistent reservations.
+    pub(super) fn add(&self, api: &Api, target: &str) -> Result<bool> {
         let (number, path) = (Some(self.number), Some(self.store.opened_as.clone()));
         let lun = NewLun { number, path, same_as: None, options: (&self.options()?).into() };
-        self.store
-            .link_device()
-            .and_then(|()| self.store.refuse_image())
-            .map_err(|error| self.failed(error))?;
-        let note = name.as_ref().map(|name| self.store.admit(name)).transpose();
-        let note = note.map_err(|error| self.failed(error))?.flatten();
+        let prepare = || {
+            self.store.link_device()?;
+            self.store.refuse_image()?;
+            Ok(!self.settings.read_only && self.store.keeps_registrations()?)
+        };
+        let is_registered = prepare().map_err(|error: std::io::Error| self.failed(error))?;
         api.post("/v1/luns", &AddLun { target: Some(target.into()), force: self.backing.force, lun })
             .map_err(|error| self.with_given_path(error))?;
-        // Check again that the backing store overlaps no other disk, because a concurrent request may have
-        // added the same blocks to another target.
-        let record = |name| self.store.record(name).and_then(|()| self.store.check_extent());
-        if let Err(error) = name.iter().try_for_each(record) {
-            remove(api, target, self.number)?;
-            return Err(self.failed(error));
-        }
-        self.names.extend(name);
-        Ok(note)
+        Ok(is_registered)
     }
 
     /// Applies the comma-separated `params` to the running LUN. `served` is the LUN's current state.
@@ -185,12 +173,8 @@ impl Unit {
         params: &str,
         served: &health::Lun,
     ) -> Result<()> {
-        let mut new = self.with(params, served)?;
+        let new = self.with(params, served)?;
         let (before, after, lun) = (self.options()?, new.options()?, format!("{target}/{}", self.number));
-        let is_renamed = before.identity.naa != after.identity.naa && !self.names.is_empty();
-        let naa = after.identity.naa.as_ref().filter(|_| is_renamed);
-        let name = naa.map(|naa| Name::of_id(&new.identity.scsi_id, &naa.to_string()));
-        name.iter().try_for_each(|name| self.store.may_take(name)).map_err(|error| self.failed(error))?;
         if new.online && !served.lun.medium {
             api.post("/v1/luns/insert", &json!({ "lun": lun }))?;
         }
@@ -200,9 +184,7 @@ impl Unit {
                 &UpdateLun { lun: lun.clone(), options: Options::between(&before, &after) },
             )?;
         }
-        new.names.extend(name.clone());
         *self = new;
-        name.iter().try_for_each(|name| self.store.record(name)).map_err(|error| self.failed(error))?;
         if !self.online && served.lun.medium {
             api.post("/v1/luns/eject", &json!({ "lun": lun }))?;
         }
@@ -212,7 +194,7 @@ impl Unit {
     /// Removes the backing store's symbolic links from tgtd's state directory. Call this after the LUN has
     /// stopped being served.
     pub(super) fn forget(&self) {
-        self.store.forget(&self.names);
+        self.store.forget();
     }
 }
 

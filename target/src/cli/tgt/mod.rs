@@ -10,12 +10,12 @@ mod advice;
 mod api;
 mod args;
 mod error;
-mod fences;
 mod keys;
 mod luns;
 mod paths;
 mod replaced;
 mod show;
+mod store;
 mod tgtadm;
 mod tgtd;
 mod wire;
@@ -23,6 +23,8 @@ mod wire;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
+
+pub(super) use self::tgtadm::reset;
 
 /// The definitions of both commands, for help, manual pages and completions.
 pub(super) fn commands() -> [clap::Command; 2] {

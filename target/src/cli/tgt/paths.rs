@@ -11,7 +11,7 @@ use crate::settings::control_socket;
 use crate::store::files::{HostFiles, can_make_files_in};
 use crate::store::lun_folder::make_folder;
 use crate::store::runtime;
-use crate::volume::state_index;
+use crate::volume::rules::index;
 
 /// The directory with the sockets of the daemon on one control port.
 #[derive(Clone, Debug)]
@@ -55,19 +55,40 @@ impl RunDirectory {
     }
 }
 
-/// Creates the directory for `state_index`, and for LUN state that cannot be stored next to its image. The
-/// daemons on all control ports share it, so that a disk keeps its reservations whichever daemon serves it.
-pub(super) fn state_directory() -> io::Result<PathBuf> {
-    let failed =
-        |reason| io::Error::other(format!("{reason}; set LUNKEEP_TGTD_STATE to a writable directory"));
-    let path =
-        state_index::root().ok_or_else(|| failed("there is no home directory for reservations".into()))?;
-    state_index::require_mounted()?;
-    make_folder(&HostFiles, &path).map_err(|error| failed(error.to_string()))?;
-    state_index::keep_mounted(&path);
-    can_make_files_in(&path)
-        .and_then(|()| path.canonicalize())
-        .map_err(|error| failed(runtime::within(&path, &error).to_string()))
+/// The directory for LUN state that cannot be stored next to its image. The daemons on all control ports
+/// share it, so that a disk keeps its reservations whichever daemon serves it.
+#[derive(Clone, Debug)]
+pub(super) struct StateDirectory {
+    pub(super) path: PathBuf,
+    /// Why the usual directory is unusable. `path` then lasts only until a reboot.
+    problem: Option<String>,
+}
+
+impl StateDirectory {
+    pub(super) fn create(run: &RunDirectory) -> io::Result<Self> {
+        let usable = |path: PathBuf| {
+            make_folder(&HostFiles, &path).map_err(io::Error::other)?;
+            can_make_files_in(&path)
+                .and_then(|()| path.canonicalize())
+                .map_err(|it| runtime::within(&path, &it))
+        };
+        Ok(
+            match index::root().ok_or_else(|| io::Error::other("there is no home directory")).and_then(usable)
+            {
+                Ok(path) => Self { path, problem: None },
+                Err(error) => Self { path: usable(run.0.join("state"))?, problem: Some(error.to_string()) },
+            },
+        )
+    }
+
+    pub(super) fn require_durable(&self) -> io::Result<()> {
+        self.problem.as_ref().map_or(Ok(()), |problem| {
+            Err(io::Error::other(format!(
+                "there is no durable place for its reservations: {problem}. Start tgtd with LUNKEEP_TGTD_STATE set to \
+                 a writable directory"
+            )))
+        })
+    }
 }
 
 fn variable(name: &str) -> Option<PathBuf> {

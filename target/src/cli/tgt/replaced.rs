@@ -3,7 +3,7 @@
 //! They are inherited unless the file is certainly a new disk, that is, a different file that contains only
 //! zeros. A file with data may be a restored copy of the old disk.
 
-use std::fs::{self, DirEntry, File};
+use std::fs::{DirEntry, File};
 use std::io;
 use std::os::unix::fs::{DirEntryExt as _, FileExt as _};
 use std::path::Path;
@@ -11,25 +11,14 @@ use std::path::Path;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
-use crate::image::Access;
 use crate::settings::paths::folder_of;
 use crate::store::claims::ImageId;
-use crate::store::lun_folder::retired_name;
-use crate::store::{LunFolder, StateLocation, stat};
+use crate::store::{LunIdentity, stat};
 
-/// If a new, all-zero file has replaced the file last served at the canonical `path`, renames the old state
-/// directory to `old-NAA.lunkeep` and returns true. Unreadable state is left in place, so that the server
-/// rejects it.
-pub(super) fn set_aside(path: &Path, state: &StateLocation) -> io::Result<bool> {
-    let Ok(Some(identity)) = LunFolder::peek(state, path, Access::ReadWrite) else { return Ok(false) };
-    let served = ImageId { inode: identity.inode, born: identity.born };
-    if !path.is_file() || is_in_same_directory(path, served)? || !is_blank(path, u64::MAX)? {
-        return Ok(false);
-    }
-    let folder = state.folder_of(path);
-    // Leave the state alone if it is in use: the previous file may still be served after being deleted.
-    let Some(_lock) = LunFolder::lock_unused(&folder) else { return Ok(false) };
-    fs::rename(&folder, retired_name(&folder, identity.naa)).map(|()| true)
+/// Whether a new file of zeros has replaced the one that was `served` at the canonical `path`.
+pub(super) fn is_new_disk(path: &Path, served: &LunIdentity) -> io::Result<bool> {
+    let served = ImageId { inode: served.inode, born: served.born };
+    Ok(path.is_file() && !is_in_same_directory(path, served)? && is_blank(path)?)
 }
 
 /// Whether the file with identity `id` is still at `path` or elsewhere in the same directory, from where it
@@ -46,8 +35,8 @@ fn is_in_same_directory(path: &Path, id: ImageId) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Whether `path` holds only zeros. Returns false if it has allocated data beyond offset `limit`.
-pub(super) fn is_blank(path: &Path, limit: u64) -> io::Result<bool> {
+/// Whether `path` holds only zeros.
+fn is_blank(path: &Path) -> io::Result<bool> {
     let (file, mut offset) = (File::open(path)?, 0);
     let (mut buffer, zeros) = (vec![0; 1 << 20], vec![0; 1 << 20]);
     loop {
@@ -57,7 +46,7 @@ pub(super) fn is_blank(path: &Path, limit: u64) -> io::Result<bool> {
         };
         match file.read_at(&mut buffer, offset)? {
             0 => return Ok(true),
-            len if offset < limit && buffer[..len] == zeros[..len] => offset += len as u64,
+            len if buffer[..len] == zeros[..len] => offset += len as u64,
             _ => return Ok(false),
         }
     }

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::process::ExitCode;
 
 use super::args::Options;
@@ -31,7 +32,9 @@ pub(super) fn run(arguments: &[OsString]) -> ExitCode {
             return error.exit().into();
         }
     };
-    match call(port, arguments, options.has('d')) {
+    // The parser has already rejected arguments that are not UTF-8.
+    let arguments = arguments.iter().map(|word| word.to_string_lossy().into()).collect();
+    match call(port, Call { arguments, reset: None, directory: None }, options.has('d')) {
         Ok(Reply { stdout, stderr, exit }) => {
             stdout.iter().for_each(output::row);
             stderr.iter().for_each(|line| output::named("tgtadm", line));
@@ -44,17 +47,22 @@ pub(super) fn run(arguments: &[OsString]) -> ExitCode {
     }
 }
 
-fn call(port: u16, arguments: &[OsString], debug: bool) -> io::Result<Reply> {
+/// Has the daemon on the control port `port` make the backing store `image` a new disk.
+pub(in crate::cli) fn reset(port: u16, image: &Path) -> Result<(), String> {
+    let request = Call { arguments: Vec::new(), reset: Some(image.into()), directory: None };
+    let reply = call(port, request, false).map_err(|error| format!("cannot reach tgtd: {error}"))?;
+    if reply.exit == 0 { Ok(()) } else { Err(reply.stderr.join("\n")) }
+}
+
+fn call(port: u16, request: Call, debug: bool) -> io::Result<Reply> {
     let socket = RunDirectory::of(port)?.admin_socket();
     if debug {
         output::named("tgtadm", format_args!("connecting to {}", socket.display()));
     }
-    // The parser has already rejected arguments that are not UTF-8.
-    let arguments = arguments.iter().map(|word| word.to_string_lossy().into()).collect();
     let directory = std::env::current_dir().ok().filter(|path| path.to_str().is_some());
     let exchange = || {
         let stream = UnixStream::connect(Reachable::to(&socket)?.path())?;
-        wire::send(&stream, &Call { arguments, directory })?;
+        wire::send(&stream, &Call { directory, ..request })?;
         stream.shutdown(Shutdown::Write)?;
         wire::receive(&stream, CONTROL_ANSWER_LEN_MAX).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => io::Error::other("the daemon ended before it replied"),

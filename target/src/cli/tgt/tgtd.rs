@@ -20,7 +20,7 @@ use super::admin::{Admin, Nop};
 use super::api::Api;
 use super::args::{Options, Request, number};
 use super::error::{Error, REFUSED};
-use super::paths::{RunDirectory, state_directory};
+use super::paths::{RunDirectory, StateDirectory};
 use super::wire::{self, Call, Reply};
 use crate::cli::{self, output, serve};
 use crate::limits::CONTROL_BODY_LEN_MAX;
@@ -171,7 +171,7 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
     // Scripts look for the daemon by this name.
     rustix::thread::set_name(c"tgtd")?;
     let _lock = lock(directory)?;
-    let state = state_directory()?;
+    let state = StateDirectory::create(directory)?;
     let pid_file = args.pid_file.as_ref().map(std::path::absolute).transpose()?;
     let socket = directory.admin_socket();
     let listener = listen(directory).map_err(|error| within(&socket, &error))?;
@@ -189,13 +189,19 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
     let matches = matches.subcommand_matches("serve").unwrap_or(&matches);
     let serve_args = serve::ServeArgs::from_arg_matches(matches).map_err(io::Error::other)?;
     let mut launch = serve::Launch::of(serve_args, serve::IoArgs::of(matches).map_err(io::Error::other)?);
-    let (read, fallback_state) = (launch.read, Some(state.clone()));
+    let (read, fallback_state) = (launch.read, Some(state.path.clone()));
     launch.read = Box::new(move || {
         let mut spec = ServeSpec { fallback_state: fallback_state.clone(), is_tgtd: true, ..read()? };
         (spec.settings.session.ping_interval, spec.settings.session.ping_timeout) = nop.ping();
         Ok(spec)
     });
-    let admin = Arc::new(Admin::new(Api::new(directory.control_socket()), state, nop, args.debug == 1));
+    let admin = Arc::new(Admin::new(
+        Api::new(directory.control_socket()),
+        state,
+        args.control_port,
+        nop,
+        args.debug == 1,
+    ));
     thread::Builder::new().name("tgtadm".into()).spawn(move || accept(&listener, &admin))?;
     if let Some(path) = &pid_file {
         fs::write(path, format!("{}\n", std::process::id())).map_err(|error| within(path, &error))?;
@@ -246,8 +252,12 @@ fn answer(stream: UnixStream, admin: &Admin) -> io::Result<()> {
     let request =
         Options::parse(&call.arguments).map_err(Error::invalid).and_then(|options| options.request());
     let stops = request == Ok(Request::Shutdown);
-    if let Err(error) = request.and_then(|request| admin.run(request, call.directory.as_deref(), &mut reply))
-    {
+    let directory = call.directory.as_deref();
+    let done = match &call.reset {
+        Some(image) => admin.reset(&directory.unwrap_or("".as_ref()).join(image)),
+        None => request.and_then(|request| admin.run(request, directory, &mut reply)),
+    };
+    if let Err(error) = done {
         reply.exit = error.exit();
         reply.stderr.push(error.to_string());
     }

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 pub(super) struct Call {
     pub(super) arguments: Vec<String>,
+    /// A backing store for `image state reset --tgtd`, in place of `arguments`.
+    pub(super) reset: Option<PathBuf>,
     /// The working directory of `tgtadm`, for resolving relative paths.
     pub(super) directory: Option<PathBuf>,
 }

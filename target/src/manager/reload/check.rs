@@ -15,11 +15,11 @@ use crate::settings::model::ServeSpec;
 use crate::settings::paths::real_name;
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
-use crate::volume::check::check_images;
-use crate::volume::fences::Fences;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
+use crate::volume::open::admit_again;
+use crate::volume::open::check::check_images;
 use crate::volume::seen::Seen;
-use crate::volume::writable::{may_add_again, may_write};
+use crate::volume::writable::may_write;
 use crate::volume::{media, rbd};
 
 impl Manager {
@@ -82,13 +82,14 @@ impl Manager {
         let ceph = self.configuration.active().ceph.clone();
         let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());
         let (state, parents) = (self.state.clone(), self.parents.clone());
-        let fences = Fences { state: state.clone(), server: self.server.clone() };
         let looking = tokio::task::spawn_blocking(move || {
             let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, &image.image()));
             let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
-            wrong.extend(closed.iter().filter_map(|(lun, image)| may_add_again(lun, image, &state).err()));
+            wrong.extend(
+                closed.iter().filter_map(|(_, image)| Some(admit_again(image, &state).err()?.to_string())),
+            );
             for (lun, image) in in_place {
-                match media::may_set_read_only(&lun, &fences, &parents, image.read_only) {
+                match media::may_set_read_only(&lun, &state, &parents, image.read_only) {
                     Ok(_) => open.push((lun, image)),
                     Err(error) => wrong.push(error.into()),
                 }
@@ -110,7 +111,8 @@ impl Manager {
             let (optional, needed): (Vec<_>, Vec<_>) =
                 new.iter().map(|(_, image)| image).partition(|image| image.optional);
             wrong.extend(rbd::probe(needed.into_iter(), &ceph).iter().map(ToString::to_string));
-            let probe = |image| rbd::probe(std::iter::once(image), &ceph).pop().map(|error| (image, error));
+            let probe =
+                |image| rbd::probe(std::iter::once(image), &ceph).pop().map(|error| (image, error.into()));
             let mut errors: Vec<_> = optional.into_iter().filter_map(probe).collect();
             let images = new.iter().map(|(own, image)| (own.to_string(), image));
             errors.extend(check_images(images, &state, &parents, seen.stored(&served)));

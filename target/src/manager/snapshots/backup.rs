@@ -22,6 +22,7 @@ use crate::server::ServerHandle;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::spec::LunAddress;
+use crate::store::LunFolder;
 use crate::store::snapshots::{Action, Catalog, backup_prefix, file_of, is_backup};
 use crate::volume::backup::directory::random_tag;
 use crate::volume::backup::manifest::is_name_character;
@@ -367,7 +368,7 @@ fn describe(units: &[(Named, Method)], server: &ServerHandle) -> Result<Vec<Save
             physical_block: geometry.physical_block,
             fenceable: !geometry.read_only
                 || server.may_fence(&lun.naa.to_bytes())
-                || lun.is_registered_elsewhere(),
+                || LunFolder::registered_in(lun.folder.path()).is_some(),
             state: lun.folder.save().map_err(|reason| refused(&named.address(), reason))?,
             state_directory: lun.folder.path().into(),
         })

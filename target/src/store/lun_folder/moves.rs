@@ -12,9 +12,9 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::place::{Found, StatePaths, aside_of, is_reader_state, is_same};
+use super::place::{Choice, Found, StatePaths, aside_of, is_reader_state, is_same};
 use super::{
-    BACKING, IDENTITY, IMAGE, LOCK, LunFolder, MOVED, NUMBERS, PARAMETERS, PORTS, READER, RESTORED,
+    BACKING, IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, ORIGINAL, PARAMETERS, PORTS, READER, RESTORED,
     SECTOR_SIZE, StateLocation, TARGET, TRANSFERRED, lock, make_folder, reservations,
 };
 use crate::image::Access;
@@ -24,7 +24,6 @@ use crate::store::files::Files;
 use crate::store::identity::{LunIdentity, Moved, Naa};
 use crate::store::record;
 use crate::store::replace::RECORD_BACKUP;
-use crate::store::revisions::REVISIONS;
 
 /// Maximum attempts to copy a state file that a running server keeps rewriting.
 const COPIES_MAX: usize = 5;
@@ -40,37 +39,47 @@ impl StatePaths<'_> {
     ) -> Result<(File, LunIdentity, bool), StoreError> {
         let reads = access == Access::ReadOnly;
         let held = self.lock_folder(files)?;
-        let found = match self.load(files) {
+        let choice = match self.load(files) {
             Err(error) if reads && error.is_unavailable() => {
                 tracing::warn!("{error}. The image is read-only and is served with separate state");
                 let held = self.use_reader_folder(files, held)?;
                 mark(files, &self.folder, READER)?;
                 return Ok((held, self.keep(files, self.own(files)?, random)?, true));
             }
-            found => found?,
+            choice => choice?,
         };
-        if let Some(found) = found.as_ref().filter(|_| !reads) {
-            LunFolder::check_copies(&found.folder, &self.folder, found.identity.naa, &self.image)?;
-        }
+        let is_foreign = choice.as_ref().is_some_and(|it| it.is_foreign);
+        let found = choice.map(|it| it.found);
+        let original = found.as_ref().map_or(Ok(None), |found| self.original(files, found))?;
         let held = self.move_foreign_state_aside(files, found.as_ref(), held)?;
         let is_new = found.is_none();
         let identity = match found {
+            Some(found) if is_foreign => {
+                let (identity, _) = self.copy_from(files, &found, random)?;
+                self.record_original(files, original);
+                identity
+            }
             // A read-only LUN copies the state instead of moving it, even if no server is using the original.
             Some(found) if !is_same(&found.folder, &self.folder) && reads => {
                 let held = self.use_reader_folder(files, held)?;
                 return Ok((held, self.copy(files, &found, random)?, true));
             }
             Some(found) if !is_same(&found.folder, &self.folder) => {
-                return Ok((held, self.take(files, &found, random)?, true));
+                let identity = self.take(files, &found, random)?;
+                self.record_original(files, original);
+                return Ok((held, identity, true));
             }
-            Some(Found { identity: kept, .. }) => match self.keep(files, Some(kept.clone()), random) {
-                // Tolerate a full file system, because the existing identity record is still valid.
-                Err(error) if error.is_full() => {
-                    tracing::warn!("{error}. The image is served with the existing state");
-                    kept
+            Some(Found { identity: kept, .. }) => {
+                self.record_original(files, original);
+                match self.keep(files, Some(kept.clone()), random) {
+                    // Tolerate a full file system, because the existing identity record is still valid.
+                    Err(error) if error.is_full() => {
+                        tracing::warn!("{error}. The image is served with the existing state");
+                        kept
+                    }
+                    identity => identity?,
                 }
-                identity => identity?,
-            },
+            }
             None => {
                 if reads {
                     mark(files, &self.folder, READER)?;
@@ -90,7 +99,7 @@ impl StatePaths<'_> {
         } else {
             is_same(&beside, &self.folder) || self.pointer(files, identity.naa)?.is_some()
         };
-        let can_wait = reads || is_plain;
+        let can_wait = (reads || is_plain) && !is_foreign;
         if !can_wait {
             self.begin(files, &identity, access, random)?;
         }
@@ -112,6 +121,17 @@ impl StatePaths<'_> {
             self.write_adjacent_pointer(files, identity, random)?;
         }
         Ok(())
+    }
+
+    /// Remembers the `original` of a copy, which the identity ceases to name. Without the record, serving both
+    /// causes only a warning.
+    fn record_original(&self, files: &impl Files, original: Option<PathBuf>) {
+        let Some(original) = original else { return };
+        let path = self.folder.join(ORIGINAL);
+        let text = original.as_os_str().as_encoded_bytes();
+        if files.read(&path).is_ok_and(|recorded| recorded.as_deref() != Some(text)) {
+            drop(files.write(&path, text));
+        }
     }
 
     /// Renames `self.folder` out of the way if it holds the state of another LUN, whose image used to be at
@@ -194,7 +214,7 @@ impl StatePaths<'_> {
     /// Moves the authoritative state `found` into this directory.
     fn take(&self, files: &impl Files, found: &Found, random: [u8; 8]) -> Result<LunIdentity, StoreError> {
         let _held = lock(&found.folder, &self.image)?;
-        if self.load(files)?.as_ref() != Some(found) {
+        if self.load(files)? != Some(Choice { found: found.clone(), is_foreign: false }) {
             // Another process moved the state before we locked it.
             return Err(StoreError::InUse { image: self.image.clone(), lock: found.folder.join(LOCK) });
         }
@@ -246,10 +266,10 @@ impl StatePaths<'_> {
             IMAGE,
             reservations::MARKER,
             NUMBERS,
+            ORIGINAL,
             PARAMETERS,
             PORTS,
             RESTORED,
-            REVISIONS,
             SECTOR_SIZE,
             TARGET,
         ]

@@ -20,10 +20,10 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use super::verdict::{Finding, Owner, Verdict, decide};
-use super::{IDENTITY, IMAGE, LunFolder, MOVED, READER, StateLocation};
+use super::{IDENTITY, IMAGE, LunFolder, MOVED, ORIGINAL, READER, StateLocation};
 use crate::image::Access;
 use crate::store::error::StoreError;
-use crate::store::files::{Files, can_make_files_in};
+use crate::store::files::Files;
 use crate::store::identity::{LunIdentity, Moved, Naa, ServedImage};
 use crate::store::record;
 
@@ -52,6 +52,14 @@ pub(super) struct StatePaths<'a> {
 pub(super) struct Found {
     pub(super) folder: PathBuf,
     pub(super) identity: LunIdentity,
+}
+
+/// The state with which an image is to be served.
+#[derive(PartialEq, Eq)]
+pub(super) struct Choice {
+    pub(super) found: Found,
+    /// Whether the state is that of the image's original, and so must be copied.
+    pub(super) is_foreign: bool,
 }
 
 /// The result of looking for a LUN's state by following `moved.json` pointers from the directory `start`.
@@ -96,7 +104,7 @@ impl<'a> StatePaths<'a> {
                 let own = record::load(files, &folder.join(IDENTITY))?;
                 Ok(own.map(|identity| Found { folder, identity }))
             }
-            found => found,
+            choice => Ok(choice?.map(|it| it.found)),
         }
     }
 
@@ -124,20 +132,45 @@ impl<'a> StatePaths<'a> {
 
     /// Searches all candidate directories for the authoritative copy of the image's state. `None` if the
     /// image has no state yet.
-    pub(super) fn load(&self, files: &impl Files) -> Result<Option<Found>, StoreError> {
+    pub(super) fn load(&self, files: &impl Files) -> Result<Option<Choice>, StoreError> {
         let mut lookups = Vec::new();
-        for start in self.starts() {
+        for start in self.location.starts(&self.image) {
             lookups.extend(follow(files, &start)?);
         }
+        // In a copied lab, the pointer leads to the original's state, and the configured directory has the
+        // state of the pointer's time.
+        if let [first, second, ..] = &*lookups
+            && first.image() != self.image
+            && let Some(own) = &second.identity
+            && self.pointer(files, own.naa)?.is_some_and(|pointer| pointer.start == own.starts[1])
+        {
+            lookups.swap(0, 1);
+        }
         let others = match self.decide(files, &lookups)? {
+            Verdict::Use(lookup) => {
+                return Ok(lookup.found().map(|found| Choice { found, is_foreign: false }));
+            }
             Verdict::New => self.search(files, None)?,
-            Verdict::Away(lookup) | Verdict::Outdated(lookup) => self.search(files, Some(lookup))?,
-            _ => Vec::new(),
+            Verdict::Away(lookup) | Verdict::Outdated(lookup) | Verdict::Copy(lookup) => {
+                self.search(files, Some(lookup))?
+            }
+            Verdict::Transferred(_) => Vec::new(),
         };
         lookups.extend(others);
+        let choose =
+            |lookup: &Lookup, is_foreign| Ok(lookup.found().map(|found| Choice { found, is_foreign }));
         match self.decide(files, &lookups)? {
             Verdict::New => Ok(None),
-            Verdict::Use(lookup) => Ok(lookup.found()),
+            Verdict::Use(lookup) => choose(lookup, false),
+            Verdict::Copy(lookup) if self.is_file && !is_same(&lookup.folder, &self.folder) => {
+                choose(lookup, true)
+            }
+            Verdict::Copy(lookup) | Verdict::Transferred(lookup) => Err(StoreError::Copied {
+                folder: lookup.start.clone(),
+                aside: aside_of(&lookup.start),
+                original: lookup.image(),
+                image: self.image.clone(),
+            }),
             Verdict::Away(lookup) => Err(StoreError::Away {
                 image: self.image.clone(),
                 folder: lookup.folder.clone(),
@@ -148,28 +181,7 @@ impl<'a> StatePaths<'a> {
                 folder: lookup.folder.clone(),
                 beside: StateLocation::BesideImage.folder_of(&self.image),
             }),
-            Verdict::Copied(lookup) => Err(StoreError::Copied {
-                folder: lookup.start.clone(),
-                aside: aside_of(&lookup.start),
-                original: lookup.image(),
-                image: self.image.clone(),
-            }),
-            // Do not name the directory that a pointer leads to, since another image may be using it.
-            Verdict::Replaced(lookup) => Err(StoreError::Replaced {
-                image: self.image.clone(),
-                folder: lookup.start.clone(),
-                aside: aside_of(&lookup.start),
-            }),
         }
-    }
-
-    /// The directories in which to look for the state, in order of precedence. `IMAGE.lunkeep` is first,
-    /// because the last server to write the image left the state or a `moved.json` pointer there, if it
-    /// could.
-    fn starts(&self) -> Vec<PathBuf> {
-        let mut starts = vec![StateLocation::BesideImage.folder_of(&self.image), self.folder.clone()];
-        starts.extend(self.location.earlier(&self.image));
-        starts
     }
 
     /// Searches the per-LUN state directories for the image's state. `away` is an earlier lookup that found
@@ -179,13 +191,12 @@ impl<'a> StatePaths<'a> {
         let naa = away.and_then(|away| away.naa);
         let folders = match away.filter(|_| naa.is_some()) {
             Some(away) => self.location.all(&away.folder),
-            None if self.is_file => self.location.renamed(&self.image),
-            // If the image is a device, search every state directory, because the device may have been served
-            // under another name.
-            None => self.location.all(&self.folder),
+            None => self.location.renamed(&self.image),
         }?;
         let node = self.image.canonicalize().map_err(StoreError::host("find", &self.image))?;
-        let named = self.location.renamed(&node)?;
+        let name = format!("{}-", node.file_name().unwrap_or_default().to_string_lossy());
+        let is_named =
+            |folder: &Path| folder.file_name().is_some_and(|it| it.to_string_lossy().starts_with(&name));
         let mut found = Vec::new();
         for start in folders {
             let lookup = match follow(files, &start) {
@@ -198,7 +209,7 @@ impl<'a> StatePaths<'a> {
                 // Skipping this unreadable directory is safe. A search by NAA designator that finds nothing
                 // ends in an error anyway. In a search by path, the directory's name shows that it belongs to
                 // another LUN.
-                Err(error) if naa.is_some() || !named.contains(&start) => {
+                Err(error) if naa.is_some() || !is_named(&start) => {
                     tracing::warn!(
                         "{error}. Skipping it in the search for the state of {}",
                         self.image.display()
@@ -215,8 +226,15 @@ impl<'a> StatePaths<'a> {
             let lookup = lookup.filter(|lookup| lookup.identity.as_ref().is_some_and(is_it));
             // Report the match as reached from the directory where the failed lookup `away` began, if any.
             let start = away.map_or(start, |away| away.start.clone());
-            found.extend(lookup.map(|lookup| Lookup { start, ..lookup }));
+            if let Some(lookup) = lookup
+                && !self.is_foreign(files, &lookup)
+            {
+                found.push(Lookup { start, ..lookup });
+            }
         }
+        // Copies of a disk share its designator. The pointer's start number shows which state is this one's.
+        let start = naa.map_or(Ok(None), |naa| self.pointer(files, naa))?.map(|pointer| pointer.start);
+        found.sort_by_key(|lookup| lookup.identity.as_ref().map(|it| it.starts[1]) != start);
         Ok(found)
     }
 
@@ -247,10 +265,8 @@ impl<'a> StatePaths<'a> {
             last.is_ok_and(|last| last.is_some_and(|last| last.inode != self.inode))
         };
         Ok(if is_transferred && (!self.is_file_of(found) || is_replaced()) {
-            Owner::Original
-        } else if !is_readers && !self.is_file_of(found) && lost_adjacent_folder(files, &self.image)? {
-            Owner::Predecessor
-        } else if served != self.image && self.is_original(files, served, found.naa)? {
+            Owner::Transferred
+        } else if self.is_foreign(files, lookup) {
             Owner::Original
         } else if self.is_stale(files, found)? {
             Owner::Stale
@@ -261,18 +277,42 @@ impl<'a> StatePaths<'a> {
         })
     }
 
-    /// Whether LUN `naa` still has its original image at the recorded path `served`, and that is not the file
-    /// being opened. A file at `served` whose `IMAGE.lunkeep` is gone is not the original, because that
-    /// directory is expected to move with its image.
-    fn is_original(&self, files: &impl Files, served: &Path, naa: Naa) -> Result<bool, StoreError> {
-        match served.metadata() {
-            Ok(other) if (other.dev(), other.ino()) != (self.device, self.inode) => {}
-            _ => return Ok(false),
+    /// Whether `path` leads to another file or device than this image.
+    fn is_other_disk(&self, path: &Path) -> bool {
+        path != self.image
+            && path.metadata().is_ok_and(|it| (it.dev(), it.ino()) != (self.device, self.inode))
+    }
+
+    /// Whether `lookup` has led to the state that another existing image uses.
+    fn is_foreign(&self, files: &impl Files, lookup: &Lookup) -> bool {
+        let served = lookup.image();
+        self.is_other_disk(&served)
+            && match follow(files, &StateLocation::BesideImage.folder_of(&served)) {
+                // The state directory has been moved, and that image has not been served since.
+                Ok(Some(its_own)) if its_own.identity.is_none() => {
+                    its_own.naa == lookup.naa && !is_same(&lookup.folder, &self.folder)
+                }
+                Ok(Some(its_own)) => is_same(&its_own.folder, &lookup.folder),
+                // A file that has taken the path of a moved image has no `IMAGE.lunkeep` yet.
+                _ if served.is_file() && StateLocation::BesideImage.check(&served).is_ok() => false,
+                _ => lookup.folder != lookup.start,
+            }
+    }
+
+    /// The disk of which this image is a copy, if `found` is its state.
+    pub(super) fn original(&self, files: &impl Files, found: &Found) -> Result<Option<PathBuf>, StoreError> {
+        let served = Path::new(&found.identity.image);
+        let has_identity = || {
+            let its_own = follow(files, &StateLocation::BesideImage.folder_of(served));
+            its_own.is_ok_and(|it| it.is_some_and(|it| it.naa == Some(found.identity.naa)))
+        };
+        if self.is_other_disk(served) && has_identity() {
+            return Ok(Some(served.into()));
         }
-        Ok(match follow(files, &StateLocation::BesideImage.folder_of(served))? {
-            Some(beside) => beside.naa.is_none_or(|known| known == naa),
-            None => !lost_adjacent_folder(files, served)?,
-        })
+        let path = found.folder.join(ORIGINAL);
+        let recorded = files.read(&path).map_err(StoreError::host("read", &path))?;
+        let recorded = recorded.and_then(|bytes| String::from_utf8(bytes).ok()).map(PathBuf::from);
+        Ok(recorded.filter(|original| *original != self.image))
     }
 
     /// Whether `found` comes from an outdated copy of the LUN's state, judging by the generation counter in
@@ -355,32 +395,6 @@ pub fn aside_of(folder: &Path) -> PathBuf {
             return aside;
         }
     }
-}
-
-/// The path to which the state directory `folder` of LUN `naa` is renamed, to make room for another LUN's
-/// state.
-pub(crate) fn retired_name(folder: &Path, naa: Naa) -> PathBuf {
-    folder.with_file_name(format!("old-{naa}.lunkeep"))
-}
-
-/// Whether `folder`, which holds `identity`, was renamed to make room for other state.
-pub(super) fn is_set_aside(folder: &Path, identity: &LunIdentity) -> bool {
-    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    // The image's own name may start with the prefix too.
-    let image = name(identity.image.as_ref());
-    folder == retired_name(folder, identity.naa)
-        || name(folder).strip_prefix("old-").is_some_and(|former| former.contains(&image))
-}
-
-/// Whether the image's `IMAGE.lunkeep` was removed, as opposed to being impossible to create. The directory
-/// still counts as removed if a read-only LUN has since recreated it.
-fn lost_adjacent_folder(files: &impl Files, image: &Path) -> Result<bool, StoreError> {
-    let beside = StateLocation::BesideImage.folder_of(image);
-    if !image.is_file() || beside.join(MOVED).exists() {
-        return Ok(false);
-    }
-    let is_gone = || beside.parent().is_some_and(|above| can_make_files_in(above).is_ok());
-    Ok(if beside.exists() { is_reader_state(files, &beside)? } else { is_gone() })
 }
 
 pub(super) fn is_reader_state(files: &impl Files, folder: &Path) -> Result<bool, StoreError> {

@@ -16,11 +16,9 @@ use crate::store::error::StoreError;
 use crate::store::files::followed::FollowedFiles;
 use crate::store::files::{Files as _, HostFiles};
 use crate::store::identity::{LunIdentity, Naa};
-use crate::store::identity_lock::IdentityLock;
+use crate::store::identity_lock::Key;
 use crate::store::record;
 use crate::store::reservations::{self, Kept, MARKER};
-use crate::store::revisions::Revision;
-use crate::store::summary::Summary;
 
 /// The state of a LUN, without its reservations.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -84,17 +82,13 @@ impl LunFolder {
     pub(crate) fn is_serving(folder: &Path, naa: Naa) -> bool {
         let identity = record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY));
         let is_there = identity.is_ok_and(|found| found.is_some_and(|found| found.naa == naa));
-        (is_there && Self::is_in_use(folder)) || IdentityLock::take(naa, true).is_none()
+        (is_there && Self::is_in_use(folder)) || Key::Lun(naa).is_held_elsewhere()
     }
 
     /// Creates the state directory for a restored image. `id` identifies the file, and `image` is the
     /// canonical path that it is about to get. No content identifier is written, so the LUN gets a new one
-    /// when first served, which invalidates cluster nodes' claims. Returns the summary for the image.
-    pub(crate) fn restore(
-        image: &Path,
-        id: ImageId,
-        state: RestoredState<'_>,
-    ) -> Result<Summary, StoreError> {
+    /// when first served, which invalidates cluster nodes' claims.
+    pub(crate) fn restore(image: &Path, id: ImageId, state: RestoredState<'_>) -> Result<(), StoreError> {
         let RestoredState { naa, serial, is_new, parameters, area, is_lost } = state;
         let folder = StateLocation::BesideImage.folder_of(image);
         make_folder(&HostFiles, &folder)?;
@@ -104,7 +98,7 @@ impl LunFolder {
             written.map_err(StoreError::host("write", &path))
         };
         let record = if is_lost { Record::lost() } else { Record::default() };
-        let kept = Kept::new(naa, Revision::new_history().sequence, &record);
+        let kept = Kept::new(naa, 1, &record);
         record::save(&HostFiles, &reservations::file_in(&folder), &kept)?;
         write(MARKER, "")?;
         if !is_new {
@@ -118,7 +112,6 @@ impl LunFolder {
         }
         let image = image.to_str().ok_or_else(|| StoreError::NotUtf8 { path: image.into() })?.into();
         let identity = LunIdentity { naa, serial, image, inode: id.inode, born: id.born, starts: [0; 2] };
-        record::save(&HostFiles, &folder.join(IDENTITY), &identity)?;
-        Ok(kept.summary())
+        record::save(&HostFiles, &folder.join(IDENTITY), &identity)
     }
 }

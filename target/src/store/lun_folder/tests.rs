@@ -109,31 +109,6 @@ fn identity_moves_with_image() {
 }
 
 #[test]
-fn copied_identity_file_is_refused_while_original_image_exists() {
-    let dir = tempfile::tempdir().unwrap();
-    let original = image(dir.path(), "one.raw");
-    let first = naa(&StateLocation::BesideImage, &original, ONE);
-    let copy = image(dir.path(), "two.raw");
-    std::fs::create_dir(dir.path().join("two.raw.lunkeep")).unwrap();
-    std::fs::copy(
-        dir.path().join("one.raw.lunkeep/identity.json"),
-        dir.path().join("two.raw.lunkeep/identity.json"),
-    )
-    .unwrap();
-
-    let error = open(&StateLocation::BesideImage, &copy, TWO).unwrap_err();
-    assert!(matches!(error, StoreError::Copied { .. }), "{error}");
-    assert!(
-        error.to_string().contains("two.raw.lunkeep") && error.to_string().contains("one.raw"),
-        "{error}"
-    );
-    assert!(matches!(peek(&StateLocation::BesideImage, &copy), Err(StoreError::Copied { .. })));
-
-    std::fs::remove_file(&original).unwrap();
-    assert_eq!(naa(&StateLocation::BesideImage, &copy, TWO), first);
-}
-
-#[test]
 fn hard_link_to_image_may_share_its_identity() {
     let dir = tempfile::tempdir().unwrap();
     let (one, two) = (image(dir.path(), "one.raw"), dir.path().join("two.raw"));
@@ -203,28 +178,16 @@ fn switching_state_directories_keeps_latest_reservations() {
 }
 
 #[test]
-fn open_fails_if_state_directory_belongs_to_another_image() {
+fn copy_does_not_take_the_moved_state_of_its_original() {
     let dir = tempfile::tempdir().unwrap();
-    let (original, later) = (image(dir.path(), "one.raw"), StateLocation::Folder(dir.path().join("state")));
-    naa(&StateLocation::BesideImage, &original, ONE);
-    naa(&later, &original, TWO);
+    let original = image(dir.path(), "one.raw");
+    naa(&StateLocation::Folder(dir.path().join("state")), &original, ONE);
     let copy = image(dir.path(), "two.raw");
-    std::fs::create_dir(dir.path().join("two.raw.lunkeep")).unwrap();
-    std::fs::copy(
-        dir.path().join("one.raw.lunkeep/moved.json"),
-        dir.path().join("two.raw.lunkeep/moved.json"),
-    )
-    .unwrap();
-    for location in [StateLocation::BesideImage, later, StateLocation::Folder(dir.path().join("moved"))] {
-        if location == StateLocation::Folder(dir.path().join("moved")) {
-            std::fs::rename(dir.path().join("state"), dir.path().join("moved")).unwrap();
-        }
-        let error = open(&location, &copy, TWO).unwrap_err();
-        assert!(
-            matches!(&error, StoreError::Copied { folder, .. } if folder.ends_with("two.raw.lunkeep")),
-            "{error}"
-        );
-    }
+    copy_beside(dir.path(), MOVED, ["one.raw", "two.raw"]);
+    std::fs::rename(dir.path().join("state"), dir.path().join("moved")).unwrap();
+    let moved = StateLocation::Folder(dir.path().join("moved"));
+    assert!(matches!(open(&moved, &copy, TWO), Err(StoreError::Away { .. })));
+    assert_eq!(naa(&moved, &original, TWO), Naa::generate(ONE));
 }
 
 #[test]
@@ -327,7 +290,6 @@ fn writable_open_fails_while_state_directory_is_missing() {
     for location in [at("state"), at("old"), at("new"), StateLocation::BesideImage] {
         for error in [peek(&location, &image).unwrap_err(), open(&location, &image, TWO).unwrap_err()] {
             assert!(matches!(error, StoreError::Away { .. }), "{location:?}: {error}");
-            assert!(error.to_string().contains("disk.raw.lunkeep/moved.json"), "{error}");
         }
         LunFolder::open(&location, &image, Access::ReadOnly, TWO).expect("the read-only open failed");
         assert!(open(&location, &image, TWO).is_err(), "{location:?}: a writable open must still fail");
@@ -406,38 +368,6 @@ fn images_that_swap_paths_keep_identity_and_reservations() {
     }
 }
 
-/// A new image takes the old path of a moved image. Opening it for writing fails until the user resolves
-/// which image owns the state.
-#[test]
-fn new_image_does_not_silently_inherit_state_of_moved_image() {
-    for (by_copy, is_same) in [(false, false), (true, false), (false, true)] {
-        let dir = tempfile::tempdir().unwrap();
-        let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
-        let state = StateLocation::Folder(dir.path().join("state"));
-        naa(&state, &old, ONE);
-        move_image(&old, &new, by_copy);
-        image(dir.path(), "old.raw");
-        let reader = LunFolder::open(&state, &old, Access::ReadOnly, [0x33; 8]).unwrap();
-        assert_eq!(reader.identity().naa, Naa::generate([0x33; 8]));
-        drop(reader);
-        let error = open(&state, &old, TWO).unwrap_err();
-        let StoreError::Replaced { folder, aside, .. } = error else { panic!("{error}") };
-        // Follow the advice in the error message.
-        if is_same {
-            std::fs::create_dir(dir.path().join("old.raw.lunkeep")).unwrap();
-        } else {
-            std::fs::rename(folder, aside).unwrap();
-        }
-        assert_eq!(naa(&state, &old, TWO), Naa::generate(if is_same { ONE } else { TWO }));
-        if is_same {
-            assert!(matches!(open(&state, &new, TWO), Err(StoreError::Copied { .. })));
-        } else {
-            assert_eq!(naa(&state, &new, [0x33; 8]), Naa::generate(ONE));
-            assert_eq!(naa(&state, &old, [0x33; 8]), Naa::generate(TWO));
-        }
-    }
-}
-
 #[test]
 fn image_moved_by_copy_and_delete_keeps_identity() {
     for in_folder in [false, true] {
@@ -454,23 +384,6 @@ fn image_moved_by_copy_and_delete_keeps_identity() {
 }
 
 #[test]
-fn deleting_old_state_directory_resolves_duplicate_identity() {
-    let dir = tempfile::tempdir().unwrap();
-    let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
-    naa(&StateLocation::BesideImage, &old, ONE);
-    // The image was moved, and its state only copied.
-    std::fs::rename(&old, &new).unwrap();
-    copy_beside(dir.path(), "identity.json", ["old.raw", "new.raw"]);
-    image(dir.path(), "old.raw");
-    let error = open(&StateLocation::BesideImage, &new, TWO).unwrap_err();
-    assert!(matches!(error, StoreError::Copied { .. }), "{error}");
-    assert!(error.to_string().contains("old.raw.lunkeep instead"), "{error}");
-    std::fs::remove_dir_all(dir.path().join("old.raw.lunkeep")).unwrap();
-    assert_eq!(naa(&StateLocation::BesideImage, &new, TWO), Naa::generate(ONE));
-    assert_eq!(naa(&StateLocation::BesideImage, &old, TWO), Naa::generate(TWO));
-}
-
-#[test]
 fn identity_survives_renaming_image_and_state_directory() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
@@ -478,26 +391,6 @@ fn identity_survives_renaming_image_and_state_directory() {
     move_image(&old, &new, false);
     std::fs::rename(dir.path().join("state"), dir.path().join("moved")).unwrap();
     assert_eq!(naa(&StateLocation::Folder(dir.path().join("moved")), &new, TWO), Naa::generate(ONE));
-}
-
-#[test]
-fn error_for_deleted_state_directory_says_how_to_recover() {
-    let dir = tempfile::tempdir().unwrap();
-    let image = image(dir.path(), "disk.raw");
-    let (state, beside) = (dir.path().join("state"), dir.path().join("disk.raw.lunkeep"));
-    naa(&StateLocation::BesideImage, &image, ONE);
-    let older = std::fs::read(beside.join("identity.json")).unwrap();
-    naa(&StateLocation::Folder(state.clone()), &image, TWO);
-    // Simulate a move that was interrupted before the old directory was emptied.
-    std::fs::write(beside.join("identity.json"), older).unwrap();
-    std::fs::remove_dir_all(state).unwrap();
-    let error = open(&StateLocation::BesideImage, &image, TWO).unwrap_err();
-    assert!(
-        error.to_string().contains("delete the directory")
-            && error.to_string().contains("disk.raw.lunkeep: ")
-    );
-    std::fs::remove_dir_all(beside).unwrap();
-    assert_eq!(naa(&StateLocation::BesideImage, &image, TWO), Naa::generate(TWO));
 }
 
 #[test]
@@ -572,20 +465,6 @@ fn open_fails_if_state_location_cannot_be_recorded() {
     assert_eq!(naa(&state, &image, TWO), one);
 }
 
-/// The copy has the original's `moved.json`, so both images point to the same state.
-/// The original LUN is restarted after the copy is made.
-#[test]
-fn image_copy_cannot_use_state_directory_of_original() {
-    let dir = tempfile::tempdir().unwrap();
-    let (original, copy) = (image(dir.path(), "one.raw"), image(dir.path(), "two.raw"));
-    let state = StateLocation::Folder(dir.path().join("state"));
-    naa(&state, &original, ONE);
-    copy_beside(dir.path(), "moved.json", ["one.raw", "two.raw"]);
-    naa(&state, &original, TWO);
-    let refused = open(&state, &copy, TWO);
-    assert!(matches!(refused, Err(StoreError::Copied { .. })), "{refused:?}");
-}
-
 #[test]
 fn older_record_versions_are_read() {
     let dir = tempfile::tempdir().unwrap();
@@ -607,72 +486,6 @@ fn older_record_versions_are_read() {
         assert_eq!(peek(&state, &image).unwrap().unwrap().naa, naa_of_two);
     }
     assert_eq!(open(&state, &image, ONE).unwrap().identity().serial, "old");
-}
-
-/// The server's state directory is moved next to a different image that has the same file name.
-#[test]
-fn image_does_not_inherit_state_of_another_with_same_name() {
-    for is_there in [true, false] {
-        let dir = tempfile::tempdir().unwrap();
-        let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));
-        for folder in [&srv, &mnt] {
-            std::fs::create_dir(folder).unwrap();
-        }
-        let old = image(&srv, "disk.raw");
-        naa(&StateLocation::Folder(srv.join("state")), &old, ONE);
-        std::fs::rename(srv.join("state"), mnt.join("state")).unwrap();
-        let state = StateLocation::Folder(mnt.join("state"));
-        let (new, unmounted) = (image(&mnt, "disk.raw"), dir.path().join("unmounted"));
-        if !is_there {
-            std::fs::rename(&srv, &unmounted).unwrap();
-        }
-        let error = open(&state, &new, TWO).unwrap_err();
-        let StoreError::Replaced { folder, aside, .. } = error else { panic!("{error}") };
-        std::fs::rename(folder, aside).unwrap();
-        assert_eq!(naa(&state, &new, TWO), Naa::generate(TWO));
-        if !is_there {
-            std::fs::rename(&unmounted, &srv).unwrap();
-        }
-        assert_eq!(naa(&state, &old, [0x33; 8]), Naa::generate(ONE));
-        assert_eq!(naa(&state, &new, [0x33; 8]), Naa::generate(TWO));
-    }
-}
-
-#[test]
-fn duplicate_identity_error_is_fixed_by_suggested_rename() {
-    let dir = tempfile::tempdir().unwrap();
-    let [srv, mnt] = ["srv", "mnt"].map(|name| dir.path().join(name));
-    for folder in [&srv, &mnt] {
-        std::fs::create_dir(folder).unwrap();
-    }
-    let old = image(&srv, "disk.raw");
-    naa(&StateLocation::Folder(srv.join("state")), &old, ONE);
-    std::fs::rename(srv.join("state"), mnt.join("state")).unwrap();
-    let (state, new) = (StateLocation::Folder(mnt.join("state")), image(&mnt, "disk.raw"));
-    // Create an empty `IMAGE.lunkeep`, which is how a user confirms that a new file is the same disk. Opening
-    // must still fail, because the original image exists.
-    std::fs::create_dir(mnt.join("disk.raw.lunkeep")).unwrap();
-    let error = open(&state, &new, TWO).unwrap_err();
-    let StoreError::Copied { folder, aside, .. } = error else { panic!("{error}") };
-    std::fs::rename(folder, aside).unwrap();
-    assert_eq!(naa(&state, &new, TWO), Naa::generate(TWO));
-    assert_eq!(naa(&state, &old, [0x33; 8]), Naa::generate(ONE));
-}
-
-#[test]
-fn read_only_open_does_not_hide_that_image_was_replaced() {
-    let dir = tempfile::tempdir().unwrap();
-    let (old, new) = (image(dir.path(), "old.raw"), dir.path().join("new.raw"));
-    let state = StateLocation::Folder(dir.path().join("state"));
-    naa(&state, &old, ONE);
-    move_image(&old, &new, false);
-    image(dir.path(), "old.raw");
-    LunFolder::open(&StateLocation::BesideImage, &old, Access::ReadOnly, TWO).unwrap();
-    let error = open(&state, &old, TWO).unwrap_err();
-    let StoreError::Replaced { folder, aside, .. } = error else { panic!("{error}") };
-    std::fs::rename(folder, aside).unwrap();
-    assert_eq!(naa(&state, &old, [0x33; 8]), Naa::generate(TWO));
-    assert_eq!(naa(&state, &new, [0x33; 8]), Naa::generate(ONE));
 }
 
 #[test]

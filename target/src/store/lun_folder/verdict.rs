@@ -4,10 +4,10 @@
 //! | Found | Result |
 //! |---|---|
 //! | the image's own state | use it |
-//! | state of another image that still exists | error: two LUNs would share an identity |
+//! | state that was given to another name | error: that disk may have newer data |
+//! | the state that this image's original uses | copy it |
 //! | stale state of the image | error: it lacks the fences made since |
 //! | a pointer to state that is missing | error: fenced initiators could write |
-//! | state of an earlier file with this name | error: that file may have moved and still need it |
 //! | state created for read-only serving | use it |
 //! | nothing | create new state |
 //!
@@ -34,11 +34,10 @@ pub(super) enum Owner {
     /// The state belongs to the image being opened, but is outdated: the image was later served with another
     /// copy of the state.
     Stale,
-    /// The state belongs to another image, which still exists or was given the state.
+    /// The state is that of another image which still exists, and of which this one is a copy.
     Original,
-    /// The state belongs to an earlier image file whose path mapped to the same state directory. The image
-    /// being opened has no `IMAGE.lunkeep` that links it to this state.
-    Predecessor,
+    /// `image state move` has given the state to another image.
+    Transferred,
     /// The state was created by a server that opened the image read-only.
     Reader,
 }
@@ -50,8 +49,8 @@ pub(super) enum Verdict<T> {
     Use(T),
     Away(T),
     Outdated(T),
-    Copied(T),
-    Replaced(T),
+    Copy(T),
+    Transferred(T),
 }
 
 /// Chooses which stored state to use, given what was found at each location. `findings` is in order of
@@ -66,8 +65,8 @@ pub(super) fn decide<T>(findings: impl IntoIterator<Item = (T, Finding)>) -> Ver
                 meant = meant.or(Some(naa));
                 Verdict::Outdated(place)
             }
-            Finding::State(_, Owner::Original) => Verdict::Copied(place),
-            Finding::State(_, Owner::Predecessor) => Verdict::Replaced(place),
+            Finding::State(_, Owner::Original) => Verdict::Copy(place),
+            Finding::State(_, Owner::Transferred) => Verdict::Transferred(place),
             Finding::State(_, Owner::Reader) => Verdict::Use(place),
             Finding::Away(naa) => {
                 meant = meant.or(naa);
@@ -87,10 +86,10 @@ const fn weight<T>(verdict: &Verdict<T>) -> u8 {
     match verdict {
         Verdict::New => 0,
         Verdict::Use(_) => 1,
-        Verdict::Replaced(_) => 2,
-        Verdict::Away(_) => 3,
-        Verdict::Outdated(_) => 4,
-        Verdict::Copied(_) => 5,
+        Verdict::Away(_) => 2,
+        Verdict::Outdated(_) => 3,
+        Verdict::Copy(_) => 4,
+        Verdict::Transferred(_) => 5,
     }
 }
 
@@ -119,8 +118,8 @@ mod tests {
 
     #[test]
     fn state_selection_follows_precedence_rules() {
-        use Owner::{Image, Original, Predecessor, Reader, Stale};
-        use Verdict::{Away, Copied, New, Outdated, Replaced, Use};
+        use Owner::{Image, Original, Reader, Stale};
+        use Verdict::{Away, Copy, New, Outdated, Transferred, Use};
         let cases: [(&str, Findings, Verdict<&str>); 16] = [
             ("first start", [None, None, None], New),
             ("served before", [state(ONE, Image), None, None], Use("beside")),
@@ -130,7 +129,7 @@ mod tests {
             ("unmounted, with older state present", [away(ONE), state(TWO, Image), None], Away("beside")),
             ("the folder was moved", [away(ONE), state(ONE, Image), None], Use("folder")),
             ("folder and image were moved", [away(ONE), state(TWO, Image), state(ONE, Image)], Use("search")),
-            ("a copy", [state(ONE, Original), None, None], Copied("beside")),
+            ("a copy", [state(ONE, Original), None, None], Copy("beside")),
             (
                 "IMAGE.lunkeep was copied from another image",
                 [state(ONE, Original), state(TWO, Image), None],
@@ -142,7 +141,7 @@ mod tests {
                 [away(ONE), state(TWO, Reader), state(ONE, Stale)],
                 Outdated("search"),
             ),
-            ("another file at its path", [None, state(ONE, Predecessor), None], Replaced("folder")),
+            ("given to another name", [state(ONE, Owner::Transferred), None, None], Transferred("beside")),
             ("a reader was first", [state(ONE, Reader), None, None], Use("beside")),
             ("a reader came later", [state(ONE, Reader), state(TWO, Image), None], Use("folder")),
             ("a reader came while the owner was away", [away(ONE), state(TWO, Reader), None], Away("beside")),
@@ -154,7 +153,7 @@ mod tests {
 
     #[test]
     fn stale_state_or_state_of_another_image_is_never_chosen() {
-        let owners = [Owner::Image, Owner::Stale, Owner::Original, Owner::Predecessor, Owner::Reader];
+        let owners = [Owner::Image, Owner::Stale, Owner::Original, Owner::Transferred, Owner::Reader];
         let states = owners.into_iter().flat_map(|owner| [ONE, TWO].map(|naa| state(naa, owner)));
         let all: Vec<_> =
             [None, Some(Finding::Away(None)), away(ONE), away(TWO)].into_iter().chain(states).collect();
@@ -185,7 +184,7 @@ mod tests {
                     let is_readers = |finding: &Finding| matches!(finding, Finding::State(_, Owner::Reader));
                     assert!(findings.iter().flatten().all(is_readers), "{findings:?}");
                 }
-                Owner::Stale | Owner::Original | Owner::Predecessor => panic!("{findings:?}"),
+                Owner::Stale | Owner::Original | Owner::Transferred => panic!("{findings:?}"),
             }
         }
     }

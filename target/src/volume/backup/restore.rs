@@ -22,7 +22,7 @@ use super::model::SavedDisk;
 use super::verify::Checker;
 use super::{Observer, config};
 use crate::backend::file::HostEnvironment;
-use crate::backend::file::host_file::served_as::{self, ServedAs};
+use crate::backend::file::host_file::mark;
 use crate::image::{Disk, DiskError, Environment as _};
 use crate::store::lun_folder::saved::RestoredState;
 use crate::store::{LunFolder, Naa, StateLocation};
@@ -171,11 +171,9 @@ fn restore_lun(
     let (parameters, is_lost) =
         (disk.state.parameters.as_deref(), fencing == Fencing::ReservationsLost && disk.fenceable);
     let is_new = fencing == Fencing::NewIdentities;
-    let summary =
-        LunFolder::restore(path, new.id(), RestoredState { naa, serial, is_new, parameters, area, is_lost })?;
+    LunFolder::restore(path, new.id(), RestoredState { naa, serial, is_new, parameters, area, is_lost })?;
     if is_lost {
-        // Any copy of the original's state may lack a fence, so the image must refuse it.
-        served_as::initialize(&new.path, &ServedAs::new(naa, summary, path.into())).map_err(at(path))?;
+        mark::initialize(&new.path, naa, path).map_err(at(path))?;
     }
     rename(&new.path, path)
 }

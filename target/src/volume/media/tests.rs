@@ -14,7 +14,7 @@ use crate::backend::SwappableDisk;
 use crate::image::{BlockStatus, DiskError, Geometry};
 use crate::settings::disk_flag::DiskFlag;
 use crate::store::StateLocation;
-use crate::volume::prepare::OpenLun;
+use crate::volume::open::PendingLun;
 
 fn spec(folder: &Path, name: &str) -> LunSpec {
     let DiskFlag(spec) = format!("{}/{name},size=1M,removable", folder.display()).parse().unwrap();
@@ -22,7 +22,7 @@ fn spec(folder: &Path, name: &str) -> LunSpec {
 }
 
 fn lun(folder: &Path, name: &str, parents: &Arc<ParentFolders>) -> Arc<PreparedLun> {
-    let opened = OpenLun::open_image(
+    let opened = PendingLun::open_image(
         &spec(folder, name).builtin().into(),
         &StateLocation::BesideImage,
         parents,

@@ -1,4 +1,4 @@
-//! A disk can be fenced or replaced after a command has checked it, and before the command locks it.
+//! A disk can be replaced after a command has checked it, and before the command locks it.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -6,7 +6,7 @@ use std::{fs, thread};
 use lunkeep_tests::process::{Outcome, TIMEOUT};
 use lunkeep_tests::{inject, traced_folder};
 
-use super::{Rig, ctl, fenced, is_fenced, lun, node, outdated_lab, serving, serving_drive};
+use super::{Rig, ctl, is_fenced, lun, node, serving_drive};
 
 const SYNCHRONIZE_CACHE: [u8; 10] = [0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
@@ -37,56 +37,6 @@ fn run_all(rig: &Rig, lines: &[&str]) {
 
 /// Replaces the configured LUN with one that `lun update` may change.
 const UNCONFIGURE: [&str; 2] = ["remove 1", "add lab/disk,format=raw --number 1 --force"];
-
-/// After the commands in `setup`, the file records another server's fence just before `line` locks it.
-fn assert_late_fence_is_seen(setup: &[&str], line: &str) {
-    if !traced_folder::available() {
-        return;
-    }
-    serving(&mut outdated_lab(), |rig| {
-        run_all(rig, &[&UNCONFIGURE, setup].concat());
-        let script = "cp --attributes-only --preserve=xattr newer/disk lab/disk";
-        let error = race(rig, line, ("statfs", "lab/disk"), script).expect_failure();
-        assert!(error.contains("outdated copy"), "{error}");
-    });
-}
-
-#[test]
-fn add_sees_a_late_fence() {
-    assert_late_fence_is_seen(&["remove 1"], UNCONFIGURE[1]);
-}
-
-#[test]
-fn update_sees_a_late_fence() {
-    assert_late_fence_is_seen(&["update 1 ro"], "update 1 ro=false");
-}
-
-#[test]
-fn reopen_sees_a_late_fence() {
-    assert_late_fence_is_seen(&[], "reopen 1 --force");
-}
-
-#[test]
-fn replacement_file_is_checked_again_once_locked() {
-    let Some((mut rig, _device)) = fenced("disk").filter(|_| traced_folder::available()) else { return };
-    serving_drive(&mut rig, "", "drive", |rig| {
-        rig.run_suggested("mv drive old && cp old drive");
-        let error = race(rig, "reopen 1 --force", ("statfs", "drive"), "mv disk drive").expect_failure();
-        assert!(error.contains("persistent reservations"), "{error}");
-        rig.run_suggested("mv old drive");
-    });
-}
-
-#[test]
-fn add_sees_a_late_fence_on_a_loop_device() {
-    let Some((mut rig, _device)) = fenced("volume").filter(|_| traced_folder::available()) else { return };
-    rig.run_suggested("mv state/serve index");
-    serving_drive(&mut rig, "", "drive", |rig| {
-        let error =
-            race(rig, "add disk,format=raw", ("statfs", "disk"), "mv index state/serve").expect_failure();
-        assert!(error.contains("its blocks were served"), "{error}");
-    });
-}
 
 /// Replaces the image while `line` is in `call`. The LUN must not return the new file's data. `is_kept` says
 /// whether it must still read the old file.

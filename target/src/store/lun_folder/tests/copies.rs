@@ -172,24 +172,6 @@ fn newest_state_is_preferred_to_older_copy() {
     assert_eq!(identity_and_record(&state, &image, Access::ReadWrite), (Naa::generate(ONE), "newest".into()));
 }
 
-/// The first LUN has locked its state directory, but has not called `begin` yet.
-#[test]
-fn duplicate_lun_identity_is_detected_during_startup() {
-    let dir = tempfile::tempdir().unwrap();
-    let [one, other] = ["one.raw", "other.raw"].map(|name| image(dir.path(), name));
-    let state = StateLocation::Folder(dir.path().join("state"));
-    let [first, second] = [&one, &other].map(|image| open(&state, image, ONE).unwrap().path().to_owned());
-    // Remove both images' pointers to their state directories. Keep the empty `other.raw.lunkeep`, which is
-    // how a user confirms that the state belongs to `other.raw`.
-    std::fs::remove_dir_all(dir.path().join("one.raw.lunkeep")).unwrap();
-    std::fs::remove_file(dir.path().join("other.raw.lunkeep").join(MOVED)).unwrap();
-    std::fs::copy(first.join(IDENTITY), second.join(IDENTITY)).unwrap();
-    let settled = LunFolder::settle(&state, &one, Access::ReadWrite, TWO).unwrap();
-    let error = open(&state, &other, TWO).unwrap_err();
-    assert!(matches!(error, StoreError::Copied { .. }), "{error}");
-    settled.begin().unwrap();
-}
-
 #[test]
 fn moved_image_keeps_identity_when_new_image_takes_its_path() {
     let dir = tempfile::tempdir().unwrap();
@@ -204,18 +186,4 @@ fn moved_image_keeps_identity_when_new_image_takes_its_path() {
     assert_eq!((new.identity().naa, old.identity().naa), (Naa::generate(TWO), before));
     new.begin().unwrap();
     old.begin().unwrap();
-}
-
-/// A new image takes the path of a moved image, and an open of the new image is abandoned before `begin`.
-#[test]
-fn aborted_open_does_not_give_new_image_the_old_lun_identity() {
-    let dir = tempfile::tempdir().unwrap();
-    let state = StateLocation::Folder(dir.path().join("state"));
-    let path = image(dir.path(), "disk.raw");
-    naa(&state, &path, ONE);
-    move_image(&path, &dir.path().join("elsewhere.raw"), true);
-    let new = image(dir.path(), "disk.raw");
-    assert!(matches!(open(&state, &new, TWO), Err(StoreError::Replaced { .. })));
-    drop(LunFolder::settle(&StateLocation::BesideImage, &new, Access::ReadWrite, TWO).unwrap());
-    assert_ne!(naa(&state, &new, [0x33; 8]), Naa::generate(ONE));
 }

@@ -2,8 +2,13 @@
 
 use super::*;
 use crate::backend::file::new_file::Existing;
+use crate::image::{Access, Disk as _, Format};
 use crate::settings::disk_flag::DiskFlag;
+use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
+use crate::settings::spec::{LunAddress, PortalSpec};
 use crate::volume::child;
+use crate::volume::error::PrepareError;
+use crate::volume::lun::Prepared;
 
 fn spec(folder: &Path, targets: &[(Option<&str>, &[&str])]) -> ServeSpec {
     let targets = targets.iter().map(|(name, disks)| TargetSpec {
@@ -28,11 +33,11 @@ fn error(spec: &ServeSpec) -> String {
     opened
 }
 
-fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
-    crate::volume::check::check(spec, &mut Vec::new())
+fn check(spec: &ServeSpec) -> Result<(), Vec<LunError>> {
+    crate::volume::open::check::check(spec, &mut Vec::new())
 }
 
-fn open_all(spec: &ServeSpec) -> Result<Prepared, PrepareError> {
+fn open_all(spec: &ServeSpec) -> Result<Prepared, LunError> {
     Prepared::open_all(spec).map(|(prepared, _)| prepared)
 }
 
@@ -98,45 +103,6 @@ fn dry_run_fails_if_state_directory_cannot_be_created() {
         let spec = ServeSpec { state, ..spec(folder.path(), &[(None, &["a.raw,size=1M"])]) };
         assert!(error(&spec).contains("cannot create the state directory"));
     }
-}
-
-#[test]
-fn vanished_image_is_not_recreated() {
-    let folder = tempfile::tempdir().unwrap();
-    let state = StateLocation::Folder(folder.path().join("state"));
-    let images = folder.path().join("images");
-    std::fs::create_dir(&images).unwrap();
-    let spec = ServeSpec { state, ..spec(&images, &[(None, &["a.raw,size=1M", "b.raw,size=1M"])]) };
-    let served = open_all(&spec).unwrap();
-    let own = served.targets[0].luns[&0].folder.path().to_owned();
-    assert!(served.close().is_empty());
-    drop(served);
-    let (mounted, elsewhere) = (images.join("a.raw"), images.join("elsewhere"));
-    std::fs::rename(&mounted, &elsewhere).unwrap();
-    let message = error(&spec);
-    assert!(
-        message.contains("is its file system mounted?") && message.contains(own.to_str().unwrap()),
-        "{message}"
-    );
-    assert!(!mounted.exists());
-    let moved = folder.path().join("moved");
-    std::fs::rename(folder.path().join("state"), &moved).unwrap();
-    let elsewhere_kept = ServeSpec { state: StateLocation::Folder(moved.clone()), ..spec.clone() };
-    assert!(error(&elsewhere_kept).contains("is its file system mounted?"), "moved state was not found");
-    for state in [StateLocation::BesideImage, StateLocation::Folder(folder.path().join("other"))] {
-        let text = open_all(&ServeSpec { state: state.clone(), ..spec.clone() }).unwrap_err().to_string();
-        assert!(
-            text.contains("is its file system mounted?"),
-            "{state:?}, where the state is away too: {text}"
-        );
-    }
-    std::fs::rename(&moved, folder.path().join("state")).unwrap();
-    std::fs::rename(&elsewhere, &mounted).unwrap();
-    assert!(open_all(&spec).unwrap().close().is_empty());
-    std::fs::remove_file(&mounted).unwrap();
-    std::fs::remove_dir_all(&own).unwrap();
-    std::fs::remove_dir_all(images.join("a.raw.lunkeep")).unwrap();
-    assert!(open_all(&spec).unwrap().targets[0].luns[&0].created, "the image was not recreated");
 }
 
 const A: &str = "iqn.2026-11.org.example:a";
@@ -209,7 +175,7 @@ fn duplicate_target_name_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let same = Some("iqn.2026-11.org.example:x");
     let spec = spec(folder.path(), &[(same, &["a.raw,size=1M"]), (same, &["b.raw,size=1M"])]);
-    assert!(matches!(open_all(&spec), Err(PrepareError::SameName(_))));
+    assert!(matches!(open_all(&spec), Err(LunError::Failed(PrepareError::SameName(_)))));
 }
 
 #[test]
@@ -272,7 +238,7 @@ fn new_image_is_not_deleted_if_its_state_directory_is_locked() {
     lock.lock().unwrap();
     let parents = ParentFolders::new(&[]).unwrap();
     let open =
-        || OpenLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[]);
+        || PendingLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[]);
     assert!(matches!(open(), Err(PrepareError::Store(StoreError::InUse { .. }))));
     assert!(image.exists());
 }

@@ -1,0 +1,103 @@
+//! The mark of an image: an extended attribute that names the LUN as which it was last opened for writing.
+//!
+//! `mv` preserves the attribute, also across file systems, so it stays with an image that has left its state
+//! behind. The value is `NAA INODE:BTIME REVISION REGISTERED PATH`. The inode number and birth time (in
+//! nanoseconds, or 0 if unknown) distinguish the original file from a copy. Only 0.1.2 uses the next two
+//! fields, and accepts any state if they are zero.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, getxattr};
+use rustix::io::Errno;
+
+use super::HostFile;
+use crate::image::BlockFile as _;
+use crate::store::Naa;
+use crate::store::claims::ImageId;
+
+const ATTRIBUTE: &str = "user.lunkeep.lun";
+/// Enough for the numbers and `PATH_MAX`.
+const VALUE_LEN_MAX: usize = 96 + 4096;
+/// The errors of getxattr(2) for a missing file, and for an attribute that is missing, foreign or forbidden.
+const ABSENT: [Errno; 7] =
+    [Errno::NOENT, Errno::NOTDIR, Errno::NODATA, Errno::RANGE, Errno::NOTSUP, Errno::ACCESS, Errno::PERM];
+
+pub(crate) struct Mark {
+    pub(crate) naa: Naa,
+    pub(crate) path: PathBuf,
+    /// Whether the attribute was copied from the served file. A move to another file system counts too.
+    pub(crate) is_copy: bool,
+}
+
+fn id_text(ImageId { inode, born }: ImageId) -> String {
+    format!("{inode}:{}", born.unwrap_or(0))
+}
+
+fn encode(naa: Naa, file: ImageId, path: &Path) -> String {
+    format!("{naa} {} {:032} 0 {}", id_text(file), 0, path.display())
+}
+
+/// Sets the attribute, if the file system has extended attributes.
+fn write(file: &File, value: &str) -> io::Result<()> {
+    match fsetxattr(file, ATTRIBUTE, value.as_bytes(), XattrFlags::empty()) {
+        Err(Errno::NOTSUP) => Ok(()),
+        written => Ok(written?),
+    }
+}
+
+pub(crate) fn read(image: &Path) -> io::Result<Option<Mark>> {
+    let mut value = vec![0; VALUE_LEN_MAX];
+    let len = match getxattr(image, ATTRIBUTE, &mut value[..]) {
+        Err(error) if ABSENT.contains(&error) => return Ok(None),
+        len => len?,
+    };
+    let text = String::from_utf8_lossy(&value[..len]);
+    let [naa, id, _, _, path] = text.splitn(5, ' ').collect::<Vec<_>>()[..] else { return Ok(None) };
+    let is_copy = id != id_text(ImageId::of(&image.metadata()?));
+    Ok(naa.parse().ok().map(|naa| Mark { naa, path: path.into(), is_copy }))
+}
+
+/// Marks the new file `image`, which is about to be renamed to `path`.
+#[cfg(feature = "cli")]
+pub(crate) fn initialize(image: &Path, naa: Naa, path: &Path) -> io::Result<()> {
+    let file = File::open(image)?;
+    write(&file, &encode(naa, ImageId::of(&file.metadata()?), path))
+}
+
+/// Passes the mark of `image` on to `successor`, which is about to replace it.
+pub(crate) fn inherit(successor: &File, image: &Path) {
+    let copy = || {
+        let Some(Mark { naa, path, is_copy }) = read(image)? else { return Ok(()) };
+        let id = if is_copy { ImageId::default() } else { ImageId::of(&successor.metadata()?) };
+        write(successor, &encode(naa, id, &path))
+    };
+    copy().unwrap_or_else(|error| warn(image, &error));
+}
+
+fn warn(image: &Path, error: &io::Error) {
+    tracing::warn!(
+        image = %image.display(), %error,
+        "cannot set {ATTRIBUTE}, so renaming the image without its state will not be detected"
+    );
+}
+
+impl HostFile {
+    pub(crate) fn remove_mark(&self) -> io::Result<()> {
+        Ok(fremovexattr(&self.file, ATTRIBUTE)?)
+    }
+
+    /// Records that this file is the LUN `naa` under the name `path`. A failure is only logged.
+    pub(crate) fn set_mark(&self, naa: Naa, path: &Path) {
+        let Some(id) = self.id().filter(|_| !self.is_device()) else { return };
+        let value = encode(naa, id, path);
+        let mut old = vec![0; VALUE_LEN_MAX];
+        if fgetxattr(&self.file, ATTRIBUTE, &mut old[..]).is_ok_and(|len| old[..len] == *value.as_bytes()) {
+            return;
+        }
+        // The attribute changes the ctime, which must not look like a change by another process.
+        self.renew_cache_record();
+        write(&self.file, &value).unwrap_or_else(|error| warn(path, &error));
+    }
+}

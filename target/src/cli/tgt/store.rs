@@ -1,0 +1,142 @@
+//! A backing store of `tgtd`, and the place of its state.
+//!
+//! A device gets its state through symbolic links in tgtd's state directory:
+//!
+//! * `devices/KEY` leads to a block device while it is served. KEY derives from the device's identity, so the
+//!   server finds the same state whatever the device is called.
+//! * `names/KEY` leads to the path of a device that has no identity, so that an alias gets the same KEY.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::paths::StateDirectory;
+use super::replaced;
+use crate::backend::file::{HostFile, extent};
+use crate::image::{Access, DiskFormat, Format};
+use crate::store::claims::ImageId;
+use crate::store::lun_folder::{Keep, StoredState};
+use crate::store::{LunFolder, StateLocation};
+use crate::volume::change::state;
+use crate::volume::rules::index::{self, set_link};
+
+/// A LUN's backing file or block device, and the location of its state directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Store {
+    /// tgtd's state directory.
+    root: PathBuf,
+    /// The path as given to `tgtadm`.
+    path: PathBuf,
+    /// The path under which the server opens the backing store.
+    pub(super) opened_as: PathBuf,
+    location: StateLocation,
+    /// The link in `names/`, for a device that has no identity.
+    name_link: Option<PathBuf>,
+}
+
+impl Store {
+    pub(super) fn find(directory: &StateDirectory, path: &Path, is_writable: bool) -> io::Result<Self> {
+        let root = directory.path.clone();
+        let location = StateLocation::BesideImage.or_fallback(path, Some(&root));
+        if is_writable && location != StateLocation::BesideImage {
+            directory.require_durable()?;
+        }
+        let (opened_as, name_link) = if path.metadata()?.is_file() {
+            (path.canonicalize()?, None)
+        } else {
+            let (key, is_identified) = index::device_key(&root, path)?;
+            (root.join("devices").join(&key), (!is_identified).then(|| root.join("names").join(key)))
+        };
+        Ok(Self { root, path: path.into(), opened_as, location, name_link })
+    }
+
+    fn is_device(&self) -> bool {
+        self.opened_as.starts_with(self.root.join("devices"))
+    }
+
+    fn stored(&self, access: Access) -> Option<StoredState> {
+        // The server reports an error when it opens the LUN.
+        LunFolder::inspect(&self.location, &self.opened_as, access).ok()?
+    }
+
+    /// Removes the symbolic links in `devices/` that match `stale`, except the link for this backing store.
+    fn unlink_devices(&self, stale: impl Fn(&Path) -> bool) -> io::Result<()> {
+        let links = self.root.join("devices").read_dir().into_iter().flatten().flatten();
+        let links = links.map(|entry| entry.path()).filter(|link| *link != self.opened_as);
+        links.filter(|link| stale(link)).try_for_each(fs::remove_file)
+    }
+
+    /// For a block device, creates the symbolic link `opened_as` that points to it.
+    pub(super) fn link_device(&self) -> io::Result<()> {
+        if !self.is_device() {
+            return Ok(());
+        }
+        let folder = self.location.folder_of(&self.opened_as);
+        if extent::have_duplicate_id(&self.path, &self.opened_as) && LunFolder::is_in_use(&folder) {
+            return Err(io::Error::other(
+                "it has the same WWID as a LUN's backing store. If it is another disk, give it its own \
+                 WWID, or use `lunkeep-target serve`",
+            ));
+        }
+        // Remove other symbolic links to this device, so that the server does not use a state directory that
+        // belongs to one of them.
+        let node = self.path.canonicalize()?;
+        self.unlink_devices(|link| link.read_link().is_ok_and(|to| to == node))?;
+        self.name_link.iter().try_for_each(|link| set_link(&self.root, link, &self.path))?;
+        set_link(&self.root, &self.opened_as, &node)
+    }
+
+    /// Whether this writable store keeps earlier registrations. A new file of zeros is a new disk instead, and
+    /// the state at its name is set aside.
+    pub(super) fn keeps_registrations(&self) -> io::Result<bool> {
+        let Some(stored) = self.stored(Access::ReadWrite) else { return Ok(false) };
+        index::remove_registered(stored.identity.naa);
+        if !stored.has_registrations() {
+            return Ok(false);
+        }
+        if !replaced::is_new_disk(&self.opened_as, &stored.identity)? {
+            return Ok(true);
+        }
+        LunFolder::set_aside(&self.location, &self.opened_as, Keep::Last).map_err(io::Error::other)?;
+        Ok(false)
+    }
+
+    /// Makes this store a new disk. It must not be served.
+    pub(super) fn reset(&self) -> io::Result<()> {
+        self.link_device()?;
+        let reset = state::reset(std::slice::from_ref(&self.opened_as), &self.location);
+        reset.map(drop).map_err(io::Error::other)
+    }
+
+    /// Rejects a file that `serve` has served in a format other than raw. `tgtd` would serve it as raw, and
+    /// initiators would overwrite the image's headers.
+    pub(super) fn refuse_image(&self) -> io::Result<()> {
+        let path = &self.opened_as;
+        let access = Access::ReadOnly;
+        let Some(StoredState { identity, image, .. }) = self.stored(access) else { return Ok(()) };
+        let served = image.map(|image| image.format);
+        let id = ImageId { inode: identity.inode, born: identity.born };
+        if id != ImageId::of(&path.metadata()?) || served == Some(Format::Raw) {
+            return Ok(());
+        }
+        // Fall back to the file extension, because the state does not record formats that only QEMU reads.
+        let format = served.map(DiskFormat::from).or_else(|| DiskFormat::of_extension(path));
+        let is_in_file = |format: &DiskFormat| {
+            HostFile::open(path, access).is_ok_and(|file| format.may_be_in(&file).unwrap_or(true))
+        };
+        match format.filter(|format| *format != Format::Raw).filter(is_in_file) {
+            Some(format) => Err(io::Error::other(format!(
+                "it was served as a {} image, but tgtd serves only raw files; convert it with `lunkeep-target image convert`",
+                format.name()
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the symbolic link of a device that is no longer served.
+    pub(super) fn forget(&self) {
+        if self.is_device() {
+            drop(fs::remove_file(&self.opened_as));
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Changes to an image or its state.
+
+#[cfg(feature = "cli")]
+pub(crate) mod state;

@@ -1,0 +1,130 @@
+//! The two ways out of a [refusal](crate::volume::rules::refusal): `image state move` and `image state reset`.
+
+use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::path::{Path, PathBuf};
+
+use rustix::process::geteuid;
+
+use crate::backend::file::HostFile;
+use crate::image::Access;
+use crate::settings::paths::state_name;
+use crate::store::lun_folder::transfer::transfer;
+use crate::store::lun_folder::{Keep, StoredState};
+use crate::store::{LunFolder, StateLocation, StoreError, stat};
+use crate::volume::error::PrepareError;
+use crate::volume::images::ImageError;
+use crate::volume::lun::set_mark;
+use crate::volume::sector_size;
+
+/// Gives `image` the state in the directory `from`. Returns the directories with the state that it had.
+pub(crate) fn give(
+    from: &Path,
+    image: &Path,
+    location: &StateLocation,
+) -> Result<Vec<PathBuf>, PrepareError> {
+    let file = lock(image)?;
+    let old = StoredState::at(from)
+        .map(|it| [it.folder, StateLocation::BesideImage.folder_of(it.identity.image.as_ref())]);
+    let owner = Owner::of(old.into_iter().flatten().chain(folders_of(image, location)).collect());
+    let moved = transfer(from, (image, location), random()?);
+    owner.restore();
+    let (folder, kept) = moved?;
+    set_mark(&file, &folder);
+    Ok(kept)
+}
+
+/// Makes each of `images` a new disk. Returns, for each, the directories with the state that it had. Changes
+/// nothing if one of them is in use.
+pub(crate) fn reset(images: &[PathBuf], location: &StateLocation) -> Result<Vec<Vec<PathBuf>>, PrepareError> {
+    // The locks are not kept, since there may be more images than descriptors.
+    images.iter().filter(|image| image.exists()).try_for_each(|image| lock(image).map(drop))?;
+    let reset = |image: &PathBuf| {
+        let owner = Owner::of(folders_of(image, location));
+        let kept = if image.exists() {
+            reset_disk(image, location)
+        } else {
+            Ok(LunFolder::set_aside(location, &state_name(image), Keep::Always)?)
+        };
+        owner.restore();
+        kept
+    };
+    images.iter().map(reset).collect()
+}
+
+fn reset_disk(image: &Path, location: &StateLocation) -> Result<Vec<PathBuf>, PrepareError> {
+    let file = lock(image)?;
+    let name = state_name(image);
+    let before = match LunFolder::inspect(location, image, Access::ReadWrite) {
+        Err(StoreError::Outdated { folder, .. } | StoreError::Copied { folder, .. }) => {
+            StoredState::at(&folder)
+        }
+        Err(error @ StoreError::NeedsStateFolder { .. }) => return Err(error.into()),
+        found => found.ok().flatten(),
+    };
+    let kept = LunFolder::set_aside(location, &name, Keep::Always)?;
+    // The next start moves the state to its `--state`, which need not be visible here.
+    let beside = &StateLocation::BesideImage;
+    let location = if name.is_file() && beside.check(&name).is_ok() { beside } else { location };
+    let folder = LunFolder::settle(location, image, Access::ReadWrite, random()?)?.begin()?;
+    // The data stays, and with it the format and the sector size.
+    let size = before
+        .as_ref()
+        .and_then(|it| it.sector_size)
+        .or_else(|| sector_size::of_device(image, before.as_ref()));
+    size.iter().try_for_each(|size| folder.keep_sector_size(*size))?;
+    before.and_then(|it| it.image).iter().try_for_each(|format| folder.keep_image(format))?;
+    set_mark(&file, &folder);
+    Ok(kept)
+}
+
+/// Excludes a server that writes `image` but uses another state directory.
+fn lock(image: &Path) -> Result<HostFile, ImageError> {
+    Ok(HostFile::open(image, Access::ReadOnly)?)
+}
+
+fn random() -> Result<[u8; 8], PrepareError> {
+    Ok(getrandom::u64().map_err(PrepareError::Random)?.to_be_bytes())
+}
+
+/// The state directories of `image`, followed by the server's directories above them.
+fn folders_of(image: &Path, location: &StateLocation) -> Vec<PathBuf> {
+    let name = state_name(image);
+    let mut folders = vec![location.folder_of(&name), StateLocation::BesideImage.folder_of(&name)];
+    if let StateLocation::Folder(state) = location {
+        folders.extend([state.join("luns"), state.clone()]);
+    }
+    folders
+}
+
+/// Keeps another user's state usable by that user's server when root changes it.
+struct Owner {
+    user: Option<(u32, u32)>,
+    /// Directories that belong to the user, or do not exist yet.
+    folders: Vec<PathBuf>,
+}
+
+impl Owner {
+    fn of(mut folders: Vec<PathBuf>) -> Self {
+        let owner = |folder: &PathBuf| folder.metadata().ok().map(|it| (it.uid(), it.gid()));
+        let user = folders.iter().find_map(owner).filter(|(user, _)| geteuid().is_root() && *user != 0);
+        folders.retain(|folder| owner(folder).is_none_or(|it| Some(it) == user));
+        Self { user, folders }
+    }
+
+    fn restore(self) {
+        let Some((user, group)) = self.user else { return };
+        for folder in self.folders {
+            // Other entries of the server's directories are not this command's.
+            let is_of_lun = folder.extension().is_some_and(|it| it == "lunkeep");
+            let entries = stat::entries(&folder).ok().filter(|_| is_of_lun).into_iter().flatten();
+            let is_new = |path: &PathBuf| {
+                path.symlink_metadata().is_ok_and(|it| it.uid() == 0 && (it.is_dir() || it.nlink() == 1))
+            };
+            for path in entries.map(|entry| entry.path()).chain([folder.clone()]).filter(is_new) {
+                if let Err(error) = lchown(&path, Some(user), Some(group)) {
+                    tracing::warn!(%error, "cannot give {} to user {user}", path.display());
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! The last step of opening a LUN: creates what is missing, loads the image and records the start.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use twox_hash::XxHash64;
+
+use super::inspect::Locks;
+use super::{Opener, log_close};
+use crate::backend::SwappableDisk;
+use crate::backend::file::HostFile;
+use crate::device::Properties;
+use crate::image::{BlockFile as _, Disk, DiskFormat, Format};
+use crate::settings::io::Cache;
+use crate::settings::lun::LunSettings;
+use crate::settings::paths::{real_name, state_name};
+use crate::settings::spec::{LunSpec, Serial};
+use crate::store::identity_lock::{IdentityLock, Key};
+use crate::store::lun_folder::Keep;
+use crate::store::snapshots::Catalog;
+use crate::store::{LunFolder, LunIdentity, Naa, Settled, StoreError};
+use crate::volume::created::CreatedImage;
+use crate::volume::error::PrepareError;
+use crate::volume::images::{self, ImageError, OpenImage};
+use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::rules::Plan;
+use crate::volume::server_config::{WRITE_THROUGH, unit_config};
+use crate::volume::snapshots::space;
+use crate::volume::{dependents, sector_size};
+
+/// A LUN whose disk and state directory are open. Until [`Self::begin`], older copies of the state are valid.
+pub(super) struct StartingLun<'a> {
+    settings: LunSettings,
+    /// Has the canonical path.
+    spec: LunSpec,
+    format: DiskFormat,
+    file: Arc<HostFile>,
+    disk: Arc<SwappableDisk>,
+    created: Option<CreatedImage>,
+    naa: Naa,
+    state: Settled<'a>,
+    identity_locks: Vec<IdentityLock>,
+}
+
+impl<'a> Opener<'a> {
+    /// Carries out `plan`. After a failure the disk is closed, and a new image is removed.
+    pub(super) fn commit(
+        &mut self,
+        settings: &LunSettings,
+        place: &str,
+        plan: Plan,
+        locks: Locks,
+    ) -> Result<StartingLun<'a>, PrepareError> {
+        let spec = sector_size::of_new(settings, self.state);
+        settings.golden().iter().for_each(|golden| self.parents.allow_golden(&golden.path));
+        if let Some(file) = locks.file {
+            let spec = sector_size::resolve(&spec, plan.stored.as_deref());
+            let mut lun = self.load(settings, place, spec, &plan, file)?;
+            self.note_ignored_size(&lun);
+            lun.identity_locks.extend(locks.identity);
+            return Ok(lun);
+        }
+        let created = CreatedImage::make(&spec, settings, self.state, &self.parents)?;
+        let load = || {
+            self.seen.image(place, &spec.path)?;
+            let file = images::lock(&spec, |_| Ok::<_, ImageError>(()))?;
+            // If another process has created the image meanwhile, the state is that image's.
+            if created.is_some() {
+                let name = real_name(&spec.path);
+                Catalog::set_aside(&name)?;
+                LunFolder::set_aside(self.state, &name, Keep::Last)?;
+            }
+            self.load(settings, place, spec, &plan, file)
+        };
+        match load() {
+            Ok(lun) => Ok(StartingLun { created, ..lun }),
+            Err(error) => Err(roll_back(created, error)),
+        }
+    }
+
+    fn note_ignored_size(&mut self, lun: &StartingLun<'_>) {
+        let found = lun.disk.geometry().size;
+        if let Some(create) = lun.spec.create.filter(|create| create.size != found) {
+            self.notes.push(format!(
+                "{} exists already, with {found} bytes; the size of {} bytes applies only to a new image and was ignored",
+                lun.spec.path.display(),
+                create.size
+            ));
+        }
+    }
+
+    /// Loads the image, and only then creates missing state: an image that cannot be opened gets none.
+    fn load(
+        &mut self,
+        settings: &LunSettings,
+        place: &str,
+        spec: LunSpec,
+        plan: &Plan,
+        file: Arc<HostFile>,
+    ) -> Result<StartingLun<'a>, PrepareError> {
+        let before = plan.stored.as_ref().and_then(|it| it.image.as_ref());
+        let OpenImage { format, disk, file } = images::open_admitted(
+            &spec,
+            file,
+            before,
+            &self.parents,
+            &mut self.seen.dependents,
+            settings.break_children,
+        )?;
+        let disk = Arc::new(SwappableDisk::new(disk).physical_block(settings.physical_block));
+        let mut settle = || -> Result<_, PrepareError> {
+            sector_size::check_physical(settings, disk.geometry())?;
+            let random = getrandom::u64().map_err(PrepareError::Random)?.to_be_bytes();
+            let state = LunFolder::settle(self.state, &spec.path, images::access_of(&spec), random)?;
+            // Only a new LUN adopts its device's sector size, and it is new only until its identity is stored.
+            if before.is_none() && format == Format::Raw && file.is_device() {
+                state.keep_sector_size(disk.geometry().logical_block)?;
+            }
+            Ok((self.reserve_identity(settings, place, plan, state.identity())?, state))
+        };
+        let (naa, state) = settle().inspect_err(|_| log_close(&spec.path, disk.close()))?;
+        let mut identity_locks = Vec::new();
+        if plan.stored.is_none() {
+            identity_locks.extend(IdentityLock::take(Key::Lun(naa), false));
+        }
+        // A block device resolves to its node, which may differ from the path in the LUN's state.
+        let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&state.identity().image));
+        dependents::record_chain(&file, disk.chain_depth(), format, &self.parents);
+        if format == Format::Qcow2 {
+            self.notes
+                .push(format!("{} is read-only; without `ro` it is writable through QEMU", path.display()));
+        }
+        let spec = LunSpec { path, format: Some(format), ..spec };
+        let settings = settings.clone();
+        Ok(StartingLun { settings, spec, format, file, disk, created: None, naa, state, identity_locks })
+    }
+
+    /// Keeps the server's other LUNs from using this one's identifiers. Returns the designator that identifies
+    /// it within the server.
+    pub(super) fn reserve_identity(
+        &mut self,
+        settings: &LunSettings,
+        place: &str,
+        plan: &Plan,
+        stored: &LunIdentity,
+    ) -> Result<Naa, PrepareError> {
+        let mut naa = stored.naa;
+        if plan.shares_naa {
+            let name = state_name(&settings.path);
+            let seed = u64::from_be_bytes(naa.to_bytes());
+            naa = Naa::generate(XxHash64::oneshot(seed, name.as_os_str().as_encoded_bytes()).to_be_bytes());
+        }
+        self.seen.naa(place, naa)?;
+        if plan.stored.as_ref().is_some_and(|it| it.original.is_some()) {
+            self.seen.copies.insert(naa, state_name(&settings.path));
+        }
+        self.seen.identity(place, &settings.identity, Some(serial_of(settings, stored)))?;
+        Ok(naa)
+    }
+}
+
+fn serial_of<'a>(settings: &'a LunSettings, stored: &'a LunIdentity) -> &'a str {
+    settings.serial.as_ref().map_or(&stored.serial, Serial::as_str)
+}
+
+/// Removes the image that was `created` for a LUN that has failed with `error`.
+fn roll_back(created: Option<CreatedImage>, error: PrepareError) -> PrepareError {
+    // If the state directory is locked, another process serves the image. On some file systems, its lock on
+    // the image itself is not visible.
+    if !matches!(error, PrepareError::Store(StoreError::InUse { .. })) {
+        created.iter().for_each(CreatedImage::remove);
+    }
+    error
+}
+
+impl StartingLun<'_> {
+    pub(super) fn close(&self) {
+        log_close(&self.spec.path, self.disk.close());
+    }
+
+    /// Records the start in the state directory, which makes its older copies outdated. This needs several
+    /// syncs, and can run in parallel for many LUNs. Rolls back on failure.
+    pub(super) fn begin(mut self) -> Result<(PreparedLun, Option<CreatedImage>), PrepareError> {
+        let created = self.created.take();
+        let path = self.spec.path.clone();
+        let disk = self.disk.clone();
+        match self.finish(created.is_some()) {
+            Ok(lun) => Ok((lun, created)),
+            Err(error) => {
+                log_close(&path, disk.close());
+                drop(disk);
+                Err(roll_back(created, error))
+            }
+        }
+    }
+
+    fn finish(self, created: bool) -> Result<PreparedLun, PrepareError> {
+        let Self { settings, spec, format, file, disk, naa, mut state, identity_locks, .. } = self;
+        let path = spec.path.clone();
+        state.image_changed = file.was_changed_elsewhere();
+        if state.image_changed {
+            tracing::info!(image = %path.display(), "the image has changed since it was last served; claims that are held will end");
+        }
+        let folder = state.begin()?;
+        folder.hold(identity_locks);
+        file.acknowledge_changes();
+        if !spec.read_only && disk.chain_depth() > 1 && format.builtin().is_some() && !file.is_device() {
+            space::keep_reserve(&path, true);
+        }
+        if format.takes_any_block_size() {
+            folder.keep_sector_size(disk.geometry().logical_block)?;
+        }
+        let mut unit =
+            unit_config(&disk, &folder, (naa, serial_of(&settings, folder.identity())), spec.removable);
+        unit.device.saved = settings.write_through.then_some(WRITE_THROUGH);
+        let lun = PreparedLun {
+            path,
+            format,
+            read_only: spec.read_only.into(),
+            image: Mutex::new(LunImage { spec, format, file: Some(file) }),
+            created,
+            naa,
+            properties: Mutex::new(Properties {
+                identity: settings.identity,
+                ..Properties::of(&unit.device)
+            }),
+            disk,
+            unit: Arc::new(unit),
+            folder,
+        };
+        lun.keep_image();
+        if settings.cache != Cache::default() {
+            lun.set_cache(settings.cache)?;
+        }
+        Ok(lun)
+    }
+}

@@ -1,0 +1,192 @@
+//! The first step of opening a LUN: locks the disk and reads what the [rules](crate::volume::rules) need.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::backend::file::host_file::mark::{self, Mark};
+use crate::backend::file::{HostFile, HostFileError, bounded};
+use crate::image::Access;
+use crate::settings::lun::LunSettings;
+use crate::settings::paths::{folder_of, real_name, state_name};
+use crate::store::identity_lock::{IdentityLock, Key};
+use crate::store::lun_folder::{StoredState, aside_places};
+use crate::store::{LunFolder, StateLocation, StoreError};
+use crate::volume::error::PrepareError;
+use crate::volume::images::{self, ImageError};
+use crate::volume::rules::{Found, State, Trace, Twin, index};
+use crate::volume::seen::Seen;
+
+/// Keeps what was inspected from changing.
+#[derive(Default)]
+pub(super) struct Locks {
+    /// `None` if the image is missing.
+    pub(super) file: Option<Arc<HostFile>>,
+    pub(super) identity: Vec<IdentityLock>,
+}
+
+/// Inspects the disk of a LUN that is not served yet. `seen` has the server's other LUNs.
+pub(super) fn lun(
+    settings: &LunSettings,
+    state: &StateLocation,
+    seen: &Seen,
+) -> Result<(Found, Locks), PrepareError> {
+    let path = &settings.path;
+    let access = images::access_of(&settings.image());
+    state.check(path)?;
+    let failed = |source| ImageError::from(HostFileError::Io { path: path.clone(), source });
+    if !path.try_exists().map_err(failed)? {
+        let is_created = settings.size.is_some() || settings.from.is_some();
+        let trace = if is_created { trace_of_missing(path, state)? } else { None };
+        let found =
+            Found { name: real_name(path), state: State::None, has_registrations: false, trace, twin: None };
+        return Ok((found, Locks::default()));
+    }
+    // Until the image is locked, another server can add a fence.
+    let file = HostFile::open(path, access).map_err(ImageError::from)?;
+    let mut found = disk(path, state, access)?;
+    let mut locks =
+        Locks { file: Some(images::still_named(file).map_err(ImageError::from)?), ..Locks::default() };
+    if let State::Stored(stored) = &found.state {
+        let elsewhere = lock_identity(settings, &found.name, stored, &mut locks.identity);
+        found.twin = seen.twin(stored.identity.naa).or(elsewhere);
+    }
+    Ok((found, locks))
+}
+
+/// Reads the state of the existing disk at `path`, or looks for traces of state that it has left behind.
+pub(super) fn disk(path: &Path, location: &StateLocation, access: Access) -> Result<Found, PrepareError> {
+    let state = match LunFolder::inspect(location, path, access) {
+        Ok(stored) => stored.map_or(State::None, |it| State::Stored(Box::new(it))),
+        Err(StoreError::Away { folder, .. }) => State::Missing(folder),
+        Err(StoreError::Outdated { folder, .. }) => State::Outdated(folder),
+        Err(StoreError::Copied { folder, original, .. }) => {
+            State::Moved { folder: StoredState::at(&folder).map_or(folder, |it| it.folder), image: original }
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let name = state_name(path);
+    let trace = match &state {
+        _ if access == Access::ReadOnly => None,
+        State::Stored(stored) if !stored.is_reader => {
+            warn_if_swapped(&name, stored);
+            None
+        }
+        State::None | State::Stored(_) => trace_of(&name, location),
+        _ => None,
+    };
+    Ok(Found { name, state, has_registrations: false, trace, twin: None })
+}
+
+/// Inspects the image that a served LUN is about to write.
+pub(super) fn medium(path: &Path, location: &StateLocation) -> Result<Found, PrepareError> {
+    let found = disk(path, location, Access::ReadWrite)?;
+    let has_registrations = matches!(&found.state, State::Stored(stored) if stored.has_registrations());
+    Ok(Found { has_registrations, ..found })
+}
+
+fn trace_of_missing(path: &Path, location: &StateLocation) -> Result<Option<Trace>, StoreError> {
+    let name = real_name(path);
+    Ok(if StateLocation::BesideImage.folder_of(&name).exists() {
+        LunFolder::away_from(location, &name)?.map(Trace::Pointer)
+    } else {
+        LunFolder::of_missing(location, path)?.map(Trace::StateOnly)
+    })
+}
+
+/// Follows the mark of a disk that has no state. It may lead to storage that fails or hangs.
+fn trace_of(name: &Path, location: &StateLocation) -> Option<Trace> {
+    let location = location.clone();
+    let follow = move |name: &Path| -> io::Result<_> {
+        let marked = if name.is_file() { mark::read(name)? } else { None };
+        match marked.and_then(|mark| follow_mark(name, &mark, &location)) {
+            None => index::trace(name, &location),
+            trace => Ok(trace),
+        }
+    };
+    bounded::call(name, follow).flatten().unwrap_or_else(|error| {
+        tracing::warn!(image = %name.display(), %error, "cannot check whether it has had other state");
+        None
+    })
+}
+
+fn follow_mark(name: &Path, mark: &Mark, location: &StateLocation) -> Option<Trace> {
+    // The image's directory may have been renamed too.
+    let former_names = [mark.path.clone(), folder_of(name).join(mark.path.file_name()?)];
+    let starts =
+        former_names.iter().flat_map(|it| [StateLocation::BesideImage.folder_of(it), location.folder_of(it)]);
+    let places = starts.flat_map(|start| [start.clone()].into_iter().chain(aside_places(&start, mark.naa)));
+    let mut states = places.filter_map(|place| StoredState::at(&place));
+    let state = states.find(|it| it.identity.naa == mark.naa);
+    let Some(state) = state.or_else(|| LunFolder::with_designator(location, mark.naa)) else {
+        if mark.path == name {
+            tracing::warn!(image = %name.display(), "its state is gone, so it gets a new identity and no reservations");
+        }
+        return None;
+    };
+    let original = Path::new(&state.identity.image);
+    let is_copy = mark.is_copy && original != name && original.exists();
+    Some(Trace::Marked { is_copy, has_registrations: state.has_registrations(), state: Box::new(state) })
+}
+
+/// Warns if the file at `name` was last served with other state.
+fn warn_if_swapped(name: &Path, stored: &StoredState) {
+    if let Ok(Some(mark)) = mark::read(name)
+        && !mark.is_copy
+        && mark.naa != stored.identity.naa
+    {
+        tracing::warn!(
+            image = %name.display(),
+            "it was last served as {}, and takes over the identity and reservations in {}",
+            mark.path.display(), stored.folder.display()
+        );
+    }
+}
+
+/// Takes the locks through which the user's other servers see this identity, and reports a conflict.
+fn lock_identity(
+    settings: &LunSettings,
+    name: &Path,
+    stored: &StoredState,
+    locks: &mut Vec<IdentityLock>,
+) -> Option<Twin> {
+    let naa = stored.identity.naa;
+    let is_writable = !settings.read_only;
+    let mut take =
+        |key, is_exclusive| IdentityLock::take(key, is_exclusive).map(|it| locks.push(it)).is_some();
+    // A read-only LUN or a copy has merely copied the marker of a restore.
+    if !take(Key::Lun(naa), stored.is_restored && is_writable && stored.original.is_none()) {
+        return Some(Twin::Restored);
+    }
+    if let Some(original) = &stored.original
+        && (!take(Key::Copies(naa, original), false) || is_served(original, stored))
+    {
+        return Some(Twin::Original(original.clone()));
+    }
+    let copies = Key::Copies(naa, name);
+    if is_writable && !take(copies, true) && copies.is_shared_elsewhere() {
+        return Some(Twin::Copy);
+    }
+    let may_have_siblings = stored.original.is_some() || Path::new(&stored.identity.image) != name;
+    if is_writable
+        && may_have_siblings
+        && settings.identity.naa.is_none()
+        && Key::Lun(naa).is_held_elsewhere()
+    {
+        tracing::warn!(
+            image = %name.display(),
+            "another server has a disk with the same identity, so an initiator must not use both; `image state reset` gives it a new one"
+        );
+    }
+    None
+}
+
+/// Whether any server has `original` open with the identity of `copy`.
+fn is_served(original: &Path, copy: &StoredState) -> bool {
+    let its_own = StateLocation::BesideImage.folder_of(original);
+    StoredState::at(&its_own).is_some_and(|it| {
+        it.identity.naa == copy.identity.naa
+            && Path::new(&it.identity.image) == original
+            && LunFolder::is_in_use(&it.folder)
+    })
+}

@@ -1,0 +1,153 @@
+//! Opens a LUN in three steps.
+//!
+//! ```text
+//! settings ─ inspect ─▶ Found ─ admit ─▶ Plan ─ commit ─▶ StartingLun ─ begin ─▶ PreparedLun
+//!            reads, locks       pure            creates, records       syncs
+//!               │                 │                 │
+//!          PrepareError        Refusal         PrepareError, after a rollback
+//! ```
+//!
+//! [`start`] opens all LUNs of a configuration, and [`PendingLun`] one for a running server. [`check`] stops
+//! before `commit`. A served LUN that opens an image again passes the same two steps, through
+//! [`admit_medium`].
+
+pub(crate) mod check;
+mod commit;
+mod inspect;
+pub(crate) mod start;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use self::commit::StartingLun;
+use self::inspect::Locks;
+use super::created::CreatedImage;
+use super::error::{LunError, VolumeError};
+use super::lun::PreparedLun;
+use super::nbd;
+use super::recovery::recover;
+use super::rules::refusal::Refusal;
+use super::rules::{Plan, Purpose, admit};
+use super::seen::Seen;
+use crate::backend::file::ParentFolders;
+use crate::settings::lun::LunSettings;
+use crate::settings::paths::is_nbd;
+use crate::settings::spec::LunSpec;
+use crate::store::StateLocation;
+
+/// Opens LUNs, and remembers what they use.
+struct Opener<'a> {
+    state: &'a StateLocation,
+    parents: Arc<ParentFolders>,
+    seen: Seen,
+    /// Warnings for the operator.
+    notes: Vec<String>,
+}
+
+impl<'a> Opener<'a> {
+    fn new(state: &'a StateLocation, parents: &Arc<ParentFolders>, seen: Seen) -> Self {
+        Self { state, parents: parents.clone(), seen, notes: Vec::new() }
+    }
+
+    /// Runs all three steps. `place` names the LUN in error messages.
+    fn open(&mut self, settings: &LunSettings, place: &str) -> Result<StartingLun<'a>, LunError> {
+        if recover(&settings.path, &self.parents)? {
+            // Directory scans for earlier LUNs may list files that recovery has removed or renamed.
+            self.seen.dependents = Default::default();
+        }
+        let (plan, locks) = self.plan(settings, place)?;
+        Ok(self.commit(settings, place, plan, locks)?)
+    }
+
+    /// Runs the first two steps, which change nothing.
+    fn plan(&mut self, settings: &LunSettings, place: &str) -> Result<(Plan, Locks), LunError> {
+        self.seen.image(place, &settings.path)?;
+        let (found, locks) = inspect::lun(settings, self.state, &self.seen)?;
+        let plan = admit(Purpose::of(settings), found).map_err(|it| Refusal::new(self.state, it))?;
+        Ok((plan, locks))
+    }
+}
+
+/// Applies the rules to the image that the served `lun` is about to open as `spec`. The result is final only
+/// once the image is [locked](super::images::lock). Blocks.
+pub(crate) fn admit_medium(
+    lun: &PreparedLun,
+    spec: &LunSpec,
+    state: &StateLocation,
+) -> Result<(), VolumeError> {
+    if spec.read_only {
+        return Ok(());
+    }
+    let folder = lun.folder.current_path();
+    let purpose = Purpose::Medium { naa: lun.folder.identity().naa, name: &lun.path, folder: &folder };
+    let found = inspect::medium(&spec.path, state).map_err(LunError::from)?;
+    admit(purpose, found).map_err(|it| LunError::from(Refusal::new(state, it)))?;
+    Ok(())
+}
+
+/// Applies the rules to a served LUN that is about to be removed and added with `settings`. Blocks.
+#[cfg(feature = "cli")]
+pub(crate) fn admit_again(settings: &LunSettings, state: &StateLocation) -> Result<(), LunError> {
+    if crate::settings::paths::is_remote(&settings.path) {
+        return Ok(());
+    }
+    let found = inspect::disk(&settings.path, state, super::images::access_of(&settings.image()))?;
+    admit(Purpose::of(settings), found).map_err(|it| Refusal::new(state, it))?;
+    Ok(())
+}
+
+/// A LUN that is open and about to be served.
+#[derive(Debug)]
+pub(crate) enum PendingLun {
+    /// A newly opened LUN. `CreatedImage` is present if its image was just created.
+    New(Arc<PreparedLun>, Option<CreatedImage>),
+    /// Already served by another target.
+    Shared(Arc<PreparedLun>),
+}
+
+impl PendingLun {
+    /// Opens an image and its state directory. `place` names the LUN in error messages.
+    ///
+    /// # Errors
+    /// Fails if either cannot be opened, or the LUN duplicates one in `served`. Everything is closed again,
+    /// and a newly created image is removed unless another process uses it.
+    pub(crate) fn open_image(
+        settings: &LunSettings,
+        state: &StateLocation,
+        parents: &Arc<ParentFolders>,
+        place: &str,
+        served: &[(String, Arc<PreparedLun>)],
+    ) -> Result<Self, LunError> {
+        let mut opener = Opener::new(state, parents, Seen::of(served));
+        if is_nbd(&settings.path) {
+            return Ok(Self::New(Arc::new(nbd::open(settings, state, place, &mut opener.seen)?), None));
+        }
+        let (lun, created) = opener.open(settings, place)?.begin()?;
+        Ok(Self::New(Arc::new(lun), created))
+    }
+
+    #[must_use]
+    pub(crate) const fn lun(&self) -> &Arc<PreparedLun> {
+        match self {
+            Self::New(lun, _) | Self::Shared(lun) => lun,
+        }
+    }
+
+    /// Undoes the open: closes the LUN, and removes the image if it was created for it.
+    pub(crate) fn give_up(self) {
+        if let Self::New(lun, made) = self {
+            log_close(&lun.path, lun.close());
+            drop(lun);
+            made.iter().for_each(CreatedImage::remove);
+        }
+    }
+}
+
+fn log_close(path: &Path, result: Result<(), impl std::fmt::Display>) {
+    if let Err(error) = result {
+        tracing::error!(image = %path.display(), %error, "cannot close the image");
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,375 @@
+//! Opens all LUNs of a `ServeSpec`: the last step before the engine starts.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use lunkeep_common::name::{IscsiName, TargetPort};
+
+use super::check::{images_of, parents_of, place_of, same_as_of};
+use super::commit::StartingLun;
+use super::{Opener, log_close};
+use crate::backend::file::HostFileError;
+#[cfg(feature = "cli")]
+use crate::settings::ceph::refused;
+use crate::settings::lun::LunSettings;
+use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
+use crate::settings::name;
+use crate::settings::paths::{is_nbd, is_rbd, is_remote};
+use crate::settings::spec::{LunAddress, PortalSpec};
+use crate::store::PortNumbers;
+use crate::volume::error::{LunError, PrepareError};
+use crate::volume::images::ImageError;
+use crate::volume::lun::{FailedLun, FailedLuns, Prepared, PreparedLun, PreparedTarget};
+use crate::volume::parallel::parallel_map;
+use crate::volume::seen::Seen;
+use crate::volume::{nbd, probe};
+#[cfg(feature = "cli")]
+use crate::volume::{numbers, rbd};
+
+impl Prepared {
+    /// Opens all images and state directories of `spec`. Also returns the optional LUNs that failed.
+    ///
+    /// # Errors
+    /// Returns the first error, or all refusals, with everything closed again. Images that were created stay.
+    pub(crate) fn open_all(spec: &ServeSpec) -> Result<(Self, FailedLuns), LunError> {
+        let opener = Opener::new(&spec.state, &parents_of(spec)?, Seen::default());
+        let mut start =
+            Start { spec, opener, open: Vec::new(), tolerated: Vec::new(), failed: FailedLuns::new() };
+        match start.targets() {
+            Ok((targets, port_numbers)) => {
+                let Opener { mut notes, parents, .. } = start.opener;
+                notes.extend(keep_numbers(&targets));
+                Ok((Self { targets, port_numbers, notes, parents }, start.failed))
+            }
+            Err(error) => {
+                start.open.iter().for_each(|(_, lun)| log_close(&lun.path, lun.close()));
+                Err(error)
+            }
+        }
+    }
+}
+
+/// Adds the RBD LUNs of a gateway to the history of its LUN numbers.
+#[cfg(feature = "cli")]
+fn record_numbers(spec: &ServeSpec, targets: &[PreparedTarget]) -> Result<(), PrepareError> {
+    let record = |(target, own): (&PreparedTarget, &TargetSpec)| {
+        let Some(first) = target.luns.values().find(|lun| is_rbd(&lun.path)) else { return Ok(()) };
+        let recorded =
+            numbers::record(spec, (&target.name, &own.access), &target.luns, numbers::Recording::Export);
+        recorded.map_err(|error| refused(&first.image().spec, error).into())
+    };
+    parallel_map(targets.iter().zip(&spec.targets).collect(), record).into_iter().collect()
+}
+
+/// Open LUNs whose state could not be written.
+type LunErrors = Vec<(Arc<PreparedLun>, PrepareError)>;
+
+/// A LUN's position in the configuration.
+#[derive(Clone, Copy)]
+pub(super) struct Slot {
+    /// The index of its target.
+    pub(super) target: usize,
+    pub(super) number: u16,
+}
+
+/// The state that accumulates while LUNs are opened.
+struct Start<'a> {
+    spec: &'a ServeSpec,
+    opener: Opener<'a>,
+    open: Vec<(Slot, Arc<PreparedLun>)>,
+    /// Optional LUNs that have failed before their target's name is known.
+    tolerated: Vec<(Slot, FailedLun)>,
+    failed: FailedLuns,
+}
+
+impl<'a> Start<'a> {
+    fn targets(&mut self) -> Result<(Vec<PreparedTarget>, PortNumbers), LunError> {
+        let spec = self.spec;
+        let mut luns: Vec<_> = images_of(spec).collect();
+        #[cfg(feature = "cli")]
+        let remote = self.take_rbd(&mut luns)?;
+        let mut starting = Vec::new();
+        self.open_local(&luns, &mut starting)
+            .inspect_err(|_| starting.iter().for_each(|(_, it)| it.close()))?;
+        let begin = |(slot, lun): (Slot, StartingLun<'a>)| (slot, lun.begin().map(|(lun, _)| lun));
+        let results = parallel_map(starting, begin).into_iter();
+        #[cfg(feature = "cli")]
+        let results = results.chain(
+            rbd::open_all(remote, &spec.ceph, &spec.state)
+                .into_iter()
+                .map(|(target, number, lun)| (Slot { target, number }, lun)),
+        );
+        // Add every LUN before returning an error, so that all of them are closed.
+        results.map(|(slot, lun)| self.add(slot, lun)).fold(Ok(()), Result::and)?;
+        let mut targets = self.assemble()?;
+        let (port_numbers, errors) = number_ports(&targets, &spec.portals)?;
+        self.fail_luns(&mut targets, errors)?;
+        #[cfg(feature = "cli")]
+        record_numbers(spec, &targets)?;
+        Ok((targets, port_numbers))
+    }
+
+    /// Removes the RBD images from `luns`, and checks all LUN numbers against the history that gateways share.
+    #[cfg(feature = "cli")]
+    fn take_rbd(
+        &mut self,
+        luns: &mut Vec<(Slot, &'a LunSettings)>,
+    ) -> Result<Vec<(usize, &'a LunSettings, rbd::Export)>, LunError> {
+        let spec = self.spec;
+        let mut histories = parallel_map(spec.targets.iter().collect(), |it| numbers::predecessors(spec, it));
+        let mut remote = Vec::new();
+        for (slot, lun) in std::mem::take(luns) {
+            let target = &spec.targets[slot.target];
+            let history = &mut histories[slot.target];
+            let predecessors =
+                history.as_mut().ok().and_then(|it| it.remove(&slot.number)).unwrap_or_default();
+            let refusal = if is_rbd(&lun.path) {
+                history.as_ref().err().map(ToString::to_string)
+            } else {
+                // The history lists only RBD images, so initiators know that number as a different disk.
+                predecessors.first().zip(target.name.as_ref()).map(|(old, name)| old.refusal(name, &lun.path))
+            };
+            if let Some(reason) = refusal {
+                self.tolerate(slot, refused(&lun.image(), reason).into())?;
+            } else if is_rbd(&lun.path) {
+                self.opener.check(lun, &place_of(target, slot.number))?;
+                let export = rbd::Export {
+                    target: target.name.clone(),
+                    number: slot.number,
+                    logins: rbd::Logins::new(&target.access),
+                    golden: lun.from.clone(),
+                    identity: lun.identity.clone(),
+                    physical_block: lun.physical_block,
+                    predecessors,
+                };
+                remote.push((slot.target, lun, export));
+            } else {
+                luns.push((slot, lun));
+            }
+        }
+        Ok(remote)
+    }
+
+    /// Opens files, devices and NBD exports. After a refusal, only looks for the other refusals.
+    fn open_local(
+        &mut self,
+        luns: &[(Slot, &LunSettings)],
+        starting: &mut Vec<(Slot, StartingLun<'a>)>,
+    ) -> Result<(), LunError> {
+        let spec = self.spec;
+        let optional = luns.iter().map(|(_, lun)| *lun).filter(|lun| lun.optional && !is_remote(&lun.path));
+        let hung = probe::unresponsive(optional, &spec.state);
+        let place = |slot: Slot| place_of(&spec.targets[slot.target], slot.number);
+        for (at, &(slot, lun)) in luns.iter().enumerate() {
+            let opened = if is_nbd(&lun.path) {
+                let opened = nbd::open(lun, &spec.state, &place(slot), &mut self.opener.seen);
+                self.add(slot, opened)
+            } else if lun.optional && hung.contains(&*lun.path) {
+                let source = io::Error::new(io::ErrorKind::TimedOut, "its file system does not respond");
+                self.tolerate(
+                    slot,
+                    ImageError::from(HostFileError::Io { path: lun.path.clone(), source }).into(),
+                )
+            } else {
+                let opened = self.opener.open(lun, &place(slot)).map(|lun| starting.push((slot, lun)));
+                opened.or_else(|error| self.tolerate(slot, error))
+            };
+            if let Err(LunError::Refused(mut refusal)) = opened {
+                for &(slot, lun) in
+                    luns[at + 1..].iter().filter(|(_, it)| !it.optional && !is_remote(&it.path))
+                {
+                    if let Err(LunError::Refused(more)) = self.opener.check(lun, &place(slot)) {
+                        refusal.extend(more);
+                    }
+                }
+                return Err(refusal.into());
+            }
+            opened?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, slot: Slot, lun: Result<PreparedLun, PrepareError>) -> Result<(), LunError> {
+        // Read the stored relative port identifiers now, so that damage to their file counts as a failure of
+        // this LUN, not of the whole startup.
+        let readable = |lun: PreparedLun| {
+            lun.folder.port_numbers().inspect_err(|_| log_close(&lun.path, lun.close()))?;
+            Ok(lun)
+        };
+        match lun.and_then(readable) {
+            Ok(lun) => self.open.push((slot, Arc::new(lun))),
+            Err(error) => self.tolerate(slot, error.into())?,
+        }
+        Ok(())
+    }
+
+    /// Returns `error`, unless the LUN is optional.
+    fn tolerate(&mut self, slot: Slot, error: LunError) -> Result<(), LunError> {
+        self.tolerated.push((slot, tolerate(&self.spec.targets[slot.target], slot.number, error)?));
+        Ok(())
+    }
+
+    /// Groups the open LUNs into named targets, and adds the `same_as` LUNs.
+    fn assemble(&mut self) -> Result<Vec<PreparedTarget>, PrepareError> {
+        let spec = self.spec;
+        let mut luns = vec![BTreeMap::new(); spec.targets.len()];
+        for (slot, lun) in &self.open {
+            luns[slot.target].insert(slot.number, lun.clone());
+        }
+        let targets = spec.targets.iter().zip(luns).map(|(target, luns)| prepared(target, luns));
+        let mut targets = refuse_same_names(targets.collect::<Result<_, _>>()?)?;
+        for (slot, lun) in std::mem::take(&mut self.tolerated) {
+            self.add_failed(
+                LunAddress { target: targets[slot.target].name.clone(), number: slot.number },
+                lun,
+            );
+        }
+        let names: Vec<_> = targets.iter().map(|target| Some(target.name.clone())).collect();
+        for (slot, origin) in same_as_of(spec, &names).collect::<Result<Vec<_>, _>>()? {
+            let address =
+                |slot: Slot| LunAddress { target: targets[slot.target].name.clone(), number: slot.number };
+            if let Some(failed) = self.failed.get(&address(origin)).cloned() {
+                self.failed.insert(address(slot), failed);
+            } else if let Some(lun) = targets[origin.target].luns.get(&origin.number).cloned() {
+                targets[slot.target].luns.insert(slot.number, lun);
+            }
+        }
+        Ok(targets)
+    }
+
+    fn add_failed(&mut self, address: LunAddress, lun: FailedLun) {
+        self.opener.notes.push(format!("LUN {address} is not served: {}", lun.reason));
+        self.failed.insert(address, lun);
+    }
+
+    /// Closes the LUNs in `errors`, and removes them from all `targets`. Fails unless they are optional.
+    fn fail_luns(&mut self, targets: &mut [PreparedTarget], errors: LunErrors) -> Result<(), LunError> {
+        let spec = self.spec;
+        for (lun, error) in errors {
+            let (mut addresses, mut origin) = (Vec::new(), None);
+            for (target, own) in targets.iter_mut().zip(&spec.targets) {
+                let Some((&number, _)) = target.luns.iter().find(|(_, it)| Arc::ptr_eq(it, &lun)) else {
+                    continue;
+                };
+                target.luns.remove(&number);
+                addresses.push(LunAddress { target: target.name.clone(), number });
+                if matches!(own.luns.get(&number), Some(LunSource::Image(_))) {
+                    origin = Some((own, number));
+                }
+            }
+            // A LUN that targets share can be listed twice.
+            let Some((own, number)) = origin else { continue };
+            let failed = tolerate(own, number, error.into())?;
+            log_close(&lun.path, lun.close());
+            self.open.retain(|(_, other)| !Arc::ptr_eq(other, &lun));
+            addresses.into_iter().for_each(|address| self.add_failed(address, failed.clone()));
+        }
+        Ok(())
+    }
+}
+
+/// Returns a `FailedLun` for `error` if the LUN is optional, and `Err(error)` otherwise. If the target's name
+/// is generated, its first LUN is never optional, because the name is stored in that LUN's state.
+fn tolerate(target: &TargetSpec, number: u16, error: LunError) -> Result<FailedLun, LunError> {
+    let has_name = target.name.is_some() || target.luns.keys().next() != Some(&number);
+    match target.luns.get(&number) {
+        Some(LunSource::Image(lun)) if lun.optional && has_name => Ok(FailedLun::new(lun, &error)),
+        _ => Err(error),
+    }
+}
+
+fn prepared(
+    spec: &TargetSpec,
+    luns: BTreeMap<u16, Arc<PreparedLun>>,
+) -> Result<PreparedTarget, PrepareError> {
+    Ok(PreparedTarget {
+        name: name_of(spec, &luns)?,
+        alias: spec.alias.clone(),
+        luns,
+        authentication: spec.access.listed_authentication().clone(),
+        access: spec.access.list(),
+        portal_groups: spec.portal_groups.clone(),
+        redirect: spec.redirect.clone(),
+    })
+}
+
+/// The configured name, or the one stored with the identity of the first LUN.
+fn name_of(spec: &TargetSpec, luns: &BTreeMap<u16, Arc<PreparedLun>>) -> Result<IscsiName, PrepareError> {
+    let first = match (&spec.name, luns.values().next()) {
+        (Some(name), _) => return Ok(name.clone()),
+        (None, None) => return name_from(name::proposal(&name::of_host(), "".as_ref()), PathBuf::new()),
+        (None, Some(first)) => first,
+    };
+    let kept = first.folder.target_name(&name::proposal(&name::of_host(), &first.path))?;
+    name_from(kept, first.folder.path().into())
+}
+
+fn name_from(text: String, folder: PathBuf) -> Result<IscsiName, PrepareError> {
+    text.parse().map_err(|source| PrepareError::KeptName { folder, source })
+}
+
+fn refuse_same_names(targets: Vec<PreparedTarget>) -> Result<Vec<PreparedTarget>, PrepareError> {
+    let mut names = BTreeSet::new();
+    match targets.iter().find(|target| !names.insert(&target.name)) {
+        Some(target) => Err(PrepareError::SameName(target.name.clone())),
+        None => Ok(targets),
+    }
+}
+
+/// Assigns each target port its relative identifier, and stores it with every LUN that the port exports.
+/// Keeps the identifiers of removed ports, because persistent reservation registrations may refer to them.
+fn number_ports(
+    targets: &[PreparedTarget],
+    portals: &[PortalSpec],
+) -> Result<(PortNumbers, LunErrors), PrepareError> {
+    let groups: BTreeSet<_> = portals.iter().map(|portal| portal.group).collect();
+    let ports_of = |target: &PreparedTarget| -> BTreeSet<TargetPort> {
+        let port = |&portal_group| TargetPort { name: target.name.clone(), portal_group };
+        groups.iter().filter(|group| target.portal_groups.contains(**group)).map(port).collect()
+    };
+    let served: BTreeSet<TargetPort> = targets.iter().flat_map(ports_of).collect();
+    let mut luns: HashMap<*const PreparedLun, (&Arc<PreparedLun>, BTreeSet<TargetPort>)> = HashMap::new();
+    for target in targets {
+        for lun in target.luns.values() {
+            luns.entry(Arc::as_ptr(lun)).or_insert((lun, BTreeSet::new())).1.extend(ports_of(target));
+        }
+    }
+    let mut kept = Vec::new();
+    for (lun, ports) in luns.into_values() {
+        kept.push((lun, ports, lun.folder.port_numbers()?));
+    }
+    // Make the result independent of the hash order.
+    kept.sort_by_key(|(lun, ..)| lun.naa);
+    let known =
+        || kept.iter().flat_map(|(.., known)| known.iter()).map(|(port, number)| (port.clone(), number));
+    let mut numbers = PortNumbers::default();
+    numbers.adopt(known().filter(|(port, _)| served.contains(port)));
+    numbers.adopt(known());
+    numbers.assign(served.iter().cloned().chain(known().map(|(port, _)| port)))?;
+    let keep = |(lun, mut ports, known): (&Arc<PreparedLun>, BTreeSet<TargetPort>, PortNumbers)| {
+        ports.extend(known.iter().map(|(port, _)| port.clone()));
+        let own = numbers.only(&ports);
+        let stored = if own == known { Ok(()) } else { lun.folder.keep_port_numbers(&own) };
+        stored.err().map(|error| (lun.clone(), error.into()))
+    };
+    let errors = parallel_map(kept, keep).into_iter().flatten().collect();
+    Ok((numbers, errors))
+}
+
+/// Records the LUN numbers, and returns a note for each that has changed.
+fn keep_numbers(targets: &[PreparedTarget]) -> Vec<String> {
+    let luns = targets.iter().flat_map(|target| target.luns.iter().map(move |lun| (target, lun)));
+    // A logical unit stores its LUN numbers for all targets in one record. Group by unit, so that only one
+    // thread updates each record.
+    let mut units: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    luns.for_each(|(target, (number, lun))| units.entry(lun.naa).or_default().push((target, *number, lun)));
+    let notes = parallel_map(units.into_values().collect(), |exports| {
+        exports
+            .into_iter()
+            .filter_map(|(target, number, lun)| lun.keep_number(&target.name, number))
+            .collect::<Vec<_>>()
+    });
+    notes.into_iter().flatten().collect()
+}

@@ -1,0 +1,139 @@
+//! Decides whether a disk may be served. The manual's page on guarantees has the fault model.
+//!
+//! | Rule | Where |
+//! |---|---|
+//! | 1. One writer | the locks on the image and on its state directory |
+//! | 2. Believe the state at the disk's name | [`admit`] |
+//! | 3. Do not start afresh over a trace | [`admit`] |
+//! | 4. A parent is not written while it has a child | [`dependents`](super::dependents) |
+//! | 5. A LUN number keeps its disk | `iscsi::known_disks`, `manager::numbers` |
+//!
+//! An intended restore and a mistaken one leave the same files, so nothing here tries to detect a rollback.
+
+pub(crate) mod index;
+pub(crate) mod refusal;
+
+use std::path::{Path, PathBuf};
+
+use self::refusal::{Cause, Refused};
+use crate::settings::lun::LunSettings;
+use crate::store::Naa;
+use crate::store::lun_folder::StoredState;
+
+/// What is known about a disk that is about to be opened.
+pub(crate) struct Found {
+    /// The path after which its state is named.
+    pub(crate) name: PathBuf,
+    pub(crate) state: State,
+    /// Whether that state has registrations. Read only for a medium.
+    pub(crate) has_registrations: bool,
+    /// Looked for only if the disk would get a new identity.
+    pub(crate) trace: Option<Trace>,
+    pub(crate) twin: Option<Twin>,
+}
+
+/// The state at a disk's name. Each path is that of a state directory.
+pub(crate) enum State {
+    None,
+    Stored(Box<StoredState>),
+    /// `moved.json` points here, but the state is not there.
+    Missing(PathBuf),
+    /// `moved.json` has a later start number.
+    Outdated(PathBuf),
+    /// The state belongs to another `image` now.
+    Moved {
+        folder: PathBuf,
+        image: PathBuf,
+    },
+}
+
+/// A sign that a disk without state has had some.
+pub(crate) enum Trace {
+    /// The disk's mark leads to this state. `is_copy`: the disk is a copy whose original is in place.
+    Marked { state: Box<StoredState>, has_registrations: bool, is_copy: bool },
+    /// The mark leads to this `--state` directory's mount point, where nothing is mounted.
+    Unmounted(PathBuf),
+    /// The image and `IMAGE.lunkeep` are missing, but this state names the image.
+    StateOnly(PathBuf),
+    /// The image is missing, and so is the state to which `moved.json` points.
+    Pointer(PathBuf),
+}
+
+/// A served disk with the same stored identity.
+#[derive(Clone, Debug)]
+pub(crate) enum Twin {
+    /// Another LUN of this server. `copy` is its image, if that is a copy and not served yet.
+    Lun {
+        place: String,
+        copy: Option<PathBuf>,
+    },
+    Original(PathBuf),
+    Copy,
+    /// One of the two was restored from a backup.
+    Restored,
+}
+
+/// Why a disk is being opened.
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose<'a> {
+    /// As a LUN. With `has_own_naa`, initiators do not see the stored designator.
+    Lun { has_own_naa: bool },
+    /// As the writable medium of a served LUN, which has this stored designator, image and state directory.
+    Medium { naa: Naa, name: &'a Path, folder: &'a Path },
+}
+
+impl Purpose<'_> {
+    pub(crate) const fn of(settings: &LunSettings) -> Self {
+        Self::Lun { has_own_naa: settings.identity.naa.is_some() }
+    }
+}
+
+/// How an admitted disk is to be opened.
+pub(crate) struct Plan {
+    /// `None` if it gets a new identity.
+    pub(crate) stored: Option<Box<StoredState>>,
+    /// Whether another LUN of this server has the same stored designator.
+    pub(crate) shares_naa: bool,
+}
+
+/// Applies rules 2 and 3.
+pub(crate) fn admit(purpose: Purpose<'_>, found: Found) -> Result<Plan, Refused> {
+    let Found { name, state, has_registrations, trace, twin } = found;
+    let refuse = |cause| Err(Refused { image: name.clone(), cause });
+    // A served LUN keeps its state, whichever file it finds under its own name.
+    let is_own_name = matches!(purpose, Purpose::Medium { name: own, .. } if own == name);
+    let is_enforced = |state: &StoredState| {
+        matches!(purpose, Purpose::Medium { naa, folder, .. }
+            if state.identity.naa == naa && (is_own_name || state.folder == folder))
+    };
+    let stored = match state {
+        State::Stored(stored) => Some(stored),
+        State::None => None,
+        _ if is_own_name => None,
+        State::Missing(folder) => return refuse(Cause::StateMissing(folder)),
+        State::Outdated(folder) => return refuse(Cause::Outdated(folder)),
+        State::Moved { folder, image } => return refuse(Cause::Moved { folder, image }),
+    };
+    match trace {
+        Some(Trace::Marked { state, has_registrations: true, is_copy: false }) if !is_enforced(&state) => {
+            let image = Some(PathBuf::from(state.identity.image)).filter(|former| *former != name);
+            return refuse(Cause::Separated { folder: state.folder, image });
+        }
+        Some(Trace::Unmounted(point)) => return refuse(Cause::Unmounted(point)),
+        Some(Trace::StateOnly(folder)) => return refuse(Cause::ImageMissing(folder)),
+        Some(Trace::Pointer(folder)) => return refuse(Cause::StateMissing(folder)),
+        Some(Trace::Marked { .. }) | None => {}
+    }
+    let is_copy = stored.as_ref().is_some_and(|it| it.original.is_some());
+    match (purpose, twin) {
+        (Purpose::Medium { .. }, _) if has_registrations && !stored.as_deref().is_some_and(is_enforced) => {
+            refuse(Cause::Registered)
+        }
+        (_, Some(twin @ Twin::Restored)) => refuse(Cause::Twin(twin)),
+        (Purpose::Lun { has_own_naa: false }, Some(Twin::Lun { copy: Some(image), .. })) if !is_copy => {
+            Err(Refused { image, cause: Cause::Twin(Twin::Original(name)) })
+        }
+        (Purpose::Lun { has_own_naa: false }, Some(twin)) => refuse(Cause::Twin(twin)),
+        (_, twin) => Ok(Plan { stored, shares_naa: matches!(twin, Some(Twin::Lun { .. })) }),
+    }
+}

@@ -1,0 +1,259 @@
+//! What users do with disks and their state, and the outcome of each. Every command that a refusal prints is run.
+
+mod lab;
+
+/// A stopped disk with a fence, whose state is beside it.
+const LAB: &str = "mkdir lab; serve --disk lab/a.vhdx,size=8M; fence; stop;";
+/// The same with a state directory.
+const STATE: &str = "mkdir lab; serve --state state --disk lab/a.vhdx,size=8M; fence; stop;";
+/// Three such disks, with their configuration and state directory in `lab`.
+const FILE: &str =
+    "mkdir lab; toml lab/lab.toml a.vhdx b.vhdx c.img; serve lab/lab.toml; fence 0; fence 1; fence 2; stop;";
+const DEVICE: &str =
+    "truncate -s 8M disk; attach disk; serve --state state --disk $LOOP,format=raw; fence; stop;";
+const TGT: &str = "mkdir lab; truncate -s 8M lab/a; tgtd; lun 1 lab/a; fence; stop;";
+const NONE: &str = "";
+
+macro_rules! workflows {
+    ($($name:ident: $setup:ident, $steps:expr;)*) => {$(
+        #[test]
+        fn $name() {
+            lab::Lab::run(&[$setup, $steps].concat());
+        }
+    )*};
+}
+
+/// Rule 1: one writer.
+mod locks {
+    use super::*;
+
+    workflows! {
+        second_server_is_refused: LAB,
+            "serve --disk lab/a.vhdx; refused: serve --state other --disk lab/a.vhdx; said is in use; fenced";
+        served_disk_is_not_reset: FILE,
+            "serve --state lab/state --disk lab/c.img; refused: state reset lab/lab.toml; stop;
+             serve lab/lab.toml; fenced 0; fenced 2";
+        readers_share_an_image: LAB,
+            "serve --state one --disk lab/a.vhdx,ro; serve --state two --disk lab/a.vhdx,ro; stop;
+             serve --disk lab/a.vhdx; fenced";
+    }
+}
+
+/// Rule 2: believe the state at the disk's name.
+mod believed {
+    use super::*;
+
+    workflows! {
+        renamed_lab: FILE, "mv lab other; serve other/lab.toml; fenced 0; fenced 2";
+        lab_on_another_file_system: FILE, "tmpfs mnt; mv lab mnt; serve mnt/lab/lab.toml; fenced 0; fenced 2";
+        copy_for_each_job: LAB,
+            "cp -a lab job; serve --disk job/a.vhdx; fenced; kill; rm -r job;
+             cp -r lab job; serve --disk job/a.vhdx; fenced; stop; serve --disk lab/a.vhdx; fenced";
+        copied_lab_leaves_its_original_untouched: FILE,
+            "cp -a lab job; sums lab > before; serve job/lab.toml; fenced 0; fenced 2; stop;
+             state reset job/lab.toml; serve job/lab.toml; new 0; new 2; stop;
+             sums lab | cmp before; serve lab/lab.toml; fenced 1";
+        copied_lab_leaves_the_state_of_absent_images: FILE,
+            "cp -a lab job; mkdir away; mv lab/a.vhdx* away; sums lab > before; serve job/lab.toml; fenced; stop;
+             sums lab | cmp before";
+        copy_has_the_fences_of_its_time: NONE,
+            "mkdir lab; toml lab/lab.toml a.vhdx; serve lab/lab.toml; fence; stop; cp -a lab job;
+             state reset lab/lab.toml; serve lab/lab.toml; new; serve job/lab.toml; fenced";
+        copy_that_shares_the_state_directory: STATE,
+            "cp -a lab job; serve --state state --disk job/a.vhdx; fenced; stop; state reset job/a.vhdx --state state;
+             serve --state state --disk lab/a.vhdx --disk job/a.vhdx; fenced 0; new 1";
+        copy_without_the_state_directory: STATE,
+            "cp -a lab job; sums state > before; serve --disk job/a.vhdx; fenced; stop; sums state | cmp before";
+        two_copies_run_with_a_warning: LAB,
+            "cp -a lab one; cp -a lab two; serve --disk one/a.vhdx; serve --disk two/a.vhdx; fenced;
+             logged same identity; back; serve --disk two/a.vhdx; fenced";
+        two_unpacked_labs_run: LAB,
+            "tar --xattrs -cf lab.tar lab; rm -r lab; mkdir one two; tar -xf lab.tar -C one; tar -xf lab.tar -C two;
+             serve --disk one/lab/a.vhdx; serve --disk two/lab/a.vhdx; back; serve --disk two/lab/a.vhdx; fenced";
+        rollback_of_the_whole_lab: FILE,
+            "cp -a lab saved; serve lab/lab.toml; fence; stop; rm -r lab; cp -a saved lab; serve lab/lab.toml; fenced";
+        replaced_image: STATE,
+            "cp lab/a.vhdx saved; rm -r lab/*; mv saved lab/a.vhdx; serve --state state --disk lab/a.vhdx; fenced";
+        changed_state_directory: STATE,
+            "serve --state other --disk lab/a.vhdx; fenced; stop; mv other third;
+             serve --state third --disk lab/a.vhdx; fenced; stop; serve --disk lab/a.vhdx; fenced";
+        swapped_names_cause_a_warning: FILE,
+            "mv lab/a.vhdx x; mv lab/b.vhdx lab/a.vhdx; mv x lab/b.vhdx; serve lab/lab.toml; logged was last served as";
+        converted_image_gets_its_state: LAB,
+            "lunkeep-target image convert lab/a.vhdx b.img; state move lab/a.vhdx.lunkeep b.img;
+             state move lab/a.vhdx.lunkeep b.img; serve --disk b.img; fenced";
+        device_under_another_name: DEVICE, "ln -s $LOOP volume; serve --state state --disk volume,format=raw; fenced";
+    }
+}
+
+/// Rule 2: two served disks do not share an identity.
+mod twins {
+    use super::*;
+
+    workflows! {
+        copied_lab_needs_one_command: FILE,
+            "cp -r lab job; serve lab/lab.toml; reset: serve job/lab.toml; new 0; new 1; new 2; back; fenced 0; fenced 2";
+        copy_that_has_been_served: LAB,
+            "cp -a lab job; serve --disk job/a.vhdx; stop; serve --disk lab/a.vhdx; reset: serve --disk job/a.vhdx; new";
+        copy_of_a_copy: LAB,
+            "cp -a lab one; serve --disk one/a.vhdx; stop; cp -a one two; serve --disk one/a.vhdx;
+             reset: serve --disk two/a.vhdx; new";
+        original_waits_for_its_copy: LAB,
+            "cp -a lab job; serve --disk job/a.vhdx; refused: serve --disk lab/a.vhdx; said has a copy; stop;
+             serve --disk lab/a.vhdx; fenced";
+        copy_after_its_original: LAB,
+            "cp -a lab job; reset: serve --disk lab/a.vhdx --disk job/a.vhdx; fenced 0; new 1";
+        copy_before_its_original: LAB,
+            "cp -a lab job; reset: serve --disk job/a.vhdx --disk lab/a.vhdx; new 0; fenced 1";
+        added_copy: LAB, "cp -a lab job; serve --disk lab/a.vhdx; reset: ctl lun add job/a.vhdx; fenced 0; new 1";
+        reloaded_copy: FILE,
+            "cp -a lab job; serve lab/lab.toml; toml lab/lab.toml a.vhdx b.vhdx c.img ../job/a.vhdx ../job/b.vhdx;
+             reset: ctl reload; new 3; new 4; fenced 0";
+        reset_keeps_the_sector_size: NONE,
+            "mkdir lab; serve --disk lab/a.img,size=8M,block=4096; stop; cp -a lab job; state reset job/a.img;
+             grep 4096 job/a.img.lunkeep/sector-size.json";
+    }
+}
+
+/// Rule 2: new disks.
+mod created {
+    use super::*;
+
+    workflows! {
+        deleted_image_leaves_one_old_state: LAB,
+            "rm lab/a.vhdx; serve --disk lab/a.vhdx,size=8M; new; fence; stop;
+             rm lab/a.vhdx; serve --disk lab/a.vhdx,size=8M; new; test $(ls lab | wc -l) = 3";
+        deleted_image_with_state_directory: STATE,
+            "rm lab/a.vhdx; serve --state state --disk lab/a.vhdx,size=8M; new; stop;
+             serve --state state --disk lab/a.vhdx; new";
+        deleted_image_with_snapshots: LAB,
+            "serve --disk lab/a.vhdx; ctl snapshot create one; stop; rm lab/a.vhdx; serve --disk lab/a.vhdx,size=8M; new;
+             refused: ctl snapshot revert one --force; test -e lab/a.one.vhdx";
+        deleted_clone: LAB,
+            "serve --disk b.vhdx,from=lab/a.vhdx; new; fence; stop; rm b.vhdx; serve --disk b.vhdx,from=lab/a.vhdx; new";
+        deleted_image_is_added_again: LAB,
+            "serve --disk lab/a.vhdx; ctl lun remove 0; rm lab/a.vhdx; ctl lun add lab/a.vhdx,size=8M --number 0; new";
+        deleted_state: LAB, "rm -r lab/a.vhdx.lunkeep; serve --disk lab/a.vhdx; logged its state is gone; new";
+        image_copied_alone: LAB, "cp -a lab/a.vhdx b.vhdx; serve --disk lab/a.vhdx --disk b.vhdx; fenced 0; new 1";
+        image_outlives_its_lab: LAB, "mv lab/a.vhdx .; rm -r lab; serve --disk a.vhdx; new";
+        renamed_image_without_registrations: NONE,
+            "serve --disk a.vhdx,size=8M; stop; mv a.vhdx b.vhdx; serve --disk b.vhdx; new";
+        forgotten_name: LAB,
+            "mv lab/a.vhdx b.vhdx; lunkeep-target image forget --name b.vhdx; serve --disk b.vhdx; new";
+        device_whose_state_was_deleted: DEVICE, "rm -r state; serve --state other --disk $LOOP,format=raw; new";
+    }
+}
+
+/// Rule 3: do not start afresh over a trace.
+mod traces {
+    use super::*;
+
+    workflows! {
+        renamed_image: LAB, "mv lab/a.vhdx b.vhdx; move: serve --disk b.vhdx; fenced";
+        renamed_image_as_a_new_disk: LAB, "mv lab/a.vhdx b.vhdx; reset: serve --disk b.vhdx; new";
+        renamed_images_need_one_command: FILE,
+            "cd lab && mv a.vhdx x.vhdx && mv b.vhdx y.vhdx; toml lab/lab.toml x.vhdx y.vhdx c.img;
+             move: serve lab/lab.toml; fenced 0; fenced 1; fenced 2";
+        hard_link: STATE, "ln lab/a.vhdx b.vhdx; move: serve --state state --disk b.vhdx; fenced";
+        image_moved_to_another_file_system: LAB, "tmpfs mnt; mv lab/a.vhdx mnt; move: serve --disk mnt/a.vhdx; fenced";
+        image_renamed_with_its_directory: LAB,
+            "mv lab job; mv job/a.vhdx job/b.vhdx; move: serve --disk job/b.vhdx; fenced";
+        image_renamed_after_a_snapshot: LAB,
+            "lunkeep-target image snapshot lab/a.vhdx; mv lab/a.vhdx lab/b.vhdx; move: serve --disk lab/b.vhdx; fenced";
+        renamed_image_that_was_read: LAB,
+            "mv lab/a.vhdx b.vhdx; serve --disk b.vhdx,ro; stop; move: serve --disk b.vhdx; fenced";
+        renamed_image_after_a_new_disk_took_its_name: LAB,
+            "mv lab/a.vhdx b.vhdx; serve --disk lab/a.vhdx,size=8M; new; stop;
+             move: serve --disk lab/a.vhdx --disk b.vhdx; new 0; fenced 1";
+        renamed_image_is_added: LAB,
+            "mv lab/a.vhdx b.vhdx; serve --disk c.vhdx,size=8M; move: ctl lun add b.vhdx; fenced 1";
+        old_image_after_a_move: LAB,
+            "cp lab/a.vhdx b.vhdx; state move lab/a.vhdx.lunkeep b.vhdx; move: serve --disk lab/a.vhdx; fenced; stop;
+             reset: serve --disk b.vhdx; new; serve --disk lab/a.vhdx; fenced";
+        missing_state_directory: FILE,
+            "mv lab/state away; refused: serve lab/lab.toml; said lab/c.img has lost its state; rm -rf lab/state;
+             mv away lab/state; serve lab/lab.toml; fenced 2";
+        deleted_state_directory: FILE, "rm -r lab/state; reset: serve lab/lab.toml; new 0; new 2";
+        deleted_image_and_state_directory: STATE,
+            "rm -r state lab/a.vhdx; reset: serve --state state --disk lab/a.vhdx,size=8M; new";
+        older_state_directory: STATE,
+            "cp -a state saved; serve --state state --disk lab/a.vhdx; stop; serve --state state --disk lab/a.vhdx; stop;
+             rm -r state; mv saved state; move: serve --state state --disk lab/a.vhdx; fenced";
+        missing_image: STATE,
+            "mv lab away; mkdir lab; reset: serve --state state --disk lab/a.vhdx,size=8M; new; stop;
+             serve --state state --disk away/a.vhdx; fenced";
+        device_with_another_state_directory: DEVICE,
+            "move: serve --state other --disk $LOOP,format=raw; fenced; stop; serve --state state --disk $LOOP,format=raw; fenced";
+        reset_outlasts_a_temporary_state_directory: STATE,
+            "rm -r state; refused: serve --state state --disk lab/a.vhdx; follow; rm -rf state;
+             serve --state state --disk lab/a.vhdx; new";
+        device_is_reset_under_another_name: DEVICE,
+            "ln -s $LOOP volume; state reset volume --state state; serve --state state --disk $LOOP,format=raw; new";
+        device_as_a_new_disk: DEVICE, "reset: serve --state other --disk $LOOP,format=raw; new";
+        renumbered_device: DEVICE, "attach disk; rm -r index; move: serve --state state --disk $LOOP,format=raw; fenced";
+        device_with_unmounted_state: NONE,
+            "truncate -s 8M disk; attach disk; tmpfs mnt; serve --state mnt/state --disk $LOOP,format=raw; fence; stop;
+             umount mnt; refused: serve --state mnt/state --disk $LOOP,format=raw; said is not mounted;
+             reset: serve --state mnt/state --disk $LOOP,format=raw; new";
+        device_without_a_usable_index: NONE,
+            "truncate -s 8M disk; attach disk; touch index; serve --state state --disk $LOOP,format=raw; fence;
+             logged cannot record where its state is";
+    }
+}
+
+/// A served LUN opens no image for writing whose fence it would not enforce.
+mod media {
+    use super::*;
+
+    workflows! {
+        fenced_disk_is_inserted_only_read_only: LAB,
+            "serve --disk b.vhdx,size=8M,removable; ctl lun eject 0; refused: ctl lun insert 0 lab/a.vhdx;
+             said --read-only; ctl lun insert 0 lab/a.vhdx --read-only; ctl lun eject 0;
+             reset: ctl lun insert 0 lab/a.vhdx; new";
+        fenced_file_does_not_become_writable_as_a_medium: LAB,
+            "serve --disk b.vhdx,size=8M,removable; ctl lun eject 0; mv lab/a.vhdx c.vhdx;
+             refused: ctl lun insert 0 c.vhdx; said has persistent reservations";
+        own_disk_keeps_its_fence: LAB,
+            "lunkeep-target image create --size 8M b.vhdx; serve --disk b.vhdx; ctl lun add lab/a.vhdx,removable;
+             ctl lun update 1 ro; ctl lun update 1 ro=false; ctl lun reopen 1 --force; ctl lun eject 1;
+             ctl lun insert 1 lab/a.vhdx; fenced 1";
+        replacement_continues_the_lun: LAB,
+            "cp lab/a.vhdx saved; serve --disk lab/a.vhdx; mv lab/a.vhdx old; mv saved lab/a.vhdx;
+             ctl lun reopen 0 --force; fenced; kill; serve --disk lab/a.vhdx; fenced";
+    }
+}
+
+mod tgtd {
+    use super::*;
+
+    workflows! {
+        restart: TGT, "tgtd; lun 1 lab/a; said keeps its persistent reservations; fenced; follow; new";
+        recreated_job: TGT, "rm -r lab; mkdir lab; echo data > lab/a; truncate -s 8M lab/a; tgtd; lun 1 lab/a; new";
+        new_file_of_zeros: TGT, "truncate -s 8M b; mv b lab/a; tgtd; lun 1 lab/a; new";
+        another_disk_takes_the_number: TGT, "cp lab/a b; tgtd; lun 1 b; new";
+        swapped_numbers: TGT,
+            "truncate -s 8M b; tgtd; lun 2 b; fence 2; stop; tgtd; lun 1 b; lun 2 lab/a; fenced 1; fenced 2";
+        copy_beside_its_original: TGT, "cp -a lab job; tgtd; lun 1 lab/a; lun 2 job/a; fenced 1; fenced 2";
+        renamed_file: TGT, "mv lab/a b; tgtd; move: lun 1 b; fenced";
+        device_from_serve: DEVICE, "tgtd; move: lun 1 $LOOP; fenced; stop; tgtd; lun 1 $LOOP; follow; new";
+        device_that_is_not_served: NONE,
+            "truncate -s 8M disk; attach disk; tgtd; lun 1 $LOOP; fence; stop; tgtd; state reset --tgtd $LOOP; lun 1 $LOOP; new";
+        no_state_directory: TGT,
+            "truncate -s 8M disk; attach disk; tgtd LUNKEEP_TGTD_STATE=disk/none; lun 1 lab/a; fenced;
+             refused: lun 2 $LOOP; said no durable place; lun 2 $LOOP --params readonly=1";
+    }
+}
+
+mod users {
+    use super::*;
+
+    workflows! {
+        permission_error_names_the_owner: NONE,
+            "root; chmod 755 .; cp -L bin/lunkeep-target .; serve --disk a.vhdx,size=8M; stop; chown 1000 a.vhdx;
+             refused: setpriv --reuid 1000 ./lunkeep-target serve --check --disk a.vhdx; said a.vhdx.lunkeep belongs to root;
+             said `chown -R 1000 /";
+        root_leaves_state_to_its_owner: FILE,
+            "root; mv lab/a.vhdx lab/x.vhdx; chown -R 1000 lab; state move lab/a.vhdx.lunkeep lab/x.vhdx --state lab/state;
+             state reset lab/b.vhdx --state lab/state; test -z \"$(find lab -user root -not -name 'old-*')\"";
+    }
+}
