@@ -18,7 +18,7 @@ use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::spec::{Control, PortalSpec};
 use crate::store::{MemoryParameters, Naa};
 use crate::volume::lun::Prepared;
-use crate::volume::server_config::{device_config, server_config};
+use crate::volume::open::server_config::{device_config, server_config};
 
 const MEMORY_TARGET_NAME: &str = "iqn.2026-11.org.lunkeep:embedded:memory";
 

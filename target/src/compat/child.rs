@@ -1,5 +1,9 @@
 //! Backward-compatible functions for differencing disks, which return errors as strings.
-#![expect(clippy::missing_errors_doc, missing_docs, reason = "hidden, and documented in `volume::child`")]
+#![expect(
+    clippy::missing_errors_doc,
+    missing_docs,
+    reason = "hidden, and documented in `volume::create::child`"
+)]
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,8 +11,8 @@ use std::sync::Arc;
 use crate::backend::file::new_file::Existing;
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::image::Format;
-use crate::volume::child;
-pub use crate::volume::child::parent_has_moved;
+use crate::volume::create::child;
+pub use crate::volume::create::child::parent_has_moved;
 use crate::volume::error::VolumeError;
 
 pub fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), String> {

@@ -194,7 +194,7 @@ pub mod server_config {
 
     #[must_use]
     pub fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
-        crate::volume::server_config::server_config(&spec.clone().current(), &prepared.current())
+        crate::volume::open::server_config::server_config(&spec.clone().current(), &prepared.current())
     }
 }
 

@@ -16,7 +16,7 @@ use crate::image::Format;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::spec::{Access, Authentication};
 use crate::store::{LunFolder, Naa, PortNumbers, StateLocation, StoreError, lun_folder::aside_of};
-use crate::volume::created::CreatedImage;
+use crate::volume::create::created::CreatedImage;
 use crate::volume::error::LunError;
 pub use crate::volume::error::{CloseError, PrepareError};
 use crate::volume::lun as current;

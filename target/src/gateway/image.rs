@@ -6,10 +6,9 @@ use std::sync::atomic::Ordering;
 
 use super::error::{GatewayError, Result};
 use super::link::Link;
-use super::origin;
-use super::recovery;
 use super::shared::Shared;
 use super::state::State;
+use super::{origin, recovery};
 use crate::ceph::{Image, Probe};
 
 /// Tests whether this gateway could take over the LUN, without disturbing the current owner.

@@ -17,7 +17,7 @@ use super::sync::lock;
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunAddress;
 use crate::store::Naa;
-use crate::volume::snapshots::Progress;
+use crate::volume::change::snapshots::Progress;
 
 /// Polling interval when waiting for a change to finish.
 const PAUSE: Duration = Duration::from_millis(10);

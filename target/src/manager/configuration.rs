@@ -18,7 +18,7 @@ use crate::settings::model::ServeSpec;
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::PreparedLun;
-use crate::volume::server_config::login_policy;
+use crate::volume::open::server_config::login_policy;
 
 /// Rereads the flags and the configuration file.
 pub(crate) type Reader = Box<dyn Fn() -> Result<ServeSpec, String> + Send + Sync>;

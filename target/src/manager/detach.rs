@@ -11,10 +11,10 @@ use super::state::Manager;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
 use crate::store::snapshots::is_backup;
+use crate::volume::change::snapshots::Volume;
+use crate::volume::change::{detach, online};
 use crate::volume::lun::PreparedLun;
-use crate::volume::recovery::settle;
-use crate::volume::snapshots::Volume;
-use crate::volume::{detach, media};
+use crate::volume::open::recovery::settle;
 
 /// Makes a cloned LUN independent of its golden image.
 #[derive(Serialize, Deserialize)]
@@ -35,14 +35,14 @@ impl Manager {
             if !self.changes.cancel_job(&Job::Detach(named.lun.naa)).await {
                 return Err(ApiError::conflict(format!("LUN {} is not being detached", named.name())));
             }
-            if !media::is_child(&named.lun) {
+            if !online::is_child(&named.lun) {
                 return Err(ApiError::conflict(format!("LUN {} has been detached already", named.name())));
             }
             return Ok(named.changed());
         }
         let (named, change) = self.begin(&request.lun)?;
         named.refuse_rbd("use `rbd flatten`")?;
-        let (image, _) = media::writable(&named.lun).map_err(ApiError::conflict)?;
+        let (image, _) = online::writable(&named.lun).map_err(ApiError::conflict)?;
         settle(&image.spec.path)?;
         let volume = Volume::load(&named.lun, &self.parents).map_err(ApiError::conflict)?;
         detach::check(&named.lun, &volume).map_err(|error| {

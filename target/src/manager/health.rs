@@ -14,9 +14,9 @@ use crate::backend::file::ParentFolders;
 
 use crate::lun::health::{Block, Health, Io, Report, State};
 use crate::store::audit::timestamp;
+use crate::volume::change::names::check_unmodified;
+use crate::volume::change::online;
 use crate::volume::lun::PreparedLun;
-use crate::volume::media;
-use crate::volume::names::check_unmodified;
 
 /// Options of the health check.
 #[derive(Default, Serialize, Deserialize)]
@@ -196,5 +196,5 @@ pub(super) fn damage(lun: &PreparedLun, parents: &ParentFolders, health: &Health
     // The monitor checks only once a second, and QEMU may have died before its check.
     found
         .or_else(|| Some(check_unmodified(lun, parents).err()?.to_string()))
-        .or_else(|| media::is_truncated(lun).then(|| "the image was truncated by another process".into()))
+        .or_else(|| online::is_truncated(lun).then(|| "the image was truncated by another process".into()))
 }

@@ -30,8 +30,8 @@ use crate::settings::lun::LunSettings;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun, PreparedTarget};
-use crate::volume::rbd::Logins;
-use crate::volume::server_config::authentication;
+use crate::volume::open::rbd::Logins;
+use crate::volume::open::server_config::authentication;
 
 /// What `server` serves.
 #[derive(Debug)]

@@ -16,8 +16,8 @@ use super::state::Manager;
 use crate::image::{BlockFile as _, Disk as _};
 use crate::lun::health::State;
 use crate::store::snapshots::{Catalog, file_of, name_of};
+use crate::volume::change::names::{check_unmodified, stale_name};
 use crate::volume::lun::PreparedLun;
-use crate::volume::names::{check_unmodified, stale_name};
 
 /// How long a listing waits for a file system.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -24,11 +24,11 @@ use crate::server::config::{PortalGroups, ReservationConfig, UnitConfig};
 use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunAddress;
 use crate::store::medium::MediumState;
+use crate::volume::change::online;
 use crate::volume::lun::{PreparedLun, gateway_of};
-use crate::volume::media;
 use crate::volume::open::PendingLun;
-use crate::volume::rbd::hand_over;
-use crate::volume::seen::refuse_duplicate_identity;
+use crate::volume::open::duplicates::refuse_duplicate_identity;
+use crate::volume::open::rbd::hand_over;
 
 impl Manager {
     pub(crate) async fn add_lun(&self, request: model::AddLun) -> Result<model::LunChanged, ApiError> {
@@ -90,7 +90,7 @@ impl Manager {
         if format == crate::image::Format::Raw && size == geometry.size && !geometry.read_only {
             return Ok(named.changed());
         }
-        let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| media::grow(lun, parents, size);
+        let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| online::grow(lun, parents, size);
         let event = format!("grown to {}", size::display(size));
         self.maintenance.change(&named, MediumChange::Same, &event, work).await?;
         Ok(named.changed())

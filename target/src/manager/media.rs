@@ -15,8 +15,8 @@ use crate::backend::ejected::SinceEject;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
 use crate::lun::health::Block;
+use crate::volume::change::online;
 use crate::volume::lun::PreparedLun;
-use crate::volume::media;
 
 impl Manager {
     pub(crate) async fn eject_medium(&self, request: model::ForceLun) -> Result<model::LunChanged, ApiError> {
@@ -54,7 +54,7 @@ impl Manager {
             }
             let path = wanted.as_ref().map_or_else(|| lun.image().spec.path.clone(), |it| it.path.clone());
             let state = manager.state.clone().or_fallback(&path, manager.fallback_state.as_deref());
-            media::find(&lun, &manager.parents, wanted, since, &state).map_err(ApiError::conflict)
+            online::find(&lun, &manager.parents, wanted, since, &state).map_err(ApiError::conflict)
         };
         let found = spawn_blocking(find).await??;
         let health = self.inventory.health_of(&named)?;
@@ -65,7 +65,7 @@ impl Manager {
                 health.reset();
             }
             let ejected = lun.disk.medium_id();
-            media::load(lun, parents, found)?;
+            online::load(lun, parents, found)?;
             // Save this before an initiator can use the medium, in case the server is killed.
             Handle::current().block_on(server.record_medium(&address.target, address.number, ejected));
             Ok(())

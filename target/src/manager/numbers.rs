@@ -26,7 +26,7 @@ use crate::settings::spec::LunAddress;
 use crate::store::claims::ImageId;
 use crate::store::{LunFolder, Naa};
 
-use crate::volume::{nbd, rbd};
+use crate::volume::open::{nbd, rbd};
 
 fn file_at(path: &Path) -> Option<ImageId> {
     path.metadata().ok().map(|found| ImageId::of(&found))

@@ -20,7 +20,7 @@ use crate::settings::spec::{LunAddress, LunSpec};
 use crate::volume::lun::PreparedLun;
 use crate::volume::lun::gateway_of;
 use crate::volume::open::PendingLun;
-use crate::volume::rbd::{self, Export, Logins};
+use crate::volume::open::rbd::{self, Export, Logins};
 
 /// Timeout for opening an RBD LUN. Longer than the timeout for joining the LUN's gateway group, which gives a
 /// more specific error.

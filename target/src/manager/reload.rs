@@ -37,8 +37,8 @@ use crate::settings::spec::LunAddress;
 use crate::volume::error::PrepareError;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
 use crate::volume::open::PendingLun;
-use crate::volume::probe;
-use crate::volume::rbd::Logins;
+use crate::volume::open::probe;
+use crate::volume::open::rbd::Logins;
 
 /// Time allowed for checking the images of a new configuration: there may be many, and a disk may hang.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);

@@ -20,15 +20,15 @@ use crate::lun::health::{Block, Health, State};
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
 use crate::store::StateLocation;
-use crate::volume::child::refuse_changed_parent;
-use crate::volume::dependents::Dependents;
+use crate::volume::change::names::{SameFile, stale_name};
+use crate::volume::change::online;
+use crate::volume::create::child::refuse_changed_parent;
 use crate::volume::error::{VolumeError, at};
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
-use crate::volume::names::{SameFile, stale_name};
-use crate::volume::open::admit_medium;
-use crate::volume::recovery::settle;
-use crate::volume::{media, nbd};
+use crate::volume::open::recovery::settle;
+use crate::volume::open::{admit_medium, nbd};
+use crate::volume::rules::dependents::Dependents;
 
 /// How long I/O in flight is given to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -231,7 +231,7 @@ impl Plan {
                 file.drop_companion();
             }
             let was_closed = file.is_none();
-            media::release(file.filter(|_| other.is_none()));
+            online::release(file.filter(|_| other.is_none()));
             let writes_lost = !spec.read_only && (!is_clean || other.is_some());
             let open = || {
                 let file = images::lock(&spec, |file| {

@@ -12,8 +12,8 @@ use crate::image::{Disk as _, DiskError};
 use crate::lun::health::Health;
 use crate::volume::error::CloseError;
 use crate::volume::lun::PreparedLun;
+use crate::volume::open::rbd;
 use crate::volume::parallel::parallel_map;
-use crate::volume::rbd;
 
 /// How long the shutdown waits for running administrative operations before it closes the images anyway.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -22,8 +22,8 @@ use super::refusal::ApiError;
 use super::state::Manager;
 use crate::store::snapshots::{file_of, name_of};
 use crate::telemetry::events::EventKind;
+use crate::volume::change::online;
 use crate::volume::lun::gateway_of;
-use crate::volume::media;
 
 /// Maximum number of LUNs in one snapshot transaction. All LUNs are processed at the same time, each on one
 /// of the runtime's 512 blocking threads.
@@ -88,7 +88,7 @@ impl Manager {
         if gateway_of(&named.lun).is_some() {
             return rbd::snapshot(&named, request.name).await;
         }
-        let parent = media::may_snapshot(&named.lun, request.name.as_deref()).map_err(ApiError::conflict)?;
+        let parent = online::may_snapshot(&named.lun, request.name.as_deref()).map_err(ApiError::conflict)?;
         let LunChanged { lun, path, .. } = named.changed();
         let name = name_of(&path, &parent).unwrap_or_default();
         Group::alone(named, &self.parents)?.create(&self.maintenance, &name).await?;
@@ -101,7 +101,7 @@ impl Manager {
         named.refuse_rbd("use `lun snapshot` and `snapshot revert`, or make a new clone")?;
         named.lun.image().builtin().map_err(ApiError::conflict)?;
         let changed = named.changed();
-        if !media::is_child(&named.lun)
+        if !online::is_child(&named.lun)
             || Member::load(named.clone(), &self.parents)?.chosen_parent().is_none()
         {
             let path = changed.path.display();

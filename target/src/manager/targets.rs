@@ -20,7 +20,7 @@ use crate::settings::access::AccessRules;
 use crate::settings::name;
 use crate::settings::spec::{Credential, alias};
 use crate::volume::open::PendingLun;
-use crate::volume::rbd::{Logins, hand_over};
+use crate::volume::open::rbd::{Logins, hand_over};
 
 /// Part of the error message for a change that was applied, but whose affected sessions have not all closed.
 /// `ctl` matches on this text.

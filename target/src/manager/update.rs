@@ -14,9 +14,9 @@ use crate::image::Disk as _;
 use crate::image::DiskFormat;
 use crate::lun::health::State;
 use crate::settings::lun::{Effect, LunSettings};
+use crate::volume::change::online;
 use crate::volume::lun::{PreparedLun, gateway_of};
-use crate::volume::media;
-use crate::volume::seen::Seen;
+use crate::volume::open::duplicates::Seen;
 
 /// Whether the `new` options change the write protection of the LUN's medium. A medium that was inserted
 /// read-only stays so unless the option itself changes.
@@ -90,7 +90,7 @@ impl Manager {
             let (state, fallback) = (self.state.clone(), self.fallback_state.clone());
             let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
                 let state = state.or_fallback(&lun.path, fallback.as_deref());
-                media::set_read_only(lun, &state, parents, read_only)
+                online::set_read_only(lun, &state, parents, read_only)
                     .map(|()| server.follow_access(&target, number))
             };
             let event = if read_only { "made read-only" } else { "made writable" };

@@ -8,8 +8,8 @@ use lunkeep_common::config::size;
 use lunkeep_common::name::{IscsiName, NameError};
 use lunkeep_common::text::escape;
 
-use super::dependents::DependentsError;
 use super::images::ImageError;
+use super::rules::dependents::DependentsError;
 use super::rules::refusal::Refusal;
 use crate::backend::ExchangeError;
 use crate::backend::file::HostFileError;

@@ -4,8 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::dependents::{self, Dependents};
-use super::{altered, backing, snapshots};
+use super::rules::altered;
+use super::rules::backing;
+use super::rules::dependents::{self, Dependents};
+use super::rules::renamed_snapshots;
 use crate::backend::file::mount_options::{self, Hazard};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
@@ -228,7 +230,7 @@ pub(crate) fn verify(
         try_complete_fingerprint(file.path(), &**disk);
     }
     if let [_, parent] = &parents.files.chain(file, disk.chain_depth().min(2))[..] {
-        snapshots::renamed::warn_if_renamed(file.path(), parent.path());
+        renamed_snapshots::warn_if_renamed(file.path(), parent.path());
     }
     Ok(())
 }

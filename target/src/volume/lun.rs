@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
 
-use super::backing;
 use super::error::{CloseError, PrepareError, VolumeError};
 use super::images::{self, ImageError};
+use super::rules::backing;
 use super::rules::index;
 use crate::backend::SwappableDisk;
 use crate::backend::file::host_file::mark;

@@ -1,38 +1,32 @@
 //! Images and their state. Every change to an image goes through here, whether it is served or not.
 //!
-//! [`prepare`] creates and opens the LUNs of a configuration, and [`check`] is its dry run. [`child`] and
-//! [`clone`] create images from others. [`media`], [`snapshots`] and [`detach`] change the image of a served LUN.
-//! [`dependents`] refuses changes to an image that others are based on.
+//! ```text
+//!             create             open               change
+//!  (missing) ────────▶ stopped ───────▶ served ◀──────────▶ served, with another image
+//!                       ▲   │             │
+//!                       │   └─ change     │ close
+//!                       └─────────────────┘
+//! ```
+//!
+//! | Module | Job | Error |
+//! |---|---|---|
+//! | [`rules`] | Decides whether a disk may be served or changed | `Refusal`, `DependentsError` |
+//! | [`images`] | Opens one image file in its format | `ImageError` |
+//! | [`create`] | Makes children and clones | `VolumeError` |
+//! | [`open`] | Turns settings into a [`lun`] with its state | `LunError` |
+//! | [`change`] | Grows, snapshots and exchanges images; moves and resets state | `VolumeError` |
+//!
+//! Each imports only from those above it in the table.
 
-pub(crate) mod altered;
-pub(crate) mod backing;
 #[cfg(feature = "cli")]
 pub(crate) mod backup;
 pub(crate) mod change;
-pub(crate) mod child;
-pub(crate) mod clone;
-pub(crate) mod created;
-pub(crate) mod dependents;
-pub(crate) mod detach;
+pub(crate) mod create;
 pub(crate) mod error;
 pub(crate) mod images;
 pub(crate) mod lun;
-pub(crate) mod media;
-pub(crate) mod names;
-pub(crate) mod nbd;
-#[cfg(feature = "cli")]
-pub(crate) mod numbers;
 pub(crate) mod open;
 pub(crate) mod parallel;
-pub(crate) mod probe;
-#[cfg(feature = "cli")]
-pub(crate) mod rbd;
-pub(crate) mod recovery;
 pub(crate) mod rules;
-pub(crate) mod sector_size;
-pub(crate) mod seen;
-pub(crate) mod server_config;
-pub(crate) mod snapshots;
 pub(crate) mod source;
-#[cfg(feature = "cli")]
-pub(crate) mod writable;
+pub(crate) mod space;

@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub(crate) use self::space::Space;
-use super::backing::check_chain;
 use super::error::{VolumeError, at};
+use super::rules::backing::check_chain;
 use crate::backend::file::stamps::Stamps;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::nbd;

@@ -3,7 +3,7 @@
 use crate::manager::io::LunLimits;
 use crate::manager::model;
 use crate::settings::paths::is_rbd;
-use crate::volume::child::parent_has_moved;
+use crate::volume::create::child::parent_has_moved;
 use lunkeep_common::config::size;
 
 pub(super) fn redirect(redirect: &model::Redirect) -> String {

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::open::{ParentArgs, open};
 use crate::cli::output;
 use crate::image::{Access, CheckReport, Format, OpenErrorKind, Severity};
-use crate::volume::altered;
+use crate::volume::rules::altered;
 
 /// Check an image for damage
 #[derive(Debug, Args)]

@@ -9,7 +9,7 @@ use super::work;
 use crate::backend::file::ParentFolders;
 use crate::backend::file::new_file::Existing;
 use crate::image::Format;
-use crate::volume::child;
+use crate::volume::create::child;
 
 /// As [`child::create`]; `stop` cancels it until the file gets its final name.
 ///

@@ -22,8 +22,8 @@ use crate::image::{
 };
 use crate::store::replace::{file_at, leads_to};
 use crate::store::snapshots::refuse_deleted;
-use crate::volume::altered::refuse_partly_merged;
-use crate::volume::sector_size;
+use crate::volume::open::sector_size;
+use crate::volume::rules::altered::refuse_partly_merged;
 use crate::volume::source::{Source, Space};
 
 /// Convert an image to another format or allocation type. Zeros take no space in the copy. The output file appears only when it

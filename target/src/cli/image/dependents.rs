@@ -13,7 +13,7 @@ use crate::backend::file::{HostFile, host_children};
 use crate::cli::output;
 use crate::image::{Access, Format};
 use crate::store::replace::probe;
-use crate::volume::dependents::{self, Dependents, DependentsError};
+use crate::volume::rules::dependents::{self, Dependents, DependentsError};
 use crate::volume::rules::index;
 
 /// The option for modifying an image that has child images.
@@ -92,7 +92,7 @@ pub(super) fn forget(
 ) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     if *backing {
-        crate::volume::backing::forget(path).map_err(|e| failed(&e))?;
+        crate::volume::rules::backing::forget(path).map_err(|e| failed(&e))?;
         let text = "its backing files are not checked until it is next served writable";
         return output.say(&json!({ "file": path }), failed(&text));
     }

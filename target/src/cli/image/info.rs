@@ -13,7 +13,7 @@ use super::{bytes, rbd};
 use crate::cli::ceph_flags::CephFlags;
 use crate::cli::output;
 use crate::image::{Access, DiskFormat, ImageInfo, chain};
-use crate::volume::dependents::Dependents;
+use crate::volume::rules::dependents::Dependents;
 use crate::volume::source::{self, Source};
 
 /// Show information about an image

@@ -13,8 +13,8 @@ use super::{OutputArgs, bytes, work};
 use crate::backend::file::host_parents;
 use crate::image::{Access, Format, OpenErrorKind, chain, rebase, unclosed_parent, vhd, vhdx};
 use crate::store::snapshots::{backed_up_image, refuse_pending};
-use crate::volume::child::{may_have_child, parent_identity, recover_parent};
-use crate::volume::dependents::{self, Dependents};
+use crate::volume::create::child::{may_have_child, parent_identity, recover_parent};
+use crate::volume::rules::dependents::{self, Dependents};
 
 /// Change the parent of a differencing disk. Blocks that differ between the parents are copied into the disk first, so its
 /// content is preserved even if the command is interrupted

@@ -18,8 +18,8 @@ use crate::backend::file::new_file::{can_be_renamed, folder_of, imitate, replace
 use crate::image::{Access, BlockFile, Format, Lineage, chain, merge, unclosed_parent, vhd, vhdx};
 use crate::settings::paths::real_name;
 use crate::store::snapshots::refuse_pending;
-use crate::volume::child::{Current, may_have_child, parent_has_moved, snapshot_path};
-use crate::volume::dependents::{self, Dependents};
+use crate::volume::create::child::{Current, may_have_child, parent_has_moved, snapshot_path};
+use crate::volume::rules::dependents::{self, Dependents};
 
 /// Snapshot an image: its file is renamed to the snapshot's name, and a new differencing disk takes its
 /// place. If the command fails, the image keeps its name. With --break-children, also prints the existing

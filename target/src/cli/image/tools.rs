@@ -14,7 +14,7 @@ use super::{OutputArgs, bytes, work};
 use crate::cli::output;
 use crate::image::{Access, DiskFormat, Format, chain, qcow2, tools};
 use crate::store::snapshots::refuse_pending;
-use crate::volume::dependents::Dependents;
+use crate::volume::rules::dependents::Dependents;
 use crate::volume::source::Source;
 
 /// An image that a command works on.

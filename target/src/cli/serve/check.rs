@@ -7,8 +7,7 @@ use serde::Serialize;
 use super::{Exit, output};
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::volume::error::LunError;
-use crate::volume::open::check;
-use crate::volume::rbd;
+use crate::volume::open::{check, rbd};
 
 /// What `--json` prints.
 #[derive(Serialize)]

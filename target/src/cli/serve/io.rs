@@ -25,7 +25,7 @@ use crate::settings::secret;
 use crate::settings::token::Token;
 use crate::store::known_disks::KnownDisks;
 use crate::volume::lun::Prepared;
-use crate::volume::server_config::server_setup;
+use crate::volume::open::server_config::server_setup;
 
 // No doc comment: clap would take it for the description of `serve`.
 #[derive(Clone, Debug, Default, Args)]

@@ -44,7 +44,7 @@ use crate::settings::portal_addresses;
 use crate::settings::spec::{Control, PortalSpec};
 use crate::store::StateLocation;
 use crate::store::files::descriptors;
-use crate::volume::clone;
+use crate::volume::create::clone;
 use crate::volume::error::CloseError;
 use crate::volume::lun::{FailedLuns, Prepared, gateway_of};
 

@@ -3,11 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::bitmap;
-use super::fixed;
 use super::footer::Kind;
 use super::layout::{FooterLocation, FoundFooter, Layout, UNALLOCATED, find_footer};
-use super::repair_tail;
+use super::{bitmap, fixed, repair_tail};
 use crate::image::{BlockFile, CheckReport, Format, ImageInfo, OpenError, Severity};
 
 /// Describes the file.

@@ -17,7 +17,7 @@ use crate::settings::ceph::CephSpec;
 use crate::settings::group::Stored;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::store::rules_version::RulesVersion;
-use crate::volume::{numbers, rbd};
+use crate::volume::open::{numbers, rbd};
 
 pub(crate) const POLL: Duration = Duration::from_millis(250);
 /// Timeout for Ceph calls, since OSD requests have no timeout of their own.

@@ -17,7 +17,7 @@ use crate::settings::model::ServeSpec;
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::{PreparedLun, gateway_of};
-use crate::volume::numbers::{self, Recording, View};
+use crate::volume::open::numbers::{self, Recording, View};
 
 type Served = BTreeMap<u16, Arc<PreparedLun>>;
 

@@ -23,7 +23,7 @@ use crate::settings::plan::Plan;
 use crate::volume::error::VolumeError;
 use crate::volume::lun::{PreparedLun, gateway_of};
 
-use crate::volume::rbd::Logins;
+use crate::volume::open::rbd::Logins;
 
 /// Timeout for a maintenance operation on an RBD image, since OSD requests have no timeout of their own.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -15,12 +15,12 @@ use crate::settings::model::ServeSpec;
 use crate::settings::paths::real_name;
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
+use crate::volume::change::online;
+use crate::volume::change::writable::may_write;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
-use crate::volume::open::admit_again;
 use crate::volume::open::check::check_images;
-use crate::volume::seen::Seen;
-use crate::volume::writable::may_write;
-use crate::volume::{media, rbd};
+use crate::volume::open::duplicates::Seen;
+use crate::volume::open::{admit_again, rbd};
 
 impl Manager {
     /// Checks the images without creating or changing any. Returns the optional LUNs that could not be served.
@@ -83,13 +83,13 @@ impl Manager {
         let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());
         let (state, parents) = (self.state.clone(), self.parents.clone());
         let looking = tokio::task::spawn_blocking(move || {
-            let reopened = open.iter().map(|(lun, image)| media::may_reopen(lun, &parents, &image.image()));
+            let reopened = open.iter().map(|(lun, image)| online::may_reopen(lun, &parents, &image.image()));
             let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
             wrong.extend(
                 closed.iter().filter_map(|(_, image)| Some(admit_again(image, &state).err()?.to_string())),
             );
             for (lun, image) in in_place {
-                match media::may_set_read_only(&lun, &state, &parents, image.read_only) {
+                match online::may_set_read_only(&lun, &state, &parents, image.read_only) {
                     Ok(_) => open.push((lun, image)),
                     Err(error) => wrong.push(error.into()),
                 }

@@ -29,11 +29,11 @@ use crate::volume::backup::manifest::is_name_character;
 use crate::volume::backup::model::{BackupReleased, BackupRequest, Frozen, FrozenLun, Layer, SavedDisk};
 use crate::volume::backup::{config, freeze};
 
+use crate::volume::change::names::{check_unmodified, stale_name};
+use crate::volume::change::snapshots::replace;
 use crate::volume::lun::{LunImage, gateway_of};
-use crate::volume::names::{check_unmodified, stale_name};
+use crate::volume::open::recovery::settle;
 use crate::volume::parallel::parallel_map;
-use crate::volume::recovery::settle;
-use crate::volume::snapshots::replace;
 
 /// How long a backup waits for other changes to its LUNs, such as a backup to another directory.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -20,15 +20,17 @@ use crate::manager::maintenance::Maintenance;
 use crate::manager::refusal::ApiError;
 use crate::store::snapshots::{Action, Catalog, Entry, file_of};
 use crate::volume::backup::freeze;
-use crate::volume::dependents::Dependents;
+use crate::volume::change::online;
+use crate::volume::change::snapshots::transaction::{Cause, Outcome, Participant, Transaction};
+use crate::volume::change::snapshots::tree::Tree;
+use crate::volume::change::snapshots::{Volume, delete, replace};
+use crate::volume::create::child;
 use crate::volume::error::VolumeError;
 use crate::volume::lun::{LunImage, PreparedLun, gateway_of};
+use crate::volume::open::recovery::settle;
 use crate::volume::parallel::parallel_map;
-use crate::volume::recovery::settle;
-use crate::volume::snapshots::transaction::{Cause, Outcome, Participant, Transaction};
-use crate::volume::snapshots::tree::Tree;
-use crate::volume::snapshots::{Volume, delete, replace, space};
-use crate::volume::{child, media};
+use crate::volume::rules::dependents::Dependents;
+use crate::volume::space;
 
 /// A LUN that can have snapshots.
 pub(super) struct Member {
@@ -144,7 +146,7 @@ impl Group {
 
     /// Builds a `Group` with this LUN as its only member. The LUN's image must be a writable file.
     pub(super) fn alone(named: Named, parents: &ParentFolders) -> Result<Self, ApiError> {
-        let (image, _) = media::writable(&named.lun).map_err(ApiError::conflict)?;
+        let (image, _) = online::writable(&named.lun).map_err(ApiError::conflict)?;
         // A transaction would leave a catalog next to a device node.
         new_file::place_of(&image.spec.path).map_err(|error| ApiError::conflict(error.to_string()))?;
         settle(&image.spec.path)?;
@@ -362,7 +364,7 @@ where
         Err(error) => vec![(Cause::Own, error.into())],
     };
     let (outcome, unsettled) = transaction.end(&volumes);
-    members.iter().for_each(|member| space::keep_reserve(&member.image, media::is_child(&member.named.lun)));
+    members.iter().for_each(|member| space::keep_reserve(&member.image, online::is_child(&member.named.lun)));
     let later = |error| ApiError::failed(format!("{error}; the next snapshot command or restart cleans up"));
     let unsettled = unsettled.into_iter().map(later);
     // If the transaction committed, only warn about a failed cleanup, because the action is already

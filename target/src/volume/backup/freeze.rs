@@ -9,10 +9,10 @@ use rustix::fs::ioctl_ficlone;
 
 use crate::image::BlockFile as _;
 use crate::settings::paths::folder_of;
+use crate::volume::change::online;
+use crate::volume::change::snapshots::transaction::Voter;
 use crate::volume::error::{VolumeError, at};
 use crate::volume::lun::PreparedLun;
-use crate::volume::media;
-use crate::volume::snapshots::transaction::Voter;
 
 /// Checks that the file system of `image` has reflinks. Changes no file.
 pub(crate) fn probe(image: &Path) -> io::Result<()> {
@@ -38,11 +38,11 @@ pub(crate) fn remove_copies(lun: &PreparedLun, prefix: &str) {
 pub(crate) fn reflink(lun: &PreparedLun, copy: &Path, voter: &Voter) -> Result<(), VolumeError> {
     let image = lun.image().clone();
     let file = image.file.clone().ok_or_else(|| VolumeError::Closed(image.spec.path.clone()))?;
-    media::named(&image, &file)?;
+    online::named(&image, &file)?;
     let source = file.host_file().and_then(|file| file.ok_or_else(|| io::ErrorKind::Unsupported.into()));
     let source: File = source.map_err(at(&image.spec.path))?;
     let new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(copy).map_err(at(copy))?;
-    media::exchange(lun, |disk| {
+    online::exchange(lun, |disk| {
         let clone = || ioctl_ficlone(&new, &source).map_err(io::Error::from).map_err(at(copy));
         let done = disk.flush().map_err(VolumeError::from).and_then(|()| clone());
         (Some(disk), done.and_then(|()| voter.commit()))

@@ -14,7 +14,7 @@ use super::manifest::{Checksum, SavedLun};
 use super::verify::Checker;
 use crate::backend::file::{HostFile, HostFileError, host_children};
 use crate::image::{Access, BlockFile, Format};
-use crate::volume::dependents::Dependents;
+use crate::volume::rules::dependents::Dependents;
 
 /// Which backups to remove.
 pub(crate) enum Choice<'a> {

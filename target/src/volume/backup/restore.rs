@@ -26,7 +26,7 @@ use crate::backend::file::host_file::mark;
 use crate::image::{Disk, DiskError, Environment as _};
 use crate::store::lun_folder::saved::RestoredState;
 use crate::store::{LunFolder, Naa, StateLocation};
-use crate::volume::recovery::claim_record_at;
+use crate::volume::open::recovery::claim_record_at;
 
 /// How much a restore adds to the epoch in a LUN's claim record, on top of one per second since the backup.
 /// This skips the epochs that cluster nodes may have used on the original LUN in the meantime.

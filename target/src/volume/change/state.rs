@@ -14,7 +14,7 @@ use crate::store::{LunFolder, StateLocation, StoreError, stat};
 use crate::volume::error::PrepareError;
 use crate::volume::images::ImageError;
 use crate::volume::lun::set_mark;
-use crate::volume::sector_size;
+use crate::volume::open::sector_size;
 
 /// Gives `image` the state in the directory `from`. Returns the directories with the state that it had.
 pub(crate) fn give(

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use lunkeep_common::name::IscsiName;
 
 use super::Opener;
+use super::duplicates::Seen;
 use super::inspect::Locks;
 use super::start::Slot;
+use super::{nbd, sector_size};
 use crate::backend::file::ParentFolders;
 use crate::settings::ceph;
 use crate::settings::control_socket::{self, ControlError};
@@ -17,12 +19,10 @@ use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{absolute, folder_of, is_nbd, is_rbd};
 use crate::settings::spec::{LunSpec, Serial};
 use crate::store::StateLocation;
-use crate::volume::backing::refuse_changed;
 use crate::volume::error::{LunError, PrepareError};
 use crate::volume::images::{self, ImageError};
-use crate::volume::seen::Seen;
+use crate::volume::rules::backing::refuse_changed;
 use crate::volume::source::Source;
-use crate::volume::{nbd, sector_size};
 
 /// Checks that `spec` could be served, and returns all errors. Errors of optional LUNs go to `notes` instead.
 pub(crate) fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec<LunError>> {

@@ -6,6 +6,8 @@ use std::sync::{Arc, Mutex};
 use twox_hash::XxHash64;
 
 use super::inspect::Locks;
+use super::sector_size;
+use super::server_config::{WRITE_THROUGH, unit_config};
 use super::{Opener, log_close};
 use crate::backend::SwappableDisk;
 use crate::backend::file::HostFile;
@@ -19,14 +21,13 @@ use crate::store::identity_lock::{IdentityLock, Key};
 use crate::store::lun_folder::Keep;
 use crate::store::snapshots::Catalog;
 use crate::store::{LunFolder, LunIdentity, Naa, Settled, StoreError};
-use crate::volume::created::CreatedImage;
+use crate::volume::create::created::CreatedImage;
 use crate::volume::error::PrepareError;
 use crate::volume::images::{self, ImageError, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::rules::Plan;
-use crate::volume::server_config::{WRITE_THROUGH, unit_config};
-use crate::volume::snapshots::space;
-use crate::volume::{dependents, sector_size};
+use crate::volume::rules::dependents;
+use crate::volume::space;
 
 /// A LUN whose disk and state directory are open. Until [`Self::begin`], older copies of the state are valid.
 pub(super) struct StartingLun<'a> {

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::duplicates::Seen;
 use crate::backend::file::host_file::mark::{self, Mark};
 use crate::backend::file::{HostFile, HostFileError, bounded};
 use crate::image::Access;
@@ -15,7 +16,6 @@ use crate::store::{LunFolder, StateLocation, StoreError};
 use crate::volume::error::PrepareError;
 use crate::volume::images::{self, ImageError};
 use crate::volume::rules::{Found, State, Trace, Twin, index};
-use crate::volume::seen::Seen;
 
 /// Keeps what was inspected from changing.
 #[derive(Default)]

@@ -13,27 +13,36 @@
 
 pub(crate) mod check;
 mod commit;
+pub(crate) mod duplicates;
 mod inspect;
+pub(crate) mod nbd;
+#[cfg(feature = "cli")]
+pub(crate) mod numbers;
+pub(crate) mod probe;
+#[cfg(feature = "cli")]
+pub(crate) mod rbd;
+pub(crate) mod recovery;
+pub(crate) mod sector_size;
+pub(crate) mod server_config;
 pub(crate) mod start;
 
 use std::path::Path;
 use std::sync::Arc;
 
 use self::commit::StartingLun;
+use self::duplicates::Seen;
 use self::inspect::Locks;
-use super::created::CreatedImage;
-use super::error::{LunError, VolumeError};
-use super::lun::PreparedLun;
-use super::nbd;
-use super::recovery::recover;
-use super::rules::refusal::Refusal;
-use super::rules::{Plan, Purpose, admit};
-use super::seen::Seen;
+use self::recovery::recover;
 use crate::backend::file::ParentFolders;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_nbd;
 use crate::settings::spec::LunSpec;
 use crate::store::StateLocation;
+use crate::volume::create::created::CreatedImage;
+use crate::volume::error::{LunError, VolumeError};
+use crate::volume::lun::PreparedLun;
+use crate::volume::rules::refusal::Refusal;
+use crate::volume::rules::{Plan, Purpose, admit};
 
 /// Opens LUNs, and remembers what they use.
 struct Opener<'a> {
@@ -69,7 +78,7 @@ impl<'a> Opener<'a> {
 }
 
 /// Applies the rules to the image that the served `lun` is about to open as `spec`. The result is final only
-/// once the image is [locked](super::images::lock). Blocks.
+/// once the image is [locked](crate::volume::images::lock). Blocks.
 pub(crate) fn admit_medium(
     lun: &PreparedLun,
     spec: &LunSpec,
@@ -91,7 +100,7 @@ pub(crate) fn admit_again(settings: &LunSettings, state: &StateLocation) -> Resu
     if crate::settings::paths::is_remote(&settings.path) {
         return Ok(());
     }
-    let found = inspect::disk(&settings.path, state, super::images::access_of(&settings.image()))?;
+    let found = inspect::disk(&settings.path, state, crate::volume::images::access_of(&settings.image()))?;
     admit(Purpose::of(settings), found).map_err(|it| Refusal::new(state, it))?;
     Ok(())
 }

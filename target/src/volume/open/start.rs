@@ -9,7 +9,13 @@ use lunkeep_common::name::{IscsiName, TargetPort};
 
 use super::check::{images_of, parents_of, place_of, same_as_of};
 use super::commit::StartingLun;
+use super::duplicates::Seen;
+#[cfg(feature = "cli")]
+use super::numbers;
+#[cfg(feature = "cli")]
+use super::rbd;
 use super::{Opener, log_close};
+use super::{nbd, probe};
 use crate::backend::file::HostFileError;
 #[cfg(feature = "cli")]
 use crate::settings::ceph::refused;
@@ -23,10 +29,6 @@ use crate::volume::error::{LunError, PrepareError};
 use crate::volume::images::ImageError;
 use crate::volume::lun::{FailedLun, FailedLuns, Prepared, PreparedLun, PreparedTarget};
 use crate::volume::parallel::parallel_map;
-use crate::volume::seen::Seen;
-use crate::volume::{nbd, probe};
-#[cfg(feature = "cli")]
-use crate::volume::{numbers, rbd};
 
 impl Prepared {
     /// Opens all images and state directories of `spec`. Also returns the optional LUNs that failed.

@@ -6,7 +6,7 @@ use crate::image::{Access, Disk as _, Format};
 use crate::settings::disk_flag::DiskFlag;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::spec::{LunAddress, PortalSpec};
-use crate::volume::child;
+use crate::volume::create::child;
 use crate::volume::error::PrepareError;
 use crate::volume::lun::Prepared;
 

@@ -5,13 +5,17 @@
 //! | 1. One writer | the locks on the image and on its state directory |
 //! | 2. Believe the state at the disk's name | [`admit`] |
 //! | 3. Do not start afresh over a trace | [`admit`] |
-//! | 4. A parent is not written while it has a child | [`dependents`](super::dependents) |
+//! | 4. A parent is not written while it has a child | [`dependents`] |
 //! | 5. A LUN number keeps its disk | `iscsi::known_disks`, `manager::numbers` |
 //!
 //! An intended restore and a mistaken one leave the same files, so nothing here tries to detect a rollback.
 
+pub(crate) mod altered;
+pub(crate) mod backing;
+pub(crate) mod dependents;
 pub(crate) mod index;
 pub(crate) mod refusal;
+pub(crate) mod renamed_snapshots;
 
 use std::path::{Path, PathBuf};
 

@@ -11,10 +11,6 @@ use std::time::Duration;
 use lunkeep_common::name::IscsiName;
 use sha2::{Digest as _, Sha256};
 
-use super::error::PrepareError;
-use super::lun::gateway_of;
-use super::lun::{LunImage, PreparedLun};
-use super::parallel::parallel_map;
 use super::server_config::device_config;
 use crate::backend::SwappableDisk;
 use crate::ceph::{Client, ImageName};
@@ -31,6 +27,10 @@ use crate::settings::name;
 use crate::settings::paths::{is_rbd, local_state};
 use crate::settings::spec::{Authentication, LunSpec};
 use crate::store::{LunFolder, Naa, StateLocation, StoreError};
+use crate::volume::error::PrepareError;
+use crate::volume::lun::gateway_of;
+use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::parallel::parallel_map;
 
 const PREFIX: &str = ImageName::PREFIX;
 /// The time limit for probing an RBD image, needed because calls to OSDs have no timeout of their own.

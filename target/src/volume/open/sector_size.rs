@@ -8,7 +8,6 @@ use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-use super::images::ImageError;
 use crate::backend::file::HostFileError;
 use crate::image::raw::USUAL_BLOCK;
 use crate::image::{Access, DiskFormat, Format, Geometry};
@@ -16,6 +15,7 @@ use crate::settings::lun::LunSettings;
 use crate::settings::spec::LunSpec;
 use crate::store::lun_folder::StoredState;
 use crate::store::{LunFolder, StateLocation};
+use crate::volume::images::ImageError;
 
 /// Returns `lun` with its sector size filled in, unless the size is configured or the format records it. A
 /// block device's own sector size is used only for a new LUN, meaning one without `stored` state.
@@ -32,7 +32,7 @@ pub(crate) fn resolve(lun: &LunSpec, stored: Option<&StoredState>) -> LunSpec {
 }
 
 /// The sector size that is recorded for `image`. Ignores errors, because the state may be another user's.
-pub(super) fn recorded(image: &Path, state: &StateLocation) -> Option<u32> {
+pub(crate) fn recorded(image: &Path, state: &StateLocation) -> Option<u32> {
     LunFolder::inspect(state, image, Access::ReadOnly).ok()??.sector_size
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn check_physical(lun: &LunSettings, geometry: Geometry) -> Result<()
 
 /// The sector size of a raw LUN on the block device at `path`, if none is recorded. `None` for other files.
 /// Errors are ignored here, because opening the LUN reports them.
-pub(super) fn of_device(path: &Path, stored: Option<&StoredState>) -> Option<u32> {
+pub(crate) fn of_device(path: &Path, stored: Option<&StoredState>) -> Option<u32> {
     path.metadata().ok().filter(|metadata| metadata.file_type().is_block_device())?;
     let size = rustix::fs::ioctl_blksszget(File::open(path).ok()?).ok()?;
     // 4096 is the only other size that a LUN supports.

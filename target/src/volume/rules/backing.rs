@@ -16,7 +16,7 @@ use crate::settings::paths::real_name;
 use crate::store::StateLocation;
 use crate::store::backing::{BackingFile, BackingFiles};
 
-pub(super) fn parent_name(file: &HostFile) -> Option<Vec<u8>> {
+pub(crate) fn parent_name(file: &HostFile) -> Option<Vec<u8>> {
     let name = |format| DiskFormat::Qemu(format).parent_name(file).ok().flatten();
     name(QemuFormat::Qcow2).or_else(|| name(QemuFormat::Vmdk))
 }
@@ -57,7 +57,7 @@ fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
 
 /// Records the backing files of the first file in `chain`, which is about to be written. `state` is the state
 /// directory of its LUN.
-pub(super) fn record(chain: &[Arc<HostFile>], state: &Path) -> io::Result<()> {
+pub(crate) fn record(chain: &[Arc<HostFile>], state: &Path) -> io::Result<()> {
     let Some(image) = chain.first() else { return Ok(()) };
     BackingFiles::remove_copy(state);
     attach(image, &describe(chain)?)
@@ -79,7 +79,7 @@ pub(crate) fn forget(image: &Path) -> io::Result<()> {
 }
 
 /// Applies [`check_chain`] to an open image, if it is a qcow2 image.
-pub(super) fn refuse_changed(
+pub(crate) fn refuse_changed(
     (image, format, disk): (&Arc<HostFile>, DiskFormat, &dyn Disk),
     parents: &ParentFolders,
 ) -> Result<(), HostFileError> {
@@ -91,7 +91,7 @@ pub(super) fn refuse_changed(
 
 /// Fails if a file in `chain`, which is a qcow2 image followed by its backing files, holds data and has recorded
 /// another state of a file below it.
-pub(super) fn check_chain(chain: &[Arc<HostFile>]) -> Result<(), HostFileError> {
+pub(crate) fn check_chain(chain: &[Arc<HostFile>]) -> Result<(), HostFileError> {
     for (at, file) in chain.iter().enumerate() {
         let failed = |source| HostFileError::Io { path: file.path().into(), source };
         let Some(kept) = file.descriptor().upgrade().and_then(|open| BackingFiles::attached_to(&open)) else {

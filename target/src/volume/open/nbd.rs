@@ -11,11 +11,8 @@ use std::sync::{Arc, Mutex};
 
 use sha2::{Digest as _, Sha256};
 
-use super::error::PrepareError;
-use super::images::{ImageError, access_of};
-use super::lun::{LunImage, PreparedLun};
+use super::duplicates::Seen;
 use super::sector_size;
-use super::seen::Seen;
 use super::server_config::{WRITE_THROUGH, unit_config};
 use crate::backend::SwappableDisk;
 use crate::backend::file::HostFileError;
@@ -26,6 +23,9 @@ use crate::settings::lun::LunSettings;
 use crate::settings::paths::{absolute, folder_of, local_state, real_name};
 use crate::settings::spec::{LunSpec, Serial};
 use crate::store::{LunFolder, StateLocation, StoreError, stat};
+use crate::volume::error::PrepareError;
+use crate::volume::images::{ImageError, access_of};
+use crate::volume::lun::{LunImage, PreparedLun};
 
 const BESIDE: &StateLocation = &StateLocation::BesideImage;
 
@@ -90,7 +90,7 @@ pub(crate) fn peek(url: &Path, state: &StateLocation) -> Option<crate::store::Na
 
 /// Checks the LUN's settings, and that its server listens. There is no handshake, because `qemu-nbd` exits after
 /// its first client.
-pub(super) fn check(
+pub(crate) fn check(
     settings: &LunSettings,
     state: &StateLocation,
     place: &str,
@@ -104,7 +104,7 @@ pub(super) fn check(
 }
 
 /// Opens the export and its state. Blocks.
-pub(super) fn open(
+pub(crate) fn open(
     settings: &LunSettings,
     state: &StateLocation,
     place: &str,

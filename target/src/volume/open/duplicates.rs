@@ -5,13 +5,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::dependents::Dependents;
-use super::error::PrepareError;
-use super::lun::PreparedLun;
-use super::rules::Twin;
 use crate::device::{ChosenIdentity, Properties};
 use crate::settings::paths::real_name;
 use crate::store::Naa;
+use crate::volume::error::PrepareError;
+use crate::volume::lun::PreparedLun;
+use crate::volume::rules::Twin;
+use crate::volume::rules::dependents::Dependents;
 
 /// Checks that the newly opened `lun` shares no image or identifier with the `served` LUNs, which may have
 /// changed since `lun` was opened.
@@ -40,8 +40,8 @@ pub(crate) struct Seen {
     /// Maps each designator or serial number, as described in error messages, to the name of its LUN.
     identifiers: BTreeMap<String, String>,
     /// The images that are copies of another disk, by their stored designator.
-    pub(super) copies: BTreeMap<Naa, PathBuf>,
-    pub(super) dependents: Dependents,
+    pub(crate) copies: BTreeMap<Naa, PathBuf>,
+    pub(crate) dependents: Dependents,
 }
 
 impl Seen {
@@ -84,7 +84,7 @@ impl Seen {
     }
 
     /// The LUN that has the designator `naa`.
-    pub(super) fn twin(&self, naa: Naa) -> Option<Twin> {
+    pub(crate) fn twin(&self, naa: Naa) -> Option<Twin> {
         let place = self.identifiers.get(&describe(naa))?.clone();
         Some(Twin::Lun { place, copy: self.copies.get(&naa).cloned() })
     }

@@ -62,7 +62,7 @@ pub(crate) fn check(lun: &LunSettings, state: &StateLocation) -> io::Result<()> 
 }
 
 /// The paths of the `luns` whose probes time out. Each hung probe occupies a thread until it returns.
-pub(super) fn unresponsive<'a>(
+pub(crate) fn unresponsive<'a>(
     luns: impl Iterator<Item = &'a LunSettings>,
     state: &StateLocation,
 ) -> BTreeSet<&'a Path> {

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use super::dependents::record_file;
 use crate::image::advice::shell;
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::{StateLocation, snapshots};
-use crate::volume::dependents::record_file;
 
 /// Logs a warning if `parent` is a snapshot that was taken of `image` under another name.
 pub(in crate::volume) fn warn_if_renamed(image: &Path, parent: &Path) {

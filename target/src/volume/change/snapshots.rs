@@ -2,13 +2,11 @@
 //!
 //! The snapshot NAME of a LUN is the file IMAGE.NAME.EXTENSION, and a [`Catalog`] records which were taken
 //! together. [`transaction`] applies a change to all LUNs or none, [`replace`] and [`delete`] change one LUN,
-//! and [`recovery`](super::recovery) resolves interrupted transactions.
+//! and [`recovery`](crate::volume::open::recovery) resolves interrupted transactions.
 
 mod checksums;
 pub(crate) mod delete;
-pub(super) mod renamed;
 pub(crate) mod replace;
-pub(crate) mod space;
 pub(crate) mod transaction;
 pub(crate) mod tree;
 
@@ -18,12 +16,12 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use super::error::VolumeError;
-use super::lun::{LunImage, PreparedLun};
 use crate::backend::MergingDisk;
 use crate::backend::file::{ParentFolders, host_children};
 use crate::image::{Disk as _, Format};
 use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of, is_backup_of, name_of};
+use crate::volume::error::VolumeError;
+use crate::volume::lun::{LunImage, PreparedLun};
 
 /// A served image with its parents and snapshots.
 pub(crate) struct Volume {

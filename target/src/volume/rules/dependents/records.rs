@@ -22,7 +22,7 @@ use crate::store::files::can_make_files_in;
 use crate::store::mounts::is_mount_point;
 use crate::store::replace::{file_at, leads_to};
 use crate::store::{StateLocation, StoreError, snapshots};
-use crate::volume::backing::parent_name;
+use crate::volume::rules::backing::parent_name;
 
 /// Follows the path of a missing child whose name another child has taken.
 const EARLIER: &str = " (an earlier file of that name)";

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use lunkeep_common::claim_format::Layout;
 
-use super::error::PrepareError;
-use super::images::ImageError;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, new_file};
 use crate::image::{Access, BlockFile, Environment, FileKey, Format, Geometry, tools};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::StoreError;
 use crate::store::replace::{file_at, rename_new};
 use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of};
+use crate::volume::error::PrepareError;
+use crate::volume::images::ImageError;
 
 /// The locked file of an image that is not being served, and the directories to search for its parents.
 type Idle<'a> = (&'a Arc<HostFile>, &'a Arc<ParentFolders>);

@@ -5,21 +5,22 @@
 
 use std::sync::Arc;
 
-use super::error::{VolumeError, at};
-use super::lun::PreparedLun;
-use super::snapshots::space::{self, Need};
+use super::online;
 use super::snapshots::{Progress, Volume};
-use super::{dependents, media};
 use crate::backend::MergingDisk;
 use crate::backend::file::new_file::{self, NewFile};
 use crate::backend::file::{HostEnvironment, ParentFolders, host_children};
 use crate::image::tools::{self, Part};
 use crate::image::{Access, CreateOptions, Disk, Environment, Format};
+use crate::volume::error::{VolumeError, at};
+use crate::volume::lun::PreparedLun;
+use crate::volume::rules::dependents;
+use crate::volume::space::{self, Need};
 
 /// Checks that `lun` can be detached from its parents, assuming that the snapshots taken for backups are
 /// deleted first. `volume` describes the LUN's files.
 pub(crate) fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), VolumeError> {
-    if !media::is_child(lun) || volume.chosen_parent().is_none() {
+    if !online::is_child(lun) || volume.chosen_parent().is_none() {
         return Err(VolumeError::NoParent(volume.image.clone()));
     }
     if let Some(name) = volume.chosen() {
@@ -39,8 +40,8 @@ pub(crate) fn run(
     parents: &Arc<ParentFolders>,
     progress: &Progress,
 ) -> Result<(), VolumeError> {
-    let (image, file) = media::writable(lun)?;
-    media::named(&image, &file)?;
+    let (image, file) = online::writable(lun)?;
+    online::named(&image, &file)?;
     let (path, format, geometry) = (&image.spec.path, image.format, lun.disk.geometry());
 
     let parent = lun.files(parents).get(1).map(|parent| parent.path().to_owned());
@@ -52,12 +53,12 @@ pub(crate) fn run(
     };
     format.create(&*new.file(), &options, &*environment).map_err(at(path))?;
     let copy = format.open(new.file(), Access::ReadWrite, &environment).map_err(at(path))?;
-    let (clone, merging) = media::exchange(lun, |clone| {
+    let (clone, merging) = online::exchange(lun, |clone| {
         let merging = Arc::new(MergingDisk::new(clone.clone(), copy, Part::All));
         (Some(merging.clone() as Arc<dyn Disk>), Ok((clone, merging)))
     })?;
     let replaced = progress.copy(&merging).and_then(|()| {
-        media::replace(lun, parents, |current, open| {
+        online::replace(lun, parents, |current, open| {
             // Run one more merge step, in case a write since the last step failed to reach the copy.
             merging.step().map_err(VolumeError::Reported)?;
             let new = current.substitute(new, open)?;
@@ -69,7 +70,7 @@ pub(crate) fn run(
         let is_merging = |disk: &Arc<dyn Disk>| std::ptr::addr_eq(Arc::as_ptr(disk), Arc::as_ptr(&merging));
         // Switch the LUN back from the `merging` wrapper to the original clone. Ignore a failure, because the
         // wrapper keeps forwarding I/O to the clone, which still has all the data.
-        drop(media::exchange(lun, |disk| (Some(if is_merging(&disk) { clone } else { disk }), Ok(()))));
+        drop(online::exchange(lun, |disk| (Some(if is_merging(&disk) { clone } else { disk }), Ok(()))));
         return Err(VolumeError::StillClone(Box::new(error)));
     }
     if let Some(parent) = parent

@@ -11,15 +11,7 @@ use std::time::{Duration, Instant};
 
 use twox_hash::XxHash64;
 
-use super::child::{self, Current, NotReplaced};
-use super::dependents::{Dependents, record_chain};
-use super::error::{VolumeError, at};
-use super::images::{self, ImageError, OpenImage};
-use super::lun::{LunImage, PreparedLun};
 use super::names::{SameFile, check_unmodified, stale_name};
-use super::open::admit_medium;
-use super::recovery::recover;
-use super::sector_size;
 use crate::backend::ejected::SinceEject;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::{ExchangeError, Exchanged};
@@ -28,6 +20,13 @@ use crate::image::{Access, BlockFile, Disk, Environment, Format};
 use crate::settings::paths::is_remote;
 use crate::settings::spec::LunSpec;
 use crate::store::{LunFolder, StateLocation};
+use crate::volume::create::child::{self, Current, NotReplaced};
+use crate::volume::error::{VolumeError, at};
+use crate::volume::images::{self, ImageError, OpenImage};
+use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::open::recovery::recover;
+use crate::volume::open::{admit_medium, sector_size};
+use crate::volume::rules::dependents::{Dependents, record_chain};
 
 /// How long a change waits for I/O to drain. New I/O is held meanwhile.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,13 +9,13 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::backing::parent_name;
-use super::error::{VolumeError, at};
-use super::lun::{LunImage, PreparedLun};
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::backend::nbd::NbdBackend;
 use crate::image::Format;
 use crate::image::qemu::extent_names;
+use crate::volume::error::{VolumeError, at};
+use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::rules::backing::parent_name;
 
 /// Fails if another process has overwritten the image, modified a file that the LUN only reads, or truncated
 /// one of QEMU's. Blocks.

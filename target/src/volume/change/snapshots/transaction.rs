@@ -4,7 +4,7 @@
 //! 2. Each LUN pauses its I/O and makes its change on its own thread, keeping the old file.
 //! 3. When all have done so, the first image's catalog records the commit. Otherwise each LUN undoes its
 //!    change.
-//! 4. I/O resumes, and [`recovery`](crate::volume::recovery) cleans up, as it does after a crash.
+//! 4. I/O resumes, and [`recovery`](crate::volume::open::recovery) cleans up, as it does after a crash.
 //!
 //! All LUNs are paused during step 3, which makes a snapshot consistent across them.
 
@@ -18,7 +18,7 @@ use crate::settings::paths::{folder_of, relative};
 use crate::store::StoreError;
 use crate::store::snapshots::{Action, Catalog, FIRST_TRANSACTION, Pending};
 use crate::volume::error::VolumeError;
-use crate::volume::recovery::settle;
+use crate::volume::open::recovery::settle;
 
 /// How long a paused LUN waits for the others. Initiators usually time out after 30 s.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -7,8 +7,6 @@ use std::sync::Arc;
 use lunkeep_common::text::escape;
 use uuid::Uuid;
 
-use super::error::{VolumeError, at};
-use super::{altered, dependents, images};
 use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, host_parents};
 use crate::image::advice::shell;
@@ -20,6 +18,9 @@ use crate::image::{
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::settings::paths::real_name;
 use crate::store::snapshots;
+use crate::volume::error::{VolumeError, at};
+use crate::volume::images;
+use crate::volume::rules::{altered, dependents};
 
 /// Checks that `image` can have a child; `depth` is the number of files in its own chain.
 ///

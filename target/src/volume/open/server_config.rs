@@ -6,7 +6,6 @@ use lunkeep_common::login::ChapCredentials;
 use lunkeep_common::login::chap::ChapPolicy;
 use lunkeep_common::login::target_side::Authentication as LoginAuthentication;
 
-use super::lun::{Prepared, PreparedTarget};
 use crate::backend::SwappableDisk;
 use crate::device::identity::{PRODUCT, VENDOR};
 use crate::device::{
@@ -25,10 +24,11 @@ use crate::settings::model::ServeSpec;
 use crate::settings::spec::{self, Access, Authentication, Credential, LunView, PortalSpec};
 use crate::store::known_disks::KnownDisks;
 use crate::store::{AlwaysOwner, LunFolder, Naa};
+use crate::volume::lun::{Prepared, PreparedTarget};
 
 /// The initial mode parameters of a `write_through` LUN. They apply until an initiator saves different
 /// values.
-pub(super) const WRITE_THROUGH: SavedParameters = SavedParameters::new(ModeParameters {
+pub(crate) const WRITE_THROUGH: SavedParameters = SavedParameters::new(ModeParameters {
     write_cache: false,
     descriptor_sense: false,
     software_write_protect: false,

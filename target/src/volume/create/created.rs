@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::dependents;
-use super::images::{self, ImageError};
 use crate::backend::file::{HostFile, ParentFolders, host_children};
 use crate::image::{Access, FileKey, decide};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
 use crate::store::StateLocation;
+use crate::volume::images::{self, ImageError};
+use crate::volume::rules::dependents;
 
 /// An image that was created for a LUN.
 #[derive(Debug)]

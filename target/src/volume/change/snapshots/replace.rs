@@ -9,12 +9,12 @@ use lunkeep_common::claim_format::ClaimRecord;
 use super::transaction::Participant;
 use crate::backend::file::ParentFolders;
 use crate::image::{Disk, DiskError, vhd};
-use crate::volume::child::NotReplaced;
+use crate::volume::change::online;
+use crate::volume::create::child::NotReplaced;
 use crate::volume::error::VolumeError;
 use crate::volume::images::{OpenImage, try_complete_fingerprint};
 use crate::volume::lun::PreparedLun;
-use crate::volume::media;
-use crate::volume::recovery::claim_record_at;
+use crate::volume::open::recovery::claim_record_at;
 
 pub(crate) fn create(
     lun: &PreparedLun,
@@ -23,7 +23,7 @@ pub(crate) fn create(
 ) -> Result<(), VolumeError> {
     // The image cannot be changed once it is a snapshot.
     lun.complete_fingerprint()?;
-    media::replace(lun, parents, |current, open| {
+    online::replace(lun, parents, |current, open| {
         let base = participant.pending.backup(current.path);
         let open = |file, size| commit(&participant, open(file, size)?);
         let new =
@@ -50,7 +50,7 @@ pub(crate) fn revert(
     // rejected.
     let record = claim_block(&*lun.disk)?;
     let record = record.and_then(|(_, block)| ClaimRecord::decode(&block).ok().flatten());
-    media::replace(lun, parents, |current, open| {
+    online::replace(lun, parents, |current, open| {
         let backup = participant.pending.backup(current.path);
         let snapshot = snapshot.map_or_else(|| current.base(), Ok)?;
         // Invalidate the initiators' claims only once all LUNs are ready, so that the claims stay valid if

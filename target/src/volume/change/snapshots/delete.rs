@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::checksums::Checksums;
-use super::space::{self, Need};
 use super::transaction::Participant;
 use super::{Progress, Volume};
 use crate::backend::MergingDisk;
@@ -23,12 +22,13 @@ use crate::image::tools::Part;
 use crate::image::{Access, BlockFile, Disk, Environment, Format, ParentFile, chain, merge};
 use crate::settings::spec::LunSpec;
 use crate::store::snapshots::{Action, Catalog, Pending, file_of};
-use crate::volume::dependents::Dependents;
+use crate::volume::change::online::{self, Rollback};
 use crate::volume::error::{VolumeError, at};
 use crate::volume::images;
 use crate::volume::lun::PreparedLun;
-use crate::volume::media::{self, Rollback};
-use crate::volume::recovery::settle;
+use crate::volume::open::recovery::settle;
+use crate::volume::rules::dependents::Dependents;
+use crate::volume::space::{self, Need};
 
 pub(crate) struct Plan {
     name: String,
@@ -159,14 +159,14 @@ pub(crate) fn run(
     plan: Plan,
     progress: &Progress,
 ) -> Result<(), VolumeError> {
-    let (image, file) = media::writable(lun)?;
-    media::named(&image, &file)?;
+    let (image, file) = online::writable(lun)?;
+    online::named(&image, &file)?;
     // A pending checksum could not be verified after the merge.
     lun.complete_fingerprint()?;
     let path = &image.spec.path;
     let deletion = Deletion { lun, plan, rollback: Rollback { image: &image, file: &file, parents } };
     let Deletion { plan, rollback, .. } = &deletion;
-    let Locked { snapshot, merge } = media::exchange(lun, |disk| {
+    let Locked { snapshot, merge } = online::exchange(lun, |disk| {
         let ancestors = match rollback.leave(disk) {
             Ok(ancestors) => ancestors,
             Err(given_up) => return given_up,
@@ -276,7 +276,7 @@ impl Deletion<'_> {
         backup: Result<PathBuf, VolumeError>,
     ) -> Result<(), VolumeError> {
         let rollback = &self.rollback;
-        let new = media::exchange(self.lun, |served| {
+        let new = online::exchange(self.lun, |served| {
             // Keep the current disk if the flush fails, because reopening would hide that writes were lost.
             if let Err(error) = served.flush() {
                 return (Some(served), Err(error.into()));

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use lunkeep_common::name::IscsiName;
 
-use super::lun::{PreparedLun, gateway_of};
 use crate::gateway::GatewayError;
 use crate::gateway::history::{Binding, History};
 use crate::image::Disk as _;
@@ -20,6 +19,7 @@ use crate::settings::access::AccessRules;
 use crate::settings::ceph::CephSpec;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::paths::is_rbd;
+use crate::volume::lun::{PreparedLun, gateway_of};
 
 /// A number under which an initiator sees a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,11 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::dependents::Dependents;
-use super::error::{VolumeError, at};
-use super::images;
-use super::lun::{LunImage, PreparedLun};
-use super::media::is_child;
+use super::online::is_child;
 use crate::backend::file::ParentFolders;
 use crate::image::{Access, BlockFile, Disk as _, chain};
 use crate::settings::lun::LunSettings;
@@ -17,6 +13,10 @@ use crate::settings::paths::is_remote;
 use crate::settings::spec::LunSpec;
 use crate::store::files::can_write;
 use crate::store::{LunFolder, StateLocation};
+use crate::volume::error::{VolumeError, at};
+use crate::volume::images;
+use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::rules::dependents::Dependents;
 
 /// If `settings` make a read-only LUN writable, checks that this is possible alongside the `served` LUNs.
 ///

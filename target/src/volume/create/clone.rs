@@ -11,9 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::child;
-use super::error::VolumeError;
-use super::images::{self, ImageError};
-use super::source::{Progress, Request, Source};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders};
 use crate::image::copy::copy_with;
@@ -26,6 +23,9 @@ use crate::settings::lun::Golden;
 use crate::settings::paths::folder_of;
 use crate::settings::spec::{CreateSpec, LunSpec};
 use crate::store::snapshots;
+use crate::volume::error::VolumeError;
+use crate::volume::images::{self, ImageError};
+use crate::volume::source::{Progress, Request, Source};
 
 /// How often a long copy is logged.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -141,7 +141,8 @@ impl Golden {
         if let DiskFormat::Builtin(format) = source.format {
             images::refuse_unrecovered_backing(&source.file, format, &source.lineage)?;
         }
-        super::altered::refuse(&source.file, source.format).map_err(super::error::at(&self.path))?;
+        crate::volume::rules::altered::refuse(&source.file, source.format)
+            .map_err(crate::volume::error::at(&self.path))?;
         Ok(source)
     }
 

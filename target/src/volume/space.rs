@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
+use super::error::Shortage;
 use crate::image::{Disk, DiskError, tools};
 use crate::settings::paths::folder_of;
 use crate::store::snapshots::Catalog;
-use crate::volume::error::Shortage;
 
 /// The size of a reserve file: 4 MiB for an empty VHDX child, and room for the LUN's catalog and state.
 const RESERVE: u64 = 5 << 20;
