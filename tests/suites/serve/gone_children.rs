@@ -99,9 +99,7 @@ fn parent_is_written_only_if_its_children_are_gone() {
 fn moved_clone_with_central_state_is_not_gone() {
     let folder = golden();
     shell(&folder, "mkdir job");
-    for _ in 0..2 {
-        serve(&folder, &format!("--state state --disk job/d.vhdx,from={GOLDEN}")).stop();
-    }
+    serve(&folder, &format!("--state state --disk job/d.vhdx,from={GOLDEN}")).stop();
     shell(&folder, "mv job elsewhere");
     assert!(run(&folder, "serve --check --disk base/g.vhdx").expect_failure().contains("image forget"));
 }

@@ -10,7 +10,7 @@ use super::sector_size;
 use super::server_config::{WRITE_THROUGH, unit_config};
 use super::{Opener, log_close};
 use crate::backend::SwappableDisk;
-use crate::backend::file::HostFile;
+use crate::backend::file::{HostFile, ParentFolders};
 use crate::device::Properties;
 use crate::image::{BlockFile as _, Disk, DiskFormat, Format};
 use crate::settings::io::Cache;
@@ -41,6 +41,7 @@ pub(super) struct StartingLun<'a> {
     naa: Naa,
     state: Settled<'a>,
     identity_locks: Vec<IdentityLock>,
+    parents: Arc<ParentFolders>,
 }
 
 impl<'a> Opener<'a> {
@@ -126,14 +127,25 @@ impl<'a> Opener<'a> {
         }
         // A block device resolves to its node, which may differ from the path in the LUN's state.
         let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&state.identity().image));
-        dependents::record_chain(&file, disk.chain_depth(), format, &self.parents);
         if format == Format::Qcow2 {
             self.notes
                 .push(format!("{} is read-only; without `ro` it is writable through QEMU", path.display()));
         }
         let spec = LunSpec { path, format: Some(format), ..spec };
         let settings = settings.clone();
-        Ok(StartingLun { settings, spec, format, file, disk, created: None, naa, state, identity_locks })
+        let parents = self.parents.clone();
+        Ok(StartingLun {
+            settings,
+            spec,
+            format,
+            file,
+            disk,
+            created: None,
+            naa,
+            state,
+            identity_locks,
+            parents,
+        })
     }
 
     /// Keeps the server's other LUNs from using this one's identifiers. Returns the designator that identifies
@@ -196,7 +208,7 @@ impl StartingLun<'_> {
     }
 
     fn finish(self, created: bool) -> Result<PreparedLun, PrepareError> {
-        let Self { settings, spec, format, file, disk, naa, mut state, identity_locks, .. } = self;
+        let Self { settings, spec, format, file, disk, naa, mut state, identity_locks, parents, .. } = self;
         let path = spec.path.clone();
         state.image_changed = file.was_changed_elsewhere();
         if state.image_changed {
@@ -205,6 +217,8 @@ impl StartingLun<'_> {
         let folder = state.begin()?;
         folder.hold(identity_locks);
         file.acknowledge_changes();
+        // The record is linked into `IMAGE.lunkeep`, which exists only now.
+        dependents::record_chain(&file, disk.chain_depth(), format, &parents);
         if !spec.read_only && disk.chain_depth() > 1 && format.builtin().is_some() && !file.is_device() {
             space::keep_reserve(&path, true);
         }

@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::backend::file::new_file::Existing;
-use crate::image::{Access, Disk as _, Format};
+use crate::image::Format;
 use crate::settings::disk_flag::DiskFlag;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
-use crate::settings::spec::{LunAddress, PortalSpec};
+use crate::store::StoreError;
 use crate::volume::create::child;
 use crate::volume::error::PrepareError;
 use crate::volume::lun::Prepared;
@@ -239,7 +239,7 @@ fn new_image_is_not_deleted_if_its_state_directory_is_locked() {
     let parents = ParentFolders::new(&[]).unwrap();
     let open =
         || PendingLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[]);
-    assert!(matches!(open(), Err(PrepareError::Store(StoreError::InUse { .. }))));
+    assert!(matches!(open(), Err(LunError::Failed(PrepareError::Store(StoreError::InUse { .. })))));
     assert!(image.exists());
 }
 

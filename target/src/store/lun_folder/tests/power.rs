@@ -121,7 +121,7 @@ fn hard_links_keep_one_identity_after_an_interrupted_move() {
             let links = [image(dir.path(), "a.raw"), dir.path().join("b.raw")];
             std::fs::hard_link(&links[0], &links[1]).unwrap();
             let first = naa(&beside, &links[0], ONE);
-            transfer::transfer(&beside.folder_of(&links[0]), (&links[1], &beside), |_| false, ONE).unwrap();
+            transfer::transfer(&beside.folder_of(&links[0]), (&links[1], &beside), ONE).unwrap();
             let power = PowerCutFiles::after(cut);
             let _ = LunFolder::open_in(&power, &beside, &links[0], Access::ReadWrite, TWO);
             for link in order {
