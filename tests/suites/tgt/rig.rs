@@ -63,10 +63,6 @@ impl Rig {
         run(self.command("sh").args(["-c", &script, programs!().target]), TIMEOUT).expect_success();
     }
 
-    pub(super) fn daemon_id(&self) -> u32 {
-        self.daemon.as_ref().unwrap().id()
-    }
-
     pub(super) fn kill(&mut self) {
         self.daemon = None;
     }
