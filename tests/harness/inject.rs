@@ -82,11 +82,6 @@ impl Fault {
         self.call.starts_with("unlink")
     }
 
-    /// Whether the call reads an extended attribute.
-    pub fn reads_attribute(&self) -> bool {
-        self.call == "getxattr"
-    }
-
     /// Whether the call reads directory entries.
     pub fn lists_directory(&self) -> bool {
         self.call == "getdents64"

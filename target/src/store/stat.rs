@@ -47,17 +47,20 @@ pub(crate) fn entries(folder: &Path) -> io::Result<Vec<DirEntry>> {
 
 /// Names the owner of `path`, or of the nearest directory above it, if `error` is a lack of permission.
 pub(crate) fn owner_note(path: &Path, error: &io::Error) -> String {
-    let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+    let is_denied = Errno::from_io_error(error) == Some(Errno::ACCESS);
     let path = std::path::absolute(path).ok().filter(|_| is_denied).unwrap_or_default();
     let Some((path, found)) = path.ancestors().find_map(|it| Some((it, it.metadata().ok()?))) else {
         return String::new();
     };
     let user = |id| if id == 0 { "root".into() } else { format!("user {id}") };
     let own = geteuid().as_raw();
-    let state = path.ancestors().find(|it| it.extension().is_some_and(|it| it == "lunkeep"));
-    let advice = state
+    // Lunkeep's own files are of use only to the user who serves the image.
+    let is_ours = |it: &&Path| it.file_name().is_some_and(|name| name.to_string_lossy().contains(".lunkeep"));
+    let advice = path
+        .ancestors()
+        .find(is_ours)
         .filter(|_| found.uid() != own)
-        .map(|state| format!(". As root, run `chown -R {own} {}`", shell(&state.to_string_lossy())));
+        .map(|ours| format!(". As root, run `chown -R {own} {}`", shell(&ours.to_string_lossy())));
     format!(
         "; {} belongs to {} with mode {:o}, and this process runs as {}{}",
         path.display(),

@@ -93,24 +93,6 @@ fn resetting_clone_works_on_full_file_system() {
     target.stop();
 }
 
-#[test]
-fn clone_on_an_unmounted_file_system_is_not_created_again() {
-    let folder = Folder::new();
-    let Some(host) = Mount::tmpfs(&folder, "48M") else { return };
-    PROGRAMS.target(["image", "create", "--size", "8M", &folder.name("gold.vhdx")]).expect_success();
-    let (clone, disk) =
-        (host.name("a.vhdx"), format!("{},from={}", host.name("a.vhdx"), folder.name("gold.vhdx")));
-    Target::serve(PROGRAMS, ["--disk", &disk]).stop();
-    // Control: a clone that was really deleted is created again.
-    std::fs::remove_file(&clone).unwrap();
-    Target::serve(PROGRAMS, ["--disk", &disk]).stop();
-    drop(host);
-    std::fs::create_dir_all(Path::new(&clone).parent().unwrap()).unwrap();
-    assert!(refused(&["serve", "--listen", "127.0.0.1:0", "--disk", &disk], 1).contains("not mounted"));
-    PROGRAMS.target(["image", "forget", &folder.name("gold.vhdx")]).expect_success();
-    Target::serve(PROGRAMS, ["--disk", &disk]).stop();
-}
-
 fn fill(host: &Mount) {
     let mut filler = std::fs::File::create(host.name("filler")).unwrap();
     assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));

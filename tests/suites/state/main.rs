@@ -62,6 +62,18 @@ mod believed {
         copy_that_shares_the_state_directory: STATE,
             "cp -a lab job; serve --state state --disk job/a.vhdx; fenced; stop; state reset job/a.vhdx --state state;
              serve --state state --disk lab/a.vhdx --disk job/a.vhdx; fenced 0; new 1";
+        copy_does_not_inherit_from_an_earlier_job: STATE,
+            "cp -a lab job; state reset job/a.vhdx; serve --state state --disk job/a.vhdx; new; stop; rm -r job;
+             cp -a lab job; serve --state state --disk job/a.vhdx; fenced; stop;
+             rm state/luns/$(grep -l job/a.vhdx state/luns/a*/identity.json | cut -d/ -f3)/*reservations*; rm -r job;
+             cp -a lab job; serve --state state --disk job/a.vhdx; fenced";
+        copy_leaves_the_state_of_a_renamed_original: STATE,
+            "cp -a lab one; cp -a lab two; mv lab template; serve --state own --disk one/a.vhdx; fenced; stop;
+             serve --state state --disk two/a.vhdx; fenced; stop; rm -r one own;
+             serve --state state --disk template/a.vhdx; fenced";
+        name_is_free_after_a_move_to_another_file_system: STATE,
+            "tmpfs mnt; mv lab/* mnt; serve --state state --disk mnt/a.vhdx; fenced; stop;
+             serve --state state --disk mnt/a.vhdx --disk lab/a.vhdx,size=8M; fenced 0; new 1";
         copy_without_the_state_directory: STATE,
             "cp -a lab job; sums state > before; serve --disk job/a.vhdx; fenced; stop; sums state | cmp before";
         two_copies_run_with_a_warning: LAB,
@@ -82,6 +94,10 @@ mod believed {
         converted_image_gets_its_state: LAB,
             "lunkeep-target image convert lab/a.vhdx b.img; state move lab/a.vhdx.lunkeep b.img;
              state move lab/a.vhdx.lunkeep b.img; serve --disk b.img; fenced";
+        exchanged_devices_cause_a_warning: DEVICE,
+            "ln -s $LOOP first; truncate -s 8M other; attach other; ln -s $LOOP volume;
+             serve --state state --disk volume,format=raw; stop; ln -sf $(readlink first) volume;
+             serve --state state --disk volume,format=raw; logged was last served with the state in";
         device_under_another_name: DEVICE, "ln -s $LOOP volume; serve --state state --disk volume,format=raw; fenced";
     }
 }

@@ -31,6 +31,7 @@ use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey, FileVersion
 use crate::store::claims::ImageId;
 use crate::store::files::followed::current_path;
 use crate::store::replace::is_smb;
+use crate::store::stat::owner_note;
 
 pub(crate) mod baseline;
 mod cache_record;
@@ -63,7 +64,7 @@ const ORPHANED_QEMU_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub enum HostFileError {
     /// A system call failed.
-    #[error("{}: {source}{}", path.display(), crate::store::stat::owner_note(path, source))]
+    #[error("{}: {source}{}", path.display(), owner_note(path, source))]
     Io {
         /// The file.
         path: PathBuf,
@@ -591,7 +592,8 @@ impl BlockFile for HostFile {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                Err(io::Error::new(error.kind(), format!("its sidecar {}: {error}", path.display())))
+                let owner = owner_note(&path, &error);
+                Err(io::Error::new(error.kind(), format!("its sidecar {}: {error}{owner}", path.display())))
             }
             Err(error) => Err(error),
         }

@@ -183,7 +183,11 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
             }?;
             let disks = images.iter().zip(&kept);
             let line = |(image, kept): (&PathBuf, &Vec<_>)| {
-                let now = if image.exists() { "is a new disk" } else { "does not exist, and has no state" };
+                let now = if image.exists() {
+                    "is a new disk"
+                } else {
+                    "does not exist, and can be created as a new disk"
+                };
                 escape(format!("{}: {now}{}", image.display(), earlier_state(kept)))
             };
             let entry =

@@ -31,6 +31,12 @@ pub(crate) fn aside_places(folder: &Path, naa: Naa) -> [PathBuf; 2] {
     [folder.with_file_name(format!("old-{naa}.lunkeep")), with_suffix(folder, PREVIOUS)]
 }
 
+/// An unused name under which the state in `folder` can stay.
+pub(super) fn lasting_place(folder: &Path, naa: Option<Naa>) -> PathBuf {
+    let named = naa.map(|naa| aside_places(folder, naa)).map(|[named, _]| named);
+    named.filter(|named| !named.exists()).unwrap_or_else(|| aside_of(folder))
+}
+
 impl LunFolder {
     /// Sets aside all state at the name `image`, which need not exist. Pointers are dropped, not followed,
     /// because they may lead to another disk's state. Returns the directories that hold the old state.
@@ -88,8 +94,9 @@ pub(super) fn vacate(folder: &Path, image: &Path, keep: Keep) -> Result<Option<P
 /// Creates the directory for the state in `folder`. `None` if that state is not worth keeping.
 fn destination(folder: &Path, image: &Path, keep: Keep) -> Result<Option<PathBuf>, StoreError> {
     let identity = record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY)).ok().flatten();
-    let destination = match identity.map(|it| (aside_places(folder, it.naa), it)) {
-        Some(([_, previous], identity)) if keep == Keep::Last && Path::new(&identity.image) == image => {
+    let destination = match identity {
+        Some(identity) if keep == Keep::Last && Path::new(&identity.image) == image => {
+            let [_, previous] = aside_places(folder, identity.naa);
             if LunFolder::registered_in(folder).is_none() && LunFolder::registered_in(&previous).is_some() {
                 return Ok(None);
             }
@@ -99,8 +106,7 @@ fn destination(folder: &Path, image: &Path, keep: Keep) -> Result<Option<PathBuf
             }
             previous
         }
-        Some(([named, _], _)) if !named.exists() => named,
-        _ => aside_of(folder),
+        _ => lasting_place(folder, identity.map(|it| it.naa)),
     };
     make_folder(&HostFiles, &destination)?;
     Ok(Some(destination))

@@ -12,7 +12,8 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::place::{Choice, Found, StatePaths, aside_of, is_reader_state, is_same};
+use super::aside::lasting_place;
+use super::place::{Choice, Found, StatePaths, is_reader_state, is_same};
 use super::{
     BACKING, IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, ORIGINAL, PARAMETERS, PORTS, READER, RESTORED,
     SECTOR_SIZE, StateLocation, TARGET, TRANSFERRED, lock, make_folder, reservations,
@@ -143,13 +144,10 @@ impl StatePaths<'_> {
         found: Option<&Found>,
         held: File,
     ) -> Result<File, StoreError> {
-        let is_found = |own: LunIdentity| found.is_some_and(|found| found.identity.naa == own.naa);
-        if self.active_identity(files)?.is_none_or(is_found) {
-            return Ok(held);
-        }
-        files
-            .rename(&self.folder, &aside_of(&self.folder))
-            .map_err(StoreError::host("rename", &self.folder))?;
+        let is_other = |own: &LunIdentity| found.is_none_or(|found| found.identity.naa != own.naa);
+        let Some(other) = self.active_identity(files)?.filter(is_other) else { return Ok(held) };
+        let aside = lasting_place(&self.folder, Some(other.naa));
+        files.rename(&self.folder, &aside).map_err(StoreError::host("rename", &self.folder))?;
         self.lock_folder(files)
     }
 

@@ -58,11 +58,12 @@ pub(super) struct Found {
 #[derive(PartialEq, Eq)]
 pub(super) struct Choice {
     pub(super) found: Found,
-    /// Whether the state is that of the image's original, and so must be copied.
+    /// Whether the state may be that of the image's original, and so must be copied.
     pub(super) is_foreign: bool,
 }
 
 /// The result of looking for a LUN's state by following `moved.json` pointers from the directory `start`.
+#[derive(Clone)]
 pub(super) struct Lookup {
     start: PathBuf,
     /// Where the state is, or should be.
@@ -133,35 +134,36 @@ impl<'a> StatePaths<'a> {
     /// Searches all candidate directories for the authoritative copy of the image's state. `None` if the
     /// image has no state yet.
     pub(super) fn load(&self, files: &impl Files) -> Result<Option<Choice>, StoreError> {
+        let starts = self.location.starts(&self.image);
         let mut lookups = Vec::new();
-        for start in self.location.starts(&self.image) {
-            lookups.extend(follow(files, &start)?);
+        for start in &starts {
+            lookups.extend(follow(files, start)?);
         }
-        // In a copied lab, the pointer leads to the original's state, and the configured directory has the
-        // state of the pointer's time.
-        if let [first, second, ..] = &*lookups
-            && first.image() != self.image
-            && let Some(own) = &second.identity
-            && self.pointer(files, own.naa)?.is_some_and(|pointer| pointer.start == own.starts[1])
-        {
-            lookups.swap(0, 1);
+        self.prefer_copied_state(files, &mut lookups)?;
+        let mut verdict = self.decide(files, &lookups)?;
+        let all;
+        if !matches!(verdict, Verdict::Use(_) | Verdict::Transferred(_)) {
+            let away = match verdict {
+                Verdict::Away(lookup) | Verdict::Outdated(lookup) | Verdict::Copy(lookup) => Some(lookup),
+                _ => None,
+            };
+            let mut found = [lookups.clone(), self.search(files, away)?].concat();
+            self.prefer_copied_state(files, &mut found)?;
+            all = found;
+            verdict = self.decide(files, &all)?;
         }
-        let others = match self.decide(files, &lookups)? {
-            Verdict::Use(lookup) => {
-                return Ok(lookup.found().map(|found| Choice { found, is_foreign: false }));
-            }
-            Verdict::New => self.search(files, None)?,
-            Verdict::Away(lookup) | Verdict::Outdated(lookup) | Verdict::Copy(lookup) => {
-                self.search(files, Some(lookup))?
-            }
-            Verdict::Transferred(_) => Vec::new(),
-        };
-        lookups.extend(others);
         let choose =
             |lookup: &Lookup, is_foreign| Ok(lookup.found().map(|found| Choice { found, is_foreign }));
-        match self.decide(files, &lookups)? {
+        match verdict {
             Verdict::New => Ok(None),
-            Verdict::Use(lookup) => choose(lookup, false),
+            // A move to another file system looks like a copy whose original is elsewhere, and needs the state.
+            Verdict::Use(lookup) => choose(
+                lookup,
+                self.is_file
+                    && lookup.image() != self.image
+                    && lookup.identity.as_ref().is_some_and(|it| !self.is_file_of(it))
+                    && !starts.iter().any(|start| is_same(start, &lookup.folder)),
+            ),
             Verdict::Copy(lookup) if self.is_file && !is_same(&lookup.folder, &self.folder) => {
                 choose(lookup, true)
             }
@@ -182,6 +184,23 @@ impl<'a> StatePaths<'a> {
                 beside: StateLocation::BesideImage.folder_of(&self.image),
             }),
         }
+    }
+
+    /// The pointer of a copied image leads to its original's state. Puts the image's own copy of that state
+    /// first, and drops what earlier disks have left at its name.
+    fn prefer_copied_state(&self, files: &impl Files, lookups: &mut Vec<Lookup>) -> Result<(), StoreError> {
+        let first = lookups.first().filter(|it| it.start != it.folder && it.image() != self.image);
+        let Some(identity) = first.and_then(|it| it.identity.as_ref()) else { return Ok(()) };
+        let Some(pointer) = self.pointer(files, identity.naa)?.filter(|_| !self.is_file_of(identity)) else {
+            return Ok(());
+        };
+        let is_own = |it: &LunIdentity| {
+            Some(it.naa) == pointer.naa && (it.starts[1] == pointer.start || self.is_file_of(it))
+        };
+        let first = lookups.remove(0);
+        lookups.retain(|lookup| lookup.identity.as_ref().is_some_and(is_own));
+        lookups.push(first);
+        Ok(())
     }
 
     /// Searches the per-LUN state directories for the image's state. `away` is an earlier lookup that found

@@ -172,7 +172,33 @@ impl<'a> Opener<'a> {
     }
 }
 
-fn serial_of<'a>(settings: &'a LunSettings, stored: &'a LunIdentity) -> &'a str {
+/// Combines an open disk with its state. `naa` identifies the LUN within the server.
+pub(super) fn prepared(
+    settings: &LunSettings,
+    image: LunImage,
+    disk: Arc<SwappableDisk>,
+    folder: LunFolder,
+    naa: Naa,
+) -> PreparedLun {
+    let mut unit =
+        unit_config(&disk, &folder, (naa, serial_of(settings, folder.identity())), settings.removable);
+    unit.device.saved = settings.write_through.then_some(WRITE_THROUGH);
+    let properties = Properties { identity: settings.identity.clone(), ..Properties::of(&unit.device) };
+    PreparedLun {
+        path: image.spec.path.clone(),
+        format: image.format,
+        read_only: settings.read_only.into(),
+        image: Mutex::new(image),
+        created: false,
+        naa,
+        properties: Mutex::new(properties),
+        disk,
+        unit: Arc::new(unit),
+        folder,
+    }
+}
+
+pub(super) fn serial_of<'a>(settings: &'a LunSettings, stored: &'a LunIdentity) -> &'a str {
     settings.serial.as_ref().map_or(&stored.serial, Serial::as_str)
 }
 
@@ -225,24 +251,8 @@ impl StartingLun<'_> {
         if format.takes_any_block_size() {
             folder.keep_sector_size(disk.geometry().logical_block)?;
         }
-        let mut unit =
-            unit_config(&disk, &folder, (naa, serial_of(&settings, folder.identity())), spec.removable);
-        unit.device.saved = settings.write_through.then_some(WRITE_THROUGH);
-        let lun = PreparedLun {
-            path,
-            format,
-            read_only: spec.read_only.into(),
-            image: Mutex::new(LunImage { spec, format, file: Some(file) }),
-            created,
-            naa,
-            properties: Mutex::new(Properties {
-                identity: settings.identity,
-                ..Properties::of(&unit.device)
-            }),
-            disk,
-            unit: Arc::new(unit),
-            folder,
-        };
+        let image = LunImage { spec, format, file: Some(file) };
+        let lun = PreparedLun { created, ..prepared(&settings, image, disk, folder, naa) };
         lun.keep_image();
         if settings.cache != Cache::default() {
             lun.set_cache(settings.cache)?;

@@ -7,17 +7,16 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 
+use super::commit::{prepared, serial_of};
 use super::duplicates::Seen;
 use super::sector_size;
-use super::server_config::{WRITE_THROUGH, unit_config};
 use crate::backend::SwappableDisk;
 use crate::backend::file::HostFileError;
 use crate::backend::nbd::{NbdBackend, NbdUrl, Options};
-use crate::device::Properties;
 use crate::image::{Access, Disk, DiskFormat};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{absolute, folder_of, local_state, real_name};
@@ -135,32 +134,14 @@ pub(crate) fn open(
         source,
     })?;
 
-    let mut random = [0; 8];
-    getrandom::fill(&mut random).map_err(PrepareError::Random)?;
+    let random = getrandom::u64().map_err(PrepareError::Random)?.to_be_bytes();
     let settled = LunFolder::settle(BESIDE, &file, access, random)?;
     let naa = settled.identity().naa;
-    let serial = spec.serial.as_ref().map_or(&*settled.identity().serial, Serial::as_str).to_owned();
     seen.naa(place, naa)?;
-    seen.identity(place, &settings.identity, Some(&serial))?;
+    seen.identity(place, &settings.identity, Some(serial_of(settings, settled.identity())))?;
     let folder = settled.begin()?;
     folder.keep_sector_size(disk.geometry().logical_block)?;
-    let mut unit = unit_config(&disk, &folder, (naa, &serial), spec.removable);
-    unit.device.saved = settings.write_through.then_some(WRITE_THROUGH);
-    Ok(PreparedLun {
-        path,
-        format: DiskFormat::Nbd,
-        read_only: spec.read_only.into(),
-        image: Mutex::new(LunImage { spec, format: DiskFormat::Nbd, file: None }),
-        created: false,
-        naa,
-        properties: Mutex::new(Properties {
-            identity: settings.identity.clone(),
-            ..Properties::of(&unit.device)
-        }),
-        disk,
-        unit: Arc::new(unit),
-        folder,
-    })
+    Ok(prepared(settings, LunImage { spec, format: DiskFormat::Nbd, file: None }, disk, folder, naa))
 }
 
 /// Creates the placeholder `file`, and a symbolic link to it at each missing path in `names`. The file

@@ -177,7 +177,19 @@ fn write(naa: Naa, location: &Location) -> io::Result<()> {
     link(state, &Path::new(TO_ROOT).join(folder.strip_prefix(state).unwrap_or(folder)))?;
     let root = root().ok_or_else(|| io::Error::other("there is no home directory"))?;
     link(&root.join(SERVE), folder)?;
-    entries(image, Some(state))?.iter().filter(|it| it.naa != naa).for_each(Entry::remove);
+    let mut others = entries(image, Some(state))?;
+    others.retain(|it| it.naa != naa);
+    others.iter().for_each(Entry::remove);
+    let is_fenced = |it: &&Entry| {
+        StoredState::at(&it.folder)
+            .is_some_and(|state| state.identity.naa == it.naa && state.has_registrations())
+    };
+    if let Some(other) = others.iter().find(is_fenced) {
+        tracing::warn!(
+            image = %image.display(),
+            "it was last served with the state in {}, whose reservations no longer apply", other.folder.display()
+        );
+    }
     remove_registered(naa);
     if Location::of(naa).as_ref() != Some(location) {
         let path = Location::path(&root, naa);
