@@ -134,11 +134,6 @@ impl StateLocation {
         Ok(folders)
     }
 
-    /// The readable state of all LUNs in this location.
-    fn states(&self) -> impl Iterator<Item = StoredState> {
-        self.all(Path::new("")).unwrap_or_default().into_iter().filter_map(|folder| StoredState::at(&folder))
-    }
-
     /// Lists the per-LUN state directories in this location, and those in the same `luns` directory as
     /// `left`. `left` is the last known path of the LUN's state.
     fn all(&self, left: &Path) -> Result<Vec<PathBuf>, StoreError> {
@@ -371,11 +366,7 @@ impl LunFolder {
             let served = lookup.image();
             // Skip a state directory that belongs to an existing image at another path.
             let is_left = served == image || is_own && !served.exists();
-            // The image may have moved to another file system, and been served there with a copy of the state.
-            let lives_on = |state: &StoredState| {
-                Some(state.identity.naa) == lookup.naa && Path::new(&state.identity.image).exists()
-            };
-            if is_left && lookup.folder != beside && !location.states().any(|it| lives_on(&it)) {
+            if is_left && lookup.folder != beside {
                 // Name only the pointer's directory, because another image uses the state.
                 return Ok(Some(if Self::is_transferred(&place) { place } else { lookup.folder }));
             }
@@ -430,7 +421,8 @@ impl LunFolder {
 
     /// Searches `location` for the state of LUN `naa`.
     pub(crate) fn with_designator(location: &StateLocation, naa: Naa) -> Option<StoredState> {
-        location.states().find(|it| it.identity.naa == naa)
+        let folders = location.all(Path::new("")).ok()?;
+        folders.iter().filter_map(|folder| StoredState::at(folder)).find(|it| it.identity.naa == naa)
     }
 
     /// Whether a server holds the lock on the state directory `folder`.

@@ -173,6 +173,7 @@ fn missing_clone_is_not_recreated() {
     let arguments = ["--disk", &disk, "--state", &folder.name("state")];
     Target::serve(PROGRAMS, arguments).stop();
     std::fs::remove_file(folder.file("vm/a.vhdx")).unwrap();
+    std::fs::remove_dir_all(folder.file("vm/a.vhdx.lunkeep")).unwrap();
     assert!(refused(&[&["serve", "--check"], &arguments[..]].concat(), 1).contains("served before"));
 }
 

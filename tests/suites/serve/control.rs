@@ -424,11 +424,11 @@ fn image_with_reservation_cannot_be_inserted_as_writable_medium() {
         ctl(&target, &["lun", "eject", "0"]);
         let insert = ["lun", "insert", "0", &disk];
         let reason = ctl_refused(&target, &insert);
-        assert!(reason.contains("serve it with `lun add`"), "{reason}");
+        assert!(reason.contains("as a separate LUN"), "{reason}");
         ctl(&target, &[&insert[..], &["--read-only"]].concat());
         ctl(&target, &["lun", "eject", "0"]);
         let reason = ctl_refused(&target, &insert);
-        assert!(reason.contains("serve it with `lun add`"), "{reason}");
+        assert!(reason.contains("as a separate LUN"), "{reason}");
         drop(holder);
         target.stop();
     }
@@ -443,7 +443,7 @@ fn writable_medium_is_refused_if_state_directory_is_missing() {
     let target = serve(&[format!("{},size=1M,removable", folder.name("a.raw"))]);
     ctl(&target, &["lun", "eject", "0"]);
     let reason = ctl_refused(&target, &["lun", "insert", "0", &disk]);
-    assert!(reason.contains("mount it"), "{reason}");
+    assert!(reason.contains("has lost its state"), "{reason}");
     ctl(&target, &["lun", "insert", "0", &disk, "--read-only"]);
     target.stop();
 }

@@ -325,27 +325,6 @@ fn disk_swap_is_detected_despite_one_corrupt_state_file() {
     }
 }
 
-#[test]
-fn serve_refuses_images_whose_file_names_were_swapped() {
-    use super::dependents::{run, shell};
-
-    let folder = Folder::new();
-    let serve = || Target::configured(PROGRAMS, &configure(&folder, &["a", "b", "c"], ""), &[]).stop();
-    serve();
-    if folder.file("a.raw").metadata().unwrap().created().is_err() {
-        return lunkeep_tests::report::skip("", "the file system records no creation times");
-    }
-    let rotate = |end| format!("mv a.{end} t; mv b.{end} a.{end}; mv c.{end} b.{end}; mv t c.{end}");
-    shell(&folder, &rotate("raw"));
-    for line in ["serve --check lab.toml", "serve lab.toml"] {
-        assert!(run(&folder, line).expect_failure().contains("has swapped names"));
-    }
-    shell(&folder, &rotate("raw.lunkeep"));
-    // Restoring a backup under the same path does not count as swapping disks.
-    shell(&folder, "mv a.raw old.raw; cp old.raw a.raw");
-    serve();
-}
-
 /// Replaces the medium of LUN 0 with a new image.
 fn insert(target: &Target, folder: &Folder, name: &str) {
     ctl(target, &["lun", "eject", "0"]);

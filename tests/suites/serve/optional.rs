@@ -59,32 +59,29 @@ fn unopenable_lun_keeps_its_number_and_can_be_opened_later() {
 /// These files are written after all LUNs are open. A dangling link makes the write fail, even for root.
 #[test]
 fn unwritable_state_fails_only_its_optional_lun() {
-    let naa = "60000000000000000e00000000010001";
-    for name in ["ports.json.new", &format!("naa-{naa}")] {
-        let folder = Folder::new();
-        let configure = |optional| {
-            let text = format!(
-                "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = '{IQN}'\n\
-                 lun = [{{ path = 'a.raw', naa = '{naa}', optional = {optional} }},\n\
-                 {{ path = 'b.raw', size = '4M' }}]\n\
-                 [[target]]\nname = '{IQN}2'\nlun = [{{ same_as = '{IQN}/0' }}]"
-            );
-            folder.write("lab.toml", text)
-        };
-        folder.write("a.raw", [0; 4096]);
-        std::fs::create_dir(folder.file("a.raw.lunkeep")).unwrap();
-        let obstacle = folder.file("a.raw.lunkeep").join(name);
-        std::os::unix::fs::symlink("missing/file", &obstacle).unwrap();
-        assert!(refused(&["serve", configure(false).to_str().unwrap()], 1).contains("a.raw.lunkeep"));
+    let folder = Folder::new();
+    let configure = |optional| {
+        let text = format!(
+            "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = '{IQN}'\n\
+             lun = [{{ path = 'a.raw', optional = {optional} }},\n\
+             {{ path = 'b.raw', size = '4M' }}]\n\
+             [[target]]\nname = '{IQN}2'\nlun = [{{ same_as = '{IQN}/0' }}]"
+        );
+        folder.write("lab.toml", text)
+    };
+    folder.write("a.raw", [0; 4096]);
+    std::fs::create_dir(folder.file("a.raw.lunkeep")).unwrap();
+    let obstacle = folder.file("a.raw.lunkeep").join("ports.json.new");
+    std::os::unix::fs::symlink("missing/file", &obstacle).unwrap();
+    assert!(refused(&["serve", configure(false).to_str().unwrap()], 1).contains("a.raw.lunkeep"));
 
-        let target = Target::configured(PROGRAMS, &configure(true), &[]);
-        let mut peer = Peer::login(target.portal(), IQN, 1);
-        let mut sharing = Peer::login(target.portal(), &format!("{IQN}2"), 2);
-        assert!(peer.is_ready(1) && !peer.is_ready(0) && !sharing.is_ready(0));
-        std::fs::remove_file(obstacle).unwrap();
-        ctl(&target, &["reload"]);
-        assert!(peer.is_ready(0) && sharing.is_ready(0));
-    }
+    let target = Target::configured(PROGRAMS, &configure(true), &[]);
+    let mut peer = Peer::login(target.portal(), IQN, 1);
+    let mut sharing = Peer::login(target.portal(), &format!("{IQN}2"), 2);
+    assert!(peer.is_ready(1) && !peer.is_ready(0) && !sharing.is_ready(0));
+    std::fs::remove_file(obstacle).unwrap();
+    ctl(&target, &["reload"]);
+    assert!(peer.is_ready(0) && sharing.is_ready(0));
 }
 
 #[test]

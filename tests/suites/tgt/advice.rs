@@ -30,7 +30,8 @@ fn error_for_backing_file_suggests_serving_it_read_only() {
     let create = "create -f qcow2 -F raw -b base overlay.qcow2".split(' ');
     run(foreign::command("qemu-img").current_dir(rig.folder.path()).args(create), TIMEOUT).expect_success();
     let add = "-m lu -o new -t 1 -l 2 -b base";
-    assert_suggests(&rig, add, "--params readonly=1");
+    let error = rig.adm(add).expect_failure();
+    assert!(error.contains("--params readonly=1") && !error.contains("break_children"), "{error}");
     rig.ok(&format!("{add} --params readonly=1"));
     let mut peer = node(&rig, "a");
     peer.is_ready(2);

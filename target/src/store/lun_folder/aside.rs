@@ -4,10 +4,10 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::place::{aside_of, follow, is_same};
-use super::{BACKING, IDENTITY, LOCK, LunFolder, MOVED, StateLocation, lock, make_folder, with_suffix};
+use super::place::{Found, aside_of, follow, is_same};
+use super::{BACKING, IDENTITY, LOCK, LUNS, LunFolder, MOVED, StateLocation, lock, make_folder, with_suffix};
 use crate::store::error::StoreError;
-use crate::store::files::{Files as _, HostFiles};
+use crate::store::files::{Files, HostFiles};
 use crate::store::identity::{LunIdentity, Naa};
 use crate::store::{record, reservations, stat};
 
@@ -35,6 +35,18 @@ pub(crate) fn aside_places(folder: &Path, naa: Naa) -> [PathBuf; 2] {
 pub(super) fn lasting_place(folder: &Path, naa: Option<Naa>) -> PathBuf {
     let named = naa.map(|naa| aside_places(folder, naa)).map(|[named, _]| named);
     named.filter(|named| !named.exists()).unwrap_or_else(|| aside_of(folder))
+}
+
+/// Renames the unused state of an image that has left its name, so that a new disk there does not inherit it.
+/// If that image still exists, it finds the state by its designator. A failure leaves the state in place.
+pub(super) fn free_name(files: &impl Files, state: &Found) {
+    let [aside, _] = aside_places(&state.folder, state.identity.naa);
+    if state.folder.parent().is_some_and(|above| above.ends_with(LUNS))
+        && !aside.exists()
+        && let Ok(_held) = lock(&state.folder, state.identity.image.as_ref())
+    {
+        drop(files.rename(&state.folder, &aside));
+    }
 }
 
 impl LunFolder {

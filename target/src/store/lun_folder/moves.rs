@@ -12,8 +12,8 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::aside::lasting_place;
-use super::place::{Choice, Found, StatePaths, is_reader_state, is_same};
+use super::aside::{free_name, lasting_place};
+use super::place::{Choice, Found, Origin, StatePaths, is_reader_state, is_same};
 use super::{
     BACKING, IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, ORIGINAL, PARAMETERS, PORTS, READER, RESTORED,
     SECTOR_SIZE, StateLocation, TARGET, TRANSFERRED, lock, make_folder, reservations,
@@ -49,15 +49,18 @@ impl StatePaths<'_> {
             }
             choice => choice?,
         };
-        let is_foreign = choice.as_ref().is_some_and(|it| it.is_foreign);
+        let origin = choice.as_ref().map_or(Origin::Own, |it| it.origin);
         let found = choice.map(|it| it.found);
         let original = found.as_ref().map_or(Ok(None), |found| self.original(files, found))?;
         let held = self.move_foreign_state_aside(files, found.as_ref(), held)?;
         let is_new = found.is_none();
         let identity = match found {
-            Some(found) if is_foreign => {
+            Some(found) if origin != Origin::Own => {
                 let (identity, _) = self.copy_from(files, &found, random)?;
                 self.record_original(files, original);
+                if origin == Origin::Absent && !reads {
+                    free_name(files, &found);
+                }
                 identity
             }
             // A read-only LUN copies the state instead of moving it, even if no server is using the original.
@@ -100,7 +103,7 @@ impl StatePaths<'_> {
         } else {
             is_same(&beside, &self.folder) || self.pointer(files, identity.naa)?.is_some()
         };
-        let can_wait = (reads || is_plain) && !is_foreign;
+        let can_wait = (reads || is_plain) && origin == Origin::Own;
         if !can_wait {
             self.begin(files, &identity, access, random)?;
         }
@@ -212,7 +215,7 @@ impl StatePaths<'_> {
     /// Moves the authoritative state `found` into this directory.
     fn take(&self, files: &impl Files, found: &Found, random: [u8; 8]) -> Result<LunIdentity, StoreError> {
         let _held = lock(&found.folder, &self.image)?;
-        if self.load(files)? != Some(Choice { found: found.clone(), is_foreign: false }) {
+        if self.load(files)? != Some(Choice { found: found.clone(), origin: Origin::Own }) {
             // Another process moved the state before we locked it.
             return Err(StoreError::InUse { image: self.image.clone(), lock: found.folder.join(LOCK) });
         }

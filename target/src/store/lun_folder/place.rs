@@ -58,8 +58,17 @@ pub(super) struct Found {
 #[derive(PartialEq, Eq)]
 pub(super) struct Choice {
     pub(super) found: Found,
-    /// Whether the state may be that of the image's original, and so must be copied.
-    pub(super) is_foreign: bool,
+    pub(super) origin: Origin,
+}
+
+/// Whose state a [`Choice`] is. Only the image's own is moved; any other is copied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    Own,
+    Original,
+    /// Another file that has left its name. This image is either a copy of it, or was moved from another file
+    /// system.
+    Absent,
 }
 
 /// The result of looking for a LUN's state by following `moved.json` pointers from the directory `start`.
@@ -152,20 +161,19 @@ impl<'a> StatePaths<'a> {
             all = found;
             verdict = self.decide(files, &all)?;
         }
-        let choose =
-            |lookup: &Lookup, is_foreign| Ok(lookup.found().map(|found| Choice { found, is_foreign }));
+        let choose = |lookup: &Lookup, origin| Ok(lookup.found().map(|found| Choice { found, origin }));
+        let is_of_other_file = |lookup: &Lookup| {
+            self.is_file
+                && lookup.image() != self.image
+                && lookup.identity.as_ref().is_some_and(|it| !self.is_file_of(it))
+                && !starts.iter().any(|start| is_same(start, &lookup.folder))
+        };
         match verdict {
             Verdict::New => Ok(None),
-            // A move to another file system looks like a copy whose original is elsewhere, and needs the state.
-            Verdict::Use(lookup) => choose(
-                lookup,
-                self.is_file
-                    && lookup.image() != self.image
-                    && lookup.identity.as_ref().is_some_and(|it| !self.is_file_of(it))
-                    && !starts.iter().any(|start| is_same(start, &lookup.folder)),
-            ),
+            Verdict::Use(lookup) if is_of_other_file(lookup) => choose(lookup, Origin::Absent),
+            Verdict::Use(lookup) => choose(lookup, Origin::Own),
             Verdict::Copy(lookup) if self.is_file && !is_same(&lookup.folder, &self.folder) => {
-                choose(lookup, true)
+                choose(lookup, Origin::Original)
             }
             Verdict::Copy(lookup) | Verdict::Transferred(lookup) => Err(StoreError::Copied {
                 folder: lookup.start.clone(),

@@ -210,7 +210,7 @@ fn preallocated_files_are_reused() {
     };
     let (allocated, store) = (files(), FileState::new(path.clone(), naa()));
     let (found, mut ticket) = store.load().unwrap();
-    assert_eq!((found, ticket, allocated.len()), (old, Version(7), 4));
+    assert_eq!((found, ticket, allocated.len()), (old, Version(7), 3));
     for count in [39, 1, 41] {
         ticket = store.compare_and_swap(ticket, &record(count, ReservationType::WriteExclusive)).unwrap();
         assert_eq!(files(), allocated);

@@ -206,15 +206,15 @@ fn original_and_restored_lun_cannot_be_served_together() {
     for line in ["one --force", "two --force", "copy --new-identities"] {
         process::run(&mut command(&format!("backup restore dir --to {line}")), TIMEOUT).expect_success();
     }
-    refused("serve one/lab.toml", "serves the LUN that it was restored from");
+    refused("serve one/lab.toml", "was restored from a backup");
     Target::start(command("serve --json copy/lab.toml")).stop();
     ctl(&moved, &["lun", "remove", "0"]);
 
     let one = Target::start(command("serve --json one/lab.toml"));
     refused("backup restore dir --to three", "still being served");
-    refused("serve two/lab.toml", "or another restore");
+    refused("serve two/lab.toml", "was restored from a backup");
     let add = ["lun", "add", &folder.name("moved/a.vhdx")];
-    assert!(ctl_refused(&moved, &add).contains("a restored backup of it"));
+    assert!(ctl_refused(&moved, &add).contains("was restored from a backup"));
     one.kill();
     ctl(&moved, &add);
     moved.stop();
