@@ -17,6 +17,7 @@ use crate::device::MediumChange;
 use crate::lun::health::Block;
 use crate::volume::change::online;
 use crate::volume::lun::PreparedLun;
+use crate::volume::open::Context;
 
 impl Manager {
     pub(crate) async fn eject_medium(&self, request: model::ForceLun) -> Result<model::LunChanged, ApiError> {
@@ -54,7 +55,8 @@ impl Manager {
             }
             let path = wanted.as_ref().map_or_else(|| lun.image().spec.path.clone(), |it| it.path.clone());
             let state = manager.state.clone().or_fallback(&path, manager.fallback_state.as_deref());
-            online::find(&lun, &manager.parents, wanted, since, &state).map_err(ApiError::conflict)
+            let context = Context { state, server: manager.server.clone() };
+            online::find(&lun, &manager.parents, wanted, since, &context).map_err(ApiError::conflict)
         };
         let found = spawn_blocking(find).await??;
         let health = self.inventory.health_of(&named)?;

@@ -19,7 +19,6 @@ use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
-use crate::store::StateLocation;
 use crate::volume::change::names::{SameFile, stale_name};
 use crate::volume::change::online;
 use crate::volume::create::child::refuse_changed_parent;
@@ -27,7 +26,7 @@ use crate::volume::error::{VolumeError, at};
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::open::recovery::settle;
-use crate::volume::open::{admit_medium, nbd};
+use crate::volume::open::{Context, admit_medium, nbd};
 use crate::volume::rules::dependents::Dependents;
 
 /// How long I/O in flight is given to complete.
@@ -74,9 +73,10 @@ impl Manager {
         let health = self.inventory.health_of(&named)?;
         let (lun, parents, checked) = (named.lun.clone(), self.parents.clone(), health.clone());
         let (state, fallback) = (self.state.clone(), self.fallback_state.clone());
+        let server = self.server.clone();
         let planning = tokio::task::spawn_blocking(move || {
-            let state = state.or_fallback(&lun.path, fallback.as_deref());
-            plan(&lun, state, &parents, &checked, request.force)
+            let context = Context { state: state.or_fallback(&lun.path, fallback.as_deref()), server };
+            plan(&lun, context, &parents, &checked, request.force)
         });
         let plan = planning.await?;
         let refused = |reason: &dyn Display| ApiError::conflict(format!("{}: {reason}", named.name()));
@@ -99,7 +99,7 @@ impl Manager {
 
 struct Plan {
     spec: LunSpec,
-    state: StateLocation,
+    context: Context,
     /// The new file at the image's path, if the image was replaced. It is opened before the old file is
     /// closed, so that a failure leaves the old file readable.
     other: Option<OpenImage>,
@@ -115,7 +115,7 @@ struct Plan {
 /// Plans the reopen, running every check that is possible while the old image is still open.
 fn plan(
     lun: &PreparedLun,
-    state: StateLocation,
+    context: Context,
     parents: &Arc<ParentFolders>,
     health: &Health,
     force: bool,
@@ -132,7 +132,14 @@ fn plan(
             return Err(ReopenError::NeedsForce(Objection::Healthy));
         }
         // Treat the content as replaced, since the NBD server may now export a different disk.
-        return Ok(Plan { spec, state, other: None, size: None, replaces_content: true, is_damaged: false });
+        return Ok(Plan {
+            spec,
+            context,
+            other: None,
+            size: None,
+            replaces_content: true,
+            is_damaged: false,
+        });
     }
     // If a device has returned under another node, its former node may be another disk.
     let name = Path::new(&lun.folder.identity().image);
@@ -168,16 +175,16 @@ fn plan(
     if let Some(objection) = objection.filter(|_| !force) {
         return Err(ReopenError::NeedsForce(objection));
     }
-    admit_medium(lun, &spec, &state)?;
+    admit_medium(lun, &spec, &context)?;
     if is_other {
-        let file = images::lock(&spec, |_| admit_medium(lun, &spec, &state))?;
+        let file = images::lock(&spec, |_| admit_medium(lun, &spec, &context))?;
         let other = images::open_admitted(&spec, file, None, parents, &mut Dependents::default(), false);
         let other = other.map_err(VolumeError::from)?;
         return Ok(Plan {
             size: Some(other.disk.geometry().size),
             other: Some(other),
             spec,
-            state,
+            context,
             replaces_content: true,
             is_damaged: damage.is_some(),
         });
@@ -200,7 +207,7 @@ fn plan(
         let lineage = parents.separate().lineage(&file).map_err(at(path))?;
         refuse_changed_parent(format, content, &ancestors, &lineage).map_err(at(path))?;
     }
-    Ok(Plan { spec, state, other: None, size, replaces_content, is_damaged: damage.is_some() })
+    Ok(Plan { spec, context, other: None, size, replaces_content, is_damaged: damage.is_some() })
 }
 
 impl Plan {
@@ -213,7 +220,7 @@ impl Plan {
         health: &Health,
         reopened: impl FnOnce(bool),
     ) -> Result<(), VolumeError> {
-        let Self { spec, state, other, is_damaged, .. } = self;
+        let Self { spec, context, other, is_damaged, .. } = self;
         let work = |old: Option<Arc<dyn Disk>>| {
             let is_overwritten = health.finding().block == Block::Everything;
             let is_flushed = !is_overwritten && old.as_ref().is_some_and(|old| old.flush().is_ok());
@@ -236,7 +243,7 @@ impl Plan {
             let open = || {
                 let file = images::lock(&spec, |file| {
                     same.iter().try_for_each(|same| same.check(file))?;
-                    admit_medium(lun, &spec, &state)
+                    admit_medium(lun, &spec, &context)
                 })?;
                 open_uncached(&spec, file, was_closed, parents)
             };

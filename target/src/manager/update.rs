@@ -16,6 +16,7 @@ use crate::lun::health::State;
 use crate::settings::lun::{Effect, LunSettings};
 use crate::volume::change::online;
 use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::open::Context;
 use crate::volume::open::duplicates::Seen;
 
 /// Whether the `new` options change the write protection of the LUN's medium. A medium that was inserted
@@ -89,9 +90,9 @@ impl Manager {
             let (server, target, number) = (self.server.clone(), named.target.clone(), named.number);
             let (state, fallback) = (self.state.clone(), self.fallback_state.clone());
             let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
-                let state = state.or_fallback(&lun.path, fallback.as_deref());
-                online::set_read_only(lun, &state, parents, read_only)
-                    .map(|()| server.follow_access(&target, number))
+                let context = Context { state: state.or_fallback(&lun.path, fallback.as_deref()), server };
+                online::set_read_only(lun, &context, parents, read_only)
+                    .map(|()| context.server.follow_access(&target, number))
             };
             let event = if read_only { "made read-only" } else { "made writable" };
             self.maintenance.change(named, MediumChange::Same, event, work).await?;

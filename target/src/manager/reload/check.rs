@@ -20,7 +20,7 @@ use crate::volume::change::writable::may_write;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
 use crate::volume::open::check::check_images;
 use crate::volume::open::duplicates::Seen;
-use crate::volume::open::{admit_again, rbd};
+use crate::volume::open::{Context, admit_again, rbd};
 
 impl Manager {
     /// Checks the images without creating or changing any. Returns the optional LUNs that could not be served.
@@ -82,6 +82,7 @@ impl Manager {
         let ceph = self.configuration.active().ceph.clone();
         let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());
         let (state, parents) = (self.state.clone(), self.parents.clone());
+        let context = Context { state: state.clone(), server: self.server.clone() };
         let looking = tokio::task::spawn_blocking(move || {
             let reopened = open.iter().map(|(lun, image)| online::may_reopen(lun, &parents, &image.image()));
             let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
@@ -89,7 +90,7 @@ impl Manager {
                 closed.iter().filter_map(|(_, image)| Some(admit_again(image, &state).err()?.to_string())),
             );
             for (lun, image) in in_place {
-                match online::may_set_read_only(&lun, &state, &parents, image.read_only) {
+                match online::may_set_read_only(&lun, &context, &parents, image.read_only) {
                     Ok(_) => open.push((lun, image)),
                     Err(error) => wrong.push(error.into()),
                 }

@@ -19,13 +19,13 @@ use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Environment, Format};
 use crate::settings::paths::is_remote;
 use crate::settings::spec::LunSpec;
-use crate::store::{LunFolder, StateLocation};
+use crate::store::LunFolder;
 use crate::volume::create::child::{self, Current, NotReplaced};
 use crate::volume::error::{VolumeError, at};
 use crate::volume::images::{self, ImageError, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::open::recovery::recover;
-use crate::volume::open::{admit_medium, sector_size};
+use crate::volume::open::{Context, admit_medium, sector_size};
 use crate::volume::rules::dependents::{Dependents, record_chain};
 
 /// How long a change waits for I/O to drain. New I/O is held meanwhile.
@@ -285,7 +285,7 @@ pub(crate) enum Loadable {
     /// The current image, unchanged.
     Same,
     /// The current image, to be reopened.
-    Again(LunSpec, StateLocation),
+    Again(LunSpec, Context),
     /// Another image, already open.
     Other(LunSpec, OpenImage),
 }
@@ -300,7 +300,7 @@ pub(crate) fn find(
     parents: &Arc<ParentFolders>,
     wanted: Option<LunSpec>,
     since: SinceEject,
-    state: &StateLocation,
+    context: &Context,
 ) -> Result<Loadable, VolumeError> {
     let is_overwritten = since == SinceEject::Overwritten;
     let LunImage { spec: now, file, format } = lun.image().clone();
@@ -322,7 +322,7 @@ pub(crate) fn find(
     let is_same_file = file.is_some_and(|file| file.is_at(&spec.path));
     if is_overwritten {
         discard(lun, is_same_file)?;
-        return open_other(lun, parents, spec, state);
+        return open_other(lun, parents, spec, context);
     }
     let has_only_moved = !is_there
         && is_same_file
@@ -336,12 +336,12 @@ pub(crate) fn find(
         Ok(Loadable::Same)
     } else if is_open {
         may_reopen(lun, parents, &spec)?;
-        admit_medium(lun, &spec, state)?;
-        Ok(Loadable::Again(spec, state.clone()))
+        admit_medium(lun, &spec, context)?;
+        Ok(Loadable::Again(spec, context.clone()))
     } else if has_only_moved {
-        open_other(lun, parents, LunSpec { path: spec.path, format: Some(format), ..now }, state)
+        open_other(lun, parents, LunSpec { path: spec.path, format: Some(format), ..now }, context)
     } else {
-        open_other(lun, parents, spec, state)
+        open_other(lun, parents, spec, context)
     }
 }
 
@@ -396,7 +396,7 @@ pub(crate) fn load(
 ) -> Result<(), VolumeError> {
     match found {
         Loadable::Same => Ok(()),
-        Loadable::Again(spec, state) => reopen(lun, &state, parents, spec),
+        Loadable::Again(spec, context) => reopen(lun, &context, parents, spec),
         Loadable::Other(spec, open) => insert(lun, spec, open),
     }
 }
@@ -407,7 +407,7 @@ pub(crate) fn load(
 /// Fails if the image is closed or was replaced, or if writing to it would bypass a fence.
 pub(crate) fn may_set_read_only(
     lun: &PreparedLun,
-    state: &StateLocation,
+    context: &Context,
     parents: &Arc<ParentFolders>,
     read_only: bool,
 ) -> Result<LunSpec, VolumeError> {
@@ -417,7 +417,7 @@ pub(crate) fn may_set_read_only(
     let spec = LunSpec { read_only, logical_block: Some(lun.disk.geometry().logical_block), ..image.spec };
     may_reopen(lun, parents, &spec)?;
     // A read-only image is loaded without this check.
-    admit_medium(lun, &spec, state)?;
+    admit_medium(lun, &spec, context)?;
     Ok(spec)
 }
 
@@ -427,14 +427,14 @@ pub(crate) fn may_set_read_only(
 /// As [`may_set_read_only`] and [`load`], or if the image cannot be flushed.
 pub(crate) fn set_read_only(
     lun: &PreparedLun,
-    state: &StateLocation,
+    context: &Context,
     parents: &Arc<ParentFolders>,
     read_only: bool,
 ) -> Result<(), VolumeError> {
-    let spec = may_set_read_only(lun, state, parents, read_only)?;
+    let spec = may_set_read_only(lun, context, parents, read_only)?;
     // Flush now, so that `reopen` pauses I/O for less time. It flushes again and reports any error.
     drop(lun.disk.flush());
-    reopen(lun, state, parents, spec)
+    reopen(lun, context, parents, spec)
 }
 
 /// Closes `file` so that it can be locked again. Waits a limited time for threads that are still using it.
@@ -454,7 +454,7 @@ pub(crate) fn release(mut file: Option<Arc<HostFile>>) {
 /// As [`load`].
 fn reopen(
     lun: &PreparedLun,
-    state: &StateLocation,
+    context: &Context,
     parents: &Arc<ParentFolders>,
     spec: LunSpec,
 ) -> Result<(), VolumeError> {
@@ -472,7 +472,7 @@ fn reopen(
         };
         let open = |spec: &LunSpec| {
             let file =
-                images::lock(spec, |file| same.check(file).and_then(|()| admit_medium(lun, spec, state)))?;
+                images::lock(spec, |file| same.check(file).and_then(|()| admit_medium(lun, spec, context)))?;
             images::open_admitted(spec, file, None, parents, &mut Dependents::default(), false)
                 .map_err(VolumeError::from)
         };
@@ -503,14 +503,14 @@ fn open_other(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     spec: LunSpec,
-    state: &StateLocation,
+    context: &Context,
 ) -> Result<Loadable, VolumeError> {
     let (access, path) = (images::access_of(&spec), &spec.path);
     recover(path, parents)?;
-    let file = images::lock(&spec, |_| admit_medium(lun, &spec, state))?;
+    let file = images::lock(&spec, |_| admit_medium(lun, &spec, context))?;
     // Use the inserted image's state directory only to look up its format and sector size. The LUN keeps
     // using its own state.
-    let stored = LunFolder::inspect(state, path, Access::ReadOnly)?;
+    let stored = LunFolder::inspect(&context.state, path, Access::ReadOnly)?;
     let spec = if stored.is_some() { sector_size::resolve(&spec, stored.as_ref()) } else { spec };
     let before = stored.and_then(|it| it.image);
     let mut dependents = Dependents::default();

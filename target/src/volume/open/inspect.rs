@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::Context;
 use super::duplicates::Seen;
 use crate::backend::file::host_file::mark::{self, Mark};
 use crate::backend::file::{HostFile, HostFileError, bounded};
@@ -79,9 +80,10 @@ pub(super) fn disk(path: &Path, location: &StateLocation, access: Access) -> Res
 }
 
 /// Inspects the image that a served LUN is about to write.
-pub(super) fn medium(path: &Path, location: &StateLocation) -> Result<Found, PrepareError> {
-    let found = disk(path, location, Access::ReadWrite)?;
-    let has_registrations = matches!(&found.state, State::Stored(stored) if stored.has_registrations());
+pub(super) fn medium(path: &Path, context: &Context) -> Result<Found, PrepareError> {
+    let found = disk(path, &context.state, Access::ReadWrite)?;
+    let has_registrations = matches!(&found.state, State::Stored(stored) 
+        if stored.has_registrations() || context.server.has_registrations(&stored.identity.naa.to_bytes()));
     Ok(Found { has_registrations, ..found })
 }
 

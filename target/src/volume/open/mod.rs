@@ -34,6 +34,7 @@ use self::duplicates::Seen;
 use self::inspect::Locks;
 use self::recovery::recover;
 use crate::backend::file::ParentFolders;
+use crate::server::ServerHandle;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_nbd;
 use crate::settings::spec::LunSpec;
@@ -77,20 +78,24 @@ impl<'a> Opener<'a> {
     }
 }
 
+/// Where to look for the reservations that an image has as a LUN of its own.
+#[derive(Clone)]
+pub(crate) struct Context {
+    pub(crate) state: StateLocation,
+    /// Has the registrations that were made without APTPL.
+    pub(crate) server: ServerHandle,
+}
+
 /// Applies the rules to the image that the served `lun` is about to open as `spec`. The result is final only
 /// once the image is [locked](crate::volume::images::lock). Blocks.
-pub(crate) fn admit_medium(
-    lun: &PreparedLun,
-    spec: &LunSpec,
-    state: &StateLocation,
-) -> Result<(), VolumeError> {
+pub(crate) fn admit_medium(lun: &PreparedLun, spec: &LunSpec, context: &Context) -> Result<(), VolumeError> {
     if spec.read_only {
         return Ok(());
     }
     let folder = lun.folder.current_path();
     let purpose = Purpose::Medium { naa: lun.folder.identity().naa, name: &lun.path, folder: &folder };
-    let found = inspect::medium(&spec.path, state).map_err(LunError::from)?;
-    admit(purpose, found).map_err(|it| LunError::from(Refusal::new(state, it)))?;
+    let found = inspect::medium(&spec.path, context).map_err(LunError::from)?;
+    admit(purpose, found).map_err(|it| LunError::from(Refusal::new(&context.state, it)))?;
     Ok(())
 }
 
