@@ -67,6 +67,13 @@ mod believed {
              cp -a lab job; serve --state state --disk job/a.vhdx; fenced; stop;
              rm state/luns/$(grep -l job/a.vhdx state/luns/a*/identity.json | cut -d/ -f3)/*reservations*; rm -r job;
              cp -a lab job; serve --state state --disk job/a.vhdx; fenced";
+        kept_jobs_keep_their_own_fences: NONE,
+            "mkdir lab; serve --state state --disk lab/a.vhdx,size=8M; stop;
+             cp -a lab job; serve --state state --disk job/a.vhdx; fence; stop; mv job one;
+             cp -a lab job; serve --state state --disk job/a.vhdx; fence; stop; mv job two;
+             cp -a lab job; serve --state state --disk job/a.vhdx; stop; serve --state state --disk job/a.vhdx;
+             serve --state state --disk one/a.vhdx; fenced; stop;
+             rm -r job; mv two job; serve --state state --disk job/a.vhdx; fenced";
         copy_leaves_the_state_of_a_renamed_original: STATE,
             "cp -a lab one; cp -a lab two; mv lab template; serve --state own --disk one/a.vhdx; fenced; stop;
              serve --state state --disk two/a.vhdx; fenced; stop; rm -r one own;

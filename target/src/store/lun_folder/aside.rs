@@ -33,19 +33,22 @@ pub(crate) fn aside_places(folder: &Path, naa: Naa) -> [PathBuf; 2] {
 
 /// An unused name under which the state in `folder` can stay.
 pub(super) fn lasting_place(folder: &Path, naa: Option<Naa>) -> PathBuf {
-    let named = naa.map(|naa| aside_places(folder, naa)).map(|[named, _]| named);
-    named.filter(|named| !named.exists()).unwrap_or_else(|| aside_of(folder))
+    let Some(naa) = naa else { return aside_of(folder) };
+    let [named, _] = aside_places(folder, naa);
+    let numbered = (2..u32::MAX).map(|number| folder.with_file_name(format!("old-{naa}-{number}.lunkeep")));
+    [named].into_iter().chain(numbered).find(|it| !it.exists()).unwrap_or_else(|| aside_of(folder))
 }
 
 /// Renames the unused state of an image that has left its name, so that a new disk there does not inherit it.
 /// If that image still exists, it finds the state by its designator. A failure leaves the state in place.
 pub(super) fn free_name(files: &impl Files, state: &Found) {
-    let [aside, _] = aside_places(&state.folder, state.identity.naa);
+    let naa = state.identity.naa;
+    let name = state.folder.file_name().unwrap_or_default().to_string_lossy();
     if state.folder.parent().is_some_and(|above| above.ends_with(LUNS))
-        && !aside.exists()
+        && !name.starts_with(&format!("old-{naa}"))
         && let Ok(_held) = lock(&state.folder, state.identity.image.as_ref())
     {
-        drop(files.rename(&state.folder, &aside));
+        drop(files.rename(&state.folder, &lasting_place(&state.folder, Some(naa))));
     }
 }
 

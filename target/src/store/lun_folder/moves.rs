@@ -16,7 +16,7 @@ use super::aside::{free_name, lasting_place};
 use super::place::{Choice, Found, Origin, StatePaths, is_reader_state, is_same};
 use super::{
     BACKING, IDENTITY, IMAGE, LOCK, MOVED, NUMBERS, ORIGINAL, PARAMETERS, PORTS, READER, RESTORED,
-    SECTOR_SIZE, StateLocation, TARGET, TRANSFERRED, lock, make_folder, reservations,
+    SECTOR_SIZE, StateLocation, TARGET, TRANSFERRED, has_registrations, lock, make_folder, reservations,
 };
 use crate::image::Access;
 use crate::store::claims::{AREA, CONTENT};
@@ -147,7 +147,16 @@ impl StatePaths<'_> {
         found: Option<&Found>,
         held: File,
     ) -> Result<File, StoreError> {
-        let is_other = |own: &LunIdentity| found.is_none_or(|found| found.identity.naa != own.naa);
+        let is_other = |own: &LunIdentity| match found {
+            // The fences of another copy of this disk are needed if that copy was renamed.
+            Some(found) if found.identity.naa == own.naa => {
+                self.is_file
+                    && !self.is_file_of(own)
+                    && !is_same(&found.folder, &self.folder)
+                    && has_registrations(&self.folder, own.naa)
+            }
+            _ => true,
+        };
         let Some(other) = self.active_identity(files)?.filter(is_other) else { return Ok(held) };
         let aside = lasting_place(&self.folder, Some(other.naa));
         files.rename(&self.folder, &aside).map_err(StoreError::host("rename", &self.folder))?;

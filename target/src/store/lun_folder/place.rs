@@ -148,19 +148,15 @@ impl<'a> StatePaths<'a> {
         for start in &starts {
             lookups.extend(follow(files, start)?);
         }
-        self.prefer_copied_state(files, &mut lookups)?;
-        let mut verdict = self.decide(files, &lookups)?;
-        let all;
-        if !matches!(verdict, Verdict::Use(_) | Verdict::Transferred(_)) {
-            let away = match verdict {
-                Verdict::Away(lookup) | Verdict::Outdated(lookup) | Verdict::Copy(lookup) => Some(lookup),
-                _ => None,
-            };
-            let mut found = [lookups.clone(), self.search(files, away)?].concat();
-            self.prefer_copied_state(files, &mut found)?;
-            all = found;
-            verdict = self.decide(files, &all)?;
+        if let Some(own) = self.own_copy(files, &lookups)? {
+            lookups = vec![own];
         }
+        let others = match self.decide(files, &lookups)? {
+            Verdict::New => self.search(files, None)?,
+            Verdict::Away(lookup) | Verdict::Outdated(lookup) => self.search(files, Some(lookup))?,
+            _ => Vec::new(),
+        };
+        lookups.extend(others);
         let choose = |lookup: &Lookup, origin| Ok(lookup.found().map(|found| Choice { found, origin }));
         let is_of_other_file = |lookup: &Lookup| {
             self.is_file
@@ -168,7 +164,7 @@ impl<'a> StatePaths<'a> {
                 && lookup.identity.as_ref().is_some_and(|it| !self.is_file_of(it))
                 && !starts.iter().any(|start| is_same(start, &lookup.folder))
         };
-        match verdict {
+        match self.decide(files, &lookups)? {
             Verdict::New => Ok(None),
             Verdict::Use(lookup) if is_of_other_file(lookup) => choose(lookup, Origin::Absent),
             Verdict::Use(lookup) => choose(lookup, Origin::Own),
@@ -194,21 +190,31 @@ impl<'a> StatePaths<'a> {
         }
     }
 
-    /// The pointer of a copied image leads to its original's state. Puts the image's own copy of that state
-    /// first, and drops what earlier disks have left at its name.
-    fn prefer_copied_state(&self, files: &impl Files, lookups: &mut Vec<Lookup>) -> Result<(), StoreError> {
-        let first = lookups.first().filter(|it| it.start != it.folder && it.image() != self.image);
-        let Some(identity) = first.and_then(|it| it.identity.as_ref()) else { return Ok(()) };
-        let Some(pointer) = self.pointer(files, identity.naa)?.filter(|_| !self.is_file_of(identity)) else {
-            return Ok(());
+    /// Copies of a disk share its designator, so the image's pointer may lead to the state of another of them.
+    /// In that case, returns the state that is this file's or has the pointer's start number, and otherwise
+    /// the pointer's. What earlier disks have left at the image's name does not count.
+    fn own_copy(&self, files: &impl Files, lookups: &[Lookup]) -> Result<Option<Lookup>, StoreError> {
+        let [first, configured @ ..] = lookups else { return Ok(None) };
+        let Some(identity) = first.identity.as_ref().filter(|it| !self.is_file_of(it)) else {
+            return Ok(None);
         };
-        let is_own = |it: &LunIdentity| {
-            Some(it.naa) == pointer.naa && (it.starts[1] == pointer.start || self.is_file_of(it))
+        let Some(pointer) = self.pointer(files, identity.naa)? else { return Ok(None) };
+        if first.image() == self.image && identity.starts[1] == pointer.start
+            || LunFolder::is_transferred(&first.start)
+        {
+            return Ok(None);
+        }
+        let is_own = |lookup: &Lookup| {
+            let is_it = |it: &LunIdentity| it.starts[1] == pointer.start || self.is_file_of(it);
+            lookup.folder != first.folder
+                && lookup.identity.as_ref().is_some_and(|it| it.naa == identity.naa && is_it(it))
         };
-        let first = lookups.remove(0);
-        lookups.retain(|lookup| lookup.identity.as_ref().is_some_and(is_own));
-        lookups.push(first);
-        Ok(())
+        Ok(Some(match configured.iter().find(|it| is_own(it)) {
+            Some(own) => own.clone(),
+            None => {
+                self.search(files, Some(first))?.into_iter().find(is_own).unwrap_or_else(|| first.clone())
+            }
+        }))
     }
 
     /// Searches the per-LUN state directories for the image's state. `away` is an earlier lookup that found
@@ -333,7 +339,7 @@ impl<'a> StatePaths<'a> {
             let its_own = follow(files, &StateLocation::BesideImage.folder_of(served));
             its_own.is_ok_and(|it| it.is_some_and(|it| it.naa == Some(found.identity.naa)))
         };
-        if self.is_other_disk(served) && has_identity() {
+        if !self.is_file_of(&found.identity) && self.is_other_disk(served) && has_identity() {
             return Ok(Some(served.into()));
         }
         let path = found.folder.join(ORIGINAL);
