@@ -13,7 +13,7 @@
 //! | [`Leaving`] | the images of removed LUNs, until they are closed |
 //! | [`Claims`] | the claim records that were last read |
 //!
-//! A handler locks its objects in [`Changes`], asks the owners whether the change is safe, tells the server,
+//! A handler locks its objects in [`Changes`], validates the change with each owner, applies it to the server,
 //! and then updates the [`Inventory`]. An owner locks its table only to read or update it, never while it waits
 //! for a file or for Ceph, because either may hang for good.
 //!

@@ -1,4 +1,4 @@
-//! Tells the user of a renamed image how to get its snapshots back. They and their catalog are found by name.
+//! Warns when an image was renamed without its snapshots and catalog, which are found by name.
 
 use std::path::Path;
 

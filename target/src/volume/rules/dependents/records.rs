@@ -1,7 +1,7 @@
 //! Saves and loads the records that tell where an image's children are.
 //!
-//! A served child has a hard link to its record in `IMAGE.lunkeep`, so the link count tells a moved child from
-//! a deleted one.
+//! A served child has a hard link to its record in `IMAGE.lunkeep`, so the link count shows whether the child
+//! was moved or deleted.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
