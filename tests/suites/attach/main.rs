@@ -1,12 +1,10 @@
 //! Tests `lunkeep-initiator attach`, which exports LUNs over NBD, with QEMU and libnbd as clients.
 
-mod attach {
-    mod bench;
-    mod clients;
-    mod crashes;
-    mod cuts;
-    mod device;
-    mod paths;
-    mod program;
-    mod reserved;
-}
+mod bench;
+mod clients;
+mod crashes;
+mod cuts;
+mod device;
+mod paths;
+mod program;
+mod reserved;

@@ -4,11 +4,8 @@
 //! Where one safeguard masks the removal of another, there are two rows: one with the masking safeguard and
 //! one without. `--full` also checks runs with two disconnects.
 
-#[path = "claim_model/failover.rs"]
 mod failover;
-#[path = "claim_model/replay.rs"]
 mod replay;
-#[path = "claim_model/views.rs"]
 mod views;
 
 use std::collections::BTreeSet;

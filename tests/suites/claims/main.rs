@@ -1,45 +1,25 @@
 //! Tests of claims and locks: cluster simulations that run the initiator's state machines against the
 //! target's device server, and tests with real processes.
 
-#[path = "claims/contention.rs"]
 mod contention;
-#[path = "claims/identity.rs"]
 mod identity;
-#[path = "claims/layouts/mod.rs"]
 mod layouts;
-#[path = "claims/locks/mod.rs"]
 mod locks;
-#[path = "claims/node.rs"]
 mod node;
-#[path = "claims/paths/mod.rs"]
 mod paths;
-#[path = "claims/processes.rs"]
 mod processes;
-#[path = "claims/program.rs"]
 mod program;
-#[path = "claims/redirect.rs"]
 mod redirect;
-#[path = "claims/release.rs"]
 mod release;
-#[path = "claims/sabotage.rs"]
 mod sabotage;
-#[path = "claims/san.rs"]
 mod san;
-#[path = "claims/simulated.rs"]
 mod simulated;
-#[path = "claims/sockets.rs"]
 mod sockets;
-#[path = "claims/standby.rs"]
 mod standby;
-#[path = "claims/standby_rig.rs"]
 mod standby_rig;
-#[path = "claims/supervision.rs"]
 mod supervision;
-#[path = "claims/takeovers.rs"]
 mod takeovers;
-#[path = "claims/target.rs"]
 mod target;
-#[path = "claims/world.rs"]
 mod world;
 
 use lunkeep_tests::simulation::runs::{Findings, check_invariants, expect_violation};

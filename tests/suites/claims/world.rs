@@ -1,13 +1,9 @@
 //! The claim simulation: nodes that claim a LUN and write, injected faults, and an oracle that checks the
 //! medium.
 
-#[path = "changes.rs"]
 mod changes;
-#[path = "faults.rs"]
 mod faults;
-#[path = "roaming.rs"]
 mod roaming;
-#[path = "user.rs"]
 mod user;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,9 +4,7 @@
 //! Each kind runs on its own thread with its own target, because the resets and reservations of one run would
 //! disturb another.
 
-#[path = "conformance/kinds.rs"]
 mod kinds;
-#[path = "conformance/page.rs"]
 mod page;
 
 use std::collections::BTreeSet;

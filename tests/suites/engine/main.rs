@@ -1,33 +1,19 @@
 //! Tests the server over real sockets, with storage that stalls or fails. Checks which operations wait for
 //! the storage and which do not.
 
-#[path = "engine/admission.rs"]
 mod admission;
-#[path = "engine/atomic.rs"]
 mod atomic;
-#[path = "engine/backends.rs"]
 mod backends;
-#[path = "engine/connections.rs"]
 mod connections;
-#[path = "engine/copy.rs"]
 mod copy;
-#[path = "engine/endings.rs"]
 mod endings;
-#[path = "engine/erase.rs"]
 mod erase;
-#[path = "engine/hung.rs"]
 mod hung;
-#[path = "engine/online.rs"]
 mod online;
-#[path = "engine/portals.rs"]
 mod portals;
-#[path = "engine/reads.rs"]
 mod reads;
-#[path = "engine/scopes.rs"]
 mod scopes;
-#[path = "engine/slow_links.rs"]
 mod slow_links;
-#[path = "engine/task_sets.rs"]
 mod task_sets;
 
 use std::collections::BTreeMap;

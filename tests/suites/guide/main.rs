@@ -5,9 +5,7 @@ use std::path::Path;
 use lunkeep_tests::target::Programs;
 use lunkeep_tests::{manual, programs};
 
-#[path = "guide/examples.rs"]
 mod examples;
-#[path = "guide/reference.rs"]
 mod reference;
 
 const PROGRAMS: Programs = programs!();

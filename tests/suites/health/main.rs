@@ -1,12 +1,8 @@
 //! LUN health: what is detected, where it is reported, which I/O still works, and `ctl lun reopen`.
 
-#[path = "health/ejected.rs"]
 mod ejected;
-#[path = "health/files.rs"]
 mod files;
-#[path = "health/lab.rs"]
 mod lab;
-#[path = "health/storage.rs"]
 mod storage;
 
 use std::fs;

@@ -104,7 +104,7 @@ fn formats_use_minimal_syncs() {
         .args(["-f", "-s", "200", "-e", "trace=fsync,fdatasync,sync_file_range,write", "-o"])
         .arg(&trace)
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", "images::flushes::traced_workload", "--nocapture", "--test-threads=1"])
+        .args(["--exact", "flushes::traced_workload", "--nocapture", "--test-threads=1"])
         .env(FOLDER, folder.path())
         .output()
         .unwrap();

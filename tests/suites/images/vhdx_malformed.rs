@@ -10,7 +10,7 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 /// Address space limit for the test process, which any allocation sized by an unchecked field would exceed.
 const MEMORY: u64 = 768 << 20;
 
-const TEST: &str = "images::vhdx_malformed::malformed_fields_are_handled_safely";
+const TEST: &str = "vhdx_malformed::malformed_fields_are_handled_safely";
 
 /// Offset and width of each field of a structure. A GUID counts as two fields.
 fn fields(structure: usize) -> Vec<(u64, usize)> {

@@ -1,16 +1,14 @@
 //! Tests the initiator program and library against `lunkeep-target` and against tgt.
 
-mod initiator {
-    pub(crate) mod bench;
-    mod beside;
-    mod commands;
-    mod copy;
-    mod embedded;
-    mod faults;
-    mod library;
-    mod load;
-    mod lun;
-    mod lun_cuts;
-    mod paths;
-    mod restarts;
-}
+mod bench;
+mod beside;
+mod commands;
+mod copy;
+mod embedded;
+mod faults;
+mod library;
+mod load;
+mod lun;
+mod lun_cuts;
+mod paths;
+mod restarts;

@@ -6,7 +6,7 @@ use lunkeep_tests::lab::{IQN, Lab};
 use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, skip};
 
-use crate::lab::restarts::progress;
+use crate::restarts::progress;
 
 #[test]
 fn pacemaker_fences_and_fails_over() {

@@ -9,7 +9,7 @@ use lunkeep_tests::report::{full, full_only, skip};
 use lunkeep_tests::target::Programs;
 use lunkeep_tests::{foreign, programs};
 
-use crate::lab::restarts::progress;
+use crate::restarts::progress;
 
 const PROGRAMS: Programs = programs!();
 

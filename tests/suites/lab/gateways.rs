@@ -10,7 +10,7 @@ use lunkeep_tests::report::{full, full_only, skip, table};
 use lunkeep_tests::target::Target;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::lab::restarts::progress;
+use crate::restarts::progress;
 
 /// A script that configures multipath as the manual recommends, runs discovery on one gateway, and logs in to
 /// both.

@@ -4,23 +4,21 @@
 //! Every test boots its guests in its own network; `tests/lab/shell` provides the same setup interactively.
 //! docs/reference/interoperability.md lists what these tests cover.
 
-mod lab {
-    mod claims;
-    mod clusters;
-    mod devices;
-    mod failover;
-    mod fencing;
-    mod firmware;
-    mod first_light;
-    mod gateways;
-    mod imports;
-    mod leases;
-    mod logins;
-    mod paths;
-    mod reservations;
-    mod restarts;
-    mod root_disks;
-    mod targets;
-    mod tools;
-    mod volumes;
-}
+mod claims;
+mod clusters;
+mod devices;
+mod failover;
+mod fencing;
+mod firmware;
+mod first_light;
+mod gateways;
+mod imports;
+mod leases;
+mod logins;
+mod paths;
+mod reservations;
+mod restarts;
+mod root_disks;
+mod targets;
+mod tools;
+mod volumes;

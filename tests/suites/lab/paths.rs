@@ -4,7 +4,7 @@ use lunkeep_tests::lab::{A, B, Guest, IQN, Lab};
 use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, full_only, skip};
 
-use crate::lab::restarts::progress;
+use crate::restarts::progress;
 
 /// Enables the udev rules of multipath-tools, and a short ping timeout.
 const VARIABLES: [(&str, &str); 2] = [("UDEV", "all"), ("PING", "2")];

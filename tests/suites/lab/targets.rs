@@ -68,7 +68,7 @@ fn lio_matches_interop_table() {
     guest.run("lio");
     // The guest is reachable only from the lab's network, so rerun this test there.
     let mut command = lab.command(std::env::current_exe().unwrap());
-    command.args(["--exact", "lab::targets::lio_matches_interop_table", "--nocapture"]);
+    command.args(["--exact", "targets::lio_matches_interop_table", "--nocapture"]);
     command.env("LUNKEEP_PEER", format!("LIO=iscsi://{URL}"));
     let said = run(&mut command, TIMEOUT * if full() { 10 } else { 4 }).expect_success();
     assert!(said.contains("1 passed"), "{said}");

@@ -1,11 +1,9 @@
 //! Tests the top-level API of `lunkeep-initiator` and its example programs against a real target.
 
-mod library {
-    mod api;
-    mod availability;
-    mod examples;
-    mod replay;
-}
+mod api;
+mod availability;
+mod examples;
+mod replay;
 
 use std::process::Command;
 

@@ -1,8 +1,6 @@
 //! Simulates whole clusters of membership machines, with an oracle that sees all nodes at once.
 
-#[path = "membership/sockets.rs"]
 mod sockets;
-#[path = "membership/world.rs"]
 mod world;
 
 use std::num::NonZeroU16;

@@ -1,6 +1,5 @@
 //! The simulated nodes, networks and coordinators, and the oracle that checks them.
 
-#[path = "faults.rs"]
 mod faults;
 
 pub(super) use faults::{ALL_FAULTS, REINSTALLS, RESTARTS, TIES};

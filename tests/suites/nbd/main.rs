@@ -1,20 +1,13 @@
 //! LUNs behind NBD: qcow2, VMDK and VDI images through a supervised `qemu-nbd`, and exports of other servers.
 
-#[path = "nbd/clusters.rs"]
 mod clusters;
-#[path = "nbd/exports.rs"]
 mod exports;
-#[path = "nbd/failures.rs"]
 mod failures;
-#[path = "nbd/formats.rs"]
 mod formats;
-#[path = "nbd/kills.rs"]
 mod kills;
-#[path = "health/lab.rs"]
+#[path = "../health/lab.rs"]
 mod lab;
-#[path = "nbd/protocol.rs"]
 mod protocol;
-#[path = "nbd/refusals.rs"]
 mod refusals;
 
 use std::fs;

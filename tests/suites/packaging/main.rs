@@ -1,11 +1,9 @@
 //! Tests the packages: their content, installation, unprivileged operation, upgrade under load, and removal.
 
-mod packaging {
-    pub(crate) mod install;
-    mod python;
-    pub(crate) mod service;
-    mod version;
-}
+mod install;
+mod python;
+mod service;
+mod version;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,6 @@
 //! Error recovery between the initiator's and the target's sessions, over a network that corrupts, drops and
 //! disconnects.
 
-mod recovery {
-    mod simulation;
-    mod sockets;
-    mod world;
-}
+mod simulation;
+mod sockets;
+mod world;

@@ -5,11 +5,8 @@
 //! is fenced off the medium: it keeps running, but none of its writes lands. The negative control test omits
 //! the fence.
 
-#[path = "gateways/alua.rs"]
 mod alua;
-#[path = "gateways/follow.rs"]
 mod follow;
-#[path = "gateways/takeover.rs"]
 mod takeover;
 
 use std::collections::BTreeMap;

@@ -2,37 +2,24 @@
 
 /// The linearizability checker, shared with the target's unit tests.
 #[allow(dead_code, reason = "the target's tests read more of it")]
-#[path = "../../target/src/device/reservation/tests/history.rs"]
+#[path = "../../../target/src/device/reservation/tests/history.rs"]
 mod history;
 #[allow(dead_code, reason = "the target's tests read more of it")]
-#[path = "../../target/src/device/reservation/tests/rules.rs"]
+#[path = "../../../target/src/device/reservation/tests/rules.rs"]
 mod rules;
 
-#[path = "reservations/audit.rs"]
 mod audit;
-#[path = "reservations/bench.rs"]
 mod bench;
-#[path = "reservations/copy.rs"]
 mod copy;
-#[path = "reservations/costs.rs"]
 mod costs;
-#[path = "reservations/fence.rs"]
 mod fence;
-#[path = "reservations/gateways.rs"]
 mod gateways;
-#[path = "reservations/heartbeats.rs"]
 mod heartbeats;
-#[path = "reservations/interrupted.rs"]
 mod interrupted;
-#[path = "reservations/kill_workload.rs"]
 mod kill_workload;
-#[path = "reservations/kills.rs"]
 mod kills;
-#[path = "reservations/late_writes.rs"]
 mod late_writes;
-#[path = "reservations/scenarios.rs"]
 mod scenarios;
-#[path = "reservations/shared.rs"]
 mod shared;
 
 use lunkeep_tests::wire::{Answer, Peer};

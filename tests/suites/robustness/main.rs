@@ -4,10 +4,8 @@
 //! have made progress without errors, and the process must be running, without a panic and with bounded
 //! memory.
 
-mod robustness {
-    mod bystander;
-    mod flood;
-    mod hostile;
-    mod login;
-    mod startup;
-}
+mod bystander;
+mod flood;
+mod hostile;
+mod login;
+mod startup;

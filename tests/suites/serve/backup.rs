@@ -1,10 +1,7 @@
 //! Tests of `backup`: the content of restored LUNs, and the size of incremental backups.
 
-#[path = "backup/failures.rs"]
 mod failures;
-#[path = "backup/fencing.rs"]
 mod fencing;
-#[path = "backup/history.rs"]
 mod history;
 
 use std::fs;

@@ -1,80 +1,42 @@
 //! `lunkeep-target serve` as a process: output, access control, shutdown and errors.
 
-#[path = "serve/access.rs"]
 mod access;
-#[path = "serve/administration.rs"]
 mod administration;
-#[path = "serve/api.rs"]
 mod api;
-#[path = "serve/backup.rs"]
 mod backup;
-#[path = "serve/changed_parents.rs"]
 mod changed_parents;
-#[path = "serve/clones.rs"]
 mod clones;
-#[path = "serve/control.rs"]
 mod control;
-#[path = "serve/dependents.rs"]
 mod dependents;
-#[path = "serve/detach.rs"]
 mod detach;
-#[path = "serve/empty.rs"]
 mod empty;
-#[path = "serve/faults.rs"]
 mod faults;
-#[path = "serve/formats.rs"]
 mod formats;
-#[path = "serve/gone_children.rs"]
 mod gone_children;
-#[path = "serve/hung.rs"]
 mod hung;
-#[path = "serve/identity.rs"]
 mod identity;
-#[path = "serve/import.rs"]
 mod import;
-#[path = "serve/inputs.rs"]
 mod inputs;
-#[path = "serve/io.rs"]
 mod io;
-#[path = "serve/kills.rs"]
 mod kills;
-#[path = "serve/listing.rs"]
 mod listing;
-#[path = "serve/metadata.rs"]
 mod metadata;
-#[path = "serve/moved.rs"]
 mod moved;
-#[path = "serve/numbers.rs"]
 mod numbers;
-#[path = "serve/optional.rs"]
 mod optional;
-#[path = "serve/overwritten.rs"]
 mod overwritten;
-#[path = "serve/power_cuts.rs"]
 mod power_cuts;
-#[path = "serve/pressure.rs"]
 mod pressure;
-#[path = "serve/reload.rs"]
 mod reload;
-#[path = "serve/removals.rs"]
 mod removals;
-#[path = "serve/save.rs"]
 mod save;
-#[path = "serve/sidecars.rs"]
 mod sidecars;
-#[path = "serve/sources.rs"]
 mod sources;
-#[path = "serve/space.rs"]
 mod space;
-#[path = "serve/stalls.rs"]
 mod stalls;
-#[path = "serve/storage.rs"]
 mod storage;
-#[path = "serve/trace.rs"]
 mod trace;
-#[path = "serve/unknown_children.rs"]
 mod unknown_children;
-#[path = "serve/unresponsive.rs"]
 mod unresponsive;
 
 use std::fs::Permissions;

@@ -1,11 +1,8 @@
 //! Blocked logs, exhausted descriptors and a failing state directory do not stop the service, and no secret
 //! leaks.
 
-#[path = "side_channels/leaks.rs"]
 mod leaks;
-#[path = "side_channels/log.rs"]
 mod log;
-#[path = "side_channels/state.rs"]
 mod state;
 
 use std::path::Path;

@@ -2,16 +2,14 @@
 //! scripted peer against tgt, to show that the peer sends valid iSCSI. The submodules test our `tgtd` and
 //! `tgtadm`.
 
-mod tgt {
-    mod advice;
-    mod callers;
-    mod equivalence;
-    mod failures;
-    mod front_end;
-    mod media;
-    mod rig;
-    mod switching;
-}
+mod advice;
+mod callers;
+mod equivalence;
+mod failures;
+mod front_end;
+mod media;
+mod rig;
+mod switching;
 
 use lunkeep_tests::content::sparse_disk;
 use lunkeep_tests::foreign;
