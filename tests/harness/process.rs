@@ -12,6 +12,22 @@ use rustix::process::{Pid, Signal, kill_process};
 /// Timeout for expected output. It is long, because only a failing test waits for all of it.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Polls a condition that has no event to wait for.
+///
+/// # Panics
+/// If it does not hold within [`TIMEOUT`].
+#[track_caller]
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let end = Instant::now() + TIMEOUT;
+    loop {
+        thread::sleep(Duration::from_millis(10));
+        if holds() {
+            return;
+        }
+        assert!(Instant::now() < end, "timed out waiting until {what}");
+    }
+}
+
 /// Sends a signal. After SIGSTOP, waits until the process has stopped: the kernel delivers the signal to one
 /// thread, and the others keep running until that thread is scheduled.
 ///

@@ -45,9 +45,43 @@ impl Programs {
     /// Runs `lunkeep-target ctl`, which must succeed, and returns its JSON response.
     #[track_caller]
     pub fn ctl(&self, target: &Target, arguments: &[&str]) -> Value {
-        let socket = target.text(&target.document["control"]);
-        let all = [&["ctl", "--json", "--socket", &socket], arguments].concat();
-        serde_json::from_str(&self.target(all).expect_success()).expect("JSON")
+        serde_json::from_str(&self.try_ctl(target, arguments).expect_success()).expect("JSON")
+    }
+
+    /// Runs `lunkeep-target ctl`, which must exit with 1, and returns the error message.
+    #[track_caller]
+    pub fn ctl_refused(&self, target: &Target, arguments: &[&str]) -> String {
+        self.refused(&[&["ctl", "--json", "--socket", target.socket()], arguments].concat(), 1)
+    }
+
+    /// Runs `lunkeep-target ctl --json`.
+    pub fn try_ctl(&self, target: &Target, arguments: &[&str]) -> Outcome {
+        self.target([&["ctl", "--json", "--socket", target.socket()], arguments].concat())
+    }
+
+    /// Runs `lunkeep-target`, which must exit with `code`, and returns the error message.
+    #[track_caller]
+    pub fn refused(&self, arguments: &[&str], code: i32) -> String {
+        let outcome = self.target(arguments);
+        assert_eq!(outcome.code(), Some(code), "{outcome}");
+        outcome.stderr
+    }
+
+    /// Runs `lunkeep-target` in `folder`, with the words of `line` as its arguments.
+    pub fn target_in(&self, folder: &Folder, line: &str) -> Outcome {
+        process::run(Command::new(self.target).args(line.split(' ')).current_dir(folder.path()), TIMEOUT)
+    }
+
+    /// Runs `lunkeep-initiator` with its state in `folder`.
+    pub fn initiator_in(&self, folder: &Folder, arguments: &[&str]) -> Outcome {
+        self.initiator([arguments, &["--state", &folder.name("initiator"), "--timeout", "20"]].concat())
+    }
+
+    /// The output of `lunkeep-initiator info --json` for `url`.
+    #[track_caller]
+    pub fn info(&self, folder: &Folder, url: &str, more: &[&str]) -> Value {
+        let text = self.initiator_in(folder, &[&["info", url, "--json"], more].concat()).expect_success();
+        serde_json::from_str(&text).expect("JSON")
     }
 }
 
@@ -101,6 +135,11 @@ impl Target {
     /// The URL of the first target's LUN at position `index` in the output of `serve --json`.
     pub fn url(&self, index: usize) -> String {
         self.text(&self.document["targets"][0]["luns"][index]["urls"][0])
+    }
+
+    /// The path of the control socket.
+    pub fn socket(&self) -> &str {
+        self.document["control"].as_str().expect("a control socket")
     }
 
     fn text(&self, value: &Value) -> String {
@@ -203,6 +242,13 @@ impl Folder {
         let path = self.file(name);
         std::fs::write(&path, content).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         path
+    }
+
+    /// Runs a shell script in the directory. It must succeed.
+    #[track_caller]
+    pub fn shell(&self, script: &str) {
+        process::run(Command::new("sh").args(["-ec", script]).current_dir(self.path()), TIMEOUT)
+            .expect_success();
     }
 }
 

@@ -621,6 +621,12 @@ impl Peer {
         self.command_out(lun, &rw16(0x8a, lba, blocks), data)
     }
 
+    /// Sends PERSISTENT RESERVE OUT of type Write Exclusive, Registrants Only, and returns the status.
+    pub fn reserve_out(&mut self, lun: u8, action: u8, key: u64, action_key: u64, aptpl: u8) -> u8 {
+        let list = [key.to_be_bytes(), action_key.to_be_bytes(), [0, 0, 0, 0, aptpl, 0, 0, 0]].concat();
+        self.command_out(lun, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list).status
+    }
+
     /// Clears a new session's unit attentions, and returns whether the unit is ready.
     pub fn is_ready(&mut self, lun: u8) -> bool {
         (0..5).any(|_| self.command_in(lun, &[0; 6], 0).status == 0)

@@ -163,7 +163,7 @@ fn tgtd_device_keeps_its_fence() {
 
 #[test]
 fn tgtd_device_without_identity_keeps_its_fence() {
-    // `zramctl --find` can give two tests the same device. The suite `serve` takes this lock too.
+    // `zramctl --find` can give two tests the same device. The suite `data_path` takes this lock too.
     let lock = File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/zram.lock")).unwrap();
     lock.lock().unwrap();
     check_tgtd("fenced-tgtd-name", Kind::Zram);

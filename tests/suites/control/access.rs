@@ -1,13 +1,14 @@
 //! Tests of initiator access rules and iSCSI login parameters, and of changing them through `ctl`, HTTP,
 //! reload and save.
 
+use std::os::unix::fs::PermissionsExt as _;
+
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
 use lunkeep_common::scsi::third_party_copy::{Cscd, CscdId, ExtendedCopyList, ListIdUsage, Segment};
 use lunkeep_tests::http::{Door, Reply};
 use lunkeep_tests::wire::{Refused, text_keys};
 use serde_json::json;
 
-use super::control::{ctl, ctl_refused};
 use super::sources::connect;
 use super::*;
 
@@ -42,11 +43,11 @@ impl Lab {
     }
 
     fn ctl(&self, line: &str) -> Value {
-        ctl(&self.target, &line.split(' ').collect::<Vec<_>>())
+        PROGRAMS.ctl(&self.target, &line.split(' ').collect::<Vec<_>>())
     }
 
     fn refused(&self, line: &str) -> String {
-        ctl_refused(&self.target, &line.split(' ').collect::<Vec<_>>())
+        PROGRAMS.ctl_refused(&self.target, &line.split(' ').collect::<Vec<_>>())
     }
 
     fn change(&self, body: &Value) -> Reply {
@@ -279,7 +280,7 @@ fn chap_secrets_set_via_api_are_saved_but_not_shown() {
     let lab = lab.assert_saved();
     assert_eq!(accepted(&lab), [true, true, true, false, false]);
     let portal = lab.target.portal().to_string();
-    assert_eq!(initiator(&lab.folder, &["discover", &portal]).code(), Some(4));
+    assert_eq!(PROGRAMS.initiator_in(&lab.folder, &["discover", &portal]).code(), Some(4));
     assert_eq!(lab.change(&json!({"set_chap": [account("u", "hush8")]})).status, 200);
     lab.ctl("save");
     let files =

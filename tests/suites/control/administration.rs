@@ -13,7 +13,6 @@ use lunkeep_target::image::{Access, BlockFile, Environment, Format, chain};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report;
 
-use super::control::{ctl, try_ctl};
 use super::*;
 
 const IQN: &str = "iqn.2026-11.org.example:t";
@@ -58,7 +57,7 @@ impl Lab {
 
     /// The writable LUNs.
     fn served(&self) -> BTreeMap<u8, String> {
-        let status = ctl(&self.target, &["status"]);
+        let status = PROGRAMS.ctl(&self.target, &["status"]);
         let luns = status["targets"][0]["luns"].as_array().unwrap().iter().skip(1);
         let entry = |lun: &Value| {
             let number = lun["number"].as_u64().unwrap().try_into().unwrap();
@@ -198,7 +197,7 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
         let outcome = match words[0] {
             "#" => None,
             "image" => Some(PROGRAMS.target([&words[..], &["--parent-dir", root]].concat())),
-            _ => Some(try_ctl(&lab.target, &words)),
+            _ => Some(PROGRAMS.try_ctl(&lab.target, &words)),
         };
         let error = outcome.filter(|outcome| !outcome.success()).map(|outcome| outcome.stderr);
         let (is_done, error) = (error.is_none(), error.unwrap_or_default());

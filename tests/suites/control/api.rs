@@ -6,7 +6,6 @@ use std::net::TcpStream;
 use lunkeep_tests::http::{Door, Reply, conforms};
 use lunkeep_tests::wire::Peer;
 
-use super::control::{ctl, ctl_refused, try_ctl};
 use super::*;
 
 const TOKEN: &str = "a-token-for-tests-only";
@@ -91,21 +90,22 @@ fn reload_applies_token_and_discovery_users() {
     let finder = lab.folder.write("finder.secret", "a secret for finding");
     let portal = lab.target.portal().to_string();
     let login = ["--chap-user", "finder", "--chap-secret-file", finder.to_str().unwrap()];
-    let discover = |more: &[&str]| initiator(&lab.folder, &[&["discover", &portal], more].concat()).code();
+    let discover =
+        |more: &[&str]| PROGRAMS.initiator_in(&lab.folder, &[&["discover", &portal], more].concat()).code();
     let status = |token| Door::Web(lab.web, Some(token)).ask("GET", "/v1/status", None).status;
     assert_eq!((status(TOKEN), discover(&[])), (200, Some(0)));
 
     lab.folder.write("token", "the-next-token-for-tests");
-    assert_eq!(ctl(&lab.target, &["reload", "--check"])["changed"], serde_json::json!(["[web]"]));
+    assert_eq!(PROGRAMS.ctl(&lab.target, &["reload", "--check"])["changed"], serde_json::json!(["[web]"]));
     assert_eq!(status(TOKEN), 200, "only looked");
-    ctl(&lab.target, &["reload"]);
+    PROGRAMS.ctl(&lab.target, &["reload"]);
     assert_eq!((status(TOKEN), status("the-next-token-for-tests")), (401, 200));
 
     let config = lab.folder.name("lab.toml");
     let text = std::fs::read_to_string(&config).unwrap();
     let users = "[discovery]\nchap = [{ user = \"finder\", secret_file = \"finder.secret\" }]\n";
     std::fs::write(&config, format!("{text}{users}")).unwrap();
-    assert_eq!(ctl(&lab.target, &["reload"])["changed"], serde_json::json!(["[discovery]"]));
+    assert_eq!(PROGRAMS.ctl(&lab.target, &["reload"])["changed"], serde_json::json!(["[discovery]"]));
     assert_eq!((discover(&[]), discover(&login)), (Some(4), Some(0)));
     lab.target.stop();
 }
@@ -369,14 +369,15 @@ fn tcp_listener_requires_token() {
         "bare.toml",
         format!("[web]\nlisten = \"127.0.0.1:0\"\n[[target]]\nname = \"{IQN}\"\nlun = [{{ path = \"a.raw\", size = \"1M\" }}]\n"),
     );
-    let error = refused(&["serve", config.to_str().unwrap()], 2);
+    let error = PROGRAMS.refused(&["serve", config.to_str().unwrap()], 2);
     assert!(error.contains("requires a token") && error.contains("token_file"), "{error}");
     folder.write("short", "too-short");
     let disk = format!("{},size=1M", folder.name("a.raw"));
     let short = folder.name("short");
-    let error = refused(&["serve", "--disk", &disk, "--web", "127.0.0.1:0", "--web-token-file", &short], 2);
+    let error =
+        PROGRAMS.refused(&["serve", "--disk", &disk, "--web", "127.0.0.1:0", "--web-token-file", &short], 2);
     assert!(error.contains("at least 16"), "{error}");
-    refused(&["serve", "--disk", &disk, "--web", "127.0.0.1:0"], 2);
+    PROGRAMS.refused(&["serve", "--disk", &disk, "--web", "127.0.0.1:0"], 2);
     assert!(!folder.file("a.raw").exists());
 }
 
@@ -500,7 +501,7 @@ fn metric_totals_survive_logout_and_lun_removal() {
         }
     };
     assert_eq!(metric(&after, "lunkeep_commands_total"), commands);
-    ctl(&lab.target, &["lun", "remove", "0"]);
+    PROGRAMS.ctl(&lab.target, &["lun", "remove", "0"]);
     let after = lab.remote().ask("GET", "/metrics", None).body;
     assert_eq!(metric(&after, "lunkeep_operation_duration_seconds_count{operation=\"write\"}"), 5.0);
     assert!(!after.contains("lun=\"0\""));
@@ -513,7 +514,7 @@ fn events_report_change_of_reservation_holder() {
     let (mut a, mut b) = (lab.login(1), lab.login(2));
     assert_eq!((reserve(&mut a, 0, 0, 0, 0, 0xa), reserve(&mut b, 0, 0, 0, 0, 0xb)), (GOOD, GOOD));
     assert_eq!(reserve(&mut a, 0, 1, 5, 0xa, 0), GOOD);
-    let last = ctl(&lab.target, &["events"])["last"].as_u64().unwrap();
+    let last = PROGRAMS.ctl(&lab.target, &["events"])["last"].as_u64().unwrap();
     let (local, path) = (lab.socket.clone(), format!("/v1/events?after={last}&wait=60"));
     let waiting = std::thread::spawn(move || Door::Socket(&local).ask("GET", &path, None).json());
     // Initiator b preempts initiator a.
@@ -522,7 +523,7 @@ fn events_report_change_of_reservation_holder() {
     let holder = told["holder"].as_str().unwrap().to_owned();
     assert!(told["kind"] == "reservation" && told["ownership"] == true, "{told}");
     assert!(holder.ends_with("0x800000000002") && told["initiator"] == holder.as_str(), "{told}");
-    let now = ctl(&lab.target, &["reservations"]);
+    let now = PROGRAMS.ctl(&lab.target, &["reservations"]);
     let lun = &now["luns"][0];
     assert_eq!((&lun["holder"], &lun["type"]), (&holder.as_str().into(), &5.into()));
     let registrations = lun["registrations"].as_array().unwrap();
@@ -531,8 +532,8 @@ fn events_report_change_of_reservation_holder() {
         (&registrations[0]["key"], &registrations[0]["holds"], &registrations[0]["logged_in"]),
         (&"0x000000000000000b".into(), &true.into(), &true.into())
     );
-    assert_eq!(ctl(&lab.target, &["status"])["targets"][0]["luns"][0]["holder"], holder);
-    let history = ctl(&lab.target, &["reservations", "0", "--history"]);
+    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"][0]["luns"][0]["holder"], holder);
+    let history = PROGRAMS.ctl(&lab.target, &["reservations", "0", "--history"]);
     let actions: Vec<_> =
         history["entries"].as_array().unwrap().iter().map(|entry| entry["action"].clone()).collect();
     assert_eq!(actions, ["REGISTER", "REGISTER", "RESERVE", "PREEMPT"]);
@@ -551,18 +552,18 @@ fn events_report_change_of_reservation_holder() {
 fn logins_are_refused_until_drain_is_turned_off() {
     let lab = Lab::new();
     let mut peer = lab.login(1);
-    let drained = ctl(&lab.target, &["drain", "--within", "0"]);
+    let drained = PROGRAMS.ctl(&lab.target, &["drain", "--within", "0"]);
     assert_eq!((&drained["draining"], &drained["sessions"]["dropped"]), (&true.into(), &1.into()));
     peer.until_closed();
     let refused = Peer::login_with(lab.target.portal(), IQN, 1, &[]).map(drop).unwrap_err();
     assert_eq!((refused.class, refused.detail), (3, 1), "service unavailable");
     assert_eq!(lab.local().ask("GET", "/health", None).json()["status"], "draining");
-    assert_eq!(ctl(&lab.target, &["drain", "--off"])["draining"], false);
+    assert_eq!(PROGRAMS.ctl(&lab.target, &["drain", "--off"])["draining"], false);
     let mut peer = lab.login(1);
-    let session = ctl(&lab.target, &["session", "list"])["sessions"][0]["session"].to_string();
-    assert_eq!(ctl(&lab.target, &["session", "kick", &session])["dropped"], 1);
+    let session = PROGRAMS.ctl(&lab.target, &["session", "list"])["sessions"][0]["session"].to_string();
+    assert_eq!(PROGRAMS.ctl(&lab.target, &["session", "kick", &session])["dropped"], 1);
     peer.until_closed();
-    assert!(ctl_refused(&lab.target, &["session", "kick", &session]).contains("no session"));
+    assert!(PROGRAMS.ctl_refused(&lab.target, &["session", "kick", &session]).contains("no session"));
     lab.target.stop();
 }
 
@@ -586,7 +587,7 @@ fn watch_prints_only_changes() {
     let last = Daemon::start(&mut last);
     assert_eq!(last.wait_for_output(|lines| lines.first().cloned()), newest.trim_end());
     drop((last, second));
-    let wrong = try_ctl(&lab.target, &["reload", "--watch"]);
+    let wrong = PROGRAMS.try_ctl(&lab.target, &["reload", "--watch"]);
     assert_eq!(wrong.code(), Some(2), "{wrong}");
     drop(peer);
     // `--watch` reconnects after a restart.

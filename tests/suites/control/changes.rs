@@ -9,30 +9,10 @@ use std::thread;
 
 use lunkeep_tests::wire::{Answer, Peer, opcode};
 
-use super::faults::reserve;
 use super::*;
 
 const GOOD: u8 = 0;
 const BLOCK: usize = 512;
-
-/// Runs `ctl`, which must succeed, and returns its JSON response.
-pub(super) fn ctl(target: &Target, arguments: &[&str]) -> Value {
-    let outcome = try_ctl(target, arguments);
-    assert!(outcome.success(), "{arguments:?}: {outcome}");
-    serde_json::from_str(&outcome.stdout).unwrap()
-}
-
-/// Runs `ctl`, which must fail, and returns the error message.
-pub(super) fn ctl_refused(target: &Target, arguments: &[&str]) -> String {
-    let outcome = try_ctl(target, arguments);
-    assert_eq!(outcome.code(), Some(1), "{arguments:?}: {outcome}");
-    outcome.stderr
-}
-
-pub(super) fn try_ctl(target: &Target, arguments: &[&str]) -> Outcome {
-    let socket = target.document()["control"].as_str().unwrap().to_owned();
-    PROGRAMS.target(["ctl", "--json", "--socket", &socket].iter().chain(arguments).copied())
-}
 
 fn serve(disks: &[String]) -> Target {
     Target::serve(PROGRAMS, disks.iter().flat_map(|disk| ["--disk", disk]))
@@ -70,12 +50,12 @@ fn every_format_grows_online() {
     for lun in 0..5 {
         assert!(peer.is_ready(lun));
         assert_eq!(write(&mut peer, lun, 7, 0x5a).status, GOOD);
-        let grown = ctl(&target, &["lun", "grow", &lun.to_string(), "8M"]);
+        let grown = PROGRAMS.ctl(&target, &["lun", "grow", &lun.to_string(), "8M"]);
         assert_eq!(grown["size"], 8 << 20, "{}", names[usize::from(lun)]);
         assert_eq!(sense(&mut peer, lun), Some((6, 0x2a, 9)), "CAPACITY DATA HAS CHANGED");
         assert_eq!((byte_at(&mut peer, lun, 7), byte_at(&mut peer, lun, 16383)), (0x5a, 0));
         assert_eq!(write(&mut peer, lun, 16383, 0xa5).status, GOOD);
-        let reason = ctl_refused(&target, &["lun", "grow", &lun.to_string(), "4M"]);
+        let reason = PROGRAMS.ctl_refused(&target, &["lun", "grow", &lun.to_string(), "4M"]);
         assert!(reason.contains("only grow"), "{reason}");
     }
     drop(peer);
@@ -138,14 +118,14 @@ fn snapshot_under_load_is_consistent() {
                     thread::yield_now();
                 }
                 let before = acknowledged.load(Ordering::SeqCst);
-                let made = ctl(&target, &["lun", "snapshot", "0"]);
+                let made = PROGRAMS.ctl(&target, &["lun", "snapshot", "0"]);
                 let after = acknowledged.load(Ordering::SeqCst);
                 marks.push((made["parent"].as_str().unwrap().to_owned(), before, after));
             }
             stop.store(true, Ordering::SeqCst);
             writer.join().unwrap();
         });
-        let status = ctl(&target, &["status"]);
+        let status = PROGRAMS.ctl(&target, &["status"]);
         assert_eq!(status["targets"][0]["luns"][0]["chain"], 4);
         // Flush and kill the server. Despite the snapshots, the image at the configured path must have the
         // last write.
@@ -174,13 +154,15 @@ fn lun_keeps_working_after_failed_snapshot() {
     assert_eq!(write(&mut peer, 0, 1, 0x11).status, GOOD);
     // The name is too long for the file system, which is detected only after the image is closed.
     let long = "n".repeat(300);
-    let reason = ctl_refused(&target, &["lun", "snapshot", "0", "--name", &long]);
+    let reason = PROGRAMS.ctl_refused(&target, &["lun", "snapshot", "0", "--name", &long]);
     assert!(reason.contains("long"), "{reason}");
     assert_eq!((sense(&mut peer, 0), byte_at(&mut peer, 0, 1)), (None, 0x11));
     assert_eq!(write(&mut peer, 0, 2, 0x22).status, GOOD);
-    assert!(ctl_refused(&target, &["lun", "snapshot", "1"]).contains("raw image"));
-    ctl(&target, &["lun", "snapshot", "0", "--name", "one"]);
-    assert!(ctl_refused(&target, &["lun", "snapshot", "0", "--name", "one"]).contains("exists already"));
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "snapshot", "1"]).contains("raw image"));
+    PROGRAMS.ctl(&target, &["lun", "snapshot", "0", "--name", "one"]);
+    assert!(
+        PROGRAMS.ctl_refused(&target, &["lun", "snapshot", "0", "--name", "one"]).contains("exists already")
+    );
     assert_eq!((byte_at(&mut peer, 0, 1), byte_at(&mut peer, 0, 2)), (0x11, 0x22));
     drop(peer);
     target.stop();
@@ -194,17 +176,17 @@ fn snapshot_grow_and_reset_are_refused_if_parent_is_missing() {
         let mut peer = login(&target, 1);
         assert!(peer.is_ready(0));
         assert_eq!(write(&mut peer, 0, 1, 0x11).status, GOOD);
-        ctl(&target, &["lun", "snapshot", "0", "--name", "gold"]);
+        PROGRAMS.ctl(&target, &["lun", "snapshot", "0", "--name", "gold"]);
         let (parent, moved) = (folder.name(&format!("a.gold.{format}")), folder.name("moved"));
         std::fs::rename(&parent, &moved).unwrap();
         for change in [&["snapshot", "0"] as &[&str], &["grow", "0", "8M"], &["reset", "0"]] {
-            let reason = ctl_refused(&target, &[&["lun"], change].concat());
+            let reason = PROGRAMS.ctl_refused(&target, &[&["lun"], change].concat());
             assert!(reason.contains("a.gold") && reason.contains("nothing was changed"), "{reason}");
             assert_eq!((sense(&mut peer, 0), byte_at(&mut peer, 0, 1)), (None, 0x11), "{format}: {change:?}");
         }
         std::fs::rename(&moved, &parent).unwrap();
-        assert_eq!(ctl(&target, &["status"])["targets"][0]["luns"][0]["size"], 4 << 20);
-        ctl(&target, &["lun", "grow", "0", "8M"]);
+        assert_eq!(PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][0]["size"], 4 << 20);
+        PROGRAMS.ctl(&target, &["lun", "grow", "0", "8M"]);
         drop(peer);
         target.stop();
     }
@@ -217,18 +199,18 @@ fn snapshot_and_reset_are_refused_if_image_was_replaced() {
     let target = serve(&[format!("{disk},size=4M")]);
     let mut peer = login(&target, 1);
     assert!(peer.is_ready(0));
-    ctl(&target, &["lun", "snapshot", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "snapshot", "0"]);
     std::fs::copy(&disk, &restored).unwrap();
     std::fs::rename(&restored, &disk).unwrap();
     assert_eq!(write(&mut peer, 0, 1, 0x11).status, GOOD);
     let there = std::fs::read(&disk).unwrap();
     for change in ["snapshot", "reset"] {
-        let reason = ctl_refused(&target, &["lun", change, "0"]);
+        let reason = PROGRAMS.ctl_refused(&target, &["lun", change, "0"]);
         assert!(reason.contains("replaced or removed while"), "{reason}");
         assert_eq!((sense(&mut peer, 0), byte_at(&mut peer, 0, 1)), (None, 0x11));
     }
     assert!(std::fs::read(&disk).unwrap() == there);
-    ctl(&target, &["lun", "remove", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "remove", "0"]);
     target.wait_for_log("the data that initiators wrote to it is lost");
     drop(peer);
     target.stop();
@@ -278,24 +260,24 @@ fn ctl_lun_reset_reverts_to_parent_and_raises_unit_attention() {
         let target = serve(&[format!("{disk},size=8M")]);
         let (mut peer, mut other) = (login(&target, 1), login(&target, 2));
         assert!(peer.is_ready(0) && other.is_ready(0));
-        assert!(ctl_refused(&target, &["lun", "reset", "0"]).contains("not a differencing disk"));
+        assert!(PROGRAMS.ctl_refused(&target, &["lun", "reset", "0"]).contains("not a differencing disk"));
         assert_eq!(write(&mut peer, 0, 3, 0x33).status, GOOD);
-        ctl(&target, &["lun", "snapshot", "0", "--name", "gold"]);
+        PROGRAMS.ctl(&target, &["lun", "snapshot", "0", "--name", "gold"]);
         for round in 0..3 {
             assert_eq!(write(&mut peer, 0, 3, 0x44 + round).status, GOOD);
             assert_eq!(write(&mut peer, 0, 4, 0x55).status, GOOD);
-            ctl(&target, &["lun", "reset", "0"]);
+            PROGRAMS.ctl(&target, &["lun", "reset", "0"]);
             for peer in [&mut peer, &mut other] {
                 assert_eq!(sense(peer, 0), Some((6, 0x28, 0)), "{format}: the medium may have changed");
                 assert_eq!((byte_at(peer, 0, 3), byte_at(peer, 0, 4)), (0x33, 0));
             }
         }
         assert_eq!(peer.command_in(0, &[0x16, 0, 0, 0, 0, 0], 0).status, GOOD, "RESERVE(6)");
-        assert!(ctl_refused(&target, &["lun", "reset", "0"]).contains("reserved"));
-        ctl(&target, &["lun", "reset", "0", "--force"]);
+        assert!(PROGRAMS.ctl_refused(&target, &["lun", "reset", "0"]).contains("reserved"));
+        PROGRAMS.ctl(&target, &["lun", "reset", "0", "--force"]);
         // A LUN that has grown keeps its new size after `lun reset`.
-        ctl(&target, &["lun", "grow", "0", "12M"]);
-        assert_eq!(ctl(&target, &["lun", "reset", "0", "--force"])["size"], 12 << 20, "{format}");
+        PROGRAMS.ctl(&target, &["lun", "grow", "0", "12M"]);
+        assert_eq!(PROGRAMS.ctl(&target, &["lun", "reset", "0", "--force"])["size"], 12 << 20, "{format}");
         drop((peer, other));
         target.stop();
         assert!(image(&["check", &disk]).success());
@@ -311,26 +293,28 @@ fn readded_lun_keeps_identity() {
     let mut peer = login(&target, 1);
     assert!(peer.is_ready(0) && peer.is_ready(1));
     assert_eq!(write(&mut peer, 1, 0, 0x77).status, GOOD);
-    let before = ctl(&target, &["status"])["targets"][0]["luns"][1].clone();
+    let before = PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][1].clone();
     assert!(image(&["resize", &path, "--size", "8M"]).stderr.contains("in use"));
-    assert_eq!(ctl(&target, &["lun", "remove", "1"])["closed"], true);
+    assert_eq!(PROGRAMS.ctl(&target, &["lun", "remove", "1"])["closed"], true);
     assert_eq!(sense(&mut peer, 1), Some((5, 0x25, 0)));
     assert_eq!(sense(&mut peer, 0), Some((6, 0x3f, 0x0e)));
     let resized = image(&["resize", &path, "--size", "8M"]);
     assert!(resized.success(), "{resized}");
     let iqn = target.iqn();
-    ctl(&target, &["lun", "add", "--target", &iqn, "--number", "1", &path]);
+    PROGRAMS.ctl(&target, &["lun", "add", "--target", &iqn, "--number", "1", &path]);
     assert_eq!(sense(&mut peer, 1), Some((6, 0x29, 0)));
     while sense(&mut peer, 1).is_some() {}
     assert_eq!(byte_at(&mut peer, 1, 0), 0x77);
-    let after = ctl(&target, &["status"])["targets"][0]["luns"][1].clone();
+    let after = PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][1].clone();
     for member in ["serial", "naa", "path"] {
         assert_eq!(after[member], before[member], "{member}");
     }
     assert_eq!(after["size"], 8 << 20);
-    assert!(ctl_refused(&target, &["lun", "add", &path]).contains("given twice"));
-    assert!(ctl_refused(&target, &["lun", "add", &folder.name("no.vhdx")]).contains("does not exist"));
-    assert!(ctl_refused(&target, &["lun", "remove", "9"]).contains("no LUN 9"));
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "add", &path]).contains("given twice"));
+    assert!(
+        PROGRAMS.ctl_refused(&target, &["lun", "add", &folder.name("no.vhdx")]).contains("does not exist")
+    );
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "remove", "9"]).contains("no LUN 9"));
     drop(peer);
     target.stop();
 }
@@ -344,16 +328,16 @@ fn eject_and_insert_change_medium() {
     let mut peer = login(&target, 1);
     assert!(peer.is_ready(0));
     assert_eq!(write(&mut peer, 0, 0, 0x12).status, GOOD);
-    assert!(ctl_refused(&target, &["lun", "insert", "0", &other]).contains("not ejected"));
-    ctl(&target, &["lun", "eject", "0"]);
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "insert", "0", &other]).contains("not ejected"));
+    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
     assert_eq!(sense(&mut peer, 0), Some((2, 0x3a, 0)));
-    ctl(&target, &["lun", "insert", "0", &other]);
+    PROGRAMS.ctl(&target, &["lun", "insert", "0", &other]);
     assert_eq!(sense(&mut peer, 0), Some((6, 0x28, 0)));
     while sense(&mut peer, 0).is_some() {}
     assert_eq!(byte_at(&mut peer, 0, 2047), 0x99);
     assert!(image(&["check", &folder.name("a.vhdx")]).success(), "the ejected image is free");
-    ctl(&target, &["lun", "eject", "0"]);
-    ctl(&target, &["lun", "insert", "0", &folder.name("a.vhdx")]);
+    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "insert", "0", &folder.name("a.vhdx")]);
     while sense(&mut peer, 0).is_some() {}
     assert_eq!(byte_at(&mut peer, 0, 0), 0x12);
     drop(peer);
@@ -369,18 +353,18 @@ fn reinserting_medium_applies_new_options() {
     assert!(peer.is_ready(0));
     assert_eq!(write(&mut peer, 0, 0, 0x12).status, GOOD);
     let insert = ["lun", "insert", "0", &disk];
-    ctl(&target, &["lun", "eject", "0"]);
-    ctl(&target, &[&insert[..], &["--read-only"]].concat());
+    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(&target, &[&insert[..], &["--read-only"]].concat());
     while sense(&mut peer, 0).is_some() {}
     assert_eq!(write(&mut peer, 0, 0, 0x13).sense_code(), Some((7, 0x27, 0)), "WRITE PROTECTED");
-    ctl(&target, &["lun", "eject", "0"]);
-    let reason = ctl_refused(&target, &[&insert[..], &["--block-size", "4096"]].concat());
+    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+    let reason = PROGRAMS.ctl_refused(&target, &[&insert[..], &["--block-size", "4096"]].concat());
     assert!(reason.contains("has blocks of 512 bytes"), "{reason}");
-    ctl(&target, &["lun", "insert", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "insert", "0"]);
     while sense(&mut peer, 0).is_some() {}
     assert_eq!(write(&mut peer, 0, 0, 0x13).sense_code(), Some((7, 0x27, 0)), "the same again");
-    ctl(&target, &["lun", "eject", "0"]);
-    ctl(&target, &insert);
+    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(&target, &insert);
     while sense(&mut peer, 0).is_some() {}
     assert_eq!(byte_at(&mut peer, 0, 0), 0x12);
     assert_eq!(write(&mut peer, 0, 0, 0x13).status, GOOD);
@@ -396,11 +380,11 @@ fn reinserting_medium_requires_path_if_file_was_replaced() {
     let mut peer = login(&target, 1);
     assert!(peer.is_ready(0));
     assert_eq!(write(&mut peer, 0, 0, 0x12).status, GOOD);
-    ctl(&target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
     std::fs::rename(new, &disk).unwrap();
-    let reason = ctl_refused(&target, &["lun", "insert", "0"]);
+    let reason = PROGRAMS.ctl_refused(&target, &["lun", "insert", "0"]);
     assert!(reason.contains("give its path"), "{reason}");
-    ctl(&target, &["lun", "insert", "0", &disk]);
+    PROGRAMS.ctl(&target, &["lun", "insert", "0", &disk]);
     while sense(&mut peer, 0).is_some() {}
     assert_eq!(byte_at(&mut peer, 0, 0), 0x99);
     assert_eq!(write(&mut peer, 0, 0, 0x13).status, GOOD);
@@ -419,15 +403,15 @@ fn image_with_reservation_cannot_be_inserted_as_writable_medium() {
         let target = Target::serve(PROGRAMS, disks.chain(more.iter().copied()));
         let mut holder = login(&target, 1);
         assert!(holder.is_ready(1));
-        assert_eq!([reserve(&mut holder, 1, 0, 0, 0xa, 0), reserve(&mut holder, 1, 1, 0xa, 0, 0)], [GOOD; 2]);
-        ctl(&target, &["lun", "remove", "1"]);
-        ctl(&target, &["lun", "eject", "0"]);
+        assert_eq!([holder.reserve_out(1, 0, 0, 0xa, 0), holder.reserve_out(1, 1, 0xa, 0, 0)], [GOOD; 2]);
+        PROGRAMS.ctl(&target, &["lun", "remove", "1"]);
+        PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
         let insert = ["lun", "insert", "0", &disk];
-        let reason = ctl_refused(&target, &insert);
+        let reason = PROGRAMS.ctl_refused(&target, &insert);
         assert!(reason.contains("as a separate LUN"), "{reason}");
-        ctl(&target, &[&insert[..], &["--read-only"]].concat());
-        ctl(&target, &["lun", "eject", "0"]);
-        let reason = ctl_refused(&target, &insert);
+        PROGRAMS.ctl(&target, &[&insert[..], &["--read-only"]].concat());
+        PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+        let reason = PROGRAMS.ctl_refused(&target, &insert);
         assert!(reason.contains("as a separate LUN"), "{reason}");
         drop(holder);
         target.stop();
@@ -441,10 +425,10 @@ fn writable_medium_is_refused_if_state_directory_is_missing() {
     Target::serve(PROGRAMS, ["--state", &state, "--disk", &format!("{disk},size=1M")]).stop();
     std::fs::rename(&state, folder.name("not-mounted")).unwrap();
     let target = serve(&[format!("{},size=1M,removable", folder.name("a.raw"))]);
-    ctl(&target, &["lun", "eject", "0"]);
-    let reason = ctl_refused(&target, &["lun", "insert", "0", &disk]);
+    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+    let reason = PROGRAMS.ctl_refused(&target, &["lun", "insert", "0", &disk]);
     assert!(reason.contains("has lost its state"), "{reason}");
-    ctl(&target, &["lun", "insert", "0", &disk, "--read-only"]);
+    PROGRAMS.ctl(&target, &["lun", "insert", "0", &disk, "--read-only"]);
     target.stop();
 }
 
@@ -456,14 +440,14 @@ fn lun_stays_read_only_after_medium_change() {
     let target = serve(&[format!("{disk},ro,removable")]);
     let mut peer = login(&target, 1);
     for medium in [&disk, &other] {
-        ctl(&target, &["lun", "eject", "0"]);
-        ctl(&target, &["lun", "insert", "0", medium]);
+        PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+        PROGRAMS.ctl(&target, &["lun", "insert", "0", medium]);
         while sense(&mut peer, 0).is_some() {}
         assert_eq!(write(&mut peer, 0, 0, 1).sense_code(), Some((7, 0x27, 0)), "WRITE PROTECTED");
     }
     peer.logout();
-    ctl(&target, &["lun", "remove", "0"]);
-    ctl(&target, &["lun", "add", &disk]);
+    PROGRAMS.ctl(&target, &["lun", "remove", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "add", &disk]);
     let mut peer = login(&target, 1);
     assert!(peer.is_ready(0));
     assert_eq!(write(&mut peer, 0, 0, 1).status, GOOD);
@@ -477,26 +461,28 @@ fn target_removal_requests_logout() {
     let target = serve(&[format!("{},size=4M", folder.name("a.vhdx"))]);
     let name = "iqn.2026-11.org.example:late";
     let disk = format!("{},size=4M", folder.name("late.vhdx"));
-    ctl(&target, &["target", "add", name, "--disk", &disk]);
-    assert!(ctl_refused(&target, &["target", "add", name, "--disk", &disk]).contains("exists already"));
+    PROGRAMS.ctl(&target, &["target", "add", name, "--disk", &disk]);
+    assert!(
+        PROGRAMS.ctl_refused(&target, &["target", "add", name, "--disk", &disk]).contains("exists already")
+    );
     let mut peer = Peer::login(target.portal(), name, 1);
     assert!(peer.is_ready(0));
     assert_eq!(write(&mut peer, 0, 0, 1).status, GOOD);
-    let sessions = ctl(&target, &["session", "list"])["sessions"].clone();
+    let sessions = PROGRAMS.ctl(&target, &["session", "list"])["sessions"].clone();
     assert_eq!((&sessions[0]["target"], &sessions[0]["luns"]), (&name.into(), &serde_json::json!([0])));
     let session = sessions[0]["session"].to_string();
-    let gone = ctl(&target, &["session", "logout", &session, "--within", "0"]);
+    let gone = PROGRAMS.ctl(&target, &["session", "logout", &session, "--within", "0"]);
     assert_eq!((&gone["obeyed"], &gone["dropped"]), (&0.into(), &1.into()));
     let told: Vec<_> = peer.until_closed().into_iter().map(|frame| (frame.opcode(), frame.bhs[36])).collect();
     assert_eq!(told, [(opcode::ASYNC_MESSAGE, 1), (opcode::ASYNC_MESSAGE, 3)]);
     let mut peer = Peer::login(target.portal(), name, 1);
     assert!(peer.is_ready(0));
-    let removed = ctl(&target, &["target", "remove", name, "--within", "0"]);
+    let removed = PROGRAMS.ctl(&target, &["target", "remove", name, "--within", "0"]);
     assert_eq!(removed["sessions"]["dropped"], 1);
     assert!(image(&["check", &folder.name("late.vhdx")]).success());
     let refused = Peer::login_with(target.portal(), name, 1, &[]).map(drop).unwrap_err();
     assert_eq!((refused.class, refused.detail), (2, 4));
-    ctl(&target, &["target", "add", name, "--disk", &folder.name("late.vhdx")]);
+    PROGRAMS.ctl(&target, &["target", "add", name, "--disk", &folder.name("late.vhdx")]);
     let mut peer = Peer::login(target.portal(), name, 1);
     assert!(peer.is_ready(0));
     assert_eq!(byte_at(&mut peer, 0, 0), 1);
@@ -512,7 +498,8 @@ fn control_socket_is_private_and_reusable() {
     let socket = first.document()["control"].as_str().unwrap().to_owned();
     assert_eq!(std::fs::metadata(&socket).unwrap().permissions().mode() & 0o7777, 0o600);
     let other = format!("{},size=1M", folder.name("b.raw"));
-    let error = refused(&["serve", "--disk", &other, "--listen", "127.0.0.1:0", "--control", &socket], 1);
+    let error =
+        PROGRAMS.refused(&["serve", "--disk", &other, "--listen", "127.0.0.1:0", "--control", &socket], 1);
     assert!(error.contains("another server is using"), "{error}");
     first.kill();
     assert_eq!(PROGRAMS.target(["ctl", "--socket", &socket, "status"]).code(), Some(4));
@@ -534,7 +521,7 @@ fn control_socket_never_replaces_or_deletes_other_files() {
     folder.write("a.raw", [7; 512]);
     for name in ["a.raw", "missing/c.sock", &"x".repeat(120), "."] {
         let call = ["serve", "--disk", &disk, "--listen", "127.0.0.1:0", "--control", &folder.name(name)];
-        for error in [refused(&call, 1), refused(&[&call[..], &["--check"]].concat(), 1)] {
+        for error in [PROGRAMS.refused(&call, 1), PROGRAMS.refused(&[&call[..], &["--check"]].concat(), 1)] {
             assert!(error.contains("cannot create the control socket"), "{error}");
         }
     }
@@ -597,7 +584,7 @@ fn malformed_requests_get_errors() {
         .map(|_| UnixStream::connect(target.document()["control"].as_str().unwrap()).unwrap())
         .collect();
     drop(idle);
-    while !try_ctl(&target, &["status"]).success() {}
+    while !PROGRAMS.try_ctl(&target, &["status"]).success() {}
     target.stop();
 }
 
@@ -620,15 +607,15 @@ fn login_redirect_can_be_set_by_config_file_and_ctl() {
     );
     let here = Target::configured(PROGRAMS, &config, &[]);
     let url = format!("iscsi://{}/{iqn}/0", here.portal());
-    let serial = || info(&folder, &url, &[])["device"]["serial"].clone();
+    let serial = || PROGRAMS.info(&folder, &url, &[])["device"]["serial"].clone();
     assert_eq!(serial(), "THERE");
-    let off = ctl(&here, &["target", "redirect", iqn, "--off"]);
+    let off = PROGRAMS.ctl(&here, &["target", "redirect", iqn, "--off"]);
     assert_eq!(off["redirect"], Value::Null);
     assert_eq!(serial(), "HERE");
     let to = there.portal().to_string();
-    ctl(&here, &["target", "redirect", iqn, "--to", &to, "--permanent"]);
+    PROGRAMS.ctl(&here, &["target", "redirect", iqn, "--to", &to, "--permanent"]);
     assert_eq!(serial(), "THERE");
-    assert_eq!(ctl(&here, &["status"])["targets"][0]["redirect"]["to"], to);
+    assert_eq!(PROGRAMS.ctl(&here, &["status"])["targets"][0]["redirect"]["to"], to);
     here.stop();
     there.stop();
 }

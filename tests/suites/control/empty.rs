@@ -2,7 +2,6 @@
 
 use serde_json::json;
 
-use super::control::{ctl, ctl_refused};
 use super::sources::{discovery, send_targets};
 use super::*;
 
@@ -19,20 +18,20 @@ fn session_stays_usable_while_target_has_no_luns() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--state", &folder.name("state")]);
     assert!(send_targets(&mut discovery(&target, 1).unwrap()).is_empty());
-    assert!(ctl_refused(&target, &["lun", "remove", "0"]).contains("no target is served"));
-    ctl(&target, &["target", "add", NAME]);
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "remove", "0"]).contains("no target is served"));
+    PROGRAMS.ctl(&target, &["target", "add", NAME]);
     let mut peer = Peer::login(target.portal(), NAME, 1);
     assert_eq!(reported_luns(&mut peer), [0; 0]);
     assert_eq!(peer.command_in(0, &[0x12, 0, 0, 0, 36, 0], 36).data[0], 0x7f, "no device here");
-    ctl(&target, &["lun", "add", "--number", "1", &format!("{},size=1M", folder.name("a.raw"))]);
+    PROGRAMS.ctl(&target, &["lun", "add", "--number", "1", &format!("{},size=1M", folder.name("a.raw"))]);
     assert_eq!(reported_luns(&mut peer), [1]);
     assert!(peer.is_ready(1));
-    ctl(&target, &["lun", "remove", "1"]);
+    PROGRAMS.ctl(&target, &["lun", "remove", "1"]);
     assert_eq!(reported_luns(&mut peer), [0; 0]);
     peer.logout();
-    ctl(&target, &["reload"]);
-    ctl(&target, &["target", "remove", NAME]);
-    assert_eq!(ctl(&target, &["status"])["targets"], json!([]));
+    PROGRAMS.ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["target", "remove", NAME]);
+    assert_eq!(PROGRAMS.ctl(&target, &["status"])["targets"], json!([]));
     target.stop();
 }
 
@@ -42,17 +41,20 @@ fn removal_of_last_target_can_be_saved() {
     let file = folder.write("lab.toml", "# The lab.\ntarget = []\n");
     let start = || Target::serve(PROGRAMS, [&folder.name("lab.toml"), "--state", &folder.name("state")]);
     let target = start();
-    ctl(&target, &["target", "add", NAME, "--disk", &format!("{},size=1M", folder.name("a.raw")), "--save"]);
+    PROGRAMS.ctl(
+        &target,
+        &["target", "add", NAME, "--disk", &format!("{},size=1M", folder.name("a.raw")), "--save"],
+    );
     assert!(std::fs::read_to_string(&file).unwrap().starts_with("# The lab.\n"));
-    ctl(&target, &["lun", "remove", "0", "--save"]);
+    PROGRAMS.ctl(&target, &["lun", "remove", "0", "--save"]);
     target.stop();
     let target = start();
     assert_eq!(target.document()["targets"][0]["luns"], json!([]));
     let text = std::fs::read(&file).unwrap();
     folder.write("lab.toml", "");
-    assert!(ctl_refused(&target, &["reload"]).contains("no [[target]]"), "a truncated file");
+    assert!(PROGRAMS.ctl_refused(&target, &["reload"]).contains("no [[target]]"), "a truncated file");
     folder.write("lab.toml", text);
-    ctl(&target, &["target", "remove", NAME, "--save"]);
+    PROGRAMS.ctl(&target, &["target", "remove", NAME, "--save"]);
     target.stop();
     let target = start();
     assert_eq!(target.document()["targets"], json!([]));
@@ -67,17 +69,21 @@ fn nonstandard_target_names_are_accepted_with_warning() {
     let names = ["../a \"b\",t,0x1/7", "Disk1", "iqn.libiscsi.unittest.target"];
     for (index, name) in names.iter().enumerate() {
         let disk = format!("{},size=1M", folder.name(&format!("{index}.raw")));
-        ctl(&target, &["target", "add", name, "--disk", &disk, "--save"]);
-        ctl(&target, &["lun", "grow", &format!("{name}/0"), "2M"]);
+        PROGRAMS.ctl(&target, &["target", "add", name, "--disk", &disk, "--save"]);
+        PROGRAMS.ctl(&target, &["lun", "grow", &format!("{name}/0"), "2M"]);
     }
-    assert_eq!(super::control::try_ctl(&target, &["target", "add", "a\nb"]).code(), Some(2));
+    assert_eq!(PROGRAMS.try_ctl(&target, &["target", "add", "a\nb"]).code(), Some(2));
     target.stop();
     let target = Target::configured(PROGRAMS, &file, &[]);
     assert_eq!(target.log().matches("some initiators may refuse its name").count(), names.len());
     assert_eq!(send_targets(&mut discovery(&target, 1).unwrap()), names);
     for (index, name) in names.iter().enumerate() {
         assert!(Peer::login(target.portal(), name, 1).is_ready(0));
-        info(&folder, target.document()["targets"][index]["luns"][0]["urls"][0].as_str().unwrap(), &[]);
+        PROGRAMS.info(
+            &folder,
+            target.document()["targets"][index]["luns"][0]["urls"][0].as_str().unwrap(),
+            &[],
+        );
     }
     target.stop();
 }

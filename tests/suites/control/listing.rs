@@ -2,7 +2,6 @@
 
 use serde_json::json;
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 fn text(target: &Target, line: &str) -> String {
@@ -21,24 +20,25 @@ fn list_commands_show_disk_usage_and_clones() {
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 0, &vec![1; 8 << 20], 512).status, 0);
-    ctl(&target, &["lun", "clone", "0", &folder.name("b.vhdx")]);
-    ctl(&target, &["lun", "clone", "0", "--snapshot", "for-b", &folder.name("c.vhdx")]);
+    PROGRAMS.ctl(&target, &["lun", "clone", "0", &folder.name("b.vhdx")]);
+    PROGRAMS.ctl(&target, &["lun", "clone", "0", "--snapshot", "for-b", &folder.name("c.vhdx")]);
     std::fs::copy(folder.file("a.for-b.vhdx"), folder.file("a.other.vhdx")).unwrap();
-    let missing = ctl_refused(&target, &["lun", "clone", "0", "--snapshot", "other", &folder.name("d.vhdx")]);
+    let missing =
+        PROGRAMS.ctl_refused(&target, &["lun", "clone", "0", "--snapshot", "other", &folder.name("d.vhdx")]);
     assert!(missing.contains("has no snapshot other"), "{missing}");
-    ctl_refused(&target, &["lun", "clone", "0", &folder.name("missing/d.vhdx")]);
-    assert_eq!(ctl(&target, &["snapshot", "list"])["snapshots"].as_array().unwrap().len(), 1);
+    PROGRAMS.ctl_refused(&target, &["lun", "clone", "0", &folder.name("missing/d.vhdx")]);
+    assert_eq!(PROGRAMS.ctl(&target, &["snapshot", "list"])["snapshots"].as_array().unwrap().len(), 1);
     assert!(peer.is_ready(2));
     assert_eq!(peer.read_blocks(2, 0, 1, 512).data, [1; 512]);
 
-    let list = ctl(&target, &["lun", "list"]);
+    let list = PROGRAMS.ctl(&target, &["lun", "list"]);
     let bytes = |lun: usize, field: &str| list["luns"][lun][field].as_u64().unwrap();
     assert!(bytes(0, "snapshot_usage") >= 8 << 20 && bytes(0, "disk_usage") < 8 << 20, "{list:#}");
     assert_eq!((bytes(1, "snapshot_usage"), &list["luns"][0]["golden"]), (0, &Value::Null));
     let clones = [1, 2].map(|number| format!("{}/{number}", target.iqn()));
     assert_eq!(list["golden_images"], json!([{ "path": list["luns"][1]["golden"], "clones": clones }]));
     assert!(text(&target, "lun list").contains("a.for-b.vhdx:\n"));
-    let own = &ctl(&target, &["target", "list"])["targets"][0];
+    let own = &PROGRAMS.ctl(&target, &["target", "list"])["targets"][0];
     assert_eq!([&own["luns"], &own["sessions"], &own["size"]], [3, 1, 192 << 20]);
     assert!(own["disk_usage"].as_u64().unwrap() >= 8 << 20);
     let info = PROGRAMS.target(["image", "info", &folder.name("a.for-b.vhdx")]).expect_success();

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use lunkeep_tests::wire::INITIATOR;
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 const IQN: &str = "iqn.2026-11.org.example:t";
@@ -28,18 +27,18 @@ fn reload_refuses_to_renumber_luns_while_logged_in() {
     let (target, _peer) = start(&folder, "");
     configure(&folder, &["a", "c"], "");
     for line in [&["reload"][..], &["reload", "--check"]] {
-        let error = ctl_refused(&target, line);
+        let error = PROGRAMS.ctl_refused(&target, line);
         assert!(error.contains("knows LUN 1 as") && error.contains("number = N"), "{error}");
     }
     // Replacing disk `b` with `c` is also refused if the removal and the addition are separate reloads.
     configure(&folder, &["a"], "");
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     configure(&folder, &["a", "c"], "");
-    ctl_refused(&target, &["reload"]);
+    PROGRAMS.ctl_refused(&target, &["reload"]);
     configure(&folder, &["a", "b"], "");
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     configure(&folder, &["a", "c"], "");
-    ctl(&target, &["reload", "--force"]);
+    PROGRAMS.ctl(&target, &["reload", "--force"]);
 }
 
 #[test]
@@ -48,7 +47,7 @@ fn reload_refuses_to_remap_lun_of_logged_in_initiator() {
     let mask = |lun| format!("[[target.initiator]]\nname = '{INITIATOR}'\nluns = {{ 0 = {lun} }}\n");
     let (target, _peer) = start(&folder, &mask(1));
     configure(&folder, &["a", "b", "c"], &mask(2));
-    assert!(ctl_refused(&target, &["reload"]).contains("knows LUN 0 as"));
+    assert!(PROGRAMS.ctl_refused(&target, &["reload"]).contains("knows LUN 0 as"));
 }
 
 #[test]
@@ -56,14 +55,17 @@ fn lun_add_does_not_reuse_number_known_to_open_session() {
     let folder = Folder::new();
     let (target, _peer) = start(&folder, "");
     let new = |name| format!("{},size=1M", folder.name(name));
-    let add =
-        |more: &[&str]| ctl(&target, &[&["lun", "add"], more].concat())["lun"].as_str().unwrap().to_owned();
-    ctl(&target, &["lun", "remove", "1"]);
+    let add = |more: &[&str]| {
+        PROGRAMS.ctl(&target, &[&["lun", "add"], more].concat())["lun"].as_str().unwrap().to_owned()
+    };
+    PROGRAMS.ctl(&target, &["lun", "remove", "1"]);
     assert_eq!(add(&[&new("d.raw")]), format!("{IQN}/3"));
-    assert!(ctl_refused(&target, &["lun", "add", "--number", "1", &new("e.raw")]).contains("--force"));
+    assert!(
+        PROGRAMS.ctl_refused(&target, &["lun", "add", "--number", "1", &new("e.raw")]).contains("--force")
+    );
     assert!(!folder.file("e.raw").exists());
     assert_eq!(add(&[&new("b.raw")]), format!("{IQN}/1"), "a re-added disk must get its old LUN number");
-    ctl(&target, &["lun", "remove", "1"]);
+    PROGRAMS.ctl(&target, &["lun", "remove", "1"]);
     assert_eq!(add(&["--number", "1", "--force", &new("e.raw")]), format!("{IQN}/1"));
 }
 
@@ -71,9 +73,9 @@ fn lun_add_does_not_reuse_number_known_to_open_session() {
 fn lun_update_changes_options_of_lun_added_by_ctl() {
     let folder = Folder::new();
     let (target, mut peer) = start(&folder, "");
-    ctl(&target, &["lun", "add", &format!("{},size=1M", folder.name("d.raw"))]);
+    PROGRAMS.ctl(&target, &["lun", "add", &format!("{},size=1M", folder.name("d.raw"))]);
     let mut update = |options| {
-        ctl(&target, &["lun", "update", "3", options]);
+        PROGRAMS.ctl(&target, &["lun", "update", "3", options]);
         assert!(peer.is_ready(3));
         let vendor = peer.command_in(3, &[0x12, 0, 0, 0, 36, 0], 36).data[8..16].to_vec();
         (String::from_utf8(vendor).unwrap(), peer.write_blocks(3, 0, &[7; 512], 512).status == 0)
@@ -81,10 +83,10 @@ fn lun_update_changes_options_of_lun_added_by_ctl() {
     assert_eq!(update("ro,vendor=OTHER,serial_width=30"), ("OTHER   ".into(), false));
     assert_eq!(update("ro=false"), ("OTHER   ".into(), true));
     assert_eq!(update("vendor="), ("LUNKEEP ".into(), true));
-    assert!(ctl_refused(&target, &["lun", "update", "0", "ro"]).contains("configuration"));
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "update", "0", "ro"]).contains("configuration"));
     let error = PROGRAMS.target(["ctl", "lun", "update", "3", "block=4096"]).expect_failure();
     assert!(error.contains("these can be updated: ro,"), "{error}");
-    ctl(&target, &["--save", "lun", "update", "3", "vendor=SAVED"]);
+    PROGRAMS.ctl(&target, &["--save", "lun", "update", "3", "vendor=SAVED"]);
     assert!(std::fs::read_to_string(folder.file("lab.toml")).unwrap().contains("SAVED"));
 }
 
@@ -105,11 +107,11 @@ fn changed_lun_number_is_logged_at_startup() {
 fn different_file_at_same_path_cannot_reuse_lun_number() {
     let folder = Folder::new();
     let (target, _peer) = start(&folder, "");
-    ctl(&target, &["lun", "remove", "0"]);
-    ctl(&target, &["lun", "remove", "1"]);
+    PROGRAMS.ctl(&target, &["lun", "remove", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "remove", "1"]);
     std::fs::rename(folder.file("b.raw"), folder.file("a.raw")).unwrap();
-    ctl_refused(&target, &["lun", "add", "--number", "0", &folder.name("a.raw")]);
-    assert_eq!(ctl(&target, &["lun", "add", &folder.name("a.raw")])["lun"], format!("{IQN}/3"));
+    PROGRAMS.ctl_refused(&target, &["lun", "add", "--number", "0", &folder.name("a.raw")]);
+    assert_eq!(PROGRAMS.ctl(&target, &["lun", "add", &folder.name("a.raw")])["lun"], format!("{IQN}/3"));
 }
 
 #[test]
@@ -118,15 +120,15 @@ fn reconnected_initiator_cannot_write_swapped_lun_until_rescan() {
         let folder = Folder::new();
         let (target, peer) = start(&folder, "");
         if readds_target {
-            ctl(&target, &["target", "remove", IQN, "--within", "0"]);
-            ctl(
+            PROGRAMS.ctl(&target, &["target", "remove", IQN, "--within", "0"]);
+            PROGRAMS.ctl(
                 &target,
                 &["target", "add", IQN, "--disk", &folder.name("a.raw"), "--disk", &folder.name("c.raw")],
             );
         } else {
-            ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
+            PROGRAMS.ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
             configure(&folder, &["a", "c"], "");
-            ctl(&target, &["reload"]);
+            PROGRAMS.ctl(&target, &["reload"]);
         }
         drop(peer);
         let write = |peer: &mut Peer, lun| {
@@ -206,12 +208,12 @@ fn version_1_initiators_file_is_still_readable() {
 fn changed_block_size_is_treated_as_disk_swap() {
     let folder = Folder::new();
     let (target, peer) = start(&folder, "");
-    ctl(&target, &["lun", "remove", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "remove", "0"]);
     let add = ["lun", "add", "--number", "0", &format!("{},block=4096", folder.name("a.raw"))];
-    assert!(ctl_refused(&target, &add).contains("block size"));
-    ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
+    assert!(PROGRAMS.ctl_refused(&target, &add).contains("block size"));
+    PROGRAMS.ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
     drop(peer);
-    ctl(&target, &add);
+    PROGRAMS.ctl(&target, &add);
     let mut peer = Peer::login(target.portal(), IQN, 2);
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 8, &[7; 4096], 4096).sense_code(), Some((5, 0x25, 0)));
@@ -221,11 +223,11 @@ fn changed_block_size_is_treated_as_disk_swap() {
 fn lun_rescan_applies_to_other_sessions_of_same_initiator() {
     let folder = Folder::new();
     let (target, peer) = start(&folder, "");
-    let evict = || ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
+    let evict = || PROGRAMS.ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
     evict();
     drop(peer);
     configure(&folder, &["d", "e", "f"], "");
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     let scan = |isid, lun| {
         let mut peer = Peer::login(target.portal(), IQN, isid);
         assert_eq!(peer.command_in(lun, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
@@ -308,7 +310,7 @@ fn files_of_past_ports_are_removed_and_a_running_server_keeps_its_own() {
     assert!((1..=40).filter(is_kept).eq(25..=40));
     let own = folder.file(&format!("state/initiators-{}.json", portal.replace(':', "-")));
     std::fs::remove_file(&own).unwrap();
-    super::hung::wait_until("the file is written again", || own.exists());
+    wait_until("the file is written again", || own.exists());
 }
 
 /// The server keeps `initiators-*.json` in both its runtime and its state directory. Either copy must
@@ -327,9 +329,9 @@ fn disk_swap_is_detected_despite_one_corrupt_state_file() {
 
 /// Replaces the medium of LUN 0 with a new image.
 fn insert(target: &Target, folder: &Folder, name: &str) {
-    ctl(target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(target, &["lun", "eject", "0"]);
     folder.write(name, vec![0; 1 << 20]);
-    ctl(target, &["lun", "insert", "0", &folder.name(name)]);
+    PROGRAMS.ctl(target, &["lun", "insert", "0", &folder.name(name)]);
 }
 
 #[test]
@@ -351,7 +353,7 @@ fn writes_for_an_inserted_medium_are_refused_after_a_restart() {
 fn initiator_that_missed_an_insert_needs_no_rescan() {
     let (folder, portal) = (Folder::new(), fixed_portal());
     let (target, _peer, _) = write_at_start(&folder, &[&portal], "a.raw,removable");
-    ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
+    PROGRAMS.ctl(&target, &["session", "logout", "--target", IQN, "--within", "0"]);
     insert(&target, &folder, "b.raw");
     let mut peer = Peer::login(target.portal(), IQN, 1);
     assert!(peer.is_ready(0));
@@ -368,11 +370,11 @@ fn reload_refuses_to_replace_an_inserted_medium() {
     let target = Target::configured(PROGRAMS, &with(""), &[]);
     let _peer = Peer::login(target.portal(), IQN, 1);
     insert(&target, &folder, "b.raw");
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     with("write_through = true,");
-    assert!(ctl_refused(&target, &["reload"]).contains("knows LUN 0 as an inserted medium"));
+    assert!(PROGRAMS.ctl_refused(&target, &["reload"]).contains("knows LUN 0 as an inserted medium"));
     insert(&target, &folder, "a.raw");
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
 }
 
 #[test]
@@ -381,11 +383,12 @@ fn export_of_an_inserted_medium_gets_its_number_back() {
     let (target, _peer, _) = write_at_start(&folder, &[&fixed_portal()], "a.raw,removable");
     insert(&target, &folder, "b.raw");
     let other = "iqn.2026-11.org.example:other";
-    ctl(&target, &["target", "add", other]);
+    PROGRAMS.ctl(&target, &["target", "add", other]);
     let _other_peer = Peer::login(target.portal(), other, 2);
     for _ in 0..2 {
-        let added = ctl(&target, &["lun", "add", "--target", other, "--same-as", &format!("{IQN}/0")]);
+        let added =
+            PROGRAMS.ctl(&target, &["lun", "add", "--target", other, "--same-as", &format!("{IQN}/0")]);
         assert_eq!(added["lun"], format!("{other}/0"));
-        ctl(&target, &["lun", "remove", &format!("{other}/0")]);
+        PROGRAMS.ctl(&target, &["lun", "remove", &format!("{other}/0")]);
     }
 }

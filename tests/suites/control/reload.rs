@@ -7,7 +7,6 @@ use lunkeep_tests::wire::{INITIATOR, Peer, Refused, opcode, rw10};
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 const GOOD: u8 = 0;
@@ -55,7 +54,7 @@ impl Lab {
     }
 
     fn reload(&self) -> Value {
-        ctl(&self.target, &["reload"])
+        PROGRAMS.ctl(&self.target, &["reload"])
     }
 
     fn login(&self, name: &str, isid: u16) -> Peer {
@@ -104,7 +103,7 @@ fn reload_applies_only_differences() {
     let (mut own, mut other) = (lab.login(CHANGED, 1), lab.login(STEADY, 2));
     assert_eq!(lab.reload()["added"], serde_json::json!([]));
     lab.write(TWO, "");
-    let reloaded = ctl(&lab.target, &["reload", "--check"]);
+    let reloaded = PROGRAMS.ctl(&lab.target, &["reload", "--check"]);
     assert_eq!(
         (&reloaded["done"], &reloaded["added"]),
         (&false.into(), &serde_json::json!([format!("{CHANGED}/1")]))
@@ -116,12 +115,12 @@ fn reload_applies_only_differences() {
     assert_eq!(sense(&mut other, 0), None);
     // Changing a LUN's image makes the reload remove the LUN and add it again.
     lab.write(&TWO.replace("b.raw", "c.raw").replace("2M", "4M"), "");
-    let reloaded = ctl(&lab.target, &["reload", "--force"]);
+    let reloaded = PROGRAMS.ctl(&lab.target, &["reload", "--force"]);
     assert_eq!(
         (&reloaded["removed"], &reloaded["added"]),
         (&reloaded["added"], &serde_json::json!([format!("{CHANGED}/1")]))
     );
-    assert_eq!(ctl(&lab.target, &["status"])["targets"][0]["luns"][1]["size"], 4 << 20);
+    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"][0]["luns"][1]["size"], 4 << 20);
     assert!(
         PROGRAMS.target(["image", "check", &lab.folder.name("b.raw")]).success(),
         "b.raw is still open or is damaged"
@@ -145,7 +144,7 @@ fn reload_applies_only_differences() {
 #[test]
 fn invalid_reload_changes_nothing() {
     let lab = Lab::new(ONE);
-    let before = ctl(&lab.target, &["status"]);
+    let before = PROGRAMS.ctl(&lab.target, &["status"]);
     let mut peer = lab.login(CHANGED, 1);
     let cases = [
         (targets(TWO, "[limits]\nsessions = 5\n"), vec!["[limits]", "restart"]),
@@ -184,12 +183,12 @@ fn invalid_reload_changes_nothing() {
     for (text, parts) in cases {
         std::fs::write(&lab.config, &text).unwrap();
         for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-            let reason = ctl_refused(&lab.target, question);
+            let reason = PROGRAMS.ctl_refused(&lab.target, question);
             assert!(parts.iter().all(|part| reason.contains(part)), "{parts:?}: {reason}");
             assert!(reason.contains("nothing was changed"), "{reason}");
             assert!(!lab.folder.file("new.raw").exists());
         }
-        let mut after = ctl(&lab.target, &["status"]);
+        let mut after = PROGRAMS.ctl(&lab.target, &["status"]);
         after["targets"][0]["sessions"] = 0.into();
         assert_eq!(after["targets"], before["targets"], "{parts:?}");
         assert_eq!(sense(&mut peer, 0), None);
@@ -289,11 +288,11 @@ fn mutual_chap_secret_must_differ_from_initiator_secrets() {
             format!("--chap-secret-file={secret}"),
         ]
     };
-    let reason = ctl_refused(&lab.target, &add("target").each_ref().map(String::as_str));
+    let reason = PROGRAMS.ctl_refused(&lab.target, &add("target").each_ref().map(String::as_str));
     assert!(reason.contains("\"bob\"") && reason.contains("must differ"), "{reason}");
-    ctl(&lab.target, &add("bob").each_ref().map(String::as_str));
+    PROGRAMS.ctl(&lab.target, &add("bob").each_ref().map(String::as_str));
     lab.write(&own("bob"), "");
-    let reason = ctl_refused(&lab.target, &["reload"]);
+    let reason = PROGRAMS.ctl_refused(&lab.target, &["reload"]);
     assert!(reason.contains("must differ") && reason.contains("nothing was changed"), "{reason}");
     lab.write(&own("carol"), "");
     lab.reload();
@@ -345,7 +344,7 @@ fn session_ends_if_chap_user_of_one_connection_is_removed() {
     lab.reload();
     first.until_closed();
     second.until_closed();
-    assert_eq!(ctl(&lab.target, &["status"])["targets"][0]["sessions"], 0);
+    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"][0]["sessions"], 0);
     lab.target.stop();
 }
 
@@ -368,7 +367,8 @@ fn changes_to_target_are_rejected_during_its_removal() {
     let lab = Lab::new(ONE);
     let mut held = lab.login(CHANGED, 1);
     thread::scope(|scope| {
-        let first = scope.spawn(|| ctl(&lab.target, &["target", "remove", CHANGED, "--within", "20"]));
+        let first =
+            scope.spawn(|| PROGRAMS.ctl(&lab.target, &["target", "remove", CHANGED, "--within", "20"]));
         // The removal is in progress: the initiator has been asked to log out.
         assert_eq!(held.expect(opcode::ASYNC_MESSAGE).bhs[36], 1);
         for change in [
@@ -378,7 +378,7 @@ fn changes_to_target_are_rejected_during_its_removal() {
             &["reload"],
         ] {
             lab.write(&format!("alias = \"x\"\n{ONE}"), "");
-            let reason = ctl_refused(&lab.target, change);
+            let reason = PROGRAMS.ctl_refused(&lab.target, change);
             assert!(reason.contains("in progress") && reason.contains("nothing was changed"), "{reason}");
         }
         held.logout();
@@ -393,10 +393,11 @@ fn reload_on_sighup_waits_for_target_removal_in_progress() {
     let lab = Lab::new(ONE);
     let mut held = lab.login(STEADY, 1);
     let target = lab.target;
-    let process =
-        ctl(&target, &["status"])["pid"].as_i64().and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
+    let process = PROGRAMS.ctl(&target, &["status"])["pid"]
+        .as_i64()
+        .and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
     thread::scope(|scope| {
-        let removal = scope.spawn(|| ctl(&target, &["target", "remove", STEADY, "--within", "20"]));
+        let removal = scope.spawn(|| PROGRAMS.ctl(&target, &["target", "remove", STEADY, "--within", "20"]));
         assert_eq!(held.expect(opcode::ASYNC_MESSAGE).bhs[36], 1);
         let text = targets(TWO, "");
         std::fs::write(&lab.config, text.rsplit_once("[[target]]").unwrap().0).unwrap();
@@ -405,7 +406,7 @@ fn reload_on_sighup_waits_for_target_removal_in_progress() {
         removal.join().unwrap();
     });
     target.wait_for_log("configuration reloaded");
-    assert_eq!(ctl(&target, &["status"])["targets"][0]["luns"].as_array().unwrap().len(), 2);
+    assert_eq!(PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"].as_array().unwrap().len(), 2);
     target.stop();
 }
 
@@ -424,12 +425,12 @@ fn failed_target_add_deletes_only_images_it_created() {
     let (old, missing) = (lab.folder.write("old.raw", [7; 512]), lab.folder.name("missing.raw"));
     let before = all();
     let add = ["target", "add", late, "--disk", &new, "--disk", &missing];
-    assert!(ctl_refused(&lab.target, &add).contains("missing.raw"));
+    assert!(PROGRAMS.ctl_refused(&lab.target, &add).contains("missing.raw"));
     assert_eq!(all(), before);
     let old = format!("{},size=1M", old.display());
-    ctl_refused(&lab.target, &["target", "add", late, "--disk", &old, "--disk", &missing]);
+    PROGRAMS.ctl_refused(&lab.target, &["target", "add", late, "--disk", &old, "--disk", &missing]);
     assert_eq!(std::fs::read(lab.folder.file("old.raw")).unwrap(), [7; 512]);
-    ctl(&lab.target, &["target", "add", late, "--disk", &new]);
+    PROGRAMS.ctl(&lab.target, &["target", "add", late, "--disk", &new]);
     lab.target.stop();
 }
 
@@ -439,7 +440,7 @@ fn reload_can_replace_image_and_keep_serial_number() {
     let lab = Lab::new(&lun("a"));
     lab.write(&lun("b"), "");
     lab.reload();
-    let served = ctl(&lab.target, &["status"])["targets"][0]["luns"][0].clone();
+    let served = PROGRAMS.ctl(&lab.target, &["status"])["targets"][0]["luns"][0].clone();
     assert_eq!(
         (served["path"].as_str(), &served["serial"]),
         (Some(&*lab.folder.name("b.raw")), &json!("S-1"))
@@ -456,12 +457,12 @@ fn serial_number_is_reusable_after_lun_is_removed_from_all_targets() {
     let changed = own("a").replace("path", "removable = true, path");
     for kept in [own("a"), changed] {
         lab.write(&kept, &twin(&own("b")));
-        let reason = ctl_refused(&lab.target, &["reload"]);
+        let reason = PROGRAMS.ctl_refused(&lab.target, &["reload"]);
         assert!(reason.contains("have the same serial number"), "{reason}");
     }
     lab.write(&own("b"), &shared);
     lab.reload();
-    let served = ctl(&lab.target, &["status"]);
+    let served = PROGRAMS.ctl(&lab.target, &["status"]);
     for target in [0, 2] {
         let path = served["targets"][target]["luns"][0]["path"].as_str();
         assert_eq!(path, Some(&*lab.folder.name("b.raw")));
@@ -476,10 +477,10 @@ fn reload_of_changed_lun_restores_configured_medium() {
     let own = |more: &str| format!("lun = [{{ path = \"a.raw\", size = \"1M\", removable = true{more} }}]");
     let lab = Lab::new(&own(""));
     let (lun, other) = (format!("{CHANGED}/0"), lab.folder.write("b.raw", vec![0x99; 1 << 20]));
-    ctl(&lab.target, &["lun", "eject", &lun]);
-    ctl(&lab.target, &["lun", "insert", &lun, other.to_str().unwrap()]);
+    PROGRAMS.ctl(&lab.target, &["lun", "eject", &lun]);
+    PROGRAMS.ctl(&lab.target, &["lun", "insert", &lun, other.to_str().unwrap()]);
     lab.write(&own(", read_only = true"), "");
-    ctl(&lab.target, &["reload", "--check"]);
+    PROGRAMS.ctl(&lab.target, &["reload", "--check"]);
     assert_eq!(lab.reload()["added"], json!([lun]));
     let mut peer = lab.login(CHANGED, 1);
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [0; 512]);
@@ -493,11 +494,11 @@ fn invalid_options_leave_lun_untouched() {
     let lun = "lun = [{ path = \"a.vhdx\", size = \"4M\" }]";
     let lab = Lab::new(lun);
     let mut peer = lab.login(CHANGED, 1);
-    let steady = ctl(&lab.target, &["status"])["targets"][1]["luns"][0]["serial"].clone();
+    let steady = PROGRAMS.ctl(&lab.target, &["status"])["targets"][1]["luns"][0]["serial"].clone();
     let refused = |options: &str, part: &str| {
         lab.write(&lun.replace("size", &format!("{options}, size")), "");
         for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-            let reason = ctl_refused(&lab.target, question);
+            let reason = PROGRAMS.ctl_refused(&lab.target, question);
             assert!(reason.contains(part) && reason.contains("nothing was changed"), "{reason}");
         }
     };
@@ -518,16 +519,19 @@ fn invalid_options_leave_lun_untouched() {
 fn reload_is_refused_if_it_conflicts_with_lun_or_target_added_by_ctl() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/1"), "iqn.2026-11.org.example:late");
-    ctl(&lab.target, &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))]);
+    PROGRAMS.ctl(
+        &lab.target,
+        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))],
+    );
     let shared = format!("[[target]]\nname = \"{late}\"\nlun = [{{ same_as = \"{lun}\" }}]\n");
-    let before = ctl(&lab.target, &["status"])["targets"].clone();
+    let before = PROGRAMS.ctl(&lab.target, &["status"])["targets"].clone();
     let refused = |changed: &str, part: &str| {
         lab.write(changed, &shared);
         for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-            let reason = ctl_refused(&lab.target, question);
+            let reason = PROGRAMS.ctl_refused(&lab.target, question);
             assert!(reason.contains(part) && reason.contains("nothing was changed"), "{reason}");
         }
-        assert_eq!(ctl(&lab.target, &["status"])["targets"], before);
+        assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"], before);
     };
     refused(&TWO.replace("b.raw", "c.raw"), &lun);
     for option in ["read_only = true", "removable = true", "serial = \"S-1\"", "block_size = 4096"] {
@@ -535,15 +539,15 @@ fn reload_is_refused_if_it_conflicts_with_lun_or_target_added_by_ctl() {
     }
     lab.write(TWO, &shared);
     lab.reload();
-    let served = ctl(&lab.target, &["status"])["targets"].clone();
+    let served = PROGRAMS.ctl(&lab.target, &["status"])["targets"].clone();
     assert_eq!(served[0]["luns"], before[0]["luns"], "the reload changed LUNs that match the file");
     assert_eq!(served[1]["luns"][0]["path"].as_str(), Some(&*lab.folder.name("b.raw")));
 
     lab.write(TWO, "");
     lab.reload();
-    ctl(&lab.target, &["target", "add", late]);
+    PROGRAMS.ctl(&lab.target, &["target", "add", late]);
     lab.write(TWO, &shared);
-    assert!(ctl_refused(&lab.target, &["reload"]).contains(late));
+    assert!(PROGRAMS.ctl_refused(&lab.target, &["reload"]).contains(late));
     lab.target.stop();
 }
 
@@ -551,12 +555,12 @@ fn reload_is_refused_if_it_conflicts_with_lun_or_target_added_by_ctl() {
 fn lun_shared_via_ctl_can_be_added_to_config_file() {
     for other in ["iqn.2026-11.org.example:a", "iqn.2026-11.org.example:z"] {
         let lab = Lab::new(ONE);
-        ctl(
+        PROGRAMS.ctl(
             &lab.target,
             &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))],
         );
-        ctl(&lab.target, &["target", "add", other]);
-        ctl(&lab.target, &["lun", "add", "--target", other, "--same-as", &format!("{CHANGED}/1")]);
+        PROGRAMS.ctl(&lab.target, &["target", "add", other]);
+        PROGRAMS.ctl(&lab.target, &["lun", "add", "--target", other, "--same-as", &format!("{CHANGED}/1")]);
         lab.write(TWO, "");
         lab.reload();
         lab.target.stop();
@@ -569,12 +573,15 @@ fn lun_shared_via_ctl_can_be_added_to_config_file() {
 fn reload_refuses_to_share_lun_whose_image_differs_from_config() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
-    ctl(&lab.target, &["lun", "remove", &lun]);
-    ctl(&lab.target, &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))]);
+    PROGRAMS.ctl(&lab.target, &["lun", "remove", &lun]);
+    PROGRAMS.ctl(
+        &lab.target,
+        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))],
+    );
     lab.write(ONE, &format!("[[target]]\nname = \"{late}\"\nlun = [{{ same_as = \"{lun}\" }}]\n"));
-    let reason = ctl_refused(&lab.target, &["reload"]);
+    let reason = PROGRAMS.ctl_refused(&lab.target, &["reload"]);
     assert!(reason.contains(&format!("{late}/0")) && reason.contains("a different image"), "{reason}");
-    assert_eq!(ctl(&lab.target, &["status"])["targets"][1]["luns"], json!([]));
+    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"][1]["luns"], json!([]));
     lab.target.stop();
 }
 
@@ -582,19 +589,22 @@ fn reload_refuses_to_share_lun_whose_image_differs_from_config() {
 fn reload_refuses_block_size_change_for_lun_shared_by_two_targets() {
     let lab = Lab::new(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
-    ctl(&lab.target, &["target", "add", late]);
-    ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &lun]);
-    let before = ctl(&lab.target, &["status"])["targets"].clone();
+    PROGRAMS.ctl(&lab.target, &["target", "add", late]);
+    PROGRAMS.ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &lun]);
+    let before = PROGRAMS.ctl(&lab.target, &["status"])["targets"].clone();
     lab.write(&ONE.replace("path", "block_size = 512, path"), "");
     for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-        let reason = ctl_refused(&lab.target, question);
+        let reason = PROGRAMS.ctl_refused(&lab.target, question);
         assert!(reason.contains(&format!("{late}/0")) && reason.contains("nothing was changed"), "{reason}");
     }
-    assert_eq!(ctl(&lab.target, &["status"])["targets"], before);
+    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"], before);
     // Add a LUN with `ctl` and export it through a second target. Adding that LUN to the configuration file
     // is then allowed, because the reload need not reopen it.
-    ctl(&lab.target, &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))]);
-    ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &format!("{CHANGED}/1")]);
+    PROGRAMS.ctl(
+        &lab.target,
+        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))],
+    );
+    PROGRAMS.ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &format!("{CHANGED}/1")]);
     lab.write(TWO, "");
     lab.reload();
     lab.target.stop();
@@ -619,11 +629,11 @@ fn lun_stays_read_only_if_reload_cannot_make_it_writable() {
     };
     folder.write("a.raw", [7; 512]);
     let lab = Lab::in_folder(folder, &luns(""), "");
-    let before = ctl(&lab.target, &["status"])["targets"].clone();
+    let before = PROGRAMS.ctl(&lab.target, &["status"])["targets"].clone();
     for (image, part) in [("golden.vhdx", "child.vhdx"), ("moved.raw", "elsewhere")] {
         lab.write(&luns(image), "");
         for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-            let reason = ctl_refused(&lab.target, question);
+            let reason = PROGRAMS.ctl_refused(&lab.target, question);
             assert!(reason.contains(part) && reason.contains("nothing was changed"), "{reason}");
         }
     }
@@ -632,9 +642,9 @@ fn lun_stays_read_only_if_reload_cannot_make_it_writable() {
     let reader = std::fs::File::open(lab.folder.file("a.raw")).unwrap();
     reader.lock_shared().unwrap();
     lab.write(&luns("a.raw"), "");
-    let reason = ctl_refused(&lab.target, &["reload"]);
+    let reason = PROGRAMS.ctl_refused(&lab.target, &["reload"]);
     assert!(reason.contains("in use") && reason.contains("served as before"), "{reason}");
-    assert_eq!(ctl(&lab.target, &["status"])["targets"], before);
+    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"], before);
     drop(reader);
     assert_eq!(lab.reload()["added"], json!([format!("{CHANGED}/2")]));
     let mut peer = lab.login(CHANGED, 1);
@@ -668,21 +678,21 @@ fn reload_resumes_after_partial_failure() {
             |text| std::fs::write(&config, format!("faults = true\n{}", targets(text, more))).unwrap();
         let mut peer = Peer::login(target.portal(), CHANGED, 1);
         assert!(peer.is_ready(1));
-        ctl(&target, &["fault", "delay", "600000", "--operation", "write"]);
+        PROGRAMS.ctl(&target, &["fault", "delay", "600000", "--operation", "write"]);
         let frame = peer.command_frame(1, &rw10(0x2a, 0, 1), 0xa1, 512).data([7; 512]);
         peer.send(&frame);
-        while ctl(&target, &["status"])["targets"][0]["luns"][1]["tasks"] != 1 {}
+        while PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][1]["tasks"] != 1 {}
         write(&new);
-        let reason = ctl_refused(&target, &["reload"]);
+        let reason = PROGRAMS.ctl_refused(&target, &["reload"]);
         assert!(reason.contains(&b) && reason.contains("applied except for"), "{reason}");
         // Let the delayed write finish, because the server cannot close the old image until then.
-        ctl(&target, &["fault", "remove"]);
+        PROGRAMS.ctl(&target, &["fault", "remove"]);
         target.wait_for_log("b.raw is closed");
         write(mended);
-        let reloaded = ctl(&target, &["reload"]);
+        let reloaded = PROGRAMS.ctl(&target, &["reload"]);
         let reloaded = [&reloaded["removed"], &reloaded["added"], &reloaded["changed"]].map(Clone::clone);
         assert_eq!(reloaded, [json!(removed), json!(added), json!(changed)]);
-        let served = &ctl(&target, &["status"])["targets"][0];
+        let served = &PROGRAMS.ctl(&target, &["status"])["targets"][0];
         let serials = [0, 1].map(|lun| served["luns"][lun]["serial"].as_str().unwrap().to_owned());
         assert!(serials.iter().all(|serial| mended.contains(serial)), "{serials:?}");
         drop(peer);
@@ -693,8 +703,8 @@ fn reload_resumes_after_partial_failure() {
 #[test]
 fn login_redirect_set_by_ctl_survives_unrelated_reload() {
     let lab = Lab::new(ONE);
-    ctl(&lab.target, &["target", "redirect", CHANGED, "--to", "127.0.0.1:1"]);
-    let to = || ctl(&lab.target, &["status"])["targets"][0]["redirect"]["to"].clone();
+    PROGRAMS.ctl(&lab.target, &["target", "redirect", CHANGED, "--to", "127.0.0.1:1"]);
+    let to = || PROGRAMS.ctl(&lab.target, &["status"])["targets"][0]["redirect"]["to"].clone();
     for (more, expected) in
         [("alias = \"x\"", "127.0.0.1:1"), ("redirect = { to = \"127.0.0.1:2\" }", "127.0.0.1:2")]
     {
@@ -721,14 +731,14 @@ fn discovery_and_reload_work_with_many_targets() {
     let path = folder.write("many.toml", config(""));
     let target = Target::configured(PROGRAMS, &path, &[]);
     let portal = target.portal().to_string();
-    let found = initiator(&folder, &["discover", &portal, "--json"]).expect_success();
+    let found = PROGRAMS.initiator_in(&folder, &["discover", &portal, "--json"]).expect_success();
     let found: Value = serde_json::from_str(&found).unwrap();
     let names: Vec<&str> =
         found.as_array().unwrap().iter().map(|target| target["name"].as_str().unwrap()).collect();
     let expected: Vec<String> = (0..many).map(|n| format!("iqn.2026-11.org.example:t{n:03}")).collect();
     assert_eq!(names, expected);
     std::fs::write(&path, config("alias = \"the last\"\n")).unwrap();
-    let reloaded = ctl(&target, &["reload"]);
+    let reloaded = PROGRAMS.ctl(&target, &["reload"]);
     assert_eq!(reloaded["changed"], serde_json::json!([expected.last().unwrap()]));
     assert_eq!((&reloaded["added"], &reloaded["removed"]), (&serde_json::json!([]), &serde_json::json!([])));
     target.stop();

@@ -5,8 +5,7 @@ use std::time::Duration;
 use lunkeep_tests::traced_folder;
 use lunkeep_tests::wire::{INITIATOR, Peer, opcode, rw10};
 
-use super::control::{ctl, ctl_refused};
-use super::faults::{reserve, send, wait_for_tasks};
+use super::faults::{send, wait_for_tasks};
 use super::*;
 
 const ONE: &str = "iqn.2026-11.org.example:one";
@@ -35,7 +34,7 @@ fn login(target: &Target, name: &str, isid: u16) -> Peer {
 
 /// Starts a one-block write that an injected delay holds back.
 fn begin_write(target: &Target, peer: &mut Peer, byte: u8) {
-    ctl(target, &["fault", "delay", "600000", "--operation", "write", "--times", "1"]);
+    PROGRAMS.ctl(target, &["fault", "delay", "600000", "--operation", "write", "--times", "1"]);
     send(peer, &rw10(0x2a, 0, 1), 0xa1, 512, &[byte; BLOCK]);
     wait_for_tasks(target, 1);
 }
@@ -54,12 +53,12 @@ fn stalled_removal_of_shared_lun_does_not_affect_other_target() {
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
     let (mut leaving, mut staying) = (login(&target, ONE, 1), login(&target, OTHER, 2));
     begin_write(&target, &mut leaving, 7);
-    let reason = ctl_refused(&target, &["lun", "remove", &format!("{ONE}/0")]);
+    let reason = PROGRAMS.ctl_refused(&target, &["lun", "remove", &format!("{ONE}/0")]);
     assert!(reason.contains("has not completed"), "{reason}");
     // The logical unit has lost a target port. Clear the resulting unit attention.
     while !staying.is_ready(0) {}
     assert_eq!(byte(&mut staying), 0);
-    ctl(&target, &["fault", "remove"]);
+    PROGRAMS.ctl(&target, &["fault", "remove"]);
     assert_eq!(leaving.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
     assert_eq!(byte(&mut staying), 7);
     drop((leaving, staying));
@@ -74,15 +73,15 @@ fn target_removed_with_write_in_flight_can_be_added_again() {
     let target = Target::configured(PROGRAMS, &file, &[]);
     let mut held = login(&target, ONE, 1);
     begin_write(&target, &mut held, 7);
-    let reason = ctl_refused(&target, &["target", "remove", ONE, "--within", "0"]);
+    let reason = PROGRAMS.ctl_refused(&target, &["target", "remove", ONE, "--within", "0"]);
     assert!(reason.contains("1 sessions have not ended"), "{reason}");
-    assert!(ctl_refused(&target, &["target", "remove", ONE]).contains("there is no target"));
+    assert!(PROGRAMS.ctl_refused(&target, &["target", "remove", ONE]).contains("there is no target"));
     std::fs::write(&file, config("", other)).unwrap();
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
 
-    ctl(&target, &["fault", "remove"]);
+    PROGRAMS.ctl(&target, &["fault", "remove"]);
     target.wait_for_log("a.raw is closed");
-    ctl(&target, &["target", "add", ONE, "--disk", &folder.name("a.raw")]);
+    PROGRAMS.ctl(&target, &["target", "add", ONE, "--disk", &folder.name("a.raw")]);
     let mut back = login(&target, ONE, 2);
     assert_eq!(byte(&mut back), 0, "the delayed write reached the image");
     drop((held, back));
@@ -106,10 +105,10 @@ fn reload_that_revokes_access_fails_while_write_is_in_flight() {
     std::fs::write(&file, text("iqn.2026-11.org.example:other")).unwrap();
     // Reload twice. Both reloads must report the session whose write is still in flight.
     for _ in 0..2 {
-        let reason = ctl_refused(&target, &["reload"]);
+        let reason = PROGRAMS.ctl_refused(&target, &["reload"]);
         assert!(reason.contains(ONE) && reason.contains("1 sessions have not ended"), "{reason}");
     }
-    ctl(&target, &["fault", "remove"]);
+    PROGRAMS.ctl(&target, &["fault", "remove"]);
     drop(held);
     target.stop();
 }
@@ -133,7 +132,7 @@ fn close_failure_does_not_affect_other_images() {
     for lun in [0, 1] {
         assert_eq!(peer.write_blocks(lun, 0, &[7; BLOCK], BLOCK).status, GOOD);
     }
-    let reason = ctl_refused(&target, &["target", "remove", &target.iqn(), "--within", "0"]);
+    let reason = PROGRAMS.ctl_refused(&target, &["target", "remove", &target.iqn(), "--within", "0"]);
     assert!(reason.contains("a.raw") && !reason.contains("b.vhd"), "{reason}");
     let copy = folder.name("copy.raw");
     PROGRAMS.target(["image", "convert", &sound, &copy]).expect_success();
@@ -153,21 +152,21 @@ fn non_aptpl_reservations_survive_lun_remove_and_add() {
     let file = folder.write("lab.toml", text("S-1"));
     let target = Target::configured(PROGRAMS, &file, &[]);
     let mut holder = login(&target, ONE, 1);
-    assert_eq!([reserve(&mut holder, 0, 0, 0, 0xa, 0), reserve(&mut holder, 0, 1, 0xa, 0, 0)], [GOOD; 2]);
+    assert_eq!([holder.reserve_out(0, 0, 0, 0xa, 0), holder.reserve_out(0, 1, 0xa, 0, 0)], [GOOD; 2]);
     let lun = format!("{ONE}/0");
     let disk = folder.name("a.raw");
     let changes: [&dyn Fn(); 3] = [
         &|| {
             std::fs::write(&file, text("S-2")).unwrap();
-            ctl(&target, &["reload"]);
+            PROGRAMS.ctl(&target, &["reload"]);
         },
         &|| {
-            ctl(&target, &["lun", "remove", &lun]);
-            ctl(&target, &["lun", "add", &disk]);
+            PROGRAMS.ctl(&target, &["lun", "remove", &lun]);
+            PROGRAMS.ctl(&target, &["lun", "add", &disk]);
         },
         &|| {
-            ctl(&target, &["target", "remove", ONE, "--within", "0"]);
-            ctl(&target, &["target", "add", ONE, "--disk", &disk]);
+            PROGRAMS.ctl(&target, &["target", "remove", ONE, "--within", "0"]);
+            PROGRAMS.ctl(&target, &["target", "add", ONE, "--disk", &disk]);
         },
     ];
     for (isid, change) in (2..).zip(changes) {
@@ -205,12 +204,12 @@ fn reservation_made_during_target_removal_is_kept() {
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
     let mut late = login(&target, ONE, 1);
     std::thread::scope(|scope| {
-        scope.spawn(|| ctl(&target, &["target", "remove", ONE, "--within", "60"]));
+        scope.spawn(|| PROGRAMS.ctl(&target, &["target", "remove", ONE, "--within", "60"]));
         late.exp_stat_sn = late.expect(opcode::ASYNC_MESSAGE).word_at(24).wrapping_add(1);
-        assert_eq!([reserve(&mut late, 0, 0, 0, 0xa, 0), reserve(&mut late, 0, 1, 0xa, 0, 0)], [GOOD; 2]);
+        assert_eq!([late.reserve_out(0, 0, 0, 0xa, 0), late.reserve_out(0, 1, 0xa, 0, 0)], [GOOD; 2]);
         late.logout();
     });
-    ctl(&target, &["target", "add", ONE, "--disk", &folder.name("a.raw")]);
+    PROGRAMS.ctl(&target, &["target", "add", ONE, "--disk", &folder.name("a.raw")]);
     let mut stranger = login(&target, ONE, 2);
     assert_eq!(stranger.write_blocks(0, 0, &[7; BLOCK], BLOCK).status, CONFLICT);
     drop(stranger);
@@ -221,8 +220,8 @@ fn reservation_made_during_target_removal_is_kept() {
 /// until [`unblock`] is called with the returned path.
 fn begin_preempt(target: &Target, folder: &Folder) -> (Peer, Peer, std::path::PathBuf) {
     let (mut winner, mut loser) = (login(target, ONE, 1), login(target, ONE, 2));
-    assert_eq!([reserve(&mut loser, 0, 0, 0, 0xb, 0), reserve(&mut loser, 0, 1, 0xb, 0, 0)], [GOOD; 2]);
-    assert_eq!(reserve(&mut winner, 0, 0, 0, 0xa, 0), GOOD);
+    assert_eq!([loser.reserve_out(0, 0, 0, 0xb, 0), loser.reserve_out(0, 1, 0xb, 0, 0)], [GOOD; 2]);
+    assert_eq!(winner.reserve_out(0, 0, 0, 0xa, 0), GOOD);
     // Reading the FIFO blocks until it has a writer.
     let spare = state_dir(folder, "a.raw").join("reservations.json.new");
     std::fs::remove_file(&spare).unwrap();
@@ -247,7 +246,9 @@ fn lun_cannot_be_added_again_while_write_to_reservation_file_hangs() {
         config(&target_one("{ path = \"a.raw\", size = \"1M\" }"), "{ path = \"b.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
     let (winner, _loser, spare) = begin_preempt(&target, &folder);
-    assert!(ctl_refused(&target, &["lun", "remove", &format!("{ONE}/0")]).contains("has not completed"));
+    assert!(
+        PROGRAMS.ctl_refused(&target, &["lun", "remove", &format!("{ONE}/0")]).contains("has not completed")
+    );
 
     // The state directory must stay locked, or another server could load the old reservations.
     let lock = std::fs::File::open(state_dir(&folder, "a.raw").join("lock")).unwrap();
@@ -261,11 +262,11 @@ fn lun_cannot_be_added_again_while_write_to_reservation_file_hangs() {
         "the state directory was unlocked too early"
     );
     let add = ["lun", "add", &folder.name("a.raw"), "--target", ONE];
-    ctl_refused(&target, &add);
+    PROGRAMS.ctl_refused(&target, &add);
     unblock(&spare);
     target.wait_for_log("a.raw is closed");
     other.join().unwrap();
-    ctl(&target, &add);
+    PROGRAMS.ctl(&target, &add);
     let (mut holder, mut stranger) = (login(&target, ONE, 2), login(&target, ONE, 3));
     assert_eq!(holder.write_blocks(0, 0, &[7; BLOCK], BLOCK).status, GOOD);
     assert_eq!(stranger.write_blocks(0, 0, &[7; BLOCK], BLOCK).status, CONFLICT);
@@ -286,7 +287,7 @@ fn shared_lun_removal_waits_for_reservations_to_be_saved() {
         let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
         let (winner, loser, spare) = begin_preempt(&target, &folder);
         for removal in [&["lun", "remove", &format!("{ONE}/0")][..], second] {
-            let reason = ctl_refused(&target, removal);
+            let reason = PROGRAMS.ctl_refused(&target, removal);
             assert!(reason.contains("has not completed"), "{removal:?}: {reason}");
         }
         unblock(&spare);
@@ -303,13 +304,13 @@ fn reservations_survive_failed_target_add() {
         config_without_aptpl("{ path = \"a.raw\", size = \"1M\" }, { path = \"b.raw\", size = \"1M\" }");
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
     let mut holder = login(&target, ONE, 1);
-    assert_eq!([reserve(&mut holder, 0, 0, 0, 0xa, 0), reserve(&mut holder, 0, 1, 0xa, 0, 0)], [GOOD; 2]);
-    ctl(&target, &["target", "remove", ONE, "--within", "0"]);
+    assert_eq!([holder.reserve_out(0, 0, 0, 0xa, 0), holder.reserve_out(0, 1, 0xa, 0, 0)], [GOOD; 2]);
+    PROGRAMS.ctl(&target, &["target", "remove", ONE, "--within", "0"]);
     let (a, b) = (folder.name("a.raw"), folder.name("b.raw"));
     std::fs::write(state_dir(&folder, "b.raw").join("parameters.json"), "nonsense").unwrap();
-    let reason = ctl_refused(&target, &["target", "add", ONE, "--disk", &a, "--disk", &b]);
+    let reason = PROGRAMS.ctl_refused(&target, &["target", "add", ONE, "--disk", &a, "--disk", &b]);
     assert!(reason.contains("parameters.json"), "{reason}");
-    ctl(&target, &["target", "add", ONE, "--disk", &a]);
+    PROGRAMS.ctl(&target, &["target", "add", ONE, "--disk", &a]);
     let mut stranger = login(&target, ONE, 2);
     assert_eq!(stranger.write_blocks(0, 0, &[7; BLOCK], BLOCK).status, CONFLICT);
     drop(stranger);
@@ -328,15 +329,15 @@ fn reload_replaces_image_despite_write_in_flight() {
     let mut held = login(&target, ONE, 1);
     begin_write(&target, &mut held, 7);
     std::fs::write(&file, text("b")).unwrap();
-    assert!(ctl_refused(&target, &["reload", "--force"]).contains("has not completed"));
-    let served = &ctl(&target, &["status"])["targets"][0]["luns"][0];
+    assert!(PROGRAMS.ctl_refused(&target, &["reload", "--force"]).contains("has not completed"));
+    let served = &PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][0];
     assert_eq!(served["path"].as_str(), Some(&*folder.name("b.raw")));
     assert_eq!(
-        ctl(&target, &["reload"])["removed"],
+        PROGRAMS.ctl(&target, &["reload"])["removed"],
         serde_json::json!([]),
         "the first reload was not fully applied"
     );
-    ctl(&target, &["fault", "remove"]);
+    PROGRAMS.ctl(&target, &["fault", "remove"]);
     drop(held);
     target.stop();
 }

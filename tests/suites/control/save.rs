@@ -1,11 +1,11 @@
 //! Saving changes with `ctl --save` and `ctl save`, and how `ctl` finds the user's only server.
 
-use std::os::unix::fs::symlink;
+use std::fs::Permissions;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 
 use lunkeep_tests::process;
 use serde_json::json;
 
-use super::control::{ctl, ctl_refused, try_ctl};
 use super::*;
 
 const A: &str = "iqn.2026-11.org.example:a";
@@ -56,7 +56,7 @@ impl Lab {
             _ => word.replace('@', &self.folder.name("")),
         };
         let words: Vec<_> = line.split(' ').map(expand).collect();
-        try_ctl(&self.target, &words.iter().map(String::as_str).collect::<Vec<_>>())
+        PROGRAMS.try_ctl(&self.target, &words.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
     fn ctl(&self, line: &str) -> Value {
@@ -213,8 +213,12 @@ fn parallel_saves_lose_no_change() {
 fn save_requires_configuration_file() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M,iops=9", folder.name("a.raw"))]);
-    assert!(ctl_refused(&target, &["lun", "remove", "0", "--save"]).contains("without a configuration file"));
-    assert_eq!(ctl(&target, &["status"])["temporary"], json!([]));
+    assert!(
+        PROGRAMS
+            .ctl_refused(&target, &["lun", "remove", "0", "--save"])
+            .contains("without a configuration file")
+    );
+    assert_eq!(PROGRAMS.ctl(&target, &["status"])["temporary"], json!([]));
     target.stop();
 }
 

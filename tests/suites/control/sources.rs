@@ -6,7 +6,6 @@ use lunkeep_tests::wire::{Frame, INITIATOR, Refused, opcode, text_keys};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 const GUARDED: &str = "iqn.2026-11.org.example:guarded";
@@ -61,7 +60,7 @@ fn allow_from_limits_logins_and_discovery() {
     assert_eq!(send_targets(&mut discovery(&target, 2).unwrap()), [GUARDED, OPEN]);
     assert_eq!(send_targets(&mut discovery(&target, 4).unwrap()), [OPEN]);
     assert_eq!(discovery(&target, 9).err(), FORBIDDEN);
-    let status = ctl(&target, &["status"]);
+    let status = PROGRAMS.ctl(&target, &["status"]);
     assert_eq!(status["targets"][0]["allow_from"], json!(["::1/128", "127.0.0.2/31"]));
     assert_eq!(status["targets"][1]["allow_from"], Value::Null);
     drop(first);
@@ -74,7 +73,7 @@ fn reload_ends_sessions_from_addresses_no_longer_allowed() {
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", config("", "")), &[]);
     let reload = |discovery: &str, guarded: &str| {
         folder.write("lab.toml", config(discovery, guarded));
-        ctl(&target, &["reload"])["changed"].clone()
+        PROGRAMS.ctl(&target, &["reload"])["changed"].clone()
     };
     let mut stays = login(&target, GUARDED, 2, 1, (0, 0)).unwrap();
     let mut mixed = login(&target, GUARDED, 2, 2, (0, 0)).unwrap();
@@ -93,7 +92,7 @@ fn reload_ends_sessions_from_addresses_no_longer_allowed() {
         [("allow_from = []", "empty"), ("allow_from = ['lab/24']", "not a numeric address")]
     {
         folder.write("lab.toml", config("", wrong));
-        assert!(ctl_refused(&target, &["reload"]).contains(reason));
+        assert!(PROGRAMS.ctl_refused(&target, &["reload"]).contains(reason));
     }
     reload("", "");
     login(&target, GUARDED, 3, 2, (0, 0)).unwrap();
@@ -102,7 +101,7 @@ fn reload_ends_sessions_from_addresses_no_longer_allowed() {
     let added = "iqn.2026-11.org.example:added";
     let more = format!("[[target]]\nname = '{added}'\n{only}\nlun = [{{ path = 'c.raw', size = '1M' }}]\n");
     let file = folder.write("lab.toml", config("", "") + &more);
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     assert_eq!(login(&target, added, 3, 3, (0, 0)).err(), FORBIDDEN);
     let dropped = lunkeep_target::daemon::config::load(&file, &|_| None).unwrap_err().to_string();
     assert!(dropped.contains("allow_from"), "the library must not ignore the list: {dropped}");
@@ -115,8 +114,8 @@ fn allow_from_flag_restricts_source_addresses() {
     let folder = Folder::new();
     let disk = |name: &str| format!("{},size=1M", folder.name(name));
     let target = Target::serve(PROGRAMS, ["--disk", &disk("a.raw"), "--allow-from", "127.0.0.2"]);
-    ctl(&target, &["target", "add", GUARDED, "--disk", &disk("b.raw"), "--allow-from", "127.0.0.3"]);
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["target", "add", GUARDED, "--disk", &disk("b.raw"), "--allow-from", "127.0.0.3"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     for (name, allowed, other) in [(&*target.iqn(), 2, 3), (GUARDED, 3, 2)] {
         login(&target, name, allowed, 1, (0, 0)).unwrap();
         assert_eq!(login(&target, name, other, 1, (0, 0)).err(), FORBIDDEN);
@@ -138,14 +137,14 @@ fn same_initiator_name_and_isid_from_two_hosts_causes_warning() {
     drop(finder);
     target.wait_for_log("session ended");
     peers.push(login(&target, OPEN, 2, 1, (0, 0)).unwrap());
-    assert_eq!(ctl(&target, &["status"])["warnings"], json!([]), "a reconnect");
+    assert_eq!(PROGRAMS.ctl(&target, &["status"])["warnings"], json!([]), "a reconnect");
     assert!(!target.log().contains("WARN"), "{}", target.log());
 
     peers.extend([3, 2, 3].map(|host| login(&target, OPEN, host, 1, (0, 0)).unwrap()));
     let names_both = |line: &&str| line.contains("127.0.0.2 ") && line.contains("127.0.0.3 ");
     assert!(target.wait_for_log("replaced the session").contains("WARN"));
     assert_eq!(target.log().lines().filter(names_both).count(), 1);
-    let (status, events) = (ctl(&target, &["status"]), ctl(&target, &["events"]));
+    let (status, events) = (PROGRAMS.ctl(&target, &["status"]), PROGRAMS.ctl(&target, &["events"]));
     let warning = status["warnings"][0].as_str().unwrap();
     assert!(names_both(&warning) && warning.contains("replacements: 3"), "{warning}");
     let texts = events["events"].as_array().unwrap().iter().map(|event| event["text"].as_str().unwrap());

@@ -7,7 +7,6 @@ use std::thread::{self, JoinHandle};
 
 use lunkeep_tests::process;
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 /// A FIFO that replaces a file, so that the server blocks on reading it until the test supplies the content.
@@ -95,7 +94,7 @@ fn stalled_lun_add_does_not_block_login_or_io() {
     // The first command of a session gets the power-on unit attention.
     peer.command_in(0, &[0; 6], 0);
     assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
-    ctl(&stalled.target, &["status"]);
+    PROGRAMS.ctl(&stalled.target, &["status"]);
     drop(peer);
     let (_folder, target) = stalled.resume();
     target.stop();
@@ -106,10 +105,13 @@ fn stalled_lun_add_does_not_block_other_lun_changes() {
     let stalled = Stalled::new();
     let added = format!("{},size=1M", stalled.folder.name("c.raw"));
     // The new LUN gets number 2, because the stalled `lun add` has taken number 1.
-    assert_eq!(ctl(&stalled.target, &["lun", "add", &added])["lun"], format!("{}/2", stalled.target.iqn()));
-    ctl(&stalled.target, &["lun", "remove", "0"]);
+    assert_eq!(
+        PROGRAMS.ctl(&stalled.target, &["lun", "add", &added])["lun"],
+        format!("{}/2", stalled.target.iqn())
+    );
+    PROGRAMS.ctl(&stalled.target, &["lun", "remove", "0"]);
     let (_folder, target) = stalled.resume();
-    let status = ctl(&target, &["status"]);
+    let status = PROGRAMS.ctl(&target, &["status"]);
     let luns = status["targets"][0]["luns"].as_array().unwrap();
     assert_eq!(luns.iter().map(|lun| &lun["number"]).collect::<Vec<_>>(), [1, 2]);
     target.stop();
@@ -119,8 +121,8 @@ fn stalled_lun_add_does_not_block_other_lun_changes() {
 fn stalled_target_add_does_not_block_other_target_changes() {
     let stalled = Stalled::with_command(&["target", "add", "iqn.2026-11.org.example:stalled", "--disk"]);
     let other = "iqn.2026-11.org.example:other";
-    ctl(&stalled.target, &["target", "add", other]);
-    ctl(&stalled.target, &["target", "remove", other]);
+    PROGRAMS.ctl(&stalled.target, &["target", "add", other]);
+    PROGRAMS.ctl(&stalled.target, &["target", "remove", other]);
     stalled.resume().1.stop();
 }
 
@@ -141,7 +143,7 @@ fn stalled_reload_does_not_block_target_add() {
     let mut reload = ctl_command(&target, &["reload"]);
     let reload = thread::spawn(move || process::run(&mut reload, TIMEOUT * 4));
     let gate = gate.wait_for_reader();
-    ctl(&target, &["target", "add", "iqn.2026-11.org.example:other"]);
+    PROGRAMS.ctl(&target, &["target", "add", "iqn.2026-11.org.example:other"]);
     gate.open();
     reload.join().unwrap().expect_success();
     target.stop();
@@ -154,7 +156,7 @@ fn stalled_lun_add_keeps_image_locked() {
     let link = stalled.folder.file("link.raw");
     std::os::unix::fs::symlink(&image, &link).unwrap();
     for path in [&image, &link] {
-        let reason = ctl_refused(&stalled.target, &["lun", "add", path.to_str().unwrap()]);
+        let reason = PROGRAMS.ctl_refused(&stalled.target, &["lun", "add", path.to_str().unwrap()]);
         assert!(reason.contains("b.raw is in progress"), "{reason}");
     }
     let shared = rustix::fs::FlockOperation::NonBlockingLockShared;
@@ -183,38 +185,38 @@ fn stalled_lun_can_be_removed() {
     let change = thread::spawn(move || process::run(&mut grow, TIMEOUT * 4));
     let gate = gate.wait_for_reader();
 
-    ctl(&target, &["target", "add", "iqn.2026-11.org.example:twin"]);
+    PROGRAMS.ctl(&target, &["target", "add", "iqn.2026-11.org.example:twin"]);
     for same in [
         &["lun", "snapshot", &lun][..],
         &["lun", "add", "--target", "iqn.2026-11.org.example:twin", "--same-as", &lun],
     ] {
-        let reason = ctl_refused(&target, same);
+        let reason = PROGRAMS.ctl_refused(&target, same);
         assert!(reason.contains(&format!("another change to LUN {lun} is in progress")), "{reason}");
     }
-    ctl(&target, &["lun", "grow", &other, "2M"]);
-    ctl(&target, &["target", "redirect", STALLED, "--to", "127.0.0.1:1"]);
-    let others = || ctl(&target, &["status"])["targets"][0]["luns"].as_array().unwrap().len();
+    PROGRAMS.ctl(&target, &["lun", "grow", &other, "2M"]);
+    PROGRAMS.ctl(&target, &["target", "redirect", STALLED, "--to", "127.0.0.1:1"]);
+    let others = || PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"].as_array().unwrap().len();
     std::fs::write(&config, text(", { path = \"c.raw\", size = \"1M\" }")).unwrap();
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     assert_eq!(others(), 2);
 
     // Retry, because the removal is refused until `lun grow` has been stalled for longer than the drain
     // timeout.
     let until = std::time::Instant::now() + TIMEOUT;
-    while !ctl_refused(&target, &["lun", "remove", &lun]).contains("has not completed") {
+    while !PROGRAMS.ctl_refused(&target, &["lun", "remove", &lun]).contains("has not completed") {
         assert!(std::time::Instant::now() < until, "the LUN cannot be removed");
     }
     let add = ["lun", "add", "--target", STALLED, &folder.name("a.raw")];
     // The image is still open, and must not be opened twice.
-    assert!(ctl_refused(&target, &add).contains("a.raw is not closed yet"));
+    assert!(PROGRAMS.ctl_refused(&target, &add).contains("a.raw is not closed yet"));
     let moved = text("").replace("path = \"a.raw\"", "number = 1, path = \"a.raw\"");
     std::fs::write(&config, moved).unwrap();
-    let reason = ctl_refused(&target, &["reload"]);
+    let reason = PROGRAMS.ctl_refused(&target, &["reload"]);
     assert!(reason.contains("a.raw is not closed yet") && reason.contains("nothing was changed"), "{reason}");
     gate.open();
     change.join().unwrap().expect_success();
     target.wait_for_log("a.raw is closed");
-    assert_eq!(ctl(&target, &add)["size"], 2 << 20);
+    assert_eq!(PROGRAMS.ctl(&target, &add)["size"], 2 << 20);
     std::fs::write(&config, text("")).unwrap();
     target.daemon().signal(Signal::HUP);
     target.wait_for_log("removed=1");

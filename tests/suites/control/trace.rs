@@ -4,7 +4,6 @@ use lunkeep_tests::process;
 use lunkeep_tests::report::skip;
 use lunkeep_tests::wire::Peer;
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 const GOOD: u8 = 0;
@@ -25,7 +24,7 @@ fn trace_prints_text_and_valid_pcap() {
     let (mut a, mut b) =
         (Peer::login(target.portal(), &target.iqn(), 1), Peer::login(target.portal(), &target.iqn(), 2));
     assert!(a.is_ready(0) && b.is_ready(0));
-    let sessions = ctl(&target, &["session", "list"]);
+    let sessions = PROGRAMS.ctl(&target, &["session", "list"]);
     let session = |isid: &str| {
         let all = sessions["sessions"].as_array().unwrap();
         let own = all.iter().find(|own| own["isid"].as_str().unwrap().ends_with(isid));
@@ -64,7 +63,7 @@ fn trace_prints_text_and_valid_pcap() {
     line(&["WRITE(10), block 8, count 2048", "[the sender is registered, held by"]);
     line(&["PREEMPT AND ABORT", "type 5"]);
     line(&["<-", "Logout Response", "Closed"]);
-    assert!(ctl_refused(&target, &["session", "trace", "999"]).contains("no session"));
+    assert!(PROGRAMS.ctl_refused(&target, &["session", "trace", "999"]).contains("no session"));
     drop(a);
     let iscsi = format!("tcp.port=={},iscsi", target.portal().port());
     target.stop();
@@ -103,7 +102,7 @@ fn json_trace_stops_at_limit() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=4M", folder.name("disk.raw"))]);
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    let session = ctl(&target, &["session", "list"])["sessions"][0]["session"].to_string();
+    let session = PROGRAMS.ctl(&target, &["session", "list"])["sessions"][0]["session"].to_string();
     let socket = target.document()["control"].as_str().unwrap();
     let mut command = Command::new(PROGRAMS.target);
     command.args(["ctl", "--json", "--socket", socket, "session", "trace", &session, "--pdus", "4"]);

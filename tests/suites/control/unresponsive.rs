@@ -6,8 +6,6 @@ use std::thread;
 
 use lunkeep_tests::mount::Unresponsive;
 
-use super::control::{ctl, ctl_refused, try_ctl};
-use super::hung::wait_until;
 use super::*;
 
 /// LUN 1's image is in the subdirectory `hung`, which the tests cover with an unresponsive mount.
@@ -47,17 +45,17 @@ fn ctl_can_change_healthy_luns_while_another_lun_hangs() {
     create(&folder, "golden.vhdx");
     create(&folder, "c.vhdx");
     let Some(hung) = Unresponsive::cover(folder.file("hung")) else { return };
-    ctl(&target, &["lun", "snapshot", "0"]);
-    ctl(&target, &["lun", "reset", "0"]);
-    ctl(&target, &["lun", "limit", "0", "--iops", "1000", "--save"]);
-    ctl(&target, &["lun", "add", &format!("{},ro", folder.name("c.vhdx")), "--save"]);
-    ctl(&target, &["lun", "clone", &folder.name("golden.vhdx"), &folder.name("d.vhdx"), "--save"]);
+    PROGRAMS.ctl(&target, &["lun", "snapshot", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "reset", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "limit", "0", "--iops", "1000", "--save"]);
+    PROGRAMS.ctl(&target, &["lun", "add", &format!("{},ro", folder.name("c.vhdx")), "--save"]);
+    PROGRAMS.ctl(&target, &["lun", "clone", &folder.name("golden.vhdx"), &folder.name("d.vhdx"), "--save"]);
     // Make a LUN writable. The server then checks that no other LUN is based on its image, and must not hang
     // on LUN 1.
     let config = fs::read_to_string(folder.file("lab.toml")).unwrap();
     folder.write("lab.toml", config.replace("read_only = true", ""));
-    ctl(&target, &["reload", "--check"]);
-    assert_eq!(ctl(&target, &["reload"])["added"][0], format!("{}/2", target.iqn()));
+    PROGRAMS.ctl(&target, &["reload", "--check"]);
+    assert_eq!(PROGRAMS.ctl(&target, &["reload"])["added"][0], format!("{}/2", target.iqn()));
     drop(hung);
     target.stop();
 }
@@ -66,8 +64,8 @@ fn ctl_can_change_healthy_luns_while_another_lun_hangs() {
 fn ctl_refuses_commands_that_would_access_hung_file_system() {
     let folder = Folder::new();
     let target = serve(&folder);
-    ctl(&target, &["snapshot", "create", "both"]);
-    ctl(&target, &["lun", "snapshot", "0", "--name", "alone"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "both"]);
+    PROGRAMS.ctl(&target, &["lun", "snapshot", "0", "--name", "alone"]);
     for name in ["recorded", "linked"] {
         fs::create_dir(folder.file(name)).unwrap();
         create(&folder, &format!("{name}/parent.vhdx"));
@@ -84,7 +82,7 @@ fn ctl_refuses_commands_that_would_access_hung_file_system() {
         (&["lun", "add", &linked], "linked/link.vhdx"),
     ];
     let refuses = |command: &[&str], file: &str| {
-        let error = ctl_refused(&target, command);
+        let error = PROGRAMS.ctl_refused(&target, command);
         assert!(error.contains(&format!("{file}: its file system does not respond")), "{error}");
     };
     thread::scope(|scope| {
@@ -96,10 +94,10 @@ fn ctl_refuses_commands_that_would_access_hung_file_system() {
     refuses(&["snapshot", "revert", "both"], "hung/b.vhdx");
     refuses(&["snapshot", "revert", "both", "--partial"], "hung/b.vhdx");
     refuses(&["snapshot", "delete", "both"], "hung/b.vhdx");
-    ctl(&target, &["snapshot", "revert", "alone", "--partial"]);
-    ctl(&target, &["snapshot", "delete", "alone"]);
+    PROGRAMS.ctl(&target, &["snapshot", "revert", "alone", "--partial"]);
+    PROGRAMS.ctl(&target, &["snapshot", "delete", "alone"]);
     drop(hung);
-    wait_until("the storage is used again", || try_ctl(&target, &["snapshot", "list"]).success());
-    ctl(&target, &["snapshot", "delete", "both"]);
+    wait_until("the storage is used again", || PROGRAMS.try_ctl(&target, &["snapshot", "list"]).success());
+    PROGRAMS.ctl(&target, &["snapshot", "delete", "both"]);
     target.stop();
 }

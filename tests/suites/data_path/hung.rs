@@ -45,14 +45,6 @@ pub(super) fn status(peer: &mut Peer) -> u8 {
     peer.expect(opcode::SCSI_RESPONSE).bhs[3]
 }
 
-pub(super) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let held = (0..6000).any(|_| {
-        std::thread::sleep(Duration::from_millis(10));
-        holds()
-    });
-    assert!(held, "timed out waiting until {what}");
-}
-
 /// The target's threads in uninterruptible sleep, as when waiting for a frozen file system.
 fn hung_threads(target: &mut Target) -> usize {
     let threads = fs::read_dir(format!("/proc/{}/task", target.daemon().id())).unwrap();
@@ -168,7 +160,7 @@ fn write_in_flight_from_killed_server_blocks_restart() {
     assert_eq!(unrelated.metadata().unwrap().ino(), fs::metadata(&image).unwrap().ino());
     rustix::fs::flock(&unrelated, rustix::fs::FlockOperation::LockShared).unwrap();
     let started = Instant::now();
-    assert!(refused(&arguments, 1).contains("is in use"));
+    assert!(PROGRAMS.refused(&arguments, 1).contains("is in use"));
     assert!(started.elapsed() >= Duration::from_secs(5), "the server did not wait for the image lock");
     drop(frozen);
     // Confirm the hazard: the write lands after its process has died, so it would have violated any fence

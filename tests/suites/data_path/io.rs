@@ -10,7 +10,6 @@ use lunkeep_tests::{foreign, process, report, traced_folder};
 use rustix::fs::OFlags;
 use serde_json::json;
 
-use super::control::{ctl, ctl_refused, try_ctl};
 use super::*;
 
 const GOOD: u8 = 0;
@@ -24,13 +23,13 @@ fn login(target: &Target) -> Peer {
 
 /// The cache mode and limits of each LUN of each target.
 fn settings(target: &Target) -> Value {
-    let status = ctl(target, &["status"]);
+    let status = PROGRAMS.ctl(target, &["status"]);
     let luns = status["targets"].as_array().unwrap().iter().flat_map(|own| own["luns"].as_array().unwrap());
     luns.map(|lun| json!([lun["io"]["cache"], lun["io"]["iops"], lun["io"]["bandwidth"]])).collect()
 }
 
 fn engine_and_budget(target: &Target) -> Value {
-    let status = ctl(target, &["status"]);
+    let status = PROGRAMS.ctl(target, &["status"]);
     json!([status["targets"][0]["luns"][0]["io"]["engine"], status["memory"]["budget"]])
 }
 
@@ -82,10 +81,10 @@ fn io_settings_appear_in_status() {
     let (a, b) = (disk("a.raw", ",cache=none,iops=500,bandwidth=2M"), disk("b.raw", ",cache=writeback"));
     let flags = ["--io-engine", "threads", "--memory-budget", "256M", "--disk", &a, "--disk", &b];
     let target = Target::serve(PROGRAMS, ["--iqn", IQN].iter().chain(&flags));
-    ctl(&target, &["lun", "add", &disk("c.raw", ",cache=none,iops=7")]);
+    PROGRAMS.ctl(&target, &["lun", "add", &disk("c.raw", ",cache=none,iops=7")]);
     let other = format!("{IQN}-2");
-    ctl(&target, &["target", "add", &other, "--disk", &disk("d.raw", ",cache=none,bandwidth=1K")]);
-    ctl(&target, &["lun", "add", "--target", &other, "--same-as", &format!("{IQN}/0")]);
+    PROGRAMS.ctl(&target, &["target", "add", &other, "--disk", &disk("d.raw", ",cache=none,bandwidth=1K")]);
+    PROGRAMS.ctl(&target, &["lun", "add", "--target", &other, "--same-as", &format!("{IQN}/0")]);
     let first = json!(["none", 500, 2 << 20]);
     let all = json!([first, ["writeback", null, null], ["none", 7, null], ["none", null, 1024], first]);
     assert_eq!(settings(&target), all);
@@ -128,8 +127,8 @@ fn invalid_io_values_are_rejected() {
         ("", &["--io-engine", "aio"], "auto, io_uring, threads"),
         ("", &["--memory-budget", "127M"], "must be a size of at least"),
     ] {
-        let error =
-            refused(&[&["serve", "--check", "--disk", &format!("{disk}{options}")], flags].concat(), 2);
+        let error = PROGRAMS
+            .refused(&[&["serve", "--check", "--disk", &format!("{disk}{options}")], flags].concat(), 2);
         assert!(error.contains(part), "{error}");
     }
     let shared = format!("[[target]]\nname = \"{IQN}-2\"\nlun = [{{ same_as = \"{IQN}/0\", iops = 5 }}]");
@@ -143,7 +142,7 @@ fn invalid_io_values_are_rejected() {
         ("", "cach = \"none\"", "did you mean `cache`?"),
         ("", &shared, "only `number` can be combined with `same_as`"),
     ] {
-        let error = refused(&["serve", "--check", &config(&folder, top, &lun("a.raw", keys))], 2);
+        let error = PROGRAMS.refused(&["serve", "--check", &config(&folder, top, &lun("a.raw", keys))], 2);
         assert!(error.contains(part), "{error}");
     }
 }
@@ -163,27 +162,27 @@ fn reload_changes_cache_mode_and_limits_without_reopening_lun() {
     assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, GOOD);
 
     // A limit set with `ctl` survives a reload if its value in the configuration file has not changed.
-    ctl(&target, &["lun", "limit", "0", "--iops", "800"]);
+    PROGRAMS.ctl(&target, &["lun", "limit", "0", "--iops", "800"]);
     config(&folder, top, &lun("a.raw", "iops = 900\ncache = \"none\""));
     let changed = |told: Value| json!([told["changed"], told["added"], told["removed"]]);
     let expected = json!([[format!("{IQN}/0")], [], []]);
-    assert_eq!(changed(ctl(&target, &["reload", "--check"])), expected);
+    assert_eq!(changed(PROGRAMS.ctl(&target, &["reload", "--check"])), expected);
     assert_eq!(settings(&target), json!([["writeback", 800, 9 << 20]]));
-    assert_eq!(changed(ctl(&target, &["reload"])), expected);
+    assert_eq!(changed(PROGRAMS.ctl(&target, &["reload"])), expected);
     assert_eq!(settings(&target), json!([["none", 800, null]]));
     assert!(is_direct(&target, &folder.name("a.raw")));
     // Check that the LUN was not reopened, in which case this read would get a unit attention.
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [1; 512]);
-    assert_eq!(changed(ctl(&target, &["reload"])), json!([[], [], []]));
+    assert_eq!(changed(PROGRAMS.ctl(&target, &["reload"])), json!([[], [], []]));
 
     config(&folder, top, &(lun("a.raw", "iops = 700") + &lun("b.raw", "cache = \"none\"\niops = 5")));
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     let both = json!([["writeback", 700, null], ["none", 5, null]]);
     assert_eq!(settings(&target), both);
     assert!(!is_direct(&target, &folder.name("a.raw")));
 
     config(&folder, "", &lun("a.raw", ""));
-    let error = ctl_refused(&target, &["reload"]);
+    let error = PROGRAMS.ctl_refused(&target, &["reload"]);
     assert!(error.contains("memory_budget") && error.contains("restart"), "{error}");
     // If `LUNKEEP_IO_ENGINE` is set, it overrides the configuration file, so the reload sees no change of
     // engine.
@@ -196,7 +195,7 @@ fn reload_changes_cache_mode_and_limits_without_reopening_lun() {
         top,
         &(lun("a.raw", "iops = 700") + &lun("b.raw", "cache = \"none\"\niops = 5\nformat = \"raw\"")),
     );
-    assert_eq!(ctl(&target, &["reload"])["added"], json!([format!("{IQN}/1")]));
+    assert_eq!(PROGRAMS.ctl(&target, &["reload"])["added"], json!([format!("{IQN}/1")]));
     assert_eq!(settings(&target), both);
     drop(peer);
     target.stop();
@@ -208,7 +207,7 @@ fn bandwidth_limit_set_by_ctl_throttles_io_until_turned_off() {
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M,iops=9000", folder.name("a.raw"))]);
     let mut peer = login(&target);
     let limit = |flags: &[&str]| {
-        let limits = ctl(&target, &[&["lun", "limit", "0"], flags].concat());
+        let limits = PROGRAMS.ctl(&target, &[&["lun", "limit", "0"], flags].concat());
         json!([limits["iops"], limits["bandwidth"]])
     };
     // At one byte per second, the first read uses up the allowance for more than an hour.
@@ -217,16 +216,20 @@ fn bandwidth_limit_set_by_ctl_throttles_io_until_turned_off() {
     let frame = peer.command_frame(0, &rw10(0x2a, 0, 1), 0xa1, 512).data([7; 512]);
     peer.send(&frame);
     assert!(peer.until_quiet().is_empty());
-    let writes = || ctl(&target, &["status"])["targets"][0]["luns"][0]["counted"]["writes"].clone();
+    let writes = || PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][0]["counted"]["writes"].clone();
     assert_eq!(writes(), 0);
     assert_eq!(limit(&["--bandwidth", "off"]), json!([9000, null]));
     assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
     assert_eq!(writes(), 1);
     assert_eq!(limit(&["--iops", "off"]), json!([null, null]));
 
-    assert!(ctl_refused(&target, &["lun", "limit", "1", "--iops", "5"]).contains("no LUN 1"));
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "limit", "1", "--iops", "5"]).contains("no LUN 1"));
     for flags in [&[][..], &["--iops", "0"], &["--bandwidth", "x"]] {
-        assert_eq!(try_ctl(&target, &[&["lun", "limit", "0"], flags].concat()).code(), Some(2), "{flags:?}");
+        assert_eq!(
+            PROGRAMS.try_ctl(&target, &[&["lun", "limit", "0"], flags].concat()).code(),
+            Some(2),
+            "{flags:?}"
+        );
     }
     drop(peer);
     target.stop();
@@ -243,23 +246,25 @@ fn unsupported_direct_io_is_rejected() {
     let assert_named = |error: String| assert!(error.contains("q.qcow2: cannot use cache=none: "), "{error}");
     let disk = format!("{image},ro,cache=none");
     let state = folder.name("state");
-    assert_named(refused(&["serve", "--listen", "127.0.0.1:0", "--state", &state, "--disk", &disk], 1));
+    assert_named(
+        PROGRAMS.refused(&["serve", "--listen", "127.0.0.1:0", "--state", &state, "--disk", &disk], 1),
+    );
 
     let write = |keys: &str| {
         config(&folder, "", &(lun("a.raw", "") + &lun("q.qcow2", &format!("read_only = true\n{keys}"))))
     };
     let target = Target::configured(PROGRAMS, Path::new(&config(&folder, "", &lun("a.raw", ""))), &[]);
-    assert_named(ctl_refused(&target, &["lun", "add", &disk]));
-    assert_named(ctl_refused(&target, &["target", "add", &format!("{IQN}-2"), "--disk", &disk]));
+    assert_named(PROGRAMS.ctl_refused(&target, &["lun", "add", &disk]));
+    assert_named(PROGRAMS.ctl_refused(&target, &["target", "add", &format!("{IQN}-2"), "--disk", &disk]));
     write("cache = \"none\"");
-    assert_named(ctl_refused(&target, &["reload"]));
+    assert_named(PROGRAMS.ctl_refused(&target, &["reload"]));
     assert_eq!(settings(&target), json!([["writeback", null, null]]));
 
     write("");
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     write("cache = \"none\"");
     for _ in 0..2 {
-        assert_named(ctl_refused(&target, &["reload"]));
+        assert_named(PROGRAMS.ctl_refused(&target, &["reload"]));
     }
     assert_eq!(settings(&target)[1], json!(["writeback", null, null]));
     target.stop();
@@ -292,7 +297,7 @@ fn direct_io_lun_keeps_data_across_grow_snapshot_and_kill() {
 
         let target = serve();
         write(&target, 1, [1, 4091, 8100]);
-        ctl(&target, &["lun", "grow", "0", "16M"]);
+        PROGRAMS.ctl(&target, &["lun", "grow", "0", "16M"]);
         write(&target, 2, [32767, 16380, 8150]);
         target.kill();
         // Serve the image once to replay any VHDX log, because QEMU does not replay it on a read-only open.
@@ -303,7 +308,7 @@ fn direct_io_lun_keeps_data_across_grow_snapshot_and_kill() {
         }
 
         let target = serve();
-        let parent = ctl(&target, &["lun", "snapshot", "0"])["parent"].clone();
+        let parent = PROGRAMS.ctl(&target, &["lun", "snapshot", "0"])["parent"].clone();
         let before = folder.name("before");
         fs::copy(folder.file("expected"), &before).unwrap();
         write(&target, 3, [2, 4095, 24500]);
@@ -359,6 +364,6 @@ fn command_line_flags_override_config_file() {
         config(&folder, "io_engine = \"threads\"\n[limits]\nmemory_budget = \"256M\"", &lun("a.raw", ""));
     let target = Target::serve(PROGRAMS, [file.as_str(), "--io-engine", "io_uring", "--memory-budget", "2G"]);
     assert_eq!(engine_and_budget(&target), json!(["io_uring", 2u64 << 30]));
-    assert_eq!(ctl(&target, &["reload"])["changed"], json!([]));
+    assert_eq!(PROGRAMS.ctl(&target, &["reload"])["changed"], json!([]));
     target.stop();
 }

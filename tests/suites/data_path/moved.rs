@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use super::control::ctl;
-use super::hung::{login, send_reserve_out, status, wait_until};
+use super::hung::{login, send_reserve_out, status};
 use super::*;
 
 const GOOD: u8 = 0;
@@ -50,7 +49,7 @@ fn lun_health_reports_unwritable_state_directory() {
     fs::rename(folder.file("a.vhdx.lunkeep"), folder.file("aside")).unwrap();
     send_reserve_out(&mut peer, 0, 0, 1);
     assert_ne!(status(&mut peer), GOOD);
-    let health = || ctl(&target, &["status"])["targets"][0]["luns"][0]["health"].clone();
+    let health = || PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][0]["health"].clone();
     wait_until("the LUN has failed", || health()["state"] == "failed");
     assert!(health()["reason"].as_str().unwrap().contains("cannot write the LUN's state"), "{}", health());
     assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, GOOD);

@@ -2,6 +2,8 @@
 //! commands. Needs root and QEMU.
 
 use std::fs;
+use std::os::unix::fs::chown;
+use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
 use lunkeep_tests::mount::Mount;

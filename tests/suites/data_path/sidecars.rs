@@ -1,18 +1,15 @@
 //! The metadata sidecar that a killed server leaves is applied to its image even after a move, but never to
 //! an earlier copy of the image.
 
-use super::dependents::{run, shell};
 use super::*;
 
 /// Serves `lab/child`, whose parent image starts with 8 KiB of the byte 1.
 fn start(extension: &str) -> (Folder, Target, Peer) {
     let folder = Folder::new();
-    shell(
-        &folder,
-        "mkdir lab; truncate -s 8M ones.raw; head -c 8192 /dev/zero | tr '\\0' '\\1' 1<> ones.raw",
-    );
-    run(&folder, &format!("image convert ones.raw lab/gold.{extension}")).expect_success();
-    run(&folder, &format!("image create --parent lab/gold.{extension} lab/child.{extension}"))
+    folder.shell("mkdir lab; truncate -s 8M ones.raw; head -c 8192 /dev/zero | tr '\\0' '\\1' 1<> ones.raw");
+    PROGRAMS.target_in(&folder, &format!("image convert ones.raw lab/gold.{extension}")).expect_success();
+    PROGRAMS
+        .target_in(&folder, &format!("image create --parent lab/gold.{extension} lab/child.{extension}"))
         .expect_success();
     let (target, peer) = serve(&folder, &format!("lab/child.{extension}"));
     (folder, target, peer)
@@ -42,10 +39,10 @@ fn sidecar_is_not_applied_to_restored_older_copy() {
     for extension in ["vhdx", "vhd"] {
         let (folder, target, mut peer) = start(extension);
         write(&mut peer, 0, 2);
-        shell(&folder, &format!("cp lab/child.{extension} backup"));
+        folder.shell(&format!("cp lab/child.{extension} backup"));
         write(&mut peer, 8, 3);
         target.kill();
-        shell(&folder, &format!("cp backup lab/child.{extension}"));
+        folder.shell(&format!("cp backup lab/child.{extension}"));
         // The killed server's metadata sidecar must not be applied to the restored file. The sidecar marks
         // block 8 as present, but the restored file has no data for that block.
         let bytes = first_bytes(&folder, &format!("lab/child.{extension}"));
@@ -61,11 +58,11 @@ fn unflushed_writes_are_recovered_in_copied_directory() {
         write(&mut peer, 8, 3);
         target.kill();
         // Keep the original directory, so that the copy cannot reuse its inode numbers.
-        shell(&folder, "cp -r lab new; rm -r new/*.lunkeep");
+        folder.shell("cp -r lab new; rm -r new/*.lunkeep");
         assert_eq!(first_bytes(&folder, &format!("new/child.{extension}")), [2, 3], "{extension}");
         // The copied metadata sidecar still exists after the recovery. Check that it is not applied again
         // after the next kill.
-        shell(&folder, "test $(ls -A new | grep -c lunkeep-open) = 1");
+        folder.shell("test $(ls -A new | grep -c lunkeep-open) = 1");
         let (target, mut peer) = serve(&folder, &format!("new/child.{extension}"));
         write(&mut peer, 0, 4);
         target.kill();
@@ -79,13 +76,13 @@ fn original_image_is_still_recoverable_after_copy_is_served() {
     let (folder, target, mut peer) = start("vhdx");
     write(&mut peer, 0, 2);
     target.kill();
-    shell(&folder, "cp lab/child.vhdx lab/copy.vhdx");
-    shell(&folder, "cp -r lab new; rm -r new/*.lunkeep");
+    folder.shell("cp lab/child.vhdx lab/copy.vhdx");
+    folder.shell("cp -r lab new; rm -r new/*.lunkeep");
     for directory in ["lab", "new"] {
         // Move the original away while the copy is served.
-        shell(&folder, &format!("mv {directory}/child.vhdx away"));
+        folder.shell(&format!("mv {directory}/child.vhdx away"));
         first_bytes(&folder, &format!("{directory}/copy.vhdx"));
-        shell(&folder, &format!("mv away {directory}/child.vhdx"));
+        folder.shell(&format!("mv away {directory}/child.vhdx"));
         assert_eq!(first_bytes(&folder, &format!("{directory}/child.vhdx")), [2, 1], "{directory}");
     }
 }
@@ -95,9 +92,8 @@ fn sidecar_is_not_applied_to_other_image_with_same_inode_number() {
     let (folder, target, mut peer) = start("vhdx");
     write(&mut peer, 0, 2);
     target.kill();
-    run(&folder, "image create --size 8M lab/other.vhdx").expect_success();
-    shell(
-        &folder,
+    PROGRAMS.target_in(&folder, "image create --size 8M lab/other.vhdx").expect_success();
+    folder.shell(
         r#"cd lab; old=$(echo .lunkeep-open-*); mv $old .lunkeep-open-$(stat -c %i other.vhdx)-${old##*-}"#,
     );
     first_bytes(&folder, "lab/other.vhdx");
@@ -109,16 +105,21 @@ fn image_that_needs_crash_recovery_cannot_be_served_read_only() {
     let (folder, target, mut peer) = start("vhd");
     write(&mut peer, 0, 2);
     target.kill();
-    let check = || run(&folder, "serve --check --disk lab/child.vhd,ro");
+    let check = || PROGRAMS.target_in(&folder, "serve --check --disk lab/child.vhd,ro");
     assert!(check().expect_failure().contains("image check --repair"));
     // Hide the metadata sidecar while creating `top.vhd` on top of the image. `image compact` must then be
     // refused, because applying the sidecar would modify the parent of `top.vhd`.
-    shell(&folder, "mkdir away; mv lab/.lunkeep-open-* away");
-    run(&folder, "image create --parent lab/child.vhd lab/top.vhd").expect_success();
-    shell(&folder, "mv away/.lunkeep-open-* lab");
-    assert!(run(&folder, "image compact lab/child.vhd").expect_failure().contains("top.vhd is based on it"));
-    shell(&folder, "rm -r lab/top.vhd lab/lunkeep-children");
-    run(&folder, "image check --repair lab/child.vhd").expect_success();
+    folder.shell("mkdir away; mv lab/.lunkeep-open-* away");
+    PROGRAMS.target_in(&folder, "image create --parent lab/child.vhd lab/top.vhd").expect_success();
+    folder.shell("mv away/.lunkeep-open-* lab");
+    assert!(
+        PROGRAMS
+            .target_in(&folder, "image compact lab/child.vhd")
+            .expect_failure()
+            .contains("top.vhd is based on it")
+    );
+    folder.shell("rm -r lab/top.vhd lab/lunkeep-children");
+    PROGRAMS.target_in(&folder, "image check --repair lab/child.vhd").expect_success();
     check().expect_success();
 }
 
@@ -151,10 +152,12 @@ fn overlay_is_refused_if_backing_image_needs_crash_recovery() {
             lunkeep_tests::process::run(&mut create, TIMEOUT).expect_success();
         }
         for disk in ["top.qcow2,ro", "new.raw,from=top.qcow2"] {
-            let refused = run(&folder, &format!("serve --listen 127.0.0.1:0 --disk {disk}")).expect_failure();
+            let refused = PROGRAMS
+                .target_in(&folder, &format!("serve --listen 127.0.0.1:0 --disk {disk}"))
+                .expect_failure();
             assert!(refused.contains("unflushed writes"), "{refused}");
         }
-        run(&folder, &format!("image check --repair {backing}")).expect_success();
+        PROGRAMS.target_in(&folder, &format!("image check --repair {backing}")).expect_success();
         assert_eq!(first_bytes(&folder, "top.qcow2,ro"), [2, 1]);
     }
 }
@@ -171,7 +174,7 @@ fn sidecar_is_found_after_image_moves_to_another_directory() {
             return lunkeep_tests::report::skip("", &format!("no extended attributes: {error}"));
         }
         let image = format!("lab/other/child.{extension}");
-        shell(&folder, &format!("mkdir lab/other; {command} lab/*.{extension} lab/other"));
+        folder.shell(&format!("mkdir lab/other; {command} lab/*.{extension} lab/other"));
         let noted = || {
             let mut path = [0; 4096];
             let len = rustix::fs::getxattr(folder.file(&image), ATTRIBUTE, &mut path[..]).ok()?;
@@ -181,10 +184,13 @@ fn sidecar_is_found_after_image_moves_to_another_directory() {
             noted().is_some_and(|path| path.contains("/lab/.lunkeep-open-") && Path::new(&path).exists())
         );
         assert!(
-            run(&folder, &format!("serve --check --disk {image},ro")).expect_failure().contains("unflushed")
+            PROGRAMS
+                .target_in(&folder, &format!("serve --check --disk {image},ro"))
+                .expect_failure()
+                .contains("unflushed")
         );
         assert_eq!(first_bytes(&folder, &image), [2, 1], "{extension}");
-        shell(&folder, "! ls -A lab lab/other | grep lunkeep-open");
+        folder.shell("! ls -A lab lab/other | grep lunkeep-open");
         assert_eq!(noted(), None);
     }
 }

@@ -6,7 +6,6 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use lunkeep_tests::process::run;
 use lunkeep_tests::{foreign, report};
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 const MIB: u64 = 1 << 20;
@@ -287,14 +286,14 @@ fn block_device_lun_can_grow_only_to_exact_device_size() {
     let target = device.serve(&folder, "");
     let mut peer = login(&target);
     write(&mut peer, 2047, 4096, 4096);
-    let refusal = ctl_refused(&target, &["lun", "grow", "0", "12M"]);
+    let refusal = PROGRAMS.ctl_refused(&target, &["lun", "grow", "0", "12M"]);
     assert!(refusal.contains("the block device has 8388608 bytes"), "{refusal}");
     let file = File::options().read(true).write(true).open(&backing).unwrap();
     file.set_len(16 * MIB).unwrap();
     tool("losetup", &["--set-capacity", &device.path]).expect_success();
-    let refusal = ctl_refused(&target, &["lun", "grow", "0", "12M"]);
+    let refusal = PROGRAMS.ctl_refused(&target, &["lun", "grow", "0", "12M"]);
     assert!(refusal.contains("16777216 bytes and is used whole"), "{refusal}");
-    assert_eq!(ctl(&target, &["lun", "grow", "0", "16M"])["size"], 16 << 20);
+    assert_eq!(PROGRAMS.ctl(&target, &["lun", "grow", "0", "16M"])["size"], 16 << 20);
     assert_eq!(
         peer.command_in(0, &[0; 6], 0).sense_code(),
         Some((6, 0x2a, 9)),
@@ -322,16 +321,16 @@ fn partial_last_block_is_served_only_after_lun_grows() {
     // relative to the end of the LUN.
     assert_eq!(peer.read_blocks(0, 1952, 1, 512).status, 0);
     assert_ne!(peer.read_blocks(0, 1953, 1, 512).status, 0);
-    ctl(&target, &["lun", "grow", "0", "999936"]);
+    PROGRAMS.ctl(&target, &["lun", "grow", "0", "999936"]);
     // The initiator refuses a file that ends within a block, because padding it would overwrite LUN data
     // beyond the file's length.
     let (odd, url) = (folder.write("odd", [1; 700]), target.url(0));
     let odd = odd.to_str().unwrap();
     for command in [&["write", "--input", odd, &url][..], &["copy", odd, &url]] {
-        assert!(initiator(&folder, command).expect_failure().contains("pad"));
+        assert!(PROGRAMS.initiator_in(&folder, command).expect_failure().contains("pad"));
     }
     assert!(fs::read(&image).unwrap() == content);
-    ctl(&target, &["lun", "grow", "0", "2M"]);
+    PROGRAMS.ctl(&target, &["lun", "grow", "0", "2M"]);
     assert_eq!(login(&target).read_blocks(0, 1953, 1, 512).data, last);
     drop(peer);
     target.stop();

@@ -12,9 +12,6 @@ use lunkeep_tests::mount::Mount;
 use lunkeep_tests::random::{self, Random};
 use lunkeep_tests::{foreign, process, report};
 
-use super::control::{ctl, ctl_refused};
-use super::dependents::{run, shell};
-use super::hung::wait_until;
 use super::*;
 
 const IQN: &str = "iqn.2026-11.org.example:lab";
@@ -27,12 +24,8 @@ fn serve(folder: &Folder, disks: &[&str]) -> Target {
     Target::start(command)
 }
 
-pub(super) fn socket(target: &Target) -> &str {
-    target.document()["control"].as_str().unwrap()
-}
-
 fn try_create(folder: &Folder, target: &Target, line: &str) -> Outcome {
-    run(folder, &format!("backup create --json --socket {} {line}", socket(target)))
+    PROGRAMS.target_in(folder, &format!("backup create --json --socket {} {line}", target.socket()))
 }
 
 #[track_caller]
@@ -42,7 +35,8 @@ fn create(folder: &Folder, target: &Target, line: &str) -> Value {
 
 #[track_caller]
 fn backup(folder: &Folder, line: &str) -> Value {
-    serde_json::from_str(&run(folder, &format!("backup --json {line}")).expect_success()).unwrap()
+    serde_json::from_str(&PROGRAMS.target_in(folder, &format!("backup --json {line}")).expect_success())
+        .unwrap()
 }
 
 #[track_caller]
@@ -60,7 +54,7 @@ fn numbers(folder: &Folder, directory: &str) -> Vec<u64> {
 }
 
 fn snapshots(target: &Target) -> Vec<String> {
-    let listed = ctl(target, &["snapshot", "list"]);
+    let listed = PROGRAMS.ctl(target, &["snapshot", "list"]);
     listed["snapshots"].as_array().unwrap().iter().map(|own| own["name"].as_str().unwrap().into()).collect()
 }
 
@@ -125,7 +119,7 @@ impl Model {
     /// Asserts that `image`, flattened with `image convert`, has the model's content.
     #[track_caller]
     fn assert_in(&self, folder: &Folder, image: &str) {
-        run(folder, &format!("image convert {image} flat.raw")).expect_success();
+        PROGRAMS.target_in(folder, &format!("image convert {image} flat.raw")).expect_success();
         assert!(fs::read(folder.file("flat.raw")).unwrap() == self.bytes, "{image} differs");
         fs::remove_file(folder.file("flat.raw")).unwrap();
     }
@@ -162,7 +156,7 @@ fn each_backup_restores_its_own_content() {
         model.write(&target, 1040, 8, 0);
         model.unmap(&target, 2048, 2052);
     }
-    ctl(&target, &["lun", "grow", "0", "12M"]);
+    PROGRAMS.ctl(&target, &["lun", "grow", "0", "12M"]);
     models[0].bytes.resize(12 << 20, 0);
     models[0].write(&target, 11 << 10, 4, 8);
     assert_eq!(
@@ -182,10 +176,8 @@ fn each_backup_restores_its_own_content() {
     }
     if foreign::available_for("a second reader", &["qemu-img"]) {
         folder.write("a.raw", &models[0].bytes);
-        shell(
-            &folder,
-            "qemu-img compare -f raw -F vhdx a.raw copy/a.vhdx; qemu-img check -f vhdx dir/1-a.vhdx",
-        );
+        folder
+            .shell("qemu-img compare -f raw -F vhdx a.raw copy/a.vhdx; qemu-img check -f vhdx dir/1-a.vhdx");
     }
     assert_eq!(modes(&create(&folder, &target, "dir --full")), ["full"; 4]);
     target.stop();
@@ -231,7 +223,9 @@ fn ordered_writes_restore_consistently(folder: &Folder, disks: [&str; 3], rounds
     for (number, (least, most)) in (1..).zip(bounds) {
         backup(folder, &format!("restore dir --backup {number} --to copy --new-identities"));
         let newest = ["a", "b", "c"].map(|name| {
-            run(folder, &format!("image convert copy/{name}.vhdx copy/{name}.raw")).expect_success();
+            PROGRAMS
+                .target_in(folder, &format!("image convert copy/{name}.vhdx copy/{name}.raw"))
+                .expect_success();
             let bytes = fs::read(folder.file(&format!("copy/{name}.raw"))).unwrap();
             let mut counts: Vec<_> =
                 bytes.chunks(64 << 10).map(|slot| u64::from_be_bytes(*slot.first_chunk().unwrap())).collect();
@@ -308,9 +302,7 @@ fn qcow2_lun_is_reflinked_with_its_backing_file() {
     let Some(_host) = xfs(&folder) else { return };
     let mut model = Model { bytes: vec![5; 4 << 20], ..Model::new(0, 0) };
     folder.write("base.raw", &model.bytes);
-    shell(
-        &folder,
-        "qemu-img create -f qcow2 -b \"$PWD/base.raw\" -F raw xfs/a.qcow2; qemu-img create -f vdi xfs/b.vdi 4M",
+    folder.shell("qemu-img create -f qcow2 -b \"$PWD/base.raw\" -F raw xfs/a.qcow2; qemu-img create -f vdi xfs/b.vdi 4M",
     );
     let line = format!(
         "serve --json --listen 127.0.0.1:0 --parent-dir . --disk xfs/a.qcow2 --disk xfs/b.vdi --iqn {IQN}"
@@ -348,11 +340,11 @@ fn backup_changes_nothing_if_one_lun_cannot_be_backed_up() {
     assert_fails(&try_create(&folder, &target, &format!("dir --exclude {IQN}")), "0 are selected");
     assert_fails(&try_create(&folder, &target, "tmpfs --only 0"), "is not empty");
     target.stop();
-    assert_eq!(run(&folder, "backup create other --socket none.sock").code(), Some(4));
-    assert_eq!(run(&folder, "backup prune dir --keep 0").code(), Some(2));
+    assert_eq!(PROGRAMS.target_in(&folder, "backup create other --socket none.sock").code(), Some(4));
+    assert_eq!(PROGRAMS.target_in(&folder, "backup prune dir --keep 0").code(), Some(2));
     assert!(!folder.file("other").exists());
 
-    run(&folder, "image convert tmpfs/b.raw b.vhdx").expect_success();
+    PROGRAMS.target_in(&folder, "image convert tmpfs/b.raw b.vhdx").expect_success();
     let target = serve(&folder, &["a.vhdx", "b.vhdx"]);
     assert_eq!(modes(&create(&folder, &target, "dir")), ["incremental", "full"]);
     model.assert_in(&folder, "dir/3-b.vhdx");
@@ -371,7 +363,7 @@ fn small_change_makes_small_backup() {
     let mut data = vec![0; 1 << 20];
     random.fill(&mut data);
     (0..size / MIB).for_each(|mib| assert_eq!(peer.write16(0, mib * 2048, &data, 512).status, 0));
-    let (io, socket) = (format!("/proc/{}/io", target.daemon().id()), socket(&target).to_owned());
+    let (io, socket) = (format!("/proc/{}/io", target.daemon().id()), target.socket().to_owned());
     // The shell's `/proc/PID/io` includes the I/O of its finished children, so it shows what `backup` read.
     let measured = || {
         let line = format!("{} backup create dir --socket {socket} >&2; cat /proc/$$/io", PROGRAMS.target);

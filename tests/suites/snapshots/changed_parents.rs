@@ -6,8 +6,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use lunkeep_tests::foreign;
 
-use super::control::{ctl, ctl_refused};
-use super::dependents::{run, shell};
 use super::unknown_children::{LBA, assert_refused, serve_and_write, write};
 use super::*;
 
@@ -16,7 +14,7 @@ type Structure = (u64, usize, usize);
 const HEADER: Structure = (512, 1024, 36);
 
 fn image(folder: &Folder, line: &str) -> String {
-    run(folder, &format!("image {line}")).expect_success()
+    PROGRAMS.target_in(folder, &format!("image {line}")).expect_success()
 }
 
 fn serve(folder: &Folder, image: &str) -> Target {
@@ -32,7 +30,7 @@ fn login(target: &Target) -> Peer {
 
 /// Overwrites an allocated sector, which changes neither the samples nor the file's length.
 fn write_with_qemu(folder: &Folder, image: &str, byte: u8) {
-    shell(folder, &format!("qemu-io -f vpc -c 'write -P {byte} {} 512' {image}", LBA * 512));
+    folder.shell(&format!("qemu-io -f vpc -c 'write -P {byte} {} 512' {image}", LBA * 512));
 }
 
 fn open(folder: &Folder, name: &str) -> File {
@@ -68,15 +66,15 @@ fn pair() -> Folder {
 #[track_caller]
 fn assert_detects_qemu(folder: &Folder, parent: &str, child: &str) {
     let digest = |directory| format!("image digest {directory}/{child}");
-    let before = run(folder, &digest(".")).expect_success();
-    shell(folder, "mkdir same changed; cp *.vhd same");
+    let before = PROGRAMS.target_in(folder, &digest(".")).expect_success();
+    folder.shell("mkdir same changed; cp *.vhd same");
     write_with_qemu(folder, parent, 2);
-    shell(folder, "cp *.vhd changed");
+    folder.shell("cp *.vhd changed");
     assert_refused(folder, &digest("."));
     assert_refused(folder, &digest("changed"));
-    assert_eq!(run(folder, &digest("same")).expect_success()[..64], before[..64]);
+    assert_eq!(PROGRAMS.target_in(folder, &digest("same")).expect_success()[..64], before[..64]);
     write_with_qemu(folder, parent, 1);
-    assert_eq!(run(folder, &digest(".")).expect_success(), before);
+    assert_eq!(PROGRAMS.target_in(folder, &digest(".")).expect_success(), before);
 }
 
 #[test]
@@ -116,7 +114,7 @@ fn online_snapshot_records_the_checksum() {
     let folder = Folder::new();
     image(&folder, "create --size 8M d.vhd");
     let target = serve_and_write(&folder, "d.vhd", 1);
-    ctl(&target, &["snapshot", "create", "s"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "s"]);
     target.kill();
     assert_detects_qemu(&folder, "d.s.vhd", "d.vhd");
 }
@@ -140,10 +138,10 @@ fn serving_an_earlier_releases_child_records_the_checksum() {
 fn pending_checksum_needs_the_parents_time() {
     let folder = pair();
     patch(&open(&folder, "c.vhd"), HEADER, 464, b"\0\0\0\0\0\0\0\0lks0");
-    shell(&folder, "mkdir a b; cp *.vhd a; cp -p *.vhd b");
+    folder.shell("mkdir a b; cp *.vhd a; cp -p *.vhd b");
     assert_refused(&folder, "image digest a/c.vhd");
     serve(&folder, "b/c.vhd").stop();
-    shell(&folder, "cp b/*.vhd a");
+    folder.shell("cp b/*.vhd a");
     image(&folder, "digest a/c.vhd");
 }
 
@@ -160,7 +158,7 @@ fn online_snapshot_syncs_the_parents_time() {
     command.args(["-D", "-f", "-q", "-o", &trace, "-P", &disk, "-e", "trace=fsync", PROGRAMS.target]);
     command.args(["serve", "--json", "--listen", "127.0.0.1:0", "--disk", &disk]);
     let target = Target::start(command);
-    ctl(&target, &["snapshot", "create", "s"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "s"]);
     target.stop();
     assert!(std::fs::read_to_string(trace).unwrap().contains("fsync("));
 }
@@ -171,7 +169,7 @@ fn merge_into_another_directory_keeps_the_checksum() {
         return;
     }
     let folder = pair();
-    shell(&folder, "mkdir far");
+    folder.shell("mkdir far");
     image(&folder, "create --parent-dir . --parent p.vhd far/middle.vhd");
     image(&folder, "create --parent-dir . --parent far/middle.vhd top.vhd");
     image(&folder, "merge --parent-dir . --replace top.vhd");
@@ -182,12 +180,12 @@ fn merge_into_another_directory_keeps_the_checksum() {
 fn unchanged_parent_is_read_once() {
     const DATA: u64 = 64 << 20;
     let folder = Folder::new();
-    shell(&folder, &format!("head -c {DATA} /dev/urandom >d.raw"));
+    folder.shell(&format!("head -c {DATA} /dev/urandom >d.raw"));
     image(&folder, "convert d.raw d.vhd");
     let bytes_read = |commands: &[&str]| {
         let mut target = serve(&folder, "d.vhd");
         for line in commands {
-            ctl(&target, &format!("snapshot {line}").split(' ').collect::<Vec<_>>());
+            PROGRAMS.ctl(&target, &format!("snapshot {line}").split(' ').collect::<Vec<_>>());
         }
         let io = std::fs::read_to_string(format!("/proc/{}/io", target.daemon().id())).unwrap();
         target.stop();
@@ -199,7 +197,7 @@ fn unchanged_parent_is_read_once() {
         assert!(bytes_read(commands) < DATA, "{commands:?}");
     }
     // The checksum that the merge has kept must equal that of the merged file.
-    shell(&folder, "touch d.b.vhd");
+    folder.shell("touch d.b.vhd");
     assert!(bytes_read(&[]) > DATA);
     assert!(bytes_read(&[]) < DATA);
 }
@@ -252,14 +250,14 @@ fn copies_of_a_served_image_are_not_interchangeable() {
         let mut peer = login(&target);
         for byte in [2, 3, 4] {
             assert_eq!(peer.write_blocks(0, LBA, &[byte; 512], 512).status, 0);
-            shell(&folder, &format!("mkdir {byte}; cp -a {parent} {byte}"));
+            folder.shell(&format!("mkdir {byte}; cp -a {parent} {byte}"));
         }
         drop(peer);
         target.stop();
         for directory in [".", "3"] {
             image(&folder, &format!("create --parent {directory}/{parent} {directory}/c-{parent}"));
             image(&folder, &format!("digest {directory}/c-{parent}"));
-            shell(&folder, &format!("cp -a 2/{parent} {directory}"));
+            folder.shell(&format!("cp -a 2/{parent} {directory}"));
             assert_refused(&folder, &format!("image digest {directory}/c-{parent}"));
         }
     }
@@ -271,13 +269,13 @@ fn unclosed_vhdx_is_verified_by_checksum() {
     image(&folder, "create --size 8M p.vhdx");
     write(&folder, "p.vhdx", 1);
     let target = serve_and_write(&folder, "p.vhdx", 2);
-    shell(&folder, "mkdir far earlier; cp -a p.vhdx earlier");
+    folder.shell("mkdir far earlier; cp -a p.vhdx earlier");
     assert_eq!(login(&target).write_blocks(0, LBA, &[3; 512], 512).status, 0);
     target.kill();
     // An unrecorded child that was made without write access.
     let reader = serve(&folder, "p.vhdx,ro");
     image(&folder, "create --parent p.vhdx first.vhdx");
-    shell(&folder, "cp first.vhdx earlier; rm -r first.vhdx lunkeep-children");
+    folder.shell("cp first.vhdx earlier; rm -r first.vhdx lunkeep-children");
     reader.stop();
     serve(&folder, &format!("c.vhdx,from={}", folder.name("p.vhdx"))).stop();
     for lines in [
@@ -292,11 +290,11 @@ fn unclosed_vhdx_is_verified_by_checksum() {
     ] {
         lines.iter().for_each(|line| drop(image(&folder, line)));
         image(&folder, "compare p.vhdx c.vhdx");
-        shell(&folder, "cp c.vhdx earlier");
+        folder.shell("cp c.vhdx earlier");
         assert_refused(&folder, "image digest earlier/c.vhdx");
         assert_refused(&folder, "image reset earlier/c.vhdx");
     }
-    shell(&folder, "cp p.vhdx earlier");
+    folder.shell("cp p.vhdx earlier");
     image(&folder, "compare p.vhdx earlier/c.vhdx");
     image(&folder, "compare p.vhdx earlier/first.vhdx");
 }
@@ -307,7 +305,7 @@ fn snapshot_of_an_unclosed_vhdx_opens() {
     image(&folder, "create --size 8M p.vhdx");
     serve_and_write(&folder, "p.vhdx", 2).kill();
     let target = serve(&folder, "p.vhdx");
-    ctl(&target, &["snapshot", "create", "s"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "s"]);
     target.stop();
     image(&folder, "compare p.vhdx p.s.vhdx");
 }
@@ -319,15 +317,15 @@ fn partly_merged_vhd_cannot_be_written_or_swapped() {
     }
     let folder = Folder::new();
     image(&folder, "create --size 8M p.vhd");
-    shell(&folder, "mkdir older; cp p.vhd older; qemu-io -f vpc -c 'write 0 512' p.vhd");
+    folder.shell("mkdir older; cp p.vhd older; qemu-io -f vpc -c 'write 0 512' p.vhd");
     image(&folder, "create --parent p.vhd c.vhd");
     write(&folder, "c.vhd", 1);
     let before = image(&folder, "digest c.vhd");
     // The parent cannot grow by the child's block.
-    shell(&folder, &format!("! prlimit --fsize=3000000 {} image merge c.vhd", PROGRAMS.target));
-    shell(&folder, "cp c.vhd older; ! qemu-io -f vpc -c 'write -P 9 0 512' p.vhd");
+    folder.shell(&format!("! prlimit --fsize=3000000 {} image merge c.vhd", PROGRAMS.target));
+    folder.shell("cp c.vhd older; ! qemu-io -f vpc -c 'write -P 9 0 512' p.vhd");
     assert_refused(&folder, "image digest older/c.vhd");
-    assert!(run(&folder, "image reset c.vhd").stderr.contains("Finish the merge"));
+    assert!(PROGRAMS.target_in(&folder, "image reset c.vhd").stderr.contains("Finish the merge"));
     assert_eq!(image(&folder, "digest c.vhd"), before);
     image(&folder, "merge c.vhd");
     assert_detects_qemu(&folder, "p.vhd", "c.vhd");
@@ -339,18 +337,23 @@ fn partly_merged_parent_is_not_read_alone() {
         let folder = Folder::new();
         image(&folder, &format!("create --size 8M p.{format}"));
         write(&folder, &format!("c.{format},from={}", folder.name(&format!("p.{format}"))), 1);
-        shell(&folder, &format!("! prlimit --fsize={limit} {} image merge c.{format}", PROGRAMS.target));
+        folder.shell(&format!("! prlimit --fsize={limit} {} image merge c.{format}", PROGRAMS.target));
         for line in [
             "image convert p.X a.raw",
             "serve --listen 127.0.0.1:0 --disk p.X,ro",
             "serve --listen 127.0.0.1:0 --disk a.raw,from=p.X",
         ] {
-            let outcome = run(&folder, &line.replace('X', format));
+            let outcome = PROGRAMS.target_in(&folder, &line.replace('X', format));
             assert!(outcome.stderr.contains("Finish the merge"), "{outcome}");
         }
-        assert!(run(&folder, &format!("image check p.{format}")).stdout.contains("Finish the merge"));
+        assert!(
+            PROGRAMS
+                .target_in(&folder, &format!("image check p.{format}"))
+                .stdout
+                .contains("Finish the merge")
+        );
         // Follow the error's advice for a child that is lost.
-        shell(&folder, &format!("mkdir alone; cp p.{format} alone"));
+        folder.shell(&format!("mkdir alone; cp p.{format} alone"));
         serve(&folder, &format!("alone/p.{format}")).stop();
         image(&folder, &format!("convert alone/p.{format} b.raw"));
         image(&folder, &format!("merge c.{format}"));
@@ -366,11 +369,11 @@ fn qemu_opens_the_result_of_an_online_merge() {
     let folder = Folder::new();
     image(&folder, "create --size 8M d.vhd");
     let target = serve_and_write(&folder, "d.vhd", 1);
-    ctl(&target, &["snapshot", "create", "a"]);
-    ctl(&target, &["snapshot", "create", "b"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "a"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "b"]);
     for (name, result) in [("a", "d.b.vhd"), ("b", "d.vhd")] {
-        ctl(&target, &["snapshot", "delete", name]);
-        shell(&folder, &format!("cp {result} copy; qemu-io -f vpc -c 'read -P 1 {} 512' copy", LBA * 512));
+        PROGRAMS.ctl(&target, &["snapshot", "delete", name]);
+        folder.shell(&format!("cp {result} copy; qemu-io -f vpc -c 'read -P 1 {} 512' copy", LBA * 512));
     }
 }
 
@@ -380,15 +383,15 @@ fn lun_commands_refuse_a_replaced_parent() {
         return;
     }
     let folder = pair();
-    shell(&folder, "cp p.vhd other");
+    folder.shell("cp p.vhd other");
     write_with_qemu(&folder, "other", 2);
     let target = serve(&folder, "c.vhd");
-    shell(&folder, "mv other p.vhd");
+    folder.shell("mv other p.vhd");
     for command in [&["lun", "reset", "0"][..], &["lun", "grow", "0", "16M"], &["lun", "detach", "0"]] {
-        let error = ctl_refused(&target, command);
+        let error = PROGRAMS.ctl_refused(&target, command);
         assert!(error.contains("has been modified") && error.contains("nothing was changed"), "{error}");
     }
-    assert!(ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("has been modified"));
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("has been modified"));
     assert_eq!(login(&target).read_blocks(0, LBA, 1, 512).data, [1; 512]);
     target.kill();
     assert_refused(&folder, "image reset c.vhd");
@@ -406,7 +409,9 @@ fn parent_with_same_checksum_and_other_write_id_is_accepted() {
 fn compact_is_refused_until_the_child_has_a_checksum() {
     let folder = pair();
     patch(&open(&folder, "c.vhd"), HEADER, 448, &[0; 44]);
-    assert!(run(&folder, "image compact p.vhd").stderr.contains("image rebase --parent p.vhd"));
+    assert!(
+        PROGRAMS.target_in(&folder, "image compact p.vhd").stderr.contains("image rebase --parent p.vhd")
+    );
     for line in ["rebase --parent p.vhd c.vhd", "compact p.vhd", "digest c.vhd"] {
         image(&folder, line);
     }
@@ -420,7 +425,7 @@ fn parent_is_verified_on_a_frozen_file_system() {
     image(&folder, &format!("create --size 8M {golden}"));
     let clone = format!("c.vhd,from={golden}");
     serve(&folder, &clone).stop();
-    shell(&folder, &format!("touch {golden}"));
+    folder.shell(&format!("touch {golden}"));
     let frozen = host.freeze();
     std::thread::scope(|scope| {
         // A server that blocks on the file system cannot be killed, so thaw that before waiting for it.
@@ -471,10 +476,10 @@ fn reopen_refuses_an_image_that_got_a_child_while_it_was_closed() {
     let reopen = ["lun", "reopen", "0", "--force"];
     // The saved state flag prevents only a writable open.
     patch_footers(&open(&folder, "c.vhd"), 84, &[1]);
-    assert!(ctl_refused(&target, &reopen).contains("saved state"));
+    assert!(PROGRAMS.ctl_refused(&target, &reopen).contains("saved state"));
     patch_footers(&open(&folder, "c.vhd"), 84, &[0]);
     image(&folder, "create --parent c.vhd top.vhd");
-    assert!(ctl_refused(&target, &reopen).contains("top.vhd"));
+    assert!(PROGRAMS.ctl_refused(&target, &reopen).contains("top.vhd"));
 }
 
 #[test]
@@ -485,9 +490,9 @@ fn refused_reopen_keeps_a_replaced_grandparent_open() {
     image(&folder, "create --parent p.vhdx c.vhdx");
     image(&folder, "snapshot c.vhdx");
     let target = serve(&folder, "c.vhdx");
-    shell(&folder, "cp p.vhdx other; mv other p.vhdx");
+    folder.shell("cp p.vhdx other; mv other p.vhdx");
     overwrite_sector(&folder, "p.vhdx", 2, 3);
-    assert!(ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("has been modified"));
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "reopen", "0", "--force"]).contains("has been modified"));
     assert_eq!(login(&target).read_blocks(0, LBA, 1, 512).data, [2; 512]);
 }
 
@@ -508,7 +513,7 @@ fn serve_reader(parent: &str, lun: &str) -> (Folder, Target) {
     let folder = Folder::new();
     write(&folder, &format!("{parent},size=8M"), 1);
     if lun.contains("qcow2") {
-        shell(&folder, "qemu-img create -f qcow2 -F raw -b p.raw c.qcow2");
+        folder.shell("qemu-img create -f qcow2 -F raw -b p.raw c.qcow2");
     } else if !lun.starts_with(parent) {
         image(&folder, &format!("create --parent {parent} {lun}"));
     }
@@ -526,8 +531,8 @@ fn touching_or_syncing_a_served_parent_only_warns() {
         let changes = [("touch X", "was touched"), ("cp X new; mv new X", "replaced by a copy")];
         for (change, warning) in changes.into_iter().take(if lun.starts_with(parent) { 1 } else { 2 }) {
             let (folder, target) = serve_reader(parent, lun);
-            super::hung::wait_until("the monitor warns", || {
-                shell(&folder, &change.replace('X', parent));
+            wait_until("the monitor warns", || {
+                folder.shell(&change.replace('X', parent));
                 target.log().contains(warning)
             });
             let mut peer = login(&target);
@@ -538,7 +543,7 @@ fn touching_or_syncing_a_served_parent_only_warns() {
             assert_eq!(peer.write_blocks(0, 0, &[2; 512], 512).status == 0, is_writable, "{lun}: {change}");
             drop(peer);
             if is_writable && lun.contains("vhd") {
-                ctl(&target, &["snapshot", "create", "s"]);
+                PROGRAMS.ctl(&target, &["snapshot", "create", "s"]);
             }
             target.stop();
         }

@@ -7,7 +7,6 @@ use std::time::Instant;
 use lunkeep_tests::mount::Mount;
 use lunkeep_tests::{foreign, process, report};
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 const SIZE: u64 = 8 << 20;
@@ -45,7 +44,7 @@ fn config(folder: &Folder, luns: &[String]) -> std::path::PathBuf {
 }
 
 fn luns(target: &Target) -> Vec<Value> {
-    ctl(target, &["status"])["targets"][0]["luns"].as_array().unwrap().clone()
+    PROGRAMS.ctl(target, &["status"])["targets"][0]["luns"].as_array().unwrap().clone()
 }
 
 fn distinct(luns: &[Value], field: &str) -> BTreeSet<String> {
@@ -111,7 +110,7 @@ fn clones_are_writable_and_independent() {
     assert!(content() == before);
     // Without the `from` option, a clone whose parent is in another directory is refused.
     let alone = ["serve", "--check", "--disk", &folder.name("vm/a.vhdx")];
-    assert!(refused(&alone, 1).contains("--parent-dir"));
+    assert!(PROGRAMS.refused(&alone, 1).contains("--parent-dir"));
 }
 
 #[test]
@@ -145,13 +144,13 @@ fn ctl_and_reload_can_create_clones() {
     let target = Target::configured(PROGRAMS, &config(&folder, &keys), &[]);
     keys.push("path = 'vm/b.vhd', from = 'gold/g.vhd'".into());
     config(&folder, &keys);
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     let [golden, clone, new] = ["gold/g.vhdx", "vm/c.vhdx", "vm/new.vhdx"].map(|name| folder.name(name));
-    ctl(&target, &["lun", "clone", &golden, &clone]);
-    ctl(&target, &["lun", "add", &format!("{},from={golden}", folder.name("vm/d.vhdx"))]);
+    PROGRAMS.ctl(&target, &["lun", "clone", &golden, &clone]);
+    PROGRAMS.ctl(&target, &["lun", "add", &format!("{},from={golden}", folder.name("vm/d.vhdx"))]);
     verify(&target, 4, true);
-    ctl(&target, &["lun", "reset", "2"]);
-    ctl(&target, &["lun", "snapshot", "3"]);
+    PROGRAMS.ctl(&target, &["lun", "reset", "2"]);
+    PROGRAMS.ctl(&target, &["lun", "snapshot", "3"]);
     for (from, to, reason) in [
         (&golden, clone.clone(), "exists already"),
         (&clone, new.clone(), "in use"),
@@ -159,10 +158,13 @@ fn ctl_and_reload_can_create_clones() {
         (&golden, format!("{new},size=4M"), "at least"),
         (&golden, format!("{new},block=4096"), "blocks of 512"),
     ] {
-        let error = ctl_refused(&target, &["lun", "clone", from, &to]);
+        let error = PROGRAMS.ctl_refused(&target, &["lun", "clone", from, &to]);
         assert!(error.contains(reason) && !Path::new(&new).exists(), "{error}");
     }
-    assert!(ctl_refused(&target, &["lun", "add", &golden]).contains("in use"), "clones depend on it");
+    assert!(
+        PROGRAMS.ctl_refused(&target, &["lun", "add", &golden]).contains("in use"),
+        "clones depend on it"
+    );
     target.stop();
 }
 
@@ -174,7 +176,7 @@ fn missing_clone_is_not_recreated() {
     Target::serve(PROGRAMS, arguments).stop();
     std::fs::remove_file(folder.file("vm/a.vhdx")).unwrap();
     std::fs::remove_dir_all(folder.file("vm/a.vhdx.lunkeep")).unwrap();
-    assert!(refused(&[&["serve", "--check"], &arguments[..]].concat(), 1).contains("served before"));
+    assert!(PROGRAMS.refused(&[&["serve", "--check"], &arguments[..]].concat(), 1).contains("served before"));
 }
 
 #[test]

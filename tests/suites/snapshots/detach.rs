@@ -2,8 +2,6 @@
 
 use lunkeep_tests::random::{Random, seed};
 
-use super::control::{ctl, ctl_refused};
-use super::dependents::{run, shell};
 use super::*;
 
 const SIZE: usize = 24 << 20;
@@ -13,7 +11,7 @@ fn start(folder: &Folder, extension: &str) -> (Target, Vec<u8>) {
     let mut content = vec![0; SIZE];
     content[..SIZE / 2].fill(0x5a);
     folder.write("gold.raw", &content);
-    run(folder, &format!("image convert gold.raw gold.{extension}")).expect_success();
+    PROGRAMS.target_in(folder, &format!("image convert gold.raw gold.{extension}")).expect_success();
     let [clone, gold] = ["clone", "gold"].map(|name| folder.name(&format!("{name}.{extension}")));
     (Target::serve(PROGRAMS, ["--disk", &format!("{clone},from={gold}")]), content)
 }
@@ -26,7 +24,7 @@ fn detach_keeps_concurrent_writes() {
         let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
         assert!(peer.is_ready(0));
         std::thread::scope(|scope| {
-            let detach = scope.spawn(|| ctl(&target, &["lun", "detach", "0"]));
+            let detach = scope.spawn(|| PROGRAMS.ctl(&target, &["lun", "detach", "0"]));
             for _ in (0..1_000_000).take_while(|_| !detach.is_finished()) {
                 let at = random.index(SIZE / 4096) * 4096;
                 content[at..at + 4096].fill([0, 1, 2][random.index(3)]);
@@ -34,13 +32,15 @@ fn detach_keeps_concurrent_writes() {
                 assert_eq!(peer.write_blocks(0, block, &content[at..at + 4096], 512).sense_code(), None);
             }
         });
-        assert!(ctl_refused(&target, &["lun", "detach", "0"]).contains("has no parent"));
-        run(&folder, &format!("image resize --size +1M gold.{extension}")).expect_success();
+        assert!(PROGRAMS.ctl_refused(&target, &["lun", "detach", "0"]).contains("has no parent"));
+        PROGRAMS.target_in(&folder, &format!("image resize --size +1M gold.{extension}")).expect_success();
         target.kill();
-        shell(&folder, "rm gold.*");
+        folder.shell("rm gold.*");
         folder.write("expected.raw", &content);
-        run(&folder, &format!("image check --repair clone.{extension}"));
-        run(&folder, &format!("image compare clone.{extension} expected.raw")).expect_success();
+        PROGRAMS.target_in(&folder, &format!("image check --repair clone.{extension}"));
+        PROGRAMS
+            .target_in(&folder, &format!("image compare clone.{extension} expected.raw"))
+            .expect_success();
     }
 }
 
@@ -48,9 +48,11 @@ fn detach_keeps_concurrent_writes() {
 fn clone_with_snapshots_is_not_detached() {
     let folder = Folder::new();
     let (target, _) = start(&folder, "vhdx");
-    ctl(&target, &["snapshot", "create", "s"]);
-    assert!(ctl_refused(&target, &["lun", "detach", "0"]).contains("delete its snapshots first"));
-    assert!(ctl_refused(&target, &["lun", "detach", "0", "--cancel"]).contains("not being detached"));
-    assert!(ctl_refused(&target, &["snapshot", "cancel", "s"]).contains("not being merged"));
+    PROGRAMS.ctl(&target, &["snapshot", "create", "s"]);
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "detach", "0"]).contains("delete its snapshots first"));
+    assert!(
+        PROGRAMS.ctl_refused(&target, &["lun", "detach", "0", "--cancel"]).contains("not being detached")
+    );
+    assert!(PROGRAMS.ctl_refused(&target, &["snapshot", "cancel", "s"]).contains("not being merged"));
     target.stop();
 }

@@ -5,8 +5,6 @@ use std::fs;
 use lunkeep_tests::foreign;
 use lunkeep_tests::mount::Mount;
 
-use super::control::{ctl, ctl_refused};
-use super::dependents::{run, shell};
 use super::unknown_children::write;
 use super::*;
 
@@ -21,8 +19,8 @@ fn serve(folder: &Folder, arguments: &str) -> Target {
 
 fn golden() -> Folder {
     let folder = Folder::new();
-    shell(&folder, "mkdir base");
-    run(&folder, &format!("image create --size 8M {GOLDEN}")).expect_success();
+    folder.shell("mkdir base");
+    PROGRAMS.target_in(&folder, &format!("image create --size 8M {GOLDEN}")).expect_success();
     folder
 }
 
@@ -39,7 +37,7 @@ fn run_job(folder: &Folder, directory: &str, parent: &str) {
 fn follow(folder: &Folder, message: &str, expected: &str) {
     let [_, command, _] = message.split('`').collect::<Vec<_>>()[..] else { panic!("{message}") };
     assert!(command.contains(expected) && message.trim().lines().count() <= 3, "{message}");
-    shell(folder, &command.replace("lunkeep-target ", &format!("{} ", PROGRAMS.target)));
+    folder.shell(&command.replace("lunkeep-target ", &format!("{} ", PROGRAMS.target)));
 }
 
 fn record_count(folder: &Folder) -> usize {
@@ -72,19 +70,23 @@ fn parent_is_written_only_if_its_children_are_gone() {
             let folder = golden();
             folder.write("new.raw", vec![1; 1 << 20]);
             run_job(&folder, "job", GOLDEN);
-            shell(&folder, change);
+            folder.shell(change);
             let check = line.replace("serve", "serve --check");
             if let Some(advice) = advice {
-                follow(&folder, &run(&folder, &check).expect_failure(), advice);
-                assert_eq!(run(&folder, &check).success(), advice == "image forget", "{change}: {line}");
+                follow(&folder, &PROGRAMS.target_in(&folder, &check).expect_failure(), advice);
+                assert_eq!(
+                    PROGRAMS.target_in(&folder, &check).success(),
+                    advice == "image forget",
+                    "{change}: {line}"
+                );
                 continue;
             }
             let warning = if let Some(arguments) = line.strip_prefix("serve ") {
-                run(&folder, &check).expect_success();
+                PROGRAMS.target_in(&folder, &check).expect_success();
                 assert_eq!(record_count(&folder), 2, "a check must change nothing");
                 serve(&folder, arguments).wait_for_log("forgot")
             } else {
-                run(&folder, line).stderr
+                PROGRAMS.target_in(&folder, line).stderr
             };
             assert!(
                 warning.contains("are gone") && warning.contains("job/d.vhdx"),
@@ -98,10 +100,15 @@ fn parent_is_written_only_if_its_children_are_gone() {
 #[test]
 fn moved_clone_with_central_state_is_not_gone() {
     let folder = golden();
-    shell(&folder, "mkdir job");
+    folder.shell("mkdir job");
     serve(&folder, &format!("--state state --disk job/d.vhdx,from={GOLDEN}")).stop();
-    shell(&folder, "mv job elsewhere");
-    assert!(run(&folder, "serve --check --disk base/g.vhdx").expect_failure().contains("image forget"));
+    folder.shell("mv job elsewhere");
+    assert!(
+        PROGRAMS
+            .target_in(&folder, "serve --check --disk base/g.vhdx")
+            .expect_failure()
+            .contains("image forget")
+    );
 }
 
 #[test]
@@ -109,26 +116,33 @@ fn clone_on_an_unmounted_file_system_is_not_gone() {
     let folder = golden();
     let Some(host) = Mount::tmpfs(&folder, "16M") else { return };
     run_job(&folder, "tmpfs/job", GOLDEN);
-    shell(&folder, "rm -r tmpfs/job");
-    run(&folder, "serve --check --disk base/g.vhdx").expect_success();
+    folder.shell("rm -r tmpfs/job");
+    PROGRAMS.target_in(&folder, "serve --check --disk base/g.vhdx").expect_success();
     drop(host);
-    follow(&folder, &run(&folder, "serve --check --disk base/g.vhdx").expect_failure(), "image forget");
-    run(&folder, "serve --check --disk base/g.vhdx").expect_success();
+    follow(
+        &folder,
+        &PROGRAMS.target_in(&folder, "serve --check --disk base/g.vhdx").expect_failure(),
+        "image forget",
+    );
+    PROGRAMS.target_in(&folder, "serve --check --disk base/g.vhdx").expect_success();
 }
 
 #[test]
 fn forgotten_clone_that_returns_is_refused() {
     for format in ["vhdx", "vhd"] {
         let (folder, parent) = (Folder::new(), format!("g.{format}"));
-        shell(&folder, "mkdir job");
+        folder.shell("mkdir job");
         write(&folder, &format!("{parent},size=8M"), 1);
         let clone = format!("--disk job/d.{format},from={parent}");
         serve(&folder, &clone).stop();
-        shell(&folder, "tar -cf job.tar job; rm -r job");
+        folder.shell("tar -cf job.tar job; rm -r job");
         write(&folder, &parent, 2);
-        shell(&folder, "tar -xf job.tar");
+        folder.shell("tar -xf job.tar");
         assert!(
-            run(&folder, &format!("serve --check {clone}")).expect_failure().contains("has been modified")
+            PROGRAMS
+                .target_in(&folder, &format!("serve --check {clone}"))
+                .expect_failure()
+                .contains("has been modified")
         );
     }
 }
@@ -138,14 +152,14 @@ fn moved_clones_protect_their_parent_but_not_their_old_path() {
     let folder = golden();
     for kept in ["one", "two"] {
         run_job(&folder, "job", GOLDEN);
-        shell(&folder, &format!("mv job {kept}"));
+        folder.shell(&format!("mv job {kept}"));
     }
     run_job(&folder, "job", GOLDEN);
     for removed in ["job", "two", "one"] {
-        run(&folder, "serve --check --disk base/g.vhdx").expect_failure();
-        shell(&folder, &format!("rm -r {removed}"));
+        PROGRAMS.target_in(&folder, "serve --check --disk base/g.vhdx").expect_failure();
+        folder.shell(&format!("rm -r {removed}"));
     }
-    run(&folder, "serve --check --disk base/g.vhdx").expect_success();
+    PROGRAMS.target_in(&folder, "serve --check --disk base/g.vhdx").expect_success();
 }
 
 /// Serving the clone after the move records its new path.
@@ -153,14 +167,14 @@ fn moved_clones_protect_their_parent_but_not_their_old_path() {
 fn moved_clone_is_found_once_it_has_been_served() {
     let folder = golden();
     run_job(&folder, "job", GOLDEN);
-    shell(&folder, "mv job moved");
+    folder.shell("mv job moved");
     serve(&folder, &format!("--disk moved/d.vhdx,from={GOLDEN}")).stop();
     // A plain copy has no extended attributes.
-    shell(&folder, "cp base/g.vhdx copy; mv copy base/g.vhdx");
+    folder.shell("cp base/g.vhdx copy; mv copy base/g.vhdx");
     let resize = "image resize --size 16M base/g.vhdx";
-    assert!(run(&folder, resize).expect_failure().contains("moved/d.vhdx is based on it"));
-    shell(&folder, "rm -r moved");
-    run(&folder, resize).expect_success();
+    assert!(PROGRAMS.target_in(&folder, resize).expect_failure().contains("moved/d.vhdx is based on it"));
+    folder.shell("rm -r moved");
+    PROGRAMS.target_in(&folder, resize).expect_success();
 }
 
 #[test]
@@ -170,13 +184,13 @@ fn deleted_overlay_does_not_protect_its_backing_file() {
     }
     for (format, options) in [("raw", ""), ("qcow2", ""), ("qcow2", ",ro")] {
         let (folder, base) = (Folder::new(), format!("gold/base.{format}"));
-        shell(&folder, &format!("mkdir gold lab; qemu-img create -f {format} {base} 8M"));
-        shell(&folder, &format!("qemu-img create -f qcow2 -F {format} -b ../{base} lab/a.qcow2"));
+        folder.shell(&format!("mkdir gold lab; qemu-img create -f {format} {base} 8M"));
+        folder.shell(&format!("qemu-img create -f qcow2 -F {format} -b ../{base} lab/a.qcow2"));
         serve(&folder, &format!("--parent-dir gold --disk lab/a.qcow2{options}")).stop();
-        let error = run(&folder, &format!("serve --check --disk {base}")).expect_failure();
+        let error = PROGRAMS.target_in(&folder, &format!("serve --check --disk {base}")).expect_failure();
         assert!(error.contains("lab/a.qcow2 is based on it"), "{error}");
         follow(&folder, &error, "image convert");
-        shell(&folder, "rm -r lab");
+        folder.shell("rm -r lab");
         serve(&folder, &format!("--disk {base}")).wait_for_log("are gone");
     }
 }
@@ -187,12 +201,14 @@ fn records_of_deleted_clones_do_not_pile_up() {
     for cleanup in ["rm -r job*", "rm job*/d.vhdx", "rm -r job*; rm base/g.vhdx"] {
         let folder = golden();
         for number in 0..16 {
-            shell(&folder, &format!("mkdir job{number}"));
-            run(&folder, &format!("image create --parent {GOLDEN} job{number}/d.vhdx")).expect_success();
+            folder.shell(&format!("mkdir job{number}"));
+            PROGRAMS
+                .target_in(&folder, &format!("image create --parent {GOLDEN} job{number}/d.vhdx"))
+                .expect_success();
             assert!(record_count(&folder) <= 8 && attribute_count(&folder) <= 4, "{cleanup}");
-            shell(&folder, cleanup);
+            folder.shell(cleanup);
             if !folder.file(GOLDEN).exists() {
-                run(&folder, &format!("image create --size 8M {GOLDEN}")).expect_success();
+                PROGRAMS.target_in(&folder, &format!("image create --size 8M {GOLDEN}")).expect_success();
             }
         }
     }
@@ -202,12 +218,14 @@ fn records_of_deleted_clones_do_not_pile_up() {
 fn live_clones_keep_their_records_and_leave_room_for_other_attributes() {
     let folder = golden();
     for number in 0..12 {
-        shell(&folder, &format!("mkdir job{number}"));
-        run(&folder, &format!("image create --parent {GOLDEN} job{number}/d.vhdx")).expect_success();
+        folder.shell(&format!("mkdir job{number}"));
+        PROGRAMS
+            .target_in(&folder, &format!("image create --parent {GOLDEN} job{number}/d.vhdx"))
+            .expect_success();
     }
     assert_eq!((record_count(&folder), attribute_count(&folder)), (24, 8));
-    shell(&folder, "rm -r job*");
-    run(&folder, &format!("image forget {GOLDEN}")).expect_success();
+    folder.shell("rm -r job*");
+    PROGRAMS.target_in(&folder, &format!("image forget {GOLDEN}")).expect_success();
     assert_eq!((record_count(&folder), attribute_count(&folder)), (0, 0));
 }
 
@@ -215,23 +233,28 @@ fn live_clones_keep_their_records_and_leave_room_for_other_attributes() {
 fn snapshot_is_not_deleted_until_its_gone_clones_are_forgotten() {
     let folder = Folder::new();
     let target = serve(&folder, "--disk a.vhdx,size=8M");
-    ctl(&target, &["snapshot", "create", "s"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "s"]);
     for number in 0..12 {
-        run(&folder, &format!("image create --parent a.s.vhdx c{number}.vhdx")).expect_success();
-        shell(&folder, &format!("rm c{number}.vhdx"));
+        PROGRAMS
+            .target_in(&folder, &format!("image create --parent a.s.vhdx c{number}.vhdx"))
+            .expect_success();
+        folder.shell(&format!("rm c{number}.vhdx"));
     }
-    let error = ctl_refused(&target, &["snapshot", "delete", "s"]);
+    let error = PROGRAMS.ctl_refused(&target, &["snapshot", "delete", "s"]);
     assert!(error.contains("and 7 more are recorded"), "{error}");
     follow(&folder, &error, "image forget");
-    ctl(&target, &["snapshot", "delete", "s"]);
+    PROGRAMS.ctl(&target, &["snapshot", "delete", "s"]);
 }
 
 #[test]
 fn advised_copy_reaches_a_parent_in_another_directory() {
     let folder = golden();
     run_job(&folder, "job", GOLDEN);
-    run(&folder, "image create --parent-dir base --parent job/d.vhdx job/top.vhdx").expect_success();
-    let error = run(&folder, "image resize --parent-dir base --size 16M job/d.vhdx").expect_failure();
+    PROGRAMS
+        .target_in(&folder, "image create --parent-dir base --parent job/d.vhdx job/top.vhdx")
+        .expect_success();
+    let error =
+        PROGRAMS.target_in(&folder, "image resize --parent-dir base --size 16M job/d.vhdx").expect_failure();
     follow(&folder, &error, "image convert");
     serve(&folder, "--disk copy-of-d.vhdx").stop();
 }
@@ -241,15 +264,15 @@ fn renamed_image_is_told_how_to_get_its_snapshots_back() {
     for state in ["", "--state state "] {
         let folder = Folder::new();
         let target = serve(&folder, &format!("{state}--disk a.vhdx,size=8M"));
-        ctl(&target, &["snapshot", "create", "installed"]);
+        PROGRAMS.ctl(&target, &["snapshot", "create", "installed"]);
         target.stop();
-        shell(&folder, "mv a.vhdx b.vhdx; mv a.vhdx.lunkeep b.vhdx.lunkeep");
+        folder.shell("mv a.vhdx b.vhdx; mv a.vhdx.lunkeep b.vhdx.lunkeep");
         let target = serve(&folder, &format!("{state}--disk b.vhdx"));
         let warning = target.wait_for_log("its snapshots belong to");
         target.stop();
         follow(&folder, &warning, "mv");
         let target = serve(&folder, &format!("{state}--disk b.vhdx"));
-        ctl(&target, &["snapshot", "revert", "installed"]);
+        PROGRAMS.ctl(&target, &["snapshot", "revert", "installed"]);
         assert!(!target.log().contains("its snapshots belong to"));
     }
 }
@@ -258,7 +281,7 @@ fn renamed_image_is_told_how_to_get_its_snapshots_back() {
 fn start_removes_the_temporary_files_of_a_crash() {
     let folder = golden();
     let left = folder.write("base/.lunkeep-new-AbCdEf", "partial");
-    run(&folder, "serve --check --disk base/g.vhdx").expect_success();
+    PROGRAMS.target_in(&folder, "serve --check --disk base/g.vhdx").expect_success();
     assert!(left.exists());
     serve(&folder, &format!("--disk {GOLDEN}")).stop();
     assert!(!left.exists());
@@ -271,9 +294,9 @@ fn deleted_raw_clone_is_not_recreated_from_saved_config() {
     let text = "control = 'sock'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\n\
                 name = 'iqn.2026-11.org.example:t'\nlun = [{ path = 'a.raw', size = '1M' }]\n";
     let target = Target::configured(PROGRAMS, &folder.write("lab.toml", text), &[]);
-    ctl(&target, &["--save", "lun", "clone", &folder.name("gold.raw"), &folder.name("copy.raw")]);
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["--save", "lun", "clone", &folder.name("gold.raw"), &folder.name("copy.raw")]);
+    PROGRAMS.ctl(&target, &["reload"]);
     target.stop();
-    shell(&folder, "rm -r copy.raw*");
-    assert!(!run(&folder, "serve --check lab.toml").success());
+    folder.shell("rm -r copy.raw*");
+    assert!(!PROGRAMS.target_in(&folder, "serve --check lab.toml").success());
 }

@@ -2,9 +2,6 @@
 
 use lunkeep_tests::foreign;
 
-use super::control::{ctl, ctl_refused};
-use super::dependents::{run, shell};
-use super::hung::wait_until;
 use super::unknown_children::write;
 use super::*;
 
@@ -25,7 +22,7 @@ fn serve(folder: &Folder, image: &str, read_only: bool) -> (Target, Peer) {
 fn until_failed(target: &Target, change: impl Fn()) {
     wait_until("the LUN fails", || {
         change();
-        ctl(target, &["status"])["targets"][0]["luns"][0]["health"]["state"] == "failed"
+        PROGRAMS.ctl(target, &["status"])["targets"][0]["luns"][0]["health"]["state"] == "failed"
     });
 }
 
@@ -35,10 +32,14 @@ fn overwritten_image_is_not_backed_up_or_cloned() {
     write(&folder, "a.vhdx,size=8M", 1);
     write(&folder, "b.vhdx,size=8M", 2);
     let (target, _peer) = serve(&folder, "a.vhdx", true);
-    shell(&folder, "cp b.vhdx a.vhdx");
-    let backup = run(&folder, &format!("backup create dir --socket {}", super::backup::socket(&target)));
+    folder.shell("cp b.vhdx a.vhdx");
+    let backup = PROGRAMS.target_in(&folder, &format!("backup create dir --socket {}", target.socket()));
     assert!(backup.expect_failure().contains("by another process"));
-    assert!(ctl_refused(&target, &["lun", "clone", "0", &folder.name("c.vhdx")]).contains("no longer leads"));
+    assert!(
+        PROGRAMS
+            .ctl_refused(&target, &["lun", "clone", "0", &folder.name("c.vhdx")])
+            .contains("no longer leads")
+    );
 }
 
 #[test]
@@ -47,15 +48,15 @@ fn overwritten_image_is_another_disk_for_its_initiators() {
         return;
     }
     let folder = Folder::new();
-    shell(&folder, "qemu-img create -f vdi a.vdi 4M");
+    folder.shell("qemu-img create -f vdi a.vdi 4M");
     let (target, _peer) = serve(&folder, "a.vdi", true);
-    until_failed(&target, || shell(&folder, "qemu-img create -f vdi b.vdi 4M; cp b.vdi a.vdi"));
+    until_failed(&target, || folder.shell("qemu-img create -f vdi b.vdi 4M; cp b.vdi a.vdi"));
     configure(&folder, "a.vdi", false);
-    ctl_refused(&target, &["reload"]);
-    ctl(&target, &["lun", "remove", "0"]);
+    PROGRAMS.ctl_refused(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["lun", "remove", "0"]);
     let add = ["lun", "add", &folder.name("a.vdi,ro"), "--number", "0", "--force"];
-    assert!(ctl_refused(&target, &add[..5]).contains("another disk"));
-    ctl(&target, &add);
+    assert!(PROGRAMS.ctl_refused(&target, &add[..5]).contains("another disk"));
+    PROGRAMS.ctl(&target, &add);
 }
 
 #[test]
@@ -65,11 +66,11 @@ fn reload_keeps_a_replaced_backing_file_open() {
     }
     let folder = Folder::new();
     folder.write("base.raw", vec![1; 1 << 20]);
-    shell(&folder, "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2; qemu-io -c 'write 64k 512' a.qcow2");
+    folder.shell("qemu-img create -f qcow2 -F raw -b base.raw a.qcow2; qemu-io -c 'write 64k 512' a.qcow2");
     let (target, mut peer) = serve(&folder, "a.qcow2", false);
     std::fs::rename(folder.write("new.raw", vec![2; 1 << 20]), folder.file("base.raw")).unwrap();
     until_failed(&target, || ());
     configure(&folder, "a.qcow2", true);
-    assert!(ctl_refused(&target, &["reload"]).contains("no longer leads"));
+    assert!(PROGRAMS.ctl_refused(&target, &["reload"]).contains("no longer leads"));
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [1; 512]);
 }

@@ -4,9 +4,6 @@ use std::io::Write as _;
 
 use lunkeep_tests::mount::Mount;
 
-use super::control::{ctl, ctl_refused};
-use super::dependents::{run, shell};
-use super::hung::wait_until;
 use super::*;
 
 fn write_mib(target: &Target, mib: std::ops::Range<u32>) {
@@ -28,10 +25,10 @@ fn merge_that_cannot_fit_is_refused() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "48M") else { return };
     let target = serve(&host);
-    ctl(&target, &["snapshot", "create", "s"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "s"]);
     write_mib(&target, 0..24);
-    assert!(ctl_refused(&target, &["snapshot", "delete", "s"]).contains("the merge needs"));
-    assert_eq!(ctl(&target, &["snapshot", "list"])["snapshots"][0]["state"], "complete");
+    assert!(PROGRAMS.ctl_refused(&target, &["snapshot", "delete", "s"]).contains("the merge needs"));
+    assert_eq!(PROGRAMS.ctl(&target, &["snapshot", "list"])["snapshots"][0]["state"], "complete");
     target.stop();
 }
 
@@ -41,9 +38,9 @@ fn merging_overwritten_blocks_needs_no_extra_space() {
     let Some(host) = Mount::tmpfs(&folder, "72M") else { return };
     let target = serve(&host);
     write_mib(&target, 0..24);
-    ctl(&target, &["snapshot", "create", "s"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "s"]);
     write_mib(&target, 0..24);
-    ctl(&target, &["snapshot", "delete", "s"]);
+    PROGRAMS.ctl(&target, &["snapshot", "delete", "s"]);
     assert!(!Path::new(&host.name("a.vhdx.lunkeep-reserve")).exists());
     target.stop();
 }
@@ -54,13 +51,13 @@ fn snapshot_revert_and_delete_work_on_full_file_system() {
     let Some(host) = Mount::tmpfs(&folder, "48M") else { return };
     let target = serve(&host);
     let mut filler = std::fs::File::create(host.name("filler")).unwrap();
-    ctl(&target, &["snapshot", "create", "clean"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "clean"]);
     write_mib(&target, 0..10);
-    ctl(&target, &["snapshot", "create", "leaf"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "leaf"]);
     write_mib(&target, 0..10);
     for line in [["snapshot", "revert", "clean"], ["snapshot", "delete", "leaf"]] {
         assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));
-        ctl(&target, &line);
+        PROGRAMS.ctl(&target, &line);
     }
     target.stop();
 }
@@ -71,9 +68,9 @@ fn unwritten_lun_reverts_on_full_file_system() {
     let Some(host) = Mount::tmpfs(&folder, "48M") else { return };
     let target = serve(&host);
     let mut filler = std::fs::File::create(host.name("filler")).unwrap();
-    ctl(&target, &["snapshot", "create", "s"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "s"]);
     assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));
-    ctl(&target, &["snapshot", "revert", "s"]);
+    PROGRAMS.ctl(&target, &["snapshot", "revert", "s"]);
     target.stop();
 }
 
@@ -87,8 +84,8 @@ fn resetting_clone_works_on_full_file_system() {
     let mut filler = std::fs::File::create(host.name("filler")).unwrap();
     write_mib(&target, 0..12);
     assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));
-    assert!(ctl_refused(&target, &["lun", "detach", "0"]).contains("the copy needs"));
-    ctl(&target, &["lun", "reset", "0"]);
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "detach", "0"]).contains("the copy needs"));
+    PROGRAMS.ctl(&target, &["lun", "reset", "0"]);
     assert!(Path::new(&host.name(".lunkeep-reserve")).exists(), "the space reserve file was not recreated");
     target.stop();
 }
@@ -110,7 +107,8 @@ fn lun_stays_writable_after_claim_command_hits_enospc() {
         .initiator(["claim", &target.url(0), "--state", &folder.name("node"), "--", "true"])
         .expect_failure();
     write_mib(&target, 0..1);
-    let reason = || ctl(&target, &["status"])["targets"][0]["luns"][0]["health"]["reason"].to_string();
+    let reason =
+        || PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][0]["health"]["reason"].to_string();
     wait_until("the LUN's health reports the failed claim", || reason().contains("a claim or lock failed"));
 }
 
@@ -125,13 +123,13 @@ fn unflushed_writes_are_recoverable_after_repair_hits_enospc() {
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
     target.kill();
-    shell(&folder, &format!("mv lab {}", host.path()));
+    folder.shell(&format!("mv lab {}", host.path()));
     fill(&host);
     let image = host.name("lab/a.vhdx");
-    let error = run(&folder, &format!("image check --repair {image}")).expect_failure();
+    let error = PROGRAMS.target_in(&folder, &format!("image check --repair {image}")).expect_failure();
     let (from, to) =
         error.trim().rsplit_once("rename ").and_then(|(_, rest)| rest.split_once(" to ")).expect(&error);
-    shell(&folder, &format!("mv {from} {to}; rm {}", host.name("filler")));
+    folder.shell(&format!("mv {from} {to}; rm {}", host.name("filler")));
     let target = Target::serve(PROGRAMS, ["--disk", &image]);
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     assert!(peer.is_ready(0));

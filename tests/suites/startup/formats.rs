@@ -1,7 +1,6 @@
 //! The data in an image must never change the format in which it is served, because an initiator can write
 //! the signature of any other format. Only the operator chooses the format.
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 const GZIP: &[u8] = b"\x1f\x8b\x08";
@@ -71,10 +70,10 @@ fn written_magic_bytes_do_not_change_image_format() {
 
     // Growing an image or taking a snapshot must not change the format in which it is served.
     for lun in ["0", "1", "3"] {
-        ctl(&target, &["lun", "grow", lun, "40M"]);
+        PROGRAMS.ctl(&target, &["lun", "grow", lun, "40M"]);
     }
     for lun in ["2", "4", "5"] {
-        ctl(&target, &["lun", "snapshot", lun]);
+        PROGRAMS.ctl(&target, &["lun", "snapshot", lun]);
     }
     write_or_verify_magic(&target, false);
     target.kill();
@@ -98,7 +97,7 @@ fn format_is_detected_again_after_file_is_replaced() {
             }
             std::fs::copy(&other, image).unwrap();
         }
-        let error = refused(&["serve", "--listen", "127.0.0.1:0", "--disk", &raw], 1);
+        let error = PROGRAMS.refused(&["serve", "--listen", "127.0.0.1:0", "--disk", &raw], 1);
         assert!(error.contains("a.img") && error.contains("format option"), "{error}");
         let target = serve([plain.clone()]);
         assert_eq!(formats_and_sizes(&target), [("vhd".into(), (4 << 20).into())]);
@@ -111,16 +110,16 @@ fn written_magic_bytes_do_not_change_format_of_new_medium() {
     let folder = Folder::new();
     let other = folder.write("other.raw", vec![0; 1 << 20]);
     let target = serve([format!("{},size=4M,removable", folder.name("a.vhdx"))]);
-    ctl(&target, &["lun", "eject", "0"]);
-    ctl(&target, &["lun", "insert", "0", other.to_str().unwrap()]);
+    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "insert", "0", other.to_str().unwrap()]);
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 0, &block(GZIP), 512).status, 0);
-    assert_eq!(ctl(&target, &["lun", "grow", "0", "2M"])["size"], 2 << 20);
+    assert_eq!(PROGRAMS.ctl(&target, &["lun", "grow", "0", "2M"])["size"], 2 << 20);
     assert!(peer.is_ready(0));
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, block(GZIP));
     peer.logout();
-    let refusal = ctl_refused(&target, &["lun", "snapshot", "0"]);
+    let refusal = PROGRAMS.ctl_refused(&target, &["lun", "snapshot", "0"]);
     assert!(refusal.contains("raw image"), "{refusal}");
     target.stop();
 }
@@ -134,8 +133,8 @@ fn written_magic_bytes_do_not_change_format_of_reinserted_medium() {
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 0, &block(VHDX), 512).status, 0);
     for image in [other.to_str().unwrap(), &own] {
-        ctl(&target, &["lun", "eject", "0"]);
-        ctl(&target, &["lun", "insert", "0", image]);
+        PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+        PROGRAMS.ctl(&target, &["lun", "insert", "0", image]);
     }
     assert!(peer.is_ready(0));
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, block(VHDX));
@@ -150,7 +149,8 @@ fn qemu_img(args: &[&str]) {
 
 /// The values of `--disk` in the commands that `serve` suggests for `image`, as a shell passes them on.
 fn suggested_disks(image: &str) -> Vec<String> {
-    let error = refused(&["serve", "--listen", "127.0.0.1:0", "--disk", &image.replace(',', ",,")], 1);
+    let error =
+        PROGRAMS.refused(&["serve", "--listen", "127.0.0.1:0", "--disk", &image.replace(',', ",,")], 1);
     let words = error.split('`').filter_map(|command| command.strip_prefix("lunkeep-target serve --disk "));
     let expand = |word| std::process::Command::new("sh").args(["-c", &format!("printf %s {word}")]).output();
     words.map(|word| String::from_utf8(expand(word).unwrap().stdout).unwrap()).collect()

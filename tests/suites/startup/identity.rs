@@ -1,7 +1,6 @@
 //! Tests of LUN identities set in the configuration (NAA, serial number, vendor): initiators see them, and
 //! copies, claims and fences still work.
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 const IQN: &str = "iqn.2026-11.org.example:t";
@@ -40,7 +39,7 @@ fn configured_identity_is_reported_saved_and_reloaded() {
     let target = Target::configured(PROGRAMS, &config, &[]);
     let options = "second_naa=3000000100000001,t10_id=IET     00010001,vendor=IET,product=VIRTUAL-DISK,\
                    revision=0001,serial=beaf11,serial_width=36";
-    ctl(
+    PROGRAMS.ctl(
         &target,
         &["--save", "lun", "add", &format!("{},size=4M,naa=0x{NAA},{options}", folder.name("b.raw"))],
     );
@@ -55,11 +54,11 @@ fn configured_identity_is_reported_saved_and_reloaded() {
 
     let generated = designators(&mut peer, 0);
     configure(&folder, &[lun("a.raw", &format!("naa = '{NAA}'"))]);
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     assert_eq!(designators(&mut peer, 0)[1..], [format!("3:{NAA}")]);
-    assert_eq!(ctl(&target, &["status"])["targets"][0]["luns"][0]["naa"], NAA);
+    assert_eq!(PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][0]["naa"], NAA);
     configure(&folder, &[lun("a.raw", "")]);
-    ctl(&target, &["reload"]);
+    PROGRAMS.ctl(&target, &["reload"]);
     assert_eq!(designators(&mut peer, 0), generated);
 }
 
@@ -74,7 +73,7 @@ fn reload_changes_lun_options_without_losing_spc2_reservation() {
         [("read_only = true\nserial = 'S'", Some((7, 0x27, 0))), ("write_through = true", None)]
     {
         configure(&folder, &[lun("a.vhdx", options)]);
-        assert_eq!(ctl(&target, &["reload"])["changed"][0], format!("{IQN}/0"));
+        assert_eq!(PROGRAMS.ctl(&target, &["reload"])["changed"][0], format!("{IQN}/0"));
         assert!(peer.is_ready(0));
         assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).sense_code(), sense);
         assert_eq!(page(&mut peer, 0, 0x80) == b"S", sense.is_some());
@@ -94,21 +93,23 @@ fn duplicate_identifiers_are_refused() {
     ] {
         let config = configure(&folder, &[first.clone(), lun("b.raw", &second)]);
         for check in [&["--check"][..], &[]] {
-            let error = refused(&[&["serve", config.to_str().unwrap()], check].concat(), 1);
+            let error = PROGRAMS.refused(&[&["serve", config.to_str().unwrap()], check].concat(), 1);
             assert!(error.contains(what), "{second}: {error}");
         }
     }
     let second = lun("b.raw", "naa = '5000000000000001'\nt10_id = 'TWO'\nserial = 'S'");
     let target = Target::configured(PROGRAMS, &configure(&folder, &[first.clone(), second]), &[]);
     let add = |options: &str| format!("{},size=1M{options}", folder.name("c.raw"));
-    assert!(ctl_refused(&target, &["lun", "add", &add(&format!(",naa={NAA}"))]).contains("same NAA"));
-    ctl(&target, &["lun", "add", &add("")]);
-    let stored = ctl(&target, &["status"])["targets"][0]["luns"][2]["naa"].clone();
+    assert!(
+        PROGRAMS.ctl_refused(&target, &["lun", "add", &add(&format!(",naa={NAA}"))]).contains("same NAA")
+    );
+    PROGRAMS.ctl(&target, &["lun", "add", &add("")]);
+    let stored = PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][2]["naa"].clone();
     for naa in [format!("'{NAA}'"), stored.to_string()] {
         configure(&folder, &[first.clone(), lun("b.raw", &format!("naa = {naa}"))]);
-        assert!(ctl_refused(&target, &["reload"]).contains("same NAA"));
+        assert!(PROGRAMS.ctl_refused(&target, &["reload"]).contains("same NAA"));
     }
-    assert!(refused(&["serve", "--disk", &add(&format!(",naa=3{NAA}"))], 2).contains("omit the 3"));
+    assert!(PROGRAMS.refused(&["serve", "--disk", &add(&format!(",naa=3{NAA}"))], 2).contains("omit the 3"));
 }
 
 #[test]
@@ -118,16 +119,18 @@ fn identity_survives_revert_and_is_not_cloned() {
     let target = Target::configured(PROGRAMS, &config, &[]);
     let mut peer = Peer::login(target.portal(), IQN, 1);
     let chosen = designators(&mut peer, 0);
-    ctl(&target, &["snapshot", "create", "one"]);
-    ctl(&target, &["snapshot", "revert", "one"]);
-    ctl(&target, &["lun", "clone", "0", &folder.name("b.vhdx")]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "one"]);
+    PROGRAMS.ctl(&target, &["snapshot", "revert", "one"]);
+    PROGRAMS.ctl(&target, &["lun", "clone", "0", &folder.name("b.vhdx")]);
     assert_eq!(designators(&mut peer, 0), chosen);
     let clone = designators(&mut peer, 1).concat();
     assert!(!clone.contains(NAA) && !clone.contains("IET"), "{clone}");
 
-    ctl(&target, &["lun", "remove", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "remove", "0"]);
     let other = format!("{},size=4M,naa={NAA}", folder.name("c.raw"));
-    assert!(ctl_refused(&target, &["lun", "add", "--number", "0", &other]).contains("knows LUN 0 as"));
+    assert!(
+        PROGRAMS.ctl_refused(&target, &["lun", "add", "--number", "0", &other]).contains("knows LUN 0 as")
+    );
 }
 
 #[test]
@@ -139,7 +142,7 @@ fn copy_and_claim_commands_work_with_configured_naa() {
         lun("b.raw", "naa = '5000000000000001'"),
     ];
     let target = Target::configured(PROGRAMS, &configure(&folder, &luns), &[]);
-    initiator(&folder, &["copy", &target.url(0), "--to", "1", "--length", "1M"]).expect_success();
+    PROGRAMS.initiator_in(&folder, &["copy", &target.url(0), "--to", "1", "--length", "1M"]).expect_success();
     let state = folder.name("initiator");
     PROGRAMS.initiator(["claim", &target.url(0), "--state", &state, "--", "true"]).expect_success();
     target.stop();

@@ -3,7 +3,6 @@
 use lunkeep_tests::foreign;
 use lunkeep_tests::process::run;
 
-use super::control::{ctl, ctl_refused};
 use super::*;
 
 const IQN: &str = "iqn.2026-11.org.example:inputs";
@@ -33,8 +32,8 @@ fn reservation_of_nonstandard_initiator_name_survives_restart() {
     assert!(login(&target, "iqn.PC79:Windows 10").is_err());
     let mut peer = login(&target, NAME).unwrap();
     assert!(peer.is_ready(0));
-    assert_eq!(faults::reserve(&mut peer, 0, 0, 0, 7, 1), 0, "REGISTER with APTPL");
-    assert_eq!(faults::reserve(&mut peer, 0, 1, 7, 0, 0), 0, "RESERVE");
+    assert_eq!(peer.reserve_out(0, 0, 0, 7, 1), 0, "REGISTER with APTPL");
+    assert_eq!(peer.reserve_out(0, 1, 7, 0, 0), 0, "RESERVE");
     drop(peer);
     target.stop();
 
@@ -44,9 +43,12 @@ fn reservation_of_nonstandard_initiator_name_survives_restart() {
     assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, 0, "the holder lost write access");
     target.wait_for_log(&format!("initiator={:?}", format!("{},i,0x800000000001", NAME.to_lowercase())));
     let in_json = Value::from(NAME.to_lowercase()).to_string();
-    let status = initiator(&folder, &["pr", "status", &target.url(0), "--json", "--initiator-name", NAME]);
+    let status =
+        PROGRAMS.initiator_in(&folder, &["pr", "status", &target.url(0), "--json", "--initiator-name", NAME]);
     let status = serde_json::from_str::<Value>(&status.expect_success()).unwrap();
-    for shown in [ctl(&target, &["session", "list"]), ctl(&target, &["reservations"]), status] {
+    for shown in
+        [PROGRAMS.ctl(&target, &["session", "list"]), PROGRAMS.ctl(&target, &["reservations"]), status]
+    {
         assert!(shown.to_string().contains(&in_json), "{shown:#}");
     }
     if foreign::available_for("the printed command", &["iscsi-inq"]) {
@@ -64,7 +66,7 @@ fn url_can_address_lun_above_255() {
     let url = target.url(0);
     for url in [&url, &url.replace("/16684", "/300")] {
         assert_eq!(
-            info(&folder, url, &[])["device"]["serial"],
+            PROGRAMS.info(&folder, url, &[])["device"]["serial"],
             target.document()["targets"][0]["luns"][0]["serial"]
         );
     }
@@ -97,10 +99,10 @@ fn windows_secret_files_are_decoded() {
     for encode in encodings {
         let folder = Folder::new();
         let target = serve_with_chap(&folder, encode);
-        info(&folder, &mutual_url(&target, SECRET, OWN_SECRET), &[]);
+        PROGRAMS.info(&folder, &mutual_url(&target, SECRET, OWN_SECRET), &[]);
         let (user, own) = (folder.name("user.secret"), folder.name("own.secret"));
         let flags = ["--chap-user", "u", "--chap-secret-file", &user, "--target-secret-file", &own];
-        info(&folder, &format!("{}?target_user=t", target.url(0)), &flags);
+        PROGRAMS.info(&folder, &format!("{}?target_user=t", target.url(0)), &flags);
     }
 }
 
@@ -118,14 +120,16 @@ fn initiator_accepts_same_chap_urls_as_libiscsi() {
         (SECRET, "another-secret", false),
     ] {
         let url = mutual_url(&target, secret, own) + "&header_digest=crc32c&auth=md5&other=1";
-        let ours = initiator(&folder, &["info", &url]);
+        let ours = PROGRAMS.initiator_in(&folder, &["info", &url]);
         assert!(ours.success() == is_right && ours.stderr.contains("unknown URL argument"), "{ours}");
         if has_libiscsi {
             let theirs = run(foreign::command("iscsi-inq").arg(&url), TIMEOUT);
             assert_eq!(theirs.success(), is_right, "{theirs}");
         }
     }
-    let found = initiator(&folder, &["discover", &format!("iscsi://{}/", target.portal())]).expect_success();
+    let found = PROGRAMS
+        .initiator_in(&folder, &["discover", &format!("iscsi://{}/", target.portal())])
+        .expect_success();
     assert_eq!(found.trim(), format!("{},1 {IQN}", target.portal()));
 }
 
@@ -134,9 +138,9 @@ fn size_with_plus_sign_grows_disk_by_that_amount() {
     let folder = Folder::new();
     let target =
         serve(&folder, "lun = [{ path = 'a.raw', size = '1MB' }, { path = 'b.raw', size = '4 MiB' }]");
-    ctl(&target, &["lun", "grow", "1", "+1M"]);
-    ctl(&target, &["lun", "grow", &format!("{IQN}/1"), "+0.5Mi"]);
-    assert!(ctl_refused(&target, &["lun", "grow", "2", "+1M"]).contains("no LUN 2"));
+    PROGRAMS.ctl(&target, &["lun", "grow", "1", "+1M"]);
+    PROGRAMS.ctl(&target, &["lun", "grow", &format!("{IQN}/1"), "+0.5Mi"]);
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "grow", "2", "+1M"]).contains("no LUN 2"));
     target.stop();
     PROGRAMS.target(["image", "resize", &folder.name("a.raw"), "--size", "+1M"]).expect_success();
     let sizes = ["a.raw", "b.raw"].map(|name| folder.file(name).metadata().unwrap().len());
@@ -151,7 +155,7 @@ fn typo_never_silently_creates_disk() {
         [(r"C:\disks\a.vhdx", "Windows path"), ("file=a.vhdx", "option name"), ("a/", "directory")]
     {
         let disk = format!("{},size=1M", folder.name(name));
-        assert!(refused(&[&start[..], &[&disk]].concat(), 1).contains(cause), "{name}");
+        assert!(PROGRAMS.refused(&[&start[..], &[&disk]].concat(), 1).contains(cause), "{name}");
         assert_eq!(folder.path().read_dir().unwrap().count(), 0);
     }
     folder.write("Data.raw", [0; 512]);

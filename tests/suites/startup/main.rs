@@ -1,43 +1,10 @@
-//! `lunkeep-target serve` as a process: output, access control, shutdown and errors.
+//! Starting and stopping `lunkeep-target serve`: its options, configuration, output and errors.
 
-mod access;
-mod administration;
-mod api;
-mod backup;
-mod changed_parents;
-mod clones;
-mod control;
-mod dependents;
-mod detach;
-mod empty;
-mod faults;
 mod formats;
-mod gone_children;
-mod hung;
 mod identity;
 mod import;
 mod inputs;
-mod io;
-mod kills;
-mod listing;
-mod metadata;
-mod moved;
-mod numbers;
 mod optional;
-mod overwritten;
-mod power_cuts;
-mod pressure;
-mod reload;
-mod removals;
-mod save;
-mod sidecars;
-mod sources;
-mod space;
-mod stalls;
-mod storage;
-mod trace;
-mod unknown_children;
-mod unresponsive;
 
 use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt as _, chown};
@@ -54,24 +21,6 @@ use serde_json::Value;
 
 const PROGRAMS: Programs = programs!();
 
-/// Our initiator, with its state in `folder`.
-fn initiator(folder: &Folder, arguments: &[&str]) -> Outcome {
-    let state = folder.name("initiator");
-    PROGRAMS.initiator(arguments.iter().copied().chain(["--state", &state, "--timeout", "20"]))
-}
-
-/// The output of `info --json` for `url`.
-fn info(folder: &Folder, url: &str, more: &[&str]) -> Value {
-    let text = initiator(folder, &[&["info", url, "--json"], more].concat()).expect_success();
-    serde_json::from_str(&text).unwrap()
-}
-
-fn refused(arguments: &[&str], code: i32) -> String {
-    let outcome = PROGRAMS.target(arguments);
-    assert_eq!(outcome.code(), Some(code), "{outcome}");
-    outcome.stderr
-}
-
 #[test]
 fn data_and_identity_survive_restart() {
     let folder = Folder::new();
@@ -82,7 +31,7 @@ fn data_and_identity_survive_restart() {
     let before = target.document()["targets"][0].clone();
     assert_eq!(before["luns"][0]["created"], true);
     let write = ["write", "--input", input.to_str().unwrap(), "--offset", "1M", &target.url(0)];
-    initiator(&folder, &write).expect_success();
+    PROGRAMS.initiator_in(&folder, &write).expect_success();
     target.stop();
     assert_eq!(std::fs::read(&disk).unwrap()[1 << 20..2 << 20], content);
 
@@ -93,7 +42,7 @@ fn data_and_identity_survive_restart() {
     for member in ["serial", "naa", "size", "path"] {
         assert_eq!(after["luns"][0][member], before["luns"][0][member], "{member}");
     }
-    let device = info(&folder, &target.url(0), &[])["device"].clone();
+    let device = PROGRAMS.info(&folder, &target.url(0), &[])["device"].clone();
     assert_eq!(device["serial"], before["luns"][0]["serial"]);
     let naa = before["luns"][0]["naa"].as_str().unwrap().to_lowercase();
     assert!(device["identifiers"].to_string().to_lowercase().contains(&naa), "{device:#}");
@@ -110,7 +59,7 @@ fn serve_prints_login_commands_and_exits_on_sigterm() {
     daemon.wait_for_output(|lines| lines.iter().any(|line| line == "Ctrl-C stops.").then_some(()));
     let text = daemon.output();
     let url = text.split_whitespace().find(|word| word.starts_with("iscsi://127.0.0.1:")).unwrap();
-    info(&folder, url, &[]);
+    PROGRAMS.info(&folder, url, &[]);
     for part in [
         "iscsiadm -m discovery",
         "--login",
@@ -219,22 +168,22 @@ fn initiators_see_their_mapped_luns() {
         [&more[..], &["--target-secret-file", &own]].concat()
     };
     let all = login("iqn.2026-11.org.example:all");
-    let seen = info(&folder, &url(300), &all);
+    let seen = PROGRAMS.info(&folder, &url(300), &all);
     assert_eq!(seen["luns"], serde_json::json!(["0", "300"]));
     assert_eq!(seen["device"]["serial"], "B-300");
     assert_eq!(seen["session"]["target_alias"], "Guarded disks");
 
     let some = login("iqn.2026-11.org.example:some");
-    let seen = info(&folder, &url(0), &some);
+    let seen = PROGRAMS.info(&folder, &url(0), &some);
     assert_eq!(seen["luns"], serde_json::json!(["0"]));
     assert_eq!(
         (&seen["device"]["serial"], &seen["capacity"]["bytes"]),
         (&"B-300".into(), &(8u64 << 20).into())
     );
-    initiator(&folder, &[&["info", &*url(300)][..], &some].concat()).expect_failure();
+    PROGRAMS.initiator_in(&folder, &[&["info", &*url(300)][..], &some].concat()).expect_failure();
 
     let stranger = login("iqn.2026-11.org.example:stranger");
-    let outcome = initiator(&folder, &[&["info", &*url(0)][..], &stranger].concat());
+    let outcome = PROGRAMS.initiator_in(&folder, &[&["info", &*url(0)][..], &stranger].concat());
     assert_eq!(outcome.code(), Some(4), "{outcome}");
     target.stop();
 }
@@ -248,13 +197,13 @@ fn discovery_authenticates_and_filters_targets() {
     let login = ["--chap-user", "finder", "--chap-secret-file", secret.to_str().unwrap()];
     let found = |name: &str| {
         let call = [&["discover", &portal, "--initiator-name", name][..], &login].concat();
-        initiator(&folder, &call).expect_success()
+        PROGRAMS.initiator_in(&folder, &call).expect_success()
     };
     let all = found("iqn.2026-11.org.example:all");
     assert!(all.contains("example:guarded") && all.contains("example:open"), "{all}");
     let stranger = found("iqn.2026-11.org.example:stranger");
     assert!(!stranger.contains("example:guarded") && stranger.contains("example:open"), "{stranger}");
-    assert_eq!(initiator(&folder, &["discover", &portal]).code(), Some(4));
+    assert_eq!(PROGRAMS.initiator_in(&folder, &["discover", &portal]).code(), Some(4));
     assert!(Path::new(&folder.name("state/luns")).is_dir(), "identities are in the state folder");
     target.stop();
 }
@@ -266,7 +215,7 @@ fn discovery_without_results_prints_initiator_name() {
     let allowed = ["--allow-initiator", "iqn.2026-11.org.example:other"];
     let target = Target::serve(PROGRAMS, [&["--disk", &disk][..], &allowed].concat());
     let (portal, name) = (target.portal().to_string(), "iqn.2026-11.org.example:Node1");
-    let found = initiator(&folder, &["discover", &portal, "--initiator-name", name]);
+    let found = PROGRAMS.initiator_in(&folder, &["discover", &portal, "--initiator-name", name]);
     assert!(found.code() == Some(0) && found.stderr.contains(name), "{found}");
     target.stop();
 }
@@ -307,7 +256,7 @@ fn discovery_reports_announced_address() {
     let document = target.document().clone();
     assert_eq!(document["portals"][0]["addresses"], serde_json::json!(["storage.example:3333"]));
     let listen = document["portals"][0]["listen"].as_str().unwrap();
-    let found = initiator(&folder, &["discover", listen]).expect_success();
+    let found = PROGRAMS.initiator_in(&folder, &["discover", listen]).expect_success();
     assert!(found.contains("storage.example:3333,1 "), "{found}");
     target.stop();
 }
@@ -318,10 +267,10 @@ fn port_in_use_is_reported() {
     let mut first = Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M", folder.name("a.raw"))]);
     let portal = first.portal().to_string();
     let disk = format!("{},size=1M", folder.name("b.raw"));
-    let error = refused(&["serve", "--disk", &disk, "--listen", &portal], 1);
+    let error = PROGRAMS.refused(&["serve", "--disk", &disk, "--listen", &portal], 1);
     assert!(error.contains(&format!("cannot listen on {portal}")) && error.contains("--listen"), "{error}");
     first.assert_healthy();
-    info(&folder, &first.url(0), &[]);
+    PROGRAMS.info(&folder, &first.url(0), &[]);
     first.stop();
     Target::serve(PROGRAMS, ["--disk", &disk]).stop();
 }
@@ -331,7 +280,7 @@ fn served_image_is_locked() {
     let folder = Folder::new();
     let disk = folder.name("a.raw");
     let first = Target::serve(PROGRAMS, ["--disk", &format!("{disk},size=1M")]);
-    let error = refused(&["serve", "--disk", &disk, "--listen", "127.0.0.1:0"], 1);
+    let error = PROGRAMS.refused(&["serve", "--disk", &disk, "--listen", "127.0.0.1:0"], 1);
     assert!(error.contains("a.raw is in use: lunkeep-target") && error.contains("(process "), "{error}");
     first.kill();
     Target::serve(PROGRAMS, ["--disk", &disk]).stop();
@@ -341,25 +290,27 @@ fn served_image_is_locked() {
 fn usage_errors_exit_with_2() {
     let folder = Folder::new();
     let config = folder.write("lab.toml", "[[target]]\nname = \"iqn.2026-11.org.example:t\"\nlnu = []\n");
-    let error = refused(&["serve", config.to_str().unwrap()], 2);
+    let error = PROGRAMS.refused(&["serve", config.to_str().unwrap()], 2);
     assert!(
         error.contains("lab.toml:3:1: unknown key `lnu` in [target]") && error.contains("`lun`"),
         "{error}"
     );
-    let error = refused(&["serve", "--disk", "a.vhdx,siz=1G"], 2);
+    let error = PROGRAMS.refused(&["serve", "--disk", "a.vhdx,siz=1G"], 2);
     assert!(error.contains("\"siz\"") && error.contains("Did you mean \"size\"?"), "{error}");
-    assert!(refused(&["serve"], 2).contains("--disk"));
-    assert!(refused(&["serve", "--disk", "a.vhdx", "--log", "lunkeep_target=loud"], 2).contains("loud"));
+    assert!(PROGRAMS.refused(&["serve"], 2).contains("--disk"));
+    assert!(
+        PROGRAMS.refused(&["serve", "--disk", "a.vhdx", "--log", "lunkeep_target=loud"], 2).contains("loud")
+    );
 }
 
 #[test]
 fn bad_image_exits_with_1() {
     let folder = Folder::new();
     let missing = folder.name("missing.vhdx");
-    let error = refused(&["serve", "--disk", &missing], 1);
+    let error = PROGRAMS.refused(&["serve", "--disk", &missing], 1);
     assert!(error.contains(&format!("--disk {missing},size=10G")), "{error}");
     let bad = folder.write("bad.vhdx", [0x5a; 4096]);
-    let error = refused(&["serve", "--disk", bad.to_str().unwrap()], 1);
+    let error = PROGRAMS.refused(&["serve", "--disk", bad.to_str().unwrap()], 1);
     assert!(error.contains("bad.vhdx"), "{error}");
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "the failed start left files behind");
 }
@@ -371,7 +322,7 @@ fn check_flag_reports_all_errors() {
     let outcome = PROGRAMS.target(["serve", "--check", "--disk", &good]);
     assert!(outcome.stdout.contains("LUNs 1"), "{outcome}");
     assert!(outcome.success());
-    let error = refused(
+    let error = PROGRAMS.refused(
         &[
             "serve",
             "--check",
@@ -397,7 +348,7 @@ fn check_flag_rejects_conflicting_listen_addresses() {
     for more in [&["--listen", "0.0.0.0:13260"][..], &web] {
         let call = ["serve", "--disk", &disk, "--listen", "127.0.0.1:13260"];
         for check in [&["--check"][..], &[]] {
-            let error = refused(&[&call, more, check].concat(), 2);
+            let error = PROGRAMS.refused(&[&call, more, check].concat(), 2);
             assert!(error.contains("cannot listen on") && error.contains("another port"), "{error}");
         }
     }
@@ -452,6 +403,6 @@ fn damaged_identity_file_prevents_startup() {
     let file = folder.file("a.raw.lunkeep/identity.json");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace("\"serial\": \"", "\"serial\": \"4")).unwrap();
-    let error = refused(&["serve", "--disk", &disk, "--listen", "127.0.0.1:0"], 1);
+    let error = PROGRAMS.refused(&["serve", "--disk", &disk, "--listen", "127.0.0.1:0"], 1);
     assert!(error.contains("identity.json is damaged") && error.contains("delete it"), "{error}");
 }

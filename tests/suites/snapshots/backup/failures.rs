@@ -38,7 +38,7 @@ fn killed_backup_create_leaves_backups_and_lun_intact() {
     let folder = Folder::new();
     let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M", "b.vhd,size=4M"]), Model::new(0, 4));
     create(&folder, &target, "dir");
-    let (line, mut round) = (format!("create dir --socket {}", socket(&target)), 0);
+    let (line, mut round) = (format!("create dir --socket {}", target.socket()), 0);
     at_each_step(|step| {
         round += 1;
         model.write(&target, usize::from(round) * 4, 8, round);
@@ -72,7 +72,7 @@ fn killing_prune_or_restore_leaves_consistent_files() {
     }
     target.stop();
     at_each_step(|step| {
-        shell(&folder, "rm -rf dir; cp -a all dir");
+        folder.shell("rm -rf dir; cp -a all dir");
         let ended = succeeds(&folder, "prune dir --keep 2", step);
         backup(&folder, "verify dir");
         backup(&folder, "prune dir --keep 2");
@@ -82,7 +82,7 @@ fn killing_prune_or_restore_leaves_consistent_files() {
         ended
     });
     at_each_step(|step| {
-        shell(&folder, "rm -rf new");
+        folder.shell("rm -rf new");
         let ended = succeeds(&folder, "restore dir --to new", step);
         let has = |name: &str| folder.file("new").join(name).exists();
         assert!(has("a.vhdx") || !has("lab.toml"), "{step:?}");
@@ -94,7 +94,7 @@ fn killing_prune_or_restore_leaves_consistent_files() {
 /// Starts `backup create`, and suspends it before it writes its first image. The returned closure resumes it.
 fn paused_create(folder: &Folder, target: &Target) -> (Daemon, impl Fn() + use<>) {
     drop(fs::remove_file(folder.file("strace.log")));
-    let line = format!("create dir --socket {}", socket(target));
+    let line = format!("create dir --socket {}", target.socket());
     let daemon = Daemon::start(&mut traced(folder, &line, ("fdatasync", 1), "STOP"));
     let log = || fs::read_to_string(folder.file("strace.log")).unwrap_or_default();
     wait_until("the command stops", || log().contains("stopped by SIGSTOP"));
@@ -110,14 +110,16 @@ fn backup_completes_despite_lun_grow_and_server_kill() {
     }
     let folder = Folder::new();
     let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M"]), Model::new(0, 4));
-    ctl(&target, &["snapshot", "create", "mine"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "mine"]);
     create(&folder, &target, "dir");
     model.write(&target, 0, 8, 1);
     let (mut command, resume) = paused_create(&folder, &target);
     let saved = model.clone();
     assert_fails(&try_create(&folder, &target, "dir"), "another backup command");
-    snapshots(&target).iter().for_each(|name| drop(ctl_refused(&target, &["snapshot", "delete", name])));
-    ctl(&target, &["lun", "grow", "0", "8M"]);
+    snapshots(&target)
+        .iter()
+        .for_each(|name| drop(PROGRAMS.ctl_refused(&target, &["snapshot", "delete", name])));
+    PROGRAMS.ctl(&target, &["lun", "grow", "0", "8M"]);
     model.bytes.resize(8 << 20, 0);
     model.write(&target, 4, 8, 2);
     target.kill();
@@ -145,9 +147,9 @@ fn killing_server_during_backup_loses_no_data() {
     let span = began.elapsed();
     for round in 1..=if report::full() { 40 } else { 2 } {
         models.iter_mut().for_each(|model| model.write(&target, usize::from(round) * 4, 8, round));
-        let line = format!("backup create dir --socket {}", socket(&target));
+        let line = format!("backup create dir --socket {}", target.socket());
         std::thread::scope(|scope| {
-            scope.spawn(|| run(&folder, &line));
+            scope.spawn(|| PROGRAMS.target_in(&folder, &line));
             std::thread::sleep(span * u32::try_from(random.below(200)).unwrap() / 100);
             target.kill();
         });
@@ -179,7 +181,10 @@ fn running_out_of_space_leaves_backups_and_lun_intact() {
     assert_fails(&try_create(&folder, &target, "tmpfs/dir"), "space");
     assert_eq!((names(&folder.file("tmpfs/dir")), snapshots(&target).len()), (before, 1));
     backup(&folder, "verify tmpfs/dir");
-    assert_fails(&run(&folder, "backup restore tmpfs/dir --to tmpfs/new --new-identities"), "pace");
+    assert_fails(
+        &PROGRAMS.target_in(&folder, "backup restore tmpfs/dir --to tmpfs/new --new-identities"),
+        "pace",
+    );
     assert_eq!(names(&folder.file("tmpfs/new")), [""; 0]);
 
     backup(&folder, "prune tmpfs/dir --keep 1");
@@ -222,7 +227,7 @@ fn verify_finds_a_flipped_byte() {
         places.extend((0..if report::full() { 100 } else { 2 }).map(|_| random.below(len)));
         for at in places {
             flip(&path, at);
-            let outcome = run(&folder, "backup verify dir --backup 2");
+            let outcome = PROGRAMS.target_in(&folder, "backup verify dir --backup 2");
             assert!(
                 outcome.code() == Some(1) && outcome.stdout.contains(name),
                 "byte {at} of {name}: {outcome}"
@@ -242,9 +247,9 @@ fn unopenable_backup_is_reported_as_unchecked_not_damaged() {
     // Make the image unopenable by locking it, because removing its permissions would not stop root.
     let image = fs::File::options().write(true).open(folder.file("dir/2-a.vhdx")).unwrap();
     rustix::fs::fcntl_lock(&image, rustix::fs::FlockOperation::NonBlockingLockExclusive).unwrap();
-    let error = run(&folder, "backup prune dir --keep 1").expect_failure();
+    let error = PROGRAMS.target_in(&folder, "backup prune dir --keep 1").expect_failure();
     assert!(error.contains("could not be made") && !error.contains("--remove"), "{error}");
-    let verified = run(&folder, "backup verify dir");
+    let verified = PROGRAMS.target_in(&folder, "backup verify dir");
     assert_fails(&verified, "could not be checked");
     assert!(verified.stdout.starts_with("Backup 1: intact\nBackup 2: NOT CHECKED"), "{verified}");
     drop(image);
@@ -260,10 +265,18 @@ fn damaged_backup_is_not_used_as_base() {
     create(&folder, &target, "dir --full");
     create(&folder, &target, "dir");
     flip(&folder.file("dir/2-a.vhdx"), 4 * MIB);
-    assert_fails(&run(&folder, "backup restore dir --to copy --new-identities"), "select one with --backup");
-    assert_fails(&run(&folder, "backup prune dir --keep 1"), "`backup prune --remove 3`");
-    assert_fails(&run(&folder, "backup prune dir --remove 2"), "`backup prune --remove 3`");
-    assert!(run(&folder, "backup verify dir").stdout.starts_with("Backup 1: intact\nBackup 2: DAMAGED"));
+    assert_fails(
+        &PROGRAMS.target_in(&folder, "backup restore dir --to copy --new-identities"),
+        "select one with --backup",
+    );
+    assert_fails(&PROGRAMS.target_in(&folder, "backup prune dir --keep 1"), "`backup prune --remove 3`");
+    assert_fails(&PROGRAMS.target_in(&folder, "backup prune dir --remove 2"), "`backup prune --remove 3`");
+    assert!(
+        PROGRAMS
+            .target_in(&folder, "backup verify dir")
+            .stdout
+            .starts_with("Backup 1: intact\nBackup 2: DAMAGED")
+    );
     backup(&folder, "restore dir --to copy --new-identities --backup 1");
     model.assert_in(&folder, "copy/a.vhdx");
     assert_eq!(modes(&create(&folder, &target, "dir")), ["full"]);
@@ -278,7 +291,7 @@ fn damaged_backup_is_not_used_as_base() {
         ("echo >> dir/backup-6.json", 7),
         ("rm dir/backup-7.json", 8),
     ] {
-        shell(&folder, line);
+        folder.shell(line);
         let created = create(&folder, &target, "dir");
         assert!(modes(&created) == ["full"] && created["number"] == number, "{line}: {created}");
         backup(&folder, &format!("verify dir --backup {number}"));

@@ -2,7 +2,6 @@
 
 use std::io::{Read as _, Write as _};
 
-use super::super::faults::reserve;
 use super::*;
 
 const REGISTER: u8 = 0;
@@ -39,16 +38,13 @@ fn node_fenced_after_backup_stays_fenced_after_restore() {
     // afterwards.
     create(&folder, &target, "dir");
     let (mut victim, mut survivor) = (node(&target, 1), node(&target, 2));
-    assert_eq!(
-        [reserve(&mut victim, 0, REGISTER, 0, 1, 1), reserve(&mut victim, 0, RESERVE, 1, 0, 1)],
-        [0; 2]
-    );
+    assert_eq!([victim.reserve_out(0, REGISTER, 0, 1, 1), victim.reserve_out(0, RESERVE, 1, 0, 1)], [0; 2]);
     create(&folder, &target, "dir");
     assert_eq!(
-        [reserve(&mut survivor, 0, REGISTER, 0, 2, 1), reserve(&mut survivor, 0, PREEMPT, 2, 1, 1)],
+        [survivor.reserve_out(0, REGISTER, 0, 2, 1), survivor.reserve_out(0, PREEMPT, 2, 1, 1)],
         [0; 2]
     );
-    assert_fails(&run(&folder, "backup restore dir --to new"), "still being served");
+    assert_fails(&PROGRAMS.target_in(&folder, "backup restore dir --to new"), "still being served");
     assert!(!folder.file("new").exists());
     backup(&folder, "restore dir --to forced --force");
     let identities = [lun_values(&target, "naa"), lun_values(&target, "serial")];
@@ -62,9 +58,10 @@ fn node_fenced_after_backup_stays_fenced_after_restore() {
         assert_eq!([lun_values(&target, "naa"), lun_values(&target, "serial")], identities);
         let mut victim = node(&target, 1);
         assert_eq!(victim.write_blocks(0, 0, &[1; 512], 512).sense_code(), Some((7, 0x44, 1)));
-        assert_ne!(reserve(&mut victim, 0, REGISTER, 0, 1, 1), 0);
+        assert_ne!(victim.reserve_out(0, REGISTER, 0, 1, 1), 0);
         assert!(!has_qemu || !qemu_can_write(&target));
-        initiator(&folder, &["pr", "replace-lost", &target.url(0), "--key", "2", "--type", "1"])
+        PROGRAMS
+            .initiator_in(&folder, &["pr", "replace-lost", &target.url(0), "--key", "2", "--type", "1"])
             .expect_success();
         victim.is_ready(0);
         assert_eq!(victim.write_blocks(0, 0, &[1; 512], 512).status, CONFLICT);
@@ -77,7 +74,7 @@ fn node_fenced_after_backup_stays_fenced_after_restore() {
     assert!(!has_qemu || qemu_can_write(&target));
     assert_eq!(node(&target, 1).write_blocks(0, 0, &[1; 512], 512).status, 0);
     target.stop();
-    assert_fails(&run(&folder, "backup restore dir --to cleared"), "is not empty");
+    assert_fails(&PROGRAMS.target_in(&folder, "backup restore dir --to cleared"), "is not empty");
 }
 
 #[test]
@@ -135,8 +132,8 @@ fn restore_reproduces_running_configuration() {
         &[("FINDER", "a secret for finding")],
     );
     let added = format!("{},size=8M", folder.name("other/a.vhdx"));
-    ctl(&target, &["lun", "add", "--target", "iqn.2026-11.org.example:b", &added]);
-    ctl(&target, &["lun", "limit", "iqn.2026-11.org.example:a/0", "--iops", "500"]);
+    PROGRAMS.ctl(&target, &["lun", "add", "--target", "iqn.2026-11.org.example:b", &added]);
+    PROGRAMS.ctl(&target, &["lun", "limit", "iqn.2026-11.org.example:a/0", "--iops", "500"]);
     let created = create(&folder, &target, "dir --exclude iqn.2026-11.org.example:a/1");
     assert!(modes(&created).len() == 2 && created["notes"].to_string().contains("[web]"), "{created}");
 
@@ -161,7 +158,7 @@ fn restore_reproduces_running_configuration() {
     let url = format!("iscsi://alice@{}/iqn.2026-11.org.example:a/0", target.portal());
     let login =
         ["--initiator-name", "iqn.2026-11.org.example:node", "--chap-secret-file", secret.to_str().unwrap()];
-    let seen = info(&folder, &url, &login);
+    let seen = PROGRAMS.info(&folder, &url, &login);
     assert!(seen["device"]["serial"] == "A-0" && seen["session"]["target_alias"] == "First", "{seen}");
     assert_eq!(lun_values(&target, "size"), [4 * MIB, 4 * MIB, 8 * MIB]);
     let text = fs::read_to_string(folder.file("new/lab.toml")).unwrap();
@@ -208,14 +205,14 @@ fn original_and_restored_lun_cannot_be_served_together() {
     }
     refused("serve one/lab.toml", "was restored from a backup");
     Target::start(command("serve --json copy/lab.toml")).stop();
-    ctl(&moved, &["lun", "remove", "0"]);
+    PROGRAMS.ctl(&moved, &["lun", "remove", "0"]);
 
     let one = Target::start(command("serve --json one/lab.toml"));
     refused("backup restore dir --to three", "still being served");
     refused("serve two/lab.toml", "was restored from a backup");
     let add = ["lun", "add", &folder.name("moved/a.vhdx")];
-    assert!(ctl_refused(&moved, &add).contains("was restored from a backup"));
+    assert!(PROGRAMS.ctl_refused(&moved, &add).contains("was restored from a backup"));
     one.kill();
-    ctl(&moved, &add);
+    PROGRAMS.ctl(&moved, &add);
     moved.stop();
 }

@@ -15,23 +15,23 @@ fn backups_survive_snapshots_and_restarts() {
         assert_eq!(snapshots(target).iter().filter(|name| name.starts_with("backup-")).count(), 1);
     };
     check(&target, &mut model, "full");
-    assert!(ctl_refused(&target, &["lun", "reset", "0"]).contains("no parent to reset to"));
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "reset", "0"]).contains("no parent to reset to"));
 
     model.write(&target, 0, 8, 101);
-    ctl(&target, &["snapshot", "create", "mine"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "mine"]);
     let mine = model.clone();
     check(&target, &mut model, "incremental");
     target.kill();
     target = serve(&folder, &["a.vhdx"]);
     check(&target, &mut model, "incremental");
 
-    assert_eq!(ctl(&target, &["snapshot", "revert"])["name"], "mine");
+    assert_eq!(PROGRAMS.ctl(&target, &["snapshot", "revert"])["name"], "mine");
     model = mine;
     check(&target, &mut model, "full");
-    ctl(&target, &["snapshot", "delete", "mine"]);
+    PROGRAMS.ctl(&target, &["snapshot", "delete", "mine"]);
     check(&target, &mut model, "incremental");
     model.write(&target, 16, 8, 102);
-    ctl(&target, &["snapshot", "delete", &snapshots(&target)[0]]);
+    PROGRAMS.ctl(&target, &["snapshot", "delete", &snapshots(&target)[0]]);
     check(&target, &mut model, "full");
     model.assert_served(&target);
     target.stop();
@@ -49,7 +49,7 @@ fn backed_up_clone_can_be_reset_to_its_golden_image() {
     let target = serve(&folder, &["vm/a.vhdx,from=gold/g.vhdx"]);
     model.write(&target, 4, 4, 2);
     create(&folder, &target, "dir");
-    ctl(&target, &["lun", "reset", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "reset", "0"]);
     golden.assert_served(&target);
     let created = create(&folder, &target, "dir");
     assert!(created["luns"][0]["reason"].as_str().unwrap().contains("no longer based on"), "{created}");
@@ -57,9 +57,9 @@ fn backed_up_clone_can_be_reset_to_its_golden_image() {
     model.clone().write(&target, 8, 4, 3);
     create(&folder, &target, "dir");
     target.stop();
-    run(&folder, "image reset vm/a.vhdx --parent-dir gold").expect_success();
+    PROGRAMS.target_in(&folder, "image reset vm/a.vhdx --parent-dir gold").expect_success();
     golden.assert_in(&folder, "--parent-dir gold vm/a.vhdx");
-    shell(&folder, "rm -r gold vm");
+    folder.shell("rm -r gold vm");
     model.assert_in(&folder, "dir/1-a.vhdx");
     golden.assert_in(&folder, "dir/2-a.vhdx");
 }
@@ -71,10 +71,10 @@ fn modified_snapshot_forces_full_backup() {
     let (target, mut model) = (serve(&folder, &["a.vhd,size=4M"]), Model::new(0, 4));
     create(&folder, &target, "dir");
     target.stop();
-    shell(&folder, "cat a.backup-*.vhd > a.vhd; rm a.backup-*.vhd");
+    folder.shell("cat a.backup-*.vhd > a.vhd; rm a.backup-*.vhd");
     let target = serve(&folder, &["a.vhd"]);
     model.write(&target, 0, 4, 1);
-    ctl(&target, &["snapshot", "create", "mine"]);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "mine"]);
     assert_eq!(modes(&create(&folder, &target, "dir")), ["full"]);
     model.assert_in(&folder, "dir/2-a.vhdx");
     target.stop();
@@ -94,7 +94,7 @@ fn backup_directories_are_independent_and_movable() {
         });
     }
     model.assert_in(&folder, "two/3-a.vhdx");
-    shell(&folder, "cp -r one copy; mv one moved");
+    folder.shell("cp -r one copy; mv one moved");
     for (name, byte, mode) in [("two", 4, "incremental"), ("copy", 5, "incremental"), ("moved", 6, "full")] {
         model.write(&target, usize::from(byte) * 4, 4, byte);
         assert_eq!(modes(&create(&folder, &target, name)), [mode], "{name}");
@@ -106,7 +106,7 @@ fn backup_directories_are_independent_and_movable() {
     let lock = fs::File::open(folder.file("two/write.lock")).unwrap();
     lock.lock().unwrap();
     assert_fails(&try_create(&folder, &target, "two"), "another backup command");
-    assert_fails(&run(&folder, "backup prune two --keep 1"), "another backup command");
+    assert_fails(&PROGRAMS.target_in(&folder, "backup prune two --keep 1"), "another backup command");
     target.stop();
 }
 
@@ -122,10 +122,10 @@ fn prune_keeps_the_newest_backups_of_each_lun() {
         match round {
             1 => model.unmap(&target, 4, 4),
             2 => {
-                ctl(&target, &["lun", "remove", "1"]);
+                PROGRAMS.ctl(&target, &["lun", "remove", "1"]);
             }
             3 => {
-                ctl(&target, &["lun", "grow", "0", "8M"]);
+                PROGRAMS.ctl(&target, &["lun", "grow", "0", "8M"]);
                 model.bytes.resize(8 << 20, 0);
             }
             _ => {}
@@ -162,9 +162,9 @@ fn backup_and_snapshot_chains_are_limited_to_64_images() {
         model.assert_in(&folder, &format!("dir/{round}-a.vhdx"));
     }
     backup(&folder, "verify dir");
-    (0..62).for_each(|_| drop(ctl(&target, &["snapshot", "create"])));
+    (0..62).for_each(|_| drop(PROGRAMS.ctl(&target, &["snapshot", "create"])));
     assert_fails(&try_create(&folder, &target, "dir"), "64");
-    ctl(&target, &["snapshot", "delete", "62"]);
+    PROGRAMS.ctl(&target, &["snapshot", "delete", "62"]);
     assert_eq!(modes(&create(&folder, &target, "dir")), ["incremental"]);
     target.stop();
 }
@@ -176,7 +176,7 @@ fn prune_keeps_data_of_remaining_backups() {
     (0..3).for_each(|_| drop(create(&folder, &target, "dir")));
     target.stop();
     let assert_refused = |reason| {
-        assert_fails(&run(&folder, "backup prune dir --keep 1"), reason);
+        assert_fails(&PROGRAMS.target_in(&folder, "backup prune dir --keep 1"), reason);
         assert!(folder.file("dir/1-a.vhdx").exists());
     };
     let reader = serve(&folder, &["dir/1-a.vhdx,ro"]);
@@ -188,7 +188,7 @@ fn prune_keeps_data_of_remaining_backups() {
     assert_refused("--remove 2");
     folder.write("dir/backup-2.json", manifest);
 
-    run(&folder, "image create --parent dir/1-a.vhdx clone.vhdx").expect_success();
+    PROGRAMS.target_in(&folder, "image create --parent dir/1-a.vhdx clone.vhdx").expect_success();
     assert_refused("clone.vhdx is based on it");
 }
 
@@ -198,7 +198,7 @@ fn prune_keeps_data_of_remaining_backups() {
 #[test]
 fn image_rebase_and_reset_work_on_backed_up_clone() {
     let folder = Folder::new();
-    run(&folder, "image create --size 1M gold.vhdx").expect_success();
+    PROGRAMS.target_in(&folder, "image create --size 1M gold.vhdx").expect_success();
     let (target, mut model) = (serve(&folder, &["a.vhdx,from=gold.vhdx"]), Model::new(0, 1));
     model.write(&target, 4, 4, 1);
     create(&folder, &target, "dir");
@@ -206,14 +206,16 @@ fn image_rebase_and_reset_work_on_backed_up_clone() {
     target.stop();
 
     fs::rename(folder.file("gold.vhdx"), folder.file("new.vhdx")).unwrap();
-    assert_fails(&run(&folder, "image rebase --unsafe --parent new.vhdx a.vhdx"), &snapshot);
-    run(&folder, &format!("image rebase --unsafe --parent new.vhdx {snapshot}")).expect_success();
+    assert_fails(&PROGRAMS.target_in(&folder, "image rebase --unsafe --parent new.vhdx a.vhdx"), &snapshot);
+    PROGRAMS
+        .target_in(&folder, &format!("image rebase --unsafe --parent new.vhdx {snapshot}"))
+        .expect_success();
     model.assert_in(&folder, "a.vhdx");
 
     fs::rename(folder.file("a.vhdx"), folder.file("b.vhdx")).unwrap();
-    assert_fails(&run(&folder, "image reset b.vhdx"), "rename it back");
+    assert_fails(&PROGRAMS.target_in(&folder, "image reset b.vhdx"), "rename it back");
     fs::rename(folder.file("b.vhdx"), folder.file("a.vhdx")).unwrap();
-    run(&folder, "image reset a.vhdx").expect_success();
+    PROGRAMS.target_in(&folder, "image reset a.vhdx").expect_success();
     Model::new(0, 1).assert_in(&folder, "a.vhdx");
 }
 
@@ -243,16 +245,16 @@ fn backed_up_clone_can_be_detached_from_its_parent() {
     let folder = Folder::new();
     let (target, mut model) = (serve(&folder, &["a.vhdx,size=4M,physical_block=512"]), Model::new(0, 4));
     model.write(&target, 0, 64, 1);
-    ctl(&target, &["lun", "clone", "0", &folder.name("b.vhdx")]);
+    PROGRAMS.ctl(&target, &["lun", "clone", "0", &folder.name("b.vhdx")]);
     let mut clone = Model { lun: 1, ..model.clone() };
     for byte in [2, 3, 4] {
         clone.write(&target, 32 * usize::from(byte), 8, byte);
         create(&folder, &target, "dir");
     }
-    assert!(ctl_refused(&target, &["snapshot", "delete", "for-b"]).contains("ctl lun detach"));
-    ctl(&target, &["lun", "detach", "1"]);
-    ctl(&target, &["snapshot", "delete", "for-b"]);
-    assert!(ctl_refused(&target, &["lun", "detach", "0"]).contains("nothing was changed"));
+    assert!(PROGRAMS.ctl_refused(&target, &["snapshot", "delete", "for-b"]).contains("ctl lun detach"));
+    PROGRAMS.ctl(&target, &["lun", "detach", "1"]);
+    PROGRAMS.ctl(&target, &["snapshot", "delete", "for-b"]);
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "detach", "0"]).contains("nothing was changed"));
     clone.write(&target, 1024, 8, 5);
     assert_eq!(modes(&create(&folder, &target, "dir"))[1], "full");
     backup(&folder, "prune dir --remove 1 2");
@@ -269,7 +271,7 @@ fn commands_refuse_to_modify_a_backup_image() {
     let folder = Folder::new();
     create(&folder, &serve(&folder, &["a.vhdx,size=4M"]), "dir");
     for line in ["serve --check --disk dir/1-a.vhdx", "image resize --size 8M dir/1-a.vhdx"] {
-        let error = crate::dependents::run(&folder, line).expect_failure();
+        let error = PROGRAMS.target_in(&folder, line).expect_failure();
         assert!(error.contains("part of a backup"), "{error}");
     }
 }

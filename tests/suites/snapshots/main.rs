@@ -1,0 +1,24 @@
+//! Snapshots, clones and backups of served LUNs, and the protection of their parents.
+
+mod backup;
+mod changed_parents;
+mod clones;
+mod dependents;
+mod detach;
+mod gone_children;
+mod overwritten;
+mod power_cuts;
+mod space;
+mod unknown_children;
+
+use std::path::Path;
+use std::process::Command;
+
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, wait_until};
+use lunkeep_tests::programs;
+use lunkeep_tests::target::{Folder, Programs, Target};
+use lunkeep_tests::wire::Peer;
+use rustix::process::Signal;
+use serde_json::Value;
+
+const PROGRAMS: Programs = programs!();
