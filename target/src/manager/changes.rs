@@ -8,6 +8,7 @@ use std::future::poll_fn;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use lunkeep_common::name::IscsiName;
@@ -92,7 +93,17 @@ impl From<BeginChangeError> for ApiError {
 /// move the tokio worker's other tasks, such as sessions, to another thread.
 pub(crate) async fn make<C: Future>(change: C) -> C::Output {
     let mut change = pin!(change);
-    poll_fn(|context| tokio::task::block_in_place(|| change.as_mut().poll(context))).await
+    poll_fn(|context| {
+        let mut polled = Poll::Pending;
+        block_in_place(&mut || polled = change.as_mut().poll(context));
+        polled
+    })
+    .await
+}
+
+/// Not generic, so that tokio's function is compiled once.
+fn block_in_place(work: &mut dyn FnMut()) {
+    tokio::task::block_in_place(work);
 }
 
 /// The changes in progress.

@@ -21,6 +21,7 @@ use super::reload::ReloadError;
 use super::requests::absolute;
 use super::state::Manager;
 use super::sync::lock;
+use super::tasks;
 use super::{changes, model};
 use crate::gateway::group::{GroupStore, Head, Report};
 use crate::gateway::{GatewayError, GatewayLun, LunStatus};
@@ -102,7 +103,7 @@ impl Manager {
         let Report { applied, id, .. } = lock(&group.report).clone();
         let (sender, mut versions) = watch::channel(Head { version: applied, id });
         // Watch in a separate task, since applying a change may block.
-        tokio::spawn(group.clone().watch(sender));
+        tasks::spawn(group.clone().watch(sender));
         loop {
             let (Head { version, id }, report) = (*versions.borrow_and_update(), lock(&group.report).clone());
             let mut pause = RETRY_PAUSE_MAX;

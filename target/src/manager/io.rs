@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::refusal::ApiError;
 use super::state::Manager;
+use super::tasks;
 use crate::server::ServerHandle;
 use crate::server::config::IoLimits;
 use crate::settings::io::Cache;
@@ -102,7 +103,7 @@ impl Manager {
         self.server.set_io_limits(&lun.target, lun.number, limits)?;
         if old.is_none_or(|old| old.cache != new.cache) {
             let cache = new.cache;
-            let switched = tokio::task::spawn_blocking(move || named.lun.set_cache(cache)).await?;
+            let switched = tasks::spawn_blocking(move || named.lun.set_cache(cache)).await?;
             switched.map_err(|error| ApiError::conflict(error.to_string()))?;
         }
         Ok(())

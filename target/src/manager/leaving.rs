@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 
 use super::refusal::ApiError;
 use super::sync::lock;
+use super::tasks;
 use crate::backend::ExchangeError;
 use crate::gateway::GatewayLun;
 use crate::server::{Remaining, ServerHandle};
@@ -74,7 +75,7 @@ impl Leaving {
         self.lock().push(lun.clone());
         let (notify, closing) = oneshot::channel();
         let (leaving, runtime) = (self.clone(), Handle::current());
-        tokio::task::spawn_blocking(move || {
+        tasks::spawn_blocking(move || {
             // Wait for the LUN's remaining operations before unlocking its state directory. A command that
             // fences an initiator may still be writing the reservation record, and the next server to open
             // the LUN would miss that update.

@@ -13,6 +13,7 @@ use super::changes::Job;
 use super::model::Nothing;
 use super::refusal::ApiError;
 use super::state::Manager;
+use super::tasks;
 use crate::image::{BlockFile as _, Disk as _};
 use crate::lun::health::State;
 use crate::store::snapshots::{Catalog, file_of, name_of};
@@ -171,7 +172,7 @@ impl Manager {
                 (at, usage(&path, own), lun.and_then(stale))
             };
             let all = move || images.into_iter().map(one).collect::<Vec<_>>();
-            tokio::time::timeout(TIMEOUT, tokio::task::spawn_blocking(all))
+            tokio::time::timeout(TIMEOUT, tasks::spawn_blocking(all))
         };
         let measured = join_all(devices.into_values().map(measure)).await;
         for (at, used, stale) in measured.into_iter().flatten().flatten().flatten() {

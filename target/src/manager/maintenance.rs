@@ -9,6 +9,7 @@ use super::claims;
 use super::inventory::{Inventory, Named};
 use super::refusal::ApiError;
 use super::sync::lock;
+use super::tasks;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
 use crate::image::Disk;
@@ -17,6 +18,9 @@ use crate::server::ChangeError;
 use crate::settings::spec::LunAddress;
 use crate::volume::error::VolumeError;
 use crate::volume::lun::PreparedLun;
+
+/// A change to an image. It is boxed so that the code around it is compiled once.
+pub(super) type Work = dyn FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<(), VolumeError> + Send;
 
 /// Runs changes to served images, and reports them to the server, the health monitor and the shutdown.
 #[derive(Debug)]
@@ -28,37 +32,37 @@ pub(crate) struct Maintenance {
 }
 
 impl Maintenance {
-    pub(crate) async fn change<T: Send + 'static>(
+    pub(crate) fn change(
         &self,
         named: &Named,
         change: MediumChange,
         event: &str,
-        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, VolumeError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        self.change_as(named, change, change != MediumChange::Same, event, work).await
+        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<(), VolumeError> + Send + 'static,
+    ) -> impl Future<Output = Result<(), ApiError>> {
+        self.change_as(named, change, change != MediumChange::Same, event, Box::new(work))
     }
 
     /// As [`Self::change`]. If `replaces_content` is set, also invalidates cluster nodes' claims on the LUN.
-    pub(crate) async fn change_as<T: Send + 'static>(
+    pub(crate) async fn change_as(
         &self,
         named: &Named,
         change: MediumChange,
         replaces_content: bool,
         event: &str,
-        work: impl FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<T, VolumeError> + Send + 'static,
-    ) -> Result<T, ApiError> {
+        work: Box<Work>,
+    ) -> Result<(), ApiError> {
         let (lun, parents, busy) = (named.lun.clone(), self.parents.clone(), self.busy.clone());
         let health = self.inventory.health_of(named)?;
         let (server, LunAddress { target, number }) = (self.inventory.server.clone(), named.address());
         let work = move |_: &dyn Disk| {
             let file = || lun.image().file.as_ref().map(Arc::downgrade).unwrap_or_default();
             let before = file();
-            let done = busy.during(&lun, || work(&lun, &parents))?;
+            busy.during(&lun, || work(&lun, &parents))?;
             if !before.ptr_eq(&file()) {
                 server.reopened(&target, number, false);
                 claims::bind_content(&lun);
             }
-            Ok(done)
+            Ok(())
         };
         let changed = self
             .inventory
@@ -76,7 +80,7 @@ impl Maintenance {
 /// Flushes the disk in the background and records the result in `health`. This detects a disk that a failed
 /// administrative operation has left poisoned or closed.
 fn probe(lun: Arc<PreparedLun>, health: Arc<Health>) {
-    tokio::task::spawn_blocking(move || {
+    tasks::spawn_blocking(move || {
         if let Ok(_in_flight) = health.admit(Io::Flush) {
             health.observe(Io::Flush, lun.disk.flush().as_ref().copied());
         }

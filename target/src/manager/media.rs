@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
-use tokio::task::spawn_blocking;
 
 use super::changes::Scope;
 use super::model;
@@ -11,6 +10,7 @@ use super::monitor::is_local;
 use super::refusal::ApiError;
 use super::requests::medium_spec;
 use super::state::Manager;
+use super::tasks;
 use crate::backend::ejected::SinceEject;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
@@ -58,7 +58,7 @@ impl Manager {
             let context = Context { state, server: manager.server.clone() };
             online::find(&lun, &manager.parents, wanted, since, &context).map_err(ApiError::conflict)
         };
-        let found = spawn_blocking(find).await??;
+        let found = tasks::spawn_blocking(find).await??;
         let health = self.inventory.health_of(&named)?;
         let (server, address) = (self.server.clone(), named.address());
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
@@ -75,7 +75,7 @@ impl Manager {
         self.maintenance.change(&named, MediumChange::Loaded, "medium changed", work).await?;
         // The first comparison after the load ends the tracking.
         let disk = named.lun.disk.clone();
-        spawn_blocking(move || disk.ejected.check())
+        tasks::spawn_blocking(move || disk.ejected.check())
             .await?
             .map_err(|error| ApiError::conflict(error.to_string()))?;
         Ok(named.changed())

@@ -12,7 +12,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::{self};
+use std::thread;
 use std::time::{Duration, Instant};
 
 pub(super) use self::file::is_local;
@@ -21,6 +21,7 @@ use self::volume::Volumes;
 use super::changes;
 use super::model::ForceLun;
 use super::state::Manager;
+use super::tasks;
 use crate::backend::nbd::NbdBackend;
 use crate::image::{Disk as _, DiskFormat, Format};
 use crate::lun::health::{Block, Finding, Health, Report, State};
@@ -40,7 +41,7 @@ impl Manager {
     pub(crate) fn start_monitor(self: &Arc<Self>) -> io::Result<()> {
         let (manager, runtime) =
             (self.clone(), tokio::runtime::Handle::try_current().map_err(io::Error::other)?);
-        let started = thread::Builder::new().name("health".into()).spawn(move || {
+        let started = tasks::spawn_thread("health", move || {
             let _context = runtime.enter();
             let (mut luns, mut volumes) = (HashMap::new(), Volumes::default());
             while !manager.monitor.stopped.load(Ordering::Acquire) {
@@ -96,7 +97,7 @@ impl Manager {
         }
         watched.restarted = Some(Instant::now());
         let (manager, lun) = (self.clone(), address.to_string());
-        tokio::spawn(changes::make(async move {
+        tasks::spawn(changes::make(async move {
             if let Err(refusal) = manager.reopen_lun(ForceLun { lun: lun.clone(), force: false }).await {
                 tracing::error!(%lun, "cannot restart QEMU: {}", refusal.reason);
             }
@@ -179,7 +180,7 @@ impl Manager {
                 tracing::error!(%lun, %error, "cannot end the claims on an overwritten image");
             }
         };
-        if let Err(error) = thread::Builder::new().name("health-claims".into()).spawn(work) {
+        if let Err(error) = tasks::spawn_thread("health-claims", work) {
             tracing::error!(%error, "cannot start a thread to end the claims on an overwritten image");
         }
     }
@@ -278,7 +279,7 @@ fn detach(lun: Arc<PreparedLun>, health: Arc<Health>, is_intact: bool) {
             _ => (Some(disk), Ok(())),
         })
     };
-    if let Err(error) = thread::Builder::new().name("health-detach".into()).spawn(work) {
+    if let Err(error) = tasks::spawn_thread("health-detach", move || drop(work())) {
         tracing::error!(%error, "cannot start a thread to close a failed image");
     }
 }

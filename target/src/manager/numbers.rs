@@ -16,6 +16,7 @@ use super::gateway::history::History;
 use super::inventory::{DiskId, Disks, Inventory};
 use super::refusal::ApiError;
 use super::sync::lock;
+use super::tasks;
 use crate::image::Access as Mode;
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
@@ -268,7 +269,7 @@ impl Numbers {
             }
         }
         let (numbers, copies) = (self.clone(), (plan.clone(), config.clone()));
-        let finding = tokio::task::spawn_blocking(move || numbers.disks_after(&copies.0, &copies.1));
+        let finding = tasks::spawn_blocking(move || numbers.disks_after(&copies.0, &copies.1));
         for (name, luns) in finding.await? {
             let mut specs = plan.changed_targets.iter().chain(&plan.added_targets);
             let new = specs.find(|(changed, _)| *changed == name).map(|(_, spec)| &spec.access);

@@ -12,6 +12,7 @@ use super::model;
 use super::refusal::ApiError;
 use super::requests::lun_settings;
 use super::state::Manager;
+use super::tasks;
 use crate::settings::ceph;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_rbd;
@@ -117,7 +118,7 @@ impl Manager {
         }
         let (state, parents) = (self.state.clone(), self.parents.clone());
         let (leaving, fallback) = (self.leaving.clone(), self.fallback_state.clone());
-        let opening = tokio::task::spawn_blocking(move || {
+        let opening = tasks::spawn_blocking(move || {
             leaving.refuse(&spec.path)?;
             let state = state.or_fallback(&spec.path, fallback.as_deref());
             Ok(PendingLun::open_image(&spec, &state, &parents, &place, &served)?)
@@ -146,7 +147,7 @@ impl Manager {
         ceph::needs_aptpl(&in_force.settings).map_err(ApiError::conflict)?;
         let (ceph, bound) = (self.configuration.active().ceph.clone(), self.portals.clone());
         let (state, leaving) = (self.state.clone(), self.leaving.clone());
-        let opening = tokio::task::spawn_blocking(move || {
+        let opening = tasks::spawn_blocking(move || {
             leaving.refuse(&spec.path)?;
             let lun = rbd::open(&spec, export, &ceph, &state)?;
             let interfaces = portal_addresses::of_host();

@@ -28,6 +28,7 @@ use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
 use super::targets::all_ended;
+use super::tasks;
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
@@ -235,8 +236,7 @@ impl Manager {
 
     async fn read_file(&self, active: &ServeSpec) -> Result<ServeSpec, ReloadError> {
         let configuration = self.configuration.clone();
-        let read =
-            tokio::task::spawn_blocking(move || (configuration.read)()).await.map_err(ApiError::from)?;
+        let read = tasks::spawn_blocking(move || (configuration.read)()).await.map_err(ApiError::from)?;
         let file = self.configuration.named(read.map_err(unchanged)?);
         match &self.rollout {
             Some(Rollout { store, .. }) if file.ceph.group == active.ceph.group => {
@@ -270,7 +270,7 @@ impl Manager {
             })
         };
         // Spawned so that the timeout fires even if the check blocks on a file.
-        let looked = match tokio::time::timeout(CHECK_TIMEOUT, tokio::spawn(looking)).await {
+        let looked = match tokio::time::timeout(CHECK_TIMEOUT, tasks::spawn(looking)).await {
             Ok(looked) => looked.map_err(ApiError::from)?,
             Err(_) => Err(ApiError::conflict(NO_ANSWER)),
         };
@@ -616,7 +616,7 @@ fn unchanged(reason: String) -> ReloadError {
 /// The images that the reload `plan` will open, as `Scope`s to lock against concurrent changes.
 async fn images_touched_by(plan: &Plan) -> Result<Vec<Scope>, ReloadError> {
     let paths: Vec<_> = images_of(plan).map(|(.., image)| image.path.clone()).collect();
-    let finding = tokio::task::spawn_blocking(move || paths.iter().map(|path| Scope::image(path)).collect());
+    let finding = tasks::spawn_blocking(move || paths.iter().map(|path| Scope::image(path)).collect());
     match tokio::time::timeout(CHECK_TIMEOUT, finding).await {
         Ok(found) => Ok(found.map_err(ApiError::from)?),
         Err(_) => Err(unchanged(NO_ANSWER.into())),

@@ -12,6 +12,7 @@ use rustix::fs::{Advice, fadvise};
 
 use super::refusal::ApiError;
 use super::state::Manager;
+use super::tasks;
 use super::{health, model};
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::device::MediumChange;
@@ -74,7 +75,7 @@ impl Manager {
         let (lun, parents, checked) = (named.lun.clone(), self.parents.clone(), health.clone());
         let (state, fallback) = (self.state.clone(), self.fallback_state.clone());
         let server = self.server.clone();
-        let planning = tokio::task::spawn_blocking(move || {
+        let planning = tasks::spawn_blocking(move || {
             let context = Context { state: state.or_fallback(&lun.path, fallback.as_deref()), server };
             plan(&lun, context, &parents, &checked, request.force)
         });
@@ -92,7 +93,9 @@ impl Manager {
         // Report the medium as replaced, since its content may differ from what initiators have cached. Set
         // `force` to proceed despite a reservation, which a LUN used by a cluster always has.
         let change = MediumChange::Replaced { force: true };
-        self.maintenance.change_as(&named, change, replaces_content, "image reopened", work).await?;
+        self.maintenance
+            .change_as(&named, change, replaces_content, "image reopened", Box::new(work))
+            .await?;
         Ok(named.changed())
     }
 }

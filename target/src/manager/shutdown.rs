@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::health::damage;
 use super::state::Manager;
+use super::tasks;
 use crate::image::{Disk as _, DiskError};
 use crate::lun::health::Health;
 use crate::volume::error::CloseError;
@@ -65,7 +66,7 @@ impl Manager {
         units.retain(|(lun, _)| !lun.disk.geometry().read_only);
         // Ignore a failed flush here: it fails again when the image is closed, and is reported then.
         let flush = move || parallel_map(units, |(lun, _)| drop(busy.during(&lun, || lun.disk.flush())));
-        drop(tokio::task::spawn_blocking(flush).await);
+        drop(tasks::spawn_blocking(flush).await);
     }
 
     /// The images that a shutdown has to wait for at this moment.

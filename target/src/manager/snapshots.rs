@@ -20,6 +20,7 @@ use super::inventory::Named;
 use super::model::{ForceLun, LunChanged, Snapshot, SnapshotLun};
 use super::refusal::ApiError;
 use super::state::Manager;
+use super::tasks;
 use crate::store::snapshots::{file_of, name_of};
 use crate::telemetry::events::EventKind;
 use crate::volume::change::online;
@@ -63,7 +64,7 @@ impl Manager {
             }
             Ok(TargetSnapshots { snapshots })
         };
-        tokio::task::spawn_blocking(list).await?
+        tasks::spawn_blocking(list).await?
     }
 
     pub(crate) async fn create_snapshot(&self, request: CreateSnapshot) -> Result<SnapshotChanged, ApiError> {

@@ -14,6 +14,7 @@ use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
 use super::targets::sessions_ended;
+use super::tasks;
 use super::temporary::Temporary;
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Reservation};
@@ -209,7 +210,7 @@ impl Manager {
             reports.flush().await;
         }
         let (trail, limit) = (named.lun.folder.audit_trail(), request.limit.unwrap_or(HISTORY_DEFAULT));
-        let lines = tokio::task::spawn_blocking(move || trail.last(limit))
+        let lines = tasks::spawn_blocking(move || trail.last(limit))
             .await?
             .map_err(|error| ApiError::failed(format!("the audit trail cannot be read: {error}")))?;
         let entry = |mut line: serde_json::Value| {

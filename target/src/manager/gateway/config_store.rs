@@ -13,6 +13,7 @@ use crate::gateway::GatewayError;
 use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision, lost};
 use crate::manager::refusal::ApiError;
 use crate::manager::sync::lock;
+use crate::manager::tasks;
 use crate::settings::ceph::CephSpec;
 use crate::settings::group::Stored;
 use crate::settings::model::{ServeSpec, TargetSpec};
@@ -37,7 +38,7 @@ pub(crate) struct ConfigStore {
 pub(crate) async fn call_ceph<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, GatewayError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    match timeout(CEPH_TIMEOUT, tokio::task::spawn_blocking(work)).await {
+    match timeout(CEPH_TIMEOUT, tasks::spawn_blocking(work)).await {
         Ok(done) => done?.map_err(|error| ApiError::conflict(error.to_string())),
         Err(_) => Err(ApiError::failed(GatewayError::Timeout.to_string())),
     }
@@ -123,8 +124,7 @@ impl ConfigStore {
         let own = Stored::of(spec)?;
         let (sender, result) = mpsc::channel();
         let read = move || GroupStore::connect(&client, &place).and_then(|store| Ok((store.read()?, store)));
-        std::thread::Builder::new()
-            .spawn(move || drop(sender.send(read())))
+        tasks::spawn_thread("group-connect", move || drop(sender.send(read())))
             .map_err(|error| error.to_string())?;
         let read = result.recv_timeout(CEPH_TIMEOUT).unwrap_or(Err(GatewayError::Timeout));
         let (revision, store) = read.map_err(|error| failed(ApiError::conflict(error.to_string())))?;
@@ -264,7 +264,7 @@ impl ConfigStore {
         loop {
             let group = self.clone();
             // Wait without a timeout, because retrying a hung Ceph call would accumulate blocked threads.
-            let round = tokio::task::spawn_blocking(move || {
+            let round = tasks::spawn_blocking(move || {
                 let report = lock(&group.report).clone();
                 send_report(&group.store, &group.gateway, report)
             });

@@ -14,6 +14,7 @@ use crate::gateway::GatewayError;
 use crate::gateway::known::{InitiatorDisks, KnownRecord, Places};
 use crate::iscsi::known_disks::learn;
 use crate::manager::inventory::Inventory;
+use crate::manager::tasks;
 use crate::server::ServerHandle;
 use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
@@ -107,7 +108,7 @@ impl KnownRecords {
                 }
             }
         };
-        if let Err(error) = std::thread::Builder::new().name("known-disks".into()).spawn(work) {
+        if let Err(error) = tasks::spawn_thread("known-disks", work) {
             tracing::warn!(%error, "cannot share the disks that initiators have with other gateways");
         }
     }

@@ -17,6 +17,7 @@ use crate::manager::inventory::{Inventory, Named};
 use crate::manager::maintenance::Maintenance;
 use crate::manager::model;
 use crate::manager::refusal::ApiError;
+use crate::manager::tasks;
 use crate::settings::access::AccessRules;
 use crate::settings::plan::Plan;
 
@@ -94,7 +95,7 @@ async fn roll_back(
     force: bool,
 ) -> Result<(), ApiError> {
     let (lun, snapshot) = (named.lun.clone(), name.to_owned());
-    let taken = tokio::task::spawn_blocking(move || gateway_of(&lun).map_or(Ok(()), GatewayLun::take_over));
+    let taken = tasks::spawn_blocking(move || gateway_of(&lun).map_or(Ok(()), GatewayLun::take_over));
     taken.await?.map_err(|reason| {
         ApiError::conflict(format!("{} must move to this gateway for a revert: {reason}", named.name()))
     })?;
@@ -147,7 +148,7 @@ async fn maintain<T: Send + 'static>(
     lun: Arc<PreparedLun>,
     work: impl FnOnce(&GatewayLun) -> Result<T, String> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let working = tokio::task::spawn_blocking(move || {
+    let working = tasks::spawn_blocking(move || {
         let gateway = gateway_of(&lun).ok_or_else(|| ApiError::failed("the LUN is not an RBD LUN"))?;
         work(gateway).map_err(ApiError::conflict)
     });

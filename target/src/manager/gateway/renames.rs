@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::manager::inventory::Inventory;
 use crate::manager::refusal::ApiError;
+use crate::manager::tasks;
 use crate::settings::ceph::snapshot_of;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec};
@@ -15,8 +16,7 @@ use crate::volume::lun::{PreparedLun, gateway_of};
 /// Whether `path` names the image that `lun` serves.
 async fn is_named(lun: Arc<PreparedLun>, path: &Path) -> Result<bool, ApiError> {
     let Some(name) = path.to_str().and_then(|path| path.parse().ok()) else { return Ok(false) };
-    let asking =
-        tokio::task::spawn_blocking(move || gateway_of(&lun).map_or(Ok(false), |lun| lun.is_named(name)));
+    let asking = tasks::spawn_blocking(move || gateway_of(&lun).map_or(Ok(false), |lun| lun.is_named(name)));
     asking.await?.map_err(|error| ApiError::conflict(error.to_string()))
 }
 
@@ -47,7 +47,7 @@ pub(crate) async fn show(inventory: &Inventory, renamed: Vec<(LunAddress, PathBu
             let record = move || gateway_of(&named.lun).zip(name).map(|(lun, name)| lun.record_name(name));
             // Ignore a failure to record the new name in Ceph. At worst, the old image name cannot be
             // reused for this LUN number.
-            drop(tokio::task::spawn_blocking(record).await);
+            drop(tasks::spawn_blocking(record).await);
         }
     }
 }

@@ -9,6 +9,7 @@ use crate::device::AccessState;
 use crate::gateway::LunStatus;
 use crate::manager::inventory::Inventory;
 use crate::manager::refusal::ApiError;
+use crate::manager::tasks;
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::parallel::parallel_map;
@@ -128,7 +129,7 @@ pub(crate) async fn change_all(
     let change = move |(address, lun): (LunAddress, Arc<PreparedLun>)| {
         change(gateway_of(&lun)?).err().map(|error| format!("LUN {address}: {error}"))
     };
-    let results = tokio::task::spawn_blocking(move || parallel_map(luns, change)).await?;
+    let results = tasks::spawn_blocking(move || parallel_map(luns, change)).await?;
     match results.into_iter().flatten().collect::<Vec<_>>().as_slice() {
         [] => Ok(Gateways::of(inventory)),
         [only] => Err(ApiError::conflict(only)),

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::file::Watch;
 use crate::lun::health::{Block, Finding, STALL_AFTER, State};
+use crate::manager::tasks;
 
 /// A file system is low on space below this percentage of free space, and recovers at `RECOVERED_PERCENT`.
 pub(super) const LOW_PERCENT: u64 = 10;
@@ -80,7 +81,7 @@ impl Volume {
         let (jobs, queue) = mpsc::channel::<Vec<Arc<Watch>>>();
         let (busy, monitor) = (Busy::default(), thread::current());
         let progress = busy.clone();
-        thread::Builder::new().name("health-check".into()).spawn(move || {
+        tasks::spawn_thread("health-check", move || {
             let mut is_low = false;
             for files in queue {
                 let mut changed = false;

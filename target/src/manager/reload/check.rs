@@ -9,6 +9,7 @@ use crate::manager::gateway::rbd::check_group_logins;
 use crate::manager::inventory::Named;
 use crate::manager::refusal::ApiError;
 use crate::manager::state::Manager;
+use crate::manager::tasks;
 use crate::manager::update::changes_access;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::ServeSpec;
@@ -83,7 +84,7 @@ impl Manager {
         let (taken, leaving) = (self.taken(plan, config), self.leaving.clone());
         let (state, parents) = (self.state.clone(), self.parents.clone());
         let context = Context { state: state.clone(), server: self.server.clone() };
-        let looking = tokio::task::spawn_blocking(move || {
+        let looking = tasks::spawn_blocking(move || {
             let reopened = open.iter().map(|(lun, image)| online::may_reopen(lun, &parents, &image.image()));
             let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
             wrong.extend(

@@ -16,7 +16,7 @@ use crate::device::MediumChange;
 use crate::image::{BlockFile as _, Disk as _, DiskFormat, Environment as _, Format};
 use crate::manager::changes::{Change, Changes, Job};
 use crate::manager::inventory::{Inventory, Named};
-use crate::manager::maintenance::Maintenance;
+use crate::manager::maintenance::{Maintenance, Work};
 use crate::manager::refusal::ApiError;
 use crate::store::snapshots::{Action, Catalog, Entry, file_of};
 use crate::volume::backup::freeze;
@@ -330,7 +330,7 @@ impl Group {
 
 /// Runs `action` on all `members` as one transaction. Each closure in `work` changes one LUN, and calls
 /// `commit` while that LUN's I/O is paused. Each LUN in `copies` gets a reflink copy at the same instant.
-pub(super) async fn transact<W>(
+pub(super) fn transact<W>(
     maintenance: &Maintenance,
     members: &[Member],
     copies: Vec<(Named, PathBuf)>,
@@ -338,10 +338,26 @@ pub(super) async fn transact<W>(
     change: MediumChange,
     event: &str,
     work: impl IntoIterator<Item = W>,
-) -> Result<(), ApiError>
+) -> impl Future<Output = Result<(), ApiError>>
 where
     W: FnOnce(&PreparedLun, &Arc<ParentFolders>, Participant) -> Result<(), VolumeError> + Send + 'static,
 {
+    let work = work.into_iter().take(members.len()).map(|work| Box::new(work) as Box<Part>).collect();
+    transact_boxed(maintenance, members, copies, action, change, event, work)
+}
+
+type Part = dyn FnOnce(&PreparedLun, &Arc<ParentFolders>, Participant) -> Result<(), VolumeError> + Send;
+
+/// Not generic, so that it is compiled once.
+async fn transact_boxed(
+    maintenance: &Maintenance,
+    members: &[Member],
+    copies: Vec<(Named, PathBuf)>,
+    action: Action,
+    change: MediumChange,
+    event: &str,
+    work: Vec<Box<Part>>,
+) -> Result<(), ApiError> {
     let volumes: Vec<&Volume> = members.iter().map(Deref::deref).collect();
     if !matches!(action, Action::Create { .. }) {
         space::use_reserves(&volumes.iter().map(|volume| &*volume.image).collect::<Vec<_>>());
@@ -391,8 +407,6 @@ where
     Err(ApiError { status: first.status, reason: reasons.join("; ") })
 }
 
-type Work = dyn FnOnce(&PreparedLun, &Arc<ParentFolders>) -> Result<(), VolumeError> + Send;
-
 /// Runs one LUN's part of a transaction, and returns its failure.
 async fn take_part(
     maintenance: &Maintenance,
@@ -405,6 +419,6 @@ async fn take_part(
     let (sender, cause) = mpsc::channel();
     let work =
         move |lun: &_, parents: &_| work(lun, parents).inspect_err(|error| _ = sender.send(Cause::of(error)));
-    let error = maintenance.change_as(&named, change, false, event, work).await.err()?;
+    let error = maintenance.change_as(&named, change, false, event, Box::new(work)).await.err()?;
     Some((cause.try_recv().unwrap_or(Cause::Own), error))
 }
