@@ -7,6 +7,8 @@
 
 mod model;
 pub mod prepare;
+mod routes;
+mod schema;
 pub mod spec;
 mod tables;
 
@@ -144,11 +146,11 @@ pub mod control {
     }
 
     pub mod routes {
-        pub use crate::http::routes::{Answer, ROUTES, Route};
+        pub use crate::compat::routes::{Answer, ROUTES, Route};
     }
 
     pub mod schema {
-        pub use crate::http::schema::{Field, Schema, Shape};
+        pub use crate::compat::schema::{Field, Schema, Shape};
     }
 
     pub mod token {

@@ -5,11 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use super::connection::{Gate, serve_connection};
+use super::connection::{self, Gate, Stream};
 use super::slot::{ConnectionPools, ConnectionSlot};
 use crate::manager::state::Manager;
 
@@ -20,7 +19,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(super) trait Listener {
     /// The listener's name in log messages.
     const NAME: &'static str;
-    type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
+    type Stream: Stream + 'static;
 
     /// Accepts a connection, with the peer's address if it has one.
     fn next(&self) -> impl Future<Output = io::Result<(Self::Stream, Option<SocketAddr>)>> + Send;
@@ -79,12 +78,7 @@ pub(super) async fn accept<D: Listener>(
                 let is_guest = manager.configuration.active().is_tgtd && !D::is_own(&stream);
                 let (manager, gate) = (manager.clone(), if is_guest { gate.beside_tgtadm() } else { gate });
                 let slot = Arc::new(ConnectionSlot::enter(&pools, peer));
-                tokio::spawn(async move {
-                    tokio::select! {
-                        () = serve_connection(stream, manager, gate, slot.clone()) => {}
-                        () = slot.evicted.cancelled() => {}
-                    }
-                });
+                connection::spawn(Box::new(stream), manager, gate, slot);
             }
             Err(error) => {
                 if !std::mem::replace(&mut failing, true) {

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,15 +20,15 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use super::metrics;
 use super::pages::{Content, PAGES, Page};
-use super::routes::{BACKUPS, TRACE};
-use super::routes::{ROUTES, Route};
+use super::request::{self, Input};
+use super::routes::{Answer, BACKUPS, ROUTES, Route, TRACE};
 use super::slot::ConnectionSlot;
-use super::{metrics, openapi};
 use crate::limits::CONTROL_BODY_LEN_MAX;
-use crate::manager::changes;
 use crate::manager::refusal::{ApiError, Body};
 use crate::manager::state::Manager;
+use crate::manager::{changes, tasks};
 
 /// Time allowed for the request header.
 const HEADER_TIME: Duration = Duration::from_secs(10);
@@ -87,15 +87,22 @@ impl Gate {
     }
 }
 
-/// Serves requests until the connection ends.
-pub(super) async fn serve_connection<S>(
-    stream: S,
-    manager: Arc<Manager>,
-    gate: Gate,
-    slot: Arc<ConnectionSlot>,
-) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+/// A Unix or TCP stream. It is boxed so that hyper's server is compiled only once.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
+/// Serves requests on a new task, until the connection ends or is evicted.
+pub(super) fn spawn(stream: Box<dyn Stream>, manager: Arc<Manager>, gate: Gate, slot: Arc<ConnectionSlot>) {
+    tasks::spawn(async move {
+        tokio::select! {
+            () = serve(stream, manager, gate, &slot) => {}
+            () = slot.evicted.cancelled() => {}
+        }
+    });
+}
+
+async fn serve(stream: Box<dyn Stream>, manager: Arc<Manager>, gate: Gate, slot: &Arc<ConnectionSlot>) {
     let service = service_fn(|request| {
         let (manager, slot) = (manager.clone(), slot.clone());
         async move { Ok::<_, Infallible>(answer(request, manager, gate, &slot).await) }
@@ -177,17 +184,19 @@ async fn answer_to(
             "this server is a tgtd; change its targets, LUNs and access rules with tgtadm",
         ));
     }
-    let question = question(route, head, body).await?;
+    let request = read_request(route, head, body).await?;
+    let mut handler = (route.start)(manager, Input::new(&request, !is_change)).map_err(|error| {
+        ApiError::malformed(format!("the {}: {error}", if is_change { "body" } else { "parameters" }))
+    })?;
+    if is_change {
+        handler = Box::pin(change(route.path, handler, request, slot.peer));
+    }
     if let Some(user) = user.filter(|_| is_change) {
         // Protect the connection from eviction while it waits for the result of a mutating request.
         user.pin();
     }
     // Spawned so that a change completes even if the client disconnects.
-    let done = if is_change {
-        tokio::spawn(change(route, manager, question, slot.peer)).await
-    } else {
-        tokio::spawn((route.run)(manager, question)).await
-    };
+    let done = tasks::spawn(handler).await;
     if let Some(user) = user {
         user.admit();
     }
@@ -195,8 +204,8 @@ async fn answer_to(
     Ok(respond(StatusCode::OK, &value))
 }
 
-/// Returns a copy of `request` with secrets hidden, for logging. The schemas allow a secret only in a JSON
-/// member named `secret`.
+/// Returns a copy of `request` with secrets hidden, for logging. A valid request has a secret only in a
+/// JSON member named `secret`.
 fn redacted(request: &Value) -> Value {
     let member = |(name, value): (&String, &Value)| {
         (name.clone(), if name == "secret" && !value.is_null() { "(hidden)".into() } else { redacted(value) })
@@ -210,16 +219,16 @@ fn redacted(request: &Value) -> Value {
 
 /// Runs the handler of a mutating request, and logs the request and its outcome.
 async fn change(
-    route: &Route,
-    manager: Arc<Manager>,
-    question: Value,
+    path: &str,
+    handler: Answer,
+    request: Value,
     peer: Option<SocketAddr>,
 ) -> Result<Value, ApiError> {
-    let (peer, request) =
-        (peer.map_or("local".into(), |peer| peer.to_string()), redacted(&question).to_string());
-    let done = changes::make((route.run)(manager, question)).await;
+    let peer = peer.map_or("local".into(), |peer| peer.to_string());
+    let request = redacted(&request).to_string();
+    let done = changes::make(handler).await;
     let outcome = done.as_ref().map_or_else(|refusal| refusal.status, |_| StatusCode::OK).as_u16();
-    tracing::info!(%peer, path = route.path, %request, outcome, "change requested over the control interface");
+    tracing::info!(%peer, path, %request, outcome, "change requested over the control interface");
     done
 }
 
@@ -230,8 +239,8 @@ fn methods_of(path: &str) -> String {
     pages.chain(routes).collect::<Vec<_>>().join(", ")
 }
 
-/// Reads the query or body and validates it against the route's schema.
-async fn question(route: &Route, head: &Parts, body: Incoming) -> Result<Value, ApiError> {
+/// Reads the query of a GET, or the body of a POST.
+async fn read_request(route: &Route, head: &Parts, body: Incoming) -> Result<Value, ApiError> {
     let received = tokio::time::timeout(BODY_TIME, Limited::new(body, CONTROL_BODY_LEN_MAX).collect());
     let body = match received.await {
         Ok(Ok(body)) => body.to_bytes(),
@@ -251,21 +260,17 @@ async fn question(route: &Route, head: &Parts, body: Incoming) -> Result<Value, 
                 "a GET request takes no body: pass parameters in the query string",
             ));
         }
-        let asked = route.question.parameters(query);
-        return asked.map_err(|error| ApiError::malformed(format!("the parameters: {error}")));
+        return request::parameters(query)
+            .map_err(|error| ApiError::malformed(format!("the parameters: {error}")));
     }
     if !query.is_empty() {
         return Err(ApiError::malformed("a POST request takes no query string: pass parameters in the body"));
     }
-    let body = match body.is_empty() {
-        true => json!({}),
-        false => serde_json::from_slice(&body)
-            .map_err(|error| ApiError::malformed(format!("the body is not JSON: {error}")))?,
-    };
-    match route.question.check(&body) {
-        Ok(()) => Ok(body),
-        Err(error) => Err(ApiError::malformed(format!("the body: {error}"))),
+    if body.is_empty() {
+        return Ok(json!({}));
     }
+    serde_json::from_slice(&body)
+        .map_err(|error| ApiError::malformed(format!("the body is not JSON: {error}")))
 }
 
 fn refused(refusal: &ApiError, path: &str) -> Response<Full<Bytes>> {
@@ -293,12 +298,10 @@ fn respond(status: StatusCode, value: &impl serde::Serialize) -> Response<Full<B
 }
 
 fn show(page: &Page, manager: &Manager) -> Response<Full<Bytes>> {
-    // Built only once, since clients without a token can request it at any rate.
-    static DESCRIPTION: LazyLock<Bytes> = LazyLock::new(|| openapi::document().into());
     let mut response = Response::new(Full::new(match page.content {
         Content::Status => Bytes::from_static(include_bytes!("status.html")),
         Content::Metrics => metrics::of(manager).into(),
-        Content::OpenApi => DESCRIPTION.clone(),
+        Content::OpenApi => Bytes::from_static(include_bytes!("../../testdata/openapi.json")),
     }));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(page.content_type));

@@ -1,18 +1,22 @@
-//! The OpenAPI 3.1 description of the control interface, made from the tables of routes, pages and schemas.
-
-use std::collections::BTreeMap;
+//! Generates docs/openapi.json, which the server embeds, from the routes and their types. Only tests compile
+//! this module, so that the program needs no `schemars`.
 
 use hyper::Method;
+use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
 use super::pages::PAGES;
-use super::routes::TRACE;
-use super::routes::{ROUTES, Route};
-use super::schema::{Field, Schema, Shape};
-use super::schemas;
+use super::request::Input;
+use super::routes::{ROUTES, Route, TRACE};
+use crate::manager::refusal::Body;
+
+const SCHEMAS: &str = "/components/schemas/";
+
+/// Requests whose schema has another name than its type. Generated clients use these names.
+const ALIASES: [(&str, &str); 2] = [("/v1/luns/limit", "LimitLun"), ("/v1/luns/reopen", "ReopenLun")];
 
 /// The error statuses and their descriptions.
-pub(super) const REFUSALS: [(u16, &str); 8] = [
+const REFUSALS: [(u16, &str); 8] = [
     (400, "Invalid request: not JSON, or a field is unknown, missing or of the wrong type"),
     (401, "Over the network: the token is missing or wrong"),
     (403, "Over the network: the token is read-only"),
@@ -23,31 +27,35 @@ pub(super) const REFUSALS: [(u16, &str); 8] = [
     (500, "The operation failed after it started; the message describes the resulting state"),
 ];
 
-/// The document, pretty-printed so that diffs are readable.
-#[must_use]
-pub(super) fn document() -> String {
-    let mut paths: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
-    let mut known = BTreeMap::new();
-    for route in ROUTES {
-        collect(route.answer, &mut known);
-        let method = route.method.as_str().to_lowercase();
-        paths.entry(route.path).or_default().insert(method, operation(route, &mut known));
+fn document() -> Value {
+    let settings = SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = SCHEMAS.into());
+    let mut generator = settings.into_generator();
+    generator.subschema_for::<Body>();
+    let mut name = |schema: fn(&mut _) -> schemars::Schema| {
+        let reference = schema(&mut generator).to_value();
+        reference["$ref"].as_str().unwrap().rsplit('/').next().unwrap().to_owned()
+    };
+    let names: Vec<_> = ROUTES
+        .iter()
+        .map(|route| (name(route.description.request), name(route.description.response)))
+        .collect();
+    let mut schemas = generator.take_definitions(true);
+    schemas.values_mut().for_each(|schema| *schema = object(schema));
+
+    let mut paths = json!({});
+    for (route, (request, response)) in ROUTES.iter().zip(&names) {
+        paths[route.path][route.method.as_str().to_lowercase()] =
+            operation(route, request, response, &mut schemas);
     }
-    collect(&schemas::ERROR, &mut known);
     for page in PAGES {
-        let kind = page.content_type.split(';').next().unwrap_or_default();
-        let answer =
-            json!({"description": page.summary, "content": { kind: {"schema": {"type": "string"}} }});
-        let mut operation =
-            json!({"summary": page.summary, "responses": answers(&answer, page.is_public(), false)});
-        if page.is_public() {
-            operation["security"] = json!([]);
-        }
-        paths.entry(page.path).or_default().insert("get".into(), operation);
+        let kind = page.content_type.split(';').next().unwrap();
+        let success = json!({"description": page.summary, "content": {kind: {"schema": {"type": "string"}}}});
+        paths[page.path]["get"] = outline(page.summary, success, page.is_public(), false);
     }
-    let schemas: Map<String, Value> =
-        known.into_values().map(|schema| (schema.name.to_owned(), object(schema))).collect();
-    let document = json!({
+    // Queries are described by their parameters instead.
+    let used = json!([paths, schemas]).to_string();
+    schemas.retain(|name, _| used.contains(&format!("{SCHEMAS}{name}\"")));
+    json!({
         "openapi": "3.1.0",
         "info": {
             "title": "Lunkeep target",
@@ -63,131 +71,174 @@ pub(super) fn document() -> String {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": "Over the network only"}},
             "schemas": schemas,
         },
-    });
-    // Serializing a `Value` cannot fail.
-    let mut text = serde_json::to_string_pretty(&document).unwrap_or_default();
-    text.push('\n');
-    text
+    })
 }
 
-fn operation(route: &'static Route, known: &mut BTreeMap<&'static str, &'static Schema>) -> Value {
-    let answer = json!({"description": route.answer.about, "content": {"application/json": {"schema": reference(route.answer)}}});
-    let may_forbid = route.method != Method::GET || route.path == TRACE;
-    let mut operation =
-        json!({"summary": route.summary, "responses": answers(&answer, route.public, may_forbid)});
-    if route.public {
-        operation["security"] = json!([]);
-    }
-    if route.path == "/health" {
-        let content = json!({"application/json": {"schema": reference(&schemas::ERROR)}});
-        operation["responses"]["503"] =
-            json!({"description": "With `strict`: a LUN is stalled or failed", "content": content});
-    }
-    if route.method == Method::GET {
-        let parameter = |field: &Field| {
-            json!({"name": field.name, "in": "query", "required": field.required, "description": field.about,
-                   "schema": shape(&field.shape)})
-        };
-        let parameters: Vec<Value> = route.question.fields.iter().map(parameter).collect();
-        if !parameters.is_empty() {
-            operation["parameters"] = parameters.into();
+fn content(schema: &str) -> Value {
+    json!({"application/json": {"schema": {"$ref": format!("#{SCHEMAS}{schema}")}}})
+}
+
+/// The parts of an operation that routes and pages share.
+fn outline(summary: &str, success: Value, public: bool, may_forbid: bool) -> Value {
+    let mut operation = json!({"summary": summary, "responses": {"200": success}});
+    for (status, about) in REFUSALS {
+        if !(status == 401 && public || status == 403 && !may_forbid) {
+            operation["responses"][status.to_string()] =
+                json!({"description": about, "content": content("Error")});
         }
-    } else {
-        collect(route.question, known);
-        let required = route.question.fields.iter().any(|field| field.required);
-        operation["requestBody"] = json!({"required": required, "content": {"application/json": {"schema": reference(route.question)}}});
+    }
+    if public {
+        operation["security"] = json!([]);
     }
     operation
 }
 
-fn answers(success: &Value, public: bool, may_forbid: bool) -> Value {
-    let mut answers = Map::from_iter([("200".to_owned(), success.clone())]);
-    for (status, about) in
-        REFUSALS.iter().filter(|(status, _)| !(public && *status == 401 || !may_forbid && *status == 403))
-    {
-        let schema = reference(&schemas::ERROR);
-        let body = json!({"description": about, "content": {"application/json": {"schema": schema}}});
-        answers.insert(status.to_string(), body);
+fn operation(route: &Route, request: &str, response: &str, schemas: &mut Map<String, Value>) -> Value {
+    let success = json!({"description": schemas[response]["description"], "content": content(response)});
+    let may_forbid = route.method != Method::GET || route.path == TRACE;
+    let mut operation = outline(route.description.summary, success, route.public, may_forbid);
+    if route.path == "/health" {
+        operation["responses"]["503"] =
+            json!({"description": "With `strict`: a LUN is stalled or failed", "content": content("Error")});
     }
-    Value::Object(answers)
-}
-
-fn collect(schema: &'static Schema, known: &mut BTreeMap<&'static str, &'static Schema>) {
-    known.insert(schema.name, schema);
-    for field in schema.fields {
-        let mut inner = &field.shape;
-        while let Shape::List(items) = inner {
-            inner = items;
-        }
-        if let Shape::Object(schema) = inner {
-            collect(schema, known);
-        }
-    }
-}
-
-fn reference(schema: &Schema) -> Value {
-    json!({"$ref": format!("#/components/schemas/{}", schema.name)})
-}
-
-fn shape(shape: &Shape) -> Value {
-    match shape {
-        Shape::Text => json!({"type": "string"}),
-        Shape::Number(u64::MAX) => json!({"type": "integer", "minimum": 0}),
-        Shape::Number(max) => json!({"type": "integer", "minimum": 0, "maximum": max}),
-        Shape::Fraction => json!({"type": "number", "minimum": 0}),
-        Shape::Flag => json!({"type": "boolean"}),
-        Shape::Object(schema) => reference(schema),
-        Shape::List(items) => json!({"type": "array", "items": self::shape(items)}),
-    }
-}
-
-fn object(schema: &Schema) -> Value {
-    let property = |field: &Field| {
-        let own = shape(&field.shape);
-        let value = match (field.required, own.get("$ref").is_some()) {
-            (true, true) => own,
-            (false, _) => json!({"anyOf": [own, {"type": "null"}], "description": field.about}),
-            (true, false) => {
-                let mut value = own;
-                value["description"] = field.about.into();
-                value
-            }
+    let schema = schemas[request].clone();
+    if route.method == Method::GET {
+        let parameter = |(name, field): (&String, &Value)| {
+            json!({"name": name, "in": "query", "required": is_required(&schema, name),
+                   "description": field["description"], "schema": bare(field)})
         };
-        (field.name.to_owned(), value)
+        let parameters: Vec<_> = fields(&schema).map(parameter).collect();
+        if !parameters.is_empty() {
+            operation["parameters"] = parameters.into();
+        }
+    } else {
+        let name = ALIASES.iter().find(|(path, _)| *path == route.path).map_or(request, |(_, alias)| alias);
+        operation["requestBody"] =
+            json!({"required": schema["required"] != json!([]), "content": content(name)});
+        schemas.insert(name.into(), schema);
+    }
+    operation
+}
+
+fn fields(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object["properties"].as_object().into_iter().flatten()
+}
+
+fn is_required(object: &Value, name: &str) -> bool {
+    object["required"].as_array().is_some_and(|names| names.contains(&name.into()))
+}
+
+/// The first paragraph of a doc comment, on one line.
+fn about(schema: &Value) -> String {
+    let text = schema["description"].as_str().unwrap_or_else(|| panic!("no doc comment: {schema}"));
+    text.split("\n\n").next().unwrap().replace('\n', " ")
+}
+
+/// A field's type, without `null`, annotations and the formats that only `schemars` knows.
+fn bare(field: &Value) -> Value {
+    let mut schema = field["anyOf"].get(0).unwrap_or(field).clone();
+    if let Some(kind) = schema["type"].get(0).cloned() {
+        schema["type"] = kind;
+    }
+    if schema["type"] == "array" {
+        schema["items"] = bare(&schema["items"]);
+    } else if schema["type"] == "number" {
+        schema["minimum"] = 0.into();
+    } else if schema["format"] == "uint32" && schema["maximum"].is_null() {
+        schema["maximum"] = u32::MAX.into();
+    }
+    schema.as_object_mut().unwrap().retain(|key, _| !["default", "description", "format"].contains(&&**key));
+    schema
+}
+
+/// Rewrites a struct's schema in the form that clients know from earlier releases.
+fn object(schema: &Value) -> Value {
+    let property = |(name, field): (&String, &Value)| {
+        let mut property = match is_required(schema, name) {
+            true => bare(field),
+            false => json!({"anyOf": [bare(field), {"type": "null"}]}),
+        };
+        if property.get("$ref").is_none() {
+            property["description"] = about(field).trim_end_matches('.').into();
+        }
+        (name.clone(), property)
     };
-    let required: Vec<&str> =
-        schema.fields.iter().filter(|field| field.required).map(|field| field.name).collect();
+    let required: Vec<_> =
+        fields(schema).map(|(name, _)| name).filter(|name| is_required(schema, name)).collect();
     json!({
         "type": "object",
-        "description": schema.about,
-        "properties": schema.fields.iter().map(property).collect::<Map<_, _>>(),
+        "description": about(schema),
+        "properties": fields(schema).map(property).collect::<Map<_, _>>(),
         "required": required,
         "additionalProperties": false,
     })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// `LUNKEEP_WRITE=1` regenerates the file.
-    #[test]
-    fn openapi_document_is_current() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/openapi.json");
-        if std::env::var_os("LUNKEEP_WRITE").is_some() {
-            std::fs::write(path, document()).unwrap();
+/// Prints each field and response on one line, which keeps the embedded file small and its diffs readable.
+fn print(value: &Value, depth: usize) -> String {
+    let indent = " ".repeat(depth);
+    match value.as_object().filter(|members| depth < 5 && !members.is_empty()) {
+        Some(members) => {
+            let line = |(name, member)| format!("{indent} {name:?}: {}", print(member, depth + 1));
+            format!("{{\n{}\n{indent}}}", members.iter().map(line).collect::<Vec<_>>().join(",\n"))
         }
-        let kept = std::fs::read_to_string(path).unwrap();
-        assert!(kept == document(), "docs/openapi.json is old: run this test with LUNKEEP_WRITE=1");
+        None => value.to_string(),
     }
+}
 
-    #[test]
-    fn every_ref_in_openapi_document_resolves() {
-        let text = document();
-        let document: Value = serde_json::from_str(&text).unwrap();
-        for part in text.split("\"$ref\": \"#").skip(1) {
-            let pointer = part.split('"').next().unwrap();
-            assert!(document.pointer(pointer).is_some(), "{pointer}");
+#[test]
+fn openapi_document_is_current() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/openapi.json");
+    let text = print(&document(), 0) + "\n";
+    if std::env::var_os("LUNKEEP_WRITE").is_some() {
+        std::fs::write(path, &text).unwrap();
+    }
+    let kept = std::fs::read_to_string(path).unwrap();
+    assert!(kept == text, "docs/openapi.json is old: run this test with LUNKEEP_WRITE=1");
+}
+
+#[test]
+fn every_ref_in_openapi_document_resolves() {
+    let document = document();
+    for part in document.to_string().split("\"$ref\":\"#").skip(1) {
+        let pointer = part.split('"').next().unwrap();
+        assert!(document.pointer(pointer).is_some(), "{pointer}");
+    }
+}
+
+/// A value of `schema` with every field set, and every number at its maximum.
+fn example(document: &Value, schema: &Value) -> Value {
+    let schema = bare(schema);
+    if let Some(reference) = schema["$ref"].as_str() {
+        return example(document, document.pointer(&reference[1..]).unwrap());
+    }
+    match schema["type"].as_str().unwrap() {
+        "string" => json!("text"),
+        "boolean" => json!(true),
+        "integer" => schema["maximum"].as_u64().unwrap_or(u64::MAX).into(),
+        "array" => json!([example(document, &schema["items"])]),
+        _ => fields(&schema).map(|(name, field)| (name.clone(), example(document, field))).collect(),
+    }
+}
+
+#[test]
+fn requests_are_validated_as_documented() {
+    for route in ROUTES {
+        let mut generator = schemars::SchemaGenerator::default();
+        let reference = (route.description.request)(&mut generator).to_value();
+        let types = json!({"$defs": generator.take_definitions(true)});
+        let schema = types.pointer(&reference["$ref"].as_str().unwrap()[1..]).unwrap();
+        let accepts = |request: &Value| (route.description.validate)(Input::new(request, false)).is_ok();
+        let whole = example(&types, schema);
+        assert!(accepts(&whole), "{}: {whole}", route.path);
+        for (name, field) in fields(schema) {
+            let mut request = whole.clone();
+            if let Some(maximum) = bare(field)["maximum"].as_u64() {
+                request[name] = (maximum + 1).into();
+                assert!(!accepts(&request), "{}: {name} has no maximum", route.path);
+            }
+            request.as_object_mut().unwrap().remove(name);
+            assert_eq!(accepts(&request), !is_required(schema, name), "{} without {name}", route.path);
         }
     }
 }

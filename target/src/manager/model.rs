@@ -2,8 +2,7 @@
 //!
 //! A LUN is named `TARGET/NUMBER`, or `NUMBER` alone if only one target is served.
 
-// The schemas and the OpenAPI document are derived from these types and their doc comments: see
-// `schemas/generate.rs`.
+// `http::openapi` derives the OpenAPI document from these types and their doc comments.
 mod additions;
 mod requests;
 mod responses;

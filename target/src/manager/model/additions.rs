@@ -1,18 +1,20 @@
 //! The requests that add LUNs and targets, directly or by a reload.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
-use serde::de::Error as _;
+use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use super::requests::Redirect;
 use crate::settings::login::LoginKeys;
-use crate::settings::lun::{Kind, LunOption, LunSettings};
+use crate::settings::lun::{Kind, LunOption, LunSettings, OPTIONS};
 
 /// A LUN to serve. Set exactly one of `path` and `same_as`.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct NewLun {
     /// LUN number, 0 to 16383; absent: the lowest free number.
@@ -26,7 +28,7 @@ pub(crate) struct NewLun {
 }
 
 /// A LUN to add. Set exactly one of `path` and `same_as`.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct AddLun {
     /// The target; optional if there is only one.
@@ -41,7 +43,7 @@ pub(crate) struct AddLun {
 /// New options for a LUN that was added through this API and is not saved in the configuration file. Only
 /// `read_only`, `removable`, `write_through` and the identifiers can change. An omitted option keeps its
 /// value, and null restores its default.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct UpdateLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
@@ -52,23 +54,25 @@ pub(crate) struct UpdateLun {
 
 /// A target to add.
 #[derive(Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["name"])))]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct AddTarget {
     /// iSCSI name.
     pub(crate) name: String,
     /// Human-readable alias.
     pub(crate) alias: Option<String>,
     /// The target's LUNs.
+    #[serde(default)]
     pub(crate) luns: Vec<NewLun>,
     /// CHAP user name that initiators log in with.
     pub(crate) chap_user: Option<String>,
     /// Absolute path of the file containing the CHAP secret.
     pub(crate) chap_secret_file: Option<PathBuf>,
     /// Initiators that may log in; empty: any.
+    #[serde(default)]
     pub(crate) initiators: Vec<String>,
     /// Addresses or networks (CIDR) from which initiators may log in; empty: any.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) allow_from: Vec<String>,
     /// Access for initiators not listed in `initiators`: `allow`, `read-only` or `deny`. Defaults to `deny`
     /// if that list is not empty.
@@ -78,6 +82,7 @@ pub(crate) struct AddTarget {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) login: Option<LoginKeys>,
     /// Portal groups that expose the target; empty: all.
+    #[serde(default)]
     pub(crate) portal_groups: Vec<u16>,
     /// Redirect logins to this portal.
     pub(crate) redirect: Option<Redirect>,
@@ -142,13 +147,90 @@ impl From<&LunSettings> for Options {
     }
 }
 
-impl<'de> Deserialize<'de> for Options {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let options = BTreeMap::<String, Value>::deserialize(deserializer)?;
-        match options.keys().find(|key| LunOption::with_key(key).is_none()) {
-            Some(key) => Err(D::Error::custom(format!("unknown field `{key}`"))),
-            None => Ok(Self(options)),
+/// The fields of all requests that have [`Options`]. They are read without `serde(flatten)`, whose errors
+/// cannot name a field.
+#[derive(Default)]
+struct LunFields {
+    target: Option<String>,
+    force: bool,
+    lun: Option<String>,
+    new: NewLun,
+}
+
+type FieldNames = LazyLock<Vec<&'static str>>;
+
+fn with_options(own: &[&'static str]) -> Vec<&'static str> {
+    own.iter().copied().chain(OPTIONS.iter().map(|option| option.key)).collect()
+}
+
+/// Reads the fields with the given names.
+struct LunVisitor(&'static [&'static str]);
+
+impl LunFields {
+    fn read<'de, D: Deserializer<'de>>(
+        deserializer: D,
+        names: &'static FieldNames,
+    ) -> Result<Self, D::Error> {
+        deserializer.deserialize_struct("LunFields", names, LunVisitor(names))
+    }
+}
+
+impl<'de> Visitor<'de> for LunVisitor {
+    type Value = LunFields;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<LunFields, A::Error> {
+        let mut fields = LunFields::default();
+        while let Some(name) = map.next_key::<String>()? {
+            match self.0.iter().copied().find(|known| *known == name) {
+                Some("target") => fields.target = map.next_value()?,
+                Some("force") => fields.force = map.next_value()?,
+                Some("lun") => fields.lun = Some(map.next_value()?),
+                Some("number") => fields.new.number = map.next_value()?,
+                Some("path") => fields.new.path = map.next_value()?,
+                Some("same_as") => fields.new.same_as = map.next_value()?,
+                other => {
+                    let Some(option) = other.and_then(LunOption::with_key) else {
+                        return Err(A::Error::unknown_field(&name, self.0));
+                    };
+                    let value = match option.kind {
+                        Kind::Flag => map.next_value::<Option<bool>>()?.into(),
+                        Kind::Text | Kind::Path => map.next_value::<Option<String>>()?.into(),
+                        Kind::Number => map.next_value::<Option<u32>>()?.into(),
+                        Kind::Size | Kind::Limit | Kind::SizeLimit => map.next_value::<Option<u64>>()?.into(),
+                    };
+                    fields.new.options.0.insert(name, value);
+                }
+            }
         }
+        Ok(fields)
+    }
+}
+
+impl<'de> Deserialize<'de> for NewLun {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        static NAMES: FieldNames = LazyLock::new(|| with_options(&["number", "path", "same_as"]));
+        Ok(LunFields::read(deserializer, &NAMES)?.new)
+    }
+}
+
+impl<'de> Deserialize<'de> for AddLun {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        static NAMES: FieldNames =
+            LazyLock::new(|| with_options(&["target", "force", "number", "path", "same_as"]));
+        let LunFields { target, force, new, .. } = LunFields::read(deserializer, &NAMES)?;
+        Ok(Self { target, force, lun: new })
+    }
+}
+
+impl<'de> Deserialize<'de> for UpdateLun {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        static NAMES: FieldNames = LazyLock::new(|| with_options(&["lun"]));
+        let LunFields { lun, new, .. } = LunFields::read(deserializer, &NAMES)?;
+        Ok(Self { lun: lun.ok_or_else(|| D::Error::missing_field("lun"))?, options: new.options })
     }
 }
 
@@ -169,7 +251,7 @@ impl schemars::JsonSchema for Options {
             schema.insert("description".into(), option.about.into());
             (option.key.to_owned(), schema.to_value())
         };
-        let properties: serde_json::Map<_, _> = crate::settings::lun::OPTIONS.iter().map(property).collect();
+        let properties: serde_json::Map<_, _> = OPTIONS.iter().map(property).collect();
         schemars::json_schema!({ "type": "object", "properties": properties })
     }
 }

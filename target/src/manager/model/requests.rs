@@ -2,7 +2,49 @@
 
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
+use serde::de::{Error, Unexpected};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::limits::{EVENTS_KEPT_MAX, EVENTS_WAIT_MAX, FAULT_SECONDS_MAX};
+
+const DELAY_MILLISECONDS_MAX: u64 = FAULT_SECONDS_MAX * 1000;
+const OUTAGE_SECONDS_MAX: u64 = 3600;
+const HISTORY_LIMIT_MAX: u64 = 10_000;
+const EVENTS_LIMIT_MAX: u64 = EVENTS_KEPT_MAX as u64;
+
+/// A field that [`at_most`] can limit.
+trait Limited {
+    fn number(&self) -> u64;
+}
+
+impl Limited for u64 {
+    fn number(&self) -> u64 {
+        *self
+    }
+}
+
+impl Limited for usize {
+    fn number(&self) -> u64 {
+        *self as u64
+    }
+}
+
+impl<T: Limited> Limited for Option<T> {
+    fn number(&self) -> u64 {
+        self.as_ref().map_or(0, T::number)
+    }
+}
+
+fn at_most<'de, const MAX: u64, D: Deserializer<'de>, T: Deserialize<'de> + Limited>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    let value = T::deserialize(deserializer)?;
+    if value.number() > MAX {
+        let expected = format!("a whole number from 0 to {MAX}");
+        return Err(Error::invalid_value(Unexpected::Unsigned(value.number()), &expected.as_str()));
+    }
+    Ok(value)
+}
 
 /// No parameters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,8 +109,8 @@ pub struct SnapshotLun {
 ///
 /// Request of `POST /v1/luns/insert`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["lun"])))]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct InsertMedium {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
@@ -79,6 +121,7 @@ pub struct InsertMedium {
     /// Logical block size, 512 or 4096.
     pub block_size: Option<u32>,
     /// Reject writes.
+    #[serde(default)]
     pub read_only: bool,
 }
 
@@ -126,13 +169,14 @@ pub struct RemoveTarget {
 ///
 /// Request of `POST /v1/faults`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["effect"])))]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct AddFault {
     /// `delay`, `error` or `drop`.
     pub effect: String,
     /// For the `delay` effect: how long to delay a command's I/O.
-    #[cfg_attr(test, schemars(range(max = crate::limits::FAULT_SECONDS_MAX * 1000)))]
+    #[serde(default, deserialize_with = "at_most::<DELAY_MILLISECONDS_MAX, _, _>")]
+    #[cfg_attr(test, schemars(range(max = DELAY_MILLISECONDS_MAX)))]
     pub milliseconds: Option<u64>,
     /// For the `error` effect: the result to return, as `KEY/ASC/ASCQ`, `busy`, `task-set-full` or
     /// `reservation-conflict`.
@@ -148,7 +192,8 @@ pub struct AddFault {
     /// Maximum number of commands to affect; absent: no limit.
     pub times: Option<u32>,
     /// Lifetime of the fault. By default, it lasts until it is removed.
-    #[cfg_attr(test, schemars(range(max = crate::limits::FAULT_SECONDS_MAX)))]
+    #[serde(default, deserialize_with = "at_most::<FAULT_SECONDS_MAX, _, _>")]
+    #[cfg_attr(test, schemars(range(max = FAULT_SECONDS_MAX)))]
     pub seconds: Option<u64>,
 }
 
@@ -206,7 +251,8 @@ pub struct FreezeSessions {
     #[serde(default)]
     pub target: Option<String>,
     /// Duration in seconds.
-    #[cfg_attr(test, schemars(range(max = crate::limits::FAULT_SECONDS_MAX)))]
+    #[serde(deserialize_with = "at_most::<FAULT_SECONDS_MAX, _, _>")]
+    #[cfg_attr(test, schemars(range(max = FAULT_SECONDS_MAX)))]
     pub seconds: u64,
 }
 
@@ -218,7 +264,8 @@ pub struct FreezeSessions {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PowerCycle {
     /// Seconds until power returns; absent: 0.
-    #[cfg_attr(test, schemars(range(max = 3600)))]
+    #[serde(default, deserialize_with = "at_most::<OUTAGE_SECONDS_MAX, _, _>")]
+    #[cfg_attr(test, schemars(range(max = OUTAGE_SECONDS_MAX)))]
     pub seconds: Option<u64>,
     /// Keep only registrations made with APTPL.
     pub only_aptpl: bool,
@@ -252,8 +299,8 @@ pub struct TraceQuery {
     #[serde(default)]
     pub after: Option<u64>,
     /// Seconds to wait for a new PDU if there is none to return.
-    #[serde(default)]
-    #[cfg_attr(test, schemars(range(max = crate::limits::EVENTS_WAIT_MAX)))]
+    #[serde(default, deserialize_with = "at_most::<EVENTS_WAIT_MAX, _, _>")]
+    #[cfg_attr(test, schemars(range(max = EVENTS_WAIT_MAX)))]
     pub wait: Option<u64>,
     /// Include the bytes of each PDU.
     #[serde(default)]
@@ -294,8 +341,8 @@ pub struct HistoryQuery {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// Number of most recent entries; absent: 100.
-    #[serde(default)]
-    #[cfg_attr(test, schemars(range(max = 10_000)))]
+    #[serde(default, deserialize_with = "at_most::<HISTORY_LIMIT_MAX, _, _>")]
+    #[cfg_attr(test, schemars(range(max = HISTORY_LIMIT_MAX)))]
     pub limit: Option<usize>,
 }
 
@@ -309,9 +356,11 @@ pub struct EventsQuery {
     /// Return only events whose `number` is greater than this.
     pub after: Option<u64>,
     /// Seconds to wait for a new event if there is none to return.
-    #[cfg_attr(test, schemars(range(max = crate::limits::EVENTS_WAIT_MAX)))]
+    #[serde(default, deserialize_with = "at_most::<EVENTS_WAIT_MAX, _, _>")]
+    #[cfg_attr(test, schemars(range(max = EVENTS_WAIT_MAX)))]
     pub wait: Option<u64>,
     /// Return at most this many of the latest events. Defaults to all retained events.
-    #[cfg_attr(test, schemars(range(max = crate::limits::EVENTS_KEPT_MAX)))]
+    #[serde(default, deserialize_with = "at_most::<EVENTS_LIMIT_MAX, _, _>")]
+    #[cfg_attr(test, schemars(range(max = EVENTS_LIMIT_MAX)))]
     pub limit: Option<usize>,
 }
