@@ -142,6 +142,12 @@ impl Target {
         self.document["control"].as_str().expect("a control socket")
     }
 
+    /// The address of the HTTP listener.
+    pub fn web(&self) -> SocketAddr {
+        let url = self.text(&self.document["web"]);
+        url.trim_start_matches("http://").trim_end_matches('/').parse().expect("an address")
+    }
+
     fn text(&self, value: &Value) -> String {
         value.as_str().unwrap_or_else(|| panic!("not in the document: {:#}", self.document)).to_owned()
     }

@@ -5,6 +5,7 @@ use lunkeep_tests::chromium::{self, Browser};
 use lunkeep_tests::http::Door;
 use lunkeep_tests::programs;
 use lunkeep_tests::report::skip;
+use lunkeep_tests::served::Served;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::wire::Peer;
 use serde_json::Value;
@@ -14,61 +15,39 @@ const TOKEN: &str = "a+token/for+tests+only==";
 const IQN: &str = "iqn.2026-11.org.example:cluster";
 const GOOD: u8 = 0;
 
-struct Lab {
-    folder: Folder,
-    target: Target,
-    address: std::net::SocketAddr,
+fn serve() -> Served {
+    let folder = Folder::new();
+    folder.write("token", TOKEN);
+    let config = format!(
+        "state = \"state\"\n[web]\nlisten = \"127.0.0.1:0\"\ntoken_file = \"token\"\n[[portal]]\nlisten = \"127.0.0.1:0\"\n\
+         [[target]]\nname = \"{IQN}\"\nalias = \"Two nodes and their quorum\"\nlun = [{{ path = \"quorum.vhdx\", size = \"1G\" }}, \
+         {{ path = \"data.vhdx\", size = \"200G\" }}, {{ path = \"tools.raw\", size = \"4M\", read_only = true }}]\n"
+    );
+    Served::configured(PROGRAMS, folder, &config)
 }
 
-impl Lab {
-    fn new() -> Self {
-        let folder = Folder::new();
-        folder.write("token", TOKEN);
-        let config = folder.write(
-            "lab.toml",
-            format!(
-                "state = \"state\"\n[web]\nlisten = \"127.0.0.1:0\"\ntoken_file = \"token\"\n[[portal]]\nlisten = \"127.0.0.1:0\"\n\
-                 [[target]]\nname = \"{IQN}\"\nalias = \"Two nodes and their quorum\"\nlun = [{{ path = \"quorum.vhdx\", size = \"1G\" }}, \
-                 {{ path = \"data.vhdx\", size = \"200G\" }}, {{ path = \"tools.raw\", size = \"4M\", read_only = true }}]\n"
-            ),
-        );
-        let target = Target::configured(PROGRAMS, &config, &[]);
-        let web = target.document()["web"].as_str().unwrap();
-        let address = web.trim_start_matches("http://").trim_end_matches('/').parse().unwrap();
-        Self { folder, target, address }
-    }
-
-    fn login(&self, node: &str, isid: u16) -> Peer {
-        let name = format!("iqn.2026-11.org.example:{node}");
-        let peer = Peer::login_with(self.target.portal(), IQN, isid, &[("InitiatorName", &name)]);
-        let mut peer = peer.unwrap();
-        assert!((0..3).all(|lun| peer.is_ready(lun)));
-        peer
-    }
-
-    fn ask(&self, path: &str) -> Value {
-        Door::Web(self.address, Some(TOKEN)).ask("GET", path, None).json()
-    }
-
-    fn browser(&self) -> Option<Browser> {
-        let Some(program) = chromium::program() else {
-            skip("the status page in a browser", "there is no chromium");
-            return None;
-        };
-        Some(Browser::start(program, &self.folder.file("profile")))
-    }
-
-    fn url(&self) -> String {
-        format!("http://{}/#token={TOKEN}", self.address)
-    }
+fn login(served: &Served, node: &str, isid: u16) -> Peer {
+    let name = format!("iqn.2026-11.org.example:{node}");
+    let peer = Peer::login_with(served.target.portal(), IQN, isid, &[("InitiatorName", &name)]);
+    let mut peer = peer.unwrap();
+    assert!((0..3).all(|lun| peer.is_ready(lun)));
+    peer
 }
 
-/// PERSISTENT RESERVE OUT with a service action, type 5, key and service action key.
-fn reserve(peer: &mut Peer, lun: u8, action: u8, key: u64, new: u64) {
-    let mut list = [0; 24];
-    list[..8].copy_from_slice(&key.to_be_bytes());
-    list[8..16].copy_from_slice(&new.to_be_bytes());
-    assert_eq!(peer.command_out(lun, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list).status, GOOD);
+fn ask(served: &Served, path: &str) -> Value {
+    Door::Web(served.target.web(), Some(TOKEN)).ask("GET", path, None).json()
+}
+
+fn start_browser(served: &Served) -> Option<Browser> {
+    let Some(program) = chromium::program() else {
+        skip("the status page in a browser", "there is no chromium");
+        return None;
+    };
+    Some(Browser::start(program, &served.folder.file("profile")))
+}
+
+fn page_url(served: &Served) -> String {
+    format!("http://{}/#token={TOKEN}", served.target.web())
 }
 
 const HOLDER: &str = "document.querySelector('[data-lun$=\"cluster/0\"] [data-holder]').dataset.holder";
@@ -83,35 +62,36 @@ fn check_screenshot(name: &str, picture: &[u8]) {
 
 #[test]
 fn page_shows_snapshots_and_clones() {
-    let lab = Lab::new();
-    let Some(mut browser) = lab.browser() else { return lab.target.stop() };
+    let served = serve();
+    let Some(mut browser) = start_browser(&served) else { return served.target.stop() };
     for name in ["base", "later"] {
-        PROGRAMS.ctl(&lab.target, &["snapshot", "create", name]);
+        PROGRAMS.ctl(&served.target, &["snapshot", "create", name]);
     }
-    PROGRAMS.ctl(&lab.target, &["lun", "clone", "0", "--snapshot", "base", &lab.folder.name("clone.vhdx")]);
-    browser.open(&lab.url(), (1280, 900), "light");
+    PROGRAMS
+        .ctl(&served.target, &["lun", "clone", "0", "--snapshot", "base", &served.folder.name("clone.vhdx")]);
+    browser.open(&page_url(&served), (1280, 900), "light");
     browser.wait("document.querySelector('[data-golden$=\"quorum.base.vhdx\"]') !== null");
     let tree =
         browser.value("[...document.querySelectorAll('[data-snapshot]')].map(row => row.dataset.snapshot)");
     assert_eq!(tree, serde_json::json!(["0/base", "1/later"]));
     assert_eq!(browser.value("document.querySelectorAll('[data-usage]').length"), 4);
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn status_page_updates_when_reservation_holder_changes() {
-    let lab = Lab::new();
-    let Some(mut browser) = lab.browser() else { return lab.target.stop() };
-    let (mut a, mut b) = (lab.login("node-a", 1), lab.login("node-b", 2));
+    let served = serve();
+    let Some(mut browser) = start_browser(&served) else { return served.target.stop() };
+    let (mut a, mut b) = (login(&served, "node-a", 1), login(&served, "node-b", 2));
     for lun in 0..2 {
-        reserve(&mut a, lun, 0, 0, 0xa);
-        reserve(&mut b, lun, 0, 0, 0xb);
+        assert_eq!(a.reserve_out(lun, 0, 0, 0xa, 0), GOOD);
+        assert_eq!(b.reserve_out(lun, 0, 0, 0xb, 0), GOOD);
     }
-    reserve(&mut a, 0, 1, 0xa, 0);
-    reserve(&mut b, 1, 1, 0xb, 0);
-    browser.open(&lab.url(), (1280, 900), "light");
+    assert_eq!(a.reserve_out(0, 1, 0xa, 0, 0), GOOD);
+    assert_eq!(b.reserve_out(1, 1, 0xb, 0, 0), GOOD);
+    browser.open(&page_url(&served), (1280, 900), "light");
     browser.wait("document.body.dataset.rounds >= 1");
-    let status = lab.ask("/v1/status");
+    let status = ask(&served, "/v1/status");
     let before = status["targets"][0]["luns"][0]["holder"].as_str().unwrap().to_owned();
     assert!(before.starts_with("iqn.2026-11.org.example:node-a"), "{before}");
     assert_eq!(browser.value(HOLDER), before.as_str());
@@ -127,9 +107,9 @@ fn status_page_updates_when_reservation_holder_changes() {
         "document.querySelector('[data-lun$=\"cluster/0\"] [data-registrations]').dataset.registrations";
     assert_eq!(
         browser.value(registered),
-        lab.ask("/v1/reservations")["luns"][0]["registrations"].as_array().unwrap().len().to_string()
+        ask(&served, "/v1/reservations")["luns"][0]["registrations"].as_array().unwrap().len().to_string()
     );
-    let sessions = lab.ask("/v1/sessions")["sessions"].as_array().unwrap().len();
+    let sessions = ask(&served, "/v1/sessions")["sessions"].as_array().unwrap().len();
     assert_eq!(browser.value("document.querySelectorAll('[data-session]').length"), sessions);
     assert_eq!(browser.value("document.getElementById('about').textContent.includes('process ' )"), true);
     // The other node takes over, and the open page updates itself.
@@ -137,14 +117,14 @@ fn status_page_updates_when_reservation_holder_changes() {
         assert_eq!(a.write_blocks(0, lba * 8, &[7; 4096], 512).status, GOOD);
         assert_eq!(a.read_blocks(0, lba * 8, 8, 512).status, GOOD);
     }
-    reserve(&mut b, 0, 5, 0xb, 0xa);
+    assert_eq!(b.reserve_out(0, 5, 0xb, 0xa, 0), GOOD);
     browser.wait(&format!("{HOLDER}.startsWith('iqn.2026-11.org.example:node-b')"));
-    assert_eq!(browser.value(HOLDER), lab.ask("/v1/status")["targets"][0]["luns"][0]["holder"]);
+    assert_eq!(browser.value(HOLDER), ask(&served, "/v1/status")["targets"][0]["luns"][0]["holder"]);
     browser.wait("document.querySelectorAll('[data-lane$=\"LUN 0\"] [data-holder]').length == 2");
     let lane = browser.value("[...document.querySelectorAll('[data-lane$=\"LUN 0\"] [data-holder]')].map(part => part.dataset.holder)");
-    let after = lab.ask("/v1/status")["targets"][0]["luns"][0]["holder"].clone();
+    let after = ask(&served, "/v1/status")["targets"][0]["luns"][0]["holder"].clone();
     assert_eq!(lane, serde_json::json!([before, after]));
-    let events = lab.ask("/v1/events")["last"].clone();
+    let events = ask(&served, "/v1/events")["last"].clone();
     browser.wait(&format!("document.querySelector('#events li').dataset.number == '{events}'"));
     drop(a);
     browser.wait("document.querySelectorAll('[data-session]').length == 1");
@@ -169,7 +149,7 @@ fn status_page_updates_when_reservation_holder_changes() {
     assert_eq!(browser.value(&axis("state")), "serving, 1 LUN failed");
     check_screenshot("status-page.png", &browser.picture());
     browser.open("about:blank", (1280, 900), "light");
-    browser.open(&lab.url(), (390, 844), "dark");
+    browser.open(&page_url(&served), (390, 844), "dark");
     browser.wait("document.body.dataset.rounds >= 1 && document.querySelectorAll('#events li').length > 0");
     let overflow =
         browser.value("document.documentElement.scrollWidth - document.documentElement.clientWidth");
@@ -178,18 +158,18 @@ fn status_page_updates_when_reservation_holder_changes() {
     assert!(browser.complaints.is_empty(), "{:?}", browser.complaints);
     drop((browser, b));
     std::fs::rename(aside, image).unwrap();
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn status_page_has_no_external_resources_and_requires_token() {
-    let lab = Lab::new();
+    let served = serve();
     let page = include_str!("../../target/src/http/status.html");
     for outside in ["src=", "<link rel=\"stylesheet", "@import", "innerHTML", "url(http", "cdn"] {
         assert!(!page.contains(outside), "{outside}");
     }
-    let Some(mut browser) = lab.browser() else { return lab.target.stop() };
-    browser.open(&format!("http://{}/", lab.address), (800, 600), "light");
+    let Some(mut browser) = start_browser(&served) else { return served.target.stop() };
+    browser.open(&format!("http://{}/", served.target.web()), (800, 600), "light");
     browser.wait("!document.getElementById('door').hidden");
     assert_eq!(browser.value("document.getElementById('luns').children.length"), 0);
     let enter = |browser: &mut Browser, token: &str| {
@@ -203,7 +183,7 @@ fn status_page_has_no_external_resources_and_requires_token() {
     browser.wait("document.querySelectorAll('[data-lun]').length == 3");
     assert_eq!(browser.value("document.getElementById('door').hidden"), true);
     drop(browser);
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]

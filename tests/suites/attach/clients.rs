@@ -7,7 +7,7 @@ use lunkeep_tests::target::Folder;
 use lunkeep_tests::{foreign, programs};
 use serde_json::Value;
 
-use super::bench::{Attached, SIZE, check_file_system, file_system, qemu_io, qemu_io_outcome, serve, tool};
+use super::fixture::{Attached, SIZE, check_file_system, file_system, qemu_io, qemu_io_outcome, serve, tool};
 
 #[test]
 fn qemu_img_copies_file_system() {

@@ -7,7 +7,7 @@ use lunkeep_tests::foreign;
 use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::target::Folder;
 
-use super::bench::{Attached, qemu_io, serve};
+use super::fixture::{Attached, qemu_io, serve};
 
 /// Starts a write-and-verify workload that runs long enough to be interrupted.
 fn load(uri: &str) -> Daemon {

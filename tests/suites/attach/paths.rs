@@ -8,7 +8,7 @@ use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, programs};
 
-use super::bench::{Attached, SIZE, qemu_io};
+use super::fixture::{Attached, SIZE, qemu_io};
 
 /// A target with two portals, each behind its own relay.
 struct TwoPortals {

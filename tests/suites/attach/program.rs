@@ -8,7 +8,7 @@ use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, programs};
 use rustix::process::Signal;
 
-use super::bench::{Attached, SIZE, qemu_io, serve, tool};
+use super::fixture::{Attached, SIZE, qemu_io, serve, tool};
 
 #[test]
 fn startup_json_describes_the_nbd_export() {

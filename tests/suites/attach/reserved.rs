@@ -5,7 +5,7 @@ use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, programs};
 use rustix::process::Signal;
 
-use super::bench::{Attached, qemu_io, qemu_io_outcome, serve};
+use super::fixture::{Attached, qemu_io, qemu_io_outcome, serve};
 
 struct Nodes {
     folder: Folder,

@@ -5,7 +5,7 @@ use lunkeep_tests::process::TIMEOUT;
 use rustix::process::Signal;
 
 use super::cleanup::MARKER;
-use super::lab::PROGRAMS;
+use super::fixture::PROGRAMS;
 use super::site::Site;
 use super::upgrade;
 

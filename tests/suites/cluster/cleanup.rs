@@ -4,7 +4,7 @@
 use lunkeep_tests::process::TIMEOUT;
 use rustix::process::Signal;
 
-use super::lab::{PROGRAMS, is_alive};
+use super::fixture::{PROGRAMS, is_alive};
 use super::site::Site;
 use super::unkillable::Frozen;
 

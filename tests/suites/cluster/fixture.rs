@@ -26,7 +26,7 @@ pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
 /// Short timers that still tolerate a loaded machine.
 const TIMES: &str = "heartbeat = \"100ms\"\nmisses = 10\nself_fence = \"1500ms\"\njoin_wait = \"20s\"\n";
 
-pub(crate) struct Lab {
+pub(crate) struct ThreeNodes {
     pub(crate) folder: Folder,
     /// The relay between node a and the target, with which tests cut that path.
     pub(crate) relay: CutRelay,
@@ -46,25 +46,25 @@ pub(crate) struct ResourceStart {
     pub(crate) socket: PathBuf,
 }
 
-impl Lab {
+impl ThreeNodes {
     /// Starts nodes a, b and c, and waits until the group `data` is online on a. The group prefers the nodes
     /// in that order, and `group` adds lines to its TOML table.
     pub(crate) fn start(group: &str) -> Self {
         Self::build(PROGRAMS, group, false, 1)
     }
 
-    /// Like [`Lab::start`], but runs the binaries in `programs`. Nodes started later with [`Lab::boot`] run
+    /// Like [`ThreeNodes::start`], but runs the binaries in `programs`. Nodes started later with [`ThreeNodes::boot`] run
     /// the current build.
     pub(crate) fn start_as(programs: Programs) -> Self {
         Self::build(programs, "", false, 1)
     }
 
-    /// Like [`Lab::start`], but node a reaches the target through [`Lab::relay`].
+    /// Like [`ThreeNodes::start`], but node a reaches the target through [`ThreeNodes::relay`].
     pub(crate) fn relayed(group: &str) -> Self {
         Self::build(PROGRAMS, group, true, 1)
     }
 
-    /// Like [`Lab::relayed`], with `luns` LUNs in the group.
+    /// Like [`ThreeNodes::relayed`], with `luns` LUNs in the group.
     pub(crate) fn relayed_with(luns: usize, group: &str) -> Self {
         Self::build(PROGRAMS, group, true, luns)
     }
@@ -96,14 +96,14 @@ impl Lab {
         folder.write("a.toml", config.replace(&portal, &of_a));
         ["b.toml", "c.toml"].iter().for_each(|name| drop(folder.write(name, config.clone())));
         drop(sockets);
-        let mut lab = Self { folder, relay, target, nodes: NAMES.iter().map(|_| None).collect() };
-        NAMES.iter().for_each(|name| lab.boot_as(name, &[programs.initiator]));
-        lab.wait_for("all nodes report the group online on a", |lab| {
+        let mut trio = Self { folder, relay, target, nodes: NAMES.iter().map(|_| None).collect() };
+        NAMES.iter().for_each(|name| trio.boot_as(name, &[programs.initiator]));
+        trio.wait_for("all nodes report the group online on a", |trio| {
             NAMES
                 .iter()
-                .all(|name| lab.status(name).is_some_and(|status| online(&status) == Some("a".into())))
+                .all(|name| trio.status(name).is_some_and(|status| online(&status) == Some("a".into())))
         });
-        lab
+        trio
     }
 
     fn node_index(name: &str) -> usize {
@@ -267,7 +267,7 @@ impl Lab {
     /// Waits until the resource has started more than `count` times, and returns the next start.
     #[track_caller]
     pub(crate) fn wait_for_start(&self, count: usize) -> ResourceStart {
-        self.wait_for("another start", |lab| lab.starts().len() > count);
+        self.wait_for("another start", |trio| trio.starts().len() > count);
         self.starts()[count].clone()
     }
 }

@@ -2,20 +2,20 @@
 
 use lunkeep_tests::target::Folder;
 
-use super::lab::{Lab, NAMES, PROGRAMS};
+use super::fixture::{NAMES, PROGRAMS, ThreeNodes};
 
 #[test]
 fn cluster_can_claim_lun_last_used_by_standalone_claim_command() {
-    let (mut lab, folder) = (Lab::start(""), Folder::new());
-    let url = lab.spec("b").groups[0].luns[0].url.clone();
+    let (mut trio, folder) = (ThreeNodes::start(""), Folder::new());
+    let url = trio.spec("b").groups[0].luns[0].url.clone();
     let url = format!("iscsi://{}/{}/0", url.portal, url.target);
     let claim = |flags: &[&str]| {
         let state = folder.name("operator");
         PROGRAMS.initiator([&["claim", &url, "--state", &state], flags].concat()).expect_success();
     };
-    NAMES.iter().for_each(|name| lab.node(name).kill());
+    NAMES.iter().for_each(|name| trio.node(name).kill());
     claim(&["--release", "--force"]);
     claim(&["--", "true"]);
-    NAMES.iter().for_each(|name| lab.boot(name));
-    assert_eq!(lab.wait_for_start(1).epoch, 4, "{}", lab.diagnostics());
+    NAMES.iter().for_each(|name| trio.boot(name));
+    assert_eq!(trio.wait_for_start(1).epoch, 4, "{}", trio.diagnostics());
 }

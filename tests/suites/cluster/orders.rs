@@ -15,7 +15,7 @@ use lunkeep_tests::target::Folder;
 use lunkeep_tests::traced_folder::{self, Cut, Recording};
 use rustix::process::Signal;
 
-use super::lab::{HangingLog, Lab, NAMES, PROGRAMS, sockets};
+use super::fixture::{HangingLog, NAMES, PROGRAMS, ThreeNodes, sockets};
 
 const FILE: &str = "wishes.json";
 
@@ -126,17 +126,17 @@ fn wait_for(file: &Path, text: &str) {
 
 #[test]
 fn state_of_group_removed_from_config_is_discarded() {
-    let mut lab = Lab::start("");
-    lab.node("a").kill();
+    let mut trio = ThreeNodes::start("");
+    trio.node("a").kill();
     // State left by an earlier configuration that had the group `removed`.
     let old = r#"{"p":{"removed":{"v":1,"b":1,"t":"n"}},"r":{"removed":1}}"#;
-    std::fs::write(lab.file("a", FILE), old).unwrap();
-    lab.boot("a");
-    lab.wait_for("a is back", |lab| lab.status("a").is_some_and(|status| status.quorate));
-    lab.cluster("a", &["stop", "data"]).expect_success();
+    std::fs::write(trio.file("a", FILE), old).unwrap();
+    trio.boot("a");
+    trio.wait_for("a is back", |trio| trio.status("a").is_some_and(|status| status.quorate));
+    trio.cluster("a", &["stop", "data"]).expect_success();
     for name in NAMES {
-        wait_for(&lab.file(name, FILE), "data");
-        let kept = std::fs::read_to_string(lab.file(name, FILE)).unwrap();
+        wait_for(&trio.file(name, FILE), "data");
+        let kept = std::fs::read_to_string(trio.file(name, FILE)).unwrap();
         assert!(!kept.contains("removed"), "{name}: {kept}");
     }
 }

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 
 use self::outage::Outage;
 use self::rig::{NAMES, Rig};
-use super::lab::now;
+use super::fixture::now;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {

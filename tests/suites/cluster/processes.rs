@@ -8,7 +8,7 @@ use lunkeep_tests::report::{skip, table};
 use lunkeep_tests::target::{Folder, Target};
 use rustix::process::Signal;
 
-use super::lab::{HangingLog, Lab, NAMES, PROGRAMS, is_alive, now, online, sockets};
+use super::fixture::{HangingLog, NAMES, PROGRAMS, ThreeNodes, is_alive, now, online, sockets};
 
 fn signal(pid: u32, signal: Signal) {
     lunkeep_tests::process::send_signal(pid, signal).unwrap();
@@ -16,12 +16,12 @@ fn signal(pid: u32, signal: Signal) {
 
 #[test]
 fn resource_group_fails_over_if_its_daemon_is_killed() {
-    let mut lab = Lab::start("");
-    let first = lab.starts()[0].clone();
-    assert_eq!((first.node.as_str(), lab.starts().len()), ("a", 1));
+    let mut trio = ThreeNodes::start("");
+    let first = trio.starts()[0].clone();
+    assert_eq!((first.node.as_str(), trio.starts().len()), ("a", 1));
     let from = now();
-    lab.node("a").kill();
-    let second = lab.wait_for_start(1);
+    trio.node("a").kill();
+    let second = trio.wait_for_start(1);
     assert_eq!(second.node, "b");
     assert!(second.epoch > first.epoch && !is_alive(first.pid));
     table(
@@ -30,14 +30,14 @@ fn resource_group_fails_over_if_its_daemon_is_killed() {
     );
     assert!(first.socket.exists(), "the killed node's socket was unexpectedly removed");
     // When the node returns, the group does not fail back.
-    lab.boot("a");
-    lab.wait_for("all nodes report the same status", |lab| {
+    trio.boot("a");
+    trio.wait_for("all nodes report the same status", |trio| {
         let told =
-            NAMES.map(|name| lab.status(name).map(|status| (online(&status), status.view, status.groups)));
+            NAMES.map(|name| trio.status(name).map(|status| (online(&status), status.view, status.groups)));
         let [Some(a), Some(b), Some(c)] = told else { return false };
         a == b && b == c && a.0.as_deref() == Some("b")
     });
-    assert_eq!(lab.starts().len(), 2);
+    assert_eq!(trio.starts().len(), 2);
     assert!(!first.socket.exists(), "the restarted daemon removes the old socket");
 }
 
@@ -62,103 +62,103 @@ fn secret_mismatch_is_logged() {
 
 #[test]
 fn resource_group_fails_over_if_its_daemon_is_frozen() {
-    let mut lab = Lab::start("");
-    let first = lab.starts()[0].clone();
+    let mut trio = ThreeNodes::start("");
+    let first = trio.starts()[0].clone();
     let from = now();
-    lab.node("a").signal(Signal::STOP);
-    let second = lab.wait_for_start(1);
+    trio.node("a").signal(Signal::STOP);
+    let second = trio.wait_for_start(1);
     assert_eq!(second.node, "b");
     table(
         "outage after SIGSTOP of a node",
         &format!("node stopped, resource runs elsewhere: {:?}", second.at - from),
     );
-    lab.wait_for("the watchdog kills the frozen daemon's resource", |_| !is_alive(first.pid));
-    lab.node("a").signal(Signal::CONT);
-    lab.wait_for("a sees that b has the group", |lab| {
-        lab.status("a").is_some_and(|status| status.quorate && online(&status).as_deref() == Some("b"))
+    trio.wait_for("the watchdog kills the frozen daemon's resource", |_| !is_alive(first.pid));
+    trio.node("a").signal(Signal::CONT);
+    trio.wait_for("a sees that b has the group", |trio| {
+        trio.status("a").is_some_and(|status| status.quorate && online(&status).as_deref() == Some("b"))
     });
-    assert!(is_alive(second.pid) && lab.starts().len() == 2, "{}", lab.diagnostics());
+    assert!(is_alive(second.pid) && trio.starts().len() == 2, "{}", trio.diagnostics());
 }
 
 #[test]
 fn group_survives_hanging_event_log() {
-    let mut lab = Lab::start("");
-    lab.node("b").kill();
-    let log = lab.file("b", "events.jsonl");
+    let mut trio = ThreeNodes::start("");
+    trio.node("b").kill();
+    let log = trio.file("b", "events.jsonl");
     std::fs::remove_file(&log).unwrap();
     let mut hanging = HangingLog::at(&log);
-    lab.boot("b");
+    trio.boot("b");
     let end = Instant::now() + TIMEOUT;
     while !hanging.take() {
         assert!(Instant::now() < end, "b wrote nothing to its event log");
         std::thread::sleep(Duration::from_millis(20));
     }
-    // Unlink the FIFO, or `Lab::diagnostics` would block on it.
+    // Unlink the FIFO, or `ThreeNodes::diagnostics` would block on it.
     std::fs::remove_file(&log).unwrap();
-    lab.wait_for("b is eligible to run the group", b_is_eligible);
-    lab.cluster("c", &["move", "data", "b"]).expect_success();
+    trio.wait_for("b is eligible to run the group", b_is_eligible);
+    trio.cluster("c", &["move", "data", "b"]).expect_success();
     // Wait until the resource's script has logged its start. The daemon reports the resource as started
     // before that.
-    lab.wait_for("b runs the group", |lab| lab.starts().pop().is_some_and(|start| start.node == "b"));
-    let starts = lab.starts();
+    trio.wait_for("b runs the group", |trio| trio.starts().pop().is_some_and(|start| start.node == "b"));
+    let starts = trio.starts();
     hanging.hang();
     signal(starts.last().unwrap().pid, Signal::KILL);
-    assert_eq!(lab.wait_for_start(starts.len()).node, "b", "{}", lab.diagnostics());
-    lab.wait_for("b reports that it has the group", |lab| {
-        lab.status("b").is_some_and(|status| status.quorate && online(&status).as_deref() == Some("b"))
+    assert_eq!(trio.wait_for_start(starts.len()).node, "b", "{}", trio.diagnostics());
+    trio.wait_for("b reports that it has the group", |trio| {
+        trio.status("b").is_some_and(|status| status.quorate && online(&status).as_deref() == Some("b"))
     });
     drop(hanging);
 }
 
 #[test]
 fn failing_resource_restarts_then_moves() {
-    let lab = Lab::start("restarts = 2\nretry_after = \"1h\"");
+    let trio = ThreeNodes::start("restarts = 2\nretry_after = \"1h\"");
     for (count, node, epoch) in [(1, "a", 1), (2, "a", 1), (3, "b", 2)] {
-        signal(lab.starts()[count - 1].pid, Signal::KILL);
-        let next = lab.wait_for_start(count);
-        assert_eq!((next.node.as_str(), next.epoch), (node, epoch), "{}", lab.diagnostics());
+        signal(trio.starts()[count - 1].pid, Signal::KILL);
+        let next = trio.wait_for_start(count);
+        assert_eq!((next.node.as_str(), next.epoch), (node, epoch), "{}", trio.diagnostics());
     }
-    lab.wait_for("b runs the group", |lab| online(&lab.status("c").unwrap()).as_deref() == Some("b"));
-    let group = lab.group("b");
+    trio.wait_for("b runs the group", |trio| online(&trio.status("c").unwrap()).as_deref() == Some("b"));
+    let group = trio.group("b");
     assert_eq!(group.nodes[0].fitness, "failed");
     assert!(group.nodes[0].trouble.as_ref().unwrap().contains("signal 9"), "{group:?}");
-    let refused = lab.cluster("c", &["move", "data", "a"]).expect_failure();
+    let refused = trio.cluster("c", &["move", "data", "a"]).expect_failure();
     assert!(refused.contains("a cannot run data: failed program:"), "{refused}");
-    lab.cluster("c", &["start", "data"]).expect_success();
-    lab.wait_for("a is eligible again", |lab| lab.group("c").nodes[0].fitness == "able");
-    lab.cluster("c", &["move", "data", "a"]).expect_success();
+    trio.cluster("c", &["start", "data"]).expect_success();
+    trio.wait_for("a is eligible again", |trio| trio.group("c").nodes[0].fitness == "able");
+    trio.cluster("c", &["move", "data", "a"]).expect_success();
 }
 
 #[test]
 fn move_drain_and_failback_relocate_the_group() {
-    let mut lab = Lab::start("failback = \"immediate\"");
+    let mut trio = ThreeNodes::start("failback = \"immediate\"");
     // Send the command to a node that is not involved in the move.
-    lab.cluster("c", &["move", "data", "b"]).expect_success();
-    assert_eq!(online(&lab.status("c").unwrap()).as_deref(), Some("b"));
-    let drained = lab.cluster("a", &["--json", "drain", "b"]).expect_success();
+    trio.cluster("c", &["move", "data", "b"]).expect_success();
+    assert_eq!(online(&trio.status("c").unwrap()).as_deref(), Some("b"));
+    let drained = trio.cluster("a", &["--json", "drain", "b"]).expect_success();
     let status = serde_json::from_str(&drained).unwrap();
-    assert_eq!(online(&status).as_deref(), Some("a"), "{}", lab.diagnostics());
-    lab.cluster("a", &["stop", "data"]).expect_success();
-    let last = lab.starts().last().unwrap().clone();
+    assert_eq!(online(&status).as_deref(), Some("a"), "{}", trio.diagnostics());
+    trio.cluster("a", &["stop", "data"]).expect_success();
+    let last = trio.starts().last().unwrap().clone();
     assert!(!is_alive(last.pid));
-    lab.cluster("b", &["start", "data"]).expect_success();
-    lab.cluster("b", &["undrain", "b"]).expect_success();
-    let missing = lab.cluster("b", &["move", "dat", "b"]).expect_failure();
+    trio.cluster("b", &["start", "data"]).expect_success();
+    trio.cluster("b", &["undrain", "b"]).expect_success();
+    let missing = trio.cluster("b", &["move", "dat", "b"]).expect_failure();
     assert!(missing.contains("there is no group \"dat\"; did you mean \"data\"?"), "{missing}");
 
     // On a clean shutdown the node hands over its group first. The group fails back when the node returns.
-    let count = lab.starts().len();
-    lab.node("a").signal(Signal::TERM);
-    let status = lab.node("a").wait(TIMEOUT).unwrap();
-    assert!(status.success(), "{}", lab.diagnostics());
-    assert_eq!(lab.wait_for_start(count).node, "b");
-    lab.boot("a");
-    assert_eq!(lab.wait_for_start(count + 1).node, "a");
-    lab.wait_for("a runs the group", |lab| online(&lab.status("c").unwrap()).as_deref() == Some("a"));
+    let count = trio.starts().len();
+    trio.node("a").signal(Signal::TERM);
+    let status = trio.node("a").wait(TIMEOUT).unwrap();
+    assert!(status.success(), "{}", trio.diagnostics());
+    assert_eq!(trio.wait_for_start(count).node, "b");
+    trio.boot("a");
+    assert_eq!(trio.wait_for_start(count + 1).node, "a");
+    trio.wait_for("a runs the group", |trio| online(&trio.status("c").unwrap()).as_deref() == Some("a"));
 }
 
-fn b_is_eligible(lab: &Lab) -> bool {
-    lab.status("b").is_some_and(|status| status.quorate && lab.group("b").nodes[1].fitness == "able")
+fn b_is_eligible(trio: &ThreeNodes) -> bool {
+    trio.status("b").is_some_and(|status| status.quorate && trio.group("b").nodes[1].fitness == "able")
 }
 
 #[test]
@@ -167,31 +167,31 @@ fn failover_skips_node_that_cannot_start_watchdog() {
     if !Command::new(no_proc[0]).args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
         return skip("", "needs `unshare --mount`, and so root");
     }
-    let mut lab = Lab::start("restarts = 1");
-    lab.node("b").kill();
+    let mut trio = ThreeNodes::start("restarts = 1");
+    trio.node("b").kill();
     // Hide /proc from node b, so that its daemon cannot start the watchdog.
-    lab.boot_as("b", &[&no_proc[..], &[PROGRAMS.initiator]].concat());
-    lab.wait_for("b is eligible to run the group", b_is_eligible);
-    lab.node("a").kill();
-    assert_eq!(lab.wait_for_start(1).node, "c");
-    assert!(lab.diagnostics().contains("cannot start the watchdog"), "{}", lab.diagnostics());
-    lab.node("b").signal(Signal::TERM);
-    assert!(lab.node("b").wait(TIMEOUT).unwrap().success());
+    trio.boot_as("b", &[&no_proc[..], &[PROGRAMS.initiator]].concat());
+    trio.wait_for("b is eligible to run the group", b_is_eligible);
+    trio.node("a").kill();
+    assert_eq!(trio.wait_for_start(1).node, "c");
+    assert!(trio.diagnostics().contains("cannot start the watchdog"), "{}", trio.diagnostics());
+    trio.node("b").signal(Signal::TERM);
+    assert!(trio.node("b").wait(TIMEOUT).unwrap().success());
 }
 
 #[test]
 fn daemon_survives_binary_upgrade() {
-    let mut lab = Lab::start("");
-    let program = lab.install();
-    lab.node("b").kill();
-    lab.boot_as("b", &[&program]);
-    lab.wait_for("b is eligible to run the group", b_is_eligible);
-    lab.install();
+    let mut trio = ThreeNodes::start("");
+    let program = trio.install();
+    trio.node("b").kill();
+    trio.boot_as("b", &[&program]);
+    trio.wait_for("b is eligible to run the group", b_is_eligible);
+    trio.install();
     // Move the group to node b twice, so that b has to start a new watchdog after its binary was replaced.
     for node in ["b", "a", "b"] {
-        lab.cluster("b", &["move", "data", node]).expect_success();
+        trio.cluster("b", &["move", "data", node]).expect_success();
     }
-    lab.wait_for("b runs the group", |lab| lab.starts().pop().is_some_and(|start| start.node == "b"));
+    trio.wait_for("b runs the group", |trio| trio.starts().pop().is_some_and(|start| start.node == "b"));
 }
 
 #[test]

@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::lab::Lab;
+use super::fixture::ThreeNodes;
 use super::unkillable::Frozen;
 
 const BLOCK: u64 = 512;
@@ -128,9 +128,9 @@ impl Load {
 
     /// Waits until far more writes have been acknowledged than could have been in flight.
     #[track_caller]
-    fn wait_for_progress(&self, lab: &Lab, how: &str) {
+    fn wait_for_progress(&self, trio: &ThreeNodes, how: &str) {
         let from = self.acknowledged.load(Ordering::Relaxed);
-        lab.wait_for(&format!("writes go on {how}"), |_| {
+        trio.wait_for(&format!("writes go on {how}"), |_| {
             self.acknowledged.load(Ordering::Relaxed) > from + 20 * WRITERS
         });
     }
@@ -147,87 +147,87 @@ impl Load {
     }
 }
 
-fn wait_for_route(lab: &Lab, helper: Option<&str>) {
-    lab.wait_for(&format!("a reaches the LUN through {helper:?}"), |lab| {
-        let group = lab.group("a");
-        assert_eq!(group.node.as_deref(), Some("a"), "{}", lab.diagnostics());
+fn wait_for_route(trio: &ThreeNodes, helper: Option<&str>) {
+    trio.wait_for(&format!("a reaches the LUN through {helper:?}"), |trio| {
+        let group = trio.group("a");
+        assert_eq!(group.node.as_deref(), Some("a"), "{}", trio.diagnostics());
         group.through.as_deref() == helper
     });
 }
 
 #[test]
 fn io_is_redirected_until_path_recovers() {
-    let lab = Lab::relayed("path_wait = \"200ms\"");
-    let load = Load::start(&lab.starts()[0].socket);
-    load.wait_for_progress(&lab, "at first");
+    let trio = ThreeNodes::relayed("path_wait = \"200ms\"");
+    let load = Load::start(&trio.starts()[0].socket);
+    load.wait_for_progress(&trio, "at first");
     // Fail node a's path first by a reset, then by a stall. When the stall ends, the delayed writes reach the
     // target long after I/O was redirected through node b.
-    for lose in [|lab: &Lab| lab.relay.cut(), |lab: &Lab| lab.relay.silence()] {
+    for lose in [|trio: &ThreeNodes| trio.relay.cut(), |trio: &ThreeNodes| trio.relay.silence()] {
         load.pause.store(0, Ordering::Relaxed);
-        lose(&lab);
-        wait_for_route(&lab, Some("b"));
-        load.wait_for_progress(&lab, "through b");
+        lose(&trio);
+        wait_for_route(&trio, Some("b"));
+        load.wait_for_progress(&trio, "through b");
         let there = load.pause.swap(0, Ordering::Relaxed);
-        lab.relay.heal();
-        wait_for_route(&lab, None);
-        let passed = lab.relay.passed();
-        load.wait_for_progress(&lab, "directly");
+        trio.relay.heal();
+        wait_for_route(&trio, None);
+        let passed = trio.relay.passed();
+        load.wait_for_progress(&trio, "directly");
         let back = load.pause.load(Ordering::Relaxed);
         table(
             "longest write when a node loses its path",
             &format!("{there} ms until it goes on through another node, {back} ms when it returns"),
         );
-        assert!(lab.relay.passed() > passed + 20 * WRITERS * BLOCK, "{}", lab.diagnostics());
+        assert!(trio.relay.passed() > passed + 20 * WRITERS * BLOCK, "{}", trio.diagnostics());
     }
     load.end();
-    assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
+    assert_eq!(trio.starts().len(), 1, "the resource was restarted: {}", trio.diagnostics());
 }
 
 #[test]
 fn group_restarts_if_lun_is_restored_during_path_outage() {
-    let lab = Lab::relayed("path_wait = \"2s\"");
-    let client = Client::new(&lab.starts()[0].socket);
+    let trio = ThreeNodes::relayed("path_wait = \"2s\"");
+    let client = Client::new(&trio.starts()[0].socket);
     client.write(0, 7);
     client.runtime.block_on(client.device.submit(Io::Flush)).unwrap();
-    lab.relay.cut();
-    lab.restore();
+    trio.relay.cut();
+    trio.restore();
     let read = client.runtime.block_on(client.device.submit(Io::Read { offset: 0, len: BLOCK }));
-    assert!(read.is_err(), "{}", lab.diagnostics());
-    lab.wait_for_start(1);
+    assert!(read.is_err(), "{}", trio.diagnostics());
+    trio.wait_for_start(1);
 }
 
 /// Overwrites a flushed block directly in the image file. The target cannot detect that, so the node itself
 /// must notice that the block has changed.
 #[test]
 fn group_restarts_if_flushed_data_is_lost_during_path_outage() {
-    let lab = Lab::relayed("path_wait = \"2s\"");
-    let client = Client::new(&lab.starts()[0].socket);
+    let trio = ThreeNodes::relayed("path_wait = \"2s\"");
+    let client = Client::new(&trio.starts()[0].socket);
     client.write(1, 7);
     client.runtime.block_on(client.device.submit(Io::Flush)).unwrap();
-    lab.relay.cut();
-    let image = std::fs::File::options().write(true).open(lab.folder.file("disk0.raw")).unwrap();
+    trio.relay.cut();
+    let image = std::fs::File::options().write(true).open(trio.folder.file("disk0.raw")).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&image, &vec![0; usize::try_from(BLOCK).unwrap()], BLOCK)
         .unwrap();
     let read = client.runtime.block_on(client.device.submit(Io::Read { offset: BLOCK, len: BLOCK }));
-    assert!(read.is_err(), "{}", lab.diagnostics());
-    lab.wait_for_start(1);
+    assert!(read.is_err(), "{}", trio.diagnostics());
+    trio.wait_for_start(1);
 }
 
 #[test]
 fn lun_growth_is_visible_with_direct_and_redirected_io() {
-    let lab = Lab::relayed("path_wait = \"200ms\"");
-    let socket = &lab.starts()[0].socket;
+    let trio = ThreeNodes::relayed("path_wait = \"200ms\"");
+    let socket = &trio.starts()[0].socket;
     for (size, through) in [(96 << 20, None), (128 << 20, Some("b"))] {
         if through.is_some() {
-            lab.relay.cut();
+            trio.relay.cut();
         }
-        lab.grow(size);
-        wait_for_route(&lab, through);
+        trio.grow(size);
+        wait_for_route(&trio, through);
         let client = Client::new(socket);
         assert_eq!(client.device.geometry().size, size);
         client.write(size / BLOCK - 1, 7);
     }
-    assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
+    assert_eq!(trio.starts().len(), 1, "the resource was restarted: {}", trio.diagnostics());
 }
 
 #[test]
@@ -235,47 +235,47 @@ fn io_returns_to_direct_path_despite_slow_flush() {
     if !full() {
         return skip("", "takes half a minute: tests/run --full");
     }
-    let lab = Lab::relayed("path_wait = \"200ms\"");
-    lab.relay.cut();
-    wait_for_route(&lab, Some("b"));
-    lab.inject_flush_fault("a", ["delay", "32000"]);
-    lab.relay.heal();
-    wait_for_route(&lab, None);
-    Client::new(&lab.starts()[0].socket).write(0, 1);
-    assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
+    let trio = ThreeNodes::relayed("path_wait = \"200ms\"");
+    trio.relay.cut();
+    wait_for_route(&trio, Some("b"));
+    trio.inject_flush_fault("a", ["delay", "32000"]);
+    trio.relay.heal();
+    wait_for_route(&trio, None);
+    Client::new(&trio.starts()[0].socket).write(0, 1);
+    assert_eq!(trio.starts().len(), 1, "the resource was restarted: {}", trio.diagnostics());
 }
 
 #[test]
 fn io_stays_redirected_if_direct_path_fails_during_failback() {
-    let lab = Lab::relayed("path_wait = \"200ms\"");
-    let Client { runtime, device } = Client::new(&lab.starts()[0].socket);
-    lab.relay.cut();
-    wait_for_route(&lab, Some("b"));
+    let trio = ThreeNodes::relayed("path_wait = \"200ms\"");
+    let Client { runtime, device } = Client::new(&trio.starts()[0].socket);
+    trio.relay.cut();
+    wait_for_route(&trio, Some("b"));
     // Delay a flush on node b. Node a cannot switch back to its direct path until the flush completes.
-    lab.inject_flush_fault("b", ["delay", "8000"]);
+    trio.inject_flush_fault("b", ["delay", "8000"]);
     let last = runtime.spawn(device.submit(Io::Flush));
-    lab.relay.heal();
+    trio.relay.heal();
     let answer = |limit| {
         let read = device.submit(Io::Read { offset: 0, len: BLOCK });
         runtime.block_on(async { timeout(limit, read).await })
     };
-    lab.wait_for("a pauses I/O to drain its requests", |_| answer(Duration::from_millis(500)).is_err());
-    lab.relay.cut();
-    assert!(!last.is_finished(), "{}", lab.diagnostics());
+    trio.wait_for("a pauses I/O to drain its requests", |_| answer(Duration::from_millis(500)).is_err());
+    trio.relay.cut();
+    assert!(!last.is_finished(), "{}", trio.diagnostics());
     let answer = answer(TIMEOUT);
-    answer.unwrap_or_else(|_| panic!("no answer: {}", lab.diagnostics())).unwrap();
+    answer.unwrap_or_else(|_| panic!("no answer: {}", trio.diagnostics())).unwrap();
     runtime.block_on(last).unwrap().unwrap();
-    assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
+    assert_eq!(trio.starts().len(), 1, "the resource was restarted: {}", trio.diagnostics());
 }
 
 #[test]
 fn repeated_redirect_request_is_idempotent() {
     // The test sends redirect requests in the name of node a. Set a long `path_wait`, so that node a sends
     // none itself.
-    let lab = Lab::relayed("path_wait = \"1h\"");
-    let owner = lab.spec("a");
+    let trio = ThreeNodes::relayed("path_wait = \"1h\"");
+    let owner = trio.spec("a");
     let [a, b] = ["a", "b"].map(|name| owner.node(name).unwrap());
-    lab.relay.silence();
+    trio.relay.silence();
     let secret = Secret::new(&owner.name, &std::fs::read(owner.secret_file.as_ref().unwrap()).unwrap());
     let runtime = Runtime::new().unwrap();
     let ask = |over: ClaimKey| {
@@ -289,7 +289,7 @@ fn repeated_redirect_request_is_idempotent() {
         ClaimKey::of(next.key).unwrap()
     };
     let first =
-        ClaimKey { cluster: owner.tag, node: a, kind: KeyKind::Exclusive, epoch: lab.starts()[0].epoch };
+        ClaimKey { cluster: owner.tag, node: a, kind: KeyKind::Exclusive, epoch: trio.starts()[0].epoch };
     let second = ClaimKey { node: b, epoch: first.epoch + 1, ..first };
     assert_eq!([ask(first), ask(first)], [second; 2]);
     assert_eq!(ask(second), ClaimKey { epoch: second.epoch + 1, ..second });
@@ -297,48 +297,48 @@ fn repeated_redirect_request_is_idempotent() {
 
 #[test]
 fn redirection_survives_helper_and_owner_death() {
-    let mut lab = Lab::relayed("path_wait = \"200ms\"");
-    let load = Load::start(&lab.starts()[0].socket);
-    lab.relay.cut();
-    wait_for_route(&lab, Some("b"));
-    load.wait_for_progress(&lab, "through b");
-    lab.node("b").kill();
-    wait_for_route(&lab, Some("c"));
-    load.wait_for_progress(&lab, "through c");
+    let mut trio = ThreeNodes::relayed("path_wait = \"200ms\"");
+    let load = Load::start(&trio.starts()[0].socket);
+    trio.relay.cut();
+    wait_for_route(&trio, Some("b"));
+    load.wait_for_progress(&trio, "through b");
+    trio.node("b").kill();
+    wait_for_route(&trio, Some("c"));
+    load.wait_for_progress(&trio, "through c");
     let acknowledged = load.end();
-    assert_eq!(lab.starts().len(), 1, "the resource was restarted: {}", lab.diagnostics());
-    lab.boot("b");
-    lab.wait_for("b is back", |lab| lab.group("c").nodes[1].fitness == "able");
-    lab.node("a").kill();
-    let next = lab.wait_for_start(1);
-    assert_eq!(next.node, "b", "{}", lab.diagnostics());
+    assert_eq!(trio.starts().len(), 1, "the resource was restarted: {}", trio.diagnostics());
+    trio.boot("b");
+    trio.wait_for("b is back", |trio| trio.group("c").nodes[1].fitness == "able");
+    trio.node("a").kill();
+    let next = trio.wait_for_start(1);
+    assert_eq!(next.node, "b", "{}", trio.diagnostics());
     Client::new(&next.socket).check(&acknowledged);
 }
 
 #[test]
 fn group_move_aborts_blocked_requests() {
-    let lab = Lab::relayed("path_wait = \"200ms\"\npath_lost = \"move\"");
-    let first_start = lab.starts()[0].clone();
+    let trio = ThreeNodes::relayed("path_wait = \"200ms\"\npath_lost = \"move\"");
+    let first_start = trio.starts()[0].clone();
     // Imitates a process that is blocked on /dev/nbd0. Such a process cannot exit until its I/O completes.
     let Some(waits) = Frozen::new(first_start.pid) else { return };
     let Client { runtime, device } = Client::new(&first_start.socket);
     let write =
         || device.submit(Io::Write { offset: 0, data: vec![7; 512].into(), force_unit_access: false });
     runtime.block_on(write()).unwrap();
-    lab.relay.silence();
+    trio.relay.silence();
     // The write must get an NBD error reply, because the kernel does not fail a request just because the
     // connection closes.
     let answer = runtime.block_on(async { timeout(TIMEOUT, write()).await });
-    let error = answer.unwrap_or_else(|_| panic!("no answer: {}", lab.diagnostics())).unwrap_err();
+    let error = answer.unwrap_or_else(|_| panic!("no answer: {}", trio.diagnostics())).unwrap_err();
     assert!(matches!(error.cause, Cause::ClaimLost(_)), "{error}");
-    assert_eq!(lab.starts().len(), 1, "{}", lab.diagnostics());
+    assert_eq!(trio.starts().len(), 1, "{}", trio.diagnostics());
     drop(waits);
-    assert_eq!(lab.wait_for_start(1).node, "b", "{}", lab.diagnostics());
+    assert_eq!(trio.wait_for_start(1).node, "b", "{}", trio.diagnostics());
 }
 
 #[test]
 fn group_with_many_luns_fails_over() {
-    let lab = Lab::relayed_with(8, "path_wait = \"200ms\"\npath_lost = \"move\"");
-    lab.relay.cut();
-    assert_eq!(lab.wait_for_start(1).node, "b", "{}", lab.diagnostics());
+    let trio = ThreeNodes::relayed_with(8, "path_wait = \"200ms\"\npath_lost = \"move\"");
+    trio.relay.cut();
+    assert_eq!(trio.wait_for_start(1).node, "b", "{}", trio.diagnostics());
 }

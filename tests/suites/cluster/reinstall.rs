@@ -8,21 +8,21 @@ use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 use lunkeep_tests::target::Programs;
 use rustix::process::Signal;
 
-use super::lab::{Lab, NAMES, PROGRAMS, is_alive, online, sockets};
+use super::fixture::{NAMES, PROGRAMS, ThreeNodes, is_alive, online, sockets};
 use super::upgrade::last_release;
 
 fn copy(from: &Path, to: &Path) {
     process::run(Command::new("cp").arg("-a").args([from, to]), TIMEOUT).expect_success();
 }
 
-fn erase(lab: &Lab, node: &str) {
-    std::fs::remove_dir_all(lab.file(node, "")).unwrap();
+fn erase(trio: &ThreeNodes, node: &str) {
+    std::fs::remove_dir_all(trio.file(node, "")).unwrap();
 }
 
-fn wait_for_members(lab: &Lab) {
-    lab.wait_for("all nodes are members", |lab| {
+fn wait_for_members(trio: &ThreeNodes) {
+    trio.wait_for("all nodes are members", |trio| {
         let complete = |name| {
-            let nodes = lab.status(name).map(|status| status.nodes);
+            let nodes = trio.status(name).map(|status| status.nodes);
             nodes.is_some_and(|nodes| nodes.iter().all(|node| node.state == "member"))
         };
         NAMES.into_iter().all(complete)
@@ -30,78 +30,78 @@ fn wait_for_members(lab: &Lab) {
 }
 
 /// Moves the group, and waits until it runs on `node` and all nodes report that.
-fn move_to(lab: &Lab, node: &str) {
-    lab.cluster("c", &["move", "data", node]).expect_success();
-    lab.wait_for("all nodes report the group on its new node", |lab| {
-        let shown = |name| lab.status(name).as_ref().and_then(online).as_deref() == Some(node);
-        let last_start = lab.starts().pop().unwrap();
+fn move_to(trio: &ThreeNodes, node: &str) {
+    trio.cluster("c", &["move", "data", node]).expect_success();
+    trio.wait_for("all nodes report the group on its new node", |trio| {
+        let shown = |name| trio.status(name).as_ref().and_then(online).as_deref() == Some(node);
+        let last_start = trio.starts().pop().unwrap();
         last_start.node == node && is_alive(last_start.pid) && NAMES.into_iter().all(shown)
     });
 }
 
 /// Kills node a twice while it owns the LUN. Checks that it rejoins, first with its state directory restored
 /// from a backup, and then with no state.
-fn rejoin(mut lab: Lab) {
-    let backup = lab.file("backup", "");
-    copy(&lab.file("a", ""), &backup);
-    lab.node("a").kill();
-    lab.boot("a");
+fn rejoin(mut trio: ThreeNodes) {
+    let backup = trio.file("backup", "");
+    copy(&trio.file("a", ""), &backup);
+    trio.node("a").kill();
+    trio.boot("a");
     for restores in [true, false] {
-        wait_for_members(&lab);
-        move_to(&lab, "a");
-        let starts = lab.starts().len();
-        lab.node("a").kill();
-        assert_eq!(lab.wait_for_start(starts).node, "b", "{}", lab.diagnostics());
-        erase(&lab, "a");
+        wait_for_members(&trio);
+        move_to(&trio, "a");
+        let starts = trio.starts().len();
+        trio.node("a").kill();
+        assert_eq!(trio.wait_for_start(starts).node, "b", "{}", trio.diagnostics());
+        erase(&trio, "a");
         if restores {
-            copy(&backup, &lab.file("a", ""));
+            copy(&backup, &trio.file("a", ""));
         }
-        lab.boot("a");
-        wait_for_members(&lab);
-        move_to(&lab, "c");
+        trio.boot("a");
+        wait_for_members(&trio);
+        move_to(&trio, "c");
     }
-    move_to(&lab, "a");
+    move_to(&trio, "a");
 }
 
 #[test]
 fn restored_and_reinstalled_nodes_rejoin() {
-    rejoin(Lab::start(""));
+    rejoin(ThreeNodes::start(""));
 }
 
 #[test]
 fn reinstalled_node_rejoins_cluster_running_old_release() {
     let Some(released) = last_release() else { return };
-    rejoin(Lab::start_as(Programs { target: PROGRAMS.target, ..released }));
+    rejoin(ThreeNodes::start_as(Programs { target: PROGRAMS.target, ..released }));
 }
 
 #[test]
 fn reinstalled_node_recovers_its_claim() {
-    let mut lab = Lab::start("");
-    NAMES.iter().rev().for_each(|name| lab.node(name).kill());
-    erase(&lab, "a");
-    NAMES.iter().for_each(|name| lab.boot(name));
-    lab.wait_for_start(1);
+    let mut trio = ThreeNodes::start("");
+    NAMES.iter().rev().for_each(|name| trio.node(name).kill());
+    erase(&trio, "a");
+    NAMES.iter().for_each(|name| trio.boot(name));
+    trio.wait_for_start(1);
 
     // Stop the group on node b, which leaves the LUN reserved (parked) by b. Then reinstall b and restart all
     // nodes. They must recognize b's old initiator ports as part of this cluster, although only `wishes.json`
     // still records those ports.
-    move_to(&lab, "b");
-    lab.cluster("c", &["stop", "data"]).expect_success();
-    let starts = lab.starts().len();
-    lab.node("b").kill();
-    erase(&lab, "b");
-    lab.boot("b");
-    lab.wait_for("b's former initiator ports are stored", |lab| {
-        let wishes = std::fs::read(lab.file("c", "wishes.json")).unwrap();
+    move_to(&trio, "b");
+    trio.cluster("c", &["stop", "data"]).expect_success();
+    let starts = trio.starts().len();
+    trio.node("b").kill();
+    erase(&trio, "b");
+    trio.boot("b");
+    trio.wait_for("b's former initiator ports are stored", |trio| {
+        let wishes = std::fs::read(trio.file("c", "wishes.json")).unwrap();
         let wishes: serde_json::Value = serde_json::from_slice(&wishes).unwrap();
         wishes["f"].as_object().is_some_and(|former| former.len() == 2)
     });
-    NAMES.iter().for_each(|name| lab.node(name).kill());
-    NAMES.iter().for_each(|name| lab.boot(name));
-    wait_for_members(&lab);
-    assert_eq!(lab.starts().len(), starts, "the group was stopped: {}", lab.diagnostics());
-    lab.cluster("c", &["start", "data"]).expect_success();
-    lab.wait_for_start(starts);
+    NAMES.iter().for_each(|name| trio.node(name).kill());
+    NAMES.iter().for_each(|name| trio.boot(name));
+    wait_for_members(&trio);
+    assert_eq!(trio.starts().len(), starts, "the group was stopped: {}", trio.diagnostics());
+    trio.cluster("c", &["start", "data"]).expect_success();
+    trio.wait_for_start(starts);
 }
 
 #[test]
@@ -114,10 +114,10 @@ fn stored_initiator_port_history_round_trips_through_json() {
 
 #[test]
 fn cloned_node_is_refused() {
-    let mut lab = Lab::start("");
-    let state = lab.file("clone", "");
-    copy(&lab.file("a", ""), &state);
-    let (original, address) = (lab.spec("a"), sockets().0.local_addr().unwrap().to_string());
+    let mut trio = ThreeNodes::start("");
+    let state = trio.file("clone", "");
+    copy(&trio.file("a", ""), &state);
+    let (original, address) = (trio.spec("a"), sockets().0.local_addr().unwrap().to_string());
     let old_address = original.nodes[&original.node("a").unwrap()].addresses[0].to_string();
     let top = original.secret_file.as_ref().unwrap().with_file_name("a.toml");
     let config = top.with_file_name("clone.toml");
@@ -134,40 +134,42 @@ fn cloned_node_is_refused() {
         assert_eq!(outcome.status.and_then(|status| status.code()), Some(2), "{}", outcome.stderr);
         assert!(outcome.stderr.contains("another machine is running as this node"), "{}", outcome.stderr);
     }
-    assert!(!lab.diagnostics().contains("\"suspended\""), "{}", lab.diagnostics());
-    assert_eq!(lab.starts().len(), 1, "{}", lab.diagnostics());
+    assert!(!trio.diagnostics().contains("\"suspended\""), "{}", trio.diagnostics());
+    assert_eq!(trio.starts().len(), 1, "{}", trio.diagnostics());
 
     // Follow the error message: "To replace it, stop it and start this one again."
-    lab.node("a").signal(Signal::TERM);
-    lab.node("a").wait(TIMEOUT).unwrap();
+    trio.node("a").signal(Signal::TERM);
+    trio.node("a").wait(TIMEOUT).unwrap();
     let mut replacement = Daemon::start(&mut clone(&top, "a"));
-    let move_to = |lab: &Lab, node: &str| {
-        let starts = lab.starts().len();
-        lab.wait_for("the clone can run the group", |lab| {
-            let group = lab.status("c").and_then(|status| status.group("data").cloned());
+    let move_to = |trio: &ThreeNodes, node: &str| {
+        let starts = trio.starts().len();
+        trio.wait_for("the clone can run the group", |trio| {
+            let group = trio.status("c").and_then(|status| status.group("data").cloned());
             group.is_some_and(|group| group.nodes.iter().any(|on| on.name == node && on.fitness == "able"))
-                && lab.cluster("c", &["move", "data", node, "--wait", "5"]).success()
+                && trio.cluster("c", &["move", "data", node, "--wait", "5"]).success()
         });
-        lab.wait_for("the group moves", |lab| lab.starts()[starts..].iter().any(|start| start.node == node));
+        trio.wait_for("the group moves", |trio| {
+            trio.starts()[starts..].iter().any(|start| start.node == node)
+        });
     };
-    lab.wait_for_start(1);
-    move_to(&lab, "a");
+    trio.wait_for_start(1);
+    move_to(&trio, "a");
     replacement.signal(Signal::TERM);
     replacement.wait(TIMEOUT).unwrap();
 
     // Follow the error message: "To add this machine as a new node, give it its own [[node]] and an empty
     // state directory."
     for name in NAMES {
-        lab.edit(
+        trio.edit(
             name,
             "[[group]]",
             &format!("[[node]]\nname = \"d\"\naddresses = [\"{address}\"]\n[[group]]"),
         );
-        lab.edit(name, "\"c\"]", "\"c\", \"d\"]");
+        trio.edit(name, "\"c\"]", "\"c\", \"d\"]");
     }
-    ["b", "c"].iter().for_each(|name| lab.node(name).kill());
-    NAMES.iter().for_each(|name| lab.boot(name));
+    ["b", "c"].iter().for_each(|name| trio.node(name).kill());
+    NAMES.iter().for_each(|name| trio.boot(name));
     std::fs::remove_dir_all(&state).unwrap();
     let _added = Daemon::start(&mut clone(&top, "d"));
-    move_to(&lab, "d");
+    move_to(&trio, "d");
 }

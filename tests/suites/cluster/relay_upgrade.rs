@@ -2,33 +2,33 @@
 
 use rustix::process::Signal;
 
-use super::lab::{Lab, PROGRAMS};
+use super::fixture::{PROGRAMS, ThreeNodes};
 use super::redirect::{Client, Tags};
 use super::upgrade::last_release;
 
 #[test]
 fn redirection_works_across_releases() {
     let Some(released) = last_release() else { return };
-    let mut lab = Lab::relayed("path_wait = \"200ms\"");
+    let mut trio = ThreeNodes::relayed("path_wait = \"200ms\"");
     let programs = [released.initiator, PROGRAMS.initiator];
     for (name, program) in ["a", "b"].into_iter().zip(programs) {
-        lab.node(name).signal(Signal::TERM);
-        lab.node(name).wait(lunkeep_tests::process::TIMEOUT).unwrap();
-        lab.boot_as(name, &[program]);
-        lab.wait_for("the node is back", |lab| {
-            let group = lab.status(name).and_then(|status| status.group("data").cloned());
+        trio.node(name).signal(Signal::TERM);
+        trio.node(name).wait(lunkeep_tests::process::TIMEOUT).unwrap();
+        trio.boot_as(name, &[program]);
+        trio.wait_for("the node is back", |trio| {
+            let group = trio.status(name).and_then(|status| status.group("data").cloned());
             group.is_some_and(|group| group.nodes.iter().all(|node| node.fitness == "able"))
         });
     }
-    lab.cluster("c", &["move", "data", "a"]).expect_success();
-    lab.wait_for("a runs the group", |lab| lab.starts().pop().is_some_and(|start| start.node == "a"));
-    let client = Client::new(&lab.starts().pop().unwrap().socket);
-    lab.relay.cut();
-    lab.wait_for("b relays for a", |lab| lab.group("a").through.as_deref() == Some("b"));
-    let tags: Tags = (0..64).map(|block| (block, block + lab.starts().len() as u64)).collect();
+    trio.cluster("c", &["move", "data", "a"]).expect_success();
+    trio.wait_for("a runs the group", |trio| trio.starts().pop().is_some_and(|start| start.node == "a"));
+    let client = Client::new(&trio.starts().pop().unwrap().socket);
+    trio.relay.cut();
+    trio.wait_for("b relays for a", |trio| trio.group("a").through.as_deref() == Some("b"));
+    let tags: Tags = (0..64).map(|block| (block, block + trio.starts().len() as u64)).collect();
     tags.iter().for_each(|(&block, &tag)| client.write(block, tag));
     client.check(&tags);
-    lab.relay.heal();
-    lab.wait_for("a uses its direct path again", |lab| lab.group("a").through.is_none());
+    trio.relay.heal();
+    trio.wait_for("a uses its direct path again", |trio| trio.group("a").through.is_none());
     client.check(&tags);
 }

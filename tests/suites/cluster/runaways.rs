@@ -12,7 +12,7 @@ use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::lab::{host_has_cgroups, is_alive, sockets};
+use super::fixture::{host_has_cgroups, is_alive, sockets};
 
 const PROGRAMS: Programs = programs!();
 

@@ -12,7 +12,7 @@ use lunkeep_tests::report::{full, skip, table};
 use lunkeep_tests::target::{Folder, Target};
 use serde_json::Value;
 
-use super::lab::{PROGRAMS, is_alive, sockets};
+use super::fixture::{PROGRAMS, is_alive, sockets};
 
 const NODES: usize = 32;
 const GROUPS: usize = 4;

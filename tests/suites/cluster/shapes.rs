@@ -1,4 +1,4 @@
-//! Cluster sizes that [`super::lab`] does not cover: two nodes with a coordinator, and sixteen nodes with
+//! Cluster sizes that [`super::fixture`] does not cover: two nodes with a coordinator, and sixteen nodes with
 //! several groups.
 
 use std::collections::BTreeMap;

@@ -9,7 +9,7 @@ use lunkeep_initiator::node::status::{ShareStatus, Status};
 use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::target::{Folder, Target};
 
-use super::lab::{PROGRAMS, online, sockets};
+use super::fixture::{PROGRAMS, online, sockets};
 
 pub(crate) struct Site {
     nodes: BTreeMap<String, Daemon>,

@@ -10,7 +10,7 @@ use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Target};
 use rustix::process::Signal;
 
-use super::lab::{PROGRAMS, host_has_cgroups, is_alive, sockets};
+use super::fixture::{PROGRAMS, host_has_cgroups, is_alive, sockets};
 
 /// Freezes process `$1` until stdin closes. It uses the cgroup v1 freezer, which, unlike v2, also defers
 /// SIGKILL.

@@ -12,7 +12,7 @@ use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::Programs;
 use rustix::process::Signal;
 
-use super::lab::{Lab, NAMES, PROGRAMS, online};
+use super::fixture::{NAMES, PROGRAMS, ThreeNodes, online};
 use super::redirect::{Client, Tags};
 
 /// Finds the programs in `$LUNKEEP_RELEASED/RELEASE`, or with `--full` builds them from `commit`. Returns
@@ -57,7 +57,7 @@ fn build(release: &str, commit: &str) -> Option<PathBuf> {
 }
 
 struct Upgrade {
-    lab: Lab,
+    trio: ThreeNodes,
     /// The `lunkeep-initiator` that each node runs.
     programs: [&'static str; 3],
     written: Tags,
@@ -73,13 +73,13 @@ impl Upgrade {
             let able = status.groups[0].nodes.iter().all(|node| node.fitness == "able");
             Some((online(&status).filter(|_| members && able)?, status.groups[0].epoch?))
         };
-        self.lab.wait_for("all nodes agree", |lab| {
-            let [a, b, c] = NAMES.map(|name| lab.status(name).and_then(owner_for));
-            let started = lab.starts().pop().map(|start| (start.node, start.epoch));
+        self.trio.wait_for("all nodes agree", |trio| {
+            let [a, b, c] = NAMES.map(|name| trio.status(name).and_then(owner_for));
+            let started = trio.starts().pop().map(|start| (start.node, start.epoch));
             a.is_some() && a == b && b == c && c == started
         });
-        let last_start = self.lab.starts().pop().unwrap();
-        assert!(last_start.epoch >= self.epoch, "{}", self.lab.diagnostics());
+        let last_start = self.trio.starts().pop().unwrap();
+        assert!(last_start.epoch >= self.epoch, "{}", self.trio.diagnostics());
         self.epoch = last_start.epoch;
         let client = Client::new(&last_start.socket);
         client.check(&self.written);
@@ -93,23 +93,23 @@ impl Upgrade {
     /// `via`, in order to mix clients and daemons of both releases.
     fn move_group(&mut self, to: usize, via: usize) {
         let mut command = Command::new(self.programs[to]);
-        command.arg("cluster").arg("--socket").arg(self.lab.file(NAMES[via], "control.sock"));
+        command.arg("cluster").arg("--socket").arg(self.trio.file(NAMES[via], "control.sock"));
         run(command.args(["move", "data", NAMES[to]]), TIMEOUT * 2).expect_success();
-        assert_eq!(self.settle(), to, "{}", self.lab.diagnostics());
+        assert_eq!(self.settle(), to, "{}", self.trio.diagnostics());
     }
 
     /// Moves the group to `node`, signals its daemon, waits for the failover, and restarts the node with
     /// `program`.
     fn restart(&mut self, node: usize, signal: Signal, program: &'static str) {
         self.move_group(node, (node + 1) % NAMES.len());
-        let (name, starts) = (NAMES[node], self.lab.starts().len());
-        self.lab.node(name).signal(signal);
-        let status = self.lab.node(name).wait(TIMEOUT).expect("the daemon ends");
-        assert_eq!(status.success(), signal == Signal::TERM, "{}", self.lab.diagnostics());
-        let next = self.lab.wait_for_start(starts);
-        assert!(next.node != name && next.epoch > self.epoch, "{}", self.lab.diagnostics());
+        let (name, starts) = (NAMES[node], self.trio.starts().len());
+        self.trio.node(name).signal(signal);
+        let status = self.trio.node(name).wait(TIMEOUT).expect("the daemon ends");
+        assert_eq!(status.success(), signal == Signal::TERM, "{}", self.trio.diagnostics());
+        let next = self.trio.wait_for_start(starts);
+        assert!(next.node != name && next.epoch > self.epoch, "{}", self.trio.diagnostics());
         self.programs[node] = program;
-        self.lab.boot_as(name, &[program]);
+        self.trio.boot_as(name, &[program]);
         self.settle();
     }
 }
@@ -133,8 +133,8 @@ fn roll(release: &str, commit: &str) {
     let Some(released) = released(release, commit) else { return };
     // The target may be upgraded before the nodes or after them.
     for target in [released.target, PROGRAMS.target] {
-        let lab = Lab::start_as(Programs { target, ..released });
-        let mut upgrade = Upgrade { lab, programs: [released.initiator; 3], written: Tags::new(), epoch: 0 };
+        let trio = ThreeNodes::start_as(Programs { target, ..released });
+        let mut upgrade = Upgrade { trio, programs: [released.initiator; 3], written: Tags::new(), epoch: 0 };
         upgrade.settle();
         for upgraded in 0..NAMES.len() {
             upgrade.restart(upgraded, Signal::TERM, PROGRAMS.initiator);
@@ -142,7 +142,7 @@ fn roll(release: &str, commit: &str) {
                 upgrade.restart(node, Signal::KILL, upgrade.programs[node]);
             }
         }
-        let diagnostics = upgrade.lab.diagnostics();
+        let diagnostics = upgrade.trio.diagnostics();
         assert!(!diagnostics.contains("\"differs\""), "{diagnostics}");
     }
 }

@@ -6,11 +6,11 @@ use lunkeep_tests::http::Door;
 use lunkeep_tests::process::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::lab::Lab;
+use super::fixture::ThreeNodes;
 
 #[track_caller]
-fn await_metrics(lab: &Lab, address: SocketAddr, samples: &[&str]) {
-    lab.wait_for(&samples.join(", "), |_| {
+fn await_metrics(trio: &ThreeNodes, address: SocketAddr, samples: &[&str]) {
+    trio.wait_for(&samples.join(", "), |_| {
         let page = Door::Web(address, None).ask("GET", "/metrics", None).body;
         samples.iter().all(|sample| page.contains(&format!("\nlunkeep_{sample}\n")))
     });
@@ -18,17 +18,17 @@ fn await_metrics(lab: &Lab, address: SocketAddr, samples: &[&str]) {
 
 #[test]
 fn metrics_show_failover_and_failure() {
-    let mut lab = Lab::start("");
+    let mut trio = ThreeNodes::start("");
     let occupant = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = occupant.local_addr().unwrap();
-    lab.node("b").kill();
-    lab.edit("b", "name = \"b\"\n", &format!("name = \"b\"\nmetrics = \"{address}\"\n"));
-    lab.boot("b");
-    assert_eq!(lab.node("b").wait(TIMEOUT).unwrap().code(), Some(1));
-    lab.node("b").wait_for_log(&format!("cannot listen on {address} (`metrics`)"));
+    trio.node("b").kill();
+    trio.edit("b", "name = \"b\"\n", &format!("name = \"b\"\nmetrics = \"{address}\"\n"));
+    trio.boot("b");
+    assert_eq!(trio.node("b").wait(TIMEOUT).unwrap().code(), Some(1));
+    trio.node("b").wait_for_log(&format!("cannot listen on {address} (`metrics`)"));
     drop(occupant);
-    lab.boot("b");
-    lab.wait_for("b answers", |lab| lab.status("b").is_some());
+    trio.boot("b");
+    trio.wait_for("b answers", |trio| trio.status("b").is_some());
 
     // Exceed the node's connection limit with idle connections.
     let _idle: Vec<_> = (0..100).map(|_| TcpStream::connect(address).unwrap()).collect();
@@ -45,10 +45,10 @@ fn metrics_show_failover_and_failure() {
         r#"group_events_total{group="data",event="claimed"} 0"#,
         r#"resource_failures_total{group="data",resource="program"} 0"#,
     ];
-    await_metrics(&lab, address, &before);
+    await_metrics(&trio, address, &before);
 
-    lab.node("a").kill();
-    kill_process(Pid::from_raw(lab.wait_for_start(1).pid.try_into().unwrap()).unwrap(), Signal::KILL)
+    trio.node("a").kill();
+    kill_process(Pid::from_raw(trio.wait_for_start(1).pid.try_into().unwrap()).unwrap(), Signal::KILL)
         .unwrap();
     let after = [
         r#"node_up{node="a"} 0"#,
@@ -59,28 +59,28 @@ fn metrics_show_failover_and_failure() {
         r#"group_events_total{group="data",event="claimed"} 1"#,
         r#"resource_failures_total{group="data",resource="program"} 1"#,
     ];
-    await_metrics(&lab, address, &after);
-    lab.node("c").kill();
-    await_metrics(&lab, address, &["cluster_quorum 0"]);
+    await_metrics(&trio, address, &after);
+    trio.node("c").kill();
+    await_metrics(&trio, address, &["cluster_quorum 0"]);
 }
 
 #[test]
 fn log_uses_node_names() {
-    let mut lab = Lab::start("");
-    let program = Pid::from_raw(lab.wait_for_start(0).pid.try_into().unwrap()).unwrap();
+    let mut trio = ThreeNodes::start("");
+    let program = Pid::from_raw(trio.wait_for_start(0).pid.try_into().unwrap()).unwrap();
     kill_process(program, Signal::KILL).unwrap();
-    assert!(lab.node("a").wait_for_log("data/program: failed: ").contains("WARN"));
-    lab.wait_for_start(1);
+    assert!(trio.node("a").wait_for_log("data/program: failed: ").contains("WARN"));
+    trio.wait_for_start(1);
 
-    lab.node("a").signal(Signal::STOP);
-    lab.node("b").wait_for_log(", taken over from node a");
-    lab.node("b").wait_for_log("data: online");
-    lab.node("a").signal(Signal::CONT);
-    lab.node("a").wait_for_log("data: released");
+    trio.node("a").signal(Signal::STOP);
+    trio.node("b").wait_for_log(", taken over from node a");
+    trio.node("b").wait_for_log("data: online");
+    trio.node("a").signal(Signal::CONT);
+    trio.node("a").wait_for_log("data: released");
 
-    lab.wait_for("c accepts the group", |lab| lab.cluster("b", &["move", "data", "c"]).success());
-    lab.node("b").wait_for_log("data: leaving: it is assigned to node c");
-    let diagnostics = lab.diagnostics();
+    trio.wait_for("c accepts the group", |trio| trio.cluster("b", &["move", "data", "c"]).success());
+    trio.node("b").wait_for_log("data: leaving: it is assigned to node c");
+    let diagnostics = trio.diagnostics();
     assert!(
         !["key 0x", "node 1", "node 2", "node 3"].iter().any(|number| diagnostics.contains(number)),
         "{diagnostics}"

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
 use lunkeep_common::scsi::third_party_copy::{Cscd, CscdId, ExtendedCopyList, ListIdUsage, Segment};
 use lunkeep_tests::http::{Door, Reply};
+use lunkeep_tests::served::Served;
 use lunkeep_tests::wire::{Refused, text_keys};
 use serde_json::json;
 
@@ -18,11 +19,6 @@ const B: &str = "iqn.2026-11.org.example:b";
 const FORBIDDEN: Option<Refused> = Some(Refused { class: 2, detail: 2 });
 const PROTECTED: Option<(u8, u8, u8)> = Some((7, 0x27, 0));
 
-struct Lab {
-    folder: Folder,
-    target: Target,
-}
-
 fn config(keys: &str) -> String {
     format!(
         "state = 'state'\n[limits]\nmax_connections = 2\n[[target]]\nname = '{IQN}'\n\
@@ -30,66 +26,56 @@ fn config(keys: &str) -> String {
     )
 }
 
-impl Lab {
-    fn new(keys: &str, flags: &[&str]) -> Self {
-        let folder = Folder::new();
-        folder.write("lab.toml", config(keys));
-        folder.write("old.secret", "the old secret");
-        Self::start(folder, flags)
-    }
+fn serve(keys: &str, flags: &[&str]) -> Served {
+    let folder = Folder::new();
+    folder.write("lab.toml", config(keys));
+    folder.write("old.secret", "the old secret");
+    start(folder, flags)
+}
 
-    fn start(folder: Folder, flags: &[&str]) -> Self {
-        Self { target: Target::serve(PROGRAMS, [&[&*folder.name("lab.toml")], flags].concat()), folder }
-    }
+fn start(folder: Folder, flags: &[&str]) -> Served {
+    let config = folder.name("lab.toml");
+    Served::start(PROGRAMS, folder, &[&[&*config], flags].concat())
+}
 
-    fn ctl(&self, line: &str) -> Value {
-        PROGRAMS.ctl(&self.target, &line.split(' ').collect::<Vec<_>>())
-    }
+fn post_access(served: &Served, body: &Value) -> Reply {
+    Door::Socket(served.target.socket()).ask("POST", "/v1/access", Some(&body.to_string()))
+}
 
-    fn refused(&self, line: &str) -> String {
-        PROGRAMS.ctl_refused(&self.target, &line.split(' ').collect::<Vec<_>>())
-    }
+/// Logs in from the address 127.0.0.`host`, and uses `host` as the ISID.
+fn login(served: &Served, name: &str, host: u8) -> Result<Peer, Refused> {
+    let mut peer = connect(&served.target, host);
+    let keys = [("InitiatorName", name), ("TargetName", IQN), ("MaxConnections", "2")];
+    peer.negotiate(host.into(), (0, 0), &keys).map(|()| peer)
+}
 
-    fn change(&self, body: &Value) -> Reply {
-        let socket = self.target.document()["control"].as_str().unwrap();
-        Door::Socket(socket).ask("POST", "/v1/access", Some(&body.to_string()))
-    }
+fn join(served: &Served, name: &str, host: u8, isid: u16, tsih: u16) -> Result<Peer, Refused> {
+    let mut peer = connect(&served.target, host);
+    peer.negotiate(isid, (tsih, 1), &[("InitiatorName", name), ("TargetName", IQN)]).map(|()| peer)
+}
 
-    /// Logs in from the address 127.0.0.`host`, and uses `host` as the ISID.
-    fn login(&self, name: &str, host: u8) -> Result<Peer, Refused> {
-        let mut peer = connect(&self.target, host);
-        let keys = [("InitiatorName", name), ("TargetName", IQN), ("MaxConnections", "2")];
-        peer.negotiate(host.into(), (0, 0), &keys).map(|()| peer)
-    }
+fn accepts(served: &Served, name: &str, account: (&str, &str)) -> bool {
+    Peer::login_as(served.target.portal(), IQN, 9, account, &[("InitiatorName", name)])
+        .map(Peer::logout)
+        .is_ok()
+}
 
-    fn join(&self, name: &str, host: u8, isid: u16, tsih: u16) -> Result<Peer, Refused> {
-        let mut peer = connect(&self.target, host);
-        peer.negotiate(isid, (tsih, 1), &[("InitiatorName", name), ("TargetName", IQN)]).map(|()| peer)
-    }
-
-    fn accepts(&self, name: &str, account: (&str, &str)) -> bool {
-        Peer::login_as(self.target.portal(), IQN, 9, account, &[("InitiatorName", name)])
-            .map(Peer::logout)
-            .is_ok()
-    }
-
-    /// Asserts that all changes are saved in the configuration file: the access rules must be the same after
-    /// a reload, and after a restart without command-line flags.
-    fn assert_saved(self) -> Self {
-        let shown = |lab: &Self| {
-            ["access show", "access show --discovery", &format!("target login {IQN}")]
-                .map(|line| lab.ctl(line))
-        };
-        let before = shown(&self);
-        assert_eq!(
-            (&self.ctl("status")["temporary"], &self.ctl("reload")["changed"]),
-            (&json!([]), &json!([]))
-        );
-        self.target.stop();
-        let lab = Self::start(self.folder, &[]);
-        assert_eq!(shown(&lab), before);
-        lab
-    }
+/// Asserts that all changes are saved in the configuration file: the access rules must be the same after
+/// a reload, and after a restart without command-line flags.
+fn assert_saved(served: Served) -> Served {
+    let shown = |served: &Served| {
+        ["access show", "access show --discovery", &format!("target login {IQN}")]
+            .map(|line| served.ctl(line))
+    };
+    let before = shown(&served);
+    assert_eq!(
+        (&served.ctl("status")["temporary"], &served.ctl("reload")["changed"]),
+        (&json!([]), &json!([]))
+    );
+    served.target.stop();
+    let served = start(served.folder, &[]);
+    assert_eq!(shown(&served), before);
+    served
 }
 
 /// Writes one block, and returns the sense code if the write fails.
@@ -100,32 +86,32 @@ fn write(peer: &mut Peer, lun: u8) -> Option<(u8, u8, u8)> {
 
 #[test]
 fn login_is_allowed_by_name_or_by_address() {
-    let lab = Lab::new("others = 'deny'", &[]);
-    assert_eq!(lab.login(A, 2).err(), FORBIDDEN);
-    lab.ctl(&format!("access allow {A}"));
-    lab.ctl("access allow --from 127.0.0.3");
-    let admitted = |lab: &Lab| {
-        [(A, 2), (B, 3), (B, 2)].map(|(name, host)| lab.login(name, host).map(Peer::logout).is_ok())
+    let served = serve("others = 'deny'", &[]);
+    assert_eq!(login(&served, A, 2).err(), FORBIDDEN);
+    served.ctl(&format!("access allow {A}"));
+    served.ctl("access allow --from 127.0.0.3");
+    let admitted = |served: &Served| {
+        [(A, 2), (B, 3), (B, 2)].map(|(name, host)| login(served, name, host).map(Peer::logout).is_ok())
     };
-    assert_eq!(admitted(&lab), [true, true, false]);
-    assert_eq!(lab.ctl("status")["temporary"], json!([format!("target {IQN}: access changed")]));
-    assert!(lab.refused(&format!("target login {IQN} preset=lio --save")).contains("would be saved too"));
-    lab.ctl("access from 127.0.0.3 --save");
-    let lab = lab.assert_saved();
-    assert_eq!(admitted(&lab), [false, true, false]);
+    assert_eq!(admitted(&served), [true, true, false]);
+    assert_eq!(served.ctl("status")["temporary"], json!([format!("target {IQN}: access changed")]));
+    assert!(served.refused(&format!("target login {IQN} preset=lio --save")).contains("would be saved too"));
+    served.ctl("access from 127.0.0.3 --save");
+    let served = assert_saved(served);
+    assert_eq!(admitted(&served), [false, true, false]);
     assert_eq!(
-        lab.target.document()["targets"][0]["initiators"],
+        served.target.document()["targets"][0]["initiators"],
         json!(["any initiator from 127.0.0.3/32", A])
     );
-    lab.ctl("access from --any");
-    lab.ctl(&format!("access revoke {A}"));
-    assert!(lab.refused(&format!("access revoke {A}")).contains("no entry"));
-    lab.ctl("access revoke --from 127.0.0.3 --save");
-    let lab = lab.assert_saved();
-    assert_eq!(admitted(&lab), [false; 3], "the last entry is gone");
-    let dropped = lunkeep_target::daemon::config::load(&lab.folder.file("lab.toml"), &|_| None).unwrap();
+    served.ctl("access from --any");
+    served.ctl(&format!("access revoke {A}"));
+    assert!(served.refused(&format!("access revoke {A}")).contains("no entry"));
+    served.ctl("access revoke --from 127.0.0.3 --save");
+    let served = assert_saved(served);
+    assert_eq!(admitted(&served), [false; 3], "the last entry is gone");
+    let dropped = lunkeep_target::daemon::config::load(&served.folder.file("lab.toml"), &|_| None).unwrap();
     assert_ne!(dropped.targets[0].access, lunkeep_target::daemon::spec::Access::Everyone);
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
@@ -133,8 +119,8 @@ fn read_only_initiator_cannot_modify_lun() {
     let keys = format!(
         "others = 'read-only'\ninitiator = [{{ name = '{A}', luns = {{ 0 = 1, 1 = 0 }}, read_only = [1] }}]"
     );
-    let lab = Lab::new(&keys, &[]);
-    let (mut mixed, mut guest) = (lab.login(A, 2).unwrap(), lab.login(B, 3).unwrap());
+    let served = serve(&keys, &[]);
+    let (mut mixed, mut guest) = (login(&served, A, 2).unwrap(), login(&served, B, 3).unwrap());
     assert_eq!(
         [write(&mut mixed, 0), write(&mut mixed, 1), write(&mut guest, 1)],
         [None, PROTECTED, PROTECTED]
@@ -153,7 +139,7 @@ fn read_only_initiator_cannot_modify_lun() {
     assert_eq!(mixed.command_in(1, &[0x16, 0, 0, 0, 0, 0], 0).sense_code(), PROTECTED, "RESERVE");
 
     // EXTENDED COPY is sent to the writable LUN, and copies in each direction.
-    let naa = lab.target.document()["targets"][0]["luns"][0]["naa"].as_str().unwrap();
+    let naa = served.target.document()["targets"][0]["luns"][0]["naa"].as_str().unwrap();
     let naa = (0..naa.len()).step_by(2).map(|at| u8::from_str_radix(&naa[at..at + 2], 16).unwrap()).collect();
     let designation = Designation { association: Association::LogicalUnit, designator: Designator::Naa(naa) };
     let mut copy = |source, destination| {
@@ -174,70 +160,81 @@ fn read_only_initiator_cannot_modify_lun() {
         mixed.command_out(0, &cdb, &list).status
     };
     assert_eq!([copy(CscdId::OWN, CscdId(0)), copy(CscdId(0), CscdId::OWN)], [2, 0]);
-    assert!(std::fs::read(lab.folder.file("a.raw")).unwrap().iter().all(|byte| *byte == 0));
+    assert!(std::fs::read(served.folder.file("a.raw")).unwrap().iter().all(|byte| *byte == 0));
 
-    lab.ctl(&format!("lun add {},size=1M", lab.folder.name("c.raw")));
+    served.ctl(&format!("lun add {},size=1M", served.folder.name("c.raw")));
     assert_eq!(write(&mut guest, 2), PROTECTED, "a LUN added later must be write-protected too");
-    let error = lunkeep_target::daemon::config::load(&lab.folder.file("lab.toml"), &|_| None).unwrap_err();
+    let error = lunkeep_target::daemon::config::load(&served.folder.file("lab.toml"), &|_| None).unwrap_err();
     assert!(error.to_string().contains("`others`"), "the library must not ignore the protection: {error}");
     drop((mixed, guest));
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn revoking_access_ends_sessions_only_with_end_sessions_flag() {
-    let lab = Lab::new(&format!("initiator = [{{ name = '{A}' }}, {{ name = '{B}' }}]"), &[]);
-    let (mut stays, mut revoked) = (lab.login(A, 2).unwrap(), lab.login(B, 3).unwrap());
-    assert!(lab.refused(&format!("access allow {A} --lun 0=1")).contains("--force"), "another disk as LUN 0");
-    assert_eq!(lab.ctl(&format!("access revoke {B}"))["kept"], 1);
-    assert_eq!((lab.login(B, 4).err(), lab.join(B, 3, 3, revoked.tsih).err()), (FORBIDDEN, FORBIDDEN));
-    lab.ctl(&format!("lun add {},size=1M", lab.folder.name("c.raw")));
+    let served = serve(&format!("initiator = [{{ name = '{A}' }}, {{ name = '{B}' }}]"), &[]);
+    let (mut stays, mut revoked) = (login(&served, A, 2).unwrap(), login(&served, B, 3).unwrap());
+    assert!(
+        served.refused(&format!("access allow {A} --lun 0=1")).contains("--force"),
+        "another disk as LUN 0"
+    );
+    assert_eq!(served.ctl(&format!("access revoke {B}"))["kept"], 1);
+    assert_eq!(
+        (login(&served, B, 4).err(), join(&served, B, 3, 3, revoked.tsih).err()),
+        (FORBIDDEN, FORBIDDEN)
+    );
+    served.ctl(&format!("lun add {},size=1M", served.folder.name("c.raw")));
     assert_eq!(
         [write(&mut revoked, 0), write(&mut stays, 2), write(&mut revoked, 2)],
         [None, None, Some((5, 0x25, 0))]
     );
-    assert_eq!(lab.ctl("access others deny --end-sessions --within 0")["sessions"]["dropped"], 1);
+    assert_eq!(served.ctl("access others deny --end-sessions --within 0")["sessions"]["dropped"], 1);
     revoked.until_closed();
     assert_eq!(write(&mut stays, 0), None);
-    lab.ctl(&format!("access allow {A} --read-only --end-sessions --within 0"));
+    served.ctl(&format!("access allow {A} --read-only --end-sessions --within 0"));
     stays.until_closed();
-    assert_eq!(write(&mut lab.login(A, 2).unwrap(), 0), PROTECTED);
+    assert_eq!(write(&mut login(&served, A, 2).unwrap(), 0), PROTECTED);
 
     // A reload that changes one entry keeps the changes that `ctl` made to other entries.
-    lab.folder.write(
+    served.folder.write(
         "lab.toml",
         config(&format!("initiator = [{{ name = '{A}' }}, {{ name = '{B}' }}, {{ name = 'c' }}]")),
     );
-    lab.ctl("reload");
-    assert_eq!((lab.login(B, 3).err(), write(&mut lab.login("c", 4).unwrap(), 0)), (FORBIDDEN, None));
-    assert_eq!(write(&mut lab.login(A, 2).unwrap(), 0), PROTECTED);
-    lab.target.stop();
+    served.ctl("reload");
+    assert_eq!(
+        (login(&served, B, 3).err(), write(&mut login(&served, "c", 4).unwrap(), 0)),
+        (FORBIDDEN, None)
+    );
+    assert_eq!(write(&mut login(&served, A, 2).unwrap(), 0), PROTECTED);
+    served.target.stop();
 }
 
 /// Also checks that `ctl` can list the second connection and close it without ending the session.
 #[test]
 fn second_connection_needs_same_access_rights_as_session() {
-    let lab = Lab::new("others = 'allow'\ninitiator = [{ from = ['127.0.0.4'], read_only = true }]", &[]);
-    let (mut first, mut other) = (lab.login(A, 2).unwrap(), lab.login(B, 3).unwrap());
-    assert_eq!(lab.join(A, 4, 2, first.tsih).err(), Some(Refused { class: 2, detail: 8 }));
-    let mut second = lab.join(A, 3, 2, first.tsih).unwrap();
-    let listed = &lab.ctl("session connections")["connections"];
+    let served = serve("others = 'allow'\ninitiator = [{ from = ['127.0.0.4'], read_only = true }]", &[]);
+    let (mut first, mut other) = (login(&served, A, 2).unwrap(), login(&served, B, 3).unwrap());
+    assert_eq!(join(&served, A, 4, 2, first.tsih).err(), Some(Refused { class: 2, detail: 8 }));
+    let mut second = join(&served, A, 3, 2, first.tsih).unwrap();
+    let listed = &served.ctl("session connections")["connections"];
     assert_eq!(
         (&listed[1]["connection"], &listed[1]["peer"]),
         (&json!(1), &json!(second.address().to_string()))
     );
-    assert!(lab.refused(&format!("session kick {} --connection 5", first.tsih)).contains("no connection 5"));
-    lab.ctl(&format!("session kick {} --connection 1", first.tsih));
+    assert!(
+        served.refused(&format!("session kick {} --connection 5", first.tsih)).contains("no connection 5")
+    );
+    served.ctl(&format!("session kick {} --connection 1", first.tsih));
     second.until_closed();
     assert!(first.is_ready(0) && other.is_ready(0));
     drop((first, other));
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn chap_secrets_set_via_api_are_saved_but_not_shown() {
     let keys = "# The first user.\n[[target.chap]]\nuser = 'old'  # stays\nsecret_file = 'old.secret'";
-    let lab = Lab::new(keys, &["--allow-short-secrets", "--log", "trace"]);
+    let served = serve(keys, &["--allow-short-secrets", "--log", "trace"]);
     let account = |user: &str, secret: &str| json!({"user": user, "secret": secret});
     let change = json!({
         "set_chap": [account("u", "hush1")],
@@ -245,8 +242,8 @@ fn chap_secrets_set_via_api_are_saved_but_not_shown() {
         "set_initiators": [{"name": B, "chap": [account("b", "hush3")], "mutual_chap": account("t", "hush4")}],
     });
     let mut replies = vec![
-        lab.change(&change),
-        lab.change(&json!({"discovery": true, "set_chap": [account("d", "hush5")]})),
+        post_access(&served, &change),
+        post_access(&served, &json!({"discovery": true, "set_chap": [account("d", "hush5")]})),
     ];
     for wrong in [
         json!({"mutual_chap": account("t", "hush3")}),
@@ -254,10 +251,10 @@ fn chap_secrets_set_via_api_are_saved_but_not_shown() {
         json!({"set_chap": ["hush7"]}),
         json!({"remove_chap": ["old", "u"], "remove_mutual_chap": true}),
     ] {
-        replies.push(lab.change(&wrong));
+        replies.push(post_access(&served, &wrong));
     }
     assert_eq!(replies.iter().map(|reply| reply.status).collect::<Vec<_>>(), [200, 200, 409, 400, 400, 409]);
-    let accepted = |lab: &Lab| {
+    let accepted = |served: &Served| {
         let logins = [
             (A, "old", "the old secret"),
             (A, "u", "hush1"),
@@ -265,50 +262,51 @@ fn chap_secrets_set_via_api_are_saved_but_not_shown() {
             (B, "u", "hush1"),
             (A, "b", "hush3"),
         ];
-        logins.map(|(name, user, secret)| lab.accepts(name, (user, secret)))
+        logins.map(|(name, user, secret)| accepts(served, name, (user, secret)))
     };
-    assert_eq!(accepted(&lab), [true, true, true, false, false]);
-    lab.ctl("save");
-    let text = std::fs::read_to_string(lab.folder.file("lab.toml")).unwrap();
+    assert_eq!(accepted(&served), [true, true, true, false, false]);
+    served.ctl("save");
+    let text = std::fs::read_to_string(served.folder.file("lab.toml")).unwrap();
     assert!(text.contains(keys), "{text}");
-    let shown =
-        ["status", "events", "access show", "access show --discovery"].map(|line| lab.ctl(line).to_string());
-    for said in replies.into_iter().map(|reply| reply.body).chain(shown).chain([text, lab.target.log()]) {
+    let shown = ["status", "events", "access show", "access show --discovery"]
+        .map(|line| served.ctl(line).to_string());
+    for said in replies.into_iter().map(|reply| reply.body).chain(shown).chain([text, served.target.log()]) {
         assert!(!said.contains("hush"), "{said}");
     }
 
-    let lab = lab.assert_saved();
-    assert_eq!(accepted(&lab), [true, true, true, false, false]);
-    let portal = lab.target.portal().to_string();
-    assert_eq!(PROGRAMS.initiator_in(&lab.folder, &["discover", &portal]).code(), Some(4));
-    assert_eq!(lab.change(&json!({"set_chap": [account("u", "hush8")]})).status, 200);
-    lab.ctl("save");
+    let served = assert_saved(served);
+    assert_eq!(accepted(&served), [true, true, true, false, false]);
+    let portal = served.target.portal().to_string();
+    assert_eq!(PROGRAMS.initiator_in(&served.folder, &["discover", &portal]).code(), Some(4));
+    assert_eq!(post_access(&served, &json!({"set_chap": [account("u", "hush8")]})).status, 200);
+    served.ctl("save");
     let files =
-        std::fs::read_dir(lab.folder.file("lab.toml.secrets")).unwrap().map(|entry| entry.unwrap().path());
+        std::fs::read_dir(served.folder.file("lab.toml.secrets")).unwrap().map(|entry| entry.unwrap().path());
     let modes: Vec<_> = files.map(|path| path.metadata().unwrap().permissions().mode() & 0o777).collect();
     assert_eq!(modes, [0o600; 5], "the replaced secret is deleted");
-    let lab = lab.assert_saved();
-    assert!(lab.accepts(A, ("u", "hush8")) && !lab.accepts(A, ("u", "hush1")));
-    lab.target.stop();
+    let served = assert_saved(served);
+    assert!(accepts(&served, A, ("u", "hush8")) && !accepts(&served, A, ("u", "hush1")));
+    served.target.stop();
 }
 
 #[test]
 fn short_chap_secret_is_refused_by_default() {
-    let lab = Lab::new("", &[]);
-    let file = lab.folder.write("short", "sixsix");
+    let served = serve("", &[]);
+    let file = served.folder.write("short", "sixsix");
     assert!(
-        lab.refused(&format!("access set-chap u --secret-file {}", file.display()))
+        served
+            .refused(&format!("access set-chap u --secret-file {}", file.display()))
             .contains("--allow-short-secrets")
     );
-    assert_eq!(lab.change(&json!({"set_chap": [{"user": "u", "secret": "sixsix"}]})).status, 400);
-    lab.login(A, 2).unwrap().logout();
-    lab.target.stop();
+    assert_eq!(post_access(&served, &json!({"set_chap": [{"user": "u", "secret": "sixsix"}]})).status, 400);
+    login(&served, A, 2).unwrap().logout();
+    served.target.stop();
 }
 
 #[test]
 fn changed_login_parameters_apply_to_new_sessions() {
-    let lab = Lab::new("[target.login]\npreset = 'tgt'", &[]);
-    let answer = |lab: &Lab, digests: &str| {
+    let served = serve("[target.login]\npreset = 'tgt'", &[]);
+    let answer = |served: &Served, digests: &str| {
         let keys = [
             ("InitiatorName", B),
             ("TargetName", IQN),
@@ -318,47 +316,50 @@ fn changed_login_parameters_apply_to_new_sessions() {
             ("FirstBurstLength", "4194304"),
             ("MaxOutstandingR2T", "16"),
         ];
-        let said = text_keys(&connect(&lab.target, 1).login_step(0x07, 1, (0, 0), &keys)?.data);
+        let said = text_keys(&connect(&served.target, 1).login_step(0x07, 1, (0, 0), &keys)?.data);
         Ok::<_, Refused>(said.into_iter().skip(1).map(|(_, value)| value).collect::<Vec<_>>().join(" "))
     };
-    assert_eq!(answer(&lab, "CRC32C,None").unwrap(), "None Yes 262144 65536 1 8192");
-    let mut before = lab.login(A, 2).unwrap();
-    lab.ctl(&format!("target login {IQN} preset=lio"));
-    assert_eq!(answer(&lab, "CRC32C,None").unwrap(), "CRC32C Yes 262144 65536 1 262144");
-    lab.ctl(&format!(
+    assert_eq!(answer(&served, "CRC32C,None").unwrap(), "None Yes 262144 65536 1 8192");
+    let mut before = login(&served, A, 2).unwrap();
+    served.ctl(&format!("target login {IQN} preset=lio"));
+    assert_eq!(answer(&served, "CRC32C,None").unwrap(), "CRC32C Yes 262144 65536 1 262144");
+    served.ctl(&format!(
         "target login {IQN} header_digest=require,initial_r2t=false,max_burst_length=4K --save"
     ));
     assert_eq!(write(&mut before, 0), None);
     before.logout();
-    let lab = lab.assert_saved();
-    assert_eq!(answer(&lab, "None,CRC32C").unwrap(), "CRC32C No 4096 4096 1 262144");
-    assert!(answer(&lab, "None").is_err());
-    lab.folder.write("lab.toml", config(""));
-    lab.ctl("reload");
-    assert_eq!(answer(&lab, "None").unwrap(), "None No 1048576 262144 8 262144");
-    lab.target.stop();
+    let served = assert_saved(served);
+    assert_eq!(answer(&served, "None,CRC32C").unwrap(), "CRC32C No 4096 4096 1 262144");
+    assert!(answer(&served, "None").is_err());
+    served.folder.write("lab.toml", config(""));
+    served.ctl("reload");
+    assert_eq!(answer(&served, "None").unwrap(), "None No 1048576 262144 8 262144");
+    served.target.stop();
 }
 
 #[test]
 fn saved_deny_policy_still_applies_with_empty_initiator_list() {
     let entry = format!("initiator = [{{ name = '{A}' }}]");
-    let lab = Lab::new(&entry, &[]);
-    lab.ctl("--save access others deny");
-    let text = std::fs::read_to_string(lab.folder.file("lab.toml")).unwrap();
-    lab.folder.write("lab.toml", text.replace(&entry, ""));
-    lab.ctl("reload");
-    assert_eq!([A, B].map(|name| lab.login(name, 1).err()), [FORBIDDEN; 2]);
+    let served = serve(&entry, &[]);
+    served.ctl("--save access others deny");
+    let text = std::fs::read_to_string(served.folder.file("lab.toml")).unwrap();
+    served.folder.write("lab.toml", text.replace(&entry, ""));
+    served.ctl("reload");
+    assert_eq!([A, B].map(|name| login(&served, name, 1).err()), [FORBIDDEN; 2]);
 }
 
 #[test]
 fn removing_write_protection_or_lun_mask_is_refused_without_force() {
-    let lab = Lab::new("", &[]);
-    lab.ctl(&format!("access allow {A} --lun 1 --read-only"));
-    assert!(lab.refused(&format!("access allow {A} --lun 1")).contains("write protection"));
-    assert!(lab.refused(&format!("access allow {A} --read-only")).contains("LUN mask"));
-    lab.ctl("lun remove 1");
-    assert_eq!(lab.ctl(&format!("lun add {},size=1M", lab.folder.name("c.raw")))["lun"], format!("{IQN}/2"));
-    lab.ctl(&format!("access allow {A} --force"));
+    let served = serve("", &[]);
+    served.ctl(&format!("access allow {A} --lun 1 --read-only"));
+    assert!(served.refused(&format!("access allow {A} --lun 1")).contains("write protection"));
+    assert!(served.refused(&format!("access allow {A} --read-only")).contains("LUN mask"));
+    served.ctl("lun remove 1");
+    assert_eq!(
+        served.ctl(&format!("lun add {},size=1M", served.folder.name("c.raw")))["lun"],
+        format!("{IQN}/2")
+    );
+    served.ctl(&format!("access allow {A} --force"));
 }
 
 #[test]
@@ -370,8 +371,8 @@ fn revocation_is_saved_although_a_write_hangs() {
         "lab.toml",
         text.replace("a.raw", &mount.name("a.raw")).replace("[limits]", "[limits]\ndrain_timeout = 1"),
     );
-    let lab = Lab::start(folder, &[]);
-    let mut peer = lab.login(B, 1).unwrap();
+    let served = start(folder, &[]);
+    let mut peer = login(&served, B, 1).unwrap();
     assert!(peer.is_ready(0));
     let _frozen = mount.freeze();
     let write = peer.command_frame(0, &lunkeep_tests::wire::rw10(0x2a, 0, 1), 0xa1, 512);
@@ -379,8 +380,9 @@ fn revocation_is_saved_although_a_write_hangs() {
     let r2t = peer.receive().unwrap();
     peer.give(&r2t, &[1; 512]);
     assert!(
-        lab.refused(&format!("--save access revoke {B} --end-sessions --within 1"))
+        served
+            .refused(&format!("--save access revoke {B} --end-sessions --within 1"))
             .contains("applied and saved")
     );
-    assert!(!std::fs::read_to_string(lab.folder.file("lab.toml")).unwrap().contains(B));
+    assert!(!std::fs::read_to_string(served.folder.file("lab.toml")).unwrap().contains(B));
 }

@@ -27,7 +27,7 @@ enum Override {
     Numbers,
 }
 
-struct Lab {
+struct WatchedServer {
     target: Target,
     peer: Peer,
     /// The Device Identification VPD page that the session has seen for each LUN number.
@@ -35,7 +35,7 @@ struct Lab {
     root: PathBuf,
 }
 
-impl Lab {
+impl WatchedServer {
     fn configure(root: &Path, images: &[String]) -> PathBuf {
         let luns: String = images.iter().map(|image| format!(", {{ path = '{image}' }}")).collect();
         let text = format!(
@@ -125,21 +125,21 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
     let flag = |guard, flag| if overridden == guard { flag } else { "" };
     let (children, force) =
         (flag(Override::Children, "--break-children"), flag(Override::Numbers, "--force"));
-    let (mut lab, mut history, mut done) = (Lab::start(root, &images), Vec::new(), 0);
-    let mut before = lab.contents(format)?;
+    let (mut server, mut history, mut done) = (WatchedServer::start(root, &images), Vec::new(), 0);
+    let mut before = server.contents(format)?;
     for step in 0..steps {
-        let served = lab.served();
+        let served = server.served();
         let mut pick = || before.keys().nth(random.index(before.len())).unwrap().clone();
         let (image, other) = (pick(), pick());
         let (number, own) = served.iter().nth(random.index(served.len().max(1))).unwrap_or((&99, &image));
         let new = format!("{}n{step}.{format}", ["", "sub/"][random.index(2)]);
         let snapshot = format!("s{}", random.below(3));
-        let parent = || lab.read(&image, format).and_then(|(_, parent)| parent);
+        let parent = || server.read(&image, format).and_then(|(_, parent)| parent);
         let (line, named): (String, Vec<String>) = match random.below(26) {
             0..3 if !served.is_empty() => {
                 let block = u32::try_from(random.below(BLOCKS.into())).unwrap();
                 assert_eq!(
-                    lab.peer.write_blocks(*number, block, &step.to_le_bytes().repeat(128), 512).status,
+                    server.peer.write_blocks(*number, block, &step.to_le_bytes().repeat(128), 512).status,
                     0
                 );
                 (format!("# write to {own}"), vec![own.clone()])
@@ -175,29 +175,29 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
             22 => (format!("lun detach {number}"), vec![]),
             23 => (format!("lun clone {number} @{new}"), vec![]),
             24 => {
-                Lab::configure(
-                    &lab.root,
+                WatchedServer::configure(
+                    &server.root,
                     &served.values().filter(|it| *it != own).cloned().collect::<Vec<_>>(),
                 );
                 (format!("reload {force}"), vec![])
             }
             _ => {
-                let moved = lab.root.with_file_name(format!("lab{step}"));
-                lab.peer.logout();
-                lab.target.stop();
-                fs::rename(&lab.root, &moved).unwrap();
-                lab = Lab::start(moved, &served.into_values().collect::<Vec<_>>());
+                let moved = server.root.with_file_name(format!("lab{step}"));
+                server.peer.logout();
+                server.target.stop();
+                fs::rename(&server.root, &moved).unwrap();
+                server = WatchedServer::start(moved, &served.into_values().collect::<Vec<_>>());
                 ("# move and restart".into(), vec![])
             }
         };
-        let root = lab.root.to_str().unwrap();
+        let root = server.root.to_str().unwrap();
         let words: Vec<_> =
             line.split_whitespace().map(|word| word.replace('@', &format!("{root}/"))).collect();
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         let outcome = match words[0] {
             "#" => None,
             "image" => Some(PROGRAMS.target([&words[..], &["--parent-dir", root]].concat())),
-            _ => Some(PROGRAMS.try_ctl(&lab.target, &words)),
+            _ => Some(PROGRAMS.try_ctl(&server.target, &words)),
         };
         let error = outcome.filter(|outcome| !outcome.success()).map(|outcome| outcome.stderr);
         let (is_done, error) = (error.is_none(), error.unwrap_or_default());
@@ -206,7 +206,7 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
         let failed = |what: String| {
             format!("seed {seed}, {format}: {what} after `{line}`\n{error}{}", history.join("\n"))
         };
-        let after = lab.contents(format).map_err(failed)?;
+        let after = server.contents(format).map_err(failed)?;
         let mut kept = before.iter().filter(|(image, _)| !(is_done && named.contains(image)));
         if let Some((image, _)) = kept.find(|(image, content)| after.get(*image) != Some(content)) {
             return Err(failed(format!("{image} has changed")));

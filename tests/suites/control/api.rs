@@ -4,6 +4,7 @@ use std::io::Write;
 use std::net::TcpStream;
 
 use lunkeep_tests::http::{Door, Reply, conforms};
+use lunkeep_tests::served::Served;
 use lunkeep_tests::wire::Peer;
 
 use super::*;
@@ -13,54 +14,38 @@ const IQN: &str = "iqn.2026-11.org.example:api";
 const GOOD: u8 = 0;
 const READ_TOKEN: &str = "a-token-that-only-reads";
 
-/// A server with a TCP listener.
-struct Lab {
-    folder: Folder,
-    target: Target,
-    socket: String,
-    web: std::net::SocketAddr,
+/// Starts a server with a TCP listener.
+fn serve() -> Served {
+    let folder = Folder::new();
+    folder.write("token", format!("{TOKEN}\n"));
+    folder.write("read-token", READ_TOKEN);
+    let config = format!(
+        "faults = true\nstate = \"state\"\n[web]\nlisten = \"127.0.0.1:0\"\ntoken_file = \"token\"\n\
+         read_token_file = \"read-token\"\n[[portal]]\n\
+         listen = \"127.0.0.1:0\"\n[[target]]\nname = \"{IQN}\"\nlun = [{{ path = \"a.vhdx\", size = \"8M\" }}, \
+         {{ path = \"b.raw\", size = \"1M\", removable = true }}]\n"
+    );
+    Served::configured(PROGRAMS, folder, &config)
 }
 
-impl Lab {
-    fn new() -> Self {
-        let folder = Folder::new();
-        folder.write("token", format!("{TOKEN}\n"));
-        folder.write("read-token", READ_TOKEN);
-        let config = folder.write(
-            "lab.toml",
-            format!(
-                "faults = true\nstate = \"state\"\n[web]\nlisten = \"127.0.0.1:0\"\ntoken_file = \"token\"\n\
-                 read_token_file = \"read-token\"\n[[portal]]\n\
-                 listen = \"127.0.0.1:0\"\n[[target]]\nname = \"{IQN}\"\nlun = [{{ path = \"a.vhdx\", size = \"8M\" }}, \
-                 {{ path = \"b.raw\", size = \"1M\", removable = true }}]\n"
-            ),
-        );
-        let target = Target::configured(PROGRAMS, &config, &[]);
-        let socket = target.document()["control"].as_str().unwrap().to_owned();
-        let web = target.document()["web"].as_str().unwrap();
-        let web = web.trim_start_matches("http://").trim_end_matches('/').parse().unwrap();
-        Self { folder, target, socket, web }
-    }
+fn login(served: &Served, isid: u16) -> Peer {
+    let mut peer = Peer::login(served.target.portal(), IQN, isid);
+    assert!(peer.is_ready(0) && peer.is_ready(1));
+    peer
+}
 
-    fn login(&self, isid: u16) -> Peer {
-        let mut peer = Peer::login(self.target.portal(), IQN, isid);
-        assert!(peer.is_ready(0) && peer.is_ready(1));
-        peer
-    }
+fn local(served: &Served) -> Door<'_> {
+    Door::Socket(served.target.socket())
+}
 
-    fn local(&self) -> Door<'_> {
-        Door::Socket(&self.socket)
-    }
-
-    fn remote(&self) -> Door<'_> {
-        Door::Web(self.web, Some(TOKEN))
-    }
+fn remote(served: &Served) -> Door<'_> {
+    Door::Web(served.target.web(), Some(TOKEN))
 }
 
 #[test]
 fn read_only_token_cannot_make_changes() {
-    let lab = Lab::new();
-    let reader = Door::Web(lab.web, Some(READ_TOKEN));
+    let served = serve();
+    let reader = Door::Web(served.target.web(), Some(READ_TOKEN));
     for path in ["/metrics", "/v1/status", "/v1/sessions", "/v1/reservations", "/v1/events", "/v1/snapshots"]
     {
         assert_eq!(reader.ask("GET", path, None).status, 200, "{path}");
@@ -75,39 +60,41 @@ fn read_only_token_cannot_make_changes() {
 
 #[test]
 fn post_is_logged_with_client_address_body_and_status() {
-    let lab = Lab::new();
+    let served = serve();
     for outcome in [200, 404] {
-        assert_eq!(lab.remote().ask("POST", "/v1/luns/remove", Some(r#"{"lun": "1"}"#)).status, outcome);
-        lab.target
+        assert_eq!(remote(&served).ask("POST", "/v1/luns/remove", Some(r#"{"lun": "1"}"#)).status, outcome);
+        served
+            .target
             .wait_for_log(&format!(r#"path="/v1/luns/remove" request={{"lun":"1"}} outcome={outcome}"#));
     }
-    assert!(lab.target.log().contains("control interface peer=127.0.0.1:"));
+    assert!(served.target.log().contains("control interface peer=127.0.0.1:"));
 }
 
 #[test]
 fn reload_applies_token_and_discovery_users() {
-    let lab = Lab::new();
-    let finder = lab.folder.write("finder.secret", "a secret for finding");
-    let portal = lab.target.portal().to_string();
+    let served = serve();
+    let finder = served.folder.write("finder.secret", "a secret for finding");
+    let portal = served.target.portal().to_string();
     let login = ["--chap-user", "finder", "--chap-secret-file", finder.to_str().unwrap()];
-    let discover =
-        |more: &[&str]| PROGRAMS.initiator_in(&lab.folder, &[&["discover", &portal], more].concat()).code();
-    let status = |token| Door::Web(lab.web, Some(token)).ask("GET", "/v1/status", None).status;
+    let discover = |more: &[&str]| {
+        PROGRAMS.initiator_in(&served.folder, &[&["discover", &portal], more].concat()).code()
+    };
+    let status = |token| Door::Web(served.target.web(), Some(token)).ask("GET", "/v1/status", None).status;
     assert_eq!((status(TOKEN), discover(&[])), (200, Some(0)));
 
-    lab.folder.write("token", "the-next-token-for-tests");
-    assert_eq!(PROGRAMS.ctl(&lab.target, &["reload", "--check"])["changed"], serde_json::json!(["[web]"]));
+    served.folder.write("token", "the-next-token-for-tests");
+    assert_eq!(served.ctl("reload --check")["changed"], serde_json::json!(["[web]"]));
     assert_eq!(status(TOKEN), 200, "only looked");
-    PROGRAMS.ctl(&lab.target, &["reload"]);
+    served.ctl("reload");
     assert_eq!((status(TOKEN), status("the-next-token-for-tests")), (401, 200));
 
-    let config = lab.folder.name("lab.toml");
+    let config = served.folder.name("lab.toml");
     let text = std::fs::read_to_string(&config).unwrap();
     let users = "[discovery]\nchap = [{ user = \"finder\", secret_file = \"finder.secret\" }]\n";
     std::fs::write(&config, format!("{text}{users}")).unwrap();
-    assert_eq!(PROGRAMS.ctl(&lab.target, &["reload"])["changed"], serde_json::json!(["[discovery]"]));
+    assert_eq!(served.ctl("reload")["changed"], serde_json::json!(["[discovery]"]));
     assert_eq!((discover(&[]), discover(&login)), (Some(4), Some(0)));
-    lab.target.stop();
+    served.target.stop();
 }
 
 /// PERSISTENT RESERVE OUT with a service action, type, key and service action key.
@@ -137,11 +124,11 @@ fn assert_matches_openapi(method: &str, path: &str, reply: &Reply) {
 
 #[test]
 fn every_route_matches_openapi() {
-    let lab = Lab::new();
-    let mut peer = lab.login(1);
+    let served = serve();
+    let mut peer = login(&served, 1);
     assert_eq!(reserve(&mut peer, 0, 0, 0, 0, 0xabc), GOOD, "REGISTER");
     assert_eq!(reserve(&mut peer, 0, 1, 5, 0xabc, 0), GOOD, "RESERVE");
-    let more = lab.folder.name("c.raw");
+    let more = served.folder.name("c.raw");
     let name = "iqn.2026-11.org.example:more";
     let questions: Vec<(&str, String, Value)> = vec![
         ("GET", "/health".into(), Value::Null),
@@ -184,14 +171,14 @@ fn every_route_matches_openapi() {
         (
             "POST",
             "/v1/luns".into(),
-            serde_json::json!({"target": name, "path": lab.folder.name("d.vhd"), "size": 1 << 20}),
+            serde_json::json!({"target": name, "path": served.folder.name("d.vhd"), "size": 1 << 20}),
         ),
         ("POST", "/v1/snapshots".into(), serde_json::json!({"target": name})),
         ("GET", "/v1/snapshots".into(), Value::Null),
         (
             "POST",
             "/v1/luns".into(),
-            serde_json::json!({"target": name, "path": lab.folder.name("e.vhd"), "from": lab.folder.name("d.1.vhd"), "number": 9}),
+            serde_json::json!({"target": name, "path": served.folder.name("e.vhd"), "from": served.folder.name("d.1.vhd"), "number": 9}),
         ),
         ("GET", "/v1/luns".into(), Value::Null),
         ("GET", "/v1/targets".into(), Value::Null),
@@ -236,20 +223,20 @@ fn every_route_matches_openapi() {
         ("POST", "/v1/backups/release", Some("{}"), 400),
         ("POST", "/v1/group", Some(r#"{"file": "/site.toml"}"#), 409),
     ] {
-        let reply = lab.local().ask(method, path, body);
+        let reply = local(&served).ask(method, path, body);
         assert_eq!(reply.status, status, "{path}: {}", reply.body);
         assert_matches_openapi(method, path, &reply);
         left.remove(&(path.to_owned(), method.to_lowercase()));
     }
     for (method, path, body) in questions {
         let body = (!body.is_null()).then(|| body.to_string());
-        let reply = lab.local().ask(method, &path, body.as_deref());
+        let reply = local(&served).ask(method, &path, body.as_deref());
         assert_eq!(reply.status, 200, "{method} {path}: {}", reply.body);
         assert_matches_openapi(method, &path, &reply);
         left.remove(&(path.split('?').next().unwrap().to_owned(), method.to_lowercase()));
     }
     for page in ["/", "/metrics", "/openapi.json"] {
-        let reply = lab.local().ask("GET", page, None);
+        let reply = local(&served).ask("GET", page, None);
         let kinds = document["paths"][page]["get"]["responses"]["200"]["content"].as_object().unwrap();
         let kind = kinds.keys().next().unwrap();
         assert!(
@@ -259,14 +246,14 @@ fn every_route_matches_openapi() {
         left.remove(&(page.to_owned(), "get".to_owned()));
     }
     assert!(left.is_empty(), "untested routes: {left:?}");
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn invalid_requests_change_nothing() {
-    let lab = Lab::new();
-    lab.local().ask("POST", "/v1/luns/eject", Some(r#"{"lun": "1"}"#));
-    let before = lab.local().ask("GET", "/v1/status", None).body;
+    let served = serve();
+    local(&served).ask("POST", "/v1/luns/eject", Some(r#"{"lun": "1"}"#));
+    let before = local(&served).ask("GET", "/v1/status", None).body;
     let long = format!("{{\"lun\": \"{}\"}}", "x".repeat(300 << 10));
     for (method, path, body, status, part) in [
         (
@@ -314,7 +301,7 @@ fn invalid_requests_change_nothing() {
         ("GET", "/v1/events?wait=61", "", 400, "from 0 to 60"),
         ("GET", "/v1/reservations?lnu=0", "", 400, "did you mean `lun`?"),
     ] {
-        let reply = lab.local().ask(method, path, Some(body).filter(|body| !body.is_empty()));
+        let reply = local(&served).ask(method, path, Some(body).filter(|body| !body.is_empty()));
         assert_eq!(reply.status, status, "{method} {path} {body:.80}: {}", reply.body);
         assert!(reply.error().contains(part), "{method} {path}: {}", reply.error());
         if status == 405 {
@@ -324,14 +311,14 @@ fn invalid_requests_change_nothing() {
             assert_matches_openapi(method, path, &reply);
         }
     }
-    assert_eq!(lab.local().ask("GET", "/v1/status", None).body, before);
-    lab.target.stop();
+    assert_eq!(local(&served).ask("GET", "/v1/status", None).body, before);
+    served.target.stop();
 }
 
 #[test]
 fn tcp_listener_requires_token() {
-    let lab = Lab::new();
-    let ask = |token, path| Door::Web(lab.web, token).ask("GET", path, None);
+    let served = serve();
+    let ask = |token, path| Door::Web(served.target.web(), token).ask("GET", path, None);
     for token in [
         None,
         Some(""),
@@ -345,7 +332,8 @@ fn tcp_listener_requires_token() {
             assert!(reply.head.to_lowercase().contains("www-authenticate: bearer"), "{}", reply.head);
             assert!(reply.error().contains("Bearer TOKEN"));
         }
-        let change = Door::Web(lab.web, token).ask("POST", "/v1/luns/remove", Some(r#"{"lun": "0"}"#));
+        let change =
+            Door::Web(served.target.web(), token).ask("POST", "/v1/luns/remove", Some(r#"{"lun": "0"}"#));
         assert_eq!(change.status, 401);
         for public in ["/", "/health", "/openapi.json"] {
             let reply = ask(token, public);
@@ -353,16 +341,16 @@ fn tcp_listener_requires_token() {
         }
     }
     assert_eq!(
-        lab.remote().ask("GET", "/v1/status", None).body,
-        lab.local().ask("GET", "/v1/status", None).body
+        remote(&served).ask("GET", "/v1/status", None).body,
+        local(&served).ask("GET", "/v1/status", None).body
     );
-    let page = lab.remote().ask("GET", "/", None);
+    let page = remote(&served).ask("GET", "/", None);
     assert!(
         page.head.to_lowercase().contains("content-security-policy: default-src 'none'"),
         "{}",
         page.head
     );
-    lab.target.stop();
+    served.target.stop();
     // The server must refuse to start if the `[web]` section has no token.
     let folder = Folder::new();
     let config = folder.write(
@@ -382,10 +370,10 @@ fn tcp_listener_requires_token() {
 }
 
 /// Opens connections that each send one authenticated request and do not read the response.
-fn pages(lab: &Lab, path: &str, count: usize) -> Vec<TcpStream> {
+fn pages(served: &Served, path: &str, count: usize) -> Vec<TcpStream> {
     let question = format!("GET {path} HTTP/1.1\r\nHost: lunkeep\r\nAuthorization: Bearer {TOKEN}\r\n\r\n");
     let ask = |_| {
-        let mut stream = TcpStream::connect(lab.web).unwrap();
+        let mut stream = TcpStream::connect(served.target.web()).unwrap();
         stream.write_all(question.as_bytes()).unwrap();
         stream
     };
@@ -394,60 +382,61 @@ fn pages(lab: &Lab, path: &str, count: usize) -> Vec<TcpStream> {
 
 #[test]
 fn post_request_in_progress_survives_flood_of_long_polls() {
-    let lab = Lab::new();
-    let waiting = pages(&lab, "/v1/events?after=999&wait=60", 60);
-    assert_eq!(lab.remote().ask("GET", "/metrics", None).status, 200);
+    let served = serve();
+    let waiting = pages(&served, "/v1/events?after=999&wait=60", 60);
+    assert_eq!(remote(&served).ask("GET", "/metrics", None).status, 200);
     // Start a slow POST. Its connection becomes the oldest during the flood below, but the server must not
     // close it.
-    let _peer = lab.login(1);
-    let web = lab.web;
+    let _peer = login(&served, 1);
+    let web = served.target.web();
     let change = std::thread::spawn(move || {
         Door::Web(web, Some(TOKEN)).ask("POST", "/v1/drain", Some(r#"{"within": 4}"#))
     });
-    while lab.local().ask("GET", "/health", None).json()["status"] != "draining" {}
-    let more = pages(&lab, "/v1/events?after=999&wait=60", 300);
-    assert_eq!(lab.remote().ask("GET", "/metrics", None).status, 200);
+    while local(&served).ask("GET", "/health", None).json()["status"] != "draining" {}
+    let more = pages(&served, "/v1/events?after=999&wait=60", 300);
+    assert_eq!(remote(&served).ask("GET", "/metrics", None).status, 200);
     assert_eq!(change.join().unwrap().json()["sessions"]["dropped"], 1);
     drop((waiting, more));
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn refusals_are_logged_with_rate_limit() {
-    let lab = Lab::new();
+    let served = serve();
     for _ in 0..300 {
-        assert_eq!(Door::Web(lab.web, None).ask("GET", "/v1/status", None).status, 401);
+        assert_eq!(Door::Web(served.target.web(), None).ask("GET", "/v1/status", None).status, 401);
     }
-    assert_eq!(lab.remote().ask("GET", "/v1/nothing", None).status, 404);
-    let log = lab.target.wait_for_log("there is no /v1/nothing");
+    assert_eq!(remote(&served).ask("GET", "/v1/nothing", None).status, 404);
+    let log = served.target.wait_for_log("there is no /v1/nothing");
     assert!(log.contains("peer=127.0.0.1:"), "{log}");
-    let log = lab.target.log();
+    let log = served.target.log();
     let refused: Vec<_> = log.lines().filter(|line| line.contains("Bearer TOKEN")).collect();
     // The log is limited to 60 such lines per minute. Allow twice that, because the limit may reset during
     // the test.
     assert!((60..=120).contains(&refused.len()) && refused[0].contains("peer=127.0.0.1:"), "{log}");
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn log_lines_cannot_be_forged() {
-    let lab = Lab::new();
+    let served = serve();
     let path = "/health?x%0A2026-12-24T00:00:00Z%20ERROR%20forged%1b[31m=1";
-    assert_eq!(Door::Web(lab.web, None).ask("GET", path, None).status, 400);
-    let line = lab.target.wait_for_log("forged");
+    assert_eq!(Door::Web(served.target.web(), None).ask("GET", path, None).status, 400);
+    let line = served.target.wait_for_log("forged");
     assert!(line.contains("request refused") && !line.contains('\u{1b}'), "{line}");
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn idle_connections_do_not_block_clients() {
-    let lab = Lab::new();
-    let silent: Vec<_> = (0..100).map(|_| std::net::TcpStream::connect(lab.web).unwrap()).collect();
-    assert_eq!(Door::Web(lab.web, None).ask("GET", "/health", None).status, 200);
-    assert_eq!(lab.remote().ask("GET", "/v1/status", None).status, 200);
-    assert!(lab.target.log().lines().count() < 20, "{}", lab.target.log());
+    let served = serve();
+    let silent: Vec<_> =
+        (0..100).map(|_| std::net::TcpStream::connect(served.target.web()).unwrap()).collect();
+    assert_eq!(Door::Web(served.target.web(), None).ask("GET", "/health", None).status, 200);
+    assert_eq!(remote(&served).ask("GET", "/v1/status", None).status, 200);
+    assert!(served.target.log().lines().count() < 20, "{}", served.target.log());
     drop(silent);
-    lab.target.stop();
+    served.target.stop();
 }
 
 /// The value of `series` in the Prometheus metrics `text`.
@@ -459,15 +448,15 @@ fn metric(text: &str, series: &str) -> f64 {
 
 #[test]
 fn metric_totals_survive_logout_and_lun_removal() {
-    let lab = Lab::new();
-    let mut peer = lab.login(1);
+    let served = serve();
+    let mut peer = login(&served, 1);
     for lba in 0..5 {
         assert_eq!(peer.write_blocks(0, lba, &[1; 1024], 512).status, GOOD);
     }
     assert_eq!(peer.read_blocks(0, 0, 3, 512).status, GOOD);
     assert_eq!(peer.command_in(0, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0).status, GOOD);
     assert_eq!(peer.read_blocks(0, 1 << 24, 1, 512).status, 2);
-    let text = lab.remote().ask("GET", "/metrics", None).body;
+    let text = remote(&served).ask("GET", "/metrics", None).body;
     let lun = |name: &str, operation: &str| {
         metric(&text, &format!("lunkeep_{name}{{target=\"{IQN}\",lun=\"0\",operation=\"{operation}\"}}"))
     };
@@ -495,27 +484,27 @@ fn metric_totals_survive_logout_and_lun_removal() {
     peer.logout();
     // The session may outlive its logout response briefly.
     let after = loop {
-        let text = lab.remote().ask("GET", "/metrics", None).body;
+        let text = remote(&served).ask("GET", "/metrics", None).body;
         if metric(&text, "lunkeep_sessions") == 0.0 {
             break text;
         }
     };
     assert_eq!(metric(&after, "lunkeep_commands_total"), commands);
-    PROGRAMS.ctl(&lab.target, &["lun", "remove", "0"]);
-    let after = lab.remote().ask("GET", "/metrics", None).body;
+    served.ctl("lun remove 0");
+    let after = remote(&served).ask("GET", "/metrics", None).body;
     assert_eq!(metric(&after, "lunkeep_operation_duration_seconds_count{operation=\"write\"}"), 5.0);
     assert!(!after.contains("lun=\"0\""));
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn events_report_change_of_reservation_holder() {
-    let lab = Lab::new();
-    let (mut a, mut b) = (lab.login(1), lab.login(2));
+    let served = serve();
+    let (mut a, mut b) = (login(&served, 1), login(&served, 2));
     assert_eq!((reserve(&mut a, 0, 0, 0, 0, 0xa), reserve(&mut b, 0, 0, 0, 0, 0xb)), (GOOD, GOOD));
     assert_eq!(reserve(&mut a, 0, 1, 5, 0xa, 0), GOOD);
-    let last = PROGRAMS.ctl(&lab.target, &["events"])["last"].as_u64().unwrap();
-    let (local, path) = (lab.socket.clone(), format!("/v1/events?after={last}&wait=60"));
+    let last = served.ctl("events")["last"].as_u64().unwrap();
+    let (local, path) = (served.target.socket().to_owned(), format!("/v1/events?after={last}&wait=60"));
     let waiting = std::thread::spawn(move || Door::Socket(&local).ask("GET", &path, None).json());
     // Initiator b preempts initiator a.
     assert_eq!(reserve(&mut b, 0, 4, 5, 0xb, 0xa), GOOD);
@@ -523,7 +512,7 @@ fn events_report_change_of_reservation_holder() {
     let holder = told["holder"].as_str().unwrap().to_owned();
     assert!(told["kind"] == "reservation" && told["ownership"] == true, "{told}");
     assert!(holder.ends_with("0x800000000002") && told["initiator"] == holder.as_str(), "{told}");
-    let now = PROGRAMS.ctl(&lab.target, &["reservations"]);
+    let now = served.ctl("reservations");
     let lun = &now["luns"][0];
     assert_eq!((&lun["holder"], &lun["type"]), (&holder.as_str().into(), &5.into()));
     let registrations = lun["registrations"].as_array().unwrap();
@@ -532,66 +521,69 @@ fn events_report_change_of_reservation_holder() {
         (&registrations[0]["key"], &registrations[0]["holds"], &registrations[0]["logged_in"]),
         (&"0x000000000000000b".into(), &true.into(), &true.into())
     );
-    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"][0]["luns"][0]["holder"], holder);
-    let history = PROGRAMS.ctl(&lab.target, &["reservations", "0", "--history"]);
+    assert_eq!(served.ctl("status")["targets"][0]["luns"][0]["holder"], holder);
+    let history = served.ctl("reservations 0 --history");
     let actions: Vec<_> =
         history["entries"].as_array().unwrap().iter().map(|entry| entry["action"].clone()).collect();
     assert_eq!(actions, ["REGISTER", "REGISTER", "RESERVE", "PREEMPT"]);
     let text = |arguments: &[&str]| {
-        let all = ["ctl", "--socket", &lab.socket].iter().chain(arguments).copied().collect::<Vec<_>>();
+        let all =
+            ["ctl", "--socket", served.target.socket()].iter().chain(arguments).copied().collect::<Vec<_>>();
         PROGRAMS.target(all).expect_success()
     };
     assert!(text(&["reservations"]).contains(&holder));
     assert!(text(&["reservations", "0", "--history", "1"]).contains("PREEMPT"));
     assert!(text(&["events", "--last", "1"]).contains("holder now"));
     drop((a, b));
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn logins_are_refused_until_drain_is_turned_off() {
-    let lab = Lab::new();
-    let mut peer = lab.login(1);
-    let drained = PROGRAMS.ctl(&lab.target, &["drain", "--within", "0"]);
+    let served = serve();
+    let mut peer = login(&served, 1);
+    let drained = served.ctl("drain --within 0");
     assert_eq!((&drained["draining"], &drained["sessions"]["dropped"]), (&true.into(), &1.into()));
     peer.until_closed();
-    let refused = Peer::login_with(lab.target.portal(), IQN, 1, &[]).map(drop).unwrap_err();
+    let refused = Peer::login_with(served.target.portal(), IQN, 1, &[]).map(drop).unwrap_err();
     assert_eq!((refused.class, refused.detail), (3, 1), "service unavailable");
-    assert_eq!(lab.local().ask("GET", "/health", None).json()["status"], "draining");
-    assert_eq!(PROGRAMS.ctl(&lab.target, &["drain", "--off"])["draining"], false);
-    let mut peer = lab.login(1);
-    let session = PROGRAMS.ctl(&lab.target, &["session", "list"])["sessions"][0]["session"].to_string();
-    assert_eq!(PROGRAMS.ctl(&lab.target, &["session", "kick", &session])["dropped"], 1);
+    assert_eq!(local(&served).ask("GET", "/health", None).json()["status"], "draining");
+    assert_eq!(served.ctl("drain --off")["draining"], false);
+    let mut peer = login(&served, 1);
+    let session = served.ctl("session list")["sessions"][0]["session"].to_string();
+    assert_eq!(PROGRAMS.ctl(&served.target, &["session", "kick", &session])["dropped"], 1);
     peer.until_closed();
-    assert!(PROGRAMS.ctl_refused(&lab.target, &["session", "kick", &session]).contains("no session"));
-    lab.target.stop();
+    assert!(PROGRAMS.ctl_refused(&served.target, &["session", "kick", &session]).contains("no session"));
+    served.target.stop();
 }
 
 #[test]
 fn watch_prints_only_changes() {
-    let lab = Lab::new();
+    let served = serve();
     let mut command = Command::new(PROGRAMS.target);
-    command.args(["ctl", "--json", "--watch", "1", "--socket", &lab.socket, "session", "list"]);
+    command.args(["ctl", "--json", "--watch", "1", "--socket", served.target.socket(), "session", "list"]);
     let watch = Daemon::start(&mut command);
     watch.wait_for_output(|lines| (lines == [r#"{"sessions":[]}"#]).then_some(()));
     let mut events = Command::new(PROGRAMS.target);
-    events.args(["ctl", "--watch", "--socket", &lab.socket, "events"]);
+    events.args(["ctl", "--watch", "--socket", served.target.socket(), "events"]);
     let events = Daemon::start(&mut events);
-    let peer = lab.login(1);
+    let peer = login(&served, 1);
     watch.wait_for_output(|lines| lines.iter().any(|line| line.contains("0x800000000001")).then_some(()));
     events.wait_for_output(|lines| lines.iter().any(|line| line.contains("session began")).then_some(()));
-    let second = lab.login(2);
-    let newest = PROGRAMS.target(["ctl", "--socket", &lab.socket, "events", "--last", "1"]).expect_success();
+    let second = login(&served, 2);
+    let newest = PROGRAMS
+        .target(["ctl", "--socket", served.target.socket(), "events", "--last", "1"])
+        .expect_success();
     let mut last = Command::new(PROGRAMS.target);
-    last.args(["ctl", "--watch", "--socket", &lab.socket, "events", "--last", "1"]);
+    last.args(["ctl", "--watch", "--socket", served.target.socket(), "events", "--last", "1"]);
     let last = Daemon::start(&mut last);
     assert_eq!(last.wait_for_output(|lines| lines.first().cloned()), newest.trim_end());
     drop((last, second));
-    let wrong = PROGRAMS.try_ctl(&lab.target, &["reload", "--watch"]);
+    let wrong = PROGRAMS.try_ctl(&served.target, &["reload", "--watch"]);
     assert_eq!(wrong.code(), Some(2), "{wrong}");
     drop(peer);
     // `--watch` reconnects after a restart.
-    let Lab { folder, target, .. } = lab;
+    let Served { folder, target, .. } = served;
     target.stop();
     events.wait_for_log("lost the connection to the server; retrying");
     let target = Target::configured(PROGRAMS, &folder.file("lab.toml"), &[]);

@@ -234,7 +234,7 @@ fn server_exits_with_1_if_image_was_deleted() {
 fn stdout_write_error_fails_command() {
     let folder = Folder::new();
     let target = serve(&[format!("{},size=1M", folder.name("a.raw"))]);
-    let socket = target.document()["control"].as_str().unwrap().to_owned();
+    let socket = target.socket().to_owned();
     folder.write("b.raw", [0; 512]);
     let disk = folder.name("b.raw");
     for call in [
@@ -495,7 +495,7 @@ fn control_socket_is_private_and_reusable() {
     let folder = Folder::new();
     let disk = format!("{},size=1M", folder.name("a.raw"));
     let first = serve(std::slice::from_ref(&disk));
-    let socket = first.document()["control"].as_str().unwrap().to_owned();
+    let socket = first.socket().to_owned();
     assert_eq!(std::fs::metadata(&socket).unwrap().permissions().mode() & 0o7777, 0o600);
     let other = format!("{},size=1M", folder.name("b.raw"));
     let error =
@@ -545,7 +545,7 @@ fn control_socket_never_replaces_or_deletes_other_files() {
 
 /// Sends raw bytes to the control socket, and returns the response.
 fn exchange(target: &Target, request: &[u8]) -> String {
-    let mut stream = UnixStream::connect(target.document()["control"].as_str().unwrap()).unwrap();
+    let mut stream = UnixStream::connect(target.socket()).unwrap();
     // The server may reject the request and close before it is fully written.
     let _ = stream.write_all(request);
     let mut answer = Vec::new();
@@ -580,9 +580,7 @@ fn malformed_requests_get_errors() {
         assert!(first.contains(status), "{first:?} is not{status}");
         target.assert_healthy();
     }
-    let idle: Vec<_> = (0..40)
-        .map(|_| UnixStream::connect(target.document()["control"].as_str().unwrap()).unwrap())
-        .collect();
+    let idle: Vec<_> = (0..40).map(|_| UnixStream::connect(target.socket()).unwrap()).collect();
     drop(idle);
     while !PROGRAMS.try_ctl(&target, &["status"]).success() {}
     target.stop();

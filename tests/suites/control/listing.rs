@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 
 fn text(target: &Target, line: &str) -> String {
-    let socket = target.document()["control"].as_str().unwrap();
+    let socket = target.socket();
     PROGRAMS.target(["ctl", "--socket", socket].into_iter().chain(line.split(' '))).expect_success()
 }
 

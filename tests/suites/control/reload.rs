@@ -3,6 +3,7 @@
 use std::thread;
 
 use lunkeep_tests::report::full;
+use lunkeep_tests::served::Served;
 use lunkeep_tests::wire::{INITIATOR, Peer, Refused, opcode, rw10};
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
@@ -13,13 +14,6 @@ const GOOD: u8 = 0;
 const CHANGED: &str = "iqn.2026-11.org.example:changed";
 const STEADY: &str = "iqn.2026-11.org.example:steady";
 
-/// A server and its configuration file.
-struct Lab {
-    folder: Folder,
-    config: std::path::PathBuf,
-    target: Target,
-}
-
 const HEAD: &str = "state = \"state\"\n[[portal]]\nlisten = \"127.0.0.1:0\"\n";
 
 fn targets(changed: &str, more: &str) -> String {
@@ -29,45 +23,33 @@ fn targets(changed: &str, more: &str) -> String {
     )
 }
 
-impl Lab {
-    fn new(changed: &str) -> Self {
-        Self::in_folder(Folder::new(), changed, "")
-    }
+fn serve(changed: &str) -> Served {
+    Served::configured(PROGRAMS, Folder::new(), &targets(changed, ""))
+}
 
-    /// Starts a server after writing a secret file for each of [`USERS`].
-    fn with_secrets(changed: &str, more: &str) -> Self {
-        let folder = Folder::new();
-        for (user, secret) in USERS {
-            folder.write(&format!("{user}.secret"), secret);
-        }
-        Self::in_folder(folder, changed, more)
+/// Starts a server after writing a secret file for each of [`USERS`].
+fn serve_with_secrets(changed: &str, more: &str) -> Served {
+    let folder = Folder::new();
+    for (user, secret) in USERS {
+        folder.write(&format!("{user}.secret"), secret);
     }
+    Served::configured(PROGRAMS, folder, &targets(changed, more))
+}
 
-    fn in_folder(folder: Folder, changed: &str, more: &str) -> Self {
-        let config = folder.write("lab.toml", targets(changed, more));
-        let target = Target::configured(PROGRAMS, &config, &[]);
-        Self { folder, config, target }
-    }
+fn rewrite(served: &Served, changed: &str, more: &str) {
+    served.folder.write("lab.toml", targets(changed, more));
+}
 
-    fn write(&self, changed: &str, more: &str) {
-        std::fs::write(&self.config, targets(changed, more)).unwrap();
-    }
+fn login(served: &Served, name: &str, isid: u16) -> Peer {
+    let mut peer = Peer::login(served.target.portal(), name, isid);
+    assert!(peer.is_ready(0));
+    peer
+}
 
-    fn reload(&self) -> Value {
-        PROGRAMS.ctl(&self.target, &["reload"])
-    }
-
-    fn login(&self, name: &str, isid: u16) -> Peer {
-        let mut peer = Peer::login(self.target.portal(), name, isid);
-        assert!(peer.is_ready(0));
-        peer
-    }
-
-    fn login_as(&self, user: (&str, &str), isid: u16) -> Peer {
-        let mut peer = Peer::login_as(self.target.portal(), CHANGED, isid, user, &[]).unwrap();
-        assert!(peer.is_ready(0));
-        peer
-    }
+fn login_as(served: &Served, user: (&str, &str), isid: u16) -> Peer {
+    let mut peer = Peer::login_as(served.target.portal(), CHANGED, isid, user, &[]).unwrap();
+    assert!(peer.is_ready(0));
+    peer
 }
 
 const ALICE: (&str, &str) = ("alice", "correct horse battery");
@@ -99,53 +81,57 @@ fn sense(peer: &mut Peer, lun: u8) -> Option<(u8, u8, u8)> {
 
 #[test]
 fn reload_applies_only_differences() {
-    let lab = Lab::new(ONE);
-    let (mut own, mut other) = (lab.login(CHANGED, 1), lab.login(STEADY, 2));
-    assert_eq!(lab.reload()["added"], serde_json::json!([]));
-    lab.write(TWO, "");
-    let reloaded = PROGRAMS.ctl(&lab.target, &["reload", "--check"]);
+    let served = serve(ONE);
+    let (mut own, mut other) = (login(&served, CHANGED, 1), login(&served, STEADY, 2));
+    assert_eq!(served.ctl("reload")["added"], serde_json::json!([]));
+    rewrite(&served, TWO, "");
+    let reloaded = served.ctl("reload --check");
     assert_eq!(
         (&reloaded["done"], &reloaded["added"]),
         (&false.into(), &serde_json::json!([format!("{CHANGED}/1")]))
     );
     assert_eq!(sense(&mut own, 0), None, "`reload --check` affected a session");
-    assert_eq!(lab.reload()["done"], true);
+    assert_eq!(served.ctl("reload")["done"], true);
     assert_eq!(sense(&mut own, 0), Some((6, 0x3f, 0x0e)), "REPORTED LUNS DATA HAS CHANGED");
     assert_eq!(sense(&mut own, 1), Some((6, 0x29, 0)));
     assert_eq!(sense(&mut other, 0), None);
     // Changing a LUN's image makes the reload remove the LUN and add it again.
-    lab.write(&TWO.replace("b.raw", "c.raw").replace("2M", "4M"), "");
-    let reloaded = PROGRAMS.ctl(&lab.target, &["reload", "--force"]);
+    rewrite(&served, &TWO.replace("b.raw", "c.raw").replace("2M", "4M"), "");
+    let reloaded = served.ctl("reload --force");
     assert_eq!(
         (&reloaded["removed"], &reloaded["added"]),
         (&reloaded["added"], &serde_json::json!([format!("{CHANGED}/1")]))
     );
-    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"][0]["luns"][1]["size"], 4 << 20);
+    assert_eq!(served.ctl("status")["targets"][0]["luns"][1]["size"], 4 << 20);
     assert!(
-        PROGRAMS.target(["image", "check", &lab.folder.name("b.raw")]).success(),
+        PROGRAMS.target(["image", "check", &served.folder.name("b.raw")]).success(),
         "b.raw is still open or is damaged"
     );
-    lab.write(ONE, "[[target]]\nname = \"iqn.2026-11.org.example:third\"\nlun = [{ path = \"b.raw\" }, { same_as = \"iqn.2026-11.org.example:steady/0\" }]\n");
-    lab.reload();
-    let mut third = Peer::login(lab.target.portal(), "iqn.2026-11.org.example:third", 3);
+    rewrite(
+        &served,
+        ONE,
+        "[[target]]\nname = \"iqn.2026-11.org.example:third\"\nlun = [{ path = \"b.raw\" }, { same_as = \"iqn.2026-11.org.example:steady/0\" }]\n",
+    );
+    served.ctl("reload");
+    let mut third = Peer::login(served.target.portal(), "iqn.2026-11.org.example:third", 3);
     assert!(third.is_ready(0) && third.is_ready(1));
     // Sharing the LUN with the third target adds a target port. The existing session gets only a unit
     // attention.
     assert_eq!(other.read_blocks(0, 0, 1, 512).sense_code(), Some((6, 0x3f, 3)), "INQUIRY DATA HAS CHANGED");
     assert_eq!(other.read_blocks(0, 0, 1, 512).status, GOOD);
-    lab.write(ONE, "");
+    rewrite(&served, ONE, "");
     drop(third);
-    lab.reload();
-    let refused = Peer::login_with(lab.target.portal(), "iqn.2026-11.org.example:third", 3, &[]);
+    served.ctl("reload");
+    let refused = Peer::login_with(served.target.portal(), "iqn.2026-11.org.example:third", 3, &[]);
     assert_eq!(refused.map(drop).unwrap_err().detail, 4, "target removed");
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn invalid_reload_changes_nothing() {
-    let lab = Lab::new(ONE);
-    let before = PROGRAMS.ctl(&lab.target, &["status"]);
-    let mut peer = lab.login(CHANGED, 1);
+    let served = serve(ONE);
+    let before = served.ctl("status");
+    let mut peer = login(&served, CHANGED, 1);
     let cases = [
         (targets(TWO, "[limits]\nsessions = 5\n"), vec!["[limits]", "restart"]),
         (
@@ -181,20 +167,20 @@ fn invalid_reload_changes_nothing() {
         (String::new(), vec!["no [[target]]"]),
     ];
     for (text, parts) in cases {
-        std::fs::write(&lab.config, &text).unwrap();
+        served.folder.write("lab.toml", &text);
         for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-            let reason = PROGRAMS.ctl_refused(&lab.target, question);
+            let reason = PROGRAMS.ctl_refused(&served.target, question);
             assert!(parts.iter().all(|part| reason.contains(part)), "{parts:?}: {reason}");
             assert!(reason.contains("nothing was changed"), "{reason}");
-            assert!(!lab.folder.file("new.raw").exists());
+            assert!(!served.folder.file("new.raw").exists());
         }
-        let mut after = PROGRAMS.ctl(&lab.target, &["status"]);
+        let mut after = served.ctl("status");
         after["targets"][0]["sessions"] = 0.into();
         assert_eq!(after["targets"], before["targets"], "{parts:?}");
         assert_eq!(sense(&mut peer, 0), None);
     }
     drop(peer);
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
@@ -203,15 +189,15 @@ fn sighup_disconnects_only_initiators_that_lost_access() {
         let entry = |name: &&str| format!("{{ name = \"iqn.2026-11.org.example:{name}\" }}");
         format!("{ONE}\ninitiator = [{}]", names.iter().map(entry).collect::<Vec<_>>().join(", "))
     };
-    let lab = Lab::new(&only(&["a", "b"]));
+    let served = serve(&only(&["a", "b"]));
     let login = |name: &str, isid| {
         let key = format!("iqn.2026-11.org.example:{name}");
-        Peer::login_with(lab.target.portal(), CHANGED, isid, &[("InitiatorName", &key)])
+        Peer::login_with(served.target.portal(), CHANGED, isid, &[("InitiatorName", &key)])
     };
     let (mut stays, mut goes) = (login("a", 1).unwrap(), login("b", 2).unwrap());
     assert!(stays.is_ready(0) && goes.is_ready(0));
-    lab.write(&only(&["a", "c"]), "");
-    let mut target = lab.target;
+    rewrite(&served, &only(&["a", "c"]), "");
+    let mut target = served.target;
     target.daemon().signal(Signal::HUP);
     assert!(was_evicted(&mut goes));
     target.wait_for_log("configuration reloaded");
@@ -228,44 +214,44 @@ fn sighup_disconnects_only_initiators_that_lost_access() {
 
 #[test]
 fn changing_chap_user_drops_only_that_users_sessions() {
-    let lab = Lab::with_secrets(&chap_config(&[ALICE, BOB]), "");
-    let (mut alice, mut bob) = (lab.login_as(ALICE, 1), lab.login_as(BOB, 2));
+    let served = serve_with_secrets(&chap_config(&[ALICE, BOB]), "");
+    let (mut alice, mut bob) = (login_as(&served, ALICE, 1), login_as(&served, BOB, 2));
     let own = |users: &[_]| {
         format!(
             "{}\nmutual_chap = {{ user = \"target\", secret_file = \"target.secret\" }}",
             chap_config(users)
         )
     };
-    lab.write(&own(&[CAROL, BOB, ALICE]), "");
-    assert_eq!(lab.reload()["changed"], serde_json::json!([CHANGED]));
+    rewrite(&served, &own(&[CAROL, BOB, ALICE]), "");
+    assert_eq!(served.ctl("reload")["changed"], serde_json::json!([CHANGED]));
     assert_eq!(
         (sense(&mut alice, 0), sense(&mut bob, 0)),
         (None, None),
         "adding a CHAP user affected a session"
     );
-    lab.folder.write("target.secret", "another one of the target");
-    assert_eq!(lab.reload()["changed"], serde_json::json!([CHANGED]));
+    served.folder.write("target.secret", "another one of the target");
+    assert_eq!(served.ctl("reload")["changed"], serde_json::json!([CHANGED]));
     assert_eq!(
         (sense(&mut alice, 0), sense(&mut bob, 0)),
         (None, None),
         "changing the target's secret affected a session"
     );
 
-    lab.write(&own(&[CAROL, ALICE]), "");
-    lab.reload();
+    rewrite(&served, &own(&[CAROL, ALICE]), "");
+    served.ctl("reload");
     assert!(was_evicted(&mut bob), "the session of a removed CHAP user survived");
     assert_eq!(sense(&mut alice, 0), None);
 
-    let mut carol = lab.login_as(CAROL, 3);
-    lab.folder.write("alice.secret", "incorrect horse battery");
-    lab.reload();
+    let mut carol = login_as(&served, CAROL, 3);
+    served.folder.write("alice.secret", "incorrect horse battery");
+    served.ctl("reload");
     assert!(was_evicted(&mut alice), "the session survived a change of its CHAP secret");
     assert_eq!(sense(&mut carol, 0), None);
-    let again = Peer::login_as(lab.target.portal(), CHANGED, 1, ALICE, &[]);
+    let again = Peer::login_as(served.target.portal(), CHANGED, 1, ALICE, &[]);
     assert_eq!(again.map(drop), Err(Refused { class: 2, detail: 1 }));
-    lab.login_as(("alice", "incorrect horse battery"), 1);
+    login_as(&served, ("alice", "incorrect horse battery"), 1);
     drop(carol);
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
@@ -276,9 +262,9 @@ fn mutual_chap_secret_must_differ_from_initiator_secrets() {
             chap_config(&[ALICE])
         )
     };
-    let lab = Lab::with_secrets(&own("target"), "");
+    let served = serve_with_secrets(&own("target"), "");
     let add = |secret: &str| {
-        let secret = lab.folder.name(&format!("{secret}.secret"));
+        let secret = served.folder.name(&format!("{secret}.secret"));
         let name = "iqn.2026-11.org.example:late".to_owned();
         [
             "target".into(),
@@ -288,87 +274,87 @@ fn mutual_chap_secret_must_differ_from_initiator_secrets() {
             format!("--chap-secret-file={secret}"),
         ]
     };
-    let reason = PROGRAMS.ctl_refused(&lab.target, &add("target").each_ref().map(String::as_str));
+    let reason = PROGRAMS.ctl_refused(&served.target, &add("target").each_ref().map(String::as_str));
     assert!(reason.contains("\"bob\"") && reason.contains("must differ"), "{reason}");
-    PROGRAMS.ctl(&lab.target, &add("bob").each_ref().map(String::as_str));
-    lab.write(&own("bob"), "");
-    let reason = PROGRAMS.ctl_refused(&lab.target, &["reload"]);
+    PROGRAMS.ctl(&served.target, &add("bob").each_ref().map(String::as_str));
+    rewrite(&served, &own("bob"), "");
+    let reason = served.refused("reload");
     assert!(reason.contains("must differ") && reason.contains("nothing was changed"), "{reason}");
-    lab.write(&own("carol"), "");
-    lab.reload();
-    lab.target.stop();
+    rewrite(&served, &own("carol"), "");
+    served.ctl("reload");
+    served.target.stop();
 }
 
 #[test]
 fn enabling_chap_drops_unauthenticated_sessions() {
-    let lab = Lab::with_secrets(ONE, "");
-    let mut anonymous = lab.login(CHANGED, 1);
-    lab.write(&chap_config(&[ALICE]), "");
-    lab.reload();
+    let served = serve_with_secrets(ONE, "");
+    let mut anonymous = login(&served, CHANGED, 1);
+    rewrite(&served, &chap_config(&[ALICE]), "");
+    served.ctl("reload");
     assert!(was_evicted(&mut anonymous));
-    let mut alice = lab.login_as(ALICE, 2);
-    lab.write(ONE, "");
-    lab.reload();
+    let mut alice = login_as(&served, ALICE, 2);
+    rewrite(&served, ONE, "");
+    served.ctl("reload");
     assert_eq!(sense(&mut alice, 0), None, "disabling CHAP affected a session");
-    let mut anonymous = lab.login(CHANGED, 3);
-    lab.write(&chap_config(&[ALICE]), "");
-    lab.reload();
+    let mut anonymous = login(&served, CHANGED, 3);
+    rewrite(&served, &chap_config(&[ALICE]), "");
+    served.ctl("reload");
     assert!(was_evicted(&mut anonymous));
     assert_eq!(sense(&mut alice, 0), None, "the authenticated session continues");
     drop(alice);
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn large_time2wait_does_not_extend_logout_deadline() {
-    let mut lab = Lab::with_secrets(ONE, "");
+    let mut served = serve_with_secrets(ONE, "");
     let keys = [("DefaultTime2Wait", "3600")];
-    let mut stays = Peer::login_with(lab.target.portal(), CHANGED, 1, &keys).unwrap();
-    lab.write(&chap_config(&[ALICE]), "");
-    lab.target.daemon().signal(Signal::HUP);
+    let mut stays = Peer::login_with(served.target.portal(), CHANGED, 1, &keys).unwrap();
+    rewrite(&served, &chap_config(&[ALICE]), "");
+    served.target.daemon().signal(Signal::HUP);
     let asked = stays.expect(opcode::ASYNC_MESSAGE);
     assert_eq!((asked.bhs[36], &asked.bhs[42..44]), (1, &[0, 2][..]), "seconds to log out (RFC 7143 §11.9)");
     stays.until_closed();
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn session_ends_if_chap_user_of_one_connection_is_removed() {
     let limits = "[limits]\nmax_connections = 2\n";
-    let lab = Lab::with_secrets(&chap_config(&[ALICE, BOB]), limits);
-    let portal = lab.target.portal();
+    let served = serve_with_secrets(&chap_config(&[ALICE, BOB]), limits);
+    let portal = served.target.portal();
     let mut first = Peer::login_as(portal, CHANGED, 1, ALICE, &[("MaxConnections", "2")]).unwrap();
     let mut second = Peer::join_as(portal, CHANGED, 1, first.tsih, 1, BOB).unwrap();
     assert!(first.is_ready(0));
-    lab.write(&chap_config(&[ALICE]), limits);
-    lab.reload();
+    rewrite(&served, &chap_config(&[ALICE]), limits);
+    served.ctl("reload");
     first.until_closed();
     second.until_closed();
-    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"][0]["sessions"], 0);
-    lab.target.stop();
+    assert_eq!(served.ctl("status")["targets"][0]["sessions"], 0);
+    served.target.stop();
 }
 
 #[test]
 fn enabling_chap_fails_login_in_progress() {
-    let lab = Lab::with_secrets(ONE, "");
-    let mut slow = Peer::connect(lab.target.portal());
+    let served = serve_with_secrets(ONE, "");
+    let mut slow = Peer::connect(served.target.portal());
     let identity = [("InitiatorName", INITIATOR), ("TargetName", CHANGED), ("SessionType", "Normal")];
     // CSG = LoginOperationalNegotiation, without T.
     slow.login_step(0x04, 1, (0, 0), &identity).unwrap();
-    lab.write(&chap_config(&[ALICE]), "");
-    lab.reload();
+    rewrite(&served, &chap_config(&[ALICE]), "");
+    served.ctl("reload");
     let refused = slow.negotiate(1, (0, 0), &[]).unwrap_err();
     assert_eq!(refused, Refused { class: 3, detail: 1 }, "expected a retryable login status");
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn changes_to_target_are_rejected_during_its_removal() {
-    let lab = Lab::new(ONE);
-    let mut held = lab.login(CHANGED, 1);
+    let served = serve(ONE);
+    let mut held = login(&served, CHANGED, 1);
     thread::scope(|scope| {
         let first =
-            scope.spawn(|| PROGRAMS.ctl(&lab.target, &["target", "remove", CHANGED, "--within", "20"]));
+            scope.spawn(|| PROGRAMS.ctl(&served.target, &["target", "remove", CHANGED, "--within", "20"]));
         // The removal is in progress: the initiator has been asked to log out.
         assert_eq!(held.expect(opcode::ASYNC_MESSAGE).bhs[36], 1);
         for change in [
@@ -377,22 +363,22 @@ fn changes_to_target_are_rejected_during_its_removal() {
             &["lun", "grow", &format!("{CHANGED}/0"), "2M"],
             &["reload"],
         ] {
-            lab.write(&format!("alias = \"x\"\n{ONE}"), "");
-            let reason = PROGRAMS.ctl_refused(&lab.target, change);
+            rewrite(&served, &format!("alias = \"x\"\n{ONE}"), "");
+            let reason = PROGRAMS.ctl_refused(&served.target, change);
             assert!(reason.contains("in progress") && reason.contains("nothing was changed"), "{reason}");
         }
         held.logout();
         assert_eq!(first.join().unwrap()["sessions"]["obeyed"], 1);
     });
-    assert_eq!(std::fs::metadata(lab.folder.file("a.raw")).unwrap().len(), 1 << 20);
-    lab.target.stop();
+    assert_eq!(std::fs::metadata(served.folder.file("a.raw")).unwrap().len(), 1 << 20);
+    served.target.stop();
 }
 
 #[test]
 fn reload_on_sighup_waits_for_target_removal_in_progress() {
-    let lab = Lab::new(ONE);
-    let mut held = lab.login(STEADY, 1);
-    let target = lab.target;
+    let served = serve(ONE);
+    let mut held = login(&served, STEADY, 1);
+    let target = served.target;
     let process = PROGRAMS.ctl(&target, &["status"])["pid"]
         .as_i64()
         .and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
@@ -400,7 +386,7 @@ fn reload_on_sighup_waits_for_target_removal_in_progress() {
         let removal = scope.spawn(|| PROGRAMS.ctl(&target, &["target", "remove", STEADY, "--within", "20"]));
         assert_eq!(held.expect(opcode::ASYNC_MESSAGE).bhs[36], 1);
         let text = targets(TWO, "");
-        std::fs::write(&lab.config, text.rsplit_once("[[target]]").unwrap().0).unwrap();
+        served.folder.write("lab.toml", text.rsplit_once("[[target]]").unwrap().0);
         kill_process(process.unwrap(), Signal::HUP).unwrap();
         held.logout();
         removal.join().unwrap();
@@ -412,40 +398,40 @@ fn reload_on_sighup_waits_for_target_removal_in_progress() {
 
 #[test]
 fn failed_target_add_deletes_only_images_it_created() {
-    let lab = Lab::new(ONE);
+    let served = serve(ONE);
     let files = |folder: &str| {
-        let entries = std::fs::read_dir(lab.folder.file(folder)).unwrap();
+        let entries = std::fs::read_dir(served.folder.file(folder)).unwrap();
         let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name()).collect();
         names.sort();
         names
     };
     let all = || [files("."), files("state/luns")];
     let late = "iqn.2026-11.org.example:late";
-    let new = format!("{},size=1M", lab.folder.name("new.raw"));
-    let (old, missing) = (lab.folder.write("old.raw", [7; 512]), lab.folder.name("missing.raw"));
+    let new = format!("{},size=1M", served.folder.name("new.raw"));
+    let (old, missing) = (served.folder.write("old.raw", [7; 512]), served.folder.name("missing.raw"));
     let before = all();
     let add = ["target", "add", late, "--disk", &new, "--disk", &missing];
-    assert!(PROGRAMS.ctl_refused(&lab.target, &add).contains("missing.raw"));
+    assert!(PROGRAMS.ctl_refused(&served.target, &add).contains("missing.raw"));
     assert_eq!(all(), before);
     let old = format!("{},size=1M", old.display());
-    PROGRAMS.ctl_refused(&lab.target, &["target", "add", late, "--disk", &old, "--disk", &missing]);
-    assert_eq!(std::fs::read(lab.folder.file("old.raw")).unwrap(), [7; 512]);
-    PROGRAMS.ctl(&lab.target, &["target", "add", late, "--disk", &new]);
-    lab.target.stop();
+    PROGRAMS.ctl_refused(&served.target, &["target", "add", late, "--disk", &old, "--disk", &missing]);
+    assert_eq!(std::fs::read(served.folder.file("old.raw")).unwrap(), [7; 512]);
+    PROGRAMS.ctl(&served.target, &["target", "add", late, "--disk", &new]);
+    served.target.stop();
 }
 
 #[test]
 fn reload_can_replace_image_and_keep_serial_number() {
     let lun = |image: &str| format!("lun = [{{ path = \"{image}.raw\", size = \"1M\", serial = \"S-1\" }}]");
-    let lab = Lab::new(&lun("a"));
-    lab.write(&lun("b"), "");
-    lab.reload();
-    let served = PROGRAMS.ctl(&lab.target, &["status"])["targets"][0]["luns"][0].clone();
+    let served = serve(&lun("a"));
+    rewrite(&served, &lun("b"), "");
+    served.ctl("reload");
+    let status = served.ctl("status")["targets"][0]["luns"][0].clone();
     assert_eq!(
-        (served["path"].as_str(), &served["serial"]),
-        (Some(&*lab.folder.name("b.raw")), &json!("S-1"))
+        (status["path"].as_str(), &status["serial"]),
+        (Some(&*served.folder.name("b.raw")), &json!("S-1"))
     );
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
@@ -453,21 +439,21 @@ fn serial_number_is_reusable_after_lun_is_removed_from_all_targets() {
     let own = |image: &str| format!("lun = [{{ path = \"{image}.raw\", size = \"1M\", serial = \"S-1\" }}]");
     let twin = |lun: &str| format!("[[target]]\nname = \"iqn.2026-11.org.example:twin\"\n{lun}\n");
     let shared = twin(&format!("lun = [{{ same_as = \"{CHANGED}/0\" }}]"));
-    let lab = Lab::in_folder(Folder::new(), &own("a"), &shared);
+    let served = Served::configured(PROGRAMS, Folder::new(), &targets(&own("a"), &shared));
     let changed = own("a").replace("path", "removable = true, path");
     for kept in [own("a"), changed] {
-        lab.write(&kept, &twin(&own("b")));
-        let reason = PROGRAMS.ctl_refused(&lab.target, &["reload"]);
+        rewrite(&served, &kept, &twin(&own("b")));
+        let reason = served.refused("reload");
         assert!(reason.contains("have the same serial number"), "{reason}");
     }
-    lab.write(&own("b"), &shared);
-    lab.reload();
-    let served = PROGRAMS.ctl(&lab.target, &["status"]);
+    rewrite(&served, &own("b"), &shared);
+    served.ctl("reload");
+    let status = served.ctl("status");
     for target in [0, 2] {
-        let path = served["targets"][target]["luns"][0]["path"].as_str();
-        assert_eq!(path, Some(&*lab.folder.name("b.raw")));
+        let path = status["targets"][target]["luns"][0]["path"].as_str();
+        assert_eq!(path, Some(&*served.folder.name("b.raw")));
     }
-    lab.target.stop();
+    served.target.stop();
 }
 
 /// After `ctl` has inserted another medium, a reload changes one of the LUN's options. The LUN must then
@@ -475,30 +461,30 @@ fn serial_number_is_reusable_after_lun_is_removed_from_all_targets() {
 #[test]
 fn reload_of_changed_lun_restores_configured_medium() {
     let own = |more: &str| format!("lun = [{{ path = \"a.raw\", size = \"1M\", removable = true{more} }}]");
-    let lab = Lab::new(&own(""));
-    let (lun, other) = (format!("{CHANGED}/0"), lab.folder.write("b.raw", vec![0x99; 1 << 20]));
-    PROGRAMS.ctl(&lab.target, &["lun", "eject", &lun]);
-    PROGRAMS.ctl(&lab.target, &["lun", "insert", &lun, other.to_str().unwrap()]);
-    lab.write(&own(", read_only = true"), "");
-    PROGRAMS.ctl(&lab.target, &["reload", "--check"]);
-    assert_eq!(lab.reload()["added"], json!([lun]));
-    let mut peer = lab.login(CHANGED, 1);
+    let served = serve(&own(""));
+    let (lun, other) = (format!("{CHANGED}/0"), served.folder.write("b.raw", vec![0x99; 1 << 20]));
+    PROGRAMS.ctl(&served.target, &["lun", "eject", &lun]);
+    PROGRAMS.ctl(&served.target, &["lun", "insert", &lun, other.to_str().unwrap()]);
+    rewrite(&served, &own(", read_only = true"), "");
+    served.ctl("reload --check");
+    assert_eq!(served.ctl("reload")["added"], json!([lun]));
+    let mut peer = login(&served, CHANGED, 1);
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [0; 512]);
     assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).sense_code(), Some((7, 0x27, 0)), "WRITE PROTECTED");
     drop(peer);
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn invalid_options_leave_lun_untouched() {
     let lun = "lun = [{ path = \"a.vhdx\", size = \"4M\" }]";
-    let lab = Lab::new(lun);
-    let mut peer = lab.login(CHANGED, 1);
-    let steady = PROGRAMS.ctl(&lab.target, &["status"])["targets"][1]["luns"][0]["serial"].clone();
+    let served = serve(lun);
+    let mut peer = login(&served, CHANGED, 1);
+    let steady = served.ctl("status")["targets"][1]["luns"][0]["serial"].clone();
     let refused = |options: &str, part: &str| {
-        lab.write(&lun.replace("size", &format!("{options}, size")), "");
+        rewrite(&served, &lun.replace("size", &format!("{options}, size")), "");
         for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-            let reason = PROGRAMS.ctl_refused(&lab.target, question);
+            let reason = PROGRAMS.ctl_refused(&served.target, question);
             assert!(reason.contains(part) && reason.contains("nothing was changed"), "{reason}");
         }
     };
@@ -506,64 +492,65 @@ fn invalid_options_leave_lun_untouched() {
     refused("number = 1, block_size = 4096", "a.vhdx has blocks of 512 bytes");
     refused("format = \"vhd\"", "a.vhdx");
     refused(&format!("serial = {steady}"), "have the same serial number");
-    std::fs::rename(lab.folder.file("a.vhdx"), lab.folder.file("b.vhdx")).unwrap();
+    std::fs::rename(served.folder.file("a.vhdx"), served.folder.file("b.vhdx")).unwrap();
     refused("block_size = 512", "replaced or removed");
     refused("read_only = true", "replaced or removed");
-    std::fs::rename(lab.folder.file("b.vhdx"), lab.folder.file("a.vhdx")).unwrap();
+    std::fs::rename(served.folder.file("b.vhdx"), served.folder.file("a.vhdx")).unwrap();
     assert_eq!(sense(&mut peer, 0), None);
     drop(peer);
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
 fn reload_is_refused_if_it_conflicts_with_lun_or_target_added_by_ctl() {
-    let lab = Lab::new(ONE);
+    let served = serve(ONE);
     let (lun, late) = (format!("{CHANGED}/1"), "iqn.2026-11.org.example:late");
     PROGRAMS.ctl(
-        &lab.target,
-        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))],
+        &served.target,
+        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", served.folder.name("b.raw"))],
     );
     let shared = format!("[[target]]\nname = \"{late}\"\nlun = [{{ same_as = \"{lun}\" }}]\n");
-    let before = PROGRAMS.ctl(&lab.target, &["status"])["targets"].clone();
+    let before = served.ctl("status")["targets"].clone();
     let refused = |changed: &str, part: &str| {
-        lab.write(changed, &shared);
+        rewrite(&served, changed, &shared);
         for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-            let reason = PROGRAMS.ctl_refused(&lab.target, question);
+            let reason = PROGRAMS.ctl_refused(&served.target, question);
             assert!(reason.contains(part) && reason.contains("nothing was changed"), "{reason}");
         }
-        assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"], before);
+        assert_eq!(served.ctl("status")["targets"], before);
     };
     refused(&TWO.replace("b.raw", "c.raw"), &lun);
     for option in ["read_only = true", "removable = true", "serial = \"S-1\"", "block_size = 4096"] {
         refused(&TWO.replace("size = \"2M\"", option), &lun);
     }
-    lab.write(TWO, &shared);
-    lab.reload();
-    let served = PROGRAMS.ctl(&lab.target, &["status"])["targets"].clone();
-    assert_eq!(served[0]["luns"], before[0]["luns"], "the reload changed LUNs that match the file");
-    assert_eq!(served[1]["luns"][0]["path"].as_str(), Some(&*lab.folder.name("b.raw")));
+    rewrite(&served, TWO, &shared);
+    served.ctl("reload");
+    let status = served.ctl("status")["targets"].clone();
+    assert_eq!(status[0]["luns"], before[0]["luns"], "the reload changed LUNs that match the file");
+    assert_eq!(status[1]["luns"][0]["path"].as_str(), Some(&*served.folder.name("b.raw")));
 
-    lab.write(TWO, "");
-    lab.reload();
-    PROGRAMS.ctl(&lab.target, &["target", "add", late]);
-    lab.write(TWO, &shared);
-    assert!(PROGRAMS.ctl_refused(&lab.target, &["reload"]).contains(late));
-    lab.target.stop();
+    rewrite(&served, TWO, "");
+    served.ctl("reload");
+    PROGRAMS.ctl(&served.target, &["target", "add", late]);
+    rewrite(&served, TWO, &shared);
+    assert!(served.refused("reload").contains(late));
+    served.target.stop();
 }
 
 #[test]
 fn lun_shared_via_ctl_can_be_added_to_config_file() {
     for other in ["iqn.2026-11.org.example:a", "iqn.2026-11.org.example:z"] {
-        let lab = Lab::new(ONE);
+        let served = serve(ONE);
         PROGRAMS.ctl(
-            &lab.target,
-            &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))],
+            &served.target,
+            &["lun", "add", "--target", CHANGED, &format!("{},size=2M", served.folder.name("b.raw"))],
         );
-        PROGRAMS.ctl(&lab.target, &["target", "add", other]);
-        PROGRAMS.ctl(&lab.target, &["lun", "add", "--target", other, "--same-as", &format!("{CHANGED}/1")]);
-        lab.write(TWO, "");
-        lab.reload();
-        lab.target.stop();
+        PROGRAMS.ctl(&served.target, &["target", "add", other]);
+        PROGRAMS
+            .ctl(&served.target, &["lun", "add", "--target", other, "--same-as", &format!("{CHANGED}/1")]);
+        rewrite(&served, TWO, "");
+        served.ctl("reload");
+        served.target.stop();
     }
 }
 
@@ -571,43 +558,43 @@ fn lun_shared_via_ctl_can_be_added_to_config_file() {
 /// (`same_as`), because the configuration file still names the old image.
 #[test]
 fn reload_refuses_to_share_lun_whose_image_differs_from_config() {
-    let lab = Lab::new(ONE);
+    let served = serve(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
-    PROGRAMS.ctl(&lab.target, &["lun", "remove", &lun]);
+    PROGRAMS.ctl(&served.target, &["lun", "remove", &lun]);
     PROGRAMS.ctl(
-        &lab.target,
-        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))],
+        &served.target,
+        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", served.folder.name("b.raw"))],
     );
-    lab.write(ONE, &format!("[[target]]\nname = \"{late}\"\nlun = [{{ same_as = \"{lun}\" }}]\n"));
-    let reason = PROGRAMS.ctl_refused(&lab.target, &["reload"]);
+    rewrite(&served, ONE, &format!("[[target]]\nname = \"{late}\"\nlun = [{{ same_as = \"{lun}\" }}]\n"));
+    let reason = served.refused("reload");
     assert!(reason.contains(&format!("{late}/0")) && reason.contains("a different image"), "{reason}");
-    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"][1]["luns"], json!([]));
-    lab.target.stop();
+    assert_eq!(served.ctl("status")["targets"][1]["luns"], json!([]));
+    served.target.stop();
 }
 
 #[test]
 fn reload_refuses_block_size_change_for_lun_shared_by_two_targets() {
-    let lab = Lab::new(ONE);
+    let served = serve(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
-    PROGRAMS.ctl(&lab.target, &["target", "add", late]);
-    PROGRAMS.ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &lun]);
-    let before = PROGRAMS.ctl(&lab.target, &["status"])["targets"].clone();
-    lab.write(&ONE.replace("path", "block_size = 512, path"), "");
+    PROGRAMS.ctl(&served.target, &["target", "add", late]);
+    PROGRAMS.ctl(&served.target, &["lun", "add", "--target", late, "--same-as", &lun]);
+    let before = served.ctl("status")["targets"].clone();
+    rewrite(&served, &ONE.replace("path", "block_size = 512, path"), "");
     for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-        let reason = PROGRAMS.ctl_refused(&lab.target, question);
+        let reason = PROGRAMS.ctl_refused(&served.target, question);
         assert!(reason.contains(&format!("{late}/0")) && reason.contains("nothing was changed"), "{reason}");
     }
-    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"], before);
+    assert_eq!(served.ctl("status")["targets"], before);
     // Add a LUN with `ctl` and export it through a second target. Adding that LUN to the configuration file
     // is then allowed, because the reload need not reopen it.
     PROGRAMS.ctl(
-        &lab.target,
-        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", lab.folder.name("b.raw"))],
+        &served.target,
+        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", served.folder.name("b.raw"))],
     );
-    PROGRAMS.ctl(&lab.target, &["lun", "add", "--target", late, "--same-as", &format!("{CHANGED}/1")]);
-    lab.write(TWO, "");
-    lab.reload();
-    lab.target.stop();
+    PROGRAMS.ctl(&served.target, &["lun", "add", "--target", late, "--same-as", &format!("{CHANGED}/1")]);
+    rewrite(&served, TWO, "");
+    served.ctl("reload");
+    served.target.stop();
 }
 
 #[test]
@@ -628,30 +615,30 @@ fn lun_stays_read_only_if_reload_cannot_make_it_writable() {
         )
     };
     folder.write("a.raw", [7; 512]);
-    let lab = Lab::in_folder(folder, &luns(""), "");
-    let before = PROGRAMS.ctl(&lab.target, &["status"])["targets"].clone();
+    let served = Served::configured(PROGRAMS, folder, &targets(&luns(""), ""));
+    let before = served.ctl("status")["targets"].clone();
     for (image, part) in [("golden.vhdx", "child.vhdx"), ("moved.raw", "elsewhere")] {
-        lab.write(&luns(image), "");
+        rewrite(&served, &luns(image), "");
         for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-            let reason = PROGRAMS.ctl_refused(&lab.target, question);
+            let reason = PROGRAMS.ctl_refused(&served.target, question);
             assert!(reason.contains(part) && reason.contains("nothing was changed"), "{reason}");
         }
     }
     // Take a read lock on the image. The reload's validation ignores the lock, so the reload fails later,
     // when it opens the image.
-    let reader = std::fs::File::open(lab.folder.file("a.raw")).unwrap();
+    let reader = std::fs::File::open(served.folder.file("a.raw")).unwrap();
     reader.lock_shared().unwrap();
-    lab.write(&luns("a.raw"), "");
-    let reason = PROGRAMS.ctl_refused(&lab.target, &["reload"]);
+    rewrite(&served, &luns("a.raw"), "");
+    let reason = served.refused("reload");
     assert!(reason.contains("in use") && reason.contains("served as before"), "{reason}");
-    assert_eq!(PROGRAMS.ctl(&lab.target, &["status"])["targets"], before);
+    assert_eq!(served.ctl("status")["targets"], before);
     drop(reader);
-    assert_eq!(lab.reload()["added"], json!([format!("{CHANGED}/2")]));
-    let mut peer = lab.login(CHANGED, 1);
+    assert_eq!(served.ctl("reload")["added"], json!([format!("{CHANGED}/2")]));
+    let mut peer = login(&served, CHANGED, 1);
     while !peer.is_ready(2) {}
     assert_eq!(peer.write_blocks(2, 0, &[8; 512], 512).status, GOOD);
     drop(peer);
-    lab.target.stop();
+    served.target.stop();
 }
 
 #[test]
@@ -702,17 +689,17 @@ fn reload_resumes_after_partial_failure() {
 
 #[test]
 fn login_redirect_set_by_ctl_survives_unrelated_reload() {
-    let lab = Lab::new(ONE);
-    PROGRAMS.ctl(&lab.target, &["target", "redirect", CHANGED, "--to", "127.0.0.1:1"]);
-    let to = || PROGRAMS.ctl(&lab.target, &["status"])["targets"][0]["redirect"]["to"].clone();
+    let served = serve(ONE);
+    PROGRAMS.ctl(&served.target, &["target", "redirect", CHANGED, "--to", "127.0.0.1:1"]);
+    let to = || served.ctl("status")["targets"][0]["redirect"]["to"].clone();
     for (more, expected) in
         [("alias = \"x\"", "127.0.0.1:1"), ("redirect = { to = \"127.0.0.1:2\" }", "127.0.0.1:2")]
     {
-        lab.write(&format!("{ONE}\n{more}"), "");
-        assert_eq!(lab.reload()["changed"], json!([CHANGED]));
+        rewrite(&served, &format!("{ONE}\n{more}"), "");
+        assert_eq!(served.ctl("reload")["changed"], json!([CHANGED]));
         assert_eq!(to(), expected);
     }
-    lab.target.stop();
+    served.target.stop();
 }
 
 /// The SendTargets list spans several Text Responses.

@@ -4,6 +4,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 
 use lunkeep_tests::process;
+use lunkeep_tests::served::Served;
 use serde_json::json;
 
 use super::*;
@@ -31,64 +32,50 @@ path = 'b.raw'  # data
 size = '1M'
 ";
 
-struct Lab {
-    folder: Folder,
-    target: Target,
+fn serve() -> Served {
+    Served::configured(PROGRAMS, Folder::new(), CONFIG)
 }
 
-impl Lab {
-    fn new() -> Self {
-        let folder = Folder::new();
-        folder.write("lab.toml", CONFIG);
-        Self::start(folder)
-    }
+/// Runs `ctl`. In `line`, `@` stands for the test's directory, and `A` and `B` for the target names.
+fn try_ctl(served: &Served, line: &str) -> Outcome {
+    let expand = |word: &str| match word {
+        "A" => A.to_owned(),
+        "B" => B.to_owned(),
+        _ if word.starts_with("A/") => word.replacen('A', A, 1),
+        _ => word.replace('@', &served.folder.name("")),
+    };
+    let words: Vec<_> = line.split(' ').map(expand).collect();
+    PROGRAMS.try_ctl(&served.target, &words.iter().map(String::as_str).collect::<Vec<_>>())
+}
 
-    fn start(folder: Folder) -> Self {
-        Self { target: Target::configured(PROGRAMS, &folder.file("lab.toml"), &[]), folder }
-    }
+fn ctl(served: &Served, line: &str) -> Value {
+    serde_json::from_str(&try_ctl(served, line).expect_success()).unwrap()
+}
 
-    /// Runs `ctl`. In `line`, `@` stands for the test's directory, and `A` and `B` for the target names.
-    fn try_ctl(&self, line: &str) -> Outcome {
-        let expand = |word: &str| match word {
-            "A" => A.to_owned(),
-            "B" => B.to_owned(),
-            _ if word.starts_with("A/") => word.replacen('A', A, 1),
-            _ => word.replace('@', &self.folder.name("")),
-        };
-        let words: Vec<_> = line.split(' ').map(expand).collect();
-        PROGRAMS.try_ctl(&self.target, &words.iter().map(String::as_str).collect::<Vec<_>>())
-    }
+fn assert_refused(served: &Served, line: &str, reason: &str) {
+    let before = saved_text(served);
+    let outcome = try_ctl(served, line);
+    assert!(outcome.code() == Some(1) && outcome.stderr.contains(reason), "{outcome}");
+    assert_eq!(saved_text(served), before);
+}
 
-    fn ctl(&self, line: &str) -> Value {
-        serde_json::from_str(&self.try_ctl(line).expect_success()).unwrap()
-    }
+fn saved_text(served: &Served) -> String {
+    std::fs::read_to_string(served.folder.file("lab.toml")).unwrap()
+}
 
-    fn refused(&self, line: &str, reason: &str) {
-        let before = self.text();
-        let outcome = self.try_ctl(line);
-        assert!(outcome.code() == Some(1) && outcome.stderr.contains(reason), "{outcome}");
-        assert_eq!(self.text(), before);
-    }
+fn temporary(served: &Served) -> Value {
+    ctl(served, "status")["temporary"].clone()
+}
 
-    fn text(&self) -> String {
-        std::fs::read_to_string(self.folder.file("lab.toml")).unwrap()
-    }
-
-    fn temporary(&self) -> Value {
-        self.ctl("status")["temporary"].clone()
-    }
-
-    /// Asserts that no change is unsaved, and that neither a reload nor a restart changes what is served.
-    fn assert_saved(self) -> Self {
-        let before = self.ctl("status");
-        assert_eq!(before["temporary"], json!([]));
-        let reloaded = self.ctl("reload");
-        assert!(["added", "removed", "changed"].iter().all(|kind| reloaded[kind] == json!([])), "{reloaded}");
-        self.target.stop();
-        let lab = Self::start(self.folder);
-        assert_eq!(lab.ctl("status")["targets"], before["targets"], "{}", lab.text());
-        lab
-    }
+/// Asserts that no change is unsaved, and that neither a reload nor a restart changes what is served.
+fn assert_saved(served: Served) -> Served {
+    let before = ctl(&served, "status");
+    assert_eq!(before["temporary"], json!([]));
+    let reloaded = ctl(&served, "reload");
+    assert!(["added", "removed", "changed"].iter().all(|kind| reloaded[kind] == json!([])), "{reloaded}");
+    let served = served.restart(|_| {});
+    assert_eq!(ctl(&served, "status")["targets"], before["targets"], "{}", saved_text(&served));
+    served
 }
 
 #[test]
@@ -99,7 +86,7 @@ fn saved_changes_survive_restart() {
     symlink(&real, folder.file("lab.toml")).unwrap();
     folder.write("secret", "correct horse");
     std::fs::create_dir(folder.file("vm")).unwrap();
-    let lab = Lab::start(folder);
+    let served = Served::configured(PROGRAMS, folder, CONFIG);
     for line in [
         "lun add @c.img,size=1M,block=4096,serial=C,removable,iops=50 --number 7",
         "lun limit 1 --iops 100 --bandwidth 1500K",
@@ -110,10 +97,10 @@ fn saved_changes_survive_restart() {
         "lun add --target B --same-as A/7",
         "target redirect A --to 127.0.0.1:1 --permanent",
     ] {
-        let outcome = lab.try_ctl(&format!("{line} --save"));
+        let outcome = try_ctl(&served, &format!("{line} --save"));
         assert!(outcome.success() && outcome.stderr.contains("saved in"), "{outcome}");
     }
-    let text = lab.text();
+    let text = saved_text(&served);
     for part in [
         "# The lab.",
         "  # any port",
@@ -125,9 +112,9 @@ fn saved_changes_survive_restart() {
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
-    assert!(lab.folder.file("lab.toml").is_symlink());
+    assert!(served.folder.file("lab.toml").is_symlink());
     assert_eq!(real.metadata().unwrap().permissions().mode() & 0o777, 0o640);
-    let lab = lab.assert_saved();
+    let served = assert_saved(served);
     // Remove the clone and add it again. Its entry in the saved configuration must include `from`, because
     // its parent is in another directory.
     for line in [
@@ -137,76 +124,76 @@ fn saved_changes_survive_restart() {
         "lun remove 3",
         "lun add @vm/clone.vhdx",
     ] {
-        lab.ctl(&format!("--save {line}"));
+        ctl(&served, &format!("--save {line}"));
     }
-    lab.assert_saved().target.stop();
+    assert_saved(served).target.stop();
 }
 
 #[test]
 fn unsaved_changes_are_reported() {
-    let lab = Lab::new();
+    let served = serve();
     for line in ["lun add @c.raw,size=1M", "lun limit 1 --iops 9", "lun remove 0", "target redirect A --to a"]
     {
-        assert!(lab.try_ctl(line).stderr.contains("temporary"), "{line}");
+        assert!(try_ctl(&served, line).stderr.contains("temporary"), "{line}");
     }
-    assert_eq!(lab.text(), CONFIG);
+    assert_eq!(saved_text(&served), CONFIG);
     let expected = json!([
         format!("target {A}: redirect changed"),
         format!("LUN {A}/0: removed"),
         format!("LUN {A}/1: limits changed"),
         format!("LUN {A}/2: added"),
     ]);
-    assert_eq!(lab.temporary(), expected);
-    let socket = lab.target.document()["control"].as_str().unwrap();
+    assert_eq!(temporary(&served), expected);
+    let socket = served.target.socket();
     assert!(PROGRAMS.target(["ctl", "--socket", socket, "status"]).stdout.contains("Temporary changes"));
-    lab.ctl("lun add @d.raw,size=1M --number 5 --save");
-    lab.ctl("reload");
-    assert_eq!(lab.temporary(), expected, "--save must save only its own change");
-    assert_eq!(lab.ctl("save")["saved"], expected);
-    lab.assert_saved().target.stop();
+    ctl(&served, "lun add @d.raw,size=1M --number 5 --save");
+    ctl(&served, "reload");
+    assert_eq!(temporary(&served), expected, "--save must save only its own change");
+    assert_eq!(ctl(&served, "save")["saved"], expected);
+    assert_saved(served).target.stop();
 }
 
 #[test]
 fn save_is_refused_if_resulting_config_would_be_invalid() {
-    let lab = Lab::new();
-    lab.ctl("lun remove 0");
-    lab.refused("lun add @a.vhdx --number 2 --save", "twice");
-    lab.ctl("lun remove 2");
-    lab.refused("lun clone @a.vhdx @clone.vhdx --number 3 --save", "writable");
-    lab.ctl("lun add @c.raw,size=1M --number 0");
-    lab.ctl("target add B");
-    lab.refused("lun add --target B --same-as A/0 --save", "another image");
-    lab.ctl("save");
-    let lab = lab.assert_saved();
-    assert_eq!(lab.try_ctl("lun grow A/1 2M --save").code(), Some(2));
-    lab.target.stop();
+    let served = serve();
+    ctl(&served, "lun remove 0");
+    assert_refused(&served, "lun add @a.vhdx --number 2 --save", "twice");
+    ctl(&served, "lun remove 2");
+    assert_refused(&served, "lun clone @a.vhdx @clone.vhdx --number 3 --save", "writable");
+    ctl(&served, "lun add @c.raw,size=1M --number 0");
+    ctl(&served, "target add B");
+    assert_refused(&served, "lun add --target B --same-as A/0 --save", "another image");
+    ctl(&served, "save");
+    let served = assert_saved(served);
+    assert_eq!(try_ctl(&served, "lun grow A/1 2M --save").code(), Some(2));
+    served.target.stop();
 }
 
 #[test]
 fn save_preserves_manual_config_edits_not_yet_reloaded() {
-    let lab = Lab::new();
-    lab.folder.write("lab.toml", format!("{CONFIG}[[target.lun]]\npath = 'hand.raw'\nsize = '1M'\n"));
-    lab.refused("lun add @c.raw,size=1M --save", "reload first");
-    lab.ctl("lun remove 2");
-    lab.ctl("lun add @c.raw --number 3 --save");
-    assert_eq!(lab.ctl("reload")["added"], json!([format!("{A}/2")]));
-    let lab = lab.assert_saved();
-    lab.folder.write("lab.toml", "[[target");
-    lab.refused("lun remove 3 --save", "nothing was changed");
-    assert_eq!(lab.temporary(), json!([]));
-    lab.target.stop();
+    let served = serve();
+    served.folder.write("lab.toml", format!("{CONFIG}[[target.lun]]\npath = 'hand.raw'\nsize = '1M'\n"));
+    assert_refused(&served, "lun add @c.raw,size=1M --save", "reload first");
+    ctl(&served, "lun remove 2");
+    ctl(&served, "lun add @c.raw --number 3 --save");
+    assert_eq!(ctl(&served, "reload")["added"], json!([format!("{A}/2")]));
+    let served = assert_saved(served);
+    served.folder.write("lab.toml", "[[target");
+    assert_refused(&served, "lun remove 3 --save", "nothing was changed");
+    assert_eq!(temporary(&served), json!([]));
+    served.target.stop();
 }
 
 #[test]
 fn parallel_saves_lose_no_change() {
-    let lab = Lab::new();
+    let served = serve();
     std::thread::scope(|scope| {
         for number in 0..6 {
-            let lab = &lab;
-            scope.spawn(move || lab.ctl(&format!("lun add @{number}.raw,size=1M --save")));
+            let served = &served;
+            scope.spawn(move || ctl(served, &format!("lun add @{number}.raw,size=1M --save")));
         }
     });
-    lab.assert_saved().target.stop();
+    assert_saved(served).target.stop();
 }
 
 #[test]

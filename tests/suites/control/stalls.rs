@@ -83,7 +83,7 @@ impl Stalled {
 
 fn ctl_command(target: &Target, arguments: &[&str]) -> Command {
     let mut command = Command::new(PROGRAMS.target);
-    command.args(["ctl", "--socket", target.document()["control"].as_str().unwrap()]).args(arguments);
+    command.args(["ctl", "--socket", target.socket()]).args(arguments);
     command
 }
 

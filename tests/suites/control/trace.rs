@@ -31,7 +31,7 @@ fn trace_prints_text_and_valid_pcap() {
         own.unwrap()["session"].to_string()
     };
     let pcap = folder.name("trace.pcap");
-    let socket = target.document()["control"].as_str().unwrap();
+    let socket = target.socket();
     let mut command = Command::new(PROGRAMS.target);
     command.args(["ctl", "--socket", socket, "session", "trace", &session("2"), "--pcap", &pcap]);
     let mut trace = Daemon::start(&mut command);
@@ -103,7 +103,7 @@ fn json_trace_stops_at_limit() {
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=4M", folder.name("disk.raw"))]);
     let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
     let session = PROGRAMS.ctl(&target, &["session", "list"])["sessions"][0]["session"].to_string();
-    let socket = target.document()["control"].as_str().unwrap();
+    let socket = target.socket();
     let mut command = Command::new(PROGRAMS.target);
     command.args(["ctl", "--json", "--socket", socket, "session", "trace", &session, "--pdus", "4"]);
     let mut trace = Daemon::start(&mut command);

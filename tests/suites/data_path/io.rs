@@ -92,7 +92,7 @@ fn io_settings_appear_in_status() {
     let direct = ["a.raw", "b.raw", "c.raw", "d.raw"].map(|name| is_direct(&target, &folder.name(name)));
     assert_eq!(direct, [true, false, true, true]);
 
-    let socket = target.document()["control"].as_str().unwrap();
+    let socket = target.socket();
     let text = PROGRAMS.target(["ctl", "--socket", socket, "status"]).expect_success();
     assert!(
         text.contains("threads,cache=none,iops=500,bandwidth=2MiB") && text.contains("of 256 MiB"),

@@ -50,8 +50,7 @@ fn login(target: &Target, isid: u16) -> Peer {
 }
 
 fn try_ctl(target: &Target, arguments: &[&str]) -> Outcome {
-    PROGRAMS
-        .target([&["ctl", "--socket", target.document()["control"].as_str().unwrap()], arguments].concat())
+    PROGRAMS.target([&["ctl", "--socket", target.socket()], arguments].concat())
 }
 
 /// PERSISTENT RESERVE OUT of type Exclusive Access.

@@ -12,12 +12,12 @@ const RESERVATION_CONFLICT: u8 = 0x18;
 const PREEMPT: u8 = 4;
 const MIB: u32 = 1 << 20;
 
-fn with_budget(bytes: u64) -> (Bench, ServerHandle) {
+fn with_budget(bytes: u64) -> (InProcess, ServerHandle) {
     let mut io = IoConfig::default();
     io.memory_budget = bytes;
-    let bench = Bench::with_io(io, |config| config.settings.sessions_max = 32);
-    let handle = bench.server.as_ref().unwrap().handle();
-    (bench, handle)
+    let server = serve_with_io(io, |config| config.settings.sessions_max = 32);
+    let handle = server.handle();
+    (server, handle)
 }
 
 /// PERSISTENT RESERVE OUT for a Write Exclusive, Registrants Only reservation on LUN 0.
@@ -27,9 +27,9 @@ fn reserve_out(peer: &mut Peer, action: u8, key: u64, other: u64) -> u8 {
 }
 
 /// Sessions that each queue 96 commands and then stall.
-fn stalled(bench: &Bench, count: u16, frame: impl Fn(&mut Peer) -> Frame) -> Vec<Peer> {
+fn stalled(server: &InProcess, count: u16, frame: impl Fn(&mut Peer) -> Frame) -> Vec<Peer> {
     let stall = |isid| {
-        let mut peer = bench.login(100 + isid);
+        let mut peer = server.login(100 + isid);
         for _ in 0..96 {
             let frame = frame(&mut peer);
             peer.send(&frame);
@@ -37,7 +37,7 @@ fn stalled(bench: &Bench, count: u16, frame: impl Fn(&mut Peer) -> Frame) -> Vec
         peer
     };
     let peers = (0..count).map(stall).collect();
-    let handle = bench.server.as_ref().unwrap().handle();
+    let handle = server.handle();
     let arrived = |session: &&lunkeep_target::server::SessionStatus| session.tasks >= 64;
     wait_until("the commands have arrived", || {
         handle.sessions().iter().filter(arrived).count() == usize::from(count)
@@ -56,10 +56,10 @@ fn long_write(peer: &mut Peer) -> Frame {
 #[test]
 fn stalled_sessions_stay_within_budget() {
     for frame in [long_read, long_write] {
-        let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
-        bench.disks[0].open();
-        let peers = stalled(&bench, 10, frame);
-        let mut other = bench.login(1);
+        let (server, handle) = with_budget(MEMORY_BUDGET_MIN);
+        server.disks[0].open();
+        let peers = stalled(&server, 10, frame);
+        let mut other = server.login(1);
         assert_eq!(other.write_blocks(0, 0, &vec![5; MIB as usize], BLOCK).status, GOOD);
         assert_eq!(other.read_blocks(0, 0, 2048, 512).data, vec![5; MIB as usize]);
         assert!((1..=MEMORY_BUDGET_MIN / 2).contains(&handle.memory().used), "{:?}", handle.memory());
@@ -71,24 +71,24 @@ fn stalled_sessions_stay_within_budget() {
 #[test]
 fn negative_control_larger_budget_uses_more_memory() {
     for frame in [long_read, long_write] {
-        let (bench, handle) = with_budget(16 << 30);
-        let _peers = stalled(&bench, 10, frame);
+        let (server, handle) = with_budget(16 << 30);
+        let _peers = stalled(&server, 10, frame);
         wait_until("memory use exceeds the minimum budget", || handle.memory().used > MEMORY_BUDGET_MIN);
     }
 }
 
 #[test]
 fn r2t_is_delayed_until_memory_is_freed() {
-    let (bench, _) = with_budget(MEMORY_BUDGET_MIN);
-    bench.disks[0].open();
+    let (server, _) = with_budget(MEMORY_BUDGET_MIN);
+    server.disks[0].open();
     let half_the_disk = |peer: &mut Peer| peer.command_frame(0, &rw10(0x2a, 0, 1 << 15), 0xa1, 16 * MIB);
-    let mut holders = [1, 2, 4].map(|isid| bench.login(isid));
+    let mut holders = [1, 2, 4].map(|isid| server.login(isid));
     for holder in &mut holders {
         let write = half_the_disk(holder);
         holder.send(&write);
         holder.expect(opcode::R2T);
     }
-    let mut waiting = bench.login(3);
+    let mut waiting = server.login(3);
     let write = half_the_disk(&mut waiting);
     waiting.send(&write);
     assert_no_response(&mut waiting);
@@ -99,10 +99,10 @@ fn r2t_is_delayed_until_memory_is_freed() {
 #[test]
 fn command_window_closes_when_unsolicited_data_fills_budget() {
     const LEN: u32 = 256 << 10;
-    let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
+    let (server, handle) = with_budget(MEMORY_BUDGET_MIN);
     // With full queues, these sessions would need twice the memory that is budgeted for unsolicited data.
     let login =
-        |isid| Peer::login_with(bench.portal, TARGET, isid, &[("FirstBurstLength", "262144")]).unwrap();
+        |isid| Peer::login_with(server.portal(), TARGET, isid, &[("FirstBurstLength", "262144")]).unwrap();
     let mut peers: Vec<_> = (1..=8).map(login).collect();
     let fill = |peer: &mut Peer| {
         assert!(peer.is_ready(0));
@@ -119,8 +119,8 @@ fn command_window_closes_when_unsolicited_data_fills_budget() {
     let sent: Vec<u64> = peers.iter_mut().map(fill).collect();
     assert_eq!(handle.memory().used, sent.iter().sum::<u64>() * u64::from(LEN));
     assert!(handle.memory().used <= MEMORY_BUDGET_MIN / 2 + 8 * 3 * u64::from(LEN), "{sent:?}");
-    assert_eq!(reserve_out(&mut bench.login(9), 0, 0, 1), GOOD);
-    bench.disks[0].open();
+    assert_eq!(reserve_out(&mut server.login(9), 0, 0, 1), GOOD);
+    server.disks[0].open();
     for (peer, sent) in peers.iter_mut().zip(sent) {
         (0..sent).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
         assert!(sent > 0 && peer.open_slots() > 0);
@@ -129,33 +129,33 @@ fn command_window_closes_when_unsolicited_data_fills_budget() {
 
 /// Returns a server whose LUN 0 has used up its bandwidth limit for the next eight minutes, a session that
 /// holds the reservation, and the task tags of two throttled writes.
-fn throttled() -> (Bench, ServerHandle, Peer, [u32; 2]) {
-    let (bench, handle) = with_budget(MEMORY_BUDGET_MIN);
-    bench.disks.iter().for_each(|disk| disk.open());
+fn throttled() -> (InProcess, ServerHandle, Peer, [u32; 2]) {
+    let (server, handle) = with_budget(MEMORY_BUDGET_MIN);
+    server.disks.iter().for_each(|disk| disk.open());
     let mut limits = IoLimits::default();
     limits.bandwidth = NonZeroU64::new(1);
     handle.set_io_limits(&TARGET.parse().unwrap(), 0, limits).unwrap();
-    let mut peer = bench.login(1);
+    let mut peer = server.login(1);
     assert_eq!([reserve_out(&mut peer, 0, 0, 1), reserve_out(&mut peer, 1, 1, 0)], [GOOD; 2]);
     assert_eq!(peer.read_blocks(0, 0, 1, 512).status, GOOD);
     let tags = [0, 1].map(|lba| begin_write(&mut peer, 0, lba));
     assert_no_response(&mut peer);
-    (bench, handle, peer, tags)
+    (server, handle, peer, tags)
 }
 
 #[test]
 fn io_limit_throttles_only_its_lun() {
-    let (bench, handle, mut peer, _) = throttled();
+    let (server, handle, mut peer, _) = throttled();
     assert_eq!(peer.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, GOOD);
-    assert_eq!(bench.disks[0].passed(), 0);
+    assert_eq!(server.disks[0].passed(), 0);
     handle.set_io_limits(&TARGET.parse().unwrap(), 0, IoLimits::default()).unwrap();
     (0..2).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD));
 }
 
 #[test]
 fn fence_cancels_throttled_writes() {
-    let (bench, handle, mut peer, _) = throttled();
-    let mut other = bench.login(2);
+    let (server, handle, mut peer, _) = throttled();
+    let mut other = server.login(2);
     assert_eq!([reserve_out(&mut other, 0, 0, 2), reserve_out(&mut other, PREEMPT, 2, 1)], [GOOD; 2]);
     (0..2).for_each(|_| assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], RESERVATION_CONFLICT));
     handle.set_io_limits(&TARGET.parse().unwrap(), 0, IoLimits::default()).unwrap();
@@ -164,14 +164,14 @@ fn fence_cancels_throttled_writes() {
 
 #[test]
 fn abort_cancels_throttled_write() {
-    let (bench, _, mut peer, [_, second]) = throttled();
+    let (server, _, mut peer, [_, second]) = throttled();
     let abort = send_tmf(&mut peer, 1, 0, second);
-    assert_eq!((tmf_result(&mut peer, abort), bench.disks[0].passed()), (0, 0));
+    assert_eq!((tmf_result(&mut peer, abort), server.disks[0].passed()), (0, 0));
 }
 
 #[test]
 fn lun_removal_completes_throttled_writes_despite_io_limit() {
-    let (bench, handle, _peer, _) = throttled();
-    bench.runtime.block_on(handle.remove_lun(&TARGET.parse().unwrap(), 0)).unwrap();
-    assert_eq!(bench.disks[0].passed(), 2);
+    let (server, handle, _peer, _) = throttled();
+    server.runtime.block_on(handle.remove_lun(&TARGET.parse().unwrap(), 0)).unwrap();
+    assert_eq!(server.disks[0].passed(), 2);
 }

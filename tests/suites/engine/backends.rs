@@ -98,19 +98,19 @@ impl Backend for Deferred {
     }
 }
 
-fn serve() -> (Bench, Arc<Deferred>, Peer) {
+fn serve() -> (InProcess, Arc<Deferred>, Peer) {
     let backend = Arc::new(Deferred { data: Mutex::new(vec![0; 1 << 20]), writes: Mutex::default() });
     let disk = into_disk(backend.clone());
-    let bench = Bench::with(|config| config.targets[0].luns.push(lun(LUN.into(), disk)));
-    let mut peer = bench.login(1);
+    let server = serve_with(|config| config.targets[0].luns.push(lun(LUN.into(), disk)));
+    let mut peer = server.login(1);
     assert!(peer.is_ready(LUN));
-    (bench, backend, peer)
+    (server, backend, peer)
 }
 
 #[test]
 fn writes_run_concurrently_and_carry_fua() {
-    let (bench, backend, mut peer) = serve();
-    let status = bench.server.as_ref().unwrap().handle().io_status(&TARGET.parse().unwrap(), LUN.into());
+    let (server, backend, mut peer) = serve();
+    let status = server.handle().io_status(&TARGET.parse().unwrap(), LUN.into());
     assert_eq!(status.unwrap().engine, "deferred");
     begin_write(&mut peer, LUN, 0);
     let mut with_fua = rw10(0x2a, 1, 1);
@@ -142,9 +142,9 @@ fn abort_waits_for_submitted_write() {
 
 #[test]
 fn grow_resizes_backend_and_reports_capacity() {
-    let (bench, backend, mut peer) = serve();
-    let (handle, target) = (bench.server.as_ref().unwrap().handle(), TARGET.parse().unwrap());
-    let grow = |size| bench.runtime.block_on(handle.grow(&target, LUN.into(), size));
+    let (server, backend, mut peer) = serve();
+    let (handle, target) = (server.handle(), TARGET.parse().unwrap());
+    let grow = |size| server.runtime.block_on(handle.grow(&target, LUN.into(), size));
     for size in [512, (2 << 20) + 1] {
         assert!(grow(size).unwrap_err().to_string().contains("the new size must be"));
     }

@@ -111,10 +111,10 @@ fn use_token(peer: &mut Peer, lun: u8, list: &[u8]) -> Answer {
 }
 
 /// A test server whose disks do not stall writes.
-fn open_bench() -> Bench {
-    let bench = Bench::new();
-    bench.disks.iter().for_each(|disk| disk.open());
-    bench
+fn open_bench() -> InProcess {
+    let server = serve();
+    server.disks.iter().for_each(|disk| disk.open());
+    server
 }
 
 fn noise(random: &mut Random, blocks: usize) -> Vec<u8> {
@@ -135,8 +135,8 @@ fn read_all(peer: &mut Peer, lun: u8) -> Vec<u8> {
 
 #[test]
 fn copy_preserves_data_and_holes() {
-    let bench = open_bench();
-    let mut peer = bench.login(1);
+    let server = open_bench();
+    let mut peer = server.login(1);
     let mut random = Random::new(seed("copy_preserves_data_and_holes"));
     write(&mut peer, 0, 100, &noise(&mut random, 5000));
     write(&mut peer, 0, 15_000, &noise(&mut random, 3));
@@ -152,7 +152,7 @@ fn copy_preserves_data_and_holes() {
     let status = peer.command_in(1, &cdb(0x84, 0, 9, 12), 12).data;
     let expected = TransferCount { status: CopyStatus::Completed, segments: 2, bytes: 20_002 * 512 };
     assert_eq!(TransferCount::decode(&status), Some(expected));
-    let status = |block: u64| bench.disks[1].block_status(block * 512, 512).unwrap().0;
+    let status = |block: u64| server.disks[1].block_status(block * 512, 512).unwrap().0;
     assert_eq!([4000, 10_000, 14_957, 25_000].map(status), {
         use BlockStatus::{Deallocated, Mapped};
         [Mapped, Deallocated, Mapped, Mapped]
@@ -161,8 +161,8 @@ fn copy_preserves_data_and_holes() {
 
 #[test]
 fn random_copies_match_model() {
-    let bench = open_bench();
-    let mut peer = bench.login(1);
+    let server = open_bench();
+    let mut peer = server.login(1);
     let mut random = Random::new(seed("random_copies_match_model"));
     for lun in 0..2 {
         let at = random.below(BLOCKS - 6000);
@@ -197,8 +197,8 @@ fn random_copies_match_model() {
 
 #[test]
 fn invalid_segment_prevents_whole_copy() {
-    let bench = open_bench();
-    let mut peer = bench.login(1);
+    let server = open_bench();
+    let mut peer = server.login(1);
     write(&mut peer, 0, 0, &[7; 8 * BLOCK]);
     let good: Extent = ((0, 0), (1, 0), 8);
     let cases: [(Extent, (u8, u8)); 4] = [
@@ -225,12 +225,12 @@ fn invalid_segment_prevents_whole_copy() {
     other_block[46] = 16;
     let answer = peer.command_out(0, &cdb(0x83, 0, 0, other_block.len()), &other_block);
     assert_eq!(status_and_sense(&answer), (CHECK_CONDITION, Some((5, 0x26, 0))));
-    assert_eq!(bench.disks[1].passed(), 0);
+    assert_eq!(server.disks[1].passed(), 0);
 }
 
 /// A test server with a second target, which exports only the first target's LUN 1, as LUN 3.
-fn masked_bench() -> Bench {
-    let bench = Bench::with(|config| {
+fn masked_bench() -> InProcess {
+    let server = serve_with(|config| {
         let unit = config.targets[0].luns[1].unit.clone();
         config.targets.push(TargetConfig {
             portal_groups: PortalGroups::All,
@@ -242,14 +242,14 @@ fn masked_bench() -> Bench {
             access: AccessList::Everyone,
         });
     });
-    bench.disks.iter().for_each(|disk| disk.open());
-    bench
+    server.disks.iter().for_each(|disk| disk.open());
+    server
 }
 
 #[test]
 fn copy_cannot_access_lun_hidden_from_initiator() {
-    let bench = masked_bench();
-    let (mut all, mut one) = (bench.login(1), Peer::login(bench.portal, OTHER, 2));
+    let server = masked_bench();
+    let (mut all, mut one) = (server.login(1), Peer::login(server.portal(), OTHER, 2));
     assert!(one.is_ready(3));
     write(&mut all, 0, 0, &[7; 8 * BLOCK]);
     for hidden in [((0, 0), (1, 0), 8), ((1, 0), (0, 0), 8)] {
@@ -260,7 +260,7 @@ fn copy_cannot_access_lun_hidden_from_initiator() {
         status_and_sense(&use_token(&mut one, 3, &use_token_list(&token, 0, false, &[(0, 8)]))),
         (2, Some((5, 0x23, 4)))
     );
-    assert_eq!((bench.disks[0].passed(), bench.disks[1].passed()), (1, 0));
+    assert_eq!((server.disks[0].passed(), server.disks[1].passed()), (1, 0));
     assert_eq!(status_and_sense(&copy(&mut one, 3, &[((1, 0), (1, 8), 8)])), (GOOD, None));
     assert_eq!(
         status_and_sense(&use_token(&mut all, 1, &use_token_list(&token, 0, false, &[(0, 8)]))),
@@ -271,8 +271,8 @@ fn copy_cannot_access_lun_hidden_from_initiator() {
 
 #[test]
 fn token_represents_ranges_until_deleted() {
-    let bench = open_bench();
-    let (mut peer, mut other) = (bench.login(1), bench.login(2));
+    let server = open_bench();
+    let (mut peer, mut other) = (server.login(1), server.login(2));
     let mut random = Random::new(seed("token_represents_ranges_until_deleted"));
     let data = noise(&mut random, 6000);
     write(&mut peer, 0, 0, &data);
@@ -310,8 +310,8 @@ fn token_represents_ranges_until_deleted() {
 
 #[test]
 fn write_using_zero_rod_token_deallocates_blocks() {
-    let bench = open_bench();
-    let mut peer = bench.login(1);
+    let server = open_bench();
+    let mut peer = server.login(1);
     write(&mut peer, 0, 0, &vec![0xee; 1024 * BLOCK]);
     let answer =
         use_token(&mut peer, 0, &use_token_list(&RodToken::zero(), 0, false, &[(8, 512), (1000, 1)]));
@@ -319,13 +319,13 @@ fn write_using_zero_rod_token_deallocates_blocks() {
     let data = peer.read16(0, 0, 1024, 512).data;
     let zero = |block: usize| data[block * BLOCK..(block + 1) * BLOCK].iter().all(|&byte| byte == 0);
     assert_eq!([7, 8, 519, 520, 999, 1000, 1001].map(zero), [false, true, true, false, false, true, false]);
-    assert_eq!(bench.disks[0].block_status(8 * 512, 512).unwrap().0, BlockStatus::Deallocated);
+    assert_eq!(server.disks[0].block_status(8 * 512, 512).unwrap().0, BlockStatus::Deallocated);
 }
 
 #[test]
 fn write_to_source_range_revokes_rod_token() {
-    let bench = open_bench();
-    let mut peer = bench.login(1);
+    let server = open_bench();
+    let mut peer = server.login(1);
     write(&mut peer, 0, 0, &[7; 8 * BLOCK]);
     let (revoked, kept) = (populate(&mut peer, 0, 1, &[(0, 8)]), populate(&mut peer, 0, 2, &[(0, 4)]));
     assert_eq!(
@@ -335,7 +335,7 @@ fn write_to_source_range_revokes_rod_token() {
     );
     let answer = use_token(&mut peer, 1, &use_token_list(&revoked, 0, false, &[(0, 8)]));
     assert_eq!(status_and_sense(&answer), (CHECK_CONDITION, Some((5, 0x23, 6))));
-    assert_eq!(bench.disks[1].passed(), 0);
+    assert_eq!(server.disks[1].passed(), 0);
     assert_eq!(
         status_and_sense(&use_token(&mut peer, 1, &use_token_list(&kept, 0, false, &[(0, 4)]))),
         (GOOD, None)
@@ -345,16 +345,16 @@ fn write_to_source_range_revokes_rod_token() {
 /// The data written after the token was created must not reach the destination.
 #[test]
 fn token_copy_fails_if_source_is_overwritten_midway() {
-    let bench = Bench::new();
-    bench.disks[0].open();
-    let (mut peer, mut other) = (bench.login(1), bench.login(2));
+    let server = serve();
+    server.disks[0].open();
+    let (mut peer, mut other) = (server.login(1), server.login(2));
     write(&mut peer, 0, 0, &vec![7; 3 * CHUNK as usize * BLOCK]);
     let token = populate(&mut peer, 0, 1, &[(0, 3 * CHUNK)]);
     let list = use_token_list(&token, 0, false, &[(0, 3 * CHUNK)]);
     begin(&mut peer, 1, &cdb(0x83, 0x11, 77, list.len()), &list);
-    bench.disks[1].await_writes(1);
+    server.disks[1].await_writes(1);
     write(&mut other, 0, u64::from(2 * CHUNK), &[8; BLOCK]);
-    bench.disks[1].open();
+    server.disks[1].open();
     assert_eq!(response(&mut peer), (CHECK_CONDITION, Some((5, 0x23, 6))));
     let data = read_all(&mut peer, 1);
     assert!(!data.contains(&8) && data.contains(&7));
@@ -366,110 +366,110 @@ fn token_copy_fails_if_source_is_overwritten_midway() {
 
 /// Starts a three-chunk copy from LUN 0 to LUN 1, and waits until its first write stalls. The command is sent
 /// to LUN 0. Returns the task tag.
-fn stalled_copy(bench: &Bench, peer: &mut Peer) -> u32 {
-    bench.disks[0].open();
+fn stalled_copy(server: &InProcess, peer: &mut Peer) -> u32 {
+    server.disks[0].open();
     write(peer, 0, 0, &vec![7; 3 * CHUNK as usize * BLOCK]);
     let blocks = u16::try_from(3 * CHUNK).unwrap();
     let tag = begin_copy(peer, 0, &[((0, 0), (1, 0), blocks)]);
-    bench.disks[1].await_writes(1);
+    server.disks[1].await_writes(1);
     tag
 }
 
 #[test]
 fn abort_task_completes_only_after_copy_has_stopped() {
-    let bench = Bench::new();
-    let mut peer = bench.login(1);
-    let task = stalled_copy(&bench, &mut peer);
+    let server = serve();
+    let mut peer = server.login(1);
+    let task = stalled_copy(&server, &mut peer);
     let abort = send_tmf(&mut peer, 1, 0, task);
     assert_no_response(&mut peer);
-    bench.disks[1].open();
+    server.disks[1].open();
     assert_eq!(tmf_result(&mut peer, abort), 0, "function complete");
-    assert_eq!(bench.disks[1].passed(), 1);
+    assert_eq!(server.disks[1].passed(), 1);
     // Check that the copy has stopped: after one more WRITE, the disk's write count must have risen by only
     // one.
     assert_eq!(peer.write_blocks(1, 20_000, &[1; BLOCK], BLOCK).status, GOOD);
-    assert_eq!(bench.disks[1].passed(), 2);
+    assert_eq!(server.disks[1].passed(), 2);
 }
 
 #[test]
 fn hung_source_does_not_block_destination() {
-    let bench = open_bench();
-    let (mut peer, mut other) = (bench.login(1), bench.login(2));
+    let server = open_bench();
+    let (mut peer, mut other) = (server.login(1), server.login(2));
     write(&mut peer, 0, 0, &[7; 8 * BLOCK]);
-    bench.disks[0].hold_reads();
+    server.disks[0].hold_reads();
     let task = begin_copy(&mut peer, 1, &[((0, 0), (1, 0), 8)]);
-    bench.disks[0].await_read();
+    server.disks[0].await_read();
     let abort = send_tmf(&mut peer, 1, 1, task);
     assert_eq!(tmf_result(&mut peer, abort), 0, "function complete");
     let ordered = other.command_frame(1, &rw10(0x28, 0, 1), 0xc2, 512);
     other.send(&ordered);
     assert_eq!(other.expect(opcode::DATA_IN).data, [0; BLOCK]);
-    bench.disks[0].release_reads();
+    server.disks[0].release_reads();
     peer.ping();
-    assert_eq!(bench.disks[1].passed(), 0, "the copy wrote to the destination");
+    assert_eq!(server.disks[1].passed(), 0, "the copy wrote to the destination");
 }
 
 #[test]
 fn destination_reset_drains_and_stops_copy() {
-    let bench = Bench::new();
-    let (mut peer, mut other) = (bench.login(1), bench.login(2));
-    stalled_copy(&bench, &mut peer);
+    let server = serve();
+    let (mut peer, mut other) = (server.login(1), server.login(2));
+    stalled_copy(&server, &mut peer);
     let reset = send_tmf(&mut other, 5, 1, u32::MAX);
     assert_no_response(&mut other);
-    bench.disks[1].open();
+    server.disks[1].open();
     assert_eq!(tmf_result(&mut other, reset), 0);
-    assert_eq!(bench.disks[1].passed(), 1);
+    assert_eq!(server.disks[1].passed(), 1);
     assert_eq!(response(&mut peer), aborted(0x0d, 0x01));
-    assert_eq!(bench.disks[1].passed(), 1);
+    assert_eq!(server.disks[1].passed(), 1);
 }
 
 #[test]
 fn reinstated_session_waits_for_copy_started_by_old_session() {
-    let bench = Bench::new();
-    let mut old = bench.login(1);
-    stalled_copy(&bench, &mut old);
-    let mut new = Peer::login(bench.portal, TARGET, 1);
+    let server = serve();
+    let mut old = server.login(1);
+    stalled_copy(&server, &mut old);
+    let mut new = Peer::login(server.portal(), TARGET, 1);
     old.until_closed();
     for lun in 0..2 {
         let ready = new.command_frame(lun, &[0; 6], 0x81, 0);
         new.send(&ready);
     }
     assert_no_response(&mut new);
-    assert_eq!(bench.disks[1].passed(), 0);
-    bench.disks[1].open();
+    assert_eq!(server.disks[1].passed(), 0);
+    server.disks[1].open();
     (0..2).for_each(|_| drop(new.expect(opcode::SCSI_RESPONSE)));
     // Count writes only from here, because the copy may have progressed until the old session ended.
-    let before = bench.disks[1].passed();
-    let mut other = bench.login(2);
+    let before = server.disks[1].passed();
+    let mut other = server.login(2);
     assert_eq!(other.write_blocks(1, 20_000, &[1; BLOCK], BLOCK).status, GOOD);
-    assert_eq!(bench.disks[1].passed(), before + 1, "the old session's copy is still writing");
+    assert_eq!(server.disks[1].passed(), before + 1, "the old session's copy is still writing");
 }
 
 #[test]
 fn lun_removal_drains_and_stops_copy() {
     for removed in [0, 1] {
-        let bench = Bench::new();
-        let mut peer = bench.login(1);
-        stalled_copy(&bench, &mut peer);
-        let handle = bench.server.as_ref().unwrap().handle();
+        let server = serve();
+        let mut peer = server.login(1);
+        stalled_copy(&server, &mut peer);
+        let handle = server.handle();
         let target = TARGET.parse().unwrap();
-        let removal = bench.runtime.spawn(async move { handle.remove_lun(&target, removed.into()).await });
+        let removal = server.runtime.spawn(async move { handle.remove_lun(&target, removed.into()).await });
         while peer.command_in(removed, &[0; 6], 0).sense_code() != Some((5, 0x25, 0)) {}
         assert_no_response(&mut peer);
         assert!(!removal.is_finished(), "LUN {removed} was removed with a copy write in flight");
-        bench.disks[1].open();
+        server.disks[1].open();
         assert_eq!(response(&mut peer), aborted(0x0d, 0x01), "LUN {removed}");
-        bench.runtime.block_on(removal).unwrap().unwrap();
-        assert_eq!(bench.disks[1].passed(), 1, "LUN {removed}");
+        server.runtime.block_on(removal).unwrap().unwrap();
+        assert_eq!(server.disks[1].passed(), 1, "LUN {removed}");
     }
 }
 
 #[test]
 fn medium_error_reports_segment_and_details() {
-    let bench = open_bench();
-    let mut peer = bench.login(1);
+    let server = open_bench();
+    let mut peer = server.login(1);
     write(&mut peer, 0, 0, &[7; 8 * BLOCK]);
-    bench.disks[1].break_medium();
+    server.disks[1].break_medium();
     let list = copy_list(4, ListIdUsage::Hold, &[((0, 0), (0, 8), 8), ((0, 0), (1, 0), 8)]);
     let answer = peer.command_out(0, &cdb(0x83, 0, 0, list.len()), &list);
     assert_eq!(status_and_sense(&answer), aborted(0x0d, 0x01));
@@ -482,18 +482,18 @@ fn medium_error_reports_segment_and_details() {
 
 #[test]
 fn copies_over_concurrency_limit_get_busy_status() {
-    let bench = Bench::new();
-    bench.disks[0].open();
+    let server = serve();
+    server.disks[0].open();
     let sessions = COPIES_MAX / COPIES_PER_SESSION_MAX;
-    let mut peers: Vec<_> = (1..=sessions).map(|isid| bench.login(isid)).collect();
-    let mut late = bench.login(99);
+    let mut peers: Vec<_> = (1..=sessions).map(|isid| server.login(isid)).collect();
+    let mut late = server.login(99);
     write(&mut late, 0, 0, &[7; BLOCK]);
     let further = ((0, 0), (1, 9000), 1);
     for (number, peer) in (0..sessions).zip(&mut peers) {
         for lba in 0..COPIES_PER_SESSION_MAX {
             begin_copy(peer, 0, &[((0, 0), (1, u64::from(100 * number + lba)), 1)]);
         }
-        bench.disks[1].await_writes(usize::from((number + 1) * COPIES_PER_SESSION_MAX));
+        server.disks[1].await_writes(usize::from((number + 1) * COPIES_PER_SESSION_MAX));
         assert_eq!(
             status_and_sense(&copy(peer, 0, &[further])),
             (8, None),
@@ -501,7 +501,7 @@ fn copies_over_concurrency_limit_get_busy_status() {
         );
     }
     assert_eq!(status_and_sense(&copy(&mut late, 0, &[further])), (8, None), "expected BUSY at the limit");
-    bench.disks[1].open();
+    server.disks[1].open();
     for peer in &mut peers {
         (0..COPIES_PER_SESSION_MAX).for_each(|_| assert_eq!(response(peer), (GOOD, None)));
         assert_eq!(status_and_sense(&copy(peer, 0, &[further])), (GOOD, None));

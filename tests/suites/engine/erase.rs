@@ -48,9 +48,9 @@ fn assert_erases_secret(format: Format, erase: impl FnOnce(&mut Peer)) {
     let path = folder.file("image");
     let disk = Arc::new(GatedDisk::new(open(format, &path)));
     disk.open();
-    let bench = Bench::with(|config| config.targets[0].luns[0] = lun(0, disk.clone()));
-    bench.disks[1].open();
-    let mut peer = bench.login(1);
+    let server = serve_with(|config| config.targets[0].luns[0] = lun(0, disk.clone()));
+    server.disks[1].open();
+    let mut peer = server.login(1);
     let secret = SECRET.repeat(64 * BLOCK / SECRET.len());
     for lba in [0, 100, 4096, 8192, 16384 - 64] {
         assert_eq!(peer.write_blocks(0, lba, &secret, BLOCK).status, GOOD);
@@ -63,7 +63,7 @@ fn assert_erases_secret(format: Format, erase: impl FnOnce(&mut Peer)) {
     erase(&mut peer);
     assert_eq!(peer.command_in(0, &[0; 6], 0).status, GOOD);
     assert!(!holds_secret(&path), "{format:?}: the old bytes are still in the file");
-    drop(bench);
+    drop(server);
     disk.close().unwrap();
     assert!(!holds_secret(&path), "{format:?}: the secret reappeared when the image was closed");
 }
@@ -108,21 +108,21 @@ fn sanitize_overwrite_fills_every_block() {
 
 #[test]
 fn sanitize_drains_writes_and_rejects_reads() {
-    let bench = Bench::new();
-    let mut peer = bench.login(1);
+    let server = serve();
+    let mut peer = server.login(1);
     begin_write(&mut peer, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     let frame = peer.command_frame(0, &BLOCK_ERASE, 0x81, 0);
     peer.send(&frame);
     assert_no_response(&mut peer);
-    let mut other = Peer::login(bench.portal, TARGET, 2);
+    let mut other = Peer::login(server.portal(), TARGET, 2);
     let mut refused = other.read_blocks(0, 0, 1, 512);
     while refused.sense_code().is_some_and(|(key, ..)| key == 6) {
         refused = other.read_blocks(0, 0, 1, 512);
     }
     assert_eq!(refused.sense_code(), Some((2, 0x04, 0x1b)));
     assert_eq!(refused.sense[15] & 0x80, 0x80, "the sense data has no progress indication");
-    bench.disks[0].open();
+    server.disks[0].open();
     for _ in 0..2 {
         assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
     }
@@ -131,8 +131,8 @@ fn sanitize_drains_writes_and_rejects_reads() {
 
 #[test]
 fn sanitize_waits_for_queued_writes() {
-    let bench = Bench::new();
-    let mut peer = bench.login(1);
+    let server = serve();
+    let mut peer = server.login(1);
     let running = u32::try_from(LONG_WRITES_MAX).unwrap();
     for number in 0..=running {
         // WRITE SAME of 1 MiB.
@@ -140,11 +140,11 @@ fn sanitize_waits_for_queued_writes() {
         let frame = peer.command_frame(0, &cdb, 0xa1, 512).data(vec![0xee; BLOCK]);
         peer.send(&frame);
     }
-    bench.disks[0].await_writes(LONG_WRITES_MAX);
+    server.disks[0].await_writes(LONG_WRITES_MAX);
     let frame = peer.command_frame(0, &BLOCK_ERASE, 0x81, 0);
     peer.send(&frame);
     assert_no_response(&mut peer);
-    bench.disks[0].open();
+    server.disks[0].open();
     for _ in 0..running + 2 {
         assert_eq!(peer.expect(opcode::SCSI_RESPONSE).bhs[3], GOOD);
     }
@@ -177,14 +177,14 @@ impl ParameterStore for FailingStore {
 #[test]
 fn sanitize_fails_without_erasing_if_state_cannot_be_saved() {
     let parameters = Arc::new(FailingStore::default());
-    let bench = Bench::with(|config| {
+    let server = serve_with(|config| {
         let unit = &config.targets[0].luns[0].unit;
         let (device, disk) = (unit.device.clone(), unit.disk.clone());
         let (reservations, parameters) = (ReservationConfig::in_memory(), parameters.clone());
         config.targets[0].luns[0].unit = Arc::new(UnitConfig { device, disk, reservations, parameters });
     });
-    bench.disks[0].open();
-    let mut peer = bench.login(1);
+    server.disks[0].open();
+    let mut peer = server.login(1);
     assert_eq!(peer.write_blocks(0, 0, &[7; BLOCK], BLOCK).status, GOOD);
     parameters.full.store(true, Ordering::SeqCst);
     for immediate in [0, 0x80] {

@@ -25,72 +25,42 @@ use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::{IscsiName, Isid, PortalGroupTag};
 use lunkeep_common::pdu::InitiatorHeader;
 use lunkeep_target::engine::config::{
-    AccessList, Announce, LunConfig, PortalConfig, PortalGroups, ReservationConfig, ServerConfig, Settings,
+    AccessList, Announce, LunConfig, PortalConfig, PortalGroups, ReservationConfig, ServerConfig,
     TargetConfig, UnitConfig,
 };
 use lunkeep_target::engine::{HostEnvironment, Server, StartError};
 use lunkeep_target::image::{Access, Disk, Environment, Format, MemoryFile};
 use lunkeep_target::server::config::IoConfig;
 use lunkeep_target::server::counters::Operation;
-use lunkeep_target::store::{MemoryParameters, PortNumbers};
+use lunkeep_target::store::MemoryParameters;
 use lunkeep_tests::gated_disk::GatedDisk;
+use lunkeep_tests::in_process::{InProcess, memory_disk, portal_config, server_config, target_config};
 use lunkeep_tests::relay::{Passed, Relay};
 use lunkeep_tests::unit;
 use lunkeep_tests::wire::{Frame, Peer, login_request, opcode, rw10, text_keys};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 
 const TARGET: &str = "iqn.2024-01.invalid.lunkeep:engine";
 const BLOCK: usize = 512;
 const GOOD: u8 = 0;
 const CHECK_CONDITION: u8 = 2;
 
-/// An in-process server with LUNs 0 and 1. Writes to a LUN stall until the test calls `open` on its
-/// `GatedDisk`.
-struct Bench {
-    runtime: Runtime,
-    server: Option<Server>,
-    portal: SocketAddr,
-    disks: Vec<Arc<GatedDisk>>,
+/// Starts a server with LUNs 0 and 1. Writes to a LUN stall until the test calls `open` on its `GatedDisk`.
+fn serve() -> InProcess {
+    serve_with(|_| {})
 }
 
-impl Bench {
-    fn new() -> Self {
-        Self::with(|_| {})
-    }
-
-    fn with(change: impl FnOnce(&mut ServerConfig)) -> Self {
-        Self::with_io(IoConfig::default(), change)
-    }
-
-    fn with_io(io: IoConfig, change: impl FnOnce(&mut ServerConfig)) -> Self {
-        // Use a single worker thread, so that code that blocks it on disk I/O hangs the whole server.
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let disks: Vec<_> = (0..2).map(|_| Arc::new(GatedDisk::new(memory_disk()))).collect();
-        let mut config = config(&disks);
-        change(&mut config);
-        let server = runtime.block_on(Server::start_with(config, io)).unwrap();
-        let portal = server.portals()[0];
-        Self { runtime, server: Some(server), portal, disks }
-    }
-
-    fn login(&self, isid: u16) -> Peer {
-        let mut peer = Peer::login(self.portal, TARGET, isid);
-        assert!(peer.is_ready(0) && peer.is_ready(1));
-        peer
-    }
+fn serve_with(change: impl FnOnce(&mut ServerConfig)) -> InProcess {
+    serve_with_io(IoConfig::default(), change)
 }
 
-impl Drop for Bench {
-    fn drop(&mut self) {
-        for disk in &self.disks {
-            disk.open();
-            disk.release_reads();
-        }
-        if let Some(server) = self.server.take() {
-            let report = self.runtime.block_on(server.shutdown(Duration::from_secs(30)));
-            assert!(report.complete || std::thread::panicking(), "{report:?}");
-        }
-    }
+fn serve_with_io(io: IoConfig, change: impl FnOnce(&mut ServerConfig)) -> InProcess {
+    // Use a single worker thread, so that code that blocks it on disk I/O hangs the whole server.
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let disks: Vec<_> = (0..2).map(|_| Arc::new(GatedDisk::new(memory_disk()))).collect();
+    let mut config = config(&disks);
+    change(&mut config);
+    InProcess::start(runtime, config, io, disks)
 }
 
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
@@ -101,36 +71,17 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     assert!(held, "timed out waiting until {what}");
 }
 
-fn memory_disk() -> Arc<dyn Disk> {
-    let env: Arc<dyn Environment> = Arc::new(HostEnvironment);
-    Format::Raw.open(Arc::new(MemoryFile::with_len(16 << 20)), Access::ReadWrite, &env).unwrap()
-}
-
 fn config(disks: &[Arc<GatedDisk>]) -> ServerConfig {
     let luns = disks
         .iter()
         .enumerate()
         .map(|(number, disk)| lun(u16::try_from(number).unwrap(), disk.clone()))
         .collect();
-    ServerConfig {
-        portals: vec![portal(None)],
-        targets: vec![TargetConfig {
-            portal_groups: PortalGroups::All,
-            redirect: None,
-            name: TARGET.parse().unwrap(),
-            alias: None,
-            luns,
-            authentication: Authentication::NotRequired,
-            access: AccessList::Everyone,
-        }],
-        discovery_authentication: Authentication::NotRequired,
-        settings: Settings::default(),
-        port_numbers: PortNumbers::default(),
-    }
+    server_config(vec![target_config(TARGET, luns)])
 }
 
 fn portal(announce: Option<Announce>) -> PortalConfig {
-    PortalConfig { listen: "127.0.0.1:0".parse().unwrap(), announce, group: PortalGroupTag(1) }
+    PortalConfig { announce, ..portal_config(1) }
 }
 
 fn lun(number: u16, disk: Arc<dyn Disk>) -> LunConfig {
@@ -178,30 +129,30 @@ fn assert_no_response(peer: &mut Peer) {
 
 #[test]
 fn abort_drains_write_and_suppresses_response() {
-    let bench = Bench::new();
-    let mut peer = bench.login(1);
+    let server = serve();
+    let mut peer = server.login(1);
     let task = begin_write(&mut peer, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     let abort = send_tmf(&mut peer, 1, 0, task);
     assert_no_response(&mut peer);
-    bench.disks[0].open();
+    server.disks[0].open();
     assert_eq!(tmf_result(&mut peer, abort), 0, "function complete");
-    assert_eq!(bench.disks[0].passed(), 1);
+    assert_eq!(server.disks[0].passed(), 1);
     peer.ping();
 }
 
 #[test]
 fn lun_reset_drains_and_notifies_all_sessions() {
-    let bench = Bench::new();
-    let (mut owner, mut other) = (bench.login(1), bench.login(2));
+    let server = serve();
+    let (mut owner, mut other) = (server.login(1), server.login(2));
     begin_write(&mut owner, 0, 0);
     begin_write(&mut other, 0, 8);
-    bench.disks[0].await_writes(2);
+    server.disks[0].await_writes(2);
     let reset = send_tmf(&mut other, 5, 0, u32::MAX);
     assert_no_response(&mut other);
-    bench.disks[0].open();
+    server.disks[0].open();
     assert_eq!(tmf_result(&mut other, reset), 0);
-    assert_eq!(bench.disks[0].passed(), 2);
+    assert_eq!(server.disks[0].passed(), 2);
     for peer in [&mut owner, &mut other] {
         let answer = peer.command_in(0, &[0; 6], 0);
         assert_eq!((answer.status, answer.sense_code()), (CHECK_CONDITION, Some((6, 0x29, 3))));
@@ -212,17 +163,17 @@ fn lun_reset_drains_and_notifies_all_sessions() {
 
 #[test]
 fn logout_waits_for_writes() {
-    let bench = Bench::new();
-    let mut peer = bench.login(1);
+    let server = serve();
+    let mut peer = server.login(1);
     begin_write(&mut peer, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     let logout =
         Frame::new(opcode::LOGOUT | 0x40).word(16, 99).word(24, peer.cmd_sn).word(28, peer.exp_stat_sn);
     peer.send(&logout);
     assert_no_response(&mut peer);
-    bench.disks[0].open();
+    server.disks[0].open();
     assert_eq!(peer.expect(opcode::LOGOUT_RESPONSE).bhs[2], 0);
-    assert_eq!(bench.disks[0].passed(), 1);
+    assert_eq!(server.disks[0].passed(), 1);
     assert!(peer.until_closed().is_empty());
 }
 
@@ -230,14 +181,14 @@ fn logout_waits_for_writes() {
 fn initiator_reports_timeout_only_after_abort_completes() {
     use lunkeep_initiator::iscsi::engine::{Config, Error, Identity, Initiator};
     use lunkeep_initiator::iscsi::session::{TaskFailure, Timing};
-    let bench = Bench::new();
-    let relay = Relay::to(bench.portal);
+    let server = serve();
+    let relay = Relay::to(server.portal());
     let identity =
         Identity { name: "iqn.2024-01.invalid:a".parse().unwrap(), isid: Isid([0x80, 0, 0, 0, 0, 9]) };
     let mut config = Config::new(identity).unwrap();
     config.timing = Timing { command: Duration::from_secs(2), ..Timing::default() };
     let portal = relay.portal().to_string().parse().unwrap();
-    bench.runtime.block_on(async {
+    server.runtime.block_on(async {
         let session = Initiator::new(config).login(&portal, &TARGET.parse().unwrap()).await.unwrap();
         let lun = session.lun(lunkeep_common::scsi::Lun(0));
         lun.ready().await.unwrap();
@@ -250,9 +201,9 @@ fn initiator_reports_timeout_only_after_abort_completes() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         assert!(!write.is_finished(), "the write completed before the abort did");
-        bench.disks[0].open();
+        server.disks[0].open();
         let failure = write.await.unwrap().unwrap_err();
-        assert_eq!(bench.disks[0].passed(), 1);
+        assert_eq!(server.disks[0].passed(), 1);
         assert!(
             matches!(failure, Error::Task { failure: TaskFailure::TimedOut { sent: true }, .. }),
             "{failure}"
@@ -262,22 +213,22 @@ fn initiator_reports_timeout_only_after_abort_completes() {
 
 #[test]
 fn abort_task_is_rejected_if_write_outlasts_drain_timeout() {
-    let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(50));
-    let mut peer = bench.login(1);
+    let server = serve_with(|config| config.settings.drain_timeout = Duration::from_millis(50));
+    let mut peer = server.login(1);
     let task = begin_write(&mut peer, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     let abort = send_tmf(&mut peer, 1, 0, task);
     assert_eq!(tmf_result(&mut peer, abort), 255, "function rejected");
-    assert_eq!(bench.disks[0].passed(), 0);
+    assert_eq!(server.disks[0].passed(), 0);
 }
 
 #[test]
 fn stalled_write_does_not_block_reads_or_other_luns() {
-    let bench = Bench::new();
-    bench.disks[1].open();
-    let mut peer = bench.login(1);
+    let server = serve();
+    server.disks[1].open();
+    let mut peer = server.login(1);
     begin_write(&mut peer, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     assert_eq!(peer.read_blocks(0, 100, 8, 512).data, vec![0; 8 * BLOCK]);
     assert_eq!(peer.write_blocks(1, 0, &[5; 4 * BLOCK], BLOCK).status, GOOD);
     assert_eq!(peer.read_blocks(1, 0, 4, 512).data, vec![5; 4 * BLOCK]);
@@ -286,13 +237,13 @@ fn stalled_write_does_not_block_reads_or_other_luns() {
 #[test]
 fn stalled_lun_does_not_exhaust_session_memory() {
     const MIB: u32 = 1 << 20;
-    let bench = Bench::with(|config| {
+    let server = serve_with(|config| {
         config.settings.session_buffer_bytes = 4 * MIB;
         config.settings.session.solicited_bytes_max = (4 * MIB).into();
     });
-    bench.disks[1].open();
-    bench.disks[0].hold_reads();
-    let mut peer = bench.login(1);
+    server.disks[1].open();
+    server.disks[0].hold_reads();
+    let mut peer = server.login(1);
     let data = vec![5; MIB as usize];
     for _ in 0..8 {
         for (operation, flags) in [(0x2a, 0xa1), (0x28, 0xc1)] {
@@ -309,9 +260,9 @@ fn stalled_lun_does_not_exhaust_session_memory() {
 
 #[test]
 fn write_completes_when_batched_with_write_to_stalled_lun() {
-    let bench = Bench::new();
-    bench.disks[1].open();
-    let mut peer = bench.login(1);
+    let server = serve();
+    server.disks[1].open();
+    let mut peer = server.login(1);
     let mut frame = |lun| {
         let tag = peer.tag;
         (tag, peer.command_frame(lun, &rw10(0x2a, 0, 1), 0xa1, 512).data(vec![0xee; BLOCK]))
@@ -324,30 +275,30 @@ fn write_completes_when_batched_with_write_to_stalled_lun() {
 
 #[test]
 fn logins_and_reservations_work_with_all_luns_stalled() {
-    let bench = Bench::new();
-    let (mut first, mut second) = (bench.login(1), bench.login(2));
+    let server = serve();
+    let (mut first, mut second) = (server.login(1), server.login(2));
     begin_write(&mut first, 0, 0);
     begin_write(&mut second, 1, 0);
-    bench.disks.iter().for_each(|disk| disk.await_writes(1));
-    let mut third = bench.login(3);
+    server.disks.iter().for_each(|disk| disk.await_writes(1));
+    let mut third = server.login(3);
     for peer in [&mut first, &mut second, &mut third] {
         peer.ping();
         let key: Vec<u8> = [[0; 8], 7_u64.to_be_bytes(), [0; 8]].concat();
         assert_eq!(peer.command_out(0, &[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &key).status, GOOD, "REGISTER");
     }
     let task = begin_write(&mut third, 0, 8);
-    bench.disks[0].await_writes(2);
-    bench.disks[0].open();
+    server.disks[0].await_writes(2);
+    server.disks[0].open();
     let abort = send_tmf(&mut third, 1, 0, task);
     while third.receive().expect("the session lives").word_at(16) != abort {}
 }
 
 #[test]
 fn failed_medium_affects_only_its_lun() {
-    let bench = Bench::new();
-    bench.disks.iter().for_each(|disk| disk.open());
-    let mut peer = bench.login(1);
-    bench.disks[0].break_medium();
+    let server = serve();
+    server.disks.iter().for_each(|disk| disk.open());
+    let mut peer = server.login(1);
+    server.disks[0].break_medium();
     let read = peer.read_blocks(0, 0, 1, 512);
     assert_eq!((read.status, read.sense_code()), (CHECK_CONDITION, Some((3, 0x11, 0))));
     let write = peer.write_blocks(0, 0, &[1; BLOCK], BLOCK);
@@ -357,8 +308,8 @@ fn failed_medium_affects_only_its_lun() {
 
 #[test]
 fn large_reads_complete_within_session_buffers() {
-    let bench = Bench::with(|config| config.settings.session_buffer_bytes = 1 << 20);
-    let mut peer = bench.login(1);
+    let server = serve_with(|config| config.settings.session_buffer_bytes = 1 << 20);
+    let mut peer = server.login(1);
     for number in 0..16 {
         let frame = peer.command_frame(0, &rw10(0x28, number * 16, 2048), 0xc1, 1 << 20);
         peer.send(&frame);
@@ -377,8 +328,8 @@ fn large_reads_complete_within_session_buffers() {
 fn large_read_completes_on_otherwise_idle_connection() {
     // Use a long ping interval, because a ping would wake a stuck connection before the test's read times
     // out.
-    let bench = Bench::with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
-    let mut peer = bench.login(1);
+    let server = serve_with(|config| config.settings.session.ping_interval = Duration::from_secs(3600));
+    let mut peer = server.login(1);
     for round in 0..30 {
         let blocks = (16 << 20) / 512;
         assert_eq!(peer.read16(0, 0, blocks, 512).data.len(), 16 << 20, "round {round}");
@@ -388,7 +339,7 @@ fn large_read_completes_on_otherwise_idle_connection() {
 #[test]
 fn discovery_uses_announced_address_and_access_list() {
     let hidden: IscsiName = "iqn.2024-01.invalid.lunkeep:hidden".parse().unwrap();
-    let bench = Bench::with(|config| {
+    let server = serve_with(|config| {
         config.portals = vec![portal(Some(Announce { host: "storage.example".into(), port: Some(13260) }))];
         config.targets.push(TargetConfig {
             portal_groups: PortalGroups::All,
@@ -403,7 +354,7 @@ fn discovery_uses_announced_address_and_access_list() {
             )])),
         });
     });
-    let mut peer = Peer::connect(bench.portal);
+    let mut peer = Peer::connect(server.portal());
     let keys = [("InitiatorName", lunkeep_tests::wire::INITIATOR), ("SessionType", "Discovery")];
     peer.send(&login_request(0x87, 1, &keys));
     let answer = peer.receive().unwrap();
@@ -419,22 +370,22 @@ fn discovery_uses_announced_address_and_access_list() {
     let listing = text_keys(&peer.expect(opcode::TEXT_RESPONSE).data);
     let expected = [("TargetName", TARGET), ("TargetAddress", "storage.example:13260,1")];
     assert_eq!(listing, expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
-    let refused = Peer::login_with(bench.portal, hidden.as_str(), 2, &[]).map(drop).unwrap_err();
+    let refused = Peer::login_with(server.portal(), hidden.as_str(), 2, &[]).map(drop).unwrap_err();
     assert_eq!((refused.class, refused.detail), (2, 2), "authorization failure");
 }
 
 #[test]
 fn initiator_lun_map_renumbers_and_hides_luns() {
-    let bench = Bench::with(|config| {
+    let server = serve_with(|config| {
         let map = BTreeMap::from([(7, 1)]);
         let initiator = lunkeep_tests::wire::INITIATOR.parse().unwrap();
         config.targets[0].access = AccessList::Only(BTreeMap::from([(initiator, Some(map))]));
     });
-    bench.disks[1].open();
-    let mut peer = Peer::login(bench.portal, TARGET, 1);
+    server.disks[1].open();
+    let mut peer = Peer::login(server.portal(), TARGET, 1);
     assert!(peer.is_ready(7));
     assert_eq!(peer.write_blocks(7, 0, &[3; BLOCK], BLOCK).status, GOOD);
-    assert_eq!(bench.disks[1].passed(), 1);
+    assert_eq!(server.disks[1].passed(), 1);
     let absent = peer.command_in(0, &[0; 6], 0);
     assert_eq!((absent.status, absent.sense_code()), (CHECK_CONDITION, Some((5, 0x25, 0))));
     let luns = peer.command_in(7, &[0xa0, 0, 0, 0, 0, 0, 0, 0, 0, 64, 0, 0], 64);
@@ -443,29 +394,29 @@ fn initiator_lun_map_renumbers_and_hides_luns() {
 
 #[test]
 fn bind_error_names_the_port() {
-    let bench = Bench::new();
-    let again = |config: &mut ServerConfig| config.portals[0].listen = bench.portal;
+    let server = serve();
+    let again = |config: &mut ServerConfig| config.portals[0].listen = server.portal();
     let mut second = config(&[]);
     again(&mut second);
-    let error = bench.runtime.block_on(Server::start(second)).unwrap_err();
-    assert!(matches!(&error, StartError::Bind { address, .. } if *address == bench.portal), "{error}");
-    assert!(error.to_string().contains(&bench.portal.to_string()), "{error}");
+    let error = server.runtime.block_on(Server::start(second)).unwrap_err();
+    assert!(matches!(&error, StartError::Bind { address, .. } if *address == server.portal()), "{error}");
+    assert!(error.to_string().contains(&server.portal().to_string()), "{error}");
 }
 
 #[test]
 fn target_cannot_export_same_logical_unit_twice() {
-    let bench = Bench::new();
-    let mut twice = config(&bench.disks);
+    let server = serve();
+    let mut twice = config(&server.disks);
     let unit = twice.targets[0].luns[0].unit.clone();
     twice.targets[0].luns.push(LunConfig { number: 9, unit });
-    let error = bench.runtime.block_on(Server::start(twice)).unwrap_err();
+    let error = server.runtime.block_on(Server::start(twice)).unwrap_err();
     assert!(matches!(error, StartError::UnitTwice { second: 9, .. }), "{error}");
 }
 
 #[test]
 fn cold_reset_closes_all_sessions() {
-    let bench = Bench::new();
-    let (mut one, mut two) = (bench.login(1), bench.login(2));
+    let server = serve();
+    let (mut one, mut two) = (server.login(1), server.login(2));
     let reset = send_tmf(&mut one, 7, 0, u32::MAX);
     assert_eq!(tmf_result(&mut one, reset), 0);
     for peer in [&mut one, &mut two] {
@@ -475,5 +426,5 @@ fn cold_reset_closes_all_sessions() {
             "{last:?}"
         );
     }
-    assert!(Peer::login(bench.portal, TARGET, 1).is_ready(0));
+    assert!(Peer::login(server.portal(), TARGET, 1).is_ready(0));
 }

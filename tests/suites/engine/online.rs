@@ -7,7 +7,7 @@ use std::thread;
 
 use lunkeep_common::name::Tsih;
 use lunkeep_target::device::MediumChange;
-use lunkeep_target::engine::{ChangeError, LoggedOut, Medium, RemovedLun, ServerHandle, SessionSelector};
+use lunkeep_target::engine::{ChangeError, LoggedOut, Medium, RemovedLun, SessionSelector};
 
 use super::*;
 
@@ -21,46 +21,40 @@ const BECOMING_READY: (u8, u8, u8) = (2, 0x04, 0x01);
 const NO_MEDIUM: (u8, u8, u8) = (2, 0x3a, 0x00);
 const OTHER: &str = "iqn.2024-01.invalid.lunkeep:other";
 
-impl Bench {
-    fn handle(&self) -> ServerHandle {
-        self.server.as_ref().unwrap().handle()
-    }
+/// Changes the medium of LUN 2.
+fn change_medium(
+    server: &InProcess,
+    change: MediumChange,
+    work: impl FnOnce(&dyn Disk) -> Result<(), String> + Send + 'static,
+) -> Result<(), ChangeError> {
+    server.runtime.block_on(server.handle().change_medium(&target(), 2, change, work))
+}
 
-    /// Changes the medium of LUN 2.
-    fn change(
-        &self,
-        change: MediumChange,
-        work: impl FnOnce(&dyn Disk) -> Result<(), String> + Send + 'static,
-    ) -> Result<(), ChangeError> {
-        self.runtime.block_on(self.handle().change_medium(&target(), 2, change, work))
-    }
+/// Swaps `disk` into LUN 2.
+fn swap_medium(
+    server: &InProcess,
+    medium: &Arc<Medium>,
+    change: MediumChange,
+    disk: Arc<dyn Disk>,
+) -> Result<(), ChangeError> {
+    let medium = medium.clone();
+    change_medium(server, change, move |_| {
+        let work = |_: Arc<dyn Disk>| (Some(disk), Ok::<_, String>(()));
+        medium.exchange(Duration::from_secs(30), work).map_err(|error| error.to_string())
+    })
+}
 
-    /// Swaps `disk` into LUN 2.
-    fn swap_medium(
-        &self,
-        medium: &Arc<Medium>,
-        change: MediumChange,
-        disk: Arc<dyn Disk>,
-    ) -> Result<(), ChangeError> {
-        let medium = medium.clone();
-        self.change(change, move |_| {
-            let work = |_: Arc<dyn Disk>| (Some(disk), Ok::<_, String>(()));
-            medium.exchange(Duration::from_secs(30), work).map_err(|error| error.to_string())
-        })
-    }
-
-    /// A test server whose disks do not stall writes, with a swappable disk as LUN 2.
-    fn open_with_medium(removable: bool) -> (Self, Arc<Medium>) {
-        let medium = Arc::new(Medium::new(memory_disk()));
-        let disk: Arc<dyn Disk> = medium.clone();
-        let bench = Self::with(|config| {
-            let mut config_of_it = lun(2, disk);
-            Arc::get_mut(&mut config_of_it.unit).unwrap().device.removable = removable;
-            config.targets[0].luns.push(config_of_it);
-        });
-        bench.disks.iter().for_each(|disk| disk.open());
-        (bench, medium)
-    }
+/// A test server whose disks do not stall writes, with a swappable disk as LUN 2.
+fn open_with_medium(removable: bool) -> (InProcess, Arc<Medium>) {
+    let medium = Arc::new(Medium::new(memory_disk()));
+    let disk: Arc<dyn Disk> = medium.clone();
+    let server = serve_with(|config| {
+        let mut config_of_it = lun(2, disk);
+        Arc::get_mut(&mut config_of_it.unit).unwrap().device.removable = removable;
+        config.targets[0].luns.push(config_of_it);
+    });
+    server.disks.iter().for_each(|disk| disk.open());
+    (server, medium)
 }
 
 fn target() -> IscsiName {
@@ -122,12 +116,12 @@ fn other_target(config: &mut ServerConfig, disk: Arc<dyn Disk>) {
 
 #[test]
 fn added_lun_appears_with_unit_attention() {
-    let bench = Bench::with(|config| other_target(config, memory_disk()));
-    bench.disks.iter().for_each(|disk| disk.open());
-    let mut peers = [bench.login(1), bench.login(2)];
-    let mut stranger = Peer::login(bench.portal, OTHER, 1);
+    let server = serve_with(|config| other_target(config, memory_disk()));
+    server.disks.iter().for_each(|disk| disk.open());
+    let mut peers = [server.login(1), server.login(2)];
+    let mut stranger = Peer::login(server.portal(), OTHER, 1);
     assert!(stranger.is_ready(0));
-    bench.runtime.block_on(bench.handle().add_lun(&target(), lun(5, memory_disk()))).unwrap();
+    server.runtime.block_on(server.handle().add_lun(&target(), lun(5, memory_disk()))).unwrap();
     for peer in &mut peers {
         assert_eq!(sense(peer, 0), Some(LUNS_CHANGED));
         assert_eq!(sense(peer, 5), Some(POWER_ON), "the new LUN must report a power-on");
@@ -137,16 +131,17 @@ fn added_lun_appears_with_unit_attention() {
         assert_eq!(peer.write_blocks(5, 0, &[7; BLOCK], BLOCK).status, GOOD);
     }
     assert_eq!(sense(&mut stranger, 0), None, "another target's session was affected");
-    let twice = bench.runtime.block_on(bench.handle().add_lun(&target(), lun(5, memory_disk()))).unwrap_err();
+    let twice =
+        server.runtime.block_on(server.handle().add_lun(&target(), lun(5, memory_disk()))).unwrap_err();
     assert!(matches!(twice, ChangeError::Refused(StartError::DuplicateLun { number: 5, .. })), "{twice}");
 }
 
 #[test]
 fn removed_lun_vanishes_with_unit_attention() {
-    let bench = Bench::new();
-    bench.disks.iter().for_each(|disk| disk.open());
-    let mut peers = [bench.login(1), bench.login(2)];
-    let removed = bench.runtime.block_on(bench.handle().remove_lun(&target(), 1)).unwrap();
+    let server = serve();
+    server.disks.iter().for_each(|disk| disk.open());
+    let mut peers = [server.login(1), server.login(2)];
+    let removed = server.runtime.block_on(server.handle().remove_lun(&target(), 1)).unwrap();
     assert_eq!(removed, RemovedLun { last: true });
     for peer in &mut peers {
         assert_eq!(sense(peer, 1), Some(LUN_NOT_SUPPORTED));
@@ -157,24 +152,24 @@ fn removed_lun_vanishes_with_unit_attention() {
         assert_eq!(report_luns(peer), [0]);
         assert_eq!(sense(peer, 0), None);
     }
-    assert_eq!(bench.disks[1].passed(), 0);
-    let again = bench.runtime.block_on(bench.handle().remove_lun(&target(), 1)).unwrap_err();
+    assert_eq!(server.disks[1].passed(), 0);
+    let again = server.runtime.block_on(server.handle().remove_lun(&target(), 1)).unwrap_err();
     assert!(matches!(again, ChangeError::NoLun(_, 1)), "{again}");
-    bench.runtime.block_on(bench.handle().add_lun(&target(), lun(1, bench.disks[1].clone()))).unwrap();
+    server.runtime.block_on(server.handle().add_lun(&target(), lun(1, server.disks[1].clone()))).unwrap();
     assert_eq!(sense(&mut peers[0], 1), Some(POWER_ON));
 }
 
 #[test]
 fn pipelined_writes_all_get_unit_attention_after_lun_is_replaced() {
-    let bench = Bench::new();
-    bench.disks.iter().for_each(|disk| disk.open());
-    let mut peer = bench.login(1);
+    let server = serve();
+    server.disks.iter().for_each(|disk| disk.open());
+    let mut peer = server.login(1);
     let change = async {
-        bench.handle().remove_lun(&target(), 0).await.unwrap();
-        bench.handle().remove_lun(&target(), 1).await.unwrap();
-        bench.handle().add_lun(&target(), lun(0, bench.disks[1].clone())).await.unwrap();
+        server.handle().remove_lun(&target(), 0).await.unwrap();
+        server.handle().remove_lun(&target(), 1).await.unwrap();
+        server.handle().add_lun(&target(), lun(0, server.disks[1].clone())).await.unwrap();
     };
-    bench.runtime.block_on(change);
+    server.runtime.block_on(change);
     for asc in [POWER_ON, LUNS_CHANGED] {
         // Send all eight writes before reading the first response.
         for lba in 0..8 {
@@ -182,7 +177,7 @@ fn pipelined_writes_all_get_unit_attention_after_lun_is_replaced() {
         }
         (0..8).for_each(|_| assert_eq!(response(&mut peer), (CHECK_CONDITION, Some(asc))));
     }
-    assert_eq!(bench.disks[1].passed(), 0);
+    assert_eq!(server.disks[1].passed(), 0);
     assert_eq!(
         peer.write_blocks(0, 0, &[1; BLOCK], BLOCK).status,
         GOOD,
@@ -192,69 +187,69 @@ fn pipelined_writes_all_get_unit_attention_after_lun_is_replaced() {
 
 #[test]
 fn lun_removal_drains_running_writes_and_fails_writes_awaiting_data() {
-    let bench = Bench::new();
-    let mut peer = bench.login(1);
-    let mut other = bench.login(2);
+    let server = serve();
+    let mut peer = server.login(1);
+    let mut other = server.login(2);
     begin_write(&mut peer, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     let asks = begin_write_without_data(&mut other, 0);
-    let handle = bench.handle();
-    let removal = bench.runtime.spawn(async move { handle.remove_lun(&target(), 0).await });
+    let handle = server.handle();
+    let removal = server.runtime.spawn(async move { handle.remove_lun(&target(), 0).await });
     // The LUN is already hidden while the removal drains.
     while sense(&mut peer, 0) != Some(LUN_NOT_SUPPORTED) {}
     assert_no_response(&mut peer);
     assert!(!removal.is_finished(), "the removal did not wait for the write in flight");
     other.give(&asks, &[1; BLOCK]);
     assert_eq!(response(&mut other), (CHECK_CONDITION, Some(LUN_NOT_SUPPORTED)));
-    bench.disks[0].open();
+    server.disks[0].open();
     assert_eq!(response(&mut peer), (GOOD, None), "the write in flight must succeed");
-    bench.runtime.block_on(removal).unwrap().unwrap();
-    assert_eq!(bench.disks[0].passed(), 1, "only the write in flight may reach the disk");
+    server.runtime.block_on(removal).unwrap().unwrap();
+    assert_eq!(server.disks[0].passed(), 1, "only the write in flight may reach the disk");
     for peer in [&mut peer, &mut other] {
         assert_eq!(peer.write_blocks(0, 0, &[1; BLOCK], BLOCK).sense_code(), Some(LUN_NOT_SUPPORTED));
     }
-    assert_eq!(bench.disks[0].passed(), 1);
+    assert_eq!(server.disks[0].passed(), 1);
 }
 
 #[test]
 fn lun_removal_reports_still_busy_on_drain_timeout() {
-    let bench = Bench::with(|config| config.settings.drain_timeout = Duration::from_millis(50));
-    let mut peer = bench.login(1);
+    let server = serve_with(|config| config.settings.drain_timeout = Duration::from_millis(50));
+    let mut peer = server.login(1);
     begin_write(&mut peer, 0, 0);
-    bench.disks[0].await_writes(1);
-    let late = bench.runtime.block_on(bench.handle().remove_lun(&target(), 0)).unwrap_err();
+    server.disks[0].await_writes(1);
+    let late = server.runtime.block_on(server.handle().remove_lun(&target(), 0)).unwrap_err();
     assert!(matches!(late, ChangeError::StillBusy { number: 0, .. }), "{late}");
-    bench.disks[0].open();
+    server.disks[0].open();
     assert_eq!(response(&mut peer), (GOOD, None));
 }
 
 #[test]
 fn abort_task_waits_for_write_on_lun_being_removed() {
-    let bench = Bench::new();
-    let mut peer = bench.login(1);
+    let server = serve();
+    let mut peer = server.login(1);
     let task = begin_write(&mut peer, 0, 0);
-    bench.disks[0].await_writes(1);
-    let handle = bench.handle();
-    let removal = bench.runtime.spawn(async move { handle.remove_lun(&target(), 0).await });
+    server.disks[0].await_writes(1);
+    let handle = server.handle();
+    let removal = server.runtime.spawn(async move { handle.remove_lun(&target(), 0).await });
     while sense(&mut peer, 0) != Some(LUN_NOT_SUPPORTED) {}
     let abort = send_tmf(&mut peer, 1, 0, task);
     assert_no_response(&mut peer);
-    bench.disks[0].open();
+    server.disks[0].open();
     assert_eq!(tmf_result(&mut peer, abort), 0);
-    bench.runtime.block_on(removal).unwrap().unwrap();
-    assert_eq!(bench.disks[0].passed(), 1);
+    server.runtime.block_on(removal).unwrap().unwrap();
+    assert_eq!(server.disks[0].passed(), 1);
     peer.ping();
 }
 
 #[test]
 fn grown_lun_raises_unit_attention_and_serves_new_blocks() {
-    let (bench, medium) = Bench::open_with_medium(false);
-    let mut peers = [bench.login(1), bench.login(2)];
+    let (server, medium) = open_with_medium(false);
+    let mut peers = [server.login(1), server.login(2)];
     peers.iter_mut().for_each(|peer| assert!(peer.is_ready(2)));
     assert_eq!(peers[0].write_blocks(2, 0, &[3; BLOCK], BLOCK).status, GOOD);
     let new = disk_of_size(32 << 20);
     new.write_at(&[IoSlice::new(&[3; BLOCK])], 0).unwrap();
-    bench.swap_medium(&medium, MediumChange::Same, new).unwrap();
+    swap_medium(&server, &medium, MediumChange::Same, new).unwrap();
     for peer in &mut peers {
         assert_eq!(sense(peer, 2), Some(CAPACITY_CHANGED));
         assert_eq!(sense(peer, 2), None, "unexpected second unit attention");
@@ -267,49 +262,50 @@ fn grown_lun_raises_unit_attention_and_serves_new_blocks() {
 
 #[test]
 fn failed_medium_change_has_no_effect() {
-    let (bench, _medium) = Bench::open_with_medium(false);
-    let mut peer = bench.login(1);
+    let (server, _medium) = open_with_medium(false);
+    let mut peer = server.login(1);
     assert!(peer.is_ready(2));
-    let error = bench.change(MediumChange::Same, |_| Err("no".into())).unwrap_err();
+    let error = change_medium(&server, MediumChange::Same, |_| Err("no".into())).unwrap_err();
     assert!(error.to_string().ends_with("LUN 2: no"), "{error}");
     assert_eq!((sense(&mut peer, 2), capacity(&mut peer, 2)), (None, 16 << 20));
 }
 
 #[test]
 fn inserting_medium_requires_eject_and_raises_unit_attention() {
-    let (bench, medium) = Bench::open_with_medium(true);
-    let mut peers = [bench.login(1), bench.login(2)];
+    let (server, medium) = open_with_medium(true);
+    let mut peers = [server.login(1), server.login(2)];
     peers.iter_mut().for_each(|peer| assert!(peer.is_ready(2)));
-    let insert = |bench: &Bench| bench.swap_medium(&medium, MediumChange::Loaded, disk_of_size(8 << 20));
-    assert!(insert(&bench).unwrap_err().to_string().contains("not ejected"));
+    let insert =
+        |server: &InProcess| swap_medium(server, &medium, MediumChange::Loaded, disk_of_size(8 << 20));
+    assert!(insert(&server).unwrap_err().to_string().contains("not ejected"));
     assert_eq!(
         peers[0].command_in(2, &[0x1e, 0, 0, 0, 1, 0], 0).status,
         GOOD,
         "PREVENT ALLOW MEDIUM REMOVAL failed"
     );
-    let eject = |force| bench.runtime.block_on(bench.handle().eject(&target(), 2, force));
+    let eject = |force| server.runtime.block_on(server.handle().eject(&target(), 2, force));
     assert!(eject(false).unwrap_err().to_string().contains("prevents"));
     eject(true).unwrap();
     assert_eq!(sense(&mut peers[0], 2), Some(NO_MEDIUM));
-    insert(&bench).unwrap();
+    insert(&server).unwrap();
     for peer in &mut peers {
         assert_eq!(sense(peer, 2), Some(MEDIUM_CHANGED));
         assert_eq!((sense(peer, 2), capacity(peer, 2)), (None, 8 << 20));
     }
-    let fixed = bench.runtime.block_on(bench.handle().eject(&target(), 0, true)).unwrap_err();
+    let fixed = server.runtime.block_on(server.handle().eject(&target(), 0, true)).unwrap_err();
     assert!(fixed.to_string().contains("not served as removable"), "{fixed}");
 }
 
 #[test]
 fn pending_write_does_not_reach_replacement_medium() {
-    let (bench, medium) = Bench::open_with_medium(false);
-    let mut peer = bench.login(1);
+    let (server, medium) = open_with_medium(false);
+    let mut peer = server.login(1);
     assert!(peer.is_ready(2));
     assert_eq!(peer.write_blocks(2, 0, &[3; BLOCK], BLOCK).status, GOOD);
     let asks = begin_write_without_data(&mut peer, 2);
     let (begun, may_end) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
-    let (handle, change) = (bench.handle(), MediumChange::Replaced { force: false });
-    let replacing = bench.runtime.spawn(async move {
+    let (handle, change) = (server.handle(), MediumChange::Replaced { force: false });
+    let replacing = server.runtime.spawn(async move {
         let work = move |_: &dyn Disk| {
             medium
                 .exchange(Duration::from_secs(30), |_| {
@@ -322,23 +318,23 @@ fn pending_write_does_not_reach_replacement_medium() {
         handle.change_medium(&target(), 2, change, work).await
     });
     begun.1.recv().unwrap();
-    assert_eq!(sense(&mut bench.login(7), 2), Some(POWER_ON));
+    assert_eq!(sense(&mut server.login(7), 2), Some(POWER_ON));
     peer.give(&asks, &[9; BLOCK]);
     assert_eq!(response(&mut peer), (CHECK_CONDITION, Some(BECOMING_READY)));
     assert_eq!(sense(&mut peer, 2), Some(BECOMING_READY));
     may_end.0.send(()).unwrap();
-    bench.runtime.block_on(replacing).unwrap().unwrap();
+    server.runtime.block_on(replacing).unwrap().unwrap();
     assert_eq!(sense(&mut peer, 2), Some(MEDIUM_CHANGED));
     assert_eq!(peer.read_blocks(2, 0, 1, 512).data, [0; BLOCK], "the new medium must be blank");
 }
 
 #[test]
 fn replacing_medium_of_reserved_lun_is_refused_without_force() {
-    let (bench, _medium) = Bench::open_with_medium(false);
-    let mut peer = bench.login(1);
+    let (server, _medium) = open_with_medium(false);
+    let mut peer = server.login(1);
     assert!(peer.is_ready(2));
     assert_eq!(peer.command_in(2, &[0x16, 0, 0, 0, 0, 0], 0).status, GOOD, "RESERVE(6)");
-    let replace = |force| bench.change(MediumChange::Replaced { force }, |_| Ok(()));
+    let replace = |force| change_medium(&server, MediumChange::Replaced { force }, |_| Ok(()));
     assert!(replace(false).unwrap_err().to_string().contains("reserved"));
     assert_eq!(sense(&mut peer, 2), None);
     replace(true).unwrap();
@@ -348,24 +344,24 @@ fn replacing_medium_of_reserved_lun_is_refused_without_force() {
 #[test]
 fn lun_removed_from_one_target_stays_available_in_other_target() {
     let shared = lun(5, memory_disk());
-    let bench = Bench::with(|config| {
+    let server = serve_with(|config| {
         config.targets[0].luns.push(shared.clone());
         other_target(config, memory_disk());
     });
-    bench.disks.iter().for_each(|disk| disk.open());
-    let (mut peer, other) = (bench.login(1), OTHER.parse::<IscsiName>().unwrap());
+    server.disks.iter().for_each(|disk| disk.open());
+    let (mut peer, other) = (server.login(1), OTHER.parse::<IscsiName>().unwrap());
     assert!(peer.is_ready(5));
     let again = LunConfig { number: 3, unit: shared.unit.clone() };
-    bench.runtime.block_on(bench.handle().add_lun(&other, again)).unwrap();
+    server.runtime.block_on(server.handle().add_lun(&other, again)).unwrap();
     assert_eq!(sense(&mut peer, 5), Some(INQUIRY_CHANGED), "a new target port must raise a unit attention");
     assert_eq!(sense(&mut peer, 5), None);
     let ports = |peer: &mut Peer, lun| peer.command_in(lun, &[0x12, 1, 0x88, 1, 0, 0], 256).data;
     let both = ports(&mut peer, 5);
     assert!(both.windows(OTHER.len()).any(|part| part == OTHER.as_bytes()), "{both:02x?}");
-    let mut elsewhere = Peer::login(bench.portal, OTHER, 1);
+    let mut elsewhere = Peer::login(server.portal(), OTHER, 1);
     assert!(elsewhere.is_ready(3));
     assert_eq!(elsewhere.write_blocks(3, 0, &[4; BLOCK], BLOCK).status, GOOD);
-    let removed = bench.runtime.block_on(bench.handle().remove_lun(&target(), 5)).unwrap();
+    let removed = server.runtime.block_on(server.handle().remove_lun(&target(), 5)).unwrap();
     assert_eq!(removed, RemovedLun { last: false });
     assert_eq!(sense(&mut peer, 5), Some(LUN_NOT_SUPPORTED));
     assert_eq!(sense(&mut elsewhere, 3), Some(INQUIRY_CHANGED));
@@ -375,9 +371,9 @@ fn lun_removed_from_one_target_stays_available_in_other_target() {
 
 #[test]
 fn online_changes_do_not_disturb_other_io() {
-    let (bench, medium) = Bench::open_with_medium(true);
+    let (server, medium) = open_with_medium(true);
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
-    let mut bystander = bench.login(9);
+    let mut bystander = server.login(9);
     assert!(bystander.is_ready(1));
     thread::scope(|scope| {
         let busy = scope.spawn(|| {
@@ -403,13 +399,13 @@ fn online_changes_do_not_disturb_other_io() {
             }
         };
         for _ in 0..5 {
-            let handle = bench.handle();
-            bench.runtime.block_on(handle.add_lun(&target(), lun(6, memory_disk()))).unwrap();
+            let handle = server.handle();
+            server.runtime.block_on(handle.add_lun(&target(), lun(6, memory_disk()))).unwrap();
             wait_for_more();
-            bench.runtime.block_on(handle.eject(&target(), 2, false)).unwrap();
-            bench.swap_medium(&medium, MediumChange::Loaded, disk_of_size(16 << 20)).unwrap();
+            server.runtime.block_on(handle.eject(&target(), 2, false)).unwrap();
+            swap_medium(&server, &medium, MediumChange::Loaded, disk_of_size(16 << 20)).unwrap();
             wait_for_more();
-            bench.runtime.block_on(handle.remove_lun(&target(), 6)).unwrap();
+            server.runtime.block_on(handle.remove_lun(&target(), 6)).unwrap();
             wait_for_more();
         }
         stop.store(true, Ordering::SeqCst);
@@ -436,31 +432,31 @@ impl ReadAgain for Peer {
 
 #[test]
 fn target_removal_requests_logout_then_drops_session() {
-    let bench = Bench::with(|config| other_target(config, memory_disk()));
-    bench.disks.iter().for_each(|disk| disk.open());
-    let mut peer = bench.login(1);
-    let mut stranger = Peer::login(bench.portal, OTHER, 1);
+    let server = serve_with(|config| other_target(config, memory_disk()));
+    server.disks.iter().for_each(|disk| disk.open());
+    let mut peer = server.login(1);
+    let mut stranger = Peer::login(server.portal(), OTHER, 1);
     assert!(stranger.is_ready(0));
-    let removed = bench.runtime.block_on(bench.handle().remove_target(&target(), Some(0))).unwrap();
+    let removed = server.runtime.block_on(server.handle().remove_target(&target(), Some(0))).unwrap();
     assert_eq!(removed.last, [0, 1]);
     assert_eq!(removed.sessions, LoggedOut { dropped: 1, ..LoggedOut::default() });
     let events: Vec<u8> = peer.until_closed().iter().map(|frame| frame.bhs[36]).collect();
     assert_eq!(events, [1, 3], "logout requested, then the session is dropped (RFC 7143 11.9.1)");
-    let refused = Peer::login_with(bench.portal, TARGET, 1, &[]).map(drop).unwrap_err();
+    let refused = Peer::login_with(server.portal(), TARGET, 1, &[]).map(drop).unwrap_err();
     assert_eq!((refused.class, refused.detail), (2, 4), "target removed");
     assert_eq!(sense(&mut stranger, 0), None);
-    let config = config(&bench.disks).targets.remove(0);
-    bench.runtime.block_on(bench.handle().add_target(config)).unwrap();
-    let mut back = bench.login(1);
+    let config = config(&server.disks).targets.remove(0);
+    server.runtime.block_on(server.handle().add_target(config)).unwrap();
+    let mut back = server.login(1);
     assert_eq!(back.write_blocks(0, 0, &[1; BLOCK], BLOCK).status, GOOD);
 }
 
 #[test]
 fn session_that_logs_out_on_request_is_not_dropped() {
-    let bench = Bench::new();
-    let (mut peer, mut other) = (bench.login(1), bench.login(2));
-    let (handle, tsih) = (bench.handle(), Tsih(peer.tsih));
-    let asked = bench
+    let server = serve();
+    let (mut peer, mut other) = (server.login(1), server.login(2));
+    let (handle, tsih) = (server.handle(), Tsih(peer.tsih));
+    let asked = server
         .runtime
         .spawn(async move { handle.request_logout(&SessionSelector::Session(tsih), Some(60)).await });
     let message = peer.expect(opcode::ASYNC_MESSAGE);
@@ -471,7 +467,7 @@ fn session_that_logs_out_on_request_is_not_dropped() {
     );
     peer.exp_stat_sn = message.word_at(24).wrapping_add(1);
     peer.logout();
-    let ended = bench.runtime.block_on(asked).unwrap();
+    let ended = server.runtime.block_on(asked).unwrap();
     assert_eq!(ended, LoggedOut { obeyed: 1, ..LoggedOut::default() });
     other.ping();
 }

@@ -11,8 +11,8 @@ const OTHER: &str = "iqn.2024-01.invalid.lunkeep:other";
 
 /// Returns a server and its portals in groups 1 and 2. `TARGET` is only in group 2. `OTHER` exports the same
 /// LUN 0 and is in both groups.
-fn restricted() -> (Bench, SocketAddr, SocketAddr) {
-    let bench = Bench::with(|config| {
+fn restricted() -> (InProcess, SocketAddr, SocketAddr) {
+    let server = serve_with(|config| {
         config.portals.push(PortalConfig { group: PortalGroupTag(2), ..portal(None) });
         let luns = vec![config.targets[0].luns[0].clone()];
         config.targets.push(TargetConfig {
@@ -26,8 +26,8 @@ fn restricted() -> (Bench, SocketAddr, SocketAddr) {
         });
         config.targets[0].portal_groups = PortalGroups::Only(BTreeSet::from([PortalGroupTag(2)]));
     });
-    let portals = bench.server.as_ref().unwrap().portals();
-    (bench, portals[0], portals[1])
+    let portals = server.portals.clone();
+    (server, portals[0], portals[1])
 }
 
 /// The addresses that discovery at `portal` reports for each target.
@@ -128,10 +128,10 @@ fn discovery_vpd_pages_and_rtpg_agree_on_target_ports() {
 #[test]
 fn target_without_portal_is_rejected() {
     let nowhere = PortalGroups::Only(BTreeSet::from([PortalGroupTag(9)]));
-    let bench = Bench::new();
-    let mut config = config(&bench.disks);
+    let server = serve();
+    let mut config = config(&server.disks);
     config.targets[0].portal_groups = nowhere.clone();
-    let error = bench.runtime.block_on(Server::start(config)).unwrap_err();
+    let error = server.runtime.block_on(Server::start(config)).unwrap_err();
     assert!(matches!(error, StartError::NoPortalOfTarget { .. }), "{error}");
     let late = TargetConfig {
         name: OTHER.parse().unwrap(),
@@ -142,8 +142,8 @@ fn target_without_portal_is_rejected() {
         portal_groups: nowhere,
         redirect: None,
     };
-    let handle = bench.server.as_ref().unwrap().handle();
-    let error = bench.runtime.block_on(handle.add_target(late)).unwrap_err();
+    let handle = server.handle();
+    let error = server.runtime.block_on(handle.add_target(late)).unwrap_err();
     assert!(error.to_string().contains("no portal"), "{error}");
 }
 
@@ -160,22 +160,22 @@ fn login_status(portal: SocketAddr, isid: u16) -> (u8, u8, Option<String>) {
 
 #[test]
 fn redirect_affects_only_new_sessions() {
-    let bench = Bench::with(|config| config.settings.offer.max_connections = 2);
+    let server = serve_with(|config| config.settings.offer.max_connections = 2);
     let more = [("MaxConnections", "2")];
-    let mut peer = Peer::login_with(bench.portal, TARGET, 1, &more).unwrap();
+    let mut peer = Peer::login_with(server.portal(), TARGET, 1, &more).unwrap();
     assert!(peer.is_ready(0));
-    let handle = bench.server.as_ref().unwrap().handle();
+    let handle = server.handle();
     let name: IscsiName = TARGET.parse().unwrap();
-    let redirect = |to: Option<Redirect>| bench.runtime.block_on(handle.redirect(&name, to)).unwrap();
+    let redirect = |to: Option<Redirect>| server.runtime.block_on(handle.redirect(&name, to)).unwrap();
     for (permanent, detail) in [(false, 1), (true, 2)] {
         redirect(Some(Redirect { to: "storage.example:3261".parse().unwrap(), permanent }));
-        assert_eq!(login_status(bench.portal, 5), (1, detail, Some("storage.example:3261".into())));
+        assert_eq!(login_status(server.portal(), 5), (1, detail, Some("storage.example:3261".into())));
     }
-    assert_eq!(discover(bench.portal), [(TARGET.to_owned(), format!("{},1", bench.portal))]);
-    let mut second = Peer::join(bench.portal, TARGET, 1, peer.tsih, 7, &[]).unwrap();
+    assert_eq!(discover(server.portal()), [(TARGET.to_owned(), format!("{},1", server.portal()))]);
+    let mut second = Peer::join(server.portal(), TARGET, 1, peer.tsih, 7, &[]).unwrap();
     (second.cmd_sn, second.tag) = (peer.cmd_sn, peer.tag + 0x1000);
     assert!(second.is_ready(0));
     redirect(None);
-    let (class, _, address) = login_status(bench.portal, 5);
+    let (class, _, address) = login_status(server.portal(), 5);
     assert_eq!((class, address), (0, None));
 }

@@ -88,8 +88,8 @@ fn change_repeatedly(peer: &mut Peer) {
 
 /// How many results of `read` were not uniform while another session kept writing.
 fn torn_reads(disk: &Arc<TearingDisk>, mut read: impl FnMut(&mut Peer) -> Vec<u8>) -> usize {
-    let bench = Bench::with(|config| config.targets[0].luns[0] = lun(0, disk.clone()));
-    let (mut reader, mut writer) = (bench.login(1), bench.login(2));
+    let server = serve_with(|config| config.targets[0].luns[0] = lun(0, disk.clone()));
+    let (mut reader, mut writer) = (server.login(1), server.login(2));
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| {
             change_repeatedly(&mut writer);
@@ -115,15 +115,15 @@ fn negative_control_unlocked_read_is_torn() {
 fn unsent_read_data_is_isolated_from_later_write() {
     const READS: usize = 12;
     const ORDERED_WRITE: u8 = 0xa2;
-    let bench = Bench::new();
-    bench.disks[0].open();
-    let (mut reader, mut writer) = (bench.login(1), bench.login(2));
+    let server = serve();
+    server.disks[0].open();
+    let (mut reader, mut writer) = (server.login(1), server.login(2));
     // Read more than the socket buffers hold, so that some responses queue in the target.
     for _ in 0..READS {
         let read = reader.command_frame(0, &rw10(0x28, 0, 2048), 0xc1, 1 << 20);
         reader.send(&read);
     }
-    let handle = bench.server.as_ref().unwrap().handle();
+    let handle = server.handle();
     wait_until("the reads have run", || handle.totals().operations.of(Operation::Read).count == READS as u64);
     let write = writer.command_frame(0, &rw10(0x2a, 2047, 1), ORDERED_WRITE, 512).data(vec![2; BLOCK]);
     writer.send(&write);
@@ -138,8 +138,8 @@ fn unsent_read_data_is_isolated_from_later_write() {
 #[test]
 fn fua_write_does_not_block_reads_while_flushing() {
     let disk = TearingDisk::new();
-    let bench = Bench::with(|config| config.targets[0].luns[0] = lun(0, disk.clone()));
-    let (mut writer, mut reader) = (bench.login(1), bench.login(2));
+    let server = serve_with(|config| config.targets[0].luns[0] = lun(0, disk.clone()));
+    let (mut writer, mut reader) = (server.login(1), server.login(2));
     let flush_hangs = disk.flush_gate.lock().unwrap();
     let mut fua = rw10(0x2a, 0, 1);
     fua[1] = 0x08;

@@ -34,20 +34,20 @@ impl Peers {
 
     /// Starts stalled writes: from the first connection to both LUNs, and from the second connection and the
     /// other session to LUN 0.
-    fn begin_writes(&mut self, bench: &Bench) -> [u32; 4] {
+    fn begin_writes(&mut self, server: &InProcess) -> [u32; 4] {
         let first = begin_write(&mut self.one, 0, 0);
         let second = begin_write(&mut self.one, 1, 0);
         self.two.cmd_sn = self.one.cmd_sn;
         let third = begin_write(&mut self.two, 0, 1);
         let fourth = begin_write(&mut self.other, 0, 2);
-        bench.disks[0].await_writes(3);
-        bench.disks[1].await_writes(1);
+        server.disks[0].await_writes(3);
+        server.disks[1].await_writes(1);
         [first, second, third, fourth]
     }
 }
 
-fn bench() -> Bench {
-    Bench::with(|config| config.settings.offer.max_connections = 2)
+fn server() -> InProcess {
+    serve_with(|config| config.settings.offer.max_connections = 2)
 }
 
 /// Acknowledges every status on a connection, without requesting a response.
@@ -93,13 +93,13 @@ fn each_tmf_aborts_exactly_the_tasks_in_its_scope() {
         (LOGICAL_UNIT_RESET, [false, true, false, false]),
         (TARGET_WARM_RESET, [false, false, false, false]),
     ] {
-        let bench = bench();
-        let mut peers = Peers::new(bench.portal, "RFC3720");
-        let tasks = peers.begin_writes(&bench);
+        let server = server();
+        let mut peers = Peers::new(server.portal(), "RFC3720");
+        let tasks = peers.begin_writes(&server);
         let tag = send_tmf(&mut peers.two, function, 0, tasks[2]);
         // Ping to ensure that the task management function has started and aborted the writes.
         peers.two.ping();
-        bench.disks.iter().for_each(|disk| disk.open());
+        server.disks.iter().for_each(|disk| disk.open());
         assert_eq!(tmf_result(&mut peers.two, tag), 0, "function {function}");
         for (connection, own) in [(0, &[0, 1][..]), (1, &[2]), (2, &[3])] {
             let peer = match connection {
@@ -117,7 +117,7 @@ fn each_tmf_aborts_exactly_the_tasks_in_its_scope() {
             assert_eq!(found, expected, "function {function}, connection {connection}");
         }
         assert_eq!(
-            bench.disks[0].passed() + bench.disks[1].passed(),
+            server.disks[0].passed() + server.disks[1].passed(),
             4,
             "all four started writes must reach the disks"
         );
@@ -127,14 +127,14 @@ fn each_tmf_aborts_exactly_the_tasks_in_its_scope() {
 #[test]
 fn fast_abort_notifies_other_session() {
     for (reporting, told) in [("FastAbort", true), ("ResponseFence", false), ("RFC3720", false)] {
-        let bench = bench();
-        let mut peers = Peers::new(bench.portal, reporting);
+        let server = server();
+        let mut peers = Peers::new(server.portal(), reporting);
         let task = begin_write(&mut peers.other, 0, 2);
-        bench.disks[0].await_writes(1);
+        server.disks[0].await_writes(1);
         let tag = send_tmf(&mut peers.two, CLEAR_TASK_SET, 0, u32::MAX);
         // Ping to ensure that CLEAR TASK SET has started and aborted the write.
         peers.two.ping();
-        bench.disks[0].open();
+        server.disks[0].open();
         if told {
             let message = peers.other.expect(opcode::ASYNC_MESSAGE);
             assert_eq!((message.bhs[36], message.bhs[9]), (5, 0), "expected AsyncEvent 5 for LUN 0");
@@ -153,8 +153,8 @@ fn fast_abort_notifies_other_session() {
 
 #[test]
 fn response_fence_delays_tmf_response_until_status_is_acknowledged() {
-    let bench = bench();
-    let relay = Relay::to(bench.portal);
+    let server = server();
+    let relay = Relay::to(server.portal());
     let mut peers = Peers::new(relay.portal(), "ResponseFence");
     // Receive the status without acknowledging it.
     let frame = peers.one.command_frame(0, &[0; 6], 0x81, 0);
@@ -180,8 +180,8 @@ fn response_fence_delays_tmf_response_until_status_is_acknowledged() {
 
 #[test]
 fn connection_drop_sends_async_message_on_both_connections() {
-    let bench = bench();
-    let mut peers = Peers::new(bench.portal, "RFC3720");
+    let server = server();
+    let mut peers = Peers::new(server.portal(), "RFC3720");
     // A login request in full feature phase is a fatal connection error.
     peers.two.send(&login_request(0x87, 1, &[]));
     let told = peers.two.until_closed();

@@ -9,10 +9,10 @@ use super::*;
 const MIB: u32 = 1 << 20;
 
 /// A session with a small receive buffer.
-fn login_with_small_buffer(bench: &Bench) -> Peer {
+fn login_with_small_buffer(server: &InProcess) -> Peer {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket.set_recv_buffer_size(64 << 10).unwrap();
-    socket.connect(&bench.portal.into()).unwrap();
+    socket.connect(&server.portal().into()).unwrap();
     let mut peer = Peer::over(TcpStream::from(socket));
     let keys = [("InitiatorName", INITIATOR), ("TargetName", TARGET), ("SessionType", "Normal")];
     peer.negotiate(1, (0, 0), &keys).unwrap();
@@ -30,11 +30,11 @@ fn send_reads(peer: &mut Peer, reads: u32) {
 #[test]
 fn slow_reader_is_not_timed_out() {
     const READS: u32 = 24;
-    let bench = Bench::with(|config| {
+    let server = serve_with(|config| {
         config.settings.session.ping_interval = Duration::from_secs(1);
         config.settings.session.ping_timeout = Duration::from_secs(2);
     });
-    let mut peer = login_with_small_buffer(&bench);
+    let mut peer = login_with_small_buffer(&server);
     send_reads(&mut peer, READS);
     let (mut bytes, mut rests) = (0, 0);
     while bytes < READS * MIB {
@@ -50,9 +50,9 @@ fn slow_reader_is_not_timed_out() {
 
 #[test]
 fn initiator_that_reads_no_responses_can_still_reset_lun() {
-    let bench = Bench::new();
-    let mut other = bench.login(2);
-    let mut peer = login_with_small_buffer(&bench);
+    let server = serve();
+    let mut other = server.login(2);
+    let mut peer = login_with_small_buffer(&server);
     send_reads(&mut peer, 24);
     // Wait until the socket buffers are full.
     std::thread::sleep(Duration::from_secs(1));

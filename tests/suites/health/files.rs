@@ -29,61 +29,61 @@ fn reserve(peer: &mut Peer, lun: u8, action: u8, key: u8, new: u8) -> Sense {
 #[test]
 fn lun_with_deleted_image_fails_writes_but_allows_reads() {
     let folder = Folder::new();
-    let mut lab = Lab::serve(&[new_disk(&folder, "good.raw"), new_disk(&folder, "gone.vhdx")]);
-    assert_eq!((lab.write(1, 7), lab.flush(1)), (None, None));
-    assert_eq!(lab.get("/health?strict=true").json()["status"], "ok");
+    let mut probe = Probe::serve(PROGRAMS, &[new_disk(&folder, "good.raw"), new_disk(&folder, "gone.vhdx")]);
+    assert_eq!((probe.write(1, 7), probe.flush(1)), (None, None));
+    assert_eq!(probe.get("/health?strict=true").json()["status"], "ok");
     fs::remove_file(folder.file("gone.vhdx")).unwrap();
-    lab.await_health(1, "failed", "the image was deleted");
+    probe.await_health(1, "failed", "the image was deleted");
 
-    assert_eq!((lab.write(1, 8), lab.flush(1), lab.read(1)), (WRITE_ERROR, WRITE_ERROR, Ok(7)));
-    assert_eq!((reserve(&mut lab.peer, 1, 0, 0, 5), reserve(&mut lab.peer, 1, 1, 5, 0)), (None, None));
-    assert_eq!((lab.write(0, 8), lab.flush(0)), (None, None));
+    assert_eq!((probe.write(1, 8), probe.flush(1), probe.read(1)), (WRITE_ERROR, WRITE_ERROR, Ok(7)));
+    assert_eq!((reserve(&mut probe.peer, 1, 0, 0, 5), reserve(&mut probe.peer, 1, 1, 5, 0)), (None, None));
+    assert_eq!((probe.write(0, 8), probe.flush(0)), (None, None));
 
-    let health = lab.get("/health");
+    let health = probe.get("/health");
     assert_eq!(health.status, 200);
     assert_eq!([&health.json()["status"], &health.json()["storage"]], ["degraded", "failed"]);
-    assert_eq!(lab.get("/health?strict=true").status, 503);
-    let metrics = lab.get("/metrics").body;
+    assert_eq!(probe.get("/health?strict=true").status, 503);
+    let metrics = probe.get("/metrics").body;
     for series in
         [r#"lun="1",state="failed"} 1"#, r#"lun="0",state="ok"} 1"#, r#"by_health{state="failed"} 1"#]
     {
         assert!(metrics.contains(series), "{series}\n{metrics}");
     }
-    let table = lab.ctl(&["status"]).expect_success();
+    let table = probe.ctl(&["status"]).expect_success();
     let column = table.lines().find_map(|line| line.find("HEALTH")).unwrap();
     let row = table.lines().find(|line| line.ends_with("gone.vhdx")).unwrap();
     assert!(row[column..].starts_with("failed") && table.contains("deleted; writes are refused"), "{table}");
-    lab.target.wait_for_log("LUN is failed");
-    let log = lab.target.log();
+    probe.target.wait_for_log("LUN is failed");
+    let log = probe.target.log();
     let line = log.lines().find(|line| line.contains("LUN is failed")).unwrap();
-    assert!(line.contains("gone.vhdx") && line.contains(&format!("{}/1", lab.target.iqn())), "{line}");
-    assert!(lab.events().contains(&"LUN is failed: the image was deleted".into()));
+    assert!(line.contains("gone.vhdx") && line.contains(&format!("{}/1", probe.target.iqn())), "{line}");
+    assert!(probe.events().contains(&"LUN is failed: the image was deleted".into()));
 
-    let refused = lab.ctl(&["lun", "reopen", "1", "--force"]).expect_failure();
+    let refused = probe.ctl(&["lun", "reopen", "1", "--force"]).expect_failure();
     assert!(refused.contains("does not exist"), "{refused}");
-    assert_eq!(lab.read(1), Ok(7), "the deleted image must stay readable");
-    lab.stop_with_failure();
+    assert_eq!(probe.read(1), Ok(7), "the deleted image must stay readable");
+    probe.stop_with_failure();
 }
 
 #[test]
 fn reopen_of_replaced_image_is_refused_without_force() {
     let folder = Folder::new();
-    let mut lab = Lab::serve(&[new_disk(&folder, "a.raw")]);
-    assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("has not failed"));
-    assert_eq!((reserve(&mut lab.peer, 0, 0, 0, 5), reserve(&mut lab.peer, 0, 1, 5, 0)), (None, None));
-    assert_eq!(lab.write(0, 7), None);
+    let mut probe = Probe::serve(PROGRAMS, &[new_disk(&folder, "a.raw")]);
+    assert!(probe.ctl(&["lun", "reopen", "0"]).expect_failure().contains("has not failed"));
+    assert_eq!((reserve(&mut probe.peer, 0, 0, 0, 5), reserve(&mut probe.peer, 0, 1, 5, 0)), (None, None));
+    assert_eq!(probe.write(0, 7), None);
     replace(&folder.write("backup", vec![3; 1 << 20]), &folder.file("a.raw"));
-    lab.await_health(0, "failed", "replaced");
-    assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("--force"));
-    assert_eq!(lab.read(0), Ok(7));
+    probe.await_health(0, "failed", "replaced");
+    assert!(probe.ctl(&["lun", "reopen", "0"]).expect_failure().contains("--force"));
+    assert_eq!(probe.read(0), Ok(7));
 
-    lab.reopen(0, &["--force"]);
-    assert_eq!(lab.read(0), Ok(3));
+    probe.reopen(0, &["--force"]);
+    assert_eq!(probe.read(0), Ok(3));
     // Flushes keep reporting lost writes until the initiator sends a write after a failed flush.
-    assert_eq!((lab.write(0, 8), lab.flush(0), lab.flush(0)), (None, WRITES_LOST, WRITES_LOST));
-    assert_eq!((lab.write(0, 9), lab.flush(0)), (None, None));
-    assert_eq!(lab.get("/v1/status").json()["targets"][0]["luns"][0]["reserved"], true);
-    lab.stop();
+    assert_eq!((probe.write(0, 8), probe.flush(0), probe.flush(0)), (None, WRITES_LOST, WRITES_LOST));
+    assert_eq!((probe.write(0, 9), probe.flush(0)), (None, None));
+    assert_eq!(probe.get("/v1/status").json()["targets"][0]["luns"][0]["reserved"], true);
+    probe.stop();
     assert_eq!(fs::read(folder.file("a.raw")).unwrap()[0], 9);
 }
 
@@ -91,54 +91,55 @@ fn reopen_of_replaced_image_is_refused_without_force() {
 fn flush_reports_lost_writes_even_after_earlier_flush_error() {
     let folder = Folder::new();
     let (image, backup) = (folder.file("a.raw"), folder.write("backup", vec![3; 16 << 20]));
-    let mut lab = Lab::serve(&[new_disk(&folder, "a.raw")]);
+    let mut probe = Probe::serve(PROGRAMS, &[new_disk(&folder, "a.raw")]);
     fs::hard_link(&image, folder.file("original")).unwrap();
     replace(&backup, &image);
-    lab.await_health(0, "failed", "replaced");
-    assert_eq!(lab.flush(0), WRITE_ERROR);
+    probe.await_health(0, "failed", "replaced");
+    assert_eq!(probe.flush(0), WRITE_ERROR);
     fs::rename(folder.file("original"), &image).unwrap();
-    lab.await_health(0, "ok", "");
+    probe.await_health(0, "ok", "");
 
-    assert_eq!(lab.write(0, 7), None);
+    assert_eq!(probe.write(0, 7), None);
     replace(&backup, &image);
-    lab.await_health(0, "failed", "replaced");
-    lab.reopen(0, &["--force"]);
-    assert_eq!((lab.read(0), lab.write(0, 8), lab.flush(0)), (Ok(3), None, WRITES_LOST));
-    assert_eq!((lab.write(0, 9), lab.flush(0)), (None, None));
-    lab.stop();
+    probe.await_health(0, "failed", "replaced");
+    probe.reopen(0, &["--force"]);
+    assert_eq!((probe.read(0), probe.write(0, 8), probe.flush(0)), (Ok(3), None, WRITES_LOST));
+    assert_eq!((probe.write(0, 9), probe.flush(0)), (None, None));
+    probe.stop();
 }
 
 #[test]
 fn io_continues_after_image_is_moved_touched_linked_or_extended() {
     let folder = Folder::new();
     let names = ["moved.vhdx", "touched.vhdx", "longer.raw", "linked.vhd", "dated.vhdx"];
-    let mut lab = Lab::serve(&names.map(|name| new_disk(&folder, name)));
+    let mut probe = Probe::serve(PROGRAMS, &names.map(|name| new_disk(&folder, name)));
     std::thread::sleep(TWO_ROUNDS);
     open(&folder.file("longer.raw")).set_len(32 << 20).unwrap();
     fs::hard_link(folder.file("linked.vhd"), folder.file("second")).unwrap();
     assert!(Command::new("touch").arg(folder.file("touched.vhdx")).status().unwrap().success());
     assert!(Command::new("touch").arg("-m").arg(folder.file("dated.vhdx")).status().unwrap().success());
     fs::rename(folder.file("moved.vhdx"), folder.file("new.vhdx")).unwrap();
-    lab.await_health(0, "ok", "was moved to");
-    lab.await_health(1, "ok", "was touched");
-    lab.await_health(4, "ok", "was touched");
+    probe.await_health(0, "ok", "was moved to");
+    probe.await_health(1, "ok", "was touched");
+    probe.await_health(4, "ok", "was touched");
     for lun in 0..5 {
-        assert_eq!((lab.write(lun, 7), lab.flush(lun)), (None, None));
+        assert_eq!((probe.write(lun, 7), probe.flush(lun)), (None, None));
     }
     fs::rename(folder.file("new.vhdx"), folder.file("moved.vhdx")).unwrap();
-    lab.await_health(0, "ok", "");
-    assert!(!lab.events().iter().any(|event| event.contains("failed")), "{:?}", lab.events());
-    lab.stop();
+    probe.await_health(0, "ok", "");
+    assert!(!probe.events().iter().any(|event| event.contains("failed")), "{:?}", probe.events());
+    probe.stop();
 }
 
 #[test]
 fn overwritten_image_refuses_all_io() {
     let folder = Folder::new();
     PROGRAMS.target(["image", "create", "--size", "16M", &folder.name("backup.vhdx")]).expect_success();
-    let mut lab = Lab::serve(
+    let mut probe = Probe::serve(
+        PROGRAMS,
         &["short.raw", "short.vhd", "restored.vhdx", "patched.raw"].map(|name| new_disk(&folder, name)),
     );
-    (0..4).for_each(|lun| assert_eq!((lab.write(lun, 7), lab.flush(lun)), (None, None)));
+    (0..4).for_each(|lun| assert_eq!((probe.write(lun, 7), probe.flush(lun)), (None, None)));
     // Wait until the health monitor considers the images idle, which takes a background flush and one more
     // check.
     std::thread::sleep(TWO_ROUNDS * 2);
@@ -148,23 +149,23 @@ fn overwritten_image_refuses_all_io() {
     open(&folder.file("restored.vhdx")).write_all_at(&backup, 0).unwrap();
     open(&folder.file("patched.raw")).write_all_at(&[3], 0).unwrap();
     for (lun, reason) in [(0, "truncated"), (1, "truncated"), (2, "modified")] {
-        lab.await_health(lun, "failed", reason);
+        probe.await_health(lun, "failed", reason);
         assert_eq!(
-            (lab.read(lun), lab.write(lun, 8), lab.flush(lun)),
+            (probe.read(lun), probe.write(lun, 8), probe.flush(lun)),
             (Err(READ_ERROR), WRITE_ERROR, WRITE_ERROR)
         );
     }
     // A raw image has no metadata that an external write could invalidate, so I/O continues although the LUN
     // is reported as failed.
-    lab.await_health(3, "failed", "modified");
-    assert_eq!((lab.read(3), lab.write(3, 8)), (Ok(3), None));
-    lab.reopen(3, &[]);
-    assert_eq!(lab.flush(3), None, "the flush failed although no writes were lost");
+    probe.await_health(3, "failed", "modified");
+    assert_eq!((probe.read(3), probe.write(3, 8)), (Ok(3), None));
+    probe.reopen(3, &[]);
+    assert_eq!(probe.flush(3), None, "the flush failed although no writes were lost");
 
-    assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("--force"));
-    lab.reopen(0, &["--force"]);
-    assert_eq!(lab.read(0), Ok(7));
-    let log = lab.stop_with_failure();
+    assert!(probe.ctl(&["lun", "reopen", "0"]).expect_failure().contains("--force"));
+    probe.reopen(0, &["--force"]);
+    assert_eq!(probe.read(0), Ok(7));
+    let log = probe.stop_with_failure();
     assert!(log.contains("restored.vhdx: cannot write the image: the image was modified"), "{log}");
     assert!(fs::read(folder.file("restored.vhdx")).unwrap().starts_with(&backup));
 }
@@ -176,13 +177,13 @@ fn stop_fails_right_after_a_truncation() {
     {
         for reopen in [false, true] {
             let folder = Folder::new();
-            let mut lab = Lab::serve(&[new_disk(&folder, name) + option]);
-            assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+            let mut probe = Probe::serve(PROGRAMS, &[new_disk(&folder, name) + option]);
+            assert_eq!((probe.write(0, 1), probe.flush(0)), (None, None));
             open(&folder.file(name)).set_len(len).unwrap();
             if reopen {
-                lab.ctl(&["lun", "reopen", "0", "--force"]).expect_failure();
+                probe.ctl(&["lun", "reopen", "0", "--force"]).expect_failure();
             }
-            lab.stop_with_failure();
+            probe.stop_with_failure();
         }
     }
 }
@@ -191,13 +192,13 @@ fn stop_fails_right_after_a_truncation() {
 fn allocation_does_not_hide_a_truncation() {
     for name in ["a.vhdx", "a.vhd"] {
         let folder = Folder::new();
-        let mut lab = Lab::serve(&[format!("{},size=1G", folder.name(name))]);
+        let mut probe = Probe::serve(PROGRAMS, &[format!("{},size=1G", folder.name(name))]);
         let len = fs::metadata(folder.file(name)).unwrap().len();
-        assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+        assert_eq!((probe.write(0, 1), probe.flush(0)), (None, None));
         open(&folder.file(name)).set_len(len).unwrap();
-        assert_eq!(sense(&lab.peer.write_blocks(0, 1 << 20, &[2; 512], 512)), WRITE_ERROR, "{name}");
-        assert_eq!(lab.read(0), Err(READ_ERROR), "{name}");
-        lab.stop_with_failure();
+        assert_eq!(sense(&probe.peer.write_blocks(0, 1 << 20, &[2; 512], 512)), WRITE_ERROR, "{name}");
+        assert_eq!(probe.read(0), Err(READ_ERROR), "{name}");
+        probe.stop_with_failure();
     }
 }
 
@@ -207,16 +208,16 @@ fn overwrite_is_detected_while_the_lun_is_written() {
         for stops_at_once in [false, true] {
             let (folder, backup) = (Folder::new(), format!("old-{name}"));
             PROGRAMS.target(["image", "create", "--size", "16M", &folder.name(&backup)]).expect_success();
-            let mut lab = Lab::serve(&[new_disk(&folder, name)]);
-            assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
+            let mut probe = Probe::serve(PROGRAMS, &[new_disk(&folder, name)]);
+            assert_eq!((probe.write(0, 7), probe.flush(0)), (None, None));
             let backup = fs::read(folder.file(&backup)).unwrap();
             open(&folder.file(name)).write_all_at(&backup, 0).unwrap();
-            lab.write(0, 8);
+            probe.write(0, 8);
             if !stops_at_once {
-                lab.await_health(0, "failed", "modified");
-                assert_eq!((lab.read(0), lab.flush(0)), (Err(READ_ERROR), WRITE_ERROR), "{name}");
+                probe.await_health(0, "failed", "modified");
+                assert_eq!((probe.read(0), probe.flush(0)), (Err(READ_ERROR), WRITE_ERROR), "{name}");
             }
-            assert!(lab.stop_with_failure().contains("modified by another process"), "{name}");
+            assert!(probe.stop_with_failure().contains("modified by another process"), "{name}");
         }
     }
 }
@@ -226,28 +227,29 @@ fn overwrite_is_detected_while_the_lun_is_written() {
 fn read_during_an_overwrite_fails_the_lun() {
     for name in ["a.vhdx", "a.vhd"] {
         let folder = Folder::new();
-        let mut lab = Lab::serve(&[new_disk(&folder, name)]);
-        lab.ctl(&["lun", "snapshot", "0"]).expect_success();
-        assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
+        let mut probe = Probe::serve(PROGRAMS, &[new_disk(&folder, name)]);
+        probe.ctl(&["lun", "snapshot", "0"]).expect_success();
+        assert_eq!((probe.write(0, 7), probe.flush(0)), (None, None));
         let (image, copy) = (open(&folder.file(name)), fs::read(folder.file(name)).unwrap());
-        assert_eq!((lab.write(0, 8), lab.flush(0)), (None, None));
+        assert_eq!((probe.write(0, 8), probe.flush(0)), (None, None));
         image.set_len(0).unwrap();
-        assert_eq!(lab.read(0), Err(READ_ERROR));
+        assert_eq!(probe.read(0), Err(READ_ERROR));
         image.write_all_at(&copy, 0).unwrap();
-        assert_eq!((lab.read(0), lab.write(0, 9)), (Err(READ_ERROR), WRITE_ERROR), "{name}");
-        lab.await_health(0, "failed", "by another process");
-        lab.reopen(0, &["--force"]);
-        assert_eq!(lab.read(0), Ok(7), "{name}");
+        assert_eq!((probe.read(0), probe.write(0, 9)), (Err(READ_ERROR), WRITE_ERROR), "{name}");
+        probe.await_health(0, "failed", "by another process");
+        probe.reopen(0, &["--force"]);
+        assert_eq!(probe.read(0), Ok(7), "{name}");
     }
 }
 
 #[test]
 fn changes_to_parent_images_are_detected() {
     let folder = Folder::new();
-    let mut lab = Lab::serve(&["a.vhdx", "b.vhdx", "c.vhd"].map(|name| new_disk(&folder, name)));
+    let mut probe =
+        Probe::serve(PROGRAMS, &["a.vhdx", "b.vhdx", "c.vhd"].map(|name| new_disk(&folder, name)));
     for (lun, name) in [(0, "base"), (0, "middle"), (1, "base"), (2, "base")] {
-        assert_eq!(lab.write(lun, 7), None);
-        lab.ctl(&["lun", "snapshot", &lun.to_string(), "--name", name]).expect_success();
+        assert_eq!(probe.write(lun, 7), None);
+        probe.ctl(&["lun", "snapshot", &lun.to_string(), "--name", name]).expect_success();
     }
     std::thread::sleep(TWO_ROUNDS);
     fs::copy(folder.file("a.base.vhdx"), folder.file("saved")).unwrap();
@@ -255,18 +257,18 @@ fn changes_to_parent_images_are_detected() {
     open(&folder.file("b.base.vhdx")).write_all_at(&[1; 4096], 64 << 10).unwrap();
     replace(&folder.file("c.base.vhd"), &folder.file("c.base.vhd"));
 
-    lab.await_health(0, "failed", "a.base.vhdx was deleted");
-    assert_eq!((lab.write(0, 8), lab.read(0)), (WRITE_ERROR, Ok(7)));
-    lab.ctl(&["lun", "reopen", "0"]).expect_failure();
-    assert_eq!(lab.read(0), Ok(7), "a failed reopen must leave the LUN readable");
+    probe.await_health(0, "failed", "a.base.vhdx was deleted");
+    assert_eq!((probe.write(0, 8), probe.read(0)), (WRITE_ERROR, Ok(7)));
+    probe.ctl(&["lun", "reopen", "0"]).expect_failure();
+    assert_eq!(probe.read(0), Ok(7), "a failed reopen must leave the LUN readable");
     fs::rename(folder.file("saved"), folder.file("a.base.vhdx")).unwrap();
-    lab.await_health(0, "ok", "replaced by a copy");
-    assert_eq!((lab.write(0, 8), lab.flush(0)), (None, None));
+    probe.await_health(0, "ok", "replaced by a copy");
+    assert_eq!((probe.write(0, 8), probe.flush(0)), (None, None));
 
-    lab.await_health(1, "failed", "b.base.vhdx was modified");
-    assert_eq!(lab.read(1), Err(READ_ERROR));
-    lab.await_health(2, "ok", "replaced by a copy");
-    lab.stop_with_failure();
+    probe.await_health(1, "failed", "b.base.vhdx was modified");
+    assert_eq!(probe.read(1), Err(READ_ERROR));
+    probe.await_health(2, "ok", "replaced by a copy");
+    probe.stop_with_failure();
 }
 
 #[test]
@@ -280,7 +282,7 @@ fn image_changes_by_target_itself_keep_lun_healthy() {
         removable,
         new_disk(&folder, "erased.vhdx"),
     ];
-    let mut lab = Lab::serve(&disks);
+    let mut probe = Probe::serve(PROGRAMS, &disks);
     let (start, mut round) = (Instant::now(), 0);
     while start.elapsed() < TWO_ROUNDS {
         round += 1;
@@ -293,25 +295,25 @@ fn image_changes_by_target_itself_keep_lun_healthy() {
             &["insert", "2", medium],
         ];
         for change in changes {
-            lab.ctl(&[&["lun"], change].concat()).expect_success();
+            probe.ctl(&[&["lun"], change].concat()).expect_success();
         }
         for lun in 0..3 {
-            clear_attentions(&mut lab.peer, lun);
-            assert_eq!(lab.write(lun, 7), None);
+            clear_attentions(&mut probe.peer, lun);
+            assert_eq!(probe.write(lun, 7), None);
         }
         std::thread::sleep(Duration::from_millis(200));
     }
     // SANITIZE with OVERWRITE on a LUN that has been idle.
     let overwrite = [0x48, 0x01, 0, 0, 0, 0, 0, 0, 8, 0];
-    assert_eq!(sense(&lab.peer.command_out(3, &overwrite, &[1, 0, 0, 4, 9, 9, 9, 9])), None);
-    lab.ctl(&["lun", "eject", "2"]).expect_success();
+    assert_eq!(sense(&probe.peer.command_out(3, &overwrite, &[1, 0, 0, 4, 9, 9, 9, 9])), None);
+    probe.ctl(&["lun", "eject", "2"]).expect_success();
     fs::remove_file(&media[round % 2]).unwrap();
     std::thread::sleep(TWO_ROUNDS);
-    lab.ctl(&["lun", "insert", "2", media[(round + 1) % 2].to_str().unwrap()]).expect_success();
+    probe.ctl(&["lun", "insert", "2", media[(round + 1) % 2].to_str().unwrap()]).expect_success();
     // Allow "stalled" events, which a busy machine can cause.
-    let events = lab.events();
+    let events = probe.events();
     assert!(events.iter().all(|event| event.contains("stalled") || event == "LUN is ok"), "{events:?}");
-    lab.stop();
+    probe.stop();
 }
 
 /// Runs `command` while the first write of its flush takes several rounds of the monitor.
@@ -320,17 +322,17 @@ fn assert_healthy_after_slow_flush(command: &[&str]) {
         return;
     }
     let folder = Folder::new();
-    let mut lab = Lab::serve(&["a.vhd", "b.vhdx", "c.vhd"].map(|name| new_disk(&folder, name)));
-    (0..2).for_each(|lun| assert_eq!(lab.write(lun, 7), None));
+    let mut probe = Probe::serve(PROGRAMS, &["a.vhd", "b.vhdx", "c.vhd"].map(|name| new_disk(&folder, name)));
+    (0..2).for_each(|lun| assert_eq!(probe.write(lun, 7), None));
     let mut strace = foreign::command("strace");
     strace.args(["-f", "-o/dev/null", "-etrace=pwritev", "-einject=pwritev:delay_exit=60s"]);
-    let pid = lab.target.document()["pid"].to_string();
+    let pid = probe.target.document()["pid"].to_string();
     let mut strace =
         Daemon::start(strace.args(["-p", &pid, "-P", &folder.name("a.vhd"), "-P", &folder.name("b.vhdx")]));
     strace.wait_for_log("attached");
     // Wake the monitor, so that it sees the files before the background flush, a second after the writes.
-    lab.ctl(&["lun", "grow", "2", "+1M"]).expect_success();
-    let command = [command, &["--socket", lab.socket()]].concat();
+    probe.ctl(&["lun", "grow", "2", "+1M"]).expect_success();
+    let command = [command, &["--socket", probe.target.socket()]].concat();
     std::thread::scope(|scope| {
         let running = scope.spawn(|| PROGRAMS.target(&command));
         std::thread::sleep(TWO_ROUNDS);
@@ -338,10 +340,10 @@ fn assert_healthy_after_slow_flush(command: &[&str]) {
         strace.kill();
         running.join().unwrap().expect_success();
     });
-    assert_eq!([lab.read(0), lab.read(1)], [Ok(7); 2]);
-    let events = lab.events();
+    assert_eq!([probe.read(0), probe.read(1)], [Ok(7); 2]);
+    let events = probe.events();
     assert!(!events.iter().any(|event| event.contains("another process")), "{events:?}");
-    lab.stop();
+    probe.stop();
 }
 
 #[test]

@@ -2,14 +2,13 @@
 
 mod ejected;
 mod files;
-mod lab;
 mod storage;
 
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lab::*;
+use lunkeep_tests::probe::*;
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Programs};
 use lunkeep_tests::wire::Peer;

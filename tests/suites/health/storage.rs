@@ -13,24 +13,25 @@ fn direct_io_images_are_monitored() {
     // Unlike tmpfs, ext4 enforces the alignment of direct I/O.
     let Some(host) = Mount::ext4(&folder, &folder.name("device")) else { return };
     let names = ["a.raw", "b.vhd", "c.vhdx"].map(|name| host.name(name));
-    let mut lab = Lab::serve(&names.each_ref().map(|name| format!("{name},size=16M,cache=none")));
+    let mut probe =
+        Probe::serve(PROGRAMS, &names.each_ref().map(|name| format!("{name},size=16M,cache=none")));
     let start = Instant::now();
     while start.elapsed() < TWO_ROUNDS {
-        (0..3).for_each(|lun| assert_eq!((lab.write(lun, 7), lab.flush(lun)), (None, None)));
+        (0..3).for_each(|lun| assert_eq!((probe.write(lun, 7), probe.flush(lun)), (None, None)));
     }
     std::thread::sleep(TWO_ROUNDS);
     // Allow "stalled" events, which a busy machine can cause.
-    let events = lab.events();
+    let events = probe.events();
     assert!(events.iter().all(|event| event.contains("stalled") || event == "LUN is ok"), "{events:?}");
     for (lun, name) in (0..).zip(&names) {
-        lab.await_health(lun, "ok", "");
+        probe.await_health(lun, "ok", "");
         fs::remove_file(name).unwrap();
     }
     for lun in 0..3 {
-        lab.await_health(lun, "failed", "the image was deleted");
-        assert_eq!((lab.write(lun, 8), lab.read(lun)), (WRITE_ERROR, Ok(7)));
+        probe.await_health(lun, "failed", "the image was deleted");
+        assert_eq!((probe.write(lun, 8), probe.read(lun)), (WRITE_ERROR, Ok(7)));
     }
-    lab.stop_with_failure();
+    probe.stop_with_failure();
 }
 
 #[test]
@@ -39,18 +40,18 @@ fn low_space_raises_unit_attention_only_on_thin_luns() {
     let Some(host) = Mount::tmpfs(&folder, "32M") else { return };
     let disks =
         [format!("{},size=64M", host.name("thin.raw")), format!("{},size=1M,fixed", host.name("fixed.raw"))];
-    let mut lab = Lab::serve(&disks);
-    assert_eq!(lab.health(0)["state"], "ok");
+    let mut probe = Probe::serve(PROGRAMS, &disks);
+    assert_eq!(probe.health(0)["state"], "ok");
     fs::write(host.name("filler"), vec![1; 29 << 20]).unwrap();
-    lab.await_health(0, "low_space", "less than 10% free");
-    assert_eq!((lab.write(0, 7), lab.write(0, 7)), (Some((6, 0x38, 0x07)), None));
-    assert_eq!((lab.write(1, 7), &lab.health(1)["state"]), (None, &"ok".into()));
-    let health = lab.get("/health?strict=true").json();
+    probe.await_health(0, "low_space", "less than 10% free");
+    assert_eq!((probe.write(0, 7), probe.write(0, 7)), (Some((6, 0x38, 0x07)), None));
+    assert_eq!((probe.write(1, 7), &probe.health(1)["state"]), (None, &"ok".into()));
+    let health = probe.get("/health?strict=true").json();
     assert_eq!([&health["status"], &health["storage"]], ["ok", "low_space"]);
     fs::remove_file(host.name("filler")).unwrap();
-    lab.await_health(0, "ok", "");
-    assert_eq!(lab.write(0, 7), None);
-    lab.stop();
+    probe.await_health(0, "ok", "");
+    assert_eq!(probe.write(0, 7), None);
+    probe.stop();
 }
 
 #[test]
@@ -58,34 +59,35 @@ fn failed_fsync_fails_lun_until_reopen() {
     let folder = Folder::new();
     let Some(below) = Mount::tmpfs(&folder, "32M") else { return };
     let Some(host) = Mount::ext4(&folder, &below.name("device")) else { return };
-    let mut lab = Lab::serve_with(
+    let mut probe = Probe::serve_with(
+        PROGRAMS,
         &[format!("{},size=16M", host.name("sick.raw"))],
         &["--state", &folder.name("state")],
     );
     let name = [("InitiatorName", "iqn.2026-11.org.example:other")];
-    let mut other = Peer::login_with(lab.target.portal(), &lab.target.iqn(), 2, &name).unwrap();
+    let mut other = Peer::login_with(probe.target.portal(), &probe.target.iqn(), 2, &name).unwrap();
     clear_attentions(&mut other, 0);
-    assert_eq!((lab.write(0, 7), lab.flush(0)), (None, None));
+    assert_eq!((probe.write(0, 7), probe.flush(0)), (None, None));
 
     // Fill the underlying file system, so that the loop device cannot write new blocks.
     fs::write(below.name("filler"), vec![1; 32 << 20]).unwrap_err();
     assert_eq!(other.write_blocks(0, 8192, &[8; 4096], 512).status, 0);
-    assert_eq!(lab.flush(0), WRITE_ERROR);
-    lab.await_health(0, "failed", "a flush failed");
-    lab.target.wait_for_log("sick.raw");
-    assert_eq!((lab.write(0, 9), lab.read(0)), (WRITE_ERROR, Ok(7)));
+    assert_eq!(probe.flush(0), WRITE_ERROR);
+    probe.await_health(0, "failed", "a flush failed");
+    probe.target.wait_for_log("sick.raw");
+    assert_eq!((probe.write(0, 9), probe.read(0)), (WRITE_ERROR, Ok(7)));
 
     fs::remove_file(below.name("filler")).unwrap();
-    lab.reopen(0, &[]);
+    probe.reopen(0, &[]);
     clear_attentions(&mut other, 0);
     // Depending on the kernel, the block reads as zeros or fails.
     let lost = other.read_blocks(0, 8192, 8, 512);
     assert_ne!(lost.data.first(), Some(&8), "the lost write was served from the page cache");
-    assert_eq!(lab.flush(0), WRITES_LOST);
-    assert_eq!((lab.read(0), lab.write(0, 9), lab.flush(0)), (Ok(7), None, None));
+    assert_eq!(probe.flush(0), WRITES_LOST);
+    assert_eq!((probe.read(0), probe.write(0, 9), probe.flush(0)), (Ok(7), None, None));
     assert_eq!(flush(&mut other, 0), WRITES_LOST, "the loss must be reported to every initiator");
     drop(other);
-    lab.stop();
+    probe.stop();
 }
 
 #[test]
@@ -94,17 +96,18 @@ fn stop_fails_after_a_failed_flush_and_reopen() {
     let Some(below) = Mount::tmpfs(&folder, "32M") else { return };
     let Some(host) = Mount::ext4(&folder, &below.name("device")) else { return };
     let image = host.name("sick.raw");
-    let mut lab = Lab::serve_with(&[format!("{image},size=16M")], &["--state", &folder.name("state")]);
+    let mut probe =
+        Probe::serve_with(PROGRAMS, &[format!("{image},size=16M")], &["--state", &folder.name("state")]);
     run(Command::new("sync").args(["-f", &image]), TIMEOUT).expect_success();
     fs::write(below.name("filler"), vec![1; 32 << 20]).unwrap_err();
-    assert_eq!((lab.write(0, 7), lab.flush(0)), (None, WRITE_ERROR));
-    lab.await_health(0, "failed", "a flush failed");
+    assert_eq!((probe.write(0, 7), probe.flush(0)), (None, WRITE_ERROR));
+    probe.await_health(0, "failed", "a flush failed");
     fs::remove_file(below.name("filler")).unwrap();
 
     // The reopen closes the image, and then cannot open it for writing.
     run(Command::new("chattr").args(["+i", &image]), TIMEOUT).expect_success();
-    lab.ctl(&["lun", "reopen", "0"]).expect_failure();
-    let log = lab.stop_with_failure();
+    probe.ctl(&["lun", "reopen", "0"]).expect_failure();
+    let log = probe.stop_with_failure();
     assert!(log.contains("was not reopened"), "{log}");
 }
 
@@ -112,18 +115,21 @@ fn stop_fails_after_a_failed_flush_and_reopen() {
 fn hung_write_stalls_only_its_lun() {
     let folder = Folder::new();
     let Some(host) = Mount::ext4(&folder, &folder.name("device")) else { return };
-    let mut lab = Lab::serve(&[new_disk(&folder, "good.raw"), format!("{},size=16M", host.name("hung.raw"))]);
-    let mut writer = Peer::login(lab.target.portal(), &lab.target.iqn(), 2);
+    let mut probe = Probe::serve(
+        PROGRAMS,
+        &[new_disk(&folder, "good.raw"), format!("{},size=16M", host.name("hung.raw"))],
+    );
+    let mut writer = Peer::login(probe.target.portal(), &probe.target.iqn(), 2);
     clear_attentions(&mut writer, 1);
     let frozen = host.freeze();
     // Avoid the blocks that are read below, because a read waits for an overlapping write.
     let write = writer.command_frame(1, &lunkeep_tests::wire::rw10(0x2a, 64, 1), 0xa1, 512).data([7; 512]);
     writer.send(&write);
-    lab.await_health(1, "stalled", "a write has not completed");
-    assert_eq!((lab.read(1), lab.write(0, 7)), (Ok(0), None));
-    assert_eq!(lab.get("/health?strict=true").status, 503);
+    probe.await_health(1, "stalled", "a write has not completed");
+    assert_eq!((probe.read(1), probe.write(0, 7)), (Ok(0), None));
+    assert_eq!(probe.get("/health?strict=true").status, 503);
 
-    let Lab { mut target, peer } = lab;
+    let Probe { mut target, peer, .. } = probe;
     drop((peer, writer));
     target.daemon().signal(Signal::TERM);
     target.wait_for_log("shutdown is waiting");

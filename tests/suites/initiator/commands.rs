@@ -15,7 +15,9 @@ use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, programs};
 use serde_json::Value;
 
-use super::bench::{Bench, SIZE, Served, TARGET_USER, TargetMode, USER, run_with_state, with_each_target};
+use super::fixture::{
+    RemoteDisk, SIZE, Served, TARGET_USER, TargetMode, USER, run_with_state, with_each_target,
+};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -23,53 +25,53 @@ fn json(text: &str) -> Value {
 
 #[test]
 fn discovery_lists_target_and_portal() {
-    with_each_target(TargetMode::NoAuth, |bench| {
-        let portal = bench.portal.to_string();
-        let found = json(&bench.run(&["discover", &portal, "--json"]).expect_success());
-        assert_eq!(found[0]["name"], bench.target.as_str());
+    with_each_target(TargetMode::NoAuth, |remote| {
+        let portal = remote.portal.to_string();
+        let found = json(&remote.run(&["discover", &portal, "--json"]).expect_success());
+        assert_eq!(found[0]["name"], remote.target.as_str());
         assert_eq!(found[0]["portals"][0]["address"], portal.as_str());
         assert_eq!(found[0]["portals"][0]["portal_group"], 1);
-        let text = bench.run(&["discover", &portal]).expect_success();
-        assert_eq!(text, format!("{portal},1 {}\n", bench.target));
+        let text = remote.run(&["discover", &portal]).expect_success();
+        assert_eq!(text, format!("{portal},1 {}\n", remote.target));
     });
 }
 
 #[test]
 fn info_shows_size_and_digests() {
-    with_each_target(TargetMode::NoAuth, |bench| {
+    with_each_target(TargetMode::NoAuth, |remote| {
         let digests = ["--header-digest", "prefer", "--data-digest", "prefer"];
-        let info = bench.run(&[&["info", &bench.url, "--json"][..], &digests].concat()).expect_success();
+        let info = remote.run(&[&["info", &remote.url, "--json"][..], &digests].concat()).expect_success();
         let info = json(&info);
         assert_eq!(info["capacity"]["bytes"], SIZE);
         assert_eq!(info["capacity"]["block_length"], 512);
         assert_eq!(info["session"]["header_digest"], true);
         assert_eq!(info["session"]["data_digest"], true);
-        assert_eq!(info["session"]["target"], bench.target.as_str());
+        assert_eq!(info["session"]["target"], remote.target.as_str());
         assert!(info["device"]["identifiers"].as_array().is_some_and(|all| !all.is_empty()), "{info:#}");
         let luns: Vec<_> = info["luns"].as_array().unwrap().iter().map(|lun| lun.as_str().unwrap()).collect();
-        assert!(luns.contains(&bench.lun.to_string().as_str()), "{luns:?}");
-        let text = bench.run(&["info", &bench.url]).expect_success();
+        assert!(luns.contains(&remote.lun.to_string().as_str()), "{luns:?}");
+        let text = remote.run(&["info", &remote.url]).expect_success();
         assert!(text.contains("16 MiB") && text.contains("header none, data none"), "{text}");
     });
 }
 
 #[test]
 fn connections_and_recovery_level_are_negotiated() {
-    let bench = Bench::ours(TargetMode::Recovery);
+    let remote = RemoteDisk::ours(TargetMode::Recovery);
     let asked = |connections: &'static str, level: &'static str| {
         let flags = ["--connections", connections, "--error-recovery-level", level];
-        let info = bench.run(&[&["info", &bench.url, "--json"][..], &flags].concat()).expect_success();
+        let info = remote.run(&[&["info", &remote.url, "--json"][..], &flags].concat()).expect_success();
         let session = json(&info)["session"].clone();
         (session["max_connections"].as_u64().unwrap(), session["error_recovery_level"].as_u64().unwrap())
     };
     assert_eq!((asked("1", "0"), asked("3", "1"), asked("9", "2")), ((1, 0), (3, 1), (4, 2)));
-    let copy = bench.folder.name("copy.raw");
+    let copy = remote.folder.name("copy.raw");
     let flags = ["--connections", "4", "--error-recovery-level", "2", "--data-digest", "crc32c"];
-    bench.run(&[&["read", &bench.url, "-o", &copy][..], &flags].concat()).expect_success();
-    assert_same(&bench.disk(), &bench.folder.file("copy.raw"));
-    bench.run(&[&["write", &bench.url, "-i", &copy][..], &flags].concat()).expect_success();
-    assert_same(&bench.disk(), &bench.folder.file("copy.raw"));
-    let plain = Bench::ours(TargetMode::NoAuth);
+    remote.run(&[&["read", &remote.url, "-o", &copy][..], &flags].concat()).expect_success();
+    assert_same(&remote.disk(), &remote.folder.file("copy.raw"));
+    remote.run(&[&["write", &remote.url, "-i", &copy][..], &flags].concat()).expect_success();
+    assert_same(&remote.disk(), &remote.folder.file("copy.raw"));
+    let plain = RemoteDisk::ours(TargetMode::NoAuth);
     let info = plain.run(&[&["info", &plain.url, "--json"][..], &flags].concat()).expect_success();
     assert_eq!(
         json(&info)["session"]["error_recovery_level"],
@@ -83,82 +85,84 @@ fn connections_and_recovery_level_are_negotiated() {
 
 #[test]
 fn read_matches_image() {
-    with_each_target(TargetMode::NoAuth, |bench| {
-        let copy = bench.folder.name("copy.raw");
+    with_each_target(TargetMode::NoAuth, |remote| {
+        let copy = remote.folder.name("copy.raw");
         for digest in ["none", "crc32c"] {
-            bench
-                .run(&["read", &bench.url, "-o", &copy, "--header-digest", digest, "--data-digest", digest])
+            remote
+                .run(&["read", &remote.url, "-o", &copy, "--header-digest", digest, "--data-digest", digest])
                 .expect_success();
-            assert_same(&bench.disk(), &bench.folder.file("copy.raw"));
+            assert_same(&remote.disk(), &remote.folder.file("copy.raw"));
         }
     });
 }
 
 #[test]
 fn write_changes_only_its_range() {
-    with_each_target(TargetMode::NoAuth, |bench| {
+    with_each_target(TargetMode::NoAuth, |remote| {
         let mut random = Random::new(seed(&test_name()));
-        let mut expected = fs::read(bench.disk()).unwrap();
+        let mut expected = fs::read(remote.disk()).unwrap();
         for (digest, blocks) in [("none", 1), ("crc32c", 1), ("none", 5001), ("crc32c", 7777)] {
             let mut data = vec![0; blocks * 512];
             random.fill(&mut data);
             let at = usize::try_from(random.below(SIZE / 512 - blocks as u64)).unwrap() * 512;
             expected[at..at + data.len()].copy_from_slice(&data);
-            bench.folder.write("in", &data);
-            let (input, offset) = (bench.folder.name("in"), at.to_string());
+            remote.folder.write("in", &data);
+            let (input, offset) = (remote.folder.name("in"), at.to_string());
             let digests = ["--header-digest", digest, "--data-digest", digest];
-            let write = ["write", &bench.url, "-i", &input, "--offset", &offset];
-            bench.run(&[&write[..], &digests].concat()).expect_success();
-            assert!(fs::read(bench.disk()).unwrap() == expected, "{blocks} blocks at byte {at}");
+            let write = ["write", &remote.url, "-i", &input, "--offset", &offset];
+            remote.run(&[&write[..], &digests].concat()).expect_success();
+            assert!(fs::read(remote.disk()).unwrap() == expected, "{blocks} blocks at byte {at}");
         }
     });
 }
 
 #[test]
 fn read_succeeds_when_output_pipe_closes_early() {
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     let mut command = Command::new(programs!().initiator);
-    command.args(["read", &bench.url, "-o", "-", "--state", &bench.folder.name("state")]);
+    command.args(["read", &remote.url, "-o", "-", "--state", &remote.folder.name("state")]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     // Read one block and close the pipe. The remaining output far exceeds the pipe's buffer.
     let mut first = [0; 512];
     child.stdout.take().unwrap().read_exact(&mut first).unwrap();
-    assert!(fs::read(bench.disk()).unwrap().starts_with(&first));
+    assert!(fs::read(remote.disk()).unwrap().starts_with(&first));
     let outcome = child.wait_with_output().unwrap();
     assert!(outcome.status.success() && outcome.stderr.is_empty(), "{outcome:?}");
 }
 
 #[test]
 fn read_accepts_unaligned_ranges() {
-    let bench = Bench::ours(TargetMode::NoAuth);
-    let disk = fs::read(bench.disk()).unwrap();
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
+    let disk = fs::read(remote.disk()).unwrap();
     let len = disk.len();
     for (offset, length) in [(0, 1), (511, 2), (512, 512), (1000, 3_000_000), (len - 1, 1), (len, 0), (7, 0)]
     {
         let (from, count) = (offset.to_string(), length.to_string());
-        let out = bench.folder.name("out");
-        bench.run(&["read", &bench.url, "--offset", &from, "--length", &count, "-o", &out]).expect_success();
+        let out = remote.folder.name("out");
+        remote
+            .run(&["read", &remote.url, "--offset", &from, "--length", &count, "-o", &out])
+            .expect_success();
         assert!(fs::read(&out).unwrap() == disk[offset..offset + length], "{length} bytes at {offset}");
     }
 }
 
 #[test]
 fn invalid_write_changes_nothing() {
-    let bench = Bench::ours(TargetMode::NoAuth);
-    let before = fs::read(bench.disk()).unwrap();
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
+    let before = fs::read(remote.disk()).unwrap();
     for (len, offset, culprit) in [
         (1000, "0", "pad it first"),
         (512, "100", "--offset 100"),
         (1024, &*(SIZE - 512).to_string(), "beyond the end"),
         (512, &*SIZE.to_string(), "beyond the end"),
     ] {
-        bench.folder.write("in", vec![0xee; len]);
-        let input = bench.folder.name("in");
-        let outcome = bench.run(&["write", &bench.url, "-i", &input, "--offset", offset]);
+        remote.folder.write("in", vec![0xee; len]);
+        let input = remote.folder.name("in");
+        let outcome = remote.run(&["write", &remote.url, "-i", &input, "--offset", offset]);
         assert_eq!(outcome.code(), Some(2), "{outcome}");
         assert!(outcome.stderr.contains(culprit), "{outcome}");
     }
-    assert!(fs::read(bench.disk()).unwrap() == before);
+    assert!(fs::read(remote.disk()).unwrap() == before);
 }
 
 #[test]
@@ -200,27 +204,27 @@ fn unsupported_offload_is_reported() {
     if !foreign::available(&["tgtd", "tgtadm"]) {
         return;
     }
-    let bench = Bench::tgt(TargetMode::NoAuth);
-    let to = bench.lun.to_string();
+    let remote = RemoteDisk::tgt(TargetMode::NoAuth);
+    let to = remote.lun.to_string();
     // Use ranges that do not overlap, so that the copy can fail only because tgt lacks EXTENDED COPY.
     let copy =
-        ["copy", &bench.url, "--to", &to, "--offload", "always", "--length", "512", "--to-offset", "1M"];
-    let outcome = bench.run(&copy);
+        ["copy", &remote.url, "--to", &to, "--offload", "always", "--length", "512", "--to-offset", "1M"];
+    let outcome = remote.run(&copy);
     assert_eq!(outcome.code(), Some(5), "{outcome}");
     assert!(outcome.stderr.contains("EXTENDED COPY"), "{outcome}");
 }
 
 #[test]
 fn chap_rejects_wrong_credentials() {
-    with_each_target(TargetMode::Chap, |bench| {
-        let out = bench.folder.name("out");
-        let secret = bench.folder.name("secret");
+    with_each_target(TargetMode::Chap, |remote| {
+        let out = remote.folder.name("out");
+        let secret = remote.folder.name("secret");
         let read = |more: &[&str]| {
-            bench.run(&[&["read", &bench.url, "--length", "512", "-o", &out][..], more].concat())
+            remote.run(&[&["read", &remote.url, "--length", "512", "-o", &out][..], more].concat())
         };
         read(&["--chap-user", USER, "--chap-secret-file", &secret]).expect_success();
-        bench.folder.write("wrong", "a secret of nobody");
-        let wrong = bench.folder.name("wrong");
+        remote.folder.write("wrong", "a secret of nobody");
+        let wrong = remote.folder.name("wrong");
         for refused in [
             &["--chap-user", USER, "--chap-secret-file", &wrong][..],
             &["--chap-user", "nobody", "--chap-secret-file", &secret],
@@ -228,24 +232,24 @@ fn chap_rejects_wrong_credentials() {
         ] {
             let outcome = read(refused);
             assert_eq!(outcome.code(), Some(4), "{outcome}");
-            assert!(outcome.stderr.contains(&bench.portal.to_string()), "{outcome}");
+            assert!(outcome.stderr.contains(&remote.portal.to_string()), "{outcome}");
         }
     });
 }
 
 #[test]
 fn mutual_chap_rejects_wrong_target_secret() {
-    with_each_target(TargetMode::MutualChap, |bench| {
-        let (out, secret) = (bench.folder.name("out"), bench.folder.name("secret"));
+    with_each_target(TargetMode::MutualChap, |remote| {
+        let (out, secret) = (remote.folder.name("out"), remote.folder.name("secret"));
         let read = |target_secret: &str| {
             let ours = ["--chap-user", USER, "--chap-secret-file", &secret];
             let theirs = ["--target-user", TARGET_USER, "--target-secret-file", target_secret];
-            let read = ["read", &bench.url, "--length", "512", "-o", &out];
-            bench.run(&[&read[..], &ours, &theirs].concat())
+            let read = ["read", &remote.url, "--length", "512", "-o", &out];
+            remote.run(&[&read[..], &ours, &theirs].concat())
         };
-        read(&bench.folder.name("target-secret")).expect_success();
-        bench.folder.write("other", "a secret that differs");
-        let outcome = read(&bench.folder.name("other"));
+        read(&remote.folder.name("target-secret")).expect_success();
+        remote.folder.write("other", "a secret that differs");
+        let outcome = read(&remote.folder.name("other"));
         assert_eq!(outcome.code(), Some(4), "{outcome}");
         assert!(outcome.stderr.contains("the target failed mutual authentication"), "{outcome}");
     });
@@ -253,28 +257,28 @@ fn mutual_chap_rejects_wrong_target_secret() {
 
 #[test]
 fn url_credentials_are_accepted() {
-    let bench = Bench::ours(TargetMode::Chap);
-    bench.folder.write("secret", "not this one, the URL comes first");
-    let url = bench.url.replacen("iscsi://", &format!("iscsi://{USER}%{}@", super::bench::SECRET), 1);
-    bench.run(&["info", &url]).expect_success();
+    let remote = RemoteDisk::ours(TargetMode::Chap);
+    remote.folder.write("secret", "not this one, the URL comes first");
+    let url = remote.url.replacen("iscsi://", &format!("iscsi://{USER}%{}@", super::fixture::SECRET), 1);
+    remote.run(&["info", &url]).expect_success();
 }
 
 #[test]
 fn failures_have_distinct_exit_codes() {
-    let bench = Bench::ours(TargetMode::NoAuth);
-    let out = bench.folder.name("out");
-    let elsewhere = format!("iscsi://{}/iqn.2024-01.invalid:other/0", bench.portal);
-    let no_lun = format!("iscsi://{}/{}/77", bench.portal, bench.target);
-    let closed = format!("iscsi://127.0.0.1:1/{}/0", bench.target);
-    let no_folder = bench.folder.name("no/such/folder/out");
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
+    let out = remote.folder.name("out");
+    let elsewhere = format!("iscsi://{}/iqn.2024-01.invalid:other/0", remote.portal);
+    let no_lun = format!("iscsi://{}/{}/77", remote.portal, remote.target);
+    let closed = format!("iscsi://127.0.0.1:1/{}/0", remote.target);
+    let no_folder = remote.folder.name("no/such/folder/out");
     for (url, output, code, culprit) in [
         (&closed, &out, 3, "127.0.0.1:1"),
         (&elsewhere, &out, 4, "no such target"),
         (&no_lun, &out, 5, "LUN 77"),
-        (&bench.url, &no_folder, 1, "no/such/folder"),
+        (&remote.url, &no_folder, 1, "no/such/folder"),
         (&"iscsi://nothing".to_owned(), &out, 2, "iscsi://nothing"),
     ] {
-        let outcome = bench.run(&["read", url, "--length", "512", "-o", output]);
+        let outcome = remote.run(&["read", url, "--length", "512", "-o", output]);
         assert_eq!(outcome.code(), Some(code), "{outcome}");
         assert!(outcome.stderr.contains(culprit), "{culprit:?} is not in {outcome}");
     }
@@ -282,29 +286,29 @@ fn failures_have_distinct_exit_codes() {
 
 #[test]
 fn read_only_lun_rejects_write() {
-    let bench = Bench::ours(TargetMode::NoAuth);
-    let Served::Ours(target) = bench.served else { unreachable!("the target is not Lunkeep") };
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
+    let Served::Ours(target) = remote.served else { unreachable!("the target is not Lunkeep") };
     target.stop();
-    let folder = bench.folder;
+    let folder = remote.folder;
     let before = fs::read(folder.file("disk.raw")).unwrap();
     let disk = format!("{},ro", folder.name("disk.raw"));
     let target = lunkeep_tests::target::Target::serve(lunkeep_tests::programs!(), ["--disk", &disk]);
     folder.write("in", [0xee; 512]);
     let write = ["write", &target.url(0), "-i", &folder.name("in")];
-    let outcome = super::bench::run_with_state(lunkeep_tests::programs!(), &folder, &write);
+    let outcome = super::fixture::run_with_state(lunkeep_tests::programs!(), &folder, &write);
     assert_eq!(outcome.code(), Some(5), "{outcome}");
     assert!(fs::read(folder.file("disk.raw")).unwrap() == before);
 }
 
 #[test]
 fn written_data_survives_target_kill() {
-    let bench = Bench::ours(TargetMode::NoAuth);
-    bench.folder.write("in", [0x5a; 4096]);
-    bench.run(&["write", &bench.url, "-i", &bench.folder.name("in"), "--offset", "1M"]).expect_success();
-    let Served::Ours(target) = bench.served else { unreachable!("the target is not Lunkeep") };
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
+    remote.folder.write("in", [0x5a; 4096]);
+    remote.run(&["write", &remote.url, "-i", &remote.folder.name("in"), "--offset", "1M"]).expect_success();
+    let Served::Ours(target) = remote.served else { unreachable!("the target is not Lunkeep") };
     target.kill();
     let mut data = [0; 4096];
-    fs::File::open(bench.folder.file("disk.raw")).unwrap().read_exact_at(&mut data, 1 << 20).unwrap();
+    fs::File::open(remote.folder.file("disk.raw")).unwrap().read_exact_at(&mut data, 1 << 20).unwrap();
     assert_eq!(data, [0x5a; 4096]);
 }
 
@@ -336,11 +340,11 @@ fn trace(passed: &[Passed]) -> String {
 
 #[test]
 fn write_flushes_before_logout() {
-    with_each_target(TargetMode::NoAuth, |bench| {
-        let relay = Relay::to(bench.portal);
-        bench.folder.write("in", vec![0x77; 5 << 20]);
-        let url = bench.url.replacen(&bench.portal.to_string(), &relay.portal().to_string(), 1);
-        bench.run(&["write", &url, "-i", &bench.folder.name("in")]).expect_success();
+    with_each_target(TargetMode::NoAuth, |remote| {
+        let relay = Relay::to(remote.portal);
+        remote.folder.write("in", vec![0x77; 5 << 20]);
+        let url = remote.url.replacen(&remote.portal.to_string(), &relay.portal().to_string(), 1);
+        remote.run(&["write", &url, "-i", &remote.folder.name("in")]).expect_success();
         let trace = trace(&relay.passed());
         let writes = trace.strip_suffix("SsL").unwrap_or_else(|| panic!("no flush at the end: {trace}"));
         assert_eq!(writes.matches('W').count(), 5, "{trace}");

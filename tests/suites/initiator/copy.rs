@@ -13,7 +13,7 @@ use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::Peer;
 use serde_json::Value;
 
-use super::bench::run_with_state;
+use super::fixture::run_with_state;
 
 const SIZE: u64 = 48 << 20;
 
@@ -214,7 +214,7 @@ fn offloaded_copy_is_redone_after_target_power_loss() {
         ],
     );
     let ctl = |arguments: &[&str]| {
-        let socket = target.document()["control"].as_str().unwrap();
+        let socket = target.socket();
         let all = [&["ctl", "--json", "--socket", socket, "fault"], arguments].concat();
         serde_json::from_str::<Value>(&programs!().target(all).expect_success()).unwrap()
     };

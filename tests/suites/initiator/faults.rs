@@ -8,7 +8,7 @@ use lunkeep_tests::process::Outcome;
 use lunkeep_tests::programs;
 use lunkeep_tests::target::Folder;
 
-use super::bench::run_with_state;
+use super::fixture::run_with_state;
 
 const TARGET: &str = "iqn.2024-01.invalid.lunkeep:faulty";
 

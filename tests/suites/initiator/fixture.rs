@@ -41,7 +41,7 @@ pub(crate) enum Served {
 }
 
 /// A target with a disk of known content.
-pub(crate) struct Bench {
+pub(crate) struct RemoteDisk {
     pub(crate) folder: Folder,
     pub(crate) served: Served,
     /// URL of the disk's LUN.
@@ -52,17 +52,17 @@ pub(crate) struct Bench {
 }
 
 /// Checks `property` against `lunkeep-target` and, if it is installed, against tgt.
-pub(crate) fn with_each_target(target_mode: TargetMode, property: impl Fn(&mut Bench)) {
-    property(&mut Bench::ours(target_mode));
+pub(crate) fn with_each_target(target_mode: TargetMode, property: impl Fn(&mut RemoteDisk)) {
+    property(&mut RemoteDisk::ours(target_mode));
     if foreign::available(&["tgtd", "tgtadm"]) {
-        let mut bench = Bench::tgt(target_mode);
-        property(&mut bench);
-        let Served::Tgt(tgt) = &mut bench.served else { unreachable!("the target is not tgt") };
+        let mut remote = RemoteDisk::tgt(target_mode);
+        property(&mut remote);
+        let Served::Tgt(tgt) = &mut remote.served else { unreachable!("the target is not tgt") };
         assert!(tgt.is_alive());
     }
 }
 
-impl Bench {
+impl RemoteDisk {
     pub(crate) fn ours(target_mode: TargetMode) -> Self {
         let (folder, disk) = disk();
         let disk = disk.to_str().unwrap().to_owned();

@@ -8,16 +8,16 @@ use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report::test_name;
 use tokio::runtime::Runtime;
 
-use super::bench::{Bench, SIZE, Served, TargetMode, with_each_target};
+use super::fixture::{RemoteDisk, SIZE, Served, TargetMode, with_each_target};
 
 #[test]
 fn concurrent_tasks_share_session() {
     const TASKS: u64 = 24;
     let runtime = Runtime::new().unwrap();
-    with_each_target(TargetMode::NoAuth, |bench| {
+    with_each_target(TargetMode::NoAuth, |remote| {
         runtime.block_on(async {
-            let (_slot, session) = bench.login().await;
-            let lun = session.lun(bench.lun());
+            let (_slot, session) = remote.login().await;
+            let lun = session.lun(remote.lun());
             lun.ready().await.unwrap();
             let seed = seed(&test_name());
             let tasks: Vec<_> = (0..TASKS)
@@ -52,21 +52,21 @@ fn concurrent_tasks_share_session() {
 #[test]
 fn isid_is_same_across_runs_but_differs_between_concurrent_runs() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
-    let info = |bench: &Bench| -> serde_json::Value {
-        serde_json::from_str(&bench.run(&["info", &bench.url, "--json"]).expect_success()).unwrap()
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
+    let info = |remote: &RemoteDisk| -> serde_json::Value {
+        serde_json::from_str(&remote.run(&["info", &remote.url, "--json"]).expect_success()).unwrap()
     };
-    let first = info(&bench)["session"].clone();
-    let again = info(&bench)["session"].clone();
+    let first = info(&remote)["session"].clone();
+    let again = info(&remote)["session"].clone();
     assert_eq!((&first["isid"], &first["initiator"]), (&again["isid"], &again["initiator"]));
     runtime.block_on(async {
-        let (slot, session) = bench.login().await;
+        let (slot, session) = remote.login().await;
         assert_eq!(first["isid"], slot.identity().isid.to_string());
-        let other = info(&bench)["session"].clone();
+        let other = info(&remote)["session"].clone();
         assert_eq!((&other["initiator"], &other["slot"]), (&first["initiator"], &1.into()));
         assert_ne!(other["isid"], first["isid"]);
-        session.lun(bench.lun()).ready().await.expect("the other process did not throw this session out");
-        let taken = bench.run(&["info", &bench.url, "--slot", "0"]);
+        session.lun(remote.lun()).ready().await.expect("the other process did not throw this session out");
+        let taken = remote.run(&["info", &remote.url, "--slot", "0"]);
         assert!(taken.code() == Some(1) && taken.stderr.contains("slot 0"), "{taken}");
     });
 }
@@ -74,27 +74,27 @@ fn isid_is_same_across_runs_but_differs_between_concurrent_runs() {
 #[test]
 fn reinstatement_ends_old_session() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let (_slot, initiator) = bench.initiator();
-        let old = initiator.login(&bench.address(), &bench.target_name()).await.unwrap();
-        let new = initiator.login(&bench.address(), &bench.target_name()).await.unwrap();
+        let (_slot, initiator) = remote.initiator();
+        let old = initiator.login(&remote.address(), &remote.target_name()).await.unwrap();
+        let new = initiator.login(&remote.address(), &remote.target_name()).await.unwrap();
         assert!(matches!(old.ended().await, Error::Lost { .. }));
-        assert!(matches!(old.lun(bench.lun()).ready().await, Err(Error::Lost { .. })));
-        new.lun(bench.lun()).ready().await.unwrap();
+        assert!(matches!(old.lun(remote.lun()).ready().await, Err(Error::Lost { .. })));
+        new.lun(remote.lun()).ready().await.unwrap();
     });
 }
 
 #[test]
 fn lun_reset_completes() {
     let runtime = Runtime::new().unwrap();
-    with_each_target(TargetMode::NoAuth, |bench| {
+    with_each_target(TargetMode::NoAuth, |remote| {
         runtime.block_on(async {
-            let (_slot, session) = bench.login().await;
+            let (_slot, session) = remote.login().await;
             let function = TaskManagementFunction::LogicalUnitReset;
-            let result = session.manage(function, bench.lun()).await.unwrap();
+            let result = session.manage(function, remote.lun()).await.unwrap();
             assert_eq!(result, TaskManagementResult::FunctionComplete);
-            session.lun(bench.lun()).ready().await.unwrap();
+            session.lun(remote.lun()).ready().await.unwrap();
         });
     });
 }
@@ -102,10 +102,10 @@ fn lun_reset_completes() {
 #[test]
 fn logout_invalidates_handles() {
     let runtime = Runtime::new().unwrap();
-    with_each_target(TargetMode::NoAuth, |bench| {
+    with_each_target(TargetMode::NoAuth, |remote| {
         runtime.block_on(async {
-            let (_slot, session) = bench.login().await;
-            let lun = session.lun(bench.lun());
+            let (_slot, session) = remote.login().await;
+            let lun = session.lun(remote.lun());
             session.logout().await.unwrap();
             let Err(Error::Lost { cause: LostCause::Session(end), .. }) = lun.ready().await else {
                 panic!("a command after the logout")
@@ -118,10 +118,10 @@ fn logout_invalidates_handles() {
 #[test]
 fn target_kill_fails_inflight_commands() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let (_slot, session) = bench.login().await;
-        let lun = session.lun(bench.lun());
+        let (_slot, session) = remote.login().await;
+        let lun = session.lun(remote.lun());
         lun.ready().await.unwrap();
         let reader = tokio::spawn(async move {
             loop {
@@ -130,11 +130,11 @@ fn target_kill_fails_inflight_commands() {
             #[expect(unreachable_code, reason = "it gives the block its type")]
             Ok::<(), Error>(())
         });
-        let Served::Ours(target) = bench.served else { unreachable!("the target is not Lunkeep") };
+        let Served::Ours(target) = remote.served else { unreachable!("the target is not Lunkeep") };
         target.kill();
         let error = reader.await.unwrap().unwrap_err();
         assert!(matches!(error, Error::Lost { .. }), "{error}");
-        assert!(error.to_string().contains(&bench.portal.to_string()), "{error}");
+        assert!(error.to_string().contains(&remote.portal.to_string()), "{error}");
         assert!(matches!(session.ended().await, Error::Lost { .. }));
     });
 }

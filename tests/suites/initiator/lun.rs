@@ -15,12 +15,12 @@ use lunkeep_tests::report::test_name;
 use lunkeep_tests::target::{Folder, Target};
 use tokio::runtime::Runtime;
 
-use super::bench::{Bench, SIZE, Served, TargetMode, with_each_target};
+use super::fixture::{RemoteDisk, SIZE, Served, TargetMode, with_each_target};
 
-pub(super) fn config(bench: &Bench) -> LunConfig {
-    let slot = StateFolder::open(&bench.folder.file("state")).unwrap().take_slot(None).unwrap();
+pub(super) fn config(remote: &RemoteDisk) -> LunConfig {
+    let slot = StateFolder::open(&remote.folder.file("state")).unwrap().take_slot(None).unwrap();
     let engine = Config::new(slot.identity().clone()).unwrap();
-    let mut config = LunConfig::new(engine, bench.address(), bench.target_name(), bench.lun());
+    let mut config = LunConfig::new(engine, remote.address(), remote.target_name(), remote.lun());
     config.slot = Some(slot);
     config
 }
@@ -38,9 +38,9 @@ fn random(len: usize, random: &mut Random) -> Bytes {
 #[test]
 fn all_request_types_work() {
     let runtime = Runtime::new().unwrap();
-    with_each_target(TargetMode::NoAuth, |bench| {
+    with_each_target(TargetMode::NoAuth, |remote| {
         runtime.block_on(async {
-            let lun = Lun::open(config(bench)).await.unwrap();
+            let lun = Lun::open(config(remote)).await.unwrap();
             let geometry = lun.geometry();
             assert_eq!((geometry.size, geometry.block_len, geometry.read_only), (SIZE, 512, false));
             assert!(!geometry.identity.is_empty());
@@ -90,7 +90,7 @@ fn all_request_types_work() {
                     Err(error) => {
                         assert!(matches!(error.cause, Cause::NotSupported), "{error}");
                         assert!(
-                            matches!(bench.served, Served::Tgt(_)),
+                            matches!(remote.served, Served::Tgt(_)),
                             "Lunkeep must support COMPARE AND WRITE"
                         );
                     }
@@ -107,9 +107,9 @@ fn all_request_types_work() {
 #[test]
 fn invalid_requests_are_rejected() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let lun = Lun::open(config(&bench)).await.unwrap();
+        let lun = Lun::open(config(&remote)).await.unwrap();
         for (io, reason) in [
             (Io::Read { offset: 1, len: 512 }, "not aligned"),
             (Io::Read { offset: 0, len: 100 }, "not aligned"),
@@ -132,9 +132,9 @@ fn invalid_requests_are_rejected() {
 #[test]
 fn concurrent_requests_keep_their_data() {
     let runtime = Runtime::new().unwrap();
-    with_each_target(TargetMode::NoAuth, |bench| {
+    with_each_target(TargetMode::NoAuth, |remote| {
         runtime.block_on(async {
-            let lun = Lun::open(config(bench)).await.unwrap();
+            let lun = Lun::open(config(remote)).await.unwrap();
             let mut numbers = Random::new(seed(&test_name()));
             // Submit more requests than fit in the target's command window and the initiator's queue.
             let blocks: Vec<Bytes> = (0..2000).map(|_| random(512, &mut numbers)).collect();
@@ -160,12 +160,12 @@ fn concurrent_requests_keep_their_data() {
 #[test]
 fn duplicate_initiator_port_is_refused() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let first = config(&bench);
+        let first = config(&remote);
         let engine = first.engine.clone();
         let first = Lun::open(first).await.unwrap();
-        let second = LunConfig::new(engine, bench.address(), bench.target_name(), bench.lun());
+        let second = LunConfig::new(engine, remote.address(), remote.target_name(), remote.lun());
         let error = Lun::open(second).await.unwrap_err();
         assert!(matches!(error, OpenError::PortInUse { .. }), "{error}");
         first.submit(Io::Flush).await.unwrap();
@@ -176,9 +176,9 @@ fn duplicate_initiator_port_is_refused() {
 #[test]
 fn open_fails_if_lun_does_not_have_expected_naa() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let mut wanted = config(&bench);
+        let mut wanted = config(&remote);
         wanted.identity = Some("naa.0123".into());
         let error = Lun::open(wanted).await.unwrap_err();
         assert!(matches!(error, OpenError::Identity { .. }), "{error}");
@@ -221,17 +221,17 @@ fn multipath_rejects_disks_that_share_only_a_local_naa() {
 #[test]
 fn unit_attention_emits_event_without_failing_write() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let lun = Lun::open(config(&bench)).await.unwrap();
+        let lun = Lun::open(config(&remote)).await.unwrap();
         let mut events = lun.events();
         let keys = lun.run(&PersistentReadKeys).await.unwrap();
         assert!(keys.keys.is_empty());
         // Another initiator resets the LUN.
-        let (_slot, session) = bench.login().await;
+        let (_slot, session) = remote.login().await;
         let function = lunkeep_common::pdu::task_management::TaskManagementFunction::LogicalUnitReset;
-        session.lun(bench.lun()).ready().await.unwrap();
-        session.manage(function, bench.lun()).await.unwrap();
+        session.lun(remote.lun()).ready().await.unwrap();
+        session.manage(function, remote.lun()).await.unwrap();
         lun.submit(write(0, vec![1; 512])).await.expect("the unit attention is not the caller's business");
         let event = tokio::time::timeout(Duration::from_secs(30), events.recv()).await.unwrap().unwrap();
         assert!(

@@ -26,7 +26,7 @@ use lunkeep_tests::valve_relay::{Valve, ValveRelay};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
-use super::bench::{Bench, SIZE, Served, TargetMode, with_each_target};
+use super::fixture::{RemoteDisk, SIZE, Served, TargetMode, with_each_target};
 use super::lun::{config, write};
 
 /// Timeout for expected events.
@@ -41,8 +41,8 @@ fn device(lun: &Lun) -> Arc<dyn BlockDevice> {
     Arc::new(lun.clone())
 }
 
-fn config_via(bench: &Bench, portal: std::net::SocketAddr) -> LunConfig {
-    let mut config = config(bench);
+fn config_via(remote: &RemoteDisk, portal: std::net::SocketAddr) -> LunConfig {
+    let mut config = config(remote);
     config.portals = vec![portal.to_string().parse().unwrap()];
     config.engine.timing = Timing::tight();
     // These tests end many sessions in quick succession, so disable duplicate-identity detection.
@@ -53,16 +53,16 @@ fn config_via(bench: &Bench, portal: std::net::SocketAddr) -> LunConfig {
 #[test]
 fn load_survives_disconnects_and_stalls() {
     let runtime = Runtime::new().unwrap();
-    with_each_target(TargetMode::NoAuth, |bench| {
+    with_each_target(TargetMode::NoAuth, |remote| {
         runtime.block_on(async {
             let seed = seed(&test_name());
             let mut random = Random::new(seed);
-            let relay = ValveRelay::to(bench.portal);
-            let lun = Lun::open(config_via(bench, relay.portal())).await.unwrap();
+            let relay = ValveRelay::to(remote.portal);
+            let lun = Lun::open(config_via(remote, relay.portal())).await.unwrap();
             let mut events = lun.events();
             // tgt reports a possible restart (29h/00h) on every new session, so a flush after a reconnect
             // fails.
-            let restarts = matches!(bench.served, Served::Tgt(_));
+            let restarts = matches!(remote.served, Served::Tgt(_));
             let load = load(&lun, seed, restarts);
             for _ in 0..if full() { 40 } else { 3 } {
                 load.progress(40).await;
@@ -85,13 +85,13 @@ fn load_survives_disconnects_and_stalls() {
 fn load_survives_corrupted_pdus() {
     let runtime = Runtime::new().unwrap();
     for level in 0..=2 {
-        let bench = Bench::ours(TargetMode::Recovery);
+        let remote = RemoteDisk::ours(TargetMode::Recovery);
         runtime.block_on(async {
             let seed = seed(&test_name()) + u64::from(level);
             let faults = Faults { damage: 600, loss: 0, header: 800, cut: 500 };
-            let relay = FaultyRelay::to(bench.portal, faults, Without::Nothing, seed);
+            let relay = FaultyRelay::to(remote.portal, faults, Without::Nothing, seed);
             let open = || {
-                let mut config = config_via(&bench, relay.portal());
+                let mut config = config_via(&remote, relay.portal());
                 let digests = DigestPolicy::Require;
                 let offer = Offer { header_digest: digests, data_digest: digests, ..Offer::initiator() };
                 config.engine.offer = offer.validate().unwrap();
@@ -142,13 +142,13 @@ fn load_survives_clean_restarts() {
 }
 
 /// Stops the target with `end`, and starts a new one behind the relay.
-fn restart(bench: &mut Bench, end: impl Fn(&mut Target), relay: &ValveRelay) {
-    let disk = bench.disk().to_str().unwrap().to_owned();
-    let Served::Ours(old) = &mut bench.served else { unreachable!("the target is not Lunkeep") };
+fn restart(remote: &mut RemoteDisk, end: impl Fn(&mut Target), relay: &ValveRelay) {
+    let disk = remote.disk().to_str().unwrap().to_owned();
+    let Served::Ours(old) = &mut remote.served else { unreachable!("the target is not Lunkeep") };
     end(old);
     let new = Target::serve(programs!(), ["--disk", &disk]);
     relay.lead_to(new.portal());
-    let old = std::mem::replace(&mut bench.served, Served::Ours(new));
+    let old = std::mem::replace(&mut remote.served, Served::Ours(new));
     let Served::Ours(old) = old else { unreachable!("the target is not Lunkeep") };
     old.kill();
 }
@@ -157,16 +157,16 @@ fn restart(bench: &mut Bench, end: impl Fn(&mut Target), relay: &ValveRelay) {
 /// flushes may report lost writes.
 fn run_load_across_restarts(loses: bool, end: impl Fn(&mut Target)) {
     let runtime = Runtime::new().unwrap();
-    let mut bench = Bench::ours(TargetMode::NoAuth);
+    let mut remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let seed = seed(&test_name());
-        let relay = ValveRelay::to(bench.portal);
-        let lun = Lun::open(config_via(&bench, relay.portal())).await.unwrap();
+        let relay = ValveRelay::to(remote.portal);
+        let lun = Lun::open(config_via(&remote, relay.portal())).await.unwrap();
         let mut events = lun.events();
         let load = load(&lun, seed, loses);
         for _ in 0..if full() { 20 } else { 2 } {
             load.progress(40).await;
-            restart(&mut bench, &end, &relay);
+            restart(&mut remote, &end, &relay);
             event(&mut events, |event| matches!(event, Event::PathUp { .. })).await;
         }
         load.progress(40).await;
@@ -179,9 +179,9 @@ fn run_load_across_restarts(loses: bool, end: impl Fn(&mut Target)) {
 #[test]
 fn flush_reports_cache_loss_even_if_first_reconnect_fails() {
     let runtime = Runtime::new().unwrap();
-    let mut bench = Bench::ours(TargetMode::NoAuth);
+    let mut remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let valve = ValveRelay::to(bench.portal);
+        let valve = ValveRelay::to(remote.portal);
         let (armed, cut) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (mut told, network, waits, done) = (false, valve.clone(), armed.clone(), cut.clone());
         // Disconnect at the response that follows the power-on unit attention.
@@ -193,16 +193,16 @@ fn flush_reports_cache_loss_even_if_first_reconnect_fails() {
             told = response.code() == Some((0x29, 0)) && waits.swap(false, Ordering::SeqCst);
         };
         let liar = Liar::to(valve.portal(), Box::new(|_| {}), Box::new(cuts));
-        let lun = Lun::open(config_via(&bench, liar.portal())).await.unwrap();
+        let lun = Lun::open(config_via(&remote, liar.portal())).await.unwrap();
         let mut events = lun.events();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
         armed.store(true, Ordering::SeqCst);
-        let image = bench.disk().to_str().unwrap().to_owned();
+        let image = remote.disk().to_str().unwrap().to_owned();
         let replace = |target: &mut Target| {
             target.daemon().kill();
             super::restarts::replace(&image);
         };
-        restart(&mut bench, replace, &valve);
+        restart(&mut remote, replace, &valve);
         let is_cut = async {
             while !cut.load(Ordering::SeqCst) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -221,9 +221,9 @@ fn flush_reports_cache_loss_even_if_first_reconnect_fails() {
 #[test]
 fn flush_fails_if_concurrent_command_gets_power_on_attention() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let valve = ValveRelay::to(bench.portal);
+        let valve = ValveRelay::to(remote.portal);
         let (armed, flushed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (waits, is_flushed, gate) = (armed.clone(), flushed.clone(), valve.clone());
         let detect_flush = move |request: &mut Lie| {
@@ -255,9 +255,9 @@ fn flush_fails_if_concurrent_command_gets_power_on_attention() {
                 response.data = vec![0, 18, 0x70, 0, 6, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x29, 0, 0, 0, 0, 0];
             }
         };
-        let liar = Liar::to(bench.portal, Box::new(detect_flush), Box::new(inject_attention));
+        let liar = Liar::to(remote.portal, Box::new(detect_flush), Box::new(inject_attention));
         valve.lead_to(liar.portal());
-        let lun = Lun::open(config_via(&bench, valve.portal())).await.unwrap();
+        let lun = Lun::open(config_via(&remote, valve.portal())).await.unwrap();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
         armed.store(true, Ordering::SeqCst);
         let ((), flush) = tokio::join!(lun.refresh(), lun.submit(Io::Flush));
@@ -270,14 +270,15 @@ fn flush_fails_if_concurrent_command_gets_power_on_attention() {
 #[test]
 fn read_fails_immediately_after_medium_is_ejected() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
-    let disk = |name| format!("{},size=1M", bench.folder.name(name));
-    ctl(&bench, &["lun", "add", "--number", "1", &format!("{},removable", disk("medium.raw"))]);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
+    let disk = |name| format!("{},size=1M", remote.folder.name(name));
+    ctl(&remote, &["lun", "add", "--number", "1", &format!("{},removable", disk("medium.raw"))]);
     runtime.block_on(async {
-        let lun =
-            Lun::open(LunConfig { lun: LunNumber::from_number(1).unwrap(), ..config(&bench) }).await.unwrap();
-        ctl(&bench, &["lun", "add", "--number", "2", &disk("other.raw")]);
-        ctl(&bench, &["lun", "eject", "1"]);
+        let lun = Lun::open(LunConfig { lun: LunNumber::from_number(1).unwrap(), ..config(&remote) })
+            .await
+            .unwrap();
+        ctl(&remote, &["lun", "add", "--number", "2", &disk("other.raw")]);
+        ctl(&remote, &["lun", "eject", "1"]);
         let asked = async {
             let read = lun.submit(Io::Read { offset: 0, len: 512 }).await.unwrap_err();
             (read, lun.run(&TestUnitReady).await)
@@ -291,22 +292,22 @@ fn read_fails_immediately_after_medium_is_ejected() {
 }
 
 /// Runs `lunkeep-target ctl` against the target.
-fn ctl(bench: &Bench, arguments: &[&str]) {
-    let Served::Ours(target) = &bench.served else { unreachable!("the target is not Lunkeep") };
+fn ctl(remote: &RemoteDisk, arguments: &[&str]) {
+    let Served::Ours(target) = &remote.served else { unreachable!("the target is not Lunkeep") };
     programs!().ctl(target, arguments);
 }
 
 #[test]
 fn writes_fail_after_another_disk_takes_the_lun_number() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
-    let other = bench.disk().with_file_name("other.raw");
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
+    let other = remote.disk().with_file_name("other.raw");
     runtime.block_on(async {
-        let lun = Lun::open(config(&bench)).await.unwrap();
+        let lun = Lun::open(config(&remote)).await.unwrap();
         let mut events = lun.events();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
-        ctl(&bench, &["lun", "remove", "0"]);
-        ctl(&bench, &["lun", "add", "--force", "--number", "0", &format!("{},size=1M", other.display())]);
+        ctl(&remote, &["lun", "remove", "0"]);
+        ctl(&remote, &["lun", "add", "--force", "--number", "0", &format!("{},size=1M", other.display())]);
         let error = lun.submit(write(0, vec![2; 512])).await.unwrap_err();
         assert!(error.to_string().contains("no I/O is sent"), "{error}");
         event(&mut events, |event| matches!(event, Event::Dead { .. })).await;
@@ -319,7 +320,7 @@ fn writes_fail_after_another_disk_takes_the_lun_number() {
 #[test]
 fn command_times_out_while_lun_identity_cannot_be_checked() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
         let (busy, refused) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (is_busy, was_refused) = (busy.clone(), refused.clone());
@@ -332,13 +333,16 @@ fn command_times_out_while_lun_identity_cannot_be_checked() {
                 was_refused.store(true, Ordering::SeqCst);
             }
         };
-        let liar = Liar::to(bench.portal, Box::new(|_| {}), Box::new(refuses));
-        let mut config = config_via(&bench, liar.portal());
+        let liar = Liar::to(remote.portal, Box::new(|_| {}), Box::new(refuses));
+        let mut config = config_via(&remote, liar.portal());
         config.engine.timing.command = Duration::from_secs(2);
         let lun = Lun::open(config).await.unwrap();
         busy.store(true, Ordering::SeqCst);
         // After REPORTED LUNS DATA HAS CHANGED the initiator must identify the LUN again.
-        ctl(&bench, &["lun", "add", "--number", "1", &format!("{},size=1M", bench.folder.name("other.raw"))]);
+        ctl(
+            &remote,
+            &["lun", "add", "--number", "1", &format!("{},size=1M", remote.folder.name("other.raw"))],
+        );
         let read = lun.submit(Io::Read { offset: 0, len: 512 });
         let is_refused = async {
             while !refused.load(Ordering::SeqCst) {
@@ -360,18 +364,22 @@ fn command_times_out_while_lun_identity_cannot_be_checked() {
 #[test]
 fn flush_reports_lost_writes_after_image_is_reset_to_snapshot() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
-    ctl(&bench, &["lun", "add", "--number", "1", &format!("{},size=8M", bench.folder.name("disk.vhdx"))]);
-    ctl(&bench, &["lun", "snapshot", "1"]);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
+    ctl(&remote, &["lun", "add", "--number", "1", &format!("{},size=8M", remote.folder.name("disk.vhdx"))]);
+    ctl(&remote, &["lun", "snapshot", "1"]);
     runtime.block_on(async {
-        let lun =
-            Lun::open(LunConfig { lun: LunNumber::from_number(1).unwrap(), ..config(&bench) }).await.unwrap();
+        let lun = Lun::open(LunConfig { lun: LunNumber::from_number(1).unwrap(), ..config(&remote) })
+            .await
+            .unwrap();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
         // Each of these three commands raises a unit attention. The initiator must notice the last, for
         // `lun reset`, although two others precede it.
-        ctl(&bench, &["lun", "add", "--number", "2", &format!("{},size=1M", bench.folder.name("other.raw"))]);
-        ctl(&bench, &["lun", "grow", "1", "16M"]);
-        ctl(&bench, &["lun", "reset", "1"]);
+        ctl(
+            &remote,
+            &["lun", "add", "--number", "2", &format!("{},size=1M", remote.folder.name("other.raw"))],
+        );
+        ctl(&remote, &["lun", "grow", "1", "16M"]);
+        ctl(&remote, &["lun", "reset", "1"]);
         let error = lun.submit(Io::Flush).await.unwrap_err();
         assert!(matches!(error.cause, Cause::CacheLost), "{error}");
         lun.submit(Io::Flush).await.unwrap();
@@ -382,10 +390,10 @@ fn flush_reports_lost_writes_after_image_is_reset_to_snapshot() {
 #[test]
 fn requests_time_out_during_network_outage() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let relay = ValveRelay::to(bench.portal);
-        let mut config = config_via(&bench, relay.portal());
+        let relay = ValveRelay::to(remote.portal);
+        let mut config = config_via(&remote, relay.portal());
         config.limits.path = Duration::from_millis(300);
         let lun = Lun::open(config).await.unwrap();
         let mut events = lun.events();
@@ -408,11 +416,11 @@ fn requests_time_out_during_network_outage() {
 #[test]
 fn dropping_request_future_sends_abort_task() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let valve = ValveRelay::to(bench.portal);
+        let valve = ValveRelay::to(remote.portal);
         let notes = Relay::to(valve.portal());
-        let mut config = config_via(&bench, notes.portal());
+        let mut config = config_via(&remote, notes.portal());
         config.engine.timing = Timing::default();
         let lun = Lun::open(config).await.unwrap();
         // Hold back the response until the request has been dropped.
@@ -448,13 +456,13 @@ fn dropping_request_future_sends_abort_task() {
 #[test]
 fn lun_fails_if_another_initiator_uses_same_name_and_isid() {
     let runtime = Runtime::new().unwrap();
-    let bench = Bench::ours(TargetMode::NoAuth);
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
     runtime.block_on(async {
-        let config = config(&bench);
+        let config = config(&remote);
         let other = Initiator::new(Config::new(config.engine.identity.clone()).unwrap());
         let lun = Lun::open(config).await.unwrap();
         let mut events = lun.events();
-        let (portal, target) = (bench.address(), bench.target_name());
+        let (portal, target) = (remote.address(), remote.target_name());
         let duplicate_logins = tokio::spawn(async move {
             loop {
                 let Ok(session) = other.login(&portal, &target).await else { continue };

@@ -1,11 +1,11 @@
 //! Tests the initiator program and library against `lunkeep-target` and against tgt.
 
-mod bench;
 mod beside;
 mod commands;
 mod copy;
 mod embedded;
 mod faults;
+mod fixture;
 mod library;
 mod load;
 mod lun;

@@ -56,7 +56,7 @@ impl TwoGroups {
     }
 
     fn cut_the_power(&self) {
-        let socket = self.target.document()["control"].as_str().unwrap();
+        let socket = self.target.socket();
         programs!().target(["ctl", "--socket", socket, "fault", "power-cycle"]).expect_success();
     }
 

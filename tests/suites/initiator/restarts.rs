@@ -42,7 +42,7 @@ fn run(program: &str, arguments: &[&str]) -> Outcome {
 }
 
 /// A target that keeps its address across restarts.
-struct Lab {
+struct RestartingTarget {
     target: Option<Target>,
     relay: ValveRelay,
     /// The command line, which may begin with a wrapper.
@@ -51,17 +51,17 @@ struct Lab {
     folder: Folder,
 }
 
-impl Lab {
+impl RestartingTarget {
     /// `disk` is a path relative to a new directory, followed by any disk options. Returns `None` if the test
     /// must be skipped.
     fn new(disk: &str) -> Option<Self> {
-        let lab = Self::on_any_file_system(disk);
-        let kind = rustix::fs::statfs(&lab.image).unwrap().f_type;
+        let served = Self::on_any_file_system(disk);
+        let kind = rustix::fs::statfs(&served.image).unwrap().f_type;
         if ![0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994].contains(&i128::from(kind)) {
             report::skip("", "the temporary directory is not on ext4, XFS, Btrfs or tmpfs");
             return None;
         }
-        Some(lab)
+        Some(served)
     }
 
     fn on_any_file_system(disk: &str) -> Self {
@@ -144,8 +144,9 @@ fn sidecar(image: &str) -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn flush_after_restart_fails_only_if_cache_may_be_lost() {
     for (format, mode) in FORMATS.into_iter().flat_map(|format| [0, 1, 2].map(|mode| (format, mode))) {
-        let Some(mut lab) = Lab::new(format) else { return };
-        let (url, socket, state) = (lab.url(), lab.folder.name("nbd.sock"), lab.folder.name("program"));
+        let Some(mut served) = RestartingTarget::new(format) else { return };
+        let (url, socket, state) =
+            (served.url(), served.folder.name("nbd.sock"), served.folder.name("program"));
         let modes = [&["claim", &url][..], &["attach", &url], &["attach", &url, "--path", &url]];
         let words = modes[mode];
         let case = format!("{format}, {words:?}");
@@ -153,16 +154,16 @@ async fn flush_after_restart_fails_only_if_cache_may_be_lost() {
         let program =
             Daemon::start(command.args(words).args(["--json", "--socket", &socket, "--state", &state]));
         program.wait_for_output(|lines| lines.iter().any(|line| line.contains("nbd+unix")).then_some(()));
-        let lun = open(&lab.folder, &url).await;
+        let lun = open(&served.folder, &url).await;
         let geometry = lun.geometry();
         lun.close().await;
         let stream = tokio::net::UnixStream::connect(&socket).await.unwrap();
         let client = Remote::connect(stream, geometry).await.unwrap();
         dirty(&client, 1).await;
-        lab.restart(|_| {});
+        served.restart(|_| {});
         assert_kept(&client, 1, &case).await;
         dirty(&client, 2).await;
-        lab.restart(replace);
+        served.restart(replace);
         assert!(client.submit(Io::Flush).await.is_err(), "{case}: {program}");
     }
 }
@@ -170,13 +171,13 @@ async fn flush_after_restart_fails_only_if_cache_may_be_lost() {
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_under_load_lose_nothing() {
     for format in FORMATS {
-        let Some(mut lab) = Lab::new(format) else { return };
-        let lun = open(&lab.folder, &lab.url()).await;
+        let Some(mut served) = RestartingTarget::new(format) else { return };
+        let lun = open(&served.folder, &served.url()).await;
         let device: Arc<dyn BlockDevice> = Arc::new(lun.clone());
         let load = Load::start(&device, 16 << 20, random::seed(&report::test_name()), false);
         for _ in 0..if report::full() { 30 } else { 3 } {
             load.progress(60).await;
-            lab.restart(|_| {});
+            served.restart(|_| {});
         }
         load.progress(60).await;
         verify(&lun, &load.end().await).await;
@@ -188,18 +189,18 @@ async fn kills_under_load_lose_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cache_loss_detection_works_across_two_target_restarts() {
     for format in FORMATS {
-        let Some(mut lab) = Lab::new(format) else { return };
-        let lun = lab.written().await;
+        let Some(mut served) = RestartingTarget::new(format) else { return };
+        let lun = served.written().await;
         for (is_seen, is_lost) in [(false, false), (true, false), (false, true), (true, true)] {
             let mut events = lun.events();
             dirty(&lun, 2).await;
-            lab.relay.set(if is_seen { Valve::Open } else { Valve::Closed });
-            lab.restart(if is_lost { replace } else { |_: &str| {} });
+            served.relay.set(if is_seen { Valve::Open } else { Valve::Closed });
+            served.restart(if is_lost { replace } else { |_: &str| {} });
             if is_seen {
                 event(&mut events, |event| matches!(event, Event::PathUp { .. })).await;
             }
-            lab.restart(|_| {});
-            lab.relay.set(Valve::Open);
+            served.restart(|_| {});
+            served.relay.set(Valve::Open);
             let case = format!("{format}, first restart seen: {is_seen}");
             if is_lost { assert_lost(&lun, &case).await } else { assert_kept(&lun, 2, &case).await }
         }
@@ -209,11 +210,11 @@ async fn cache_loss_detection_works_across_two_target_restarts() {
 #[tokio::test(flavor = "multi_thread")]
 async fn flush_fails_after_image_is_restored_from_backup() {
     for format in FORMATS {
-        let Some(mut lab) = Lab::new(format) else { return };
-        let backup = lab.folder.name("backup");
-        run("cp", &[&lab.image, &backup]).expect_success();
-        let lun = lab.written().await;
-        lab.restart(|image| {
+        let Some(mut served) = RestartingTarget::new(format) else { return };
+        let backup = served.folder.name("backup");
+        run("cp", &[&served.image, &backup]).expect_success();
+        let lun = served.written().await;
+        served.restart(|image| {
             std::thread::sleep(RECORD_EXPIRY);
             // `-p` keeps the old modification time.
             run("cp", &["-p", &backup, image]).expect_success();
@@ -236,9 +237,9 @@ async fn flush_fails_after_restart_with_damaged_sidecar() {
     };
     for format in &FORMATS[1..] {
         for (name, meanwhile) in [("missing", remove as fn(&str)), ("damaged", damage), ("short", truncate)] {
-            let Some(mut lab) = Lab::new(format) else { return };
-            let lun = lab.written().await;
-            lab.restart(meanwhile);
+            let Some(mut served) = RestartingTarget::new(format) else { return };
+            let lun = served.written().await;
+            served.restart(meanwhile);
             assert_lost(&lun, &format!("{format}, {name}")).await;
             assert_eq!(lun.submit(Io::Read { offset: 1 << 22, len: 512 }).await.unwrap(), vec![0; 512]);
         }
@@ -248,41 +249,41 @@ async fn flush_fails_after_restart_with_damaged_sidecar() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unflushed_writes_survive_restart_after_grow_or_snapshot() {
     for disk in ["disk.vhdx", "disk.vhd", "disk.raw", "disk.raw,cache=none"] {
-        let Some(mut lab) = Lab::new(disk) else { return };
-        let lun = lab.written().await;
+        let Some(mut served) = RestartingTarget::new(disk) else { return };
+        let lun = served.written().await;
         tokio::time::sleep(RECORD_EXPIRY).await;
         // Overwrite an allocated block, to cover writes that may go through io_uring.
         dirty(&lun, 1).await;
-        lab.restart(|_| {});
+        served.restart(|_| {});
         assert_kept(&lun, 1, disk).await;
         dirty(&lun, 2).await;
-        lab.ctl(&["lun", "grow", "0", "128M"]);
+        served.ctl(&["lun", "grow", "0", "128M"]);
         if !disk.contains("raw") {
-            lab.ctl(&["lun", "snapshot", "0"]);
+            served.ctl(&["lun", "snapshot", "0"]);
         }
-        lab.restart(|_| {});
+        served.restart(|_| {});
         assert_kept(&lun, 2, disk).await;
         dirty(&lun, 3).await;
         // Disconnect the initiator, so that it cannot flush before the target stops.
-        lab.relay.set(Valve::Closed);
-        lab.target.take().unwrap().stop();
-        lab.start();
-        lab.relay.set(Valve::Open);
+        served.relay.set(Valve::Closed);
+        served.target.take().unwrap().stop();
+        served.start();
+        served.relay.set(Valve::Open);
         assert_kept(&lun, 3, disk).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flush_reports_writes_lost_before_target_restart() {
-    let Some(mut lab) = Lab::new("disk.vhdx") else { return };
-    lab.ctl(&["lun", "snapshot", "0"]);
-    let lun = lab.written().await;
+    let Some(mut served) = RestartingTarget::new("disk.vhdx") else { return };
+    served.ctl(&["lun", "snapshot", "0"]);
+    let lun = served.written().await;
     for command in [&["fault", "power-cycle"][..], &["lun", "reset", "0", "--force"]] {
         dirty(&lun, 2).await;
-        lab.relay.set(Valve::Closed);
-        lab.ctl(command);
-        lab.restart(|_| {});
-        lab.relay.set(Valve::Open);
+        served.relay.set(Valve::Closed);
+        served.ctl(command);
+        served.restart(|_| {});
+        served.relay.set(Valve::Open);
         assert_lost(&lun, command[1]).await;
     }
 }
@@ -299,14 +300,14 @@ async fn flush_fails_after_image_file_system_is_remounted() {
         fs::File::create(&backing).unwrap().set_len(320 << 20).unwrap();
         run(mkfs, &["-q", &backing]).expect_success();
         let Some(mount) = Mount::new(folder.file("mount"), &["-o", "loop", &backing]) else { continue };
-        let mut lab = Lab::new(&mount.name("disk.raw")).unwrap();
-        let lun = lab.written().await;
+        let mut served = RestartingTarget::new(&mount.name("disk.raw")).unwrap();
+        let lun = served.written().await;
         // systemd and container runtimes start the target in a new mount namespace.
-        lab.command.splice(..0, ["unshare", "--mount"].map(String::from));
-        lab.restart(|_| {});
+        served.command.splice(..0, ["unshare", "--mount"].map(String::from));
+        served.restart(|_| {});
         assert_kept(&lun, 1, mkfs).await;
         dirty(&lun, 2).await;
-        lab.restart(|_| {
+        served.restart(|_| {
             run("umount", &[mount.path()]).expect_success();
             run("mount", &["-o", "loop", &backing, mount.path()]).expect_success();
         });
@@ -320,12 +321,12 @@ async fn flush_fails_after_image_file_system_is_remounted() {
 async fn flush_fails_after_restart_if_image_is_on_ramfs() {
     let folder = Folder::new();
     let Some(mount) = Mount::new(folder.file("mount"), &["-t", "ramfs", "ramfs"]) else { return };
-    let mut lab = Lab::on_any_file_system(&mount.name("disk.raw"));
-    let lun = lab.written().await;
-    lab.ctl(&["fault", "attention", "0", "29/00"]);
+    let mut served = RestartingTarget::on_any_file_system(&mount.name("disk.raw"));
+    let lun = served.written().await;
+    served.ctl(&["fault", "attention", "0", "29/00"]);
     assert_kept(&lun, 1, "the same process").await;
     dirty(&lun, 2).await;
-    lab.restart(|_| {});
+    served.restart(|_| {});
     assert_lost(&lun, "another process").await;
 }
 
@@ -349,16 +350,16 @@ async fn flush_fails_after_writeback_error_and_restart() {
         let folder = Folder::new();
         let Some(tmpfs) = Mount::tmpfs(&folder, "16M") else { return };
         let Some(mount) = Mount::ext4(&folder, &tmpfs.name("backing")) else { return };
-        let mut lab = Lab::new(&mount.name("disk.raw")).unwrap();
+        let mut served = RestartingTarget::new(&mount.name("disk.raw")).unwrap();
         // Store the image's extended attributes while there is room, so that only its data fails.
         run("sync", &["--file-system", mount.path()]).expect_success();
-        let lun = lab.written().await;
+        let lun = served.written().await;
         // Write more than the backing tmpfs can hold, so that writeback fails.
         lun.submit(write(0, vec![1; 24 << 20])).await.unwrap();
         if target_saw_it {
             lun.submit(Io::Flush).await.unwrap_err();
         }
-        lab.restart(|image| {
+        served.restart(|image| {
             if seen_by == ErrorSeenBy::Syncfs {
                 run("sync", &["--file-system", image]).expect_failure();
             } else {

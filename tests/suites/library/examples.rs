@@ -3,28 +3,28 @@
 use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 use rustix::process::Signal;
 
-use crate::{Lab, SIZE};
+use crate::{SIZE, claim_state, node_command, serve};
 
 const FAILOVER: &str = include_str!("../../../initiator/examples/failover.rs");
 
 #[test]
 fn read_write_example_reads_back_its_block() {
-    let lab = Lab::new();
-    let mut command = lab.command(env!("CARGO_BIN_EXE_example-read_write"), 1);
-    let output = process::run(command.arg(&lab.url), TIMEOUT).expect_success();
+    let served = serve();
+    let mut command = node_command(&served, env!("CARGO_BIN_EXE_example-read_write"), 1);
+    let output = process::run(command.arg(served.target.url(0)), TIMEOUT).expect_success();
     assert_eq!(output, format!("{SIZE} bytes in blocks of 512\nhello, disk\n"));
-    assert!(lab.folder.file("node-1/slot-0.lock").exists(), "the state directory was not used");
+    assert!(served.folder.file("node-1/slot-0.lock").exists(), "the state directory was not used");
 }
 
 #[test]
 fn fencing_example_rejects_old_owner() {
-    let lab = Lab::new();
-    let mut command = lab.command(env!("CARGO_BIN_EXE_example-fencing"), 1);
-    let output = process::run(command.arg(&lab.url), TIMEOUT).expect_success();
+    let served = serve();
+    let mut command = node_command(&served, env!("CARGO_BIN_EXE_example-fencing"), 1);
+    let output = process::run(command.arg(served.target.url(0)), TIMEOUT).expect_success();
     for text in ["node 2: cannot claim the LUN", "epoch 2 follows 1", "node 1: write: ", "data of node 2"] {
         assert!(output.contains(text), "{text}: {output}");
     }
-    assert_eq!(lab.state(), "free");
+    assert_eq!(claim_state(&served), "free");
 }
 
 /// The epoch and count in each line that a failover daemon has printed.
@@ -35,8 +35,12 @@ fn counts(daemon: &Daemon) -> Vec<(u64, u64)> {
 
 #[test]
 fn failover_example_keeps_its_counter_across_takeovers() {
-    let lab = Lab::new();
-    let start = |node| Daemon::start(lab.command(env!("CARGO_BIN_EXE_example-failover"), node).arg(&lab.url));
+    let served = serve();
+    let start = |node| {
+        Daemon::start(
+            node_command(&served, env!("CARGO_BIN_EXE_example-failover"), node).arg(served.target.url(0)),
+        )
+    };
     let wait_for_writes = |daemon: &Daemon, more: usize| {
         let wanted = counts(daemon).len() + more;
         daemon.wait_for_output(|lines| (lines.len() >= wanted).then_some(()));
@@ -64,7 +68,7 @@ fn failover_example_keeps_its_counter_across_takeovers() {
     wait_for_writes(&restarted, 2);
     restarted.signal(Signal::INT);
     assert!(restarted.wait(TIMEOUT).unwrap().success(), "{}", restarted.log());
-    assert_eq!(lab.state(), "parked");
+    assert_eq!(claim_state(&served), "parked");
 
     let all = [&a, &b, &c, &restarted].map(counts).concat();
     assert_eq!(all[0], (1, 1));

@@ -14,7 +14,7 @@ use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::valve_relay::ValveRelay;
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, getxattr, removexattr, setxattr};
 
-use crate::{PROGRAMS, SIZE};
+use crate::{PROGRAMS, SIZE, run_claim};
 
 const IQN: &str = "iqn.2026-11.org.example:replay";
 const CACHE_RECORD: &str = "user.lunkeep.cache";
@@ -346,13 +346,13 @@ async fn flush_fails_after_reading_data_that_target_then_loses() {
 
 #[test]
 fn claim_with_wait_flag_retries_while_lun_is_not_ready() {
-    let lab = crate::Lab::with(Folder::new(), &["--allow-faults"]);
+    let served = crate::serve_with(Folder::new(), &["--allow-faults"]);
     // Fail one PERSISTENT RESERVE OUT with LOGICAL UNIT IS IN PROCESS OF BECOMING READY.
     let unready = ["fault", "error", "2/04/01", "--operation", "0x5f", "--times", "1"];
-    PROGRAMS.ctl(&lab.target, &unready);
-    assert_eq!(lab.claim(1, &["--", "true"]).code(), Some(5));
-    PROGRAMS.ctl(&lab.target, &unready);
-    lab.claim(1, &["--wait", "--", "true"]).expect_success();
+    PROGRAMS.ctl(&served.target, &unready);
+    assert_eq!(run_claim(&served, 1, &["--", "true"]).code(), Some(5));
+    PROGRAMS.ctl(&served.target, &unready);
+    run_claim(&served, 1, &["--wait", "--", "true"]).expect_success();
 }
 
 #[test]

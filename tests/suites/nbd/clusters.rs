@@ -75,7 +75,7 @@ fn unmap_reaches_qcow2_file_before_next_write_completes() {
         return;
     }
     let folder = Folder::new();
-    let mut lab = Lab::serve(&[create(&folder, "a.qcow2", "8M")]);
+    let mut probe = Probe::serve(PROGRAMS, &[create(&folder, "a.qcow2", "8M")]);
     let is_mapped = || {
         qemu(
             &folder,
@@ -87,10 +87,10 @@ fn unmap_reaches_qcow2_file_before_next_write_completes() {
         .unwrap()
         .contains("offset")
     };
-    assert_eq!((sense(&lab.peer.write16(0, CLUSTER - 1, &[1; 1024], 512)), lab.flush(0)), (None, None));
+    assert_eq!((sense(&probe.peer.write16(0, CLUSTER - 1, &[1; 1024], 512)), probe.flush(0)), (None, None));
     assert!(is_mapped());
-    formats::unmap_first_cluster(&mut lab.peer);
-    assert_eq!(sense(&lab.peer.write16(0, CLUSTER, &[2; 512], 512)), None);
+    formats::unmap_first_cluster(&mut probe.peer);
+    assert_eq!(sense(&probe.peer.write16(0, CLUSTER, &[2; 512], 512)), None);
     assert!(!is_mapped());
 }
 
@@ -101,8 +101,8 @@ fn lazy_refcounts_are_off() {
     }
     let folder = Folder::new();
     qemu(&folder, "qemu-img create -f qcow2 -o lazy_refcounts=on a.qcow2 8M").expect_success();
-    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
-    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    let mut probe = Probe::serve(PROGRAMS, &[folder.name("a.qcow2")]);
+    assert_eq!((probe.write(0, 1), probe.flush(0)), (None, None));
     assert_eq!(fs::read(folder.file("a.qcow2")).unwrap()[79] & 1, 0, "the dirty bit");
 }
 
@@ -119,10 +119,10 @@ fn compressed_qcow2_is_not_writable_but_its_copy_or_overlay_is() {
         Vec::from_iter(error.split('`').filter_map(|it| it.strip_prefix("lunkeep-target serve --disk ")));
     assert!(error.contains("compressed clusters") && advised.len() == 2, "{error}");
     for disk in advised {
-        let mut lab = Lab::serve(&[disk.to_owned()]);
-        assert!(read_all(&mut lab.peer, 8 * MIB) == sample(), "{disk}");
-        lab.stop();
+        let mut probe = Probe::serve(PROGRAMS, &[disk.to_owned()]);
+        assert!(read_all(&mut probe.peer, 8 * MIB) == sample(), "{disk}");
+        probe.stop();
     }
     qemu(&folder, "qemu-img create -f qcow2 -b cloud.img -F qcow2 vm.qcow2").expect_success();
-    formats::exercise(&mut Lab::serve(&[folder.name("vm.qcow2")]).peer, &mut sample());
+    formats::exercise(&mut Probe::serve(PROGRAMS, &[folder.name("vm.qcow2")]).peer, &mut sample());
 }

@@ -16,8 +16,8 @@ pub(super) fn url(folder: &Folder) -> String {
     format!("nbd+unix:///?socket={}", folder.name("nbd.sock"))
 }
 
-pub(super) fn serve(folder: &Folder, options: &str) -> Lab {
-    Lab::serve_with(&[url(folder) + options], &["--state", &folder.name("state")])
+pub(super) fn serve(folder: &Folder, options: &str) -> Probe {
+    Probe::serve_with(PROGRAMS, &[url(folder) + options], &["--state", &folder.name("state")])
 }
 
 #[test]
@@ -34,9 +34,9 @@ fn requests_respect_server_limits() {
         let (folder, mut model) = (Folder::new(), sample());
         let disk = folder.write("disk.raw", &model);
         let _server = nbdkit(&folder, arguments);
-        let mut lab = serve(&folder, "");
-        formats::exercise(&mut lab.peer, &mut model);
-        lab.stop();
+        let mut probe = serve(&folder, "");
+        formats::exercise(&mut probe.peer, &mut model);
+        probe.stop();
         assert!(fs::read(disk).unwrap() == model, "{arguments}");
     }
 }
@@ -55,9 +55,9 @@ fn named_export_is_served_over_tcp() {
     wait_until("qemu-nbd listens", || std::net::TcpStream::connect(format!("127.0.0.1:{port}")).is_ok());
     let (url, state) = (format!("nbd://127.0.0.1:{port}"), ["--state", &folder.name("state")]);
     assert!(refusal(&[&["--disk", &url][..], &state].concat()).contains("has no export \"\""));
-    let mut lab = Lab::serve_with(&[format!("{url}/my%20disk")], &state);
-    formats::exercise(&mut lab.peer, &mut model);
-    lab.stop();
+    let mut probe = Probe::serve_with(PROGRAMS, &[format!("{url}/my%20disk")], &state);
+    formats::exercise(&mut probe.peer, &mut model);
+    probe.stop();
     assert!(fs::read(disk).unwrap() == model);
 }
 
@@ -68,25 +68,26 @@ fn fence_survives_restart_with_equivalent_url() {
     }
     let folder = Folder::new();
     let _server = nbdkit(&folder, "memory 8M");
-    let mut lab = serve(&folder, "");
-    let naa = lab.target.document()["targets"][0]["luns"][0]["naa"].clone();
-    reserve_out(&mut lab.peer, REGISTER, 0, 1);
-    reserve_out(&mut lab.peer, RESERVE, 1, 0);
-    let iqn = lab.target.iqn();
+    let mut probe = serve(&folder, "");
+    let naa = probe.target.document()["targets"][0]["luns"][0]["naa"].clone();
+    reserve_out(&mut probe.peer, REGISTER, 0, 1);
+    reserve_out(&mut probe.peer, RESERVE, 1, 0);
+    let iqn = probe.target.iqn();
     let second = refusal(&["--disk", &url(&folder), "--state", &folder.name("state")]);
     assert!(second.contains("serves this export already"), "{second}");
-    lab.target.kill();
+    probe.target.kill();
 
     let config = format!(
         "state = 'state'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = '{iqn}'\n\
          [[target.lun]]\npath = 'nbd+unix://?socket=state/../nbd.sock'\n"
     );
-    let mut lab = Lab::log_in(Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]), 1);
-    assert_eq!(lab.target.document()["targets"][0]["luns"][0]["naa"], naa);
-    assert_eq!(login(&lab.target, 2).write_blocks(0, 0, &[1; 512], 512).status, CONFLICT);
-    lab.ctl(&["reload"]).expect_success();
-    assert_eq!(lab.write(0, 1), None);
-    lab.stop();
+    let mut probe =
+        Probe::log_in(PROGRAMS, Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]), 1);
+    assert_eq!(probe.target.document()["targets"][0]["luns"][0]["naa"], naa);
+    assert_eq!(login(&probe.target, 2).write_blocks(0, 0, &[1; 512], 512).status, CONFLICT);
+    probe.ctl(&["reload"]).expect_success();
+    assert_eq!(probe.write(0, 1), None);
+    probe.stop();
 }
 
 #[test]
@@ -96,10 +97,10 @@ fn fence_survives_moving_socket_and_state_directory() {
     }
     let (before, after) = (Folder::new(), Folder::new());
     let _server = nbdkit(&before, "memory 8M");
-    let mut lab = serve(&before, "");
-    reserve_out(&mut lab.peer, REGISTER, 0, 1);
-    reserve_out(&mut lab.peer, RESERVE, 1, 0);
-    lab.stop();
+    let mut probe = serve(&before, "");
+    reserve_out(&mut probe.peer, REGISTER, 0, 1);
+    reserve_out(&mut probe.peer, RESERVE, 1, 0);
+    probe.stop();
     // Pin the name of the state directory, a hash of the URL, because later releases must find it.
     let url = "nbd+unix:///?socket=nbd.sock";
     let name = &lunkeep_tests::content::sha256(&before.write("url", url))[..32];
@@ -110,9 +111,10 @@ fn fence_survives_moving_socket_and_state_directory() {
     std::os::unix::fs::symlink("nbd.sock", after.file("link")).unwrap();
     let url = format!("nbd+unix:///?socket={}", after.name("link"));
     let assert_fenced = || {
-        let lab = Lab::serve_with(std::slice::from_ref(&url), &["--state", &after.name("state")]);
-        assert_eq!(login(&lab.target, 2).write_blocks(0, 0, &[1; 512], 512).status, CONFLICT);
-        lab.stop();
+        let probe =
+            Probe::serve_with(PROGRAMS, std::slice::from_ref(&url), &["--state", &after.name("state")]);
+        assert_eq!(login(&probe.target, 2).write_blocks(0, 0, &[1; 512], 512).status, CONFLICT);
+        probe.stop();
     };
     assert_fenced();
     fs::rename(after.file("nbd.sock"), after.file("new.sock")).unwrap();
@@ -130,22 +132,22 @@ fn export_is_added_saved_and_removed() {
     let _server = nbdkit(&folder, "memory 8M");
     let config = "state = 'state'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n";
     let config = folder.write("lab.toml", config);
-    let mut lab = Lab::log_in(Target::configured(PROGRAMS, &config, &[]), 0);
-    lab.ctl(&["lun", "add", &url(&folder), "--save"]).expect_success();
-    lab.ctl(&["lun", "add", &url(&folder)]).expect_failure();
-    lab.ctl(&["reload"]).expect_success();
-    clear_attentions(&mut lab.peer, 0);
-    assert_eq!(lab.write(0, 5), None);
+    let mut probe = Probe::log_in(PROGRAMS, Target::configured(PROGRAMS, &config, &[]), 0);
+    probe.ctl(&["lun", "add", &url(&folder), "--save"]).expect_success();
+    probe.ctl(&["lun", "add", &url(&folder)]).expect_failure();
+    probe.ctl(&["reload"]).expect_success();
+    clear_attentions(&mut probe.peer, 0);
+    assert_eq!(probe.write(0, 5), None);
     for command in ["lun snapshot 0", "lun reset 0", "lun grow 0 16M", "snapshot create one"] {
-        let error = lab.ctl(&command.split(' ').collect::<Vec<_>>()).expect_failure();
+        let error = probe.ctl(&command.split(' ').collect::<Vec<_>>()).expect_failure();
         assert!(error.contains("NBD export"), "{command}: {error}");
     }
-    lab.ctl(&["lun", "remove", "0"]).expect_success();
-    lab.ctl(&["lun", "add", &url(&folder)]).expect_success();
-    lab.stop();
-    let mut lab = Lab::log_in(Target::configured(PROGRAMS, &config, &[]), 1);
-    assert_eq!(lab.read(0), Ok(5));
-    lab.stop();
+    probe.ctl(&["lun", "remove", "0"]).expect_success();
+    probe.ctl(&["lun", "add", &url(&folder)]).expect_success();
+    probe.stop();
+    let mut probe = Probe::log_in(PROGRAMS, Target::configured(PROGRAMS, &config, &[]), 1);
+    assert_eq!(probe.read(0), Ok(5));
+    probe.stop();
 }
 
 #[test]
@@ -155,17 +157,17 @@ fn lun_fails_until_reopened_after_nbd_server_dies() {
     }
     let folder = Folder::new();
     let mut server = nbdkit(&folder, "memory 8M");
-    let mut lab = serve(&folder, "");
-    assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+    let mut probe = serve(&folder, "");
+    assert_eq!((probe.write(0, 1), probe.flush(0)), (None, None));
     server.kill();
-    lab.await_health(0, "failed", "the NBD server has closed the connection");
-    assert!(lab.ctl(&["lun", "reopen", "0"]).expect_failure().contains("cannot connect"));
+    probe.await_health(0, "failed", "the NBD server has closed the connection");
+    assert!(probe.ctl(&["lun", "reopen", "0"]).expect_failure().contains("cannot connect"));
     // The new server has none of the data, so the LUN must not reconnect by itself.
     let _server = nbdkit(&folder, "memory 8M");
-    assert_eq!(lab.read(0), Err(READ_ERROR));
-    lab.reopen(0, &[]);
-    assert_eq!(lab.read(0), Ok(0));
-    lab.stop();
+    assert_eq!(probe.read(0), Err(READ_ERROR));
+    probe.reopen(0, &[]);
+    assert_eq!(probe.read(0), Ok(0));
+    probe.stop();
 }
 
 #[test]
@@ -179,9 +181,9 @@ fn read_only_export_is_refused_without_ro_option() {
     assert!(
         refusal(&["--disk", &url(&folder), "--state", &folder.name("state")]).contains("add the option ro")
     );
-    let mut lab = serve(&folder, ",ro");
-    assert!(read_all(&mut lab.peer, 8 * MIB) == sample());
-    lab.stop();
+    let mut probe = serve(&folder, ",ro");
+    assert!(read_all(&mut probe.peer, 8 * MIB) == sample());
+    probe.stop();
 }
 
 #[test]
@@ -191,18 +193,19 @@ fn optional_lun_can_be_opened_once_its_nbd_server_starts() {
     }
     let folder = Folder::new();
     let config = "state = 'state'\n[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n";
-    let mut lab = Lab::log_in(Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]), 0);
+    let mut probe =
+        Probe::log_in(PROGRAMS, Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]), 0);
     folder.write("lab.toml", format!("{config}[[target.lun]]\noptional = true\npath = '{}'\n", url(&folder)));
-    lab.ctl(&["reload"]).expect_success();
+    probe.ctl(&["reload"]).expect_success();
     let _server = nbdkit(&folder, "--filter=limit memory 8M limit=1");
-    lab.reopen(0, &[]);
+    probe.reopen(0, &[]);
     // Reopen repeatedly to provoke a race: the server allows only one connection, and may not yet have
     // noticed that the previous connection closed.
     for _ in 0..10 {
-        lab.reopen(0, &["--force"]);
-        assert_eq!((lab.write(0, 1), lab.flush(0)), (None, None));
+        probe.reopen(0, &["--force"]);
+        assert_eq!((probe.write(0, 1), probe.flush(0)), (None, None));
     }
-    lab.stop();
+    probe.stop();
 }
 
 #[test]

@@ -54,20 +54,20 @@ fn images_are_written_in_place() {
     for (name, options) in WRITABLE {
         println!("{name}");
         qemu(&folder, &format!("qemu-img convert -f raw {options} sample.raw {name}")).expect_success();
-        let (mut lab, mut model) = (Lab::serve(&[folder.name(name)]), sample());
+        let (mut probe, mut model) = (Probe::serve(PROGRAMS, &[folder.name(name)]), sample());
         assert_eq!(
-            lab.target.document()["targets"][0]["luns"][0]["format"],
+            probe.target.document()["targets"][0]["luns"][0]["format"],
             name.rsplit('.').next().unwrap()
         );
-        exercise(&mut lab.peer, &mut model);
-        lab.await_health(0, "ok", "");
-        lab.stop();
+        exercise(&mut probe.peer, &mut model);
+        probe.await_health(0, "ok", "");
+        probe.stop();
         assert!(content_of(&folder, name) == model);
         qemu(&folder, &format!("qemu-img check {name}")).expect_success();
-        let mut lab = Lab::serve(&[format!("{},ro", folder.name(name))]);
-        assert!(read_all(&mut lab.peer, model.len()) == model);
-        assert_eq!(lab.write(0, 1), Some((7, 0x27, 0)));
-        lab.stop();
+        let mut probe = Probe::serve(PROGRAMS, &[format!("{},ro", folder.name(name))]);
+        assert!(read_all(&mut probe.peer, model.len()) == model);
+        assert_eq!(probe.write(0, 1), Some((7, 0x27, 0)));
+        probe.stop();
     }
 }
 
@@ -93,12 +93,12 @@ fn backing_files_are_read_and_locked() {
         [("top.qcow2", "middle.qcow2"), ("on-vmdk.qcow2", "snapshot.vmdk"), ("on-vhdx.qcow2", "base.vhdx")]
     {
         assert!(refusal(&["--disk", &folder.name(base)]).contains(&format!("{top} is based on it")));
-        let (mut lab, mut model) = (Lab::serve(&[folder.name(top)]), sample());
-        exercise(&mut lab.peer, &mut model);
+        let (mut probe, mut model) = (Probe::serve(PROGRAMS, &[folder.name(top)]), sample());
+        exercise(&mut probe.peer, &mut model);
         for name in [top, base] {
             assert!(qemu(&folder, &format!("qemu-io -c flush {name}")).expect_failure().contains("lock"));
         }
-        lab.stop();
+        probe.stop();
         assert!(content_of(&folder, top) == model && content_of(&folder, base) == sample());
     }
 }
@@ -114,17 +114,17 @@ fn unmap_frees_clusters() {
         return;
     }
     let folder = Folder::new();
-    let mut lab = Lab::serve(&[create(&folder, "a.qcow2", "8M")]);
+    let mut probe = Probe::serve(PROGRAMS, &[create(&folder, "a.qcow2", "8M")]);
     // The provisioning status and the number of blocks in the first descriptor of GET LBA STATUS.
     let status = |peer: &mut Peer| {
         let data = peer.command_in(0, &[0x9e, 0x12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 24, 0, 0], 24).data;
         (data[20], u32::from_be_bytes(data[16..20].try_into().unwrap()))
     };
-    assert_eq!(lab.write(0, 1), None);
-    assert_eq!(status(&mut lab.peer), (0, 128));
-    assert_eq!(unmap_first_cluster(&mut lab.peer), 0);
-    assert_eq!(status(&mut lab.peer), (1, 16384));
-    lab.stop();
+    assert_eq!(probe.write(0, 1), None);
+    assert_eq!(status(&mut probe.peer), (0, 128));
+    assert_eq!(unmap_first_cluster(&mut probe.peer), 0);
+    assert_eq!(status(&mut probe.peer), (1, 16384));
+    probe.stop();
 }
 
 #[test]
@@ -134,19 +134,19 @@ fn block_size_and_driver_survive_save_and_restart() {
     }
     let folder = Folder::new();
     let (image, other) = (create(&folder, "a.qcow2", "8M"), create(&folder, "b.qcow2", "8M"));
-    Lab::serve(&[format!("{image},block=4096")]).stop();
+    Probe::serve(PROGRAMS, &[format!("{image},block=4096")]).stop();
     let config = "[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iqn.2026-11.org.example:t'\n\
                   [[target.lun]]\npath = 'a.qcow2'\n";
     let config = folder.write("lab.toml", config);
-    let lab = Lab::log_in(Target::configured(PROGRAMS, &config, &[]), 1);
-    lab.ctl(&["lun", "add", &format!("{other},driver=qemu,ro"), "--save"]).expect_success();
-    lab.ctl(&["reload"]).expect_success();
-    lab.stop();
-    let lab = Lab::log_in(Target::configured(PROGRAMS, &config, &[]), 2);
-    let luns = lab.get("/v1/status").json()["targets"][0]["luns"].clone();
+    let probe = Probe::log_in(PROGRAMS, Target::configured(PROGRAMS, &config, &[]), 1);
+    probe.ctl(&["lun", "add", &format!("{other},driver=qemu,ro"), "--save"]).expect_success();
+    probe.ctl(&["reload"]).expect_success();
+    probe.stop();
+    let probe = Probe::log_in(PROGRAMS, Target::configured(PROGRAMS, &config, &[]), 2);
+    let luns = probe.get("/v1/status").json()["targets"][0]["luns"].clone();
     assert_eq!(luns[0]["block_size"], 4096);
     assert_eq!([&luns[0]["io"]["engine"], &luns[1]["io"]["engine"]], ["qemu"; 2], "{luns}");
-    lab.stop();
+    probe.stop();
 }
 
 #[test]
@@ -186,10 +186,11 @@ fn serve_check_does_not_modify_or_create_files() {
 fn clone_inherits_physical_block_size_of_source_lun() {
     let folder = Folder::new();
     folder.write("a.raw", sample());
-    let mut lab = Lab::serve(&[folder.name("a.raw,ro,physical_block=512")]);
-    lab.ctl(&["lun", "clone", "0", &folder.name("b.raw")]).expect_success();
-    clear_attentions(&mut lab.peer, 1);
-    let capacity = lab.peer.command_in(1, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32).data;
+    let mut probe = Probe::serve(PROGRAMS, &[folder.name("a.raw,ro,physical_block=512")]);
+    probe.ctl(&["lun", "clone", "0", &folder.name("b.raw")]).expect_success();
+    clear_attentions(&mut probe.peer, 1);
+    let capacity =
+        probe.peer.command_in(1, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32).data;
     assert_eq!(capacity[13] & 0xf, 0, "logical blocks per physical block");
-    lab.stop();
+    probe.stop();
 }

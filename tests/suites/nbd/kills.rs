@@ -90,7 +90,7 @@ fn round(layout: &Layout, victim: Victim, random: &mut Random) -> usize {
     if victim == Victim::Qemu {
         wait_for_exit(old);
         // Retry the reopen, because it may collide with the automatic restart of QEMU.
-        let socket = target.document()["control"].as_str().unwrap();
+        let socket = target.socket();
         let reopen = ["ctl", "--socket", socket, "lun", "reopen", "0", "--force"];
         wait_until("the LUN is reopened", || PROGRAMS.target(reopen).success());
     } else {

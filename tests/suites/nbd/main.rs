@@ -5,16 +5,14 @@ mod exports;
 mod failures;
 mod formats;
 mod kills;
-#[path = "../health/lab.rs"]
-mod lab;
 mod protocol;
 mod refusals;
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use lab::*;
-use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, run};
+use lunkeep_tests::probe::*;
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, run, wait_until};
 use lunkeep_tests::random::Random;
 use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::wire::Peer;
@@ -81,15 +79,6 @@ fn qemu_of(target: &mut Target) -> Pid {
     let children: Vec<i32> = children.filter_map(|it| it.file_name().to_str()?.parse().ok()).collect();
     assert_eq!(children.len(), 1, "{children:?}");
     Pid::from_raw(children[0]).unwrap()
-}
-
-#[track_caller]
-fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let end = Instant::now() + TIMEOUT;
-    while !is_done() {
-        assert!(Instant::now() < end, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 /// Waits until the process is gone or a zombie, since an orphan may never be reaped.

@@ -78,11 +78,11 @@ impl Server {
     }
 }
 
-fn start(folder: &Folder) -> (Server, Lab) {
+fn start(folder: &Folder) -> (Server, Probe) {
     let listener = UnixListener::bind(folder.file("nbd.sock")).unwrap();
     let server = std::thread::spawn(move || Server::accept(&listener, FLAGS));
-    let lab = exports::serve(folder, "");
-    (server.join().unwrap(), lab)
+    let probe = exports::serve(folder, "");
+    (server.join().unwrap(), probe)
 }
 
 /// Runs `command` on another thread, while `script` acts as the NBD server.
@@ -103,42 +103,42 @@ fn read_reply_with_gap_or_overlap_fails() {
         (&[(512, 4096)], Err(READ_ERROR)),
     ] {
         let folder = Folder::new();
-        let (mut server, mut lab) = start(&folder);
+        let (mut server, mut probe) = start(&folder);
         let script = move || {
             let cookie = server.request(READ);
             for (at, (offset, len)) in chunks.iter().enumerate() {
                 server.data(&cookie, *offset, *len, at + 1 == chunks.len());
             }
         };
-        assert_eq!(during(|| lab.read(0), script), expected, "{chunks:?}");
-        lab.await_health(0, "failed", if expected.is_ok() { "closed" } else { "protocol error" });
-        lab.stop();
+        assert_eq!(during(|| probe.read(0), script), expected, "{chunks:?}");
+        probe.await_health(0, "failed", if expected.is_ok() { "closed" } else { "protocol error" });
+        probe.stop();
     }
 }
 
 #[test]
 fn writes_and_flushes_keep_failing_after_failed_flush() {
     let folder = Folder::new();
-    let (mut server, mut lab) = start(&folder);
+    let (mut server, mut probe) = start(&folder);
     let script = || {
         let cookie = server.request(FLUSH);
         server.reply(&cookie, 5);
     };
-    assert_eq!(during(|| lab.flush(0), script), WRITE_ERROR);
+    assert_eq!(during(|| probe.flush(0), script), WRITE_ERROR);
     // Later flushes and writes fail without reaching the server, which would now accept them.
-    assert!(lab.flush(0).is_some() && lab.write(0, 1).is_some());
-    lab.stop_with_failure();
+    assert!(probe.flush(0).is_some() && probe.write(0, 1).is_some());
+    probe.stop_with_failure();
 }
 
 #[test]
 fn preempt_waits_for_nbd_disconnect_after_protocol_error() {
     let folder = Folder::new();
-    let (mut server, mut lab) = start(&folder);
-    let mut other = login(&lab.target, 2);
-    reserve_out(&mut lab.peer, REGISTER, 0, 1);
-    reserve_out(&mut lab.peer, RESERVE, 1, 0);
+    let (mut server, mut probe) = start(&folder);
+    let mut other = login(&probe.target, 2);
+    reserve_out(&mut probe.peer, REGISTER, 0, 1);
+    reserve_out(&mut probe.peer, RESERVE, 1, 0);
     reserve_out(&mut other, REGISTER, 0, 2);
-    send_write(&mut lab.peer, 0, &[1; 4096]);
+    send_write(&mut probe.peer, 0, &[1; 4096]);
     server.request(WRITE);
     // A reply with an unknown cookie makes the client abandon the connection, but the server may still
     // perform the write.
@@ -156,7 +156,7 @@ fn preempt_waits_for_nbd_disconnect_after_protocol_error() {
     };
     assert!(during(fence, script));
     drop(other);
-    lab.stop();
+    probe.stop();
 }
 
 #[test]

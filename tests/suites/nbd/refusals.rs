@@ -27,9 +27,10 @@ fn backing_file_in_other_directory_requires_parent_dir_flag() {
     };
     let image = overlay("a.qcow2", base.to_str().unwrap());
     assert_refused(&image, "--parent-dir");
-    let mut lab = Lab::serve_with(&[image], &["--parent-dir", outside.path().to_str().unwrap()]);
-    assert!(read_all(&mut lab.peer, 8 * MIB) == sample());
-    lab.stop();
+    let mut probe =
+        Probe::serve_with(PROGRAMS, &[image], &["--parent-dir", outside.path().to_str().unwrap()]);
+    assert!(read_all(&mut probe.peer, 8 * MIB) == sample());
+    probe.stop();
     for name in
         [format!("json:{{\"driver\":\"file\",\"filename\":{base:?}}}"), format!("file:{}", base.display())]
     {
@@ -49,9 +50,9 @@ fn raw_backing_file_is_not_probed() {
     guest_data.resize(MIB, 0);
     folder.write("base.raw", &guest_data);
     qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2").expect_success();
-    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
-    assert!(read_all(&mut lab.peer, MIB) == guest_data);
-    lab.stop();
+    let mut probe = Probe::serve(PROGRAMS, &[folder.name("a.qcow2")]);
+    assert!(read_all(&mut probe.peer, MIB) == guest_data);
+    probe.stop();
 }
 
 #[test]
@@ -69,7 +70,7 @@ fn vmdk_descriptor_with_foreign_or_bad_extents_is_refused() {
         folder.name("a.vmdk")
     };
     let own = "RW 2048 FLAT \"own-flat.vmdk\" 0";
-    Lab::serve(&[descriptor(own)]).stop();
+    Probe::serve(PROGRAMS, &[descriptor(own)]).stop();
     for (extents, reason) in [
         (format!("RW 2048 FLAT {foreign:?} 0"), "--parent-dir"),
         // QEMU would accept an extent description that is split over several lines.
@@ -130,9 +131,9 @@ fn suggested_commands_for_unwritable_images_work() {
             error.split('`').filter_map(|it| it.strip_prefix("lunkeep-target serve --disk ")).collect();
         assert_eq!(disks.len(), 2, "{error}");
         for disk in disks {
-            let mut lab = Lab::serve(&[disk.into()]);
-            assert!(read_all(&mut lab.peer, 8 * MIB) == sample(), "{disk}");
-            lab.stop();
+            let mut probe = Probe::serve(PROGRAMS, &[disk.into()]);
+            assert!(read_all(&mut probe.peer, 8 * MIB) == sample(), "{disk}");
+            probe.stop();
         }
     }
 }
@@ -148,12 +149,12 @@ fn image_with_overlays_is_refused_for_writing() {
     assert_refused(&base, "base.1700000000 is based on it");
     // Serve the overlay as raw. The target then stops trusting its qcow2 header, which an initiator could
     // have written, and so allows the base to be served writable.
-    Lab::serve(&[format!("{},format=raw", folder.name("base.1700000000"))]).stop();
-    Lab::serve(&[base]).stop();
+    Probe::serve(PROGRAMS, &[format!("{},format=raw", folder.name("base.1700000000"))]).stop();
+    Probe::serve(PROGRAMS, &[base]).stop();
 
     let base = folder.write("base.raw", vec![0; MIB]);
     qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw cloud.img").expect_success();
-    Lab::serve(&[format!("{},format=qcow2", folder.name("cloud.img"))]).stop();
+    Probe::serve(PROGRAMS, &[format!("{},format=qcow2", folder.name("cloud.img"))]).stop();
     assert_refused(base.to_str().unwrap(), "cloud.img is based on it");
 
     fs::create_dir(folder.file("Snapshots")).unwrap();
@@ -164,9 +165,9 @@ fn image_with_overlays_is_refused_for_writing() {
 
     let base = create(&folder, "base.vmdk", "8M");
     qemu(&folder, "qemu-img create -f vmdk -F vmdk -b base.vmdk child.vmdk").expect_success();
-    let mut lab = Lab::serve(&[format!("{base},break_children")]);
-    assert_eq!(lab.write(0, 1), None);
-    lab.stop();
+    let mut probe = Probe::serve(PROGRAMS, &[format!("{base},break_children")]);
+    assert_eq!(probe.write(0, 1), None);
+    probe.stop();
     assert_refused(&format!("{},ro", folder.name("child.vmdk")), "modified or replaced");
 }
 
@@ -191,15 +192,15 @@ fn maintenance_commands_are_refused_for_images_served_by_qemu() {
     let folder = Folder::new();
     create(&folder, "base.qcow2", "8M");
     qemu(&folder, "qemu-img create -f qcow2 -F qcow2 -b base.qcow2 a.qcow2").expect_success();
-    let mut lab = Lab::serve(&[folder.name("a.qcow2")]);
-    assert_eq!(lab.write(0, 9), None);
+    let mut probe = Probe::serve(PROGRAMS, &[folder.name("a.qcow2")]);
+    assert_eq!(probe.write(0, 9), None);
     for command in ["lun snapshot 0", "lun reset 0", "lun grow 0 16M", "lun detach 0", "snapshot create one"]
     {
-        let error = lab.ctl(&command.split(' ').collect::<Vec<_>>()).expect_failure();
+        let error = probe.ctl(&command.split(' ').collect::<Vec<_>>()).expect_failure();
         assert!(error.contains("QEMU"), "{command}: {error}");
     }
-    assert_eq!((lab.read(0), lab.flush(0)), (Ok(9), None));
-    lab.stop();
+    assert_eq!((probe.read(0), probe.flush(0)), (Ok(9), None));
+    probe.stop();
 }
 
 #[test]
@@ -215,9 +216,9 @@ fn symlink_with_ambiguous_backing_file_is_refused() {
     qemu(&folder, "qemu-img create -u -f qcow2 -F qcow2 -b a.qcow2 top.qcow2 8M").expect_success();
     let (link, top) = (folder.name("a.qcow2"), folder.name("top.qcow2"));
     let serves_sample = |disk: String| {
-        let mut lab = Lab::serve(&[disk]);
-        assert!(read_all(&mut lab.peer, 8 * MIB) == sample());
-        lab.stop();
+        let mut probe = Probe::serve(PROGRAMS, &[disk]);
+        assert!(read_all(&mut probe.peer, 8 * MIB) == sample());
+        probe.stop();
     };
     serves_sample(format!("{link},ro"));
     serves_sample(top.clone());
@@ -266,9 +267,9 @@ fn changed_backing_file_is_refused() {
     };
     let (image, record) = (folder.name("a.qcow2"), folder.name("a.qcow2.lunkeep/backing.json"));
     let write = || {
-        let mut lab = Lab::serve(std::slice::from_ref(&image));
-        assert_eq!(lab.write(0, 7), None);
-        lab.stop();
+        let mut probe = Probe::serve(PROGRAMS, std::slice::from_ref(&image));
+        assert_eq!(probe.write(0, 7), None);
+        probe.stop();
     };
     base(1, 250);
     qemu(&folder, "qemu-img create -f qcow2 -F raw -b base.raw a.qcow2").expect_success();
@@ -359,7 +360,7 @@ fn reload_refuses_direct_io_or_format_change_for_qcow2() {
     };
     config("{ path = 'a.qcow2' }");
     let target = Target::serve(PROGRAMS, [folder.name("lab.toml")]);
-    let (_peer, socket) = (login(&target, 1), target.document()["control"].as_str().unwrap());
+    let (_peer, socket) = (login(&target, 1), target.socket());
     for luns in [
         "{ path = 'a.qcow2', cache = 'none' }, { path = 'b.raw', size = '1M' }",
         "{ path = 'a.qcow2', format = 'raw' }",

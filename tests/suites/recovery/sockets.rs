@@ -3,26 +3,23 @@
 //! Each worker has its own blocks. Every write carries a unique tag, which the medium counts. An acknowledged
 //! write must land exactly once, and both reads and the final medium must hold the worker's last write.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::login::{DigestPolicy, Offer};
-use lunkeep_common::name::{IscsiName, Isid, PortalGroupTag};
+use lunkeep_common::name::{IscsiName, Isid};
 use lunkeep_common::scsi::Lun;
 use lunkeep_initiator::iscsi::engine::{Config, Error, Initiator, LunHandle, Session};
 use lunkeep_initiator::iscsi::session::Timing;
-use lunkeep_target::engine::config::{
-    AccessList, LunConfig, PortalConfig, ReservationConfig, ServerConfig, Settings, TargetConfig, UnitConfig,
-};
-use lunkeep_target::engine::{HostEnvironment, Server};
-use lunkeep_target::image::{Access, Disk, Environment, Format, MemoryFile};
-use lunkeep_target::store::{MemoryParameters, PortNumbers};
+use lunkeep_target::engine::config::{LunConfig, ReservationConfig, ServerConfig, Settings, UnitConfig};
+use lunkeep_target::image::Disk;
+use lunkeep_target::server::config::IoConfig;
+use lunkeep_target::store::MemoryParameters;
 use lunkeep_tests::counting_disk::{CountingDisk, TAG_LEN, Tag};
 use lunkeep_tests::faulty_relay::{Faults, FaultyRelay, Without};
+use lunkeep_tests::in_process::{InProcess, memory_disk, server_config, target_config};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::{report, unit};
 use tokio::runtime::Runtime;
@@ -60,33 +57,9 @@ fn rounds(plan: Plan) -> Plan {
     if report::full() { Plan { rounds: plan.rounds * 20, ..plan } } else { plan }
 }
 
-struct Bench {
-    server: Option<Server>,
-    portal: SocketAddr,
-    disk: Arc<CountingDisk>,
-    runtime: Runtime,
-}
-
-impl Bench {
-    fn new() -> Self {
-        let runtime = Runtime::new().unwrap();
-        let env: Arc<dyn Environment> = Arc::new(HostEnvironment);
-        let medium =
-            Format::Raw.open(Arc::new(MemoryFile::with_len(16 << 20)), Access::ReadWrite, &env).unwrap();
-        let disk = Arc::new(CountingDisk::new(medium));
-        let server = runtime.block_on(Server::start(config(&disk))).unwrap();
-        let portal = server.portals()[0];
-        Self { server: Some(server), portal, disk, runtime }
-    }
-}
-
-impl Drop for Bench {
-    fn drop(&mut self) {
-        if let Some(server) = self.server.take() {
-            let report = self.runtime.block_on(server.shutdown(Duration::from_secs(30)));
-            assert!(report.complete || std::thread::panicking(), "{report:?}");
-        }
-    }
+fn serve() -> (InProcess, Arc<CountingDisk>) {
+    let disk = Arc::new(CountingDisk::new(memory_disk()));
+    (InProcess::start(Runtime::new().unwrap(), config(&disk), IoConfig::default(), Vec::new()), disk)
 }
 
 fn config(disk: &Arc<CountingDisk>) -> ServerConfig {
@@ -106,23 +79,8 @@ fn config(disk: &Arc<CountingDisk>) -> ServerConfig {
     };
     settings.session.recovery_interval = Duration::from_millis(100);
     ServerConfig {
-        portals: vec![PortalConfig {
-            listen: "127.0.0.1:0".parse().unwrap(),
-            announce: None,
-            group: PortalGroupTag(1),
-        }],
-        targets: vec![TargetConfig {
-            portal_groups: lunkeep_target::engine::config::PortalGroups::All,
-            redirect: None,
-            name: TARGET.parse().unwrap(),
-            alias: None,
-            luns: vec![LunConfig { number: 0, unit }],
-            authentication: Authentication::NotRequired,
-            access: AccessList::Everyone,
-        }],
-        discovery_authentication: Authentication::NotRequired,
         settings,
-        port_numbers: PortNumbers::default(),
+        ..server_config(vec![target_config(TARGET, vec![LunConfig { number: 0, unit }])])
     }
 }
 
@@ -194,10 +152,10 @@ async fn work(
 /// Runs `plan` at error recovery level 1 or 2. No command may fail.
 fn run_plan(plan: Plan, run: u64) -> Result<[u64; 4], String> {
     let seed = seed(&format!("{plan:?}, run {run}"));
-    let bench = Bench::new();
-    let relay = FaultyRelay::to(bench.portal, plan.faults, plan.without, seed);
+    let (server, disk) = serve();
+    let relay = FaultyRelay::to(server.portal(), plan.faults, plan.without, seed);
     let (address, name) = (relay.portal().to_string().parse().unwrap(), TARGET.parse::<IscsiName>().unwrap());
-    bench.runtime.block_on(async {
+    server.runtime.block_on(async {
         let session = initiator(plan, seed.is_multiple_of(2))
             .login(&address, &name)
             .await
@@ -210,7 +168,7 @@ fn run_plan(plan: Plan, run: u64) -> Result<[u64; 4], String> {
         let lun = session.lun(Lun(0));
         lun.ready().await.map_err(|error| format!("TEST UNIT READY: {error}"))?;
         let workers: Vec<_> = (0..WORKERS)
-            .map(|worker| tokio::spawn(work(lun.clone(), bench.disk.clone(), worker, plan.rounds, seed)))
+            .map(|worker| tokio::spawn(work(lun.clone(), disk.clone(), worker, plan.rounds, seed)))
             .collect();
         let mut last = Vec::new();
         for worker in workers {
@@ -219,7 +177,7 @@ fn run_plan(plan: Plan, run: u64) -> Result<[u64; 4], String> {
         relay.calm();
         drop(lun);
         session.logout().await.map_err(|error| format!("logout: {error}"))?;
-        check_medium(&bench.disk, &last)
+        check_medium(&disk, &last)
     })?;
     let counts = relay.counts();
     Ok([&counts.damaged, &counts.lost, &counts.headers, &counts.cuts]
@@ -283,12 +241,12 @@ fn erl2_recovers_from_combined_faults() {
 fn erl0_reports_errors_but_loses_no_data() {
     let plan = rounds(PLAN);
     let seed = seed("level 0");
-    let bench = Bench::new();
+    let (server, disk) = serve();
     let faults = Faults { damage: 60, cut: 200, header: 200, ..NO_FAULTS };
-    let relay = FaultyRelay::to(bench.portal, faults, Without::Nothing, seed);
+    let relay = FaultyRelay::to(server.portal(), faults, Without::Nothing, seed);
     let (address, name) = (relay.portal().to_string().parse().unwrap(), TARGET.parse::<IscsiName>().unwrap());
     let failures = AtomicU64::new(0);
-    bench.runtime.block_on(async {
+    server.runtime.block_on(async {
         let initiator = initiator(Plan { level: 0, ..plan }, seed.is_multiple_of(2));
         let (mut session, mut number, mut round) = (None, 0, 0);
         while round < plan.rounds * 2 {
@@ -299,7 +257,7 @@ fn erl0_reports_errors_but_loses_no_data() {
                     .await;
             match tried {
                 Ok(()) => {
-                    assert_eq!(bench.disk.times(&tag), 1, "a completed write must run exactly once");
+                    assert_eq!(disk.times(&tag), 1, "a completed write must run exactly once");
                     round += 1;
                 }
                 Err(error) => {
@@ -313,7 +271,7 @@ fn erl0_reports_errors_but_loses_no_data() {
                 }
             }
         }
-        assert_eq!(bench.disk.repeated(), Vec::<Tag>::new());
+        assert_eq!(disk.repeated(), Vec::<Tag>::new());
     });
     assert!(failures.load(Ordering::SeqCst) > 0, "no injected fault caused a failure");
 }

@@ -8,12 +8,12 @@ use lunkeep_target::store::{AuditTrail, FileState, Naa};
 use lunkeep_tests::wire::{Frame, INITIATOR, opcode};
 use serde_json::Value;
 
-use super::bench::{Bench, Setup};
 use super::fence::{assert_unanswered, begin_basic, begin_out, begin_write, response};
+use super::fixture::{FencingServer, Setup};
 use super::*;
 
-/// A bench whose LUN 0 has an audit log in a temporary directory.
-fn audited(drain_timeout: Duration) -> (Bench, tempfile::TempDir) {
+/// A server whose LUN 0 has an audit log in a temporary directory.
+fn audited(drain_timeout: Duration) -> (FencingServer, tempfile::TempDir) {
     let folder = tempfile::tempdir().unwrap();
     let store = FileState::new(folder.path().join("record/reservations.json"), Naa::from_random([9; 8]));
     std::fs::create_dir(folder.path().join("record")).unwrap();
@@ -24,7 +24,7 @@ fn audited(drain_timeout: Duration) -> (Bench, tempfile::TempDir) {
         ..ReservationConfig::in_memory()
     };
     let settings = Settings { drain_timeout, ..Settings::default() };
-    (Bench::of(Setup { settings, reservations: Some(reservations), ..Setup::default() }), folder)
+    (FencingServer::of(Setup { settings, reservations: Some(reservations), ..Setup::default() }), folder)
 }
 
 fn lines(folder: &tempfile::TempDir) -> Vec<Value> {
@@ -49,9 +49,9 @@ fn entries(folder: &tempfile::TempDir) -> Vec<(String, String, u64)> {
 
 #[test]
 fn each_reservation_change_is_logged_with_prgeneration() {
-    let (bench, folder) = audited(Duration::from_secs(10));
-    bench.disks[0].open();
-    let (mut one, mut two) = (bench.login(1), bench.login(2));
+    let (server, folder) = audited(Duration::from_secs(10));
+    server.disks[0].open();
+    let (mut one, mut two) = (server.login(1), server.login(2));
     let good = |peer: &mut Peer, action, kind, key, other| {
         // Retry the command, because it may first get a unit attention.
         let mut answers = (0..3).map(|_| persistent_out(peer, 0, action, kind, key, other).status);
@@ -106,11 +106,11 @@ fn each_reservation_change_is_logged_with_prgeneration() {
 
 #[test]
 fn failed_fence_is_logged_with_reason() {
-    let (bench, folder) = audited(Duration::from_millis(200));
-    let (mut one, mut two) = bench.registered();
+    let (server, folder) = audited(Duration::from_millis(200));
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut two, 4, 1, 2, 1);
     assert_eq!(response(&mut two).bhs[3], CHECK_CONDITION);
     let last = last_failure(&folder);
@@ -119,13 +119,13 @@ fn failed_fence_is_logged_with_reason() {
         ("PREEMPT", "failed: operations on the medium took too long")
     );
 
-    let (bench, folder) = audited(Duration::from_secs(30));
-    let (mut one, mut two) = bench.registered();
+    let (server, folder) = audited(Duration::from_secs(30));
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut two, 4, 1, 2, 1);
-    assert_unanswered(&bench, &mut two);
+    assert_unanswered(&server, &mut two);
     let abort = Frame::new(opcode::TASK_MANAGEMENT | 0x40)
         .flags(0x82)
         .word(16, 0x7777)
@@ -134,14 +134,14 @@ fn failed_fence_is_logged_with_reason() {
         .word(28, two.exp_stat_sn);
     two.send(&abort);
     assert_eq!(two.expect(opcode::TASK_MANAGEMENT_RESPONSE).bhs[2], 0);
-    bench.disks[0].open();
-    drop(bench);
+    server.disks[0].open();
+    drop(server);
     let last = last_failure(&folder);
     assert_eq!(last.1, "failed: the command was aborted, or another came before it");
 
-    let (bench, folder) = audited(Duration::from_secs(30));
-    bench.disks[0].open();
-    let (mut one, _two) = bench.registered();
+    let (server, folder) = audited(Duration::from_secs(30));
+    server.disks[0].open();
+    let (mut one, _two) = server.registered();
     std::fs::remove_dir_all(folder.path().join("record")).unwrap();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, CHECK_CONDITION);
     let last = last_failure(&folder);

@@ -10,9 +10,10 @@ use lunkeep_target::image::Disk;
 use lunkeep_target::server::config::ReservationConfig;
 use lunkeep_target::store::{ClaimStore, LunStateError, LunStateStore, MemoryState, StoreError, Version};
 use lunkeep_tests::gated_disk::GatedDisk;
+use lunkeep_tests::in_process::memory_disk;
 use lunkeep_tests::wire::{Frame, Peer, opcode, rw10, rw16};
 
-use super::bench::{BLOCK, Bench, Setup, TARGET, memory_disk};
+use super::fixture::{BLOCK, FencingServer, Setup, TARGET};
 use super::*;
 
 pub(super) fn begin_write(peer: &mut Peer, lun: u8, lba: u32) {
@@ -39,24 +40,24 @@ pub(super) fn response(peer: &mut Peer) -> Frame {
 }
 
 /// Asserts that `peer`'s command stays pending. Twenty reservation changes on another LUN serve as the delay.
-pub(super) fn assert_unanswered(bench: &Bench, peer: &mut Peer) {
-    let mut other = bench.login_to(99, 1);
+pub(super) fn assert_unanswered(server: &FencingServer, peer: &mut Peer) {
+    let mut other = server.login_to(99, 1);
     for key in 1..=20 {
         assert_eq!(persistent_out(&mut other, 1, 6, 0, 0, key).status, GOOD);
     }
     // Responses are sent in completion order, so a premature one would precede the ping's.
     peer.ping();
-    assert_eq!(bench.disks[0].passed(), 0);
+    assert_eq!(server.disks[0].passed(), 0);
 }
 
 /// Asserts that `peer`'s command completes only after `writes` writes have finished.
-pub(super) fn assert_waits(bench: &Bench, peer: &mut Peer, writes: usize) {
-    assert_unanswered(bench, peer);
-    bench.disks[0].open();
+pub(super) fn assert_waits(server: &FencingServer, peer: &mut Peer, writes: usize) {
+    assert_unanswered(server, peer);
+    server.disks[0].open();
     let frame = response(peer);
     assert_eq!(frame.bhs[3], GOOD, "{frame:02x?}");
     assert_eq!(
-        bench.disks[0].passed(),
+        server.disks[0].passed(),
         writes,
         "wrong number of writes on the disk when the command completed"
     );
@@ -70,26 +71,26 @@ pub(super) fn assert_write_conflicts(peer: &mut Peer) {
 
 #[test]
 fn preempt_drains_holder_writes() {
-    let bench = Bench::new();
-    let (mut one, mut two) = bench.registered();
+    let server = FencingServer::new();
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut two, 4, 1, 2, 1);
-    assert_waits(&bench, &mut two, 1);
+    assert_waits(&server, &mut two, 1);
     assert_eq!(response(&mut one).bhs[3], GOOD, "the write in flight must succeed");
     assert_write_conflicts(&mut one);
 }
 
 #[test]
 fn preempt_and_abort_drains_write_and_suppresses_its_response() {
-    let bench = Bench::new();
-    let (mut one, mut two) = bench.registered();
+    let server = FencingServer::new();
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut two, 0, 1, 5, 2, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut two, 5, 5, 2, 1);
-    assert_waits(&bench, &mut two, 1);
+    assert_waits(&server, &mut two, 1);
     let answers = [0; 3].map(|_| one.command_in(0, &[0; 6], 0));
     let codes = answers.map(|answer| answer.sense_code());
     assert_eq!(
@@ -102,24 +103,24 @@ fn preempt_and_abort_drains_write_and_suppresses_its_response() {
 
 /// Sends eight WRITE SAME commands that each take two disk writes, and waits until two writes have stalled at
 /// the disk.
-fn queue_long_writes(bench: &Bench, peer: &mut Peer) {
+fn queue_long_writes(server: &FencingServer, peer: &mut Peer) {
     for lba in 0..8 {
         let frame =
             peer.command_frame(0, &rw10(0x41, lba % 2 * 4096, 4096), 0xa1, 512).data(vec![0xee; BLOCK]);
         peer.send(&frame);
     }
     peer.ping();
-    bench.disks[0].await_writes(2);
+    server.disks[0].await_writes(2);
 }
 
 #[test]
 fn preempt_waits_for_running_writes_and_rejects_queued_writes() {
-    let bench = Bench::new();
-    let (mut one, mut two) = bench.registered();
+    let server = FencingServer::new();
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
-    queue_long_writes(&bench, &mut one);
+    queue_long_writes(&server, &mut one);
     begin_basic(&mut two, 4, 1, 2, 1);
-    assert_waits(&bench, &mut two, 2 * 2);
+    assert_waits(&server, &mut two, 2 * 2);
     let mut answers = [0; 8].map(|_| response(&mut one).bhs[3]);
     answers.sort_unstable();
     assert_eq!(answers, [GOOD, GOOD, CONFLICT, CONFLICT, CONFLICT, CONFLICT, CONFLICT, CONFLICT]);
@@ -127,34 +128,34 @@ fn preempt_waits_for_running_writes_and_rejects_queued_writes() {
 
 #[test]
 fn preempt_and_abort_waits_only_for_write_same_chunks_in_flight() {
-    let bench = Bench::new();
-    let (mut one, mut two) = bench.registered();
+    let server = FencingServer::new();
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
-    queue_long_writes(&bench, &mut one);
+    queue_long_writes(&server, &mut one);
     begin_basic(&mut two, 5, 1, 2, 1);
-    assert_waits(&bench, &mut two, 2);
+    assert_waits(&server, &mut two, 2);
 }
 
 #[test]
 fn reserve_waits_for_write_of_unregistered_initiator() {
-    let bench = Bench::new();
-    let (mut one, _two) = bench.registered();
-    let mut stranger = bench.login(3);
+    let server = FencingServer::new();
+    let (mut one, _two) = server.registered();
+    let mut stranger = server.login(3);
     begin_write(&mut stranger, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut one, 1, 1, 1, 0);
-    assert_waits(&bench, &mut one, 1);
+    assert_waits(&server, &mut one, 1);
     response(&mut stranger);
     assert_write_conflicts(&mut stranger);
 }
 
 #[test]
 fn register_and_move_waits_for_write_of_old_holder() {
-    let bench = Bench::new();
-    let (mut one, _two) = bench.registered();
+    let server = FencingServer::new();
+    let (mut one, _two) = server.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     let mut id = format!("{},i,0x800000000002", lunkeep_tests::wire::INITIATOR).into_bytes();
     id.resize((id.len() + 1).next_multiple_of(4), 0);
     let mut list = [1u64.to_be_bytes(), 2u64.to_be_bytes()].concat();
@@ -164,63 +165,63 @@ fn register_and_move_waits_for_write_of_old_holder() {
     list.extend(u16::try_from(id.len()).unwrap().to_be_bytes());
     list.extend(id);
     begin_out(&mut one, &[0x5f, 7, 0, 0, 0, 0, 0, 0, u8::try_from(list.len()).unwrap(), 0], &list);
-    assert_unanswered(&bench, &mut one);
-    bench.disks[0].open();
+    assert_unanswered(&server, &mut one);
+    server.disks[0].open();
     // The responses to the write and to REGISTER AND MOVE may arrive in either order, but only after the
     // write has reached the disk.
     let answers = [response(&mut one), response(&mut one)];
     assert!(answers.iter().all(|frame| frame.bhs[3] == GOOD), "{answers:02x?}");
-    assert_eq!(bench.disks[0].passed(), 1);
+    assert_eq!(server.disks[0].passed(), 1);
     assert_write_conflicts(&mut one);
 }
 
 #[test]
 fn unregister_waits_for_write_of_same_nexus() {
-    let bench = Bench::new();
-    let (mut one, mut two) = bench.registered();
+    let server = FencingServer::new();
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut two, 0, 1, 5, 2, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut one, 0, 0, 1, 0);
-    assert_unanswered(&bench, &mut one);
-    bench.disks[0].open();
+    assert_unanswered(&server, &mut one);
+    server.disks[0].open();
     let tags = [response(&mut one), response(&mut one)].map(|frame| (frame.word_at(16), frame.bhs[3]));
     assert!(tags.iter().all(|(_, status)| *status == GOOD), "{tags:?}");
-    assert_eq!(bench.disks[0].passed(), 1);
+    assert_eq!(server.disks[0].passed(), 1);
     assert_write_conflicts(&mut one);
 }
 
 #[test]
 fn spc2_reserve_waits_for_write_of_other_initiator() {
-    let bench = Bench::new();
-    let (mut one, mut two) = (bench.login(1), bench.login(2));
+    let server = FencingServer::new();
+    let (mut one, mut two) = (server.login(1), server.login(2));
     begin_write(&mut two, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_out(&mut one, &[0x16, 0, 0, 0, 0, 0], &[]);
-    assert_waits(&bench, &mut one, 1);
+    assert_waits(&server, &mut one, 1);
     response(&mut two);
     assert_write_conflicts(&mut two);
 }
 
 #[test]
 fn preempt_waits_for_write_of_closed_session() {
-    let bench = Bench::new();
-    let (mut one, mut two) = bench.registered();
+    let server = FencingServer::new();
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     drop(one);
     begin_basic(&mut two, 4, 1, 2, 1);
-    assert_waits(&bench, &mut two, 1);
+    assert_waits(&server, &mut two, 1);
 }
 
 #[test]
 fn timed_out_preempt_leaves_reservation_unchanged() {
-    let bench = Bench::with(|settings| settings.drain_timeout = Duration::from_millis(50));
-    let (mut one, mut two) = bench.registered();
+    let server = FencingServer::with(|settings| settings.drain_timeout = Duration::from_millis(50));
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     let failed = persistent_out(&mut two, 0, 4, 1, 2, 1);
     assert_eq!((failed.status, failed.sense_code()), (CHECK_CONDITION, Some((4, 0x44, 0))));
     assert_eq!((held(&mut two, 0), keys(&mut two, 0)), (Some((1, 1)), vec![1, 2]));
@@ -229,27 +230,27 @@ fn timed_out_preempt_leaves_reservation_unchanged() {
 
 #[test]
 fn reserve_has_no_effect_if_it_cannot_be_persisted() {
-    let bench = Bench::new();
-    bench.disks[0].open();
-    let (mut one, _two) = bench.registered();
-    std::fs::remove_dir_all(bench.folder.path()).unwrap();
+    let server = FencingServer::new();
+    server.disks[0].open();
+    let (mut one, _two) = server.registered();
+    std::fs::remove_dir_all(server.folder.path()).unwrap();
     let failed = persistent_out(&mut one, 0, 1, 1, 1, 0);
     assert_eq!((failed.status, failed.sense_code()), (CHECK_CONDITION, Some((4, 0x44, 0))));
     assert_eq!(held(&mut one, 0), None);
-    std::fs::create_dir(bench.folder.path()).unwrap();
+    std::fs::create_dir(server.folder.path()).unwrap();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     assert_eq!(held(&mut one, 0), Some((1, 1)));
 }
 
 #[test]
 fn pr_commands_and_lun_reset_complete_with_all_io_threads_stalled() {
-    let bench = Bench::new();
-    let (mut one, mut two) = bench.registered();
+    let server = FencingServer::new();
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 5, 1, 0).status, GOOD);
     for lba in 0..8 {
         begin_write(&mut one, 0, lba);
     }
-    bench.disks[0].await_writes(2);
+    server.disks[0].await_writes(2);
     // These reservation commands need not wait for the stalled writes, because they do not revoke the
     // writer's access to LUN 0. They must still be persisted, although all I/O threads are busy.
     assert_eq!(persistent_out(&mut two, 0, 6, 0, 0, 3).status, GOOD);
@@ -265,17 +266,17 @@ fn pr_commands_and_lun_reset_complete_with_all_io_threads_stalled() {
         .word(28, two.exp_stat_sn);
     two.send(&reset);
     assert_eq!(two.expect(opcode::TASK_MANAGEMENT_RESPONSE).bhs[2], 0);
-    assert_eq!(bench.disks[0].passed(), 0);
+    assert_eq!(server.disks[0].passed(), 0);
 }
 
 #[test]
 fn racing_preempts_have_one_winner() {
-    let bench = Bench::new();
-    bench.disks[0].open();
-    let mut owner = bench.login(100);
+    let server = FencingServer::new();
+    server.disks[0].open();
+    let mut owner = server.login(100);
     assert_eq!(persistent_out(&mut owner, 0, 0, 0, 0, 100).status, GOOD);
     assert_eq!(persistent_out(&mut owner, 0, 1, 1, 100, 0).status, GOOD);
-    let mut peers: Vec<Peer> = (1..=16).map(|isid| bench.login(isid)).collect();
+    let mut peers: Vec<Peer> = (1..=16).map(|isid| server.login(isid)).collect();
     for (peer, key) in peers.iter_mut().zip(1..) {
         assert_eq!(persistent_out(peer, 0, 0, 0, 0, key).status, GOOD);
     }
@@ -291,9 +292,9 @@ fn racing_preempts_have_one_winner() {
 
 #[test]
 fn pr_clear_raises_unit_attentions_with_128_registrants() {
-    let bench = Bench::with(|settings| settings.sessions_max = 256);
-    bench.disks[0].open();
-    let mut peers: Vec<Peer> = (1..=128).map(|isid| bench.login(isid)).collect();
+    let server = FencingServer::with(|settings| settings.sessions_max = 256);
+    server.disks[0].open();
+    let mut peers: Vec<Peer> = (1..=128).map(|isid| server.login(isid)).collect();
     for (peer, key) in peers.iter_mut().zip(1..) {
         assert_eq!(persistent_out(peer, 0, 0, 0, 0, key).status, GOOD);
     }
@@ -310,9 +311,9 @@ fn pr_clear_raises_unit_attentions_with_128_registrants() {
 #[test]
 fn reservation_survives_cold_reset_from_another_initiator() {
     for (force, expected) in [(false, 6), (true, 0)] {
-        let bench = Bench::with(|settings| settings.force_aptpl = force);
-        bench.disks[0].open();
-        let (mut one, mut two) = bench.registered();
+        let server = FencingServer::with(|settings| settings.force_aptpl = force);
+        server.disks[0].open();
+        let (mut one, mut two) = server.registered();
         assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
         let reset = Frame::new(opcode::TASK_MANAGEMENT | 0x40)
             .flags(0x87)
@@ -323,7 +324,7 @@ fn reservation_survives_cold_reset_from_another_initiator() {
         two.send(&reset);
         assert_eq!(two.expect(opcode::TASK_MANAGEMENT_RESPONSE).bhs[2], expected);
         drop((one, two));
-        let mut again = Peer::login(bench.portals[0], TARGET, 1);
+        let mut again = Peer::login(server.portals[0], TARGET, 1);
         assert!(again.is_ready(0));
         assert_eq!(held(&mut again, 0), Some((1, 1)));
     }
@@ -331,53 +332,53 @@ fn reservation_survives_cold_reset_from_another_initiator() {
 
 #[test]
 fn register_and_release_complete_while_fence_is_stalled() {
-    let bench = Bench::new();
-    let (mut one, mut two) = bench.registered();
-    let (mut third, mut fourth) = (bench.login(3), bench.login(4));
+    let server = FencingServer::new();
+    let (mut one, mut two) = server.registered();
+    let (mut third, mut fourth) = (server.login(3), server.login(4));
     assert_eq!(persistent_out(&mut third, 0, 0, 0, 0, 3).status, GOOD);
     assert_eq!(persistent_out(&mut third, 0, 1, 5, 3, 0).status, GOOD);
     for lba in 0..16 {
         begin_write(&mut one, 0, lba);
     }
-    bench.disks[0].await_writes(2);
+    server.disks[0].await_writes(2);
     begin_basic(&mut two, 5, 5, 2, 1);
-    assert_unanswered(&bench, &mut two);
+    assert_unanswered(&server, &mut two);
     // The following commands complete and are persisted while the fence is still draining.
     assert_eq!(persistent_out(&mut fourth, 0, 0, 0, 0, 4).status, GOOD);
     assert_eq!(persistent_out(&mut third, 0, 6, 0, 0, 0x33).status, GOOD);
     assert_eq!((keys(&mut fourth, 0), held(&mut fourth, 0)), (vec![1, 2, 4, 0x33], Some((5, 0x33))));
     assert_eq!(persistent_out(&mut third, 0, 2, 5, 0x33, 0).status, GOOD);
     assert_eq!(held(&mut third, 0), None);
-    assert_eq!(bench.disks[0].passed(), 0, "the stalled write reached the disk");
-    bench.disks[0].open();
+    assert_eq!(server.disks[0].passed(), 0, "the stalled write reached the disk");
+    server.disks[0].open();
     assert_eq!(response(&mut two).bhs[3], GOOD);
     assert_eq!(keys(&mut third, 0), [2, 4, 0x33]);
 }
 
 #[test]
 fn pr_clear_makes_pending_preempt_fail_with_conflict() {
-    let bench = Bench::new();
-    let (mut one, mut two) = bench.registered();
-    let mut third = bench.login(3);
+    let server = FencingServer::new();
+    let (mut one, mut two) = server.registered();
+    let mut third = server.login(3);
     assert_eq!(persistent_out(&mut third, 0, 0, 0, 0, 3).status, GOOD);
     assert_eq!(persistent_out(&mut third, 0, 1, 5, 3, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut two, 4, 5, 2, 1);
-    assert_unanswered(&bench, &mut two);
+    assert_unanswered(&server, &mut two);
     assert_eq!(persistent_out(&mut third, 0, 3, 0, 3, 0).status, GOOD);
     assert_eq!(response(&mut two).bhs[3], CONFLICT);
-    assert_eq!(bench.disks[0].passed(), 0, "the stalled write reached the disk");
+    assert_eq!(server.disks[0].passed(), 0, "the stalled write reached the disk");
 }
 
 #[test]
 fn timed_out_preempt_does_not_undo_concurrent_register() {
-    let bench = Bench::with(|settings| settings.drain_timeout = Duration::from_millis(300));
-    let (mut one, mut two) = bench.registered();
-    let mut third = bench.login(3);
+    let server = FencingServer::with(|settings| settings.drain_timeout = Duration::from_millis(300));
+    let (mut one, mut two) = server.registered();
+    let mut third = server.login(3);
     assert_eq!(persistent_out(&mut one, 0, 1, 5, 1, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut two, 4, 5, 2, 1);
     assert_eq!(persistent_out(&mut third, 0, 0, 0, 0, 3).status, GOOD);
     assert_eq!(response(&mut two).bhs[3], CHECK_CONDITION);
@@ -424,8 +425,8 @@ fn preempt_waits_for_write_to_metadata_area() {
         let area = Arc::new(GatedDisk::new(memory_disk()));
         let store = Arc::new(GatedArea(MemoryState::default(), area.clone()));
         let reservations = Some(ReservationConfig { store, ..ReservationConfig::in_memory() });
-        let bench = Bench::of(Setup { reservations, ..Setup::default() });
-        let (mut one, mut two) = bench.registered();
+        let server = FencingServer::of(Setup { reservations, ..Setup::default() });
+        let (mut one, mut two) = server.registered();
         assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
         // Send two COMPARE AND WRITEs to one block. The first stalls. The second waits for the first, and
         // would succeed if it were not fenced.
@@ -435,7 +436,7 @@ fn preempt_waits_for_write_to_metadata_area() {
         }
         one.ping();
         begin_basic(&mut two, action, 1, 2, 1);
-        assert_unanswered(&bench, &mut two);
+        assert_unanswered(&server, &mut two);
         area.open();
         assert_eq!((response(&mut two).bhs[3], area.passed()), (GOOD, 1));
         assert_eq!(two.read16(0, LOCK, 1, 512).data, [1; BLOCK]);

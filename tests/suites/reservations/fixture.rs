@@ -1,23 +1,18 @@
 //! An in-process server with stallable media and configurable targets and portal groups.
 
-use std::net::SocketAddr;
+use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use lunkeep_common::login::target_side::Authentication;
-use lunkeep_common::name::PortalGroupTag;
-use lunkeep_target::engine::config::{
-    AccessList, LunConfig, PortalConfig, PortalGroups, ReservationConfig, ServerConfig, Settings,
-    TargetConfig, UnitConfig,
-};
-use lunkeep_target::engine::{HostEnvironment, Server};
-use lunkeep_target::image::{Access, Disk, Environment, Format, MemoryFile};
-use lunkeep_target::store::{FileState, MemoryParameters, Naa, PortNumbers};
+use lunkeep_target::engine::config::{LunConfig, ReservationConfig, ServerConfig, Settings, UnitConfig};
+use lunkeep_target::image::Disk;
+use lunkeep_target::server::config::IoConfig;
+use lunkeep_target::store::{FileState, MemoryParameters, Naa};
 use lunkeep_tests::gated_disk::GatedDisk;
+use lunkeep_tests::in_process::{InProcess, memory_disk, portal_config, server_config, target_config};
 use lunkeep_tests::unit;
 use lunkeep_tests::wire::Peer;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 
 use super::{GOOD, persistent_out};
 
@@ -27,7 +22,7 @@ pub(super) const TARGET: &str = "iqn.2024-01.invalid.lunkeep:fence";
 pub(super) const OTHER: &str = "iqn.2024-01.invalid.lunkeep:other";
 pub(super) const BLOCK: usize = 512;
 
-/// The configuration of a `Bench` test server.
+/// The configuration of a `FencingServer` test server.
 pub(super) struct Setup {
     pub(super) settings: Settings,
     /// The targets. Each exports both LUNs, the second target in reverse order.
@@ -57,15 +52,12 @@ impl Default for Setup {
 
 /// A test server on which writes to LUN 0 stall until its `GatedDisk` is opened. LUN 1 does not stall. The
 /// server has two I/O threads, so two stalled writes occupy both.
-pub(super) struct Bench {
-    runtime: Runtime,
-    server: Option<Server>,
-    pub(super) portals: Vec<SocketAddr>,
-    pub(super) disks: Vec<Arc<GatedDisk>>,
+pub(super) struct FencingServer {
+    server: InProcess,
     pub(super) folder: tempfile::TempDir,
 }
 
-impl Bench {
+impl FencingServer {
     pub(super) fn new() -> Self {
         Self::of(Setup::default())
     }
@@ -96,45 +88,22 @@ impl Bench {
             units[0].parameters = parameters;
         }
         let units: Vec<_> = units.into_iter().map(Arc::new).collect();
-        let target = |(turned, name): (bool, &&str)| TargetConfig {
-            portal_groups: PortalGroups::All,
-            redirect: None,
-            name: name.parse().unwrap(),
-            alias: None,
-            luns: (0..2u16)
-                .map(|number| LunConfig {
-                    number,
-                    unit: units[usize::from(number ^ u16::from(turned))].clone(),
-                })
-                .collect(),
-            authentication: Authentication::NotRequired,
-            access: AccessList::Everyone,
-        };
-        let portal = |group: &u16| PortalConfig {
-            listen: "127.0.0.1:0".parse().unwrap(),
-            announce: None,
-            group: PortalGroupTag(*group),
+        let target = |(turned, name): (bool, &&str)| {
+            let lun =
+                |number| LunConfig { number, unit: units[usize::from(number ^ u16::from(turned))].clone() };
+            target_config(name, (0..2).map(lun).collect())
         };
         let config = ServerConfig {
-            portals: setup.groups.iter().map(portal).collect(),
-            targets: [false, true].into_iter().zip(setup.targets).map(target).collect(),
-            discovery_authentication: Authentication::NotRequired,
+            portals: setup.groups.iter().copied().map(portal_config).collect(),
             settings: setup.settings,
-            port_numbers: PortNumbers::default(),
+            ..server_config([false, true].into_iter().zip(setup.targets).map(target).collect())
         };
-        let server = runtime.block_on(Server::start(config)).unwrap();
-        Self { runtime, portals: server.portals(), server: Some(server), disks, folder }
-    }
-
-    pub(super) fn login(&self, isid: u16) -> Peer {
-        let mut peer = Peer::login(self.portals[0], TARGET, isid);
-        assert!(peer.is_ready(0) && peer.is_ready(1));
-        peer
+        Self { server: InProcess::start(runtime, config, IoConfig::default(), disks), folder }
     }
 
     /// The texts of the events about reservations.
     pub(super) fn reservation_events(&self) -> Vec<String> {
-        let events = self.server.as_ref().unwrap().handle().events().after(0).into_iter();
+        let events = self.handle().events().after(0).into_iter();
         events.filter(|event| event.holder.is_some()).map(|event| event.text).collect()
     }
 
@@ -154,20 +123,12 @@ impl Bench {
     }
 }
 
-impl Drop for Bench {
-    fn drop(&mut self) {
-        self.disks.iter().for_each(|disk| disk.open());
-        if let Some(server) = self.server.take() {
-            let report = self.runtime.block_on(server.shutdown(Duration::from_secs(30)));
-            assert!(report.complete || std::thread::panicking(), "{report:?}");
-        }
-    }
-}
+impl Deref for FencingServer {
+    type Target = InProcess;
 
-/// 16 MiB of memory as a raw disk.
-pub(super) fn memory_disk() -> Arc<dyn Disk> {
-    let env: Arc<dyn Environment> = Arc::new(HostEnvironment);
-    Format::Raw.open(Arc::new(MemoryFile::with_len(16 << 20)), Access::ReadWrite, &env).unwrap()
+    fn deref(&self) -> &InProcess {
+        &self.server
+    }
 }
 
 fn unit_of(number: u8, disk: Arc<GatedDisk>, folder: &Path) -> UnitConfig {

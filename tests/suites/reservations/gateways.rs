@@ -9,6 +9,7 @@ mod alua;
 mod follow;
 mod takeover;
 
+use lunkeep_tests::in_process::memory_disk;
 use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,8 +28,8 @@ use lunkeep_target::store::{
     Notice, Ownership, Version,
 };
 
-use super::bench::{BLOCK, Bench, Setup, memory_disk};
 use super::fence::{assert_write_conflicts, begin_basic, begin_write, response};
+use super::fixture::{BLOCK, FencingServer, Setup};
 use super::*;
 
 /// The state shared by all gateways.
@@ -233,11 +234,11 @@ const B: MemberId = MemberId(2);
 
 /// Starts gateways A and B, with A owning the medium. On each, writes to LUN 0 stall until its `GatedDisk` is
 /// opened.
-fn gateways() -> (Arc<Cluster>, Bench, Bench) {
+fn gateways() -> (Arc<Cluster>, FencingServer, FencingServer) {
     gateways_with(&Settings::default())
 }
 
-fn gateways_with(settings: &Settings) -> (Arc<Cluster>, Bench, Bench) {
+fn gateways_with(settings: &Settings) -> (Arc<Cluster>, FencingServer, FencingServer) {
     let cluster = Arc::new(Cluster {
         record: Mutex::default(),
         followers: Mutex::default(),
@@ -260,10 +261,10 @@ fn gateways_with(settings: &Settings) -> (Arc<Cluster>, Bench, Bench) {
     (cluster, a, b)
 }
 
-fn start(cluster: &Arc<Cluster>, id: MemberId, groups: &'static [u16], settings: &Settings) -> Bench {
+fn start(cluster: &Arc<Cluster>, id: MemberId, groups: &'static [u16], settings: &Settings) -> FencingServer {
     let gateway = Arc::new(Gateway { id, cluster: cluster.clone() });
     let reservations = ReservationConfig { store: gateway.clone(), ownership: gateway.clone(), audit: None };
-    Bench::of(Setup {
+    FencingServer::of(Setup {
         groups,
         settings: settings.clone(),
         reservations: Some(reservations),
@@ -295,8 +296,8 @@ fn eventually(mut condition: impl FnMut() -> bool) {
 }
 
 /// Logs in without waiting for LUN 0 to become ready.
-fn login(bench: &Bench, isid: u16) -> Peer {
-    let mut peer = Peer::login(bench.portals[0], super::bench::TARGET, isid);
+fn login(server: &FencingServer, isid: u16) -> Peer {
+    let mut peer = Peer::login(server.portals[0], super::fixture::TARGET, isid);
     // Clear LUN 0's unit attention with TEST UNIT READY, which works even on a standby gateway.
     assert_ne!(peer.command_in(0, &[0; 6], 0).status, GOOD);
     peer
@@ -304,7 +305,7 @@ fn login(bench: &Bench, isid: u16) -> Peer {
 
 /// Node 1 registers and reserves through gateway A, where its write stalls. Node 2 registers through gateway
 /// B. Then B becomes the owner of the medium.
-fn taken_over(cluster: &Cluster, a: &Bench, b: &Bench) -> (Peer, Peer) {
+fn taken_over(cluster: &Cluster, a: &FencingServer, b: &FencingServer) -> (Peer, Peer) {
     let (mut one, mut two) = (login(a, 1), login(b, 2));
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);
     assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD);

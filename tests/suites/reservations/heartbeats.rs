@@ -9,16 +9,16 @@ use lunkeep_target::device::reservation::Record;
 use lunkeep_target::engine::config::ReservationConfig;
 use lunkeep_target::store::{AuditTrail, LunStateError, LunStateStore, MemoryState, Version};
 
-use super::bench::{Bench, Setup};
 use super::fence::{assert_waits, begin_basic, begin_write, response};
+use super::fixture::{FencingServer, Setup};
 use super::*;
 
 /// Reservation keys that encode an exclusive claim with heartbeats enabled.
 const ONE: u64 = 0x1ee7_001d_0000_0001;
 const TWO: u64 = 0x1ee7_002d_0000_0002;
 
-fn registered(bench: &Bench) -> (Peer, Peer) {
-    let mut peers = (bench.login(1), bench.login(2));
+fn registered(server: &FencingServer) -> (Peer, Peer) {
+    let mut peers = (server.login(1), server.login(2));
     assert_eq!(persistent_out(&mut peers.0, 0, 0, 0, 0, ONE).status, GOOD);
     assert_eq!(persistent_out(&mut peers.1, 0, 0, 0, 0, TWO).status, GOOD);
     peers
@@ -49,9 +49,9 @@ impl LunStateStore for Counting {
     }
 }
 
-fn bench_with(store: &Arc<Counting>, audit: Option<Arc<AuditTrail>>) -> Bench {
+fn bench_with(store: &Arc<Counting>, audit: Option<Arc<AuditTrail>>) -> FencingServer {
     let reservations = ReservationConfig { store: store.clone(), audit, ..ReservationConfig::in_memory() };
-    Bench::of(Setup { reservations: Some(reservations), ..Setup::default() })
+    FencingServer::of(Setup { reservations: Some(reservations), ..Setup::default() })
 }
 
 fn generation(peer: &mut Peer) -> u32 {
@@ -69,10 +69,10 @@ fn heartbeats_are_persisted_only_if_store_is_shared() {
     for (shared, writes) in [(false, 2), (true, 12)] {
         let (store, folder) =
             (Arc::new(Counting { shared, ..Counting::default() }), tempfile::tempdir().unwrap());
-        let bench = bench_with(&store, Some(Arc::new(AuditTrail::in_folder(folder.path()))));
-        let (mut one, mut two) = registered(&bench);
+        let server = bench_with(&store, Some(Arc::new(AuditTrail::in_folder(folder.path()))));
+        let (mut one, mut two) = registered(&server);
         assert!((0..10).all(|_| beat(&mut one, ONE) == GOOD));
-        assert_eq!([beat(&mut one, TWO), beat(&mut bench.login(3), ONE)], [CONFLICT; 2]);
+        assert_eq!([beat(&mut one, TWO), beat(&mut server.login(3), ONE)], [CONFLICT; 2]);
         assert_eq!(generation(&mut two), 12);
         assert_eq!(store.writes.load(Ordering::SeqCst), writes);
         let audit = std::fs::read_to_string(folder.path().join("reservations.jsonl")).unwrap();
@@ -87,8 +87,8 @@ fn heartbeats_are_persisted_only_if_store_is_shared() {
 #[test]
 fn heartbeats_complete_while_reservation_store_hangs() {
     let store = Arc::new(Counting::default());
-    let bench = bench_with(&store, None);
-    let (mut one, mut two) = registered(&bench);
+    let server = bench_with(&store, None);
+    let (mut one, mut two) = registered(&server);
     let hang = store.gate.lock().unwrap();
     begin_basic(&mut two, 0, 0, TWO, 5);
     assert!((0..6000).any(|_| {
@@ -104,14 +104,14 @@ fn heartbeats_complete_while_reservation_store_hangs() {
 
 #[test]
 fn preempt_succeeds_despite_concurrent_heartbeats() {
-    let bench = Bench::new();
-    let (mut one, mut two) = registered(&bench);
+    let server = FencingServer::new();
+    let (mut one, mut two) = registered(&server);
     assert_eq!(persistent_out(&mut one, 0, 1, 1, ONE, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut two, 4, 1, TWO, ONE);
     assert_eq!([beat(&mut two, TWO), beat(&mut one, ONE)], [GOOD; 2]);
-    assert_waits(&bench, &mut two, 1);
+    assert_waits(&server, &mut two, 1);
     assert_eq!(response(&mut one).bhs[3], GOOD);
     assert_eq!([beat(&mut one, ONE), beat(&mut one, ONE)], [CHECK_CONDITION, CONFLICT]);
     assert_eq!(generation(&mut two), 5);

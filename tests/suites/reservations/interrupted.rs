@@ -5,8 +5,8 @@
 
 use lunkeep_tests::wire::{Frame, Peer, opcode};
 
-use super::bench::{BLOCK, Bench};
 use super::fence::{assert_unanswered, assert_write_conflicts, begin_basic, begin_write, response};
+use super::fixture::{BLOCK, FencingServer};
 use super::*;
 
 const ABORT_TASK: u8 = 1;
@@ -67,23 +67,23 @@ pub(super) fn abort_own_tasks(peer: &mut Peer) -> u8 {
 
 /// Gives node 1 a Write Exclusive reservation and a stalled write, and starts a PREEMPT from node 2 that
 /// waits for the write. Returns both peers, and the PREEMPT's tag and CmdSN.
-fn begin_blocked_preempt(bench: &Bench, action: u8) -> (Peer, Peer, (u32, u32)) {
-    let (mut one, mut two) = bench.registered();
+fn begin_blocked_preempt(server: &FencingServer, action: u8) -> (Peer, Peer, (u32, u32)) {
+    let (mut one, mut two) = server.registered();
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     begin_write(&mut one, 0, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     let fence = (two.tag, two.cmd_sn);
     begin_basic(&mut two, action, 1, 2, 1);
-    assert_unanswered(bench, &mut two);
+    assert_unanswered(server, &mut two);
     (one, two, fence)
 }
 
 /// Asserts that the PREEMPT had no effect: node 1 still holds the reservation and can write.
 #[track_caller]
-fn assert_not_fenced(bench: &Bench, one: &mut Peer) {
-    let mut reader = bench.login(50);
+fn assert_not_fenced(server: &FencingServer, one: &mut Peer) {
+    let mut reader = server.login(50);
     assert_eq!((keys(&mut reader, 0), held(&mut reader, 0)), (vec![1, 2], Some((1, 1))));
-    bench.disks[0].open();
+    server.disks[0].open();
     let status =
         (0..4).map(|_| one.write_blocks(0, 9, &[7; BLOCK], BLOCK).status).find(|&s| s != CHECK_CONDITION);
     assert_eq!(status, Some(GOOD));
@@ -92,16 +92,16 @@ fn assert_not_fenced(bench: &Bench, one: &mut Peer) {
 #[test]
 fn abort_task_cancels_pending_preempt() {
     for action in [PREEMPT, PREEMPT_AND_ABORT] {
-        let bench = Bench::new();
-        let (mut one, mut two, (tag, sn)) = begin_blocked_preempt(&bench, action);
+        let server = FencingServer::new();
+        let (mut one, mut two, (tag, sn)) = begin_blocked_preempt(&server, action);
         begin_function(&mut two, ABORT_TASK, tag, sn);
         assert_eq!(function_response(&mut two), COMPLETE);
-        assert_eq!(bench.disks[0].passed(), 0);
+        assert_eq!(server.disks[0].passed(), 0);
         if action == PREEMPT {
-            bench.disks[0].open();
+            server.disks[0].open();
             assert_eq!(response(&mut one).bhs[3], GOOD, "the write in flight must succeed");
         }
-        assert_not_fenced(&bench, &mut one);
+        assert_not_fenced(&server, &mut one);
         // The PREEMPT gets no response.
         two.ping();
     }
@@ -109,17 +109,17 @@ fn abort_task_cancels_pending_preempt() {
 
 #[test]
 fn second_preempt_runs_after_first_preempt_is_aborted() {
-    let bench = Bench::new();
-    let (mut one, mut two, _) = begin_blocked_preempt(&bench, PREEMPT);
-    let mut third = bench.login(3);
+    let server = FencingServer::new();
+    let (mut one, mut two, _) = begin_blocked_preempt(&server, PREEMPT);
+    let mut third = server.login(3);
     assert_eq!(persistent_out(&mut third, 0, 0, 0, 0, 3).status, GOOD);
     begin_basic(&mut third, PREEMPT, 1, 3, 1);
-    assert_unanswered(&bench, &mut third);
+    assert_unanswered(&server, &mut third);
     assert_eq!(function(&mut two, ABORT_TASK_SET), COMPLETE);
-    assert_unanswered(&bench, &mut third);
-    bench.disks[0].open();
+    assert_unanswered(&server, &mut third);
+    server.disks[0].open();
     assert_eq!(response(&mut third).bhs[3], GOOD);
-    assert_eq!(bench.disks[0].passed(), 1, "the second PREEMPT did not wait for the write");
+    assert_eq!(server.disks[0].passed(), 1, "the second PREEMPT did not wait for the write");
     assert_eq!(response(&mut one).bhs[3], GOOD);
     assert_eq!((keys(&mut third, 0), held(&mut third, 0)), (vec![2, 3], Some((1, 3))));
     assert_write_conflicts(&mut one);
@@ -129,37 +129,37 @@ fn second_preempt_runs_after_first_preempt_is_aborted() {
 #[test]
 fn lun_reset_cancels_pending_preempt() {
     for kind in [LOGICAL_UNIT_RESET, CLEAR_TASK_SET] {
-        let bench = Bench::new();
-        let (mut one, mut two, _) = begin_blocked_preempt(&bench, PREEMPT_AND_ABORT);
-        let mut third = bench.login(3);
+        let server = FencingServer::new();
+        let (mut one, mut two, _) = begin_blocked_preempt(&server, PREEMPT_AND_ABORT);
+        let mut third = server.login(3);
         begin_function(&mut third, kind, u32::MAX, 0);
         third.ping();
-        assert_eq!(bench.disks[0].passed(), 0, "the stalled write reached the disk");
-        bench.disks[0].open();
+        assert_eq!(server.disks[0].passed(), 0, "the stalled write reached the disk");
+        server.disks[0].open();
         assert_eq!(function_response(&mut third), COMPLETE);
-        assert_eq!(bench.disks[0].passed(), 1);
+        assert_eq!(server.disks[0].passed(), 1);
         two.ping();
-        assert_not_fenced(&bench, &mut one);
+        assert_not_fenced(&server, &mut one);
     }
 }
 
 #[test]
 fn pending_preempt_is_cancelled_if_its_sender_disconnects() {
     for logs_out in [false, true] {
-        let bench = Bench::new();
-        let (mut one, two, _) = begin_blocked_preempt(&bench, PREEMPT);
-        let mut third = bench.login(3);
+        let server = FencingServer::new();
+        let (mut one, two, _) = begin_blocked_preempt(&server, PREEMPT);
+        let mut third = server.login(3);
         assert_eq!(persistent_out(&mut third, 0, 0, 0, 0, 3).status, GOOD);
         begin_basic(&mut third, PREEMPT, 1, 3, 1);
-        assert_unanswered(&bench, &mut third);
+        assert_unanswered(&server, &mut third);
         if logs_out {
             two.logout();
         } else {
             drop(two);
         }
         // Reinstatement completes only after the old session's tasks have ended.
-        let _two = bench.login(2);
-        bench.disks[0].open();
+        let _two = server.login(2);
+        server.disks[0].open();
         assert_eq!(response(&mut third).bhs[3], GOOD);
         assert_eq!(response(&mut one).bhs[3], GOOD);
         assert_eq!(
@@ -174,8 +174,8 @@ fn pending_preempt_is_cancelled_if_its_sender_disconnects() {
 #[test]
 fn preempt_waits_for_write_even_if_victim_logs_out_or_aborts_it() {
     for logs_out in [false, true] {
-        let bench = Bench::new();
-        let (mut one, mut two, _) = begin_blocked_preempt(&bench, PREEMPT);
+        let server = FencingServer::new();
+        let (mut one, mut two, _) = begin_blocked_preempt(&server, PREEMPT);
         if logs_out {
             let frame = Frame::new(opcode::LOGOUT | 0x40)
                 .word(16, one.tag)
@@ -185,10 +185,10 @@ fn preempt_waits_for_write_even_if_victim_logs_out_or_aborts_it() {
         } else {
             begin_function(&mut one, ABORT_TASK_SET, u32::MAX, 0);
         }
-        assert_unanswered(&bench, &mut two);
-        bench.disks[0].open();
+        assert_unanswered(&server, &mut two);
+        server.disks[0].open();
         assert_eq!(response(&mut two).bhs[3], GOOD);
-        assert_eq!(bench.disks[0].passed(), 1);
+        assert_eq!(server.disks[0].passed(), 1);
         if logs_out {
             one.expect(opcode::LOGOUT_RESPONSE);
         } else {
@@ -201,30 +201,30 @@ fn preempt_waits_for_write_even_if_victim_logs_out_or_aborts_it() {
 /// The PREEMPT must still wait for the node's stalled write after the node has disconnected.
 #[test]
 fn preempted_node_cannot_escape_fence_by_reconnecting() {
-    let bench = Bench::new();
-    let (one, mut two, _) = begin_blocked_preempt(&bench, PREEMPT);
+    let server = FencingServer::new();
+    let (one, mut two, _) = begin_blocked_preempt(&server, PREEMPT);
     drop(one);
-    assert_unanswered(&bench, &mut two);
-    bench.disks[0].open();
+    assert_unanswered(&server, &mut two);
+    server.disks[0].open();
     assert_eq!(response(&mut two).bhs[3], GOOD);
-    let mut again = bench.login(1);
-    assert_eq!(bench.disks[0].passed(), 1);
+    let mut again = server.login(1);
+    assert_eq!(server.disks[0].passed(), 1);
     assert_write_conflicts(&mut again);
 }
 
 #[test]
 fn stalled_reads_do_not_delay_fence() {
     for action in [PREEMPT, PREEMPT_AND_ABORT] {
-        let bench = Bench::new();
-        bench.disks[0].hold_reads();
-        let (mut one, mut two) = bench.registered();
+        let server = FencingServer::new();
+        server.disks[0].hold_reads();
+        let (mut one, mut two) = server.registered();
         assert_eq!(persistent_out(&mut one, 0, 1, 3, 1, 0).status, GOOD);
         let frame = one.command_frame(0, &lunkeep_tests::wire::rw10(0x28, 0, 1), 0xc1, 512);
         one.send(&frame);
-        bench.disks[0].await_read();
+        server.disks[0].await_read();
         assert_eq!(persistent_out(&mut two, 0, action, 3, 2, 1).status, GOOD);
         assert_eq!(held(&mut two, 0), Some((3, 2)));
-        bench.disks[0].release_reads();
+        server.disks[0].release_reads();
         // A read from before the fence may still complete, unless it was aborted.
         if action == PREEMPT {
             assert_eq!(one.expect(opcode::DATA_IN).data.len(), BLOCK);

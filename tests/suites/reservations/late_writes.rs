@@ -7,8 +7,8 @@ use lunkeep_target::device::reservation::Record;
 use lunkeep_target::engine::config::{ReservationConfig, Settings};
 use lunkeep_target::store::{LunStateError, LunStateStore, MemoryState, Version};
 
-use super::bench::{Bench, Setup};
 use super::fence::assert_write_conflicts;
+use super::fixture::{FencingServer, Setup};
 use super::*;
 
 /// A store whose writes hang while `gate` is locked and cannot be cancelled, like a rename on a dead NFS
@@ -38,10 +38,10 @@ fn pr_clear_is_rolled_back_if_persisted_after_it_timed_out() {
     let store = Arc::new(Hanging::default());
     let reservations = Some(ReservationConfig { store: store.clone(), ..ReservationConfig::in_memory() });
     let settings = Settings { drain_timeout: Duration::from_secs(2), ..Settings::default() };
-    let bench = Bench::of(Setup { settings, reservations, ..Setup::default() });
-    bench.disks[0].open();
-    let (mut one, mut two) = bench.registered();
-    let mut stranger = bench.login(3);
+    let server = FencingServer::of(Setup { settings, reservations, ..Setup::default() });
+    server.disks[0].open();
+    let (mut one, mut two) = server.registered();
+    let mut stranger = server.login(3);
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     store.history.lock().unwrap().clear();
 

@@ -9,10 +9,10 @@ mod history;
 mod rules;
 
 mod audit;
-mod bench;
 mod copy;
 mod costs;
 mod fence;
+mod fixture;
 mod gateways;
 mod heartbeats;
 mod interrupted;

@@ -5,7 +5,7 @@ use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::rw10;
 
-use super::bench::{BLOCK, Bench, Setup, TARGET};
+use super::fixture::{BLOCK, FencingServer, Setup, TARGET};
 use super::*;
 
 const NODES: u16 = 16;
@@ -61,11 +61,11 @@ fn holder(peer: &mut Peer) -> Option<(u8, u64)> {
 }
 
 /// Starts a server with two portal groups, and logs each node in through the first.
-fn cluster() -> (Bench, Vec<Peer>) {
-    let bench = Bench::of(Setup { groups: &[1, 2], ..Setup::default() });
-    bench.disks[0].open();
-    let peers = (1..=NODES).map(|isid| bench.login(isid)).collect();
-    (bench, peers)
+fn cluster() -> (FencingServer, Vec<Peer>) {
+    let server = FencingServer::of(Setup { groups: &[1, 2], ..Setup::default() });
+    server.disks[0].open();
+    let peers = (1..=NODES).map(|isid| server.login(isid)).collect();
+    (server, peers)
 }
 
 /// A reservation key in the format of Windows: unique to the node, with Microsoft's signature in the low 32
@@ -76,11 +76,11 @@ fn windows_key(node: usize) -> u64 {
 
 #[test]
 fn windows_failover_cluster_command_sequences_work() {
-    let (bench, mut nodes) = cluster();
+    let (server, mut nodes) = cluster();
     // Each node registers through all its paths, with the same key.
     let mut second: Vec<Peer> = (1..=NODES)
         .map(|isid| {
-            let mut peer = Peer::login(bench.portals[1], TARGET, isid);
+            let mut peer = Peer::login(server.portals[1], TARGET, isid);
             assert!(peer.is_ready(0));
             peer
         })
@@ -97,7 +97,7 @@ fn windows_failover_cluster_command_sequences_work() {
         assert_eq!((read(peer), write(peer)), (GOOD, GOOD), "registrants have access");
     }
     // A non-member can read but not write, even with a member's key.
-    let mut stranger = bench.login(99);
+    let mut stranger = server.login(99);
     assert_eq!((read(&mut stranger), write(&mut stranger)), (GOOD, CONFLICT));
     assert_eq!(out(&mut stranger, PREEMPT, TYPE, first_key, first_key), CONFLICT);
     assert_eq!(out(&mut stranger, CLEAR, 0, first_key, 0), CONFLICT);
@@ -235,10 +235,10 @@ fn fence_scsi_fences_survive_target_restart_only_with_aptpl() {
 
 #[test]
 fn mpathpersist_sequences_handle_path_loss_and_preemption() {
-    let (bench, mut first) = cluster();
+    let (server, mut first) = cluster();
     first.truncate(8);
     let path = |isid| {
-        let mut peer = Peer::login(bench.portals[1], TARGET, isid);
+        let mut peer = Peer::login(server.portals[1], TARGET, isid);
         assert!(peer.is_ready(0));
         peer
     };
@@ -266,7 +266,7 @@ fn mpathpersist_sequences_handle_path_loss_and_preemption() {
     assert_eq!(holder(&mut second[0]), None);
     // The failed path logs in and registers again. To confirm that it has not been fenced, the host checks
     // before and after registering that its key still exists on another path.
-    let mut back = bench.login(1);
+    let mut back = server.login(1);
     let before = all_keys(&mut back);
     assert!(before.contains(&key(0)));
     assert_eq!(out(&mut back, REGISTER, 0, 0, key(0)), GOOD);
@@ -347,9 +347,9 @@ fn esx_hosts_lock_with_ats_and_reserve() {
 /// must still complete.
 #[test]
 fn pr_commands_and_tmfs_complete_while_io_queues_are_full() {
-    let bench = Bench::new();
-    let mut writers: Vec<Peer> = (100..132).map(|isid| bench.login(isid)).collect();
-    let mut owner = bench.login(1);
+    let server = FencingServer::new();
+    let mut writers: Vec<Peer> = (100..132).map(|isid| server.login(isid)).collect();
+    let mut owner = server.login(1);
     for writer in &mut writers {
         for lba in 0..24 {
             let frame = writer.command_frame(0, &rw10(0x2a, lba, 1), 0xa1, 512).data(vec![0xee; BLOCK]);
@@ -357,7 +357,7 @@ fn pr_commands_and_tmfs_complete_while_io_queues_are_full() {
         }
         writer.ping();
     }
-    bench.disks[0].await_writes(2);
+    server.disks[0].await_writes(2);
     for (round, key) in (1..=20).enumerate() {
         assert_eq!(ignore(&mut owner, key, true), GOOD, "{round}");
         assert_eq!(keys(&mut owner, 0), [key]);
@@ -370,6 +370,6 @@ fn pr_commands_and_tmfs_complete_while_io_queues_are_full() {
     // On both LUNs, task management functions complete as long as they need not abort a stalled write.
     assert_eq!(super::interrupted::abort_own_tasks(&mut owner), 0);
     super::interrupted::reset_lun(&mut owner, 1);
-    assert_eq!(bench.disks[0].passed(), 0, "a stalled write reached the disk");
+    assert_eq!(server.disks[0].passed(), 0, "a stalled write reached the disk");
     assert_eq!(out(&mut owner, REGISTER, 0, 0, 5), GOOD);
 }

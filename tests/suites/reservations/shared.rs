@@ -7,23 +7,23 @@ use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::{Frame, INITIATOR, opcode};
 
-use super::bench::{BLOCK, Bench, OTHER, Setup, TARGET};
 use super::fence::{assert_waits, begin_basic, begin_out, begin_write, response};
+use super::fixture::{BLOCK, FencingServer, OTHER, Setup, TARGET};
 use super::*;
 
 /// The relative target port identifiers of the four ports. A port's identifier equals its portal group tag,
 /// unless another port has that identifier. It is then the lowest unused number.
 const PORTS: [u16; 4] = [1, 7, 2, 3];
 
-/// A bench and the same initiator port logged in through all four target ports, in the order of [`PORTS`].
-fn login_on_all_ports() -> (Bench, [Peer; 4]) {
-    let bench = Bench::of(Setup { targets: &[TARGET, OTHER], groups: &[1, 7], ..Setup::default() });
+/// A server and the same initiator port logged in through all four target ports, in the order of [`PORTS`].
+fn login_on_all_ports() -> (FencingServer, [Peer; 4]) {
+    let server = FencingServer::of(Setup { targets: &[TARGET, OTHER], groups: &[1, 7], ..Setup::default() });
     let peers = [(TARGET, 0), (TARGET, 1), (OTHER, 0), (OTHER, 1)].map(|(target, portal)| {
-        let mut peer = Peer::login(bench.portals[portal], target, 1);
+        let mut peer = Peer::login(server.portals[portal], target, 1);
         assert!(peer.is_ready(0) && peer.is_ready(1));
         peer
     });
-    (bench, peers)
+    (server, peers)
 }
 
 fn port_name(isid: u16) -> String {
@@ -39,8 +39,8 @@ fn register(peer: &mut Peer, lun: u8, key: u64, flags: u8) -> Answer {
 
 #[test]
 fn all_tg_pt_covers_both_targets() {
-    let (bench, [mut a, mut b, mut c, mut d]) = login_on_all_ports();
-    bench.disks[0].open();
+    let (server, [mut a, mut b, mut c, mut d]) = login_on_all_ports();
+    server.disks[0].open();
     assert_eq!(register(&mut a, 0, 5, 4).status, GOOD);
     let mut expected: Vec<_> = PORTS.iter().map(|&port| (port, 5, false, true, port_name(1))).collect();
     expected.sort();
@@ -53,7 +53,7 @@ fn all_tg_pt_covers_both_targets() {
     for (peer, lun) in [(&mut a, 0), (&mut b, 0), (&mut c, 1), (&mut d, 1)] {
         assert_eq!(peer.write_blocks(lun, 0, &[1; BLOCK], BLOCK).status, GOOD);
     }
-    let mut stranger = Peer::login(bench.portals[1], OTHER, 2);
+    let mut stranger = Peer::login(server.portals[1], OTHER, 2);
     assert!(stranger.is_ready(1));
     assert_eq!(stranger.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, CONFLICT);
     // Unregistering affects only the port that it is sent through. PRGENERATION is then 2, because the
@@ -84,8 +84,8 @@ fn inquiry_reports_relative_target_port_of_each_path() {
 
 #[test]
 fn reservation_moves_across_targets() {
-    let (bench, [mut a, _, mut c, mut d]) = login_on_all_ports();
-    bench.disks[0].open();
+    let (server, [mut a, _, mut c, mut d]) = login_on_all_ports();
+    server.disks[0].open();
     assert_eq!(register(&mut a, 0, 5, 0).status, GOOD);
     assert_eq!(persistent_out(&mut a, 0, 1, 1, 5, 0).status, GOOD);
     let mut id = port_name(1).into_bytes();
@@ -106,14 +106,14 @@ fn reservation_moves_across_targets() {
 
 #[test]
 fn preempt_waits_for_write_sent_through_other_target() {
-    let (bench, [mut a, _, mut c, _]) = login_on_all_ports();
+    let (server, [mut a, _, mut c, _]) = login_on_all_ports();
     assert_eq!(register(&mut a, 0, 1, 0).status, GOOD);
     assert_eq!(register(&mut c, 1, 2, 0).status, GOOD);
     assert_eq!(persistent_out(&mut c, 1, 1, 1, 2, 0).status, GOOD);
     begin_write(&mut c, 1, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut a, 4, 1, 1, 2);
-    assert_waits(&bench, &mut a, 1);
+    assert_waits(&server, &mut a, 1);
     assert_eq!(response(&mut c).bhs[3], GOOD, "the write in flight must succeed");
     assert_eq!(c.command_in(1, &[0; 6], 0).sense_code(), Some((6, 0x2a, 5)));
     assert_eq!(c.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, CONFLICT);
@@ -121,14 +121,14 @@ fn preempt_waits_for_write_sent_through_other_target() {
 
 #[test]
 fn preempt_and_abort_works_across_targets() {
-    let (bench, [mut a, _, _, mut d]) = login_on_all_ports();
+    let (server, [mut a, _, _, mut d]) = login_on_all_ports();
     assert_eq!(register(&mut a, 0, 1, 0).status, GOOD);
     assert_eq!(register(&mut d, 1, 2, 0).status, GOOD);
     assert_eq!(persistent_out(&mut a, 0, 1, 5, 1, 0).status, GOOD);
     begin_write(&mut d, 1, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_basic(&mut a, 5, 5, 1, 2);
-    assert_waits(&bench, &mut a, 1);
+    assert_waits(&server, &mut a, 1);
     let codes = [0; 3].map(|_| d.command_in(1, &[0; 6], 0).sense_code());
     assert_eq!(
         codes,
@@ -140,11 +140,11 @@ fn preempt_and_abort_works_across_targets() {
 
 #[test]
 fn spc2_reserve_excludes_initiators_of_other_target() {
-    let (bench, [mut a, _, mut c, _]) = login_on_all_ports();
+    let (server, [mut a, _, mut c, _]) = login_on_all_ports();
     begin_write(&mut c, 1, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     begin_out(&mut a, &[0x16, 0, 0, 0, 0, 0], &[]);
-    assert_waits(&bench, &mut a, 1);
+    assert_waits(&server, &mut a, 1);
     assert_eq!(response(&mut c).bhs[3], GOOD);
     assert_eq!(c.write_blocks(1, 0, &[1; BLOCK], BLOCK).status, CONFLICT);
     assert_eq!(c.write_blocks(0, 0, &[1; BLOCK], BLOCK).status, GOOD, "the other LUN must stay writable");
@@ -152,9 +152,9 @@ fn spc2_reserve_excludes_initiators_of_other_target() {
 
 #[test]
 fn lun_reset_drains_and_notifies_sessions_of_both_targets() {
-    let (bench, [mut a, mut b, mut c, mut d]) = login_on_all_ports();
+    let (server, [mut a, mut b, mut c, mut d]) = login_on_all_ports();
     begin_write(&mut c, 1, 0);
-    bench.disks[0].await_writes(1);
+    server.disks[0].await_writes(1);
     let reset = Frame::new(opcode::TASK_MANAGEMENT | 0x40)
         .flags(0x85)
         .word(16, 0x7777)
@@ -164,10 +164,10 @@ fn lun_reset_drains_and_notifies_sessions_of_both_targets() {
     a.send(&reset);
     // The ping's response shows that the reset has started. Only then release the write.
     a.ping();
-    bench.disks[0].open();
+    server.disks[0].open();
     let answer = a.expect(opcode::TASK_MANAGEMENT_RESPONSE);
     a.exp_stat_sn = answer.word_at(24).wrapping_add(1);
-    assert_eq!((answer.bhs[2], bench.disks[0].passed()), (0, 1));
+    assert_eq!((answer.bhs[2], server.disks[0].passed()), (0, 1));
     for (peer, lun) in [(&mut a, 0), (&mut b, 0), (&mut c, 1), (&mut d, 1)] {
         assert_eq!(peer.command_in(lun, &[0; 6], 0).sense_code(), Some((6, 0x29, 3)));
         assert_eq!(peer.command_in(lun ^ 1, &[0; 6], 0).status, GOOD, "the reset affected the other LUN");

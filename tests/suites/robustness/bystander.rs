@@ -25,7 +25,7 @@ const BYSTANDER: &str = "iqn.2024-01.invalid.lunkeep:bystander";
 const BLOCK: usize = 512;
 
 /// A running target, and a bystander session that keeps writing and verifying data on it.
-pub(super) struct Bench {
+pub(super) struct WatchedTarget {
     pub(super) target: Target,
     pub(super) iqn: String,
     bystander: Option<JoinHandle<()>>,
@@ -34,7 +34,7 @@ pub(super) struct Bench {
     _folder: Folder,
 }
 
-impl Bench {
+impl WatchedTarget {
     /// Starts the target and the bystander session.
     pub(super) fn new() -> Self {
         let folder = Folder::new();
@@ -60,9 +60,9 @@ impl Bench {
         assert!(peer.is_ready(BYSTANDERS_LUN));
         let (stops, counts) = (Arc::clone(&stop), Arc::clone(&rounds));
         let bystander = Some(thread::spawn(move || work(peer, &stops, &counts)));
-        let mut bench = Self { target, iqn, bystander, stop: Stop(stop), rounds, _folder: folder };
-        bench.assert_bystander_progress();
-        bench
+        let mut watched = Self { target, iqn, bystander, stop: Stop(stop), rounds, _folder: folder };
+        watched.assert_bystander_progress();
+        watched
     }
 
     /// Logs in a peer without digests, and checks that [`LUN`] is ready.

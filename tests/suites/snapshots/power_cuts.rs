@@ -82,7 +82,7 @@ fn record(format: Format) -> (History, Vec<RecordedStep>) {
         &disk,
     ]);
     let mut target = Target::start(command);
-    let socket = target.document()["control"].as_str().unwrap().to_owned();
+    let socket = target.socket().to_owned();
     let ctl = |arguments: &[&str]| {
         PROGRAMS.target(["ctl", "--socket", &socket].iter().chain(arguments).copied()).expect_success();
     };

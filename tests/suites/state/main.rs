@@ -1,6 +1,6 @@
 //! What users do with disks and their state, and the outcome of each. Every command that a refusal prints is run.
 
-mod lab;
+mod workflow;
 
 /// A stopped disk with a fence, whose state is beside it.
 const LAB: &str = "mkdir lab; serve --disk lab/a.vhdx,size=8M; fence; stop;";
@@ -18,7 +18,7 @@ macro_rules! workflows {
     ($($name:ident: $setup:ident, $steps:expr;)*) => {$(
         #[test]
         fn $name() {
-            lab::Lab::run(&[$setup, $steps].concat());
+            workflow::Workflow::run(&[$setup, $steps].concat());
         }
     )*};
 }

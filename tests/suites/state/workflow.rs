@@ -51,7 +51,7 @@ enum Server {
 /// The host lacks something that a step needs.
 struct Skipped;
 
-pub(crate) struct Lab {
+pub(crate) struct Workflow {
     servers: Vec<Server>,
     devices: Vec<String>,
     mounts: Vec<Mount>,
@@ -61,14 +61,14 @@ pub(crate) struct Lab {
     folder: Folder,
 }
 
-impl Lab {
+impl Workflow {
     pub(crate) fn run(steps: &str) {
         let folder = Folder::new();
         std::fs::create_dir(folder.file("bin")).unwrap();
         for name in ["lunkeep-target", "tgtd", "tgtadm"] {
             symlink(programs!().target, folder.file("bin").join(name)).unwrap();
         }
-        let mut lab = Self {
+        let mut workflow = Self {
             servers: Vec::new(),
             devices: Vec::new(),
             mounts: Vec::new(),
@@ -78,7 +78,7 @@ impl Lab {
         };
         for step in steps.split(';').map(str::trim).filter(|step| !step.is_empty()).chain(["stop"]) {
             eprintln!("$ {step}");
-            if lab.step(step).is_err() {
+            if workflow.step(step).is_err() {
                 return;
             }
         }
@@ -262,7 +262,7 @@ impl Server {
     }
 }
 
-impl Drop for Lab {
+impl Drop for Workflow {
     fn drop(&mut self) {
         self.servers.clear();
         for device in &self.devices {

@@ -71,17 +71,17 @@ struct Case {
 }
 
 /// A directory of images that can be restored to its initial state.
-struct Bench {
+struct ImageSet {
     root: tempfile::TempDir,
     folder: PathBuf,
     format: Format,
 }
 
-impl Bench {
+impl ImageSet {
     fn new(case: &Case, format: Format) -> Self {
         let root = scratch::folder();
-        let bench = Self { folder: root.path().join("images"), root, format };
-        fs::create_dir_all(bench.folder.join("sub")).unwrap();
+        let set = Self { folder: root.path().join("images"), root, format };
+        fs::create_dir_all(set.folder.join("sub")).unwrap();
         let blocks = match format {
             Format::Vhd => " --block-size 512K",
             Format::Vhdx => " --block-size 1M",
@@ -96,22 +96,22 @@ impl Bench {
             ("fixed", "--size 4M --fixed".into(), OTHER),
         ] {
             if matches!(name, "base" | "disk") || case.line.contains(&format!("@{name}")) {
-                PROGRAMS.target(bench.words(&format!("image create @{name} {how}"))).expect_success();
-                write(&bench.path(name), format, pieces);
+                PROGRAMS.target(set.words(&format!("image create @{name} {how}"))).expect_success();
+                write(&set.path(name), format, pieces);
             }
         }
-        if let Ok(file) = File::options().write(true).open(bench.path("damaged")) {
+        if let Ok(file) = File::options().write(true).open(set.path("damaged")) {
             // Corrupt the footer copy of a VHD, or append leaked space.
             let at = if format == Format::Vhd { 24 } else { file.metadata().unwrap().len() + (2 << 20) - 8 };
             file.write_all_at(&[0xff; 8], at).unwrap();
         }
         if case.kind != Kind::Offline {
-            let target = bench.serve();
+            let target = set.serve();
             assert!(register(&mut login(&target), 1));
             target.stop();
         }
-        copy(&bench.folder, &bench.root.path().join("pristine"));
-        bench
+        copy(&set.folder, &set.root.path().join("pristine"));
+        set
     }
 
     fn restore(&self) {
@@ -152,7 +152,7 @@ impl Bench {
         let mut peer = login(&target);
         // Rewrite the same bytes, so that the command has data and new metadata to flush.
         assert_eq!(peer.write_blocks(0, u32::try_from(MIB / 512).unwrap(), &[2; PIECE], 512).status, 0);
-        let socket = target.document()["control"].as_str().unwrap().to_owned();
+        let socket = target.socket().to_owned();
         let (success, stderr) = tracer.attach(target.daemon().id(), || {
             if case.kind == Kind::Register {
                 return (register(&mut peer, 2), String::new());
@@ -269,16 +269,16 @@ fn survives_every_fault(case: &Case) {
     }
     let mut violations = Vec::new();
     for &format in formats {
-        let bench = Bench::new(case, format);
-        let trace = bench.root.path().join("trace");
+        let set = ImageSet::new(case, format);
+        let trace = set.root.path().join("trace");
         let (mut tried, mut fired, mut failed) = (0, 0, 0);
         for features in [Features::All, Features::NoHardLinks, Features::NoRenameFlags] {
             let tracer = Tracer { trace: trace.clone(), features, fault: None };
-            bench.restore();
-            let result = bench.run(case, &tracer);
+            set.restore();
+            let result = set.run(case, &tracer);
             assert!(result.success, "{format}, {features:?}, without a fault: {}", result.stderr);
-            bench.verify(case, &result, false).unwrap();
-            let mut faults = tracer.faults(&bench.folder);
+            set.verify(case, &result, false).unwrap();
+            let mut faults = tracer.faults(&set.folder);
             let renames = faults.iter().any(|fault| fault.changes_names());
             let first = random.index(faults.len());
             faults.rotate_left(first);
@@ -290,12 +290,12 @@ fn survives_every_fault(case: &Case) {
                     continue;
                 }
                 let tracer = Tracer { trace: trace.clone(), features, fault: Some(fault) };
-                bench.restore();
-                let result = bench.run(case, &tracer);
+                set.restore();
+                let result = set.run(case, &tracer);
                 tried += 1;
                 fired += usize::from(tracer.fired());
                 failed += usize::from(!result.success);
-                if let Err(violation) = bench.verify(case, &result, fault.persistent) {
+                if let Err(violation) = set.verify(case, &result, fault.persistent) {
                     let trace = tracer.text();
                     let call = trace.lines().find(|line| line.contains("EIO")).unwrap_or_default();
                     violations.push(format!(

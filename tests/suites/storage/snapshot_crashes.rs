@@ -17,9 +17,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::PROGRAMS;
 use crate::images::{self, MIB};
-use crate::snapshots::{Lab, eventually};
+use crate::snapshots::{SnapshotTarget, eventually};
 
-/// The results of `Lab::list` and `Lab::generations`.
+/// The results of `SnapshotTarget::list` and `SnapshotTarget::generations`.
 type State = (&'static str, &'static [u8]);
 
 const OLD: State = ("s1 s2*", &[1, 2, 3, 4]);
@@ -37,36 +37,36 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// A directory of LUNs with snapshots (`pristine`), which is copied to `work` for each attempt.
-struct Bench {
+struct History {
     pristine: Folder,
     work: Folder,
     luns: u8,
 }
 
-impl Bench {
+impl History {
     fn new(luns: u8) -> Self {
         let (pristine, work) = (Folder::new(), Folder::new());
-        Lab::with_history(&work, luns).target.stop();
+        SnapshotTarget::with_history(&work, luns).target.stop();
         copy(work.path(), pristine.path());
         Self { pristine, work, luns }
     }
 
     /// Serves LUNs in the state [`OLD`], including unflushed writes. Also returns the server's PID.
-    fn serve(&self) -> (Lab<'_>, u32) {
+    fn serve(&self) -> (SnapshotTarget<'_>, u32) {
         fs::remove_dir_all(self.work.path()).unwrap();
         copy(self.pristine.path(), self.work.path());
-        let mut lab = Lab::serve(&self.work, self.luns);
-        lab.write(4);
-        let process = lab.target.daemon().id();
-        (lab, process)
+        let mut served = SnapshotTarget::serve(&self.work, self.luns);
+        served.write(4);
+        let process = served.target.daemon().id();
+        (served, process)
     }
 
     /// Restarts the server, and verifies the LUNs and each snapshot. Returns true if they are in the state
     /// `new`, and false if in `OLD`.
     fn is_new(&self, new: State) -> bool {
-        let lab = Lab::serve(&self.work, self.luns);
-        eventually("merges are finished", || !lab.list().contains("deleting"));
-        let (list, generations) = (lab.list(), lab.generations());
+        let served = SnapshotTarget::serve(&self.work, self.luns);
+        eventually("merges are finished", || !served.list().contains("deleting"));
+        let (list, generations) = (served.list(), served.generations());
         let found = (&*list, &*generations);
         assert!(found == OLD || found == new, "{found:?}");
         let names: Vec<_> = list.split(' ').map(|name| name.trim_end_matches('*')).collect();
@@ -74,13 +74,13 @@ impl Bench {
             // Retry, because a deleted snapshot disappears from the list shortly before its deletion has
             // finished.
             eventually("no change is in progress", || {
-                let outcome = lab.try_ctl(&format!("snapshot revert {name}"));
+                let outcome = served.try_ctl(&format!("snapshot revert {name}"));
                 assert!(outcome.success() || outcome.stderr.contains("is in progress"), "{outcome}");
                 outcome.success()
             });
-            assert_eq!(lab.generations(), content_of(name));
+            assert_eq!(served.generations(), content_of(name));
         }
-        assert!(lab.files().iter().all(|files| files.len() == names.len() + 1), "{:?}", lab.files());
+        assert!(served.files().iter().all(|files| files.len() == names.len() + 1), "{:?}", served.files());
         found == new
     }
 }
@@ -93,23 +93,23 @@ fn survives_kills(line: &str, new: State) {
     if !traced_folder::available() {
         return;
     }
-    let (bench, scratch) = (Bench::new(3), Folder::new());
+    let (history, scratch) = (History::new(3), Folder::new());
     let (calls, trace) = (format!("{NAME_CALLS},pwritev,ftruncate"), scratch.file("trace"));
     let steps = || fs::read_to_string(&trace).unwrap().matches("(DELAYED)").count();
     // Delay each system call, so that the kill arrives between call number `step` and the next call.
     let attempt = |step: usize| {
-        let (lab, process) = bench.serve();
+        let (served, process) = history.serve();
         let succeeded = delayed(process.into(), &calls, None, Duration::from_millis(3), &trace, || {
             thread::scope(|scope| {
-                let command = scope.spawn(|| lab.try_ctl(line).success());
+                let command = scope.spawn(|| served.try_ctl(line).success());
                 eventually("the step is reached", || steps() >= step || command.is_finished());
                 kill(process);
                 command.join().unwrap()
             })
         });
-        lab.target.kill();
+        served.target.kill();
         println!("{line}: killed at step {step}");
-        let is_new = bench.is_new(new);
+        let is_new = history.is_new(new);
         assert!(is_new || !succeeded);
         is_new
     };
@@ -133,15 +133,15 @@ fn survives_errors(line: &str, new: State) {
     let all =
         [(1, Features::All), (1, Features::NoRenameFlags), (3, Features::NoHardLinks), (3, Features::All)];
     for &(luns, features) in if report::full() { &all[..] } else { &all[random.index(all.len())..][..1] } {
-        let bench = Bench::new(luns);
+        let history = History::new(luns);
         let attempt = |fault| {
-            let (lab, process) = bench.serve();
+            let (served, process) = history.serve();
             let tracer = Tracer { trace: scratch.file("trace"), features, fault };
-            let outcome = tracer.attach(process, || lab.try_ctl(line));
+            let outcome = tracer.attach(process, || served.try_ctl(line));
             println!("{line}, {luns} LUNs, {features:?}, {fault:?}: {}", outcome.stderr);
-            assert!(!lab.target.log().contains("panicked at"), "{}", lab.target.log());
-            lab.target.kill();
-            let is_new = bench.is_new(new);
+            assert!(!served.target.log().contains("panicked at"), "{}", served.target.log());
+            served.target.kill();
+            let is_new = history.is_new(new);
             assert!(
                 if is_new { !outcome.stderr.contains("on no LUN") } else { !outcome.success() },
                 "{outcome}"
@@ -150,7 +150,7 @@ fn survives_errors(line: &str, new: State) {
         };
         let (is_new, tracer) = attempt(None);
         assert!(is_new);
-        let mut faults = tracer.faults(bench.work.path());
+        let mut faults = tracer.faults(history.work.path());
         // Inject faults with a side effect (a call that fails but still changes files) only in single-LUN
         // runs, because the tracer can simulate the effect for only one thread at a time.
         faults.retain(|fault| fault.changes_files() && (luns == 1) == (fault.effect != Effect::Nothing));
@@ -171,7 +171,7 @@ fn restart_recovers_second_lun_in_a_directory() {
     let disks = ["a.vhdx", "b.vhdx"].map(|name| format!("--disk={},size=8M", folder.name(name)));
     let mut target = Target::serve(PROGRAMS, &disks);
     PROGRAMS.ctl(&target, &["lun", "snapshot", "1", "--name", "s"]);
-    let (process, socket) = (target.daemon().id(), target.document()["control"].as_str().unwrap().to_owned());
+    let (process, socket) = (target.daemon().id(), target.socket().to_owned());
     let has_backup = || {
         fs::read_dir(folder.path())
             .unwrap()
@@ -214,19 +214,19 @@ cases! {
 }
 
 /// Kills the server during a revert, when LUN 1 has its new image and LUN 2 its old one.
-fn kill_mid_revert(bench: &Bench) {
-    let (lab, process) = bench.serve();
-    let inode = |image| std::os::unix::fs::MetadataExt::ino(&fs::metadata(bench.work.file(image)).unwrap());
+fn kill_mid_revert(history: &History) {
+    let (served, process) = history.serve();
+    let inode = |image| std::os::unix::fs::MetadataExt::ino(&fs::metadata(history.work.file(image)).unwrap());
     let before = ["b/disk.vhd", "c/disk.vhdx"].map(inode);
-    let (late, scratch) = (bench.work.file("c/disk.vhdx"), Folder::new());
+    let (late, scratch) = (history.work.file("c/disk.vhdx"), Folder::new());
     thread::scope(|scope| {
         delayed(process.into(), "linkat", Some(&late), TIMEOUT, &scratch.file("trace"), || {
-            scope.spawn(|| lab.try_ctl("snapshot revert s1"));
+            scope.spawn(|| served.try_ctl("snapshot revert s1"));
             eventually("LUN 1 is reverted", || inode("b/disk.vhd") != before[0]);
             kill(process);
         });
     });
-    lab.target.kill();
+    served.target.kill();
     assert_eq!(inode("c/disk.vhdx"), before[1]);
 }
 
@@ -238,27 +238,27 @@ fn interrupted_revert_is_recovered_safely() {
     if !traced_folder::available() {
         return;
     }
-    let bench = Bench::new(3);
-    kill_mid_revert(&bench);
-    let (image, away) = (bench.work.name("b/disk.vhd"), Folder::new());
+    let history = History::new(3);
+    kill_mid_revert(&history);
+    let (image, away) = (history.work.name("b/disk.vhd"), Folder::new());
     // Recovery will discard the image, so nothing may build on it.
-    let child = bench.work.name("b/child.vhd");
+    let child = history.work.name("b/child.vhd");
     for line in [["image", "create", "--parent", &image, &child], ["image", "resize", "--size", "1G", &image]]
     {
         let refused = PROGRAMS.target(line);
         assert!(refused.stderr.contains("has not finished"), "{refused}");
     }
-    fs::rename(bench.work.file("a"), away.file("a")).unwrap();
+    fs::rename(history.work.file("a"), away.file("a")).unwrap();
     let refused = PROGRAMS.target(["serve", "--listen", "127.0.0.1:0", "--disk", &image]);
     assert!(refused.stderr.contains("disk.vhdx.lunkeep-snapshots, which is missing"), "{refused}");
-    fs::rename(away.file("a"), bench.work.file("a")).unwrap();
-    assert!(!bench.is_new(("s1* s2", &[1])));
+    fs::rename(away.file("a"), history.work.file("a")).unwrap();
+    assert!(!history.is_new(("s1* s2", &[1])));
 
-    kill_mid_revert(&bench);
+    kill_mid_revert(&history);
     images::write(image.as_ref(), Format::Vhd, &[(5 * MIB, 9)]);
-    let lab = Lab::serve(&bench.work, 3);
-    lab.target.wait_for_log("was written after the interruption and is kept");
-    assert_eq!(lab.login(1).read_blocks(1, 5 * 2048, 1, 512).data, [9; 512]);
+    let served = SnapshotTarget::serve(&history.work, 3);
+    served.target.wait_for_log("was written after the interruption and is kept");
+    assert_eq!(served.login(1).read_blocks(1, 5 * 2048, 1, 512).data, [9; 512]);
 }
 
 /// The fixture has three unfinished operations: on LUN 0, the merge of the deleted snapshot `s1`; on LUN 1,
@@ -268,9 +268,9 @@ fn version_1_catalog_is_read() {
     let folder = Folder::new();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/snapshots-1.tar.gz");
     run(Command::new("tar").args(["-xzf", archive, "-C"]).arg(folder.path()), TIMEOUT).expect_success();
-    let lab = Lab::serve(&folder, 3);
-    eventually("the merge is finished", || lab.list() == "s2 s3*");
-    assert_eq!(lab.generations(), [1, 2, 3]);
-    eventually("the revert to s2 succeeds", || lab.try_ctl("snapshot revert s2").success());
-    assert_eq!(lab.generations(), [1, 2]);
+    let served = SnapshotTarget::serve(&folder, 3);
+    eventually("the merge is finished", || served.list() == "s2 s3*");
+    assert_eq!(served.generations(), [1, 2, 3]);
+    eventually("the revert to s2 succeeds", || served.try_ctl("snapshot revert s2").success());
+    assert_eq!(served.generations(), [1, 2]);
 }

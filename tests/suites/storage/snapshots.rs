@@ -26,7 +26,7 @@ const GENERATIONS: u8 = 7;
 const RESERVATION_CONFLICT: u8 = 0x18;
 
 /// A served target whose LUNs are each in a directory of their own.
-pub(crate) struct Lab<'a> {
+pub(crate) struct SnapshotTarget<'a> {
     pub(crate) folder: &'a Folder,
     pub(crate) target: Target,
     luns: u8,
@@ -52,13 +52,13 @@ pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-impl<'a> Lab<'a> {
+impl<'a> SnapshotTarget<'a> {
     pub(crate) fn serve(folder: &'a Folder, luns: u8) -> Self {
         Self { folder, target: Target::start(serve_command(folder, luns)), luns }
     }
 
     pub(crate) fn try_ctl(&self, line: &str) -> Outcome {
-        let socket = self.target.document()["control"].as_str().unwrap();
+        let socket = self.target.socket();
         PROGRAMS.target(["ctl", "--json", "--socket", socket].into_iter().chain(line.split(' ')))
     }
 
@@ -151,61 +151,61 @@ impl<'a> Lab<'a> {
     /// Serves LUNs after three rounds of `write`, with snapshot `s1` taken after the first round and `s2`
     /// after the second.
     pub(crate) fn with_history(folder: &'a Folder, luns: u8) -> Self {
-        let lab = Self::serve(folder, luns);
+        let served = Self::serve(folder, luns);
         for generation in 1..=2 {
-            lab.write(generation);
-            lab.ctl(&format!("snapshot create s{generation}"));
+            served.write(generation);
+            served.ctl(&format!("snapshot create s{generation}"));
         }
-        lab.write(3);
-        lab
+        served.write(3);
+        served
     }
 }
 
 #[test]
 fn snapshot_tree_survives_restart_and_deletion() {
     let folder = Folder::new();
-    let lab = Lab::with_history(&folder, 3);
-    assert_eq!(lab.ctl("snapshot create")["name"], "1");
-    lab.refused("snapshot create s1", "has a snapshot s1 already");
-    lab.refused("snapshot create a/b", "cannot be part of a file name");
-    lab.refused("snapshot revert none", "has no snapshot none");
-    lab.write(4);
-    lab.ctl("snapshot revert");
-    assert_eq!((lab.generations(), lab.list()), (vec![1, 2, 3], "s1 s2 1*".into()));
-    lab.ctl("snapshot revert s1");
-    lab.write(5);
-    lab.target.stop();
+    let served = SnapshotTarget::with_history(&folder, 3);
+    assert_eq!(served.ctl("snapshot create")["name"], "1");
+    served.refused("snapshot create s1", "has a snapshot s1 already");
+    served.refused("snapshot create a/b", "cannot be part of a file name");
+    served.refused("snapshot revert none", "has no snapshot none");
+    served.write(4);
+    served.ctl("snapshot revert");
+    assert_eq!((served.generations(), served.list()), (vec![1, 2, 3], "s1 s2 1*".into()));
+    served.ctl("snapshot revert s1");
+    served.write(5);
+    served.target.stop();
 
-    let lab = Lab::serve(&folder, 3);
-    assert_eq!((lab.generations(), lab.list()), (vec![1, 5], "s1* s2 1".into()));
-    lab.refused("snapshot delete s1", "the LUN's current state and snapshot s2 are based on snapshot s1");
+    let served = SnapshotTarget::serve(&folder, 3);
+    assert_eq!((served.generations(), served.list()), (vec![1, 5], "s1* s2 1".into()));
+    served.refused("snapshot delete s1", "the LUN's current state and snapshot s2 are based on snapshot s1");
     // Delete a snapshot in another branch.
-    lab.ctl("snapshot delete s2");
-    assert_eq!(lab.generations(), [1, 5]);
-    lab.ctl("snapshot revert 1");
-    assert_eq!(lab.generations(), [1, 2, 3]);
+    served.ctl("snapshot delete s2");
+    assert_eq!(served.generations(), [1, 5]);
+    served.ctl("snapshot revert 1");
+    assert_eq!(served.generations(), [1, 2, 3]);
     for name in ["x", "y", "leaf"] {
-        lab.ctl(&format!("snapshot create {name}"));
+        served.ctl(&format!("snapshot create {name}"));
     }
-    lab.ctl("snapshot revert y");
-    lab.ctl("lun grow 2 10M");
-    lab.write(6);
+    served.ctl("snapshot revert y");
+    served.ctl("lun grow 2 10M");
+    served.write(6);
     // Delete a leaf snapshot, and then the served image's ancestors: a distant one, its parent, its
     // grandparent, and the base.
     for (name, left) in [("leaf", "s1 1 x y*"), ("s1", "1 x y*"), ("y", "1 x*"), ("1", "x*"), ("x", "")] {
-        lab.ctl(&format!("snapshot delete {name}"));
-        assert_eq!((lab.generations(), lab.list()), (vec![1, 2, 3, 6], left.into()));
+        served.ctl(&format!("snapshot delete {name}"));
+        assert_eq!((served.generations(), served.list()), (vec![1, 2, 3, 6], left.into()));
     }
-    assert_eq!(lab.files(), [["disk.vhdx"], ["disk.vhd"], ["disk.vhdx"]]);
-    lab.write(7);
-    assert!(!lab.target.log().contains("LUN is failed"), "{}", lab.target.log());
-    lab.target.stop();
+    assert_eq!(served.files(), [["disk.vhdx"], ["disk.vhd"], ["disk.vhdx"]]);
+    served.write(7);
+    assert!(!served.target.log().contains("LUN is failed"), "{}", served.target.log());
+    served.target.stop();
     for image in IMAGES {
         PROGRAMS.target(["image", "check", &folder.name(image)]).expect_success();
     }
-    let lab = Lab::serve(&folder, 3);
-    assert_eq!(lab.generations(), [1, 2, 3, 6, 7]);
-    assert_eq!(lab.ctl("status")["targets"][0]["luns"][2]["size"], 10 << 20);
+    let served = SnapshotTarget::serve(&folder, 3);
+    assert_eq!(served.generations(), [1, 2, 3, 6, 7]);
+    assert_eq!(served.ctl("status")["targets"][0]["luns"][2]["size"], 10 << 20);
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn snapshot_is_consistent_across_luns() {
     let folder = Folder::new();
     let mut command = serve_command(&folder, 3);
     command.env_remove("LUNKEEP_IO_ENGINE");
-    let lab = Lab { folder: &folder, target: Target::start(command), luns: 3 };
+    let served = SnapshotTarget { folder: &folder, target: Target::start(command), luns: 3 };
     let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let writes_go_on = || {
         let before = written.load(Ordering::SeqCst);
@@ -225,7 +225,7 @@ fn snapshot_is_consistent_across_luns() {
             .enumerate()
             .map(|(lun, format)| {
                 let mut block = [0; 512];
-                open(&lab.snapshot_file(lun, name), format, Access::ReadOnly)
+                open(&served.snapshot_file(lun, name), format, Access::ReadOnly)
                     .unwrap()
                     .read_at(&mut block, 0)
                     .unwrap();
@@ -238,20 +238,20 @@ fn snapshot_is_consistent_across_luns() {
         for round in 0..if report::full() { 100 } else { 8 } {
             writes_go_on();
             let acknowledged = written.load(Ordering::SeqCst);
-            lab.ctl(&format!("snapshot create {round}"));
+            served.ctl(&format!("snapshot create {round}"));
             let found = counters(&round.to_string());
             assert!(is_consistent(&found) && found[2] >= acknowledged, "round {round}: {found:?}");
-            lab.ctl(&format!("snapshot delete {round}"));
+            served.ctl(&format!("snapshot delete {round}"));
         }
         // Control: snapshots of one LUN at a time are inconsistent.
         for lun in 0..3 {
             writes_go_on();
-            lab.ctl(&format!("lun snapshot {lun} --name apart"));
+            served.ctl(&format!("lun snapshot {lun} --name apart"));
         }
         assert!(!is_consistent(&counters("apart")));
-        assert_eq!(lab.list(), "apart*:partial");
+        assert_eq!(served.list(), "apart*:partial");
     };
-    let mut peer = lab.login(1);
+    let mut peer = served.login(1);
     thread::scope(|scope| {
         scope.spawn(|| {
             for counter in (1u64..).take_while(|_| !stop.load(Ordering::SeqCst)) {
@@ -269,8 +269,8 @@ fn snapshot_is_consistent_across_luns() {
 #[test]
 fn node_stays_fenced_after_snapshot_revert() {
     let folder = Folder::new();
-    let lab = Lab::serve(&folder, 3);
-    let (mut a, mut b) = (lab.login(2), lab.login(3));
+    let served = SnapshotTarget::serve(&folder, 3);
+    let (mut a, mut b) = (served.login(2), served.login(3));
     let out = |peer: &mut Peer, action: u8, key: u8, other: u8| {
         let mut list = [0; 24];
         (list[7], list[15], list[20]) = (key, other, u8::from(action == 0));
@@ -281,28 +281,28 @@ fn node_stays_fenced_after_snapshot_revert() {
     out(&mut a, register, 0, 0xa);
     out(&mut b, register, 0, 0xb);
     out(&mut a, reserve, 0xa, 0);
-    lab.ctl("snapshot create");
+    served.ctl("snapshot create");
     out(&mut b, preempt_and_abort, 0xb, 0xa);
-    lab.refused("snapshot revert", "reserved; use --force");
+    served.refused("snapshot revert", "reserved; use --force");
     assert_eq!(b.command_in(0, &[0; 6], 0).status, 0, "the refused revert affected LUN 0");
-    lab.ctl("snapshot revert --force");
+    served.ctl("snapshot revert --force");
     assert_eq!(b.command_in(0, &[0; 6], 0).sense_code(), Some((6, 0x28, 0)));
-    let check = |lab: &Lab<'_>| {
-        let write = |isid| lab.login(isid).write_blocks(1, 0, &[1; 512], 512).status;
+    let check = |served: &SnapshotTarget<'_>| {
+        let write = |isid| served.login(isid).write_blocks(1, 0, &[1; 512], 512).status;
         assert_eq!((write(2), write(3)), (RESERVATION_CONFLICT, 0));
     };
-    check(&lab);
-    lab.target.kill();
-    check(&Lab::serve(&folder, 3));
+    check(&served);
+    served.target.kill();
+    check(&SnapshotTarget::serve(&folder, 3));
 }
 
 #[test]
 fn aborted_snapshot_reports_only_the_lun_that_failed() {
     let folder = Folder::new();
-    let lab = Lab::with_history(&folder, 3);
+    let served = SnapshotTarget::with_history(&folder, 3);
     fs::rename(folder.file(IMAGES[2]), folder.file("c/moved.vhdx")).unwrap();
     for line in ["snapshot create s3", "snapshot revert s1"] {
-        let error = lab.try_ctl(line).stderr;
+        let error = served.try_ctl(line).stderr;
         assert!(error.contains("LUN 2: ") && error.contains("took effect on no LUN"), "{error}");
         assert!(!error.contains("another LUN"), "{error}");
     }
@@ -311,47 +311,47 @@ fn aborted_snapshot_reports_only_the_lun_that_failed() {
 #[test]
 fn snapshot_is_refused_if_target_has_writable_raw_lun() {
     let folder = Folder::new();
-    let lab = Lab::with_history(&folder, 3);
+    let served = SnapshotTarget::with_history(&folder, 3);
     let raw = folder.name("more.raw");
-    lab.ctl(&format!("lun add {raw},size=1M"));
-    lab.refused("snapshot create", "/3 is a raw image; nothing was changed");
-    lab.refused("snapshot revert s1", "not every writable LUN has it");
-    lab.ctl("lun remove 3");
-    lab.ctl(&format!("lun add {raw},ro"));
-    assert_eq!(lab.ctl("snapshot create s3")["luns"], serde_json::json!([0, 1, 2]));
+    served.ctl(&format!("lun add {raw},size=1M"));
+    served.refused("snapshot create", "/3 is a raw image; nothing was changed");
+    served.refused("snapshot revert s1", "not every writable LUN has it");
+    served.ctl("lun remove 3");
+    served.ctl(&format!("lun add {raw},ro"));
+    assert_eq!(served.ctl("snapshot create s3")["luns"], serde_json::json!([0, 1, 2]));
 
-    lab.ctl("lun remove 2");
-    let lab = Lab { luns: 2, ..lab };
-    lab.refused("snapshot revert s1", "it was taken of 3 LUNs");
-    lab.ctl("snapshot revert s1 --partial");
-    assert_eq!(lab.generations(), [1]);
+    served.ctl("lun remove 2");
+    let served = SnapshotTarget { luns: 2, ..served };
+    served.refused("snapshot revert s1", "it was taken of 3 LUNs");
+    served.ctl("snapshot revert s1 --partial");
+    assert_eq!(served.generations(), [1]);
 }
 
 #[test]
 fn snapshot_with_dependents_is_not_merged() {
     let folder = Folder::new();
-    let lab = Lab::with_history(&folder, 3);
-    let snapshot = lab.snapshot_file(2, "s2");
+    let served = SnapshotTarget::with_history(&folder, 3);
+    let snapshot = served.snapshot_file(2, "s2");
     let (before, parent) = (fs::read(&snapshot).unwrap(), snapshot.to_str().unwrap());
     for clone in ["c/clone.vhdx", "elsewhere.vhdx"].map(|name| folder.name(name)) {
         PROGRAMS.target(["image", "create", &clone, "--parent", parent]).expect_success();
-        lab.refused("snapshot delete s2", &format!("{clone} is based on"));
+        served.refused("snapshot delete s2", &format!("{clone} is based on"));
         fs::remove_file(clone).unwrap();
-        lab.refused("snapshot delete s2", "cannot be found");
+        served.refused("snapshot delete s2", "cannot be found");
         PROGRAMS.target(["image", "forget", parent]).expect_success();
     }
     let reader = open(&snapshot, Format::Vhdx, Access::ReadOnly).unwrap();
-    lab.refused("snapshot delete s2", "is in use by another LUN or program");
+    served.refused("snapshot delete s2", "is in use by another LUN or program");
     drop(reader);
     fs::hard_link(&snapshot, folder.file("backup")).unwrap();
-    lab.refused("snapshot delete s2", "other hard links");
+    served.refused("snapshot delete s2", "other hard links");
     fs::remove_file(folder.file("backup")).unwrap();
     fs::set_permissions(&snapshot, fs::Permissions::from_mode(0o444)).unwrap();
-    lab.refused("snapshot delete s2", "write-protected");
+    served.refused("snapshot delete s2", "write-protected");
     assert!(fs::read(&snapshot).unwrap() == before);
-    assert_eq!(lab.generations(), [1, 2, 3]);
-    lab.ctl("snapshot revert s2");
-    assert_eq!(lab.generations(), [1, 2]);
+    assert_eq!(served.generations(), [1, 2, 3]);
+    served.ctl("snapshot revert s2");
+    assert_eq!(served.generations(), [1, 2]);
 }
 
 #[test]
@@ -362,53 +362,58 @@ fn golden_image_is_never_changed() {
     PROGRAMS.target(["image", "create", &golden, "--size", "8M"]).expect_success();
     PROGRAMS.target(["image", "create", &folder.name(IMAGES[0]), "--parent", &golden]).expect_success();
     let before = fs::read(&golden).unwrap();
-    let lab = Lab::with_history(&folder, 1);
-    lab.ctl("lun snapshot 0 --name own");
-    assert_eq!(lab.list(), "s1 s2 own*");
+    let served = SnapshotTarget::with_history(&folder, 1);
+    served.ctl("lun snapshot 0 --name own");
+    assert_eq!(served.list(), "s1 s2 own*");
     for name in ["s1", "own", "s2"] {
-        lab.ctl(&format!("snapshot delete {name}"));
+        served.ctl(&format!("snapshot delete {name}"));
     }
-    lab.refused("snapshot delete golden", "has no snapshot golden");
-    assert_eq!(lab.generations(), [1, 2, 3]);
+    served.refused("snapshot delete golden", "has no snapshot golden");
+    assert_eq!(served.generations(), [1, 2, 3]);
     assert!(fs::read(&golden).unwrap() == before);
 }
 
 /// Deletes snapshot `s`, with the merge slowed down while `during` runs. Returns the outcome and the LUN's
 /// expected content.
-fn slow_merge(lab: &Lab<'_>, lun: u8, during: impl FnOnce(&mut Peer, &mut [u8])) -> (Outcome, Vec<u8>) {
+fn slow_merge(
+    served: &SnapshotTarget<'_>,
+    lun: u8,
+    during: impl FnOnce(&mut Peer, &mut [u8]),
+) -> (Outcome, Vec<u8>) {
     const MIBS: u32 = 160;
-    lab.ctl(&format!("lun grow {lun} {MIBS}M"));
-    let (mut peer, mut model) = (lab.login(1), vec![0; (MIBS * BLOCKS_PER_MIB) as usize]);
+    served.ctl(&format!("lun grow {lun} {MIBS}M"));
+    let (mut peer, mut model) = (served.login(1), vec![0; (MIBS * BLOCKS_PER_MIB) as usize]);
     for byte in [1, 2] {
         for lba in (0..MIBS).map(|mib| mib * BLOCKS_PER_MIB + u32::from(byte)) {
             assert_eq!(peer.write_blocks(lun, lba, &[byte; 1024], 512).status, 0);
             model[lba as usize..][..2].fill(byte);
         }
         if byte == 1 {
-            lab.ctl("snapshot create s");
+            served.ctl("snapshot create s");
         }
     }
     let (process, snapshot) =
-        (lab.ctl("status")["pid"].as_u64().unwrap(), lab.snapshot_file(lun.into(), "s"));
+        (served.ctl("status")["pid"].as_u64().unwrap(), served.snapshot_file(lun.into(), "s"));
     let delay = Duration::from_millis(100);
     let outcome = thread::scope(|scope| {
-        let deleting = delayed(process, "pwritev", Some(&snapshot), delay, &lab.folder.file("trace"), || {
-            let deleting = scope.spawn(|| lab.try_ctl("snapshot delete s"));
-            eventually("the merge is partly done", || {
-                let progress = lab.ctl("snapshot list")["snapshots"][0]["progress"].as_f64();
-                progress.is_some_and(|done| done > 0.04 && done < 1.0)
+        let deleting =
+            delayed(process, "pwritev", Some(&snapshot), delay, &served.folder.file("trace"), || {
+                let deleting = scope.spawn(|| served.try_ctl("snapshot delete s"));
+                eventually("the merge is partly done", || {
+                    let progress = served.ctl("snapshot list")["snapshots"][0]["progress"].as_f64();
+                    progress.is_some_and(|done| done > 0.04 && done < 1.0)
+                });
+                during(&mut peer, &mut model);
+                deleting
             });
-            during(&mut peer, &mut model);
-            deleting
-        });
         deleting.join().unwrap()
     });
     (outcome, model)
 }
 
 /// Compares the first blocks of each MiB.
-fn assert_holds(lab: &Lab<'_>, lun: u8, model: &[u8]) {
-    let mut peer = lab.login(1);
+fn assert_holds(served: &SnapshotTarget<'_>, lun: u8, model: &[u8]) {
+    let mut peer = served.login(1);
     assert!(peer.is_ready(lun));
     for (lba, expected) in (0..).step_by(BLOCKS_PER_MIB as usize).zip(model.chunks(BLOCKS_PER_MIB as usize)) {
         let found: Vec<u8> = peer.read_blocks(lun, lba, 16, 512).data.into_iter().step_by(512).collect();
@@ -422,18 +427,18 @@ fn running_merge_allows_changes_to_other_luns_and_can_be_cancelled() {
         return;
     }
     let folder = Folder::new();
-    let lab = Lab::serve(&folder, 1);
-    let (outcome, model) = slow_merge(&lab, 0, |_, _| {
-        lab.ctl(&format!("lun add {},size=1M", folder.name("other.raw")));
-        lab.ctl("lun remove 1");
-        lab.refused("lun grow 0 +1M", "in progress");
-        lab.ctl("snapshot cancel s");
+    let served = SnapshotTarget::serve(&folder, 1);
+    let (outcome, model) = slow_merge(&served, 0, |_, _| {
+        served.ctl(&format!("lun add {},size=1M", folder.name("other.raw")));
+        served.ctl("lun remove 1");
+        served.refused("lun grow 0 +1M", "in progress");
+        served.ctl("snapshot cancel s");
     });
     assert!(outcome.stderr.contains("was interrupted"), "{outcome}");
-    assert_eq!(lab.ctl("snapshot list")["snapshots"][0]["state"], "deleting");
-    assert_holds(&lab, 0, &model);
-    lab.ctl("snapshot delete s");
-    assert_holds(&lab, 0, &model);
+    assert_eq!(served.ctl("snapshot list")["snapshots"][0]["state"], "deleting");
+    assert_holds(&served, 0, &model);
+    served.ctl("snapshot delete s");
+    assert_holds(&served, 0, &model);
 }
 
 #[test]
@@ -442,27 +447,27 @@ fn clone_still_uses_golden_image_after_cancelled_detach() {
         return;
     }
     let folder = Folder::new();
-    let lab = Lab::serve(&folder, 1);
-    lab.ctl("lun grow 0 160M");
-    let (mut peer, mut model) = (lab.login(1), vec![0; 160 * BLOCKS_PER_MIB as usize]);
+    let served = SnapshotTarget::serve(&folder, 1);
+    served.ctl("lun grow 0 160M");
+    let (mut peer, mut model) = (served.login(1), vec![0; 160 * BLOCKS_PER_MIB as usize]);
     let mut write = |peer: &mut Peer, lun, mib: u32, byte| {
         assert_eq!(peer.write_blocks(lun, mib * BLOCKS_PER_MIB, &[byte; 512], 512).status, 0);
         model[(mib * BLOCKS_PER_MIB) as usize] = byte;
     };
     (0..160).for_each(|mib| write(&mut peer, 0, mib, 1));
-    let clone = folder.file("clone").with_extension(lab.snapshot_file(0, "1").extension().unwrap());
-    lab.ctl(&format!("lun clone 0 {}", clone.display()));
+    let clone = folder.file("clone").with_extension(served.snapshot_file(0, "1").extension().unwrap());
+    served.ctl(&format!("lun clone 0 {}", clone.display()));
     assert!(peer.is_ready(1));
     let (process, listed) =
-        (lab.ctl("status")["pid"].as_u64().unwrap(), || lab.ctl("lun list")["luns"][1].clone());
+        (served.ctl("status")["pid"].as_u64().unwrap(), || served.ctl("lun list")["luns"][1].clone());
     let outcome = thread::scope(|scope| {
         delayed(process, "pwritev", None, Duration::from_millis(50), &folder.file("trace"), || {
-            let detach = scope.spawn(|| lab.try_ctl("lun detach 1"));
+            let detach = scope.spawn(|| served.try_ctl("lun detach 1"));
             eventually("the copy has begun", || {
                 listed()["progress"].as_f64().is_some_and(|done| done > 0.01)
             });
             write(&mut peer, 1, 0, 2);
-            lab.ctl("lun detach 1 --cancel");
+            served.ctl("lun detach 1 --cancel");
             detach.join().unwrap()
         })
     });
@@ -470,8 +475,8 @@ fn clone_still_uses_golden_image_after_cancelled_detach() {
     let names = fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(names.filter(|name| name.to_string_lossy().starts_with(".lunkeep-new")).count(), 0);
     write(&mut peer, 1, 1, 3);
-    lab.ctl("lun detach 1");
-    assert_holds(&lab, 1, &model);
+    served.ctl("lun detach 1");
+    assert_holds(&served, 1, &model);
 }
 
 #[test]
@@ -482,8 +487,8 @@ fn writes_during_merge_are_kept() {
     let mut random = Random::new(seed("merge"));
     for lun in 0..2 {
         let folder = Folder::new();
-        let lab = Lab::serve(&folder, lun + 1);
-        let (outcome, model) = slow_merge(&lab, lun, |peer, model| {
+        let served = SnapshotTarget::serve(&folder, lun + 1);
+        let (outcome, model) = slow_merge(&served, lun, |peer, model| {
             // Write to both merged and not yet merged ranges. A `byte` of 0 means unmap; the long unmaps
             // cover whole image blocks.
             for (mib, byte, blocks) in
@@ -497,9 +502,9 @@ fn writes_during_merge_are_kept() {
             }
         });
         outcome.expect_success();
-        assert_holds(&lab, lun, &model);
-        lab.target.kill();
-        assert_holds(&Lab::serve(&folder, lun + 1), lun, &model);
+        assert_holds(&served, lun, &model);
+        served.target.kill();
+        assert_holds(&SnapshotTarget::serve(&folder, lun + 1), lun, &model);
     }
 }
 
@@ -509,18 +514,18 @@ fn interrupted_merge_resumes_when_server_restarts() {
         return;
     }
     let folder = Folder::new();
-    let mut lab = Lab::serve(&folder, 1);
-    let process = rustix::process::Pid::from_raw(lab.target.daemon().id().cast_signed()).unwrap();
-    let (_, model) = slow_merge(&lab, 0, |_, _| {
+    let mut served = SnapshotTarget::serve(&folder, 1);
+    let process = rustix::process::Pid::from_raw(served.target.daemon().id().cast_signed()).unwrap();
+    let (_, model) = slow_merge(&served, 0, |_, _| {
         rustix::process::kill_process(process, rustix::process::Signal::TERM).unwrap();
         let status = format!("/proc/{}/status", process.as_raw_nonzero());
         eventually("the server has exited", || fs::read_to_string(&status).unwrap().contains("zombie"));
     });
-    assert_eq!(lab.target.daemon().wait(TIMEOUT).unwrap().code(), Some(0), "{}", lab.target.log());
-    lab.target.kill();
+    assert_eq!(served.target.daemon().wait(TIMEOUT).unwrap().code(), Some(0), "{}", served.target.log());
+    served.target.kill();
     let reset = PROGRAMS.target(["image", "reset", &folder.name(IMAGES[0])]);
     assert!(reset.stderr.contains("is a deleted snapshot"), "{reset}");
-    let lab = Lab::serve(&folder, 1);
-    eventually("the merge is finished", || lab.list().is_empty());
-    assert_holds(&lab, 0, &model);
+    let served = SnapshotTarget::serve(&folder, 1);
+    eventually("the merge is finished", || served.list().is_empty());
+    assert_holds(&served, 0, &model);
 }

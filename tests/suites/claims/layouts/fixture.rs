@@ -22,13 +22,13 @@ pub(super) const MIB: u64 = 1 << 20;
 pub(super) const SIZE: u64 = 8 * MIB;
 pub(super) const EXCLUSIVE: Mode = Mode::Exclusive { fence_reads: true };
 
-pub(super) struct Bench {
+pub(super) struct ClaimTarget {
     pub(super) target: Target,
     pub(super) folder: Folder,
     pub(super) portal: SocketAddr,
 }
 
-impl Bench {
+impl ClaimTarget {
     /// Two blank raw LUNs: `disk.raw` and `other.raw`.
     pub(super) fn new() -> Self {
         let folder = Folder::new();

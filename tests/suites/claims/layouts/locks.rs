@@ -12,7 +12,9 @@ use lunkeep_initiator::cluster::locks::{AcquireError, Lock, LockLun, Locks, Lock
 use lunkeep_tests::liar::{Liar, Lie};
 use lunkeep_tests::process::Daemon;
 
-use super::bench::{Bench, EXCLUSIVE, PROGRAMS, SIZE, departure, eventually, gpt_header, shared, write};
+use super::fixture::{
+    ClaimTarget, EXCLUSIVE, PROGRAMS, SIZE, departure, eventually, gpt_header, shared, write,
+};
 use DiskLayout::{Auto, LastMib, WholeDisk};
 
 fn start(claimed: &Claimed) -> Locks {
@@ -25,12 +27,12 @@ async fn try_lock(locks: &Locks) -> Result<Lock, AcquireError> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_survives_online_growth() {
-    let bench = Bench::new();
-    let first = bench.claim(1, shared(1), Auto).await;
+    let served = ClaimTarget::new();
+    let first = served.claim(1, shared(1), Auto).await;
     let holder = start(&first);
     let lock = try_lock(&holder).await.unwrap();
-    bench.grow(2 * SIZE);
-    let second = bench.claim(2, shared(2), Auto).await;
+    served.grow(2 * SIZE);
+    let second = served.claim(2, shared(2), Auto).await;
     let waiter = start(&second);
     assert!(matches!(try_lock(&waiter).await, Err(AcquireError::Held { .. })));
     eventually("both see the new size", || {
@@ -39,32 +41,32 @@ async fn lock_survives_online_growth() {
     .await;
     lock.release().await;
     try_lock(&waiter).await.unwrap();
-    assert!(bench.image().iter().all(|&byte| byte == 0));
+    assert!(served.image().iter().all(|&byte| byte == 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn layout_migration_preserves_locks_of_dead_nodes() {
-    let bench = Bench::new();
-    let (dead, other) = (bench.claim(1, shared(1), LastMib).await, bench.claim(2, shared(2), Auto).await);
+    let served = ClaimTarget::new();
+    let (dead, other) = (served.claim(1, shared(1), LastMib).await, served.claim(2, shared(2), Auto).await);
     let (locks, key) = (start(&dead), departure(&dead).victim());
     std::mem::forget(try_lock(&locks).await.unwrap());
     other.fence(departure(&dead)).await.unwrap();
     other.park().await.unwrap();
 
-    let operator = bench.open(3, EXCLUSIVE, Auto).await;
+    let operator = served.open(3, EXCLUSIVE, Auto).await;
     operator.migrate().await.unwrap();
     let listed = operator.list_locks().await.unwrap();
     assert_eq!(
         listed.iter().map(|lock| (lock.entry.owner, lock.registered)).collect::<Vec<_>>(),
         [(key, false)]
     );
-    assert!(bench.image().iter().all(|&byte| byte == 0));
+    assert!(served.image().iter().all(|&byte| byte == 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn torn_lock_block_is_reread() {
-    let bench = Bench::new();
-    let first = bench.claim(1, shared(1), Auto).await;
+    let served = ClaimTarget::new();
+    let first = served.claim(1, shared(1), Auto).await;
     let holder = start(&first);
     let _lock = try_lock(&holder).await.unwrap();
 
@@ -76,8 +78,9 @@ async fn torn_lock_block_is_reread() {
             pdu.data[at * 512 + 30] ^= 1;
         }
     };
-    let bench = Bench { portal: Liar::to(bench.portal, Box::new(|_| {}), Box::new(tear)).portal(), ..bench };
-    let second = bench.claim(2, shared(2), Auto).await;
+    let served =
+        ClaimTarget { portal: Liar::to(served.portal, Box::new(|_| {}), Box::new(tear)).portal(), ..served };
+    let second = served.claim(2, shared(2), Auto).await;
     tears.store(2, Ordering::SeqCst);
     assert_eq!(second.list_locks().await.unwrap().len(), 1);
     assert_eq!(tears.swap(2, Ordering::SeqCst), 0);
@@ -90,10 +93,10 @@ async fn torn_lock_block_is_reread() {
 /// The locks are on a separate LUN. Fencing the holder from only that LUN must not free its lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_takeover_requires_fencing_holder_from_data_lun() {
-    let bench = Bench::new().foreign();
+    let served = ClaimTarget::new().foreign();
     let join = async |node: u8| {
-        let data = bench.claim(node, shared(node.into()), WholeDisk).await;
-        let locks = Claimed::open(bench.config(node, 1, shared(node.into()))).await.unwrap();
+        let data = served.claim(node, shared(node.into()), WholeDisk).await;
+        let locks = Claimed::open(served.config(node, 1, shared(node.into()))).await.unwrap();
         locks.acquire().await.unwrap();
         let space = LockLun::new(data.clone(), locks.clone()).unwrap();
         (data, locks, Locks::start(Arc::new(space), LocksConfig::default()).unwrap())
@@ -101,7 +104,7 @@ async fn lock_takeover_requires_fencing_holder_from_data_lun() {
     let (first, first_locks, holder) = join(1).await;
     // The first node takes the lock and then does nothing, as if it were frozen.
     let (victim, lock) = (departure(&first_locks), try_lock(&holder).await.unwrap());
-    bench.grow(2 * SIZE);
+    served.grow(2 * SIZE);
     let (_second, second_locks, waiter) = join(2).await;
     assert!(matches!(try_lock(&waiter).await, Err(AcquireError::Held { .. })));
 
@@ -117,26 +120,26 @@ async fn lock_takeover_requires_fencing_holder_from_data_lun() {
 /// The target has no metadata area, and a GPT covers the whole disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_need_separate_lun_if_data_lun_has_no_room() {
-    let bench = Bench::new();
-    write(&bench.open_unclaimed().await, 512, &gpt_header(SIZE)).await.unwrap();
-    let before = bench.image();
-    let lock = |bench: &Bench, more: &[&str]| {
-        bench.initiator(&[&["lock", &bench.url(0), "name"], more, &["--", "true"]].concat())
+    let served = ClaimTarget::new();
+    write(&served.open_unclaimed().await, 512, &gpt_header(SIZE)).await.unwrap();
+    let before = served.image();
+    let lock = |served: &ClaimTarget, more: &[&str]| {
+        served.initiator(&[&["lock", &served.url(0), "name"], more, &["--", "true"]].concat())
     };
     assert_eq!(
-        lock(&bench, &["--lock-lun", &bench.url(1)]).code(),
+        lock(&served, &["--lock-lun", &served.url(1)]).code(),
         Some(2),
         "--lock-lun must be refused if the target has a metadata area"
     );
 
-    let bench = bench.foreign();
-    let refused = lock(&bench, &[]);
+    let served = served.foreign();
+    let refused = lock(&served, &[]);
     assert!(refused.code() == Some(5) && refused.stderr.contains("--lock-lun"), "{refused}");
-    write(&bench.open_unclaimed().await, 512, &gpt_header(SIZE))
+    write(&served.open_unclaimed().await, 512, &gpt_header(SIZE))
         .await
         .expect("the refused lock left a reservation");
 
-    let (url, lock_lun, state) = (bench.url(0), bench.url(1), bench.folder.name("holder"));
+    let (url, lock_lun, state) = (served.url(0), served.url(1), served.folder.name("holder"));
     let words = [
         "lock",
         &url,
@@ -152,8 +155,8 @@ async fn locks_need_separate_lun_if_data_lun_has_no_room() {
     ];
     let (holder, _input) = Daemon::with_input(Command::new(PROGRAMS.initiator).args(words));
     holder.wait_for_output(|lines| lines.iter().any(|line| line == "held").then_some(()));
-    assert_eq!(lock(&bench, &["--lock-lun", &lock_lun, "--no-wait"]).code(), Some(11));
-    let listed = bench.initiator(&["lock", &url, "--list", "--lock-lun", &lock_lun]).expect_success();
+    assert_eq!(lock(&served, &["--lock-lun", &lock_lun, "--no-wait"]).code(), Some(11));
+    let listed = served.initiator(&["lock", &url, "--list", "--lock-lun", &lock_lun]).expect_success();
     assert!(listed.starts_with("name: held"), "{listed}");
-    assert!(bench.image() == before);
+    assert!(served.image() == before);
 }

@@ -1,6 +1,6 @@
 //! Whole-disk and last-MiB claims against a real target, and the model of the choice between them.
 
-mod bench;
+mod fixture;
 mod last_mib;
 mod locks;
 mod model;

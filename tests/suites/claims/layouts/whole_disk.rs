@@ -11,8 +11,8 @@ use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, report};
 
-use super::bench::{
-    Bench, EXCLUSIVE, MIB, PROGRAMS, SIZE, departure, eventually, gpt_header, read_all, shared, write,
+use super::fixture::{
+    ClaimTarget, EXCLUSIVE, MIB, PROGRAMS, SIZE, departure, eventually, gpt_header, read_all, shared, write,
 };
 use DiskLayout::{Auto, LastMib};
 
@@ -20,8 +20,8 @@ use DiskLayout::{Auto, LastMib};
 /// from the test's own writes.
 async fn check_lifecycle(folder: Folder, name: &str) {
     let disk = folder.name(name);
-    let bench = Bench::serve(folder, &[disk]);
-    let plain = bench.open_unclaimed().await;
+    let served = ClaimTarget::serve(folder, &[disk]);
+    let plain = served.open_unclaimed().await;
     let mut expected = read_all(&plain).await;
     let size = expected.len() as u64;
     plain.close().await;
@@ -32,14 +32,14 @@ async fn check_lifecycle(folder: Folder, name: &str) {
         expected[at..at + 512].fill(byte);
     };
 
-    let first = bench.claim(1, EXCLUSIVE, Auto).await;
-    let second = bench.open(2, EXCLUSIVE, Auto).await;
+    let first = served.claim(1, EXCLUSIVE, Auto).await;
+    let second = served.open(2, EXCLUSIVE, Auto).await;
     assert_eq!([&first, &second].map(|node| node.geometry().size), [size; 2]);
     put(&first, size / 2, 1).await;
     assert_eq!(second.take_over(departure(&first)).await.unwrap(), 2);
     write(&first, 0, &[9]).await.unwrap_err();
 
-    bench.grow(2 * size);
+    served.grow(2 * size);
     eventually("the owner sees the new size", || second.geometry().size == 2 * size).await;
     first.refresh().await;
     assert_eq!(first.geometry().size, 2 * size, "the standby does not see the new size");
@@ -47,7 +47,7 @@ async fn check_lifecycle(folder: Folder, name: &str) {
     assert_eq!(first.take_over(departure(&second)).await.unwrap(), 3);
     first.release().await.unwrap();
 
-    let plain = bench.open_unclaimed().await;
+    let plain = served.open_unclaimed().await;
     assert!(first.keys().await.unwrap().is_empty());
     assert!(read_all(&plain).await == expected, "{name} was changed");
     write(&plain, size, &[3]).await.unwrap();
@@ -113,17 +113,17 @@ async fn claim_epoch_increases_across_content_reset_growth_and_restart() {
     for first in [Auto, LastMib] {
         let folder = Folder::new();
         let disks = [format!("{},size={SIZE}", folder.name("disk.vhdx"))];
-        let bench = Bench::serve(folder, &disks);
-        bench.ctl(&["lun", "snapshot", "0"]);
-        let mut epochs = vec![bench.claim_and_park(1, first).await.0];
+        let served = ClaimTarget::serve(folder, &disks);
+        served.ctl(&["lun", "snapshot", "0"]);
+        let mut epochs = vec![served.claim_and_park(1, first).await.0];
         for change in [&["lun", "reset", "0"][..], &["lun", "grow", "0", "16M"], &["status"]] {
-            bench.clear();
-            bench.ctl(change);
-            epochs.push(bench.claim_and_park(1, Auto).await.0);
+            served.clear();
+            served.ctl(change);
+            epochs.push(served.claim_and_park(1, Auto).await.0);
         }
-        bench.claim(2, EXCLUSIVE, Auto).await.release().await.unwrap();
-        bench.target.stop();
-        epochs.push(Bench::serve(bench.folder, &disks).claim_and_park(1, Auto).await.0);
+        served.claim(2, EXCLUSIVE, Auto).await.release().await.unwrap();
+        served.target.stop();
+        epochs.push(ClaimTarget::serve(served.folder, &disks).claim_and_park(1, Auto).await.0);
         assert_eq!(epochs, [1, 2, 3, 4, 6], "{first:?}");
     }
 }
@@ -133,16 +133,16 @@ async fn claim_is_lost_when_lun_is_reset_to_its_base_image() {
     for mode in [EXCLUSIVE, shared(7)] {
         let folder = Folder::new();
         let disk = format!("{},size={SIZE}", folder.name("disk.vhdx"));
-        let bench = Bench::serve(folder, &[disk]);
-        let owner = bench.claim(1, mode, Auto).await;
-        bench.ctl(&["lun", "snapshot", "0"]);
+        let served = ClaimTarget::serve(folder, &[disk]);
+        let owner = served.claim(1, mode, Auto).await;
+        served.ctl(&["lun", "snapshot", "0"]);
         write(&owner, 0, &[1]).await.unwrap();
-        bench.ctl(&["lun", "reset", "0", "--force"]);
+        served.ctl(&["lun", "reset", "0", "--force"]);
         let refused = write(&owner, 512, &[2]).await.unwrap_err();
         assert!(matches!(&refused.cause, Cause::ClaimLost(why) if why.contains("replaced")), "{refused}");
         eventually("the claim is lost", || owner.status().borrow().phase == Phase::Lost).await;
         // The LUN was parked, so the next node needs no takeover.
-        let next = bench.claim(2, EXCLUSIVE, Auto).await;
+        let next = served.claim(2, EXCLUSIVE, Auto).await;
         assert!(read_all(&next).await.iter().all(|&byte| byte == 0));
     }
 }
@@ -152,25 +152,25 @@ async fn snapshot_revert_ends_claim_without_rolling_back_epoch() {
     for layout in [Auto, LastMib] {
         let folder = Folder::new();
         let disk = format!("{},size={SIZE}", folder.name("disk.vhdx"));
-        let bench = Bench::serve(folder, &[disk]);
-        assert_eq!(bench.claim_and_park(1, layout).await.0, 1);
-        let owner = bench.claim(1, EXCLUSIVE, Auto).await;
+        let served = ClaimTarget::serve(folder, &[disk]);
+        assert_eq!(served.claim_and_park(1, layout).await.0, 1);
+        let owner = served.claim(1, EXCLUSIVE, Auto).await;
         for change in
             [["snapshot", "create", "old"], ["snapshot", "create", "new"], ["snapshot", "delete", "new"]]
         {
-            bench.ctl(&change);
+            served.ctl(&change);
             write(&owner, 0, &[1]).await.unwrap();
         }
-        bench.ctl(&["snapshot", "revert", "old", "--force"]);
+        served.ctl(&["snapshot", "revert", "old", "--force"]);
         let refused = write(&owner, 512, &[2]).await.unwrap_err();
         assert!(matches!(&refused.cause, Cause::ClaimLost(why) if why.contains("replaced")), "{refused}");
         eventually("the claim is lost", || owner.status().borrow().phase == Phase::Lost).await;
-        assert_eq!(bench.claim_and_park(2, Auto).await.0, 3);
+        assert_eq!(served.claim_and_park(2, Auto).await.0, 3);
         // Clear the reservation keys, which also encode the epoch, so that it can come only from the claim
         // record.
-        bench.clear();
-        bench.ctl(&["snapshot", "revert", "old"]);
-        assert_eq!(bench.claim_and_park(2, Auto).await.0, 4, "{layout:?}");
+        served.clear();
+        served.ctl(&["snapshot", "revert", "old"]);
+        assert_eq!(served.claim_and_park(2, Auto).await.0, 4, "{layout:?}");
     }
 }
 
@@ -186,16 +186,16 @@ async fn queued_writes_fail_after_lun_content_reset() {
     for (mode, layout) in [(EXCLUSIVE, Auto), (shared(7), Auto), (EXCLUSIVE, LastMib)] {
         let folder = Folder::new();
         let target = Target::configured(PROGRAMS, &folder.write("target.toml", &config), &[]);
-        let bench = Bench { portal: target.portal(), target, folder };
-        bench.ctl(&["lun", "snapshot", "0"]);
-        let owner = bench.claim(1, mode, layout).await;
-        bench.ctl(&["lun", "reset", "0", "--force"]);
+        let served = ClaimTarget { portal: target.portal(), target, folder };
+        served.ctl(&["lun", "snapshot", "0"]);
+        let owner = served.claim(1, mode, layout).await;
+        served.ctl(&["lun", "reset", "0", "--force"]);
         let put = |block: u64| write(&owner, block * 512, &[1]);
         let results: [_; 8] =
             tokio::join!(put(0), put(1), put(2), put(3), put(4), put(5), put(6), put(7)).into();
         assert!(results.iter().all(Result::is_err), "{results:?}");
         eventually("the claim is lost", || owner.status().borrow().phase == Phase::Lost).await;
-        let next = bench.claim(2, EXCLUSIVE, Auto).await;
+        let next = served.claim(2, EXCLUSIVE, Auto).await;
         assert!(read_all(&next).await[..4096].iter().all(|&byte| byte == 0));
         write(&next, 0, &[2]).await.unwrap();
     }
@@ -209,30 +209,30 @@ async fn fence_works_if_victim_key_is_given_without_flag_bits() {
         assert_ne!(plain, key);
         EvictionProof::new(plain, Evidence::View { epoch: 1 })
     };
-    let bench = Bench::new();
-    let (first, second) = (bench.claim(1, shared(1), Auto).await, bench.claim(2, shared(2), Auto).await);
+    let served = ClaimTarget::new();
+    let (first, second) = (served.claim(1, shared(1), Auto).await, served.claim(2, shared(2), Auto).await);
     second.fence(rebuilt(&first)).await.unwrap();
     write(&first, 0, &[1]).await.unwrap_err();
     second.park().await.unwrap();
-    let owner = bench.claim(3, EXCLUSIVE, Auto).await;
-    bench.open(4, EXCLUSIVE, Auto).await.take_over(rebuilt(&owner)).await.unwrap();
+    let owner = served.claim(3, EXCLUSIVE, Auto).await;
+    served.open(4, EXCLUSIVE, Auto).await.take_over(rebuilt(&owner)).await.unwrap();
 }
 
 /// The write is queued before the node claims the LUN and learns that the last MiB holds the claim record.
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_write_cannot_overwrite_claim_record() {
-    let bench = Bench::new();
-    let early = Claimed::open(ClaimedConfig { early: true, ..bench.config(1, 0, EXCLUSIVE) }).await.unwrap();
+    let served = ClaimTarget::new();
+    let early = Claimed::open(ClaimedConfig { early: true, ..served.config(1, 0, EXCLUSIVE) }).await.unwrap();
     assert_eq!(early.geometry().size, SIZE);
     let submit = |offset| {
         tokio::spawn(early.submit(Io::Write { offset, data: vec![7; 512].into(), force_unit_access: true }))
     };
     let (inside, beyond) = (submit(0), submit(SIZE - MIB));
-    bench.claim_and_park(2, LastMib).await;
+    served.claim_and_park(2, LastMib).await;
     early.acquire().await.unwrap();
     inside.await.unwrap().unwrap();
     assert!(matches!(beyond.await.unwrap().unwrap_err().cause, Cause::Request(_)));
-    assert!(bench.image()[usize::try_from(SIZE - MIB).unwrap()..].starts_with(b"LKCLAIM1"));
+    assert!(served.image()[usize::try_from(SIZE - MIB).unwrap()..].starts_with(b"LKCLAIM1"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -244,14 +244,14 @@ async fn claim_uses_last_mib_of_third_party_lun_only_if_it_is_free() {
         (0, b"LUKS\xba\xbe".to_vec(), SIZE),
         (SIZE / 512 - 1, b"data".to_vec(), SIZE),
     ] {
-        let bench = Bench::new().foreign();
-        write(&bench.open_unclaimed().await, block * 512, &content).await.unwrap();
-        let before = bench.image();
+        let served = ClaimTarget::new().foreign();
+        write(&served.open_unclaimed().await, block * 512, &content).await.unwrap();
+        let before = served.image();
         assert_eq!(
-            [bench.claim_and_park(1, Auto).await, bench.claim_and_park(2, Auto).await],
+            [served.claim_and_park(1, Auto).await, served.claim_and_park(2, Auto).await],
             [(1, size), (2, size)],
             "{content:?}"
         );
-        assert_eq!(bench.image() == before, size == SIZE);
+        assert_eq!(served.image() == before, size == SIZE);
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use crate::lab::now;
+use crate::fixture::now;
 
 /// Whether the network namespace of a process has the address. `fib_trie` lists a host route for each local
 /// address.

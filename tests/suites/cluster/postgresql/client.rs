@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use crate::lab::now;
+use crate::fixture::now;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(50);
 const REPLY_TIMEOUT: Duration = Duration::from_millis(400);

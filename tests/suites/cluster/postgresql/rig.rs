@@ -19,7 +19,7 @@ use rustix::process::Signal;
 use super::address::{Overlaps, has_address};
 use super::client::Client;
 use super::machine::{Machine, POSTGRESQL_BIN};
-use crate::lab::{PROGRAMS, now};
+use crate::fixture::{PROGRAMS, now};
 
 pub(super) const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 

@@ -9,7 +9,7 @@ use super::*;
 
 const REPORT_GROUPS: [u8; 12] = [0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0];
 
-fn announced() -> (Arc<Cluster>, Bench, Bench) {
+fn announced() -> (Arc<Cluster>, FencingServer, FencingServer) {
     // Gateways must store the reservation record even with `force_aptpl` off.
     let (cluster, a, b) = gateways_with(&Settings { force_aptpl: false, ..Settings::default() });
     cluster.announce([Optimized, Standby]);

@@ -11,7 +11,7 @@ pub(super) const SANITIZE: [u8; 10] = [0x48, 0x02, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// Starts a command on gateway A, fences A while the I/O is in flight, and returns the command's sense code.
 /// With `is_notified`, A also learns that it no longer owns the LUN; otherwise it sees only an I/O error.
-fn fence_during_io(begin: impl FnOnce(&Bench, &mut Peer), is_notified: bool) -> Option<(u8, u8, u8)> {
+fn fence_during_io(begin: impl FnOnce(&FencingServer, &mut Peer), is_notified: bool) -> Option<(u8, u8, u8)> {
     let (cluster, a, _b) = gateways();
     cluster.medium.write_at(&[IoSlice::new(&[3; BLOCK])], 0).unwrap();
     let mut one = a.login(1);
@@ -36,11 +36,11 @@ fn io_in_flight_on_fenced_gateway_fails_with_standby_sense() {
         (&SANITIZE, &[]),
     ];
     for (cdb, data) in commands {
-        let begin = |_: &Bench, peer: &mut Peer| begin_out(peer, cdb, data);
+        let begin = |_: &FencingServer, peer: &mut Peer| begin_out(peer, cdb, data);
         assert_eq!(fence_during_io(begin, true), STANDBY, "{cdb:02x?}");
         assert_eq!(fence_during_io(begin, false).map(|sense| sense.0), Some(3), "{cdb:02x?}");
     }
-    let copy = |bench: &Bench, peer: &mut Peer| begin_copy(bench, peer, 0);
+    let copy = |server: &FencingServer, peer: &mut Peer| begin_copy(server, peer, 0);
     assert_eq!(fence_during_io(copy, true), STANDBY);
     assert_eq!(fence_during_io(copy, false), Some((0x0a, 0x0d, 1)));
 }
