@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::process::{self, Daemon, Outcome, TIMEOUT};
+use super::wire::Peer;
 
 /// Paths of the programs under test, which Cargo builds for a suite. Create it with [`crate::programs!`].
 #[derive(Clone, Copy, Debug)]
@@ -135,6 +136,14 @@ impl Target {
     /// The URL of the first target's LUN at position `index` in the output of `serve --json`.
     pub fn url(&self, index: usize) -> String {
         self.text(&self.document["targets"][0]["luns"][index]["urls"][0])
+    }
+
+    /// Logs in to the first target, and checks that LUN 0 is ready.
+    #[track_caller]
+    pub fn login(&self, isid: u16) -> Peer {
+        let mut peer = Peer::login(self.portal(), &self.iqn(), isid);
+        assert!(peer.is_ready(0));
+        peer
     }
 
     /// The path of the control socket.

@@ -11,14 +11,14 @@ use rustix::fs::{XattrFlags, major, minor, setxattr, statfs};
 use sha2::{Digest, Sha256};
 
 use super::fixture;
-use super::tools::{self, TODAY, login};
+use super::tools::{self, TODAY};
 
 const ATTRIBUTE: &str = "user.lunkeep.cache";
 const FLAGS: &str = "--disk disk.img,size=8M";
 const TMPFS_MAGIC: i128 = 0x0102_1994;
 
 fn cache_id(target: &Target) -> Vec<u8> {
-    login(target, 2).command_in(0, &[0x12, 1, 0xd4, 0, 255, 0], 255).data[20..36].to_vec()
+    target.login(2).command_in(0, &[0x12, 1, 0xd4, 0, 255, 0], 255).data[20..36].to_vec()
 }
 
 /// The hash that release 0.1.1 would store for `image`. It identifies the current boot, mount and inode.
@@ -45,7 +45,7 @@ fn cache_identifier_survives_upgrade() {
     }
     let archives = fixture::archives("cache-attribute", |programs, folder| {
         let target = tools::serve(programs, folder, FLAGS);
-        tools::write_pattern(&mut login(&target, 1), 1);
+        tools::write_pattern(&mut target.login(1), 1);
         folder.write("cache-id", cache_id(&target));
         target.stop();
     });

@@ -12,7 +12,7 @@ use lunkeep_tests::wire::Peer;
 
 use super::fixture;
 use super::relocate::relocate;
-use super::tools::{self, IQN, TODAY, login, pattern, run, serve};
+use super::tools::{self, IQN, TODAY, pattern, run, serve};
 
 const HOLDER: u16 = 1;
 const FENCED: u16 = 2;
@@ -99,13 +99,13 @@ fn mark_of_an_image_is_accepted_and_can_be_removed() {
     let archives = fixture::archives("lun-attribute", |programs, folder| {
         let target = serve(programs, folder, "--disk disk.raw,size=1M");
         let keys = [0, 2, 0].map(u64::to_be_bytes).concat();
-        assert_eq!(login(&target, 1).command_out(0, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
+        assert_eq!(target.login(1).command_out(0, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &keys).status, 0);
         target.stop();
     });
     for archive in archives {
         let folder = archive.unpack();
         let target = serve(TODAY, &folder, "--disk disk.raw");
-        let keys = login(&target, 1).command_in(0, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 255, 0], 255).data;
+        let keys = target.login(1).command_in(0, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 255, 0], 255).data;
         assert_eq!(keys[8..], 2_u64.to_be_bytes());
         target.stop();
 

@@ -12,7 +12,7 @@ use lunkeep_tests::test_environment::TestEnvironment;
 use uuid::Uuid;
 
 use super::fixture;
-use super::tools::{self, TODAY, assert_content, flush, login, run, serve, write_pattern};
+use super::tools::{self, TODAY, assert_content, flush, run, serve, write_pattern};
 
 #[test]
 fn vhdx_snapshot_chain_opens() {
@@ -44,7 +44,7 @@ fn interrupted_vhd_merge_is_finished() {
     let record = |programs: Programs, folder: &Folder| {
         run(programs.target, folder, "image create --size 8M base.vhd").expect_success();
         let target = serve(programs, folder, "--disk disk.vhd,from=base.vhd");
-        write_pattern(&mut login(&target, 1), 1);
+        write_pattern(&mut target.login(1), 1);
         target.stop();
         run("prlimit", folder, &format!("--fsize=1000000 {} image merge disk.vhd", programs.target))
             .expect_failure();
@@ -62,7 +62,7 @@ fn vhd_snapshot_with_a_recorded_checksum_opens() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, "--disk disk.vhd,size=8M");
         programs.ctl(&target, &["snapshot", "create", "a"]);
-        write_pattern(&mut login(&target, 1), 1);
+        write_pattern(&mut target.login(1), 1);
         programs.ctl(&target, &["snapshot", "create", "b"]);
         programs.ctl(&target, &["snapshot", "revert", "a"]);
         target.stop();
@@ -85,7 +85,7 @@ fn vhd_snapshot_with_a_recorded_checksum_opens() {
 fn child_of_unclosed_vhdx_refuses_an_earlier_copy() {
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, "--disk served.vhdx,size=8M");
-        let mut peer = login(&target, 1);
+        let mut peer = target.login(1);
         for (pattern, copy) in [(1, "earlier"), (2, "base.vhdx")] {
             write_pattern(&mut peer, pattern);
             flush(&mut peer);
@@ -162,13 +162,13 @@ fn check_chain(name: &str, format: &str) {
     let disk = format!("disk.{format}");
     let record = |programs: Programs, folder: &Folder| {
         let target = serve(programs, folder, &format!("--disk {disk},size=8M"));
-        write_pattern(&mut login(&target, 1), 1);
+        write_pattern(&mut target.login(1), 1);
         target.stop();
         run(programs.target, folder, &format!("image snapshot {disk} --name first")).expect_success();
         let target = serve(programs, folder, &format!("--disk {disk}"));
-        write_pattern(&mut login(&target, 1), 2);
+        write_pattern(&mut target.login(1), 2);
         programs.ctl(&target, &["lun", "snapshot", "0", "--name", "second"]);
-        write_pattern(&mut login(&target, 1), 5);
+        write_pattern(&mut target.login(1), 5);
         target.stop();
     };
     for archive in fixture::archives(name, record) {
@@ -204,7 +204,7 @@ fn check_sidecar(format: &str) {
         let create = format!("image create {disk} --size 8M --block-size 1M");
         run(programs.target, folder, &create).expect_success();
         let target = serve(programs, folder, &format!("--disk {disk} --no-control"));
-        let mut peer = login(&target, 1);
+        let mut peer = target.login(1);
         write_pattern(&mut peer, 1);
         flush(&mut peer);
         write_pattern(&mut peer, 3);

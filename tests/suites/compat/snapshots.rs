@@ -8,7 +8,7 @@ use lunkeep_tests::target::{Folder, Programs};
 use rustix::fs::{XattrFlags, setxattr};
 
 use super::fixture;
-use super::tools::{self, TODAY, assert_content, assert_includes, login, run, serve, write_pattern};
+use super::tools::{self, TODAY, assert_content, assert_includes, run, serve, write_pattern};
 
 const FLAGS: &str = "--disk disk.vhdx,size=8M --disk second.vhd,size=8M --control sock";
 
@@ -16,10 +16,10 @@ const FLAGS: &str = "--disk disk.vhdx,size=8M --disk second.vhd,size=8M --contro
 fn record(programs: Programs, folder: &Folder) {
     let target = serve(programs, folder, FLAGS);
     for (seed, name) in [(1, "one"), (2, "two")] {
-        write_pattern(&mut login(&target, 1), seed);
+        write_pattern(&mut target.login(1), seed);
         programs.ctl(&target, &["snapshot", "create", name]);
     }
-    write_pattern(&mut login(&target, 1), 5);
+    write_pattern(&mut target.login(1), 5);
     folder.write("list.json", programs.ctl(&target, &["snapshot", "list"]).to_string());
     target.stop();
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::fixture::{self, Archive};
-use super::tools::{self, TODAY, assert_content, assert_includes, login, serve_unnamed};
+use super::tools::{self, TODAY, assert_content, assert_includes, serve_unnamed};
 
 const HOLDER: u16 = 1;
 const KEY: u64 = 0x1122_3344_5566_7788;
@@ -46,7 +46,7 @@ fn lun_state_in_separate_directory_survives_upgrade() {
         let image = fs::OpenOptions::new().write(true).open(folder.file("disk.img")).unwrap();
         image.write_all_at(b"vhdxfile", 0).unwrap();
         let target = serve_unnamed(TODAY, &folder, FLAGS);
-        assert!(login(&target, HOLDER).read_blocks(0, 0, 1, 512).data.starts_with(b"vhdxfile"));
+        assert!(target.login(HOLDER).read_blocks(0, 0, 1, 512).data.starts_with(b"vhdxfile"));
     }
 }
 
@@ -64,7 +64,7 @@ fn check(name: &str, flags: &str) -> Vec<Archive> {
                 let target = serve_unnamed(TODAY, &folder, flags);
                 assert_includes(&view(TODAY, &target), &tools::read_json(&folder.file("view.json")));
                 assert_content(&target, &[1]);
-                let write = |isid| login(&target, isid).write_blocks(0, 0, &[0; 512], 512).status;
+                let write = |isid| target.login(isid).write_blocks(0, 0, &[0; 512], 512).status;
                 assert_eq!((write(HOLDER), write(HOLDER + 1)), (0, RESERVATION_CONFLICT));
                 target.stop();
             }
@@ -92,7 +92,7 @@ fn record(programs: Programs, folder: &Folder, flags: &str) {
     let target = serve_unnamed(programs, folder, flags);
     reservation_out(&target, 0x00, (0, KEY));
     reservation_out(&target, 0x01, (KEY, 0));
-    let mut peer = login(&target, HOLDER);
+    let mut peer = target.login(HOLDER);
     tools::write_pattern(&mut peer, 1);
     // MODE SELECT(6) with SP: the caching page without WCE.
     let mut page = peer.command_in(0, &[0x1a, 0x08, 0x08, 0, 255, 0], 255).data;
@@ -111,13 +111,13 @@ fn record(programs: Programs, folder: &Folder, flags: &str) {
 /// PERSISTENT RESERVE OUT of type Write Exclusive, with APTPL.
 fn reservation_out(target: &Target, action: u8, (key, action_key): (u64, u64)) {
     let list = [&key.to_be_bytes()[..], &action_key.to_be_bytes(), &[0, 0, 0, 0, 1, 0, 0, 0]].concat();
-    let answer = login(target, HOLDER).command_out(0, &[0x5f, action, 1, 0, 0, 0, 0, 0, 24, 0], &list);
+    let answer = target.login(HOLDER).command_out(0, &[0x5f, action, 1, 0, 0, 0, 0, 0, 24, 0], &list);
     assert_eq!(answer.status, 0, "{answer:?}");
 }
 
 /// The stored state as initiators and operators see it.
 fn view(programs: Programs, target: &Target) -> Value {
-    let mut peer = login(target, 50);
+    let mut peer = target.login(50);
     let mut ask = |cdb: &[u8]| {
         let answer = peer.command_in(0, cdb, 1024);
         assert_eq!(answer.status, 0, "{cdb:x?}: {answer:?}");

@@ -17,8 +17,7 @@ fn start(folder: &Folder) -> Target {
 fn list_commands_show_disk_usage_and_clones() {
     let folder = Folder::new();
     let target = start(&folder);
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
+    let mut peer = target.login(1);
     assert_eq!(peer.write_blocks(0, 0, &vec![1; 8 << 20], 512).status, 0);
     PROGRAMS.ctl(&target, &["lun", "clone", "0", &folder.name("b.vhdx")]);
     PROGRAMS.ctl(&target, &["lun", "clone", "0", "--snapshot", "for-b", &folder.name("c.vhdx")]);

@@ -15,12 +15,6 @@ use super::*;
 const GOOD: u8 = 0;
 const IQN: &str = "iqn.2026-11.org.example:io";
 
-fn login(target: &Target) -> Peer {
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
-    peer
-}
-
 /// The cache mode and limits of each LUN of each target.
 fn settings(target: &Target) -> Value {
     let status = PROGRAMS.ctl(target, &["status"]);
@@ -158,7 +152,7 @@ fn reload_changes_cache_mode_and_limits_without_reopening_lun() {
     let target = Target::configured(PROGRAMS, Path::new(&file), &[]);
     assert_eq!(engine_and_budget(&target), json!(["threads", 256 << 20]));
     assert_eq!(settings(&target), json!([["writeback", 900, 9 << 20]]));
-    let mut peer = login(&target);
+    let mut peer = target.login(1);
     assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, GOOD);
 
     // A limit set with `ctl` survives a reload if its value in the configuration file has not changed.
@@ -205,7 +199,7 @@ fn reload_changes_cache_mode_and_limits_without_reopening_lun() {
 fn bandwidth_limit_set_by_ctl_throttles_io_until_turned_off() {
     let folder = Folder::new();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=1M,iops=9000", folder.name("a.raw"))]);
-    let mut peer = login(&target);
+    let mut peer = target.login(1);
     let limit = |flags: &[&str]| {
         let limits = PROGRAMS.ctl(&target, &[&["lun", "limit", "0"], flags].concat());
         json!([limits["iops"], limits["bandwidth"]])
@@ -282,7 +276,7 @@ fn direct_io_lun_keeps_data_across_grow_snapshot_and_kill() {
         let mut expected = vec![0; 16 << 20];
         let mut write = |target: &Target, byte: u8, lbas: [u32; 3]| {
             assert!(is_direct(target, &image), "{extension}, round {byte}");
-            let mut peer = login(target);
+            let mut peer = target.login(1);
             for (lba, blocks) in lbas.into_iter().zip([1, 9, 130]) {
                 let data = &mut expected[lba as usize * 512..][..blocks * 512];
                 data.fill(byte);
@@ -345,7 +339,7 @@ fn auto_engine_falls_back_to_threads() {
     }
     let target = Target::start(serve("auto"));
     assert!(target.wait_for_log("using threads").contains("Operation not permitted"));
-    let mut peer = login(&target);
+    let mut peer = target.login(1);
     assert_eq!(peer.write_blocks(0, 3, &[7; 512], 512).status, GOOD);
     assert_eq!(peer.read_blocks(0, 3, 1, 512).data, [7; 512]);
     assert_eq!(engine_and_budget(&target), json!(["threads", 1 << 30]));

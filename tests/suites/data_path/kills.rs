@@ -240,8 +240,7 @@ fn writes_survive_kill_if_sidecar_cannot_be_created() {
         let inode = std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(&image).unwrap());
         let serve = || {
             let target = Target::serve(PROGRAMS, ["--disk", &image]);
-            let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-            assert!(peer.is_ready(0));
+            let peer = target.login(1);
             (target, peer)
         };
         let (target, mut peer) = serve();

@@ -43,12 +43,6 @@ fn serve(folder: &Folder, disk: &str) -> Target {
     Target::serve(PROGRAMS, ["--disk", &folder.name(disk)])
 }
 
-fn login(target: &Target, isid: u16) -> Peer {
-    let mut peer = Peer::login(target.portal(), &target.iqn(), isid);
-    assert!(peer.is_ready(0));
-    peer
-}
-
 fn try_ctl(target: &Target, arguments: &[&str]) -> Outcome {
     PROGRAMS.target([&["ctl", "--socket", target.socket()], arguments].concat())
 }
@@ -73,7 +67,7 @@ fn record(key: u64) -> Vec<u8> {
 }
 
 fn content_id(target: &Target) -> u64 {
-    let page = login(target, 90).command_in(0, &[0x12, 1, ClaimSupport::PAGE, 0, 255, 0], 255);
+    let page = target.login(90).command_in(0, &[0x12, 1, ClaimSupport::PAGE, 0, 255, 0], 255);
     let support = ClaimSupport::decode(&page.data[4..]).unwrap();
     assert!(support.metadata_area);
     support.content_id
@@ -84,7 +78,7 @@ fn content_id(target: &Target) -> u64 {
 fn content_id_changes_when_image_is_reset_or_replaced() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.vhdx,size=8M");
-    let mut peer = login(&target, 1);
+    let mut peer = target.login(1);
     assert!(peer.read16(0, AREA, 2048, 512).data == [0; 1 << 20]);
     assert_eq!(swap(&mut peer, 2047, &[0; 512], &[1; 512]).status, 0);
     assert_eq!(swap(&mut peer, 2047, &[0; 512], &[2; 512]).sense_code(), Some((0x0e, 0x1d, 0)));
@@ -94,7 +88,7 @@ fn content_id_changes_when_image_is_reset_or_replaced() {
 
     let mut seen = vec![content_id(&target)];
     let mut check = |target: &Target, step: &str, changes: bool| {
-        assert_eq!(login(target, 2).read16(0, AREA + 2047, 1, 512).data, [1; 512], "{step}");
+        assert_eq!(target.login(2).read16(0, AREA + 2047, 1, 512).data, [1; 512], "{step}");
         let id = content_id(target);
         assert!(
             if changes { !seen.contains(&id) } else { seen.last() == Some(&id) },
@@ -159,7 +153,7 @@ fn metadata_area_access_is_subject_to_reservation() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
     let claim = || PROGRAMS.ctl(&target, &["reservations", "0"])["luns"][0]["claim"].clone();
-    let (mut owner, mut other) = (login(&target, 1), login(&target, 2));
+    let (mut owner, mut other) = (target.login(1), target.login(2));
     // Write a stale claim record to the disk's last MiB. The target must ignore it, because under a
     // whole-disk claim that range is user data.
     assert_eq!(owner.write16(0, 6144, &record(key(7, EXCLUSIVE, 5)), 512).status, 0);
@@ -197,7 +191,7 @@ fn is_probe_rejected(peer: &mut Peer, epoch: u64) -> bool {
 #[test]
 fn legacy_claim_keys_are_rejected_after_whole_disk_claim() {
     let check = |target: &Target, is_guarded: bool| {
-        let mut peer = login(target, 3);
+        let mut peer = target.login(3);
         let mut register = |action, key| {
             let answer = pr_out(&mut peer, action, 0, key);
             assert_eq!(pr_out(&mut peer, REGISTER_AND_IGNORE, 0, 0).status, 0);
@@ -218,7 +212,7 @@ fn legacy_claim_keys_are_rejected_after_whole_disk_claim() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
     check(&target, false);
-    let mut owner = login(&target, 1);
+    let mut owner = target.login(1);
     reserve(&mut owner, OWNER);
     assert_eq!(swap(&mut owner, 0, &[0; 512], &record(OWNER)).status, 0);
     assert_eq!(pr_out(&mut owner, CLEAR, OWNER, 0).status, 0);
@@ -228,7 +222,7 @@ fn legacy_claim_keys_are_rejected_after_whole_disk_claim() {
 
     let target = serve(&folder, "disk.raw");
     check(&target, true);
-    assert_eq!(swap(&mut login(&target, 1), 0, &record(OWNER), &[0; 512]).status, 0);
+    assert_eq!(swap(&mut target.login(1), 0, &record(OWNER), &[0; 512]).status, 0);
     check(&target, false);
     target.stop();
 }
@@ -237,7 +231,7 @@ fn legacy_claim_keys_are_rejected_after_whole_disk_claim() {
 fn damaged_metadata_area_does_not_affect_disk_io() {
     let folder = Folder::new();
     let target = serve(&folder, "disk.raw,size=4M");
-    assert_eq!(swap(&mut login(&target, 1), 0, &[0; 512], &record(OWNER)).status, 0);
+    assert_eq!(swap(&mut target.login(1), 0, &[0; 512], &record(OWNER)).status, 0);
     target.stop();
     let path = folder.file("disk.raw.lunkeep/metadata.bin");
     let good = fs::read(&path).unwrap();
@@ -245,7 +239,7 @@ fn damaged_metadata_area_does_not_affect_disk_io() {
 
     let target = serve(&folder, "disk.raw");
     target.wait_for_log("metadata.bin is damaged");
-    let mut peer = login(&target, 1);
+    let mut peer = target.login(1);
     assert_eq!(peer.read16(0, AREA, 1, 512).sense_code(), Some((3, 0x31, 0)));
     assert_eq!(swap(&mut peer, 0, &[0; 512], &[1; 512]).sense_code(), Some((3, 0x31, 0)));
     assert!(is_probe_rejected(&mut peer, 0xffff_ffff));
@@ -264,7 +258,7 @@ fn resize_is_refused_while_claim_metadata_is_at_end_of_disk() {
     let grow = |size| try_ctl(&target, &["lun", "grow", "0", size]);
     let is_refused =
         |outcome: Outcome| outcome.expect_failure().contains("lunkeep-initiator claim URL --migrate");
-    let mut peer = login(&target, 1);
+    let mut peer = target.login(1);
     assert_eq!(pr_out(&mut peer, REGISTER, 0, key(7, EXCLUSIVE, 1)).status, 0);
     grow("5M").expect_success();
     for (key, size) in [(1, "6M"), (OWNER, "7M")] {

@@ -17,8 +17,7 @@ fn start(extension: &str) -> (Folder, Target, Peer) {
 
 fn serve(folder: &Folder, image: &str) -> (Target, Peer) {
     let target = Target::serve(PROGRAMS, ["--disk", &folder.name(image)]);
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
+    let peer = target.login(1);
     (target, peer)
 }
 

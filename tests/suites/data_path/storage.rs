@@ -68,12 +68,6 @@ impl Drop for TempStorage {
     }
 }
 
-fn login(target: &Target) -> Peer {
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
-    peer
-}
-
 /// Returns LBPU and LBPRZ from the Logical Block Provisioning page. Asserts that LBPME and LBPRZ in READ
 /// CAPACITY match them, except that READ CAPACITY sets LBPRZ only for 512-byte blocks.
 fn provisioning(peer: &mut Peer) -> (bool, bool) {
@@ -127,7 +121,7 @@ fn unmap_does_not_grow_image_on_file_system_without_hole_punching() {
         let used =
             || tool("fincore", &["-bno", "RES", &image]).expect_success().trim().parse::<u64>().unwrap();
         let target = Target::serve(PROGRAMS, ["--disk", &format!("{image},size=64M")]);
-        let mut peer = login(&target);
+        let mut peer = target.login(1);
         assert_eq!(provisioning(&mut peer), (thin, thin), "{name}");
         for lba in [0, 100, 3000, 70_000] {
             write(&mut peer, lba, 1024, 512);
@@ -158,7 +152,7 @@ fn unmap_does_not_grow_image_on_file_system_without_hole_punching() {
         assert_eq!(PROGRAMS.target(["image", "compact", &image]).success(), thin, "{name}");
         assert!(used() <= limit, "{name}: {} bytes after compact", used());
         let target = Target::serve(PROGRAMS, ["--disk", &image]);
-        let mut peer = login(&target);
+        let mut peer = target.login(1);
         block_erase(&mut peer);
         assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [0; 512], "{name}");
         assert!(used() <= limit, "{name}: {} bytes after SANITIZE", used());
@@ -175,7 +169,7 @@ fn loop_device_unmap_frees_space() {
     // Serve 512-byte blocks on 4096-byte sectors, so that the UNMAP range includes partial sectors, which
     // cannot be deallocated.
     let target = device.serve(&folder, ",block=512");
-    let mut peer = login(&target);
+    let mut peer = target.login(1);
     assert_eq!(provisioning(&mut peer), (true, true));
     write(&mut peer, 0, 1 << 18, 512);
     flush(&mut peer);
@@ -195,7 +189,7 @@ fn device_without_discard_is_not_thin_provisioned() {
         return;
     };
     let target = device.serve(&folder, "");
-    assert_eq!(provisioning(&mut login(&target)), (false, false));
+    assert_eq!(provisioning(&mut target.login(1)), (false, false));
 }
 
 /// Lets one test at a time use zram. `zramctl --find` can give two callers the same device, and some hosts
@@ -225,7 +219,7 @@ fn lbprz_is_clear_if_device_discard_does_not_guarantee_zeros() {
         return report::skip("", "zram of this kernel deallocates for write-zeroes");
     }
     let target = device.serve(&folder, ",block=512");
-    let mut peer = login(&target);
+    let mut peer = target.login(1);
     assert_eq!(provisioning(&mut peer), (true, false));
     let stored = |peer: &mut Peer| {
         flush(peer);
@@ -284,7 +278,7 @@ fn block_device_lun_can_grow_only_to_exact_device_size() {
     let backing = folder.name("backing");
     let Some(device) = TempStorage::loop_device(&backing, 8 * MIB, "4096") else { return };
     let target = device.serve(&folder, "");
-    let mut peer = login(&target);
+    let mut peer = target.login(1);
     write(&mut peer, 2047, 4096, 4096);
     let refusal = PROGRAMS.ctl_refused(&target, &["lun", "grow", "0", "12M"]);
     assert!(refusal.contains("the block device has 8388608 bytes"), "{refusal}");
@@ -315,7 +309,7 @@ fn partial_last_block_is_served_only_after_lun_grows() {
     let content = vec![0xa5; 1_000_123];
     let image = folder.write("a.raw", &content);
     let target = Target::serve(PROGRAMS, ["--disk".as_ref(), image.as_os_str()]);
-    let mut peer = login(&target);
+    let mut peer = target.login(1);
     let last = [vec![0xa5; 187], vec![0; 325]].concat();
     // The size must be rounded down to whole blocks as in version 0.1.0, because initiators store data
     // relative to the end of the LUN.
@@ -331,7 +325,7 @@ fn partial_last_block_is_served_only_after_lun_grows() {
     }
     assert!(fs::read(&image).unwrap() == content);
     PROGRAMS.ctl(&target, &["lun", "grow", "0", "2M"]);
-    assert_eq!(login(&target).read_blocks(0, 1953, 1, 512).data, last);
+    assert_eq!(target.login(1).read_blocks(0, 1953, 1, 512).data, last);
     drop(peer);
     target.stop();
     assert!(fs::read(&image).unwrap().starts_with(&content));
@@ -346,7 +340,7 @@ fn discarded_block_is_zeroed_on_reuse() {
         PROGRAMS.target(["image", "create", "--size", "8M", "--block-size", "2M", &image]).expect_success();
         let target = Target::serve(PROGRAMS, ["--disk", &image]);
         for lba in [0, 4096] {
-            write(&mut login(&target), lba, 512, 512);
+            write(&mut target.login(1), lba, 512, 512);
         }
         target.stop();
         let mut bytes = fs::read(&image).unwrap();
@@ -366,7 +360,7 @@ fn discarded_block_is_zeroed_on_reuse() {
         }
         let disk = format!("{},format={format}", device.path);
         let target = Target::serve(PROGRAMS, ["--state", &folder.name(format), "--disk", &disk]);
-        let mut peer = login(&target);
+        let mut peer = target.login(1);
         assert_eq!(unmap(&mut peer, 0, 4096), 0);
         // A VHDX reuses freed space only after further syncs.
         for _ in 0..3 {

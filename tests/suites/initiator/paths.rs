@@ -15,7 +15,6 @@ use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::valve_relay::{Valve, ValveRelay};
-use lunkeep_tests::wire::Peer;
 use tokio::runtime::Runtime;
 
 use super::lun::write;
@@ -62,8 +61,7 @@ impl TwoGroups {
 
     /// Sets WCE in the Caching mode page (SBC-3 §6.4.5) from another initiator.
     fn set_write_cache(&self, enabled: bool) {
-        let mut peer = Peer::login(self.target.portal(), &self.target.iqn(), 9);
-        assert!(peer.is_ready(0));
+        let mut peer = self.target.login(9);
         let mut list = peer.command_in(0, &[0x1a, 8, 8, 0, 0xff, 0], 0xff).data;
         list[..4].fill(0);
         list[4] &= 0x3f;

@@ -29,9 +29,7 @@ fn serve(folder: &Folder) -> Target {
 }
 
 fn login(target: &Target, node: u8) -> Peer {
-    let mut peer = Peer::login(target.portal(), &target.iqn(), u16::from(node) + 1);
-    assert!(peer.is_ready(0));
-    peer
+    target.login(u16::from(node) + 1)
 }
 
 /// Reads the registrations, the reservation and PRGENERATION.

@@ -12,12 +12,6 @@ fn serve(folder: &Folder) -> Target {
     Target::serve(programs!(), ["--disk", &format!("{},size=16M", folder.name("disk.img"))])
 }
 
-fn login(target: &Target, isid: u16) -> Peer {
-    let mut peer = Peer::login(target.portal(), &target.iqn(), isid);
-    assert!(peer.is_ready(0));
-    peer
-}
-
 /// Registers successive keys until the target is killed. Each restart must find the key of the last completed
 /// command, or of the one in flight.
 #[test]
@@ -29,7 +23,7 @@ fn acknowledged_change_survives_kill() {
     let (mut answered, mut tried) = (0, 0);
     for round in 0..rounds {
         let target = serve(&folder);
-        let mut peer = login(&target, 1);
+        let mut peer = target.login(1);
         let found = keys(&mut peer, 0).first().copied().unwrap_or(0);
         assert!(
             found == answered || found == tried,
@@ -65,7 +59,7 @@ fn acknowledged_change_survives_kill() {
 fn corrupt_reservation_file_fails_io_until_repaired() {
     let folder = Folder::new();
     let target = serve(&folder);
-    let mut one = login(&target, 1);
+    let mut one = target.login(1);
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);
     assert_eq!(persistent_out(&mut one, 0, 1, 1, 1, 0).status, GOOD);
     target.kill();
@@ -77,7 +71,7 @@ fn corrupt_reservation_file_fails_io_until_repaired() {
 
     let target = serve(&folder);
     target.wait_for_log("the reservations of a LUN are lost");
-    let (mut one, mut two) = (login(&target, 1), login(&target, 2));
+    let (mut one, mut two) = (target.login(1), target.login(2));
     let lost = Some((7, 0x44, 1));
     assert_eq!(one.write_blocks(0, 0, &[1; 512], 512).sense_code(), lost);
     assert_eq!(two.read_blocks(0, 0, 1, 512).sense_code(), lost);
@@ -96,7 +90,7 @@ fn corrupt_reservation_file_fails_io_until_repaired() {
 fn reservation_changes_appear_in_audit_log() {
     let folder = Folder::new();
     let target = serve(&folder);
-    let (mut one, mut two) = (login(&target, 1), login(&target, 2));
+    let (mut one, mut two) = (target.login(1), target.login(2));
     assert_eq!(persistent_out(&mut one, 0, 0, 0, 0, 1).status, GOOD);
     assert_eq!(persistent_out(&mut two, 0, 0, 0, 0, 2).status, GOOD);
     assert_eq!(persistent_out(&mut one, 0, 1, 5, 1, 0).status, GOOD);

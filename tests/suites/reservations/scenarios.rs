@@ -175,11 +175,7 @@ fn served(folder: &Folder) -> Target {
 }
 
 fn log_in_all(target: &Target) -> Vec<Peer> {
-    let login = |isid| {
-        let mut peer = Peer::login(target.portal(), &target.iqn(), isid);
-        assert!(peer.is_ready(0));
-        peer
-    };
+    let login = |isid| target.login(isid);
     (1..=NODES).map(login).collect()
 }
 

@@ -403,8 +403,7 @@ fn raw_file_block_size_is_remembered_across_restarts() {
     let folder = Folder::new();
     for (options, block) in [(",size=1M,block=4096", 4096), ("", 4096), (",block=512", 512), ("", 512)] {
         let target = Target::serve(PROGRAMS, ["--disk", &format!("{}{options}", folder.name("a.raw"))]);
-        let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-        assert!(peer.is_ready(0));
+        let mut peer = target.login(1);
         let capacity = peer.command_in(0, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], 8).data;
         assert_eq!(capacity[4..], u32::to_be_bytes(block), "{options}");
         peer.logout();

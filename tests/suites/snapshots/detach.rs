@@ -21,8 +21,7 @@ fn detach_keeps_concurrent_writes() {
     for extension in ["vhdx", "vhd"] {
         let (folder, mut random) = (Folder::new(), Random::new(seed("detach")));
         let (target, mut content) = start(&folder, extension);
-        let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-        assert!(peer.is_ready(0));
+        let mut peer = target.login(1);
         std::thread::scope(|scope| {
             let detach = scope.spawn(|| PROGRAMS.ctl(&target, &["lun", "detach", "0"]));
             for _ in (0..1_000_000).take_while(|_| !detach.is_finished()) {

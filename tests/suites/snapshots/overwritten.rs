@@ -13,8 +13,7 @@ fn configure(folder: &Folder, image: &str, read_only: bool) -> std::path::PathBu
 
 fn serve(folder: &Folder, image: &str, read_only: bool) -> (Target, Peer) {
     let target = Target::configured(PROGRAMS, &configure(folder, image, read_only), &[]);
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
+    let peer = target.login(1);
     (target, peer)
 }
 

@@ -10,7 +10,6 @@ use lunkeep_target::image::Format;
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report::full;
 use lunkeep_tests::traced_folder::{self, Cut, History, Recording, Synced};
-use lunkeep_tests::wire::Peer;
 
 use super::*;
 
@@ -86,8 +85,7 @@ fn record(format: Format) -> (History, Vec<RecordedStep>) {
     let ctl = |arguments: &[&str]| {
         PROGRAMS.target(["ctl", "--socket", &socket].iter().chain(arguments).copied()).expect_success();
     };
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
+    let mut peer = target.login(1);
     let mut content = vec![0; SIZE];
     let mut parent = content.clone();
     let mut steps = Vec::new();

@@ -7,8 +7,7 @@ use lunkeep_tests::mount::Mount;
 use super::*;
 
 fn write_mib(target: &Target, mib: std::ops::Range<u32>) {
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
+    let mut peer = target.login(1);
     for at in mib {
         assert_eq!(peer.write_blocks(0, at * 2048, &vec![1; 1 << 20], 512).status, 0);
     }
@@ -119,8 +118,7 @@ fn unflushed_writes_are_recoverable_after_repair_hits_enospc() {
     let Some(host) = Mount::tmpfs(&folder, "16M") else { return };
     std::fs::create_dir(folder.file("lab")).unwrap();
     let target = Target::serve(PROGRAMS, ["--disk", &format!("{},size=8M", folder.name("lab/a.vhdx"))]);
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
+    let mut peer = target.login(1);
     assert_eq!(peer.write_blocks(0, 0, &[7; 512], 512).status, 0);
     target.kill();
     folder.shell(&format!("mv lab {}", host.path()));
@@ -131,7 +129,6 @@ fn unflushed_writes_are_recoverable_after_repair_hits_enospc() {
         error.trim().rsplit_once("rename ").and_then(|(_, rest)| rest.split_once(" to ")).expect(&error);
     folder.shell(&format!("mv {from} {to}; rm {}", host.name("filler")));
     let target = Target::serve(PROGRAMS, ["--disk", &image]);
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
+    let mut peer = target.login(1);
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [7; 512]);
 }

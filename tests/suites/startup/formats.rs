@@ -112,8 +112,7 @@ fn written_magic_bytes_do_not_change_format_of_new_medium() {
     let target = serve([format!("{},size=4M,removable", folder.name("a.vhdx"))]);
     PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
     PROGRAMS.ctl(&target, &["lun", "insert", "0", other.to_str().unwrap()]);
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
+    let mut peer = target.login(1);
     assert_eq!(peer.write_blocks(0, 0, &block(GZIP), 512).status, 0);
     assert_eq!(PROGRAMS.ctl(&target, &["lun", "grow", "0", "2M"])["size"], 2 << 20);
     assert!(peer.is_ready(0));
@@ -129,8 +128,7 @@ fn written_magic_bytes_do_not_change_format_of_reinserted_medium() {
     let folder = Folder::new();
     let (own, other) = (folder.name("d"), folder.write("other.raw", vec![0; 1 << 20]));
     let target = serve([format!("{own},size=4M,format=raw,removable")]);
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
+    let mut peer = target.login(1);
     assert_eq!(peer.write_blocks(0, 0, &block(VHDX), 512).status, 0);
     for image in [other.to_str().unwrap(), &own] {
         PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
@@ -170,8 +168,7 @@ fn suggested_qcow2_commands_work() {
         assert_eq!(disks.len(), 2, "{disks:?}");
         for disk in disks {
             let target = serve([disk]);
-            let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-            assert!(peer.is_ready(0));
+            let mut peer = target.login(1);
             assert_eq!(peer.read_blocks(0, 7, 1, 512).data, block(b"base"));
             assert_eq!(peer.write_blocks(0, 8, &block(b"new"), 512).status, 0);
             peer.logout();

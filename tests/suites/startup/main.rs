@@ -86,15 +86,13 @@ fn shutdown_is_clean_on_sighup_or_with_unwritable_log() {
         command.args(["-c", &format!("exec \"$0\" \"$@\" {redirected}"), PROGRAMS.target, "serve", "--json"]);
         command.args(["--listen", "127.0.0.1:0", "--log", "debug", "--disk", &disk]);
         let target = Target::start(command);
-        let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-        assert!(peer.is_ready(0));
+        let mut peer = target.login(1);
         // Each write allocates a new block.
         let lba = u32::from(byte) * 20_000;
         assert_eq!(peer.write_blocks(0, lba, &[byte; 512], 512).status, 0);
         target.stop_by(end);
         let target = Target::serve(PROGRAMS, ["--disk", &disk]);
-        let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-        assert!(peer.is_ready(0));
+        let mut peer = target.login(1);
         assert_eq!(peer.read_blocks(0, lba, 1, 512).data[0], byte);
         drop(peer);
         target.stop();

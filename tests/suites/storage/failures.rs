@@ -107,7 +107,7 @@ impl ImageSet {
         }
         if case.kind != Kind::Offline {
             let target = set.serve();
-            assert!(register(&mut login(&target), 1));
+            assert!(register(&mut target.login(1), 1));
             target.stop();
         }
         copy(&set.folder, &set.root.path().join("pristine"));
@@ -149,7 +149,7 @@ impl ImageSet {
             return tracer.run(PROGRAMS.target, &words, |daemon| wait_for_exit(daemon, case.kind));
         }
         let mut target = self.serve();
-        let mut peer = login(&target);
+        let mut peer = target.login(1);
         // Rewrite the same bytes, so that the command has data and new metadata to flush.
         assert_eq!(peer.write_blocks(0, u32::try_from(MIB / 512).unwrap(), &[2; PIECE], 512).status, 0);
         let socket = target.socket().to_owned();
@@ -238,12 +238,6 @@ fn wait_for_exit(daemon: &mut Daemon, kind: Kind) -> RunResult {
     let status = daemon.wait(TIMEOUT).unwrap_or_else(|| panic!("the process did not exit: {daemon}"));
     assert!(!daemon.log().contains("panicked at"), "{daemon}");
     RunResult { success: ready || status.success(), stderr: daemon.log(), ..RunResult::default() }
-}
-
-pub(crate) fn login(target: &Target) -> Peer {
-    let mut peer = Peer::login(target.portal(), &target.iqn(), 1);
-    assert!(peer.is_ready(0));
-    peer
 }
 
 /// REGISTER AND IGNORE EXISTING KEY, with APTPL.

@@ -10,7 +10,7 @@ use lunkeep_tests::target::Target;
 use lunkeep_tests::{report, scratch, traced_folder};
 
 use crate::PROGRAMS;
-use crate::failures::{login, register};
+use crate::failures::register;
 
 const SERVE: &str = "serve --listen 127.0.0.1:0 --disk %/a.raw --state %/state";
 
@@ -26,7 +26,7 @@ fn words(line: &str, folder: &Path) -> Vec<String> {
 /// Registers each of `keys` on the image `a.raw`.
 fn change(folder: &Path, options: &str, keys: &[u8]) {
     let target = Target::serve(PROGRAMS, words(&format!("--disk %/a.raw,{options}"), folder));
-    let mut peer = login(&target);
+    let mut peer = target.login(1);
     assert!(keys.iter().all(|key| register(&mut peer, *key)));
     peer.logout();
     target.stop();
