@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::cluster::{self, Cluster};
 use super::fixture;
-use super::tools::{self, IQN, TODAY, login, run, serve};
+use super::tools::{self, IQN, TODAY, run, serve};
 
 type Facts = BTreeSet<String>;
 
@@ -277,7 +277,7 @@ fn serve_and_initiator_output_is_backward_compatible() {
         let portal = target.portal().to_string();
         outputs(&mut facts, programs.initiator, &folder, &format!("iscsi://{portal}/{IQN}"), &lines);
         outputs(&mut facts, programs.initiator, &folder, &portal, &["discover URL --json"]);
-        let _session = login(&target, 1);
+        let _session = target.login(1);
         let lines = [
             "ctl --socket sock --json status",
             "ctl --socket sock --json session list",
@@ -335,7 +335,7 @@ fn management_output_is_backward_compatible() {
         run(programs.target, &folder, "image create golden.vhdx --size 8M").expect_success();
         let target =
             serve(programs, &folder, "--disk a.vhdx,size=8M --disk b.vhdx,from=golden.vhdx --control sock");
-        let session = login(&target, 1);
+        let session = target.login(1);
         let lines = [
             "ctl --socket sock --json lun list",
             "ctl --socket sock --json target list",
@@ -422,7 +422,7 @@ fn inquiry_identity_is_backward_compatible() {
     assert_kept("inquiry.txt", |programs| {
         let folder = Folder::new();
         let target = serve(programs, &folder, "--disk a.img,size=1M");
-        let data = login(&target, 1).command_in(0, &[0x12, 0, 0, 0, 255, 0], 255).data;
+        let data = target.login(1).command_in(0, &[0x12, 0, 0, 0, 255, 0], 255).data;
         let fields = [("vendor", 8..16), ("product", 16..32), ("revision", 32..36)];
         fields.map(|(name, range)| format!("{name} {:?}", String::from_utf8_lossy(&data[range]))).into()
     });
@@ -433,14 +433,14 @@ fn routes_and_metrics_are_backward_compatible() {
     assert_kept("http.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         let target = serve(programs, &folder, "--disk a.vhdx,size=8M --control sock");
-        let mut session = login(&target, 1);
+        let mut session = target.login(1);
         tools::write_pattern(&mut session, 1);
         tools::flush(&mut session);
         assert_eq!(session.read_blocks(0, 0, 1, 512).status, 0);
         let socket = folder.name("sock");
         let get = |path: &str| Door::Socket(&socket).ask("GET", path, None);
 
-        // The `serve` suite checks the server's responses against this document.
+        // The `control` suite checks the server's responses against this document.
         let api = get("/openapi.json").json();
         for (path, methods) in api["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {
