@@ -58,31 +58,29 @@
 
 #![forbid(unsafe_code)]
 
-mod api;
-pub mod block;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
-pub mod cluster;
 mod compat;
 #[cfg(feature = "conformance")]
 pub mod conformance;
-pub mod iscsi;
-#[doc(hidden)]
-pub mod limits;
-#[cfg(feature = "nbd")]
-pub mod nbd;
-#[cfg(feature = "node")]
-mod node_daemon;
-#[cfg(any(feature = "cli", test))]
-mod random;
-#[cfg(feature = "node")]
-mod supervisor;
 
-pub use api::{Claim, Disk, Error, ErrorKind, Mode, Options, Owner, Standby};
 #[doc(no_inline)]
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use cluster::claim::driver::DiskLayout;
 #[doc(hidden)]
 pub use compat::root::*;
+#[doc(inline)]
+pub use lunkeep_initiator_client::api::{Claim, Disk, Error, ErrorKind, Mode, Options, Owner, Standby};
+#[doc(hidden)]
+pub use lunkeep_initiator_client::limits;
+#[cfg(feature = "nbd")]
+#[doc(inline)]
+pub use lunkeep_initiator_client::nbd;
+#[cfg(feature = "cli")]
+use lunkeep_initiator_client::{api, random};
+#[doc(inline)]
+pub use lunkeep_initiator_client::{block, cluster, iscsi};
+#[cfg(feature = "cli")]
+use lunkeep_initiator_node::{node_daemon, supervisor};

@@ -45,23 +45,6 @@
 //! lunkeep-target = { path = "../lunkeep/target", default-features = false }
 //! ```
 
-// Allow these lints without the `cli` feature, because many items are used only by the program or exported
-// only by `compat`. The default build still runs the lints on all code.
-#![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub, unused_imports))]
-
-pub mod backend;
-mod budget;
-#[cfg(feature = "cli")]
-mod ceph;
-/// Without `cli`, this module has only the plain data types that `settings` needs.
-#[cfg(not(feature = "cli"))]
-mod ceph {
-    mod config;
-    mod name;
-
-    pub(crate) use config::ClientConfig;
-    pub(crate) use name::ImageName;
-}
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
@@ -72,31 +55,27 @@ mod compat;
 pub mod daemon {
     pub use crate::compat::*;
 }
-#[doc(hidden)]
-pub mod device;
 mod embedded;
 #[doc(hidden)]
 pub mod engine;
 #[cfg(feature = "cli")]
-mod gateway;
-#[cfg(feature = "cli")]
 mod http;
-pub mod image;
 #[cfg(feature = "cli")]
 mod import;
-mod iscsi;
 #[doc(hidden)]
 pub mod limits;
-mod lun;
 #[cfg(feature = "cli")]
 mod manager;
-mod reactor;
-pub mod server;
-#[doc(hidden)]
-pub mod session;
-mod settings;
-pub mod store;
-mod telemetry;
-mod volume;
 
 pub use embedded::EmbeddedTarget;
+#[doc(inline)]
+pub use lunkeep_target_engine::{backend, server, store};
+#[cfg(feature = "cli")]
+use lunkeep_target_engine::{iscsi, lun, telemetry};
+#[doc(inline)]
+pub use lunkeep_target_image::image;
+#[doc(hidden)]
+pub use lunkeep_target_protocol::{device, session};
+#[cfg(feature = "cli")]
+use lunkeep_target_volume::{ceph, gateway};
+use lunkeep_target_volume::{settings, volume};

@@ -26,7 +26,7 @@ const GUARANTEED_SLOTS: u64 = 2;
 
 /// The kind of data that a lease's memory is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// Data read from storage that is waiting to be delivered to the initiator.
     Read,
     /// Write data that is requested by R2T.
@@ -43,16 +43,16 @@ impl Kind {
 
 /// Server-wide identifiers of the LUN and the storage device that memory is charged to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Owner {
-    pub(crate) lun: u64,
-    pub(crate) storage: u64,
+pub struct Owner {
+    pub lun: u64,
+    pub storage: u64,
 }
 
 pub(crate) type Class = (Kind, Owner);
 
 /// The budget of one server.
 #[derive(Debug)]
-pub(crate) struct Budget(Mutex<State>);
+pub struct Budget(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
@@ -257,7 +257,7 @@ impl State {
 
 impl Budget {
     /// A budget of `bytes` for at most `sessions` sessions.
-    pub(crate) fn new(bytes: u64, sessions: usize) -> Arc<Self> {
+    pub fn new(bytes: u64, sessions: usize) -> Arc<Self> {
         let pool = || Pool { size: bytes / 2, floor: bytes / 8 / sessions.max(1) as u64, ..Pool::default() };
         let (accounts, waiting) = Default::default();
         Arc::new(Self(Mutex::new(State {
@@ -273,16 +273,16 @@ impl Budget {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn size(&self) -> u64 {
+    pub fn size(&self) -> u64 {
         self.lock().pools.iter().map(|pool| pool.size).sum()
     }
 
-    pub(crate) fn used(&self) -> u64 {
+    pub fn used(&self) -> u64 {
         self.lock().pools.iter().map(|pool| pool.used).sum()
     }
 
     /// Opens the account of a session that may hold `reads_max` bytes of read data.
-    pub(crate) fn open(self: &Arc<Self>, reads_max: u64) -> Arc<Account> {
+    pub fn open(self: &Arc<Self>, reads_max: u64) -> Arc<Account> {
         let mut state = self.lock();
         state.last_id += 1;
         let id = state.last_id;
@@ -293,7 +293,7 @@ impl Budget {
 
 /// A session's share of the budget.
 #[derive(Debug)]
-pub(crate) struct Account {
+pub struct Account {
     budget: Arc<Budget>,
     id: u64,
 }
@@ -338,7 +338,7 @@ impl Account {
 
     /// Leases memory for read data or solicited write data. If none is available yet, wait for it with
     /// [`Lease::poll_granted`]. Leases of one class are granted in order.
-    pub(crate) fn take(self: &Arc<Self>, class: Class, bytes: u64) -> Lease {
+    pub fn take(self: &Arc<Self>, class: Class, bytes: u64) -> Lease {
         let state = &mut *self.budget.lock();
         let usage = state.accounts.entry(self.id).or_default();
         let queued =
@@ -365,7 +365,7 @@ impl Drop for Account {
 
 /// A granted or pending request for memory. Dropping it releases the memory or cancels the request.
 #[derive(Debug)]
-pub(crate) struct Lease {
+pub struct Lease {
     account: Arc<Account>,
     class: Class,
     bytes: u64,
@@ -375,13 +375,13 @@ pub(crate) struct Lease {
 
 impl Lease {
     /// Whether the lease is already known to be granted. Does not consult the budget.
-    pub(crate) const fn is_granted(&self) -> bool {
+    pub const fn is_granted(&self) -> bool {
         self.ticket.is_none()
     }
 
     /// Returns `Ready` once the memory is granted. The waker is called by whichever thread frees memory,
     /// possibly while that thread holds its own locks.
-    pub(crate) fn poll_granted(&mut self, context: &Context<'_>) -> Poll<()> {
+    pub fn poll_granted(&mut self, context: &Context<'_>) -> Poll<()> {
         let Some(ticket) = self.ticket else { return Poll::Ready(()) };
         let mut state = self.account.budget.lock();
         let queue =

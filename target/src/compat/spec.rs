@@ -8,6 +8,7 @@ use lunkeep_common::name::IscsiName;
 
 use crate::cli::serve::ServeArgs;
 use crate::server::config::{PortalGroups, Redirect, Settings};
+use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
 use crate::settings::model;
 pub use crate::settings::spec::{

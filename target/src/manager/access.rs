@@ -17,6 +17,7 @@ use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Selector};
 use crate::iscsi::config::LunMap;
 use crate::iscsi::sources::Sources;
 use crate::server::Excluded;
+use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
 use crate::settings::model::TargetSpec;
 use crate::settings::plan::Plan;

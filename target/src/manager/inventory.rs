@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use lunkeep_common::name::{IscsiName, Tsih};
 
 use super::changes::Scope;
+use crate::settings::access::AccessLists as _;
 use crate::settings::paths::{is_rbd, is_remote};
 use crate::store::Naa;
 use crate::store::claims::ImageId;
@@ -102,10 +103,8 @@ impl Named {
     }
 }
 
-impl FailedLun {
-    pub(super) fn refusal(&self, address: &LunAddress) -> ApiError {
-        ApiError::conflict(format!("LUN {address} is not served: {}. `lun reopen` tries again", self.reason))
-    }
+fn not_served(failed: &FailedLun, address: &LunAddress) -> ApiError {
+    ApiError::conflict(format!("LUN {address} is not served: {}. `lun reopen` tries again", failed.reason))
 }
 
 /// The disks of a target, by LUN number.
@@ -220,7 +219,7 @@ impl Inventory {
     pub(super) fn unopened(&self, target: &IscsiName) -> impl Iterator<Item = ApiError> {
         let failed =
             self.failed_luns().into_iter().filter(move |(at, lun)| at.target == *target && !lun.read_only);
-        failed.map(|(at, lun)| lun.refusal(&at))
+        failed.map(|(at, lun)| not_served(&lun, &at))
     }
 
     /// Looks up a target by name; without a name, the only target.
@@ -254,7 +253,7 @@ impl Inventory {
         let LunAddress { target, number } = address.clone();
         let lun = self.with_target(&target, |own| own.luns.get(&number).cloned())?;
         let lun = lun.ok_or_else(|| match self.failed().get(address) {
-            Some(failed) => failed.refusal(address),
+            Some(failed) => not_served(failed, address),
             None => ApiError::absent(format!("target {target} has no LUN {number}")),
         })?;
         Ok(Named { target, number, lun })

@@ -76,7 +76,10 @@ impl Manager {
         let now = self.server.io_status(&named.target, named.number)?.limits;
         let iops = request.iops.map_or(now.iops, NonZeroU64::new);
         let bandwidth = request.bandwidth.map_or(now.bandwidth, NonZeroU64::new);
-        self.server.set_io_limits(&named.target, named.number, IoLimits { iops, bandwidth })?;
+        let mut limits = IoLimits::default();
+        limits.iops = iops;
+        limits.bandwidth = bandwidth;
+        self.server.set_io_limits(&named.target, named.number, limits)?;
         Ok(LunLimits { lun: named.name(), iops: iops.map(u64::from), bandwidth: bandwidth.map(u64::from) })
     }
 

@@ -16,6 +16,7 @@ use crate::iscsi::sources::Sources;
 use crate::iscsi::target::TargetSetup;
 use crate::server::config::PortalGroups;
 use crate::server::{ChangeError, LoggedOut, RemovedTarget};
+use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
 use crate::settings::name;
 use crate::settings::spec::{Credential, alias};

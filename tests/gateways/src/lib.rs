@@ -10,7 +10,7 @@ mod faults;
 mod gateway;
 mod initiators;
 #[expect(dead_code, unused_imports, reason = "some items only serve the server's commands")]
-#[path = "../../../target/src/gateway/protocol/mod.rs"]
+#[path = "../../../target/volume/src/gateway/protocol/mod.rs"]
 mod protocol;
 mod world;
 

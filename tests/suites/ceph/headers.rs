@@ -6,7 +6,7 @@ use lunkeep_tests::process::{self, Outcome, TIMEOUT};
 use lunkeep_tests::target::Folder;
 use lunkeep_tests::{foreign, report};
 
-const API: &str = include_str!("../../../target/src/ceph/ffi/api.rs");
+const API: &str = include_str!("../../../target/volume/src/ceph/ffi/api.rs");
 
 /// The C spelling of a Rust type, with qualifiers on the right so that pointers nest. Aliases become typedefs
 /// of the same name.

@@ -2,10 +2,10 @@
 
 /// The linearizability checker, shared with the target's unit tests.
 #[allow(dead_code, reason = "the target's tests read more of it")]
-#[path = "../../../target/src/device/reservation/tests/history.rs"]
+#[path = "../../../target/protocol/src/device/reservation/tests/history.rs"]
 mod history;
 #[allow(dead_code, reason = "the target's tests read more of it")]
-#[path = "../../../target/src/device/reservation/tests/rules.rs"]
+#[path = "../../../target/protocol/src/device/reservation/tests/rules.rs"]
 mod rules;
 
 mod audit;

@@ -27,7 +27,7 @@ pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
 /// For each module of `layer`, the modules of the layer that it imports.
 fn imports(files: &[SourceFile], layer: &str) -> Imports {
     let in_layer = |file: &&SourceFile| {
-        file.krate == "target"
+        file.krate.starts_with("target")
             && file.module.len() > 1
             && file.module[0] == layer
             && !file.module.contains(&"tests".into())
@@ -110,7 +110,8 @@ fn detects_cycles_in_any_syntax() {
             last,
         ];
         violations(
-            &files.map(|(name, text)| SourceFile::new(&format!("target/src/lun/{name}"), text).unwrap()),
+            &files
+                .map(|(name, text)| SourceFile::new(&format!("target/engine/src/lun/{name}"), text).unwrap()),
         )
     };
     for bad in [

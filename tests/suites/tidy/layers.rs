@@ -1,62 +1,31 @@
-//! Checks that each module imports only from its own layer and the layers below.
+//! Checks the direction of imports between the modules of one crate. The compiler checks it between crates.
 //!
-//! An import is `crate::x`, `lunkeep_common::x`, or a `super::…::x` that reaches the crate root, whether in a
-//! `use` declaration (including `{…}` groups) or in any other path. The crate root (`lib.rs`, `main.rs`) may
-//! import everything. The check would miss paths that a macro assembles, but the source has no such macros.
-
-use std::collections::BTreeSet;
+//! An import is `crate::x`, or a `super::…::x` that reaches the crate root, whether in a `use` declaration
+//! (including `{…}` groups) or in any other path.
 
 use super::source::{File, code_only};
 
-/// The layers from the bottom up, as ARCHITECTURE.md shows them.
-const LAYERS: [&[&str]; 13] = [
-    &["serial", "name", "limits", "compare"],
-    &["pdu", "text", "scsi"],
-    &["login", "window"],
-    &["session", "device", "claim", "membership", "lock", "image"],
-    &["backend", "ceph", "reactor", "store", "telemetry"],
-    &["lun", "gateway"],
-    &["iscsi"],
-    &["server", "engine"],
-    &["settings"],
-    &["volume", "import"],
-    &["manager"],
-    &["http"],
-    &["cli", "daemon", "node"],
+/// Each crate's modules from the bottom up. A module imports only those before it. `compat` is exempt.
+const ORDER: [(&str, &str); 9] = [
+    ("common", "limits serial compare config name scsi pdu text claim_format nbd_wire window login"),
+    ("target/image", "limits image"),
+    ("target/protocol", "limits budget device session"),
+    ("target/engine", "limits reactor telemetry store backend lun iscsi server"),
+    ("target/volume", "limits ceph gateway settings volume"),
+    ("target", "limits engine embedded import manager http cli"),
+    (
+        "initiator/client",
+        "limits random keys commands session io delivery claim lock membership redirect engine block nbd \
+         claim_driver lock_driver membership_driver redirect_driver api",
+    ),
+    ("initiator/node", "supervisor node_daemon"),
+    ("initiator", "conformance cli"),
 ];
 
-/// The layer of the state machines. Its modules must not import each other, because only the engine may
-/// connect them.
-const STATE_MACHINE_LAYER: usize = 3;
+/// Pairs of state machines that only the engine may connect.
+const APART: [(&str, &str); 1] = [("session", "device")];
 
-/// The layers of modules that ARCHITECTURE.md's table omits for brevity.
-const UNLISTED: &[(&str, usize)] = &[
-    ("api", 7),
-    ("block", 7),
-    ("budget", 0),
-    ("claim_format", 1),
-    ("claim_driver", 7),
-    ("commands", 3),
-    ("compat", 13),
-    ("config", 0),
-    ("conformance", 7),
-    ("delivery", 3),
-    ("embedded", 12),
-    ("io", 3),
-    ("keys", 3),
-    ("lock_driver", 7),
-    ("membership_driver", 7),
-    ("nbd", 7),
-    ("nbd_wire", 1),
-    ("node_daemon", 12),
-    ("random", 0),
-    ("redirect", 3),
-    ("redirect_driver", 7),
-    ("supervisor", 4),
-];
-
-/// Module path prefixes in the initiator crate, and their replacements. Rewriting them makes the layer check
-/// treat the submodules of grouping modules, such as `iscsi`, as top-level modules.
+/// Path prefixes in `initiator/client`, and the names by which `ORDER` knows them.
 const GROUPED: [(&str, &str); 8] = [
     ("iscsi::", ""),
     ("cluster::", ""),
@@ -68,17 +37,12 @@ const GROUPED: [(&str, &str); 8] = [
     ("redirect::driver", "redirect_driver"),
 ];
 
-const CRATES: [&str; 3] = ["common", "target", "initiator"];
-
-fn layer_of(module: &str) -> Option<usize> {
-    let listed = LAYERS.iter().position(|layer| layer.contains(&module));
-    listed.or_else(|| UNLISTED.iter().find(|(name, _)| *name == module).map(|(_, layer)| *layer))
-}
-
-/// A source file of one of the three crates.
+/// A source file of a product crate.
 pub(crate) struct SourceFile {
     pub(super) name: String,
+    /// The crate's directory.
     pub(super) krate: &'static str,
+    order: &'static str,
     /// Path of the module below the crate root; empty for the root itself.
     pub(super) module: Vec<String>,
     pub(super) code: String,
@@ -87,150 +51,66 @@ pub(crate) struct SourceFile {
 impl SourceFile {
     /// `None` for files that are not under a crate's `src`.
     pub(crate) fn of(file: &File) -> Option<Self> {
-        if !file.is_rust() {
-            return None;
-        }
         Self::new(file.path.to_str()?, &file.text)
     }
 
     pub(super) fn new(name: &str, text: &str) -> Option<Self> {
-        let (krate, path) = CRATES.iter().find_map(|krate| {
-            let path = name.strip_prefix(krate)?.strip_prefix("/src/")?;
-            Some((*krate, path))
+        let (krate, order, path) = ORDER.iter().find_map(|&(krate, order)| {
+            Some((krate, order, name.strip_prefix(krate)?.strip_prefix("/src/")?))
         })?;
         let mut module: Vec<String> = path.strip_suffix(".rs")?.split('/').map(str::to_owned).collect();
         if matches!(module.last().map(String::as_str), Some("mod" | "lib" | "main")) {
             module.pop();
         }
         let mut code = code_only(text);
-        if krate == "initiator" {
+        if krate == "initiator/client" {
             let mut path = module.join("::") + "::";
             for (grouped, plain) in GROUPED {
                 code = code.replace(&format!("crate::{grouped}"), &format!("crate::{plain}"));
                 path =
                     path.strip_prefix(grouped).map_or_else(|| path.clone(), |rest| format!("{plain}{rest}"));
             }
-            // Ignore imports through `compat`, which provides the API of version 0.1.0 and is exempt from the
-            // layer rule.
-            code = code.replace("crate::compat::", "");
-            module =
-                path.split("::").filter(|part| !["", "compat"].contains(part)).map(str::to_owned).collect();
+            module = path.split("::").filter(|part| !part.is_empty()).map(str::to_owned).collect();
         }
-        Some(Self { name: name.to_owned(), krate, module, code })
+        Some(Self { name: name.to_owned(), krate, order, module, code })
     }
-}
 
-/// A file's reference to a top-level module.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Reference {
-    krate: String,
-    module: String,
-    line: usize,
+    fn rank(&self, module: &str) -> Option<usize> {
+        self.order.split_whitespace().position(|name| name == module)
+    }
 }
 
 /// The violations of the import direction in `files`.
 pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
     let mut found = Vec::new();
-    let mut sideways = BTreeSet::new();
     for file in files {
-        let Some(own) = file.module.first() else { continue };
-        let Some(own_layer) = layer_of(own) else {
-            found.push(format!(
-                "{}: module `{own}` is in no layer; add it to ARCHITECTURE.md and to this test",
-                file.name
-            ));
+        let Some(own) = file.module.first().filter(|own| *own != "compat") else { continue };
+        let Some(own_rank) = file.rank(own) else {
+            found.push(format!("{}: add module `{own}` to ORDER in this test", file.name));
             continue;
         };
-        for reference in references(file) {
-            let Reference { krate, module, line } = &reference;
-            let at = format!("{}:{line}", file.name);
-            // The console crate starts threads, so only the layers above the state machine layer may import
-            // it.
-            if krate == "console" && own_layer > STATE_MACHINE_LAYER {
-                continue;
+        for (line, module) in references(file) {
+            let is_upward = file.rank(&module).is_some_and(|rank| rank > own_rank);
+            if is_upward || APART.contains(&(own, &module)) {
+                found.push(format!("{}:{line}: `{own}` must not import `{module}`", file.name));
             }
-            if krate != file.krate && krate != "common" {
-                found.push(format!("{at}: `{}` must not import `lunkeep_{krate}`", file.krate));
-                continue;
-            }
-            let Some(layer) = layer_of(module) else {
-                found.push(format!(
-                    "{at}: `{module}` is no module in a layer; name the module that defines it"
-                ));
-                continue;
-            };
-            if krate == file.krate && module == own {
-                continue;
-            }
-            if layer > own_layer {
-                found.push(format!(
-                    "{at}: `{own}` (layer {own_layer}) imports `{module}` (layer {layer}): upwards"
-                ));
-            } else if layer == own_layer
-                && layer == STATE_MACHINE_LAYER
-                && krate == file.krate
-                && !is_unlisted(module)
-            {
-                found.push(format!("{at}: `{own}` imports its neighbour `{module}` in layer {layer}"));
-            } else if layer == own_layer && krate == file.krate {
-                sideways.insert((file.krate, own.clone(), module.clone()));
-            }
-        }
-    }
-    for (krate, a, b) in &sideways {
-        if a < b && sideways.contains(&(*krate, b.clone(), a.clone())) {
-            found.push(format!("{krate}: `{a}` and `{b}` in one layer import each other"));
         }
     }
     found
 }
 
-fn is_unlisted(module: &str) -> bool {
-    UNLISTED.iter().any(|(name, _)| *name == module)
-}
-
-/// The top-level modules that `file` refers to, in source order.
-fn references(file: &SourceFile) -> Vec<Reference> {
+/// The items of the crate root that `file` refers to, each with its line.
+fn references(file: &SourceFile) -> Vec<(usize, String)> {
     let tokens = tokens(&file.code);
-    let word = |at: usize| tokens.get(at).map(|(_, token)| token.as_str());
+    let words: Vec<&str> = tokens.iter().map(|(_, word)| word.as_str()).collect();
+    let relative = ["super", "::"].repeat(file.module.len());
+    // In an inline module, one more `super` is needed.
+    let nested = ["super", "::"].repeat(file.module.len() + 1);
     let mut found = Vec::new();
-    let mut at = 0;
-    while at < tokens.len() {
-        let start = at;
-        at += 1;
-        if start > 0 && word(start - 1) == Some("::") {
-            continue;
-        }
-        let (krate, mut path) = match word(start) {
-            Some("crate") => (file.krate.to_owned(), start + 1),
-            Some("super") => {
-                let mut climbed = 1;
-                let mut path = start + 1;
-                while word(path) == Some("::") && word(path + 1) == Some("super") {
-                    (climbed, path) = (climbed + 1, path + 2);
-                }
-                // Skip paths with too few `super`s to reach the crate root. A path in an inline module may
-                // pass this test without reaching the root, so the loop below also checks that it names a
-                // top-level module.
-                if climbed < file.module.len() {
-                    continue;
-                }
-                (file.krate.to_owned(), path)
-            }
-            Some(name) if name.starts_with("lunkeep_") => {
-                (name.trim_start_matches("lunkeep_").to_owned(), start + 1)
-            }
-            _ => continue,
-        };
-        if word(path) != Some("::") {
-            continue;
-        }
-        path += 1;
-        let climbing = word(start) == Some("super");
-        for (line, module) in first_segments(&tokens, path) {
-            if !climbing || layer_of(&module).is_some() {
-                found.push(Reference { krate: krate.clone(), module, line });
-            }
+    for at in (0..words.len()).filter(|&at| at == 0 || words[at - 1] != "::") {
+        let prefixes = [&["crate", "::"][..], &nested, &relative];
+        if let Some(prefix) = prefixes.iter().find(|prefix| words[at..].starts_with(prefix)) {
+            found.extend(first_segments(&tokens, at + prefix.len()));
         }
     }
     found
@@ -286,101 +166,49 @@ pub(super) fn tokens(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Differences between the table of ARCHITECTURE.md (`N  module, module   what`) and the layers that are
-/// enforced.
-pub(crate) fn table_violations(page: &str) -> Vec<String> {
-    let mut shown: Vec<(usize, BTreeSet<&str>)> = Vec::new();
-    for line in page.lines() {
-        let Some((number, rest)) = line.split_at_checked(3) else { continue };
-        let Ok(layer) = number.trim_end().parse::<usize>() else { continue };
-        let names = rest.split("  ").next().unwrap_or_default();
-        shown.push((layer, names.split(',').map(str::trim).collect()));
-    }
-    let enforced: Vec<(usize, BTreeSet<&str>)> = LAYERS
-        .iter()
-        .enumerate()
-        .rev()
-        .map(|(layer, names)| (layer, names.iter().copied().collect()))
-        .collect();
-    if shown == enforced {
-        Vec::new()
-    } else {
-        vec![format!("ARCHITECTURE.md shows {shown:?}\nthis test enforces {enforced:?}")]
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{SourceFile, table_violations, violations};
+    use super::{SourceFile, violations};
 
-    fn check(files: &[(&str, &str)]) -> Vec<String> {
-        let files: Vec<_> = files.iter().map(|(name, text)| SourceFile::new(name, text).unwrap()).collect();
-        violations(&files)
+    fn check(name: &str, text: &str) -> Vec<String> {
+        violations(&[SourceFile::new(name, text).unwrap()])
     }
 
     #[test]
     fn detects_upward_imports() {
         for text in [
-            "use crate::engine::Portal;",
-            "use crate::{limits, engine::Portal};",
-            "use crate::{\n    limits::{self, A},\n    engine,\n};",
-            "fn f() -> crate::engine::Portal { todo() }",
-            "pub(crate) use crate :: engine;",
-            "use super::engine;",
-            "use super::super::engine::Portal;",
-            "mod tests { use crate::daemon::Config; }",
-            "use crate::Reexported;",
+            "use crate::server::Portal;",
+            "use crate::{limits, server::Portal};",
+            "use crate::{\n    limits::{self, A},\n    server,\n};",
+            "fn f() -> crate::server::Portal { todo() }",
+            "pub(crate) use crate :: server;",
+            "use super::server;",
+            "mod tests { use super::super::server::Portal; }",
         ] {
-            assert_eq!(check(&[("target/src/session/mod.rs", text)]).len(), 1, "{text}");
+            assert_eq!(check("target/engine/src/lun/mod.rs", text).len(), 1, "{text}");
         }
-        assert_eq!(check(&[("target/src/device/inquiry.rs", "use super::super::engine::X;")]).len(), 1);
-        assert_eq!(check(&[("common/src/pdu/nop.rs", "use crate::login::Stage;")]).len(), 1);
+        assert_eq!(check("target/engine/src/lun/health.rs", "use super::super::server::X;").len(), 1);
+        assert_eq!(check("common/src/pdu/nop.rs", "use crate::login::Stage;").len(), 1);
+        let machine = "initiator/client/src/cluster/claim/machine/mod.rs";
+        assert_eq!(check(machine, "use crate::iscsi::engine::Session;").len(), 1);
     }
 
     #[test]
     fn detects_imports_between_state_machines() {
-        assert_eq!(check(&[("target/src/device/mod.rs", "use crate::session::Event;")]).len(), 1);
-        assert_eq!(check(&[("target/src/device/mod.rs", "use crate::image::Disk;")]).len(), 1);
-        assert_eq!(check(&[("target/src/session/mod.rs", "use crate::device::Step;")]).len(), 1);
+        assert_eq!(check("target/protocol/src/device/mod.rs", "use crate::session::Event;").len(), 1);
+        assert_eq!(check("target/protocol/src/session/mod.rs", "use crate::device::Step;").len(), 1);
     }
 
     #[test]
-    fn detects_imports_between_crates() {
-        assert_eq!(check(&[("initiator/src/engine/mod.rs", "use lunkeep_target::limits::X;")]).len(), 1);
-        assert_eq!(check(&[("target/src/cli.rs", "use lunkeep_initiator::limits;")]).len(), 1);
-        assert_eq!(check(&[("common/src/login/mod.rs", "use lunkeep_target::limits;")]).len(), 1);
-        assert!(
-            check(&[("target/src/session/mod.rs", "use lunkeep_common::{pdu::Pdu, login, window};")])
-                .is_empty()
-        );
-    }
-
-    #[test]
-    fn detects_mutual_imports() {
-        let one_way = ("target/src/backend/mod.rs", "use crate::store::Identity;");
-        assert!(check(&[one_way]).is_empty());
-        assert_eq!(check(&[one_way, ("target/src/store/mod.rs", "use crate::backend::X;")]).len(), 1);
-    }
-
-    #[test]
-    fn detects_module_without_layer() {
-        let found = check(&[("target/src/misc/mod.rs", "")]);
+    fn detects_unlisted_module() {
+        let found = check("target/src/misc/mod.rs", "");
         assert!(found.len() == 1 && found[0].contains("`misc`"), "{found:?}");
     }
 
     #[test]
     fn allows_downward_and_local_imports() {
-        let text = "use crate::session::task::Task; use crate::limits; use super::task; // crate::engine\n\
-                    const S: &str = \"crate::engine\"; use std::sync::Arc; use self::x::{crate_like, y};";
-        assert!(
-            check(&[("target/src/session/mod.rs", text), ("target/src/lib.rs", "pub use crate::engine::X;")])
-                .is_empty()
-        );
-    }
-
-    #[test]
-    fn detects_outdated_layer_table_in_architecture_md() {
-        let page = "5  cli, daemon, node              policy\n4  engine, store                  tokio\n";
-        assert_eq!(table_violations(page).len(), 1);
+        let text = "use crate::lun::task::Task; use crate::limits; use crate::image; // crate::server\n\
+                    const S: &str = \"crate::server\"; use std::sync::Arc; use self::x::{crate_like, y};";
+        assert_eq!(check("target/engine/src/lun/mod.rs", text), [""; 0]);
     }
 }

@@ -103,7 +103,8 @@ pub(crate) fn library_violations(crates: &BTreeSet<String>, limit: usize) -> Vec
 /// Lines of a crate's source file that read a file above the crate's directory, which a packaged crate does
 /// not have.
 pub(crate) fn escape_violations(path: &Path, text: &str) -> Vec<String> {
-    let depth = path.components().count().saturating_sub(2);
+    let in_crate = path.components().rev().position(|part| part.as_os_str() == "src");
+    let depth = in_crate.unwrap_or_else(|| path.components().count().saturating_sub(2));
     let escapes = |line: &str| {
         (line.contains("CARGO_MANIFEST_DIR") && (line.contains("..") || line.contains(".parent()")))
             || (line.contains("include") && line.contains(&format!("\"{}", "../".repeat(depth + 1))))
@@ -121,7 +122,9 @@ fn detects_use_of_files_outside_crate_directory() {
         (r#"Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures")"#, 1),
         (r#"include_str!("../testdata/a.md")"#, 0),
     ] {
-        assert_eq!(escape_violations(Path::new("target/src/lib.rs"), line).len(), count, "{line}");
+        for path in ["target/src/lib.rs", "target/engine/src/lib.rs"] {
+            assert_eq!(escape_violations(Path::new(path), line).len(), count, "{path}: {line}");
+        }
     }
 }
 

@@ -20,16 +20,16 @@ use crate::iscsi::engine::state::{Slot, StateError, StateFolder};
 use crate::iscsi::engine::{Config, Identity, chap, secret};
 use crate::iscsi::session::Timing;
 
-pub(crate) const STATE_VARIABLE: &str = "LUNKEEP_INITIATOR_STATE";
-pub(crate) const CHAP_SECRET_VARIABLE: &str = "LUNKEEP_CHAP_SECRET";
+pub const STATE_VARIABLE: &str = "LUNKEEP_INITIATOR_STATE";
+pub const CHAP_SECRET_VARIABLE: &str = "LUNKEEP_CHAP_SECRET";
 const TARGET_SECRET_VARIABLE: &str = "LUNKEEP_TARGET_SECRET";
 
 /// The default number that identifies the cluster in reservation keys.
 pub(crate) const CLUSTER: NonZeroU16 = DEFAULT_CLUSTER;
 /// The default timeout of a login or command, in seconds.
-pub(crate) const TIMEOUT: u64 = 30;
+pub const TIMEOUT: u64 = 30;
 /// The default time that requests wait for an unreachable target, in seconds.
-pub(crate) const PATH_TIMEOUT: u64 = 60;
+pub const PATH_TIMEOUT: u64 = 60;
 
 /// How long to wait for a dropped `Claim` to log out and unlock the ISID that a new claim needs. `SLOT_PAUSE`
 /// is the polling interval.
@@ -39,53 +39,53 @@ const SLOT_PAUSE: Duration = Duration::from_millis(10);
 /// The default time that a LUN's owner waits for an unreachable target. An owner that sends heartbeats waits
 /// only long enough for the target to restart, because the outage may instead be a broken path, in which case
 /// a standby node takes over the LUN.
-pub(crate) const fn claim_path_timeout(heartbeat: bool) -> Duration {
+pub const fn claim_path_timeout(heartbeat: bool) -> Duration {
     Duration::from_secs(if heartbeat { 10 } else { PATH_TIMEOUT })
 }
 
 /// The initiator's identity, credentials and session parameters.
 #[derive(Clone, Debug)]
-pub(crate) struct Login {
-    pub(crate) initiator_name: Option<IscsiName>,
-    pub(crate) state_dir: Option<PathBuf>,
+pub struct Login {
+    pub initiator_name: Option<IscsiName>,
+    pub state_dir: Option<PathBuf>,
     /// Selects the first session's ISID by its index (slot number) among this node's ISIDs. Additional
     /// sessions use consecutive numbers.
-    pub(crate) slot: Option<u16>,
+    pub slot: Option<u16>,
     /// ISIDs that must not be chosen automatically.
-    pub(crate) skipped: Vec<Isid>,
-    pub(crate) chap_user: Option<String>,
-    pub(crate) chap_secret: Option<Secret>,
-    pub(crate) target_user: Option<String>,
-    pub(crate) target_secret: Option<Secret>,
+    pub skipped: Vec<Isid>,
+    pub chap_user: Option<String>,
+    pub chap_secret: Option<Secret>,
+    pub target_user: Option<String>,
+    pub target_secret: Option<Secret>,
     /// The only CHAP algorithm to offer.
-    pub(crate) chap_algorithm: Option<ChapAlgorithm>,
-    pub(crate) header_digest: DigestPolicy,
-    pub(crate) data_digest: DigestPolicy,
-    pub(crate) connections: u16,
-    pub(crate) error_recovery_level: u8,
-    pub(crate) timeout: Duration,
+    pub chap_algorithm: Option<ChapAlgorithm>,
+    pub header_digest: DigestPolicy,
+    pub data_digest: DigestPolicy,
+    pub connections: u16,
+    pub error_recovery_level: u8,
+    pub timeout: Duration,
     /// Reports settings that work but are questionable.
-    pub(crate) warn: fn(&str),
+    pub warn: fn(&str),
 }
 
 /// Identifies the node that claims a LUN, by cluster tag and node number.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Claimant {
-    pub(crate) cluster: NonZeroU16,
+pub struct Claimant {
+    pub cluster: NonZeroU16,
     /// The node number. By default it is derived from the initiator name.
-    pub(crate) node: Option<NodeId>,
+    pub node: Option<NodeId>,
 }
 
 /// A CHAP secret, or the file that has it in its first line.
 #[derive(Clone, Debug)]
-pub(crate) enum Secret {
+pub enum Secret {
     Value(ChapSecret),
     File(PathBuf),
 }
 
 /// Why the settings cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LoginError {
+pub enum LoginError {
     #[error("no state directory was given, and neither XDG_STATE_HOME nor HOME is set")]
     NoStateDir,
     #[error(transparent)]
@@ -126,7 +126,7 @@ impl Default for Login {
 
 impl Login {
     /// These settings, overridden by the credentials and arguments of `url`.
-    pub(crate) fn for_url(&self, url: &Url) -> Self {
+    pub fn for_url(&self, url: &Url) -> Self {
         let arguments = &url.arguments;
         if url.password.is_some() && self.chap_secret.is_some() {
             (self.warn)(
@@ -161,7 +161,7 @@ impl Login {
 
     /// Returns the configuration for a LUN that this node will claim, along with this node's ID. The session
     /// has short timeouts, because the LUN's owner must notice quickly that the target is unreachable.
-    pub(crate) async fn claimed_lun(
+    pub async fn claimed_lun(
         &self,
         url: &Url,
         path_timeout: Duration,
@@ -175,7 +175,7 @@ impl Login {
 
     /// Like [`Self::claimed_lun`], but with the default timeouts. If `self.slot` is set, the session uses
     /// this node's ISID number `self.slot + index`. Otherwise it uses an ISID that is dedicated to the claim.
-    pub(crate) async fn claim_session(
+    pub async fn claim_session(
         &self,
         url: &Url,
         index: u16,
@@ -203,7 +203,7 @@ impl Login {
     }
 
     /// Returns `Limits` that give a request `path_timeout` to wait for a reconnect, plus one command timeout.
-    pub(crate) fn limits(&self, path_timeout: Duration) -> Limits {
+    pub fn limits(&self, path_timeout: Duration) -> Limits {
         Limits { path: path_timeout, request: path_timeout.saturating_add(self.timeout), ..Limits::default() }
     }
 
@@ -214,7 +214,7 @@ impl Login {
     }
 
     /// Chooses and locks an ISID for a session that will not claim a LUN.
-    pub(crate) fn take_slot(&self, index: u16) -> Result<(Slot, Identity), LoginError> {
+    pub fn take_slot(&self, index: u16) -> Result<(Slot, Identity), LoginError> {
         let state = self.state()?;
         let slot = match self.slot {
             Some(first) => state.take_slot(Some(first.saturating_add(index)))?,
@@ -229,7 +229,7 @@ impl Login {
     }
 
     /// Opens the state directory, creating it if necessary.
-    pub(crate) fn state(&self) -> Result<StateFolder, LoginError> {
+    pub fn state(&self) -> Result<StateFolder, LoginError> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let below = |name, tail| variable(name).filter(|path| path.is_absolute()).map(|path| path.join(tail));
         let path = (self.state_dir.clone())
@@ -241,7 +241,7 @@ impl Login {
     }
 
     /// Configures a session with the given initiator name and ISID.
-    pub(crate) fn config(&self, identity: Identity) -> Result<Config, LoginError> {
+    pub fn config(&self, identity: Identity) -> Result<Config, LoginError> {
         let config = Config {
             offer: self.offer()?,
             authentication: self.authentication()?,
@@ -252,12 +252,12 @@ impl Login {
         Ok(config.with_recovery(self.connections, self.error_recovery_level)?)
     }
 
-    pub(crate) fn offer(&self) -> Result<ValidOffer, LoginError> {
+    pub fn offer(&self) -> Result<ValidOffer, LoginError> {
         let Self { header_digest, data_digest, .. } = *self;
         Ok(Offer { header_digest, data_digest, ..Offer::initiator() }.validate()?)
     }
 
-    pub(crate) fn authentication(&self) -> Result<InitiatorAuthentication, LoginError> {
+    pub fn authentication(&self) -> Result<InitiatorAuthentication, LoginError> {
         let Some(name) = &self.chap_user else {
             if self.target_user.is_some() || self.chap_secret.is_some() || self.target_secret.is_some() {
                 return Err(LoginError::NoUser);

@@ -3,10 +3,10 @@
 mod claim;
 mod disk;
 mod error;
-pub(crate) mod login;
+pub mod login;
 mod options;
 mod owner;
-pub(crate) mod plain;
+pub mod plain;
 mod standby;
 mod writers;
 

@@ -19,7 +19,7 @@ use crate::iscsi::engine::{Config, Identity};
 
 /// Why a LUN could not be opened.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PlainError {
+pub enum PlainError {
     #[error(transparent)]
     Login(#[from] LoginError),
     #[error(transparent)]
@@ -32,7 +32,7 @@ impl Login {
     /// Opens a LUN over a single session. If `self.slot` is set, the session uses this node's ISID number
     /// `self.slot + index`. Otherwise a free ISID is chosen, and the resulting initiator port is returned
     /// too.
-    pub(crate) async fn open_lun(
+    pub async fn open_lun(
         mut self,
         url: &Url,
         portals: &[TargetAddress],
@@ -53,7 +53,7 @@ impl Login {
 
     /// Opens a LUN over several paths. Each entry of `paths` has the path's URL and the `index` that selects
     /// its ISID, as in [`Self::open_lun`].
-    pub(crate) async fn open_paths(
+    pub async fn open_paths(
         mut self,
         paths: &[(Url, u16)],
         settings: MultipathSettings,

@@ -22,8 +22,9 @@ pub mod io;
 mod lun;
 pub mod multipath;
 pub(crate) mod submission;
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub mod testing;
 
 use std::future::Future;
 use std::ops::Range;

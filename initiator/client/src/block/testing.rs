@@ -14,7 +14,7 @@ use super::{
 
 /// The in-memory device. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct MemoryDevice {
+pub struct MemoryDevice {
     shared: Arc<Shared>,
 }
 
@@ -40,7 +40,7 @@ struct State {
 
 impl MemoryDevice {
     /// Creates a zeroed device of `blocks` blocks of `block_len` bytes.
-    pub(crate) fn new(block_len: u32, blocks: usize) -> Self {
+    pub fn new(block_len: u32, blocks: usize) -> Self {
         let size = blocks * block_len as usize;
         let geometry = Geometry {
             size: size as u64,
@@ -72,12 +72,12 @@ impl MemoryDevice {
         look(&mut self.shared.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(crate) fn with(self, change: impl FnOnce(&mut Geometry)) -> Self {
+    pub fn with(self, change: impl FnOnce(&mut Geometry)) -> Self {
         self.state(|state| change(&mut state.geometry));
         self
     }
 
-    pub(crate) fn without_extents(self) -> Self {
+    pub fn without_extents(self) -> Self {
         self.state(|state| state.reports_extents = false);
         self
     }
@@ -98,7 +98,7 @@ impl MemoryDevice {
     }
 
     /// Makes the next request fail.
-    pub(crate) fn fail(&self, outcome: Outcome, cause: Cause) {
+    pub fn fail(&self, outcome: Outcome, cause: Cause) {
         self.state(|state| state.failures.push_back((outcome, cause)));
     }
 
@@ -111,12 +111,12 @@ impl MemoryDevice {
         drop(self.shared.events.send(event));
     }
 
-    pub(crate) fn content(&self) -> Vec<u8> {
+    pub fn content(&self) -> Vec<u8> {
         self.state(|state| state.content.clone())
     }
 
     /// The submitted requests, in order.
-    pub(crate) fn log(&self) -> Vec<String> {
+    pub fn log(&self) -> Vec<String> {
         self.state(|state| state.log.clone())
     }
 }

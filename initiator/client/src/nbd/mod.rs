@@ -34,8 +34,8 @@ mod connection;
 mod errno;
 mod export;
 mod fail_stop;
-#[cfg(feature = "cli")]
-pub(crate) mod local;
+#[cfg(feature = "node")]
+pub mod local;
 mod negotiation;
 mod server;
 mod socket;

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) const OCF_ERR_ARGS: i32 = 2;
-pub(crate) const OCF_ERR_UNIMPLEMENTED: i32 = 3;
+pub const OCF_ERR_ARGS: i32 = 2;
+pub const OCF_ERR_UNIMPLEMENTED: i32 = 3;
 const OCF_ERR_PERM: i32 = 4;
 const OCF_ERR_INSTALLED: i32 = 5;
-pub(crate) const OCF_ERR_CONFIGURED: i32 = 6;
+pub const OCF_ERR_CONFIGURED: i32 = 6;
 const OCF_NOT_RUNNING: i32 = 7;
 const OCF_DEGRADED: i32 = 190;
 /// The exit code of `systemctl stop` for a unit that is not loaded (LSB "program is not installed").
@@ -27,7 +27,7 @@ pub(crate) const LAST_SIGNAL: i32 = 128 + 64;
 /// The mechanism that starts, stops and monitors a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Agent {
+pub enum Agent {
     /// Plain commands that the user has specified in the configuration file.
     #[default]
     Commands,
@@ -37,9 +37,9 @@ pub(crate) enum Agent {
 
 /// The timeouts in an OCF agent's metadata; zero where it gives none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Timeouts {
-    pub(crate) start: Duration,
-    pub(crate) stop: Duration,
+pub struct Timeouts {
+    pub start: Duration,
+    pub stop: Duration,
     pub(crate) monitor: Duration,
 }
 
@@ -50,7 +50,7 @@ impl Timeouts {
 
 /// The purpose for which a command is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub enum Operation {
     /// The long-running process of a `run` resource.
     Run,
     Start,

@@ -19,7 +19,7 @@ use crate::limits::{CONTROL_CLIENTS_MAX, CONTROL_LIMIT, CONTROL_LINE_MAX};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub(crate) enum Request {
+pub enum Request {
     Status,
     /// Send the status now and after each change.
     Watch,
@@ -34,7 +34,7 @@ pub(crate) enum Request {
 /// An operator's command. Any node with quorum accepts it for the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub(crate) enum AdminCommand {
+pub enum AdminCommand {
     Move {
         group: String,
         node: String,
@@ -74,8 +74,8 @@ pub type Kept = oneshot::Receiver<Result<(), String>>;
 
 /// A command whose client is waiting for the response.
 #[derive(Debug)]
-pub(crate) struct PendingCommand {
-    pub(crate) command: AdminCommand,
+pub struct PendingCommand {
+    pub command: AdminCommand,
     client: OwnedFd,
     reply: oneshot::Sender<Result<Kept, String>>,
 }
@@ -84,18 +84,18 @@ impl PendingCommand {
     /// Accepts the command, and returns a channel for reporting whether it reached stable storage. Returns
     /// `None` if the client has disconnected or timed out. The command must then be discarded, since it could
     /// override a newer command from that client.
-    pub(crate) fn accept(self) -> Option<oneshot::Sender<Result<(), String>>> {
+    pub fn accept(self) -> Option<oneshot::Sender<Result<(), String>>> {
         let (done, kept) = oneshot::channel();
         (!is_disconnected(&self.client) && self.reply.send(Ok(kept)).is_ok()).then_some(done)
     }
 
-    pub(crate) fn refuse(self, reason: String) {
+    pub fn refuse(self, reason: String) {
         drop(self.reply.send(Err(reason)));
     }
 }
 
 #[derive(Clone)]
-pub(crate) struct ControlServer {
+pub struct ControlServer {
     pub(crate) status: watch::Receiver<Status>,
     pub(crate) journal: Arc<Journal>,
     /// Sends commands to the daemon.
@@ -103,7 +103,7 @@ pub(crate) struct ControlServer {
 }
 
 impl ControlServer {
-    pub(crate) async fn serve(self, listener: UnixListener) {
+    pub async fn serve(self, listener: UnixListener) {
         let slots = Arc::new(Semaphore::new(CONTROL_CLIENTS_MAX));
         loop {
             let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };

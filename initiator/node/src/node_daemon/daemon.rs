@@ -145,7 +145,7 @@ struct Daemon {
 
 /// Runs a node with the state directory `folder`. The first message on `ends` moves its groups away and
 /// stops it; the second stops it at once.
-pub(crate) async fn serve(
+pub async fn serve(
     mut cluster: ClusterSettings,
     node: NodeId,
     folder: PathBuf,

@@ -19,18 +19,18 @@ use crate::limits::{JOURNAL_KEPT, JOURNAL_LEN_MAX, OUTPUT_LINES_MAX, OUTPUT_WIND
 
 /// An event, as it is stored and sent to clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Entry {
+pub struct Entry {
     /// Unix time in milliseconds.
-    pub(crate) time: u64,
-    pub(crate) node: String,
+    pub time: u64,
+    pub node: String,
     #[serde(flatten, with = "kind_fields")]
-    pub(crate) event: EventKind,
+    pub event: EventKind,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) group: Option<String>,
+    pub group: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) resource: Option<String>,
+    pub resource: Option<String>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub(crate) detail: String,
+    pub detail: String,
 }
 
 /// Serializes event kinds added after 0.1.1 in the `subtype` field, because readers written for 0.1.1 reject
@@ -62,7 +62,7 @@ mod kind_fields {
 type Subscriber = Box<dyn Fn(Entry) -> bool + Send>;
 
 /// The `tracing` target of events.
-pub(crate) const LOG_TARGET: &str = "lunkeep_initiator::events";
+pub const LOG_TARGET: &str = "lunkeep_initiator::events";
 
 /// Approximate limit, in bytes, on the events that are queued for writing to the log file.
 const BACKLOG_MAX: usize = 4 << 20;
@@ -152,7 +152,7 @@ impl Journal {
     }
 
     /// Logs an event. A failure to write the file is not fatal.
-    pub(crate) fn record(
+    pub fn record(
         &self,
         event: EventKind,
         group: Option<&str>,
@@ -181,9 +181,7 @@ impl Journal {
     }
 
     /// Returns the recent events, and a feed of those that follow.
-    pub(crate) fn subscribe<T: From<Entry> + Clone + Send + 'static>(
-        &self,
-    ) -> (Vec<T>, broadcast::Receiver<T>) {
+    pub fn subscribe<T: From<Entry> + Clone + Send + 'static>(&self) -> (Vec<T>, broadcast::Receiver<T>) {
         let (sender, feed) = broadcast::channel(JOURNAL_KEPT);
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         inner.subscribers.push(Box::new(move |entry| sender.send(entry.into()).is_ok()));

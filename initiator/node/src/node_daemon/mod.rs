@@ -17,21 +17,21 @@
 //! daemon             the task that joins them all
 //! ```
 
-pub(crate) mod agent;
+pub mod agent;
 mod cleanup;
-pub(crate) mod control;
-pub(crate) mod daemon;
+pub mod control;
+pub mod daemon;
 mod desired_state;
-pub(crate) mod guard;
-pub(crate) mod journal;
+pub mod guard;
+pub mod journal;
 mod metrics;
-pub(crate) mod ocf;
-pub(crate) mod policy;
-pub(crate) mod preflight;
-pub(crate) mod relay;
-pub(crate) mod runner;
-pub(crate) mod settings;
+pub mod ocf;
+pub mod policy;
+pub mod preflight;
+pub mod relay;
+pub mod runner;
+pub mod settings;
 mod sockets;
-pub(crate) mod status;
-pub(crate) mod storage;
+pub mod status;
+pub mod storage;
 mod watchdog;

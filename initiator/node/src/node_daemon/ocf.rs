@@ -36,7 +36,7 @@ pub(super) fn load_timeouts(cluster: &mut ClusterSettings, node: NodeId) {
 }
 
 /// Returns the output of `meta-data`.
-pub(crate) fn metadata(resource: &ResourceSettings) -> Result<String, String> {
+pub fn metadata(resource: &ResourceSettings) -> Result<String, String> {
     // Ignore the resource's `directory`, which may be on the group's storage, and its `user`, since any user
     // may read the metadata.
     let launch = Launch { user: None, directory: None, ..launch(resource, "meta-data") };
@@ -45,12 +45,11 @@ pub(crate) fn metadata(resource: &ResourceSettings) -> Result<String, String> {
     if output.code == 0 { Ok(output.stdout) } else { Err(format!("`meta-data` {}", output.failure())) }
 }
 
-#[cfg(feature = "cli")]
-pub(crate) fn validate(resource: &ResourceSettings) -> io::Result<Output> {
+pub fn validate(resource: &ResourceSettings) -> io::Result<Output> {
     run(&launch(resource, "validate-all"), resource.timeout(Operation::Check))
 }
 
-pub(crate) fn parse(metadata: &str) -> Result<Document<'_>, String> {
+pub fn parse(metadata: &str) -> Result<Document<'_>, String> {
     let options = ParsingOptions { allow_dtd: true, ..ParsingOptions::default() };
     Document::parse_with_options(metadata.trim_start(), options)
         .map_err(|error| format!("its agent's metadata is not valid XML: {error}"))
@@ -58,7 +57,7 @@ pub(crate) fn parse(metadata: &str) -> Result<Document<'_>, String> {
 
 /// Reads the timeouts from an agent's metadata. If an action is listed for several roles or depths, its
 /// longest timeout is used.
-pub(crate) fn timeouts(metadata: &Document<'_>) -> Timeouts {
+pub fn timeouts(metadata: &Document<'_>) -> Timeouts {
     let of = |name| {
         let actions = metadata.descendants().filter(|node| node.has_tag_name("action"));
         let named = actions.filter(|action| action.attribute("name") == Some(name));
@@ -93,14 +92,14 @@ fn launch(resource: &ResourceSettings, action: &str) -> Launch {
     resource.launch(Operation::Check, &[program(resource), action.to_owned()], &[])
 }
 
-pub(crate) struct Output {
-    pub(crate) code: i32,
+pub struct Output {
+    pub code: i32,
     stdout: String,
     stderr: String,
 }
 
 impl Output {
-    pub(crate) fn failure(&self) -> String {
+    pub fn failure(&self) -> String {
         let meaning =
             Agent::Ocf.meaning(self.code).map(|meaning| format!(" ({meaning})")).unwrap_or_default();
         let stated = self.stderr.lines().rev().find_map(|line| line.strip_prefix("ocf-exit-reason:"));

@@ -20,7 +20,7 @@ use crate::nbd::Socket;
 /// in use. If `elsewhere` is true, the node may run on another machine, so its addresses need not exist here.
 ///
 /// Fails with [`EndError::Local`] if a later start may succeed, and with [`EndError::Wrong`] otherwise.
-pub(crate) fn check(
+pub fn check(
     cluster: &ClusterSettings,
     node: NodeId,
     folder: &Path,
@@ -69,8 +69,7 @@ pub(crate) fn check(
 }
 
 /// Like [`check`], but for the `metrics` address. Returns the address if its port is in use.
-#[cfg(feature = "cli")]
-pub(crate) fn check_metrics(address: SocketAddr, elsewhere: bool) -> Result<Option<SocketAddr>, EndError> {
+pub fn check_metrics(address: SocketAddr, elsewhere: bool) -> Result<Option<SocketAddr>, EndError> {
     match TcpListener::bind(address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(Some(address)),
         Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => Ok(None),

@@ -85,7 +85,7 @@ pub struct ResourceRunner {
 impl ResourceRunner {
     /// Creates the resource runner for the group with index `group`, which is included in each event. `state`
     /// is the node's state directory, where the runner records how to stop each started resource.
-    pub(crate) fn for_group(
+    pub fn for_group(
         group: usize,
         spec: Arc<GroupSettings>,
         state: Option<&Path>,

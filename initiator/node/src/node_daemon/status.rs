@@ -13,7 +13,7 @@ pub const UNKNOWN: &str = "unknown";
 
 /// The state of a group that cannot start anywhere because a resource could not be stopped. Also shown for
 /// the node on which the stop failed.
-pub(crate) const BLOCKED: &str = "blocked";
+pub const BLOCKED: &str = "blocked";
 
 /// The status of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ pub struct ShareStatus {
 
 impl Status {
     /// Describes the cluster as `me` sees it.
-    pub(crate) fn build(
+    pub fn build(
         spec: &ClusterSettings,
         me: NodeId,
         view: Option<u64>,
@@ -152,7 +152,7 @@ impl GroupStatus {
     }
 
     /// If a failed stop prevents the group from starting, returns a message with the cause and the remedy.
-    pub(crate) fn explain_block(&self) -> Option<String> {
+    pub fn explain_block(&self) -> Option<String> {
         let ShareStatus { name: node, trouble, .. } = self.blockers().next()?;
         Some(format!(
             "{group} is blocked on {node} ({}); it starts nowhere until the stop succeeds or {node} has rebooted. \
@@ -163,7 +163,7 @@ impl GroupStatus {
     }
 
     /// The nodes on which a resource could not be stopped.
-    pub(crate) fn blockers(&self) -> impl Iterator<Item = &ShareStatus> {
+    pub fn blockers(&self) -> impl Iterator<Item = &ShareStatus> {
         self.nodes.iter().filter(|share| share.state == BLOCKED)
     }
 

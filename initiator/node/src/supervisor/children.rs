@@ -31,7 +31,7 @@ pub(crate) fn adopt_orphans() -> io::Result<()> {
 }
 
 /// Spawns a child process. `orphans` omits the child and its descendants until [`forget`] is called for it.
-pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
+pub fn spawn(command: &mut Command) -> io::Result<Child> {
     // Lock the list before spawning, so that a concurrent scan cannot mistake the new child for an orphan.
     let mut known = known();
     let child = command.spawn()?;

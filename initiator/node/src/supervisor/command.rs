@@ -27,18 +27,18 @@ use super::{children, own_program, serve, tree};
 const RESUME_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Program {
-    pub(crate) name: OsString,
-    pub(crate) arguments: Vec<OsString>,
+pub struct Program {
+    pub name: OsString,
+    pub arguments: Vec<OsString>,
     /// Variables to add to the environment that the program inherits.
-    pub(crate) environment: Vec<(String, OsString)>,
+    pub environment: Vec<(String, OsString)>,
     /// Whether the program stays in the calling process's process group, so that it can read from the
     /// terminal and receives signals such as Ctrl-C.
-    pub(crate) foreground: bool,
+    pub foreground: bool,
 }
 
 /// The entry point of the supervisor process.
-pub(crate) fn main() -> io::Result<()> {
+pub fn main() -> io::Result<()> {
     let input = receive_input()?;
     serve(|Program { name, arguments, environment, foreground }| {
         let mut command = Command::new(&name);
@@ -83,7 +83,7 @@ fn receive_input() -> io::Result<OwnedFd> {
 
 /// What [`Supervised::next`] reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Event {
+pub enum Event {
     /// The lease was not renewed in time, so the program and its descendants are being terminated.
     Expired(Lease),
     /// The whole tree has exited.
@@ -93,7 +93,7 @@ pub(crate) enum Event {
 }
 
 /// A running command. Dropping it kills the tree, without waiting for it.
-pub(crate) struct Supervised {
+pub struct Supervised {
     supervisor: Pid,
     requests: mpsc::UnboundedSender<Request>,
     replies: Lines<BufReader<OwnedReadHalf>>,
@@ -105,7 +105,7 @@ pub(crate) struct Supervised {
 impl Supervised {
     /// Starts `program` under a supervisor, and returns once it is running. Descendants that outlive it get
     /// `grace` between SIGTERM and SIGKILL.
-    pub(crate) async fn start(program: Program, grace: Duration, lease: Lease) -> io::Result<Self> {
+    pub async fn start(program: Program, grace: Duration, lease: Lease) -> io::Result<Self> {
         let foreground = program.foreground;
         let (supervisor, socket) = spawn_supervisor(foreground)
             .map_err(|error| io::Error::other(format!("cannot start the supervisor process: {error}")))?;
@@ -134,7 +134,7 @@ impl Supervised {
         }
     }
 
-    pub(crate) fn request(&self, request: Request) {
+    pub fn request(&self, request: Request) {
         let _ = self.requests.send(request);
         self.resume();
     }
@@ -150,7 +150,7 @@ impl Supervised {
 
     /// Waits for the next event. Cancel-safe. Must not be called again after [`Event::Ended`] or
     /// [`Event::Orphaned`].
-    pub(crate) async fn next(&mut self) -> Event {
+    pub async fn next(&mut self) -> Event {
         let event = match self.receive().await {
             Some(Reply::Expired(lease)) => return Event::Expired(lease),
             Some(Reply::Ended(status)) => Event::Ended(status),

@@ -18,20 +18,20 @@
 //! Processes that this user may not signal, and processes blocked in the kernel, can only be waited for.
 
 pub(crate) mod cgroup;
-pub(crate) mod children;
-#[cfg(feature = "cli")]
-pub(crate) mod command;
+pub mod children;
+pub mod command;
 mod process;
 mod protocol;
 pub(crate) mod tree;
 
-pub(crate) use process::{ignore_signals, own_program, serve};
-#[cfg(feature = "cli")]
-pub(crate) use protocol::now;
-pub(crate) use protocol::{Lease, Reply, Request, Start, Status, forward, send, standard_input};
+pub use process::own_program;
+pub(crate) use process::{ignore_signals, serve};
+pub use protocol::now;
+pub use protocol::{Lease, Request, Status};
+pub(crate) use protocol::{Reply, Start, forward, send, standard_input};
 
 /// Quotes text for a POSIX shell.
-pub(crate) fn quoted(text: &str) -> String {
+pub fn quoted(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,+%@".contains(c);
     if !text.is_empty() && text.chars().all(plain) {
         return text.to_owned();

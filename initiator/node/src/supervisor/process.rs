@@ -25,7 +25,7 @@ const LINGER: Duration = Duration::from_secs(1);
 const STUCK: Duration = Duration::from_secs(5);
 
 /// Runs this executable with a hidden subcommand, even if an upgrade has replaced the file.
-pub(crate) fn own_program(subcommand: &str) -> Command {
+pub fn own_program(subcommand: &str) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("lunkeep-initiator").arg(subcommand);
     command

@@ -22,7 +22,7 @@ pub(crate) struct Start<P> {
 
 /// A message that the owning process sends to the supervisor after `Start`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Request {
+pub enum Request {
     /// Replaces the lease, unless it has expired.
     Renew(Lease),
     /// SIGTERM now, and SIGKILL after `grace`.
@@ -35,9 +35,9 @@ pub(crate) enum Request {
 /// The times, on the clock of [`now`], at which the supervisor sends SIGTERM and SIGKILL to the process tree
 /// unless the lease is renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Lease {
-    pub(crate) terminate_at: Duration,
-    pub(crate) kill_at: Duration,
+pub struct Lease {
+    pub terminate_at: Duration,
+    pub kill_at: Duration,
 }
 
 impl Lease {
@@ -60,14 +60,14 @@ pub(crate) enum Reply {
 
 /// How the program itself ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Status {
+pub enum Status {
     Code(i32),
     Signal(i32),
 }
 
 /// Reads the clock used for lease deadlines. All processes share it, and it advances while the machine is
 /// suspended.
-pub(crate) fn now() -> Duration {
+pub fn now() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
 }
 

@@ -225,13 +225,12 @@ impl Arguments {
             LayoutArgument::LastMib => DiskLayout::LastMib,
         };
         let wait_for_target = Duration::from_secs(self.wait_for_target.unwrap_or(0).into());
-        let options = ClaimOptions {
-            layout,
-            heartbeat: self.standby,
-            wait_for_target,
-            replay_buffer: self.replay_buffer,
-            self_fences: self.supervision.self_fence.is_some(),
-        };
+        let mut options = ClaimOptions::default();
+        options.layout = layout;
+        options.heartbeat = self.standby;
+        options.wait_for_target = wait_for_target;
+        options.replay_buffer = self.replay_buffer;
+        options.self_fences = self.supervision.self_fence.is_some();
         let config = self.config().await?;
         let lun = tokio::select! {
             lun = Claimed::open_with(config, options) => lun?,

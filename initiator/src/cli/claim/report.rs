@@ -85,6 +85,7 @@ impl Reporter {
                 let note = format!("the heartbeats of {} have stopped; taking over", named(owner, claim));
                 self.say(&json!({ "event": "taking_over", "holder": key(owner, claim) }), Some(note));
             }
+            _ => {}
         }
     }
 

@@ -182,7 +182,9 @@ impl Arguments {
             lun.portals.extend(self.portals.iter().cloned());
         }
         let config = ClaimedConfig::new(lun, self.cluster, node, ClaimMode::Shared { incarnation });
-        Ok(Claimed::open_with(config, ClaimOptions { layout, ..ClaimOptions::default() }).await?)
+        let mut options = ClaimOptions::default();
+        options.layout = layout;
+        Ok(Claimed::open_with(config, options).await?)
     }
 }
 

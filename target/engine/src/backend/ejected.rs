@@ -15,7 +15,7 @@ use crate::image::Geometry;
 
 /// What has happened to a medium's files since it was ejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SinceEject {
+pub enum SinceEject {
     Unknown,
     Unchanged,
     Overwritten,
@@ -26,7 +26,7 @@ pub(crate) type IsLoaded = Box<dyn Fn() -> bool + Send>;
 
 /// Tracks a medium from its eject until the first comparison after it is loaded.
 #[derive(Default)]
-pub(crate) struct EjectedMedium {
+pub struct EjectedMedium {
     /// Locked during a comparison, which may hang.
     state: Mutex<State>,
     /// Whether `State::is_loaded` is set.
@@ -80,7 +80,7 @@ impl State {
 
 /// While this guard exists, changes to the files are attributed to this process.
 #[must_use]
-pub(crate) struct OwnChange<'a>(&'a EjectedMedium);
+pub struct OwnChange<'a>(&'a EjectedMedium);
 
 impl Drop for OwnChange<'_> {
     fn drop(&mut self) {
@@ -104,7 +104,7 @@ impl EjectedMedium {
     }
 
     /// Sets the paths and files of the open image. With `is_strict`, an overwrite makes it stale. Blocks.
-    pub(crate) fn set_files(&self, files: Vec<(PathBuf, Arc<HostFile>)>, is_strict: bool) {
+    pub fn set_files(&self, files: Vec<(PathBuf, Arc<HostFile>)>, is_strict: bool) {
         let mut state = self.lock();
         let mut before = std::mem::take(&mut state.files);
         for (path, file) in files {
@@ -195,17 +195,17 @@ impl EjectedMedium {
     }
 
     /// Whether the image's cached metadata is known to be unusable.
-    pub(crate) fn is_stale(&self) -> bool {
+    pub fn is_stale(&self) -> bool {
         self.is_stale.load(Ordering::Acquire)
     }
 
     /// Records an overwrite that another check has found.
-    pub(crate) fn set_stale(&self) {
+    pub fn set_stale(&self) {
         self.is_stale.store(true, Ordering::Release);
     }
 
     /// Compares the files now. An overwrite is remembered until the new content is loaded. Blocks.
-    pub(crate) fn compare(&self) -> SinceEject {
+    pub fn compare(&self) -> SinceEject {
         let mut state = self.lock();
         let compared = self.refresh(&mut state);
         if state.is_overwritten || self.is_stale() {
@@ -218,12 +218,12 @@ impl EjectedMedium {
     }
 
     /// Compares the files, and fails if the image is stale or may be. Blocks.
-    pub(crate) fn check(&self) -> io::Result<()> {
+    pub fn check(&self) -> io::Result<()> {
         self.refresh(&mut self.lock())
     }
 
     /// As [`Self::check`], before this process changes the files.
-    pub(crate) fn begin_change(&self) -> io::Result<OwnChange<'_>> {
+    pub fn begin_change(&self) -> io::Result<OwnChange<'_>> {
         let mut state = self.lock();
         self.refresh(&mut state)?;
         state.writers += 1;

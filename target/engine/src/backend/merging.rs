@@ -22,7 +22,7 @@ const STEP: u64 = 1 << 20;
 const SCAN: u64 = 256 << 20;
 
 #[derive(Debug)]
-pub(crate) struct MergingDisk {
+pub struct MergingDisk {
     child: Arc<dyn Disk>,
     /// The merge destination, open for writing. With [`Part::Own`], it is also the backing disk from which
     /// the child reads.
@@ -34,13 +34,13 @@ pub(crate) struct MergingDisk {
 }
 
 impl MergingDisk {
-    pub(crate) fn new(child: Arc<dyn Disk>, parent: Arc<dyn Disk>, part: Part) -> Self {
+    pub fn new(child: Arc<dyn Disk>, parent: Arc<dyn Disk>, part: Part) -> Self {
         Self { child, parent, part, cursor: Mutex::new(Ok(0)) }
     }
 
     /// Copies the next range and returns the new cursor offset. At the end of the disk it copies nothing, but
     /// still fails if a write could not be mirrored to the parent.
-    pub(crate) fn step(&self) -> Result<u64, String> {
+    pub fn step(&self) -> Result<u64, String> {
         let mut cursor = self.cursor.blocking_lock();
         let start = cursor.clone()?;
         let mut end = start.saturating_add(SCAN).min(self.child.geometry().size);
@@ -58,7 +58,7 @@ impl MergingDisk {
         cursor.clone()
     }
 
-    pub(crate) fn flush_parent(&self) -> Result<(), DiskError> {
+    pub fn flush_parent(&self) -> Result<(), DiskError> {
         self.parent.flush()
     }
 

@@ -41,7 +41,7 @@ type Job = (Box<dyn FnOnce() + Send>, Option<Handle>);
 
 /// A handle to one job queue of the shared thread pool.
 #[derive(Clone, Debug)]
-pub(crate) struct Pool(Arc<Queue>);
+pub struct Pool(Arc<Queue>);
 
 #[derive(Debug)]
 struct Queue {
@@ -54,19 +54,19 @@ struct Queue {
 impl Pool {
     /// Creates a queue for data I/O. Until [`Pool::set_storage`] is called, the queue is scheduled as if it
     /// had a storage device to itself.
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self::of_class(Class::Data, Storage::default())
     }
 
     /// A queue for accessing the persistent state of a LUN on `storage`. Its jobs run even when data I/O has
     /// reached its thread limit.
-    pub(crate) fn for_state(storage: Storage) -> Self {
+    pub fn for_state(storage: Storage) -> Self {
         Self::of_class(Class::State, storage)
     }
 
     /// A queue for status queries about a LUN on `storage`, so that they do not take threads from its I/O or
     /// state.
-    pub(crate) fn for_status(storage: Storage) -> Self {
+    pub fn for_status(storage: Storage) -> Self {
         Self::of_class(Class::Status, storage)
     }
 
@@ -91,7 +91,7 @@ impl Pool {
     }
 
     /// Runs `work` on a thread of the pool.
-    pub(crate) fn run<T: Send + 'static>(
+    pub fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, DiskError> + Send + 'static,
     ) -> Request<T> {

@@ -55,7 +55,7 @@ pub struct SwappableDisk {
     direct_io: AtomicBool,
     /// The physical block size to report instead of the current disk's.
     physical_block: Option<u32>,
-    pub(crate) ejected: EjectedMedium,
+    pub ejected: EjectedMedium,
     medium_id: AtomicU64,
 }
 
@@ -148,23 +148,22 @@ impl SwappableDisk {
     }
 
     /// Identifies an inserted medium, also across restarts. Zero for the LUN's own image.
-    pub(crate) fn medium_id(&self) -> u64 {
+    pub fn medium_id(&self) -> u64 {
         self.medium_id.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_medium_id(&self, id: u64) {
+    pub fn set_medium_id(&self, id: u64) {
         self.medium_id.store(id, Ordering::Release);
     }
 
     /// Overrides the reported physical block size, including for disks that are swapped in later. The
     /// reported size is never below the logical block size.
-    pub(crate) fn physical_block(self, physical_block: Option<u32>) -> Self {
+    pub fn physical_block(self, physical_block: Option<u32>) -> Self {
         Self { physical_block, ..self }
     }
 
     /// The value that was given to [`Self::physical_block`].
-    #[cfg(feature = "cli")]
-    pub(crate) const fn chosen_physical_block(&self) -> Option<u32> {
+    pub const fn chosen_physical_block(&self) -> Option<u32> {
         self.physical_block
     }
 
@@ -176,7 +175,7 @@ impl SwappableDisk {
 
     /// Calls `work` with the disk's NBD backend. Returns `None` if the disk is not an NBD export or is being
     /// swapped. Does not block.
-    pub(crate) fn with_nbd<T>(&self, work: impl FnOnce(&NbdBackend) -> T) -> Option<T> {
+    pub fn with_nbd<T>(&self, work: impl FnOnce(&NbdBackend) -> T) -> Option<T> {
         if !self.is_nbd.load(Ordering::Relaxed) {
             return None;
         }
@@ -193,21 +192,18 @@ impl SwappableDisk {
 
     /// A counter of writes, flushes and swaps, or `None` while any is in progress. It does not cover mapped
     /// extents, or requests that go directly to an NBD export.
-    #[cfg(feature = "cli")]
-    pub(crate) fn write_version(&self) -> Option<u64> {
+    pub fn write_version(&self) -> Option<u64> {
         let state = self.lock();
         (state.writers == 0 && !state.exchanging).then_some(state.changes)
     }
 
     /// Records that the disk that is being replaced may lack acknowledged writes. This lasts until another disk
     /// is served.
-    #[cfg(feature = "cli")]
-    pub(crate) fn abandon(&self) {
+    pub fn abandon(&self) {
         self.lock().is_abandoned = true;
     }
 
-    #[cfg(feature = "cli")]
-    pub(crate) fn is_abandoned(&self) -> bool {
+    pub fn is_abandoned(&self) -> bool {
         self.lock().is_abandoned
     }
 
@@ -306,7 +302,7 @@ impl SwappableDisk {
     }
 
     /// Like [`Self::exchange`], for a newly opened image. Also works on a closed disk.
-    pub(crate) fn replace<T, E>(
+    pub fn replace<T, E>(
         &self,
         timeout: Duration,
         work: impl FnOnce(Option<Arc<dyn Disk>>) -> Exchanged<T, E>,

@@ -4,6 +4,8 @@
 //! initiator's name and address then applies. If no entry matches, `others` applies. The order of the entries
 //! has no meaning.
 
+mod edit;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -17,39 +19,39 @@ use super::sources::{Network, Sources};
 /// The access rules of a target. Generic over `A`, because the configuration and the login code use different
 /// types for authentication settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Rules<A> {
-    pub(crate) sources: Sources,
-    pub(crate) authentication: A,
-    pub(crate) entries: BTreeMap<Selector, Entry<A>>,
-    pub(crate) others: Others,
+pub struct Rules<A> {
+    pub sources: Sources,
+    pub authentication: A,
+    pub entries: BTreeMap<Selector, Entry<A>>,
+    pub others: Others,
 }
 
 /// Selects the logins that an access list entry applies to. Both the name and the address must match.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Selector {
+pub struct Selector {
     /// `None`: any name.
-    pub(crate) name: Option<IscsiName>,
+    pub name: Option<IscsiName>,
     /// Empty: any address.
-    pub(crate) from: BTreeSet<Network>,
+    pub from: BTreeSet<Network>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Entry<A> {
-    pub(crate) grant: Grant,
+pub struct Entry<A> {
+    pub grant: Grant,
     /// If set, overrides the target's authentication.
-    pub(crate) authentication: Option<A>,
+    pub authentication: Option<A>,
 }
 
 /// The LUNs that a session sees and may write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Grant {
+pub struct Grant {
     /// The LUN map. `None` grants all LUNs under their own numbers.
-    pub(crate) luns: Option<LunMap>,
-    pub(crate) read_only: ReadOnly,
+    pub luns: Option<LunMap>,
+    pub read_only: ReadOnly,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ReadOnly {
+pub enum ReadOnly {
     All,
     /// Only these LUNs, by the numbers that the initiator sees.
     Luns(BTreeSet<u16>),
@@ -57,7 +59,7 @@ pub(crate) enum ReadOnly {
 
 /// The access that a login gets if it matches no entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Others {
+pub enum Others {
     Allow,
     ReadOnly,
     #[default]
@@ -70,7 +72,7 @@ static READING: Grant = Grant { luns: None, read_only: ReadOnly::All };
 impl Grant {
     pub(crate) const FULL: Self = Self { luns: None, read_only: ReadOnly::NONE };
 
-    pub(crate) fn protects(&self, seen: u16) -> bool {
+    pub fn protects(&self, seen: u16) -> bool {
         match &self.read_only {
             ReadOnly::All => true,
             ReadOnly::Luns(numbers) => numbers.contains(&seen),
@@ -79,7 +81,7 @@ impl Grant {
 
     /// The subset of a target's `luns` that this grant allows, keyed by the LUN numbers that the initiator
     /// sees.
-    pub(crate) fn view<T: Clone>(&self, luns: &BTreeMap<u16, T>) -> BTreeMap<u16, T> {
+    pub fn view<T: Clone>(&self, luns: &BTreeMap<u16, T>) -> BTreeMap<u16, T> {
         let Some(map) = &self.luns else { return luns.clone() };
         map.iter().filter_map(|(seen, own)| Some((*seen, luns.get(own)?.clone()))).collect()
     }
@@ -92,12 +94,12 @@ impl Grant {
 }
 
 impl ReadOnly {
-    pub(crate) const NONE: Self = Self::Luns(BTreeSet::new());
+    pub const NONE: Self = Self::Luns(BTreeSet::new());
 }
 
 impl Selector {
     /// How a selector without an initiator name is displayed.
-    pub(crate) const ANY_NAME: &str = "any initiator";
+    pub const ANY_NAME: &str = "any initiator";
 
     pub(crate) const fn named(name: IscsiName) -> Self {
         Self { name: Some(name), from: BTreeSet::new() }
@@ -112,7 +114,7 @@ impl Selector {
     }
 
     /// Whether a login could match both this selector and `other`, with neither match being more specific.
-    pub(crate) fn ties_with(&self, other: &Self) -> bool {
+    pub fn ties_with(&self, other: &Self) -> bool {
         self.name == other.name && (self.from == other.from || !self.from.is_disjoint(&other.from))
     }
 }
@@ -131,7 +133,7 @@ impl fmt::Display for Selector {
 }
 
 impl Others {
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Allow => "allow",
             Self::ReadOnly => "read-only",
@@ -151,16 +153,13 @@ impl FromStr for Others {
 
 impl<A> Rules<A> {
     /// Admits everyone who passes `authentication`.
-    pub(crate) fn open(authentication: A) -> Self {
+    pub fn open(authentication: A) -> Self {
         Self { sources: Sources::default(), authentication, entries: BTreeMap::new(), others: Others::Allow }
     }
 
     /// Builds rules that admit only the initiators in `list`. Each sees the LUNs in its map, or all LUNs if
     /// it has no map.
-    pub(crate) fn only(
-        authentication: A,
-        list: impl IntoIterator<Item = (IscsiName, Option<LunMap>)>,
-    ) -> Self {
+    pub fn only(authentication: A, list: impl IntoIterator<Item = (IscsiName, Option<LunMap>)>) -> Self {
         let entry = |(name, luns)| {
             let grant = Grant { luns, read_only: ReadOnly::NONE };
             (Selector::named(name), Entry { grant, authentication: None })
@@ -173,12 +172,12 @@ impl<A> Rules<A> {
     }
 
     /// The access for unlisted initiators if the configuration does not set `others`.
-    pub(crate) fn implied_others(&self) -> Others {
+    pub fn implied_others(&self) -> Others {
         if self.entries.is_empty() { Others::Allow } else { Others::Deny }
     }
 
     /// Returns a login's LUN permissions and required authentication, or `None` if the login is refused.
-    pub(crate) fn admit(&self, initiator: &IscsiName, peer: IpAddr) -> Option<(&Grant, &A)> {
+    pub fn admit(&self, initiator: &IscsiName, peer: IpAddr) -> Option<(&Grant, &A)> {
         if !self.sources.admits(peer) {
             return None;
         }
@@ -195,12 +194,12 @@ impl<A> Rules<A> {
     }
 
     /// The authentication settings of the target itself and of each entry.
-    pub(crate) fn authentications(&self) -> impl Iterator<Item = &A> {
+    pub fn authentications(&self) -> impl Iterator<Item = &A> {
         let of_entries = self.entries.values().filter_map(|entry| entry.authentication.as_ref());
         [&self.authentication].into_iter().chain(of_entries)
     }
 
-    pub(crate) fn map<B>(&self, convert: impl Fn(&A) -> B) -> Rules<B> {
+    pub fn map<B>(&self, convert: impl Fn(&A) -> B) -> Rules<B> {
         let entries = self.entries.iter().map(|(selector, Entry { grant, authentication })| {
             (
                 selector.clone(),

@@ -46,7 +46,7 @@ pub(super) fn node_name_of(initiator: &InitiatorPort, target: &TargetPort) -> St
 
 /// Merges another gateway's report `news` into `known`, and returns only the updated and new entries. `news`
 /// lists the disk that each initiator last used under each LUN number of `target`.
-pub(crate) fn learn(
+pub fn learn(
     known: impl Iterator<Item = (String, Disks)>,
     target: &IscsiName,
     news: &BTreeMap<String, Disks>,
@@ -116,10 +116,10 @@ impl AbsentNexuses {
 /// Asks a saver thread to persist `KnownDisks` now. Dropping the request without calling `done` signals that
 /// the save failed.
 #[derive(Debug)]
-pub(crate) struct SaveRequest(mpsc::Sender<()>);
+pub struct SaveRequest(mpsc::Sender<()>);
 
 impl SaveRequest {
-    pub(crate) fn done(self) {
+    pub fn done(self) {
         // Ignore the error, which means that another saver thread has already completed the request.
         let _ = self.0.try_send(());
     }
@@ -127,11 +127,11 @@ impl SaveRequest {
 
 /// The request queues of the saver threads. Each thread stores a separate copy of the known disks.
 #[derive(Debug, Default)]
-pub(crate) struct Savers(Mutex<Vec<SyncSender<SaveRequest>>>);
+pub struct Savers(Mutex<Vec<SyncSender<SaveRequest>>>);
 
 impl Savers {
     /// Registers a saver thread, and returns the queue on which it receives save requests.
-    pub(crate) fn add(&self) -> Receiver<SaveRequest> {
+    pub fn add(&self) -> Receiver<SaveRequest> {
         let (saver, requests) = sync_channel(REQUESTS_MAX);
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(saver);
         requests
@@ -140,12 +140,12 @@ impl Savers {
     /// Requests a save of `KnownDisks`, and waits up to `SAVE_TIMEOUT` for at least one saver thread to
     /// succeed. Called at login, so that the initiator's LUN-to-disk mapping is stored before it can write,
     /// in case the server is then killed.
-    pub(crate) async fn save_one(&self) {
+    pub async fn save_one(&self) {
         let _ = timeout(SAVE_TIMEOUT, self.request().recv()).await;
     }
 
     /// Asks every saver thread to store the known disks, and waits up to `SAVE_TIMEOUT` for all to finish.
-    pub(crate) async fn save_all(&self) {
+    pub async fn save_all(&self) {
         let mut saves = self.request();
         let _ = timeout(SAVE_TIMEOUT, async { while saves.recv().await.is_some() {} }).await;
     }

@@ -11,7 +11,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 
 /// A bounded set of connections of one kind, such as unfinished logins.
 #[derive(Debug)]
-pub(crate) struct Logins {
+pub struct Logins {
     places: Mutex<Places>,
     max: usize,
 }
@@ -25,7 +25,7 @@ struct Places {
 
 /// A connection's entry in `Logins`, removed on drop.
 #[derive(Debug)]
-pub(crate) struct LoginSlot {
+pub struct LoginSlot {
     logins: Arc<Logins>,
     number: u64,
     displaced: CancellationToken,
@@ -33,7 +33,7 @@ pub(crate) struct LoginSlot {
 
 impl Logins {
     /// Creates a set for `max` connections, at least one.
-    pub(crate) fn new(max: usize) -> Self {
+    pub fn new(max: usize) -> Self {
         Self { places: Mutex::default(), max: max.max(1) }
     }
 
@@ -47,7 +47,7 @@ impl Logins {
     }
 
     /// Like `enter`, but cancels the caller's token `displaced` if this connection is evicted.
-    pub(crate) fn enter_as(self: &Arc<Self>, displaced: CancellationToken) -> LoginSlot {
+    pub fn enter_as(self: &Arc<Self>, displaced: CancellationToken) -> LoginSlot {
         let mut places = self.places();
         let number = places.next;
         places.next += 1;

@@ -5,29 +5,29 @@
 //! to `commands`, `task_management` and `lifecycle` (logout and connection loss). `topology` holds the
 //! targets and LUNs, and `shared` the state common to all connections.
 
-pub(crate) mod access;
+pub mod access;
 mod busy_poll;
 mod commands;
-pub(crate) mod config;
+pub mod config;
 pub(crate) mod connection;
 mod directory;
 mod dispatch;
 mod duplicates;
 pub(crate) mod error;
 pub mod faults;
-pub(crate) mod known_disks;
+pub mod known_disks;
 mod lifecycle;
 mod login;
-pub(crate) mod logins;
+pub mod logins;
 mod moves;
 mod scan;
 pub(crate) mod session;
 pub(crate) mod sessions;
 pub(crate) mod shared;
-pub(crate) mod single_path;
-pub(crate) mod sources;
+pub mod single_path;
+pub mod sources;
 pub(crate) mod stored;
-pub(crate) mod target;
+pub mod target;
 mod task_management;
 pub(crate) mod topology;
 pub mod trace;

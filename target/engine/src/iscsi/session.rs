@@ -95,10 +95,10 @@ pub(crate) struct Origin {
 
 /// The other end of a connection.
 #[derive(Debug)]
-pub(crate) struct Peer {
-    pub(crate) address: SocketAddr,
+pub struct Peer {
+    pub address: SocketAddr,
     /// InitiatorAlias.
-    pub(crate) alias: Option<String>,
+    pub alias: Option<String>,
 }
 
 /// A handle through which other tasks signal a connection.

@@ -22,7 +22,7 @@ use crate::lun::unit::{LunView, Unit};
 
 /// An initiator name, or the beginning of one followed by `*`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum NamePattern {
+pub enum NamePattern {
     Name(IscsiName),
     Prefix(String),
 }

@@ -10,7 +10,7 @@ const MAPPED_PREFIX: u8 = 96;
 
 /// A network in CIDR notation, or a single address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Network(IpNet);
+pub struct Network(IpNet);
 
 impl Network {
     /// Returns the network's prefix length if the network contains `peer`.
@@ -48,10 +48,10 @@ impl std::fmt::Display for Network {
 
 /// The networks from which logins are accepted. An empty list accepts any address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Sources(pub(crate) Vec<Network>);
+pub struct Sources(pub Vec<Network>);
 
 impl Sources {
-    pub(crate) fn is_any(&self) -> bool {
+    pub fn is_any(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -59,7 +59,7 @@ impl Sources {
         self.is_any() || self.0.iter().any(|network| network.prefix_matching(peer).is_some())
     }
 
-    pub(crate) fn to_strings(&self) -> Vec<String> {
+    pub fn to_strings(&self) -> Vec<String> {
         self.0.iter().map(ToString::to_string).collect()
     }
 }

@@ -25,10 +25,10 @@ pub(crate) struct Target {
 
 /// The access rules and login keys of a target.
 #[derive(Clone, Debug)]
-pub(crate) struct LoginPolicy {
-    pub(crate) access: Rules<Authentication>,
+pub struct LoginPolicy {
+    pub access: Rules<Authentication>,
     /// The login keys to offer; `None` uses the server's.
-    pub(crate) offer: Option<ValidOffer>,
+    pub offer: Option<ValidOffer>,
 }
 
 impl LoginPolicy {
@@ -43,13 +43,13 @@ impl LoginPolicy {
 
 /// A target to be served. The public [`TargetConfig`] is converted to it.
 #[derive(Debug)]
-pub(crate) struct TargetSetup {
-    pub(crate) name: IscsiName,
-    pub(crate) alias: Option<String>,
-    pub(crate) luns: Vec<LunSetup>,
-    pub(crate) logins: LoginPolicy,
-    pub(crate) portal_groups: PortalGroups,
-    pub(crate) redirect: Option<Redirect>,
+pub struct TargetSetup {
+    pub name: IscsiName,
+    pub alias: Option<String>,
+    pub luns: Vec<LunSetup>,
+    pub logins: LoginPolicy,
+    pub portal_groups: PortalGroups,
+    pub redirect: Option<Redirect>,
 }
 
 impl From<TargetConfig> for TargetSetup {
@@ -62,11 +62,11 @@ impl From<TargetConfig> for TargetSetup {
 
 /// A LUN to be served. The public [`LunConfig`] is converted to this type.
 #[derive(Debug)]
-pub(crate) struct LunSetup {
-    pub(crate) number: u16,
-    pub(crate) unit: Arc<UnitConfig>,
+pub struct LunSetup {
+    pub number: u16,
+    pub unit: Arc<UnitConfig>,
     /// The logical unit's properties. Ignored if another target already exports the unit.
-    pub(crate) properties: Properties,
+    pub properties: Properties,
 }
 
 impl From<LunConfig> for LunSetup {

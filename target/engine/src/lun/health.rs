@@ -22,7 +22,7 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::image::DiskError;
 
 /// The LUN is reported as stalled once a request, or a health check of its files, has run for this long.
-pub(crate) const STALL_AFTER: Duration = Duration::from_secs(3);
+pub const STALL_AFTER: Duration = Duration::from_secs(3);
 
 /// Minimum time for which an I/O error stays in the health report, so that polling clients see it and a flaky
 /// disk does not flood the event log.
@@ -34,7 +34,7 @@ const SLOTS: usize = 8;
 
 /// What a request does to the LUN's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Io {
+pub enum Io {
     Read,
     /// Anything that changes data, UNMAP included.
     Write,
@@ -66,7 +66,7 @@ impl Io {
 
 /// Health states, in order of severity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum State {
+pub enum State {
     #[default]
     Ok,
     LowSpace,
@@ -75,10 +75,10 @@ pub(crate) enum State {
 }
 
 impl State {
-    pub(crate) const ALL: [Self; 4] = [Self::Ok, Self::LowSpace, Self::Stalled, Self::Failed];
+    pub const ALL: [Self; 4] = [Self::Ok, Self::LowSpace, Self::Stalled, Self::Failed];
 
     /// Its name in JSON and metrics.
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Ok => "ok",
             Self::LowSpace => "low_space",
@@ -88,7 +88,7 @@ impl State {
     }
 
     /// Its name in messages.
-    pub(crate) const fn label(self) -> &'static str {
+    pub const fn label(self) -> &'static str {
         match self {
             Self::LowSpace => "low on space",
             other => other.name(),
@@ -98,7 +98,7 @@ impl State {
 
 /// Which requests are refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Block {
+pub enum Block {
     #[default]
     Nothing,
     /// Writes and flushes are refused, because their data would be lost.
@@ -119,26 +119,26 @@ impl Block {
 
 /// The result of the health monitor's background checks. With [`State::Ok`], `reason` is a warning or empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Finding {
-    pub(crate) state: State,
-    pub(crate) block: Block,
+pub struct Finding {
+    pub state: State,
+    pub block: Block,
     /// Another process has changed the content.
-    pub(crate) overwritten: bool,
-    pub(crate) reason: String,
+    pub overwritten: bool,
+    pub reason: String,
 }
 
 /// The health as of the last sample.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Report {
-    pub(crate) state: State,
-    pub(crate) reason: String,
+pub struct Report {
+    pub state: State,
+    pub reason: String,
     /// When the unit entered the state.
     pub(crate) since: SystemTime,
 }
 
 /// The health of one logical unit.
 #[derive(Debug)]
-pub(crate) struct Health {
+pub struct Health {
     /// A bit mask of the kinds of request that are refused; see [`Io::bit`].
     blocked: AtomicU8,
     /// The kinds of request whose last result was an error.
@@ -179,7 +179,7 @@ struct SeenError {
 /// Counts a request as in flight until it is dropped.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct InFlight {
+pub struct InFlight {
     health: Arc<Health>,
     slot: usize,
     io: Io,
@@ -229,7 +229,7 @@ impl Default for Health {
 /// Methods for the data path.
 impl Health {
     /// Whether a request of this kind may start.
-    pub(crate) fn allows(&self, io: Io) -> bool {
+    pub fn allows(&self, io: Io) -> bool {
         self.blocked.load(Relaxed) & io.bit() == 0
     }
 
@@ -238,7 +238,7 @@ impl Health {
     /// # Errors
     /// Fails if this kind of request is blocked. Do not pass that error to
     /// [`observe`](Self::observe).
-    pub(crate) fn admit(self: &Arc<Self>, io: Io) -> Result<InFlight, DiskError> {
+    pub fn admit(self: &Arc<Self>, io: Io) -> Result<InFlight, DiskError> {
         if !self.allows(io) {
             let error = io::Error::other(self.lock().finding.reason.clone());
             return Err(if io == Io::Read { DiskError::Read(error) } else { DiskError::Write(error) });
@@ -252,7 +252,7 @@ impl Health {
     }
 
     /// Records the result of a request that reached the disk.
-    pub(crate) fn observe(&self, io: Io, result: Result<(), &DiskError>) {
+    pub fn observe(&self, io: Io, result: Result<(), &DiskError>) {
         match result {
             Ok(()) if self.failing.load(Relaxed) & io.bit() != 0 => {
                 self.failing.fetch_and(!io.bit(), Relaxed);
@@ -300,7 +300,7 @@ impl Health {
 
 /// Methods for the background health monitor.
 impl Health {
-    pub(crate) fn set_label(&self, label: String) {
+    pub fn set_label(&self, label: String) {
         self.lock().label = label;
     }
 
@@ -313,14 +313,14 @@ impl Health {
     }
 
     /// A counter that changes with each maintenance operation; `None` while maintenance is in progress.
-    pub(crate) fn generation(&self) -> Option<u64> {
+    pub fn generation(&self) -> Option<u64> {
         let inner = self.lock();
         (inner.maintaining == 0).then_some(inner.generation)
     }
 
     /// A counter of writes and flushes, or `None` while any is in flight. If two calls return the same
     /// `Some`, the data path did not change the image between them.
-    pub(crate) fn write_version(&self) -> Option<u64> {
+    pub fn write_version(&self) -> Option<u64> {
         let version = self.changes.load(SeqCst);
         let mut writing = self.in_flight.iter().flat_map(|slot| &slot[Io::Write as usize..]);
         writing.all(|count| count.load(SeqCst) == 0).then_some(version)
@@ -328,7 +328,7 @@ impl Health {
 
     /// Stores the result of a health check that began at `generation`. Discards it if maintenance on the
     /// image has started since then, or if all I/O is already blocked.
-    pub(crate) fn set_finding(&self, generation: u64, finding: Finding) {
+    pub fn set_finding(&self, generation: u64, finding: Finding) {
         let mut inner = self.lock();
         if inner.generation == generation && inner.finding.block != Block::Everything {
             self.blocked.store(finding.block.mask(), Relaxed);
@@ -337,12 +337,12 @@ impl Health {
     }
 
     /// The current result of the health monitor's checks.
-    pub(crate) fn finding(&self) -> Finding {
+    pub fn finding(&self) -> Finding {
         self.lock().finding.clone()
     }
 
     /// Clears all errors and findings, after the image was reopened or replaced.
-    pub(crate) fn reset(&self) {
+    pub fn reset(&self) {
         let mut inner = self.lock();
         (inner.errors, inner.finding) = Default::default();
         self.blocked.store(0, Relaxed);
@@ -350,13 +350,13 @@ impl Health {
     }
 
     /// The health as of the last sample.
-    pub(crate) fn report(&self) -> Report {
+    pub fn report(&self) -> Report {
         self.lock().report.clone()
     }
 
     /// Re-evaluates the health; call it about once a second. Returns the new report if it differs from the
     /// last.
-    pub(crate) fn sample(&self, now: Instant) -> Option<Report> {
+    pub fn sample(&self, now: Instant) -> Option<Report> {
         let mut inner = self.lock();
         let stalled = self
             .stalled(&mut inner, now)

@@ -21,7 +21,7 @@ pub(crate) mod erase;
 mod error;
 pub(crate) mod executor;
 pub(crate) mod gateway;
-pub(crate) mod health;
+pub mod health;
 mod notices;
 mod operations;
 mod range_lock;

@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_millis(10);
 
 /// Reports the reservation changes of one logical unit.
 #[derive(Debug)]
-pub(crate) struct Reports {
+pub struct Reports {
     lun: String,
     store: Arc<dyn LunStateStore>,
     events: Arc<Events>,
@@ -78,7 +78,7 @@ impl Reports {
 
     /// If some gateway might not enforce the latest change yet, returns the older reservation record that
     /// status queries must show instead. Call this after reading the unit's current record.
-    pub(crate) fn earlier_record(&self) -> Option<Arc<Record>> {
+    pub fn earlier_record(&self) -> Option<Arc<Record>> {
         self.pending().records.front().map(|(_, record)| record.clone())
     }
 
@@ -109,7 +109,7 @@ impl Reports {
 
     /// Reports the changes that all gateways now enforce, and waits briefly for their audit entries to be
     /// written.
-    pub(crate) async fn flush(&self) {
+    pub async fn flush(&self) {
         drop(self.pending());
         if let Some(audit) = &self.audit {
             audit.written().await;

@@ -35,19 +35,19 @@ pub struct ServerConfig {
 }
 
 /// What a server starts with. The public [`ServerConfig`] is converted to it.
-pub(crate) struct ServerSetup {
-    pub(crate) portals: Vec<PortalConfig>,
-    pub(crate) targets: Vec<TargetSetup>,
-    pub(crate) discovery_authentication: Authentication,
-    pub(crate) discovery_sources: Sources,
-    pub(crate) settings: Settings,
-    pub(crate) port_numbers: PortNumbers,
-    pub(crate) io: IoConfig,
-    pub(crate) single_path: Vec<NamePattern>,
-    pub(crate) chap_algorithms: BTreeSet<ChapAlgorithm>,
-    pub(crate) known: KnownDisks,
+pub struct ServerSetup {
+    pub portals: Vec<PortalConfig>,
+    pub targets: Vec<TargetSetup>,
+    pub discovery_authentication: Authentication,
+    pub discovery_sources: Sources,
+    pub settings: Settings,
+    pub port_numbers: PortNumbers,
+    pub io: IoConfig,
+    pub single_path: Vec<NamePattern>,
+    pub chap_algorithms: BTreeSet<ChapAlgorithm>,
+    pub known: KnownDisks,
     /// Whether to check ejected images for overwrites from the first login, before a manager exists.
-    pub(crate) tracks_ejected: bool,
+    pub tracks_ejected: bool,
 }
 
 impl From<ServerConfig> for ServerSetup {

@@ -42,7 +42,7 @@ use crate::telemetry::events::EventKind;
 pub use faults::FaultError;
 pub use io::{IoStatus, MemoryStatus};
 pub use sessions::{LoggedOut, RemovedTarget, SessionSelector};
-pub(crate) use settings::Excluded;
+pub use settings::Excluded;
 pub use settings::TargetSettings;
 pub use status::{LunStatus, ServerTotals, SessionStatus, TargetStatus};
 
@@ -243,7 +243,7 @@ impl ServerHandle {
         self.serve_target(config.into()).await
     }
 
-    pub(crate) async fn serve_target(&self, setup: TargetSetup) -> Result<(), ChangeError> {
+    pub async fn serve_target(&self, setup: TargetSetup) -> Result<(), ChangeError> {
         let (name, configs) = (setup.name.clone(), vec![setup]);
         let (_change_lock, stored) = self.load(|topology| Ok(topology.plan_targets(&configs)?)).await?;
         let mut topology = self.shared.topology_mut();
@@ -264,7 +264,7 @@ impl ServerHandle {
         self.serve_lun(target, lun.into()).await
     }
 
-    pub(crate) async fn serve_lun(&self, target: &IscsiName, lun: LunSetup) -> Result<(), ChangeError> {
+    pub async fn serve_lun(&self, target: &IscsiName, lun: LunSetup) -> Result<(), ChangeError> {
         let served = |topology: &Topology| {
             topology.targets.get(target).cloned().ok_or_else(|| ChangeError::NoTarget(target.clone()))
         };
@@ -371,7 +371,7 @@ impl ServerHandle {
 
     /// As [`Self::change_medium`]. If `replaces_content` is set, first gives the LUN a new content
     /// identifier, which invalidates cluster nodes' claims on the LUN.
-    pub(crate) async fn change_medium_as<T: Send + 'static>(
+    pub async fn change_medium_as<T: Send + 'static>(
         &self,
         target: &IscsiName,
         number: u16,
@@ -455,7 +455,7 @@ impl ServerHandle {
     }
 
     /// Gives a LUN the `new` properties in place of the `old` ones, without interrupting its commands.
-    pub(crate) fn set_properties(
+    pub fn set_properties(
         &self,
         target: &IscsiName,
         number: u16,
@@ -478,7 +478,7 @@ impl ServerHandle {
     }
 
     /// Makes a LUN read-only or writable to match its reopened disk. Call it before the medium change ends.
-    pub(crate) fn follow_access(&self, target: &IscsiName, number: u16) {
+    pub fn follow_access(&self, target: &IscsiName, number: u16) {
         if let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) {
             let read_only = unit.backend.geometry().read_only;
             unit.lock().set_read_only(read_only);

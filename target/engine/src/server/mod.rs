@@ -5,7 +5,7 @@ mod handle;
 mod listener;
 mod run;
 
-pub(crate) use handle::Excluded;
+pub use handle::Excluded;
 pub use handle::{
     ChangeError, FaultError, IoStatus, LoggedOut, LunStatus, MemoryStatus, Remaining, RemovedLun,
     RemovedTarget, ServerHandle, ServerTotals, SessionSelector, SessionStatus, TargetSettings, TargetStatus,

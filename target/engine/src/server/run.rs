@@ -58,7 +58,7 @@ impl Server {
         Self::launch(ServerSetup { io, ..config.into() }).await
     }
 
-    pub(crate) async fn launch(config: ServerSetup) -> Result<Self, StartError> {
+    pub async fn launch(config: ServerSetup) -> Result<Self, StartError> {
         let ServerSetup { io, discovery_sources, single_path, chap_algorithms, known, .. } = config;
         let groups: BTreeSet<_> = config.portals.iter().map(|portal| portal.group).collect();
         let context = Context::new(config.settings.drain_timeout, io.engine, config.tracks_ejected);

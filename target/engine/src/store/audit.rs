@@ -168,7 +168,7 @@ impl<'a> Line<'a> {
 }
 
 /// ISO 8601 in UTC, with milliseconds.
-pub(crate) fn timestamp(now: SystemTime) -> String {
+pub fn timestamp(now: SystemTime) -> String {
     // RFC 3339 has four-digit years, and the formatter panics outside them.
     let last = UNIX_EPOCH + Duration::from_secs(253_402_300_799);
     humantime::format_rfc3339_millis(now.clamp(UNIX_EPOCH, last)).to_string()

@@ -17,19 +17,19 @@ const ATTRIBUTE_LEN_MAX: usize = 1 << 16;
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct BackingFiles {
+pub struct BackingFiles {
     /// The backing chain, starting at the direct parent. Each file is followed by its extent files.
-    pub(crate) files: Vec<BackingFile>,
+    pub files: Vec<BackingFile>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct BackingFile {
+pub struct BackingFile {
     /// The last component of the path by which this file is referenced.
-    pub(crate) name: String,
-    pub(crate) len: u64,
+    pub name: String,
+    pub len: u64,
     /// Modification time in milliseconds since 1970.
-    pub(crate) modified: i64,
+    pub modified: i64,
 }
 
 impl Record for BackingFiles {
@@ -40,7 +40,7 @@ impl Record for BackingFiles {
 impl BackingFiles {
     /// Reads the list of backing files from the extended attribute of `image`. `None` if the attribute is
     /// missing or invalid.
-    pub(crate) fn attached_to(image: &File) -> Option<Self> {
+    pub fn attached_to(image: &File) -> Option<Self> {
         let mut bytes = vec![0; ATTRIBUTE_LEN_MAX];
         let len = fgetxattr(image, ATTRIBUTE, &mut bytes[..]).ok()?;
         record::decode(&bytes[..len]).ok()
@@ -48,7 +48,7 @@ impl BackingFiles {
 
     /// Stores the record in an extended attribute of `image`, if its file system has those. An empty record
     /// removes the attribute.
-    pub(crate) fn attach_to(&self, image: &File) -> std::io::Result<()> {
+    pub fn attach_to(&self, image: &File) -> std::io::Result<()> {
         if Self::attached_to(image).unwrap_or_default() == *self {
             return Ok(());
         }
@@ -64,14 +64,14 @@ impl BackingFiles {
     }
 
     /// Removes the copy of the record that release 0.1.2 keeps in `state`, and would believe after a downgrade.
-    pub(crate) fn remove_copy(state: &Path) {
+    pub fn remove_copy(state: &Path) {
         drop(std::fs::remove_file(state.join("backing.json")));
     }
 
     /// Whether the length or modification time in `now` differs from the values recorded for that backing
     /// file. False if no file of that name is recorded, which is normal after a rebase or an external
     /// snapshot.
-    pub(crate) fn has_changed(&self, now: &BackingFile) -> bool {
+    pub fn has_changed(&self, now: &BackingFile) -> bool {
         // tar and some file systems keep only whole seconds.
         let has_time = |old: i64| [old, old - old.rem_euclid(1000)].contains(&now.modified);
         let mut named = self.files.iter().filter(|old| old.name == now.name).peekable();

@@ -18,17 +18,17 @@ use super::files::{Files, HostFiles};
 use super::lun_folder::make_folder;
 use super::record::{self, Record, hex};
 
-pub(crate) const FOLDER: &str = "lunkeep-children";
+pub const FOLDER: &str = "lunkeep-children";
 const ASIDE: &str = ".earlier.json";
 
 /// The key, in place of an identity, for the directories in which `parent` has had children. It derives from
 /// the file name, because a merge changes an image's identity, and raw and qcow2 images have none.
-pub(crate) fn directory_key(parent: &Path) -> Uuid {
+pub fn directory_key(parent: &Path) -> Uuid {
     name_key("", parent)
 }
 
 /// The key for the qcow2 and VMDK overlays of `parent`, which refer to it only by name.
-pub(crate) fn overlay_key(parent: &Path) -> Uuid {
+pub fn overlay_key(parent: &Path) -> Uuid {
     name_key("overlay/", parent)
 }
 
@@ -41,13 +41,13 @@ fn name_key(prefix: &str, parent: &Path) -> Uuid {
 /// Where a child was created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ChildRecord {
+pub struct ChildRecord {
     /// The child's path relative to the parent's directory, for when both are moved together.
-    pub(crate) relative: PathBuf,
-    pub(crate) absolute: PathBuf,
+    pub relative: PathBuf,
+    pub absolute: PathBuf,
     /// The mount point of its file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) mount: Option<PathBuf>,
+    pub mount: Option<PathBuf>,
 }
 
 impl Record for ChildRecord {
@@ -57,18 +57,18 @@ impl Record for ChildRecord {
 
 impl ChildRecord {
     /// The path of this record's file. `id` is the parent image's identity, and `folder` is its directory.
-    pub(crate) fn file(&self, folder: &Path, id: Uuid) -> PathBuf {
+    pub fn file(&self, folder: &Path, id: Uuid) -> PathBuf {
         let hash = Sha256::digest(self.absolute.as_os_str().as_encoded_bytes());
         folder.join(FOLDER).join(format!("{id}-{}.json", hex(&hash[..8])))
     }
 
-    pub(crate) fn save(&self, folder: &Path, id: Uuid) -> Result<(), StoreError> {
+    pub fn save(&self, folder: &Path, id: Uuid) -> Result<(), StoreError> {
         make_folder(&HostFiles, &folder.join(FOLDER))?;
         record::save(&HostFiles, &self.file(folder, id), self)
     }
 
     /// Lists the record files of all parent images in `folder`.
-    pub(crate) fn all_files(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
+    pub fn all_files(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
         let folder = folder.join(FOLDER);
         let names = match folder.read_dir() {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -83,26 +83,26 @@ impl ChildRecord {
     }
 
     /// Whether the record `file` belongs to the parent with the identity or key `key`.
-    pub(crate) fn has_key(file: &Path, key: Uuid) -> bool {
+    pub fn has_key(file: &Path, key: Uuid) -> bool {
         let name = file.file_name().unwrap_or_default().as_encoded_bytes();
         name.starts_with(key.hyphenated().encode_lower(&mut Uuid::encode_buffer()).as_bytes())
     }
 
     /// Frees the name of the record `file` for another child at the same path. A rename keeps its hard links.
-    pub(crate) fn set_aside(file: &Path, number: u64) -> Result<(), StoreError> {
+    pub fn set_aside(file: &Path, number: u64) -> Result<(), StoreError> {
         let aside = file.with_extension(format!("{number}{ASIDE}"));
         HostFiles.rename(file, &aside).map_err(StoreError::host("rename", file))
     }
 
-    pub(crate) fn is_set_aside(file: &Path) -> bool {
+    pub fn is_set_aside(file: &Path) -> bool {
         file.as_os_str().as_encoded_bytes().ends_with(ASIDE.as_bytes())
     }
 
-    pub(crate) fn load(file: &Path) -> Result<Option<Self>, StoreError> {
+    pub fn load(file: &Path) -> Result<Option<Self>, StoreError> {
         record::load(&HostFiles, file)
     }
 
-    pub(crate) fn remove(file: &Path) -> Result<(), StoreError> {
+    pub fn remove(file: &Path) -> Result<(), StoreError> {
         HostFiles.remove(file).map_err(StoreError::host("remove", file))
     }
 }

@@ -154,15 +154,15 @@ struct Content {
 /// because they are recreated at each boot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ImageId {
-    pub(crate) inode: u64,
+pub struct ImageId {
+    pub inode: u64,
     /// Creation time in nanoseconds since 1970, if the file system records it. Needed because inode numbers
     /// are reused.
-    pub(crate) born: Option<u64>,
+    pub born: Option<u64>,
 }
 
 impl ImageId {
-    pub(crate) fn of(file: &Metadata) -> Self {
+    pub fn of(file: &Metadata) -> Self {
         if !file.is_file() {
             return Self::default();
         }

@@ -1,8 +1,8 @@
 //! The file operations that persistent state needs, as a trait, so that tests can substitute a file system
 //! that loses unsynced changes.
 
-pub(crate) mod descriptors;
-pub(crate) mod followed;
+pub mod descriptors;
+pub mod followed;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};

@@ -30,7 +30,7 @@ static LOCKS: Mutex<Locks> = Mutex::new(Locks { file: None, held: BTreeMap::new(
 
 /// What a byte of the lock file stands for.
 #[derive(Clone, Copy)]
-pub(crate) enum Key<'a> {
+pub enum Key<'a> {
     /// Any LUN with this identity.
     Lun(Naa),
     /// The copies of the disk that has this identity and path.
@@ -57,22 +57,22 @@ impl Key<'_> {
         Some(byte.l_type.into()).filter(|kind| *kind != libc::F_UNLCK)
     }
 
-    pub(crate) fn is_held_elsewhere(self) -> bool {
+    pub fn is_held_elsewhere(self) -> bool {
         self.holder().is_some()
     }
 
-    pub(crate) fn is_shared_elsewhere(self) -> bool {
+    pub fn is_shared_elsewhere(self) -> bool {
         self.holder() == Some(libc::F_RDLCK)
     }
 }
 
 /// The lock on one key, which lasts until it is dropped.
 #[derive(Debug)]
-pub(crate) struct IdentityLock(i64);
+pub struct IdentityLock(i64);
 
 impl IdentityLock {
     /// Returns `None` if another process has a conflicting lock. Without a runtime directory there is no conflict.
-    pub(crate) fn take(key: Key<'_>, is_exclusive: bool) -> Option<Self> {
+    pub fn take(key: Key<'_>, is_exclusive: bool) -> Option<Self> {
         let at = key.offset();
         let mut locks = Locks::get();
         let kind = if is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK };

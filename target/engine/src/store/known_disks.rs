@@ -16,14 +16,14 @@ use super::record::{self, Record};
 const PAST_FILES_MAX: usize = 16;
 
 /// Maps each LUN number to an 8-byte fingerprint of its disk, which covers the NAA designator and block size.
-pub(crate) type Disks = BTreeMap<u16, u64>;
+pub type Disks = BTreeMap<u16, u64>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct KnownDisks {
+pub struct KnownDisks {
     /// The disks that each initiator has seen, keyed by initiator and target name. There are entries for both
     /// iSCSI port names and iSCSI node names.
-    pub(crate) nexuses: BTreeMap<String, Disks>,
+    pub nexuses: BTreeMap<String, Disks>,
 }
 
 impl Record for KnownDisks {
@@ -33,12 +33,12 @@ impl Record for KnownDisks {
 
 impl KnownDisks {
     /// The file in `folder` for the server that listens on `portal`.
-    pub(crate) fn path(folder: &Path, portal: SocketAddr) -> PathBuf {
+    pub fn path(folder: &Path, portal: SocketAddr) -> PathBuf {
         folder.join(format!("initiators-{}-{}.json", portal.ip(), portal.port()).replace(':', "_"))
     }
 
     /// The record files in `folder` written by servers whose listen address overlaps one of `portals`.
-    pub(crate) fn files(folder: &Path, portals: &[SocketAddr]) -> Vec<PathBuf> {
+    pub fn files(folder: &Path, portals: &[SocketAddr]) -> Vec<PathBuf> {
         let overlaps = |one: SocketAddr, other: &SocketAddr| {
             let (a, b) = (one.ip(), other.ip());
             one.port() == other.port() && (a == b || a.is_unspecified() || b.is_unspecified())
@@ -51,7 +51,7 @@ impl KnownDisks {
 
     /// Removes the oldest files in `folder`, except those of `portals`. A server that is still running writes
     /// its file again.
-    pub(crate) fn prune(folder: &Path, portals: &[SocketAddr]) {
+    pub fn prune(folder: &Path, portals: &[SocketAddr]) {
         let own = Self::files(folder, portals);
         let paths = folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
         let mut others: Vec<_> =
@@ -60,11 +60,11 @@ impl KnownDisks {
         others.iter().skip(PAST_FILES_MAX).for_each(|path| drop(std::fs::remove_file(path)));
     }
 
-    pub(crate) fn load(path: &Path) -> Result<Self, StoreError> {
+    pub fn load(path: &Path) -> Result<Self, StoreError> {
         record::load(&HostFiles, path).map(Option::unwrap_or_default)
     }
 
-    pub(crate) fn save(&self, path: &Path) -> Result<(), StoreError> {
+    pub fn save(&self, path: &Path) -> Result<(), StoreError> {
         record::save(&HostFiles, path, self)
     }
 }

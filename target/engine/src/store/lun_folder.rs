@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sha2::{Digest, Sha256};
 
-pub(crate) use self::aside::{Keep, aside_places};
+pub use self::aside::Keep;
+pub use self::aside::aside_places;
 pub use self::place::aside_of;
 use self::place::{StatePaths, follow};
 use super::audit::AuditTrail;
@@ -30,10 +31,8 @@ use crate::image::{Access, raw};
 mod aside;
 mod moves;
 mod place;
-#[cfg(feature = "cli")]
-pub(crate) mod saved;
-#[cfg(feature = "cli")]
-pub(crate) mod transfer;
+pub mod saved;
+pub mod transfer;
 mod verdict;
 
 const IDENTITY: &str = "identity.json";
@@ -99,7 +98,7 @@ impl StateLocation {
     /// Chooses between `self` and `fallback` as the location for the state of `image`. A block device uses
     /// `fallback`. A regular file uses the first location that already has its state. If neither does, the
     /// file uses `self` if that is writable, and otherwise `fallback`.
-    pub(crate) fn or_fallback(self, image: &Path, fallback: Option<&Path>) -> Self {
+    pub fn or_fallback(self, image: &Path, fallback: Option<&Path>) -> Self {
         let Some(fallback) = fallback.map(|folder| Self::Folder(folder.into())) else { return self };
         let Ok(real) = image.canonicalize() else { return self };
         let is_here = || self.folder_of(&real).exists();
@@ -161,16 +160,16 @@ fn folder_for(folder: &Path, image: &Path) -> PathBuf {
 
 /// The state of a disk that is not open.
 #[derive(Clone, Debug)]
-pub(crate) struct StoredState {
-    pub(crate) folder: PathBuf,
-    pub(crate) identity: LunIdentity,
-    pub(crate) image: Option<ServedImage>,
-    pub(crate) sector_size: Option<u32>,
+pub struct StoredState {
+    pub folder: PathBuf,
+    pub identity: LunIdentity,
+    pub image: Option<ServedImage>,
+    pub sector_size: Option<u32>,
     /// The disk of which this one is a copy.
-    pub(crate) original: Option<PathBuf>,
+    pub original: Option<PathBuf>,
     /// Whether it was created for a read-only LUN.
-    pub(crate) is_reader: bool,
-    pub(crate) is_restored: bool,
+    pub is_reader: bool,
+    pub is_restored: bool,
 }
 
 impl StoredState {
@@ -188,12 +187,12 @@ impl StoredState {
     }
 
     /// Follows any `moved.json` pointers from `folder`. `None` if the state is missing or unreadable.
-    pub(crate) fn at(folder: &Path) -> Option<Self> {
+    pub fn at(folder: &Path) -> Option<Self> {
         let found = follow(&HostFiles, folder).ok()??.found()?;
         Self::load(found.folder, found.identity).ok()
     }
 
-    pub(crate) fn has_registrations(&self) -> bool {
+    pub fn has_registrations(&self) -> bool {
         has_registrations(&self.folder, self.identity.naa)
     }
 }
@@ -263,7 +262,7 @@ impl LunFolder {
     }
 
     /// Opens `path` for a LUN whose image and identity are not on this host.
-    pub(crate) fn without_image(path: PathBuf, image: &Path, naa: Naa) -> Result<Self, StoreError> {
+    pub fn without_image(path: PathBuf, image: &Path, naa: Naa) -> Result<Self, StoreError> {
         make_folder(&HostFiles, &path)?;
         let lock = lock(&path, image)?;
         let image = image.to_string_lossy().into_owned();
@@ -273,7 +272,7 @@ impl LunFolder {
     }
 
     /// Another handle to the directory, which shares its lock.
-    pub(crate) fn share(&self) -> Self {
+    pub fn share(&self) -> Self {
         let Self { path, identity, access, lock, identity_locks, files } = self;
         Self {
             path: path.clone(),
@@ -293,7 +292,7 @@ impl LunFolder {
     }
 
     /// Holds `locks` for as long as the directory's lock.
-    pub(crate) fn hold(&self, locks: Vec<IdentityLock>) {
+    pub fn hold(&self, locks: Vec<IdentityLock>) {
         *self.identity_locks.lock().unwrap_or_else(PoisonError::into_inner) = locks;
     }
 
@@ -328,7 +327,7 @@ impl LunFolder {
     }
 
     /// The state that [`LunFolder::settle`] would find. Creates and locks nothing.
-    pub(crate) fn inspect(
+    pub fn inspect(
         location: &StateLocation,
         image: &Path,
         access: Access,
@@ -406,34 +405,34 @@ impl LunFolder {
     }
 
     /// The directory to which `folder` leads, if it holds state that has registrations or has lost them.
-    pub(crate) fn registered_in(folder: &Path) -> Option<PathBuf> {
+    pub fn registered_in(folder: &Path) -> Option<PathBuf> {
         let found = follow(&HostFiles, folder).ok()??.found()?;
         has_registrations(&found.folder, found.identity.naa).then_some(found.folder)
     }
 
     /// The directory to which the pointer of the missing `image` leads, if the state is neither there nor in
     /// `location`.
-    pub(crate) fn away_from(location: &StateLocation, image: &Path) -> Result<Option<PathBuf>, StoreError> {
+    pub fn away_from(location: &StateLocation, image: &Path) -> Result<Option<PathBuf>, StoreError> {
         let lookup = follow(&HostFiles, &StateLocation::BesideImage.folder_of(image))?;
         let Some(away) = lookup.filter(|lookup| lookup.identity.is_none()) else { return Ok(None) };
         Ok(away.naa.and_then(|naa| Self::with_designator(location, naa)).is_none().then_some(away.folder))
     }
 
     /// Searches `location` for the state of LUN `naa`.
-    pub(crate) fn with_designator(location: &StateLocation, naa: Naa) -> Option<StoredState> {
+    pub fn with_designator(location: &StateLocation, naa: Naa) -> Option<StoredState> {
         let folders = location.all(Path::new("")).ok()?;
         folders.iter().filter_map(|folder| StoredState::at(folder)).find(|it| it.identity.naa == naa)
     }
 
     /// Whether a server holds the lock on the state directory `folder`.
-    pub(crate) fn is_in_use(folder: &Path) -> bool {
+    pub fn is_in_use(folder: &Path) -> bool {
         // A shared lock, so that two callers do not mistake each other for a server.
         File::open(folder.join(LOCK))
             .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
     }
 
     /// Records the sector size.
-    pub(crate) fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
+    pub fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
         let path = self.path.join(SECTOR_SIZE);
         if record::load(&self.files, &path)?.map_or(raw::USUAL_BLOCK, |kept: SectorSize| kept.bytes) == bytes
         {
@@ -443,7 +442,7 @@ impl LunFolder {
     }
 
     /// Records the LUN's number in `target`. Returns the previous one if it differs.
-    pub(crate) fn keep_number(&self, target: &str, number: u16) -> Result<Option<u16>, StoreError> {
+    pub fn keep_number(&self, target: &str, number: u16) -> Result<Option<u16>, StoreError> {
         let path = self.path.join(NUMBERS);
         let mut numbers: LunNumbers = record::load(&self.files, &path)?.unwrap_or_default();
         match numbers.targets.insert(target.into(), number) {
@@ -465,7 +464,7 @@ impl LunFolder {
     }
 
     /// Removes the record of the image's format.
-    pub(crate) fn forget_image(&self) -> Result<(), StoreError> {
+    pub fn forget_image(&self) -> Result<(), StoreError> {
         let path = self.path.join(IMAGE);
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -475,7 +474,7 @@ impl LunFolder {
 
     /// Records that the LUN's content identifier belongs to the file `image`. With `None`, the LUN gets a new
     /// identifier at its next start.
-    pub(crate) fn bind_content(&self, image: Option<ImageId>) {
+    pub fn bind_content(&self, image: Option<ImageId>) {
         FileClaims::new(self.files.clone(), &self.path, self.identity.naa).bind(image);
     }
 
@@ -492,7 +491,7 @@ impl LunFolder {
     }
 
     /// The directory's present canonical path.
-    pub(crate) fn current_path(&self) -> PathBuf {
+    pub fn current_path(&self) -> PathBuf {
         self.files.moved_to().or_else(|| self.path.canonicalize().ok()).unwrap_or_else(|| self.path.clone())
     }
 
@@ -559,7 +558,7 @@ pub struct Settled<'a> {
     random: Option<[u8; 8]>,
     /// Whether another process has modified the image in place. If so, starting the LUN invalidates cluster
     /// nodes' claims on it.
-    pub(crate) image_changed: bool,
+    pub image_changed: bool,
 }
 
 impl Settled<'_> {
@@ -586,7 +585,7 @@ impl Settled<'_> {
     }
 
     /// See [`LunFolder::keep_sector_size`].
-    pub(crate) fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
+    pub fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
         self.folder.keep_sector_size(bytes)
     }
 
@@ -616,7 +615,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Creates a directory and its missing ancestors, durably.
-pub(crate) fn make_folder(files: &impl Files, path: &Path) -> Result<(), StoreError> {
+pub fn make_folder(files: &impl Files, path: &Path) -> Result<(), StoreError> {
     if path.is_dir() {
         return Ok(());
     }

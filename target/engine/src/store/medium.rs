@@ -9,7 +9,7 @@ use crate::device::reservation::Record;
 /// The store of a `tgtd` LUN. Initiators identify such a LUN by target ID and LUN number, so a replaced file
 /// must count as another disk.
 #[derive(Debug)]
-pub(crate) struct MediumState {
+pub struct MediumState {
     pub(crate) store: Arc<dyn LunStateStore>,
     pub(crate) file: ImageId,
 }

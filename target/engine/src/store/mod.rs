@@ -23,37 +23,37 @@
 
 #[doc(hidden)]
 pub mod audit;
-pub(crate) mod backing;
-pub(crate) mod children;
-pub(crate) mod claims;
+pub mod backing;
+pub mod children;
+pub mod claims;
 #[doc(hidden)]
 pub mod error;
 #[doc(hidden)]
 pub mod files;
 #[doc(hidden)]
 pub mod identity;
-pub(crate) mod identity_lock;
-pub(crate) mod known_disks;
+pub mod identity_lock;
+pub mod known_disks;
 #[doc(hidden)]
 pub mod lun_folder;
 #[doc(hidden)]
 pub mod lun_state;
-pub(crate) mod medium;
+pub mod medium;
 mod metadata_area;
-pub(crate) mod mounts;
+pub mod mounts;
 #[doc(hidden)]
 pub mod parameters;
 #[doc(hidden)]
 pub mod ports;
 #[doc(hidden)]
 pub mod record;
-pub(crate) mod replace;
+pub mod replace;
 #[doc(hidden)]
 pub mod reservations;
-pub(crate) mod rules_version;
-pub(crate) mod runtime;
-pub(crate) mod snapshots;
-pub(crate) mod stat;
+pub mod rules_version;
+pub mod runtime;
+pub mod snapshots;
+pub mod stat;
 
 pub use audit::AuditTrail;
 pub use claims::ClaimStore;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::stat;
 
 /// Whether `folder` is on another file system than its parent.
-pub(crate) fn is_mount_point(folder: &Path) -> bool {
+pub fn is_mount_point(folder: &Path) -> bool {
     let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
     folder.parent().is_some_and(|above| device(above) != device(folder))
 }
@@ -19,22 +19,22 @@ pub(crate) fn is_mount_point(folder: &Path) -> bool {
 /// A mounted file system.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Mount {
-    pub(crate) point: PathBuf,
+pub struct Mount {
+    pub point: PathBuf,
     /// `f_fsid` of statfs(2). Some file systems report 0, or a device number that can change at a reboot.
     id: u64,
 }
 
 impl Mount {
     /// The mount that holds the absolute `path`, which need not exist.
-    pub(crate) fn of(path: &Path) -> Self {
+    pub fn of(path: &Path) -> Self {
         let point = path.ancestors().find(|it| it.exists() && is_mount_point(it)).unwrap_or(Path::new("/"));
         Self { point: point.into(), id: statvfs(point).map_or(0, |it| it.f_fsid) }
     }
 }
 
 /// As [`is_mount_point`], but also for a bind mount. `None` if that is unknown, as it is before Linux 5.8.
-pub(crate) fn is_mounted(folder: &Path) -> io::Result<Option<bool>> {
+pub fn is_mounted(folder: &Path) -> io::Result<Option<bool>> {
     let Some(found) = stat::metadata(folder)? else {
         // Nothing is mounted on a missing directory, but an inaccessible one is unknown.
         return Ok(folder.try_exists().ok());

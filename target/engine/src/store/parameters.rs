@@ -68,7 +68,7 @@ impl ParameterStore for FileParameters {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Kept {
+pub struct Kept {
     write_cache: bool,
     descriptor_sense: bool,
     software_write_protect: bool,

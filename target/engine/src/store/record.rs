@@ -198,13 +198,13 @@ pub fn is_whole(files: &impl Files, path: &Path) -> Result<bool, StoreError> {
     Ok(bytes.is_some_and(|bytes| split_and_verify(&bytes).is_ok()))
 }
 
-pub(crate) enum Fault {
+pub enum Fault {
     Version(u32),
     Damaged(String),
 }
 
 /// Encodes a record, padded with trailing spaces to `min_len` bytes.
-pub(crate) fn encode<R: Record>(record: &R, min_len: usize) -> std::io::Result<Vec<u8>> {
+pub fn encode<R: Record>(record: &R, min_len: usize) -> std::io::Result<Vec<u8>> {
     let mut body = serde_json::to_vec_pretty(record)?;
     let header = |body: &[u8]| {
         let sha256 = hex(&Sha256::digest(body));
@@ -233,7 +233,7 @@ fn split_and_verify(bytes: &[u8]) -> Result<(Header, &[u8]), String> {
     Ok((header, body))
 }
 
-pub(crate) fn decode<R: Record>(bytes: &[u8]) -> Result<R, Fault> {
+pub fn decode<R: Record>(bytes: &[u8]) -> Result<R, Fault> {
     let damaged = |reason: String| Fault::Damaged(reason);
     let (header, body) = split_and_verify(bytes).map_err(damaged)?;
     if header.kind != R::KIND {
@@ -246,7 +246,7 @@ pub(crate) fn decode<R: Record>(bytes: &[u8]) -> Result<R, Fault> {
 }
 
 /// Lower-case hexadecimal digits of `bytes`.
-pub(crate) fn hex(bytes: &[u8]) -> String {
+pub fn hex(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(bytes)
 }
 

@@ -33,7 +33,7 @@ pub(crate) fn is_smb(file_system: rustix::io::Result<StatFs>) -> bool {
 
 /// Opens `path` without locks, to identify the file. Unlike `stat`, `open` queries the server of a network
 /// file system.
-pub(crate) fn probe(path: &Path) -> io::Result<File> {
+pub fn probe(path: &Path) -> io::Result<File> {
     // O_NONBLOCK avoids blocking on a FIFO. O_SYNC keeps the SMB client from reusing the handle of an open
     // image, because closing that handle would release the image's locks.
     let flags = OFlags::NONBLOCK | OFlags::SYNC;
@@ -41,13 +41,13 @@ pub(crate) fn probe(path: &Path) -> io::Result<File> {
 }
 
 /// The device and inode that `path` currently refers to.
-pub(crate) fn file_at(path: &Path) -> io::Result<FileKey> {
+pub fn file_at(path: &Path) -> io::Result<FileKey> {
     with_file(|| probe(path), |file| file.metadata())
         .map(|found| FileKey { device: found.dev(), inode: found.ino() })
 }
 
 /// Whether a fresh open of `path` finds `file`.
-pub(crate) fn leads_to(path: &Path, file: FileKey) -> bool {
+pub fn leads_to(path: &Path, file: FileKey) -> bool {
     file_at(path).is_ok_and(|found| found == file)
 }
 
@@ -57,7 +57,7 @@ fn has_no_links(error: &io::Error) -> bool {
 }
 
 /// Renames `from` unless the name `to` is taken.
-pub(crate) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
+pub fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
         // NFS and many FUSE file systems do not support RENAME_NOREPLACE, so fall back to a hard link.
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {}

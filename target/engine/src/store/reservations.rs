@@ -219,9 +219,9 @@ pub fn file_in(folder: &Path) -> PathBuf {
 /// The stored form of a reservation record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Kept {
+pub struct Kept {
     naa: Naa,
-    pub(crate) sequence: u64,
+    pub sequence: u64,
     generation: u32,
     aptpl: bool,
     reservation: Option<KeptReservation>,
@@ -243,7 +243,7 @@ struct KeptReservation {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct KeptRegistration {
+pub struct KeptRegistration {
     initiator: String,
     isid: String,
     target: String,
@@ -259,7 +259,7 @@ impl record::Record for Kept {
 }
 
 impl Kept {
-    pub(crate) fn new(naa: Naa, sequence: u64, record: &Record) -> Self {
+    pub fn new(naa: Naa, sequence: u64, record: &Record) -> Self {
         let reservation = record.reservation.as_ref().map(|reservation| KeptReservation {
             kind: reservation.kind as u8,
             holder: match &reservation.holder {
@@ -281,7 +281,7 @@ impl Kept {
     }
 
     /// Converts the stored form, rejecting inconsistent content even though its checksum was valid.
-    pub(crate) fn to_record(&self) -> Result<Record, String> {
+    pub fn to_record(&self) -> Result<Record, String> {
         let mut record = Record {
             generation: self.generation,
             activate_persist: self.aptpl,
@@ -318,7 +318,7 @@ impl Kept {
 }
 
 impl KeptRegistration {
-    pub(crate) fn new(nexus: &Nexus, registration: Registration) -> Self {
+    pub fn new(nexus: &Nexus, registration: Registration) -> Self {
         Self {
             initiator: nexus.initiator.name.to_string(),
             isid: nexus.initiator.isid.to_string(),
@@ -330,11 +330,11 @@ impl KeptRegistration {
         }
     }
 
-    pub(crate) fn key(&self) -> Result<Key, String> {
+    pub fn key(&self) -> Result<Key, String> {
         hex(&self.key).map(Key)
     }
 
-    pub(crate) fn nexus(&self) -> Result<Nexus, String> {
+    pub fn nexus(&self) -> Result<Nexus, String> {
         let name = |text: &str| IscsiName::foreign(text).map_err(|error| error.to_string());
         let [high @ .., _, _, _, _, _, _] = hex(&self.isid)?.to_be_bytes();
         if high != [0; 2] {

@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// applied that version's access rules and its target and LUN removals. 0 if the group has no configuration.
 /// Clones of this handle share the value.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RulesVersion(Arc<AtomicU64>);
+pub struct RulesVersion(Arc<AtomicU64>);
 
 impl RulesVersion {
-    pub(crate) fn set(&self, id: u64) {
+    pub fn set(&self, id: u64) {
         self.0.store(id, Ordering::SeqCst);
     }
 
-    pub(crate) fn get(&self) -> u64 {
+    pub fn get(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
     }
 }

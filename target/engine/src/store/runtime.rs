@@ -9,10 +9,10 @@ use rustix::process::geteuid;
 
 /// The environment variable that overrides the runtime directory's path. An empty value disables the
 /// directory.
-pub(crate) const VARIABLE: &str = "LUNKEEP_RUNTIME_DIR";
+pub const VARIABLE: &str = "LUNKEEP_RUNTIME_DIR";
 
 /// Creates the runtime directory, unless it is disabled.
-pub(crate) fn create() -> io::Result<Option<PathBuf>> {
+pub fn create() -> io::Result<Option<PathBuf>> {
     let Some(directory) = directory() else { return Ok(None) };
     match DirBuilder::new().mode(0o700).create(&directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(within(&directory, &error)),
@@ -21,7 +21,7 @@ pub(crate) fn create() -> io::Result<Option<PathBuf>> {
 }
 
 /// The runtime directory, if it is enabled and exists.
-pub(crate) fn existing() -> io::Result<Option<PathBuf>> {
+pub fn existing() -> io::Result<Option<PathBuf>> {
     directory().filter(|directory| directory.exists()).map(checked).transpose()
 }
 
@@ -41,7 +41,7 @@ fn directory() -> Option<PathBuf> {
 }
 
 /// Checks that the directory is private: another user with write access could redirect this user's commands.
-pub(crate) fn checked(directory: PathBuf) -> io::Result<PathBuf> {
+pub fn checked(directory: PathBuf) -> io::Result<PathBuf> {
     let found = directory.symlink_metadata().map_err(|error| within(&directory, &error))?;
     if !is_private(&found) {
         return Err(within(&directory, &io::Error::other("not a directory that only this user can write")));
@@ -58,6 +58,6 @@ fn is_own(metadata: &Metadata) -> bool {
 }
 
 /// Adds the directory's name to `error`.
-pub(crate) fn within(directory: &Path, error: &io::Error) -> io::Error {
+pub fn within(directory: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", directory.display()))
 }

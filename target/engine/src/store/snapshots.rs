@@ -17,17 +17,17 @@ use crate::image::advice::shell;
 const SUFFIX: &str = ".lunkeep-snapshots";
 
 /// The lowest transaction ID. Release 0.1.2 stores smaller numbers in `Catalog::committed` for another purpose.
-pub(crate) const FIRST_TRANSACTION: u64 = 1 << 32;
+pub const FIRST_TRANSACTION: u64 = 1 << 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Catalog {
+pub struct Catalog {
     /// Oldest first.
-    pub(crate) snapshots: Vec<Entry>,
-    pub(crate) pending: Option<Pending>,
+    pub snapshots: Vec<Entry>,
+    pub pending: Option<Pending>,
     /// The IDs of committed snapshot transactions for which this image is the coordinator. Other images'
     /// catalogs may still list them as pending. A transaction that is not listed here counts as aborted.
-    pub(crate) committed: Vec<u64>,
+    pub committed: Vec<u64>,
 }
 
 impl Record for Catalog {
@@ -37,37 +37,37 @@ impl Record for Catalog {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Entry {
-    pub(crate) name: String,
+pub struct Entry {
+    pub name: String,
     /// The ID of the transaction that created the snapshot; 0 for a snapshot of this image alone.
-    pub(crate) set: u64,
+    pub set: u64,
     /// The number of LUNs that were snapshotted together.
-    pub(crate) luns: usize,
+    pub luns: usize,
     /// Seconds since 1970.
-    pub(crate) created: u64,
+    pub created: u64,
     /// The identifier in the file's image metadata, which distinguishes it from another file with the same
     /// name.
-    pub(crate) identity: String,
+    pub identity: String,
     /// Whether the snapshot is being deleted. Its file may be partly merged, and is then valid only when read
     /// through its child.
-    pub(crate) deleting: bool,
+    pub deleting: bool,
 }
 
 /// A transaction that may have changed the files of the image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Pending {
-    pub(crate) id: u64,
+pub struct Pending {
+    pub id: u64,
     /// The path of the image whose snapshot catalog records whether the transaction committed, relative to
     /// this image's directory.
-    pub(crate) coordinator: PathBuf,
-    pub(crate) format: Format,
-    pub(crate) action: Action,
+    pub coordinator: PathBuf,
+    pub format: Format,
+    pub action: Action,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
-pub(crate) enum Action {
+pub enum Action {
     /// The image file becomes the snapshot file, and a new child of it is created at the image's path.
     Create { name: String, luns: usize, created: u64 },
     /// The image file is moved to a [temporary name](Pending::backup), and a new child of the snapshot takes
@@ -82,7 +82,7 @@ pub(crate) enum Action {
 
 impl Pending {
     /// The name under which the replaced file is kept until the transaction ends.
-    pub(crate) fn backup(&self, image: &Path) -> PathBuf {
+    pub fn backup(&self, image: &Path) -> PathBuf {
         match &self.action {
             Action::Create { name, .. } => file_of(image, name),
             // This name fits the file name length limit, because it is at most as long as the catalog's
@@ -93,12 +93,12 @@ impl Pending {
 }
 
 impl Catalog {
-    pub(crate) fn path(image: &Path) -> PathBuf {
+    pub fn path(image: &Path) -> PathBuf {
         with_suffix(image, SUFFIX)
     }
 
     /// Loads the catalog, or returns `None` if the image has none.
-    pub(crate) fn load(image: &Path) -> Result<Option<Self>, StoreError> {
+    pub fn load(image: &Path) -> Result<Option<Self>, StoreError> {
         match record::load(&HostFiles, &Self::path(image)) {
             Err(StoreError::Host { source, .. })
                 if matches!(source.kind(), ErrorKind::InvalidFilename | ErrorKind::NotADirectory)
@@ -110,12 +110,12 @@ impl Catalog {
         }
     }
 
-    pub(crate) fn save(&self, image: &Path) -> Result<(), StoreError> {
+    pub fn save(&self, image: &Path) -> Result<(), StoreError> {
         record::save(&HostFiles, &Self::path(image), self)
     }
 
     /// Keeps the new disk `image` from taking over the snapshots of an earlier one. Their files stay.
-    pub(crate) fn set_aside(image: &Path) -> Result<(), StoreError> {
+    pub fn set_aside(image: &Path) -> Result<(), StoreError> {
         let catalog = Self::load(image)?.unwrap_or_default();
         let mut files = catalog.snapshots.iter().map(|entry| file_of(image, &entry.name));
         let Some(file) = files.find(|file| file.exists()) else { return Ok(()) };
@@ -130,13 +130,13 @@ impl Catalog {
     }
 
     /// Changes the stored catalog. The caller holds the lock on the image.
-    pub(crate) fn update(image: &Path, change: impl FnOnce(&mut Self)) -> Result<(), StoreError> {
+    pub fn update(image: &Path, change: impl FnOnce(&mut Self)) -> Result<(), StoreError> {
         let mut catalog = Self::load(image)?.unwrap_or_default();
         change(&mut catalog);
         catalog.save(image)
     }
 
-    pub(crate) fn entry(&self, name: &str) -> Option<&Entry> {
+    pub fn entry(&self, name: &str) -> Option<&Entry> {
         self.snapshots.iter().find(|entry| entry.name == name)
     }
 
@@ -159,13 +159,13 @@ fn split(path: &Path) -> (String, String) {
 }
 
 /// The file of a snapshot: IMAGE.NAME.EXTENSION.
-pub(crate) fn file_of(image: &Path, name: &str) -> PathBuf {
+pub fn file_of(image: &Path, name: &str) -> PathBuf {
     let (stem, extension) = split(image);
     image.with_file_name(format!("{stem}.{name}{extension}"))
 }
 
 /// The inverse of [`file_of`].
-pub(crate) fn name_of(image: &Path, file: &Path) -> Option<String> {
+pub fn name_of(image: &Path, file: &Path) -> Option<String> {
     let (stem, extension) = split(image);
     let name =
         file.file_name()?.to_str()?.strip_prefix(&stem)?.strip_prefix('.')?.strip_suffix(&extension)?;
@@ -173,32 +173,32 @@ pub(crate) fn name_of(image: &Path, file: &Path) -> Option<String> {
 }
 
 /// The name prefix of the snapshots taken for the backup directory whose identifier is `series`.
-pub(crate) fn backup_prefix(series: &str) -> String {
+pub fn backup_prefix(series: &str) -> String {
     format!("backup-{series}-")
 }
 
 /// Whether the snapshot `name` was taken for a backup. Such snapshots exist only to track changes until the
 /// next backup, so `ctl lun reset` skips them, and so does a revert without a snapshot name.
-pub(crate) fn is_backup(name: &str) -> bool {
+pub fn is_backup(name: &str) -> bool {
     let is_tag = |tag: &str| tag.len() == 8 && tag.bytes().all(|digit| digit.is_ascii_hexdigit());
     let tags = name.strip_prefix("backup-").and_then(|tags| tags.split_once('-'));
     tags.is_some_and(|(series, own)| is_tag(series) && is_tag(own))
 }
 
 /// Whether `file` is a snapshot that a backup has taken of `image`.
-pub(crate) fn is_backup_of(image: &Path, file: &Path) -> bool {
+pub fn is_backup_of(image: &Path, file: &Path) -> bool {
     name_of(image, file).is_some_and(|name| is_backup(&name))
 }
 
 /// If `file` is named like a backup's snapshot, the image that it was taken of.
-pub(crate) fn backed_up_image(file: &Path) -> Option<PathBuf> {
+pub fn backed_up_image(file: &Path) -> Option<PathBuf> {
     let parts: Vec<_> = file.file_name()?.to_str()?.split('.').collect();
     let own: Vec<_> = parts.iter().copied().filter(|part| !is_backup(part)).collect();
     (own.len() < parts.len()).then(|| file.with_file_name(own.join(".")))
 }
 
 /// The images of which `file` could be a snapshot, judging by its name, each with that snapshot's name.
-pub(crate) fn possible_owners(file: &Path) -> Vec<(PathBuf, String)> {
+pub fn possible_owners(file: &Path) -> Vec<(PathBuf, String)> {
     let Ok(file) = file.canonicalize() else { return Vec::new() };
     let (whole, (_, extension)) = (file.file_name().unwrap_or_default().to_string_lossy(), split(&file));
     let stems = whole.match_indices('.').map(|(at, _)| whole.split_at(at).0);
@@ -209,7 +209,7 @@ pub(crate) fn possible_owners(file: &Path) -> Vec<(PathBuf, String)> {
 }
 
 /// The images whose catalog may list `file` as a snapshot, each with that catalog and the snapshot's name.
-pub(crate) fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, StoreError> {
+pub fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, StoreError> {
     let mut owners = Vec::new();
     for (image, name) in possible_owners(file) {
         owners.extend(Catalog::load(&image)?.map(|catalog| (image, catalog, name)));
@@ -219,7 +219,7 @@ pub(crate) fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, Sto
 
 /// Fails if `file` is a snapshot that is being deleted. A partly merged snapshot does not match the disk's
 /// content at any point in time.
-pub(crate) fn refuse_deleted(file: &Path) -> Result<(), String> {
+pub fn refuse_deleted(file: &Path) -> Result<(), String> {
     let owners = owners(file).map_err(|error| error.to_string())?;
     match owners.into_iter().find(|(_, catalog, name)| catalog.is_deleting(name)) {
         Some((image, _, name)) => Err(format!(
@@ -234,7 +234,7 @@ pub(crate) fn refuse_deleted(file: &Path) -> Result<(), String> {
 }
 
 /// Fails if recovery from an interrupted snapshot or revert may still remove or rename `file`.
-pub(crate) fn refuse_pending(file: &Path) -> Result<(), String> {
+pub fn refuse_pending(file: &Path) -> Result<(), String> {
     let Ok(file) = file.canonicalize() else { return Ok(()) };
     let own = Catalog::load(&file).ok().flatten().map(|catalog| (file.clone(), catalog));
     let owners = owners(&file).into_iter().flatten().map(|(image, catalog, _)| (image, catalog));

@@ -21,14 +21,14 @@ pub(crate) fn is_failure(error: &io::Error) -> bool {
 }
 
 /// Converts the `result` of a call on `path`. Returns `None` for an error that is not a [failure](is_failure).
-pub(crate) fn optional<T>(path: &Path, result: io::Result<T>) -> io::Result<Option<T>> {
+pub fn optional<T>(path: &Path, result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if is_failure(&error) => Err(within(path, &error)),
         result => Ok(result.ok()),
     }
 }
 
-pub(crate) fn metadata(path: &Path) -> io::Result<Option<Metadata>> {
+pub fn metadata(path: &Path) -> io::Result<Option<Metadata>> {
     optional(path, path.metadata())
 }
 
@@ -36,12 +36,12 @@ pub(crate) fn is_dir(path: &Path) -> io::Result<bool> {
     Ok(metadata(path)?.is_some_and(|it| it.is_dir()))
 }
 
-pub(crate) fn is_symlink(path: &Path) -> io::Result<bool> {
+pub fn is_symlink(path: &Path) -> io::Result<bool> {
     Ok(optional(path, path.symlink_metadata())?.is_some_and(|it| it.is_symlink()))
 }
 
 /// Lists `folder`. A missing or inaccessible directory is empty.
-pub(crate) fn entries(folder: &Path) -> io::Result<Vec<DirEntry>> {
+pub fn entries(folder: &Path) -> io::Result<Vec<DirEntry>> {
     Ok(optional(folder, folder.read_dir().and_then(Iterator::collect))?.unwrap_or_default())
 }
 

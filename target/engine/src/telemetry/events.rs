@@ -80,12 +80,12 @@ impl Events {
     }
 
     /// Adds an event of the kind `health`. [`Events::after`] shows it as [`EventKind::Fault`].
-    pub(crate) fn health_changed(&self, lun: impl ToString, text: String) {
+    pub fn health_changed(&self, lun: impl ToString, text: String) {
         self.add_for_lun("health", lun.to_string(), text);
     }
 
     /// Like `health_changed`, for the kind `gateway`.
-    pub(crate) fn gateway_changed(&self, lun: impl ToString, text: String) {
+    pub fn gateway_changed(&self, lun: impl ToString, text: String) {
         self.add_for_lun("gateway", lun.to_string(), text);
     }
 
@@ -135,7 +135,7 @@ impl Events {
     }
 
     /// Like [`Events::after`], with each event's kind name.
-    pub(crate) fn named_after(&self, after: u64) -> Vec<(Event, &'static str)> {
+    pub fn named_after(&self, after: u64) -> Vec<(Event, &'static str)> {
         self.ring().iter().filter(|(event, _)| event.number > after).cloned().collect()
     }
 

@@ -9,7 +9,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// A rate limiter for one kind of log message.
 #[derive(Debug, Default)]
-pub(crate) struct LogLimit(Mutex<Window>);
+pub struct LogLimit(Mutex<Window>);
 
 #[derive(Debug, Default)]
 struct Window {
@@ -20,7 +20,7 @@ struct Window {
 
 impl LogLimit {
     /// If a line may be logged now, returns the number of lines suppressed before it.
-    pub(crate) fn admit(&self, now: Instant) -> Option<u64> {
+    pub fn admit(&self, now: Instant) -> Option<u64> {
         let mut minute = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if minute.begun.is_none_or(|begun| now.saturating_duration_since(begun) >= MINUTE) {
             (minute.begun, minute.lines) = (Some(now), 0);

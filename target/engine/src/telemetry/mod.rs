@@ -2,4 +2,4 @@
 
 pub mod counters;
 pub mod events;
-pub(crate) mod log_limit;
+pub mod log_limit;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 /// Quotes a word for a POSIX shell.
-pub(crate) fn shell(word: &str) -> String {
+pub fn shell(word: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"%+,-./:=@_".contains(&b);
     if !word.is_empty() && word.bytes().all(plain) {
         word.to_owned()
@@ -35,7 +35,7 @@ fn serve_copy(path: &Path, options: &str) -> String {
 }
 
 /// Advice on serving an image that can only be read.
-pub(crate) fn serve_unwritable(path: &Path, format: &str) -> String {
+pub fn serve_unwritable(path: &Path, format: &str) -> String {
     let read_only = serve(&format!("{}{},ro", value(path), format_option("format", format, path)));
     format!(
         "serve a writable copy with {}, or the file itself read-only with {read_only}",
@@ -94,7 +94,7 @@ pub(super) fn convert_with_qemu(path: &Path, name: &str) -> String {
 
 /// The command that extracts `members` from a tar archive, or everything if `members` is empty. The command
 /// overwrites no files and detects compression automatically.
-pub(crate) fn extract(archive: &Path, members: &[&str]) -> String {
+pub fn extract(archive: &Path, members: &[&str]) -> String {
     let members: Vec<_> = members.iter().map(|member| format!(" {}", shell(member))).collect();
     format!(
         "`tar -xkf {}{}{}`",

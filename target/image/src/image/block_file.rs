@@ -30,10 +30,10 @@ pub enum Deallocation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileVersion {
     /// Creation time since the Unix epoch, if the file system keeps one.
-    pub(crate) created: Option<Duration>,
+    pub created: Option<Duration>,
     /// Modification time since the Unix epoch.
-    pub(crate) modified: Duration,
-    pub(crate) inode: u64,
+    pub modified: Duration,
+    pub inode: u64,
 }
 
 /// Unused; part of the interface of release 0.1.2.
@@ -252,6 +252,6 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
 
 /// Whether `file` is on [`Deallocation::Discarding`] storage. Only devices are checked, because probing a
 /// file system costs a system call.
-pub(crate) fn only_discards(file: &dyn BlockFile) -> bool {
+pub fn only_discards(file: &dyn BlockFile) -> bool {
     file.is_device() && matches!(file.deallocation(), Deallocation::Discarding { .. })
 }

@@ -168,7 +168,7 @@ impl Lineage {
 
     /// The two linkages that the VHDX child in `file` should have, if it lacks the checksum of its
     /// [unclosed parent](unclosed_parent).
-    pub(crate) fn missing_checksum(
+    pub fn missing_checksum(
         &self,
         file: &Arc<dyn BlockFile>,
         env: &Arc<dyn Environment>,
@@ -316,7 +316,7 @@ pub struct Backing {
 
 impl Backing {
     /// Describes `disk`, which is stored in `file`, as the parent of an image in the format `child`.
-    pub(crate) fn new(
+    pub fn new(
         child: Format,
         file: &dyn BlockFile,
         label: impl fmt::Display,

@@ -37,7 +37,7 @@ fn is_named(path: &Path, extension: &str) -> bool {
 
 /// A file from which an image must be unpacked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Container {
+pub enum Container {
     Gzip,
     Xz,
     Zstd,
@@ -59,12 +59,12 @@ impl Container {
         }
     }
 
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         self.facts().0
     }
 
     /// Detects the container type of the file `path`, whose first bytes are `head`.
-    pub(crate) fn of(head: &[u8], path: &Path) -> Option<Self> {
+    pub fn of(head: &[u8], path: &Path) -> Option<Self> {
         let container = Self::ALL.into_iter().find(|container| is_named(path, container.facts().1))?;
         // pzstd begins with a skippable frame (RFC 8878 §3.1.2).
         let is_skippable = container == Self::Zstd && matches!(head, [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]);
@@ -72,7 +72,7 @@ impl Container {
     }
 
     /// The name of the decompressed file: `path` without its last extension.
-    pub(crate) fn inner(path: &Path) -> PathBuf {
+    pub fn inner(path: &Path) -> PathBuf {
         path.with_extension("")
     }
 }
@@ -82,7 +82,7 @@ fn has_vmdk_signature(head: &[u8]) -> bool {
 }
 
 /// Whether `head` begins a tar archive.
-pub(crate) fn is_tar(head: &[u8]) -> bool {
+pub fn is_tar(head: &[u8]) -> bool {
     has(head, TAR)
 }
 

@@ -38,10 +38,10 @@ pub fn copy(
 }
 
 /// Receives each run of data, with its offset.
-pub(crate) type Sink<'a> = dyn FnMut(u64, &[u8]) -> Result<(), DiskError> + 'a;
+pub type Sink<'a> = dyn FnMut(u64, &[u8]) -> Result<(), DiskError> + 'a;
 
 /// Like [`copy`], for a destination that is not a [`Disk`].
-pub(crate) fn copy_with(
+pub fn copy_with(
     from: &dyn Disk,
     write: &mut Sink<'_>,
     progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
@@ -77,7 +77,7 @@ pub(crate) fn copy_with(
 }
 
 /// Returns the non-zero ranges of `bytes`, at a granularity of 4096 bytes.
-pub(crate) fn data_runs(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> + '_ {
+pub fn data_runs(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> + '_ {
     static ZEROS: [u8; PIECE] = [0; PIECE];
     let zero = |at: usize| bytes.get(at..bytes.len().min(at + PIECE)).is_none_or(|p| ZEROS.starts_with(p));
     let mut at = 0;

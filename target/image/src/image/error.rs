@@ -90,7 +90,7 @@ impl OpenError {
     }
 
     /// Appends a further remedy.
-    pub(crate) fn advise_also(self, advice: &str) -> Self {
+    pub fn advise_also(self, advice: &str) -> Self {
         let both = format!("{}; {advice}", self.advice);
         self.advise(both)
     }

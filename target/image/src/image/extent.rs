@@ -23,13 +23,13 @@ pub struct Extent {
 }
 
 impl Extent {
-    pub(crate) const fn new(file: Arc<File>, device: u64, offset: u64, alignment: usize) -> Self {
+    pub const fn new(file: Arc<File>, device: u64, offset: u64, alignment: usize) -> Self {
         Self { file, device, offset, alignment, pins: [None, None], unsynced: None }
     }
 
     /// Increments the pin counter at index `place` in `loans`; dropping the extent decrements it. Returns
     /// `None` if the extent already holds the maximum of two pins, as with a disk that is wrapped twice.
-    pub(crate) fn pinned(mut self, loans: &PinCounts, place: usize) -> Option<Self> {
+    pub fn pinned(mut self, loans: &PinCounts, place: usize) -> Option<Self> {
         *self.pins.iter_mut().find(|pin| pin.is_none())? = Some(loans.hold(place));
         Some(self)
     }
@@ -41,21 +41,21 @@ impl Extent {
         self
     }
 
-    pub(crate) fn file(&self) -> &File {
+    pub fn file(&self) -> &File {
         &self.file
     }
 
     /// The device number of the file system.
-    pub(crate) const fn device(&self) -> u64 {
+    pub const fn device(&self) -> u64 {
         self.device
     }
 
-    pub(crate) const fn offset(&self) -> u64 {
+    pub const fn offset(&self) -> u64 {
         self.offset
     }
 
     /// The required buffer alignment: 1 unless the file uses direct I/O.
-    pub(crate) const fn alignment(&self) -> usize {
+    pub const fn alignment(&self) -> usize {
         self.alignment
     }
 }

@@ -282,19 +282,19 @@ impl Format {
 
     /// Whether opening `file` recovers all the metadata that a killed process had only in memory. Changes
     /// nothing.
-    pub(crate) fn is_recoverable(self, file: &Arc<dyn BlockFile>, env: &dyn Environment) -> bool {
+    pub fn is_recoverable(self, file: &Arc<dyn BlockFile>, env: &dyn Environment) -> bool {
         self.ops().sidecar.as_ref().is_none_or(|ops| (ops.is_recoverable)(file, env).unwrap_or(false))
     }
 
     /// The offset of a header that differs between images, and between versions of one. `None` if the image
     /// has no tables, so that nothing in memory depends on its content.
-    pub(crate) fn header_offset(self, file: &dyn BlockFile) -> Result<Option<u64>, OpenError> {
+    pub fn header_offset(self, file: &dyn BlockFile) -> Result<Option<u64>, OpenError> {
         self.ops().sidecar.as_ref().map_or(Ok(None), |ops| (ops.header_offset)(file))
     }
 
     /// Returns the ID that links `file` to its metadata sidecar file, even after a rename. The ID remains in
     /// `file` if a process exits without closing the image.
-    pub(crate) fn stamp(self, file: &dyn BlockFile) -> Option<Uuid> {
+    pub fn stamp(self, file: &dyn BlockFile) -> Option<Uuid> {
         (self.ops().sidecar.as_ref()?.stamp)(file)
     }
 
@@ -525,7 +525,7 @@ impl FromStr for Format {
 }
 
 /// The first bytes of `file`, where most formats have their signature.
-pub(crate) fn head_of(file: &dyn BlockFile) -> io::Result<Vec<u8>> {
+pub fn head_of(file: &dyn BlockFile) -> io::Result<Vec<u8>> {
     let mut head = vec![0; usize::try_from(file.len()?.min(512)).unwrap_or(512)];
     file.read_exact_at(&mut head, 0)?;
     Ok(head)

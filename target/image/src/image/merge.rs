@@ -105,13 +105,13 @@ pub fn merge(
 }
 
 /// Returns a `Lineage` that supplies the already open `disk` as the child's parent.
-pub(crate) fn through(parent: ParentFile, disk: Arc<dyn Disk>) -> Lineage {
+pub fn through(parent: ParentFile, disk: Arc<dyn Disk>) -> Lineage {
     Lineage::new(Arc::new(OpenParent { parent, disk }))
 }
 
 /// The first part of [`merge`]: gives `parent` its new size and identity, and opens it for writing. The child
 /// must not be open.
-pub(crate) fn prepare(
+pub fn prepare(
     format: Format,
     file: &Arc<dyn BlockFile>,
     parent: &ParentFile,
@@ -161,7 +161,7 @@ pub(crate) fn prepare(
 }
 
 /// The last part of [`merge`]: marks the closed `parent` as complete.
-pub(crate) fn finish(
+pub fn finish(
     format: Format,
     file: &Arc<dyn BlockFile>,
     parent: &Arc<dyn BlockFile>,
@@ -181,7 +181,7 @@ pub(crate) fn finish(
 }
 
 /// Whether a merge into `file` has not finished, so that it is valid only under its child.
-pub(crate) fn is_unfinished(format: Format, file: &Arc<dyn BlockFile>) -> bool {
+pub fn is_unfinished(format: Format, file: &Arc<dyn BlockFile>) -> bool {
     match format {
         Format::Vhd => vhd::ids(&**file).is_ok_and(|(_, write_id)| write_id == vhd::MERGING),
         _ => format.identity(file).is_ok_and(is_merging),

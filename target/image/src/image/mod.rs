@@ -4,13 +4,13 @@
 //! [`decide`] detects a file's format. [`Format`] opens, creates, describes and checks images, through a
 //! table with one row of functions per format.
 
-pub(crate) mod advice;
+pub mod advice;
 #[doc(hidden)]
 pub mod block_file;
 #[doc(hidden)]
 pub mod chain;
 mod checksum;
-pub(crate) mod content;
+pub mod content;
 #[doc(hidden)]
 pub mod copy;
 #[doc(hidden)]
@@ -43,11 +43,11 @@ pub mod memory_file;
 pub mod merge;
 #[doc(hidden)]
 pub mod pack;
-pub(crate) mod padded_file;
+pub mod padded_file;
 mod provisional;
 #[doc(hidden)]
 pub mod qcow2;
-pub(crate) mod qemu;
+pub mod qemu;
 pub mod raw;
 #[doc(hidden)]
 pub mod rebase;
@@ -57,12 +57,12 @@ pub mod report;
 pub mod sidecar;
 mod storage;
 pub mod tools;
-pub(crate) mod unclosed_parent;
+pub mod unclosed_parent;
 #[doc(hidden)]
 pub mod vhd;
 #[doc(hidden)]
 pub mod vhdx;
-pub(crate) mod vmdk;
+pub mod vmdk;
 
 #[doc(hidden)]
 pub use block_file::FileVersion;
@@ -84,7 +84,8 @@ pub use loan::{Loan, PinCounts};
 pub use measure::FileSize;
 pub use memory_file::MemoryFile;
 pub(crate) use provisional::is_provisional;
-pub(crate) use qemu::{DiskFormat, QemuFormat};
+pub use qemu::DiskFormat;
+pub use qemu::QemuFormat;
 pub use report::{CheckReport, Finding, ImageInfo, ParentInfo, Severity};
 #[doc(hidden)]
 pub use sidecar::MetadataSidecar;

@@ -10,7 +10,7 @@ use super::{BlockFile, Deallocation, Storage};
 const SECTOR: u64 = 512;
 
 /// Pads `file` to whole sectors if necessary. A block device never needs it.
-pub(crate) fn pad(file: Arc<dyn BlockFile>) -> Arc<dyn BlockFile> {
+pub fn pad(file: Arc<dyn BlockFile>) -> Arc<dyn BlockFile> {
     if file.len().is_ok_and(|len| !len.is_multiple_of(SECTOR)) { Arc::new(PaddedFile(file)) } else { file }
 }
 

@@ -38,7 +38,7 @@ use super::{
 use crate::limits::MAX_CHAIN_DEPTH;
 
 /// The signature at the start of the file. Version 1, a different format, has the same one.
-pub(crate) const SIGNATURE: &[u8; 4] = b"QFI\xfb";
+pub const SIGNATURE: &[u8; 4] = b"QFI\xfb";
 
 const HEADER_LEN: usize = 112;
 /// Size limits in bytes for the L1 table and the refcount table, as in QEMU.
@@ -58,7 +58,7 @@ const EXTENDED_L2: u64 = 16;
 
 /// Whether the image in `file`, or one of its backing files, uses a feature or a format that QEMU can read
 /// but [`open`] cannot. A broken chain is ignored here, because `open` reports it.
-pub(crate) fn needs_qemu(file: &dyn BlockFile, lineage: &Lineage) -> bool {
+pub fn needs_qemu(file: &dyn BlockFile, lineage: &Lineage) -> bool {
     let is_foreign = |backing: &BackingFile| {
         let extension = || Path::new(&backing.name).extension()?.to_str();
         matches!(backing.format.as_deref().or_else(extension), Some("vmdk" | "vdi"))
@@ -83,7 +83,7 @@ fn ancestors(file: &dyn BlockFile, lineage: &Lineage) -> impl Iterator<Item = Fo
 /// Checks that no table or cluster of `file` or its qcow2 backing files is truncated. This is stricter than
 /// [`open`] and `qemu-img check`, which accept a truncated last cluster, because copying the image would
 /// permanently replace the missing data with zeros.
-pub(crate) fn check_complete(file: &dyn BlockFile, lineage: &Lineage) -> Result<(), OpenError> {
+pub fn check_complete(file: &dyn BlockFile, lineage: &Lineage) -> Result<(), OpenError> {
     let check = |file: &dyn BlockFile| Header::read(file)?.check_length(file, Tail::Complete);
     check(file)?;
     ancestors(file, lineage).try_for_each(|FoundParent { parent, .. }| {
@@ -398,7 +398,7 @@ pub fn open(
 }
 
 /// The error for any attempt to change a qcow2 image.
-pub(crate) fn not_writable() -> OpenError {
+pub fn not_writable() -> OpenError {
     OpenError::new(OpenErrorKind::NotWritable, Some(Format::Qcow2), "format", "qcow2 images are read-only")
         .advise("open it read-only, or convert it")
 }

@@ -16,9 +16,10 @@ use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
 
-pub(crate) use self::clusters::AllocatedClusters;
-pub(crate) use self::vdi::identifiers as vdi_identifiers;
-pub(crate) use self::vmdk::{Extent, extent_names};
+pub use self::clusters::AllocatedClusters;
+pub use self::vdi::identifiers as vdi_identifiers;
+pub use self::vmdk::Extent;
+pub use self::vmdk::extent_names;
 use super::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind, content, decide, qcow2};
 
 /// A format that QEMU reads and writes for us.
@@ -36,7 +37,7 @@ impl QemuFormat {
     const ALL: [Self; 3] = [Self::Qcow2, Self::Vmdk, Self::Vdi];
 
     /// The name of QEMU's driver, which is also the extension.
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Qcow2 => "qcow2",
             Self::Vmdk => "vmdk",
@@ -44,11 +45,11 @@ impl QemuFormat {
         }
     }
 
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|format| format.name().eq_ignore_ascii_case(name))
     }
 
-    pub(crate) fn of_extension(path: &Path) -> Option<Self> {
+    pub fn of_extension(path: &Path) -> Option<Self> {
         Self::named(path.extension()?.to_str()?)
     }
 
@@ -86,7 +87,7 @@ pub enum DiskFormat {
 
 impl DiskFormat {
     /// The name that options and JSON use.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Builtin(format) => format.name(),
             Self::Qemu(format) => format.name(),
@@ -94,7 +95,7 @@ impl DiskFormat {
         }
     }
 
-    pub(crate) const fn builtin(self) -> Option<Format> {
+    pub const fn builtin(self) -> Option<Format> {
         match self {
             Self::Builtin(format) => Some(format),
             _ => None,
@@ -102,7 +103,7 @@ impl DiskFormat {
     }
 
     /// The corresponding [`Format`], if any. qcow2 has one even when it is accessed through QEMU.
-    pub(crate) const fn known(self) -> Option<Format> {
+    pub const fn known(self) -> Option<Format> {
         match self {
             Self::Qemu(QemuFormat::Qcow2) => Some(Format::Qcow2),
             _ => self.builtin(),
@@ -110,11 +111,11 @@ impl DiskFormat {
     }
 
     /// Whether the block size must be stored in the LUN's state, because the disk does not record it.
-    pub(crate) const fn takes_any_block_size(self) -> bool {
+    pub const fn takes_any_block_size(self) -> bool {
         !matches!(self, Self::Builtin(Format::Vhd | Format::Vhdx | Format::Qcow2))
     }
 
-    pub(crate) fn of_extension(path: &Path) -> Option<Self> {
+    pub fn of_extension(path: &Path) -> Option<Self> {
         Format::of_extension(path)
             .map(Self::Builtin)
             .or_else(|| QemuFormat::of_extension(path).map(Self::Qemu))
@@ -122,7 +123,7 @@ impl DiskFormat {
 
     /// Detects the format like [`decide`], and also chooses the driver for `access`. VMDK and VDI are
     /// detected only if both the file name and the content indicate them.
-    pub(crate) fn decide(
+    pub fn decide(
         file: &dyn BlockFile,
         path: &Path,
         wanted: Option<Self>,
@@ -148,7 +149,7 @@ impl DiskFormat {
     }
 
     /// Whether `file` has this format's signature.
-    pub(crate) fn may_be_in(self, file: &dyn BlockFile) -> io::Result<bool> {
+    pub fn may_be_in(self, file: &dyn BlockFile) -> io::Result<bool> {
         match self {
             Self::Builtin(format) => format.may_be_in(file),
             Self::Qemu(format) => format.is_in(file),
@@ -157,7 +158,7 @@ impl DiskFormat {
     }
 
     /// Checks `file` for use by QEMU with `access`.
-    pub(crate) fn inspect(
+    pub fn inspect(
         self,
         file: &Arc<dyn BlockFile>,
         access: Access,
@@ -179,7 +180,7 @@ impl DiskFormat {
     }
 
     /// Reads the name of the backing file of `file`, even if the image is otherwise unusable.
-    pub(crate) fn parent_name(self, file: &dyn BlockFile) -> io::Result<Option<Vec<u8>>> {
+    pub fn parent_name(self, file: &dyn BlockFile) -> io::Result<Option<Vec<u8>>> {
         match self {
             Self::Qemu(QemuFormat::Vmdk) => vmdk::parent_name(file),
             _ => qcow2::backing_name(file),
@@ -227,33 +228,33 @@ impl FromStr for DiskFormat {
 
 /// An image's properties and the other files that it needs, as read from its metadata.
 #[derive(Debug, Default)]
-pub(crate) struct Layout {
+pub struct Layout {
     /// The size of the disk in bytes; `None` if QEMU may compute a different size.
-    pub(crate) size: Option<u64>,
+    pub size: Option<u64>,
     /// The files that hold a VMDK descriptor's data, in order.
-    pub(crate) extents: Vec<Extent>,
-    pub(crate) parent: Option<Parent>,
+    pub extents: Vec<Extent>,
+    pub parent: Option<Parent>,
     /// A VMDK's content ID (CID), which changes on the first write to the image.
-    pub(crate) id: Option<u32>,
+    pub id: Option<u32>,
     /// The size of a qcow2 image's clusters, or of its subclusters if it has them.
-    pub(crate) cluster: Option<u32>,
+    pub cluster: Option<u32>,
     /// The allocated clusters. Filled only for a writable qcow2 image without subclusters.
-    pub(crate) allocated: AllocatedClusters,
+    pub allocated: AllocatedClusters,
     /// Whether this is a qcow2 image with no data of its own and no internal snapshots.
-    pub(crate) is_empty: bool,
+    pub is_empty: bool,
     /// The file offset at which a VDI allocates its next block. Any data beyond this offset is left over from
     /// an interrupted write.
-    pub(crate) used_len: Option<u64>,
+    pub used_len: Option<u64>,
 }
 
 /// An image's reference to its backing file.
 #[derive(Debug)]
-pub(crate) struct Parent {
-    pub(crate) name: String,
+pub struct Parent {
+    pub name: String,
     /// QEMU's name for the backing file's format, if the image records it.
-    pub(crate) format: Option<String>,
+    pub format: Option<String>,
     /// The [`Layout::id`] that the backing file must have.
-    pub(crate) id: Option<u32>,
+    pub id: Option<u32>,
 }
 
 /// The first sector, padded with zeros.

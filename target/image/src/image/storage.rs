@@ -7,9 +7,9 @@ use std::num::NonZeroU64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Storage {
     /// An ID shared by all disks on the same host devices.
-    pub(crate) id: Option<NonZeroU64>,
+    pub id: Option<NonZeroU64>,
     /// Whether I/O bypasses the page cache.
-    pub(crate) is_direct: bool,
+    pub is_direct: bool,
 }
 
 impl Storage {

@@ -79,7 +79,7 @@ pub fn merge(child: &dyn Disk, parent: &dyn Disk, progress: Progress<'_>) -> Res
 }
 
 /// Like [`merge`], for a range within both disks.
-pub(crate) fn merge_range(
+pub fn merge_range(
     child: &dyn Disk,
     parent: &dyn Disk,
     what: Part,
@@ -291,7 +291,7 @@ pub fn shrinkable(disk: &dyn Disk, size: u64, progress: Progress<'_>) -> Result<
 
 /// Which data of a differencing disk a merge copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub enum Part {
     /// Only the data in the disk's own file.
     Own,
     /// The data in the disk's own file and in all its parents.

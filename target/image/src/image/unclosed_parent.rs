@@ -15,13 +15,13 @@ use super::{BlockFile, Disk, Format, OpenError, OpenErrorKind, vhdx};
 const CHECKSUM: &[u8; 5] = b"lksum";
 
 /// The linkage among a child's `ids` that holds a checksum.
-pub(crate) fn recorded(ids: &[Uuid]) -> Option<Uuid> {
+pub fn recorded(ids: &[Uuid]) -> Option<Uuid> {
     ids.get(1).copied().filter(|id| id.as_bytes().ends_with(CHECKSUM))
 }
 
 /// The second linkage for a child of `disk`, which is stored in `file`; `None` if its identity suffices. Fails
 /// once `is_cancelled` returns true.
-pub(crate) fn linkage(
+pub fn linkage(
     format: Format,
     file: &Arc<dyn BlockFile>,
     disk: &dyn Disk,

@@ -29,7 +29,7 @@ fn error(kind: OpenErrorKind, detail: impl ToString) -> OpenError {
 
 /// Opens the VMDK image in `file`, locating its extent files through `lineage`. Returns `None` for a sparse
 /// image or a snapshot, which must be read through QEMU.
-pub(crate) fn open(file: &dyn BlockFile, lineage: &Lineage) -> Result<Option<Arc<dyn Disk>>, OpenError> {
+pub fn open(file: &dyn BlockFile, lineage: &Lineage) -> Result<Option<Arc<dyn Disk>>, OpenError> {
     let failed = |e| error(OpenErrorKind::Io, e);
     let len = file.len().map_err(failed)?;
     let mut text = vec![0; usize::try_from(len.min(DESCRIPTOR_LEN_MAX)).unwrap_or(0)];

@@ -61,7 +61,7 @@ impl LogicalUnit {
     }
 
     /// The sense data for media access through this process's ports, or `None` if access is allowed.
-    pub(crate) fn access_refusal(&self) -> Option<Sense> {
+    pub fn access_refusal(&self) -> Option<Sense> {
         if self.groups.is_transitioning() && self.access != AccessState::Unavailable {
             return Some(Sense::new(SenseKey::NotReady, Asc::ASYMMETRIC_ACCESS_STATE_TRANSITION));
         }

@@ -146,18 +146,18 @@ impl LogicalUnit {
     }
 
     /// Reports that block 0 of the metadata area cannot be read.
-    pub(crate) const fn set_claim_record_unreadable(&mut self) {
+    pub const fn set_claim_record_unreadable(&mut self) {
         self.claims.is_unreadable = true;
     }
 
     /// The claim record in the metadata area, if it describes a whole-disk claim.
-    pub(crate) const fn whole_disk_record(&self) -> Option<ClaimRecord> {
+    pub const fn whole_disk_record(&self) -> Option<ClaimRecord> {
         self.claims.record
     }
 
     /// Whether the LUN has sessions and is reserved by a claim that stores its metadata in the disk's last
     /// MiB. A resize would leave that metadata at the wrong offset.
-    pub(crate) fn is_last_mib_in_use(&self) -> bool {
+    pub fn is_last_mib_in_use(&self) -> bool {
         let record = self.reservation_record();
         // On a standby gateway, assume that sessions exist, because the active gateway's sessions are not
         // visible here.
@@ -167,7 +167,7 @@ impl LogicalUnit {
     }
 
     /// Returns and clears the initiator port last rejected for running Lunkeep 0.1.0, for the caller to log.
-    pub(crate) const fn take_rejected_node(&mut self) -> Option<InitiatorPort> {
+    pub const fn take_rejected_node(&mut self) -> Option<InitiatorPort> {
         self.claims.rejected.take()
     }
 }

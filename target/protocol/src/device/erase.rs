@@ -19,7 +19,7 @@ use super::parameters::{EraseKind, SavedParameters};
 use super::step::{NexusId, TaskId};
 
 /// Pseudo task ID that represents a running FORMAT UNIT or SANITIZE in a fence's list of tasks to drain.
-pub(crate) const ERASURE: TaskId = TaskId(u64::MAX);
+pub const ERASURE: TaskId = TaskId(u64::MAX);
 
 /// Progress and cancellation flag of an erasure, shared between the logical unit and the erasing thread.
 #[derive(Clone, Debug, Default)]

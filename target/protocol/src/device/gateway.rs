@@ -60,7 +60,7 @@ impl PortGroups {
 impl LogicalUnit {
     /// Sets the target port groups of all gateways. All serve the same target, and each gateway's portal
     /// group tag is its group identifier.
-    pub(crate) fn set_port_groups(&mut self, own: u16, mut all: Vec<PortGroup>) {
+    pub fn set_port_groups(&mut self, own: u16, mut all: Vec<PortGroup>) {
         all.sort_by_key(|group| group.id);
         if (self.groups.own, &self.groups.all) == (own, &all) || self.groups.is_empty() && all.is_empty() {
             return;
@@ -97,14 +97,14 @@ impl LogicalUnit {
     }
 
     /// The initiators that have a session, or have logged in since the last call.
-    pub(crate) fn initiators(&mut self) -> Vec<IscsiName> {
+    pub fn initiators(&mut self) -> Vec<IscsiName> {
         let mut names = std::mem::take(&mut self.groups.logins);
         names.extend(self.nexuses.values().map(|attached| attached.nexus.initiator.name.clone()));
         names.into_iter().collect()
     }
 
     /// Adopts the current size, which another gateway may have changed.
-    pub(crate) fn set_size(&mut self, size: u64) {
+    pub fn set_size(&mut self, size: u64) {
         let old = self.config.medium;
         let Ok(new) = (MediumShape { size, ..old }).checked() else { return };
         if new != old {
@@ -116,7 +116,7 @@ impl LogicalUnit {
 
     /// Ends the commands and revokes the ROD tokens that remain from the last time this gateway owned the
     /// LUN. They are stale, because another gateway may have written to the LUN since then.
-    pub(crate) fn end_previous_ownership(&mut self) -> Result<Interrupted, ChangeRefusal> {
+    pub fn end_previous_ownership(&mut self) -> Result<Interrupted, ChangeRefusal> {
         self.may_leave()?;
         self.invalidate_copies();
         self.reservations.reset(false);
@@ -127,7 +127,7 @@ impl LogicalUnit {
 
     /// Loads the parameters saved by the gateway that previously owned the LUN. Unsaved values are reset, as
     /// in a restart.
-    pub(crate) fn adopt_parameters(&mut self, saved: Option<SavedParameters>) {
+    pub fn adopt_parameters(&mut self, saved: Option<SavedParameters>) {
         let saved = saved.or_else(|| self.config.saved.clone());
         let saved = saved.unwrap_or_else(|| SavedParameters::new(self.state.default_mode));
         if self.state.mode != saved.mode {
@@ -142,7 +142,7 @@ impl LogicalUnit {
 
     /// Applies the content identifier that the gateways share. A new value means that the LUN's previous
     /// owner replaced the disk's content, for example by a rollback.
-    pub(crate) fn adopt_content_id(&mut self, id: u64) {
+    pub fn adopt_content_id(&mut self, id: u64) {
         if self.claims.support(&self.config.medium).is_some_and(|support| support.content_id != id) {
             self.set_content_id(id);
             self.establish_unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED, None);

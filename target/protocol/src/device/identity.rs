@@ -14,12 +14,12 @@ use lunkeep_common::scsi::designator::{Association, Designation, Designator};
 use super::config::Identity;
 
 /// T10 vendor identification. It is not registered with T10, and collides with no registered one.
-pub(crate) const VENDOR: &str = "LUNKEEP";
-pub(crate) const PRODUCT: &str = "Virtual Disk";
+pub const VENDOR: &str = "LUNKEEP";
+pub const PRODUCT: &str = "Virtual Disk";
 
 /// An NAA designator: 16 bytes for NAA 6h, or 8 for 2h, 3h and 5h (SPC-4 §7.8.6.6).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NaaDesignator(Vec<u8>);
+pub struct NaaDesignator(Vec<u8>);
 
 impl FromStr for NaaDesignator {
     type Err = String;
@@ -55,7 +55,7 @@ impl fmt::Display for NaaDesignator {
 /// 1 to `MAX` printable ASCII characters. Leading and trailing spaces are not allowed, because SCSI fields
 /// are padded with spaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Ascii<const MAX: usize>(String);
+pub struct Ascii<const MAX: usize>(String);
 
 impl<const MAX: usize> FromStr for Ascii<MAX> {
     type Err = String;
@@ -79,16 +79,16 @@ impl<const MAX: usize> fmt::Display for Ascii<MAX> {
 
 /// Operator-chosen identifiers that override a LUN's generated identifiers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ChosenIdentity {
-    pub(crate) naa: Option<NaaDesignator>,
-    pub(crate) second_naa: Option<NaaDesignator>,
+pub struct ChosenIdentity {
+    pub naa: Option<NaaDesignator>,
+    pub second_naa: Option<NaaDesignator>,
     /// The whole T10 vendor ID based designator, whose first 8 characters are its vendor.
-    pub(crate) t10_id: Option<Ascii<255>>,
-    pub(crate) vendor: Option<Ascii<8>>,
-    pub(crate) product: Option<Ascii<16>>,
-    pub(crate) revision: Option<Ascii<4>>,
+    pub t10_id: Option<Ascii<255>>,
+    pub vendor: Option<Ascii<8>>,
+    pub product: Option<Ascii<16>>,
+    pub revision: Option<Ascii<4>>,
     /// Width in bytes to which the serial number is padded on the left.
-    pub(crate) serial_width: Option<u32>,
+    pub serial_width: Option<u32>,
 }
 
 impl ChosenIdentity {
@@ -138,7 +138,7 @@ impl ChosenIdentity {
 
     /// Returns a description of each identifier that must be unique among LUNs. The stored NAA designator is
     /// not included. `serial` is `None` if the serial number is not known yet.
-    pub(crate) fn unique(&self, serial: Option<&str>) -> Vec<String> {
+    pub fn unique(&self, serial: Option<&str>) -> Vec<String> {
         let mut all: Vec<_> = self.naas().map(|naa| format!("NAA designator {naa}")).collect();
         // Allow a duplicate serial number if the operator chose both the NAA and the T10 designator, since
         // neither is then derived from the serial number. Serial numbers imported from tgt are not unique.

@@ -196,22 +196,22 @@ impl LogicalUnit {
     }
 
     /// How often an initiator has loaded the medium.
-    pub(crate) const fn loads(&self) -> u64 {
+    pub const fn loads(&self) -> u64 {
         self.state.loads
     }
 
     /// Whether `task` is a START STOP UNIT that is flushing the medium that it has ejected.
-    pub(crate) fn is_eject(&self, task: TaskId) -> bool {
+    pub fn is_eject(&self, task: TaskId) -> bool {
         matches!(self.tasks.continuation(task), Some(Continuation::Ejected))
     }
 
     /// Whether `task` is a START STOP UNIT that loads the medium if its flush succeeds.
-    pub(crate) fn is_load(&self, task: TaskId) -> bool {
+    pub fn is_load(&self, task: TaskId) -> bool {
         matches!(self.tasks.continuation(task), Some(Continuation::Load))
     }
 
     /// The tasks with writes in flight.
-    pub(crate) fn writing(&self) -> impl Iterator<Item = TaskId> {
+    pub fn writing(&self) -> impl Iterator<Item = TaskId> {
         self.tasks.changing().into_iter().map(|(task, ..)| task)
     }
 
@@ -340,7 +340,7 @@ impl LogicalUnit {
     }
 
     /// Sets whether unmapped blocks read as zeros (LBPRZ, SBC-3 §4.7.4.4). The default is true.
-    pub(crate) fn set_unmapped_reads_zero(&mut self, reads_zero: bool) {
+    pub fn set_unmapped_reads_zero(&mut self, reads_zero: bool) {
         if std::mem::replace(&mut self.state.unmapped_reads_zero, reads_zero) != reads_zero {
             self.establish_unit_attention(Asc::INQUIRY_DATA_CHANGED, None);
         }

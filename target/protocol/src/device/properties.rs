@@ -8,17 +8,17 @@ use super::state::MediumState;
 use super::unit::LogicalUnit;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Properties {
-    pub(crate) identity: ChosenIdentity,
-    pub(crate) serial: String,
-    pub(crate) removable: bool,
+pub struct Properties {
+    pub identity: ChosenIdentity,
+    pub serial: String,
+    pub removable: bool,
     /// The write cache is off, unless an initiator turns it on.
-    pub(crate) write_through: bool,
+    pub write_through: bool,
 }
 
 impl Properties {
     /// The properties that `config` implies, without the operator's overrides.
-    pub(crate) fn of(config: &LogicalUnitConfig) -> Self {
+    pub fn of(config: &LogicalUnitConfig) -> Self {
         Self {
             identity: ChosenIdentity::default(),
             serial: config.identity.serial.clone(),
@@ -31,7 +31,7 @@ impl Properties {
 impl LogicalUnit {
     /// Overrides the `generated` INQUIRY identifiers with those in `properties`, and updates RMB. Tasks,
     /// reservations and mode parameters are not affected.
-    pub(crate) fn set_properties(&mut self, generated: &Identity, properties: &Properties) {
+    pub fn set_properties(&mut self, generated: &Identity, properties: &Properties) {
         let mut identity = Identity { serial: properties.serial.clone(), ..generated.clone() };
         properties.identity.apply(&mut identity);
         let designators = properties.identity.designators(&identity);
@@ -52,7 +52,7 @@ impl LogicalUnit {
     }
 
     /// Sets the current and the saved value of WCE. The caller flushes the medium.
-    pub(crate) fn set_write_cache(&mut self, enabled: bool) {
+    pub fn set_write_cache(&mut self, enabled: bool) {
         self.state.saved.mode.write_cache = enabled;
         if std::mem::replace(&mut self.state.mode.write_cache, enabled) != enabled {
             self.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);
@@ -61,7 +61,7 @@ impl LogicalUnit {
 
     /// Records that the medium was reopened read-only or writable. Before passing `true`, the caller must
     /// flush the medium and make it refuse writes, because a read-only LUN ignores flushes.
-    pub(crate) fn set_read_only(&mut self, read_only: bool) {
+    pub fn set_read_only(&mut self, read_only: bool) {
         if std::mem::replace(&mut self.config.medium.read_only, read_only) != read_only {
             // Report a mode parameter change, because the WP bit is in the mode parameter header.
             self.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);

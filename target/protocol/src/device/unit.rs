@@ -141,7 +141,7 @@ impl LogicalUnit {
     }
 
     /// Makes the LUN read-only for an attached nexus, before its first command.
-    pub(crate) fn write_protect(&mut self, id: NexusId) {
+    pub fn write_protect(&mut self, id: NexusId) {
         self.nexuses.entry(id).and_modify(|attached| attached.is_read_only = true);
     }
 

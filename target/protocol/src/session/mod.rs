@@ -288,20 +288,20 @@ impl Session {
 
     /// Charges write data to `account` in the server's memory budget. After `waker` is woken,
     /// [`Session::handle_memory`] must be called.
-    pub(crate) fn set_account(&mut self, account: Arc<Account>, waker: Waker) {
+    pub fn set_account(&mut self, account: Arc<Account>, waker: Waker) {
         self.memory = Some(Memory { account, waker });
         self.open_window();
     }
 
     /// Sets the LUN that the task's solicited data counts against in the server's memory budget.
-    pub(crate) fn set_owner(&mut self, handle: TaskHandle, owner: Owner) {
+    pub fn set_owner(&mut self, handle: TaskHandle, owner: Owner) {
         if let Some(task) = self.tasks.get_mut(&handle) {
             task.owner = owner;
         }
     }
 
     /// Sends R2Ts for the tasks whose memory has been granted.
-    pub(crate) fn handle_memory(&mut self) {
+    pub fn handle_memory(&mut self) {
         let waits = |task: &Task| task.leases.solicited.as_ref().is_some_and(|lease| !lease.is_granted());
         let mut waiting: Vec<_> =
             self.tasks.values().filter(|task| waits(task)).map(|task| task.handle).collect();
@@ -357,7 +357,7 @@ impl Session {
 
     /// Whether the initiator had received every earlier response when it sent its last command. `None` if no
     /// command has arrived since this method was last called.
-    pub(crate) const fn take_serial(&mut self) -> Option<bool> {
+    pub const fn take_serial(&mut self) -> Option<bool> {
         self.serial.take()
     }
 

@@ -95,7 +95,7 @@ impl FlowControl {
 
 impl Session {
     /// The last CmdSN that the initiator may use.
-    pub(crate) const fn max_cmd_sn(&self) -> CmdSn {
+    pub const fn max_cmd_sn(&self) -> CmdSn {
         self.flow.max_cmd_sn
     }
 

@@ -10,6 +10,7 @@ use lunkeep_common::scsi::Lun;
 
 use crate::iscsi::access::Selector;
 use crate::server::config::Settings;
+use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
 use crate::settings::disk_flag::DiskFlag;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec, WebSpec};

@@ -62,7 +62,7 @@ const CLIENT_OPTIONS: [(&str, &str); 6] = [
 
 /// A connection to one namespace of one pool. Clones share the connection and its client address.
 #[derive(Clone)]
-pub(crate) struct Client {
+pub struct Client {
     pub(super) io: Arc<IoCtx>,
     facts: Arc<Facts>,
 }
@@ -124,7 +124,7 @@ impl std::fmt::Debug for Watch {
 
 impl Client {
     /// Connects to the pool and namespace of `name`. The image need not exist.
-    pub(crate) fn connect(config: &ClientConfig, name: &ImageName) -> Result<Self> {
+    pub fn connect(config: &ClientConfig, name: &ImageName) -> Result<Self> {
         let _descriptors = Reservation::take()?;
         let early = EarlyArguments::new(config, &std::env::var("CEPH_ARGS").unwrap_or_default());
         let cluster = configure(config, &early)?;
@@ -304,7 +304,7 @@ impl Client {
     }
 
     /// Creates an image. Returns false if it already exists.
-    pub(crate) fn create_image(&self, name: &str, size: u64) -> Result<bool> {
+    pub fn create_image(&self, name: &str, size: u64) -> Result<bool> {
         match self.io.create_image(name, size) {
             Ok(()) => Ok(true),
             Err(Errno(libc::EEXIST)) => Ok(false),
@@ -314,7 +314,7 @@ impl Client {
 
     /// Opens an image by name, without locking it. A read-only image does not see later changes to its size
     /// or snapshots.
-    pub(crate) fn open_image(&self, name: &str, block_len: u32, read_only: bool) -> Result<Image> {
+    pub fn open_image(&self, name: &str, block_len: u32, read_only: bool) -> Result<Image> {
         let which = if read_only { Open::NameReadOnly(name) } else { Open::Name(name) };
         let image = ffi::OpenImage::new(self.io.clone(), which)
             .map_err(|errno| self.image_failed(errno, "open", name))?;
@@ -361,11 +361,11 @@ impl Client {
     }
 
     /// Renames an image. Fails if `to` exists.
-    pub(crate) fn rename_image(&self, from: &str, to: &str) -> Result<()> {
+    pub fn rename_image(&self, from: &str, to: &str) -> Result<()> {
         self.io.rename_image(from, to).map_err(|errno| self.image_failed(errno, "create", to))
     }
 
-    pub(crate) fn remove_image(&self, name: &str) -> Result<()> {
+    pub fn remove_image(&self, name: &str) -> Result<()> {
         self.io.remove_image(name).map_err(|errno| self.image_failed(errno, "remove", name))
     }
 

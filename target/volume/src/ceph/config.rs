@@ -4,16 +4,16 @@ use std::path::PathBuf;
 
 /// Ceph connection settings. Unset fields come from `CEPH_ARGS`, `CEPH_CONF` or Ceph's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ClientConfig {
-    pub(crate) conf: Option<PathBuf>,
+pub struct ClientConfig {
+    pub conf: Option<PathBuf>,
     /// The Ceph user name, with or without the `client.` prefix.
-    pub(crate) id: Option<String>,
-    pub(crate) keyring: Option<PathBuf>,
+    pub id: Option<String>,
+    pub keyring: Option<PathBuf>,
 }
 
 impl ClientConfig {
     /// Takes the unset fields from `other`.
-    pub(crate) fn or(self, other: Self) -> Self {
+    pub fn or(self, other: Self) -> Self {
         Self {
             conf: self.conf.or(other.conf),
             id: self.id.or(other.id),

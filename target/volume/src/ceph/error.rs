@@ -12,7 +12,7 @@ const BLOCKLISTED: i32 = libc::ESHUTDOWN;
 /// A failed operation, with advice where there is any.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct CephError {
+pub struct CephError {
     message: String,
     errno: Option<Errno>,
 }
@@ -27,7 +27,7 @@ impl CephError {
     }
 
     /// Whether the pool, object, attribute, image or snapshot does not exist.
-    pub(crate) fn is_not_found(&self) -> bool {
+    pub fn is_not_found(&self) -> bool {
         self.errno == Some(Errno(libc::ENOENT))
     }
 

@@ -24,7 +24,7 @@ use crate::image::{BlockStatus, DiskError, Geometry};
 const STATUS_OBJECTS_MAX: u64 = 256;
 
 /// An open image. Dropping it blocks until all requests have completed, and releases the lock.
-pub(crate) struct Image {
+pub struct Image {
     rbd: OpenImage,
     name: ImageName,
     id: String,
@@ -44,10 +44,10 @@ pub(crate) struct Image {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Snapshot {
+pub struct Snapshot {
     /// The snapshot ID. Newer snapshots have higher IDs.
     pub(crate) id: u64,
-    pub(crate) name: String,
+    pub name: String,
     /// The size of the image when the snapshot was taken.
     pub(crate) size: u64,
 }
@@ -99,7 +99,7 @@ impl Image {
     }
 
     /// The RBD image ID. It survives a rename, and differs for a new image with the same name.
-    pub(crate) fn id(&self) -> String {
+    pub fn id(&self) -> String {
         self.id.clone()
     }
 
@@ -154,18 +154,18 @@ impl Image {
     }
 
     /// The size last seen, including a partial block at the end. Does not block.
-    pub(crate) fn exact_size(&self) -> u64 {
+    pub fn exact_size(&self) -> u64 {
         self.size.load(Ordering::Relaxed)
     }
 
     /// Whether the image has the feature `exclusive-lock`, which the other lock methods need.
-    pub(crate) fn has_exclusive_lock(&self) -> bool {
+    pub fn has_exclusive_lock(&self) -> bool {
         self.has_exclusive_lock
     }
 
     /// The client that held the exclusive lock or an advisory lock when the image was opened. Use this for
     /// display, and for read-only images, on which `lock_owners` can fail.
-    pub(crate) fn last_seen_locker(&self) -> Result<Option<String>> {
+    pub fn last_seen_locker(&self) -> Result<Option<String>> {
         self.rbd.locker().map_err(self.failed("list the locks of"))
     }
 
@@ -204,7 +204,7 @@ impl Image {
         self.rbd.release_lock().map_err(self.failed("unlock"))
     }
 
-    pub(crate) fn create_snapshot(&self, name: &str) -> Result<()> {
+    pub fn create_snapshot(&self, name: &str) -> Result<()> {
         self.rbd
             .create_snapshot(name)
             .map_err(|errno| errno.during(format_args!("create {}@{name}", self.name)))
@@ -258,7 +258,7 @@ impl Image {
     }
 
     /// Lists the image's snapshots, oldest first.
-    pub(crate) fn snapshots(&self) -> Result<Vec<Snapshot>> {
+    pub fn snapshots(&self) -> Result<Vec<Snapshot>> {
         let mut found = self.rbd.snapshots().map_err(self.failed("list the snapshots of"))?;
         found.sort();
         Ok(found.into_iter().map(|(id, name, size)| Snapshot { id, name, size }).collect())

@@ -19,13 +19,14 @@ mod probe;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use client::{Client, Presence, Shutdown, Watch};
-pub(crate) use config::ClientConfig;
-pub(crate) use error::CephError;
+pub use client::Client;
+pub(crate) use client::{Presence, Shutdown, Watch};
+pub use config::ClientConfig;
+pub use error::CephError;
 pub(crate) use fencing::DataPool;
-pub(crate) use ffi::exit_if_loaded;
-pub(crate) use image::Image;
-pub(crate) use name::ImageName;
+pub use ffi::exit_if_loaded;
+pub use image::Image;
+pub use name::ImageName;
 pub(crate) use probe::Probe;
 
 type Result<T> = std::result::Result<T, CephError>;

@@ -5,15 +5,15 @@ use std::str::FromStr;
 
 /// `rbd:POOL/[NAMESPACE/]IMAGE`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct ImageName {
+pub struct ImageName {
     pub(crate) pool: String,
     pub(crate) namespace: Option<String>,
-    pub(crate) image: String,
+    pub image: String,
 }
 
 impl ImageName {
     /// The prefix that distinguishes the name of an RBD image from a path.
-    pub(crate) const PREFIX: &str = "rbd:";
+    pub const PREFIX: &str = "rbd:";
 }
 
 impl fmt::Display for ImageName {

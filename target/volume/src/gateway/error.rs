@@ -1,6 +1,7 @@
 //! The gateways' error type, and its conversion from Ceph's.
 
-pub(crate) use super::protocol::{CephCause, GatewayError, Result};
+pub use super::protocol::GatewayError;
+pub use super::protocol::{CephCause, Result};
 use crate::ceph::CephError;
 
 impl From<CephError> for GatewayError {
@@ -20,7 +21,7 @@ impl From<CephError> for GatewayError {
 
 impl GatewayError {
     /// Whether only an administrator can remove the cause.
-    pub(crate) const fn is_permanent(&self) -> bool {
+    pub const fn is_permanent(&self) -> bool {
         matches!(self, Self::Ceph { cause: CephCause::Denied, .. } | Self::Damaged { .. } | Self::Newer(_))
     }
 }

@@ -32,41 +32,41 @@ const REPORT_PREFIX: &str = "gateway.";
 const LUNS_PREFIX: &str = "luns.";
 
 /// Identifies a LUN: target name, LUN number and image name.
-pub(crate) type LunPlace = (String, u16, String);
+pub type LunPlace = (String, u16, String);
 
 /// The LUNs of one configuration version, stored in the marker object's attribute `luns.VERSION.RANDOM`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct LunList {
-    pub(crate) luns: BTreeSet<LunPlace>,
+pub struct LunList {
+    pub luns: BTreeSet<LunPlace>,
 }
 
 /// One version of the configuration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Revision {
+pub struct Revision {
     /// 0 until a configuration is stored.
-    pub(crate) version: u64,
+    pub version: u64,
     /// See [`Head::id`].
     id: Option<u64>,
-    pub(crate) text: String,
+    pub text: String,
     /// Whether this version may assign a LUN number to a disk even if initiators have seen a different disk
     /// under that number.
-    pub(crate) force: bool,
+    pub force: bool,
     secrets_key: Option<String>,
     #[serde(skip)]
-    pub(crate) secrets: Option<Zeroizing<String>>,
+    pub secrets: Option<Zeroizing<String>>,
 }
 
 /// Identifies a version of the configuration. Both fields are 0 if none is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Head {
-    pub(crate) version: u64,
+pub struct Head {
+    pub version: u64,
     /// A random ID for this version, needed because version numbering restarts if all of a group's RADOS
     /// objects are lost. Equal to `version` if the configuration object stores no ID.
-    pub(crate) id: u64,
+    pub id: u64,
 }
 
 impl Revision {
-    pub(crate) fn head(&self) -> Head {
+    pub fn head(&self) -> Head {
         Head { version: self.version, id: self.id.unwrap_or(self.version) }
     }
 }
@@ -79,27 +79,27 @@ impl record::Record for Revision {
 /// A gateway's progress in applying the configuration, stored in an attribute of the configuration object.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Report {
+pub struct Report {
     /// A counter that changes with every report.
-    pub(crate) count: u64,
+    pub count: u64,
     /// The configuration version that the gateway has fully applied.
-    pub(crate) applied: u64,
+    pub applied: u64,
     /// The [ID](Head::id) of version `applied`.
-    pub(crate) id: u64,
+    pub id: u64,
     /// The last version that the gateway tried to apply. `failures` counts the failed attempts.
-    pub(crate) tried: u64,
-    pub(crate) failures: u32,
-    pub(crate) error: Option<String>,
+    pub tried: u64,
+    pub failures: u32,
+    pub error: Option<String>,
 }
 
 impl Report {
-    pub(crate) fn of_applied(Head { version, id }: Head) -> Self {
+    pub fn of_applied(Head { version, id }: Head) -> Self {
         Self { applied: version, id, tried: version, ..Self::default() }
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct GroupStore {
+pub struct GroupStore {
     client: Client,
     name: ImageName,
 }
@@ -109,7 +109,7 @@ fn refused(reason: impl ToString) -> GatewayError {
 }
 
 /// The error for a previously configured group whose RADOS objects are missing.
-pub(crate) fn lost() -> GatewayError {
+pub fn lost() -> GatewayError {
     refused("the group's objects are lost; replace them with `lunkeep-target group restore FILE`")
 }
 
@@ -118,7 +118,7 @@ fn number_in(attributes: &BTreeMap<String, Vec<u8>>, name: &str) -> Option<u64> 
 }
 
 impl GroupStore {
-    pub(crate) fn connect(config: &ClientConfig, name: &ImageName) -> Result<Self> {
+    pub fn connect(config: &ClientConfig, name: &ImageName) -> Result<Self> {
         Ok(Self { client: Client::connect(config, name)?, name: name.clone() })
     }
 
@@ -154,7 +154,7 @@ impl GroupStore {
         }
     }
 
-    pub(crate) fn read_without_secrets(&self) -> Result<Revision> {
+    pub fn read_without_secrets(&self) -> Result<Revision> {
         // Read the marker object `lunkeep.founded.NAME` before the configuration object. Otherwise a group
         // created between the two reads would seem to have lost its configuration.
         let marked = self.marked_version()?;
@@ -181,7 +181,7 @@ impl GroupStore {
     }
 
     /// Reads the current configuration, including its CHAP secrets.
-    pub(crate) fn read(&self) -> Result<Revision> {
+    pub fn read(&self) -> Result<Revision> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let mut revision = self.read_without_secrets()?;
             let Some(key) = &revision.secrets_key else { return Ok(revision) };
@@ -204,7 +204,7 @@ impl GroupStore {
 
     /// Stores a new configuration version to follow `current`. Returns `None` if another gateway stored one
     /// first.
-    pub(crate) fn publish(
+    pub fn publish(
         &self,
         current: &Revision,
         text: String,
@@ -218,7 +218,7 @@ impl GroupStore {
 
     /// Overwrites the stored configuration, even if it is damaged or missing. `readable` is the current
     /// revision, if it could be read.
-    pub(crate) fn restore(
+    pub fn restore(
         &self,
         readable: Option<Revision>,
         text: String,
@@ -285,7 +285,7 @@ impl GroupStore {
     }
 
     /// Reads the current configuration version and each gateway's progress report.
-    pub(crate) fn poll(&self) -> Result<(Head, BTreeMap<String, Report>)> {
+    pub fn poll(&self) -> Result<(Head, BTreeMap<String, Report>)> {
         let attributes = match self.client.xattrs(&self.object()) {
             Err(error) if error.is_not_found() => BTreeMap::new(),
             attributes => attributes?,
@@ -317,7 +317,7 @@ impl GroupStore {
 
     /// Reads the list of LUNs of each configuration version from the object `lunkeep.founded.NAME`. The
     /// result is keyed by version and attribute name.
-    pub(crate) fn lun_lists(&self) -> Result<BTreeMap<(u64, String), LunList>> {
+    pub fn lun_lists(&self) -> Result<BTreeMap<(u64, String), LunList>> {
         let list = |(name, json): (String, Vec<u8>)| {
             let version = name.strip_prefix(LUNS_PREFIX)?.split('.').next()?.parse().ok()?;
             Some(((version, name), serde_json::from_slice(&json).ok()?))
@@ -330,13 +330,13 @@ impl GroupStore {
 
     /// Removes the `LunList` stored in `attribute`. Errors are ignored, because a leftover list only causes
     /// its LUNs to be checked again.
-    pub(crate) fn remove_lun_list(&self, attribute: &str) {
+    pub fn remove_lun_list(&self, attribute: &str) {
         drop(self.client.remove_xattr(&self.marker(), attribute));
     }
 
     /// Stores a gateway's progress report. Call it only after `poll` has found a stored configuration,
     /// because the write would otherwise create an empty configuration object.
-    pub(crate) fn report(&self, gateway: &str, report: &Report) -> Result<()> {
+    pub fn report(&self, gateway: &str, report: &Report) -> Result<()> {
         let json = serde_json::to_vec(report).map_err(refused)?;
         Ok(self.client.set_xattr(&self.object(), &format!("{REPORT_PREFIX}{gateway}"), &json)?)
     }
@@ -362,20 +362,20 @@ pub(super) fn check_config_is_current(client: &Client, config: &LunConfig) -> Re
 impl GatewayLun {
     /// Whether the LUN's shared state shows that no gateway outside `gateways` can write to it. This call
     /// blocks.
-    pub(crate) fn is_limited_to(&self, gateways: &BTreeSet<String>) -> Result<bool> {
+    pub fn is_limited_to(&self, gateways: &BTreeSet<String>) -> Result<bool> {
         let state = self.shared.link()?.read()?;
         Ok(state.to_blocklist.is_empty() && state.instances().all(|(name, _)| gateways.contains(name)))
     }
 
     /// Whether the LUN admits only members of this server's gateway group. Does not block.
-    pub(crate) fn is_restricted(&self) -> bool {
+    pub fn is_restricted(&self) -> bool {
         self.shared.config.is_restricted_to_own_group(&self.shared.state())
     }
 
     /// Restricts the LUN to this server's gateway group, by replacing the login settings in the LUN's state
     /// with the group's name. Gateways outside the group are then refused, because they would not receive the
     /// group's configuration changes. Fails if a running gateway is not in `members`.
-    pub(crate) fn restrict_to_group(&self, members: &BTreeSet<String>) -> Result<()> {
+    pub fn restrict_to_group(&self, members: &BTreeSet<String>) -> Result<()> {
         let (config, link) = (&self.shared.config, self.shared.link()?);
         let state = link.read()?;
         if config.is_restricted_to_own_group(&state) {

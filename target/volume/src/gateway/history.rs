@@ -29,10 +29,10 @@ const SECOND_SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A disk that an initiator may have seen under a LUN number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct Binding {
+pub struct Binding {
     /// The initiator's name, or `None` for all initiators that are not listed in the target's access rules.
     pub(crate) initiator: Option<String>,
-    pub(crate) number: u16,
+    pub number: u16,
     pub(crate) image: PathBuf,
     pub(crate) naa: Naa,
     pub(crate) block_len: u32,
@@ -43,12 +43,12 @@ pub(crate) struct Binding {
 
 impl Binding {
     /// Whether this is the disk with `naa`. A `block_len` of `None` matches any block size.
-    pub(crate) fn is(&self, naa: Option<Naa>, block_len: Option<u32>) -> bool {
+    pub fn is(&self, naa: Option<Naa>, block_len: Option<u32>) -> bool {
         naa == Some(self.naa) && block_len.is_none_or(|len| len == self.block_len)
     }
 
     /// The error message that explains why `image` may not reuse this disk's LUN number.
-    pub(crate) fn conflict(&self, target: &IscsiName, image: &Path) -> String {
+    pub fn conflict(&self, target: &IscsiName, image: &Path) -> String {
         format!(
             "{} may know LUN {} of {target} as {}, through any gateway; its writes would go to {}{}",
             self.initiator.as_deref().unwrap_or("an initiator"),
@@ -60,7 +60,7 @@ impl Binding {
     }
 
     /// The `conflict` message followed by advice on resolving it, for commands that have no `--force`.
-    pub(crate) fn refusal(&self, target: &IscsiName, image: &Path) -> String {
+    pub fn refusal(&self, target: &IscsiName, image: &Path) -> String {
         format!(
             "{}. Restore the old numbers, or stop the initiators that use the old disk and run \
              `lunkeep-target image state release {} {target}`",
@@ -88,7 +88,7 @@ impl record::Record for Stored {
 /// The history of which disks a target has served under each LUN number. Every method connects to Ceph and
 /// blocks.
 #[derive(Clone, Debug)]
-pub(crate) struct History {
+pub struct History {
     pub(crate) client: ClientConfig,
     /// New `Binding` entries are stored in the pools and namespaces of these images. The first image's
     /// namespace must be readable.

@@ -28,7 +28,7 @@ const LEN_MAX: usize = 80 << 20;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The disks that each initiator last used, keyed by initiator name.
-pub(crate) type InitiatorDisks = BTreeMap<String, Disks>;
+pub type InitiatorDisks = BTreeMap<String, Disks>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Use {
@@ -80,7 +80,7 @@ impl Stored {
 
 /// A gateway's local copy of the shared record of which disks a target's initiators last used.
 #[derive(Debug)]
-pub(crate) struct KnownRecord {
+pub struct KnownRecord {
     object: String,
     gateway: String,
     latest: Stored,
@@ -130,11 +130,11 @@ impl Worker {
 
 /// One RADOS client for each namespace that contains an image of the given LUNs. These are the LUNs' existing
 /// clients, not new connections.
-pub(crate) struct Places(BTreeMap<ImageName, Client>);
+pub struct Places(BTreeMap<ImageName, Client>);
 
 impl Places {
     /// Collects the current RADOS clients of `luns`. Does not block.
-    pub(crate) fn of<'a>(luns: impl IntoIterator<Item = &'a GatewayLun>) -> Self {
+    pub fn of<'a>(luns: impl IntoIterator<Item = &'a GatewayLun>) -> Self {
         let clients = luns.into_iter().filter_map(|lun| Some(lun.shared.link().ok()?.object.client.clone()));
         Self(clients.map(|client| (client.name_of(""), client)).collect())
     }
@@ -179,14 +179,14 @@ fn synchronize(
 
 impl KnownRecord {
     /// Creates a `KnownRecord` with no entries. The first call to `exchange` fills it from Ceph.
-    pub(crate) fn new(target: &IscsiName, gateway: String) -> Self {
+    pub fn new(target: &IscsiName, gateway: String) -> Self {
         let (latest, taken, workers) = Default::default();
         Self { object: format!("lunkeep.known.{target}"), gateway, latest, taken, workers }
     }
 
     /// Reads and merges the target's known-disks objects from all pools, since an earlier configuration may
     /// have used different pools. This call blocks.
-    pub(crate) fn read(target: &IscsiName, gateway: String, places: &Places) -> Result<Self> {
+    pub fn read(target: &IscsiName, gateway: String, places: &Places) -> Result<Self> {
         let mut record = Self::new(target, gateway);
         let (name, known) = (record.object.clone(), Vec::from_iter(places.0.keys().cloned()));
         let client = places.0.values().next().ok_or(GatewayError::NotMember)?;
@@ -198,7 +198,7 @@ impl KnownRecord {
 
     /// Adds `using`, the disks that this gateway's sessions currently use, and synchronizes the entries with
     /// the RADOS object in each namespace of `places`.
-    pub(crate) fn exchange(&mut self, places: &Places, using: &InitiatorDisks) -> Result<()> {
+    pub fn exchange(&mut self, places: &Places, using: &InitiatorDisks) -> Result<()> {
         let mut outcome = self.collect(using);
         self.workers.retain(|place, worker| places.0.contains_key(place) || worker.deadline.is_some());
         for (place, client) in &places.0 {
@@ -240,7 +240,7 @@ impl KnownRecord {
     }
 
     /// Returns the entries that other gateways have added or changed since the last call.
-    pub(crate) fn take_news(&mut self) -> InitiatorDisks {
+    pub fn take_news(&mut self) -> InitiatorDisks {
         let mut news = InitiatorDisks::new();
         for (initiator, number, new) in self.latest.uses() {
             if new.gateway != self.gateway && self.taken.get(initiator, number) != Some(new) {
@@ -252,7 +252,7 @@ impl KnownRecord {
     }
 
     /// The entries recorded under this gateway's name, as (initiator, LUN number, disk fingerprint).
-    pub(crate) fn own_entries(&self) -> impl Iterator<Item = (&String, u16, u64)> {
+    pub fn own_entries(&self) -> impl Iterator<Item = (&String, u16, u64)> {
         let own = self.latest.uses().filter(|(.., it)| it.gateway == self.gateway);
         own.map(|(initiator, number, it)| (initiator, number, it.disk))
     }

@@ -29,31 +29,31 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This server's membership in the group of one RBD LUN. It leaves when dropped.
 #[derive(Debug)]
-pub(crate) struct GatewayLun {
+pub struct GatewayLun {
     pub(super) shared: Arc<Shared>,
     created: bool,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct LunStatus {
+pub struct LunStatus {
     /// The gateway that serves the LUN; `None` during a change of owner, while this server is not a member,
     /// or without `--gateway`.
-    pub(crate) owner: Option<String>,
-    pub(crate) access: AccessState,
-    pub(crate) trouble: Option<String>,
+    pub owner: Option<String>,
+    pub access: AccessState,
+    pub trouble: Option<String>,
     /// Number of times this gateway has taken over the LUN by fencing another gateway.
     pub(crate) takeovers: u64,
     /// The status of each of the LUN's gateways. Empty if the server runs without `--gateway`.
-    pub(crate) gateways: Vec<GatewayStatus>,
+    pub gateways: Vec<GatewayStatus>,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct GatewayStatus {
-    pub(crate) name: String,
-    pub(crate) portal_group: u16,
-    pub(crate) portals: Vec<String>,
-    pub(crate) up: bool,
-    pub(crate) drained: bool,
+pub struct GatewayStatus {
+    pub name: String,
+    pub portal_group: u16,
+    pub portals: Vec<String>,
+    pub up: bool,
+    pub drained: bool,
 }
 
 impl GatewayLun {
@@ -127,7 +127,7 @@ impl GatewayLun {
     }
 
     /// Whether the LUN's image has this name now. This call blocks.
-    pub(crate) fn is_named(&self, name: ImageName) -> Result<bool> {
+    pub fn is_named(&self, name: ImageName) -> Result<bool> {
         let shared = self.shared.clone();
         if name != (ImageName { image: name.image.clone(), ..shared.config.image.clone() }) {
             return Ok(false);
@@ -141,7 +141,7 @@ impl GatewayLun {
     }
 
     /// Records the new name of the LUN's image, so that the old name can be reused. This call blocks.
-    pub(crate) fn record_name(&self, name: ImageName) -> Result<()> {
+    pub fn record_name(&self, name: ImageName) -> Result<()> {
         let shared = self.shared.clone();
         bounded(CHANGE_TIMEOUT, move || match shared.config.gateway {
             Some(_) => {
@@ -153,13 +153,13 @@ impl GatewayLun {
 
     /// Whether any gateway has a logged-in initiator. A gateway that is down counts if it had one when it
     /// went down.
-    pub(crate) fn has_initiators(&self) -> bool {
+    pub fn has_initiators(&self) -> bool {
         self.shared.local.has_initiators.load(Ordering::Relaxed)
     }
 
     /// Whether a write that this gateway abandoned may still reach the image. Writes are abandoned when the
     /// gateway loses its membership or leaves the LUN's group.
-    pub(crate) fn has_abandoned_writes(&self) -> bool {
+    pub fn has_abandoned_writes(&self) -> bool {
         let is_leaving = self.shared.local.leaving.load(Ordering::SeqCst);
         let is_ending = lock(&self.shared.link).as_ref().is_some_and(|link| {
             link.may_write.load(Ordering::SeqCst) && (is_leaving || link.lost.is_cancelled())
@@ -188,18 +188,18 @@ impl GatewayLun {
         Arc::new(Metadata(self.shared.clone()))
     }
 
-    pub(crate) fn set_portals(&self, portals: Vec<String>) {
+    pub fn set_portals(&self, portals: Vec<String>) {
         *lock(&self.shared.portals) = portals;
         self.shared.coordinator.wake();
     }
 
     /// The group's events since the last call.
-    pub(crate) fn take_events(&self) -> Vec<String> {
+    pub fn take_events(&self) -> Vec<String> {
         std::mem::take(&mut lock(&self.shared.events))
     }
 
     /// Returns the LUN's status, based on the cached copy of the shared state. Does not block.
-    pub(crate) fn status(&self) -> LunStatus {
+    pub fn status(&self) -> LunStatus {
         let (state, in_group) = (self.shared.state(), self.shared.config.gateway.is_some());
         let gateways = state.gateways.iter().filter(|_| in_group).map(|(name, gateway)| GatewayStatus {
             name: name.clone(),
@@ -241,7 +241,7 @@ impl GatewayLun {
     }
 
     /// Makes `gateway` the LUN's owner. It stays the owner for as long as initiators can reach it.
-    pub(crate) fn move_to(&self, gateway: &str) -> std::result::Result<(), String> {
+    pub fn move_to(&self, gateway: &str) -> std::result::Result<(), String> {
         let name = gateway.to_owned();
         let change = move |state: &mut State| state.request_move(&name);
         // Also stop waiting if the move request is cleared, as happens when `gateway` fails to open the
@@ -258,7 +258,7 @@ impl GatewayLun {
 
     /// If `drained` is true, moves the LUN off `gateway` and keeps it off. Otherwise allows `gateway` to own
     /// the LUN again.
-    pub(crate) fn drain(&self, gateway: &str, drained: bool) -> std::result::Result<(), String> {
+    pub fn drain(&self, gateway: &str, drained: bool) -> std::result::Result<(), String> {
         let name = gateway.to_owned();
         let change = move |state: &mut State| state.set_drained(&name, drained);
         self.request(change, |state| !drained || state.active().is_some_and(|owner| owner != gateway))

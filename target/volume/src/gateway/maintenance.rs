@@ -19,7 +19,7 @@ impl GatewayLun {
     ///
     /// A standby opens the image as the `rbd` tool would, with a client of its own, and librbd passes the
     /// operation to the holder of the exclusive lock.
-    pub(crate) fn maintain<T>(&self, work: impl FnOnce(&Image) -> Result<T, CephError>) -> Result<T, String> {
+    pub fn maintain<T>(&self, work: impl FnOnce(&Image) -> Result<T, CephError>) -> Result<T, String> {
         let status = self.status();
         if status.access == AccessState::Active || status.owner.is_none() {
             return self.with_image(work);
@@ -32,7 +32,7 @@ impl GatewayLun {
     }
 
     /// Makes this gateway the LUN's owner, since only the owner can [revert](Self::revert). This call blocks.
-    pub(crate) fn take_over(&self) -> Result<(), String> {
+    pub fn take_over(&self) -> Result<(), String> {
         if self.status().access == AccessState::Active {
             Ok(())
         } else {
@@ -43,7 +43,7 @@ impl GatewayLun {
     /// As [`Self::maintain`], for a resize or a new snapshot. Fails on a standby if the image lacks the
     /// feature `exclusive-lock`: librbd would not forward the operation to the owner, so nothing would
     /// serialize it.
-    pub(crate) fn modify<T>(&self, work: impl FnOnce(&Image) -> Result<T, CephError>) -> Result<T, String> {
+    pub fn modify<T>(&self, work: impl FnOnce(&Image) -> Result<T, CephError>) -> Result<T, String> {
         let status = self.status();
         let Some(owner) = status.owner.filter(|_| status.access != AccessState::Active) else {
             return self.with_image(work);
@@ -56,12 +56,12 @@ impl GatewayLun {
 
     /// The address of this gateway's RADOS client. It changes each time the gateway rejoins after an
     /// eviction.
-    pub(crate) fn instance(&self) -> Option<String> {
+    pub fn instance(&self) -> Option<String> {
         self.shared.link().ok().map(|link| link.object.client.address())
     }
 
     /// Deletes the snapshot `name`, and returns whether it existed. This call blocks.
-    pub(crate) fn remove_snapshot(&self, name: &str) -> Result<bool, String> {
+    pub fn remove_snapshot(&self, name: &str) -> Result<bool, String> {
         let link = self.shared.link().map_err(|error| error.to_string())?;
         let (client, image_id) = (&link.object.client, &self.shared.image_id);
         let Some(id) = self.snapshot_id(client, name).map_err(|error| error.to_string())? else {
@@ -140,7 +140,7 @@ impl GatewayLun {
 
     /// Unprotects the RBD snapshots that were protected for a rollback. Does nothing while a rollback is
     /// unfinished. This call blocks.
-    pub(crate) fn release_snapshots(&self) -> Result<(), GatewayError> {
+    pub fn release_snapshots(&self) -> Result<(), GatewayError> {
         let link = self.shared.link()?;
         let (client, image_id) = (&link.object.client, &self.shared.image_id);
         let address = client.address();
@@ -160,7 +160,7 @@ impl GatewayLun {
     }
 
     /// If a revert is unfinished, the name of the snapshot that the image is being reverted to.
-    pub(crate) fn reverting(&self) -> Option<String> {
+    pub fn reverting(&self) -> Option<String> {
         self.shared.state().reverting.clone()
     }
 
@@ -168,7 +168,7 @@ impl GatewayLun {
     ///
     /// A rollback is not atomic. So it is recorded in the shared state, and no gateway does I/O until a
     /// rollback has completed. `instance` is the value of [`Self::instance`] when the command began.
-    pub(crate) fn revert(&self, snapshot: &str, instance: Option<String>) -> Result<(), String> {
+    pub fn revert(&self, snapshot: &str, instance: Option<String>) -> Result<(), String> {
         let gate = &self.shared.gate;
         let (open, _token) = gate.enter().ok_or("another gateway has just taken the LUN; try again")?;
         let client = &open.link.object.client;

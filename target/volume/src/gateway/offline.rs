@@ -52,7 +52,7 @@ fn refused(reason: impl ToString) -> GatewayError {
 
 /// Fails if an unfinished revert has left the image a mix of a snapshot and later data. Succeeds if the LUN
 /// state is unreadable, so that the image's data can be rescued.
-pub(crate) fn refuse_reverting(client: &Client, image_id: &str) -> Result<()> {
+pub fn refuse_reverting(client: &Client, image_id: &str) -> Result<()> {
     let state = StateObject::of(client.clone(), image_id).read().ok().flatten();
     match state.and_then(|state| state.lun.reverting) {
         Some(name) => {
@@ -158,7 +158,7 @@ fn evict_all(state: &mut State) {
 ///
 /// This function does not join the LUN's group, and works even if no member is left to do the evicting. Only
 /// the pool and namespace of `place` are used, since the image may have been renamed.
-pub(crate) fn shut_out(
+pub fn shut_out(
     config: &ClientConfig,
     place: &ImageName,
     (target, number): (&IscsiName, u16),
@@ -225,7 +225,7 @@ fn blocklist(object: StateObject, state: &State) -> Result<()> {
 
 /// Frees the LUN numbers under which `target` has served the image `name`, for use by other disks. The image
 /// need not exist any more.
-pub(crate) fn release(config: &ClientConfig, name: &ImageName, target: &IscsiName) -> Result<()> {
+pub fn release(config: &ClientConfig, name: &ImageName, target: &IscsiName) -> Result<()> {
     let had_name = numbers::forget_name(&Client::connect(config, name)?, target, name)?;
     let history = History { client: config.clone(), homes: vec![name.clone()], target: target.clone() };
     let image = PathBuf::from(name.to_string());
@@ -237,7 +237,7 @@ pub(crate) fn release(config: &ClientConfig, name: &ImageName, target: &IscsiNam
 
 /// Removes the image's restriction to one gateway group, so that any server may serve it. The LUN keeps its
 /// identity and reservations.
-pub(crate) fn ungroup(config: &ClientConfig, name: &ImageName) -> Result<()> {
+pub fn ungroup(config: &ClientConfig, name: &ImageName) -> Result<()> {
     let (objects, _) = find(&Client::connect(config, name)?, &name.image)?;
     if objects.state.read()?.is_none_or(|state| state.group.is_none()) {
         return Err(refused("it belongs to no gateway group"));
@@ -255,7 +255,7 @@ pub(crate) fn ungroup(config: &ClientConfig, name: &ImageName) -> Result<()> {
 
 /// Serializes the LUN's state in the file format that [`restore`] reads. Works while gateways are serving the
 /// LUN.
-pub(crate) fn export(config: &ClientConfig, name: &ImageName) -> Result<Vec<u8>> {
+pub fn export(config: &ClientConfig, name: &ImageName) -> Result<Vec<u8>> {
     let (objects, _) = find(&Client::connect(config, name)?, &name.image)?;
     let state = objects.state.read()?.ok_or_else(|| refused("it has never been served, and has no state"))?;
     let claims = BASE64.encode(&objects.claims()?);
@@ -265,7 +265,7 @@ pub(crate) fn export(config: &ClientConfig, name: &ImageName) -> Result<Vec<u8>>
 /// Restores the LUN's identity from the exported state in `file`. The reservations are marked as lost,
 /// because the exported ones may give access to a node that has since been fenced. An intact existing state
 /// is overwritten only with `force`.
-pub(crate) fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], force: bool) -> Result<()> {
+pub fn restore(config: &ClientConfig, name: &ImageName, file: &[u8], force: bool) -> Result<()> {
     let Export { image, mut state, claims } = record::decode(file).map_err(|fault| match fault {
         Fault::Version(found) => GatewayError::Newer(found),
         Fault::Damaged(reason) => refused(format!("the file is not an exported state: {reason}")),
@@ -350,7 +350,7 @@ fn lose_reservations(state: &mut State) -> Result<()> {
 
 /// Transfers the LUN state from the source of an RBD migration to the destination image `name`. Unlike
 /// `restore`, this keeps the reservations, because the source's state is up to date.
-pub(crate) fn adopt(config: &ClientConfig, name: &ImageName) -> Result<()> {
+pub fn adopt(config: &ClientConfig, name: &ImageName) -> Result<()> {
     let (own, origin) = find(&Client::connect(config, name)?, &name.image)?;
     if own.state.read()?.is_some() {
         return Err(refused("it has a state of its own"));
@@ -378,7 +378,7 @@ pub(crate) fn adopt(config: &ClientConfig, name: &ImageName) -> Result<()> {
 
 /// The RADOS objects left behind by an image that its pool no longer lists.
 #[derive(Debug, Serialize)]
-pub(crate) struct Leftover {
+pub struct Leftover {
     /// The image's identifier.
     pub(crate) id: String,
     /// The reason for keeping the objects, if they are not removed.
@@ -386,7 +386,7 @@ pub(crate) struct Leftover {
 }
 
 /// Removes the objects of the deleted images in the pool and namespace of `place`, unless `check` is set.
-pub(crate) fn prune(config: &ClientConfig, place: &ImageName, check: bool) -> Result<Vec<Leftover>> {
+pub fn prune(config: &ClientConfig, place: &ImageName, check: bool) -> Result<Vec<Leftover>> {
     let client = Client::connect(config, place)?;
     let names = client.objects("lunkeep.")?;
     let ids =

@@ -1,24 +1,33 @@
-//! The access rules of a target as they are configured, and the checks that the file and the control API share.
-
-use std::collections::BTreeSet;
+//! The access rules of a target as they are configured.
 
 use lunkeep_common::name::IscsiName;
-use lunkeep_common::scsi::Lun;
 
 use super::spec::{Access, Authentication, Credential, LunView};
-use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Rules, Selector};
+use crate::iscsi::access::{Entry, Others, Rules};
 
-pub(crate) type AccessRules = Rules<Authentication>;
+pub type AccessRules = Rules<Authentication>;
 
-impl Default for AccessRules {
-    fn default() -> Self {
-        Self::open(Authentication::None)
-    }
+/// Conversions between [`AccessRules`] and the plain lists of the settings.
+pub trait AccessLists {
+    /// Builds the rules from a plain list of initiators.
+    fn of_list(authentication: Authentication, list: Access) -> Self;
+
+    /// Builds rules that admit only the initiators in `names`, or every initiator if `names` is empty.
+    fn of_names(authentication: Authentication, names: Vec<IscsiName>) -> Self;
+
+    /// The initiator names that may log in, and their LUNs. This summary omits addresses, write protection
+    /// and per-initiator CHAP users, so it must not be used to enforce the rules.
+    fn list(&self) -> Access;
+
+    /// The authentication that applies to the first initiator in [`Self::list`], or else the target's
+    /// default.
+    fn listed_authentication(&self) -> &Authentication;
+
+    fn credentials(&self) -> impl Iterator<Item = &Credential>;
 }
 
-impl AccessRules {
-    /// Builds the rules from a plain list of initiators.
-    pub(crate) fn of_list(authentication: Authentication, list: Access) -> Self {
+impl AccessLists for AccessRules {
+    fn of_list(authentication: Authentication, list: Access) -> Self {
         let Access::Only(list) = list else { return Self::open(authentication) };
         let map = |view| match view {
             LunView::All => None,
@@ -27,15 +36,12 @@ impl AccessRules {
         Self::only(authentication, list.into_iter().map(|(name, view)| (name, map(view))))
     }
 
-    /// Builds rules that admit only the initiators in `names`, or every initiator if `names` is empty.
-    pub(crate) fn of_names(authentication: Authentication, names: Vec<IscsiName>) -> Self {
+    fn of_names(authentication: Authentication, names: Vec<IscsiName>) -> Self {
         let rules = Self::only(authentication, names.into_iter().map(|name| (name, None)));
         Self { others: rules.implied_others(), ..rules }
     }
 
-    /// The initiator names that may log in, and their LUNs. This summary omits addresses, write protection
-    /// and per-initiator CHAP users, so it must not be used to enforce the rules.
-    pub(crate) fn list(&self) -> Access {
+    fn list(&self) -> Access {
         let view = |entry: &Entry<_>| entry.grant.luns.clone().map_or(LunView::All, LunView::Map);
         let named = self.entries.iter().map(|(selector, entry)| Some((selector.name.clone()?, view(entry))));
         named
@@ -44,97 +50,12 @@ impl AccessRules {
             .map_or(Access::Everyone, Access::Only)
     }
 
-    /// The authentication that applies to the first initiator in [`Self::list`], or else the target's
-    /// default.
-    pub(crate) fn listed_authentication(&self) -> &Authentication {
+    fn listed_authentication(&self) -> &Authentication {
         let first = self.entries.values().next().filter(|_| self.list() != Access::Everyone);
         first.and_then(|entry| entry.authentication.as_ref()).unwrap_or(&self.authentication)
     }
 
-    /// Whether a generated configuration file must set `others`, the policy for unlisted initiators. Without
-    /// that key, deleting the last initiator entry would change the policy from deny to allow.
-    pub(crate) fn needs_others_key(&self) -> bool {
-        self.others != Others::Allow || !self.entries.is_empty()
-    }
-
-    pub(crate) fn credentials(&self) -> impl Iterator<Item = &Credential> {
+    fn credentials(&self) -> impl Iterator<Item = &Credential> {
         self.authentications().flat_map(Authentication::credentials)
-    }
-
-    /// Adds an entry.
-    pub(crate) fn insert(&mut self, selector: Selector, entry: Entry<Authentication>) -> Result<(), String> {
-        match self.entries.keys().find(|other| other.ties_with(&selector)) {
-            Some(other) if *other == selector => return Err("this initiator appears twice".into()),
-            Some(other) => return Err(format!("the entry for {other} has the same network")),
-            None => self.entries.insert(selector, entry),
-        };
-        Ok(())
-    }
-
-    /// Three-way merge: returns these rules with the changes between the `old` and `new` configuration files
-    /// applied.
-    pub(crate) fn updated(&self, old: &Self, new: &Self) -> Self {
-        fn pick<T: Clone + PartialEq>(own: &T, old: &T, new: &T) -> T {
-            if old == new { own } else { new }.clone()
-        }
-        let mut entries = self.entries.clone();
-        entries
-            .retain(|selector, _| !old.entries.contains_key(selector) || new.entries.contains_key(selector));
-        for (selector, entry) in new.entries.iter().filter(|(key, entry)| old.entries.get(key) != Some(entry))
-        {
-            entries.retain(|other, _| !other.ties_with(selector));
-            entries.insert(selector.clone(), entry.clone());
-        }
-        Self {
-            sources: pick(&self.sources, &old.sources, &new.sources),
-            // Replace the authentication as a whole. Merging user by user could combine two removals into an
-            // empty user list, which would turn authentication off.
-            authentication: pick(&self.authentication, &old.authentication, &new.authentication),
-            entries,
-            others: pick(&self.others, &old.others, &new.others),
-        }
-    }
-}
-
-impl Selector {
-    /// A warning if the name has no standard form, since it may be a mistake that locks the initiator out.
-    pub(crate) fn note(&self) -> Option<String> {
-        let name = self.name.as_ref().filter(|name| !name.is_standard())?.as_given();
-        Some(format!(
-            "the allowed initiator {name:?} is not a standard iSCSI name; it must be the whole name that the initiator sends"
-        ))
-    }
-}
-
-impl Grant {
-    /// Validates the LUN map. Returns an error message and a suggested fix for each problem.
-    pub(crate) fn map_problems(&self, exists: impl Fn(u16) -> bool) -> Vec<(String, String)> {
-        let (mut problems, mut shown) = (Vec::new(), BTreeSet::new());
-        for (seen, lun) in self.luns.iter().flatten() {
-            if !shown.insert(lun) {
-                let help = "an initiator would see it as two disks: remove one";
-                problems.push((format!("LUN {lun} is shown under two numbers"), help.into()));
-            }
-            if !exists(*lun) {
-                let help = "name LUNs of this target; leave `luns` out to show all";
-                problems.push((format!("this target has no LUN {lun}"), help.into()));
-            }
-            if *seen > Lun::NUMBER_MAX {
-                let help = format!("LUN numbers go from 0 to {}", Lun::NUMBER_MAX);
-                problems.push((format!("LUN {seen} is too high"), help));
-            }
-        }
-        problems
-    }
-
-    /// Checks that each LUN number in `read_only` is visible to the initiator. A wrong number would leave the
-    /// intended LUN writable.
-    pub(crate) fn check_read_only(&self, exists: impl Fn(u16) -> bool) -> Result<(), String> {
-        let ReadOnly::Luns(numbers) = &self.read_only else { return Ok(()) };
-        let is_seen =
-            |seen: u16| self.luns.as_ref().map_or_else(|| exists(seen), |map| map.contains_key(&seen));
-        numbers.iter().find(|seen| !is_seen(**seen)).map_or(Ok(()), |seen| {
-            Err(format!("this initiator sees no LUN {seen}; name read-only LUNs by the numbers that it sees"))
-        })
     }
 }

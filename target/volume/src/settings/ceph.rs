@@ -16,32 +16,32 @@ pub(super) const GATEWAY_PING: Duration = Duration::from_secs(2);
 
 /// The server's Ceph connection settings, gateway name and gateway group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CephSpec {
-    pub(crate) client: ClientConfig,
-    pub(crate) gateway: Option<String>,
+pub struct CephSpec {
+    pub client: ClientConfig,
+    pub gateway: Option<String>,
     /// The name under which the gateways of a group store their shared configuration.
-    pub(crate) group: Option<ImageName>,
+    pub group: Option<ImageName>,
     /// Whether the gateway group's stored configuration is past version 1. If so, a gateway may serve the
     /// group's LUNs only with the stored configuration.
-    pub(crate) has_changed: bool,
-    pub(crate) rules: RulesVersion,
+    pub has_changed: bool,
+    pub rules: RulesVersion,
 }
 
 /// Parses the name of a group.
-pub(crate) fn group_name(text: &str) -> Result<ImageName, String> {
+pub fn group_name(text: &str) -> Result<ImageName, String> {
     text.parse().map_err(|_| format!("{text:?} is not of the form rbd:POOL/NAME or rbd:POOL/NAMESPACE/NAME"))
 }
 
 /// Checks that `force_aptpl` is set. RBD LUNs must always persist their reservations, because another gateway
 /// may take over at any time.
-pub(crate) fn needs_aptpl(settings: &Settings) -> Result<(), String> {
+pub fn needs_aptpl(settings: &Settings) -> Result<(), String> {
     let reason = "RBD LUNs always keep their reservations; remove --no-force-aptpl or `force_aptpl = false`";
     if settings.force_aptpl { Ok(()) } else { Err(reason.into()) }
 }
 
 /// The error for a `same_as` that names an RBD LUN, whose state in RADOS records only one target name and LUN
 /// number.
-pub(crate) fn no_same_as(origin: impl std::fmt::Display) -> String {
+pub fn no_same_as(origin: impl std::fmt::Display) -> String {
     format!("{origin} is an RBD LUN, which only one target can export; `same_as` cannot name it")
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn refused(spec: &LunSpec, reason: impl ToString) -> StoreError {
 }
 
 /// Parses `rbd:POOL/[NAMESPACE/]IMAGE@SNAPSHOT`.
-pub(crate) fn snapshot_of(path: &Path) -> Option<(ImageName, String)> {
+pub fn snapshot_of(path: &Path) -> Option<(ImageName, String)> {
     let (image, snapshot) = path.to_str()?.split_once('@').filter(|(_, snapshot)| !snapshot.is_empty())?;
     Some((image.parse().ok()?, snapshot.into()))
 }

@@ -70,7 +70,7 @@ pub enum ControlError {
 }
 
 /// Checks that `path` is usable for a socket, and returns the address to bind.
-pub(crate) fn check(path: &Path) -> Result<Reachable, ControlError> {
+pub fn check(path: &Path) -> Result<Reachable, ControlError> {
     let failed = |source| ControlError::Host { path: path.to_owned(), source };
     match path.symlink_metadata() {
         Ok(found) if !found.file_type().is_socket() => {

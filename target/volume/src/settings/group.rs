@@ -21,20 +21,20 @@ use super::spec::{Authentication, Credential, Secret};
 use crate::server::config::PortalGroups;
 
 /// Prefix of the first line when `ctl` prints a group's configuration. The version number follows it.
-pub(crate) const VERSION_LINE: &str = "# version ";
+pub const VERSION_LINE: &str = "# version ";
 const SECRET_PREFIX: &str = "group-secret-";
 
 /// The shared settings in their stored form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Stored {
-    pub(crate) text: String,
+pub struct Stored {
+    pub text: String,
     secrets: BTreeMap<String, Secret>,
 }
 
 impl Stored {
     /// Converts the shared settings of `spec` to their stored form. Fails if another gateway could not serve
     /// `spec`.
-    pub(crate) fn of(spec: &ServeSpec) -> Result<Self, String> {
+    pub fn of(spec: &ServeSpec) -> Result<Self, String> {
         let (mut stored, mut document) = (Self::default(), DocumentMut::new());
         if let Some(group) = &spec.ceph.group {
             document.insert("group", value(group.to_string()));
@@ -90,7 +90,7 @@ impl Stored {
     }
 
     /// The secrets as JSON, if there are any.
-    pub(crate) fn encoded_secrets(&self) -> Option<Zeroizing<String>> {
+    pub fn encoded_secrets(&self) -> Option<Zeroizing<String>> {
         let encode = |(name, secret): (&String, &Secret)| {
             (name.clone(), secret.forms().map(|form| BASE64.encode(form)).into())
         };
@@ -99,7 +99,7 @@ impl Stored {
     }
 
     /// Rebuilds the stored form from its text and the output of [`Self::encoded_secrets`].
-    pub(crate) fn decode(text: String, secrets: Option<&str>) -> Result<Self, String> {
+    pub fn decode(text: String, secrets: Option<&str>) -> Result<Self, String> {
         // Use a fixed message, since a parser's error could quote a secret.
         let damaged = || "the group's secrets are damaged".to_owned();
         let secret = |form: &String| {
@@ -115,7 +115,7 @@ impl Stored {
 
     /// Replaces the configuration text but keeps the current secrets. Used when a gateway cannot read the new
     /// version's secrets. A new CHAP user gets a random secret, and so cannot log in.
-    pub(crate) fn with_text(mut self, text: &str) -> Result<Self, String> {
+    pub fn with_text(mut self, text: &str) -> Result<Self, String> {
         for name in text.split('"').filter(|word| word.starts_with(SECRET_PREFIX)) {
             let mut random = Zeroizing::new(vec![0; 32]);
             getrandom::fill(&mut random).map_err(|error| error.to_string())?;
@@ -125,7 +125,7 @@ impl Stored {
     }
 
     /// Parses the stored text. In the result, only the settings that gateways share are meaningful.
-    pub(crate) fn parse(&self) -> Result<ServeSpec, String> {
+    pub fn parse(&self) -> Result<ServeSpec, String> {
         let name = "the group's configuration";
         let parsed = config::parse(name, &self.text, Path::new("/"), &|name| self.placeholder(name));
         Ok(self.fill_secrets(parsed.map_err(|error| error.to_string())?))
@@ -133,7 +133,7 @@ impl Stored {
 
     /// Reads a configuration file, whose `secret_env` keys may name stored secrets as well as environment
     /// variables.
-    pub(crate) fn load(&self, path: &Path, allow_short_secrets: bool) -> Result<ServeSpec, String> {
+    pub fn load(&self, path: &Path, allow_short_secrets: bool) -> Result<ServeSpec, String> {
         let variable = &|name: &str| self.placeholder(name).or_else(|| std::env::var(name).ok());
         let loaded = config::Parser { variable, allow_short_secrets }.load(path);
         Ok(self.fill_secrets(loaded.map_err(|error| error.to_string())?))
@@ -185,7 +185,7 @@ fn lun(number: u16, source: &LunSource) -> Option<Table> {
 
 impl ServeSpec {
     /// Replaces the settings that gateways share with their values in `group`.
-    pub(crate) fn with_shared(mut self, group: &Self) -> Self {
+    pub fn with_shared(mut self, group: &Self) -> Self {
         self.targets.clone_from(&group.targets);
         self.discovery = group.discovery.clone();
         self.discovery_sources = group.discovery_sources.clone();
@@ -197,7 +197,7 @@ impl ServeSpec {
     /// Returns the configuration `new` without its added targets and its added or changed LUNs. Applying the
     /// result opens no image, so access rule changes and removals can take effect even if an image fails to
     /// open.
-    pub(crate) fn without_additions(&self, mut new: Self) -> Self {
+    pub fn without_additions(&self, mut new: Self) -> Self {
         new.targets.retain_mut(|target| {
             let Some(old) = target.name.as_ref().and_then(|name| self.target(name)) else { return false };
             target.luns.retain(|number, source| match (old.luns.get(number), source) {

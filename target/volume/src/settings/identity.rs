@@ -13,18 +13,18 @@ const TGT_ID_LEN: u8 = 36;
 
 /// The parameters from which tgt derives a LUN's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TgtIdentity {
+pub struct TgtIdentity {
     /// `tid << 32 | lun`.
     number: u64,
-    pub(crate) scsi_id: String,
-    pub(crate) scsi_sn: String,
+    pub scsi_id: String,
+    pub scsi_sn: String,
     pub(crate) vendor_id: String,
     pub(crate) product_id: String,
     pub(crate) product_rev: String,
 }
 
 impl TgtIdentity {
-    pub(crate) fn new(tid: u32, lun: u16) -> Self {
+    pub fn new(tid: u32, lun: u16) -> Self {
         Self {
             number: u64::from(tid) << 32 | u64::from(lun),
             scsi_id: format!("IET     {tid:04x}{lun:04x}"),
@@ -36,7 +36,7 @@ impl TgtIdentity {
     }
 
     /// Sets a parameter, truncated as by tgt. Returns false if `key` is not an identity parameter.
-    pub(crate) fn set(&mut self, key: &str, value: &str) -> bool {
+    pub fn set(&mut self, key: &str, value: &str) -> bool {
         let (field, len) = match key {
             "scsi_id" => (&mut self.scsi_id, TGT_ID_LEN),
             "scsi_sn" => (&mut self.scsi_sn, TGT_ID_LEN),
@@ -50,7 +50,7 @@ impl TgtIdentity {
     }
 
     /// Gives `lun` this identity. Fails if a text is empty or not printable ASCII.
-    pub(crate) fn apply(&self, lun: &mut LunSettings) -> Result<(), String> {
+    pub fn apply(&self, lun: &mut LunSettings) -> Result<(), String> {
         // Derive the NAA designator by reading each character of `scsi_id` as a hex digit (0 if invalid).
         // Only the last 31 digits are kept.
         let digits = self.scsi_id.chars().map(|c| u128::from(c.to_digit(16).unwrap_or(0)));
@@ -70,7 +70,7 @@ impl TgtIdentity {
 }
 
 /// Gives `lun` the identity of a storage object of LIO. Fails if a text is too long or not printable ASCII.
-pub(crate) fn apply_lio(wwn: &str, model: &str, lun: &mut LunSettings) -> Result<(), String> {
+pub fn apply_lio(wwn: &str, model: &str, lun: &mut LunSettings) -> Result<(), String> {
     let digits: String = wwn.chars().filter(char::is_ascii_hexdigit).take(25).collect();
     let product: String = model.chars().take(15).collect();
     lun.serial = field("wwn", wwn)?;

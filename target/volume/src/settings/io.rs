@@ -11,7 +11,7 @@ use crate::server::config::{IoEngine, IoLimits};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "cli", derive(clap::ValueEnum))]
-pub(crate) enum Engine {
+pub enum Engine {
     Auto,
     #[cfg_attr(feature = "cli", value(name = "io_uring"))]
     IoUring,
@@ -43,21 +43,21 @@ impl FromStr for Engine {
 
 /// The I/O settings of one LUN.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LunIo {
-    pub(crate) cache: Cache,
-    pub(crate) limits: IoLimits,
+pub struct LunIo {
+    pub cache: Cache,
+    pub limits: IoLimits,
 }
 
 /// Whether an image goes through the host's page cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Cache {
+pub enum Cache {
     #[default]
     Writeback,
     None,
 }
 
 impl Cache {
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Writeback => "writeback",
             Self::None => "none",
@@ -75,27 +75,27 @@ impl FromStr for Cache {
 }
 
 /// Parses the name of a CHAP algorithm, in either case and with or without hyphens.
-pub(crate) fn chap_algorithm(text: &str) -> Result<ChapAlgorithm, String> {
+pub fn chap_algorithm(text: &str) -> Result<ChapAlgorithm, String> {
     let plain = |name: &str| name.replace('-', "").to_ascii_lowercase();
     let found = ChapAlgorithm::ALL.into_iter().find(|algorithm| plain(&algorithm.to_string()) == plain(text));
     found.ok_or_else(|| format!("CHAP algorithm {text:?} must be md5, sha1, sha256 or sha3-256"))
 }
 
 /// Parses an IOPS limit, or `off`.
-pub(crate) fn iops(text: &str) -> Result<Option<NonZeroU64>, String> {
+pub fn iops(text: &str) -> Result<Option<NonZeroU64>, String> {
     let wrong = |_| format!("IOPS limit {text:?} must be a whole number above 0, or off");
     (text != "off").then(|| text.parse().map_err(wrong)).transpose()
 }
 
 /// Parses a bandwidth limit, or `off`.
-pub(crate) fn bandwidth(text: &str) -> Result<Option<NonZeroU64>, String> {
+pub fn bandwidth(text: &str) -> Result<Option<NonZeroU64>, String> {
     let wrong = || format!("bandwidth limit {text:?} must be bytes per second above 0, such as 100M, or off");
     (text != "off")
         .then(|| size::parse_rate(text).ok().and_then(NonZeroU64::new).ok_or_else(wrong))
         .transpose()
 }
 
-pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
+pub fn memory_budget(text: &str) -> Result<u64, String> {
     size::parse(text).ok().filter(|bytes| *bytes >= MEMORY_BUDGET_MIN).ok_or_else(|| {
         format!("memory budget {text:?} must be a size of at least {}M", MEMORY_BUDGET_MIN >> 20)
     })

@@ -15,8 +15,8 @@ const DIGESTS: [(&str, DigestPolicy); 3] =
 /// The login keys that a target offers. An absent key has the value of the preset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct LoginKeys {
+#[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
+pub struct LoginKeys {
     /// `lunkeep` (the default), `lio` or `tgt`.
     pub(crate) preset: Option<String>,
     /// HeaderDigest: `refuse`, `accept` or `require`.
@@ -116,12 +116,12 @@ impl LoginKeys {
 
     /// Validates these login keys by applying them to the default login offer. Their validity does not depend
     /// on the server-wide login settings.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), String> {
         self.offer(&Offer::target()).map(drop)
     }
 
     /// Returns a copy in which every key is set to the value that the target actually offers.
-    pub(crate) fn in_force(&self, server: &Offer) -> Result<Self, String> {
+    pub fn in_force(&self, server: &Offer) -> Result<Self, String> {
         let offer = self.offer(server)?;
         let digest =
             |own| DIGESTS.into_iter().find(|(_, policy)| *policy == own).map(|(name, _)| name.into());
@@ -143,7 +143,7 @@ impl LoginKeys {
     }
 
     /// The keys that are set.
-    pub(crate) fn values(&self) -> Map<String, Value> {
+    pub fn values(&self) -> Map<String, Value> {
         let Ok(Value::Object(mut values)) = serde_json::to_value(self) else { return Map::new() };
         values.retain(|_, value| !value.is_null());
         values
@@ -156,7 +156,7 @@ impl LoginKeys {
 
     /// Returns these login keys, overridden by those set in `change`. If `change` names a preset, all current
     /// values are dropped first.
-    pub(crate) fn changed_by(&self, change: &Self) -> Result<Self, String> {
+    pub fn changed_by(&self, change: &Self) -> Result<Self, String> {
         let mut values = if change.preset.is_some() { Map::new() } else { self.values() };
         values.extend(change.values());
         Self::of_values(values)

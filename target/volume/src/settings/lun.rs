@@ -19,31 +19,31 @@ use crate::server::config::IoLimits;
 
 /// A LUN's image and options. Each option has a line in [`OPTIONS`], which describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LunSettings {
-    pub(crate) path: PathBuf,
-    pub(crate) format: Option<DiskFormat>,
-    pub(crate) driver: Option<Driver>,
-    pub(crate) size: Option<u64>,
+pub struct LunSettings {
+    pub path: PathBuf,
+    pub format: Option<DiskFormat>,
+    pub driver: Option<Driver>,
+    pub size: Option<u64>,
     pub(crate) fixed: bool,
-    pub(crate) from: Option<PathBuf>,
-    pub(crate) from_format: Option<DiskFormat>,
-    pub(crate) block_size: Option<u32>,
-    pub(crate) physical_block: Option<u32>,
-    pub(crate) read_only: bool,
-    pub(crate) break_children: bool,
-    pub(crate) removable: bool,
-    pub(crate) optional: bool,
-    pub(crate) serial: Option<Serial>,
-    pub(crate) identity: ChosenIdentity,
-    pub(crate) write_through: bool,
-    pub(crate) cache: Cache,
+    pub from: Option<PathBuf>,
+    pub from_format: Option<DiskFormat>,
+    pub block_size: Option<u32>,
+    pub physical_block: Option<u32>,
+    pub read_only: bool,
+    pub break_children: bool,
+    pub removable: bool,
+    pub optional: bool,
+    pub serial: Option<Serial>,
+    pub identity: ChosenIdentity,
+    pub write_through: bool,
+    pub cache: Cache,
     pub(crate) iops: Option<NonZeroU64>,
     pub(crate) bandwidth: Option<NonZeroU64>,
 }
 
 /// An image driver that overrides the default driver for the image's format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Driver {
+pub enum Driver {
     Qemu,
 }
 
@@ -73,7 +73,7 @@ macro_rules! option {
 
 /// All LUN options, in the order of the manual.
 #[rustfmt::skip]
-pub(crate) const OPTIONS: &[LunOption] = &[
+pub const OPTIONS: &[LunOption] = &[
     option!(format, "format=vhdx", Text, Reopen, parsed, "`vhdx`, `vhd`, `raw`, `qcow2`, `vmdk` or `vdi`; absent: the format it was last served with, else detected from name and content"),
     option!(driver, "driver=qemu", Text, Reopen, parsed, "`qemu` serves the image through qemu-nbd; absent: only if the image needs that"),
     option!(size, "size=10G", Size, Create, |text| size::parse(text).map(Some), "Create the image with this size when it is missing"),
@@ -102,34 +102,34 @@ pub(crate) const OPTIONS: &[LunOption] = &[
 
 /// One option of a LUN. Its value is handled as text in the syntax of `--disk`.
 #[derive(Debug)]
-pub(crate) struct LunOption {
-    pub(crate) key: &'static str,
+pub struct LunOption {
+    pub key: &'static str,
     /// The option's syntax in `--disk`, with an example value.
-    pub(crate) flag: &'static str,
-    pub(crate) kind: Kind,
-    pub(crate) effect: Effect,
+    pub flag: &'static str,
+    pub kind: Kind,
+    pub effect: Effect,
     /// The option's description in `--help` and in the generated schemas.
     #[cfg(any(test, feature = "cli"))]
-    pub(crate) about: &'static str,
-    pub(crate) set: fn(&mut LunSettings, &str) -> Result<(), String>,
+    pub about: &'static str,
+    pub set: fn(&mut LunSettings, &str) -> Result<(), String>,
     /// `None` if the option has its default value.
-    pub(crate) get: fn(&LunSettings) -> Option<String>,
+    pub get: fn(&LunSettings) -> Option<String>,
 }
 
 impl LunOption {
-    pub(crate) fn with_key(key: &str) -> Option<&'static Self> {
+    pub fn with_key(key: &str) -> Option<&'static Self> {
         OPTIONS.iter().find(|option| option.key == key)
     }
 
     /// The option's name in `--disk`.
-    pub(crate) fn flag_name(&self) -> &'static str {
+    pub fn flag_name(&self) -> &'static str {
         self.flag.split_once('=').map_or(self.flag, |(name, _)| name)
     }
 }
 
 /// The type of an option's value in TOML and JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// A boolean. In `--disk` it has no value.
     Flag,
     Text,
@@ -146,7 +146,7 @@ pub(crate) enum Kind {
 
 /// When an option takes effect. This determines how a reload handles a change to the option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub enum Effect {
     /// Applies once, when the image is created or first opened. The option is not saved to the configuration,
     /// so that a missing image causes an error instead of being recreated empty.
     Create,
@@ -172,7 +172,7 @@ fn path(text: &str) -> Result<Option<PathBuf>, String> {
     if text.is_empty() { Err("the path is empty".into()) } else { Ok(Some(text.into())) }
 }
 
-pub(crate) fn block_size(text: &str) -> Result<Option<u32>, String> {
+pub fn block_size(text: &str) -> Result<Option<u32>, String> {
     let valid = text.parse().ok().filter(|bytes| matches!(bytes, 512 | 4096));
     valid.map(Some).ok_or_else(|| "the block size must be 512 or 4096".into())
 }
@@ -226,12 +226,12 @@ pub(crate) struct Golden {
 }
 
 impl LunSettings {
-    pub(crate) fn of(path: impl AsRef<Path>) -> Self {
+    pub fn of(path: impl AsRef<Path>) -> Self {
         Self { path: path.as_ref().into(), ..Self::default() }
     }
 
     /// Checks the combination of options. On failure, returns the offending key and a message.
-    pub(crate) fn validate(&self) -> Result<(), (&'static str, &'static str)> {
+    pub fn validate(&self) -> Result<(), (&'static str, &'static str)> {
         let ChosenIdentity { naa, second_naa, .. } = &self.identity;
         if is_nbd(&self.path) {
             self.validate_nbd()?;
@@ -292,7 +292,7 @@ impl LunSettings {
     }
 
     /// The options that are set, with their values.
-    pub(crate) fn options(&self) -> impl Iterator<Item = (&'static LunOption, String)> {
+    pub fn options(&self) -> impl Iterator<Item = (&'static LunOption, String)> {
         OPTIONS.iter().filter_map(|option| Some((option, (option.get)(self)?)))
     }
 
@@ -307,7 +307,7 @@ impl LunSettings {
     }
 
     /// The options whose values differ between `self` and `new`.
-    pub(crate) fn differences(&self, new: &Self) -> impl Iterator<Item = &'static LunOption> {
+    pub fn differences(&self, new: &Self) -> impl Iterator<Item = &'static LunOption> {
         OPTIONS.iter().filter(move |option| (option.get)(self) != (option.get)(new))
     }
 
@@ -317,7 +317,7 @@ impl LunSettings {
     }
 
     /// How to create and open the image.
-    pub(crate) fn image(&self) -> LunSpec {
+    pub fn image(&self) -> LunSpec {
         let allocation = if self.fixed { Allocation::Fixed } else { Allocation::Dynamic };
         LunSpec {
             path: self.path.clone(),
@@ -334,8 +334,11 @@ impl LunSettings {
         self.from.clone().map(|path| Golden { path, format: self.from_format })
     }
 
-    pub(crate) const fn io(&self) -> LunIo {
-        LunIo { cache: self.cache, limits: IoLimits { iops: self.iops, bandwidth: self.bandwidth } }
+    pub fn io(&self) -> LunIo {
+        let mut limits = IoLimits::default();
+        limits.iops = self.iops;
+        limits.bandwidth = self.bandwidth;
+        LunIo { cache: self.cache, limits }
     }
 }
 

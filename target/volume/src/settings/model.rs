@@ -24,49 +24,50 @@ use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::Sources;
 use crate::limits::MEMORY_BUDGET_DEFAULT;
 use crate::server::config::{IoConfig, PortalGroups, Redirect, Settings};
+use crate::settings::access::AccessLists as _;
 use crate::store::StateLocation;
 
 /// The settings of `serve`.
 #[derive(Clone, Debug)]
-pub(crate) struct ServeSpec {
+pub struct ServeSpec {
     /// Where to listen; at least one.
-    pub(crate) portals: Vec<PortalSpec>,
+    pub portals: Vec<PortalSpec>,
     /// Whether `portals` holds the defaults. If so, a lack of IPv6 on the host is not an error.
-    pub(crate) default_portals: bool,
+    pub default_portals: bool,
     /// Where LUN identities and reservations are stored.
-    pub(crate) state: StateLocation,
+    pub state: StateLocation,
     /// The state directory for images that are added at run time, if their state cannot be stored next to the
     /// image.
-    pub(crate) fallback_state: Option<PathBuf>,
+    pub fallback_state: Option<PathBuf>,
     /// Only `tgtadm` may change the targets, their LUNs and their access rules.
-    pub(crate) is_tgtd: bool,
+    pub is_tgtd: bool,
     /// Directories, besides the image's own, that may contain parents of differencing disks.
-    pub(crate) parent_dirs: Vec<PathBuf>,
+    pub parent_dirs: Vec<PathBuf>,
     /// The targets. Their names are unique.
-    pub(crate) targets: Vec<TargetSpec>,
+    pub targets: Vec<TargetSpec>,
     /// Authentication for discovery sessions.
-    pub(crate) discovery: Authentication,
+    pub discovery: Authentication,
     /// Bounds and timeouts of all sessions.
-    pub(crate) settings: Settings,
+    pub settings: Settings,
     /// Where the control socket is.
-    pub(crate) control: Control,
+    pub control: Control,
     /// The control interface over TCP, if enabled.
-    pub(crate) web: Option<WebSpec>,
+    pub web: Option<WebSpec>,
     /// Whether the control interface may inject faults.
-    pub(crate) faults: bool,
+    pub faults: bool,
     /// Warnings for the operator.
-    pub(crate) notes: Vec<String>,
+    pub notes: Vec<String>,
     /// The networks from which discovery sessions may come.
-    pub(crate) discovery_sources: Sources,
+    pub discovery_sources: Sources,
     /// The initiators that are redirected to the gateway that owns their LUNs.
-    pub(crate) single_path: Vec<NamePattern>,
+    pub single_path: Vec<NamePattern>,
     /// The algorithms that logins may use.
-    pub(crate) chap_algorithms: BTreeSet<ChapAlgorithm>,
+    pub chap_algorithms: BTreeSet<ChapAlgorithm>,
     /// Whether a CHAP secret may have fewer than 12 bytes.
-    pub(crate) allow_short_secrets: bool,
-    pub(crate) engine: Engine,
-    pub(crate) memory_budget: u64,
-    pub(crate) ceph: CephSpec,
+    pub allow_short_secrets: bool,
+    pub engine: Engine,
+    pub memory_budget: u64,
+    pub ceph: CephSpec,
 }
 
 impl Default for ServeSpec {
@@ -100,53 +101,56 @@ const OTHER_PORT: &str = "give one of them another port (0.0.0.0 and [::] cover 
 
 impl ServeSpec {
     /// The target of that name.
-    pub(crate) fn target(&self, name: &IscsiName) -> Option<&TargetSpec> {
+    pub fn target(&self, name: &IscsiName) -> Option<&TargetSpec> {
         self.targets.iter().find(|target| target.name.as_ref() == Some(name))
     }
 
     /// The settings of every LUN in every target, except `same_as` LUNs.
-    pub(crate) fn images(&self) -> impl Iterator<Item = &LunSettings> {
+    pub fn images(&self) -> impl Iterator<Item = &LunSettings> {
         self.targets.iter().flat_map(TargetSpec::images).map(|(_, lun)| lun)
     }
 
     /// The CHAP credentials of all targets and of discovery.
-    pub(crate) fn credentials(&self) -> impl Iterator<Item = &Credential> {
+    pub fn credentials(&self) -> impl Iterator<Item = &Credential> {
         self.targets.iter().flat_map(|target| target.access.credentials()).chain(self.discovery.credentials())
     }
 
     /// The access rules for discovery sessions. These rules have no per-initiator entries.
-    pub(crate) fn discovery_access(&self) -> AccessRules {
+    pub fn discovery_access(&self) -> AccessRules {
         AccessRules { sources: self.discovery_sources.clone(), ..AccessRules::open(self.discovery.clone()) }
     }
 
     /// The access rules of `target`, or of discovery sessions if `target` is `None`.
-    pub(crate) fn access(&self, target: Option<&IscsiName>) -> Option<AccessRules> {
+    pub fn access(&self, target: Option<&IscsiName>) -> Option<AccessRules> {
         target.map_or_else(|| Some(self.discovery_access()), |name| Some(self.target(name)?.access.clone()))
     }
 
-    pub(crate) fn set_access(&mut self, target: Option<&IscsiName>, access: AccessRules) {
+    pub fn set_access(&mut self, target: Option<&IscsiName>, access: AccessRules) {
         match target {
             None => (self.discovery, self.discovery_sources) = (access.authentication, access.sources),
             Some(name) => self.target_mut(name).into_iter().for_each(|own| own.access = access.clone()),
         }
     }
 
-    pub(crate) fn target_mut(&mut self, name: &IscsiName) -> Option<&mut TargetSpec> {
+    pub fn target_mut(&mut self, name: &IscsiName) -> Option<&mut TargetSpec> {
         self.targets.iter_mut().find(|target| target.name.as_ref() == Some(name))
     }
 
     /// The server's I/O engine and memory budget. Fails if io_uring is required and unavailable.
-    pub(crate) fn io_config(&self) -> Result<IoConfig, String> {
-        Ok(IoConfig { engine: self.engine.resolve()?, memory_budget: self.memory_budget })
+    pub fn io_config(&self) -> Result<IoConfig, String> {
+        let mut config = IoConfig::default();
+        config.engine = self.engine.resolve()?;
+        config.memory_budget = self.memory_budget;
+        Ok(config)
     }
 
     /// Looks up a LUN.
-    pub(crate) fn lun(&self, lun: &LunAddress) -> Option<&LunSource> {
+    pub fn lun(&self, lun: &LunAddress) -> Option<&LunSource> {
         self.target(&lun.target)?.luns.get(&lun.number)
     }
 
     /// The image of a LUN, following `same_as`.
-    pub(crate) fn image(&self, lun: &LunAddress) -> Option<&LunSettings> {
+    pub fn image(&self, lun: &LunAddress) -> Option<&LunSettings> {
         match self.lun(lun)? {
             LunSource::Image(image) => Some(image),
             LunSource::SameAs(origin) => match self.lun(origin)? {
@@ -157,7 +161,7 @@ impl ServeSpec {
     }
 
     /// Sets a LUN, or with `None` removes it. Does nothing if the target does not exist.
-    pub(crate) fn put_lun(&mut self, lun: &LunAddress, source: Option<LunSource>) {
+    pub fn put_lun(&mut self, lun: &LunAddress, source: Option<LunSource>) {
         let target = self.targets.iter_mut().find(|target| target.name.as_ref() == Some(&lun.target));
         if let Some(target) = target {
             target.luns.remove(&lun.number);
@@ -167,7 +171,7 @@ impl ServeSpec {
 
     /// The control socket's path, unless it is disabled. `first_state` is the state directory of the first
     /// LUN.
-    pub(crate) fn control_path(&self, first_state: Option<&Path>) -> Option<PathBuf> {
+    pub fn control_path(&self, first_state: Option<&Path>) -> Option<PathBuf> {
         let folder = match (&self.control, &self.state) {
             (Control::Absent, _) => return None,
             (Control::At(path), _) => return Some(absolute(path)),
@@ -181,7 +185,7 @@ impl ServeSpec {
     ///
     /// # Errors
     /// Names two addresses that conflict.
-    pub(crate) fn check_addresses(&self) -> Result<(), String> {
+    pub fn check_addresses(&self) -> Result<(), String> {
         let mut portals = self.portals.iter().map(|portal| portal.listen);
         while let Some(portal) = portals.next() {
             if let Some(other) = portals.clone().find(|other| exclude_each_other(portal, *other)) {
@@ -204,36 +208,36 @@ impl ServeSpec {
 
 /// The control interface over TCP.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct WebSpec {
+pub struct WebSpec {
     /// Address and port to listen on; port 0 takes any free one.
-    pub(crate) listen: SocketAddr,
+    pub listen: SocketAddr,
     /// The token that clients must present.
-    pub(crate) token: Token,
+    pub token: Token,
     /// A second token, for read-only access.
-    pub(crate) read_token: Option<Token>,
+    pub read_token: Option<Token>,
 }
 
 /// A target node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TargetSpec {
+pub struct TargetSpec {
     /// Its name; by default one is generated at the first start and stored.
-    pub(crate) name: Option<IscsiName>,
+    pub name: Option<IscsiName>,
     /// Human-readable alias (TargetAlias).
-    pub(crate) alias: Option<String>,
+    pub alias: Option<String>,
     /// Its logical units by number.
-    pub(crate) luns: BTreeMap<u16, LunSource>,
+    pub luns: BTreeMap<u16, LunSource>,
     /// Which initiators may log in, and what they see.
-    pub(crate) access: AccessRules,
-    pub(crate) login: LoginKeys,
+    pub access: AccessRules,
+    pub login: LoginKeys,
     /// Portal groups that expose it.
-    pub(crate) portal_groups: PortalGroups,
+    pub portal_groups: PortalGroups,
     /// Where logins are redirected.
-    pub(crate) redirect: Option<Redirect>,
+    pub redirect: Option<Redirect>,
 }
 
 impl TargetSpec {
     /// The LUNs that have an image.
-    pub(crate) fn images(&self) -> impl Iterator<Item = (u16, &LunSettings)> {
+    pub fn images(&self) -> impl Iterator<Item = (u16, &LunSettings)> {
         self.luns.iter().filter_map(|(number, source)| match source {
             LunSource::Image(lun) => Some((*number, lun)),
             LunSource::SameAs(_) => None,
@@ -244,7 +248,7 @@ impl TargetSpec {
 /// What backs a LUN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "nearly every LUN is an image")]
-pub(crate) enum LunSource {
+pub enum LunSource {
     /// A logical unit backed by its own image.
     Image(LunSettings),
     /// A logical unit of another target.
@@ -253,7 +257,7 @@ pub(crate) enum LunSource {
 
 impl ServeSpec {
     /// Checks the options of the RBD LUNs.
-    pub(crate) fn check_rbd(&self) -> Result<(), String> {
+    pub fn check_rbd(&self) -> Result<(), String> {
         for source in self.targets.iter().flat_map(|target| target.luns.values()) {
             match source {
                 LunSource::Image(lun) if is_rbd(&lun.path) => {
@@ -272,7 +276,7 @@ impl ServeSpec {
     /// Validates the RBD and gateway settings. On a gateway, also sets the portal group and shortens the
     /// default ping timers.
     #[cfg(feature = "cli")]
-    pub(crate) fn apply_ceph(&mut self) -> Result<(), String> {
+    pub fn apply_ceph(&mut self) -> Result<(), String> {
         self.check_rbd()?;
         if self.ceph.group.is_some() && self.ceph.gateway.is_none() {
             return Err("a member of a group needs a name; add --gateway or `gateway`".into());

@@ -19,14 +19,14 @@ pub fn proposal(host: &str, image: &Path) -> String {
 }
 
 /// A warning if a target's name has no standard form.
-pub(crate) fn note(name: &IscsiName) -> Option<String> {
+pub fn note(name: &IscsiName) -> Option<String> {
     let error = name.as_str().parse::<IscsiName>().err()?;
     Some(format!("{error}. The target is served, but some initiators may refuse its name"))
 }
 
 /// A target's name as discovery reports it. A non-standard name keeps its original spelling, because an
 /// initiator may compare it byte by byte.
-pub(crate) fn shown(name: &IscsiName) -> &str {
+pub fn shown(name: &IscsiName) -> &str {
     if name.is_standard() { name.as_str() } else { name.as_given() }
 }
 

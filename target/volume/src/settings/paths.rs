@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-pub(crate) use crate::backend::file::new_file::folder_of;
+pub use crate::backend::file::new_file::folder_of;
 use crate::backend::nbd::NbdUrl;
 use crate::store::StateLocation;
 
 /// Makes a path absolute, since `ctl` may run in another directory.
-pub(crate) fn absolute(path: &Path) -> PathBuf {
+pub fn absolute(path: &Path) -> PathBuf {
     if is_nbd(path) {
         return nbd_url(path, Path::new(""));
     }
@@ -15,7 +15,7 @@ pub(crate) fn absolute(path: &Path) -> PathBuf {
 }
 
 /// The canonical path of an image. Neither the image nor its directory need exist.
-pub(crate) fn real_name(path: &Path) -> PathBuf {
+pub fn real_name(path: &Path) -> PathBuf {
     if is_rbd(path) {
         return path.into();
     }
@@ -31,29 +31,29 @@ pub(crate) fn real_name(path: &Path) -> PathBuf {
 }
 
 /// The path after which the state of `image` is named. Links to a block device are not resolved.
-pub(crate) fn state_name(image: &Path) -> PathBuf {
+pub fn state_name(image: &Path) -> PathBuf {
     let is_device = image.metadata().is_ok_and(|it| !it.is_file());
     std::path::absolute(image).ok().filter(|_| is_device).unwrap_or_else(|| real_name(image))
 }
 
 /// Whether `path` names an RBD image. An existing file whose name starts with `rbd:` remains a file.
-pub(crate) fn is_rbd(path: &Path) -> bool {
+pub fn is_rbd(path: &Path) -> bool {
     path.to_str().is_some_and(|text| text.starts_with(crate::ceph::ImageName::PREFIX)) && !path.exists()
 }
 
 /// Whether `path` is the URL of an NBD export.
-pub(crate) fn is_nbd(path: &Path) -> bool {
+pub fn is_nbd(path: &Path) -> bool {
     path.to_str().is_some_and(NbdUrl::has_scheme)
 }
 
 /// Resolves a relative socket path in the NBD `url` against `directory`. An invalid URL is returned
 /// unchanged, for the LUN's validation to report.
-pub(crate) fn nbd_url(url: &Path, directory: &Path) -> PathBuf {
+pub fn nbd_url(url: &Path, directory: &Path) -> PathBuf {
     NbdUrl::parse(&url.to_string_lossy(), directory).map_or_else(|_| url.into(), |url| url.to_string().into())
 }
 
 /// Whether `path` names something other than a file of this host.
-pub(crate) fn is_remote(path: &Path) -> bool {
+pub fn is_remote(path: &Path) -> bool {
     is_nbd(path) || is_rbd(path)
 }
 

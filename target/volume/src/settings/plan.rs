@@ -16,40 +16,40 @@ use super::spec::LunAddress;
 
 /// The difference between two configurations.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Plan {
+pub struct Plan {
     /// Targets to remove.
-    pub(crate) removed_targets: Vec<IscsiName>,
+    pub removed_targets: Vec<IscsiName>,
     /// New targets, with only their image LUNs; `same_as` LUNs are in `added_luns`.
-    pub(crate) added_targets: Vec<(IscsiName, TargetSpec)>,
+    pub added_targets: Vec<(IscsiName, TargetSpec)>,
     /// Targets whose access rules, login keys, alias or redirection are different.
-    pub(crate) changed_targets: Vec<(IscsiName, TargetSpec)>,
+    pub changed_targets: Vec<(IscsiName, TargetSpec)>,
     /// Removed or replaced LUNs of the remaining targets.
-    pub(crate) removed_luns: Vec<LunAddress>,
+    pub removed_luns: Vec<LunAddress>,
     /// New or replaced LUNs.
-    pub(crate) added_luns: Vec<(LunAddress, LunSource)>,
+    pub added_luns: Vec<(LunAddress, LunSource)>,
     /// LUNs whose options are changed in place.
-    pub(crate) updated_luns: Vec<(LunAddress, LunSettings)>,
+    pub updated_luns: Vec<(LunAddress, LunSettings)>,
     /// Image LUNs that are new or replaced, or whose I/O settings changed.
-    pub(crate) io: Vec<IoChange>,
+    pub io: Vec<IoChange>,
 }
 
 /// What a reload does to the I/O settings of a LUN.
 #[derive(Clone, Debug)]
-pub(crate) struct IoChange {
-    pub(crate) lun: LunAddress,
+pub struct IoChange {
+    pub lun: LunAddress,
     /// `None` if the reload adds or replaces the LUN.
-    pub(crate) old: Option<LunIo>,
+    pub old: Option<LunIo>,
     pub(crate) new: LunIo,
 }
 
 impl Plan {
     /// Whether the plan keeps a served LUN, rather than removing or replacing it.
-    pub(crate) fn keeps(&self, lun: &LunAddress) -> bool {
+    pub fn keeps(&self, lun: &LunAddress) -> bool {
         !self.removed_targets.contains(&lun.target) && !self.removed_luns.contains(lun)
     }
 
     /// Drops `lun`, and the LUNs that are `same_as` it, from the planned additions. Returns the dropped LUNs.
-    pub(crate) fn leave_out(&mut self, lun: &LunAddress) -> Vec<LunAddress> {
+    pub fn leave_out(&mut self, lun: &LunAddress) -> Vec<LunAddress> {
         for (_, target) in self.added_targets.iter_mut().filter(|(name, _)| *name == lun.target) {
             target.luns.remove(&lun.number);
         }
@@ -67,7 +67,7 @@ impl Plan {
     ///
     /// # Errors
     /// Returns the keys that differ and need a restart.
-    pub(crate) fn between(
+    pub fn between(
         old: &ServeSpec,
         new: &ServeSpec,
         may_update: &dyn Fn(&LunAddress, &LunSettings) -> bool,
@@ -225,10 +225,7 @@ fn same_settings(one: &TargetSpec, other: &TargetSpec) -> bool {
 
 /// The names of the server-wide access settings that differ between `old` and `new`. The new values apply to
 /// clients that connect after the reload.
-pub(crate) fn changed_access_settings(
-    old: &ServeSpec,
-    new: &ServeSpec,
-) -> impl Iterator<Item = &'static str> {
+pub fn changed_access_settings(old: &ServeSpec, new: &ServeSpec) -> impl Iterator<Item = &'static str> {
     let same = [
         ("[discovery]", old.discovery == new.discovery && old.discovery_sources == new.discovery_sources),
         ("single_path", old.single_path == new.single_path),

@@ -25,7 +25,7 @@ pub fn from_file(path: &Path) -> Result<Secret, String> {
     file(path, false)
 }
 
-pub(crate) fn file(path: &Path, allow_short: bool) -> Result<Secret, String> {
+pub fn file(path: &Path, allow_short: bool) -> Result<Secret, String> {
     let content = content(path)?;
     let secret =
         from_content(&content, secret::verbatim(&content), &path.display().to_string(), allow_short)?;
@@ -34,7 +34,7 @@ pub(crate) fn file(path: &Path, allow_short: bool) -> Result<Secret, String> {
 
 /// Validates a secret given in a request. It may be saved to a file, so characters that might not be read
 /// back unchanged are rejected.
-pub(crate) fn text(text: &str, allow_short: bool) -> Result<Secret, String> {
+pub fn text(text: &str, allow_short: bool) -> Result<Secret, String> {
     if text.chars().any(|c| c.is_control() || c == '\u{feff}') {
         return Err("the secret has a control character; give such a secret in a file".into());
     }

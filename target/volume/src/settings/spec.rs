@@ -117,13 +117,13 @@ impl<F: Copy> LunSpec<F> {
 
 impl LunSpec {
     /// Converts the spec for the built-in drivers. A format that only QEMU reads becomes `None`.
-    pub(crate) fn builtin(&self) -> LunSpec<Format> {
+    pub fn builtin(&self) -> LunSpec<Format> {
         self.with_format(self.format.and_then(DiskFormat::known))
     }
 }
 
 impl LunSpec<Format> {
-    pub(crate) fn current(&self) -> LunSpec {
+    pub fn current(&self) -> LunSpec {
         self.with_format(self.format.map(DiskFormat::Builtin))
     }
 }
@@ -138,9 +138,10 @@ pub struct CreateSpec {
 }
 
 /// The authentication required at login.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Authentication {
     /// No authentication.
+    #[default]
     None,
     /// CHAP (RFC 7143 §12.1.3).
     Chap {
@@ -189,14 +190,14 @@ impl Authentication {
         })
     }
 
-    pub(crate) fn users(&self) -> &[Credential] {
+    pub fn users(&self) -> &[Credential] {
         match self {
             Self::None => &[],
             Self::Chap { users, .. } => users,
         }
     }
 
-    pub(crate) const fn mutual(&self) -> Option<&Credential> {
+    pub const fn mutual(&self) -> Option<&Credential> {
         match self {
             Self::None => None,
             Self::Chap { mutual, .. } => mutual.as_ref(),
@@ -219,7 +220,7 @@ pub struct Credential {
 }
 
 impl Credential {
-    pub(crate) fn check_name(name: &str) -> Result<(), String> {
+    pub fn check_name(name: &str) -> Result<(), String> {
         if name.is_empty() || name.len() > KEY_VALUE_LEN_MAX || name.chars().any(char::is_control) {
             return Err(format!(
                 "a CHAP user name has 1 to {KEY_VALUE_LEN_MAX} bytes and no control characters"
@@ -229,7 +230,7 @@ impl Credential {
     }
 
     /// A warning if the secret is short.
-    pub(crate) fn note(&self) -> Option<String> {
+    pub fn note(&self) -> Option<String> {
         (self.secret.bytes.len() < CHAP_SECRET_LEN_MIN).then(|| {
             format!(
                 "the CHAP secret of {:?} is shorter than {CHAP_SECRET_LEN_MIN} bytes: it can be guessed from a \

@@ -10,20 +10,20 @@
 //! * An image is the child of an earlier one only if the source's chain still has the very snapshot that the
 //!   earlier one was read from, or if their contents were compared.
 
-pub(crate) mod config;
-pub(crate) mod create;
-pub(crate) mod directory;
-pub(crate) mod error;
-pub(crate) mod freeze;
+pub mod config;
+pub mod create;
+pub mod directory;
+pub mod error;
+pub mod freeze;
 mod image;
-pub(crate) mod manifest;
-pub(crate) mod model;
-pub(crate) mod prune;
-pub(crate) mod restore;
-pub(crate) mod verify;
+pub mod manifest;
+pub mod model;
+pub mod prune;
+pub mod restore;
+pub mod verify;
 
 use std::ops::ControlFlow;
 
 /// A progress callback. It receives the step's name, the bytes done and the total bytes, and may cancel the
 /// command.
-pub(crate) type Observer<'a> = &'a dyn Fn(&str, u64, u64) -> ControlFlow<()>;
+pub type Observer<'a> = &'a dyn Fn(&str, u64, u64) -> ControlFlow<()>;

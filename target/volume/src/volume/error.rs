@@ -120,7 +120,7 @@ pub enum PrepareError {
 
 /// Why a LUN was not opened.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LunError {
+pub enum LunError {
     /// A rule forbids it.
     #[error(transparent)]
     Refused(#[from] Refusal),
@@ -130,7 +130,7 @@ pub(crate) enum LunError {
 
 impl LunError {
     /// The message for a terminal, with control characters escaped.
-    pub(crate) fn lines(&self) -> String {
+    pub fn lines(&self) -> String {
         match self {
             Self::Refused(refusal) => Vec::from_iter(refusal.sentences().iter().map(escape)).join("\n"),
             Self::Failed(error) => escape(error),
@@ -147,7 +147,7 @@ impl<E: Into<PrepareError>> From<E> for LunError {
 /// A file system that has too little space.
 #[derive(Debug, thiserror::Error)]
 #[error("needs {} in {}, where {} are free", size::display(*needed), folder.display(), size::display(*free))]
-pub(crate) struct Shortage {
+pub struct Shortage {
     pub(super) folder: PathBuf,
     pub(super) needed: u64,
     pub(super) free: u64,
@@ -155,7 +155,7 @@ pub(crate) struct Shortage {
 
 /// Why an image was not changed, or not completely.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum VolumeError {
+pub enum VolumeError {
     #[error("{} is served read-only", .0.display())]
     ReadOnly(PathBuf),
     #[error("{} is closed; use `ctl lun reopen` first", .0.display())]
@@ -289,7 +289,7 @@ impl VolumeError {
 }
 
 /// Adds `path` to an error.
-pub(crate) fn at<E: Into<Box<dyn Error + Send + Sync>>>(path: &Path) -> impl Fn(E) -> VolumeError {
+pub fn at<E: Into<Box<dyn Error + Send + Sync>>>(path: &Path) -> impl Fn(E) -> VolumeError {
     move |error| VolumeError::At { path: path.into(), source: error.into() }
 }
 

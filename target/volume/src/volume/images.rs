@@ -100,7 +100,7 @@ pub enum ImageError {
 /// # Errors
 /// Fails if no size was given, the options are invalid, or the file cannot be written. No file is left
 /// behind.
-pub(crate) fn create(lun: &LunSpec, physical_block: Option<u32>) -> Result<Option<FileKey>, ImageError> {
+pub fn create(lun: &LunSpec, physical_block: Option<u32>) -> Result<Option<FileKey>, ImageError> {
     if exists(&lun.path)? {
         return Ok(None);
     }
@@ -122,7 +122,7 @@ pub(crate) fn create(lun: &LunSpec, physical_block: Option<u32>) -> Result<Optio
 ///
 /// # Errors
 /// Fails if the file cannot be opened and locked, and as [`open_file`].
-pub(crate) fn open(
+pub fn open(
     lun: &LunSpec,
     before: Option<&ServedImage>,
     access: Access,
@@ -134,7 +134,7 @@ pub(crate) fn open(
 
 /// Checks that the locked `file` may be served as `lun`. Returns whether the LUN is writable although other
 /// images depend on the file, which is an error unless `break_children` is set.
-pub(crate) fn admit(
+pub fn admit(
     lun: &LunSpec,
     file: &Arc<HostFile>,
     dependents: &mut Dependents,
@@ -174,7 +174,7 @@ fn format_of(lun: &LunSpec, file: &HostFile, access: Access) -> Result<DiskForma
 
 /// Locks the file of `lun` and then calls `check`, which may inspect it by its path. Before the lock, the
 /// file can be replaced, and another server can add a fence.
-pub(crate) fn lock<E: From<HostFileError>>(
+pub fn lock<E: From<HostFileError>>(
     lun: &LunSpec,
     check: impl FnOnce(&HostFile) -> Result<(), E>,
 ) -> Result<Arc<HostFile>, E> {
@@ -192,7 +192,7 @@ pub(super) fn still_named(file: HostFile) -> Result<Arc<HostFile>, HostFileError
 }
 
 /// Opens the image in the locked `file`, which is not served yet, after checking it with [`admit`].
-pub(crate) fn open_admitted(
+pub fn open_admitted(
     lun: &LunSpec,
     file: Arc<HostFile>,
     before: Option<&ServedImage>,
@@ -218,7 +218,7 @@ pub(crate) fn open_admitted(
 
 /// Checks that neither a newly opened image nor its backing files were altered, and records the checksums for
 /// later checks. Every image that a LUN opens by name must pass this.
-pub(crate) fn verify(
+pub fn verify(
     OpenImage { format, disk, file }: &OpenImage,
     parents: &Arc<ParentFolders>,
 ) -> Result<(), ImageError> {
@@ -247,7 +247,7 @@ pub(super) fn try_complete_fingerprint(path: &Path, disk: &dyn Disk) {
 ///
 /// # Errors
 /// [`ImageError::File`] if the file cannot be examined, or the format of a device is ambiguous.
-pub(crate) fn as_before(
+pub fn as_before(
     lun: &LunSpec,
     before: Option<&ServedImage>,
     file: &HostFile,
@@ -312,7 +312,7 @@ fn is_same_image(before: &ServedImage, file: &HostFile) -> Result<bool, ImageErr
 ///
 /// # Errors
 /// Fails if the image or a parent is invalid, or the block size differs from the requested one.
-pub(crate) fn open_file(
+pub fn open_file(
     lun: &LunSpec,
     file: Arc<HostFile>,
     access: Access,
@@ -451,7 +451,7 @@ fn refuse_unrecovered(file: &Arc<HostFile>, format: Format) -> Result<(), HostFi
 
 /// Applies [`refuse_unrecovered`] to the backing image of a qcow2 overlay. Other formats need no check: a
 /// parent is recovered before its child is created, and cannot change afterwards.
-pub(crate) fn refuse_unrecovered_backing(
+pub fn refuse_unrecovered_backing(
     file: &Arc<HostFile>,
     format: Format,
     lineage: &Lineage,
@@ -483,7 +483,7 @@ fn unrecovered(file: &HostFile, advice: &str) -> HostFileError {
 
 /// Fails if recovering the pending writes in the image's sidecar file would break images that depend on this
 /// image.
-pub(crate) fn check_recovery_is_safe(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
+pub fn check_recovery_is_safe(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
     if !recover_unflushed(file, format, Access::ReadOnly).unwrap_or(false) {
         return Ok(());
     }
@@ -519,7 +519,7 @@ fn find_sidecar(file: &Arc<HostFile>, format: Format, access: Access) -> Result<
 
 /// The access mode for a LUN's image.
 #[must_use]
-pub(crate) const fn access_of<F>(lun: &LunSpec<F>) -> Access {
+pub const fn access_of<F>(lun: &LunSpec<F>) -> Access {
     if lun.read_only { Access::ReadOnly } else { Access::ReadWrite }
 }
 
@@ -528,7 +528,7 @@ pub(crate) const fn access_of<F>(lun: &LunSpec<F>) -> Access {
 ///
 /// # Errors
 /// As [`create`] and [`open`].
-pub(crate) fn check(
+pub fn check(
     lun: &LunSpec,
     before: Option<&ServedImage>,
     parents: &Arc<ParentFolders>,

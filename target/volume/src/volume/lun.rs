@@ -31,29 +31,29 @@ use crate::store::{LunFolder, Naa, PortNumbers};
 
 /// Targets with open disks.
 #[derive(Debug)]
-pub(crate) struct Prepared {
+pub struct Prepared {
     /// The targets.
-    pub(crate) targets: Vec<PreparedTarget>,
+    pub targets: Vec<PreparedTarget>,
     /// Relative target port identifiers of all target ports. They are stored with the LUNs that the ports
     /// export.
     pub(crate) port_numbers: PortNumbers,
     /// Warnings for the operator.
-    pub(crate) notes: Vec<String>,
+    pub notes: Vec<String>,
     /// The directories that may contain parents of differencing disks.
-    pub(crate) parents: Arc<ParentFolders>,
+    pub parents: Arc<ParentFolders>,
 }
 
 impl Prepared {
     /// The state directory of the first LUN.
     #[must_use]
-    pub(crate) fn first_state(&self) -> Option<&Path> {
+    pub fn first_state(&self) -> Option<&Path> {
         let mut luns = self.targets.iter().flat_map(|target| target.luns.values());
         luns.next().map(|lun| lun.folder.path())
     }
 
     /// Flushes and cleanly closes every disk. Returns those that could not be closed.
     #[must_use]
-    pub(crate) fn close(&self) -> Vec<(PathBuf, CloseError)> {
+    pub fn close(&self) -> Vec<(PathBuf, CloseError)> {
         let mut seen = HashSet::new();
         let luns = self.targets.iter().flat_map(|target| target.luns.values());
         let once = luns.filter(|lun| seen.insert(Arc::as_ptr(lun)));
@@ -63,46 +63,46 @@ impl Prepared {
 
 /// A target with open disks.
 #[derive(Debug)]
-pub(crate) struct PreparedTarget {
+pub struct PreparedTarget {
     /// Its name, configured or stored.
-    pub(crate) name: IscsiName,
+    pub name: IscsiName,
     /// Human-readable alias.
-    pub(crate) alias: Option<String>,
+    pub alias: Option<String>,
     /// Its logical units, by number. Targets that export the same unit hold the same `Arc`.
-    pub(crate) luns: BTreeMap<u16, Arc<PreparedLun>>,
+    pub luns: BTreeMap<u16, Arc<PreparedLun>>,
     /// How initiators log in.
-    pub(crate) authentication: Authentication,
+    pub authentication: Authentication,
     /// The allowed initiators and their LUN maps.
-    pub(crate) access: Access,
+    pub access: Access,
     /// Portal groups that expose it.
-    pub(crate) portal_groups: PortalGroups,
+    pub portal_groups: PortalGroups,
     /// Where logins are redirected.
-    pub(crate) redirect: Option<Redirect>,
+    pub redirect: Option<Redirect>,
 }
 
 /// A logical unit with its open disk.
 #[derive(Debug)]
-pub(crate) struct PreparedLun {
+pub struct PreparedLun {
     /// The canonical path of the LUN's original image. Inserting another medium does not change it.
-    pub(crate) path: PathBuf,
+    pub path: PathBuf,
     /// Its format.
-    pub(crate) format: DiskFormat,
+    pub format: DiskFormat,
     /// The currently loaded image.
     pub(crate) image: Mutex<LunImage>,
     /// Whether the image was created when this LUN was opened.
-    pub(crate) created: bool,
+    pub created: bool,
     /// The stored NAA designator. It identifies the LUN within the server, even if initiators see a different
     /// designator.
-    pub(crate) naa: Naa,
+    pub naa: Naa,
     pub(crate) properties: Mutex<Properties>,
     /// The LUN's `read_only` option, which applies to every medium.
-    pub(crate) read_only: AtomicBool,
+    pub read_only: AtomicBool,
     /// The disk, which can be exchanged while it is served.
-    pub(crate) disk: Arc<SwappableDisk>,
+    pub disk: Arc<SwappableDisk>,
     /// The logical unit's configuration, as passed to the server.
-    pub(crate) unit: Arc<UnitConfig>,
+    pub unit: Arc<UnitConfig>,
     /// The state directory, held open.
-    pub(crate) folder: LunFolder,
+    pub folder: LunFolder,
 }
 
 /// A loaded image, and how it was opened. `F` is [`Format`] for an image that a built-in driver reads.
@@ -124,7 +124,7 @@ impl LunImage {
 
     /// Returns the image with its built-in `Format`, for a command that changes its files. Fails if QEMU or
     /// an NBD server does the image's I/O.
-    pub(crate) fn builtin(&self) -> Result<LunImage<Format>, VolumeError> {
+    pub fn builtin(&self) -> Result<LunImage<Format>, VolumeError> {
         let Self { spec, format, file } = self;
         let refusal = || VolumeError::OtherDriver { path: spec.path.clone(), format: *format };
         Ok(LunImage {
@@ -137,20 +137,20 @@ impl LunImage {
 
 impl PreparedLun {
     /// Takes the mutex that guards the currently loaded image.
-    pub(crate) fn image(&self) -> MutexGuard<'_, LunImage> {
+    pub fn image(&self) -> MutexGuard<'_, LunImage> {
         self.image.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn properties(&self) -> Properties {
+    pub fn properties(&self) -> Properties {
         self.properties.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn set_properties(&self, properties: Properties) {
+    pub fn set_properties(&self, properties: Properties) {
         *self.properties.lock().unwrap_or_else(PoisonError::into_inner) = properties;
     }
 
     /// The properties that this LUN would have with `settings`.
-    pub(crate) fn properties_by(&self, settings: &LunSettings) -> Properties {
+    pub fn properties_by(&self, settings: &LunSettings) -> Properties {
         let serial = settings.serial.as_ref().map_or(&*self.folder.identity().serial, Serial::as_str);
         Properties {
             identity: settings.identity.clone(),
@@ -161,17 +161,17 @@ impl PreparedLun {
     }
 
     /// Builds the `LunSetup` with which the server exports this logical unit as LUN `number`.
-    pub(crate) fn setup(&self, number: u16) -> LunSetup {
+    pub fn setup(&self, number: u16) -> LunSetup {
         LunSetup { number, unit: self.unit.clone(), properties: self.properties() }
     }
 
     /// The NAA designator that initiators see.
-    pub(crate) fn reported_naa(&self) -> String {
+    pub fn reported_naa(&self) -> String {
         self.properties().identity.naa.as_ref().map_or_else(|| self.naa.to_string(), ToString::to_string)
     }
 
     /// The open files of the image and its parents, the nearest first. Does not block.
-    pub(crate) fn files(&self, parents: &ParentFolders) -> Vec<Arc<HostFile>> {
+    pub fn files(&self, parents: &ParentFolders) -> Vec<Arc<HostFile>> {
         let file = self.image().file.clone();
         file.map(|file| parents.files.chain(&file, self.disk.chain_depth())).unwrap_or_default()
     }
@@ -184,7 +184,7 @@ impl PreparedLun {
     }
 
     /// Replaces the current image. The old file is closed outside the lock, since its file system may hang.
-    pub(crate) fn set_image(&self, image: LunImage) {
+    pub fn set_image(&self, image: LunImage) {
         let before = std::mem::replace(&mut *self.image(), image);
         drop(before);
     }
@@ -192,7 +192,7 @@ impl PreparedLun {
     /// Records the image's backing files, name, format, inode and length for the next start. For an inserted
     /// medium, records only the backing files. Call after resizing or replacing the image. A failure is only
     /// logged, since the format can be detected from the content.
-    pub(crate) fn keep_image(&self) {
+    pub fn keep_image(&self) {
         let image = self.image().clone();
         let own = image.file.iter().map(|file| (image.spec.path.clone(), file.clone()));
         let extents = self.extents().into_iter().map(|file| (file.path().to_owned(), file));
@@ -240,7 +240,7 @@ impl PreparedLun {
 
     /// Records the LUN's number in `target`, and returns a warning if the number has changed. A failure is
     /// only logged.
-    pub(crate) fn keep_number(&self, target: &IscsiName, number: u16) -> Option<String> {
+    pub fn keep_number(&self, target: &IscsiName, number: u16) -> Option<String> {
         let (kept, image) = (self.folder.keep_number(target.as_str(), number), self.path.display());
         let before = kept.inspect_err(|error| tracing::warn!(%image, %error, "cannot record the LUN number"));
         Some(format!(
@@ -251,12 +251,12 @@ impl PreparedLun {
     }
 
     #[cfg(feature = "cli")]
-    pub(crate) fn cache(&self) -> Cache {
+    pub fn cache(&self) -> Cache {
         if self.disk.is_direct_io() || gateway_of(self).is_some() { Cache::None } else { Cache::Writeback }
     }
 
     /// Switches the cache mode. Blocks until the running requests have completed. An RBD LUN is never cached.
-    pub(crate) fn set_cache(&self, cache: Cache) -> Result<(), ImageError> {
+    pub fn set_cache(&self, cache: Cache) -> Result<(), ImageError> {
         #[cfg(feature = "cli")]
         if gateway_of(self).is_some() {
             return Ok(());
@@ -271,7 +271,7 @@ impl PreparedLun {
     ///
     /// # Errors
     /// Fails if the disk cannot be closed, or a writable image was replaced or deleted while it was served.
-    pub(crate) fn close(&self) -> Result<(), CloseError> {
+    pub fn close(&self) -> Result<(), CloseError> {
         let is_lost = |file: &Arc<HostFile>| {
             !file.is_at(file.path()) && (file.path().exists() || file.current_path().is_none())
         };
@@ -306,7 +306,7 @@ impl PreparedLun {
     }
 
     /// The extents of its VMDK image. Does not block.
-    pub(crate) fn extents(&self) -> Vec<Arc<HostFile>> {
+    pub fn extents(&self) -> Vec<Arc<HostFile>> {
         self.disk.with_nbd(NbdBackend::extents).unwrap_or_default()
     }
 }
@@ -320,23 +320,23 @@ pub(super) fn set_mark(file: &HostFile, folder: &LunFolder) {
 
 /// The group membership of an RBD LUN; `None` for a file.
 #[cfg(feature = "cli")]
-pub(crate) fn gateway_of(lun: &PreparedLun) -> Option<&GatewayLun> {
+pub fn gateway_of(lun: &PreparedLun) -> Option<&GatewayLun> {
     lun.unit.reservations.ownership.as_any().and_then(<dyn Any>::downcast_ref)
 }
 
 /// An optional LUN that could not be opened.
 #[derive(Clone, Debug)]
-pub(crate) struct FailedLun {
-    pub(crate) path: PathBuf,
-    pub(crate) read_only: bool,
-    pub(crate) reason: String,
+pub struct FailedLun {
+    pub path: PathBuf,
+    pub read_only: bool,
+    pub reason: String,
 }
 
 impl FailedLun {
-    pub(crate) fn new(lun: &LunSettings, error: &impl ToString) -> Self {
+    pub fn new(lun: &LunSettings, error: &impl ToString) -> Self {
         let path = if is_rbd(&lun.path) { lun.path.clone() } else { absolute(&lun.path) };
         Self { path, read_only: lun.read_only, reason: error.to_string() }
     }
 }
 
-pub(crate) type FailedLuns = BTreeMap<LunAddress, FailedLun>;
+pub type FailedLuns = BTreeMap<LunAddress, FailedLun>;

@@ -19,14 +19,14 @@
 //! Each imports only from those above it in the table.
 
 #[cfg(feature = "cli")]
-pub(crate) mod backup;
-pub(crate) mod change;
-pub(crate) mod create;
-pub(crate) mod error;
-pub(crate) mod images;
-pub(crate) mod lun;
-pub(crate) mod open;
-pub(crate) mod parallel;
-pub(crate) mod rules;
-pub(crate) mod source;
-pub(crate) mod space;
+pub mod backup;
+pub mod change;
+pub mod create;
+pub mod error;
+pub mod images;
+pub mod lun;
+pub mod open;
+pub mod parallel;
+pub mod rules;
+pub mod source;
+pub mod space;

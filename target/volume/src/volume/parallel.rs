@@ -6,7 +6,7 @@ use crate::limits::SIDE_BY_SIDE_MAX;
 
 /// Runs `work` on `items` in a bounded number of threads, and returns the results in order. The items do
 /// their I/O concurrently, and one hung item does not keep the others from running.
-pub(crate) fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+pub fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let threads = items.len().min(SIDE_BY_SIDE_MAX);
     let left = Mutex::new(items.into_iter().enumerate());
     let next = || left.lock().unwrap_or_else(PoisonError::into_inner).next();

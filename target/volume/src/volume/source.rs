@@ -17,7 +17,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub(crate) use self::space::Space;
+pub use self::space::Space;
 use super::error::{VolumeError, at};
 use super::rules::backing::check_chain;
 use crate::backend::file::stamps::Stamps;
@@ -34,7 +34,7 @@ use crate::limits::CONTAINERS_MAX;
 
 /// The progress, in bytes, of one step of opening or copying an image.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Progress {
+pub struct Progress {
     /// The name of the step, such as "decompressing".
     pub(crate) activity: &'static str,
     pub(crate) done: u64,
@@ -42,25 +42,25 @@ pub(crate) struct Progress {
 }
 
 /// Receives progress, and may cancel the work.
-pub(crate) type Report<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+pub type Report<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 
 /// A read-only disk, whose files are locked against writers.
-pub(crate) struct Source {
-    pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) format: DiskFormat,
+pub struct Source {
+    pub disk: Arc<dyn Disk>,
+    pub format: DiskFormat,
     /// The image file. For an unpacked image, this is an anonymous temporary file that reports the path of
     /// the outermost container.
-    pub(crate) file: Arc<HostFile>,
-    pub(crate) lineage: Lineage,
+    pub file: Arc<HostFile>,
+    pub lineage: Lineage,
     /// The containers that were unpacked, outermost first.
-    pub(crate) containers: Vec<Container>,
+    pub containers: Vec<Container>,
     /// The files' lengths and modification times, to detect that the source changed during a copy.
-    pub(crate) stamps: Stamps,
+    pub stamps: Stamps,
 }
 
 impl Source {
     /// The disk's geometry, with logical blocks of `block` bytes if its format does not record their size.
-    pub(crate) fn geometry(&self, block: Option<u32>) -> Geometry {
+    pub fn geometry(&self, block: Option<u32>) -> Geometry {
         let geometry = self.disk.geometry();
         let is_recorded = self.format == Format::Vhd || self.format == Format::Vhdx;
         match block.filter(|block| !is_recorded && geometry.size.is_multiple_of((*block).into())) {
@@ -75,7 +75,7 @@ impl Source {
 
     /// Returns the free-space check for a copy into `folder`. The check is active only if the source may be
     /// compressed, because the copy can then be larger than the source file.
-    pub(crate) fn space(&self, folder: &Path) -> Space {
+    pub fn space(&self, folder: &Path) -> Space {
         let may_expand = !self.containers.is_empty()
             || !matches!(self.format, DiskFormat::Builtin(Format::Raw | Format::Vhd | Format::Vhdx));
         if may_expand { Space::of(folder) } else { Space::default() }
@@ -84,7 +84,7 @@ impl Source {
 
 /// What to open, and how.
 #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the program unpacks"))]
-pub(crate) struct Request<'a> {
+pub struct Request<'a> {
     pub(crate) path: &'a Path,
     /// The format of the image, inside any containers. `None`: detected from name and content.
     pub(crate) format: Option<DiskFormat>,
@@ -130,7 +130,7 @@ enum UnpackError {
 /// Whether the file at `path` is a container (a compressed file or an OVA), or an image that needs QEMU
 /// because it has no built-in [`Format`].
 #[cfg(feature = "cli")]
-pub(crate) fn is_foreign(path: &Path, format: Option<DiskFormat>) -> Result<bool, VolumeError> {
+pub fn is_foreign(path: &Path, format: Option<DiskFormat>) -> Result<bool, VolumeError> {
     let outer = Named { file: HostFile::open(path, Access::ReadOnly)?, name: path.into() };
     let found = DiskFormat::decide(&outer.file, path, format, Access::ReadOnly);
     Ok(outer.container().map_err(at(path))?.is_some() || matches!(found, Ok(DiskFormat::Qemu(_))))
@@ -145,7 +145,7 @@ impl Request<'_> {
     }
 
     /// Unpacks and opens the image. The error names the file.
-    pub(crate) fn open(&self, report: Report<'_>) -> Result<Source, VolumeError> {
+    pub fn open(&self, report: Report<'_>) -> Result<Source, VolumeError> {
         let path = self.path;
         let mut current = Named { file: HostFile::open(path, Access::ReadOnly)?, name: path.into() };
         // Look up the parents of a compressed image as if it had been decompressed in place.

@@ -39,7 +39,7 @@ fn shared_reserve_of(image: &Path) -> PathBuf {
 
 /// Preallocates a reserve file, which can be deleted to make room when the file system is full. Does so only
 /// if `image` has snapshots or is a differencing disk, and enough space is free.
-pub(crate) fn keep_reserve(image: &Path, is_child: bool) {
+pub fn keep_reserve(image: &Path, is_child: bool) {
     let mut path = reserve_of(image);
     if Catalog::load(image).ok().flatten().is_none_or(|catalog| catalog.snapshots.is_empty()) {
         drop(fs::remove_file(path));
@@ -57,7 +57,7 @@ pub(crate) fn keep_reserve(image: &Path, is_child: bool) {
 }
 
 /// Frees space by deleting the reserve file of each image whose file system is almost full.
-pub(crate) fn use_reserves(images: &[&Path]) {
+pub fn use_reserves(images: &[&Path]) {
     let needed = RESERVE.saturating_mul(images.len() as u64);
     let short: Vec<_> =
         images.iter().filter(|image| available(image).is_some_and(|free| free < needed)).collect();

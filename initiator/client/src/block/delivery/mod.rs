@@ -67,8 +67,7 @@ pub use reconnect::{Loss, Reconnect, ReconnectLimits};
 pub(crate) use replay::ClaimKind;
 pub use shape::{Shape, check};
 pub use verdict::Ended;
-#[cfg(feature = "node")]
-pub(crate) use witnesses::Witnesses;
+pub use witnesses::Witnesses;
 
 use crate::block::io::{Cause, Event, Io, IoError, Outcome};
 use crate::iscsi::commands::Request;

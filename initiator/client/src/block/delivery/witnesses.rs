@@ -34,7 +34,7 @@ struct Candidate {
 /// and verified after an outage. A flush moves blocks from `unflushed` to `durable`. Both lists are ordered
 /// oldest first, and no two entries overlap.
 #[derive(Debug, Default)]
-pub(crate) struct Witnesses {
+pub struct Witnesses {
     durable: VecDeque<Witness>,
     unflushed: VecDeque<Candidate>,
     verifying: bool,
@@ -43,7 +43,7 @@ pub(crate) struct Witnesses {
 impl Witnesses {
     /// Records `block`, the first block of a completed write, for later verification. `position` is the
     /// write's sequence number, or `None` if the write is already durable.
-    pub(crate) fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
+    pub fn written(&mut self, offset: u64, block: Bytes, position: Option<u64>) {
         // Skip a block of zeroes, because it would probably be identical in a restored backup.
         if lunkeep_common::compare::is_zero(&block) {
             return;
@@ -66,7 +66,7 @@ impl Witnesses {
 
     /// Handles a successful flush of the writes up to sequence number `covers`, by moving their blocks from
     /// `unflushed` to `durable`.
-    pub(crate) fn flushed(&mut self, covers: u64) {
+    pub fn flushed(&mut self, covers: u64) {
         while self.unflushed.front().is_some_and(|candidate| candidate.position <= covers)
             && let Some(candidate) = self.unflushed.pop_front()
         {
@@ -76,7 +76,7 @@ impl Witnesses {
 
     /// Stops tracking the blocks that overlap `range`. Call this before sending a write, because even a
     /// failed write may change the medium.
-    pub(crate) fn forget(&mut self, range: &Range<u64>) {
+    pub fn forget(&mut self, range: &Range<u64>) {
         let is_outside = |start: u64, end: u64| end <= range.start || range.end <= start;
         self.durable.retain(|witness| is_outside(witness.range.start, witness.range.end));
         self.unflushed.retain(|entry| is_outside(entry.offset, entry.offset + entry.block.len() as u64));
@@ -84,7 +84,7 @@ impl Witnesses {
     }
 
     /// Marks every sampled block to be read back and verified, because the device may have restarted.
-    pub(crate) fn suspect(&mut self) {
+    pub fn suspect(&mut self) {
         self.unflushed.clear();
         self.durable.iter_mut().for_each(|witness| witness.unverified = true);
         self.verifying = !self.durable.is_empty();
@@ -95,13 +95,13 @@ impl Witnesses {
     }
 
     /// Returns a read request for each sampled block that is not yet verified.
-    pub(crate) fn requests(&self) -> impl Iterator<Item = Io> {
+    pub fn requests(&self) -> impl Iterator<Item = Io> {
         let unverified = self.durable.iter().filter(|witness| witness.unverified);
         unverified.map(|Witness { range, .. }| Io::Read { offset: range.start, len: range.end - range.start })
     }
 
     /// Checks the data read by one of the [requests](Self::requests). Returns false if the block has changed.
-    pub(crate) fn verify(&mut self, offset: u64, data: &[u8]) -> bool {
+    pub fn verify(&mut self, offset: u64, data: &[u8]) -> bool {
         let Some(witness) = self.durable.iter_mut().find(|witness| witness.range.start == offset) else {
             return true;
         };

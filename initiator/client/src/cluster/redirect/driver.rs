@@ -131,7 +131,7 @@ impl Redirected {
 
     /// Forwards pending events from the underlying device to subscribers. This also happens whenever a
     /// request completes.
-    pub(crate) fn forward_events(&self) {
+    pub fn forward_events(&self) {
         self.shared.with(|_, _| {});
     }
 

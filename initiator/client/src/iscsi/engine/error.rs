@@ -115,7 +115,7 @@ pub enum Error {
 
 impl Error {
     /// Whether the target is unavailable for now, so that the same login may succeed later.
-    pub(crate) const fn is_transient(&self) -> bool {
+    pub const fn is_transient(&self) -> bool {
         match self {
             Self::Resolve { .. } | Self::Connect { .. } | Self::Slow { .. } | Self::Lost { .. } => true,
             Self::Login { error, .. } => is_target_error(error),

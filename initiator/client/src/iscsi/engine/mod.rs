@@ -28,10 +28,10 @@ mod initiator;
 mod joiner;
 mod login;
 mod pending;
-pub(crate) mod retry;
+pub mod retry;
 #[doc(hidden)]
 pub mod secret;
-pub(crate) mod stable_file;
+pub mod stable_file;
 #[doc(hidden)]
 pub mod state;
 #[doc(hidden)]

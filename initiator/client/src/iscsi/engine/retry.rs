@@ -16,7 +16,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Runs a command, with a limited number of retries after a unit attention, a deferred error or a busy
 /// status.
-pub(crate) async fn until_processed<T, F>(mut command: impl FnMut() -> F) -> Result<T, Error>
+pub async fn until_processed<T, F>(mut command: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {

@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 ///
 /// # Errors
 /// Fails on any I/O error. [`read`] then returns either the old or the new content.
-pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     replace_by(path, content, |temporary| Ok(temporary.persist(path).map(drop)?))
 }
 
@@ -48,7 +48,7 @@ fn replace_by(
 ///
 /// # Errors
 /// `NotFound` if nothing is stored, or any other I/O error.
-pub(crate) fn read(path: &Path) -> io::Result<String> {
+pub fn read(path: &Path) -> io::Result<String> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => fs::read_to_string(backup(path)),
         read => read,
@@ -59,8 +59,7 @@ pub(crate) fn read(path: &Path) -> io::Result<String> {
 ///
 /// # Errors
 /// Fails if either exists and cannot be removed.
-#[cfg(any(feature = "cli", test))]
-pub(crate) fn remove(path: &Path) -> io::Result<()> {
+pub fn remove(path: &Path) -> io::Result<()> {
     remove_if_present(&backup(path))?;
     remove_if_present(path)
 }

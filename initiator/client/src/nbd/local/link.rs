@@ -20,7 +20,7 @@ pub(super) struct Link {
 }
 
 /// Checks that this process can provide a device at `path`, and changes nothing.
-pub(crate) fn check(path: &Path) -> io::Result<()> {
+pub fn check(path: &Path) -> io::Result<()> {
     split(path)?;
     if fs::symlink_metadata(path).is_ok() && !is_device_link(path) {
         return Err(io::Error::other("the file exists and is not a link to an NBD or loop device"));

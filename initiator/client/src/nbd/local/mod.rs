@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Socket;
 use link::Link;
-pub(crate) use link::check;
+pub use link::check;
 use session::Session;
 
 /// Timeout for setting up a device, and for the device's helper process to respond or exit.
@@ -44,7 +44,7 @@ const POLL_PAUSE: Duration = Duration::from_millis(3);
 /// Attaches the NBD export at socket `server` as the block device `path`, until [`stop`] is called or
 /// `interrupted` completes. `silence` is an optional timeout in seconds, after which the device fails if the
 /// server has not responded.
-pub(crate) async fn run(
+pub async fn run(
     path: &Path,
     server: &Path,
     silence: Option<u64>,
@@ -152,7 +152,7 @@ async fn provider(
 }
 
 /// Succeeds if the device is ready and, if `server` is given, connected to it.
-pub(crate) async fn status(path: &Path, server: Option<&Path>) -> io::Result<()> {
+pub async fn status(path: &Path, server: Option<&Path>) -> io::Result<()> {
     match provider(&Link::create(path)?, server, |_| true).await? {
         Provider::Ready(_) => fs::metadata(path).map(drop),
         Provider::Other => Err(io::Error::other("the device belongs to another process")),
@@ -162,7 +162,7 @@ pub(crate) async fn status(path: &Path, server: Option<&Path>) -> io::Result<()>
 
 /// Flushes and detaches the device, or cleans up after its process was killed. Does nothing if the device is
 /// connected to a server other than `server`. The inner result is that of the flush.
-pub(crate) async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::Result<()>> {
+pub async fn stop(path: &Path, server: Option<&Path>) -> io::Result<io::Result<()>> {
     let Some(link) = Link::open(path)? else { return Ok(Ok(())) };
     let mut flushed = Ok(());
     match provider(&link, server, |error| error.kind() == io::ErrorKind::NotFound).await? {
@@ -194,7 +194,7 @@ fn flush(path: &Path) -> io::Result<()> {
 /// Fails the requests that were in flight when the device's process was killed, and keeps the symbolic link.
 /// Only kernel NBD needs this: without a timeout it waits for their replies until it is disconnected
 /// (`recv_work` and `nbd_xmit_timeout` in `nbd.c`).
-pub(crate) async fn abort(path: &Path) -> io::Result<()> {
+pub async fn abort(path: &Path) -> io::Result<()> {
     let Some(link) = Link::open(path)? else { return Ok(()) };
     let indices: Vec<u32> = devices(&link)?.iter().filter_map(|name| nbd_index(name)).collect();
     if indices.is_empty() || !matches!(provider(&link, None, |_| false).await?, Provider::Nobody) {

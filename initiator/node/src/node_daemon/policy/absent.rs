@@ -25,7 +25,7 @@ impl Absent {
     /// * if a member has claimed the group since, because the target grants a claim to only one node;
     /// * if the node did not hold the group and was not about to, because it was leaving or knew that the
     ///   group is stopped.
-    pub(crate) fn update<'a>(
+    pub fn update<'a>(
         &mut self,
         cluster: &ClusterSettings,
         situation: &Situation,

@@ -28,7 +28,7 @@ pub enum Place {
 
 /// Whether a node's failure to stop a resource prevents other nodes from starting the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Block {
+pub enum Block {
     #[serde(rename = "c")]
     Cleared,
     /// An operator has run `unblock`, so other nodes may start the group despite the failed stop. The failed
@@ -201,7 +201,7 @@ impl DesiredState {
         *count = count.saturating_add(1);
     }
 
-    pub(crate) fn block(&self, group: &str, node: NodeId) -> Block {
+    pub fn block(&self, group: &str, node: NodeId) -> Block {
         self.block_entry(group, node).map_or(Block::Cleared, |entry| entry.value)
     }
 
@@ -219,7 +219,7 @@ impl DesiredState {
     /// Sets the group's `Block` entry for `node`, and returns whether it has changed. The entry's version is
     /// simply incremented, without applying `UpdateOrigin::least_version`, so that a delayed `unblock`
     /// command cannot override a later stop failure.
-    pub(crate) fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
+    pub fn set_block(&mut self, group: &str, node: NodeId, block: Block, by: NodeId) -> bool {
         self.write_block(group, node, block, by, None)
     }
 
@@ -293,7 +293,7 @@ impl DesiredState {
     }
 
     /// Drops the entries of groups and nodes that are not configured.
-    pub(crate) fn prune(&mut self, cluster: &ClusterSettings) {
+    pub fn prune(&mut self, cluster: &ClusterSettings) {
         self.places.retain(|group, _| cluster.group(group).is_some());
         self.pardons.retain(|group, _| cluster.group(group).is_some());
         self.blocks.retain(|group, entries| {

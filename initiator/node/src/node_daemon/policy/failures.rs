@@ -28,7 +28,7 @@ pub struct Failures {
 
 impl Failures {
     /// Records a failure.
-    pub(crate) fn record(&mut self, now: Moment, group: &GroupSettings) -> Verdict {
+    pub fn record(&mut self, now: Moment, group: &GroupSettings) -> Verdict {
         self.recent.retain(|at| now.saturating_sub(*at) < group.restart_window);
         self.recent.push_back(now);
         let count = u32::try_from(self.recent.len()).unwrap_or(u32::MAX);
@@ -41,7 +41,7 @@ impl Failures {
     }
 
     /// Bans the group from this node, and returns the time at which the ban expires.
-    pub(crate) fn ban(&mut self, now: Moment, group: &GroupSettings) -> Moment {
+    pub fn ban(&mut self, now: Moment, group: &GroupSettings) -> Moment {
         let until =
             now + doubled(group.retry_after, self.given_up).min(RETRY_AFTER_MAX.max(group.retry_after));
         self.recent.clear();
@@ -57,7 +57,7 @@ impl Failures {
     }
 
     /// Forgets all failures once the group has been online for `restart_window`.
-    pub(crate) fn online_since(&mut self, since: Moment, now: Moment, group: &GroupSettings) {
+    pub fn online_since(&mut self, since: Moment, now: Moment, group: &GroupSettings) {
         if now.saturating_sub(since) >= group.restart_window {
             *self = Self::default();
         }

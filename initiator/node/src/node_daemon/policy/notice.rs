@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// The kind of an event; docs/reference/cluster-configuration.md lists them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum EventKind {
+pub enum EventKind {
     /// The node begins to claim the group's LUNs.
     Claiming,
     Claimed,
@@ -58,7 +58,7 @@ pub(crate) enum EventKind {
 
 impl EventKind {
     /// The event kind under which release 0.1.1 would report this event.
-    pub(crate) const fn general(self) -> Self {
+    pub const fn general(self) -> Self {
         match self {
             Self::WritesLost => Self::Lost,
             Self::Blocked => Self::Failed,
@@ -70,7 +70,7 @@ impl EventKind {
 
 /// An event of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct GroupEvent {
+pub struct GroupEvent {
     pub(crate) kind: EventKind,
     /// Index of the resource concerned.
     pub(crate) resource: Option<usize>,

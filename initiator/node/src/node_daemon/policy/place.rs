@@ -47,7 +47,7 @@ pub struct Placement {
 ///
 /// A shared group belongs to the first eligible nodes, and nodes that already hold it come first. A node that
 /// blocks the group still counts as one of those nodes.
-pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, share: &Share) -> Placement {
+pub fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, share: &Share) -> Placement {
     let Situation { members, wishes, .. } = situation;
     let known = |node: NodeId| -> Option<(Standing, &Share)> {
         let report = members.get(&node)?;

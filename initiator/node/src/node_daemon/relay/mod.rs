@@ -98,7 +98,7 @@ async fn read_message<T: DeserializeOwned>(stream: &mut DuplexStream) -> io::Res
 /// # Errors
 /// Fails if the helper is unreachable or refuses. After [`Refusal::Unheard`] the helper may nevertheless hold
 /// the LUN.
-pub(crate) async fn ask(
+pub async fn ask(
     addresses: &[SocketAddr],
     secret: &Secret,
     plea: &ProxyRequest,

@@ -7,8 +7,8 @@
 mod checksum;
 mod model;
 mod resolve;
-pub(crate) mod secrets;
-pub(crate) mod tables;
+pub mod secrets;
+pub mod tables;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -16,12 +16,12 @@ mod time;
 use std::path::Path;
 
 use lunkeep_common::config::{ConfigError, Problem};
-pub(crate) use model::{
-    ClusterSettings, GroupSettings, LunSettings, NodeSettings, ResourceSettings, StopFailure,
-};
+pub(crate) use model::StopFailure;
+pub use model::{ClusterSettings, GroupSettings, LunSettings, NodeSettings, ResourceSettings};
+
 pub use model::{Failback, Isolated, PathLost, Portals, Start};
 pub(super) use resolve::devices::abort as device_abort;
-pub(crate) use resolve::resolve;
+pub use resolve::resolve;
 
 use crate::cluster::keys::NodeId;
 use crate::limits::CONFIG_LEN_MAX;
@@ -39,7 +39,7 @@ pub enum LoadError {
 
 /// Reads the file at `path`, finds the node called `name` (by default the host name) and checks the secret
 /// files that it needs. Relative paths start at the file's directory.
-pub(crate) fn load(path: &Path, name: Option<&str>) -> Result<(ClusterSettings, NodeId), LoadError> {
+pub fn load(path: &Path, name: Option<&str>) -> Result<(ClusterSettings, NodeId), LoadError> {
     let (file, text) = (path.display().to_string(), read(path)?);
     let directory = path.parent().unwrap_or(Path::new(""));
     let error = |problems| ConfigError::new(&file, &text, problems);
@@ -52,7 +52,7 @@ pub(crate) fn load(path: &Path, name: Option<&str>) -> Result<(ClusterSettings, 
 }
 
 /// Returns the text of a configuration file.
-pub(crate) fn read(path: &Path) -> Result<String, LoadError> {
+pub fn read(path: &Path) -> Result<String, LoadError> {
     let unreadable =
         |reason: String| LoadError::Wrong(ConfigError::unreadable(path.display().to_string(), &reason));
     let length = path.metadata().map_err(|error| unreadable(error.to_string()))?.len();
@@ -64,7 +64,7 @@ pub(crate) fn read(path: &Path) -> Result<String, LoadError> {
 }
 
 /// Parses `text` without reading any file. `name` is the file name for error messages.
-pub(crate) fn parse(name: &str, text: &str, directory: &Path) -> Result<ClusterSettings, ConfigError> {
+pub fn parse(name: &str, text: &str, directory: &Path) -> Result<ClusterSettings, ConfigError> {
     resolve(&deserialize(name, text)?, directory).map_err(|problems| ConfigError::new(name, text, problems))
 }
 

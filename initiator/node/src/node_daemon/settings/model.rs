@@ -22,30 +22,30 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 pub type Portals = HashMap<IscsiName, Vec<TargetAddress>>;
 
 #[derive(Clone, Debug)]
-pub(crate) struct ClusterSettings {
-    pub(crate) name: String,
+pub struct ClusterSettings {
+    pub name: String,
     /// Prefix of the cluster's reservation keys.
-    pub(crate) tag: NonZeroU16,
+    pub tag: NonZeroU16,
     /// Parent of the nodes' state directories; `None` selects the user's default.
-    pub(crate) state: Option<PathBuf>,
-    pub(crate) heartbeat: Duration,
+    pub state: Option<PathBuf>,
+    pub heartbeat: Duration,
     /// The number of missed heartbeats after which a node is considered failed.
-    pub(crate) misses: u32,
+    pub misses: u32,
     /// How long a group's resources may run without a lease renewal before they are killed.
-    pub(crate) self_fence: Duration,
+    pub self_fence: Duration,
     /// How long a newly started node waits for preferred nodes.
-    pub(crate) join_wait: Duration,
-    pub(crate) secret_file: Option<PathBuf>,
-    pub(crate) portals: Portals,
+    pub join_wait: Duration,
+    pub secret_file: Option<PathBuf>,
+    pub portals: Portals,
     /// The watchdog device.
-    pub(crate) watchdog: Option<PathBuf>,
+    pub watchdog: Option<PathBuf>,
     /// Maximum bytes of unflushed writes that each exclusive claim buffers for replay after a target crash.
     pub(crate) replay_buffer: u64,
-    pub(crate) nodes: BTreeMap<NodeId, NodeSettings>,
+    pub nodes: BTreeMap<NodeId, NodeSettings>,
     /// LUNs that act as quorum tie-breakers.
-    pub(crate) coordinators: Vec<LunSettings>,
+    pub coordinators: Vec<LunSettings>,
     /// The groups, in the order of the configuration file.
-    pub(crate) groups: Vec<GroupSettings>,
+    pub groups: Vec<GroupSettings>,
 }
 
 impl ClusterSettings {
@@ -54,7 +54,7 @@ impl ClusterSettings {
     }
 
     /// The node's name, or `node N` if it is not configured.
-    pub(crate) fn name_of(&self, node: NodeId) -> String {
+    pub fn name_of(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| format!("node {node}"), |node| node.name.clone())
     }
 
@@ -63,49 +63,49 @@ impl ClusterSettings {
     }
 
     /// The listen address of the node's metrics.
-    pub(crate) fn metrics(&self, node: NodeId) -> Option<SocketAddr> {
+    pub fn metrics(&self, node: NodeId) -> Option<SocketAddr> {
         self.nodes.get(&node)?.metrics
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct NodeSettings {
-    pub(crate) name: String,
+pub struct NodeSettings {
+    pub name: String,
     /// The node's heartbeat addresses, one for each network.
-    pub(crate) addresses: Vec<SocketAddr>,
-    pub(crate) votes: u16,
+    pub addresses: Vec<SocketAddr>,
+    pub votes: u16,
     /// The initiator name. `None` selects the generated name that is stored in the state directory.
-    pub(crate) initiator: Option<IscsiName>,
+    pub initiator: Option<IscsiName>,
     pub(crate) metrics: Option<SocketAddr>,
 }
 
 /// LUNs and resources that move together.
 #[derive(Clone, Debug)]
-pub(crate) struct GroupSettings {
-    pub(crate) name: String,
+pub struct GroupSettings {
+    pub name: String,
     /// The allowed nodes, in order of preference.
-    pub(crate) nodes: Vec<NodeId>,
+    pub nodes: Vec<NodeId>,
     /// The number of nodes that run the group at the same time. If it exceeds one, they share the LUNs.
-    pub(crate) nodes_at_once: u32,
-    pub(crate) failback: Failback,
-    pub(crate) isolated: Isolated,
+    pub nodes_at_once: u32,
+    pub failback: Failback,
+    pub isolated: Isolated,
     /// Maximum number of restarts on the same node within `restart_window`.
-    pub(crate) restarts: u32,
-    pub(crate) restart_window: Duration,
+    pub restarts: u32,
+    pub restart_window: Duration,
     /// Initial delay before the group is retried on a node where it has failed.
-    pub(crate) retry_after: Duration,
+    pub retry_after: Duration,
     /// How long the owner may lack a path to a LUN while another node has one.
-    pub(crate) path_wait: Duration,
-    pub(crate) path_lost: PathLost,
+    pub path_wait: Duration,
+    pub path_lost: PathLost,
     /// The LUNs, in the order in which they are claimed. The node that claims the first LUN may preempt other
     /// nodes' claims on the rest.
-    pub(crate) luns: Vec<LunSettings>,
+    pub luns: Vec<LunSettings>,
     /// The resources, sorted so that each comes after its dependencies.
-    pub(crate) resources: Vec<ResourceSettings>,
+    pub resources: Vec<ResourceSettings>,
 }
 
 impl GroupSettings {
-    pub(crate) const fn is_shared(&self) -> bool {
+    pub const fn is_shared(&self) -> bool {
         self.nodes_at_once > 1
     }
 }
@@ -140,43 +140,43 @@ pub enum PathLost {
 
 /// A LUN of a group, or a coordinator.
 #[derive(Clone, Debug)]
-pub(crate) struct LunSettings {
-    pub(crate) name: String,
-    pub(crate) url: Url,
+pub struct LunSettings {
+    pub name: String,
+    pub url: Url,
     /// Holds the CHAP secret of the URL's user.
-    pub(crate) secret_file: Option<PathBuf>,
+    pub secret_file: Option<PathBuf>,
 }
 
 impl LunSettings {
     /// The suffix of the LUN's environment variables.
-    pub(crate) fn variable(&self) -> String {
+    pub fn variable(&self) -> String {
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
         self.name.chars().map(plain).collect()
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct ResourceSettings {
-    pub(crate) name: String,
-    pub(crate) agent: Agent,
-    pub(crate) start: Start,
+pub struct ResourceSettings {
+    pub name: String,
+    pub agent: Agent,
+    pub start: Start,
     /// The stop command. If there is none, a `run` process is stopped with SIGTERM.
-    pub(crate) stop: Option<Vec<String>>,
-    pub(crate) monitor: Option<Vec<String>>,
+    pub stop: Option<Vec<String>>,
+    pub monitor: Option<Vec<String>>,
     /// Indices of its dependencies in [`GroupSettings::resources`], all lower than its own.
-    pub(crate) after: Vec<usize>,
+    pub after: Vec<usize>,
     pub(crate) needs_quorum: bool,
     pub(crate) user: Option<String>,
     pub(crate) directory: Option<PathBuf>,
     /// The environment variables from the `env` key, plus the variables that an OCF agent expects.
-    pub(crate) environment: Vec<(String, String)>,
+    pub environment: Vec<(String, String)>,
     /// The configured timeout, if any. [`ResourceSettings::timeout`] applies the defaults.
-    pub(crate) start_timeout: Option<Duration>,
-    pub(crate) stop_timeout: Option<Duration>,
+    pub start_timeout: Option<Duration>,
+    pub stop_timeout: Option<Duration>,
     /// The timeouts from the OCF agent's metadata, which the daemon loads at startup.
     pub(crate) advertised: Timeouts,
     /// Time between two calls of `monitor`.
-    pub(crate) interval: Duration,
+    pub interval: Duration,
     pub(crate) on_stop_failure: StopFailure,
 }
 
@@ -191,7 +191,7 @@ pub(crate) enum StopFailure {
 
 impl ResourceSettings {
     /// A resource with plain commands and default settings.
-    pub(crate) const fn new(name: String, start: Start) -> Self {
+    pub const fn new(name: String, start: Start) -> Self {
         Self {
             name,
             agent: Agent::Commands,
@@ -213,7 +213,7 @@ impl ResourceSettings {
 
     /// The timeout of `operation`. An OCF agent advertises minimum timeouts, so they can only raise the
     /// defaults.
-    pub(crate) fn timeout(&self, operation: Operation) -> Duration {
+    pub fn timeout(&self, operation: Operation) -> Duration {
         match operation {
             Operation::Run | Operation::Start => {
                 self.start_timeout.unwrap_or(START_TIMEOUT.max(self.advertised.start))
@@ -227,12 +227,7 @@ impl ResourceSettings {
     }
 
     /// Prepares `command` as an operation of the resource. `group` is the environment of the whole group.
-    pub(crate) fn launch(
-        &self,
-        operation: Operation,
-        command: &[String],
-        group: &[(String, String)],
-    ) -> Launch {
+    pub fn launch(&self, operation: Operation, command: &[String], group: &[(String, String)]) -> Launch {
         let interval = if operation == Operation::Monitor { self.interval } else { Duration::ZERO };
         let mut environment = group.to_vec();
         environment.push(("LUNKEEP_RESOURCE".into(), self.name.clone()));

@@ -60,7 +60,7 @@ pub(super) fn check(file: &File, directory: &Path, cluster: &ClusterSettings, no
 }
 
 /// Returns a warning for each secret file that `node` needs and that other users can read.
-pub(crate) fn exposed(cluster: &ClusterSettings, node: NodeId) -> Vec<String> {
+pub fn exposed(cluster: &ClusterSettings, node: NodeId) -> Vec<String> {
     let groups = cluster.groups.iter().filter(|group| group.nodes.contains(&node));
     let luns = groups.flat_map(|group| &group.luns).chain(&cluster.coordinators);
     let files: BTreeSet<&PathBuf> =

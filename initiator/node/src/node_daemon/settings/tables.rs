@@ -10,7 +10,7 @@ use toml::Spanned;
 pub type At<T> = Spanned<T>;
 
 /// Every table with its keys, in the order of the documentation.
-pub(crate) const KEYS: [(&str, &[&str]); 6] = [
+pub const KEYS: [(&str, &[&str]); 6] = [
     (
         "",
         &[
@@ -75,7 +75,7 @@ pub(crate) const KEYS: [(&str, &[&str]); 6] = [
 ];
 
 /// Hints for error messages about unknown keys.
-pub(crate) const DICTIONARY: Dictionary = Dictionary {
+pub const DICTIONARY: Dictionary = Dictionary {
     keys: &KEYS,
     elsewhere: &[
         ("nodes", "write one [[node]] for each node"),
@@ -97,7 +97,7 @@ pub(crate) const DICTIONARY: Dictionary = Dictionary {
 /// The whole file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct File {
+pub struct File {
     pub(crate) cluster: At<String>,
     pub(crate) tag: Option<At<u16>>,
     pub(crate) state: Option<At<String>>,
@@ -121,7 +121,7 @@ pub(crate) struct File {
 /// `[[node]]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Node {
+pub struct Node {
     pub(crate) name: At<String>,
     pub(crate) id: Option<At<u16>>,
     pub(crate) addresses: At<Vec<At<String>>>,
@@ -133,7 +133,7 @@ pub(crate) struct Node {
 /// `[[coordinator]]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Coordinator {
+pub struct Coordinator {
     pub(crate) name: Option<At<String>>,
     pub(crate) url: At<String>,
     pub(crate) user: Option<At<String>>,
@@ -141,7 +141,7 @@ pub(crate) struct Coordinator {
 }
 
 impl Coordinator {
-    pub(crate) fn to_lun(&self) -> Lun {
+    pub fn to_lun(&self) -> Lun {
         let (name, user, secret_file) = (self.name.clone(), self.user.clone(), self.secret_file.clone());
         Lun { name, url: self.url.clone(), user, secret_file, device: None }
     }
@@ -150,7 +150,7 @@ impl Coordinator {
 /// `[[group]]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Group {
+pub struct Group {
     pub(crate) name: At<String>,
     pub(crate) nodes: Option<At<Vec<At<String>>>>,
     pub(crate) nodes_at_once: Option<At<u32>>,
@@ -170,7 +170,7 @@ pub(crate) struct Group {
 /// `[[group.lun]]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Lun {
+pub struct Lun {
     pub(crate) name: Option<At<String>>,
     pub(crate) url: At<String>,
     pub(crate) user: Option<At<String>>,
@@ -195,7 +195,7 @@ pub(crate) enum Device {
 /// `[[group.resource]]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Resource {
+pub struct Resource {
     pub(crate) name: At<String>,
     pub(crate) ocf: Option<At<String>>,
     pub(crate) params: Option<At<Variables>>,

@@ -19,7 +19,7 @@ use crate::node_daemon::settings::{ClusterSettings, GroupSettings, PathLost};
 
 /// An event from a group's storage task.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum StorageEvent {
+pub enum StorageEvent {
     /// `Ok` if every LUN has a session, or else the reason why one has none.
     Path(Result<(), String>),
     /// Reports which disk is behind one of the group's LUNs, as a checksum of the disk's identity.
@@ -84,7 +84,7 @@ pub struct Storage {
 impl Storage {
     /// Starts the storage task, which logs in to each LUN. Each session uses its own initiator port (ISID),
     /// numbered consecutively from `slot`. Events go to `reports`, tagged with `group`.
-    pub(crate) fn spawn(
+    pub fn spawn(
         context: StorageContext,
         group: usize,
         spec: &GroupSettings,
@@ -170,7 +170,7 @@ impl Drop for Storage {
 
 /// The node's identity, settings and directories, for its storage tasks.
 #[derive(Clone, Debug)]
-pub(crate) struct StorageContext {
+pub struct StorageContext {
     /// The cluster's configuration.
     pub(crate) cluster: Arc<ClusterSettings>,
     /// This node.

@@ -22,7 +22,7 @@ use crate::node_daemon::settings::LunSettings;
 /// # Errors
 /// Fails if the slot cannot be taken or the CHAP secret cannot be read. The message names the target or the
 /// file.
-pub(crate) fn login_config(
+pub fn login_config(
     context: &StorageContext,
     slot: u16,
     spec: &LunSettings,
@@ -66,7 +66,8 @@ pub(super) async fn open(
     let peers = Some(context.peers.clone());
     let config =
         ClaimedConfig { watch, peers, ..ClaimedConfig::new(lun, context.cluster.tag, context.node, mode) };
-    let options = ClaimOptions { replay_buffer: context.cluster.replay_buffer, ..ClaimOptions::default() };
+    let mut options = ClaimOptions::default();
+    options.replay_buffer = context.cluster.replay_buffer;
     Claimed::open_with(config, options).await.map_err(|error| {
         let replaced = matches!(&error, ClaimError::Open(OpenError::Identity { .. }));
         let help =

@@ -38,9 +38,9 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 pub use handle::Storage;
-pub(crate) use handle::StorageContext;
-pub(crate) use handle::StorageEvent;
-pub(crate) use login::login_config;
+pub use handle::StorageContext;
+pub use handle::StorageEvent;
+pub use login::login_config;
 
 use super::relay::IncomingRequest;
 use super::settings::{LunSettings, Portals};

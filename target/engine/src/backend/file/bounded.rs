@@ -23,7 +23,7 @@ fn overdue() -> MutexGuard<'static, Vec<(PathBuf, Weak<()>)>> {
 }
 
 /// A file system call that runs in the background with a deadline. Several calls can be pending at once.
-pub(crate) struct Call<T> {
+pub struct Call<T> {
     path: PathBuf,
     deadline: Instant,
     /// `None` if the call was not started, because an earlier call for the same path has timed out and is
@@ -34,11 +34,7 @@ pub(crate) struct Call<T> {
 impl<T: Send + 'static> Call<T> {
     /// Runs `work` on `path` in the background. `work` may continue after the caller has timed out, so any
     /// late side effects must be harmless.
-    pub(crate) fn start(
-        path: &Path,
-        storage: Storage,
-        work: impl FnOnce(&Path) -> T + Send + 'static,
-    ) -> Self {
+    pub fn start(path: &Path, storage: Storage, work: impl FnOnce(&Path) -> T + Send + 'static) -> Self {
         let is_overdue = overdue().iter().any(|(other, _)| other == path);
         let running = (!is_overdue).then(|| {
             let ((sender, result), token, path) = (mpsc::channel(), Arc::new(()), path.to_owned());
@@ -53,7 +49,7 @@ impl<T: Send + 'static> Call<T> {
     }
 
     /// Blocks until the call returns. Fails with `TimedOut`, naming the path, if it takes too long.
-    pub(crate) fn wait(self) -> io::Result<T> {
+    pub fn wait(self) -> io::Result<T> {
         let error = |kind, what| io::Error::new(kind, format!("{}: {what}", self.path.display()));
         if let Some((result, running)) = self.running {
             match result.recv_timeout(self.deadline.saturating_duration_since(Instant::now())) {
@@ -69,14 +65,11 @@ impl<T: Send + 'static> Call<T> {
 }
 
 /// Starts a [`Call`] and waits for it.
-pub(crate) fn call<T: Send + 'static>(
-    path: &Path,
-    work: impl FnOnce(&Path) -> T + Send + 'static,
-) -> io::Result<T> {
+pub fn call<T: Send + 'static>(path: &Path, work: impl FnOnce(&Path) -> T + Send + 'static) -> io::Result<T> {
     Call::start(path, Storage::default(), work).wait()
 }
 
 /// Blocks while the file system of `path` hangs. Network file systems never answer statfs(2) from a cache.
-pub(crate) fn ping(path: &Path) {
+pub fn ping(path: &Path) {
     let _ = rustix::fs::statfs(path);
 }

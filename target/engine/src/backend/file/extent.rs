@@ -20,13 +20,13 @@ const SECTOR: u64 = 512;
 
 /// Where a file or device stores its data.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Extent {
+pub struct Extent {
     /// A unique identifier of this file or device.
-    pub(crate) name: String,
+    pub name: String,
     /// The identifier of the underlying disk or file, after resolving partitions and loop devices.
-    pub(crate) base: String,
+    pub base: String,
     /// The range that this extent occupies in `base`.
-    pub(crate) bytes: Range<u64>,
+    pub bytes: Range<u64>,
     /// The path of the underlying file; `None` if `base` is not a file.
     pub(crate) file: Option<PathBuf>,
 }
@@ -46,7 +46,7 @@ impl Extent {
 
 /// Identifies the storage behind the file or block device at `path`. Returns `None` for a device that has no
 /// unique ID in sysfs.
-pub(crate) fn identify(path: &Path) -> io::Result<Option<Extent>> {
+pub fn identify(path: &Path) -> io::Result<Option<Extent>> {
     let Some(found) = stat::metadata(path)? else { return Ok(None) };
     if found.is_file() {
         // Inode numbers repeat between file systems, so add the creation time, or else the device number.
@@ -59,7 +59,7 @@ pub(crate) fn identify(path: &Path) -> io::Result<Option<Extent>> {
 
 /// Whether two block devices are on different disks that report the same ID. These can be two paths to one
 /// disk, or disks whose ID is not unique, as with tgt's default designators.
-pub(crate) fn have_duplicate_id(one: &Path, other: &Path) -> bool {
+pub fn have_duplicate_id(one: &Path, other: &Path) -> bool {
     let disk = |path: &Path| {
         let device = sysfs_folder(path.metadata().ok()?.rdev()).ok()??;
         let disk = if device.join("partition").exists() { device.parent()?.into() } else { device };

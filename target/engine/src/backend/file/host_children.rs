@@ -45,17 +45,17 @@ pub fn beside(path: &Path, format: Format, file: &Arc<dyn BlockFile>) -> Vec<Pat
     found
 }
 
-pub(crate) fn unlocked(path: &Path) -> io::Result<Arc<dyn BlockFile>> {
+pub fn unlocked(path: &Path) -> io::Result<Arc<dyn BlockFile>> {
     Ok(Arc::new(HostFile::unlocked(probe(path)?, path)))
 }
 
 /// The UUID by which child images refer to the image at `path`.
-pub(crate) fn identity_at(path: &Path, format: Format) -> io::Result<Uuid> {
+pub fn identity_at(path: &Path, format: Format) -> io::Result<Uuid> {
     format.identity(&unlocked(path)?).map_err(io::Error::other)
 }
 
 /// The reference to a parent, if the file at `path` is a valid differencing disk of `format`.
-pub(crate) fn link_at(path: &Path, format: Format) -> io::Result<Option<Link>> {
+pub fn link_at(path: &Path, format: Format) -> io::Result<Option<Link>> {
     let file = unlocked(path)?;
     if !format.may_be_in(&*file)? {
         return Ok(None);
@@ -75,7 +75,7 @@ fn names_parent(path: &Path, format: Format, names: &[&OsStr], id: Uuid) -> io::
 }
 
 /// Whether the image at `path` is a child of `parent`.
-pub(crate) fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result<bool> {
+pub fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result<bool> {
     let parent_file = unlocked(parent)?;
     if !format.may_be_in(&*parent_file)? {
         return Ok(false);
@@ -90,7 +90,7 @@ pub(crate) fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result
 /// Records in an extended attribute of the image `parent` that it has a child image in `folder`. Release
 /// 0.1.1 relies on this attribute, and it is also needed if the parent is moved without its children. Does
 /// nothing if extended attributes are unsupported.
-pub(crate) fn note_folder(parent: &Path, folder: &Path) {
+pub fn note_folder(parent: &Path, folder: &Path) {
     let (Ok(parent), Ok(folder)) = (parent.canonicalize(), folder.canonicalize()) else { return };
     // A search for children covers the parent's own directory. Record `folder` only if it is a different
     // directory, or if the parent has several hard links.
@@ -104,7 +104,7 @@ pub(crate) fn note_folder(parent: &Path, folder: &Path) {
 }
 
 /// Undoes [`note_folder`], if permitted.
-pub(crate) fn forget_folder(parent: &Path, folder: &Path) {
+pub fn forget_folder(parent: &Path, folder: &Path) {
     let _ = removexattr(parent, attribute_of(folder));
 }
 
@@ -113,7 +113,7 @@ fn attribute_of(folder: &Path) -> String {
 }
 
 /// The directories that may contain child images of `parent`, as recorded by [`note_folder`].
-pub(crate) fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
     let (mut names, mut value) = (vec![0; ATTRIBUTE_LEN_MAX], vec![0; ATTRIBUTE_LEN_MAX]);
     let len = match listxattr(parent, &mut names[..]) {
         Err(Errno::OPNOTSUPP) => 0,
@@ -132,7 +132,7 @@ pub(crate) fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// The differencing disks of `format` in `folder`. Missing and inaccessible files are skipped.
-pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Vec<(PathBuf, Link)>> {
+pub fn differencing_disks(folder: &Path, format: Format) -> io::Result<Vec<(PathBuf, Link)>> {
     // Skip raw images, because an initiator could write data that makes one look like a differencing disk.
     let is_wanted = |path: &Path| Format::of_extension(path) != Some(Format::Raw) && !is_temporary(path);
     scan(folder, is_wanted, move |path| link_at(path, format))
@@ -141,7 +141,7 @@ pub(crate) fn differencing_disks(folder: &Path, format: Format) -> io::Result<Ve
 /// The qcow2, VMDK and VDI images in `folder` that have a backing file, each with that file's canonical path.
 /// `.img` files are examined too, because cloud images use that extension. With `any_name`, so is every file
 /// except VHD and VHDX, because libvirt's overlays can have any extension.
-pub(crate) fn overlays(folder: &Path, any_name: bool) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+pub fn overlays(folder: &Path, any_name: bool) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     let is_wanted = |path: &Path| match DiskFormat::of_extension(path) {
         // Skip flat VMDK extents, because an initiator could write data that makes one look like an overlay.
         Some(DiskFormat::Qemu(_)) => !is_flat_extent(path),
@@ -164,7 +164,7 @@ pub(crate) fn overlays(folder: &Path, any_name: bool) -> io::Result<Vec<(PathBuf
 }
 
 /// The VMDK descriptors in `folder`, each with the canonical paths of its extents.
-pub(crate) fn descriptors(folder: &Path) -> io::Result<Vec<(PathBuf, Vec<PathBuf>)>> {
+pub fn descriptors(folder: &Path) -> io::Result<Vec<(PathBuf, Vec<PathBuf>)>> {
     let is_wanted =
         |path: &Path| QemuFormat::of_extension(path) == Some(QemuFormat::Vmdk) && !is_flat_extent(path);
     let found = scan(folder, is_wanted, |path| extent_names(&*unlocked(path)?).map(Some))?;

@@ -38,8 +38,8 @@ mod cache_record;
 mod checksum_cache;
 pub(super) mod device;
 mod direct;
-pub(crate) mod header_guard;
-pub(crate) mod mark;
+pub mod header_guard;
+pub mod mark;
 mod mount;
 mod sidecar;
 mod sys;
@@ -120,7 +120,7 @@ pub(super) fn key_of(metadata: &Metadata) -> FileKey {
 
 /// Whether `path` is a "silly rename": the name that NFS, FUSE or SMB gives a deleted file that is still
 /// open.
-pub(crate) fn is_silly_name(path: &Path) -> bool {
+pub fn is_silly_name(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     [".nfs", ".fuse_hidden", ".__smb"].iter().any(|prefix| name.starts_with(prefix))
 }
@@ -253,7 +253,7 @@ impl HostFile {
     }
 
     /// Wraps a file without locking it, for inspection. Reads may see another process's partial changes.
-    pub(crate) fn unlocked(file: File, path: &Path) -> Self {
+    pub fn unlocked(file: File, path: &Path) -> Self {
         Self {
             file: Arc::new(file),
             has_extents: false,
@@ -296,7 +296,7 @@ impl HostFile {
     }
 
     /// The identity that distinguishes this file from a later file with the same name. Does not block.
-    pub(crate) const fn id(&self) -> Option<ImageId> {
+    pub const fn id(&self) -> Option<ImageId> {
         self.id
     }
 
@@ -307,7 +307,7 @@ impl HostFile {
     }
 
     /// The path that the file has now, unless it was deleted. Blocks.
-    pub(crate) fn current_path(&self) -> Option<PathBuf> {
+    pub fn current_path(&self) -> Option<PathBuf> {
         current_path(&self.file).filter(|path| !is_silly_name(path) && self.is_at(path))
     }
 
@@ -324,7 +324,7 @@ impl HostFile {
     }
 
     /// The length now. For a block device, [`BlockFile::len`] gives the length that is in use. Blocks.
-    pub(crate) fn current_len(&self) -> io::Result<u64> {
+    pub fn current_len(&self) -> io::Result<u64> {
         // All I/O is positional, so the file offset is free to use.
         Ok(rustix::fs::seek(&self.file, rustix::fs::SeekFrom::End(0))?)
     }
@@ -359,7 +359,7 @@ impl HostFile {
     }
 
     /// A weak reference to the open file, for a monitor that must not keep it locked.
-    pub(crate) fn descriptor(&self) -> std::sync::Weak<File> {
+    pub fn descriptor(&self) -> std::sync::Weak<File> {
         Arc::downgrade(&self.file)
     }
 
@@ -374,12 +374,12 @@ impl HostFile {
     }
 
     /// The logical sector size of a block device.
-    pub(crate) fn sector_size(&self) -> Option<u32> {
+    pub fn sector_size(&self) -> Option<u32> {
         self.device.as_ref().map(|device| device.sector)
     }
 
     /// Fails if the file's length or headers have changed since [`BlockFile::note_loaded`].
-    pub(crate) fn check_unchanged(&self) -> io::Result<()> {
+    pub fn check_unchanged(&self) -> io::Result<()> {
         match self.stamp.get() {
             Some(stamp) if !stamp.has_same_headers(&self.file)? => Err(stamps::modified(&self.path)),
             _ => Ok(()),
@@ -393,13 +393,13 @@ impl HostFile {
 
     /// Makes writes and syncs fail once another process is found to have changed the sector at `offset`, or
     /// to have truncated the file. Reads continue, because a reopen inspects the new content.
-    pub(crate) fn guard_header(&self, offset: u64) -> io::Result<()> {
+    pub fn guard_header(&self, offset: u64) -> io::Result<()> {
         let len = self.len()?;
         self.header_guard.get_or_init(|| Arc::new(HeaderGuard::new(&self.file, len, offset)));
         Ok(())
     }
 
-    pub(crate) fn header_guard(&self) -> Option<&Arc<HeaderGuard>> {
+    pub fn header_guard(&self) -> Option<&Arc<HeaderGuard>> {
         self.header_guard.get()
     }
 
@@ -409,7 +409,7 @@ impl HostFile {
     }
 
     /// See [`HeaderGuard::try_check`].
-    pub(crate) fn try_check_header(&self) -> io::Result<()> {
+    pub fn try_check_header(&self) -> io::Result<()> {
         self.header_guard().map_or(Ok(()), |guard| guard.try_check(&self.file))
     }
 
@@ -465,7 +465,7 @@ impl HostFile {
     }
 
     /// Makes the modification time final and durable, which `fdatasync` does not.
-    pub(crate) fn sync_modified(&self) -> io::Result<()> {
+    pub fn sync_modified(&self) -> io::Result<()> {
         // An SMB server updates the time some seconds after a write, unless the client has set it.
         if is_smb(fstatfs(&self.file)) {
             drop(self.file.set_modified(self.file.metadata()?.modified()?));

@@ -38,7 +38,7 @@ pub struct ParentFolders {
     /// Golden images: the base images that the user has named in a LUN's `from` setting.
     goldens: Mutex<HashSet<PathBuf>>,
     open: Mutex<HashMap<FileKey, Weak<dyn Disk>>>,
-    pub(crate) files: super::open_parents::OpenParents,
+    pub files: super::open_parents::OpenParents,
 }
 
 impl ParentFolders {
@@ -60,28 +60,28 @@ impl ParentFolders {
     }
 
     /// Returns a copy that finds the same files, but neither shares nor records open parents with `self`.
-    pub(crate) fn separate(&self) -> Arc<Self> {
+    pub fn separate(&self) -> Arc<Self> {
         let goldens = self.goldens.lock().unwrap_or_else(PoisonError::into_inner).clone();
         Arc::new(Self { folders: self.folders.clone(), goldens: goldens.into(), ..Self::default() })
     }
 
     /// Allows the golden image `golden` as a parent regardless of its location. Its own parents may be in the
     /// same directory as `golden`.
-    pub(crate) fn allow_golden(&self, golden: &Path) {
+    pub fn allow_golden(&self, golden: &Path) {
         let golden = golden.canonicalize();
         self.goldens.lock().unwrap_or_else(PoisonError::into_inner).extend(golden);
     }
 
     /// Whether `parent` is below the directory of `child` or below a configured parent directory. Golden
     /// images, which are allowed anywhere, get no special treatment here. Both paths are canonical.
-    pub(crate) fn allows(&self, child: &Path, parent: &Path) -> bool {
+    pub fn allows(&self, child: &Path, parent: &Path) -> bool {
         let mut folders = self.folders.iter().map(PathBuf::as_path).chain(child.parent());
         folders.any(|folder| parent.starts_with(folder))
     }
 
     /// Follows the open parent images of `child`, and returns the path of the first that was registered with
     /// `allow_golden`.
-    pub(crate) fn golden_of(&self, child: Option<Arc<HostFile>>) -> Option<PathBuf> {
+    pub fn golden_of(&self, child: Option<Arc<HostFile>>) -> Option<PathBuf> {
         let chain = std::iter::successors(child, |file| self.files.of(file.key().ok()?));
         let ancestors: Vec<PathBuf> =
             chain.take(MAX_CHAIN_DEPTH).skip(1).map(|file| file.path().into()).collect();
@@ -215,7 +215,7 @@ fn parse_name(name: &str) -> Option<Name> {
 /// The canonical paths to try for the parent `name` of a child in `folder`, most preferred first.
 ///
 /// Each directory is searched only when it is reached, and yields an error if it hangs.
-pub(crate) fn candidates<'a>(
+pub fn candidates<'a>(
     folder: &'a Path,
     allowed: &'a [PathBuf],
     name: &str,

@@ -1,9 +1,9 @@
 //! Files and block devices of the host: opening, locking, creating, and finding the parents of an image.
 
-pub(crate) mod bounded;
+pub mod bounded;
 #[doc(hidden)]
 pub mod environment;
-pub(crate) mod extent;
+pub mod extent;
 #[doc(hidden)]
 pub mod host_children;
 #[doc(hidden)]
@@ -12,14 +12,14 @@ mod host_lock;
 #[doc(hidden)]
 pub mod host_parents;
 pub(super) mod lock_holder;
-pub(crate) mod mount_options;
+pub mod mount_options;
 #[doc(hidden)]
 pub mod new_file;
 mod open_parents;
-pub(crate) mod stamps;
+pub mod stamps;
 mod tracked_disk;
 
 pub use environment::HostEnvironment;
 pub use host_file::{HostFile, HostFileError};
 pub use host_parents::ParentFolders;
-pub(crate) use tracked_disk::TrackedDisk;
+pub use tracked_disk::TrackedDisk;

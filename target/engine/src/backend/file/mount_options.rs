@@ -7,7 +7,7 @@ use super::HostFile;
 
 /// A mount option, as mountinfo shows it (`cifs_show_options` and `nfs_show_mount_options` in Linux).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Hazard {
+pub enum Hazard {
     #[error("its file system is mounted with `nostrictsync`, which drops flushes; mount it without that")]
     NoFlushes,
     #[error("its file system is mounted with `{0}`, so other hosts cannot see that it is in use")]
@@ -16,7 +16,7 @@ pub(crate) enum Hazard {
 
 /// The most dangerous option of the mount that contains `file`. `None` if the mount has no dangerous option,
 /// or cannot be found.
-pub(crate) fn hazard(file: &HostFile) -> Option<Hazard> {
+pub fn hazard(file: &HostFile) -> Option<Hazard> {
     let file = file.descriptor().upgrade()?;
     // Check only NFS and SMB. The two literals are the CIFS and SMB2 magic numbers from statfs(2).
     let kind = i128::from(fstatfs(&*file).ok()?.f_type) & 0xffff_ffff;

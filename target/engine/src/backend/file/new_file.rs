@@ -101,7 +101,7 @@ impl NewFile {
 
     /// Syncs the new file and renames it over the old file. `self` must outlive the call to [`replace`],
     /// because a rollback renames the new file back to its temporary name.
-    pub(crate) fn install(&self, swap: &mut Swap) -> io::Result<()> {
+    pub fn install(&self, swap: &mut Swap) -> io::Result<()> {
         self.file.sync_data()?;
         swap.install(&self.temporary)
     }
@@ -109,7 +109,7 @@ impl NewFile {
 
 /// Performs the steps of [`replace`], and makes each step durable before starting the next.
 #[derive(Debug)]
-pub(crate) struct Swap {
+pub struct Swap {
     replacement: Replacement,
     path: PathBuf,
     begun: bool,
@@ -117,7 +117,7 @@ pub(crate) struct Swap {
 
 impl Swap {
     /// Gives the old file its backup name, unless that was done already.
-    pub(crate) fn back_up(&mut self) -> io::Result<()> {
+    pub fn back_up(&mut self) -> io::Result<()> {
         if !std::mem::replace(&mut self.begun, true) {
             self.replacement.back_up()?;
             HostFile::sync_folder_of(self.replacement.backup())?;
@@ -126,7 +126,7 @@ impl Swap {
     }
 
     /// Renames the file at `from` over the old file.
-    pub(crate) fn install(&mut self, from: &Path) -> io::Result<()> {
+    pub fn install(&mut self, from: &Path) -> io::Result<()> {
         self.back_up()?;
         self.replacement.install(from)?;
         HostFile::sync_folder_of(&self.path)?;
@@ -146,7 +146,7 @@ impl Swap {
 /// the old or the new file.
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}; the rollback failed too: {rollback}")]
-pub(crate) struct RollbackFailed {
+pub struct RollbackFailed {
     cause: io::Error,
     rollback: io::Error,
 }
@@ -156,7 +156,7 @@ pub(crate) struct RollbackFailed {
 ///
 /// # Errors
 /// Returns the error of `work`, wrapped in [`RollbackFailed`] if the rollback fails too.
-pub(crate) fn replace<T>(
+pub fn replace<T>(
     path: &Path,
     old: FileKey,
     keep: Option<&Path>,
@@ -212,7 +212,7 @@ pub fn place_of(path: &Path) -> Result<PathBuf, HostFileError> {
 }
 
 /// Whether `path` is the temporary name of a [`NewFile`].
-pub(crate) fn is_temporary(path: &Path) -> bool {
+pub fn is_temporary(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
 }
 
@@ -265,7 +265,7 @@ pub fn imitate(file: &File, path: &Path) {
 }
 
 /// Removes what a crash has left in `folder`. Reads it once per process, however many images it holds.
-pub(crate) fn remove_abandoned_once(folder: &Path) {
+pub fn remove_abandoned_once(folder: &Path) {
     static VISITED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
     let is_first = VISITED.lock().unwrap_or_else(PoisonError::into_inner).insert(folder.into());
     if is_first {
@@ -274,7 +274,7 @@ pub(crate) fn remove_abandoned_once(folder: &Path) {
 }
 
 /// Removes abandoned temporary files.
-pub(crate) fn remove_abandoned(folder: &Path) {
+pub fn remove_abandoned(folder: &Path) {
     let Ok(entries) = folder.read_dir() else { return };
     for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)) {
         // A file is locked before it is written, so only a recent empty one can be in use without a lock.

@@ -9,7 +9,7 @@ use crate::image::FileKey;
 
 /// Weak references to the open parents.
 #[derive(Debug, Default)]
-pub(crate) struct OpenParents(Mutex<Inner>);
+pub struct OpenParents(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -49,12 +49,12 @@ impl OpenParents {
     }
 
     /// Returns `image` followed by its open parents, up to `depth` files in total.
-    pub(crate) fn chain(&self, image: &Arc<HostFile>, depth: usize) -> Vec<Arc<HostFile>> {
+    pub fn chain(&self, image: &Arc<HostFile>, depth: usize) -> Vec<Arc<HostFile>> {
         std::iter::successors(Some(image.clone()), |file| self.of(file.key().ok()?)).take(depth).collect()
     }
 
     /// The open parents and extents of `image`, at any depth.
-    pub(crate) fn dependencies(&self, image: FileKey) -> Vec<Arc<HostFile>> {
+    pub fn dependencies(&self, image: FileKey) -> Vec<Arc<HostFile>> {
         let (inner, mut found, mut next) = (self.lock(), HashSet::new(), vec![image]);
         while let Some(image) = next.pop() {
             let named = inner.references.iter().filter(|(from, _)| *from == image).map(|(_, to)| *to);
@@ -79,7 +79,7 @@ impl OpenParents {
     }
 
     /// The open parent of `child`.
-    pub(crate) fn of(&self, child: FileKey) -> Option<Arc<HostFile>> {
+    pub fn of(&self, child: FileKey) -> Option<Arc<HostFile>> {
         let inner = self.lock();
         let (parent, own) = inner.parent_of.get(&child)?;
         let mut handles = inner.files.iter().filter(|(key, _)| key == parent);

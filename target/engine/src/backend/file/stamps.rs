@@ -25,7 +25,7 @@ const SMB_TIME_DELAY: Duration = Duration::from_secs(30);
 const HEADERS: [u64; 3] = [0, 64 << 10, 128 << 10];
 
 /// A hash of the header blocks within the first `len` bytes.
-pub(crate) fn hash_headers(file: &File, len: u64) -> io::Result<u64> {
+pub fn hash_headers(file: &File, len: u64) -> io::Result<u64> {
     // With `cache=none` the descriptor has O_DIRECT, which needs aligned memory and whole blocks.
     let (mut hasher, mut block) = (DefaultHasher::new(), Buffer::aligned(4096, 4096));
     for offset in HEADERS.into_iter().filter(|offset| *offset < len) {
@@ -90,7 +90,7 @@ impl Stamp {
 
 /// The stamps of the files that are being copied. Does not keep the files open.
 #[derive(Debug)]
-pub(crate) struct Stamps(Vec<StampedFile>);
+pub struct Stamps(Vec<StampedFile>);
 
 #[derive(Debug)]
 struct StampedFile {
@@ -100,7 +100,7 @@ struct StampedFile {
 }
 
 impl Stamps {
-    pub(crate) fn of(files: impl IntoIterator<Item = impl Borrow<HostFile>>) -> Self {
+    pub fn of(files: impl IntoIterator<Item = impl Borrow<HostFile>>) -> Self {
         let stamped = |file: &HostFile| {
             let stamp = Stamp::of(&*file.descriptor().upgrade()?).ok()?;
             Some(StampedFile { file: file.descriptor(), path: file.path().into(), stamp })
@@ -109,7 +109,7 @@ impl Stamps {
     }
 
     /// Fails if a file may have been written.
-    pub(crate) fn check(&self) -> io::Result<()> {
+    pub fn check(&self) -> io::Result<()> {
         let has_changed = |it: &&StampedFile| {
             it.file.upgrade().is_some_and(|open| matches!(it.stamp.is_untouched(&open), Ok(false)))
         };

@@ -14,7 +14,7 @@ use super::HostFile;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Storage, VhdLayer};
 
 #[derive(Debug)]
-pub(crate) struct TrackedDisk {
+pub struct TrackedDisk {
     disk: Arc<dyn Disk>,
     file: Arc<HostFile>,
     is_closed: AtomicBool,
@@ -23,7 +23,7 @@ pub(crate) struct TrackedDisk {
 impl TrackedDisk {
     /// Wraps `disk`, which is stored in `file`. [`HostFile::track_cache`] must have been called before `disk`
     /// was opened.
-    pub(crate) const fn new(disk: Arc<dyn Disk>, file: Arc<HostFile>) -> Self {
+    pub const fn new(disk: Arc<dyn Disk>, file: Arc<HostFile>) -> Self {
         Self { disk, file, is_closed: AtomicBool::new(false) }
     }
 

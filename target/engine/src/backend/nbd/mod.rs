@@ -22,7 +22,7 @@ use socket2::Socket;
 use self::connection::Connection;
 use self::handshake::Export;
 use self::job::{Action, Done, Job};
-pub(crate) use self::url::NbdUrl;
+pub use self::url::NbdUrl;
 pub(super) use self::url::connect_unix;
 use super::blocking::BlockingDisk;
 use super::buffer::Buffer;
@@ -96,10 +96,10 @@ impl Server for Foreign {
 
 /// How a LUN uses an export.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Options {
-    pub(crate) access: Access,
+pub struct Options {
+    pub access: Access,
     /// The logical block size. `None` selects 512, or 4096 if the server requires that.
-    pub(crate) logical_block: Option<u32>,
+    pub logical_block: Option<u32>,
 }
 
 /// The backing files and extents used by a server that this process started. They stay locked and monitored
@@ -110,7 +110,7 @@ pub(super) struct Files {
     pub(super) extents: Vec<Arc<HostFile>>,
 }
 
-pub(crate) struct NbdBackend {
+pub struct NbdBackend {
     connection: Arc<Connection>,
     files: Files,
     geometry: Geometry,
@@ -118,7 +118,7 @@ pub(crate) struct NbdBackend {
 
 impl NbdBackend {
     /// Connects to the export at `url`. Blocks.
-    pub(crate) fn connect(url: &NbdUrl, options: Options) -> io::Result<Arc<dyn Disk>> {
+    pub fn connect(url: &NbdUrl, options: Options) -> io::Result<Arc<dyn Disk>> {
         // Retry after a connection reset: a server that allows only one client may not have noticed yet that
         // its previous client has disconnected.
         let mut retries = 0..RETRIES;
@@ -143,7 +143,7 @@ impl NbdBackend {
     }
 
     /// Connects to the server of `url`, without a handshake. Blocks.
-    pub(crate) fn reach(url: &NbdUrl) -> io::Result<Socket> {
+    pub fn reach(url: &NbdUrl) -> io::Result<Socket> {
         url.connect(CONNECT_TIMEOUT)
             .map_err(|error| io::Error::new(error.kind(), format!("cannot connect: {error}")))
     }
@@ -184,42 +184,42 @@ impl NbdBackend {
     }
 
     /// Why the backend has stopped serving requests, if it has.
-    pub(crate) fn failure(&self) -> Option<String> {
+    pub fn failure(&self) -> Option<String> {
         self.connection.failure()
     }
 
     /// Whether another process has destroyed some of the image's data.
-    pub(crate) fn is_overwritten(&self) -> bool {
+    pub fn is_overwritten(&self) -> bool {
         self.connection.server.is_overwritten()
     }
 
     /// Checks whether another process has damaged the image's files, and if so stops the server. Blocks.
-    pub(crate) fn check_files(&self) -> io::Result<()> {
+    pub fn check_files(&self) -> io::Result<()> {
         self.connection.server.check(false)
     }
 
     /// Whether writes are rejected, because an earlier write or flush has failed.
-    pub(crate) fn is_poisoned(&self) -> bool {
+    pub fn is_poisoned(&self) -> bool {
         self.connection.is_poisoned()
     }
 
     /// Whether all requests are rejected, including reads.
-    pub(crate) fn is_unusable(&self) -> bool {
+    pub fn is_unusable(&self) -> bool {
         self.failure().is_some() || (self.is_poisoned() && !self.connection.server.survives_failed_write())
     }
 
     /// Whether all completed writes are known to be in the server's cache or storage.
-    pub(crate) fn is_intact(&self) -> bool {
+    pub fn is_intact(&self) -> bool {
         self.connection.is_intact()
     }
 
     /// The image's backing files, starting with its direct parent.
-    pub(crate) fn backing(&self) -> &[Arc<HostFile>] {
+    pub fn backing(&self) -> &[Arc<HostFile>] {
         &self.files.backing
     }
 
     /// The VMDK extent files of the image and of its backing files.
-    pub(crate) fn extents(&self) -> Vec<Arc<HostFile>> {
+    pub fn extents(&self) -> Vec<Arc<HostFile>> {
         self.files.extents.clone()
     }
 

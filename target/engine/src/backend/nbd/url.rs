@@ -19,7 +19,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'
 
 /// An export of an NBD server. `Display` gives its canonical URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NbdUrl {
+pub struct NbdUrl {
     server: Address,
     pub(super) export: String,
 }
@@ -33,13 +33,13 @@ enum Address {
 
 impl NbdUrl {
     /// Whether `text` has one of the NBD schemes, supported or not.
-    pub(crate) fn has_scheme(text: &str) -> bool {
+    pub fn has_scheme(text: &str) -> bool {
         let scheme = text.split_once("://").and_then(|(scheme, _)| scheme.split('+').next());
         matches!(scheme, Some("nbd" | "nbds"))
     }
 
     /// Parses `text`. A relative socket path starts at `directory`.
-    pub(crate) fn parse(text: &str, directory: &Path) -> Result<Self, &'static str> {
+    pub fn parse(text: &str, directory: &Path) -> Result<Self, &'static str> {
         const USAGE: &str = "write nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
         let decode = |text| percent_decode_str(text).decode_utf8().map(String::from).map_err(|_| USAGE);
         let (scheme, rest) = text.split_once("://").ok_or(USAGE)?;
@@ -64,7 +64,7 @@ impl NbdUrl {
 
     /// The same export, with the symbolic links and `..` in the socket's path resolved. The socket need not
     /// exist. Blocks.
-    pub(crate) fn resolved(mut self) -> Self {
+    pub fn resolved(mut self) -> Self {
         if let Address::Unix(path) = &mut self.server {
             let follow = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
             let last = std::iter::successors(Some(path.clone()), follow).take(LINKS_MAX).last();
@@ -75,7 +75,7 @@ impl NbdUrl {
     }
 
     /// Makes the socket path relative to `directory`, if the socket is inside that directory.
-    pub(crate) fn relative_to(mut self, directory: &Path) -> Self {
+    pub fn relative_to(mut self, directory: &Path) -> Self {
         if let Address::Unix(path) = &mut self.server
             && let Ok(relative) = path.strip_prefix(directory)
         {

@@ -18,10 +18,10 @@ use crate::image::{
 use crate::limits::MAX_CHAIN_DEPTH;
 
 /// An image with its extents and backing files, all checked and locked.
-pub(crate) struct Chain {
+pub struct Chain {
     pub(super) format: QemuFormat,
     /// The image and then its backing files.
-    pub(crate) members: Vec<(Arc<HostFile>, DiskFormat)>,
+    pub members: Vec<(Arc<HostFile>, DiskFormat)>,
     /// The VMDK extent files of each entry in `members`.
     pub(super) extents: Vec<Vec<Arc<HostFile>>>,
     pub(super) size: Option<u64>,
@@ -36,7 +36,7 @@ fn error(kind: OpenErrorKind, field: &'static str, detail: impl ToString) -> Ope
 
 impl Chain {
     /// Opens the extents and backing files that are needed to use `file` with `access`. Modifies no file.
-    pub(crate) fn open(
+    pub fn open(
         file: Arc<HostFile>,
         format: QemuFormat,
         access: Access,
@@ -81,7 +81,7 @@ impl Chain {
     }
 
     /// The image and its own extents.
-    pub(crate) fn own_files(&self) -> impl Iterator<Item = &Arc<HostFile>> {
+    pub fn own_files(&self) -> impl Iterator<Item = &Arc<HostFile>> {
         let image = self.members.iter().map(|(file, _)| file).take(1);
         image.chain(self.extents.iter().take(1).flatten())
     }

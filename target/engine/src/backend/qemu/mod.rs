@@ -20,7 +20,7 @@ use rustix::fs::{AtFlags, StatxFlags, statx};
 use rustix::process::{Resource, getrlimit};
 use socket2::Socket;
 
-pub(crate) use self::chain::Chain;
+pub use self::chain::Chain;
 use self::process::Process;
 use super::file::HostFile;
 use super::nbd::{Files, NbdBackend, Options, Server, connect_unix};
@@ -38,7 +38,7 @@ const FILES_NEEDED: u64 = 16;
 
 impl Chain {
     /// Starts QEMU for the image. `options` may ask for less access than the chain was opened with. Blocks.
-    pub(crate) fn serve(self, options: Options) -> Result<Arc<dyn Disk>, OpenError> {
+    pub fn serve(self, options: Options) -> Result<Arc<dyn Disk>, OpenError> {
         let graph = self.options()?;
         let format = self.format;
         let failed =

@@ -10,14 +10,14 @@ use crate::lun::claims::renew_content;
 impl ServerHandle {
     /// The record of a cluster node's whole-disk claim on the LUN with this NAA designator, if the LUN's
     /// metadata area has such a record.
-    pub(crate) fn whole_disk_record(&self, naa: &[u8]) -> Option<ClaimRecord> {
+    pub fn whole_disk_record(&self, naa: &[u8]) -> Option<ClaimRecord> {
         let unit =
             self.shared.topology().units().find(|unit| unit.config.device.identity.naa == naa).cloned()?;
         unit.lock().whole_disk_record()
     }
 
     /// Checks that the LUN's content may be replaced now. The check does not interrupt running commands.
-    pub(crate) fn may_replace_content(
+    pub fn may_replace_content(
         &self,
         target: &IscsiName,
         number: u16,
@@ -31,14 +31,14 @@ impl ServerHandle {
     }
 
     /// Invalidates cluster nodes' claims on a LUN by giving the LUN a new content identifier. Blocks.
-    pub(crate) fn end_claims(&self, target: &IscsiName, number: u16) -> Result<(), String> {
+    pub fn end_claims(&self, target: &IscsiName, number: u16) -> Result<(), String> {
         let found = find(self.shared.topology().targets.get(target), target, number);
         renew_content(&found.map_err(|error| error.to_string())?.1).map_err(|error| error.to_string())
     }
 
     /// Refuses a resize while connected cluster nodes may be keeping claim metadata in the LUN's last MiB,
     /// because the resize would change that region's offset.
-    pub(crate) fn check_resize(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), String> {
+    pub fn check_resize(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), String> {
         let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) else {
             return Ok(());
         };

@@ -8,16 +8,16 @@ use super::ServerHandle;
 use crate::iscsi::session::Peer;
 
 /// A connection that is logged in.
-pub(crate) struct ConnectionStatus {
-    pub(crate) tsih: Tsih,
-    pub(crate) cid: Cid,
-    pub(crate) initiator: InitiatorPort,
-    pub(crate) target: Option<IscsiName>,
-    pub(crate) peer: Arc<Peer>,
+pub struct ConnectionStatus {
+    pub tsih: Tsih,
+    pub cid: Cid,
+    pub initiator: InitiatorPort,
+    pub target: Option<IscsiName>,
+    pub peer: Arc<Peer>,
 }
 
 impl ServerHandle {
-    pub(crate) fn connections(&self) -> Vec<ConnectionStatus> {
+    pub fn connections(&self) -> Vec<ConnectionStatus> {
         let mut all = Vec::new();
         for session in self.shared.sessions.all() {
             all.extend(session.links().iter().map(|link| ConnectionStatus {
@@ -34,7 +34,7 @@ impl ServerHandle {
 
     /// Closes a connection, or the whole session, and waits for its I/O. Returns the number of connections, and
     /// whether they have drained in time. `None` if there is no such session or connection.
-    pub(crate) async fn close_connections(&self, tsih: Tsih, cid: Option<Cid>) -> Option<(usize, bool)> {
+    pub async fn close_connections(&self, tsih: Tsih, cid: Option<Cid>) -> Option<(usize, bool)> {
         let session = self.shared.sessions.all().into_iter().find(|session| session.tsih == tsih)?;
         let link = match cid {
             Some(cid) => Some(session.link(cid)?),

@@ -164,28 +164,28 @@ impl ServerHandle {
     }
 
     /// Warnings about initiator ports that were recently used from two addresses.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         self.shared.duplicates.warnings(Instant::now())
     }
 
     /// The disk that each initiator last saw under each LUN number.
-    pub(crate) fn known_disks(&self) -> KnownDisks {
+    pub fn known_disks(&self) -> KnownDisks {
         self.shared.sessions.known_disks()
     }
 
     /// For each initiator that is logged in to `target`, the disk that it can use under each LUN number.
-    pub(crate) fn disks_in_use(&self, target: &IscsiName) -> BTreeMap<String, Disks> {
+    pub fn disks_in_use(&self, target: &IscsiName) -> BTreeMap<String, Disks> {
         self.shared.sessions.disks_in_use(target)
     }
 
     /// Records which disk each initiator has used under each LUN number on other gateways.
-    pub(crate) fn learn_disks(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
+    pub fn learn_disks(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
         self.shared.sessions.learn(target, news);
     }
 
     /// Records that initiators know a LUN's new medium in place of the one with the ID `ejected`. The
     /// operator has asked for this change, so it needs no rescan, unlike a restart that undoes it.
-    pub(crate) async fn record_medium(&self, target: &IscsiName, number: u16, ejected: u64) {
+    pub async fn record_medium(&self, target: &IscsiName, number: u16, ejected: u64) {
         let Some(unit) = self.unit_at(target, number) else { return };
         let (disk, inserted) = (disk_of(&unit), unit.swappable().map_or(0, SwappableDisk::medium_id));
         // No entry matches if the block size has changed too, so returning initiators must then rescan.
@@ -193,12 +193,12 @@ impl ServerHandle {
         self.shared.sessions.savers.save_one().await;
     }
 
-    pub(crate) fn known_disks_savers(&self) -> &Savers {
+    pub fn known_disks_savers(&self) -> &Savers {
         &self.shared.sessions.savers
     }
 
     /// A value that changes whenever [`Self::known_disks`] does.
-    pub(crate) fn known_disks_version(&self) -> (u64, usize) {
+    pub fn known_disks_version(&self) -> (u64, usize) {
         (self.shared.events.last(), self.shared.sessions.unscanned())
     }
 

@@ -36,13 +36,13 @@ impl ServerHandle {
     }
 
     /// Sets the source addresses that may use discovery.
-    pub(crate) fn set_discovery_sources(&self, sources: Sources) {
+    pub fn set_discovery_sources(&self, sources: Sources) {
         *self.shared.discovery_sources.write().unwrap_or_else(PoisonError::into_inner) = sources;
     }
 
     /// Sets the name patterns of single-path initiators. Their future logins are redirected to the gateway
     /// that owns their LUNs.
-    pub(crate) fn set_single_path(&self, initiators: Vec<NamePattern>) {
+    pub fn set_single_path(&self, initiators: Vec<NamePattern>) {
         *self.shared.single_path.write().unwrap_or_else(PoisonError::into_inner) = initiators;
     }
 
@@ -66,7 +66,7 @@ impl ServerHandle {
 
     /// Replaces a target's settings, and returns the sessions that the new settings would refuse or treat
     /// differently. Those sessions keep their current LUNs, but get no new ones.
-    pub(crate) async fn set_target(
+    pub async fn set_target(
         &self,
         name: &IscsiName,
         (alias, redirect): (Option<String>, Option<Redirect>),
@@ -88,22 +88,22 @@ impl ServerHandle {
         Ok(Excluded(sessions))
     }
 
-    pub(crate) async fn end_excluded(&self, excluded: Excluded, within: Option<u16>) -> LoggedOut {
+    pub async fn end_excluded(&self, excluded: Excluded, within: Option<u16>) -> LoggedOut {
         self.end_sessions(excluded.0, within).await
     }
 
     /// The initiator name, IP address and LUN permissions (`Grant`) of each session of a target.
-    pub(crate) fn grants(&self, name: &IscsiName) -> Vec<(IscsiName, IpAddr, Grant)> {
+    pub fn grants(&self, name: &IscsiName) -> Vec<(IscsiName, IpAddr, Grant)> {
         let sessions = self.sessions_of(name).into_iter();
         sessions.map(|own| (own.initiator.name.clone(), own.origin.peer.ip(), own.grant().clone())).collect()
     }
 }
 
 /// Sessions that a target's new settings would refuse, or admit with different access.
-pub(crate) struct Excluded(Vec<Arc<SessionHandle>>);
+pub struct Excluded(Vec<Arc<SessionHandle>>);
 
 impl Excluded {
-    pub(crate) const fn count(&self) -> usize {
+    pub const fn count(&self) -> usize {
         self.0.len()
     }
 }

@@ -28,7 +28,7 @@ fn pool() -> MutexGuard<'static, Vec<OwnedFd>> {
 }
 
 /// Fills the pool as far as descriptors are available.
-pub(crate) fn reserve() {
+pub fn reserve() {
     let mut pool = pool();
     let missing = SPARES - pool.len();
     pool.extend((0..missing).map_while(|_| eventfd(0, EventfdFlags::CLOEXEC).ok()));
@@ -42,8 +42,7 @@ pub(crate) fn is_scarce(descriptor: &impl AsRawFd) -> bool {
 }
 
 /// The number of open descriptors and their limit, if there is one.
-#[cfg(feature = "cli")]
-pub(crate) fn usage() -> Option<(u64, u64)> {
+pub fn usage() -> Option<(u64, u64)> {
     let limit = getrlimit(Resource::Nofile).current?;
     let open = match std::fs::read_dir("/proc/self/fd") {
         Ok(entries) => entries.count() as u64,

@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use super::{Files, HostFiles};
 
 /// The current path of the open `file`. If the file was deleted, the path is missing or names another file.
-pub(crate) fn current_path(file: &File) -> Option<PathBuf> {
+pub fn current_path(file: &File) -> Option<PathBuf> {
     fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()
 }
 

@@ -19,7 +19,7 @@ const STAYING: [&str; 3] = [BACKING, LOCK, "child.json"];
 
 /// How long state that is set aside is kept.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Keep {
+pub enum Keep {
     /// As `old-NAA.lunkeep`, until the user deletes it.
     Always,
     /// As `NAME.lunkeep.old`, until another disk's state takes its place.
@@ -27,7 +27,7 @@ pub(crate) enum Keep {
 }
 
 /// The places to which the state of LUN `naa` in `folder` may have been set aside.
-pub(crate) fn aside_places(folder: &Path, naa: Naa) -> [PathBuf; 2] {
+pub fn aside_places(folder: &Path, naa: Naa) -> [PathBuf; 2] {
     [folder.with_file_name(format!("old-{naa}.lunkeep")), with_suffix(folder, PREVIOUS)]
 }
 
@@ -55,11 +55,7 @@ pub(super) fn free_name(files: &impl Files, state: &Found) {
 impl LunFolder {
     /// Sets aside all state at the name `image`, which need not exist. Pointers are dropped, not followed,
     /// because they may lead to another disk's state. Returns the directories that hold the old state.
-    pub(crate) fn set_aside(
-        location: &StateLocation,
-        image: &Path,
-        keep: Keep,
-    ) -> Result<Vec<PathBuf>, StoreError> {
+    pub fn set_aside(location: &StateLocation, image: &Path, keep: Keep) -> Result<Vec<PathBuf>, StoreError> {
         let mut folders = location.starts(image);
         let is_named = |folder: &PathBuf| {
             let own = follow(&HostFiles, folder).ok().flatten();

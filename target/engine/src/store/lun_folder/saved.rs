@@ -23,29 +23,29 @@ use crate::store::reservations::{self, Kept, MARKER};
 /// The state of a LUN, without its reservations.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct SavedState {
+#[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
+pub struct SavedState {
     /// The stored NAA designator.
-    pub(crate) naa: String,
+    pub naa: String,
     /// The stored serial number.
-    pub(crate) serial: String,
+    pub serial: String,
     /// The record of its saved mode pages and identifying information.
-    pub(crate) parameters: Option<String>,
+    pub parameters: Option<String>,
     /// Its metadata area without trailing zeros, in Base64.
     pub(crate) claims: String,
 }
 
 /// The LUN state that a restore writes to the new state directory.
-pub(crate) struct RestoredState<'a> {
-    pub(crate) naa: Naa,
-    pub(crate) serial: String,
+pub struct RestoredState<'a> {
+    pub naa: Naa,
+    pub serial: String,
     /// Whether no other LUN has had this identity.
-    pub(crate) is_new: bool,
-    pub(crate) parameters: Option<&'a str>,
+    pub is_new: bool,
+    pub parameters: Option<&'a str>,
     /// The whole metadata area.
-    pub(crate) area: Vec<u8>,
+    pub area: Vec<u8>,
     /// Whether the LUN reports PERSISTENT RESERVATION INFORMATION LOST, instead of having no registrations.
-    pub(crate) is_lost: bool,
+    pub is_lost: bool,
 }
 
 fn empty_area() -> Vec<u8> {
@@ -54,7 +54,7 @@ fn empty_area() -> Vec<u8> {
 
 impl SavedState {
     /// The whole metadata area; `None` if it is malformed.
-    pub(crate) fn area(&self) -> Option<Vec<u8>> {
+    pub fn area(&self) -> Option<Vec<u8>> {
         let (mut area, used) = (empty_area(), BASE64.decode(self.claims.as_bytes()).ok()?);
         area.get_mut(..used.len())?.copy_from_slice(&used);
         Some(area)
@@ -63,7 +63,7 @@ impl SavedState {
 
 impl LunFolder {
     /// Reads the state of a LUN that is being served.
-    pub(crate) fn save(&self) -> Result<SavedState, StoreError> {
+    pub fn save(&self) -> Result<SavedState, StoreError> {
         let LunIdentity { naa, serial, .. } = self.identity.clone();
         let mut area = empty_area();
         let claims = FileClaims::new(self.files.clone(), &self.path, naa);
@@ -79,7 +79,7 @@ impl LunFolder {
 
     /// Whether the LUN `naa` is being served, either by one of this user's processes on this host, or by any
     /// server that uses the state directory `folder`.
-    pub(crate) fn is_serving(folder: &Path, naa: Naa) -> bool {
+    pub fn is_serving(folder: &Path, naa: Naa) -> bool {
         let identity = record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY));
         let is_there = identity.is_ok_and(|found| found.is_some_and(|found| found.naa == naa));
         (is_there && Self::is_in_use(folder)) || Key::Lun(naa).is_held_elsewhere()
@@ -88,7 +88,7 @@ impl LunFolder {
     /// Creates the state directory for a restored image. `id` identifies the file, and `image` is the
     /// canonical path that it is about to get. No content identifier is written, so the LUN gets a new one
     /// when first served, which invalidates cluster nodes' claims.
-    pub(crate) fn restore(image: &Path, id: ImageId, state: RestoredState<'_>) -> Result<(), StoreError> {
+    pub fn restore(image: &Path, id: ImageId, state: RestoredState<'_>) -> Result<(), StoreError> {
         let RestoredState { naa, serial, is_new, parameters, area, is_lost } = state;
         let folder = StateLocation::BesideImage.folder_of(image);
         make_folder(&HostFiles, &folder)?;

@@ -46,7 +46,7 @@ fn source(from: &Path, place: &StatePaths<'_>) -> Result<Found, StoreError> {
 ///
 /// Any state that `image` already has is set aside, never deleted, since it may belong to a third disk.
 /// Returns the moved state, and the directories with that other state.
-pub(crate) fn transfer(
+pub fn transfer(
     from: &Path,
     (image, location): (&Path, &StateLocation),
     random: [u8; 8],

@@ -9,14 +9,14 @@ const WORDS_MAX: usize = 1 << 16;
 /// Clusters that are known to be allocated and not shared, so that writing to them changes no qcow2 table.
 /// Once the set is full, further clusters are not recorded.
 #[derive(Debug, Default)]
-pub(crate) struct AllocatedClusters {
+pub struct AllocatedClusters {
     /// One bit per cluster.
     words: BTreeMap<u64, u64>,
 }
 
 impl AllocatedClusters {
     /// Adds `clusters`, and returns whether any was not yet in the set.
-    pub(crate) fn insert(&mut self, clusters: Range<u64>) -> bool {
+    pub fn insert(&mut self, clusters: Range<u64>) -> bool {
         let mut is_new = false;
         for cluster in clusters {
             let (index, bit) = (cluster / 64, 1 << (cluster % 64));
@@ -32,7 +32,7 @@ impl AllocatedClusters {
     }
 
     /// Removes `clusters`, and possibly neighbouring clusters too.
-    pub(crate) fn remove(&mut self, clusters: Range<u64>) {
+    pub fn remove(&mut self, clusters: Range<u64>) {
         self.words.range_mut(clusters.start / 64..clusters.end.div_ceil(64)).for_each(|(_, word)| *word = 0);
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn has_signature(head: &[u8]) -> bool {
 
 /// Returns the UUIDs of the image and of its parent (zero if there is no parent), or `None` if `file` is not
 /// a VDI image.
-pub(crate) fn identifiers(file: &dyn BlockFile) -> io::Result<Option<(Id, Id)>> {
+pub fn identifiers(file: &dyn BlockFile) -> io::Result<Option<(Id, Id)>> {
     let head = head(file)?;
     Ok(has_signature(&head).then(|| (field(&head, 0x188), field(&head, 0x1a8))))
 }

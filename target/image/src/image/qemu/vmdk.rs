@@ -46,8 +46,8 @@ pub(super) fn has_signature(head: &[u8]) -> bool {
 
 /// A file that a descriptor names.
 #[derive(Debug)]
-pub(crate) struct Extent {
-    pub(crate) name: String,
+pub struct Extent {
+    pub name: String,
     sectors: u64,
     /// Where the data of a flat extent begins. `None` for a sparse one.
     flat_start: Option<u64>,
@@ -55,7 +55,7 @@ pub(crate) struct Extent {
 
 impl Extent {
     /// Checks that `file` holds all of this extent.
-    pub(crate) fn check(&self, file: &dyn BlockFile, access: Access) -> Result<(), OpenError> {
+    pub fn check(&self, file: &dyn BlockFile, access: Access) -> Result<(), OpenError> {
         if let Some(start) = self.flat_start {
             return check_length(VMDK, file, start.saturating_add(self.sectors).saturating_mul(SECTOR));
         }
@@ -142,7 +142,7 @@ pub(super) fn parent_name(file: &dyn BlockFile) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// The files that a descriptor names as its extents. Empty for any other file.
-pub(crate) fn extent_names(file: &dyn BlockFile) -> io::Result<Vec<String>> {
+pub fn extent_names(file: &dyn BlockFile) -> io::Result<Vec<String>> {
     match descriptor(file) {
         Ok((text, false)) => {
             Ok(text.lines().filter_map(|line| Some(Extent::parse(line).ok()?.name)).collect())

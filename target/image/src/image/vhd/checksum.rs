@@ -48,7 +48,7 @@ fn recorded(layer: &Layer) -> Option<u64> {
 
 /// Returns the checksum of `disk`. The caller must prevent concurrent writes. Fails once `is_cancelled`
 /// returns true.
-pub(crate) fn checksum(disk: &dyn Disk, is_cancelled: &dyn Fn() -> bool) -> Result<u64, OpenError> {
+pub fn checksum(disk: &dyn Disk, is_cancelled: &dyn Fn() -> bool) -> Result<u64, OpenError> {
     let (layer, stamp) = (disk.vhd_layer(), stamp(disk)?);
     let cache = layer.as_ref().zip(stamp);
     if let Some(sum) = cache.and_then(|(layer, stamp)| layer.file.cached_checksum(stamp.local)) {
@@ -73,7 +73,7 @@ pub(crate) fn checksum(disk: &dyn Disk, is_cancelled: &dyn Fn() -> bool) -> Resu
 }
 
 /// Caches `sum`, which the caller knows to be the checksum of `disk`.
-pub(crate) fn keep_checksum(disk: &dyn Disk, sum: u64) {
+pub fn keep_checksum(disk: &dyn Disk, sum: u64) {
     if let (Some(layer), Ok(Some(stamp))) = (disk.vhd_layer(), stamp(disk))
         && layer.file.cached_checksum(stamp.local) != Some(sum)
     {

@@ -16,7 +16,7 @@ const COMPLETE: [u8; 4] = *b"lks1";
 const PENDING: [u8; 4] = *b"lks0";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Fingerprint {
+pub struct Fingerprint {
     /// The unique ID of the disk that it was taken of.
     pub(super) parent: Uuid,
     pub(super) samples: u32,

@@ -29,7 +29,7 @@ const SLACK: u64 = 64 << 10;
 
 /// When a new child gets its parent's checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Checksum {
+pub enum Checksum {
     Now,
     /// With [`complete_fingerprint`], because I/O is paused. Until then, the parent must keep its stamp.
     Later,
@@ -51,7 +51,7 @@ fn opened_at(write_id: Uuid) -> Option<u32> {
 }
 
 /// Whether `child` would refuse `parent` after a change to its file that keeps the content.
-pub(crate) fn relies_on_time(child: &dyn BlockFile, parent: &dyn BlockFile) -> Result<bool, OpenError> {
+pub fn relies_on_time(child: &dyn BlockFile, parent: &dyn BlockFile) -> Result<bool, OpenError> {
     let header = Layout::load(child, &find_footer(child)?)?.header;
     Ok(match header.fingerprint() {
         Some(fingerprint) => fingerprint.content.is_some_and(|content| content.checksum.is_none()),
@@ -77,7 +77,7 @@ fn sample(parent: &Backing) -> Result<Fingerprint, OpenError> {
 }
 
 /// Takes the fingerprint of `parent`. Fails once `is_cancelled` returns true.
-pub(crate) fn fingerprint(
+pub fn fingerprint(
     parent: &Backing,
     when: Checksum,
     is_cancelled: &dyn Fn() -> bool,
@@ -93,7 +93,7 @@ pub(crate) fn fingerprint(
 }
 
 /// Stores `fingerprint` in the closed child in `file`.
-pub(crate) fn record_parent(file: &dyn BlockFile, fingerprint: Fingerprint) -> Result<(), OpenError> {
+pub fn record_parent(file: &dyn BlockFile, fingerprint: Fingerprint) -> Result<(), OpenError> {
     let found = find_footer(file)?;
     let header = Layout::load(file, &found)?.header;
     header.with_fingerprint(Some(fingerprint)).replace(file, found.footer.data_offset())
@@ -123,7 +123,7 @@ pub(super) fn add_samples(layer: &Layer) -> Result<(), OpenError> {
 
 /// Records the parent's checksum and current stamp in `disk`, if that is a writable VHD child. I/O may
 /// continue meanwhile. Closing the disk cancels this.
-pub(crate) fn complete_fingerprint(disk: &dyn Disk) -> Result<(), OpenError> {
+pub fn complete_fingerprint(disk: &dyn Disk) -> Result<(), OpenError> {
     let Some(layer) = disk.vhd_layer().filter(|_| !disk.geometry().read_only) else { return Ok(()) };
     let Some(link) = layer.link.as_ref().filter(|link| link.header_at.is_multiple_of(512)) else {
         return Ok(());
@@ -226,7 +226,7 @@ pub(super) fn check(child: Child<'_>, parent: &Backing) -> Result<(), OpenError>
 }
 
 /// Whether `parent` would pass [`check`] for the child in `file`.
-pub(crate) fn accepts_parent(file: &dyn BlockFile, parent: &Backing) -> Result<bool, OpenError> {
+pub fn accepts_parent(file: &dyn BlockFile, parent: &Backing) -> Result<bool, OpenError> {
     let found = find_footer(file)?;
     match check((file, &found.footer, &Layout::load(file, &found)?.header), parent) {
         Err(error) if error.kind() == OpenErrorKind::ParentNeeded => Ok(false),

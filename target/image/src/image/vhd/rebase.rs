@@ -27,7 +27,7 @@ fn to_u64(len: usize) -> u64 {
 }
 
 /// Points the disk at `parent`. The `fingerprint` is replaced in the same step.
-pub(crate) fn relink(
+pub fn relink(
     file: &dyn BlockFile,
     parent: &ParentRecord,
     fingerprint: Option<Fingerprint>,
@@ -65,7 +65,7 @@ pub(crate) fn relink(
 }
 
 /// Changes the paths of the disk's parent, and keeps its fingerprint.
-pub(crate) fn set_parent_path(file: &dyn BlockFile, parent: &ParentRecord) -> Result<(), OpenError> {
+pub fn set_parent_path(file: &dyn BlockFile, parent: &ParentRecord) -> Result<(), OpenError> {
     relink(file, parent, Layout::load(file, &find_footer(file)?)?.header.fingerprint())
 }
 

@@ -342,7 +342,7 @@ pub fn set_parent(
 }
 
 /// Points the child in `file` at `parent`, with the linkage that holds the parent's `checksum`, if any.
-pub(crate) fn relink(
+pub fn relink(
     file: &Arc<dyn BlockFile>,
     parent: &ParentRecord,
     checksum: Option<Uuid>,

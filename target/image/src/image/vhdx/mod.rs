@@ -75,7 +75,7 @@ mod tests;
 pub use check::check;
 pub use create::{create, create_child, create_child_of, measure};
 pub use disk::open;
-pub(crate) use edit::relink;
+pub use edit::relink;
 pub use edit::{expect_parent, resize, set_identity, set_parent};
 pub(super) use header::HEADER_OFFSETS;
 pub(super) use inspect::is_unclosed;

@@ -35,7 +35,7 @@ impl LogicalUnit {
 
     /// Activates the reservation change of `task`, which has been written to the shared store. Call
     /// [`Self::recorded`] once the other gateways have confirmed the change.
-    pub(crate) fn committed(&mut self, task: TaskId) -> Vec<Resumed> {
+    pub fn committed(&mut self, task: TaskId) -> Vec<Resumed> {
         let Some(mut recording) = self.take_recording(task) else { return Vec::new() };
         self.reservations.publishing.push((task, recording.command.origin.id));
         self.tasks.set_changing(task, false);

@@ -158,7 +158,7 @@ impl LogicalUnit {
 
     /// Sets whether this is the only gateway that serves the unit. If so, a claim heartbeat (a REGISTER that
     /// changes only PRGENERATION) is not persisted. Call this after [`Self::with_reservations`].
-    pub(crate) const fn with_sole_gateway(mut self, sole: bool) -> Self {
+    pub const fn with_sole_gateway(mut self, sole: bool) -> Self {
         self.reservations.sole_gateway = sole;
         self
     }
@@ -264,14 +264,14 @@ impl LogicalUnit {
 
     /// Reports that [`Step::Record`] of `task` timed out. The command fails, as do further persistent
     /// reservation changes until [`Self::overdue_record_ended`] is called.
-    pub(crate) fn record_overdue(&mut self, task: TaskId) -> Vec<Resumed> {
+    pub fn record_overdue(&mut self, task: TaskId) -> Vec<Resumed> {
         self.reservations.overdue = true;
         self.recorded(task, Err(FenceFailure::Persist))
     }
 
     /// Allows reservation changes to be stored again. Call it once the timed-out write of the reservation
     /// record has finished and been undone.
-    pub(crate) const fn overdue_record_ended(&mut self) {
+    pub const fn overdue_record_ended(&mut self) {
         self.reservations.overdue = false;
     }
 

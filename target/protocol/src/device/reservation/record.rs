@@ -68,7 +68,7 @@ impl Record {
     }
 
     /// Whether the record has registrations, or has lost an unknown number of them.
-    pub(crate) fn may_have_registrations(&self) -> bool {
+    pub fn may_have_registrations(&self) -> bool {
         self.lost || !self.registrations.is_empty()
     }
 

@@ -35,12 +35,12 @@ impl LostWrites {
 
 impl LogicalUnit {
     /// Records that acknowledged but unflushed writes may have been lost.
-    pub(crate) fn lose_unflushed_writes(&mut self) {
+    pub fn lose_unflushed_writes(&mut self) {
         self.lost.affected = self.attentions.initiators().map(|port| port.name.clone()).collect();
     }
 
     /// The initiators that may have lost writes, and whose SYNCHRONIZE CACHE commands must therefore fail.
-    pub(crate) fn with_lost_writes(&mut self) -> &mut HashSet<IscsiName> {
+    pub fn with_lost_writes(&mut self) -> &mut HashSet<IscsiName> {
         &mut self.lost.affected
     }
 

@@ -229,7 +229,7 @@ static API: OnceLock<Api> = OnceLock::new();
 
 /// Calls `_exit` if the Ceph libraries are loaded. A normal exit runs their C++ destructors, which crashes
 /// any thread still in a library call. Such threads cannot be joined while Ceph is unreachable.
-pub(crate) fn exit_if_loaded(status: std::process::ExitCode) {
+pub fn exit_if_loaded(status: std::process::ExitCode) {
     if API.get().is_some() {
         let code = (0..=u8::MAX).find(|code| status == (*code).into()).unwrap_or(1);
         // SAFETY: `_exit` has no preconditions.

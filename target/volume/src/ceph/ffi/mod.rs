@@ -15,7 +15,7 @@ mod rbd;
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 
-pub(crate) use api::exit_if_loaded;
+pub use api::exit_if_loaded;
 pub(super) use api::load;
 pub(super) use rados::{Change, Cluster, IoCtx, Watch};
 pub(super) use rbd::{Handle, Open, OpenImage};

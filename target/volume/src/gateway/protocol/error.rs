@@ -1,7 +1,7 @@
 //! Why a gateway cannot serve or change a LUN.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CephCause {
+pub enum CephCause {
     Blocklisted,
     Denied,
     NotFound,
@@ -9,7 +9,7 @@ pub(crate) enum CephCause {
 }
 
 #[derive(Clone, Debug, thiserror::Error)]
-pub(crate) enum GatewayError {
+pub enum GatewayError {
     #[error("{message}")]
     Ceph { message: String, cause: CephCause },
     #[error(
@@ -58,4 +58,4 @@ impl GatewayError {
     }
 }
 
-pub(crate) type Result<T> = std::result::Result<T, GatewayError>;
+pub type Result<T> = std::result::Result<T, GatewayError>;

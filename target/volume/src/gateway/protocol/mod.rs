@@ -18,7 +18,8 @@ mod rados;
 mod state;
 
 pub(crate) use coordinator::Coordinator;
-pub(crate) use error::{CephCause, GatewayError, Result};
+pub use error::GatewayError;
+pub use error::{CephCause, Result};
 pub(crate) use following::Next;
 pub(crate) use heartbeat::{ask_monitors, send_heartbeats, watchdog_tick};
 pub(crate) use host::{Activity, Host, Local, PERIOD, SILENCE_MAX};

@@ -20,7 +20,7 @@ use crate::settings::spec::LunAddress;
 
 /// Why a configuration file cannot be edited.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum EditError {
+pub enum EditError {
     #[error("the server needs write access to {}: {source}", path.display())]
     NotWritable { path: PathBuf, source: rustix::io::Errno },
     #[error("another program has just changed {}; try again", .0.display())]
@@ -41,7 +41,7 @@ fn at<E: Into<Box<dyn Error + Send + Sync>>>(path: &Path) -> impl Fn(E) -> EditE
 }
 
 /// A configuration file that is being edited.
-pub(crate) struct Editor {
+pub struct Editor {
     path: PathBuf,
     original: Vec<u8>,
     has_crlf: bool,
@@ -51,7 +51,7 @@ pub(crate) struct Editor {
 
 impl Editor {
     /// Opens and parses the file. Fails unless it is valid and can be replaced.
-    pub(crate) fn open(path: &Path, allow_short_secrets: bool) -> Result<(Self, ServeSpec), EditError> {
+    pub fn open(path: &Path, allow_short_secrets: bool) -> Result<(Self, ServeSpec), EditError> {
         let place = place_of(path)?;
         for needed in [&place, folder_of(&place)] {
             access(needed, Access::WRITE_OK)
@@ -74,12 +74,12 @@ impl Editor {
     }
 
     /// Parses the edited text.
-    pub(crate) fn parse(&self) -> Result<ServeSpec, EditError> {
+    pub fn parse(&self) -> Result<ServeSpec, EditError> {
         parse(&self.path, &self.text(), self.allow_short_secrets)
     }
 
     /// Sets `allow_short_secrets` in the file, so that the server can start without `--allow-short-secrets`.
-    pub(crate) fn allow_short_secrets(&mut self) {
+    pub fn allow_short_secrets(&mut self) {
         set(self.document.as_table_mut(), "allow_short_secrets", Some(true.into()));
     }
 
@@ -89,7 +89,7 @@ impl Editor {
     }
 
     /// Replaces the file atomically and durably, preserving its permissions and any symbolic link to it.
-    pub(crate) fn write(&self) -> Result<(), EditError> {
+    pub fn write(&self) -> Result<(), EditError> {
         let new = NewFile::beside(&place_of(&self.path)?)?;
         new.file().write_all_at(self.text().as_bytes(), 0).map_err(at(&self.path))?;
         if std::fs::read(&self.path).map_err(at(&self.path))? != self.original {
@@ -100,11 +100,11 @@ impl Editor {
 
     /// Converts an absolute `path` to a TOML value, made relative if it is below the configuration file's
     /// directory.
-    pub(crate) fn path_value(&self, path: &Path) -> Value {
+    pub fn path_value(&self, path: &Path) -> Value {
         path_value(&self.path, path)
     }
 
-    pub(crate) fn add_target(&mut self, keys: InlineTable) {
+    pub fn add_target(&mut self, keys: InlineTable) {
         if self.document.get("target").and_then(Item::as_array).is_some_and(Array::is_empty) {
             // Remove `target = []` but keep the comments above it, which `toml_edit` stores with the key.
             let key = self.document.remove_entry("target").map(|(key, _)| key);
@@ -120,7 +120,7 @@ impl Editor {
         push(self.document.as_table_mut(), "target", keys, Some(last + 1));
     }
 
-    pub(crate) fn remove_target(&mut self, name: &IscsiName) {
+    pub fn remove_target(&mut self, name: &IscsiName) {
         let Some(index) = self.target_index(name) else { return };
         let removed = remove(self.document.as_table_mut(), "target", index);
         self.keep_comments(removed);
@@ -132,14 +132,14 @@ impl Editor {
     }
 
     /// Sets a key of a target, or with `None` removes it.
-    pub(crate) fn set_target_key(&mut self, name: &IscsiName, key: &str, value: Option<Value>) {
+    pub fn set_target_key(&mut self, name: &IscsiName, key: &str, value: Option<Value>) {
         let removed = self.target(name).and_then(|target| set(target, key, value));
         self.keep_comments(removed);
     }
 
     /// Changes the access rules of `target`, or of discovery if it is `None`. Unchanged keys are not
     /// rewritten.
-    pub(crate) fn set_access(
+    pub fn set_access(
         &mut self,
         target: Option<&IscsiName>,
         (old, new): (&AccessRules, &AccessRules),
@@ -180,13 +180,13 @@ impl Editor {
         removed.into_iter().for_each(|table| self.keep_comments(Some(table)));
     }
 
-    pub(crate) fn add_lun(&mut self, target: &IscsiName, keys: InlineTable) {
+    pub fn add_lun(&mut self, target: &IscsiName, keys: InlineTable) {
         if let Some(target) = self.target(target) {
             push(target, "lun", keys, None);
         }
     }
 
-    pub(crate) fn remove_lun(&mut self, lun: &LunAddress) {
+    pub fn remove_lun(&mut self, lun: &LunAddress) {
         let Some(target) = self.target(&lun.target) else { return };
         let Some(index) = lun_index(target, lun.number) else { return };
         // A LUN without `number` is numbered by its position, so give the later LUNs explicit numbers before
@@ -201,7 +201,7 @@ impl Editor {
     }
 
     /// Sets a key of a LUN, or with `None` removes it.
-    pub(crate) fn set_lun_key(&mut self, lun: &LunAddress, key: &str, value: Option<Value>) {
+    pub fn set_lun_key(&mut self, lun: &LunAddress, key: &str, value: Option<Value>) {
         let Some(target) = self.target(&lun.target) else { return };
         let index = lun_index(target, lun.number);
         if let Some(table) = index.and_then(|index| entries(target, "lun").into_iter().nth(index)) {

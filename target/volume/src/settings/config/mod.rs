@@ -6,11 +6,11 @@
 //!
 //! docs/reference/configuration.md describes every key; a test checks it against [`tables::KEYS`].
 
-pub(crate) mod edit;
-pub(crate) mod resolve;
-pub(crate) mod secret_files;
-pub(crate) mod tables;
-pub(crate) mod write;
+pub mod edit;
+pub mod resolve;
+pub mod secret_files;
+pub mod tables;
+pub mod write;
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ use crate::limits::CONFIG_LEN_MAX;
 
 /// A configuration parser with its external inputs: the environment and command-line overrides.
 #[derive(Clone, Copy)]
-pub(crate) struct Parser<'a> {
+pub struct Parser<'a> {
     /// Looks up an environment variable.
     pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
     /// Allows short secrets even if the file does not set `allow_short_secrets`.
@@ -32,7 +32,7 @@ pub(crate) struct Parser<'a> {
 
 impl Parser<'_> {
     /// Reads the configuration file at `path`. Relative paths in it start at its directory.
-    pub(crate) fn load(self, path: &Path) -> Result<ServeSpec, ConfigError> {
+    pub fn load(self, path: &Path) -> Result<ServeSpec, ConfigError> {
         let name = path.display().to_string();
         let unreadable = |reason: String| ConfigError::unreadable(name.clone(), &reason);
         let length = path.metadata().map_err(|error| unreadable(error.to_string()))?.len();
@@ -67,12 +67,12 @@ impl Parser<'_> {
 }
 
 /// [`Parser::load`] without command-line overrides.
-pub(crate) fn load(path: &Path, variable: &dyn Fn(&str) -> Option<String>) -> Result<ServeSpec, ConfigError> {
+pub fn load(path: &Path, variable: &dyn Fn(&str) -> Option<String>) -> Result<ServeSpec, ConfigError> {
     Parser { variable, allow_short_secrets: false }.load(path)
 }
 
 /// [`Parser::parse`] without command-line overrides.
-pub(crate) fn parse(
+pub fn parse(
     name: &str,
     text: &str,
     folder: &Path,

@@ -41,7 +41,7 @@ use lunkeep_common::login::chap::ChapAlgorithm;
 ///
 /// # Errors
 /// Returns all problems found.
-pub(crate) fn resolve(
+pub fn resolve(
     file: File,
     folder: &Path,
     variable: &dyn Fn(&str) -> Option<String>,

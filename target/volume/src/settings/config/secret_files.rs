@@ -21,7 +21,7 @@ use crate::settings::spec::{Credential, Origin};
 const PREFIX: &str = "saved-";
 
 /// The secret files for one save. Dropping this removes the newly created files, unless `keep` was called.
-pub(crate) struct SecretFiles<'a> {
+pub struct SecretFiles<'a> {
     config: &'a Path,
     /// The settings that the file contains before this edit.
     before: &'a ServeSpec,
@@ -30,7 +30,7 @@ pub(crate) struct SecretFiles<'a> {
 }
 
 impl<'a> SecretFiles<'a> {
-    pub(crate) fn new(config: &'a Path, before: &'a ServeSpec) -> Self {
+    pub fn new(config: &'a Path, before: &'a ServeSpec) -> Self {
         let mut name = config.file_name().unwrap_or_default().to_owned();
         name.push(".secrets");
         Self { config, before, folder: real_name(folder_of(&absolute(config))).join(name), new: Vec::new() }
@@ -38,7 +38,7 @@ impl<'a> SecretFiles<'a> {
 
     /// The TOML key and value that refer to a credential's secret. If the secret needs a new file,
     /// [`Self::write`] creates the file later.
-    pub(crate) fn name(&mut self, credential: &Credential) -> (&'static str, Value) {
+    pub fn name(&mut self, credential: &Credential) -> (&'static str, Value) {
         let configured = self.before.credentials().find(|own| *own == credential);
         let is_intact = |path: &Path| secret::file(path, true).is_ok_and(|now| now == credential.secret);
         let path = match &configured.unwrap_or(credential).secret.origin {
@@ -58,7 +58,7 @@ impl<'a> SecretFiles<'a> {
     }
 
     /// Makes the new files durable.
-    pub(crate) fn write(&self) -> Result<(), EditError> {
+    pub fn write(&self) -> Result<(), EditError> {
         if self.new.is_empty() {
             return Ok(());
         }
@@ -80,12 +80,12 @@ impl<'a> SecretFiles<'a> {
     }
 
     /// Prevents the newly created secret files from being removed on drop.
-    pub(crate) fn keep(&mut self) {
+    pub fn keep(&mut self) {
         self.new.clear();
     }
 
     /// Removes the generated secret files that the newly saved configuration, `after`, no longer refers to.
-    pub(crate) fn remove_unused(&self, after: &ServeSpec) {
+    pub fn remove_unused(&self, after: &ServeSpec) {
         let files = |spec: &ServeSpec| -> Vec<PathBuf> {
             let file = |credential: &Credential| match &credential.secret.origin {
                 Origin::File(path) => Some(real_name(path)),

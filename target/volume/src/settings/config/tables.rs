@@ -28,7 +28,7 @@ const LUN_KEYS: [&str; 3 + OPTIONS.len()] = {
 };
 
 /// Every table with its keys, in the order of the documentation.
-pub(crate) const KEYS: [(&str, &[&str]); 15] = [
+pub const KEYS: [(&str, &[&str]); 15] = [
     (
         "",
         &[
@@ -137,7 +137,7 @@ pub const WORDS: Dictionary = Dictionary {
 /// The whole file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct File {
+pub struct File {
     /// State directory.
     pub(crate) state: Option<At<String>>,
     /// The control socket; empty: none.
@@ -178,7 +178,7 @@ pub(crate) struct File {
 /// `[web]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Web {
+pub struct Web {
     /// Address and port.
     pub(crate) listen: At<String>,
     /// File with the token.
@@ -204,7 +204,7 @@ pub struct Portal {
 /// `[discovery]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Discovery {
+pub struct Discovery {
     /// Users for discovery sessions.
     #[serde(default)]
     pub(crate) chap: Vec<At<Chap>>,
@@ -216,7 +216,7 @@ pub(crate) struct Discovery {
 /// `[limits]`; times are in seconds.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Limits {
+pub struct Limits {
     /// Sessions at one time.
     pub(crate) sessions: Option<At<u32>>,
     /// Commands outstanding in one session.
@@ -252,7 +252,7 @@ pub struct Reservations {
 /// `[[target]]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Target {
+pub struct Target {
     /// iSCSI name.
     pub(crate) name: At<String>,
     /// Human-readable alias.
@@ -289,7 +289,7 @@ pub struct Redirect {
 
 /// `[[target.lun]]`
 #[derive(Debug, Default)]
-pub(crate) struct Lun {
+pub struct Lun {
     /// LUN number; by default its position among the target's LUNs.
     pub(crate) number: Option<At<u16>>,
     /// The image.
@@ -318,7 +318,7 @@ impl<'de> Deserialize<'de> for LunKey {
     }
 }
 
-pub(crate) fn as_text<T: ToString>(value: &At<T>) -> At<String> {
+pub fn as_text<T: ToString>(value: &At<T>) -> At<String> {
     At::new(value.span(), value.get_ref().to_string())
 }
 
@@ -355,7 +355,7 @@ impl<'de> Visitor<'de> for LunVisitor {
 /// `[[target.initiator]]`
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Initiator {
+pub struct Initiator {
     pub(crate) name: Option<At<String>>,
     pub(crate) from: Option<List>,
     /// The LUNs visible to it; by default all.

@@ -7,6 +7,7 @@ use lunkeep_common::name::PortalGroupTag;
 use super::*;
 use crate::image::{Allocation, Format};
 use crate::server::config::PortalGroups;
+use crate::settings::access::AccessLists as _;
 use crate::settings::model::LunSource;
 use crate::settings::spec::{Access, Authentication, LunSpec, LunView};
 use crate::store::StateLocation;

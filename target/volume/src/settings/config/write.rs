@@ -12,17 +12,17 @@ use crate::settings::spec::{Authentication, Credential};
 pub(crate) type NameSecret<'a> = dyn FnMut(&str, &Credential) -> (&'static str, Value) + 'a;
 
 /// Builds an inline TOML table from `keys`, omitting keys whose value is `None`.
-pub(crate) fn table(keys: impl IntoIterator<Item = (&'static str, Option<Value>)>) -> InlineTable {
+pub fn table(keys: impl IntoIterator<Item = (&'static str, Option<Value>)>) -> InlineTable {
     keys.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
 }
 
 /// A TOML array of `items`, or `None` if there are no items.
-pub(crate) fn list(items: impl IntoIterator<Item: Into<Value>>) -> Option<Value> {
+pub fn list(items: impl IntoIterator<Item: Into<Value>>) -> Option<Value> {
     Some(items.into_iter().collect::<Array>()).filter(|array| !array.is_empty()).map(Value::Array)
 }
 
 /// Converts `rules` to the TOML keys and values of a `[[target]]` or `[discovery]` table.
-pub(crate) fn access(rules: &AccessRules, secret: &mut NameSecret<'_>) -> Vec<(&'static str, Option<Value>)> {
+pub fn access(rules: &AccessRules, secret: &mut NameSecret<'_>) -> Vec<(&'static str, Option<Value>)> {
     let [users, mutual] = chap(&rules.authentication, "", secret);
     let entries = list(rules.entries.iter().map(|(selector, own)| entry(selector, own, secret)));
     let others = rules.needs_others_key().then(|| rules.others.name().into());
@@ -76,7 +76,7 @@ pub(crate) fn entry(
 }
 
 /// An inline table of the login keys that are set, or `None` if no key is set.
-pub(crate) fn login(keys: &LoginKeys) -> Option<Value> {
+pub fn login(keys: &LoginKeys) -> Option<Value> {
     let convert = |(key, value): (String, serde_json::Value)| {
         let number = || value.as_i64().map(Value::from);
         Some((key, value.as_str().map(Value::from).or_else(number).or(value.as_bool().map(Value::from))?))

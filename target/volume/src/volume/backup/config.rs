@@ -32,7 +32,7 @@ const IDENTIFIERS: [&str; 4] = ["serial", "naa", "second_naa", "t10_id"];
 type Keys = Vec<(&'static str, Option<Value>)>;
 
 /// Serializes `spec` as TOML, and checks that `serve` would accept the result.
-pub(crate) fn save(spec: &ServeSpec) -> Result<SavedConfig, String> {
+pub fn save(spec: &ServeSpec) -> Result<SavedConfig, String> {
     let mut secrets = Vec::new();
     let text = document(spec, &mut |_, credential| {
         let [_, verbatim] = credential.secret.forms();

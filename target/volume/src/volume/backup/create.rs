@@ -27,29 +27,29 @@ const LOCK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of `backup create`.
 #[derive(Serialize)]
-pub(crate) struct Created {
-    pub(crate) number: u64,
-    pub(crate) created: u64,
-    pub(crate) luns: Vec<Copied>,
-    pub(crate) notes: Vec<String>,
+pub struct Created {
+    pub number: u64,
+    pub created: u64,
+    pub luns: Vec<Copied>,
+    pub notes: Vec<String>,
 }
 
 #[derive(Serialize)]
-pub(crate) struct Copied {
-    pub(crate) lun: String,
+pub struct Copied {
+    pub lun: String,
     pub(crate) file: PathBuf,
     /// `full`, `incremental`, or `compared` if the whole LUN was read and its differences were stored.
-    pub(crate) mode: &'static str,
+    pub mode: &'static str,
     /// Why the mode is `full`.
-    pub(crate) reason: Option<String>,
+    pub reason: Option<String>,
     pub(crate) size: u64,
-    pub(crate) read: u64,
-    pub(crate) stored: u64,
+    pub read: u64,
+    pub stored: u64,
 }
 
 /// Builds the backup request. For each LUN, it asks the server to keep the snapshot from which the newest
 /// backup was copied.
-pub(crate) fn request(
+pub fn request(
     directory: &Directory,
     only: &[String],
     exclude: &[String],
@@ -66,7 +66,7 @@ pub(crate) fn request(
 
 /// Adds a backup of the `frozen` LUNs to `directory`. With `full`, no image is based on an earlier backup. A
 /// failure leaves the directory unchanged.
-pub(crate) fn create(
+pub fn create(
     directory: &mut Directory,
     frozen: Frozen,
     full: bool,
@@ -223,6 +223,6 @@ impl<'a> Source<'a> {
 }
 
 /// The bytes that a file takes on its file system.
-pub(crate) fn disk_usage(path: &Path) -> u64 {
+pub fn disk_usage(path: &Path) -> u64 {
     path.metadata().map_or(0, |found| found.blocks().saturating_mul(512))
 }

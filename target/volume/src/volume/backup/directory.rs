@@ -43,7 +43,7 @@ impl Record for Series {
 
 /// The purpose for which a command opens the backup directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub enum Purpose {
     List,
     Read,
     /// The directory is created if necessary.
@@ -51,11 +51,11 @@ pub(crate) enum Purpose {
     Remove,
 }
 
-pub(crate) struct Directory {
+pub struct Directory {
     /// The canonical path of the backup directory.
     pub(crate) path: PathBuf,
     /// Each backup, or why its manifest cannot be read.
-    pub(crate) backups: BTreeMap<u64, Result<Manifest, String>>,
+    pub backups: BTreeMap<u64, Result<Manifest, String>>,
     _locks: Vec<File>,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct Link<'a> {
 }
 
 impl Directory {
-    pub(crate) fn open(named: &Path, purpose: Purpose) -> Result<Self, BackupError> {
+    pub fn open(named: &Path, purpose: Purpose) -> Result<Self, BackupError> {
         if purpose == Purpose::Add {
             make_private(named)?;
         }
@@ -151,7 +151,7 @@ impl Directory {
         self.path.join(format!("backup-{number}.damaged"))
     }
 
-    pub(crate) fn image_path(&self, number: u64, name: &str) -> PathBuf {
+    pub fn image_path(&self, number: u64, name: &str) -> PathBuf {
         self.path.join(format!("{number}-{name}.vhdx"))
     }
 
@@ -283,7 +283,7 @@ pub(super) fn partial(path: &Path) -> PathBuf {
 }
 
 /// Eight random hexadecimal digits.
-pub(crate) fn random_tag() -> io::Result<String> {
+pub fn random_tag() -> io::Result<String> {
     getrandom::u32()
         .map(|number| format!("{number:08x}"))
         .map_err(|error| io::Error::other(error.to_string()))

@@ -7,7 +7,7 @@ use crate::image::CopyError;
 use crate::store::StoreError;
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BackupError {
+pub enum BackupError {
     #[error("{}: {source}", path.display())]
     At { path: PathBuf, source: Box<dyn Error + Send + Sync> },
     #[error("cannot copy {} to {}: {source}", from.display(), to.display())]

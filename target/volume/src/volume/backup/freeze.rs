@@ -15,18 +15,18 @@ use crate::volume::error::{VolumeError, at};
 use crate::volume::lun::PreparedLun;
 
 /// Checks that the file system of `image` has reflinks. Changes no file.
-pub(crate) fn probe(image: &Path) -> io::Result<()> {
+pub fn probe(image: &Path) -> io::Result<()> {
     let empty = || tempfile::tempfile_in(folder_of(image));
     Ok(ioctl_ficlone(empty()?, empty()?)?)
 }
 
 /// The path of the LUN's reflink copy for the backup `name`.
-pub(crate) fn copy_of(lun: &PreparedLun, name: &str) -> PathBuf {
+pub fn copy_of(lun: &PreparedLun, name: &str) -> PathBuf {
     lun.path.with_file_name(format!(".lunkeep-{}-{name}", lun.naa))
 }
 
 /// Unlinks the LUN's reflink copies for all backup names that begin with `prefix`. Open copies stay readable.
-pub(crate) fn remove_copies(lun: &PreparedLun, prefix: &str) {
+pub fn remove_copies(lun: &PreparedLun, prefix: &str) {
     let start = copy_of(lun, prefix);
     let files = folder_of(&start).read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
     let is_copy = |file: &PathBuf| file.to_string_lossy().starts_with(&*start.to_string_lossy());
@@ -35,7 +35,7 @@ pub(crate) fn remove_copies(lun: &PreparedLun, prefix: &str) {
 
 /// Reflinks the LUN's image to the new file `copy`. The LUN's I/O stays paused until the snapshot transaction
 /// commits or aborts.
-pub(crate) fn reflink(lun: &PreparedLun, copy: &Path, voter: &Voter) -> Result<(), VolumeError> {
+pub fn reflink(lun: &PreparedLun, copy: &Path, voter: &Voter) -> Result<(), VolumeError> {
     let image = lun.image().clone();
     let file = image.file.clone().ok_or_else(|| VolumeError::Closed(image.spec.path.clone()))?;
     online::named(&image, &file)?;

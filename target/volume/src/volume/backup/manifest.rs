@@ -14,12 +14,12 @@ use crate::store::record::{self, Fault, Record};
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Manifest {
+pub struct Manifest {
     pub(crate) number: u64,
     /// Seconds since 1970.
-    pub(crate) created: u64,
+    pub created: u64,
     pub(super) config: SavedConfig,
-    pub(crate) luns: Vec<SavedLun>,
+    pub luns: Vec<SavedLun>,
 }
 
 impl Record for Manifest {
@@ -29,12 +29,12 @@ impl Record for Manifest {
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct SavedLun {
-    pub(crate) disk: SavedDisk,
+pub struct SavedLun {
+    pub disk: SavedDisk,
     /// The snapshot from which the LUN was copied.
     pub(super) layer: Option<Layer>,
     /// The number of the backup that contains this image's parent.
-    pub(crate) base: Option<u64>,
+    pub base: Option<u64>,
     pub(super) file: Checksum,
     /// The checksum of the flattened image with which `prune` is replacing `file`.
     pub(super) replacement: Option<Checksum>,
@@ -76,7 +76,7 @@ fn is_name(text: &str) -> bool {
     !text.is_empty() && text.chars().all(is_name_character)
 }
 
-pub(crate) const fn is_name_character(character: char) -> bool {
+pub const fn is_name_character(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '-' | '_')
 }
 

@@ -9,26 +9,26 @@ use crate::store::lun_folder::saved::SavedState;
 /// Selects the LUNs to back up, and the snapshots to keep from earlier backups.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct BackupRequest {
+#[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
+pub struct BackupRequest {
     /// Eight hexadecimal digits that identify the backup directory.
-    pub(crate) series: String,
+    pub series: String,
     /// Targets and LUNs to include. An empty list includes all.
     #[serde(default)]
-    pub(crate) only: Vec<String>,
+    pub only: Vec<String>,
     /// Targets and LUNs to leave out.
     #[serde(default)]
-    pub(crate) exclude: Vec<String>,
+    pub exclude: Vec<String>,
     /// Snapshots to keep, each as `NAA/NAME`. Other snapshots of the selected LUNs that were taken for this
     /// backup directory are deleted.
     #[serde(default)]
-    pub(crate) keep: Vec<String>,
+    pub keep: Vec<String>,
 }
 
 /// A point-in-time capture of the selected LUNs, ready to be copied into a backup.
 #[derive(Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct Frozen {
+#[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
+pub struct Frozen {
     /// The time of the capture, in seconds since 1970.
     pub(crate) created: u64,
     /// The server's configuration.
@@ -42,8 +42,8 @@ pub(crate) struct Frozen {
 /// The server configuration to use with the restored images.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct SavedConfig {
+#[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
+pub struct SavedConfig {
     /// The text of `lab.toml`.
     pub(crate) text: String,
     /// The Base64-encoded contents of the files `lab.toml.secrets/1`, `lab.toml.secrets/2` and so on.
@@ -52,8 +52,8 @@ pub(crate) struct SavedConfig {
 
 /// An image file that holds a LUN's data at the time of the backup.
 #[derive(Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct FrozenLun {
+#[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
+pub struct FrozenLun {
     /// The LUN's metadata.
     pub(crate) disk: SavedDisk,
     /// The path of the image file.
@@ -73,14 +73,14 @@ pub(crate) struct FrozenLun {
 /// The metadata that a backup stores for a LUN.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct SavedDisk {
+#[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
+pub struct SavedDisk {
     /// The file name of the restored image, without `.vhdx`.
-    pub(crate) name: String,
+    pub name: String,
     /// The LUN, as `TARGET/NUMBER`. If several targets export it, the first is given.
-    pub(crate) lun: String,
+    pub lun: String,
     /// The LUN's size in bytes.
-    pub(crate) size: u64,
+    pub size: u64,
     /// The logical block size in bytes.
     pub(crate) logical_block: u32,
     /// The physical block size in bytes.
@@ -89,7 +89,7 @@ pub(crate) struct SavedDisk {
     /// it.
     pub(crate) fenceable: bool,
     /// The LUN's identity and other persistent state.
-    pub(crate) state: SavedState,
+    pub state: SavedState,
     /// The LUN's state directory on the server.
     pub(crate) state_directory: PathBuf,
 }
@@ -97,8 +97,8 @@ pub(crate) struct SavedDisk {
 /// A snapshot in the chain of a served image.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct Layer {
+#[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
+pub struct Layer {
     /// The snapshot's name, which is random.
     pub(crate) snapshot: String,
     /// The UUID in the snapshot's image metadata.
@@ -107,8 +107,8 @@ pub(crate) struct Layer {
 
 /// The result of deleting the snapshots that a backup directory no longer needs.
 #[derive(Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct BackupReleased {
+#[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
+pub struct BackupReleased {
     /// Messages that explain why a snapshot could not be deleted.
     pub(crate) notes: Vec<String>,
 }

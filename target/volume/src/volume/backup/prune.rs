@@ -17,14 +17,14 @@ use crate::image::{Access, BlockFile, Format};
 use crate::volume::rules::dependents::Dependents;
 
 /// Which backups to remove.
-pub(crate) enum Choice<'a> {
+pub enum Choice<'a> {
     /// Remove a backup if each of its LUNs has at least this many newer backups.
     Keep(NonZeroUsize),
     Remove(&'a [u64]),
 }
 
 /// The numbers of the backups that `choice` removes.
-pub(crate) fn select(directory: &Directory, choice: &Choice<'_>) -> Result<BTreeSet<u64>, BackupError> {
+pub fn select(directory: &Directory, choice: &Choice<'_>) -> Result<BTreeSet<u64>, BackupError> {
     let keep = match choice {
         Choice::Keep(keep) => keep.get(),
         Choice::Remove(numbers) => {
@@ -48,7 +48,7 @@ pub(crate) fn select(directory: &Directory, choice: &Choice<'_>) -> Result<BTree
 
 /// Removes the backups that `choice` selects, and returns their numbers. The remaining backups are complete
 /// after every step.
-pub(crate) fn prune(
+pub fn prune(
     directory: &mut Directory,
     choice: &Choice<'_>,
     observer: Observer<'_>,

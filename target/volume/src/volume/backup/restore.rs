@@ -35,7 +35,7 @@ const EPOCH_GAP: u64 = 1 << 20;
 /// The identities and reservations of the restored LUNs.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Fencing {
+pub enum Fencing {
     /// The original identities. Each LUN refuses I/O until an initiator sends REPLACE LOST RESERVATION.
     ReservationsLost,
     /// The original identities, without reservations.
@@ -44,7 +44,7 @@ pub(crate) enum Fencing {
     NewIdentities,
 }
 
-pub(crate) struct Options {
+pub struct Options {
     /// The backup to restore, or `None` for the newest.
     pub(crate) number: Option<u64>,
     pub(crate) fencing: Fencing,
@@ -55,18 +55,18 @@ pub(crate) struct Options {
 
 /// The result of `backup restore`.
 #[derive(Serialize)]
-pub(crate) struct Restored {
-    pub(crate) number: u64,
-    pub(crate) created: u64,
-    pub(crate) config: PathBuf,
+pub struct Restored {
+    pub number: u64,
+    pub created: u64,
+    pub config: PathBuf,
     pub(crate) fencing: Fencing,
     pub(crate) images: Vec<PathBuf>,
     /// The LUNs that are in other backups, but not in the restored backup.
-    pub(crate) omitted: BTreeSet<String>,
+    pub omitted: BTreeSet<String>,
 }
 
 /// Restores into the new or empty directory `to`, which a failure leaves empty.
-pub(crate) fn restore(
+pub fn restore(
     directory: &Directory,
     to: &Path,
     options: &Options,

@@ -15,20 +15,20 @@ use super::manifest::SavedLun;
 
 /// The result of `backup verify`.
 #[derive(Serialize)]
-pub(crate) struct Verified {
-    pub(crate) intact: bool,
+pub struct Verified {
+    pub intact: bool,
     /// Damage to the directory that is not specific to one backup.
-    pub(crate) errors: Vec<String>,
-    pub(crate) backups: Vec<Verdict>,
+    pub errors: Vec<String>,
+    pub backups: Vec<Verdict>,
 }
 
 #[derive(Serialize)]
-pub(crate) struct Verdict {
-    pub(crate) number: u64,
+pub struct Verdict {
+    pub number: u64,
     /// Whether damage was found. Files that could not be opened do not count as damaged.
-    pub(crate) damaged: bool,
+    pub damaged: bool,
     /// Why it cannot be restored.
-    pub(crate) errors: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 /// Reads each file once, however many backups depend on it.
@@ -101,7 +101,7 @@ pub(super) fn check_base(
 }
 
 /// Checks one backup or all, with the images that they are based on.
-pub(crate) fn verify(
+pub fn verify(
     directory: &Directory,
     only: Option<u64>,
     observer: Observer<'_>,

@@ -19,7 +19,7 @@ use crate::volume::space::{self, Need};
 
 /// Checks that `lun` can be detached from its parents, assuming that the snapshots taken for backups are
 /// deleted first. `volume` describes the LUN's files.
-pub(crate) fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), VolumeError> {
+pub fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), VolumeError> {
     if !online::is_child(lun) || volume.chosen_parent().is_none() {
         return Err(VolumeError::NoParent(volume.image.clone()));
     }
@@ -35,11 +35,7 @@ pub(crate) fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), VolumeErro
     space::check(&[Need { parent: volume.image.clone(), bytes }]).map_err(VolumeError::NoSpaceToCopy)
 }
 
-pub(crate) fn run(
-    lun: &PreparedLun,
-    parents: &Arc<ParentFolders>,
-    progress: &Progress,
-) -> Result<(), VolumeError> {
+pub fn run(lun: &PreparedLun, parents: &Arc<ParentFolders>, progress: &Progress) -> Result<(), VolumeError> {
     let (image, file) = online::writable(lun)?;
     online::named(&image, &file)?;
     let (path, format, geometry) = (&image.spec.path, image.format, lun.disk.geometry());

@@ -1,10 +1,10 @@
 //! Changes to an image or its state.
 
-pub(crate) mod detach;
-pub(crate) mod names;
-pub(crate) mod online;
-pub(crate) mod snapshots;
+pub mod detach;
+pub mod names;
+pub mod online;
+pub mod snapshots;
 #[cfg(feature = "cli")]
-pub(crate) mod state;
+pub mod state;
 #[cfg(feature = "cli")]
-pub(crate) mod writable;
+pub mod writable;

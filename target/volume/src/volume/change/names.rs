@@ -19,7 +19,7 @@ use crate::volume::rules::backing::parent_name;
 
 /// Fails if another process has overwritten the image, modified a file that the LUN only reads, or truncated
 /// one of QEMU's. Blocks.
-pub(crate) fn check_unmodified(lun: &PreparedLun, parents: &ParentFolders) -> io::Result<()> {
+pub fn check_unmodified(lun: &PreparedLun, parents: &ParentFolders) -> io::Result<()> {
     lun.disk.ejected.check()?;
     lun.disk.with_nbd(NbdBackend::check_files).transpose()?;
     let files = lun.files(parents);
@@ -29,7 +29,7 @@ pub(crate) fn check_unmodified(lun: &PreparedLun, parents: &ParentFolders) -> io
 
 /// Checks that the paths of the LUN's image, backing files and extents still refer to the open files. Returns
 /// the first path that does not. Blocks.
-pub(crate) fn stale_name(lun: &PreparedLun, parents: &ParentFolders) -> Option<PathBuf> {
+pub fn stale_name(lun: &PreparedLun, parents: &ParentFolders) -> Option<PathBuf> {
     let (files, path, format) = {
         let files = lun.files(parents);
         let image = lun.image();
@@ -56,11 +56,11 @@ pub(crate) fn stale_name(lun: &PreparedLun, parents: &ParentFolders) -> Option<P
 
 /// Identifies the file of a LUN while it is closed for a reopen. Any file may follow an image that was
 /// already closed.
-pub(crate) struct SameFile(Option<(u64, u64)>);
+pub struct SameFile(Option<(u64, u64)>);
 
 impl SameFile {
     /// Fails if the open file has lost its path, because closing it could then discard its data. Blocks.
-    pub(crate) fn of(lun: &PreparedLun) -> Result<Self, VolumeError> {
+    pub fn of(lun: &PreparedLun) -> Result<Self, VolumeError> {
         let LunImage { spec, file, .. } = lun.image().clone();
         if file.is_some_and(|file| !file.is_at(&spec.path)) {
             return Err(VolumeError::Replaced(spec.path));
@@ -69,7 +69,7 @@ impl SameFile {
     }
 
     /// Fails if `file`, which was opened at the same path, is another one.
-    pub(crate) fn check(&self, file: &HostFile) -> Result<(), VolumeError> {
+    pub fn check(&self, file: &HostFile) -> Result<(), VolumeError> {
         let key = file.key().map_err(at(file.path()))?;
         if self.0.is_some_and(|old| old != (key.device, key.inode)) {
             return Err(VolumeError::ReplacedWhileClosed(file.path().into()));

@@ -34,7 +34,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the LUN's image and file. Fails if the image is read-only or closed, or if QEMU or an NBD server
 /// does its I/O.
-pub(crate) fn writable(lun: &PreparedLun) -> Result<(LunImage<Format>, Arc<HostFile>), VolumeError> {
+pub fn writable(lun: &PreparedLun) -> Result<(LunImage<Format>, Arc<HostFile>), VolumeError> {
     let image = lun.image().builtin()?;
     if lun.disk.geometry().read_only {
         return Err(VolumeError::ReadOnly(image.spec.path));
@@ -128,7 +128,7 @@ impl Rollback<'_> {
 /// # Errors
 /// Fails if the image cannot be drained, resized or reopened. It is then served with its old size, unless the
 /// message says otherwise.
-pub(crate) fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Result<(), VolumeError> {
+pub fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Result<(), VolumeError> {
     let (image, file) = writable(lun)?;
     let rollback = Rollback { image: &image, file: &file, parents };
     let content: Arc<dyn BlockFile> = file.clone();
@@ -176,7 +176,7 @@ fn check_raw_length(
 
 /// Whether another process has truncated the LUN's raw file or fixed VHD while it was loaded and writable.
 /// [`check_unmodified`] covers the other formats. Blocks.
-pub(crate) fn is_truncated(lun: &PreparedLun) -> bool {
+pub fn is_truncated(lun: &PreparedLun) -> bool {
     let Ok((_, file)) = writable(lun) else { return false };
     file.header_guard().is_none()
         && !file.is_device()
@@ -188,7 +188,7 @@ pub(crate) fn is_truncated(lun: &PreparedLun) -> bool {
 ///
 /// # Errors
 /// Fails if the image is read-only or cannot have a child, or the name is invalid or taken.
-pub(crate) fn may_snapshot(lun: &PreparedLun, name: Option<&str>) -> Result<PathBuf, VolumeError> {
+pub fn may_snapshot(lun: &PreparedLun, name: Option<&str>) -> Result<PathBuf, VolumeError> {
     let (image, _) = writable(lun)?;
     let path = &image.spec.path;
     child::may_have_child(path, image.format, lun.disk.chain_depth())?;
@@ -228,7 +228,7 @@ pub(crate) fn replace(
 }
 
 /// Whether the image of a LUN is a differencing disk.
-pub(crate) fn is_child(lun: &PreparedLun) -> bool {
+pub fn is_child(lun: &PreparedLun) -> bool {
     lun.disk.chain_depth() > 1
 }
 
@@ -242,7 +242,7 @@ fn refuse_stale(name: Option<PathBuf>) -> Result<(), VolumeError> {
 ///
 /// # Errors
 /// Fails if the image or a parent has moved or changed, or its format or block size contradicts `spec`.
-pub(crate) fn may_reopen(
+pub fn may_reopen(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     spec: &LunSpec,
@@ -281,7 +281,7 @@ pub(crate) fn may_reopen(
 }
 
 /// A medium that is ready to be loaded.
-pub(crate) enum Loadable {
+pub enum Loadable {
     /// The current image, unchanged.
     Same,
     /// The current image, to be reopened.
@@ -295,7 +295,7 @@ pub(crate) enum Loadable {
 /// # Errors
 /// Fails if the image cannot be opened, was replaced, or has registrations of its own. If the wanted file
 /// is the ejected one and was overwritten, it may be closed even then.
-pub(crate) fn find(
+pub fn find(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     wanted: Option<LunSpec>,
@@ -389,11 +389,7 @@ fn discard(lun: &PreparedLun, is_wanted: bool) -> Result<(), VolumeError> {
 ///
 /// # Errors
 /// Fails if the disk cannot be exchanged. The old medium stays, unless the message says otherwise.
-pub(crate) fn load(
-    lun: &PreparedLun,
-    parents: &Arc<ParentFolders>,
-    found: Loadable,
-) -> Result<(), VolumeError> {
+pub fn load(lun: &PreparedLun, parents: &Arc<ParentFolders>, found: Loadable) -> Result<(), VolumeError> {
     match found {
         Loadable::Same => Ok(()),
         Loadable::Again(spec, context) => reopen(lun, &context, parents, spec),
@@ -405,7 +401,7 @@ pub(crate) fn load(
 ///
 /// # Errors
 /// Fails if the image is closed or was replaced, or if writing to it would bypass a fence.
-pub(crate) fn may_set_read_only(
+pub fn may_set_read_only(
     lun: &PreparedLun,
     context: &Context,
     parents: &Arc<ParentFolders>,
@@ -425,7 +421,7 @@ pub(crate) fn may_set_read_only(
 ///
 /// # Errors
 /// As [`may_set_read_only`] and [`load`], or if the image cannot be flushed.
-pub(crate) fn set_read_only(
+pub fn set_read_only(
     lun: &PreparedLun,
     context: &Context,
     parents: &Arc<ParentFolders>,
@@ -438,7 +434,7 @@ pub(crate) fn set_read_only(
 }
 
 /// Closes `file` so that it can be locked again. Waits a limited time for threads that are still using it.
-pub(crate) fn release(mut file: Option<Arc<HostFile>>) {
+pub fn release(mut file: Option<Arc<HostFile>>) {
     let until = Instant::now() + RELEASE_TIMEOUT;
     while let Some(Err(shared)) = file.map(Arc::try_unwrap)
         && Instant::now() < until

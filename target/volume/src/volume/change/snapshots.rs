@@ -5,10 +5,10 @@
 //! and [`recovery`](crate::volume::open::recovery) resolves interrupted transactions.
 
 mod checksums;
-pub(crate) mod delete;
-pub(crate) mod replace;
-pub(crate) mod transaction;
-pub(crate) mod tree;
+pub mod delete;
+pub mod replace;
+pub mod transaction;
+pub mod tree;
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -24,21 +24,21 @@ use crate::volume::error::VolumeError;
 use crate::volume::lun::{LunImage, PreparedLun};
 
 /// A served image with its parents and snapshots.
-pub(crate) struct Volume {
-    pub(crate) image: PathBuf,
-    pub(crate) format: Format,
+pub struct Volume {
+    pub image: PathBuf,
+    pub format: Format,
     /// The image's parents, the nearest first.
     pub(crate) chain: Vec<PathBuf>,
     /// The number of files that the disk reads from. During a merge, some of these files are missing from
     /// `chain`.
     depth: usize,
-    pub(crate) catalog: Catalog,
+    pub catalog: Catalog,
 }
 
 impl Volume {
     /// Reads the catalog and reconciles it with the files, which the `image` commands
     /// change without updating it.
-    pub(crate) fn load(lun: &PreparedLun, parents: &ParentFolders) -> Result<Self, VolumeError> {
+    pub fn load(lun: &PreparedLun, parents: &ParentFolders) -> Result<Self, VolumeError> {
         let LunImage { spec, format, .. } = lun.image().builtin()?;
         // Read the catalog before the chain, which is complete again when a merge leaves the catalog.
         let image = spec.path;
@@ -69,19 +69,19 @@ impl Volume {
     }
 
     /// The image's nearest ancestor that is not a snapshot taken for a backup.
-    pub(crate) fn chosen_parent(&self) -> Option<&PathBuf> {
+    pub fn chosen_parent(&self) -> Option<&PathBuf> {
         self.chain.iter().find(|file| !is_backup_of(&self.image, file))
     }
 
     /// The snapshot to revert to if the user does not name one.
-    pub(crate) fn chosen(&self) -> Option<String> {
+    pub fn chosen(&self) -> Option<String> {
         name_of(&self.image, self.chosen_parent()?)
     }
 }
 
 /// Progress and cancellation flag of a long-running change.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub struct Progress {
     done: AtomicU64,
     total: AtomicU64,
     cancelled: AtomicBool,
@@ -106,11 +106,11 @@ impl Progress {
     }
 
     /// The completed fraction of the work, from 0 to 1.
-    pub(crate) fn fraction(&self) -> f64 {
+    pub fn fraction(&self) -> f64 {
         self.done.load(Relaxed) as f64 / self.total.load(Relaxed).max(1) as f64
     }
 
-    pub(crate) fn cancel(&self) {
+    pub fn cancel(&self) {
         self.cancelled.store(true, Relaxed);
     }
 }

@@ -17,11 +17,7 @@ use crate::volume::lun::set_mark;
 use crate::volume::open::sector_size;
 
 /// Gives `image` the state in the directory `from`. Returns the directories with the state that it had.
-pub(crate) fn give(
-    from: &Path,
-    image: &Path,
-    location: &StateLocation,
-) -> Result<Vec<PathBuf>, PrepareError> {
+pub fn give(from: &Path, image: &Path, location: &StateLocation) -> Result<Vec<PathBuf>, PrepareError> {
     let file = lock(image)?;
     let old = StoredState::at(from)
         .map(|it| [it.folder, StateLocation::BesideImage.folder_of(it.identity.image.as_ref())]);
@@ -35,7 +31,7 @@ pub(crate) fn give(
 
 /// Makes each of `images` a new disk. Returns, for each, the directories with the state that it had. Changes
 /// nothing if one of them is in use.
-pub(crate) fn reset(images: &[PathBuf], location: &StateLocation) -> Result<Vec<Vec<PathBuf>>, PrepareError> {
+pub fn reset(images: &[PathBuf], location: &StateLocation) -> Result<Vec<Vec<PathBuf>>, PrepareError> {
     // The locks are not kept, since there may be more images than descriptors.
     images.iter().filter(|image| image.exists()).try_for_each(|image| lock(image).map(drop))?;
     let reset = |image: &PathBuf| {

@@ -22,7 +22,7 @@ use crate::volume::rules::dependents::Dependents;
 ///
 /// # Errors
 /// Fails if the image or its state is not writable, or the image is a parent.
-pub(crate) fn may_write(
+pub fn may_write(
     lun: &PreparedLun,
     settings: &LunSettings,
     (state, parents): (&StateLocation, &Arc<ParentFolders>),

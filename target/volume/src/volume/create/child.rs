@@ -26,7 +26,7 @@ use crate::volume::rules::{altered, dependents};
 ///
 /// # Errors
 /// Fails for a raw image, or if the chain is at its maximum depth.
-pub(crate) fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), VolumeError> {
+pub fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), VolumeError> {
     if format == Format::Raw {
         return Err(VolumeError::RawParent(image.into()));
     }
@@ -41,7 +41,7 @@ pub(crate) fn may_have_child(image: &Path, format: Format, depth: usize) -> Resu
 ///
 /// # Errors
 /// Fails if the file cannot be opened or recovered.
-pub(crate) fn recover_parent(parent: &Path) -> Result<(), VolumeError> {
+pub fn recover_parent(parent: &Path) -> Result<(), VolumeError> {
     let recover_unflushed = |access| {
         let file = Arc::new(HostFile::open(parent, access)?);
         let format = decide(&*file, parent, None);
@@ -66,7 +66,7 @@ pub(crate) fn recover_parent(parent: &Path) -> Result<(), VolumeError> {
 ///
 /// # Errors
 /// Fails if the identity is unreadable, or a merge into the parent is unfinished.
-pub(crate) fn parent_identity(
+pub fn parent_identity(
     parent: &Path,
     format: Format,
     file: &Arc<dyn BlockFile>,
@@ -76,7 +76,7 @@ pub(crate) fn parent_identity(
 }
 
 /// Fails if a parent of the image in `file` has changed. Damage to the image itself is not reported.
-pub(crate) fn refuse_changed_parent(
+pub fn refuse_changed_parent(
     format: Format,
     file: Arc<dyn BlockFile>,
     ancestors: &[chain::Member],
@@ -106,7 +106,7 @@ pub(crate) fn refuse_changed_parent(
 /// # Errors
 /// Fails if the parent is unusable, the format or size does not match it, `proceed` fails, or the file cannot
 /// be written. No file is left behind.
-pub(crate) fn create(
+pub fn create(
     path: &Path,
     format: Format,
     parent: &Path,
@@ -213,7 +213,7 @@ fn build(
 
 /// An image about to be replaced by an empty child, for a snapshot or a reset. Its file is locked for writing
 /// and its disk is closed.
-pub(crate) struct Current<'a> {
+pub struct Current<'a> {
     pub(crate) path: &'a Path,
     pub(crate) format: Format,
     pub(crate) file: &'a Arc<HostFile>,
@@ -221,8 +221,8 @@ pub(crate) struct Current<'a> {
 }
 
 /// Why an image was not replaced.
-pub(crate) struct NotReplaced {
-    pub(crate) error: VolumeError,
+pub struct NotReplaced {
+    pub error: VolumeError,
     /// The image is durably back under its original name, and may be written.
     pub(crate) restored: bool,
 }
@@ -237,7 +237,7 @@ impl Current<'_> {
     /// Keeps the image under the name `base`, and creates a child of `base` at the image's path. `proceed` is
     /// polled until the child is renamed, and `open` is then called with the child's file and size. If either
     /// fails, the snapshot is undone.
-    pub(crate) fn snapshot<T>(
+    pub fn snapshot<T>(
         &self,
         base: &Path,
         checksum: Checksum,
@@ -270,7 +270,7 @@ impl Current<'_> {
 
     /// Discards the image's changes by replacing it with an empty child of `self.base()`. `proceed` is
     /// called before the rename, and `open` as for [`snapshot`](Self::snapshot).
-    pub(crate) fn reset<T>(
+    pub fn reset<T>(
         &self,
         proceed: impl FnOnce() -> Result<(), VolumeError>,
         open: impl FnOnce(Arc<HostFile>, u64) -> Result<T, VolumeError>,
@@ -315,13 +315,13 @@ impl Current<'_> {
     }
 
     /// The path of the image's parent.
-    pub(crate) fn parent(&self) -> Result<PathBuf, VolumeError> {
+    pub fn parent(&self) -> Result<PathBuf, VolumeError> {
         self.ancestor(|_| true)
     }
 
     /// The path of the image that a reset returns to: the nearest ancestor that is not a snapshot taken for a
     /// backup of this image.
-    pub(crate) fn base(&self) -> Result<PathBuf, VolumeError> {
+    pub fn base(&self) -> Result<PathBuf, VolumeError> {
         let image = real_name(self.path);
         let base = self.ancestor(|file| !snapshots::is_backup_of(&image, file))?;
         match snapshots::backed_up_image(&base).filter(|owner| !owner.exists()) {
@@ -393,7 +393,7 @@ pub fn parent_has_moved(children: &[PathBuf], parent: &Path) -> String {
 ///
 /// # Errors
 /// Fails if the name cannot be part of a file name, or the file exists.
-pub(crate) fn snapshot_path(image: &Path, name: Option<&str>) -> Result<PathBuf, VolumeError> {
+pub fn snapshot_path(image: &Path, name: Option<&str>) -> Result<PathBuf, VolumeError> {
     let named = |name: &str| snapshots::file_of(image, name);
     let path = match name {
         Some(name) if name.is_empty() || name.contains(['/', '\\', '\0']) => {

@@ -38,7 +38,7 @@ static CANCELLED: AtomicBool = AtomicBool::new(false);
 
 /// Sets or clears the process-wide flag that aborts the copying of golden images. Used at shutdown.
 #[cfg(feature = "cli")]
-pub(crate) fn set_cancelled(is_cancelled: bool) {
+pub fn set_cancelled(is_cancelled: bool) {
     CANCELLED.store(is_cancelled, Ordering::Relaxed);
 }
 

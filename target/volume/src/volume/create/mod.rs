@@ -1,5 +1,5 @@
 //! Creates images from others, and removes a new image whose LUN is not served.
 
-pub(crate) mod child;
-pub(crate) mod clone;
-pub(crate) mod created;
+pub mod child;
+pub mod clone;
+pub mod created;

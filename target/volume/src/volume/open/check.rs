@@ -25,7 +25,7 @@ use crate::volume::rules::backing::refuse_changed;
 use crate::volume::source::Source;
 
 /// Checks that `spec` could be served, and returns all errors. Errors of optional LUNs go to `notes` instead.
-pub(crate) fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec<LunError>> {
+pub fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec<LunError>> {
     let parents = parents_of(spec).map_err(|error| vec![error.into()])?;
     let images = images_of(spec).map(|(slot, lun)| (place_of(&spec.targets[slot.target], slot.number), lun));
     let mut errors = Vec::new();
@@ -44,7 +44,7 @@ pub(crate) fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec
 
 /// A dry run of opening `images`, which are pairs of LUN name and settings. `seen` holds the identifiers that
 /// other LUNs already use. The refusals of all LUNs that are not optional form one error.
-pub(crate) fn check_images<'a>(
+pub fn check_images<'a>(
     images: impl IntoIterator<Item = (String, &'a LunSettings)>,
     state: &StateLocation,
     parents: &Arc<ParentFolders>,

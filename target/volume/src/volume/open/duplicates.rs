@@ -18,7 +18,7 @@ use crate::volume::rules::dependents::Dependents;
 ///
 /// # Errors
 /// [`PrepareError::SameImage`] or [`PrepareError::SameIdentity`] for a duplicate.
-pub(crate) fn refuse_duplicate_identity(
+pub fn refuse_duplicate_identity(
     lun: &PreparedLun,
     place: &str,
     served: &[(String, Arc<PreparedLun>)],
@@ -33,7 +33,7 @@ pub(crate) fn refuse_duplicate_identity(
 
 /// The images and identifiers in use, each with its LUN's name.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub struct Seen {
     images: BTreeMap<(u64, u64), String>,
     /// Images that do not exist yet, by canonical path.
     new_images: BTreeMap<PathBuf, String>,
@@ -47,7 +47,7 @@ pub(crate) struct Seen {
 impl Seen {
     /// Marks the images and stored NAA designators of the `served` LUNs as in use. Leaves out serial numbers
     /// and configured identifiers, which a configuration reload can change.
-    pub(crate) fn stored(mut self, served: &[(String, Arc<PreparedLun>)]) -> Self {
+    pub fn stored(mut self, served: &[(String, Arc<PreparedLun>)]) -> Self {
         for (place, lun) in served {
             self.identifiers.insert(describe(lun.naa), place.clone());
             if let Some(key) = lun.key() {
@@ -58,7 +58,7 @@ impl Seen {
     }
 
     /// Collects the serial numbers and configured identifiers of the `served` LUNs. Does not block.
-    pub(crate) fn configured(served: &[(String, Arc<PreparedLun>)]) -> Self {
+    pub fn configured(served: &[(String, Arc<PreparedLun>)]) -> Self {
         let mut seen = Self::default();
         for (place, lun) in served {
             let Properties { identity, serial, .. } = lun.properties();
@@ -89,7 +89,7 @@ impl Seen {
         Some(Twin::Lun { place, copy: self.copies.get(&naa).cloned() })
     }
 
-    pub(crate) fn naa(&mut self, place: &str, naa: Naa) -> Result<(), PrepareError> {
+    pub fn naa(&mut self, place: &str, naa: Naa) -> Result<(), PrepareError> {
         self.identifier(place, describe(naa))
     }
 
@@ -102,7 +102,7 @@ impl Seen {
         chosen.unique(serial).into_iter().try_for_each(|what| self.identifier(place, what))
     }
 
-    pub(crate) fn properties(&mut self, place: &str, properties: &Properties) -> Result<(), PrepareError> {
+    pub fn properties(&mut self, place: &str, properties: &Properties) -> Result<(), PrepareError> {
         self.identity(place, &properties.identity, Some(&properties.serial))
     }
 

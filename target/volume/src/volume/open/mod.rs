@@ -11,19 +11,19 @@
 //! before `commit`. A served LUN that opens an image again passes the same two steps, through
 //! [`admit_medium`].
 
-pub(crate) mod check;
+pub mod check;
 mod commit;
-pub(crate) mod duplicates;
+pub mod duplicates;
 mod inspect;
-pub(crate) mod nbd;
+pub mod nbd;
 #[cfg(feature = "cli")]
-pub(crate) mod numbers;
-pub(crate) mod probe;
+pub mod numbers;
+pub mod probe;
 #[cfg(feature = "cli")]
-pub(crate) mod rbd;
-pub(crate) mod recovery;
-pub(crate) mod sector_size;
-pub(crate) mod server_config;
+pub mod rbd;
+pub mod recovery;
+pub mod sector_size;
+pub mod server_config;
 pub(crate) mod start;
 
 use std::path::Path;
@@ -80,15 +80,15 @@ impl<'a> Opener<'a> {
 
 /// Where to look for the reservations that an image has as a LUN of its own.
 #[derive(Clone)]
-pub(crate) struct Context {
+pub struct Context {
     pub(crate) state: StateLocation,
     /// Has the registrations that were made without APTPL.
-    pub(crate) server: ServerHandle,
+    pub server: ServerHandle,
 }
 
 /// Applies the rules to the image that the served `lun` is about to open as `spec`. The result is final only
 /// once the image is [locked](crate::volume::images::lock). Blocks.
-pub(crate) fn admit_medium(lun: &PreparedLun, spec: &LunSpec, context: &Context) -> Result<(), VolumeError> {
+pub fn admit_medium(lun: &PreparedLun, spec: &LunSpec, context: &Context) -> Result<(), VolumeError> {
     if spec.read_only {
         return Ok(());
     }
@@ -101,7 +101,7 @@ pub(crate) fn admit_medium(lun: &PreparedLun, spec: &LunSpec, context: &Context)
 
 /// Applies the rules to a served LUN that is about to be removed and added with `settings`. Blocks.
 #[cfg(feature = "cli")]
-pub(crate) fn admit_again(settings: &LunSettings, state: &StateLocation) -> Result<(), LunError> {
+pub fn admit_again(settings: &LunSettings, state: &StateLocation) -> Result<(), LunError> {
     if crate::settings::paths::is_remote(&settings.path) {
         return Ok(());
     }
@@ -112,7 +112,7 @@ pub(crate) fn admit_again(settings: &LunSettings, state: &StateLocation) -> Resu
 
 /// A LUN that is open and about to be served.
 #[derive(Debug)]
-pub(crate) enum PendingLun {
+pub enum PendingLun {
     /// A newly opened LUN. `CreatedImage` is present if its image was just created.
     New(Arc<PreparedLun>, Option<CreatedImage>),
     /// Already served by another target.
@@ -125,7 +125,7 @@ impl PendingLun {
     /// # Errors
     /// Fails if either cannot be opened, or the LUN duplicates one in `served`. Everything is closed again,
     /// and a newly created image is removed unless another process uses it.
-    pub(crate) fn open_image(
+    pub fn open_image(
         settings: &LunSettings,
         state: &StateLocation,
         parents: &Arc<ParentFolders>,
@@ -141,14 +141,14 @@ impl PendingLun {
     }
 
     #[must_use]
-    pub(crate) const fn lun(&self) -> &Arc<PreparedLun> {
+    pub const fn lun(&self) -> &Arc<PreparedLun> {
         match self {
             Self::New(lun, _) | Self::Shared(lun) => lun,
         }
     }
 
     /// Undoes the open: closes the LUN, and removes the image if it was created for it.
-    pub(crate) fn give_up(self) {
+    pub fn give_up(self) {
         if let Self::New(lun, made) = self {
             log_close(&lun.path, lun.close());
             drop(lun);

@@ -33,7 +33,7 @@ fn failed(url: &Path, source: io::Error) -> ImageError {
 }
 
 /// Connects to the export of `lun`. Blocks.
-pub(crate) fn connect(lun: &LunSpec) -> Result<Arc<dyn Disk>, ImageError> {
+pub fn connect(lun: &LunSpec) -> Result<Arc<dyn Disk>, ImageError> {
     let options = Options { access: access_of(lun), logical_block: lun.logical_block };
     NbdBackend::connect(&parse(&lun.path)?, options).map_err(|source| failed(&lun.path, source))
 }
@@ -81,7 +81,7 @@ fn resolve(url: &Path, names: &[PathBuf]) -> Result<PathBuf, ImageError> {
 
 /// The identity of the export at the canonical `url`, if it has one that can be read.
 #[cfg(feature = "cli")]
-pub(crate) fn peek(url: &Path, state: &StateLocation) -> Option<crate::store::Naa> {
+pub fn peek(url: &Path, state: &StateLocation) -> Option<crate::store::Naa> {
     let found =
         LunFolder::peek(BESIDE, &resolve(url, &placeholders(url, state).ok()?).ok()?, Access::ReadWrite);
     Some(found.ok()??.naa)

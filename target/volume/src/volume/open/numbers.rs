@@ -32,7 +32,7 @@ struct Mapping {
 
 /// The LUN numbers under which each initiator of a target sees a set of LUNs.
 #[derive(Clone, Debug)]
-pub(crate) struct View {
+pub struct View {
     /// The names of all access entries, including entries whose initiators see none of the LUNs.
     named: BTreeSet<String>,
     mappings: BTreeSet<Mapping>,
@@ -47,7 +47,7 @@ fn may_overlap(one: Option<&String>, other: Option<&String>) -> bool {
 }
 
 impl View {
-    pub(crate) fn new(access: &AccessRules, luns: impl IntoIterator<Item = u16>) -> Self {
+    pub fn new(access: &AccessRules, luns: impl IntoIterator<Item = u16>) -> Self {
         let unmasked: LunMap = luns.into_iter().map(|lun| (lun, lun)).collect();
         let entries = access.entries.iter().map(|(it, entry)| (Some(it.to_string()), &entry.grant.luns));
         let mut view = Self { named: BTreeSet::new(), mappings: BTreeSet::new() };
@@ -63,7 +63,7 @@ impl View {
 
     /// Whether changing the LUN mappings from `old` to `self` could show any initiator a new LUN or LUN
     /// number.
-    pub(crate) fn extends(&self, old: &Self) -> bool {
+    pub fn extends(&self, old: &Self) -> bool {
         let falls_back = |gone| self.mappings.iter().any(|it| may_overlap(it.initiator.as_ref(), Some(gone)));
         !self.mappings.is_subset(&old.mappings) || old.named.difference(&self.named).any(falls_back)
     }
@@ -90,7 +90,7 @@ impl View {
 
     /// Maps each LUN to the bindings in `known` that it replaces: the disks that initiators previously saw
     /// under its LUN numbers.
-    pub(crate) fn predecessors(&self, known: &[Binding]) -> BTreeMap<u16, Vec<Binding>> {
+    pub fn predecessors(&self, known: &[Binding]) -> BTreeMap<u16, Vec<Binding>> {
         let mut by_lun = BTreeMap::<_, Vec<_>>::new();
         for (index, new) in self.successors(known) {
             let old = known[index].clone();
@@ -103,7 +103,7 @@ impl View {
     /// Reads the LUN number history from Ceph. Blocks. With `single_path` configured, every Ceph pool must
     /// respond before a LUN number can be considered unused, unless a gateway group keeps the whole history
     /// in its own pool.
-    pub(crate) fn read(&self, config: &ServeSpec, history: History) -> Result<Vec<Binding>, GatewayError> {
+    pub fn read(&self, config: &ServeSpec, history: History) -> Result<Vec<Binding>, GatewayError> {
         let mut needed = self.mappings.clone();
         needed.retain(|_| !config.single_path.is_empty() && !config.ceph.has_changed);
         history.read(move |known| {
@@ -127,7 +127,7 @@ impl View {
 
 /// Returns a handle to the LUN number history of `target`, whose current or new images are `paths`. Returns
 /// `None` if this server is not a gateway, or has neither a gateway group nor an RBD image in `paths`.
-pub(crate) fn history<P: AsRef<Path>>(
+pub fn history<P: AsRef<Path>>(
     ceph: &CephSpec,
     target: &IscsiName,
     paths: impl IntoIterator<Item = P>,
@@ -139,7 +139,7 @@ pub(crate) fn history<P: AsRef<Path>>(
 }
 
 /// The reason for a call of [`record`].
-pub(crate) enum Recording {
+pub enum Recording {
     /// The LUNs are about to be exported, and replace the disks that had their numbers.
     Export,
     /// The LUNs are already exported, and those in `removed` are about to be removed. History entries that
@@ -153,7 +153,7 @@ pub(crate) enum Recording {
 /// Without login redirection, an initiator changes gateways only if an IP address moves. A gateway that never
 /// redirects therefore records a LUN only when the LUN is removed, and only if an initiator is logged in to
 /// one of the LUN's gateways (or was when that gateway went down).
-pub(crate) fn record(
+pub fn record(
     config: &ServeSpec,
     (target, access): (&IscsiName, &AccessRules),
     luns: &BTreeMap<u16, Arc<PreparedLun>>,
@@ -196,13 +196,13 @@ pub(crate) fn record(
     history.update(change).map(drop)
 }
 
-pub(crate) fn may_redirect(config: &ServeSpec) -> bool {
+pub fn may_redirect(config: &ServeSpec) -> bool {
     config.ceph.group.is_some() || !config.single_path.is_empty()
 }
 
 /// For each LUN of `target`, looks up the disks that were previously exported under the same LUN number.
 /// Called at gateway startup. Blocks.
-pub(crate) fn predecessors(
+pub fn predecessors(
     config: &ServeSpec,
     target: &TargetSpec,
 ) -> Result<BTreeMap<u16, Vec<Binding>>, GatewayError> {

@@ -55,7 +55,7 @@ fn is_ready(image: &Path) -> bool {
 
 /// Probes the file system of `lun`, and fails if the probe hangs. A running server can call this repeatedly,
 /// because retrying a hung probe does not tie up another thread.
-pub(crate) fn check(lun: &LunSettings, state: &StateLocation) -> io::Result<()> {
+pub fn check(lun: &LunSettings, state: &StateLocation) -> io::Result<()> {
     let probe = Probe::of(lun, state);
     let (Probe::Write(path) | Probe::Read(path)) = probe.clone();
     bounded::call(&path, move |_| probe.run())

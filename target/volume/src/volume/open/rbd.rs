@@ -38,12 +38,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The target, LUN number and settings with which an RBD image is exported.
 #[derive(Clone)]
-pub(crate) struct Export {
+pub struct Export {
     pub(crate) target: Option<IscsiName>,
     pub(crate) number: u16,
     pub(crate) logins: Logins,
     /// The golden image to clone, from the LUN's `from` option.
-    pub(crate) golden: Option<PathBuf>,
+    pub golden: Option<PathBuf>,
     pub(crate) identity: ChosenIdentity,
     pub(crate) physical_block: Option<u32>,
     /// The disks previously exported under the same LUN number; see [`LunConfig::predecessors`]. Empty for a
@@ -54,7 +54,7 @@ pub(crate) struct Export {
 /// A target's login settings, which must be equal on all gateways. Secrets are left out, since this is stored
 /// in RADOS.
 #[derive(Clone)]
-pub(crate) struct Logins {
+pub struct Logins {
     settings: BTreeMap<String, String>,
     grants: Vec<(Selector, Grant)>,
 }
@@ -62,7 +62,7 @@ pub(crate) struct Logins {
 impl Logins {
     /// Describes `access` as text. Gateways compare these texts, so the text for existing rules must never
     /// change.
-    pub(crate) fn new(access: &AccessRules) -> Self {
+    pub fn new(access: &AccessRules) -> Self {
         let list = |mut names: Vec<String>| {
             names.sort_unstable();
             format!("[{}]", names.join(", "))
@@ -88,13 +88,13 @@ impl Logins {
         }
     }
 
-    pub(crate) fn admits_the_same(&self, other: &Self) -> bool {
+    pub fn admits_the_same(&self, other: &Self) -> bool {
         self.settings == other.settings
     }
 
     /// Hashes the LUN masking of `lun`: the numbers under which each initiator sees the LUN. Gateways compare
     /// this digest, so its computation must never change.
-    pub(crate) fn masks(&self, lun: u16) -> String {
+    pub fn masks(&self, lun: u16) -> String {
         let mut digest = Sha256::new();
         for (selector, grant) in &self.grants {
             let number =
@@ -115,7 +115,7 @@ impl Logins {
 
 /// Checks that Ceph is reachable and has the RBD images among `luns`, unless they are to be created. Changes
 /// nothing. Blocks.
-pub(crate) fn probe<'a>(luns: impl Iterator<Item = &'a LunSettings>, ceph: &CephSpec) -> Vec<PrepareError> {
+pub fn probe<'a>(luns: impl Iterator<Item = &'a LunSettings>, ceph: &CephSpec) -> Vec<PrepareError> {
     // `image_of` has already reported malformed names.
     let images = luns.filter(|lun| is_rbd(&lun.path)).filter_map(|lun| {
         Some((lun.image(), image_of(&lun.image()).ok()?, lun.from.as_deref().and_then(snapshot_of)))
@@ -148,13 +148,13 @@ pub(crate) fn probe<'a>(luns: impl Iterator<Item = &'a LunSettings>, ceph: &Ceph
 }
 
 /// The identity of the image at `path`, if it has one that can be read. Blocks.
-pub(crate) fn peek(path: &Path, ceph: &CephSpec) -> Option<Naa> {
+pub fn peek(path: &Path, ceph: &CephSpec) -> Option<Naa> {
     GatewayLun::peek(ceph.client.clone(), path.to_str()?.parse().ok()?).ok().flatten()
 }
 
 /// Moves the RBD LUNs among `luns` to other gateways, while initiators are still connected and can learn the
 /// new path.
-pub(crate) async fn hand_over(mut luns: Vec<Arc<PreparedLun>>) {
+pub async fn hand_over(mut luns: Vec<Arc<PreparedLun>>) {
     luns.retain(|lun| gateway_of(lun).is_some());
     if !luns.is_empty() {
         let hand_over = |lun: Arc<PreparedLun>| gateway_of(&lun).into_iter().for_each(GatewayLun::hand_over);
@@ -184,7 +184,7 @@ pub(crate) fn open_all<T: Send>(
 }
 
 /// Opens an RBD LUN by joining the group of gateways that serve it. Blocks.
-pub(crate) fn open(
+pub fn open(
     spec: &LunSpec,
     export: Export,
     ceph: &CephSpec,

@@ -37,7 +37,7 @@ pub(crate) fn recover(path: &Path, parents: &Arc<ParentFolders>) -> Result<bool,
 
 /// Like [`recover`], for an image that this process serves. Fails if recovery would have to replace the
 /// image's file.
-pub(crate) fn settle(image: &Path) -> Result<(), StoreError> {
+pub fn settle(image: &Path) -> Result<(), StoreError> {
     resolve(image, None)
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn of_new(lun: &LunSettings, state: &StateLocation) -> LunSpec {
 }
 
 /// The sector size that is recorded beside the image at `path`.
-pub(crate) fn as_served(path: &Path) -> Option<u32> {
+pub fn as_served(path: &Path) -> Option<u32> {
     recorded(path, &StateLocation::BesideImage)
 }
 

@@ -36,11 +36,7 @@ pub(crate) const WRITE_THROUGH: SavedParameters = SavedParameters::new(ModeParam
 });
 
 /// The engine's setup for serving `prepared` with the settings of `spec`.
-pub(crate) fn server_setup(
-    spec: &ServeSpec,
-    prepared: &Prepared,
-    known: KnownDisks,
-) -> Result<ServerSetup, String> {
+pub fn server_setup(spec: &ServeSpec, prepared: &Prepared, known: KnownDisks) -> Result<ServerSetup, String> {
     let targets = spec.targets.iter().zip(&prepared.targets).map(|(wanted, target)| {
         Ok(TargetSetup {
             name: target.name.clone(),
@@ -67,7 +63,7 @@ pub(crate) fn server_setup(
 }
 
 /// Builds the public `ServerConfig`, which is a subset of the setup that `server_setup` returns.
-pub(crate) fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
+pub fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
     ServerConfig {
         port_numbers: prepared.port_numbers.clone(),
         portals: spec.portals.iter().map(portal).collect(),
@@ -103,7 +99,7 @@ fn target_config(target: &PreparedTarget) -> TargetConfig {
 }
 
 /// The engine's form of a target's access rules and login keys.
-pub(crate) fn login_policy(
+pub fn login_policy(
     access: &AccessRules,
     keys: &LoginKeys,
     settings: &Settings,
@@ -145,11 +141,7 @@ pub(crate) fn unit_config(
     UnitConfig { device, disk: disk.clone(), reservations, parameters }
 }
 
-pub(crate) fn device_config(
-    geometry: Geometry,
-    (naa, serial): (Naa, &str),
-    removable: bool,
-) -> LogicalUnitConfig {
+pub fn device_config(geometry: Geometry, (naa, serial): (Naa, &str), removable: bool) -> LogicalUnitConfig {
     // The revision level has room for four characters.
     let revision: String = env!("CARGO_PKG_VERSION").chars().take(4).collect();
     LogicalUnitConfig {
@@ -172,7 +164,7 @@ pub(crate) fn device_config(
 }
 
 /// Converts to the engine's login policy.
-pub(crate) fn authentication(authentication: &Authentication) -> LoginAuthentication {
+pub fn authentication(authentication: &Authentication) -> LoginAuthentication {
     match authentication {
         Authentication::None => LoginAuthentication::NotRequired,
         Authentication::Chap { users, mutual } => {

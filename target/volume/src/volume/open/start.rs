@@ -17,6 +17,7 @@ use super::rbd;
 use super::{Opener, log_close};
 use super::{nbd, probe};
 use crate::backend::file::HostFileError;
+use crate::settings::access::AccessLists as _;
 #[cfg(feature = "cli")]
 use crate::settings::ceph::refused;
 use crate::settings::lun::LunSettings;
@@ -35,7 +36,7 @@ impl Prepared {
     ///
     /// # Errors
     /// Returns the first error, or all refusals, with everything closed again. Images that were created stay.
-    pub(crate) fn open_all(spec: &ServeSpec) -> Result<(Self, FailedLuns), LunError> {
+    pub fn open_all(spec: &ServeSpec) -> Result<(Self, FailedLuns), LunError> {
         let opener = Opener::new(&spec.state, &parents_of(spec)?, Seen::default());
         let mut start =
             Start { spec, opener, open: Vec::new(), tolerated: Vec::new(), failed: FailedLuns::new() };

@@ -57,7 +57,7 @@ fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
 
 /// Records the backing files of the first file in `chain`, which is about to be written. `state` is the state
 /// directory of its LUN.
-pub(crate) fn record(chain: &[Arc<HostFile>], state: &Path) -> io::Result<()> {
+pub fn record(chain: &[Arc<HostFile>], state: &Path) -> io::Result<()> {
     let Some(image) = chain.first() else { return Ok(()) };
     BackingFiles::remove_copy(state);
     attach(image, &describe(chain)?)
@@ -70,7 +70,7 @@ fn attach(image: &HostFile, files: &BackingFiles) -> io::Result<()> {
 
 /// Discards the record of `image`. Fails if the image is open for writing.
 #[cfg(feature = "cli")]
-pub(crate) fn forget(image: &Path) -> io::Result<()> {
+pub fn forget(image: &Path) -> io::Result<()> {
     let file = HostFile::open(image, Access::ReadOnly).map_err(io::Error::other)?;
     if !Format::Qcow2.may_be_in(&file)? {
         return Err(io::Error::other("it is not a qcow2 image"));

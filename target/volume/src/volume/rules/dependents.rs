@@ -20,13 +20,12 @@ use std::sync::Arc;
 use rustix::fs::{Access, access};
 use uuid::Uuid;
 
-pub(crate) use self::error::DependentsError;
+pub use self::error::DependentsError;
 use self::error::list;
 use self::records::{Recorded, recorded_directories};
-pub(crate) use self::records::{
-    prune_records, record, record_ancestors, record_chain, record_directory, record_file, record_new,
-    unrecord,
-};
+pub(crate) use self::records::{prune_records, record_ancestors, record_chain, record_new};
+pub use self::records::{record, record_directory, record_file, unrecord};
+
 use crate::backend::file::{HostEnvironment, HostFile, bounded, host_children, host_parents};
 use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind, QemuFormat, vhd};
 use crate::settings::paths::{folder_of, real_name};
@@ -37,7 +36,7 @@ use crate::store::{LunFolder, StateLocation, snapshots};
 /// Finds dependent images. Caches its directory scans, so that an operation on many LUNs reads each directory
 /// once.
 #[derive(Default)]
-pub(crate) struct Dependents {
+pub struct Dependents {
     folders: HashMap<(PathBuf, &'static str), Vec<(PathBuf, Link)>>,
     /// Cached directory scans: the overlay images in each directory, each paired with its backing file.
     overlays: HashMap<(PathBuf, bool), Vec<(PathBuf, PathBuf)>>,
@@ -48,11 +47,7 @@ pub(crate) struct Dependents {
 impl Dependents {
     /// Checks that the user may write or replace the locked `file` without breaking another image, a snapshot or
     /// a backup. `format` is `None` if QEMU writes it. Changes nothing; see [`Self::forget_gone`].
-    pub(crate) fn protect(
-        &mut self,
-        file: &Arc<HostFile>,
-        format: Option<Format>,
-    ) -> Result<(), DependentsError> {
+    pub fn protect(&mut self, file: &Arc<HostFile>, format: Option<Format>) -> Result<(), DependentsError> {
         self.gone = None;
         let image = real_name(file.path());
         let mut search = self.find_overlays(&image, format.is_none())?;
@@ -72,7 +67,7 @@ impl Dependents {
 
     /// Forgets the gone children of the image that has just passed [`Self::protect`], and is about to be
     /// written. Returns the warning for the user, if it had any.
-    pub(crate) fn forget_gone(&mut self) -> Option<String> {
+    pub fn forget_gone(&mut self) -> Option<String> {
         let (parent, gone) = self.gone.take().filter(|(_, gone)| !gone.is_empty())?;
         let children: Vec<_> = gone.iter().map(Recorded::expected_path).collect();
         // A record that this user cannot remove only repeats the warning.
@@ -87,7 +82,7 @@ impl Dependents {
 
     /// Checks that the known children of `parent` stay valid if its file changes but its content does not.
     /// On SMB, only the `file` that holds a write lock can be read.
-    pub(crate) fn protect_rewrite(
+    pub fn protect_rewrite(
         &mut self,
         parent: &Path,
         format: Format,
@@ -108,7 +103,7 @@ impl Dependents {
     }
 
     /// Checks that `child` may be merged into `parent`, whose identity is `id`.
-    pub(crate) fn protect_merge(
+    pub fn protect_merge(
         &mut self,
         parent: &Path,
         format: Format,
@@ -221,7 +216,7 @@ impl Dependents {
     }
 
     /// All images that are known to be based on `file`.
-    pub(crate) fn children(
+    pub fn children(
         &mut self,
         file: &Arc<HostFile>,
         format: Format,
@@ -231,12 +226,7 @@ impl Dependents {
         Ok(children.chain(self.overlays(file.path(), false)?).collect())
     }
 
-    pub(crate) fn find(
-        &mut self,
-        parent: &Path,
-        format: Format,
-        id: Uuid,
-    ) -> Result<ChildSearch, DependentsError> {
+    pub fn find(&mut self, parent: &Path, format: Format, id: Uuid) -> Result<ChildSearch, DependentsError> {
         let parent = parent.canonicalize()?;
         let mut missing = Recorded::all(&parent, id)?;
         let places = missing.iter().flat_map(|record| &record.places).chain([&parent]);
@@ -302,9 +292,9 @@ fn responding(folders: &BTreeSet<PathBuf>, own: &Path) -> io::Result<BTreeSet<Pa
 
 /// The result of a search for an image's children.
 #[derive(Default)]
-pub(crate) struct ChildSearch {
+pub struct ChildSearch {
     /// Canonical paths.
-    pub(crate) children: Vec<PathBuf>,
+    pub children: Vec<PathBuf>,
     /// The `ChildRecord`s whose child is missing, is unreadable, or was replaced by another image.
     missing: Vec<Recorded>,
 }
@@ -370,7 +360,7 @@ fn parent_of(child: &Path, link: &Link) -> Option<PathBuf> {
 
 /// Removes the records of children that cannot be found, and returns those children's paths.
 /// `identity` is given for a VHD or VHDX. A record is kept if this user lacks permission to read the child.
-pub(crate) fn forget_missing(
+pub fn forget_missing(
     parent: &Path,
     identity: Option<(Format, Uuid)>,
 ) -> Result<Vec<PathBuf>, DependentsError> {
@@ -399,7 +389,7 @@ fn is_denied(path: &Path) -> bool {
 
 /// Gives the recovered image in `file` a new identity, so that its children refuse to open. Writes alone do
 /// not change a VHD's identity.
-pub(crate) fn break_children(file: &Arc<HostFile>, format: Format) -> io::Result<()> {
+pub fn break_children(file: &Arc<HostFile>, format: Format) -> io::Result<()> {
     let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
         (file.clone(), Arc::new(HostEnvironment));
     let Some((format, _)) = identity(file, format)? else { return Ok(()) };

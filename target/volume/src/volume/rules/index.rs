@@ -143,7 +143,7 @@ pub(crate) fn trace(image: &Path, location: &StateLocation) -> io::Result<Option
 
 /// Removes the marks of `image` from the user's trees.
 #[cfg(feature = "cli")]
-pub(crate) fn forget(image: &Path) -> io::Result<bool> {
+pub fn forget(image: &Path) -> io::Result<bool> {
     let entries = entries(image, None)?;
     entries.iter().for_each(Entry::remove);
     Ok(!entries.is_empty())
@@ -151,7 +151,7 @@ pub(crate) fn forget(image: &Path) -> io::Result<bool> {
 
 /// Marks the disk of the writable LUN whose state is `folder`, if it needs the index. A failure is only
 /// logged, because a server must work without a home directory.
-pub(crate) fn record(folder: &LunFolder) {
+pub fn record(folder: &LunFolder) {
     let naa = folder.identity().naa;
     let image = PathBuf::from(&folder.identity().image);
     if !folder_of(folder.path()).ends_with("luns") || !lacks_pointer(&image) {
@@ -204,7 +204,7 @@ fn write(naa: Naa, location: &Location) -> io::Result<()> {
 }
 
 /// Removes the record that only 0.1.2 keeps current, so that it cannot mislead that release after a downgrade.
-pub(crate) fn remove_registered(naa: Naa) {
+pub fn remove_registered(naa: Naa) {
     let record = root().map(|root| root.join("registered").join(naa.to_string()));
     drop(record.filter(|it| it.exists()).map(fs::remove_file));
 }
@@ -226,7 +226,7 @@ fn prune(root: &Path) {
 }
 
 /// Creates or replaces a symbolic link below `root`, atomically and durably.
-pub(crate) fn set_link(root: &Path, link: &Path, to: &Path) -> io::Result<()> {
+pub fn set_link(root: &Path, link: &Path, to: &Path) -> io::Result<()> {
     if link.read_link().is_ok_and(|now| now == to) {
         return Ok(());
     }
@@ -245,7 +245,7 @@ pub(crate) fn set_link(root: &Path, link: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// The path of this user's `tgtd` state directory, which need not exist.
-pub(crate) fn root() -> Option<PathBuf> {
+pub fn root() -> Option<PathBuf> {
     // `tgtd` changes its working directory after the first call.
     static ROOT: OnceLock<Option<PathBuf>> = OnceLock::new();
     ROOT.get_or_init(|| configured_root().map(|root| absolute(&root))).clone()
@@ -265,7 +265,7 @@ fn configured_root() -> Option<PathBuf> {
 /// The key that names `tgtd`'s state directory for the device at `path`, and whether the kernel identifies
 /// that device.
 #[cfg(feature = "cli")]
-pub(crate) fn device_key(root: &Path, path: &Path) -> io::Result<(String, bool)> {
+pub fn device_key(root: &Path, path: &Path) -> io::Result<(String, bool)> {
     Ok(match extent::identify(path)? {
         Some(found) => (key_of(&found.name), true),
         None => (key_by_name(root, path)?, false),

@@ -10,11 +10,11 @@
 //!
 //! An intended restore and a mistaken one leave the same files, so nothing here tries to detect a rollback.
 
-pub(crate) mod altered;
-pub(crate) mod backing;
-pub(crate) mod dependents;
-pub(crate) mod index;
-pub(crate) mod refusal;
+pub mod altered;
+pub mod backing;
+pub mod dependents;
+pub mod index;
+pub mod refusal;
 pub(crate) mod renamed_snapshots;
 
 use std::path::{Path, PathBuf};
@@ -65,7 +65,7 @@ pub(crate) enum Trace {
 
 /// A served disk with the same stored identity.
 #[derive(Clone, Debug)]
-pub(crate) enum Twin {
+pub enum Twin {
     /// Another LUN of this server. `copy` is its image, if that is a copy and not served yet.
     Lun {
         place: String,

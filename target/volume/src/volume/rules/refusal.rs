@@ -10,7 +10,7 @@ use crate::store::StateLocation;
 
 /// A path without a name is that of a state directory.
 #[derive(Debug)]
-pub(crate) enum Cause {
+pub enum Cause {
     StateMissing(PathBuf),
     Outdated(PathBuf),
     /// The state was given to another `image`.
@@ -32,16 +32,16 @@ pub(crate) enum Cause {
 }
 
 #[derive(Debug)]
-pub(crate) struct Refused {
+pub struct Refused {
     pub(crate) image: PathBuf,
     pub(crate) cause: Cause,
 }
 
 /// The refused disks of one server.
 #[derive(Debug, thiserror::Error)]
-pub(crate) struct Refusal {
+pub struct Refusal {
     location: StateLocation,
-    pub(crate) first: Box<Refused>,
+    pub first: Box<Refused>,
     others: Vec<Refused>,
 }
 

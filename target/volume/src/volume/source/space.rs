@@ -17,7 +17,7 @@ const STEP: u64 = 1 << 20;
 
 /// Refuses writes that would use up a file system's reserve. The default value allows every write.
 #[derive(Debug, Default)]
-pub(crate) struct Space {
+pub struct Space {
     folder: Option<PathBuf>,
     /// Bytes that may be written before the free space is checked again.
     allowed: u64,
@@ -29,7 +29,7 @@ impl Space {
     }
 
     /// Call before writing `bytes` to a disk.
-    pub(crate) fn take(&mut self, bytes: usize) -> Result<(), DiskError> {
+    pub fn take(&mut self, bytes: usize) -> Result<(), DiskError> {
         self.allow(bytes as u64).map_err(DiskError::Write)
     }
 

@@ -107,7 +107,7 @@ async fn claim_registrations(lun: &Lun) -> Vec<(Key, Option<InitiatorPort>)> {
 ///
 /// A key registered with `pr register` can look like a claim key by chance. A key therefore counts only if
 /// its cluster tag is the default tag, or the tag stored in the LUN's claim record.
-pub(crate) async fn registered_by_claims(lun: &Lun, ports: &[InitiatorPort]) -> Vec<Isid> {
+pub async fn registered_by_claims(lun: &Lun, ports: &[InitiatorPort]) -> Vec<Isid> {
     let mut found = Vec::new();
     for (key, port) in claim_registrations(lun).await {
         if let (Some(claim), Some(port)) = (ClaimKey::of(key), port.filter(|port| ports.contains(port)))

@@ -52,7 +52,7 @@ use tokio::time::Instant;
 
 pub use crate::cluster::claim::DiskLayout;
 pub use config::{ClaimError, ClaimOptions, ClaimedConfig, Status, Step};
-pub(crate) use local::registered_by_claims;
+pub use local::registered_by_claims;
 pub use locks::LockArea;
 pub use registrations::look;
 pub use standby::StandbyEvent;
@@ -97,8 +97,7 @@ impl Claimed {
     }
 
     /// See [`Lun::designator`].
-    #[cfg(feature = "node")]
-    pub(crate) fn designator(&self) -> &str {
+    pub fn designator(&self) -> &str {
         self.lun.designator()
     }
 
@@ -215,8 +214,7 @@ impl Claimed {
 
     /// The send time of the latest heartbeat that the target confirmed, if any. A standby node's takeover
     /// timeout cannot have started before this time.
-    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
-    pub(crate) fn confirmed_heartbeat(&self) -> watch::Receiver<Option<Instant>> {
+    pub fn confirmed_heartbeat(&self) -> watch::Receiver<Option<Instant>> {
         self.heartbeat.clone()
     }
 
@@ -257,8 +255,7 @@ impl Claimed {
 
     /// The LUN's content identifier when the last claim was granted. A revert, an image reset or a replaced
     /// image changes it. `None` on targets other than Lunkeep.
-    #[cfg(feature = "node")]
-    pub(crate) fn content_id(&self) -> Option<u64> {
+    pub fn content_id(&self) -> Option<u64> {
         self.space.borrow().content_id
     }
 

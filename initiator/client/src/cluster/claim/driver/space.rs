@@ -15,7 +15,6 @@ pub(super) struct Space {
     pub(super) location: Location,
     pub(super) held: bool,
     /// The LUN's content identifier when the claim was granted.
-    #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only redirection compares it"))]
     pub(super) content_id: Option<u64>,
 }
 

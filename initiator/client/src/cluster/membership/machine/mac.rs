@@ -38,8 +38,7 @@ impl Secret {
 
     /// Derives a key for another protocol. The key is the HMAC of `label`, so `label` must differ from every
     /// message that is signed with this secret.
-    #[cfg(feature = "node")]
-    pub(crate) fn export_key(&self, label: &str) -> zeroize::Zeroizing<[u8; 32]> {
+    pub fn export_key(&self, label: &str) -> zeroize::Zeroizing<[u8; 32]> {
         self.code(&[label.as_bytes()]).into()
     }
 

@@ -24,7 +24,7 @@ use crate::node_daemon::settings::{ResourceSettings, Start, StopFailure};
 
 /// The result of a clean-up for one resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Cleaned {
+pub struct Cleaned {
     /// The resource's name, which may no longer be configured. `None` means all resources.
     pub(crate) resource: Option<String>,
     pub(crate) result: Result<(), String>,
@@ -33,7 +33,7 @@ pub(crate) struct Cleaned {
 
 /// The effect of a failed stop. Each variant includes the effects of the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Consequence {
+pub enum Consequence {
     /// The failure is only logged.
     None,
     /// This node may not start the group.
@@ -56,9 +56,9 @@ impl Cleaned {
 
 /// A clean-up for the daemon to run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CleanupRequest {
+pub struct CleanupRequest {
     /// Resources whose `stop` is not retried if it fails once more.
-    pub(crate) abandon: BTreeSet<String>,
+    pub abandon: BTreeSet<String>,
     /// Whether to assume that the resources are running if no stop records exist to show which were started.
     /// Applies only to resources whose failed stop would prevent a failover (`can_block`).
     pub(crate) assume_started: bool,
@@ -123,7 +123,7 @@ impl Leftovers {
 /// Whether a failure to stop this resource can prevent other nodes from starting its group. Always false for
 /// a `run` resource, because its process is killed and the node releases the group only once the process has
 /// exited.
-pub(crate) fn can_block(resource: &ResourceSettings) -> bool {
+pub fn can_block(resource: &ResourceSettings) -> bool {
     resource.on_stop_failure == StopFailure::Block && matches!(resource.start, Start::Command(_))
 }
 
@@ -136,7 +136,7 @@ impl Group {
 
     /// Requests a clean-up of leftover resources while this node does not hold the group. The group is not
     /// claimed until [`Group::killed`] is called.
-    pub(crate) fn clean(&mut self) {
+    pub fn clean(&mut self) {
         let failures_cleared = std::mem::take(&mut self.leftovers.failures_cleared);
         let waived = self.leftovers.waived;
         // Decide which failed `stop` commands get one last attempt instead of further retries. A resource
@@ -157,12 +157,12 @@ impl Group {
     }
 
     /// Takes the pending clean-up request, for the daemon to run.
-    pub(crate) fn poll_cleanup(&mut self) -> Option<CleanupRequest> {
+    pub fn poll_cleanup(&mut self) -> Option<CleanupRequest> {
         self.leftovers.request.take()
     }
 
     /// Records the outcome of a clean-up, which covers all resources of the group.
-    pub(crate) fn cleaned(&mut self, now: Moment, outcome: &[Cleaned]) {
+    pub fn cleaned(&mut self, now: Moment, outcome: &[Cleaned]) {
         let blocks = |cleaned: &Cleaned| {
             let resource = cleaned.resource.as_ref().and_then(|name| self.resource_named(name));
             cleaned.consequence >= Consequence::Block
@@ -195,7 +195,7 @@ impl Group {
     /// Sets or clears this node's `Block` entry in the replicated state `wishes`. The entry keeps other nodes
     /// from starting the group after a resource has failed to stop here. Returns whether the entry has
     /// changed. Call this after [`Group::plan`].
-    pub(crate) fn publish_block(&self, wishes: &mut DesiredState) -> bool {
+    pub fn publish_block(&self, wishes: &mut DesiredState) -> bool {
         let leftovers = &self.leftovers;
         let may_be_active = leftovers.retrying || leftovers.has_blocking_failure();
         // Do not change the `Block` entry while leftover resources are being stopped. A restarted daemon does

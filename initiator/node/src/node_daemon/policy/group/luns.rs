@@ -15,7 +15,7 @@ pub(super) const HANDOVER_ADVICE: &str = "if it is no longer in use, hand it ove
 
 impl Group {
     /// Records whether every LUN has a session. An error gives the reason why a LUN has none.
-    pub(crate) fn path(&mut self, path: Result<(), String>) {
+    pub fn path(&mut self, path: Result<(), String>) {
         let before = std::mem::replace(&mut self.path, path.is_ok());
         if path.is_ok() && !before {
             self.trouble = None;
@@ -28,7 +28,7 @@ impl Group {
     ///
     /// If `is_member` is false, a shared group is released at once. The other nodes may already have fenced
     /// this node, and they do so only once, so its newly registered reservation key would never be removed.
-    pub(crate) fn claimed(&mut self, now: Moment, epoch: u32, is_member: bool) {
+    pub fn claimed(&mut self, now: Moment, epoch: u32, is_member: bool) {
         if self.stage == Stage::Claiming {
             self.stage = Stage::Up;
             self.epoch = Some(epoch);
@@ -47,7 +47,7 @@ impl Group {
     }
 
     /// Handles a failed attempt to claim the LUNs.
-    pub(crate) fn refused(&mut self, now: Moment, refusal: &Refusal) {
+    pub fn refused(&mut self, now: Moment, refusal: &Refusal) {
         if self.stage != Stage::Claiming {
             return;
         }
@@ -122,7 +122,7 @@ impl Group {
     }
 
     /// Records that the target has confirmed the claim.
-    pub(crate) fn confirmed(&mut self, now: Moment) {
+    pub fn confirmed(&mut self, now: Moment) {
         self.confirmed = now;
         self.detour.confirmed();
         self.failures_at_confirmation = self.failures.clone();
@@ -132,7 +132,7 @@ impl Group {
     }
 
     /// Records that I/O now goes through the helper node `through`, or directly to the target if `None`.
-    pub(crate) fn redirected(&mut self, through: Option<NodeId>, epoch: Option<u32>) {
+    pub fn redirected(&mut self, through: Option<NodeId>, epoch: Option<u32>) {
         self.epoch = epoch.or(self.epoch);
         self.detour.redirected(through);
         let how = through
@@ -141,30 +141,30 @@ impl Group {
     }
 
     /// Records that the helper node could not forward I/O.
-    pub(crate) fn not_redirected(&mut self, now: Moment, reason: &str) {
+    pub fn not_redirected(&mut self, now: Moment, reason: &str) {
         self.detour.refused(now);
         self.emit(EventKind::Redirected, None, format!("not possible: {}", self.names.substitute(reason)));
     }
 
     /// Records that fencing an absent node has failed, so that the next `plan` retries it.
-    pub(crate) fn not_fenced(&mut self, node: NodeId) {
+    pub fn not_fenced(&mut self, node: NodeId) {
         self.fenced.remove(&node);
     }
 
     /// Records that this node holds the LUNs on behalf of node `to`. `None` clears that state.
-    pub(crate) fn lent(&mut self, to: Option<NodeId>) {
+    pub fn lent(&mut self, to: Option<NodeId>) {
         self.detour.lent(to);
     }
 
     /// Records that I/O is paused until the target confirms the claim.
-    pub(crate) fn suspended(&mut self) {
+    pub fn suspended(&mut self) {
         if !std::mem::replace(&mut self.suspended, true) && self.stage == Stage::Up {
             self.emit(EventKind::Suspended, None, "the target does not respond, or its state changed");
         }
     }
 
     /// Handles the loss of the claim by killing the group.
-    pub(crate) fn lost(&mut self, now: Moment, reason: &str) {
+    pub fn lost(&mut self, now: Moment, reason: &str) {
         self.lose_disk(now, EventKind::Lost, reason, "the claim was lost");
     }
 
@@ -188,7 +188,7 @@ impl Group {
     }
 
     /// Records that the LUNs have been released.
-    pub(crate) fn released(&mut self, now: Moment, detail: &str) {
+    pub fn released(&mut self, now: Moment, detail: &str) {
         if self.stage == Stage::Releasing {
             self.stage = Stage::Away;
             self.epoch = None;

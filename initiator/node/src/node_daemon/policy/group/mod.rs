@@ -31,8 +31,9 @@ use std::time::Duration;
 
 use lunkeep_common::scsi::persistent::Key;
 
+pub use self::cleanup::Consequence;
 use self::cleanup::Leftovers;
-pub(crate) use self::cleanup::{Cleaned, CleanupRequest, Consequence, can_block};
+pub use self::cleanup::{Cleaned, CleanupRequest, can_block};
 use super::Moment;
 use super::desired_state::Place;
 use super::detour::RedirectState;
@@ -120,7 +121,7 @@ enum Stage {
 
 /// The state machine of one resource group on this node.
 #[derive(Clone, Debug)]
-pub(crate) struct Group {
+pub struct Group {
     spec: Arc<GroupSettings>,
     me: NodeId,
     cluster: NonZeroU16,
@@ -189,7 +190,7 @@ pub(crate) struct Group {
 
 impl Group {
     /// Creates a group that is not running on this node.
-    pub(crate) fn new(cluster: &ClusterSettings, spec: Arc<GroupSettings>, me: NodeId) -> Self {
+    pub fn new(cluster: &ClusterSettings, spec: Arc<GroupSettings>, me: NodeId) -> Self {
         Self {
             resources: Resources::new(&spec.resources),
             leftovers: Leftovers::default(),
@@ -239,7 +240,7 @@ impl Group {
     }
 
     /// Builds the group's entry in this node's report.
-    pub(crate) fn share(&self, now: Moment) -> Share {
+    pub fn share(&self, now: Moment) -> Share {
         let phase = match self.stage {
             Stage::Away if self.leftovers.is_blocking() => Phase::Stopping,
             Stage::Away => Phase::Away,
@@ -283,12 +284,12 @@ impl Group {
     }
 
     /// Whether the node neither holds the group nor has work in progress for it.
-    pub(crate) fn is_away(&self) -> bool {
+    pub fn is_away(&self) -> bool {
         self.stage == Stage::Away && self.detour.lent.is_none() && !self.leftovers.cleaning
     }
 
     /// The time at which the guard kills the group, unless the lease is renewed.
-    pub(crate) fn lease(&self) -> Moment {
+    pub fn lease(&self) -> Moment {
         let proof = match self.spec.isolated {
             Isolated::Run => self.quorate.max(self.confirmed),
             Isolated::Stop => self.quorate,
@@ -298,7 +299,7 @@ impl Group {
 
     /// Whether an operator's `move` command (`place`) is obsolete, because the group has come online on this
     /// node instead of the requested node.
-    pub(crate) fn overtakes(&self, place: Place) -> bool {
+    pub fn overtakes(&self, place: Place) -> bool {
         self.stage == Stage::Up
             && self.online.is_some()
             && matches!(place, Place::On(node) if node != self.me.number())
@@ -310,12 +311,12 @@ impl Group {
     }
 
     /// Returns the next action to execute.
-    pub(crate) fn poll_action(&mut self) -> Option<Action> {
+    pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
     /// Returns the next event to log.
-    pub(crate) fn poll_event(&mut self) -> Option<GroupEvent> {
+    pub fn poll_event(&mut self) -> Option<GroupEvent> {
         self.notices.pop_front()
     }
 

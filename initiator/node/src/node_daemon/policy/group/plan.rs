@@ -10,7 +10,7 @@ use crate::node_daemon::settings::Failback;
 impl Group {
     /// Decides from the cluster state whether to claim, keep or release the group, and queues the resulting
     /// actions.
-    pub(crate) fn plan(&mut self, now: Moment, situation: &Situation) {
+    pub fn plan(&mut self, now: Moment, situation: &Situation) {
         self.observe(now, situation);
         self.fence(situation);
         let has_leftovers = self.plan_cleanup(now);
@@ -96,7 +96,7 @@ impl Group {
     ///
     /// Preemption is not allowed while any group on this node uses the same disk, because the LUN's address
     /// may now refer to another group's disk.
-    pub(crate) fn answer(&mut self, situation: &Situation) {
+    pub fn answer(&mut self, situation: &Situation) {
         let unused = |held: &Held| {
             held.claim().is_some_and(|claim| claim.node == self.me) && !situation.in_use.contains(&held.disk)
         };

@@ -6,7 +6,7 @@ use crate::node_daemon::policy::{EventKind, Moment, ResourceState, Verdict};
 
 impl Group {
     /// Handles the result of starting a resource.
-    pub(crate) fn started(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
+    pub fn started(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
         if self.resources.state(resource) != ResourceState::Starting {
             return;
         }
@@ -21,7 +21,7 @@ impl Group {
     }
 
     /// Handles a resource failure that a restart on this node may fix.
-    pub(crate) fn broke(&mut self, now: Moment, resource: usize, reason: &str) {
+    pub fn broke(&mut self, now: Moment, resource: usize, reason: &str) {
         self.failed(now, resource, reason, false);
     }
 
@@ -66,7 +66,7 @@ impl Group {
     }
 
     /// Handles the result of a stop. If it failed, the whole group is killed.
-    pub(crate) fn stopped(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
+    pub fn stopped(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
         if self.resources.state(resource) != ResourceState::Stopping {
             return;
         }
@@ -84,7 +84,7 @@ impl Group {
     }
 
     /// Records that all processes of the group are dead, whether or not a kill was requested.
-    pub(crate) fn killed(&mut self, now: Moment) {
+    pub fn killed(&mut self, now: Moment) {
         let count = self.spec.resources.len();
         (self.leftovers.cleaning, self.leftovers.retrying) = (false, false);
         // Pending starts and stops were planned for the resources that were running.
@@ -110,7 +110,7 @@ impl Group {
 
     /// Handles a guard process that did not exit when its lease expired. Its programs may still be running,
     /// so no resource starts until they are killed.
-    pub(crate) fn unguarded(&mut self, now: Moment) {
+    pub fn unguarded(&mut self, now: Moment) {
         self.abandoned(now, "its watchdog's lease expired");
     }
 

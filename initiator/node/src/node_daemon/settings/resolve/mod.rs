@@ -29,7 +29,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns the settings, or every problem found. Relative paths are resolved against `directory`.
-pub(crate) fn resolve(file: &File, directory: &Path) -> Result<ClusterSettings, Vec<Problem>> {
+pub fn resolve(file: &File, directory: &Path) -> Result<ClusterSettings, Vec<Problem>> {
     let mut resolver = Resolver { directory, device_links: BTreeSet::new(), problems: Vec::new() };
     let spec = resolver.file(file);
     match spec {

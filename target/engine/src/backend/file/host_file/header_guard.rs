@@ -20,7 +20,7 @@ type Sector = [u8; 512];
 const BLOCK: usize = 4096;
 
 #[derive(Debug)]
-pub(crate) struct HeaderGuard {
+pub struct HeaderGuard {
     /// A multiple of [`BLOCK`].
     offset: u64,
     /// Locked while the sector is read or written. `None` if its content is unknown after an error.
@@ -46,7 +46,7 @@ impl HeaderGuard {
     }
 
     /// Fails if an overwrite has been detected. Does not block.
-    pub(crate) fn status(&self) -> io::Result<()> {
+    pub fn status(&self) -> io::Result<()> {
         match self.is_overwritten.load(Ordering::Relaxed) {
             true => Err(io::Error::other("the image was modified by another process")),
             false => Ok(()),
@@ -59,7 +59,7 @@ impl HeaderGuard {
     }
 
     /// Compares the sector, unless another thread is doing so. Does not wait for a write that hangs.
-    pub(crate) fn try_check(&self, file: &File) -> io::Result<()> {
+    pub fn try_check(&self, file: &File) -> io::Result<()> {
         match self.expected.try_lock() {
             Ok(mut expected) => self.compare(file, &mut expected),
             Err(_) => self.status(),

@@ -24,11 +24,11 @@ const VALUE_LEN_MAX: usize = 96 + 4096;
 const ABSENT: [Errno; 7] =
     [Errno::NOENT, Errno::NOTDIR, Errno::NODATA, Errno::RANGE, Errno::NOTSUP, Errno::ACCESS, Errno::PERM];
 
-pub(crate) struct Mark {
-    pub(crate) naa: Naa,
-    pub(crate) path: PathBuf,
+pub struct Mark {
+    pub naa: Naa,
+    pub path: PathBuf,
     /// Whether the attribute was copied from the served file. A move to another file system counts too.
-    pub(crate) is_copy: bool,
+    pub is_copy: bool,
 }
 
 fn id_text(ImageId { inode, born }: ImageId) -> String {
@@ -47,7 +47,7 @@ fn write(file: &File, value: &str) -> io::Result<()> {
     }
 }
 
-pub(crate) fn read(image: &Path) -> io::Result<Option<Mark>> {
+pub fn read(image: &Path) -> io::Result<Option<Mark>> {
     let mut value = vec![0; VALUE_LEN_MAX];
     let len = match getxattr(image, ATTRIBUTE, &mut value[..]) {
         Err(error) if ABSENT.contains(&error) => return Ok(None),
@@ -60,14 +60,13 @@ pub(crate) fn read(image: &Path) -> io::Result<Option<Mark>> {
 }
 
 /// Marks the new file `image`, which is about to be renamed to `path`.
-#[cfg(feature = "cli")]
-pub(crate) fn initialize(image: &Path, naa: Naa, path: &Path) -> io::Result<()> {
+pub fn initialize(image: &Path, naa: Naa, path: &Path) -> io::Result<()> {
     let file = File::open(image)?;
     write(&file, &encode(naa, ImageId::of(&file.metadata()?), path))
 }
 
 /// Passes the mark of `image` on to `successor`, which is about to replace it.
-pub(crate) fn inherit(successor: &File, image: &Path) {
+pub fn inherit(successor: &File, image: &Path) {
     let copy = || {
         let Some(Mark { naa, path, is_copy }) = read(image)? else { return Ok(()) };
         let id = if is_copy { ImageId::default() } else { ImageId::of(&successor.metadata()?) };
@@ -84,12 +83,12 @@ fn warn(image: &Path, error: &io::Error) {
 }
 
 impl HostFile {
-    pub(crate) fn remove_mark(&self) -> io::Result<()> {
+    pub fn remove_mark(&self) -> io::Result<()> {
         Ok(fremovexattr(&self.file, ATTRIBUTE)?)
     }
 
     /// Records that this file is the LUN `naa` under the name `path`. A failure is only logged.
-    pub(crate) fn set_mark(&self, naa: Naa, path: &Path) {
+    pub fn set_mark(&self, naa: Naa, path: &Path) {
         let Some(id) = self.id().filter(|_| !self.is_device()) else { return };
         let value = encode(naa, id, path);
         let mut old = vec![0; VALUE_LEN_MAX];

@@ -61,7 +61,7 @@ impl HostFile {
         self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn sidecar_path(&self) -> io::Result<PathBuf> {
+    pub fn sidecar_path(&self) -> io::Result<PathBuf> {
         if let Some(path) = &*self.adopted() {
             return Ok(path.clone());
         }
@@ -102,7 +102,7 @@ impl HostFile {
 
     /// Tries each orphaned sidecar in the image's directory, and adopts the first for which `matches` returns
     /// true.
-    pub(crate) fn adopt_sidecar(&self, matches: impl Fn() -> bool) -> io::Result<()> {
+    pub fn adopt_sidecar(&self, matches: impl Fn() -> bool) -> io::Result<()> {
         let own = self.sidecar_path()?;
         let entries = fs::read_dir(own.with_file_name(""))?.collect::<io::Result<Vec<_>>>()?;
         let (mut orphans, files): (Vec<_>, Vec<_>) =
@@ -124,7 +124,7 @@ impl HostFile {
     /// Copies the sidecar file that `adopt_sidecar` found, if any, to this image's own sidecar path, where it
     /// may be modified and removed. The original is kept: if this image is a copy, the source image still
     /// needs it.
-    pub(crate) fn copy_adopted_sidecar(&self) -> io::Result<()> {
+    pub fn copy_adopted_sidecar(&self) -> io::Result<()> {
         let Some(original) = self.adopted().take() else { return Ok(()) };
         let own = self.sidecar_path()?;
         self.copy_sidecar(&original, &own).map_err(|error| {

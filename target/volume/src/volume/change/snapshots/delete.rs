@@ -30,7 +30,7 @@ use crate::volume::open::recovery::settle;
 use crate::volume::rules::dependents::Dependents;
 use crate::volume::space::{self, Need};
 
-pub(crate) struct Plan {
+pub struct Plan {
     name: String,
     snapshot: PathBuf,
     /// The only file that reads from the snapshot.
@@ -40,7 +40,7 @@ pub(crate) struct Plan {
 
 /// Plans the deletion. The snapshot may have at most one child, which must be the LUN's image or another of
 /// its snapshots. Other open images that use the snapshot are detected later, by their locks.
-pub(crate) fn plan(
+pub fn plan(
     volume: &Volume,
     name: &str,
     dependents: &mut Dependents,
@@ -88,7 +88,7 @@ pub(crate) fn plan(
 
 /// Fails if a snapshot that `plans` would merge into is also an ancestor of another served LUN, such as a
 /// clone of a later snapshot.
-pub(crate) fn check_readers(
+pub fn check_readers(
     plans: &[(&PreparedLun, &Plan)],
     served: &[(String, Arc<PreparedLun>)],
     parents: &ParentFolders,
@@ -106,10 +106,7 @@ pub(crate) fn check_readers(
 }
 
 /// Refuses merges that would fill a file system.
-pub(crate) fn check_space(
-    plans: &[(&PreparedLun, &Plan)],
-    parents: &Arc<ParentFolders>,
-) -> Result<(), VolumeError> {
+pub fn check_space(plans: &[(&PreparedLun, &Plan)], parents: &Arc<ParentFolders>) -> Result<(), VolumeError> {
     let needs = |is_exact| -> Result<Vec<Need>, VolumeError> {
         let merges = plans.iter().filter_map(|(lun, plan)| Some((lun, &plan.snapshot, plan.child.as_ref()?)));
         let need = |(lun, parent, child): (&&PreparedLun, &PathBuf, &PathBuf)| {
@@ -152,7 +149,7 @@ struct Deletion<'a> {
     rollback: Rollback<'a>,
 }
 
-pub(crate) fn run(
+pub fn run(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     participant: Participant,

@@ -16,7 +16,7 @@ use crate::volume::images::{OpenImage, try_complete_fingerprint};
 use crate::volume::lun::PreparedLun;
 use crate::volume::open::recovery::claim_record_at;
 
-pub(crate) fn create(
+pub fn create(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     participant: Participant,
@@ -39,7 +39,7 @@ pub(crate) fn create(
 
 /// Reverts the LUN to `snapshot`, or to its base image if that is `None`. The `end_claims` callback
 /// invalidates initiators' claims by changing the LUN's content identifier.
-pub(crate) fn revert(
+pub fn revert(
     lun: &PreparedLun,
     parents: &Arc<ParentFolders>,
     participant: Participant,

@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why a LUN's part of a transaction failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub enum Cause {
     Own,
     OtherLun,
     /// Another LUN aborted the transaction, and this one could not be rolled back.
@@ -33,7 +33,7 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    pub(crate) fn of(error: &VolumeError) -> Self {
+    pub fn of(error: &VolumeError) -> Self {
         match error {
             VolumeError::OtherLun => Self::OtherLun,
             VolumeError::NotServed { cause, .. } if Self::of(cause) != Self::Own => Self::Both,
@@ -47,7 +47,7 @@ impl Cause {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     Committed,
     /// A LUN failed or did not respond.
     Aborted,
@@ -58,7 +58,7 @@ pub(crate) enum Outcome {
     InDoubt(String),
 }
 
-pub(crate) struct Transaction {
+pub struct Transaction {
     id: u64,
     /// `None` if no LUN changes its files, so that there is nothing to record.
     coordinator: Option<PathBuf>,
@@ -77,7 +77,7 @@ struct State {
 impl Transaction {
     /// Records `action` in the catalog of each volume, and returns a participant for each. Call
     /// [`Self::end`] afterwards, even if this fails.
-    pub(crate) fn prepare(
+    pub fn prepare(
         self: &Arc<Self>,
         volumes: &[&Volume],
         action: &Action,
@@ -93,13 +93,13 @@ impl Transaction {
     }
 
     /// Creates a `Voter` for a LUN whose I/O pauses during the transaction, but whose files do not change.
-    pub(crate) fn voter(self: &Arc<Self>) -> Voter {
+    pub fn voter(self: &Arc<Self>) -> Voter {
         Voter { transaction: self.clone() }
     }
 
     /// Creates a transaction for `members` LUNs. `coordinator` is the first volume, whose catalog records the
     /// outcome for all volumes.
-    pub(crate) fn new(coordinator: Option<&Volume>, members: usize) -> Result<Arc<Self>, getrandom::Error> {
+    pub fn new(coordinator: Option<&Volume>, members: usize) -> Result<Arc<Self>, getrandom::Error> {
         let (id, (state, changed)) = (getrandom::u64()?.max(FIRST_TRANSACTION), Default::default());
         Ok(Arc::new(Self {
             id,
@@ -112,7 +112,7 @@ impl Transaction {
 
     /// Completes or undoes each volume's pending action, unless the transaction is in doubt. Returns the
     /// transaction's outcome, if decided, and an error for each volume where this cleanup failed.
-    pub(crate) fn end(&self, volumes: &[&Volume]) -> (Option<Outcome>, Vec<StoreError>) {
+    pub fn end(&self, volumes: &[&Volume]) -> (Option<Outcome>, Vec<StoreError>) {
         let outcome = self.state().outcome.clone();
         if matches!(outcome, Some(Outcome::InDoubt(_))) {
             return (outcome, Vec::new());
@@ -151,7 +151,7 @@ impl Transaction {
 }
 
 /// The transaction handle and pending action of a LUN whose files the transaction changes.
-pub(crate) struct Participant {
+pub struct Participant {
     voter: Voter,
     pub(crate) pending: Pending,
 }
@@ -165,7 +165,7 @@ impl Deref for Participant {
 }
 
 /// One LUN's handle to the transaction. Dropping it before the commit aborts the transaction.
-pub(crate) struct Voter {
+pub struct Voter {
     transaction: Arc<Transaction>,
 }
 

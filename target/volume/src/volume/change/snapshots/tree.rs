@@ -8,7 +8,7 @@ use crate::backend::file::host_children;
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::store::snapshots::{file_of, is_backup, name_of};
 
-pub(crate) struct Tree {
+pub struct Tree {
     /// Maps each snapshot's name to the name of its parent snapshot.
     parents: BTreeMap<String, Option<String>>,
     /// The snapshots that the image is based on, or that branch off its chain; `None` during a merge.
@@ -17,7 +17,7 @@ pub(crate) struct Tree {
 
 impl Tree {
     /// Builds the tree from the parent links in the snapshots' files.
-    pub(crate) fn of(Volume { image, format, chain, depth, catalog }: &Volume) -> Self {
+    pub fn of(Volume { image, format, chain, depth, catalog }: &Volume) -> Self {
         let parent_of = |name: &str| {
             let link = host_children::link_at(&file_of(image, name), *format).ok()??;
             let files = link
@@ -49,13 +49,13 @@ impl Tree {
         }
     }
 
-    pub(crate) fn parent(&self, name: &str) -> Option<&str> {
+    pub fn parent(&self, name: &str) -> Option<&str> {
         self.parents.get(name)?.as_deref()
     }
 
     /// Whether the snapshot shares no history with the image. If so, it belongs to another disk that used to
     /// have the image's file name.
-    pub(crate) fn is_foreign(&self, name: &str) -> bool {
+    pub fn is_foreign(&self, name: &str) -> bool {
         let mut line = std::iter::successors(Some(name), |name| self.parent(name)).take(MAX_CHAIN_DEPTH);
         self.parents.contains_key(name)
             && self.ancestors.as_ref().is_some_and(|ancestors| !line.any(|name| ancestors.contains(name)))

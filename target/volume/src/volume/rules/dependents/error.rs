@@ -14,7 +14,7 @@ const NAMED_MAX: usize = 5;
 
 /// Why an image may not be changed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum DependentsError {
+pub enum DependentsError {
     #[error("{} based on it", subject(.0))]
     Children(Vec<PathBuf>),
     #[error(
@@ -78,7 +78,7 @@ impl DependentsError {
     }
 
     /// The reason not to change `image`, with the way out and the effect of the overriding `option`.
-    pub(crate) fn explain(&self, image: &Path, option: &str) -> String {
+    pub fn explain(&self, image: &Path, option: &str) -> String {
         let way_out = match self {
             Self::Missing { .. } | Self::Search(_) => String::new(),
             _ => format!(". For a copy that can be changed, run `{}`", copy_command(&real_name(image))),

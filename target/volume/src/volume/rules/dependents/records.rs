@@ -91,13 +91,13 @@ fn record_of(parent: &Path, child: &Path) -> (PathBuf, ChildRecord) {
 }
 
 /// The path of the `ChildRecord` file for `child`, which need not exist. `id` is the UUID of `parent`.
-pub(crate) fn record_file(parent: &Path, id: Uuid, child: &Path) -> PathBuf {
+pub fn record_file(parent: &Path, id: Uuid, child: &Path) -> PathBuf {
     let (folder, record) = record_of(parent, child);
     record.file(&folder, id)
 }
 
 /// Records that `child` is about to be based on `parent`, whose identity is `id`.
-pub(crate) fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreError> {
+pub fn record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreError> {
     record_directory(&real_name(parent), folder_of(&real_name(child)))?;
     save_record(parent, id, child)
 }
@@ -164,7 +164,7 @@ fn try_to_record(parent: &Path, save: impl FnOnce(&Path) -> Result<(), StoreErro
 
 /// Records that `directory` may contain children of `parent`. This covers children without a record of their
 /// own: copies, merged children and the middle of a chain. Both paths are canonical.
-pub(crate) fn record_directory(parent: &Path, directory: &Path) -> Result<(), StoreError> {
+pub fn record_directory(parent: &Path, directory: &Path) -> Result<(), StoreError> {
     host_children::note_folder(parent, directory);
     if folder_of(parent) == directory || !parent.is_file() {
         return Ok(());
@@ -251,6 +251,6 @@ pub(crate) fn record_chain(image: &Arc<HostFile>, depth: usize, format: DiskForm
 
 /// Removes the `ChildRecord` of a `child` that is no longer based on `parent`. Errors are ignored: at worst,
 /// a leftover record causes operations to be refused needlessly.
-pub(crate) fn unrecord(parent: &Path, id: Uuid, child: &Path) {
+pub fn unrecord(parent: &Path, id: Uuid, child: &Path) {
     drop(ChildRecord::remove(&record_file(parent, id, child)));
 }

@@ -3,19 +3,16 @@
 //! Each rule is a function from text to a list of violations, so that a unit test can show that it fails on a
 //! bad snippet. The tests here apply the rules to the real tree.
 
-mod tidy {
-    pub(crate) mod build_folder;
-    pub(crate) mod cycles;
-    pub(crate) mod layers;
-    pub(crate) mod packages;
-    pub(crate) mod source;
-    pub(crate) mod text;
-}
+mod build_folder;
+mod cycles;
+mod layers;
+mod packages;
+mod source;
+mod text;
 
 use std::fs;
 
-use tidy::source::{self, Tree};
-use tidy::{build_folder, cycles, layers, packages, text};
+use source::Tree;
 
 /// Fails with all violations at once.
 fn assert_none(violations: &[String]) {
@@ -29,12 +26,6 @@ fn modules_have_no_upward_or_cyclic_imports() {
     assert!(files.len() > 20, "only {} source files found: the walk is broken", files.len());
     assert_none(&layers::violations(&files));
     assert_none(&cycles::violations(&files));
-}
-
-#[test]
-fn architecture_md_matches_layers() {
-    let page = fs::read_to_string(source::root().join("ARCHITECTURE.md")).unwrap();
-    assert_none(&layers::table_violations(&page));
 }
 
 #[test]

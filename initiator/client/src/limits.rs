@@ -80,7 +80,7 @@ pub const COMMANDS_MAX: usize = TASKS_MAX - 16;
 pub const REQUESTS_MAX: usize = 1024;
 
 /// Default bytes of unflushed writes that an exclusive claim keeps for replay.
-pub(crate) const REPLAY_BUFFER: u64 = 64 << 20;
+pub const REPLAY_BUFFER: u64 = 64 << 20;
 
 /// Bytes charged for each entry of the replay buffer in addition to its data. This bounds the number of
 /// entries.
@@ -179,8 +179,7 @@ pub const NODES_MAX: usize = 64;
 /// Number of former initiator identities that are remembered for each reinstalled node, so that the cluster
 /// still recognises the node's old reservations. Every node includes these identities in the state that it
 /// publishes.
-#[cfg(feature = "node")]
-pub(crate) const FORMER_ORIGINS_MAX: usize = 4;
+pub const FORMER_ORIGINS_MAX: usize = 4;
 
 /// Networks between nodes. Each heartbeat is sent on all of them.
 pub const NETWORKS_MAX: u8 = 8;
@@ -250,31 +249,25 @@ pub const OUTPUT_LINE_MAX: usize = 4096;
 pub const GUARD_LINES_MAX: usize = 1024;
 
 /// Minimum `monitor` timeout of an OCF agent or systemd unit, the value that most agents' metadata suggests.
-#[cfg(feature = "node")]
-pub(crate) const AGENT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
+pub const AGENT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
 
 /// Upper bound for timeouts taken from an OCF agent's metadata, equal to the longest configurable timeout.
-#[cfg(feature = "node")]
-pub(crate) const ADVERTISED_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+pub const ADVERTISED_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// After a `monitor` command fails, how long the daemon waits to learn whether the group's I/O was paused.
 /// Well above the 3 s in which a session detects an unresponsive target.
-#[cfg(feature = "node")]
-pub(crate) const PAUSE_DETECTION_MAX: Duration = Duration::from_secs(10);
+pub const PAUSE_DETECTION_MAX: Duration = Duration::from_secs(10);
 
 /// How long a group's watchdog process has to begin exiting before the daemon kills it. Less than
 /// [`FENCE_SLACK`].
-#[cfg(feature = "node")]
-pub(crate) const GUARD_GRACE: Duration = Duration::from_millis(300);
+pub const GUARD_GRACE: Duration = Duration::from_millis(300);
 
 /// How long `stop` commands wait for killed processes to exit. A process that is blocked in the kernel must
 /// not prevent a `stop` from removing an IP address from the node.
-#[cfg(feature = "node")]
-pub(crate) const KILL_WAIT: Duration = Duration::from_millis(200);
+pub const KILL_WAIT: Duration = Duration::from_millis(200);
 
 /// Keepalive interval for a watchdog device, whose shortest timeout is one second.
-#[cfg(feature = "node")]
-pub(crate) const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
+pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Polling interval for the readiness of a started resource.
 pub const READY_PAUSE: Duration = Duration::from_millis(200);
@@ -356,8 +349,7 @@ pub const GUARD_PAUSE: Duration = Duration::from_secs(1);
 pub const REPORT_WAIT: Duration = Duration::from_secs(3);
 
 /// How long a node that is shutting down waits for other leaving nodes to stop their groups.
-#[cfg(feature = "node")]
-pub(crate) const LEAVE_WAIT: Duration = Duration::from_secs(300);
+pub const LEAVE_WAIT: Duration = Duration::from_secs(300);
 
 /// Timeout for a node daemon to accept a control request.
 pub const CONTROL_LIMIT: Duration = Duration::from_secs(5);

@@ -108,8 +108,8 @@ pub mod secrets {
 mod tests {
     use super::*;
 
-    const KEYS_0_1_0: &str = include_str!("../../../../testdata/keys-0.1.0.toml");
-    const KEYS_0_1_1: &str = include_str!("../../../../testdata/keys-0.1.1.toml");
+    const KEYS_0_1_0: &str = include_str!("../../../testdata/keys-0.1.0.toml");
+    const KEYS_0_1_1: &str = include_str!("../../../testdata/keys-0.1.1.toml");
 
     #[test]
     fn legacy_parsers_give_same_settings_and_checksum() {

@@ -1,0 +1,98 @@
+//! Checks and changes of access rules, which the configuration file and the control API share.
+
+use std::collections::BTreeSet;
+
+use lunkeep_common::scsi::Lun;
+
+use super::{Entry, Grant, Others, ReadOnly, Rules, Selector};
+
+impl<A: Default> Default for Rules<A> {
+    fn default() -> Self {
+        Self::open(A::default())
+    }
+}
+
+impl<A: Clone + PartialEq> Rules<A> {
+    /// Whether a generated configuration file must set `others`, the policy for unlisted initiators. Without
+    /// that key, deleting the last initiator entry would change the policy from deny to allow.
+    pub fn needs_others_key(&self) -> bool {
+        self.others != Others::Allow || !self.entries.is_empty()
+    }
+
+    /// Adds an entry.
+    pub fn insert(&mut self, selector: Selector, entry: Entry<A>) -> Result<(), String> {
+        match self.entries.keys().find(|other| other.ties_with(&selector)) {
+            Some(other) if *other == selector => return Err("this initiator appears twice".into()),
+            Some(other) => return Err(format!("the entry for {other} has the same network")),
+            None => self.entries.insert(selector, entry),
+        };
+        Ok(())
+    }
+
+    /// Three-way merge: returns these rules with the changes between the `old` and `new` configuration files
+    /// applied.
+    pub fn updated(&self, old: &Self, new: &Self) -> Self {
+        fn pick<T: Clone + PartialEq>(own: &T, old: &T, new: &T) -> T {
+            if old == new { own } else { new }.clone()
+        }
+        let mut entries = self.entries.clone();
+        entries
+            .retain(|selector, _| !old.entries.contains_key(selector) || new.entries.contains_key(selector));
+        for (selector, entry) in new.entries.iter().filter(|(key, entry)| old.entries.get(key) != Some(entry))
+        {
+            entries.retain(|other, _| !other.ties_with(selector));
+            entries.insert(selector.clone(), entry.clone());
+        }
+        Self {
+            sources: pick(&self.sources, &old.sources, &new.sources),
+            // Replace the authentication as a whole. Merging user by user could combine two removals into an
+            // empty user list, which would turn authentication off.
+            authentication: pick(&self.authentication, &old.authentication, &new.authentication),
+            entries,
+            others: pick(&self.others, &old.others, &new.others),
+        }
+    }
+}
+
+impl Selector {
+    /// A warning if the name has no standard form, since it may be a mistake that locks the initiator out.
+    pub fn note(&self) -> Option<String> {
+        let name = self.name.as_ref().filter(|name| !name.is_standard())?.as_given();
+        Some(format!(
+            "the allowed initiator {name:?} is not a standard iSCSI name; it must be the whole name that the initiator sends"
+        ))
+    }
+}
+
+impl Grant {
+    /// Validates the LUN map. Returns an error message and a suggested fix for each problem.
+    pub fn map_problems(&self, exists: impl Fn(u16) -> bool) -> Vec<(String, String)> {
+        let (mut problems, mut shown) = (Vec::new(), BTreeSet::new());
+        for (seen, lun) in self.luns.iter().flatten() {
+            if !shown.insert(lun) {
+                let help = "an initiator would see it as two disks: remove one";
+                problems.push((format!("LUN {lun} is shown under two numbers"), help.into()));
+            }
+            if !exists(*lun) {
+                let help = "name LUNs of this target; leave `luns` out to show all";
+                problems.push((format!("this target has no LUN {lun}"), help.into()));
+            }
+            if *seen > Lun::NUMBER_MAX {
+                let help = format!("LUN numbers go from 0 to {}", Lun::NUMBER_MAX);
+                problems.push((format!("LUN {seen} is too high"), help));
+            }
+        }
+        problems
+    }
+
+    /// Checks that each LUN number in `read_only` is visible to the initiator. A wrong number would leave the
+    /// intended LUN writable.
+    pub fn check_read_only(&self, exists: impl Fn(u16) -> bool) -> Result<(), String> {
+        let ReadOnly::Luns(numbers) = &self.read_only else { return Ok(()) };
+        let is_seen =
+            |seen: u16| self.luns.as_ref().map_or_else(|| exists(seen), |map| map.contains_key(&seen));
+        numbers.iter().find(|seen| !is_seen(**seen)).map_or(Ok(()), |seen| {
+            Err(format!("this initiator sees no LUN {seen}; name read-only LUNs by the numbers that it sees"))
+        })
+    }
+}

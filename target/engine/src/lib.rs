@@ -1,0 +1,19 @@
+//! The running target: connections, logical units, storage I/O and durable state.
+//!
+//! This crate is internal to `lunkeep-target`, and any release may change it. Depend on that crate instead.
+
+pub mod backend;
+#[doc(hidden)]
+pub mod iscsi;
+#[doc(hidden)]
+pub mod limits;
+#[doc(hidden)]
+pub mod lun;
+mod reactor;
+pub mod server;
+pub mod store;
+#[doc(hidden)]
+pub mod telemetry;
+
+use lunkeep_target_image::image;
+use lunkeep_target_protocol::{budget, device, session};

@@ -1,0 +1,8 @@
+//! Disk image formats: VHDX, VHD, raw, and readers of qcow2 and VMDK. Files are arguments, so it does no I/O
+//! of its own.
+//!
+//! This crate is internal to `lunkeep-target`, and any release may change it. Depend on that crate instead.
+
+pub mod image;
+#[doc(hidden)]
+pub mod limits;

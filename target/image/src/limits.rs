@@ -1,0 +1,61 @@
+//! This crate's limits, each with its reason.
+
+/// Findings that one image check keeps and prints. Further ones are only counted, to keep the report
+/// readable.
+pub const MAX_CHECK_FINDINGS: usize = 1000;
+
+/// Files in one chain of differencing disks. A read may traverse all of them; typical chains have a handful.
+pub const MAX_CHAIN_DEPTH: usize = 64;
+
+/// Blocks of one VHD disk: the format's maximum of 2040 GiB at 512 KiB, Hyper-V's smallest block size. The
+/// table takes 5 bytes of memory per block (20 MiB), plus 8 per allocated block while the image is being
+/// opened.
+pub const MAX_VHD_BLOCKS: u32 = 2040 * 2048;
+
+/// Bytes moved between two syncs during compaction. Large enough to make the cost of the syncs negligible.
+pub const PACK_BATCH_BYTES: u64 = 256 << 20;
+
+/// Maximum number of blocks tracked while compacting a VHDX file. Each takes 24 bytes of memory, plus 12 for
+/// tracking gaps. Enough for a 16 TiB file with 1 MiB blocks.
+pub const MAX_VHDX_PACKED_BLOCKS: usize = 16 << 20;
+
+/// Free block slots that one VHD disk tracks, at 16 bytes each. Further slots stay unused in the file.
+pub const MAX_VHD_FREE_SLOTS: usize = 65_536;
+
+/// Bytes of cache for the sector bitmaps of one VHD disk's partly written blocks. Up to [`MAX_VHD_UNFLUSHED`]
+/// dirty bitmaps are kept in addition.
+pub const MAX_VHD_BITMAP_MEMORY: usize = 16 << 20;
+
+/// Dirty table entries after which a VHD disk flushes itself, to keep the dirty list small.
+pub const MAX_VHD_UNFLUSHED: usize = 65_536;
+
+/// Maximum length of a VHDX file in bytes. A log that requires a longer file is refused. A 64 TiB disk with
+/// all its tables needs a little over half of this length.
+pub const MAX_VHDX_FILE_LEN: u64 = 128 << 40;
+
+/// Longest VHDX log that is replayed. Logs are normally 1 MiB, but the format allows 4 GiB, all of which
+/// would have to be read.
+pub const MAX_VHDX_LOG_LEN: u64 = 256 << 20;
+
+/// Maximum number of 4 KiB pages (64 MiB) kept when the log of a read-only VHDX is replayed in memory.
+pub const MAX_VHDX_OVERLAY_PAGES: usize = 16 << 10;
+
+/// Clean pages of 4 KiB of a VHDX block allocation table that are kept in memory: 16 MiB, the whole table of
+/// a disk of 64 TiB with 32 MiB blocks.
+pub const MAX_VHDX_BAT_PAGES: usize = 4 << 10;
+
+/// When this many pages of a VHDX block allocation table are dirty, a write flushes the image first. The
+/// pages take 4 MiB, and their log copies another 4 MiB.
+pub const MAX_VHDX_DIRTY_PAGES: usize = 1 << 10;
+
+/// When this many unmapped VHDX blocks are waiting to be freed, an unmap flushes the image first.
+pub const MAX_VHDX_FREED: usize = 4 << 10;
+
+/// Free block slots of a VHDX file that are tracked for reuse (8 MiB). Further slots are released to the
+/// host, but not reused until the image is compacted.
+pub const MAX_VHDX_FREE_PLACES: usize = 1 << 20;
+
+/// Maximum size in bytes of a VHDX block allocation table that is scanned to find where the last block ends.
+/// Enough for a 64 TiB disk with 32 MiB blocks. If the table is larger, allocation starts almost one block
+/// past the end of the file, to avoid overlapping an existing block.
+pub const MAX_VHDX_BAT_SCAN: u64 = 17 << 20;

@@ -1,0 +1,32 @@
+//! From settings to open LUNs: images with their state, snapshots, backups, and Ceph gateways.
+//!
+//! This crate is internal to `lunkeep-target`, and any release may change it. Depend on that crate instead.
+
+// Much of this crate serves only the program. The default build still runs these lints on all of it.
+#![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub, unused_imports))]
+
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod ceph;
+/// Without `cli`, this module has only the plain data types that `settings` needs.
+#[cfg(not(feature = "cli"))]
+mod ceph {
+    mod config;
+    mod name;
+
+    pub(crate) use config::ClientConfig;
+    pub(crate) use name::ImageName;
+}
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod gateway;
+#[doc(hidden)]
+pub mod limits;
+#[doc(hidden)]
+pub mod settings;
+#[doc(hidden)]
+pub mod volume;
+
+use lunkeep_target_engine::{backend, iscsi, server, store};
+use lunkeep_target_image::image;
+use lunkeep_target_protocol::device;
