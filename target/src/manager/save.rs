@@ -25,7 +25,6 @@ use crate::backend::file::{ParentFolders, bounded};
 use crate::gateway::group::{GroupStore, Revision};
 use crate::image::Disk as _;
 use crate::server::config::{PortalGroups, Redirect};
-use crate::settings::access::AccessLists as _;
 use crate::settings::config::edit::{EditError, Editor};
 use crate::settings::config::secret_files::SecretFiles;
 use crate::settings::config::write::{self, list, table};

@@ -15,11 +15,11 @@ use crate::lun::unit::LunView;
 /// A target and its logical units. It is replaced as a whole when it changes.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    pub(crate) name: IscsiName,
-    pub(crate) alias: Option<String>,
+    pub name: IscsiName,
+    pub alias: Option<String>,
     pub(crate) logins: LoginPolicy,
-    pub(crate) portal_groups: PortalGroups,
-    pub(crate) redirect: Option<Redirect>,
+    pub portal_groups: PortalGroups,
+    pub redirect: Option<Redirect>,
     pub(crate) units: LunView,
 }
 

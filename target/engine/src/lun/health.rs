@@ -133,7 +133,7 @@ pub struct Report {
     pub state: State,
     pub reason: String,
     /// When the unit entered the state.
-    pub(crate) since: SystemTime,
+    pub since: SystemTime,
 }
 
 /// The health of one logical unit.

@@ -10,8 +10,8 @@ use crate::device::reservation::Record;
 /// must count as another disk.
 #[derive(Debug)]
 pub struct MediumState {
-    pub(crate) store: Arc<dyn LunStateStore>,
-    pub(crate) file: ImageId,
+    pub store: Arc<dyn LunStateStore>,
+    pub file: ImageId,
 }
 
 impl LunStateStore for MediumState {

@@ -42,7 +42,7 @@ pub struct LunStatus {
     pub access: AccessState,
     pub trouble: Option<String>,
     /// Number of times this gateway has taken over the LUN by fencing another gateway.
-    pub(crate) takeovers: u64,
+    pub takeovers: u64,
     /// The status of each of the LUN's gateways. Empty if the server runs without `--gateway`.
     pub gateways: Vec<GatewayStatus>,
 }

@@ -380,9 +380,9 @@ pub fn adopt(config: &ClientConfig, name: &ImageName) -> Result<()> {
 #[derive(Debug, Serialize)]
 pub struct Leftover {
     /// The image's identifier.
-    pub(crate) id: String,
+    pub id: String,
     /// The reason for keeping the objects, if they are not removed.
-    pub(crate) kept: Option<String>,
+    pub kept: Option<String>,
 }
 
 /// Removes the objects of the deleted images in the pool and namespace of `place`, unless `check` is set.

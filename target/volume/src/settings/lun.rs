@@ -24,7 +24,7 @@ pub struct LunSettings {
     pub format: Option<DiskFormat>,
     pub driver: Option<Driver>,
     pub size: Option<u64>,
-    pub(crate) fixed: bool,
+    pub fixed: bool,
     pub from: Option<PathBuf>,
     pub from_format: Option<DiskFormat>,
     pub block_size: Option<u32>,
@@ -37,8 +37,8 @@ pub struct LunSettings {
     pub identity: ChosenIdentity,
     pub write_through: bool,
     pub cache: Cache,
-    pub(crate) iops: Option<NonZeroU64>,
-    pub(crate) bandwidth: Option<NonZeroU64>,
+    pub iops: Option<NonZeroU64>,
+    pub bandwidth: Option<NonZeroU64>,
 }
 
 /// An image driver that overrides the default driver for the image's format.

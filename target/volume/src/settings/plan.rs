@@ -39,7 +39,7 @@ pub struct IoChange {
     pub lun: LunAddress,
     /// `None` if the reload adds or replaces the LUN.
     pub old: Option<LunIo>,
-    pub(crate) new: LunIo,
+    pub new: LunIo,
 }
 
 impl Plan {

@@ -36,7 +36,7 @@ pub struct Prepared {
     pub targets: Vec<PreparedTarget>,
     /// Relative target port identifiers of all target ports. They are stored with the LUNs that the ports
     /// export.
-    pub(crate) port_numbers: PortNumbers,
+    pub port_numbers: PortNumbers,
     /// Warnings for the operator.
     pub notes: Vec<String>,
     /// The directories that may contain parents of differencing disks.
@@ -88,13 +88,13 @@ pub struct PreparedLun {
     /// Its format.
     pub format: DiskFormat,
     /// The currently loaded image.
-    pub(crate) image: Mutex<LunImage>,
+    pub image: Mutex<LunImage>,
     /// Whether the image was created when this LUN was opened.
     pub created: bool,
     /// The stored NAA designator. It identifies the LUN within the server, even if initiators see a different
     /// designator.
     pub naa: Naa,
-    pub(crate) properties: Mutex<Properties>,
+    pub properties: Mutex<Properties>,
     /// The LUN's `read_only` option, which applies to every medium.
     pub read_only: AtomicBool,
     /// The disk, which can be exchanged while it is served.

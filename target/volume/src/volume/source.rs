@@ -36,9 +36,9 @@ use crate::limits::CONTAINERS_MAX;
 #[derive(Clone, Copy, Debug)]
 pub struct Progress {
     /// The name of the step, such as "decompressing".
-    pub(crate) activity: &'static str,
-    pub(crate) done: u64,
-    pub(crate) total: u64,
+    pub activity: &'static str,
+    pub done: u64,
+    pub total: u64,
 }
 
 /// Receives progress, and may cancel the work.
@@ -85,20 +85,20 @@ impl Source {
 /// What to open, and how.
 #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the program unpacks"))]
 pub struct Request<'a> {
-    pub(crate) path: &'a Path,
+    pub path: &'a Path,
     /// The format of the image, inside any containers. `None`: detected from name and content.
-    pub(crate) format: Option<DiskFormat>,
+    pub format: Option<DiskFormat>,
     /// The option that sets the format, as error messages print it before the format's name.
-    pub(crate) format_option: &'static str,
+    pub format_option: &'static str,
     /// The logical block size of a raw image.
-    pub(crate) raw_block: u32,
-    pub(crate) parents: &'a Arc<ParentFolders>,
+    pub raw_block: u32,
+    pub parents: &'a Arc<ParentFolders>,
     /// The directory for unpacked files.
-    pub(crate) scratch: &'a Path,
+    pub scratch: &'a Path,
     /// The greatest length of an unpacked file.
-    pub(crate) unpacked_max: u64,
+    pub unpacked_max: u64,
     /// The option that raises `unpacked_max`, for error messages.
-    pub(crate) size_option: &'static str,
+    pub size_option: &'static str,
 }
 
 /// A file, and the name from which its format is detected.

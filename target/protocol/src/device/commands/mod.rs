@@ -72,7 +72,7 @@ pub(super) struct Context<'a> {
     /// The LUN is write-protected for this nexus.
     pub(super) is_read_only: bool,
     pub(super) command: &'a Command<'a>,
-    pub(super) state: &'a State,
+    pub state: &'a State,
     /// The LUN's target ports.
     pub(super) ports: &'a [ExportPort],
     /// The access state of this process's ports.

@@ -25,9 +25,9 @@ use crate::limits::CONFIG_LEN_MAX;
 #[derive(Clone, Copy)]
 pub struct Parser<'a> {
     /// Looks up an environment variable.
-    pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
+    pub variable: &'a dyn Fn(&str) -> Option<String>,
     /// Allows short secrets even if the file does not set `allow_short_secrets`.
-    pub(crate) allow_short_secrets: bool,
+    pub allow_short_secrets: bool,
 }
 
 impl Parser<'_> {

@@ -139,40 +139,40 @@ pub const WORDS: Dictionary = Dictionary {
 #[serde(deny_unknown_fields)]
 pub struct File {
     /// State directory.
-    pub(crate) state: Option<At<String>>,
+    pub state: Option<At<String>>,
     /// The control socket; empty: none.
-    pub(crate) control: Option<At<String>>,
+    pub control: Option<At<String>>,
     /// Directories that may contain parents of differencing disks.
     #[serde(default)]
-    pub(crate) parent_dirs: Vec<At<String>>,
+    pub parent_dirs: Vec<At<String>>,
     /// Whether fault injection is allowed.
     #[serde(default)]
-    pub(crate) faults: bool,
-    pub(crate) chap_algorithms: Option<List>,
+    pub faults: bool,
+    pub chap_algorithms: Option<List>,
     #[serde(default)]
-    pub(crate) allow_short_secrets: bool,
-    pub(crate) io_engine: Option<At<String>>,
-    pub(crate) gateway: Option<At<String>>,
-    pub(crate) group: Option<At<String>>,
+    pub allow_short_secrets: bool,
+    pub io_engine: Option<At<String>>,
+    pub gateway: Option<At<String>>,
+    pub group: Option<At<String>>,
     #[serde(default)]
-    pub(crate) single_path: Vec<At<String>>,
-    pub(crate) ceph_conf: Option<At<String>>,
-    pub(crate) ceph_id: Option<At<String>>,
-    pub(crate) ceph_keyring: Option<At<String>>,
+    pub single_path: Vec<At<String>>,
+    pub ceph_conf: Option<At<String>>,
+    pub ceph_id: Option<At<String>>,
+    pub ceph_keyring: Option<At<String>>,
     /// The control interface over TCP.
-    pub(crate) web: Option<Web>,
+    pub web: Option<Web>,
     /// Where to listen.
     #[serde(default)]
-    pub(crate) portal: Vec<Portal>,
+    pub portal: Vec<Portal>,
     /// Authentication for discovery sessions.
-    pub(crate) discovery: Option<Discovery>,
+    pub discovery: Option<Discovery>,
     /// Bounds and timeouts.
-    pub(crate) limits: Option<Limits>,
+    pub limits: Option<Limits>,
     /// Persistent reservations.
-    pub(crate) reservations: Option<Reservations>,
+    pub reservations: Option<Reservations>,
     /// The targets to serve.
     #[serde(default)]
-    pub(crate) target: Vec<Target>,
+    pub target: Vec<Target>,
 }
 
 /// `[web]`
@@ -180,13 +180,13 @@ pub struct File {
 #[serde(deny_unknown_fields)]
 pub struct Web {
     /// Address and port.
-    pub(crate) listen: At<String>,
+    pub listen: At<String>,
     /// File with the token.
-    pub(crate) token_file: Option<At<String>>,
+    pub token_file: Option<At<String>>,
     /// Environment variable with the token.
-    pub(crate) token_env: Option<At<String>>,
+    pub token_env: Option<At<String>>,
     /// File with the token for read-only access.
-    pub(crate) read_token_file: Option<At<String>>,
+    pub read_token_file: Option<At<String>>,
 }
 
 /// `[[portal]]`
@@ -207,10 +207,10 @@ pub struct Portal {
 pub struct Discovery {
     /// Users for discovery sessions.
     #[serde(default)]
-    pub(crate) chap: Vec<At<Chap>>,
+    pub chap: Vec<At<Chap>>,
     /// The target's mutual CHAP credential for discovery sessions.
-    pub(crate) mutual_chap: Option<At<Chap>>,
-    pub(crate) allow_from: Option<List>,
+    pub mutual_chap: Option<At<Chap>>,
+    pub allow_from: Option<List>,
 }
 
 /// `[limits]`; times are in seconds.
@@ -218,25 +218,25 @@ pub struct Discovery {
 #[serde(deny_unknown_fields)]
 pub struct Limits {
     /// Sessions at one time.
-    pub(crate) sessions: Option<At<u32>>,
+    pub sessions: Option<At<u32>>,
     /// Commands outstanding in one session.
-    pub(crate) queue_depth: Option<At<u32>>,
+    pub queue_depth: Option<At<u32>>,
     /// Bytes of data held for one session.
-    pub(crate) session_memory: Option<At<String>>,
+    pub session_memory: Option<At<String>>,
     /// Bytes of data in flight across all sessions.
-    pub(crate) memory_budget: Option<At<String>>,
+    pub memory_budget: Option<At<String>>,
     /// MaxConnections that is offered.
-    pub(crate) max_connections: Option<At<u32>>,
+    pub max_connections: Option<At<u32>>,
     /// ErrorRecoveryLevel that is offered.
-    pub(crate) error_recovery_level: Option<At<u32>>,
+    pub error_recovery_level: Option<At<u32>>,
     /// Time allowed for a login.
-    pub(crate) login_timeout: Option<At<u32>>,
+    pub login_timeout: Option<At<u32>>,
     /// Quiet time before a NOP-In.
-    pub(crate) ping_interval: Option<At<u32>>,
+    pub ping_interval: Option<At<u32>>,
     /// Time allowed for the reply to a NOP-In.
-    pub(crate) ping_timeout: Option<At<u32>>,
+    pub ping_timeout: Option<At<u32>>,
     /// Time that an abort waits for I/O in flight before it fails.
-    pub(crate) drain_timeout: Option<At<u32>>,
+    pub drain_timeout: Option<At<u32>>,
 }
 
 /// `[reservations]`
@@ -254,27 +254,27 @@ pub struct Reservations {
 #[serde(deny_unknown_fields)]
 pub struct Target {
     /// iSCSI name.
-    pub(crate) name: At<String>,
+    pub name: At<String>,
     /// Human-readable alias.
-    pub(crate) alias: Option<At<String>>,
+    pub alias: Option<At<String>>,
     /// Logical units.
     #[serde(default)]
-    pub(crate) lun: Vec<At<Lun>>,
+    pub lun: Vec<At<Lun>>,
     /// Users.
     #[serde(default)]
-    pub(crate) chap: Vec<At<Chap>>,
+    pub chap: Vec<At<Chap>>,
     /// The target's mutual CHAP credential.
-    pub(crate) mutual_chap: Option<At<Chap>>,
+    pub mutual_chap: Option<At<Chap>>,
     /// The access list. If it is empty, all initiators are allowed by default.
     #[serde(default)]
-    pub(crate) initiator: Vec<At<Initiator>>,
-    pub(crate) others: Option<At<String>>,
-    pub(crate) login: Option<At<LoginKeys>>,
-    pub(crate) allow_from: Option<List>,
+    pub initiator: Vec<At<Initiator>>,
+    pub others: Option<At<String>>,
+    pub login: Option<At<LoginKeys>>,
+    pub allow_from: Option<List>,
     /// Portal groups that expose the target; by default all.
-    pub(crate) portal_groups: Option<At<Vec<At<u16>>>>,
+    pub portal_groups: Option<At<Vec<At<u16>>>>,
     /// Where logins are redirected.
-    pub(crate) redirect: Option<Redirect>,
+    pub redirect: Option<Redirect>,
 }
 
 /// `[target.redirect]`
@@ -291,13 +291,13 @@ pub struct Redirect {
 #[derive(Debug, Default)]
 pub struct Lun {
     /// LUN number; by default its position among the target's LUNs.
-    pub(crate) number: Option<At<u16>>,
+    pub number: Option<At<u16>>,
     /// The image.
-    pub(crate) path: Option<At<String>>,
+    pub path: Option<At<String>>,
     /// `TARGET/NUMBER` of another target's LUN to export, instead of an image.
-    pub(crate) same_as: Option<At<String>>,
+    pub same_as: Option<At<String>>,
     /// The options, with their values as text.
-    pub(crate) options: Vec<(&'static LunOption, At<String>)>,
+    pub options: Vec<(&'static LunOption, At<String>)>,
 }
 
 impl<'de> Deserialize<'de> for Lun {
@@ -356,20 +356,20 @@ impl<'de> Visitor<'de> for LunVisitor {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Initiator {
-    pub(crate) name: Option<At<String>>,
-    pub(crate) from: Option<List>,
+    pub name: Option<At<String>>,
+    pub from: Option<List>,
     /// The LUNs visible to it; by default all.
-    pub(crate) luns: Option<At<LunMap>>,
-    pub(crate) read_only: Option<At<Protection>>,
+    pub luns: Option<At<LunMap>>,
+    pub read_only: Option<At<Protection>>,
     #[serde(default)]
-    pub(crate) chap: Vec<At<Chap>>,
-    pub(crate) mutual_chap: Option<At<Chap>>,
+    pub chap: Vec<At<Chap>>,
+    pub mutual_chap: Option<At<Chap>>,
 }
 
 /// `read_only` of an initiator.
 #[derive(Debug, Deserialize)]
 #[serde(untagged, expecting = "expected true, false or LUN numbers such as [0, 2]")]
-pub(crate) enum Protection {
+pub enum Protection {
     All(bool),
     Luns(Vec<u16>),
 }

@@ -30,13 +30,13 @@ pub struct BackupRequest {
 #[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
 pub struct Frozen {
     /// The time of the capture, in seconds since 1970.
-    pub(crate) created: u64,
+    pub created: u64,
     /// The server's configuration.
-    pub(crate) config: SavedConfig,
+    pub config: SavedConfig,
     /// One entry for each disk, even if several targets export it.
-    pub(crate) luns: Vec<FrozenLun>,
+    pub luns: Vec<FrozenLun>,
     /// Remarks for the user.
-    pub(crate) notes: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 /// The server configuration to use with the restored images.
@@ -55,19 +55,19 @@ pub struct SavedConfig {
 #[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
 pub struct FrozenLun {
     /// The LUN's metadata.
-    pub(crate) disk: SavedDisk,
+    pub disk: SavedDisk,
     /// The path of the image file.
-    pub(crate) path: PathBuf,
+    pub path: PathBuf,
     /// The image format.
-    pub(crate) format: String,
+    pub format: String,
     /// The image file's inode number.
-    pub(crate) inode: u64,
+    pub inode: u64,
     /// The paths of the parent images.
-    pub(crate) parents: Vec<PathBuf>,
+    pub parents: Vec<PathBuf>,
     /// Set if the file is a snapshot.
-    pub(crate) layer: Option<Layer>,
+    pub layer: Option<Layer>,
     /// Whether the file is a temporary reflink copy that the client should delete.
-    pub(crate) temporary: bool,
+    pub temporary: bool,
 }
 
 /// The metadata that a backup stores for a LUN.
@@ -82,16 +82,16 @@ pub struct SavedDisk {
     /// The LUN's size in bytes.
     pub size: u64,
     /// The logical block size in bytes.
-    pub(crate) logical_block: u32,
+    pub logical_block: u32,
     /// The physical block size in bytes.
-    pub(crate) physical_block: u32,
+    pub physical_block: u32,
     /// Whether the LUN is writable or has registered reservation keys, so that a node could be fenced from
     /// it.
-    pub(crate) fenceable: bool,
+    pub fenceable: bool,
     /// The LUN's identity and other persistent state.
     pub state: SavedState,
     /// The LUN's state directory on the server.
-    pub(crate) state_directory: PathBuf,
+    pub state_directory: PathBuf,
 }
 
 /// A snapshot in the chain of a served image.
@@ -100,9 +100,9 @@ pub struct SavedDisk {
 #[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
 pub struct Layer {
     /// The snapshot's name, which is random.
-    pub(crate) snapshot: String,
+    pub snapshot: String,
     /// The UUID in the snapshot's image metadata.
-    pub(crate) identity: String,
+    pub identity: String,
 }
 
 /// The result of deleting the snapshots that a backup directory no longer needs.
@@ -110,5 +110,5 @@ pub struct Layer {
 #[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
 pub struct BackupReleased {
     /// Messages that explain why a snapshot could not be deleted.
-    pub(crate) notes: Vec<String>,
+    pub notes: Vec<String>,
 }

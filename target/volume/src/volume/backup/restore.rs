@@ -46,11 +46,11 @@ pub enum Fencing {
 
 pub struct Options {
     /// The backup to restore, or `None` for the newest.
-    pub(crate) number: Option<u64>,
-    pub(crate) fencing: Fencing,
-    pub(crate) listen: Option<SocketAddr>,
+    pub number: Option<u64>,
+    pub fencing: Fencing,
+    pub listen: Option<SocketAddr>,
     /// Restore the original identities even if LUNs with those identities are being served.
-    pub(crate) force: bool,
+    pub force: bool,
 }
 
 /// The result of `backup restore`.

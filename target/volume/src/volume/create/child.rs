@@ -214,10 +214,10 @@ fn build(
 /// An image about to be replaced by an empty child, for a snapshot or a reset. Its file is locked for writing
 /// and its disk is closed.
 pub struct Current<'a> {
-    pub(crate) path: &'a Path,
-    pub(crate) format: Format,
-    pub(crate) file: &'a Arc<HostFile>,
-    pub(crate) parents: &'a Arc<ParentFolders>,
+    pub path: &'a Path,
+    pub format: Format,
+    pub file: &'a Arc<HostFile>,
+    pub parents: &'a Arc<ParentFolders>,
 }
 
 /// Why an image was not replaced.

@@ -81,7 +81,7 @@ impl<'a> Opener<'a> {
 /// Where to look for the reservations that an image has as a LUN of its own.
 #[derive(Clone)]
 pub struct Context {
-    pub(crate) state: StateLocation,
+    pub state: StateLocation,
     /// Has the registrations that were made without APTPL.
     pub server: ServerHandle,
 }

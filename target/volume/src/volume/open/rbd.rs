@@ -39,16 +39,16 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The target, LUN number and settings with which an RBD image is exported.
 #[derive(Clone)]
 pub struct Export {
-    pub(crate) target: Option<IscsiName>,
-    pub(crate) number: u16,
-    pub(crate) logins: Logins,
+    pub target: Option<IscsiName>,
+    pub number: u16,
+    pub logins: Logins,
     /// The golden image to clone, from the LUN's `from` option.
     pub golden: Option<PathBuf>,
-    pub(crate) identity: ChosenIdentity,
-    pub(crate) physical_block: Option<u32>,
+    pub identity: ChosenIdentity,
+    pub physical_block: Option<u32>,
     /// The disks previously exported under the same LUN number; see [`LunConfig::predecessors`]. Empty for a
     /// LUN added at runtime, because the manager then checks for LUN number reuse itself.
-    pub(crate) predecessors: Vec<Binding>,
+    pub predecessors: Vec<Binding>,
 }
 
 /// A target's login settings, which must be equal on all gateways. Secrets are left out, since this is stored

@@ -33,8 +33,8 @@ pub enum Cause {
 
 #[derive(Debug)]
 pub struct Refused {
-    pub(crate) image: PathBuf,
-    pub(crate) cause: Cause,
+    pub image: PathBuf,
+    pub cause: Cause,
 }
 
 /// The refused disks of one server.
