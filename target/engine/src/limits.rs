@@ -1,7 +1,5 @@
 //! This crate's limits, each with its reason.
 
-use std::time::Duration;
-
 pub use lunkeep_target_image::limits::*;
 pub use lunkeep_target_protocol::limits::*;
 

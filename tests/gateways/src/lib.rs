@@ -9,7 +9,7 @@ mod executor;
 mod faults;
 mod gateway;
 mod initiators;
-#[expect(dead_code, unused_imports, reason = "some items only serve the server's commands")]
+#[expect(dead_code, unreachable_pub, unused_imports, reason = "some items only serve the server's commands")]
 #[path = "../../../target/volume/src/gateway/protocol/mod.rs"]
 mod protocol;
 mod world;

@@ -1,9 +1,9 @@
 //! Models of the claim protocol, the coordinator race and view agreement, for exhaustive model checking.
 //!
 //! This is a separate package so that it can be optimised in debug builds: the checker visits millions of
-//! states. The expected result for each variant is in `tests/suites/claim_model.rs` and its modules.
+//! states. The expected result for each variant is in the suite `claim_model`.
 //!
-//! The models check the protocols, not the product code. `tests/suites/claims.rs` and `membership.rs` run
+//! The models check the protocols, not the product code. The suites `claims` and `membership` run
 //! that code.
 
 pub mod claim;

@@ -59,24 +59,23 @@ fn content(lba: u64, version: u64) -> [u8; SECTOR] {
 }
 
 impl Writer {
-    /// Writes and flushes until the target is gone.
-    async fn write_until_killed(&mut self, lun: &LunHandle) {
-        loop {
-            for _ in 0..self.random.below(12) {
-                if !self.write(lun).await {
-                    return;
-                }
-            }
-            if lun.flush().await.is_err() {
-                return;
-            }
-            self.flushes += 1;
-            for sector in self.sectors.values_mut() {
-                if let Some(last) = sector.since.pop() {
-                    *sector = Sector { flushed: last, since: Vec::new() };
-                }
+    /// Writes a few times and flushes; false if the target is gone.
+    async fn write_and_flush(&mut self, lun: &LunHandle) -> bool {
+        for _ in 0..self.random.below(12) {
+            if !self.write(lun).await {
+                return false;
             }
         }
+        if lun.flush().await.is_err() {
+            return false;
+        }
+        self.flushes += 1;
+        for sector in self.sectors.values_mut() {
+            if let Some(last) = sector.since.pop() {
+                *sector = Sector { flushed: last, since: Vec::new() };
+            }
+        }
+        true
     }
 
     /// One write of random offset and length; false if it was not acknowledged.
@@ -155,7 +154,7 @@ fn assert_survives_kills(name: &str, arguments: &[&str], differencing: bool, tim
             sectors: HashMap::new(),
         })
         .collect();
-    for _ in 0..times {
+    for round in 0..times {
         let target = Target::serve(PROGRAMS, ["--disk", &image]);
         let delay = Duration::from_micros(random.below(150_000));
         writers = runtime.block_on(async {
@@ -168,8 +167,12 @@ fn assert_survives_kills(name: &str, arguments: &[&str], differencing: bool, tim
                     tokio::spawn(async move {
                         writer.verify(&lun).await;
                         lun.flush().await.expect("a flush");
+                        // On a busy host, every kill might otherwise come before the first flush.
+                        if round == times / 2 {
+                            assert!(writer.write_and_flush(&lun).await, "a write or flush failed");
+                        }
                         verified.add_permits(1);
-                        writer.write_until_killed(&lun).await;
+                        while writer.write_and_flush(&lun).await {}
                         writer
                     })
                 })

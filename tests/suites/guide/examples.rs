@@ -56,8 +56,8 @@ fn commands(page: &str) -> String {
 
 /// Runs a script in one shell and returns its output; `None` if the test was skipped.
 ///
-/// The programs are those built for this suite, except that `--full` really runs `cargo install` in a fresh
-/// clone.
+/// The programs are those built for this suite, except that `--full` really runs `packaging/demo` and
+/// `cargo install` in a fresh clone.
 fn run(page: &str, script: &str) -> Option<String> {
     if !Command::new("unshare").args(NAMESPACES).arg("true").status().is_ok_and(|status| status.success()) {
         skip(page, "needs network and PID namespaces, and so root");
@@ -79,7 +79,7 @@ fn run(page: &str, script: &str) -> Option<String> {
             symlink(repository().join(name), checkout.join(name)).unwrap();
         }
     }
-    let cargo = if installs { "" } else { "cargo() { :; }" };
+    let cargo = if installs { "" } else { "cargo() { :; }; packaging/demo() { lunkeep-initiator demo; }" };
     // `tests/run` would run this test again, so it gets `--list` and only checks its arguments.
     let whole = format!(
         r#"set -eEuo pipefail

@@ -10,7 +10,19 @@ use lunkeep_tests::target::{Folder, Target};
 
 use crate::{repository, run};
 
-const CRATES: [&str; 4] = ["lunkeep-common", "lunkeep-console", "lunkeep-target", "lunkeep-initiator"];
+const PROGRAMS: [&str; 2] = ["lunkeep-target", "lunkeep-initiator"];
+const CRATES: [&str; 10] = [
+    "lunkeep-common",
+    "lunkeep-console",
+    "lunkeep-target",
+    "lunkeep-target-image",
+    "lunkeep-target-protocol",
+    "lunkeep-target-engine",
+    "lunkeep-target-volume",
+    "lunkeep-initiator",
+    "lunkeep-initiator-client",
+    "lunkeep-initiator-node",
+];
 /// Timeout for one build, in seconds.
 const LIMIT: u64 = 3600;
 
@@ -54,7 +66,7 @@ impl Sandbox {
             let directory = format!("crates/{name}");
             fs::create_dir_all(self.path(&directory)).unwrap();
             self.run(Command::new("tar").args(["--strip-components=1", "-xf"]).arg(archive), &directory);
-            for file in ["LICENSE-MIT", "LICENSE-APACHE", "README.md"] {
+            for file in ["LICENSE-MIT", "LICENSE-APACHE"].into_iter().chain(PROGRAMS.contains(&name).then_some("README.md")) {
                 let packaged = fs::read(self.path(&directory).join(file)).unwrap();
                 assert!(packaged == fs::read(self.path("clone").join(file)).unwrap(), "{name}: {file}");
             }
@@ -120,7 +132,7 @@ fn each_install_method_serves_disk() {
         fs::remove_dir_all(sandbox.path("clone")).unwrap();
         sandbox.cargo("build --workspace", "crates");
         fs::create_dir(sandbox.path("crates/bin")).unwrap();
-        for name in &CRATES[2..] {
+        for name in PROGRAMS {
             fs::copy(sandbox.path("build/debug").join(name), sandbox.path("crates/bin").join(name)).unwrap();
         }
         installed.push("crates/bin");
@@ -129,7 +141,7 @@ fn each_install_method_serves_disk() {
     for bin in &installed {
         serves_a_disk(&sandbox.path(bin));
         let suffix = if *bin == "crates/bin" { String::new() } else { format!(" ({})", commit.trim()) };
-        for name in &CRATES[2..] {
+        for name in PROGRAMS {
             let version = sandbox.run(Command::new(sandbox.path(bin).join(name)).arg("--version"), "");
             assert_eq!(version, format!("{name} {}{suffix}\n", env!("CARGO_PKG_VERSION")), "{bin}");
         }

@@ -1,5 +1,6 @@
 //! Tests the packages: their content, installation, unprivileged operation, upgrade under load, and removal.
 
+mod demo;
 mod install;
 mod python;
 mod service;

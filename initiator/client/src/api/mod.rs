@@ -3,9 +3,11 @@
 mod claim;
 mod disk;
 mod error;
+#[doc(hidden)]
 pub mod login;
 mod options;
 mod owner;
+#[doc(hidden)]
 pub mod plain;
 mod standby;
 mod writers;

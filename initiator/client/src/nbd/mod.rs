@@ -35,6 +35,7 @@ mod errno;
 mod export;
 mod fail_stop;
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod local;
 mod negotiation;
 mod server;

@@ -26,8 +26,7 @@ pub(crate) mod tree;
 
 pub use process::own_program;
 pub(crate) use process::{ignore_signals, serve};
-pub use protocol::now;
-pub use protocol::{Lease, Request, Status};
+pub use protocol::{Lease, Request, Status, now};
 pub(crate) use protocol::{Reply, Start, forward, send, standard_input};
 
 /// Quotes text for a POSIX shell.

@@ -13,14 +13,18 @@ pub(crate) mod batch;
 mod blocking;
 mod buffer;
 mod disk;
+#[doc(hidden)]
 pub mod ejected;
 pub mod file;
 mod flush_queue;
 mod interface;
 mod job;
 mod merging;
+#[doc(hidden)]
 pub mod nbd;
+#[doc(hidden)]
 pub mod pool;
+#[doc(hidden)]
 pub mod qemu;
 mod request;
 mod ring;
@@ -37,6 +41,7 @@ pub use buffer::Buffer;
 pub(crate) use buffer::allocated_len;
 pub use disk::IoEngine;
 pub use interface::Backend;
+#[doc(hidden)]
 pub use merging::MergingDisk;
 pub use request::{BackendError, Completer, Request};
 pub use swappable::{ExchangeError, Exchanged, SwappableDisk};

@@ -51,6 +51,12 @@ struct Queue {
     runtime: Option<Handle>,
 }
 
+impl Default for Pool {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Pool {
     /// Creates a queue for data I/O. Until [`Pool::set_storage`] is called, the queue is scheduled as if it
     /// had a storage device to itself.

@@ -55,6 +55,7 @@ pub struct SwappableDisk {
     direct_io: AtomicBool,
     /// The physical block size to report instead of the current disk's.
     physical_block: Option<u32>,
+    #[doc(hidden)]
     pub ejected: EjectedMedium,
     medium_id: AtomicU64,
 }
@@ -148,21 +149,25 @@ impl SwappableDisk {
     }
 
     /// Identifies an inserted medium, also across restarts. Zero for the LUN's own image.
+    #[doc(hidden)]
     pub fn medium_id(&self) -> u64 {
         self.medium_id.load(Ordering::Acquire)
     }
 
+    #[doc(hidden)]
     pub fn set_medium_id(&self, id: u64) {
         self.medium_id.store(id, Ordering::Release);
     }
 
     /// Overrides the reported physical block size, including for disks that are swapped in later. The
     /// reported size is never below the logical block size.
+    #[doc(hidden)]
     pub fn physical_block(self, physical_block: Option<u32>) -> Self {
         Self { physical_block, ..self }
     }
 
     /// The value that was given to [`Self::physical_block`].
+    #[doc(hidden)]
     pub const fn chosen_physical_block(&self) -> Option<u32> {
         self.physical_block
     }
@@ -175,6 +180,7 @@ impl SwappableDisk {
 
     /// Calls `work` with the disk's NBD backend. Returns `None` if the disk is not an NBD export or is being
     /// swapped. Does not block.
+    #[doc(hidden)]
     pub fn with_nbd<T>(&self, work: impl FnOnce(&NbdBackend) -> T) -> Option<T> {
         if !self.is_nbd.load(Ordering::Relaxed) {
             return None;
@@ -192,6 +198,7 @@ impl SwappableDisk {
 
     /// A counter of writes, flushes and swaps, or `None` while any is in progress. It does not cover mapped
     /// extents, or requests that go directly to an NBD export.
+    #[doc(hidden)]
     pub fn write_version(&self) -> Option<u64> {
         let state = self.lock();
         (state.writers == 0 && !state.exchanging).then_some(state.changes)
@@ -199,10 +206,12 @@ impl SwappableDisk {
 
     /// Records that the disk that is being replaced may lack acknowledged writes. This lasts until another disk
     /// is served.
+    #[doc(hidden)]
     pub fn abandon(&self) {
         self.lock().is_abandoned = true;
     }
 
+    #[doc(hidden)]
     pub fn is_abandoned(&self) -> bool {
         self.lock().is_abandoned
     }
@@ -302,6 +311,7 @@ impl SwappableDisk {
     }
 
     /// Like [`Self::exchange`], for a newly opened image. Also works on a closed disk.
+    #[doc(hidden)]
     pub fn replace<T, E>(
         &self,
         timeout: Duration,

@@ -35,6 +35,7 @@ pub struct ServerConfig {
 }
 
 /// What a server starts with. The public [`ServerConfig`] is converted to it.
+#[doc(hidden)]
 pub struct ServerSetup {
     pub portals: Vec<PortalConfig>,
     pub targets: Vec<TargetSetup>,

@@ -243,6 +243,7 @@ impl ServerHandle {
         self.serve_target(config.into()).await
     }
 
+    #[doc(hidden)]
     pub async fn serve_target(&self, setup: TargetSetup) -> Result<(), ChangeError> {
         let (name, configs) = (setup.name.clone(), vec![setup]);
         let (_change_lock, stored) = self.load(|topology| Ok(topology.plan_targets(&configs)?)).await?;
@@ -264,6 +265,7 @@ impl ServerHandle {
         self.serve_lun(target, lun.into()).await
     }
 
+    #[doc(hidden)]
     pub async fn serve_lun(&self, target: &IscsiName, lun: LunSetup) -> Result<(), ChangeError> {
         let served = |topology: &Topology| {
             topology.targets.get(target).cloned().ok_or_else(|| ChangeError::NoTarget(target.clone()))
@@ -371,6 +373,7 @@ impl ServerHandle {
 
     /// As [`Self::change_medium`]. If `replaces_content` is set, first gives the LUN a new content
     /// identifier, which invalidates cluster nodes' claims on the LUN.
+    #[doc(hidden)]
     pub async fn change_medium_as<T: Send + 'static>(
         &self,
         target: &IscsiName,
@@ -455,6 +458,7 @@ impl ServerHandle {
     }
 
     /// Gives a LUN the `new` properties in place of the `old` ones, without interrupting its commands.
+    #[doc(hidden)]
     pub fn set_properties(
         &self,
         target: &IscsiName,
@@ -478,6 +482,7 @@ impl ServerHandle {
     }
 
     /// Makes a LUN read-only or writable to match its reopened disk. Call it before the medium change ends.
+    #[doc(hidden)]
     pub fn follow_access(&self, target: &IscsiName, number: u16) {
         if let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) {
             let read_only = unit.backend.geometry().read_only;

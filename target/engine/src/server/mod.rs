@@ -5,6 +5,7 @@ mod handle;
 mod listener;
 mod run;
 
+#[doc(hidden)]
 pub use handle::Excluded;
 pub use handle::{
     ChangeError, FaultError, IoStatus, LoggedOut, LunStatus, MemoryStatus, Remaining, RemovedLun,

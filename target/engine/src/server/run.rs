@@ -58,6 +58,7 @@ impl Server {
         Self::launch(ServerSetup { io, ..config.into() }).await
     }
 
+    #[doc(hidden)]
     pub async fn launch(config: ServerSetup) -> Result<Self, StartError> {
         let ServerSetup { io, discovery_sources, single_path, chap_algorithms, known, .. } = config;
         let groups: BTreeSet<_> = config.portals.iter().map(|portal| portal.group).collect();

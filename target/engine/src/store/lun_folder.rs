@@ -8,8 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sha2::{Digest, Sha256};
 
-pub use self::aside::Keep;
-pub use self::aside::aside_places;
+pub use self::aside::{Keep, aside_places};
 pub use self::place::aside_of;
 use self::place::{StatePaths, follow};
 use super::audit::AuditTrail;

@@ -23,8 +23,11 @@
 
 #[doc(hidden)]
 pub mod audit;
+#[doc(hidden)]
 pub mod backing;
+#[doc(hidden)]
 pub mod children;
+#[doc(hidden)]
 pub mod claims;
 #[doc(hidden)]
 pub mod error;
@@ -32,14 +35,18 @@ pub mod error;
 pub mod files;
 #[doc(hidden)]
 pub mod identity;
+#[doc(hidden)]
 pub mod identity_lock;
+#[doc(hidden)]
 pub mod known_disks;
 #[doc(hidden)]
 pub mod lun_folder;
 #[doc(hidden)]
 pub mod lun_state;
+#[doc(hidden)]
 pub mod medium;
 mod metadata_area;
+#[doc(hidden)]
 pub mod mounts;
 #[doc(hidden)]
 pub mod parameters;
@@ -47,12 +54,17 @@ pub mod parameters;
 pub mod ports;
 #[doc(hidden)]
 pub mod record;
+#[doc(hidden)]
 pub mod replace;
 #[doc(hidden)]
 pub mod reservations;
+#[doc(hidden)]
 pub mod rules_version;
+#[doc(hidden)]
 pub mod runtime;
+#[doc(hidden)]
 pub mod snapshots;
+#[doc(hidden)]
 pub mod stat;
 
 pub use audit::AuditTrail;

@@ -23,12 +23,14 @@ pub struct Extent {
 }
 
 impl Extent {
+    #[doc(hidden)]
     pub const fn new(file: Arc<File>, device: u64, offset: u64, alignment: usize) -> Self {
         Self { file, device, offset, alignment, pins: [None, None], unsynced: None }
     }
 
     /// Increments the pin counter at index `place` in `loans`; dropping the extent decrements it. Returns
     /// `None` if the extent already holds the maximum of two pins, as with a disk that is wrapped twice.
+    #[doc(hidden)]
     pub fn pinned(mut self, loans: &PinCounts, place: usize) -> Option<Self> {
         *self.pins.iter_mut().find(|pin| pin.is_none())? = Some(loans.hold(place));
         Some(self)
@@ -41,20 +43,24 @@ impl Extent {
         self
     }
 
+    #[doc(hidden)]
     pub fn file(&self) -> &File {
         &self.file
     }
 
     /// The device number of the file system.
+    #[doc(hidden)]
     pub const fn device(&self) -> u64 {
         self.device
     }
 
+    #[doc(hidden)]
     pub const fn offset(&self) -> u64 {
         self.offset
     }
 
     /// The required buffer alignment: 1 unless the file uses direct I/O.
+    #[doc(hidden)]
     pub const fn alignment(&self) -> usize {
         self.alignment
     }

@@ -4,12 +4,14 @@
 //! [`decide`] detects a file's format. [`Format`] opens, creates, describes and checks images, through a
 //! table with one row of functions per format.
 
+#[doc(hidden)]
 pub mod advice;
 #[doc(hidden)]
 pub mod block_file;
 #[doc(hidden)]
 pub mod chain;
 mod checksum;
+#[doc(hidden)]
 pub mod content;
 #[doc(hidden)]
 pub mod copy;
@@ -43,10 +45,12 @@ pub mod memory_file;
 pub mod merge;
 #[doc(hidden)]
 pub mod pack;
+#[doc(hidden)]
 pub mod padded_file;
 mod provisional;
 #[doc(hidden)]
 pub mod qcow2;
+#[doc(hidden)]
 pub mod qemu;
 pub mod raw;
 #[doc(hidden)]
@@ -57,11 +61,13 @@ pub mod report;
 pub mod sidecar;
 mod storage;
 pub mod tools;
+#[doc(hidden)]
 pub mod unclosed_parent;
 #[doc(hidden)]
 pub mod vhd;
 #[doc(hidden)]
 pub mod vhdx;
+#[doc(hidden)]
 pub mod vmdk;
 
 #[doc(hidden)]
@@ -84,8 +90,8 @@ pub use loan::{Loan, PinCounts};
 pub use measure::FileSize;
 pub use memory_file::MemoryFile;
 pub(crate) use provisional::is_provisional;
-pub use qemu::DiskFormat;
-pub use qemu::QemuFormat;
+#[doc(hidden)]
+pub use qemu::{DiskFormat, QemuFormat};
 pub use report::{CheckReport, Finding, ImageInfo, ParentInfo, Severity};
 #[doc(hidden)]
 pub use sidecar::MetadataSidecar;

@@ -18,8 +18,7 @@ use serde::{Serialize, Serializer};
 
 pub use self::clusters::AllocatedClusters;
 pub use self::vdi::identifiers as vdi_identifiers;
-pub use self::vmdk::Extent;
-pub use self::vmdk::extent_names;
+pub use self::vmdk::{Extent, extent_names};
 use super::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind, content, decide, qcow2};
 
 /// A format that QEMU reads and writes for us.

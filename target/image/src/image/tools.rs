@@ -79,6 +79,7 @@ pub fn merge(child: &dyn Disk, parent: &dyn Disk, progress: Progress<'_>) -> Res
 }
 
 /// Like [`merge`], for a range within both disks.
+#[doc(hidden)]
 pub fn merge_range(
     child: &dyn Disk,
     parent: &dyn Disk,
@@ -291,6 +292,7 @@ pub fn shrinkable(disk: &dyn Disk, size: u64, progress: Progress<'_>) -> Result<
 
 /// Which data of a differencing disk a merge copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum Part {
     /// Only the data in the disk's own file.
     Own,

@@ -1,7 +1,7 @@
 //! The gateways' error type, and its conversion from Ceph's.
 
 pub use super::protocol::GatewayError;
-pub use super::protocol::{CephCause, Result};
+pub(crate) use super::protocol::{CephCause, Result};
 use crate::ceph::CephError;
 
 impl From<CephError> for GatewayError {

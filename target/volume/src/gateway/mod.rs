@@ -43,5 +43,4 @@ mod sync;
 
 pub(crate) use config::{LunConfig, check_name, portal_group};
 pub use error::GatewayError;
-pub use lun::GatewayLun;
-pub use lun::LunStatus;
+pub use lun::{GatewayLun, LunStatus};

@@ -31,7 +31,7 @@ pub(super) fn is_recorded(config: &LunConfig, image: &Image) -> Result<bool> {
 
 /// Writes the location of the LUN state into `image`'s metadata. librbd acquires the exclusive lock to do so,
 /// unless this client already holds it.
-pub fn record(config: &LunConfig, image: &Image) -> Result<()> {
+pub(super) fn record(config: &LunConfig, image: &Image) -> Result<()> {
     Ok(image.set_metadata(KEY, &location(config, image).to_string())?)
 }
 

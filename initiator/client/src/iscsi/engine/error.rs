@@ -115,6 +115,7 @@ pub enum Error {
 
 impl Error {
     /// Whether the target is unavailable for now, so that the same login may succeed later.
+    #[doc(hidden)]
     pub const fn is_transient(&self) -> bool {
         match self {
             Self::Resolve { .. } | Self::Connect { .. } | Self::Slow { .. } | Self::Lost { .. } => true,

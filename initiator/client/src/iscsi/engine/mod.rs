@@ -28,9 +28,11 @@ mod initiator;
 mod joiner;
 mod login;
 mod pending;
+#[doc(hidden)]
 pub mod retry;
 #[doc(hidden)]
 pub mod secret;
+#[doc(hidden)]
 pub mod stable_file;
 #[doc(hidden)]
 pub mod state;

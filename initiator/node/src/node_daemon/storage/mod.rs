@@ -38,8 +38,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 pub use handle::Storage;
-pub use handle::StorageContext;
-pub use handle::StorageEvent;
+pub use handle::{StorageContext, StorageEvent};
 pub use login::login_config;
 
 use super::relay::IncomingRequest;

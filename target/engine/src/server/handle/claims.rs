@@ -10,6 +10,7 @@ use crate::lun::claims::renew_content;
 impl ServerHandle {
     /// The record of a cluster node's whole-disk claim on the LUN with this NAA designator, if the LUN's
     /// metadata area has such a record.
+    #[doc(hidden)]
     pub fn whole_disk_record(&self, naa: &[u8]) -> Option<ClaimRecord> {
         let unit =
             self.shared.topology().units().find(|unit| unit.config.device.identity.naa == naa).cloned()?;
@@ -17,6 +18,7 @@ impl ServerHandle {
     }
 
     /// Checks that the LUN's content may be replaced now. The check does not interrupt running commands.
+    #[doc(hidden)]
     pub fn may_replace_content(
         &self,
         target: &IscsiName,
@@ -31,6 +33,7 @@ impl ServerHandle {
     }
 
     /// Invalidates cluster nodes' claims on a LUN by giving the LUN a new content identifier. Blocks.
+    #[doc(hidden)]
     pub fn end_claims(&self, target: &IscsiName, number: u16) -> Result<(), String> {
         let found = find(self.shared.topology().targets.get(target), target, number);
         renew_content(&found.map_err(|error| error.to_string())?.1).map_err(|error| error.to_string())
@@ -38,6 +41,7 @@ impl ServerHandle {
 
     /// Refuses a resize while connected cluster nodes may be keeping claim metadata in the LUN's last MiB,
     /// because the resize would change that region's offset.
+    #[doc(hidden)]
     pub fn check_resize(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), String> {
         let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) else {
             return Ok(());

@@ -17,6 +17,7 @@ pub struct ConnectionStatus {
 }
 
 impl ServerHandle {
+    #[doc(hidden)]
     pub fn connections(&self) -> Vec<ConnectionStatus> {
         let mut all = Vec::new();
         for session in self.shared.sessions.all() {
@@ -34,6 +35,7 @@ impl ServerHandle {
 
     /// Closes a connection, or the whole session, and waits for its I/O. Returns the number of connections, and
     /// whether they have drained in time. `None` if there is no such session or connection.
+    #[doc(hidden)]
     pub async fn close_connections(&self, tsih: Tsih, cid: Option<Cid>) -> Option<(usize, bool)> {
         let session = self.shared.sessions.all().into_iter().find(|session| session.tsih == tsih)?;
         let link = match cid {

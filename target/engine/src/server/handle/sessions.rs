@@ -164,27 +164,32 @@ impl ServerHandle {
     }
 
     /// Warnings about initiator ports that were recently used from two addresses.
+    #[doc(hidden)]
     pub fn warnings(&self) -> Vec<String> {
         self.shared.duplicates.warnings(Instant::now())
     }
 
     /// The disk that each initiator last saw under each LUN number.
+    #[doc(hidden)]
     pub fn known_disks(&self) -> KnownDisks {
         self.shared.sessions.known_disks()
     }
 
     /// For each initiator that is logged in to `target`, the disk that it can use under each LUN number.
+    #[doc(hidden)]
     pub fn disks_in_use(&self, target: &IscsiName) -> BTreeMap<String, Disks> {
         self.shared.sessions.disks_in_use(target)
     }
 
     /// Records which disk each initiator has used under each LUN number on other gateways.
+    #[doc(hidden)]
     pub fn learn_disks(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
         self.shared.sessions.learn(target, news);
     }
 
     /// Records that initiators know a LUN's new medium in place of the one with the ID `ejected`. The
     /// operator has asked for this change, so it needs no rescan, unlike a restart that undoes it.
+    #[doc(hidden)]
     pub async fn record_medium(&self, target: &IscsiName, number: u16, ejected: u64) {
         let Some(unit) = self.unit_at(target, number) else { return };
         let (disk, inserted) = (disk_of(&unit), unit.swappable().map_or(0, SwappableDisk::medium_id));
@@ -193,11 +198,13 @@ impl ServerHandle {
         self.shared.sessions.savers.save_one().await;
     }
 
+    #[doc(hidden)]
     pub fn known_disks_savers(&self) -> &Savers {
         &self.shared.sessions.savers
     }
 
     /// A value that changes whenever [`Self::known_disks`] does.
+    #[doc(hidden)]
     pub fn known_disks_version(&self) -> (u64, usize) {
         (self.shared.events.last(), self.shared.sessions.unscanned())
     }

@@ -36,12 +36,14 @@ impl ServerHandle {
     }
 
     /// Sets the source addresses that may use discovery.
+    #[doc(hidden)]
     pub fn set_discovery_sources(&self, sources: Sources) {
         *self.shared.discovery_sources.write().unwrap_or_else(PoisonError::into_inner) = sources;
     }
 
     /// Sets the name patterns of single-path initiators. Their future logins are redirected to the gateway
     /// that owns their LUNs.
+    #[doc(hidden)]
     pub fn set_single_path(&self, initiators: Vec<NamePattern>) {
         *self.shared.single_path.write().unwrap_or_else(PoisonError::into_inner) = initiators;
     }
@@ -66,6 +68,7 @@ impl ServerHandle {
 
     /// Replaces a target's settings, and returns the sessions that the new settings would refuse or treat
     /// differently. Those sessions keep their current LUNs, but get no new ones.
+    #[doc(hidden)]
     pub async fn set_target(
         &self,
         name: &IscsiName,
@@ -88,11 +91,13 @@ impl ServerHandle {
         Ok(Excluded(sessions))
     }
 
+    #[doc(hidden)]
     pub async fn end_excluded(&self, excluded: Excluded, within: Option<u16>) -> LoggedOut {
         self.end_sessions(excluded.0, within).await
     }
 
     /// The initiator name, IP address and LUN permissions (`Grant`) of each session of a target.
+    #[doc(hidden)]
     pub fn grants(&self, name: &IscsiName) -> Vec<(IscsiName, IpAddr, Grant)> {
         let sessions = self.sessions_of(name).into_iter();
         sessions.map(|own| (own.initiator.name.clone(), own.origin.peer.ip(), own.grant().clone())).collect()

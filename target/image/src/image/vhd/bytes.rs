@@ -26,7 +26,7 @@ pub(super) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
 
 /// The checksum of the footer and the dynamic header: the ones' complement of the sum of all bytes except the
 /// four at `at`.
-pub fn checksum(bytes: &[u8], at: usize) -> u32 {
+pub(super) fn checksum(bytes: &[u8], at: usize) -> u32 {
     let sum = bytes
         .iter()
         .enumerate()

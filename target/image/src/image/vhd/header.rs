@@ -134,7 +134,7 @@ impl Header {
         header
     }
 
-    pub fn fingerprint(&self) -> Option<Fingerprint> {
+    pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
         self.parent_ids()
             .into_iter()
             .find_map(|id| Fingerprint::decode(&field(&self.bytes, FINGERPRINT_AT), id))

@@ -30,7 +30,7 @@ impl ParentLink {
         Self { parent, header_at, header: Mutex::new(header) }
     }
 
-    pub fn fingerprint(&self) -> Option<Fingerprint> {
+    pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
         self.header().fingerprint().filter(|fingerprint| fingerprint.parent == self.parent.id)
     }
 

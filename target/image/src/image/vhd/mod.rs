@@ -50,8 +50,7 @@ use super::{
     Access, BlockFile, CheckReport, ChildOptions, CreateError, CreateOptions, Disk, Environment, FileSize,
     Format, ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord,
 };
-pub use checksum::checksum;
-pub use checksum::keep_checksum;
+pub use checksum::{checksum, keep_checksum};
 use dynamic::DynamicDisk;
 pub(super) use footer::MERGING;
 use footer::{Footer, Kind};
@@ -59,13 +58,13 @@ use journal::Journal;
 pub use layer::Layer;
 use layer::ParentLink;
 use layout::{FooterLocation, FoundFooter, Layout, Shape, find_footer};
-pub use parent_check::accepts_parent;
 pub(super) use parent_check::ids;
-pub use parent_check::{Checksum, complete_fingerprint, fingerprint, record_parent, relies_on_time};
+pub use parent_check::{
+    Checksum, accepts_parent, complete_fingerprint, fingerprint, record_parent, relies_on_time,
+};
 
-pub use rebase::relink;
 pub(super) use rebase::set_ids;
-pub use rebase::set_parent_path;
+pub use rebase::{relink, set_parent_path};
 pub(super) use recover::{is_recoverable, stamp};
 use space::Space;
 

@@ -80,7 +80,7 @@ impl Header {
 }
 
 /// CRC-32C over `buf` with the four bytes at 4 taken as zero (MS-VHDX 2.2.2, 2.2.3.1, 2.3.1.1).
-pub fn checksum(buf: &[u8]) -> u32 {
+pub(super) fn checksum(buf: &[u8]) -> u32 {
     let (start, rest) = buf.split_at(buf.len().min(8));
     let mut start = start.to_vec();
     le::put(&mut start, 4, &[0; 4]);

@@ -58,4 +58,4 @@ impl GatewayError {
     }
 }
 
-pub type Result<T> = std::result::Result<T, GatewayError>;
+pub(crate) type Result<T> = std::result::Result<T, GatewayError>;

@@ -19,7 +19,7 @@ mod state;
 
 pub(crate) use coordinator::Coordinator;
 pub use error::GatewayError;
-pub use error::{CephCause, Result};
+pub(crate) use error::{CephCause, Result};
 pub(crate) use following::Next;
 pub(crate) use heartbeat::{ask_monitors, send_heartbeats, watchdog_tick};
 pub(crate) use host::{Activity, Host, Local, PERIOD, SILENCE_MAX};

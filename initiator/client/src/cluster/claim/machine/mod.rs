@@ -29,7 +29,7 @@
 //!   unregistering would end the reservation.
 //! * After a lost response the reservation is read. If it is ours, the claim continues from there.
 //!
-//! `tests/suites/claim_model.rs` checks the protocol, and `tests/suites/claims.rs` runs this code against the
+//! The suite `claim_model` checks the protocol, and the suite `claims` runs this code against the
 //! device server.
 //!
 //! Failure detection (which produces an [`EvictionProof`]), timers and concurrent sessions are outside this

@@ -31,9 +31,8 @@ use std::time::Duration;
 
 use lunkeep_common::scsi::persistent::Key;
 
-pub use self::cleanup::Consequence;
 use self::cleanup::Leftovers;
-pub use self::cleanup::{Cleaned, CleanupRequest, can_block};
+pub use self::cleanup::{Cleaned, CleanupRequest, Consequence, can_block};
 use super::Moment;
 use super::desired_state::Place;
 use super::detour::RedirectState;
