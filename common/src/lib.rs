@@ -1,7 +1,7 @@
 //! Code shared by Lunkeep's target and initiator: iSCSI PDUs, text keys, the login state machines and SCSI
 //! data.
 //!
-//! The modules form layers. Imports go down only, which `tests/suites/tidy.rs` enforces.
+//! The modules form layers. Imports go down only, which the suite `tidy` enforces.
 //!
 //! | Layer | Modules | Contents |
 //! |---|---|---|

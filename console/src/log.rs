@@ -12,6 +12,20 @@ use tracing_subscriber::fmt::format::{Writer, debug_fn};
 
 use crate::Stream;
 
+/// Makes the directives of `filter` for the modules of `program` also apply in its internal crates, so that
+/// `lunkeep_target::iscsi=debug` works whichever crate has `iscsi`.
+#[doc(hidden)]
+#[must_use]
+pub fn include_crates(filter: &str, program: &str, crates: &[&str]) -> String {
+    let mut extended = filter.to_owned();
+    for directive in filter.split(',') {
+        if let Some(module) = directive.strip_prefix(program).filter(|rest| rest.starts_with("::")) {
+            extended.extend(crates.iter().map(|name| format!(",{program}_{name}{module}")));
+        }
+    }
+    extended
+}
+
 /// Logs the events that pass `filter`, with the name of their module if `with_target` is set.
 ///
 /// # Errors
@@ -53,4 +67,12 @@ impl io::Write for Events {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+#[test]
+fn module_directives_reach_internal_crates() {
+    let extend = |filter| include_crates(filter, "a", &["x", "y"]);
+    assert_eq!(extend("warn,a::m=debug"), "warn,a::m=debug,a_x::m=debug,a_y::m=debug");
+    // A directive matches every name that begins with it, so this one needs no help.
+    assert_eq!(extend("a=debug,ab::m=off"), "a=debug,ab::m=off");
 }

@@ -79,7 +79,7 @@ pub use lunkeep_initiator_client::limits;
 #[doc(inline)]
 pub use lunkeep_initiator_client::nbd;
 #[cfg(feature = "cli")]
-use lunkeep_initiator_client::{api, random};
+use lunkeep_initiator_client::{api, random, tasks};
 #[doc(inline)]
 pub use lunkeep_initiator_client::{block, cluster, iscsi};
 #[cfg(feature = "cli")]

@@ -71,7 +71,7 @@ pub use embedded::EmbeddedTarget;
 #[doc(inline)]
 pub use lunkeep_target_engine::{backend, server, store};
 #[cfg(feature = "cli")]
-use lunkeep_target_engine::{iscsi, lun, telemetry};
+use lunkeep_target_engine::{iscsi, lun, tasks, telemetry};
 #[doc(inline)]
 pub use lunkeep_target_image::image;
 #[doc(hidden)]

@@ -2,6 +2,7 @@
 //!
 //! This crate is internal to `lunkeep-initiator`, and any release may change it. Depend on that crate instead.
 
+#![allow(rustdoc::private_intra_doc_links, reason = "most of the documentation is for maintainers")]
 #![forbid(unsafe_code)]
 
 pub mod api;
@@ -15,3 +16,5 @@ pub mod limits;
 pub mod nbd;
 #[doc(hidden)]
 pub mod random;
+#[doc(hidden)]
+pub mod tasks;

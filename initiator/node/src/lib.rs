@@ -2,6 +2,7 @@
 //!
 //! This crate is internal to `lunkeep-initiator`, and any release may change it. Depend on that crate instead.
 
+#![allow(rustdoc::private_intra_doc_links, reason = "most of the documentation is for maintainers")]
 #![forbid(unsafe_code)]
 
 #[doc(hidden)]
@@ -11,4 +12,4 @@ pub mod node_daemon;
 #[doc(hidden)]
 pub mod supervisor;
 
-use lunkeep_initiator_client::{block, cluster, iscsi, limits, nbd};
+use lunkeep_initiator_client::{block, cluster, iscsi, limits, nbd, tasks};

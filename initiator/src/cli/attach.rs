@@ -24,6 +24,7 @@ use super::{output, size, url};
 use crate::block::{Answer, BlockDevice, Event, ExtentsAnswer, Geometry, Io, Refreshed};
 use crate::cli::argument::RedactingParser;
 use crate::nbd::{Export, ExportError, Server, Socket};
+use crate::tasks;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -200,10 +201,10 @@ async fn serve(
     let mut server = Server::new(socket, first.export(arguments)).map_err(local)?;
     for attached in more {
         server = server.and(attached.export(arguments)).map_err(local)?;
-        others.spawn(listen(attached.export.clone(), attached.opened.device.clone()));
+        others.spawn(tasks::boxed(listen(attached.export.clone(), attached.opened.device.clone())));
     }
     let (end, writes_lost) = (server.end(), server.writes_lost());
-    let mut serving = tokio::spawn(server.run());
+    let mut serving = tasks::spawn(server.run());
     let variables = place.variables(&arguments.export);
     // Run COMMAND in the foreground and without a watchdog timeout, so that Ctrl-Z can suspend it. This is
     // safe because `attach` holds no reservation that another node could take over.

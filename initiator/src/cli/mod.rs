@@ -166,7 +166,11 @@ pub fn main() -> ExitCode {
 
 fn start_log() {
     let default = || EnvFilter::new(format!("warn,{}=info", crate::node_daemon::journal::LOG_TARGET));
-    let filter = EnvFilter::try_from_env("LUNKEEP_LOG").unwrap_or_else(|_| default());
+    let chosen = std::env::var("LUNKEEP_LOG").ok().and_then(|filter| {
+        let filter = lunkeep_console::log::include_crates(&filter, "lunkeep_initiator", &["client", "node"]);
+        EnvFilter::try_new(filter).ok()
+    });
+    let filter = chosen.unwrap_or_else(default);
     // This fails only if an embedding program has already set up logging.
     drop(lunkeep_console::log::start(filter, true));
 }

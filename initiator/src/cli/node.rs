@@ -16,6 +16,7 @@ use crate::cluster::keys::NodeId;
 use crate::node_daemon::daemon::{self, control_socket};
 use crate::node_daemon::settings::{ClusterSettings, PathLost};
 use crate::node_daemon::{guard, preflight, settings};
+use crate::tasks;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -70,7 +71,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     }
     let mut signals = Signals::listen()?;
     let (end, ends) = mpsc::channel(2);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         loop {
             signals.next().await;
             // Stop forwarding signals once the daemon has exited.

@@ -2,6 +2,8 @@
 //!
 //! This crate is internal to `lunkeep-target`, and any release may change it. Depend on that crate instead.
 
+#![allow(rustdoc::private_intra_doc_links, reason = "most of the documentation is for maintainers")]
+
 pub mod backend;
 #[doc(hidden)]
 pub mod iscsi;
@@ -12,6 +14,8 @@ pub mod lun;
 mod reactor;
 pub mod server;
 pub mod store;
+#[doc(hidden)]
+pub mod tasks;
 #[doc(hidden)]
 pub mod telemetry;
 

@@ -59,3 +59,7 @@ pub const MAX_VHDX_FREE_PLACES: usize = 1 << 20;
 /// Enough for a 64 TiB disk with 32 MiB blocks. If the table is larger, allocation starts almost one block
 /// past the end of the file, to avoid overlapping an existing block.
 pub const MAX_VHDX_BAT_SCAN: u64 = 17 << 20;
+
+/// Memory for a decompressor's window. `xz -9` needs 64 MiB, and `zstd --ultra -22` or `--long` 128 MiB.
+#[cfg(feature = "decompress")]
+pub(crate) const DECOMPRESSION_WINDOW_MAX: u32 = 512 << 20;

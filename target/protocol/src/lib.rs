@@ -2,6 +2,8 @@
 //!
 //! This crate is internal to `lunkeep-target`, and any release may change it. Depend on that crate instead.
 
+#![allow(rustdoc::private_intra_doc_links, reason = "most of the documentation is for maintainers")]
+
 #[doc(hidden)]
 pub mod budget;
 #[doc(hidden)]

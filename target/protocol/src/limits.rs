@@ -115,7 +115,7 @@ pub const IMMEDIATE_COMMANDS_MAX: usize = 16;
 pub const UNMAP_GRANULARITY_REPORTED_MAX: u32 = 2048;
 
 /// Registrations per LUN: 64 nodes with 16 paths each. The whole record is rewritten on every change, and
-/// stays within [`STATE_FILE_LEN_MAX`].
+/// stays within `STATE_FILE_LEN_MAX`.
 pub const REGISTRATIONS_MAX: usize = 1024;
 
 /// Maximum length of a PERSISTENT RESERVE OUT parameter list in bytes. Enough for 64 TransportIDs with

@@ -26,9 +26,10 @@ use super::request::{self, Input};
 use super::routes::{Answer, BACKUPS, ROUTES, Route, TRACE};
 use super::slot::ConnectionSlot;
 use crate::limits::CONTROL_BODY_LEN_MAX;
+use crate::manager::changes;
 use crate::manager::refusal::{ApiError, Body};
 use crate::manager::state::Manager;
-use crate::manager::{changes, tasks};
+use crate::tasks;
 
 /// Time allowed for the request header.
 const HEADER_TIME: Duration = Duration::from_secs(10);

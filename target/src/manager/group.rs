@@ -21,11 +21,11 @@ use super::reload::ReloadError;
 use super::requests::absolute;
 use super::state::Manager;
 use super::sync::lock;
-use super::tasks;
 use super::{changes, model};
 use crate::gateway::group::{GroupStore, Head, Report};
 use crate::gateway::{GatewayError, GatewayLun, LunStatus};
 use crate::settings::group::{Stored, VERSION_LINE};
+use crate::tasks;
 use crate::volume::lun::gateway_of;
 
 /// Number of one-second retries after failing to apply a configuration version. Later retries are further

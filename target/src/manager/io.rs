@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::refusal::ApiError;
 use super::state::Manager;
-use super::tasks;
 use crate::server::ServerHandle;
 use crate::server::config::IoLimits;
 use crate::settings::io::Cache;
 use crate::settings::plan::IoChange;
+use crate::tasks;
 use crate::volume::lun::PreparedLun;
 
 /// The I/O limits of a LUN.

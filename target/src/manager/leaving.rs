@@ -10,11 +10,11 @@ use tokio::sync::oneshot;
 
 use super::refusal::ApiError;
 use super::sync::lock;
-use super::tasks;
 use crate::backend::ExchangeError;
 use crate::gateway::GatewayLun;
 use crate::server::{Remaining, ServerHandle};
 use crate::settings::paths::real_name;
+use crate::tasks;
 use crate::volume::error::CloseError;
 use crate::volume::lun::{PreparedLun, gateway_of};
 

@@ -13,10 +13,10 @@ use super::changes::Job;
 use super::model::Nothing;
 use super::refusal::ApiError;
 use super::state::Manager;
-use super::tasks;
 use crate::image::{BlockFile as _, Disk as _};
 use crate::lun::health::State;
 use crate::store::snapshots::{Catalog, file_of, name_of};
+use crate::tasks;
 use crate::volume::change::names::{check_unmodified, stale_name};
 use crate::volume::lun::PreparedLun;
 

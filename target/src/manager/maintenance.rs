@@ -9,13 +9,13 @@ use super::claims;
 use super::inventory::{Inventory, Named};
 use super::refusal::ApiError;
 use super::sync::lock;
-use super::tasks;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
 use crate::image::Disk;
 use crate::lun::health::{Health, Io};
 use crate::server::ChangeError;
 use crate::settings::spec::LunAddress;
+use crate::tasks;
 use crate::volume::error::VolumeError;
 use crate::volume::lun::PreparedLun;
 

@@ -36,7 +36,6 @@ pub(crate) mod snapshots;
 pub(crate) mod state;
 mod sync;
 pub(crate) mod targets;
-pub(crate) mod tasks;
 mod temporary;
 pub(crate) mod trace;
 

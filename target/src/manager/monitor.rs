@@ -21,11 +21,11 @@ use self::volume::Volumes;
 use super::changes;
 use super::model::ForceLun;
 use super::state::Manager;
-use super::tasks;
 use crate::backend::nbd::NbdBackend;
 use crate::image::{Disk as _, DiskFormat, Format};
 use crate::lun::health::{Block, Finding, Health, Report, State};
 use crate::settings::spec::LunAddress;
+use crate::tasks;
 use crate::volume::lun::PreparedLun;
 
 const INTERVAL: Duration = Duration::from_secs(1);

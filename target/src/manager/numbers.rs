@@ -16,7 +16,6 @@ use super::gateway::history::History;
 use super::inventory::{DiskId, Disks, Inventory};
 use super::refusal::ApiError;
 use super::sync::lock;
-use super::tasks;
 use crate::image::Access as Mode;
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
@@ -26,6 +25,7 @@ use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
 use crate::store::claims::ImageId;
 use crate::store::{LunFolder, Naa};
+use crate::tasks;
 
 use crate::volume::open::{nbd, rbd};
 

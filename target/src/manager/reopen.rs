@@ -12,7 +12,6 @@ use rustix::fs::{Advice, fadvise};
 
 use super::refusal::ApiError;
 use super::state::Manager;
-use super::tasks;
 use super::{health, model};
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::device::MediumChange;
@@ -20,6 +19,7 @@ use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
+use crate::tasks;
 use crate::volume::change::names::{SameFile, stale_name};
 use crate::volume::change::online;
 use crate::volume::create::child::refuse_changed_parent;

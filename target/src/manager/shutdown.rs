@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use super::health::damage;
 use super::state::Manager;
-use super::tasks;
 use crate::image::{Disk as _, DiskError};
 use crate::lun::health::Health;
+use crate::tasks;
 use crate::volume::error::CloseError;
 use crate::volume::lun::PreparedLun;
 use crate::volume::open::rbd;

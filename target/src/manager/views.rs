@@ -14,7 +14,6 @@ use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
 use super::targets::sessions_ended;
-use super::tasks;
 use super::temporary::Temporary;
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Reservation};
@@ -25,6 +24,7 @@ use crate::server::counters::{Operation, Totals};
 use crate::server::{LunStatus, TargetStatus};
 use crate::settings::spec::LunAddress;
 use crate::store::audit::timestamp;
+use crate::tasks;
 
 /// Default number of history entries.
 const HISTORY_DEFAULT: usize = 100;

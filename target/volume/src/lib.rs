@@ -2,6 +2,7 @@
 //!
 //! This crate is internal to `lunkeep-target`, and any release may change it. Depend on that crate instead.
 
+#![allow(rustdoc::private_intra_doc_links, reason = "most of the documentation is for maintainers")]
 // Much of this crate serves only the program. The default build still runs these lints on all of it.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub, unused_imports))]
 
@@ -27,6 +28,6 @@ pub mod settings;
 #[doc(hidden)]
 pub mod volume;
 
-use lunkeep_target_engine::{backend, iscsi, server, store};
+use lunkeep_target_engine::{backend, iscsi, server, store, tasks};
 use lunkeep_target_image::image;
 use lunkeep_target_protocol::device;

@@ -37,10 +37,6 @@ pub const UNPACKED_LEN_DEFAULT: u64 = 1 << 40;
 /// Nested archive and compression layers around one image. `app.ova.gz` with a compressed disk has three.
 pub(crate) const CONTAINERS_MAX: usize = 4;
 
-/// Memory for a decompressor's window. `xz -9` needs 64 MiB, and `zstd --ultra -22` or `--long` 128 MiB.
-#[cfg(feature = "cli")]
-pub(crate) const DECOMPRESSION_WINDOW_MAX: u32 = 512 << 20;
-
 /// Bytes of an OVA's tar headers, of its descriptor and of its manifest, each of which is held in memory.
 #[cfg(feature = "cli")]
 pub(crate) const OVA_METADATA_LEN_MAX: u64 = 8 << 20;

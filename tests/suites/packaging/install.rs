@@ -66,7 +66,10 @@ impl Sandbox {
             let directory = format!("crates/{name}");
             fs::create_dir_all(self.path(&directory)).unwrap();
             self.run(Command::new("tar").args(["--strip-components=1", "-xf"]).arg(archive), &directory);
-            for file in ["LICENSE-MIT", "LICENSE-APACHE"].into_iter().chain(PROGRAMS.contains(&name).then_some("README.md")) {
+            for file in ["LICENSE-MIT", "LICENSE-APACHE"]
+                .into_iter()
+                .chain(PROGRAMS.contains(&name).then_some("README.md"))
+            {
                 let packaged = fs::read(self.path(&directory).join(file)).unwrap();
                 assert!(packaged == fs::read(self.path("clone").join(file)).unwrap(), "{name}: {file}");
             }

@@ -10,12 +10,12 @@ const ORDER: [(&str, &str); 9] = [
     ("common", "limits serial compare config name scsi pdu text claim_format nbd_wire window login"),
     ("target/image", "limits image"),
     ("target/protocol", "limits budget device session"),
-    ("target/engine", "limits reactor telemetry store backend lun iscsi server"),
+    ("target/engine", "limits tasks reactor telemetry store backend lun iscsi server"),
     ("target/volume", "limits ceph gateway settings volume"),
     ("target", "limits engine embedded import manager http cli"),
     (
         "initiator/client",
-        "limits random keys commands session io delivery claim lock membership redirect engine block nbd \
+        "limits random tasks keys commands session io delivery claim lock membership redirect engine block nbd \
          claim_driver lock_driver membership_driver redirect_driver api",
     ),
     ("initiator/node", "supervisor node_daemon"),

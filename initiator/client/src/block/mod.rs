@@ -24,6 +24,7 @@ pub mod multipath;
 pub(crate) mod submission;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
+#[allow(dead_code, clippy::unwrap_used, reason = "test code")]
 pub mod testing;
 
 use std::future::Future;

@@ -19,6 +19,7 @@ use super::wire::{
 use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError, Outcome};
 use crate::iscsi::engine::close_and_drain;
 use crate::limits::{EVENTS_MAX, NBD_REQUESTS_MAX, NBD_TRANSFER_LEN_MAX};
+use crate::tasks;
 
 /// A block device served over an NBD connection. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -74,8 +75,8 @@ impl Remote {
         }
         let (queue, mut submissions) = mpsc::channel(NBD_REQUESTS_MAX as usize);
         let table: Table = Arc::new(Mutex::new(Some(HashMap::new())));
-        let replies = tokio::spawn(read_replies(reader, table.clone()));
-        tokio::spawn(async move {
+        let replies = tasks::spawn(read_replies(reader, table.clone()));
+        tasks::spawn(async move {
             // Once the writer and the reader have both stopped, drain the queue so that waiting callers fail.
             drop(write_requests(writer, &mut submissions, &table).await);
             drop(replies.await);

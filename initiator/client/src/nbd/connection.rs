@@ -26,6 +26,7 @@ use crate::limits::{
     NBD_BYTES_MAX, NBD_EXTENTS_MAX, NBD_HANDSHAKE_LIMIT, NBD_OPTION_LEN_MAX, NBD_OPTIONS_MAX,
     NBD_REFRESH_LIMIT, NBD_REPLY_LIMIT, NBD_REQUESTS_MAX, NBD_TRANSFER_LEN_MAX,
 };
+use crate::tasks;
 
 /// Why a connection ended other than by NBD_CMD_DISC, NBD_OPT_ABORT or server shutdown.
 #[derive(Debug, thiserror::Error)]
@@ -186,7 +187,7 @@ where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (reply, replies) = mpsc::channel(NBD_REQUESTS_MAX as usize);
-    let writing = tokio::spawn(write_replies(writer, replies));
+    let writing = tasks::spawn(write_replies(writer, replies));
     let requests = Arc::new(Semaphore::new(NBD_REQUESTS_MAX as usize));
     let bytes = Arc::new(Semaphore::new((NBD_BYTES_MAX / BYTES_UNIT) as usize));
     let mut jobs = JoinSet::new();

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use tokio::net::UnixStream;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -15,6 +15,7 @@ use super::fail_stop::FailStop;
 use super::socket::Socket;
 use super::zeroing;
 use crate::limits::NBD_CLIENTS_MAX;
+use crate::tasks;
 
 /// An NBD server with one or more exports.
 pub struct Server {
@@ -78,7 +79,7 @@ impl Server {
         let (mut exports, mut monitors) = (self.exports, JoinSet::new());
         for export in &mut exports {
             let device = FailStop::new(export.device.clone(), self.writes_lost.clone());
-            monitors.spawn(device.clone().monitor());
+            monitors.spawn(tasks::boxed(device.clone().monitor()));
             export.device = Arc::new(device);
         }
         exports.extend(exports.first().map(zeroing::view));
@@ -103,11 +104,7 @@ impl Server {
                 warn!("NBD client rejected: the limit of {NBD_CLIENTS_MAX} is reached");
                 continue;
             };
-            let (exports, end) = (exports.clone(), self.end.clone());
-            clients.spawn(async move {
-                serve(stream, &exports, end).await;
-                drop(place);
-            });
+            start_client(&mut clients, stream, exports.clone(), self.end.clone(), place);
         };
         drop(listener);
         drop(self.socket);
@@ -118,6 +115,20 @@ impl Server {
         monitors.shutdown().await;
         result
     }
+}
+
+/// Not `async`, so that the task is compiled in this crate, which is optimised for speed.
+fn start_client(
+    clients: &mut JoinSet<()>,
+    stream: UnixStream,
+    exports: Vec<Export>,
+    end: CancellationToken,
+    place: OwnedSemaphorePermit,
+) {
+    clients.spawn(tasks::boxed(async move {
+        serve(stream, &exports, end).await;
+        drop(place);
+    }));
 }
 
 async fn serve(stream: UnixStream, exports: &[Export], end: CancellationToken) {

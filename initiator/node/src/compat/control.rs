@@ -10,6 +10,7 @@ use crate::node_daemon::control::{AdminCommand, ControlServer, PendingCommand};
 pub use crate::node_daemon::control::{Kept, Reply};
 use crate::node_daemon::journal::Journal;
 use crate::node_daemon::status::Status;
+use crate::tasks;
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +100,7 @@ impl Control {
     pub async fn serve(self, listener: UnixListener) {
         let Self { status, journal, orders } = self;
         let (commands, mut received) = mpsc::channel::<PendingCommand>(1);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             while let Some(pending) = received.recv().await {
                 let order = match pending.command.clone() {
                     AdminCommand::Move { group, node } => Order::Move { group, node },

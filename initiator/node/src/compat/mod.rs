@@ -336,7 +336,7 @@ pub mod storage {
             news: UnboundedSender<(usize, News)>,
         ) -> Self {
             let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
-            tokio::spawn(async move {
+            crate::tasks::spawn(async move {
                 while let Some((group, event)) = events.recv().await {
                     drop(news.send((group, News::of(event))));
                 }

@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::journal::{Entry, Journal};
 use super::status::Status;
 use crate::limits::{CONTROL_CLIENTS_MAX, CONTROL_LIMIT, CONTROL_LINE_MAX};
+use crate::tasks;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -110,7 +111,7 @@ impl ControlServer {
             match listener.accept().await {
                 Ok((stream, _)) => {
                     let control = self.clone();
-                    tokio::spawn(async move {
+                    tasks::spawn(async move {
                         if let Err(error) = control.client(stream).await {
                             tracing::debug!(%error, "a client of the control socket");
                         }

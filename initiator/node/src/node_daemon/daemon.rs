@@ -48,6 +48,7 @@ use crate::iscsi::engine::Initiator;
 use crate::iscsi::engine::state::{Slot as PathSlot, StateError, StateFolder};
 use crate::limits::{FENCE_SLACK, LEAVE_WAIT, REPORT_WAIT, TICK};
 use crate::nbd::{Socket, SocketError};
+use crate::tasks;
 
 /// Why a daemon failed.
 #[derive(Debug, thiserror::Error)]
@@ -267,7 +268,7 @@ pub async fn serve(
         commands: orders_in,
     };
     let _exporting = exporter.start(&control);
-    let serving = tokio::spawn(control.serve(listener));
+    let serving = tasks::spawn(control.serve(listener));
     daemon.journal.record(
         EventKind::NodeStarted,
         None,
@@ -383,7 +384,7 @@ impl Daemon {
     async fn kill(&mut self) {
         self.slots.iter().filter_map(|slot| slot.storage.as_ref()).for_each(Storage::begin_kill);
         // Kill the groups in parallel, so that an unkillable process in one group does not delay the others.
-        let ends: Vec<_> = self.slots.iter_mut().map(|slot| tokio::spawn(slot.runner.end())).collect();
+        let ends: Vec<_> = self.slots.iter_mut().map(|slot| tasks::spawn(slot.runner.end())).collect();
         for end in ends {
             drop(end.await);
         }
@@ -640,7 +641,7 @@ impl Daemon {
             if runner.is_stuck(now) {
                 // Shut down an idle guard process that is hung. A hung guard with running resources was
                 // already handled by `Group::unguarded` above.
-                tokio::spawn(runner.end());
+                tasks::spawn(runner.end());
             }
         }
         let voice = self.voice();
@@ -763,7 +764,7 @@ async fn listen(place: &StorageContext, slots: &[Slot]) -> Result<JoinSet<()>, E
                 "cannot listen on TCP port {address} for redirected I/O (`path_lost`): {error}"
             ))
         })?;
-        listening.spawn(relay::listen(listener, place.secret.clone(), Arc::clone(&pleas)));
+        listening.spawn(tasks::boxed(relay::listen(listener, place.secret.clone(), Arc::clone(&pleas))));
     }
     Ok(listening)
 }

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::daemon::EndError;
 use super::policy::DesiredState;
 use crate::iscsi::engine::stable_file;
+use crate::tasks;
 
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -31,7 +32,7 @@ impl Keeper {
     pub(super) fn open(folder: &Path) -> Result<(Self, DesiredState), EndError> {
         let before = read(folder)?;
         let (asks, asked) = mpsc::unbounded_channel();
-        Ok((Self(asks, tokio::spawn(write(file(folder), asked))), before))
+        Ok((Self(asks, tasks::spawn(write(file(folder), asked))), before))
     }
 
     /// Queues a write. `done` receives its result once it is on stable storage.

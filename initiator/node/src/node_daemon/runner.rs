@@ -27,6 +27,7 @@ use super::policy::{Cleaned, CleanupRequest, Moment, can_block};
 use super::settings::{GroupSettings, ResourceSettings, Start};
 use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_PAUSE, GUARD_REST, PAUSE_DETECTION_MAX, READY_PAUSE};
+use crate::tasks;
 
 /// An event from a group's resources. Each `usize` is a resource's index.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -247,7 +248,7 @@ impl ResourceRunner {
             permanent_failure,
         };
         self.tasks.retain(|task| !task.is_finished());
-        self.tasks.push(tokio::spawn(task.run(resource, stop, report)).abort_handle());
+        self.tasks.push(tasks::spawn(task.run(resource, stop, report)).abort_handle());
     }
 
     /// Stops a resource, even if it is still starting.
@@ -267,7 +268,7 @@ impl ResourceRunner {
 
     fn report_killed(&self, ended: impl Future<Output = ()> + Send + 'static) {
         let (group, life, events) = (self.group, self.life, self.events.clone());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             ended.await;
             drop(events.send((group, life, ResourceEvent::Killed)));
         });
@@ -290,7 +291,7 @@ impl ResourceRunner {
         let ended = CancellationToken::new();
         let (guard, before) = (self.guard.take(), self.ended.replace(ended.clone()));
         let (done, cleaned) = (ended.clone(), self.cleaned.0.clone());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let mut stops = Stops::new();
             match guard {
                 Some(guard) if cleanup.is_some() => stops = guard.end().await,
@@ -314,7 +315,7 @@ impl ResourceRunner {
         }
         let guard = Guard::start(&self.guards, &self.spec.name, self.lease, Arc::clone(&self.listener))?;
         let (group, life, events, watched) = (self.group, self.life, self.events.clone(), guard.watch());
-        let watcher = tokio::spawn(async move {
+        let watcher = tasks::spawn(async move {
             watched.await;
             drop(events.send((group, life, ResourceEvent::Killed)));
         });

@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use super::protocol::{Lease, Reply, Request, Start, Status, forward, send};
 use super::{children, own_program, serve, tree};
+use crate::tasks;
 
 const RESUME_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -113,7 +114,7 @@ impl Supervised {
         // Ignore a failed send: if the supervisor has died, the first read detects it.
         drop(send(&mut writer, &Start { program, leftovers: Some(grace), lease }).await);
         let (requests, queue) = mpsc::unbounded_channel();
-        tokio::spawn(forward(writer, queue));
+        tasks::spawn(forward(writer, queue));
         let replies = BufReader::new(reader).lines();
         let mut this = Self { supervisor, requests, replies, cleanup: None, backstop: None };
         let reply = loop {

@@ -20,6 +20,7 @@ use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Io, IoError};
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Event, Phase};
 use crate::nbd::{Export, Server};
+use crate::tasks;
 
 /// A claim attempt that is still in progress when COMMAND starts (`--early`).
 pub(super) type Claiming<'a> = Pin<Box<dyn Future<Output = Result<u32, Failure>> + Send + 'a>>;
@@ -39,7 +40,7 @@ pub(super) async fn run(
         Err(failure) => return leave(arguments, lun, reporter, signals).await.and(Err(failure)),
     };
     let (end, writes_lost) = (server.end(), server.writes_lost());
-    let serving = tokio::spawn(server.run());
+    let serving = tasks::spawn(server.run());
 
     let own = || lun.status().borrow().key.unwrap_or_default();
     let mut variables = place.variables("");

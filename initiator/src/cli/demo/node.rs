@@ -34,6 +34,7 @@ use crate::cluster::claim::{
 };
 use crate::iscsi::engine::{Config, Identity};
 use crate::iscsi::session::Timing;
+use crate::tasks;
 
 /// The demo's cluster tag.
 const CLUSTER: NonZeroU16 = NonZeroU16::MAX;
@@ -77,7 +78,7 @@ pub(in super::super) async fn run(arguments: &Arguments) -> Result<ExitCode, Fai
     let own = socket(folder, (*number).into());
     let listener = listen(&own).map_err(|error| Failure::local(format!("{}: {error}", own.display())))?;
     let (leaves, left) = watch::channel(false);
-    tokio::spawn(serve_heartbeats(listener, left));
+    tasks::spawn(serve_heartbeats(listener, left));
     let mut signals = Signals::listen()?;
 
     let lun = Claimed::open(config(url, *number)?).await?;
@@ -214,7 +215,7 @@ fn listen(path: &Path) -> std::io::Result<UnixListener> {
 async fn serve_heartbeats(listener: UnixListener, left: watch::Receiver<bool>) {
     while let Ok((mut stream, _)) = listener.accept().await {
         let mut left = left.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let mut beat = interval(HEARTBEAT_INTERVAL);
             loop {
                 let sign = tokio::select! {

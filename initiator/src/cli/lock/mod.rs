@@ -31,6 +31,7 @@ use crate::cluster::lock::{Mode, Pace, Resource, Span};
 use crate::iscsi::session::Timing;
 use crate::limits::SHARED_CLAIM_TRIES;
 use crate::nbd::{Export, Server};
+use crate::tasks;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -302,7 +303,7 @@ async fn hold(
         device: Arc::new(claimed.clone()),
     };
     let server = Server::new(socket, export).map_err(|error| Failure::local(error.to_string()))?;
-    let (end, writes_lost, serving) = (server.end(), server.writes_lost(), tokio::spawn(server.run()));
+    let (end, writes_lost, serving) = (server.end(), server.writes_lost(), tasks::spawn(server.run()));
     let mut variables = place.variables("");
     variables.push(("LUNKEEP_LOCK", name.to_string().into()));
     let patience = Duration::from_secs(arguments.path_timeout);

@@ -22,6 +22,7 @@ const STEP: u64 = 1 << 20;
 const SCAN: u64 = 256 << 20;
 
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct MergingDisk {
     child: Arc<dyn Disk>,
     /// The merge destination, open for writing. With [`Part::Own`], it is also the backing disk from which

@@ -10,6 +10,7 @@ use super::{commands, lifecycle, task_management};
 use crate::device::{Completion, TaskId};
 use crate::lun::unit::Ended;
 use crate::session::{Event, TaskHandle};
+use crate::tasks;
 
 /// Dispatches all pending events from the session's state machine.
 pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) {
@@ -51,11 +52,11 @@ fn abandon(session: &Arc<SessionHandle>, shared: &Arc<Shared>, handle: TaskHandl
         return session.complete(task, completion);
     }
     let session = session.clone();
-    shared.tasks.spawn(async move {
+    shared.tasks.spawn(tasks::boxed(async move {
         for (_, left) in draining {
             // Ignore the error: it means that the logical unit was dropped, along with the task.
             let _ = left.await;
         }
         session.complete(task, completion);
-    });
+    }));
 }

@@ -14,6 +14,7 @@ use super::task_management;
 use crate::device::TaskId;
 use crate::lun::unit::{Draining, Ended};
 use crate::session::{LogoutEnds, LostTask, Session};
+use crate::tasks;
 use crate::telemetry::events::EventKind;
 
 /// Keeps a session open during a login that joins it. The login may be reinstating the session's only
@@ -37,7 +38,9 @@ impl Drop for Joining {
         // Close the session if a failed login has left it without connections.
         if self.session.lock().is_over() {
             let (session, shared) = (self.session.clone(), self.shared.clone());
-            self.shared.tasks.spawn(async move { close_if_over(&session, &shared).await });
+            self.shared.tasks.spawn(tasks::boxed(async move {
+                close_if_over(&session, &shared).await;
+            }));
         }
     }
 }
@@ -64,7 +67,7 @@ pub(super) async fn disconnect(session: &Arc<SessionHandle>, shared: &Arc<Shared
     }
     session.wake();
     if session.lock().poll_retention().is_some() {
-        shared.tasks.spawn(retain_tasks(session.clone(), shared.clone()));
+        shared.tasks.spawn(tasks::boxed(retain_tasks(session.clone(), shared.clone())));
     }
 }
 
@@ -137,7 +140,7 @@ pub(super) fn log_out(
     subject: Cid,
 ) {
     let (session, shared) = (session.clone(), shared.clone());
-    shared.clone().tasks.spawn(async move {
+    shared.clone().tasks.spawn(tasks::boxed(async move {
         let own = subject == cid;
         let drained = match reason {
             LogoutReason::CloseSession => task_management::drain(&shared, detach(&session, &shared)).await,
@@ -180,7 +183,7 @@ pub(super) fn log_out(
                 _ => {}
             }
         }
-    });
+    }));
 }
 
 /// Detaches the nexus from every LUN, and returns the tasks with writes in flight.

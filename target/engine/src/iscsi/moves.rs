@@ -8,6 +8,7 @@ use super::session::SessionHandle;
 use super::shared::Shared;
 use super::single_path::{Location, locate};
 use super::trace::Route;
+use crate::tasks;
 use crate::telemetry::events::EventKind;
 
 const POLL: Duration = Duration::from_millis(250);
@@ -25,7 +26,7 @@ pub(super) fn follow(shared: &Arc<Shared>, session: &Arc<SessionHandle>, route: 
     };
     let (session, events) = (session.clone(), shared.events.clone());
     session.follower.answers_busy.store(true, Ordering::Relaxed);
-    shared.tasks.spawn(async move {
+    shared.tasks.spawn(tasks::boxed(async move {
         let (mut closed, follower) = (session.closed.subscribe(), &session.follower);
         let (mut split_since, mut reported, mut is_new, mut is_waiting) = (None, false, true, false);
         loop {
@@ -55,5 +56,5 @@ pub(super) fn follow(shared: &Arc<Shared>, session: &Arc<SessionHandle>, route: 
                 () = tokio::time::sleep(POLL) => false,
             };
         }
-    });
+    }));
 }

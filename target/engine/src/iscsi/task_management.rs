@@ -17,6 +17,7 @@ use crate::lun::unit::{Draining, Ended, Transport as _, Unit, drop_later};
 use crate::lun::{gateway, reservations};
 use crate::session::{ManagementScope, TaskHandle};
 use crate::store::Abort;
+use crate::tasks;
 
 /// Starts a task management function. The tasks are aborted immediately, before any later request is
 /// processed. The response is sent once their writes have drained.
@@ -40,7 +41,7 @@ pub(super) fn start(
         drop_ended_tasks(shared, ended)
     });
     let (session, shared) = (session.clone(), shared.clone());
-    shared.clone().tasks.spawn(async move {
+    shared.clone().tasks.spawn(tasks::boxed(async move {
         let response = match ended {
             None => TaskManagementResult::LunDoesNotExist,
             Some(draining) => {
@@ -61,7 +62,7 @@ pub(super) fn start(
             closing.iter().for_each(|other| other.cancel.cancel());
         }
         session.wake();
-    });
+    }));
 }
 
 fn may_reset_cold(shared: &Shared, session: &SessionHandle) -> bool {

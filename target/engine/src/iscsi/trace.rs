@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::device::reservation::{Relation, Reservation};
 use crate::limits::{TRACE_LEN_MAX, TRACES_MAX};
+use crate::tasks;
 
 /// Time without a poll after which a trace expires.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -189,7 +190,7 @@ impl Traces {
         drop(open);
         tap.on.store(true, Ordering::Relaxed);
         let traces = self.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             while traces.is_wanted(tsih) {
                 tokio::time::sleep(IDLE_TIMEOUT / 3).await;
             }

@@ -35,6 +35,7 @@ use crate::device::{
     Step, TaskId,
 };
 use crate::limits::{COPY_CHUNK, WRITE_SAME_LEN_MAX};
+use crate::tasks;
 
 /// The session that requested a copy.
 pub(crate) struct Origin {
@@ -64,7 +65,7 @@ pub(crate) fn start(origin: Origin, unit: &Arc<Unit>, task: TaskId, copy: Copy) 
     let (Ok(own), Ok(permit)) = (own, unit.context.copies.clone().try_acquire_owned()) else {
         return manager.end(Err(Completion::without_data(Status::Busy)));
     };
-    unit.context.tasks.spawn(async move {
+    unit.context.tasks.spawn(tasks::boxed(async move {
         let result = match copy {
             Copy::Segments(list) => manager.copy_segments(&list).await,
             Copy::UseToken(list) => manager.use_token(&list).await,
@@ -72,7 +73,7 @@ pub(crate) fn start(origin: Origin, unit: &Arc<Unit>, task: TaskId, copy: Copy) 
         };
         drop((own, permit));
         manager.end(result);
-    });
+    }));
 }
 
 /// The state of one copy.

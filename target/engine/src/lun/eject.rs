@@ -12,6 +12,7 @@ use super::error::RequestError;
 use super::unit::Unit;
 use crate::backend::SwappableDisk;
 use crate::image::{Disk as _, DiskError};
+use crate::tasks;
 
 /// Runs `flush` if the disk is writable. With [`tracks_ejected`](super::context::Context::tracks_ejected), also
 /// makes the image safe to overwrite: waits for earlier writes first, and watches its files afterwards. The
@@ -35,7 +36,7 @@ pub(crate) async fn run<E: From<DiskError>>(
 pub(super) async fn prepare_load(unit: &Arc<Unit>) -> Result<(), RequestError> {
     let _one_at_a_time = unit.ejecting.lock().await;
     let unit = unit.clone();
-    let prepared = tokio::task::spawn_blocking(move || {
+    let prepared = tasks::spawn_blocking(move || {
         let Some(disk) = tracked_disk(&unit) else { return Ok(()) };
         disk.ejected.prepare_load(disk.geometry(), || {
             // This makes the monitor forget the old content.
@@ -65,8 +66,6 @@ async fn track(unit: &Arc<Unit>) -> io::Result<()> {
     let _maintenance = (!unit.backend.geometry().read_only).then(|| unit.health.maintenance());
     let (weak, unit) = (Arc::downgrade(unit), unit.clone());
     let is_loaded = move || weak.upgrade().is_none_or(|unit| unit.lock().has_medium());
-    tokio::task::spawn_blocking(move || {
-        tracked_disk(&unit).map_or(Ok(()), |disk| disk.eject(Box::new(is_loaded)))
-    })
-    .await?
+    tasks::spawn_blocking(move || tracked_disk(&unit).map_or(Ok(()), |disk| disk.eject(Box::new(is_loaded))))
+        .await?
 }

@@ -15,6 +15,7 @@ use crate::backend::{Backend, Request};
 use crate::device::{Completion, ERASURE, Erase, LogicalUnit, NexusId, OverwritePattern, Progress, TaskId};
 use crate::image::BlockStatus;
 use crate::image::copy::data_runs;
+use crate::tasks;
 
 /// Bytes that are deallocated by one request, unless the image's allocation unit is larger.
 const DEALLOCATED_MIN: u64 = 4 << 20;
@@ -22,14 +23,14 @@ const DEALLOCATED_MIN: u64 = 4 << 20;
 /// Starts an erase. The command completes when the erase begins or when it ends, as its IMMED bit requests.
 pub(crate) fn start(nexus: NexusId, unit: &Arc<Unit>, erase: Erase, waits: Waits) {
     let erasure = Erasure { unit: unit.clone(), nexus };
-    unit.context.tasks.spawn(async move {
+    unit.context.tasks.spawn(tasks::boxed(async move {
         // Drain the writes in flight, so that none lands after the erase.
         for left in waits.unwrap_or_default().shut_out {
             // Ignore the error: it means that the logical unit was dropped, along with the task.
             let _ = left.await;
         }
         erasure.run(erase).await;
-    });
+    }));
 }
 
 struct Erasure {

@@ -14,6 +14,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::backend::batch::Batch;
 use crate::reactor::Reactor;
+use crate::tasks;
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -33,7 +34,7 @@ impl Executor {
     pub(crate) fn start(&self, request: impl Future<Output = ()> + Send + 'static) {
         let sender = self.queue.get_or_init(|| {
             let (sender, receiver) = unbounded_channel();
-            tokio::spawn(self.reactor.run(run(receiver)));
+            tasks::spawn(self.reactor.run(run(receiver)));
             sender
         });
         // Sending fails only when the runtime shuts down.

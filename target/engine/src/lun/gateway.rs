@@ -13,6 +13,7 @@ use super::reservations::resume;
 use super::unit::{Ended, InterruptedCommands, Unit};
 use crate::device::{AccessState, LogicalUnit, NexusId, PortGroup, Reset, Resumed};
 use crate::store::{Abort, Confirm, Follower, GatewayUnit, Notice};
+use crate::tasks;
 
 /// How long [`GatewayUnit::reload`] waits for I/O that was started when this gateway last owned the unit.
 const OLD_REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,10 +108,10 @@ impl GatewayUnit for Member {
         gone.iter().for_each(|task| unit.drop_task(task));
         resumed.into_iter().for_each(|(unit, resumed, waits)| resume(&unit, resumed, waits));
         let dropped: Vec<_> = draining.into_iter().map(|(task, left)| unit.drop_later(task, left)).collect();
-        self.runtime.spawn(async move {
+        self.runtime.spawn(tasks::boxed(async move {
             futures_util::future::join_all(dropped).await;
             confirm();
-        });
+        }));
     }
 
     fn refresh_size(&self) {
@@ -144,11 +145,11 @@ impl Member {
             return Ok(());
         }
         let (sender, finished) = mpsc::channel();
-        self.runtime.spawn(async move {
+        self.runtime.spawn(tasks::boxed(async move {
             futures_util::future::join_all(finishing).await;
             // Sending fails only if the wait below has timed out.
             let _ = sender.send(());
-        });
+        }));
         finished
             .recv_timeout(OLD_REQUESTS_TIMEOUT)
             .map_err(|_| "writes from before the last change of owner are still in flight".into())

@@ -13,6 +13,7 @@ use crate::device::reservation::{Holder, Record};
 use crate::device::{FenceFailure, ReservationEvent};
 use crate::image::Storage;
 use crate::store::{LunStateStore, Version};
+use crate::tasks;
 use crate::telemetry::events::{Event, EventKind, Events};
 
 /// Per-unit limit on reservation changes whose reports are delayed until all gateways enforce them.
@@ -96,7 +97,7 @@ impl Reports {
         {
             let mut pending = self.pending();
             if !pending.events.is_empty() && !std::mem::replace(&mut pending.is_polling, true) {
-                tokio::spawn(poll(Arc::downgrade(self)));
+                tasks::spawn(poll(Arc::downgrade(self)));
             }
         }
         self.flush().await;

@@ -16,6 +16,7 @@ use super::{admission, claims, eject, operations};
 use crate::budget::Account;
 use crate::device::{MediaOp, MediaReply, TaskId};
 use crate::image::DiskError;
+use crate::tasks;
 use crate::telemetry::counters::Operation;
 
 /// Delay before a background flush of writes that a process kill would lose.
@@ -133,7 +134,7 @@ fn schedule_background_flush(unit: &Arc<Unit>) {
     }
     // Use a weak reference, so that a LUN removed meanwhile releases its image at once.
     let unit = Arc::downgrade(unit);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         tokio::time::sleep(BACKGROUND_FLUSH_DELAY).await;
         let Some(unit) = unit.upgrade() else { return };
         let is_volatile = || async { unit.backend.is_volatile().await.unwrap_or(false) };

@@ -26,6 +26,7 @@ use crate::device::reservation::Record;
 use crate::device::{
     Fence, FenceFailure, LogicalUnit, Recorded, RemoteChange, ReservationEvent, Resumed, Step, TaskId,
 };
+use crate::tasks;
 
 /// Starts draining the I/O of the nexuses that a command such as PREEMPT fences. `waits` lists that I/O, and
 /// was collected under the same state machine lock in which the command started the fence.
@@ -37,7 +38,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
     // Drain without a deadline when applying another gateway's reservation change, which cannot be refused.
     let deadline = unit.keeper.notices.of(task).is_none().then_some(deadline);
     let unit = unit.clone();
-    unit.context.tasks.clone().spawn(async move {
+    unit.context.tasks.clone().spawn(tasks::boxed(async move {
         let outcome = drain(&unit, *waits.unwrap_or_default(), deadline).await;
         if let Err(failure) = outcome {
             unit.keeper.reports.failed(event.clone(), failure).await;
@@ -53,7 +54,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
         if over && outcome.is_ok() {
             unit.keeper.reports.failed(event, FenceFailure::GivenUp).await;
         }
-    });
+    }));
 }
 
 /// A reservation change that is being written to stable storage.
@@ -124,7 +125,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
         }
         // Finish in a new tokio task to avoid recursion: the caller may be completing another reservation
         // change.
-        tokio::spawn(async move { recording.end(outcome) });
+        tasks::spawn(async move { recording.end(outcome) });
         return;
     }
     let deadline = unit.keeper.record_deadline(task, unit.context.drain_timeout);
@@ -161,7 +162,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
                     return recording.end(outcome);
                 }
                 let (version, is_stored) = (followed.unwrap_or_else(|| keeper.ticket()), is_stored.get());
-                tokio::spawn(async move {
+                tasks::spawn(async move {
                     let reports = &recording.unit.keeper.reports;
                     if let Err(failure) = outcome {
                         reports.failed(event.clone(), failure).await;
@@ -178,7 +179,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
         }
     };
     unit.state_threads.spawn(work);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let late = tokio::time::timeout_at(deadline.into(), written).await.is_err();
         if late && timing.set(Arrival::Overdue).is_ok() {
             recording.overdue(event).await;

@@ -23,6 +23,7 @@ use crate::device::{
 };
 use crate::image::Disk;
 use crate::limits::{LONG_WRITES_MAX, UNIT_OPERATIONS_MAX};
+use crate::tasks;
 use crate::telemetry::counters::UnitCounters;
 use crate::telemetry::log_limit::LogLimit;
 
@@ -285,9 +286,9 @@ impl Unit {
     fn resume(self: &Arc<Self>, resumed: Vec<(Resumed, Waits)>) {
         let Some(transport) = self.transport.upgrade().filter(|_| !resumed.is_empty()) else { return };
         let unit = self.clone();
-        self.context.tasks.spawn(async move {
+        self.context.tasks.spawn(tasks::boxed(async move {
             resumed.into_iter().for_each(|(resumed, waits)| transport.resume(&unit, resumed, waits));
-        });
+        }));
     }
 
     /// Runs `abort` and, under the same lock, registers a waiter for each aborted task whose I/O must drain.

@@ -11,6 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::event_loop::{Call, EventLoop};
+use crate::tasks;
 
 /// How often the standby thread checks whether the leader thread is stuck in a call. A call delays the loop
 /// by at most two ticks.
@@ -78,7 +79,7 @@ impl Watchdog {
                 }
             }
         };
-        std::thread::Builder::new().name("reactor".into()).spawn(work).map(drop)
+        tasks::spawn_thread("reactor", work).map(drop)
     }
 
     fn start_standby(self: &Arc<Self>, state: &mut State) {

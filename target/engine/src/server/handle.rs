@@ -37,6 +37,7 @@ use crate::lun::claims::renew_content;
 use crate::lun::unit::{InterruptedCommands, Transport as _, Unit, Waits};
 use crate::lun::{eject, gateway, reservations};
 use crate::store::{PortNumbers, TooManyPorts};
+use crate::tasks;
 use crate::telemetry::events::EventKind;
 
 pub use faults::FaultError;
@@ -345,7 +346,7 @@ impl ServerHandle {
     ) -> watch::Receiver<bool> {
         let (ended, remaining) = watch::channel(false);
         let left = leave(self.shared.clone(), unit.clone(), sessions, finishing);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             left.await;
             unit.changed().await;
             unit.keeper.idle().await;

@@ -21,6 +21,7 @@ use crate::limits::TASKS_NEEDED;
 use crate::lun::context::Context;
 use crate::lun::gateway;
 use crate::store::files::descriptors;
+use crate::tasks;
 
 /// Delay before retrying a failed accept, for example when descriptors or memory are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -87,9 +88,7 @@ impl Server {
         ServerHandle::new(shared.clone()).set_discovery_sources(discovery_sources);
         ServerHandle::new(shared.clone()).set_single_path(single_path);
         shared.topology().units().for_each(gateway::join);
-        for (index, listener) in listeners.into_iter().enumerate() {
-            shared.tasks.spawn(accept(shared.clone(), index, listener));
-        }
+        start_accepting(&shared, listeners);
         Ok(Self { shared })
     }
 
@@ -143,6 +142,13 @@ fn displace_oldest(shared: &Shared) -> bool {
     shared.logins.displace_oldest() || shared.discoveries.displace_oldest()
 }
 
+/// Not `async`, so that the connections are compiled in this crate, which is optimised for speed.
+fn start_accepting(shared: &Arc<Shared>, listeners: Vec<TcpListener>) {
+    for (index, listener) in listeners.into_iter().enumerate() {
+        shared.tasks.spawn(tasks::boxed(accept(shared.clone(), index, listener)));
+    }
+}
+
 async fn accept(shared: Arc<Shared>, portal: usize, listener: TcpListener) {
     let mut failing = false;
     loop {
@@ -163,7 +169,13 @@ async fn accept(shared: Arc<Shared>, portal: usize, listener: TcpListener) {
                 failing = false;
                 // Take the login slot before spawning, so that pending logins are ordered by arrival.
                 let place = shared.logins.enter();
-                shared.tasks.spawn(connection::serve(shared.clone(), portal, stream, peer, place));
+                shared.tasks.spawn(tasks::boxed(connection::serve(
+                    shared.clone(),
+                    portal,
+                    stream,
+                    peer,
+                    place,
+                )));
             }
             Err(error) => {
                 if !std::mem::replace(&mut failing, true) {

@@ -17,6 +17,9 @@ pub mod content;
 pub mod copy;
 #[doc(hidden)]
 pub mod create_options;
+#[cfg(feature = "decompress")]
+#[doc(hidden)]
+pub mod decompress;
 #[doc(hidden)]
 pub mod disk;
 #[doc(hidden)]

@@ -15,6 +15,7 @@ use crate::cli::Exit;
 use crate::limits::CONTROL_ANSWER_LEN_MAX;
 use crate::manager::refusal::Body;
 use crate::settings::control_socket::Reachable;
+use crate::tasks;
 
 /// Why a `ctl` command failed.
 #[derive(Debug, thiserror::Error)]
@@ -116,7 +117,7 @@ impl Client {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(Failure::invalid_response)?;
-        tokio::spawn(connection);
+        tasks::spawn(connection);
         let cut = Failure::Cut { change: method != Method::GET };
         let request = Request::builder()
             .method(method)

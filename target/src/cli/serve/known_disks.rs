@@ -14,6 +14,7 @@ use crate::server::ServerHandle;
 use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
 use crate::store::{StateLocation, runtime};
+use crate::tasks;
 
 /// The interval between background saves of `KnownDisks`. If a login is waiting for a save, the save starts
 /// immediately.
@@ -68,7 +69,7 @@ impl Record {
             let (requests, server, running) =
                 (server.known_disks_savers().add(), server.clone(), running.clone());
             let work = move || save_changes(&server, &paths, &requests, &running);
-            if let Err(error) = std::thread::Builder::new().name("known-disks".into()).spawn(work) {
+            if let Err(error) = tasks::spawn_thread("known-disks", work) {
                 tracing::warn!(%error, "cannot record the disks that initiators have");
             }
         }

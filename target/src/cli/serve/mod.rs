@@ -44,6 +44,7 @@ use crate::settings::portal_addresses;
 use crate::settings::spec::{Control, PortalSpec};
 use crate::store::StateLocation;
 use crate::store::files::descriptors;
+use crate::tasks;
 use crate::volume::create::clone;
 use crate::volume::error::CloseError;
 use crate::volume::lun::{FailedLuns, Prepared, gateway_of};
@@ -154,7 +155,7 @@ async fn open(
 ) -> Result<(Prepared, FailedLuns), Exit> {
     for _ in 0..OPEN_ATTEMPTS_MAX {
         let own = Arc::clone(spec);
-        let mut opening = tokio::task::spawn_blocking(move || Prepared::open_all(&own));
+        let mut opening = tasks::spawn_blocking(move || Prepared::open_all(&own));
         let opened = tokio::select! {
             opened = &mut opening => opened,
             () = signals.next() => {
@@ -265,23 +266,23 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, args: Launc
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
     }
     shared_records.keep(spec, &manager.inventory);
-    tokio::spawn(manager.clone().resume_merges());
+    tasks::spawn(manager.clone().resume_merges());
     let stop_control = CancellationToken::new();
-    tokio::spawn(stop_control.clone().run_until_cancelled_owned(manager.clone().follow_group()));
+    tasks::spawn(stop_control.clone().run_until_cancelled_owned(manager.clone().follow_group()));
     if let Some(hangups) = hangups {
-        tokio::spawn(reload_at(hangups, manager.clone()));
+        tasks::spawn(reload_at(hangups, manager.clone()));
     }
     if let Some(control) = control {
-        tokio::spawn(control.serve(manager.clone(), stop_control.clone()));
+        tasks::spawn(control.serve(manager.clone(), stop_control.clone()));
     }
     if let Some(web) = web {
-        tokio::spawn(web.serve(manager.clone(), stop_control.clone()));
+        tasks::spawn(web.serve(manager.clone(), stop_control.clone()));
     }
     let service = ServiceManager::of_process(&|name| std::env::var_os(name)).map(Arc::new);
     let alive = service.as_ref().map(|service| {
         let luns = manager.luns();
         service.ready(&format!("LUNs served: {luns}"));
-        tokio::spawn(feed_watchdog(service.clone(), manager.clone()))
+        tasks::spawn(feed_watchdog(service.clone(), manager.clone()))
     });
     signals.next().await;
     if let Some(service) = &service {
@@ -293,7 +294,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, args: Launc
     manager.stop_monitor();
     manager.changes.cancel();
     clone::set_cancelled(true);
-    tokio::spawn(report_waits(manager.clone()));
+    tasks::spawn(report_waits(manager.clone()));
     let handle = server.handle();
     let ending = async {
         manager.hand_over().await;
@@ -376,7 +377,7 @@ enum Closing {
 /// Closes every image. `failure`, if set, overrides the exit code.
 async fn close(closing: Closing, failure: Option<Exit>, signals: &mut Signals) -> Exit {
     let never_served = matches!(closing, Closing::Prepared(_));
-    let work = tokio::task::spawn_blocking(move || match closing {
+    let work = tasks::spawn_blocking(move || match closing {
         Closing::Prepared(prepared) => prepared.close(),
         Closing::Served(manager) => manager.close(),
     });

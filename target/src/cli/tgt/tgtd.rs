@@ -28,6 +28,7 @@ use crate::settings::control_socket::Reachable;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::parse_listen;
 use crate::store::runtime::within;
+use crate::tasks;
 
 const POLL: Duration = Duration::from_millis(5);
 
@@ -202,7 +203,7 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
         nop,
         args.debug == 1,
     ));
-    thread::Builder::new().name("tgtadm".into()).spawn(move || accept(&listener, &admin))?;
+    tasks::spawn_thread("tgtadm", move || accept(&listener, &admin))?;
     if let Some(path) = &pid_file {
         fs::write(path, format!("{}\n", std::process::id())).map_err(|error| within(path, &error))?;
     }
@@ -231,7 +232,7 @@ fn accept(listener: &UnixListener, admin: &Arc<Admin>) {
     for stream in listener.incoming() {
         let admin = admin.clone();
         let work = |stream| {
-            thread::Builder::new().name("tgtadm".into()).spawn(move || {
+            tasks::spawn_thread("tgtadm", move || {
                 if let Err(error) = answer(stream, &admin) {
                     tracing::warn!(%error, "a tgtadm call was cut short");
                 }

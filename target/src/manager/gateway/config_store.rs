@@ -13,11 +13,11 @@ use crate::gateway::GatewayError;
 use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision, lost};
 use crate::manager::refusal::ApiError;
 use crate::manager::sync::lock;
-use crate::manager::tasks;
 use crate::settings::ceph::CephSpec;
 use crate::settings::group::Stored;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::store::rules_version::RulesVersion;
+use crate::tasks;
 use crate::volume::open::{numbers, rbd};
 
 pub(crate) const POLL: Duration = Duration::from_millis(250);

@@ -17,9 +17,9 @@ use crate::manager::inventory::{Inventory, Named};
 use crate::manager::maintenance::Maintenance;
 use crate::manager::model;
 use crate::manager::refusal::ApiError;
-use crate::manager::tasks;
 use crate::settings::access::AccessRules;
 use crate::settings::plan::Plan;
+use crate::tasks;
 
 use crate::volume::error::VolumeError;
 use crate::volume::lun::{PreparedLun, gateway_of};

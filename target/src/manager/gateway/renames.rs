@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use crate::manager::inventory::Inventory;
 use crate::manager::refusal::ApiError;
-use crate::manager::tasks;
 use crate::settings::ceph::snapshot_of;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::LunAddress;
+use crate::tasks;
 use crate::volume::lun::{PreparedLun, gateway_of};
 
 /// Whether `path` names the image that `lun` serves.

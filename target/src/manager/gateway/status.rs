@@ -9,8 +9,8 @@ use crate::device::AccessState;
 use crate::gateway::LunStatus;
 use crate::manager::inventory::Inventory;
 use crate::manager::refusal::ApiError;
-use crate::manager::tasks;
 use crate::settings::spec::LunAddress;
+use crate::tasks;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::parallel::parallel_map;
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::file::Watch;
 use crate::lun::health::{Block, Finding, STALL_AFTER, State};
-use crate::manager::tasks;
+use crate::tasks;
 
 /// A file system is low on space below this percentage of free space, and recovers at `RECOVERED_PERCENT`.
 pub(super) const LOW_PERCENT: u64 = 10;

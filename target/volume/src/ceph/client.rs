@@ -5,7 +5,7 @@ mod cluster;
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::config::{ClientConfig, EarlyArguments};
@@ -13,6 +13,7 @@ use super::descriptors::Reservation;
 use super::error::{CephError, Errno};
 use super::ffi::{self, Change, Cluster, IoCtx, Open};
 use super::{Image, ImageName, Result};
+use crate::tasks;
 
 /// Timeout of one call to the monitors.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(5);
@@ -293,7 +294,7 @@ impl Client {
             return;
         }
         let (io, counted, object) = (self.io.clone(), self.facts.notifications.clone(), object.to_owned());
-        drop(std::thread::Builder::new().name("ceph-notify".into()).spawn(move || {
+        drop(tasks::spawn_thread("ceph-notify", move || {
             let _counted = counted;
             _ = io.notify(&object, NOTIFY_TIMEOUT_MS);
         }));
@@ -436,10 +437,8 @@ fn unreadable(what: &str, path: &Path, error: &std::io::Error) -> CephError {
 fn with_timeout<T: Send + 'static>(
     call: impl FnOnce() -> std::result::Result<T, Errno> + Send + 'static,
 ) -> std::result::Result<T, Errno> {
-    let (sender, receiver) = mpsc::channel();
-    std::thread::Builder::new()
-        .name("ceph-monitor".into())
-        .spawn(move || drop(sender.send(call())))
+    let (sender, receiver) = tasks::channel();
+    tasks::spawn_thread("ceph-monitor", move || sender.send(call()))
         .map_err(|error| Errno(error.raw_os_error().unwrap_or(libc::EAGAIN)))?;
     receiver.recv_timeout(MONITOR_TIMEOUT).unwrap_or(Err(Errno(libc::ETIMEDOUT)))
 }

@@ -21,6 +21,7 @@ use crate::backend::{Backend, BackendError, Buffer, Request};
 use crate::ceph::{CephError, Image, Probe};
 use crate::device::AccessState;
 use crate::image::{BlockStatus, DiskError, Geometry};
+use crate::tasks;
 
 const STATES: [AccessState; 3] = [AccessState::Active, AccessState::Standby, AccessState::Unavailable];
 
@@ -177,13 +178,13 @@ impl Gate {
         let runtime = Handle::try_current().unwrap_or_else(|_| self.runtime.clone());
         let Some((token, request, link, probe)) = submitted else {
             let Some(hold) = lock(&self.hold).clone() else { return Request::ready(Err(not_owner())) };
-            runtime.spawn(async move {
+            runtime.spawn(tasks::boxed(async move {
                 hold.cancelled().await;
                 completer.complete(Err(not_owner()));
-            });
+            }));
             return result;
         };
-        runtime.spawn(async move {
+        runtime.spawn(tasks::boxed(async move {
             let at_once = is_read && probe.probes_with_every_read();
             let confirmed = probe.confirm(request, at_once, |value| is_proven(&probe, value));
             let result = match link.lost.run_until_cancelled(confirmed).await {
@@ -199,7 +200,7 @@ impl Gate {
             // reference. That drop shuts the client down, which would block this task.
             drop((probe, link));
             drop(token);
-        });
+        }));
         result
     }
 }

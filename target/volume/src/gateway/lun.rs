@@ -22,6 +22,7 @@ use crate::ceph::{CephError, Client, ClientConfig, Image, ImageName};
 use crate::device::AccessState;
 use crate::image::{Disk, Geometry};
 use crate::store::{Confirmation, GatewayUnit, LunStateStore, Naa, Ownership, ParameterStore};
+use crate::tasks;
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for moving the LUN, draining a gateway and leaving the group.
@@ -333,7 +334,7 @@ impl Ownership for GatewayLun {
                 let _guard = guard;
                 run_blocking(protocol::wait_for_record(&*link, pending)).ok()
             };
-            tokio::task::spawn_blocking(wait).await.ok()?
+            tasks::spawn_blocking(wait).await.ok()?
         };
         Some(Box::pin(async move { lost.run_until_cancelled(confirmed).await.flatten().is_some() }))
     }

@@ -1,11 +1,11 @@
 //! Searches for a RADOS object in all pools and namespaces that the Ceph user may read.
 
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use super::error::Result;
 use super::sync::spawn;
 use crate::ceph::{Client, ImageName};
+use crate::tasks;
 
 /// Time limit for a search, so that an unavailable pool does not block the LUNs in other pools.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +20,7 @@ pub(super) fn everywhere<T: Send + 'static>(
     read: impl Fn(&Client) -> Result<T> + Clone + Send + 'static,
 ) -> Result<(Vec<T>, Vec<String>)> {
     let (mut found, mut pools) = (vec![read(client)?], client.pools()?);
-    let (sender, results) = mpsc::channel();
+    let (sender, results) = tasks::channel();
     for pool in pools.clone() {
         let (client, read, sender) = (client.clone(), read.clone(), sender.clone());
         let known = Vec::from_iter(known.iter().filter(|name| name.pool == pool).cloned());
@@ -34,7 +34,7 @@ pub(super) fn everywhere<T: Send + 'static>(
             places.retain(|place| place.name_of("") != client.name_of(""));
             let found: Vec<T> = places.iter().flat_map(read).collect();
             drop((client, places));
-            drop(sender.send((pool, found)));
+            sender.send((pool, found));
         })?;
     }
     let deadline = Instant::now() + timeout;

@@ -1,13 +1,14 @@
 //! Thread and synchronization helpers for the gateway code.
 
-use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use super::error::{GatewayError, Result};
+use crate::tasks;
 
 pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
-    let spawned = std::thread::Builder::new().name(name.into()).spawn(work);
+    let spawned = tasks::spawn_thread(name, work);
     spawned.map(drop).map_err(|error| GatewayError::Refused(format!("cannot start a thread: {error}")))
 }
 
@@ -16,8 +17,8 @@ pub(super) fn bounded<T: Send + 'static>(
     limit: Duration,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (sender, result) = mpsc::channel();
-    spawn("gateway-request", move || drop(sender.send(work())))?;
+    let (sender, result) = tasks::channel();
+    spawn("gateway-request", move || sender.send(work()))?;
     result.recv_timeout(limit).unwrap_or(Err(GatewayError::Timeout))
 }
 

@@ -1,5 +1,6 @@
 //! A parallel map for blocking work on many images.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use crate::limits::SIDE_BY_SIDE_MAX;
@@ -7,24 +8,28 @@ use crate::limits::SIDE_BY_SIDE_MAX;
 /// Runs `work` on `items` in a bounded number of threads, and returns the results in order. The items do
 /// their I/O concurrently, and one hung item does not keep the others from running.
 pub fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
-    let threads = items.len().min(SIDE_BY_SIDE_MAX);
-    let left = Mutex::new(items.into_iter().enumerate());
-    let next = || left.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let done = Mutex::new(Vec::new());
+    let slots: Vec<_> = items.into_iter().map(|item| Mutex::new((Some(item), None))).collect();
+    for_each_index(slots.len(), &|index| {
+        let mut slot = slots[index].lock().unwrap_or_else(PoisonError::into_inner);
+        slot.1 = slot.0.take().map(&work);
+    });
+    slots.into_iter().filter_map(|slot| slot.into_inner().ok()?.1).collect()
+}
+
+/// Not generic, so that the code for the threads is compiled once.
+fn for_each_index(count: usize, work: &(dyn Fn(usize) + Sync)) {
+    let next = AtomicUsize::new(0);
     let run = || {
-        while let Some((at, item)) = next() {
-            let result = work(item);
-            done.lock().unwrap_or_else(PoisonError::into_inner).push((at, result));
-        }
+        std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed))
+            .take_while(|&index| index < count)
+            .for_each(work);
     };
     std::thread::scope(|scope| {
         // Ignore spawn errors. The calling thread also processes items, so all work gets done regardless.
-        let _ = (1..threads).try_for_each(|_| std::thread::Builder::new().spawn_scoped(scope, run).map(drop));
+        let _ = (1..count.min(SIDE_BY_SIDE_MAX))
+            .try_for_each(|_| std::thread::Builder::new().spawn_scoped(scope, run).map(drop));
         run();
     });
-    let mut done = done.into_inner().unwrap_or_else(PoisonError::into_inner);
-    done.sort_by_key(|(at, _)| *at);
-    done.into_iter().map(|(_, result)| result).collect()
 }
 
 #[cfg(test)]

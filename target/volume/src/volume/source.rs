@@ -5,8 +5,6 @@
 //! its metadata says. QEMU reads what our own drivers and imago do not.
 
 #[cfg(feature = "cli")]
-mod decompress;
-#[cfg(feature = "cli")]
 mod ova;
 mod space;
 #[cfg(feature = "cli")]

@@ -160,7 +160,7 @@ impl Lun {
         let (opened, port) = wire::open(&config, false).await?;
         let (mut task, lun) = Task::new(config, opened, port);
         task.fails_if_absent = fails_if_absent;
-        tokio::spawn(task.run());
+        task.start();
         Ok(lun)
     }
 

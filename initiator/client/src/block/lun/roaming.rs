@@ -85,7 +85,7 @@ impl Roaming {
         let kept = Arc::new((config.engine.clone(), config.target.clone(), config.portals.clone()));
         let (mut task, lun) = Task::new(config, opened, in_use);
         task.roaming = Some(port.clone());
-        tokio::spawn(task.run());
+        task.start();
         Ok(Self { lun, port, config: kept })
     }
 

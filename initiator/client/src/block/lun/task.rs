@@ -134,8 +134,13 @@ impl Task {
         (task, lun)
     }
 
+    /// Not `async`, so that the task is compiled in this crate, which is optimised for speed.
+    pub(super) fn start(self) {
+        tokio::spawn(self.run());
+    }
+
     /// Runs until all LUNs are closed and all requests have completed.
-    pub(super) async fn run(mut self) {
+    async fn run(mut self) {
         let mut now = now();
         loop {
             // Drain the inbox first, so that its commands are sent in one batch.

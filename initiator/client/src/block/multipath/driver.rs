@@ -20,6 +20,7 @@ use super::opening::{PathError, Probe, TargetPortal, group_of, groups, open_path
 use super::{PathInfo, Shared};
 use crate::block::io::is_restart;
 use crate::limits::REQUESTS_MAX;
+use crate::tasks;
 
 /// A message from a `Multipath` handle to the task.
 pub(super) enum Message {
@@ -160,7 +161,12 @@ impl Driver {
         Ok((driver, shared))
     }
 
-    pub(super) async fn run(mut self) {
+    /// Not `async`, so that the task is compiled in this crate, which is optimised for speed.
+    pub(super) fn start(self) {
+        tokio::spawn(self.run());
+    }
+
+    async fn run(mut self) {
         loop {
             self.take_events();
             self.act();
@@ -215,7 +221,7 @@ impl Driver {
         self.done.abort_all();
         let mut leaving = JoinSet::new();
         for lun in self.paths.iter_mut().filter_map(|path| path.lun.take()) {
-            leaving.spawn(async move { lun.close().await });
+            leaving.spawn(tasks::boxed(async move { lun.close().await }));
         }
         while leaving.join_next().await.is_some() {}
         for done in self.closing {
@@ -301,12 +307,12 @@ impl Driver {
         let restarts = lun.unproven_restarts();
         let (events, mut wakeups) = (lun.events(), lun.events());
         let wakeup = self.shared.wakeup.clone();
-        self.event_forwarders.spawn(async move {
+        self.event_forwarders.spawn(tasks::boxed(async move {
             while !matches!(wakeups.recv().await, Err(broadcast::error::RecvError::Closed)) {
                 wakeup.notify_one();
             }
             wakeup.notify_one();
-        });
+        }));
         // We may have missed a `PathLost` event before subscribing. That is harmless, because the first
         // request on the path then reports the lost session.
         let up = lun.session().is_some();

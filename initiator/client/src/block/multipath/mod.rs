@@ -96,7 +96,7 @@ impl Multipath {
         let (sender, inbox) = mpsc::channel(REQUESTS_MAX);
         let (events, _) = broadcast::channel(EVENTS_MAX);
         let (driver, shared) = Driver::open(paths, settings, inbox, events).await?;
-        tokio::spawn(driver.run());
+        driver.start();
         Ok(Self { sender, shared })
     }
 

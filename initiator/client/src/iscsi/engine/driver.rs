@@ -43,8 +43,13 @@ pub(super) struct Driver {
 }
 
 impl Driver {
+    /// Not `async`, so that the task is compiled in this crate, which is optimised for speed.
+    pub(super) fn start(self) {
+        tokio::spawn(self.run());
+    }
+
     /// Runs the session to its end.
-    pub(super) async fn run(mut self) {
+    async fn run(mut self) {
         let mut waiting = FxHashMap::default();
         let cause = match self.drive(&mut waiting).await {
             Ok(()) => LostCause::Session(SessionError::LoggedOut),

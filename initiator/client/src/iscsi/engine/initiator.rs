@@ -141,7 +141,7 @@ impl Initiator {
         let (end, ended) = watch::channel(None);
         let (abandon, abandoned) = mpsc::unbounded_channel();
         let driver = Driver { direct, messages, abandoned, end };
-        tokio::spawn(driver.run());
+        driver.start();
         Ok(Session::new(sender, abandon, ended, info))
     }
 }

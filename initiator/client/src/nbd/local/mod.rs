@@ -35,6 +35,8 @@ use link::Link;
 pub use link::check;
 use session::Session;
 
+use crate::tasks;
+
 /// Timeout for setting up a device, and for the device's helper process to respond or exit.
 const SETUP_LIMIT: Duration = Duration::from_secs(15);
 /// How long a process that was just started may take to create its control socket.
@@ -101,10 +103,10 @@ async fn answer(control: &UnixListener, server: &Path) -> io::Result<()> {
         tokio::select! {
             accepted = control.accept() => {
                 let (mut client, greeting) = (accepted?.0, greeting(server));
-                clients.spawn(async move {
+                clients.spawn(tasks::boxed(async move {
                     client.write_all(&greeting).await?;
                     client.read_u8().await
-                });
+                }));
             }
             Some(asked) = clients.join_next() => if matches!(asked, Ok(Ok(_))) {
                 return Ok(());

@@ -18,6 +18,7 @@ use super::record::{Record, Step};
 use super::{runs, subreaper};
 use crate::limits::GUARD_LINES_MAX;
 use crate::node_daemon::agent::{Agent, LAST_SIGNAL, NOT_EXECUTABLE, Operation};
+use crate::tasks;
 
 /// Maximum length of a report's text. A report must fit one atomic write to a pipe (4096 bytes, pipe(7)),
 /// even if JSON escapes every character.
@@ -131,9 +132,9 @@ async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<E
     let (says, mut said) = mpsc::channel(4);
     let (output, mut lines) = mpsc::channel(GUARD_LINES_MAX);
     drop(asks.send(GuardRequest::Run { run: 0, launch: step.launch.clone(), whole: true, record: None }));
-    tokio::spawn(runs::watch(0, spawn_blocking(subreaper::start), asked, says, output));
+    tasks::spawn(runs::watch(0, spawn_blocking(subreaper::start), asked, says, output));
     let program = operation.label(&record.resource);
-    let forwarded = tokio::spawn(async move {
+    let forwarded = tasks::spawn(async move {
         while let Some(Answer::Output(_, line)) = lines.recv().await {
             report(&Report::Output { program: program.clone(), line: cut(&line) });
         }

@@ -24,6 +24,7 @@ use crate::node_daemon::policy::Moment;
 use crate::supervisor::cgroup::{Cgroup, Cgroups};
 use crate::supervisor::tree::{kill_all, kill_below};
 use crate::supervisor::{children, forward, own_program};
+use crate::tasks;
 
 /// A program for a guard to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -164,8 +165,8 @@ impl Guard {
             stops: Mutex::default(),
             gone: watch::channel(false).0,
         });
-        tokio::spawn(forward(writer, asked));
-        tokio::spawn(listen(reader, reports, Arc::clone(&shared), listener, guards.clone()));
+        tasks::spawn(forward(writer, asked));
+        tasks::spawn(listen(reader, reports, Arc::clone(&shared), listener, guards.clone()));
         let guard = Self { shared, asks };
         guard.lease(lease);
         Ok(guard)

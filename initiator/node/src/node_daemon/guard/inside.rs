@@ -22,6 +22,7 @@ use crate::node_daemon::policy::Moment;
 use crate::supervisor::cgroup::Cgroup;
 use crate::supervisor::tree::{become_subreaper, kill_children, kill_children_within, reap};
 use crate::supervisor::{ignore_signals, send, standard_input};
+use crate::tasks;
 
 /// Maximum interval between two checks of the lease.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -91,7 +92,7 @@ async fn guard(records: &mut Records) -> io::Result<()> {
     let mut children = signal(SignalKind::child())?;
     let (says, said) = mpsc::channel(GUARD_LINES_MAX);
     let (output, lines) = mpsc::channel(GUARD_LINES_MAX);
-    tokio::spawn(answer(writer, said, lines));
+    tasks::spawn(answer(writer, said, lines));
     let mut asks = BufReader::new(reader).lines();
     let mut programs = HashMap::new();
     let mut subreapers = JoinSet::new();
@@ -126,7 +127,7 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                         drop(asks.send(ask));
                         programs.insert(run, asks);
                         let subreaper = std::mem::replace(&mut next, spawn_blocking(subreaper::start));
-                        subreapers.spawn(watch(run, subreaper, asked, says.clone(), output.clone()));
+                        subreapers.spawn(tasks::boxed(watch(run, subreaper, asked, says.clone(), output.clone())));
                     }
                     // Forward the request to the program's task, unless the program has already exited.
                     GuardRequest::Terminate(run) | GuardRequest::Kill(run) => drop(programs.get(&run).map(|asks| asks.send(ask))),

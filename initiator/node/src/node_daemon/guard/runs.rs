@@ -13,6 +13,7 @@ use super::protocol::{Answer, Exit, GuardRequest};
 use super::subreaper::{self, Program, Subreaper};
 use crate::limits::OUTPUT_LINE_MAX;
 use crate::supervisor::{Lease, Reply, Request, Start, Status, send};
+use crate::tasks;
 
 /// Sends a message to the daemon. A daemon that has stopped reading is treated as dead.
 pub(super) fn respond(says: &mpsc::Sender<Answer>, answer: Answer) -> io::Result<()> {
@@ -44,11 +45,11 @@ pub(super) async fn watch(
         }
     };
     match pipe::Receiver::from_owned_fd(written.into()) {
-        Ok(written) => drop(tokio::spawn(listen(run, written, output))),
+        Ok(written) => drop(tasks::spawn(listen(run, written, output))),
         Err(error) => tracing::warn!(%error, "output of a program is lost"),
     }
     let (reader, writer) = UnixStream::from_std(socket)?.into_split();
-    tokio::spawn(relay(writer, asked));
+    tasks::spawn(relay(writer, asked));
     let mut answers = BufReader::new(reader).lines();
     while let Some(line) = answers.next_line().await? {
         let answer = match serde_json::from_str(&line)? {

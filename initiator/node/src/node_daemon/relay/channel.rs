@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use super::legacy;
 use crate::cluster::membership::Secret;
 use crate::limits::{HELP_SILENCE, NBD_REPLY_LIMIT, RELAY_FRAME_LEN};
+use crate::tasks;
 
 const MAGIC: &[u8; 8] = b"LKHELP\0\x01";
 const NOISE_MARK: &[u8; 8] = b"LKNOISE1";
@@ -169,7 +170,7 @@ fn spawn(stream: TcpStream, cipher: Cipher) -> DuplexStream {
     let (near, far) = duplex(RELAY_FRAME_LEN);
     let (from_user, to_user) = split(far);
     let (from_network, to_network) = stream.into_split();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let (sending, receiving) =
             (send(from_user, to_network, &cipher), receive(from_network, to_user, &cipher));
         tokio::pin!(sending, receiving);

@@ -28,6 +28,7 @@ use crate::cluster::membership::Secret;
 use crate::cluster::redirect::{Continued, Refusal};
 use crate::limits::{CLAIM_LIMIT, HELP_SILENCE, HELPED_MAX, PLEA_LEN_MAX};
 use crate::nbd::Remote;
+use crate::tasks;
 use channel::{Side, secure};
 
 /// An owner's request that the helper claim a LUN on its behalf.
@@ -168,7 +169,7 @@ pub async fn listen(
             continue;
         };
         let (secret, groups) = (secret.clone(), Arc::clone(&groups));
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let request = async {
                 let mut stream = secure(stream, &secret, Side::Helper).await?;
                 let plea: ProxyRequest = read_message(&mut stream).await?;

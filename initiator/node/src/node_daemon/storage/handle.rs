@@ -16,6 +16,7 @@ use crate::iscsi::engine::state::StateFolder;
 use crate::node_daemon::policy::Refusal;
 use crate::node_daemon::relay::IncomingRequest;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings, PathLost};
+use crate::tasks;
 
 /// An event from a group's storage task.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,7 +114,7 @@ impl Storage {
             dying: false,
             end: CancellationToken::new(),
         };
-        let task = tokio::spawn(task.run(command_inbox, proxy_requests, inbox)).abort_handle();
+        let task = tasks::spawn(task.run(command_inbox, proxy_requests, inbox)).abort_handle();
         Self { commands, pleas, task }
     }
 

@@ -20,6 +20,7 @@ use crate::cluster::redirect::Refusal;
 use crate::limits::CLAIM_LIMIT;
 use crate::nbd::{Export, serve_connection};
 use crate::node_daemon::relay::{IncomingRequest, ProxyRequest, Reply, say};
+use crate::tasks;
 
 /// A claim that this node holds in order to forward another node's I/O.
 pub(super) struct ProxyClaim {
@@ -63,7 +64,7 @@ impl Task {
             device: Arc::new(ForwardedLun(claimed)),
         };
         let ends = end.clone();
-        let server = tokio::spawn(async move {
+        let server = tasks::spawn(async move {
             let over = match said {
                 Ok(()) => serve_connection(stream, &export, &ends).await.is_ok(),
                 Err(_) => false,

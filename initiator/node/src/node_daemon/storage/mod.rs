@@ -51,6 +51,7 @@ use crate::cluster::lock::driver::Locks;
 use crate::cluster::redirect::driver::Redirected;
 use crate::cluster::redirect::{Action, Continued, Refusal, Route};
 use crate::limits::{OPEN_PAUSE, PARK_LIMIT};
+use crate::tasks;
 use handle::Command;
 use login::{listen, open};
 
@@ -258,7 +259,7 @@ impl Task {
         let (context, slot, spec, unit_events) =
             (self.context.clone(), unit.slot, unit.spec.clone(), self.unit_events.clone());
         let (identity, portals) = (unit.designator.clone(), unit.portals.clone());
-        let listener = tokio::spawn(async move {
+        let listener = tasks::spawn(async move {
             if let Some(old) = old {
                 // Limit the wait, because the old session's outstanding requests no longer matter.
                 drop(timeout(PARK_LIMIT, old.close()).await);

@@ -21,6 +21,7 @@ use crate::cluster::redirect::Route;
 use crate::cluster::redirect::driver::Redirected;
 use crate::limits::PARK_LIMIT;
 use crate::nbd::{Export, Server, Socket};
+use crate::tasks;
 
 impl Task {
     /// Exports each LUN on its own socket. Returns the environment variables for the resources.
@@ -46,7 +47,7 @@ impl Task {
             if let (true, Some(key)) = (self.redirects, key) {
                 let (redirected, mut wanted) = Redirected::new(self.context.node, key, device);
                 let unit_events = self.unit_events.clone();
-                tokio::spawn(async move {
+                tasks::spawn(async move {
                     while let Some(action) = wanted.recv().await {
                         drop(unit_events.send((number, UnitEvent::Wanted(action))));
                     }
@@ -65,12 +66,12 @@ impl Task {
             };
             let server = Server::new(socket, export).map_err(|error| error.to_string())?;
             let (lost, end, unit_events) = (server.writes_lost(), server.end(), self.unit_events.clone());
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 if end.run_until_cancelled(lost.cancelled()).await.is_some() {
                     drop(unit_events.send((number, UnitEvent::WritesLost)));
                 }
             });
-            unit.server = Some((server.end(), tokio::spawn(server.run())));
+            unit.server = Some((server.end(), tasks::spawn(server.run())));
             environment.extend(names(&unit.spec.variable(), number, &path));
         }
         Ok(environment)
@@ -107,7 +108,7 @@ impl Task {
     /// Stops serving and parks several LUNs concurrently. Returns any problems.
     async fn leave_units(&mut self, numbers: Range<usize>) -> Vec<String> {
         let units = self.units.iter_mut().enumerate().filter(|(number, _)| numbers.contains(number));
-        let leaving: Vec<_> = units.map(|(number, unit)| (number, tokio::spawn(unit.leave()))).collect();
+        let leaving: Vec<_> = units.map(|(number, unit)| (number, tasks::spawn(unit.leave()))).collect();
         let mut troubles = Vec::new();
         for (number, left) in leaving {
             match left.await {

@@ -5,13 +5,14 @@
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use crate::backend::pool::Pool;
 use crate::image::Storage;
 use crate::limits::OTHER_STORAGE_TIMEOUT;
+use crate::tasks;
 
 /// The paths of the calls that have timed out, each with a token that lives until its call returns.
 static OVERDUE: Mutex<Vec<(PathBuf, Weak<()>)>> = Mutex::new(Vec::new());
@@ -28,7 +29,7 @@ pub struct Call<T> {
     deadline: Instant,
     /// `None` if the call was not started, because an earlier call for the same path has timed out and is
     /// still blocked.
-    running: Option<(Receiver<T>, Weak<()>)>,
+    running: Option<(tasks::Receiver<T>, Weak<()>)>,
 }
 
 impl<T: Send + 'static> Call<T> {
@@ -37,10 +38,10 @@ impl<T: Send + 'static> Call<T> {
     pub fn start(path: &Path, storage: Storage, work: impl FnOnce(&Path) -> T + Send + 'static) -> Self {
         let is_overdue = overdue().iter().any(|(other, _)| other == path);
         let running = (!is_overdue).then(|| {
-            let ((sender, result), token, path) = (mpsc::channel(), Arc::new(()), path.to_owned());
+            let ((sender, result), token, path) = (tasks::channel(), Arc::new(()), path.to_owned());
             let running = Arc::downgrade(&token);
             Pool::for_status(storage).spawn(move || {
-                drop(sender.send(work(&path)));
+                sender.send(work(&path));
                 drop(token);
             });
             (result, running)

@@ -14,6 +14,7 @@ use super::HostFile;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Storage, VhdLayer};
 
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct TrackedDisk {
     disk: Arc<dyn Disk>,
     file: Arc<HostFile>,

@@ -26,6 +26,7 @@ use crate::backend::batch;
 use crate::backend::request::Completer;
 use crate::image::DiskError;
 use crate::image::qemu::AllocatedClusters;
+use crate::tasks;
 
 /// Large enough for the replies to a queue of short reads. The data of longer reads bypasses this buffer.
 const RECEIVE_BUFFER_LEN: usize = 64 << 10;
@@ -141,8 +142,8 @@ impl Connection {
         let (has_work, has_ended) = Default::default();
         let connection = Arc::new(Self { socket, export, server, state, has_work, has_ended });
         let (receiver, sender) = (connection.clone(), connection.clone());
-        thread::Builder::new().name("nbd-receive".into()).spawn(move || receiver.receive())?;
-        let started = thread::Builder::new().name("nbd-send".into()).spawn(move || sender.send());
+        tasks::spawn_thread("nbd-receive", move || receiver.receive())?;
+        let started = tasks::spawn_thread("nbd-send", move || sender.send());
         started.inspect_err(|_| connection.abort())?;
         Ok(connection)
     }

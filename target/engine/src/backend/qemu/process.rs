@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use super::sys;
 use crate::backend::file::HostFile;
 use crate::backend::file::lock_holder::QEMU_NAME;
+use crate::tasks;
 
 const PROGRAM: &str = "qemu-nbd";
 /// The maximum length of a line of QEMU's output, and the maximum number of lines that are logged.
@@ -66,7 +67,7 @@ impl Process {
         let (supervised, (report, started)) = (process.clone(), mpsc::channel());
         // Spawn from a thread that outlives the child: the parent-death signal is sent when the spawning
         // thread exits (PR_SET_PDEATHSIG(2const)).
-        std::thread::Builder::new().name("qemu".into()).spawn(move || {
+        tasks::spawn_thread("qemu", move || {
             let spawned = command.spawn();
             drop(command);
             match spawned {

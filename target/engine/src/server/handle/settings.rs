@@ -105,6 +105,7 @@ impl ServerHandle {
 }
 
 /// Sessions that a target's new settings would refuse, or admit with different access.
+#[doc(hidden)]
 pub struct Excluded(Vec<Arc<SessionHandle>>);
 
 impl Excluded {

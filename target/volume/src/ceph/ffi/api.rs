@@ -86,6 +86,15 @@ pub(super) struct rbd_trash_image_info_t {
     pub(super) deferment_end_time: time_t,
 }
 
+/// A C function of any type.
+type Function = unsafe extern "C" fn();
+
+/// Not generic over the function's type, so that it is compiled once.
+fn symbol(library: &Library, file: &str, name: &str) -> Result<Function, CephError> {
+    // SAFETY: every name is that of a function, and the caller converts it to its type before any call.
+    unsafe { library.get(name) }.map(|symbol| *symbol).map_err(|error| unusable(file, &error))
+}
+
 macro_rules! api {
     ($($file:literal { $(fn $name:ident($($argument:ty),*) $(-> $result:ty)?;)* })*) => {
         /// The functions of both libraries.
@@ -99,8 +108,11 @@ macro_rules! api {
                 let library = unsafe { Library::new($file) }.map_err(|error| unusable($file, &error))?;
                 // Never unloaded: the functions must stay valid, and the libraries start threads.
                 let library = std::mem::ManuallyDrop::new(library);
-                // SAFETY: the field that takes the symbol has the type that the header declares.
-                $(let $name = *unsafe { library.get(stringify!($name)) }.map_err(|error| unusable($file, &error))?;)*
+                $(
+                    let address = symbol(&library, $file, stringify!($name))?;
+                    // SAFETY: this is the type that the header declares for the symbol.
+                    let $name = unsafe { std::mem::transmute::<Function, unsafe extern "C" fn($($argument),*) $(-> $result)?>(address) };
+                )*
             )*
             Ok(Api { $($($name,)*)* })
         }

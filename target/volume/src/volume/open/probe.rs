@@ -4,8 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::backend::file::bounded;
@@ -13,6 +11,7 @@ use crate::settings::lun::LunSettings;
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::StateLocation;
 use crate::store::snapshots::Catalog;
+use crate::tasks;
 
 /// How long hung probes may delay the other LUNs at startup. It is short because a claim with heartbeats ends
 /// once its target has been unreachable for 10 seconds.
@@ -70,14 +69,14 @@ pub(crate) fn unresponsive<'a>(
     for lun in luns {
         probes.entry(Probe::of(lun, state)).or_default().push(&lun.path);
     }
-    let ((answer, answers), deadline) = (mpsc::channel(), Instant::now() + START_TIMEOUT);
+    let ((answer, answers), deadline) = (tasks::channel(), Instant::now() + START_TIMEOUT);
     probes.retain(|probe, _| {
         let (answer, probe) = (answer.clone(), probe.clone());
         let work = move || {
             probe.run();
-            drop(answer.send(probe));
+            answer.send(probe);
         };
-        thread::Builder::new().name("probe".into()).spawn(work).is_ok()
+        tasks::spawn_thread("probe", work).is_ok()
     });
     drop(answer);
     while let Ok(probe) = answers.recv_timeout(deadline.saturating_duration_since(Instant::now())) {

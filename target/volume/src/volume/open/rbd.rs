@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
@@ -27,6 +27,7 @@ use crate::settings::name;
 use crate::settings::paths::{is_rbd, local_state};
 use crate::settings::spec::{Authentication, LunSpec};
 use crate::store::{LunFolder, Naa, StateLocation, StoreError};
+use crate::tasks;
 use crate::volume::error::PrepareError;
 use crate::volume::lun::gateway_of;
 use crate::volume::lun::{LunImage, PreparedLun};
@@ -137,10 +138,8 @@ pub fn probe<'a>(luns: impl Iterator<Item = &'a LunSettings>, ceph: &CephSpec) -
                 (opened, _) => Ok(opened.map(drop)?),
             }
         };
-        let (sender, result) = mpsc::channel();
-        std::thread::Builder::new()
-            .spawn(move || drop(sender.send(look())))
-            .map_err(|error| refused(lun, error))?;
+        let (sender, result) = tasks::channel();
+        tasks::spawn_thread("rbd-probe", move || sender.send(look())).map_err(|error| refused(lun, error))?;
         let looked = result.recv_timeout(PROBE_TIMEOUT).map_err(|_| refused(lun, GatewayError::Timeout))?;
         looked.map_err(|error| refused(lun, error))
     });
@@ -158,7 +157,7 @@ pub async fn hand_over(mut luns: Vec<Arc<PreparedLun>>) {
     luns.retain(|lun| gateway_of(lun).is_some());
     if !luns.is_empty() {
         let hand_over = |lun: Arc<PreparedLun>| gateway_of(&lun).into_iter().for_each(GatewayLun::hand_over);
-        drop(tokio::task::spawn_blocking(move || parallel_map(luns, hand_over)).await);
+        drop(tasks::spawn_blocking(move || parallel_map(luns, hand_over)).await);
     }
 }
 

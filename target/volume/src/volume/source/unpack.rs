@@ -7,10 +7,11 @@ use std::os::unix::fs::FileExt;
 
 use lunkeep_common::config::size;
 
-use super::{Named, Progress, Report, Request, Space, UnpackError, decompress, ova};
+use super::{Named, Progress, Report, Request, Space, UnpackError, ova};
 use crate::backend::file::HostFile;
 use crate::image::content::Container;
 use crate::image::copy::data_runs;
+use crate::image::decompress;
 use crate::image::{Access, BlockFile, Format, MemoryFile};
 
 /// Bytes that are read and written at a time. A multiple of the block size, so that holes are aligned.
@@ -55,7 +56,8 @@ pub(super) fn stream(
     sink: &mut dyn FnMut(&[u8]) -> Result<(), UnpackError>,
 ) -> Result<(), UnpackError> {
     let at = Cell::new(range.start);
-    let input = BufReader::with_capacity(CHUNK / 8, Section { file, at: &at, end: range.end });
+    let input: Box<dyn Read> = Box::new(Section { file, at: &at, end: range.end });
+    let input = BufReader::with_capacity(CHUNK / 8, input);
     let (mut input, mut chunk) = (decompress::reader(container, input), vec![0; CHUNK]);
     loop {
         let len = fill(&mut input, &mut chunk).map_err(|source| UnpackError::Read { container, source })?;
@@ -79,7 +81,8 @@ impl Request<'_> {
         let failed = |source| UnpackError::Read { container, source };
         let input = Section { file: &outer.file, at: &Cell::new(0), end: outer.file.len().map_err(failed)? };
         let mut head = [0; 512];
-        fill(&mut decompress::reader(container, BufReader::new(input)), &mut head).map_err(failed)?;
+        fill(&mut decompress::reader(container, BufReader::new(Box::new(input))), &mut head)
+            .map_err(failed)?;
         // If the file extension implies a raw image, check now that the content agrees: cloud images are
         // often qcow2 files named .img. Skip other extensions, for which the format may depend on a VHD
         // footer that has not been read yet.

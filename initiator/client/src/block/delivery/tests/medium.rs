@@ -190,6 +190,6 @@ pub(super) fn status(status: Status) -> Completion {
     Completion { status, sense: Bytes::new(), data: Bytes::new(), residual: Residual::None }
 }
 
-pub fn check(sense: &Sense) -> Completion {
+pub(super) fn check(sense: &Sense) -> Completion {
     Completion { sense: sense.encode(SenseFormat::Fixed).into(), ..status(Status::CheckCondition) }
 }

@@ -64,6 +64,7 @@ use crate::block::{
 use crate::cluster::claim::{self, EvictionProof, Layout, Machine, Successor, View};
 use crate::iscsi::engine::Identity;
 use crate::limits::CLAIM_EVENTS_KEPT;
+use crate::tasks;
 use doubt::Suspensions;
 use local::LocalNode;
 use space::Space;
@@ -143,10 +144,10 @@ impl Claimed {
             early,
         );
         let steps = task.steps();
-        tokio::spawn(task.run(inbox, notice, watch));
+        tasks::spawn(task.run(inbox, notice, watch));
         let (confirmed, heartbeat) = watch::channel(None);
         if options.heartbeat {
-            tokio::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed));
+            tasks::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed));
         }
         Ok(Self { lun, cluster, shared, local, space, messages, events, status, steps, heartbeat })
     }

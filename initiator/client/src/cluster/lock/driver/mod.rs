@@ -28,6 +28,7 @@ pub use task::{FailureDetector, LocksConfig, Recover};
 
 use crate::cluster::keys::EvictionProof;
 use crate::cluster::lock::{LockError, Mode, RequestId, Resource, Span};
+use crate::tasks;
 use task::{Message, Task};
 
 // Aliases for the names in earlier releases.
@@ -89,7 +90,7 @@ impl Locks {
         let key = space.key().ok_or(AcquireError::Ended)?;
         let area = space.area().ok_or(AcquireError::NoRoom)?;
         let (sender, inbox) = mpsc::unbounded_channel();
-        tokio::spawn(Task::new(space, key, area, config, sender.downgrade()).run(inbox));
+        tasks::spawn(Task::new(space, key, area, config, sender.downgrade()).run(inbox));
         Ok(Self { sender })
     }
 

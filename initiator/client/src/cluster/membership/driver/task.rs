@@ -20,6 +20,7 @@ use crate::cluster::membership::{Durable, Event, Incarnation, Machine, Verdict};
 use crate::limits::{
     DATAGRAM_LEN_MAX, DATAGRAMS_WAITING_MAX, FOREIGN_NOTE_PAUSE, HEARTBEAT_MIN, MEMORY_PAUSE,
 };
+use crate::tasks;
 
 type Received = (u8, SocketAddr, Bytes);
 
@@ -95,14 +96,14 @@ impl Task {
     async fn run(mut self, mut requests: watch::Receiver<Requests>, memory: StateFile) {
         let (inbox, mut received) = mpsc::channel(DATAGRAMS_WAITING_MAX);
         for (network, socket) in (0..).zip(&self.sockets) {
-            tokio::spawn(receive(network, Arc::clone(socket), inbox.clone()));
+            tasks::spawn(receive(network, Arc::clone(socket), inbox.clone()));
         }
         let (store_tx, store_rx) = mpsc::unbounded_channel();
         let (stored_tx, mut stored) = mpsc::unbounded_channel();
-        tokio::spawn(write_state_file(Arc::new(memory), store_rx, stored_tx));
+        tasks::spawn(write_state_file(Arc::new(memory), store_rx, stored_tx));
         let (verdict_tx, mut verdicts) = mpsc::unbounded_channel();
         let (coordinators, mut snapshots) = (self.coordinators.clone(), self.snapshot.subscribe());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             // Log in only after the check for duplicate nodes. If this machine is a clone, its login would
             // close the original node's session.
             if snapshots.wait_for(|snapshot| snapshot.unique == Some(Ok(()))).await.is_ok() {
@@ -198,7 +199,7 @@ impl Task {
                 older.abort();
             }
             let (coordinators, verdict_tx) = (self.coordinators.clone(), verdict_tx.clone());
-            self.racing = Some(tokio::spawn(async move {
+            self.racing = Some(tasks::spawn(async move {
                 let _ = verdict_tx.send(coordinators.ask(proposal).await);
             }));
         }

@@ -5,11 +5,12 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError, mpsc};
-use std::thread;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use rustix::fs::{AtFlags, StatxFlags, fstatfs, major, minor, statx, syncfs};
+
+use crate::tasks;
 
 /// How long opening an image waits for its file system to sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,8 +75,8 @@ impl Mount {
 fn sync_in_time(file: &File) -> bool {
     // Reopen the file: a duplicate descriptor would keep the image locked for as long as the sync hangs.
     let Ok(file) = File::open(format!("/proc/self/fd/{}", file.as_raw_fd())) else { return false };
-    let (done, result) = mpsc::channel();
-    let spawned = thread::Builder::new().name("syncfs".into()).spawn(move || done.send(syncfs(file).is_ok()));
+    let (done, result) = tasks::channel();
+    let spawned = tasks::spawn_thread("syncfs", move || done.send(syncfs(file).is_ok()));
     spawned.is_ok() && result.recv_timeout(SYNC_TIMEOUT) == Ok(true)
 }
 

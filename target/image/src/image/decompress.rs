@@ -1,7 +1,7 @@
 //! Readers for compressed files. Each reads all members of a file, verifies the checksums that it has, and fails
 //! if it ends early.
 
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead, BufReader, Read};
 
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
@@ -10,8 +10,8 @@ use crate::image::content::Container;
 use crate::limits::DECOMPRESSION_WINDOW_MAX;
 
 /// Returns a reader that decompresses `input`. An OVA is an uncompressed archive, so its data passes through
-/// unchanged.
-pub(super) fn reader<'a>(container: Container, input: impl BufRead + 'a) -> Box<dyn Read + 'a> {
+/// unchanged. Not generic, so that the decoders are compiled in this crate, which is optimised for speed.
+pub fn reader<'a>(container: Container, input: BufReader<Box<dyn Read + 'a>>) -> Box<dyn Read + 'a> {
     match container {
         Container::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
         Container::Xz => {
