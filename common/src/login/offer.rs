@@ -169,18 +169,23 @@ impl Offer {
         if self.task_reporting.is_empty() {
             return Err(OfferError::Empty { key: Key::TaskReporting });
         }
-        Ok(ValidOffer(Arc::new(self)))
+        Ok(ValidOffer { offer: Arc::new(self), alias: None })
     }
 }
 
 /// A validated offer. Cheap to clone, so that all logins of a target can share one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ValidOffer(Arc<Offer>);
+pub struct ValidOffer {
+    offer: Arc<Offer>,
+    /// The InitiatorAlias that is declared with the offer (RFC 7143 §13.7).
+    #[doc(hidden)]
+    pub alias: Option<Arc<str>>,
+}
 
 impl Deref for ValidOffer {
     type Target = Offer;
 
     fn deref(&self) -> &Offer {
-        &self.0
+        &self.offer
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use lunkeep_common::limits::KEY_VALUE_LEN_MAX;
 use lunkeep_common::login::chap::ChapIdentity;
 use lunkeep_common::login::initiator_side::InitiatorAuthentication;
 use lunkeep_common::login::{ChapAlgorithm, ChapCredentials, Offer, OfferError, ValidOffer};
@@ -90,7 +91,33 @@ impl Config {
         if level > 1 {
             offer.default_time2retain = RETAIN_SECONDS;
         }
+        let alias = self.offer.alias.take();
         self.offer = offer.validate()?;
+        self.offer.alias = alias;
         Ok(self)
+    }
+
+    /// Sets InitiatorAlias, which targets show to their operators. Control characters are dropped, and the
+    /// rest is cut to 255 bytes. The alias is part of [`Config::offer`], so set it after replacing that.
+    pub fn set_alias(&mut self, alias: &str) {
+        let mut alias = alias.replace(char::is_control, "");
+        while alias.len() > KEY_VALUE_LEN_MAX {
+            alias.pop();
+        }
+        self.offer.alias = (!alias.is_empty()).then(|| alias.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alias_is_valid_login_text_and_survives_other_settings() {
+        let identity = Identity { name: "iqn.2026-11.org.example:a".parse().unwrap(), isid: Isid([0x80; 6]) };
+        let mut config = Config::new(identity).unwrap();
+        config.set_alias(&format!("a\0{}", "é".repeat(200)));
+        let config = config.with_recovery(2, 1).unwrap();
+        assert_eq!(config.offer.alias.as_deref(), Some(format!("a{}", "é".repeat(127)).as_str()));
     }
 }

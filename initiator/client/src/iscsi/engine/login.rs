@@ -104,7 +104,7 @@ async fn exchange(
     let lost = |cause: LostCause| Error::Lost { portal: portal.clone(), cause };
     let login = InitiatorLoginConfig {
         name: config.identity.name.clone(),
-        alias: None,
+        alias: config.offer.alias.as_deref().map(str::to_owned),
         isid: config.identity.isid,
         tsih: place.tsih,
         cid: place.cid,
