@@ -21,7 +21,7 @@ pub use model::{ClusterSettings, GroupSettings, LunSettings, NodeSettings, Resou
 
 pub use model::{Failback, Isolated, PathLost, Portals, Start};
 pub(super) use resolve::devices::abort as device_abort;
-pub use resolve::resolve;
+pub use resolve::{resolve, tag_of};
 
 use crate::cluster::keys::NodeId;
 use crate::limits::CONFIG_LEN_MAX;

@@ -472,7 +472,8 @@ impl Resolver<'_> {
 
 /// Derives the default tag (reservation key prefix) from the cluster name, because clusters that share a
 /// target need different tags.
-fn tag_of(name: &str) -> NonZeroU16 {
+#[must_use]
+pub fn tag_of(name: &str) -> NonZeroU16 {
     let [a, b, c, d] = crc32c::crc32c(name.as_bytes()).to_be_bytes();
     NonZeroU16::new(u16::from_be_bytes([a ^ c, b ^ d])).unwrap_or(NonZeroU16::MIN)
 }
