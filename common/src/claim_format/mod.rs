@@ -10,3 +10,7 @@ pub use key::{ClaimKey, KeyFlags, KeyKind, NodeId, named, who};
 pub use layout::{Layout, LayoutError};
 pub use record::{ClaimRecord, RecordError};
 pub use support::ClaimSupport;
+
+/// How the first block of a cluster's coordinator LUN begins, once the cluster has used it.
+#[doc(hidden)]
+pub const COORDINATOR_MAGIC: &[u8; 8] = b"LKCOORD1";

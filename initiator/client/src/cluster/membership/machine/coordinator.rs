@@ -23,13 +23,13 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
 use bytes::{Buf, BufMut, TryGetError};
+use lunkeep_common::claim_format::COORDINATOR_MAGIC as MAGIC;
 
 use super::identity::SURVEY_EPOCH;
 use super::state::{Proposal, epoch};
 use crate::cluster::keys::NodeId;
 use crate::limits::{COORDINATOR_ROUNDS_MAX, NODES_MAX};
 
-const MAGIC: &[u8; 8] = b"LKCOORD1";
 /// The encoded length of a record. It fits the smallest block, of 512 bytes.
 const LEN: usize = 24 + 2 * NODES_MAX;
 /// The rounds in each survey's range of epochs. They must last until a view is recorded.
