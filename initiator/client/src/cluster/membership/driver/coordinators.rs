@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun;
-use lunkeep_common::text::TargetAddress;
+use lunkeep_common::text::{TargetAddress, url};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -100,7 +100,9 @@ impl Coordinators {
             Ok(Ok(Answer::Good)) => Reply::Good,
             Ok(Ok(Answer::Miscompare)) => Reply::Miscompare,
             Ok(Ok(answer)) => {
-                tracing::warn!(target = %coordinator.unit.target, ?answer, "a coordinator refuses");
+                let CoordinatorUnit { portal, target, lun, .. } = &coordinator.unit;
+                let url = url::format(portal, target.as_given(), *lun);
+                tracing::warn!("the coordinator {url} breaks no tie: {}", explain(answer));
                 Reply::Unreachable
             }
             Ok(Err(_)) | Err(_) => {
@@ -108,6 +110,18 @@ impl Coordinators {
                 Reply::Unreachable
             }
         }
+    }
+}
+
+/// Why a coordinator gave `answer`, and what to do.
+fn explain(answer: Answer) -> String {
+    const RELEASE: &str = "if the URL is right, run `lunkeep-initiator claim URL --release";
+    match answer {
+        Answer::Conflict => format!("it is reserved; {RELEASE}`"),
+        Answer::InformationLost => format!("its reservations are lost; {RELEASE} --force`"),
+        Answer::NotSupported => "it rejects a command; use a LUN that supports COMPARE AND WRITE".into(),
+        Answer::Failed(reason) => reason,
+        other => format!("it answers {other:?}"),
     }
 }
 

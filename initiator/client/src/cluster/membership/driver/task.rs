@@ -30,6 +30,10 @@ struct Task {
     addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
     coordinators: Coordinators,
     racing: Option<JoinHandle<()>>,
+    /// The epoch of the last proposal that was sent to the coordinators.
+    asked: Option<u64>,
+    /// The pause before a proposal is sent to them again.
+    retry_pause: Duration,
     snapshot: watch::Sender<Snapshot>,
     events: broadcast::Sender<Event>,
     /// When a failed authentication was last logged.
@@ -63,6 +67,7 @@ pub(super) fn start(
     let sockets: Vec<StdSocket> =
         addresses.get(&config.node).into_iter().flatten().map(bind).collect::<Result<_, _>>()?;
     let coordinators = Coordinators::new(config.cluster, config.timing.limit(), units);
+    let retry_pause = config.timing.interval;
     let machine = Machine::new(config, secret, memory.before, now())?;
     let incarnation = machine.incarnation();
     let runtime = Builder::new_current_thread().enable_all().build().map_err(MemberError::Thread)?;
@@ -77,6 +82,8 @@ pub(super) fn start(
                         addresses,
                         coordinators,
                         racing: None,
+                        asked: None,
+                        retry_pause,
                         snapshot,
                         events,
                         auth_warned_at: None,
@@ -199,7 +206,13 @@ impl Task {
                 older.abort();
             }
             let (coordinators, verdict_tx) = (self.coordinators.clone(), verdict_tx.clone());
+            // The machine repeats a lost tie-break at once, and a coordinator may refuse at once.
+            let is_retry = self.asked.replace(proposal.epoch) == Some(proposal.epoch);
+            let pause = self.retry_pause;
             self.racing = Some(tasks::spawn(async move {
+                if is_retry {
+                    sleep(pause).await;
+                }
                 let _ = verdict_tx.send(coordinators.ask(proposal).await);
             }));
         }
