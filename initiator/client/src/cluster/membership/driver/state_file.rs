@@ -32,10 +32,11 @@ pub enum StateFileError {
         reason: String,
     },
     /// The file belongs to another node ID.
+    // The whole directory must go: with a copied initiator identity, each login closes the original's session.
     #[error(
-        "this node was number {kept} in its cluster, but the configuration makes it number {number}: write `id = {kept}` \
-         in its [[node]], and likewise for the others. To make it a new node, give it an `id` that was never used, and \
-         remove {}", path.display()
+        "this node was number {kept} in its cluster, but is now number {number}. If it is the same node, write \
+         `id = {kept}` in its [[node]], and likewise for the others. If it is a clone or a new node, give it an unused \
+         `id` and empty its whole state directory, {}", stable_file::folder(path).display()
     )]
     Renumbered {
         /// The file.
