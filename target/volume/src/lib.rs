@@ -4,7 +4,7 @@
 
 #![allow(rustdoc::private_intra_doc_links, reason = "most of the documentation is for maintainers")]
 // Much of this crate serves only the program. The default build still runs these lints on all of it.
-#![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub, unused_imports))]
+#![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub, unused_imports, unused_mut))]
 
 #[cfg(feature = "cli")]
 #[doc(hidden)]

@@ -11,7 +11,7 @@ use crate::{repository, run};
 /// Runs the script on a host that has the base utilities and these shell scripts as programs.
 fn demo_with(programs: &[(&str, &str)]) -> Outcome {
     let folder = Folder::new();
-    for name in ["dirname", "head", "sed", "sort", "uname"] {
+    for name in ["dirname", "head", "realpath", "sed", "sort", "uname"] {
         let found = run(Command::new("sh").args(["-c", "command -v $0", name]), 60).expect_success();
         symlink(found.trim(), folder.file(name)).unwrap();
     }

@@ -47,7 +47,7 @@ struct Step {
 
 /// The steps of a takeover, in order, with their descriptions.
 const STEPS: [(&str, &str); 8] = [
-    ("detect", "another node detects the failure"),
+    ("detect", "another node sees that the owner has stopped"),
     ("look", "read the current holder and its key"),
     ("register", "with the key of the next epoch"),
     ("fence", "PREEMPT AND ABORT, LOGICAL UNIT RESET"),
@@ -196,8 +196,9 @@ pub(super) fn end(takeovers: &[Takeover], acknowledged: u64, json: bool) {
         }
     }
     output::lines(format_args!(
-        "\n{} takeovers, {acknowledged} acknowledged writes: none was lost, and no write of a former owner landed after its successor's writes",
-        takeovers.len()
+        "\n{} takeover{}, {acknowledged} acknowledged writes: none was lost, and no write of a former owner landed after its successor's writes",
+        takeovers.len(),
+        if takeovers.len() == 1 { "" } else { "s" }
     ));
 }
 

@@ -81,7 +81,6 @@ impl Source {
 }
 
 /// What to open, and how.
-#[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the program unpacks"))]
 pub struct Request<'a> {
     pub path: &'a Path,
     /// The format of the image, inside any containers. `None`: detected from name and content.
