@@ -7,7 +7,7 @@ use std::time::Duration;
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun;
 use lunkeep_common::text::{TargetAddress, url};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::claim::driver::wire::{self, RecordPlace};
@@ -73,10 +73,29 @@ impl Coordinators {
         }
     }
 
-    /// Runs the tie-break protocol ([`Race`]) for `proposal` on the coordinator LUNs.
-    pub(super) async fn ask(self, proposal: Proposal) -> Verdict {
+    /// Runs the tie-break protocol ([`Race`]) for `proposal` on the coordinator LUNs, after `pause`, until
+    /// it ends or the sender of `superseded` is dropped.
+    pub(super) async fn ask(
+        self,
+        proposal: Proposal,
+        pause: Duration,
+        superseded: oneshot::Receiver<()>,
+    ) -> Verdict {
         let count = u8::try_from(self.units.len()).unwrap_or(u8::MAX);
         let mut race = Race::new(self.cluster, proposal, count);
+        tokio::select! {
+            biased;
+            // The next proposal comes before a race has finished yielding. Without the epochs that this one
+            // has read, a node whose state is older than the record would never overtake it.
+            _ = superseded => race.abandon(),
+            verdict = self.race(&mut race, pause) => verdict,
+        }
+    }
+
+    async fn race(&self, race: &mut Race, pause: Duration) -> Verdict {
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
         loop {
             let reply = match race.poll() {
                 CoordinatorRequest::Done(verdict) => return verdict,

@@ -8,8 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::net::UdpSocket;
 use tokio::runtime::Builder;
-use tokio::sync::{broadcast, mpsc, watch};
-use tokio::task::JoinHandle;
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::sleep;
 
 use super::coordinators::Coordinators;
@@ -29,7 +28,8 @@ struct Task {
     sockets: Vec<Arc<UdpSocket>>,
     addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
     coordinators: Coordinators,
-    racing: Option<JoinHandle<()>>,
+    /// Dropping this ends the race on the coordinators.
+    racing: Option<oneshot::Sender<()>>,
     /// The epoch of the last proposal that was sent to the coordinators.
     asked: Option<u64>,
     /// The pause before a proposal is sent to them again.
@@ -202,19 +202,15 @@ impl Task {
             }
         }
         while let Some(proposal) = self.machine.poll_race() {
-            if let Some(older) = self.racing.take() {
-                older.abort();
-            }
+            let (racing, superseded) = oneshot::channel();
+            self.racing = Some(racing);
             let (coordinators, verdict_tx) = (self.coordinators.clone(), verdict_tx.clone());
             // The machine repeats a lost tie-break at once, and a coordinator may refuse at once.
             let is_retry = self.asked.replace(proposal.epoch) == Some(proposal.epoch);
-            let pause = self.retry_pause;
-            self.racing = Some(tasks::spawn(async move {
-                if is_retry {
-                    sleep(pause).await;
-                }
-                let _ = verdict_tx.send(coordinators.ask(proposal).await);
-            }));
+            let pause = if is_retry { self.retry_pause } else { Duration::ZERO };
+            tasks::spawn(async move {
+                let _ = verdict_tx.send(coordinators.ask(proposal, pause, superseded).await);
+            });
         }
         let mut news = Vec::new();
         while let Some(event) = self.machine.poll_event() {

@@ -311,7 +311,8 @@ impl Machine {
             }
         } else if self.ballot.status == BallotStatus::Accepted && 2 * verdict.won > of {
             self.install(QuorumBasis::Coordinators { won: verdict.won, of });
-        } else {
+        } else if verdict.newest <= verdict.epoch {
+            // Against a newer record only a new ballot can win, so such a loss must not postpone one.
             self.lost_race = Some(self.now);
         }
     }

@@ -221,6 +221,11 @@ impl Race {
         }
     }
 
+    /// The outcome if the race ends before its last step. It wins nothing, but reports the epochs read.
+    pub(crate) const fn abandon(&self) -> Verdict {
+        Verdict { won: 0, ..self.verdict }
+    }
+
     /// Supplies the result of the current step.
     pub fn answer(&mut self, reply: &Reply) {
         if std::mem::take(&mut self.yielding) {
