@@ -12,6 +12,7 @@
 pub mod log;
 pub mod metrics;
 mod queue;
+mod repeats;
 
 use std::io::{self, Write};
 use std::sync::LazyLock;

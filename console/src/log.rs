@@ -1,16 +1,23 @@
 //! The `tracing` log on standard error. Values come from peers and file names, so each event is escaped to
 //! one line.
+//!
+//! Warnings and errors that repeat are limited. Audit records have the level INFO, which is never limited.
 
 use std::fmt::{self, Debug};
 use std::io::{self, IsTerminal as _};
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
 use lunkeep_common::text::{escape, redact};
 use tracing::field::Field;
+use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::MakeExt as _;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
 
 use crate::Stream;
+use crate::repeats::Repeats;
 
 /// Makes the directives of `filter` for the modules of `program` also apply in its internal crates, so that
 /// `lunkeep_target::iscsi=debug` works whichever crate has `iscsi`.
@@ -34,7 +41,7 @@ pub fn start(filter: EnvFilter, with_target: bool) -> Result<(), String> {
     tracing_subscriber::fmt()
         .fmt_fields(debug_fn(write_field).delimited(" "))
         .with_env_filter(filter)
-        .with_writer(|| Events)
+        .with_writer(Log::default())
         .with_target(with_target)
         .with_ansi(io::stderr().is_terminal())
         // Do not log the subscriber's own errors: that would bypass the queue, and panic if the write fails.
@@ -55,17 +62,69 @@ fn write_field(writer: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> fmt
     writer.write_str(&text)
 }
 
-/// The writer for the `tracing` subscriber, which passes one whole event per `write` call.
-struct Events;
+#[derive(Default)]
+struct Log(Mutex<Repeats>);
 
-impl io::Write for Events {
+impl Log {
+    fn writer(&self, level: Level) -> Events<'_> {
+        Events { repeats: matches!(level, Level::WARN | Level::ERROR).then_some(&self.0) }
+    }
+}
+
+impl<'a> MakeWriter<'a> for Log {
+    type Writer = Events<'a>;
+
+    fn make_writer(&'a self) -> Events<'a> {
+        Events { repeats: None }
+    }
+
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> Events<'a> {
+        self.writer(*event.level())
+    }
+}
+
+/// The writer for the `tracing` subscriber, which passes one whole event per `write` call.
+struct Events<'a> {
+    /// `None` if the event is not limited.
+    repeats: Option<&'a Mutex<Repeats>>,
+}
+
+impl Events<'_> {
+    /// The text to write for `line`, unless the line has appeared too often.
+    fn admit(&self, line: &str, now: Instant) -> Option<String> {
+        let Some(repeats) = self.repeats else { return Some(line.into()) };
+        let (_timestamp, text) = line.split_once(' ').unwrap_or(("", line));
+        let left_out = repeats.lock().unwrap_or_else(PoisonError::into_inner).admit(text, now)?;
+        Some(if left_out == 0 { line.into() } else { format!("{} repeats={left_out}\n", line.trim_end()) })
+    }
+}
+
+impl io::Write for Events<'_> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        Stream::Err.send(String::from_utf8_lossy(event).into_owned());
+        if let Some(line) = self.admit(&String::from_utf8_lossy(event), Instant::now()) {
+            Stream::Err.send(line);
+        }
         Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[test]
+fn only_warnings_and_errors_are_limited() {
+    let start = Instant::now();
+    let later = start + std::time::Duration::from_secs(60);
+    for (level, lines, next) in [
+        (Level::ERROR, 10, "100 text repeats=90\n"),
+        (Level::WARN, 10, "100 text repeats=90\n"),
+        (Level::INFO, 100, "100 text\n"),
+    ] {
+        let log = Log::default();
+        let admit = |timestamp, now| log.writer(level).admit(&format!("{timestamp} text\n"), now);
+        assert_eq!((0..100).filter_map(|timestamp| admit(timestamp, start)).count(), lines, "{level}");
+        assert_eq!(admit(100, later).unwrap(), next);
     }
 }
 
