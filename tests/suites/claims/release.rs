@@ -60,6 +60,40 @@ fn release_is_refused_if_cluster_tag_differs() {
 }
 
 #[test]
+fn claim_never_disables_a_coordinator_silently() {
+    let rig = Rig::new();
+    let mut record = [0; 512];
+    record[..8].copy_from_slice(b"LKCOORD1");
+    let input = rig.folder.write("record", record);
+    let url = rig.target.url(0);
+    PROGRAMS.initiator_in(&rig.folder, &["write", &url, "--input", input.to_str().unwrap()]).expect_success();
+    // The last claim finds keys, which may keep a fenced node out.
+    for (flags, message, state) in [
+        (&["--force"][..], "left unreserved", "free"),
+        (&[], "--release --force", "parked"),
+        (&["--force"], "--release --force", "parked"),
+    ] {
+        let outcome = rig.run(1, &[flags, &["--", "true"]].concat());
+        assert!(outcome.success() && outcome.stderr.contains(message), "{outcome}");
+        assert_eq!(rig.status()["state"], state, "{flags:?}");
+    }
+    rig.run(2, &["--release", "--force"]).expect_success();
+    write(&rig).expect_success();
+
+    let outcome = rig.run(1, &["--force", "--", "true"]);
+    assert!(outcome.success() && !outcome.stderr.contains("coordinator"), "{outcome}");
+    assert_eq!(rig.status()["state"], "parked", "a LUN with data was released");
+}
+
+#[test]
+fn mistyped_tag_is_not_taken_for_a_cluster_name() {
+    let rig = Rig::new();
+    for tag in ["", "0", "10000", "0xbeef"] {
+        assert_eq!(rig.run(1, &["--cluster", tag, "--", "true"]).code(), Some(2), "{tag}");
+    }
+}
+
+#[test]
 fn last_mib_layout_is_kept_until_claim_migrate_is_run() {
     let rig = Rig::new();
     assert_eq!(rig.status()["layout"], Value::Null);

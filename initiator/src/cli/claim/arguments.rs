@@ -17,6 +17,7 @@ use crate::api::login::{self, Claimant};
 use crate::block::BlockDevice as _;
 use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{Mode, NodeId};
+use crate::node_daemon::settings::tag_of;
 
 /// The default cluster tag.
 pub(in super::super) const CLUSTER: &str = "1ee7";
@@ -104,9 +105,9 @@ pub(in super::super) struct Arguments {
     #[arg(long, value_name = "N", value_parser = node)]
     #[arg(help_heading = "Failover")]
     node: Option<NodeId>,
-    /// Tag that identifies the cluster in reservation keys, 1 to ffff. Nodes need the same tag to share a LUN
-    /// or to take it over from each other.
-    #[arg(long, value_name = "HEX", default_value = CLUSTER, value_parser = cluster)]
+    /// Tag that identifies the cluster in reservation keys, 1 to ffff, or the name of a cluster with the
+    /// default tag. Nodes need the same tag to share a LUN or to take it over from each other.
+    #[arg(long, value_name = "HEX|NAME", default_value = CLUSTER, value_parser = tag_or_name)]
     #[arg(help_heading = "Failover", hide_short_help = true)]
     cluster: NonZeroU16,
     /// Additional portal of the target, in any portal group; may be repeated. The claim moves to this portal
@@ -174,6 +175,12 @@ pub(in super::super) fn cluster(text: &str) -> Result<NonZeroU16, String> {
     tag.ok_or_else(|| "not a hexadecimal number from 1 to ffff".to_owned())
 }
 
+/// Hexadecimal digits, also after `0x`, are never a name, so that a mistyped tag is refused.
+fn tag_or_name(text: &str) -> Result<NonZeroU16, String> {
+    let digits = text.trim_start_matches('+').trim_start_matches("0x");
+    if digits.bytes().all(|byte| byte.is_ascii_hexdigit()) { cluster(text) } else { Ok(tag_of(text)) }
+}
+
 pub(super) fn standby_timeout(text: &str) -> Result<Duration, String> {
     let least = Claimed::STANDBY_TIMEOUT_MIN;
     let timeout = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
@@ -199,6 +206,10 @@ impl Arguments {
     /// Whether this invocation exports the LUN over NBD, rather than doing one task and exiting.
     pub(in super::super) const fn serves(&self) -> bool {
         !(self.status || self.release || self.migrate)
+    }
+
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.mode != ModeArgument::Shared
     }
 
     pub(super) fn standby_timeout(&self) -> Duration {

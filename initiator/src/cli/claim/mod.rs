@@ -2,6 +2,7 @@
 
 mod acquire;
 mod arguments;
+mod coordinator;
 mod device;
 mod guard;
 mod maintenance;
@@ -42,6 +43,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let mut signals = Signals::listen()?;
     let reporter = Reporter { json: arguments.connection.json };
     let lun = arguments.open().await?;
+    let may_release = coordinator::may_release(arguments, &lun).await;
     // Subscribe before the claim is granted, so that its loss cannot be missed.
     let events = lun.claim_events();
     let mut claiming: guard::Claiming<'_> = Box::pin(acquire(arguments, &lun, &reporter));
@@ -78,6 +80,9 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             left.and(Err(Failure { exit: Exit::Conflict, message }))
         }
     };
+    if result.is_ok() {
+        coordinator::check(&lun, may_release).await;
+    }
     // Log out with a timeout, because the target may be unresponsive.
     drop(timeout(ENDING, lun.close()).await);
     result
