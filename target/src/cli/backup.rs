@@ -320,9 +320,9 @@ fn restore(args: &RestoreArgs, console: &Console, observer: Observer<'_>) -> Res
     } else {
         (
             Fencing::ReservationsLost,
-            "a node may have been fenced after the backup, so each writable LUN reports its reservations as lost and refuses I/O. \
-             Replace them with `lunkeep-initiator pr replace-lost URL --key KEY --type TYPE`, or for claims with `lunkeep-initiator \
-             claim URL --force -- true`. If no node was ever fenced, restore with --clear-reservations instead",
+            "a node may have been fenced after the backup, so each writable LUN except a coordinator refuses I/O until \
+             `lunkeep-initiator pr replace-lost URL --key KEY --type TYPE`, or for claims `lunkeep-initiator claim URL --force \
+             -- true`. If all nodes are stopped, restore with --clear-reservations instead",
         )
     };
     let options = Options { number: args.backup, fencing, listen: args.listen, force: args.force };

@@ -11,6 +11,7 @@
 //!   earlier one was read from, or if their contents were compared.
 
 pub mod config;
+mod coordinator;
 pub mod create;
 pub mod directory;
 pub mod error;

@@ -78,6 +78,36 @@ fn node_fenced_after_backup_stays_fenced_after_restore() {
 }
 
 #[test]
+fn only_a_lun_with_nothing_but_a_coordinator_record_is_restored_as_a_coordinator() {
+    let folder = Folder::new();
+    let mut record = [0; 512];
+    record[..8].copy_from_slice(b"LKCOORD1");
+    let target = serve(&folder, &["coordinator.vhdx,size=4M", "reused.vhdx,size=4M"]);
+    let mut peer = target.login(1);
+    for (lun, lba) in [(0, 0), (1, 0), (1, 8191)] {
+        peer.is_ready(lun);
+        assert_eq!(peer.write_blocks(lun, lba, &record, 512).status, 0);
+    }
+    drop(peer);
+    create(&folder, &target, "dir");
+    target.stop();
+
+    for (to, flags, expected) in
+        [("same", "", [Some(record), None]), ("copy", "--new-identities", [Some([0; 512]), Some(record)])]
+    {
+        let target = restored(&folder, to, flags);
+        let first_blocks = [0, 1].map(|lun| {
+            let output = folder.name(&format!("{to}-{lun}"));
+            let read =
+                PROGRAMS.initiator_in(&folder, &["read", &target.url(lun), "-o", &output, "--length", "512"]);
+            read.success().then(|| <[u8; 512]>::try_from(fs::read(output).unwrap()).unwrap())
+        });
+        assert_eq!(first_blocks, expected, "{to}");
+        target.stop();
+    }
+}
+
+#[test]
 fn claim_epoch_is_not_reused_after_restore() {
     for layout in ["whole-disk", "last-mib"] {
         let folder = Folder::new();

@@ -20,7 +20,7 @@ use super::image::{self, NewImage, Scope};
 use super::manifest::Manifest;
 use super::model::SavedDisk;
 use super::verify::Checker;
-use super::{Observer, config};
+use super::{Observer, config, coordinator};
 use crate::backend::file::HostEnvironment;
 use crate::backend::file::host_file::mark;
 use crate::image::{Disk, DiskError, Environment as _};
@@ -153,9 +153,14 @@ fn restore_lun(
 ) -> Result<(), BackupError> {
     let new = NewImage { leaves_margin: false, ..NewImage::begin(path)? };
     new.format(disk, None)?;
-    new.fill(&image::open_saved(source)?, Scope::Differences, observer)?;
+    let saved = image::open_saved(source)?;
+    new.fill(&saved, Scope::Differences, observer)?;
+    let is_coordinator = coordinator::is_coordinator(&*saved.disk).map_err(at(source))?;
     let mut area = disk.state.area().ok_or("its metadata area is not valid").map_err(at(source))?;
     let (naa, serial) = if fencing == Fencing::NewIdentities {
+        if is_coordinator {
+            coordinator::clear(&*new.open()?).map_err(at(path))?;
+        }
         let random = getrandom::u64().map_err(|error| error.to_string()).map_err(at(path))?;
         let naa = Naa::generate(random.to_be_bytes());
         (naa, naa.to_string())
@@ -168,8 +173,8 @@ fn restore_lun(
         }
         (disk.state.naa.parse().map_err(at::<String>(source))?, disk.state.serial.clone())
     };
-    let (parameters, is_lost) =
-        (disk.state.parameters.as_deref(), fencing == Fencing::ReservationsLost && disk.fenceable);
+    let parameters = disk.state.parameters.as_deref();
+    let is_lost = fencing == Fencing::ReservationsLost && disk.fenceable && !is_coordinator;
     let is_new = fencing == Fencing::NewIdentities;
     LunFolder::restore(path, new.id(), RestoredState { naa, serial, is_new, parameters, area, is_lost })?;
     if is_lost {
