@@ -39,15 +39,12 @@ impl Browser {
     /// When it does not start.
     pub fn start(program: &str, folder: &Path) -> Self {
         let mut command = Command::new(program);
+        // Chromium refuses to start its sandbox as root.
+        command.args(rustix::process::geteuid().is_root().then_some("--no-sandbox"));
         command
-            .args([
-                "--headless=new",
-                "--no-sandbox",
-                "--disable-gpu",
-                "--disable-dev-shm-usage",
-                "--no-first-run",
-            ])
-            .args(["--disable-background-networking", "--hide-scrollbars", "--remote-debugging-port=0"])
+            .args(["--headless=new", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run"])
+            .args(["--disable-background-networking", "--disable-component-update", "--disable-sync"])
+            .args(["--disable-quic", "--hide-scrollbars", "--remote-debugging-port=0"])
             .arg(format!("--user-data-dir={}", folder.display()))
             .arg("about:blank");
         let process = Daemon::start(&mut command);
@@ -120,6 +117,45 @@ impl Browser {
             );
             std::thread::sleep(Duration::from_millis(50));
         }
+    }
+
+    /// The visible text of the first element that matches a CSS selector.
+    #[track_caller]
+    pub fn text(&mut self, selector: &str) -> String {
+        self.value(&format!("{}.innerText", element(selector))).as_str().unwrap_or_default().into()
+    }
+
+    /// Waits until the visible text of an element contains `text`.
+    #[track_caller]
+    pub fn wait_for_text(&mut self, selector: &str, text: &str) {
+        self.wait(&format!("{}.innerText.includes({})", element(selector), json!(text)));
+    }
+
+    /// A property of each element that matches a CSS selector.
+    #[track_caller]
+    pub fn each(&mut self, selector: &str, property: &str) -> Value {
+        self.value(&format!("[...document.querySelectorAll({})].map(own => own.{property})", json!(selector)))
+    }
+
+    /// Sets the value of an input.
+    #[track_caller]
+    pub fn set(&mut self, selector: &str, value: &str) {
+        self.value(&format!("{}.value = {}", element(selector), json!(value)));
+    }
+
+    /// Waits until an element is visible and not covered, and clicks it.
+    #[track_caller]
+    pub fn click(&mut self, selector: &str) {
+        // One expression, because the page may move the element at any time.
+        self.wait(&format!(
+            "(own => {{
+                own.scrollIntoView({{ block: 'center' }});
+                const {{ x, y, width, height }} = own.getBoundingClientRect();
+                const hit = document.elementFromPoint(x + width / 2, y + height / 2);
+                return own.contains(hit) && !own.disabled && (hit.click(), true);
+            }})({})",
+            element(selector)
+        ));
     }
 
     /// A PNG screenshot of the whole page.
@@ -206,6 +242,10 @@ impl Browser {
         self.stream.read_exact(&mut bytes).unwrap_or_else(|error| panic!("{error}: {}", self.process));
         bytes
     }
+}
+
+fn element(selector: &str) -> String {
+    format!("document.querySelector({})", json!(selector))
 }
 
 fn base64(text: &str) -> Vec<u8> {

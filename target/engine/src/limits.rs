@@ -73,7 +73,7 @@ pub const COPIES_PER_SESSION_MAX: u16 = 16;
 /// commands; initiators that support the request log out at once.
 pub const LOGOUT_SECONDS: u16 = 2;
 
-/// Events kept for `ctl events` and the status page, at about 500 bytes each. Enough for a night of frequent
+/// Events kept for `ctl events` and the status page, at about 700 bytes each. Enough for a night of frequent
 /// reconnects.
 pub const EVENTS_KEPT_MAX: usize = 2048;
 

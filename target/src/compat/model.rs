@@ -81,3 +81,74 @@ pub struct Reload {
     /// Show changes without applying them.
     pub check: bool,
 }
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sessions {
+    pub sessions: Vec<Session>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Session {
+    pub session: u16,
+    pub initiator: String,
+    pub isid: String,
+    pub target: Option<String>,
+    pub portal_group: Option<u16>,
+    pub peer: String,
+    pub since: String,
+    pub connections: usize,
+    pub tasks: usize,
+    pub luns: Vec<u16>,
+    pub commands: u64,
+    pub failed: u64,
+    pub conflicts: u64,
+    pub bytes_read: u64,
+    pub bytes_written: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reservations {
+    pub luns: Vec<ReservedLun>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReservedLun {
+    pub lun: String,
+    pub path: PathBuf,
+    pub generation: u32,
+    #[serde(rename = "type")]
+    pub kind: Option<u8>,
+    pub type_name: Option<String>,
+    pub holder: Option<String>,
+    pub claim: Option<Claim>,
+    pub lost: bool,
+    pub registrations: Vec<Registration>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
+    pub initiator: String,
+    pub isid: String,
+    pub target_port: String,
+    pub key: String,
+    pub holds: bool,
+    pub logged_in: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Events {
+    pub events: Vec<Event>,
+    pub last: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    pub number: u64,
+    pub time: String,
+    pub kind: String,
+    pub subject: String,
+    pub initiator: String,
+    pub text: String,
+    pub ownership: bool,
+    pub holder: Option<String>,
+}

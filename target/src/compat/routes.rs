@@ -39,10 +39,22 @@ fn current(method: &Method, path: &str) -> Option<&'static crate::http::routes::
     crate::http::routes::ROUTES.iter().find(|route| route.method == method && route.path == path)
 }
 
-fn run(method: &Method, path: &str, manager: Arc<Manager>, request: &Value) -> Answer {
+fn run(
+    method: &Method,
+    path: &str,
+    manager: Arc<Manager>,
+    request: &Value,
+    schema: &'static Schema,
+) -> Answer {
     let refusal = match current(method, path).map(|route| (route.start)(manager, Input::new(request, false)))
     {
-        Some(Ok(answer)) => return answer,
+        Some(Ok(answer)) => {
+            return Box::pin(async move {
+                let mut response = answer.await?;
+                Object(schema).prune(&mut response);
+                Ok(response)
+            });
+        }
         Some(Err(error)) => ApiError::malformed(error.to_string()),
         None => ApiError::absent(format!("there is no {path}")),
     };
@@ -62,7 +74,7 @@ macro_rules! routes {
             question: &$question,
             answer: &$answer,
             public: matches!($path.as_bytes(), b"/health"),
-            run: |manager, request| run(&Method::$method, $path, manager, &request),
+            run: |manager, request| run(&Method::$method, $path, manager, &request, &$answer),
             question_type: |value| checked(&$question, value),
             answer_type: |value| checked(&$answer, value),
         }),*];
@@ -339,5 +351,15 @@ mod tests {
         }
         let body = json!({"name": "t", "alias": null, "luns": [{"path": 1}]});
         assert_eq!(AddTarget.check(&body).unwrap_err(), "`luns[0].path` must be text, not a number");
+    }
+
+    #[test]
+    fn responses_fit_the_frozen_schema_only_without_later_fields() {
+        let event = json!({"number": 1, "time": "", "kind": "", "subject": "", "initiator": "", "text": "",
+                           "ownership": false, "summary": "a logged in"});
+        let mut response = json!({"events": [event], "last": 1});
+        assert!(Events.check(&response).unwrap_err().contains("summary"));
+        Object(&Events).prune(&mut response);
+        assert_eq!(Events.check(&response), Ok(()));
     }
 }

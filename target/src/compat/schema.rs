@@ -33,6 +33,18 @@ pub struct Schema {
 }
 
 impl Shape {
+    /// Removes the fields that later releases have added.
+    pub(super) fn prune(&self, value: &mut Value) {
+        match (self, value) {
+            (Self::List(shape), Value::Array(items)) => items.iter_mut().for_each(|item| shape.prune(item)),
+            (Self::Object(schema), Value::Object(members)) => members.retain(|name, member| {
+                let field = schema.fields.iter().find(|field| field.name == name);
+                field.inspect(|field| field.shape.prune(member)).is_some()
+            }),
+            _ => {}
+        }
+    }
+
     fn validate(&self, value: &Value) -> Result<(), Invalid> {
         let input = Input::new(value, false);
         match self {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper::header::{
-    ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY,
-    WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+    ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, HeaderValue,
+    REFERRER_POLICY, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
@@ -202,7 +202,12 @@ async fn answer_to(
         user.admit();
     }
     let value = done??;
-    Ok(respond(StatusCode::OK, &value))
+    let mut response = respond(StatusCode::OK, &value);
+    // The status page learns from this whether its token may make changes.
+    if rights == Rights::All {
+        response.headers_mut().extend(allow(path));
+    }
+    Ok(response)
 }
 
 /// Returns a copy of `request` with secrets hidden, for logging. A valid request has a secret only in a
@@ -238,6 +243,10 @@ fn methods_of(path: &str) -> String {
     let pages = PAGES.iter().filter(|page| page.path == path).map(|_| "GET");
     let routes = ROUTES.iter().filter(|route| route.path == path).map(|route| route.method.as_str());
     pages.chain(routes).collect::<Vec<_>>().join(", ")
+}
+
+fn allow(path: &str) -> Option<(HeaderName, HeaderValue)> {
+    HeaderValue::try_from(methods_of(path)).ok().map(|methods| (ALLOW, methods))
 }
 
 /// Reads the query of a GET, or the body of a POST.
@@ -278,9 +287,7 @@ fn refused(refusal: &ApiError, path: &str) -> Response<Full<Bytes>> {
     let mut response = respond(refusal.status, &Body { error: refusal.reason.clone() });
     let header = match refusal.status {
         StatusCode::UNAUTHORIZED => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
-        StatusCode::METHOD_NOT_ALLOWED => {
-            HeaderValue::try_from(methods_of(path)).ok().map(|methods| (ALLOW, methods))
-        }
+        StatusCode::METHOD_NOT_ALLOWED => allow(path),
         _ => None,
     };
     response.headers_mut().extend(header);
@@ -300,20 +307,20 @@ fn respond(status: StatusCode, value: &impl serde::Serialize) -> Response<Full<B
 
 fn show(page: &Page, manager: &Manager) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(match page.content {
-        Content::Status => Bytes::from_static(include_bytes!("status.html")),
+        Content::Fixed(text) => Bytes::from_static(text.as_bytes()),
         Content::Metrics => metrics::of(manager).into(),
-        Content::OpenApi => Bytes::from_static(include_bytes!("../../testdata/openapi.json")),
     }));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(page.content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    // Forbid external resources: the status page is self-contained and contacts only this server.
+    // The status page may hold the administrator's token, so it runs no inline script, contacts only this
+    // server, and cannot be framed by another site.
     headers.insert(
         CONTENT_SECURITY_POLICY,
         HeaderValue::from_static(
-            "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; img-src data:; connect-src 'self'; \
+            "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
              base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
         ),
     );

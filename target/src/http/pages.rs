@@ -11,15 +11,15 @@ pub(super) struct Page {
 }
 
 pub(super) enum Content {
-    Status,
+    /// Text that is built into the program.
+    Fixed(&'static str),
     Metrics,
-    OpenApi,
 }
 
 impl Page {
     /// Whether the page is served over TCP without a token, because it reveals nothing about this server.
     pub(super) fn is_public(&self) -> bool {
-        matches!(self.content, Content::Status | Content::OpenApi)
+        matches!(self.content, Content::Fixed(_))
     }
 }
 
@@ -29,7 +29,31 @@ pub(super) static PAGES: &[Page] = &[
         #[cfg(test)]
         summary: "The status page, for a browser",
         content_type: "text/html; charset=utf-8",
-        content: Content::Status,
+        content: Content::Fixed(include_str!("status/index.html")),
+    },
+    Page {
+        path: "/status.css",
+        #[cfg(test)]
+        summary: "The status page's style sheet",
+        content_type: "text/css; charset=utf-8",
+        content: Content::Fixed(include_str!("status/style.css")),
+    },
+    Page {
+        path: "/status.js",
+        #[cfg(test)]
+        summary: "The status page's script",
+        content_type: "text/javascript; charset=utf-8",
+        content: Content::Fixed(concat!(
+            include_str!("status/display.js"),
+            include_str!("status/client.js"),
+            include_str!("status/controls.js"),
+            include_str!("status/storage.js"),
+            include_str!("status/sessions.js"),
+            include_str!("status/charts.js"),
+            include_str!("status/timeline.js"),
+            include_str!("status/events.js"),
+            include_str!("status/main.js"),
+        )),
     },
     Page {
         path: "/metrics",
@@ -43,6 +67,6 @@ pub(super) static PAGES: &[Page] = &[
         #[cfg(test)]
         summary: "This description",
         content_type: "application/json",
-        content: Content::OpenApi,
+        content: Content::Fixed(include_str!("../../testdata/openapi.json")),
     },
 ];

@@ -127,6 +127,10 @@ pub(crate) struct Lun {
     /// Whether all I/O is refused until an initiator replaces the lost reservations.
     #[serde(default)]
     pub(crate) reservations_lost: bool,
+    /// The node that uses the LUN, or `all registrants`; null if it is free or released.
+    pub(crate) used_by: Option<String>,
+    /// The reservation in words, such as `held by b for group data`; null if there is none.
+    pub(crate) summary: Option<String>,
 }
 
 /// The health of a LUN.

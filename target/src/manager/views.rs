@@ -25,6 +25,8 @@ use crate::server::{LunStatus, TargetStatus};
 use crate::settings::spec::LunAddress;
 use crate::store::audit::timestamp;
 use crate::tasks;
+use crate::telemetry::ports::Ports;
+use crate::telemetry::summary::Holding;
 
 /// Default number of history entries.
 const HISTORY_DEFAULT: usize = 100;
@@ -79,6 +81,7 @@ impl Manager {
 
     fn target_view(&self, target: TargetStatus) -> health::Target {
         let own = self.inventory.luns_of(&target.name);
+        let events = self.server.events();
         let luns = target.luns.iter().filter_map(|status| {
             let lun = own.get(&status.number)?;
             let is_unusable = lun.disk.with_nbd(|backend| backend.is_unusable()) == Some(true);
@@ -114,7 +117,16 @@ impl Manager {
                 naa: lun.reported_naa(),
                 counted: counted(&status.totals),
             };
-            Some(health::Lun { lun, health, io, gateway, reservations_lost: status.record.lost })
+            let holding = Holding::of(&status.record);
+            Some(health::Lun {
+                lun,
+                health,
+                io,
+                gateway,
+                reservations_lost: status.record.lost,
+                used_by: holding.user(&events.ports),
+                summary: holding.describe(&events.ports),
+            })
         });
         let failed = self.inventory.failed_luns().into_iter().filter(|(at, _)| at.target == target.name);
         let failed = failed.map(|(at, lun)| health::FailedLun {
@@ -142,7 +154,10 @@ impl Manager {
     }
 
     pub(crate) async fn sessions(&self, _: model::Nothing) -> Result<model::Sessions, ApiError> {
+        let ports = &self.server.events().ports;
         let sessions = self.server.sessions().into_iter().map(|session| {
+            let target = session.target.as_ref();
+            let name = target.map(|target| ports.name(&session.initiator, target));
             let totals = session.totals;
             let failed =
                 totals.check_conditions + totals.reservation_conflicts + totals.busy + totals.aborted;
@@ -162,6 +177,9 @@ impl Manager {
                 conflicts: totals.reservation_conflicts,
                 bytes_read: totals.bytes_out,
                 bytes_written: totals.bytes_in,
+                node: name.as_ref().map(|name| name.node.clone()),
+                group: name.and_then(|name| name.group),
+                fenced: target.is_some_and(|target| ports.is_fenced(&session.initiator, target)),
             }
         });
         Ok(model::Sessions { sessions: sessions.collect() })
@@ -181,6 +199,7 @@ impl Manager {
         let sessions = self.server.sessions().into_iter();
         let here: BTreeSet<_> =
             sessions.filter_map(|session| Some((session.initiator, session.target?))).collect();
+        let ports = &self.server.events().ports;
         let mut luns = Vec::new();
         let targets = self.server.targets();
         self.claims.refresh(&self.inventory, &targets).await;
@@ -195,7 +214,7 @@ impl Manager {
                 let path = named.lun.image().spec.path.clone();
                 let is_here = |nexus: &Nexus| here.contains(&(nexus.initiator.clone(), nexus.target.clone()));
                 let claim = self.claims.of(named.lun.naa, &status.record);
-                let lun = reserved_lun(address.to_string(), path, &status.record, is_here);
+                let lun = reserved_lun(address.to_string(), path, &status.record, ports, is_here);
                 luns.push(model::ReservedLun { claim, ..lun });
             }
         }
@@ -233,19 +252,22 @@ impl Manager {
             // A timeout is not an error: the response then lists no events.
             let _ = tokio::time::timeout(patience, events.wait(after)).await;
         }
-        let mut found = events.named_after(after);
-        let last = found.last().map_or(after.min(events.last()), |(event, _)| event.number);
+        let mut found = events.entries_after(after);
+        let last = found.last().map_or(after.min(events.last()), |event| event.number);
         let surplus = found.len().saturating_sub(request.limit.unwrap_or(usize::MAX));
         found.drain(..surplus);
-        let events = found.into_iter().map(|(event, kind)| model::Event {
+        let events = found.into_iter().map(|event| model::Event {
             number: event.number,
             time: timestamp(event.time),
-            kind: kind.into(),
+            kind: event.kind.into(),
             subject: event.subject,
             initiator: event.initiator,
             text: event.text,
             ownership: event.holder.is_some(),
             holder: event.holder.flatten(),
+            summary: Some(event.summary.text),
+            routine: event.summary.is_routine,
+            used_by: event.used_by,
         });
         Ok(model::Events { events: events.collect(), last })
     }
@@ -268,6 +290,7 @@ fn reserved_lun(
     lun: String,
     path: std::path::PathBuf,
     record: &Record,
+    ports: &Ports,
     is_here: impl Fn(&Nexus) -> bool,
 ) -> model::ReservedLun {
     let reservation = record.reservation.as_ref();
@@ -281,6 +304,7 @@ fn reserved_lun(
             Holder::One(holder) => holder == nexus,
         }),
         logged_in: is_here(nexus),
+        node: Some(ports.name(&nexus.initiator, &nexus.target).node),
     });
     model::ReservedLun {
         lun,

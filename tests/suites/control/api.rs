@@ -235,7 +235,7 @@ fn every_route_matches_openapi() {
         assert_matches_openapi(method, &path, &reply);
         left.remove(&(path.split('?').next().unwrap().to_owned(), method.to_lowercase()));
     }
-    for page in ["/", "/metrics", "/openapi.json"] {
+    for page in ["/", "/status.css", "/status.js", "/metrics", "/openapi.json"] {
         let reply = local(&served).ask("GET", page, None);
         let kinds = document["paths"][page]["get"]["responses"]["200"]["content"].as_object().unwrap();
         let kind = kinds.keys().next().unwrap();
@@ -335,7 +335,7 @@ fn tcp_listener_requires_token() {
         let change =
             Door::Web(served.target.web(), token).ask("POST", "/v1/luns/remove", Some(r#"{"lun": "0"}"#));
         assert_eq!(change.status, 401);
-        for public in ["/", "/health", "/openapi.json"] {
+        for public in ["/", "/status.css", "/status.js", "/health", "/openapi.json"] {
             let reply = ask(token, public);
             assert!(reply.status == 200 && !reply.body.contains("a.vhdx"), "{public}");
         }
@@ -533,7 +533,7 @@ fn events_report_change_of_reservation_holder() {
     };
     assert!(text(&["reservations"]).contains(&holder));
     assert!(text(&["reservations", "0", "--history", "1"]).contains("PREEMPT"));
-    assert!(text(&["events", "--last", "1"]).contains("holder now"));
+    assert!(text(&["events", "--all", "--last", "1"]).contains("holder now"));
     drop((a, b));
     served.target.stop();
 }
@@ -565,7 +565,7 @@ fn watch_prints_only_changes() {
     let watch = Daemon::start(&mut command);
     watch.wait_for_output(|lines| (lines == [r#"{"sessions":[]}"#]).then_some(()));
     let mut events = Command::new(PROGRAMS.target);
-    events.args(["ctl", "--watch", "--socket", served.target.socket(), "events"]);
+    events.args(["ctl", "--watch", "--socket", served.target.socket(), "events", "--all"]);
     let events = Daemon::start(&mut events);
     let peer = login(&served, 1);
     watch.wait_for_output(|lines| lines.iter().any(|line| line.contains("0x800000000001")).then_some(()));

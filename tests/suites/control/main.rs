@@ -13,6 +13,7 @@ mod removals;
 mod save;
 mod sources;
 mod stalls;
+mod summaries;
 mod trace;
 mod unresponsive;
 

@@ -15,7 +15,9 @@ use crate::device::TaskId;
 use crate::lun::unit::{Draining, Ended};
 use crate::session::{LogoutEnds, LostTask, Session};
 use crate::tasks;
-use crate::telemetry::events::EventKind;
+use crate::telemetry::events::{Entry, EventKind};
+use crate::telemetry::ports::Ending;
+use crate::telemetry::summary::{self, Summary};
 
 /// Keeps a session open during a login that joins it. The login may be reinstating the session's only
 /// connection (RFC 7143 §6.3.4).
@@ -84,10 +86,40 @@ async fn close_if_over(session: &SessionHandle, shared: &Arc<Shared>) -> bool {
     shared.sessions.remove(session);
     if !session.closed.send_replace(true) {
         tracing::info!(initiator = %session.initiator, "session ended");
-        let target = session.target.as_ref().map(|port| port.name.to_string()).unwrap_or_default();
-        shared.events.record(EventKind::Session, target, &session.initiator, "session ended");
+        report_end(shared, session);
     }
     true
+}
+
+pub(super) fn report_login(shared: &Shared, session: &SessionHandle, alias: Option<&str>) {
+    let (text, summary) = match &session.target {
+        Some(port) => {
+            ("session began", summary::login(&shared.events.ports, &session.initiator, port, alias))
+        }
+        None => ("discovery session began", summary::discovery("discovery session began")),
+    };
+    report(shared, session, text, summary);
+}
+
+fn report_end(shared: &Shared, session: &SessionHandle) {
+    let ending = if session.has_left.load(Ordering::Relaxed) {
+        Ending::Logout
+    } else if session.is_evicted.load(Ordering::Relaxed) {
+        Ending::Eviction
+    } else {
+        Ending::Loss
+    };
+    let summary = match &session.target {
+        Some(port) => summary::logout(&shared.events.ports, &session.initiator, port, ending),
+        None => summary::discovery("discovery session ended"),
+    };
+    report(shared, session, "session ended", summary);
+}
+
+fn report(shared: &Shared, session: &SessionHandle, text: &str, summary: Summary) {
+    let target = session.target.as_ref().map(|port| port.name.to_string()).unwrap_or_default();
+    let entry = Entry::new(EventKind::Session.name(), target, session.initiator.to_string(), text.into());
+    shared.events.push(Entry { summary, ..entry });
 }
 
 /// Aborts the tasks of a lost connection, and returns those with writes in flight. Event processing is paused

@@ -289,9 +289,7 @@ async fn begin(
                 moves::follow(shared, &session, wire.route);
                 let link = session.lead(connection, source);
                 shared.counters.sessions_begun.fetch_add(1, Ordering::Relaxed);
-                let target = session.target.as_ref().map(|port| port.name.to_string()).unwrap_or_default();
-                let text = if target.is_empty() { "discovery session began" } else { "session began" };
-                shared.events.record(EventKind::Session, target, &session.initiator, text);
+                lifecycle::report_login(shared, &session, outcome.initiator_alias.as_deref());
                 return Ok((session, link));
             }
             Admission::Full(refusal) => return Err(refusal),

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use super::audit::Audit;
 use super::config::ReservationConfig;
@@ -14,7 +14,8 @@ use crate::device::{FenceFailure, ReservationEvent};
 use crate::image::Storage;
 use crate::store::{LunStateStore, Version};
 use crate::tasks;
-use crate::telemetry::events::{Event, EventKind, Events};
+use crate::telemetry::events::{Entry, EventKind, Events};
+use crate::telemetry::summary::{Change, Holding};
 
 /// Per-unit limit on reservation changes whose reports are delayed until all gateways enforce them.
 const PENDING_MAX: usize = 256;
@@ -33,7 +34,8 @@ pub struct Reports {
 /// The reservation changes that are not reported yet because some gateway may not enforce them, oldest first.
 #[derive(Debug, Default)]
 struct Pending {
-    events: VecDeque<(Version, ReservationEvent)>,
+    /// Each change, with who used the LUN before it.
+    events: VecDeque<(Version, ReservationEvent, Holding)>,
     /// Pairs of a version that not all gateways enforce yet, and the older reservation record that status
     /// queries return in the meantime.
     records: VecDeque<(Version, Arc<Record>)>,
@@ -60,8 +62,8 @@ impl Reports {
         let enforced = self.enforced();
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         pending.records.retain(|(version, _)| version.0 > enforced);
-        let due = pending.events.iter().take_while(|(version, _)| version.0 <= enforced).count();
-        pending.events.drain(..due).for_each(|(_, event)| self.emit(event, Ok(())));
+        let due = pending.events.iter().take_while(|(version, ..)| version.0 <= enforced).count();
+        pending.events.drain(..due).for_each(|(_, event, before)| self.emit(event, Ok(before)));
         pending
     }
 
@@ -85,14 +87,19 @@ impl Reports {
 
     /// Queues a successful reservation change, to be reported once all gateways enforce `version`. Returns
     /// without waiting for the gateways.
-    pub(super) async fn succeeded(self: &Arc<Self>, version: Version, event: ReservationEvent) {
+    pub(super) async fn succeeded(
+        self: &Arc<Self>,
+        version: Version,
+        event: ReservationEvent,
+        before: Holding,
+    ) {
         {
             let events = &mut self.pending().events;
             if events.len() == PENDING_MAX {
                 events.pop_front();
                 tracing::error!(lun = %self.lun, "a reservation change is not reported: too many wait for other gateways");
             }
-            events.push_back((version, event));
+            events.push_back((version, event, before));
         }
         {
             let mut pending = self.pending();
@@ -117,12 +124,26 @@ impl Reports {
         }
     }
 
-    fn emit(&self, event: ReservationEvent, outcome: Result<(), FenceFailure>) {
+    /// Reports a change. `outcome` has who used the LUN before it, or why it failed.
+    fn emit(&self, event: ReservationEvent, outcome: Result<Holding, FenceFailure>) {
+        let ports = &self.events.ports;
+        let change = Change { ports, lun: &self.lun, event: &event };
+        let (summary, used_by) = match &outcome {
+            Ok(before) => (change.succeeded(before), Holding::of(&event.record).user(ports)),
+            Err(_) => (change.failed(), None),
+        };
+        let outcome = outcome.map(drop);
         log_change(&self.lun, &event, outcome);
-        self.events.add(to_event(&self.lun, &event, outcome));
+        self.events.push(Entry { summary, used_by, ..to_entry(&self.lun, &event, outcome) });
         if let Some(audit) = &self.audit {
             audit.append(event, outcome);
         }
+    }
+}
+
+impl Drop for Reports {
+    fn drop(&mut self) {
+        self.events.ports.lift_fences(&self.lun);
     }
 }
 
@@ -139,7 +160,7 @@ async fn poll(reports: Weak<Reports>) {
 }
 
 /// Builds the event for a reservation change.
-fn to_event(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Event {
+fn to_entry(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Entry {
     let removed = event.removed.iter().map(|(nexus, _)| nexus.initiator.to_string()).collect::<Vec<_>>();
     let mut text = event.action.to_owned();
     if !removed.is_empty() && outcome.is_ok() {
@@ -155,15 +176,9 @@ fn to_event(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailur
         Holder::AllRegistrants => "all registrants".into(),
         Holder::One(nexus) => nexus.initiator.to_string(),
     });
-    Event {
-        number: 0,
-        time: SystemTime::now(),
-        kind: EventKind::Reservation,
-        initiator: event.nexus.initiator.to_string(),
-        subject: lun.to_owned(),
-        text,
-        holder: outcome.is_ok().then_some(holder),
-    }
+    let entry =
+        Entry::new(EventKind::Reservation.name(), lun.into(), event.nexus.initiator.to_string(), text);
+    Entry { holder: outcome.is_ok().then_some(holder), ..entry }
 }
 
 pub(super) fn log_change(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {

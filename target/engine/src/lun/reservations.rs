@@ -27,6 +27,7 @@ use crate::device::{
     Fence, FenceFailure, LogicalUnit, Recorded, RemoteChange, ReservationEvent, Resumed, Step, TaskId,
 };
 use crate::tasks;
+use crate::telemetry::summary::Holding;
 
 /// Starts draining the I/O of the nexuses that a command such as PREEMPT fences. `waits` lists that I/O, and
 /// was collected under the same state machine lock in which the command started the fence.
@@ -128,6 +129,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
         tasks::spawn(async move { recording.end(outcome) });
         return;
     }
+    let holding = Holding::of(unit.lock().reservation_record());
     let deadline = unit.keeper.record_deadline(task, unit.context.drain_timeout);
     let (runtime, timing, event) = (Handle::current(), Arc::new(Timing::new()), change.event.clone());
     let (writing, written) = oneshot::channel::<()>();
@@ -170,7 +172,7 @@ pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
                     // Once a change is stored where other gateways can read it, it takes effect even if its
                     // command fails, so report it as applied.
                     if outcome.is_ok() || is_stored {
-                        reports.succeeded(version, event).await;
+                        reports.succeeded(version, event, holding).await;
                     }
                     recording.end(outcome);
                     drop(held);

@@ -1,12 +1,17 @@
 //! A ring buffer of recent events for operators: sessions, reservations and configuration changes. Events are
 //! numbered consecutively from 1, so a reader can detect missed ones. Writers never wait for readers.
 
+mod compat;
+
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use tokio::sync::watch;
 
+pub use self::compat::Event;
+use super::ports::Ports;
+use super::summary::{self, Summary};
 use crate::limits::EVENTS_KEPT_MAX;
 
 /// The category of an event.
@@ -36,72 +41,75 @@ impl EventKind {
 }
 
 /// An entry in the event log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
-    /// Its sequence number.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Entry {
     pub number: u64,
-    /// The time of the event.
     pub time: SystemTime,
-    /// Its kind.
-    pub kind: EventKind,
+    /// The name of an [`EventKind`], `health` or `gateway`.
+    pub kind: &'static str,
     /// The initiator port concerned, or empty.
     pub initiator: String,
     /// The target or LUN, or empty.
     pub subject: String,
-    /// A description, without a final full stop.
+    /// The event in the terms of SCSI and iSCSI.
     pub text: String,
+    pub summary: Summary,
     /// For a reservation event, the holder afterwards. `Some(None)` means that there is no reservation.
     pub holder: Option<Option<String>>,
+    /// For a reservation event, the name of the node that uses the LUN afterwards.
+    pub used_by: Option<String>,
+}
+
+impl Entry {
+    /// An event that happens now.
+    pub(crate) fn new(kind: &'static str, subject: String, initiator: String, text: String) -> Self {
+        let summary = summary::plain(&subject, &text);
+        let time = SystemTime::now();
+        Self { number: 0, time, kind, initiator, subject, text, summary, holder: None, used_by: None }
+    }
 }
 
 /// The log of recent events.
 #[derive(Debug)]
 pub struct Events {
-    /// Each event with its kind name, which may be one that [`EventKind`] lacks.
-    ring: Mutex<VecDeque<(Event, &'static str)>>,
+    ring: Mutex<VecDeque<Entry>>,
     last: watch::Sender<u64>,
+    #[doc(hidden)]
+    pub ports: Ports,
 }
 
 impl Default for Events {
     fn default() -> Self {
-        Self { ring: Mutex::default(), last: watch::Sender::new(0) }
+        Self { ring: Mutex::default(), last: watch::Sender::new(0), ports: Ports::default() }
     }
 }
 
 impl Events {
-    fn ring(&self) -> MutexGuard<'_, VecDeque<(Event, &'static str)>> {
+    fn ring(&self) -> MutexGuard<'_, VecDeque<Entry>> {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Adds an event and assigns its number.
-    pub fn add(&self, event: Event) {
-        let kind = event.kind.name();
-        self.add_named(event, kind);
     }
 
     /// Adds an event of the kind `health`. [`Events::after`] shows it as [`EventKind::Fault`].
     pub fn health_changed(&self, lun: impl ToString, text: String) {
-        self.add_for_lun("health", lun.to_string(), text);
+        self.push(Entry::new("health", lun.to_string(), String::new(), text));
     }
 
     /// Like `health_changed`, for the kind `gateway`.
     pub fn gateway_changed(&self, lun: impl ToString, text: String) {
-        self.add_for_lun("gateway", lun.to_string(), text);
+        self.push(Entry::new("gateway", lun.to_string(), String::new(), text));
     }
 
-    fn add_for_lun(&self, name: &'static str, subject: String, text: String) {
-        let (time, kind) = (SystemTime::now(), EventKind::Fault);
-        let event = Event { number: 0, time, kind, initiator: String::new(), subject, text, holder: None };
-        self.add_named(event, name);
-    }
-
-    fn add_named(&self, event: Event, kind: &'static str) {
+    /// Adds an event and assigns its number.
+    pub(crate) fn push(&self, entry: Entry) {
         let mut ring = self.ring();
-        let number = ring.back().map_or(1, |(last, _)| last.number + 1);
+        let number = self.last() + 1;
         if ring.len() == EVENTS_KEPT_MAX {
-            ring.pop_front();
+            // Routine events go first, so that frequent logins cannot displace a failover.
+            let routine = ring.iter().take(EVENTS_KEPT_MAX / 2).position(|old| old.summary.is_routine);
+            ring.remove(routine.unwrap_or(0));
         }
-        ring.push_back((Event { number, ..event }, kind));
+        ring.push_back(Entry { number, ..entry });
         self.last.send_replace(number);
     }
 
@@ -113,30 +121,13 @@ impl Events {
         initiator: impl ToString,
         text: impl ToString,
     ) {
-        let (subject, initiator, text) = (subject.to_string(), initiator.to_string(), text.to_string());
-        self.add(Event { number: 0, time: SystemTime::now(), kind, initiator, subject, text, holder: None });
-    }
-
-    #[doc(hidden)]
-    pub fn tell(
-        &self,
-        kind: EventKind,
-        subject: impl ToString,
-        initiator: impl ToString,
-        text: impl ToString,
-    ) {
-        self.record(kind, subject, initiator, text);
+        self.push(Entry::new(kind.name(), subject.to_string(), initiator.to_string(), text.to_string()));
     }
 
     /// The retained events after number `after`, oldest first.
-    #[must_use]
-    pub fn after(&self, after: u64) -> Vec<Event> {
-        self.named_after(after).into_iter().map(|(event, _)| event).collect()
-    }
-
-    /// Like [`Events::after`], with each event's kind name.
-    pub fn named_after(&self, after: u64) -> Vec<(Event, &'static str)> {
-        self.ring().iter().filter(|(event, _)| event.number > after).cloned().collect()
+    #[doc(hidden)]
+    pub fn entries_after(&self, after: u64) -> Vec<Entry> {
+        self.ring().iter().filter(|entry| entry.number > after).cloned().collect()
     }
 
     /// The number of the latest event; 0 if there is none.
@@ -176,5 +167,20 @@ mod tests {
         assert_eq!((all.len(), all[0].number), (EVENTS_KEPT_MAX, 3));
         assert_eq!(all[0].text, "3");
         assert_eq!(events.after(EVENTS_KEPT_MAX as u64 + 1).len(), 1);
+    }
+
+    #[test]
+    fn routine_events_do_not_displace_others() {
+        for (is_routine, first) in [(true, 1), (false, 2)] {
+            let events = Events::default();
+            events.record(EventKind::Reservation, "", "", "takeover");
+            for _ in 0..EVENTS_KEPT_MAX {
+                let mut login = Entry::new("session", String::new(), String::new(), "login".into());
+                login.summary.is_routine = is_routine;
+                events.push(login);
+            }
+            let all = events.after(0);
+            assert_eq!((all.len(), all[0].number), (EVENTS_KEPT_MAX, first));
+        }
     }
 }

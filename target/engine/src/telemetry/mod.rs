@@ -3,3 +3,5 @@
 pub mod counters;
 pub mod events;
 pub mod log_limit;
+pub mod ports;
+pub mod summary;

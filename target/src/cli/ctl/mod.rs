@@ -136,6 +136,10 @@ struct EventsArgs {
     /// Show only this many of the most recent entries
     #[arg(long, value_name = "EVENTS")]
     last: Option<usize>,
+    /// Also show routine events, such as registrations and repeated logins, and the SCSI detail of each.
+    /// `--json` always includes both
+    #[arg(long)]
+    all: bool,
 }
 
 /// Refuse new logins and ask initiators to log out, for maintenance
@@ -283,16 +287,26 @@ impl CtlContext {
         answer
     }
 
-    /// Prints the events that a GET of `path` returns, then keeps polling for new events and printing them.
-    fn follow(&self, path: &str) -> Result<(), Failure> {
-        let mut answer: model::Events = self.fetch(path)?;
+    /// Prints the recent events. With `--watch`, keeps polling for new events and printing them.
+    fn events(&self, &EventsArgs { after, last, all }: &EventsArgs) -> Result<(), Failure> {
+        let mut path = format!("/v1/events?after={}", after.unwrap_or(0));
+        // The server's limit would count the routine events too.
+        path.extend(last.filter(|_| all || self.json).map(|last| format!("&limit={last}")));
+        if self.watch.is_none() {
+            return self.get(&path, |events| match show::events(events, all, last) {
+                lines if lines.is_empty() => "nothing happened".into(),
+                lines => lines.join("\n"),
+            });
+        }
+        let mut answer: model::Events = self.fetch(&path)?;
+        let mut limit = last;
         loop {
-            for event in &answer.events {
-                if self.json {
+            if self.json {
+                for event in &answer.events {
                     output::line(serde_json::to_string(event).map_err(Failure::invalid_response)?);
-                } else {
-                    output::row(show::event(event));
                 }
+            } else {
+                show::events(&answer, all, limit.take()).into_iter().for_each(output::row);
             }
             // After a server restart, fetch all events, because event numbers start over.
             let path = format!("/v1/events?after={}&wait={EVENTS_WAIT}", answer.last);
@@ -338,14 +352,7 @@ pub fn run(args: &CtlArgs) -> Exit {
                 let path = format!("/v1/reservations{}", asked.unwrap_or_default());
                 context.get::<model::Reservations>(&path, show::reservations)
             }
-            Command::Events(EventsArgs { after, last }) => {
-                let path = format!("/v1/events?after={}", after.unwrap_or(0));
-                let path = last.map_or(path.clone(), |last| format!("{path}&limit={last}"));
-                match context.watch {
-                    Some(_) => context.follow(&path),
-                    None => context.get::<model::Events>(&path, show::events),
-                }
-            }
+            Command::Events(args) => context.events(args),
             Command::Drain(DrainArgs { within, off }) => {
                 context.post("/v1/drain", &model::Drain { off: *off, within: *within }, show::drained)
             }

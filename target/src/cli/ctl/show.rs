@@ -22,8 +22,14 @@ pub(super) fn sessions(sessions: &model::Sessions) -> String {
     }
     let lines = sessions.sessions.iter().map(|session| {
         let luns: Vec<String> = session.luns.iter().map(ToString::to_string).collect();
+        let name = match (&session.group, &session.node) {
+            (Some(group), Some(node)) => format!("{group} on {node}  "),
+            (None, Some(node)) => format!("{node}  "),
+            (_, None) => String::new(),
+        };
+        let fenced = if session.fenced { "fenced  " } else { "" };
         format!(
-            "{}  {} isid {} from {} since {}  {}  connections {}, commands {} (failed {}, in flight {}), read {}, written {}, LUNs {}",
+            "{}  {name}{fenced}{} isid {} from {} since {}  {}  connections {}, commands {} (failed {}, in flight {}), read {}, written {}, LUNs {}",
             session.session,
             session.initiator,
             session.isid,
@@ -112,7 +118,11 @@ pub(super) fn reservations(reservations: &model::Reservations) -> String {
         lines.extend(lun.registrations.iter().map(|own| {
             let flags = [(own.holds, ", holds"), (!own.logged_in, ", not logged in")];
             let flags: String = flags.iter().filter(|(on, _)| *on).map(|(_, text)| *text).collect();
-            format!("  {} isid {} key {} at {}{flags}", own.initiator, own.isid, own.key, own.target_port)
+            let node = own.node.as_ref().map(|node| format!("{node}  ")).unwrap_or_default();
+            format!(
+                "  {node}{} isid {} key {} at {}{flags}",
+                own.initiator, own.isid, own.key, own.target_port
+            )
         }));
     }
     lines.join("\n")
@@ -142,15 +152,27 @@ pub(super) fn history(history: &model::History) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-pub(super) fn events(events: &model::Events) -> String {
-    if events.events.is_empty() {
-        return "nothing happened".into();
-    }
-    events.events.iter().map(event).collect::<Vec<_>>().join("\n")
+/// Lists the last `limit` events. Routine ones are included only with `all`.
+pub(super) fn events(events: &model::Events, all: bool, limit: Option<usize>) -> Vec<String> {
+    let shown = events.events.iter().filter(|event| all || !event.routine);
+    let mut lines: Vec<_> = shown.map(|own| event(own, all)).collect();
+    lines.drain(..lines.len().saturating_sub(limit.unwrap_or(usize::MAX)));
+    lines
 }
 
-pub(super) fn event(event: &model::Event) -> String {
-    let mut line = format!("{:>6}  {}  {}", event.number, event.time, event.text);
+fn event(event: &model::Event, with_detail: bool) -> String {
+    let text = match &event.summary {
+        Some(summary) if with_detail => format!("{summary}  [{}]", detail(event)),
+        Some(summary) if event.subject.is_empty() => summary.clone(),
+        Some(summary) => format!("{summary}  [{}]", event.subject),
+        // An older server sends no summary.
+        None => detail(event),
+    };
+    format!("{:>6}  {}  {text}", event.number, event.time)
+}
+
+fn detail(event: &model::Event) -> String {
+    let mut line = event.text.clone();
     for (name, value) in [(" ", &event.subject), (" by ", &event.initiator)] {
         if !value.is_empty() {
             line.push_str(&format!("{name} {value}"));

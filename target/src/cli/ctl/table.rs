@@ -99,7 +99,7 @@ fn row(Lun { lun, health, io, .. }: &Lun) -> [String; HEADINGS.len()] {
 }
 
 /// The lines below the table, for details that are too long for a column.
-fn notes(Lun { lun, health, gateway, reservations_lost, .. }: &Lun) -> Vec<String> {
+fn notes(Lun { lun, health, gateway, reservations_lost, summary, .. }: &Lun) -> Vec<String> {
     let problem = health.as_ref().and_then(|health| {
         let refused = match (health.reads_refused, health.writes_refused && !lun.read_only) {
             (true, _) => "; all I/O is refused",
@@ -120,12 +120,13 @@ fn notes(Lun { lun, health, gateway, reservations_lost, .. }: &Lun) -> Vec<Strin
             Some(owner) => format!("owned by gateway {owner}, {} here", gateway.access),
             None => format!("no owner is known, {} here", gateway.access),
         }),
-        lun.holder.as_ref().map(|holder| format!("held by {holder}")),
+        // An older server sends no summary.
+        summary.clone().or_else(|| lun.holder.as_ref().map(|holder| format!("held by {holder}"))),
         gateway
             .as_ref()
             .filter(|gateway| gateway.reservations_pending)
             .map(|_| "a reservation change is not yet enforced by all gateways".into()),
-        lun.claim.as_ref().map(show::claim),
+        lun.claim.as_ref().filter(|_| summary.is_none()).map(show::claim),
         lun.erasing.map(|part| format!("being erased, {:.0}% done", part * 100.0)),
     ];
     notes.into_iter().flatten().map(|note| format!("LUN {}: {note}", lun.number)).collect()

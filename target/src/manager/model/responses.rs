@@ -288,45 +288,52 @@ pub struct Counted {
 /// Response of `GET /v1/sessions`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Sessions {
+pub(crate) struct Sessions {
     /// The sessions, sorted by TSIH.
-    pub sessions: Vec<Session>,
+    pub(crate) sessions: Vec<Session>,
 }
 
 /// A session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Session {
+pub(crate) struct Session {
     /// Its handle (TSIH).
-    pub session: u16,
+    pub(crate) session: u16,
     /// Name of the initiator.
-    pub initiator: String,
+    pub(crate) initiator: String,
     /// ISID of the initiator port, in hexadecimal digits.
-    pub isid: String,
+    pub(crate) isid: String,
     /// The target; null for discovery.
-    pub target: Option<String>,
+    pub(crate) target: Option<String>,
     /// The portal group; null for discovery.
-    pub portal_group: Option<u16>,
+    pub(crate) portal_group: Option<u16>,
     /// Address of the initiator.
-    pub peer: String,
+    pub(crate) peer: String,
     /// Login time, in UTC.
-    pub since: String,
+    pub(crate) since: String,
     /// Connections that are logged in.
-    pub connections: usize,
+    pub(crate) connections: usize,
     /// Commands in flight.
-    pub tasks: usize,
+    pub(crate) tasks: usize,
     /// The LUNs visible to the session.
-    pub luns: Vec<u16>,
+    pub(crate) luns: Vec<u16>,
     /// Completed commands.
-    pub commands: u64,
+    pub(crate) commands: u64,
     /// Commands completed with a status other than GOOD.
-    pub failed: u64,
+    pub(crate) failed: u64,
     /// Commands completed with RESERVATION CONFLICT.
-    pub conflicts: u64,
+    pub(crate) conflicts: u64,
     /// Bytes sent to the initiator.
-    pub bytes_read: u64,
+    pub(crate) bytes_read: u64,
     /// Bytes received from the initiator.
-    pub bytes_written: u64,
+    pub(crate) bytes_written: u64,
+    /// The node's name: from its InitiatorAlias, or else the end of its iSCSI name. Initiators choose it freely.
+    pub(crate) node: Option<String>,
+    /// The cluster group, if InitiatorAlias has the form `GROUP on NODE`.
+    pub(crate) group: Option<String>,
+    /// Whether another node has preempted it on a LUN, and it has not registered there since.
+    #[serde(default)]
+    pub(crate) fenced: bool,
 }
 
 /// The PDUs of a session, oldest first.
@@ -388,54 +395,56 @@ pub struct Drained {
 /// Response of `GET /v1/reservations`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Reservations {
+pub(crate) struct Reservations {
     /// LUNs.
-    pub luns: Vec<ReservedLun>,
+    pub(crate) luns: Vec<ReservedLun>,
 }
 
 /// Persistent reservations of a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct ReservedLun {
+pub(crate) struct ReservedLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
-    pub lun: String,
+    pub(crate) lun: String,
     /// The image.
-    pub path: PathBuf,
+    pub(crate) path: PathBuf,
     /// PRGENERATION.
-    pub generation: u32,
+    pub(crate) generation: u32,
     /// Type of the reservation; null: none.
     #[serde(rename = "type")]
     #[cfg_attr(test, schemars(range(max = 15)))]
-    pub kind: Option<u8>,
+    pub(crate) kind: Option<u8>,
     /// Name of the reservation type.
-    pub type_name: Option<String>,
+    pub(crate) type_name: Option<String>,
     /// The reservation holder: an initiator port, or `all registrants`.
-    pub holder: Option<String>,
+    pub(crate) holder: Option<String>,
     /// The claim on the LUN, if it has a claim record.
-    pub claim: Option<Claim>,
+    pub(crate) claim: Option<Claim>,
     /// Whether the stored reservations are damaged. If so, medium access is refused until REPLACE LOST
     /// RESERVATION.
-    pub lost: bool,
+    pub(crate) lost: bool,
     /// The registered I_T nexuses.
-    pub registrations: Vec<Registration>,
+    pub(crate) registrations: Vec<Registration>,
 }
 
 /// A registration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Registration {
+pub(crate) struct Registration {
     /// Name of the initiator.
-    pub initiator: String,
+    pub(crate) initiator: String,
     /// ISID of the initiator port.
-    pub isid: String,
+    pub(crate) isid: String,
     /// The target port.
-    pub target_port: String,
+    pub(crate) target_port: String,
     /// Reservation key, in hexadecimal.
-    pub key: String,
+    pub(crate) key: String,
     /// Whether this I_T nexus holds the reservation.
-    pub holds: bool,
+    pub(crate) holds: bool,
     /// Whether this I_T nexus is currently logged in.
-    pub logged_in: bool,
+    pub(crate) logged_in: bool,
+    /// The node's name, as in a session.
+    pub(crate) node: Option<String>,
 }
 
 /// A LUN's reservation changes, oldest first.
@@ -488,31 +497,38 @@ pub struct HistoryEntry {
 /// Response of `GET /v1/events`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Events {
+pub(crate) struct Events {
     /// Events.
-    pub events: Vec<Event>,
+    pub(crate) events: Vec<Event>,
     /// Value of `after` for the next request.
-    pub last: u64,
+    pub(crate) last: u64,
 }
 
 /// An event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Event {
+pub(crate) struct Event {
     /// Consecutive number; a gap means that entries were discarded.
-    pub number: u64,
+    pub(crate) number: u64,
     /// Time of the event, in UTC.
-    pub time: String,
+    pub(crate) time: String,
     /// `session`, `reservation`, `configuration`, `fault` or `health`.
-    pub kind: String,
+    pub(crate) kind: String,
     /// The target or LUN, or empty.
-    pub subject: String,
+    pub(crate) subject: String,
     /// The initiator port, or empty.
-    pub initiator: String,
-    /// Description of the event.
-    pub text: String,
+    pub(crate) initiator: String,
+    /// Description of the event, in the terms of SCSI and iSCSI.
+    pub(crate) text: String,
     /// Whether `holder` is meaningful for this event.
-    pub ownership: bool,
+    pub(crate) ownership: bool,
     /// The LUN's reservation holder after the event, if `ownership` is true; null if there is no holder.
-    pub holder: Option<String>,
+    pub(crate) holder: Option<String>,
+    /// The event as a sentence with the names of nodes and groups. Its wording may change.
+    pub(crate) summary: Option<String>,
+    /// Whether the event is a step of normal operation, such as a registration or a repeated login.
+    #[serde(default)]
+    pub(crate) routine: bool,
+    /// The node that uses the LUN after the event, if `ownership` is true; null if it is free or released.
+    pub(crate) used_by: Option<String>,
 }
