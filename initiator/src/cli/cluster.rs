@@ -1,5 +1,8 @@
 //! `cluster`: queries a node daemon, and sends it commands.
 
+mod check;
+mod sockets;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +15,6 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::timeout;
 
 use super::failure::{Exit, Failure};
-use super::node::default_folder;
 use super::output;
 use crate::limits::CONTROL_LIMIT;
 use crate::node_daemon::control::{AdminCommand, Reply, Request};
@@ -21,10 +23,13 @@ use crate::node_daemon::status::{BLOCKED, GroupStatus, Status, UNKNOWN};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Control socket of any node daemon that has quorum [default: the socket under the default state
-    /// directory, if there is exactly one].
+    /// Control socket of any node daemon that has quorum [default: that of the service, or the only one
+    /// under the default state directory].
     #[arg(long, value_name = "PATH", env = "LUNKEEP_NODE_SOCKET", global = true)]
     socket: Option<PathBuf>,
+    /// Find the node daemons of this machine from the cluster's configuration file, instead of `--socket`.
+    #[arg(long, value_name = "FILE", global = true)]
+    config: Option<PathBuf>,
     /// Print JSON.
     #[arg(long, global = true)]
     json: bool,
@@ -40,6 +45,21 @@ enum Command {
         #[arg(long)]
         watch: bool,
     },
+    /// Check that every group would survive the loss of its owner, and that no node has a problem.
+    ///
+    /// Exits with 1 if not. Without `--move` it changes nothing.
+    Check {
+        /// Also move each running group to each of its other nodes, and back. Each move interrupts the group.
+        #[arg(long = "move")]
+        moves: bool,
+        /// Seconds to wait for each move.
+        #[arg(long, value_name = "SECONDS", default_value_t = 60, requires = "moves", value_parser = clap::value_parser!(u64).range(1..))]
+        wait: u64,
+    },
+    /// Make this machine's node read its configuration file again, as SIGHUP does. Run it on every node.
+    ///
+    /// Groups and resources that have not changed keep running. A change that needs a restart is refused.
+    Reload,
     /// Show the node's recent events.
     Events {
         /// Follow new events.
@@ -102,13 +122,19 @@ struct Wait {
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let path = match &arguments.socket {
-        Some(path) => path.clone(),
-        None => find_socket()?,
+    let paths = match (&arguments.config, &arguments.socket) {
+        (Some(config), _) => sockets::of_cluster(config)?,
+        (None, Some(path)) => vec![path.clone()],
+        (None, None) => vec![sockets::only()?],
     };
+    let path = with_quorum(&paths).await;
     let (order, wait) = match &arguments.command {
         Command::Status { watch } => return status(&path, arguments.json, *watch).await,
         Command::Events { watch } => return events(&path, arguments.json, *watch).await,
+        Command::Check { moves, wait } => {
+            return check::run(&path, arguments.json, moves.then_some(*wait)).await;
+        }
+        Command::Reload => return reload(&paths, arguments.json).await,
         Command::Move { group, node, wait } => {
             (AdminCommand::Move { group: group.clone(), node: node.clone() }, wait.seconds)
         }
@@ -120,19 +146,65 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
             (AdminCommand::Unblock { group: group.clone(), node: node.clone() }, 0)
         }
     };
-    let mut client = ask(&path, &Request::Command(order.clone())).await?;
-    match client.prompt().await.and_then(|answer| answer.ok_or_else(|| silent(&path))) {
-        Ok(Reply::Done) => {}
-        Ok(Reply::Refused(reason)) => return Err(Failure::local(reason)),
-        Err(failure) => {
-            let failure = Failure { exit: Exit::Lost, ..failure };
-            return Err(failure.while_doing("the command may or may not have been accepted"));
+    submit(&path, &order, wait).await?;
+    if arguments.json { status(&path, true, false).await } else { Ok(()) }
+}
+
+/// Chooses among the daemons of one cluster, and prefers one that has quorum.
+async fn with_quorum(paths: &[PathBuf]) -> PathBuf {
+    for path in paths.iter().filter(|_| paths.len() > 1) {
+        if current(path).await.is_ok_and(|status| status.quorate) {
+            return path.clone();
         }
     }
-    if wait > 0 {
-        settle(&path, &order, wait).await?;
+    paths.first().cloned().unwrap_or_default()
+}
+
+async fn current(path: &Path) -> Result<Status, Failure> {
+    ask(path, &Request::Status).await?.prompt().await?.ok_or_else(|| silent(path))
+}
+
+/// Sends an admin command, and waits up to `wait` seconds for its effect.
+async fn submit(path: &Path, order: &AdminCommand, wait: u64) -> Result<(), Failure> {
+    request(path, &Request::Command(order.clone())).await?;
+    if wait > 0 { settle(path, order, wait).await } else { Ok(()) }
+}
+
+/// Sends a request that the daemon accepts or refuses.
+async fn request(path: &Path, request: &Request) -> Result<(), Failure> {
+    let mut client = ask(path, request).await?;
+    match client.prompt().await.and_then(|answer| answer.ok_or_else(|| silent(path))) {
+        Ok(Reply::Done) => Ok(()),
+        Ok(Reply::Refused(reason)) => Err(Failure::local(reason)),
+        Err(failure) => {
+            let failure = Failure { exit: Exit::Lost, ..failure };
+            Err(failure.while_doing("the command may or may not have been accepted"))
+        }
     }
-    if arguments.json { status(&path, true, false).await } else { Ok(()) }
+}
+
+async fn reload(paths: &[PathBuf], json: bool) -> Result<(), Failure> {
+    let mut reloaded = Vec::new();
+    for path in paths {
+        request(path, &Request::Reload).await?;
+        reloaded.push(current(path).await?);
+    }
+    let Some(last) = reloaded.last() else { return Ok(()) };
+    if json {
+        output::json(last);
+        return Ok(());
+    }
+    let names: Vec<_> = reloaded.iter().map(|status| status.node.as_str()).collect();
+    output::line(format_args!("reloaded {}", names.join(", ")));
+    for node in
+        last.nodes.iter().filter(|node| !node.same_configuration && !names.contains(&node.name.as_str()))
+    {
+        output::note(format_args!(
+            "note: {} has another configuration; copy the file there, and reload it too",
+            node.name
+        ));
+    }
+    Ok(())
 }
 
 /// Waits up to `seconds` for the admin command `order` to take effect.
@@ -149,13 +221,19 @@ async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), F
 }
 
 /// Watches the cluster status, and returns true once the admin command `order` has taken effect. Returns
-/// false if a resource that failed to stop prevents that. Stores the latest reason for waiting in `last`.
+/// false if a resource that failed to stop or to start prevents that. Stores the latest reason for waiting in `last`.
 async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<bool, Failure> {
     let mut client = ask(path, &Request::Watch).await?;
     let mut is_noted = false;
     while let Some(status) = client.answer().await? {
         let Some(open) = open(order, &status) else { return Ok(true) };
         *last = open;
+        if let AdminCommand::Move { group, node } = order
+            && let Some(group) = status.group(group)
+            && group.nodes.iter().any(|share| share.name == *node && share.fitness == "failed")
+        {
+            return Ok(false);
+        }
         let group =
             unsettled(order, &status).filter(|group| status.quorate && group.blockers().next().is_some());
         match (order, group) {
@@ -261,10 +339,11 @@ fn show(status: &Status) {
     for node in &status.nodes {
         let drained = if node.drained { ", drained" } else { "" };
         let differs = if node.same_configuration { "" } else { ", configuration differs" };
+        let state = if node.is_excluded() { "excluded" } else { &node.state };
         let cgroups = if node.cgroups { ", with cgroups" } else { "" };
         rows.push([
             node.name.clone(),
-            format!("{}{drained}{differs}{cgroups}", node.state),
+            format!("{state}{drained}{differs}{cgroups}"),
             String::new(),
             String::new(),
         ]);
@@ -289,6 +368,7 @@ fn show(status: &Status) {
     }
     table(&rows);
     status.groups.iter().filter_map(GroupStatus::explain_block).for_each(output::line);
+    check::show_findings(status);
 }
 
 fn table(rows: &[[String; 4]]) {
@@ -389,34 +469,6 @@ fn silent(path: &Path) -> Failure {
     Failure {
         exit: Exit::Unreachable,
         message: format!("{}: the node daemon closed the connection without responding", path.display()),
-    }
-}
-
-/// Finds the local node daemon's socket, `DIR/CLUSTER/NODE/control.sock`. Fails unless there is exactly one.
-fn find_socket() -> Result<PathBuf, Failure> {
-    let below = |folder: &Path| -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-        entries.map(|entry| entry.path()).collect()
-    };
-    let folder = default_folder().ok_or_else(|| Failure::usage("give --socket PATH"))?;
-    let nodes = below(&folder).iter().flat_map(|cluster| below(cluster)).collect::<Vec<_>>();
-    let mut sockets: Vec<_> = nodes
-        .iter()
-        .map(|node| crate::node_daemon::daemon::control_socket(node))
-        .filter(|socket| socket.exists())
-        .collect();
-    sockets.sort();
-    match &sockets[..] {
-        [socket] => Ok(socket.clone()),
-        [] => Err(Failure {
-            exit: Exit::Unreachable,
-            message: format!("no node daemon socket found under {}; use --socket PATH", folder.display()),
-        }),
-        several => {
-            let list: Vec<_> =
-                several.iter().map(|socket| format!("--socket {}", socket.display())).collect();
-            Err(Failure::usage(format!("several node daemons run here; choose one: {}", list.join(", "))))
-        }
     }
 }
 

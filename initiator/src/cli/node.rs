@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::failure::{Exit, Failure};
@@ -39,6 +40,8 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    // Listen at once, so that a reload during the start does not kill the daemon.
+    let hangups = hangups()?;
     let (cluster, node) = match settings::load(&arguments.config, arguments.name.as_deref()) {
         Ok(loaded) => loaded,
         Err(error) => {
@@ -86,8 +89,17 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         cluster.name,
         control_socket(&folder).display()
     ));
-    daemon::serve(cluster, node, folder, ends).await?;
+    daemon::serve(cluster, node, folder, ends, hangups).await?;
     Ok(Exit::Success.into())
+}
+
+/// Gets a message for each SIGHUP.
+fn hangups() -> Result<mpsc::Receiver<()>, Failure> {
+    let mut signal =
+        signal(SignalKind::hangup()).map_err(|error| Failure::local(format!("no signals: {error}")))?;
+    let (hangup, hangups) = mpsc::channel(1);
+    tasks::spawn(async move { while signal.recv().await.is_some() && hangup.send(()).await.is_ok() {} });
+    Ok(hangups)
 }
 
 /// Runs the watchdog process, outside the tokio runtime that other subcommands use.

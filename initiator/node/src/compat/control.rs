@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::status::Status;
 use crate::node_daemon::control::{AdminCommand, ControlServer, PendingCommand};
 pub use crate::node_daemon::control::{Kept, Reply};
 use crate::node_daemon::journal::Journal;
-use crate::node_daemon::status::Status;
 use crate::tasks;
 
 /// A request.
@@ -98,7 +98,13 @@ pub struct Control {
 impl Control {
     /// Serves clients.
     pub async fn serve(self, listener: UnixListener) {
-        let Self { status, journal, orders } = self;
+        let Self { status: mut released, journal, orders } = self;
+        let (converted, status) = watch::channel(released.borrow_and_update().clone().into());
+        tasks::spawn(async move {
+            while released.changed().await.is_ok() {
+                converted.send_replace(released.borrow_and_update().clone().into());
+            }
+        });
         let (commands, mut received) = mpsc::channel::<PendingCommand>(1);
         tasks::spawn(async move {
             while let Some(pending) = received.recv().await {
@@ -116,6 +122,6 @@ impl Control {
                 drop(orders.send(Asked { order, pending }).await);
             }
         });
-        ControlServer { status, journal, commands }.serve(listener).await;
+        ControlServer { status, journal, commands, reloads: mpsc::channel(1).0 }.serve(listener).await;
     }
 }

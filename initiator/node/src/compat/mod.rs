@@ -4,16 +4,15 @@
 pub mod config;
 pub mod control;
 pub mod policy;
+mod report;
 pub mod spec;
+pub mod status;
 
 use std::sync::Arc;
 
-use self::spec::{ClusterSpec, GroupSpec};
-use crate::cluster::keys::NodeId;
+use self::spec::GroupSpec;
 use crate::node_daemon::guard::{Guards, Listener};
-use crate::node_daemon::policy::{Absent, Situation};
 use crate::node_daemon::runner::{EventSender, ResourceRunner};
-use crate::node_daemon::status::Status;
 
 /// The resources of a group.
 pub mod crew {
@@ -72,13 +71,6 @@ pub mod relay {
     }
 }
 
-/// The output of `cluster status`.
-pub mod status {
-    pub use crate::node_daemon::status::{
-        GroupStatus, NodeStatus, ResourceStatus, ShareStatus, Status, UNKNOWN,
-    };
-}
-
 impl ResourceRunner {
     /// Creates a resource runner that keeps no on-disk records of how to stop its resources. Its events are
     /// tagged with `group`.
@@ -91,20 +83,6 @@ impl ResourceRunner {
         events: EventSender,
     ) -> Self {
         Self::for_group(group, Arc::new(spec.settings()), None, guards, listener, events)
-    }
-}
-
-impl Status {
-    /// Describes the cluster as `me` sees it.
-    #[must_use]
-    pub fn of(
-        spec: &ClusterSpec,
-        me: NodeId,
-        view: Option<u64>,
-        situation: &Situation,
-        absent: &Absent,
-    ) -> Self {
-        Self::build(&spec.settings(), me, view, situation, absent)
     }
 }
 
@@ -151,7 +129,7 @@ pub mod daemon {
         ends: mpsc::Receiver<()>,
     ) -> Result<(), EndError> {
         let cluster = ClusterSettings { portals: portals.clone(), ..start.cluster.settings() };
-        serve(cluster, start.node, start.folder, ends).await
+        serve(cluster, start.node, start.folder, ends, mpsc::channel(1).1).await
     }
 }
 
@@ -270,8 +248,9 @@ pub mod storage {
     }
 
     impl News {
-        fn of(event: StorageEvent) -> Self {
-            match event {
+        fn of(event: StorageEvent) -> Option<Self> {
+            Some(match event {
+                StorageEvent::Obstacle(_) => return None,
                 StorageEvent::Path(path) => Self::Path(path),
                 StorageEvent::Disk(disk) => Self::Disk(disk),
                 StorageEvent::Claimed { epoch, environment, took } => {
@@ -286,7 +265,7 @@ pub mod storage {
                 StorageEvent::NotRedirected(reason) => Self::NotRedirected(reason),
                 StorageEvent::NotFenced(node) => Self::NotFenced(node),
                 StorageEvent::Lent(node) => Self::Lent(node),
-            }
+            })
         }
     }
 
@@ -338,7 +317,7 @@ pub mod storage {
             let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
             crate::tasks::spawn(async move {
                 while let Some((group, event)) = events.recv().await {
-                    drop(news.send((group, News::of(event))));
+                    drop(News::of(event).map(|event| news.send((group, event))));
                 }
             });
             Self::spawn(place.into_context(), group, &spec.settings(), slot, sender)

@@ -1,16 +1,17 @@
 //! The event types of earlier releases, and the policy functions that take those releases' configuration
 //! types.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use super::report::{Report, Share, Situation};
 use super::spec::{ClusterSpec, GroupSpec};
 use crate::cluster::keys::NodeId;
 pub use crate::node_daemon::policy::{
     Absent, Action, DesiredState as Wishes, Eligibility as Fitness, Failures, Held, Moment, Phase, Place,
-    Placement, Refusal, Report, ResourceState, Share, Situation, Standing, UpdateOrigin as Voice, Verdict,
+    Placement, Refusal, ResourceState, Standing, UpdateOrigin as Voice, Verdict,
 };
 use crate::node_daemon::policy::{Block, Cleaned, Consequence, EventKind, GroupEvent, choose, group};
 
@@ -64,7 +65,7 @@ pub struct Notice {
 /// Decides which node should run `group`. `share` is the group's current state on node `me`.
 #[must_use]
 pub fn place(group: &GroupSpec, situation: &Situation, me: NodeId, share: &Share) -> Placement {
-    choose(&group.settings(), situation, me, share)
+    choose(&group.settings(), &situation.current(), me, &share.clone().into())
 }
 
 impl Failures {
@@ -101,7 +102,9 @@ impl Absent {
         situation: &Situation,
         last: impl Fn(NodeId) -> Option<&'a Report>,
     ) {
-        self.update(&cluster.settings(), situation, last);
+        let reports = cluster.nodes.keys().filter_map(|node| Some((*node, last(*node)?.clone().into())));
+        let reports: BTreeMap<_, _> = reports.collect();
+        self.update(&cluster.settings(), &situation.current(), |node| reports.get(&node));
     }
 }
 
@@ -137,6 +140,21 @@ impl Group {
         &self.spec
     }
 
+    /// Builds the group's entry in this node's report.
+    pub fn share(&self, now: Moment) -> Share {
+        self.machine.share(now).into()
+    }
+
+    /// Decides whether to claim, keep or release the group, and queues the resulting actions.
+    pub fn plan(&mut self, now: Moment, situation: &Situation) {
+        self.machine.plan(now, &situation.current());
+    }
+
+    /// Allows another node to preempt a leftover claim of this node, if that node is waiting for the LUN.
+    pub fn answer(&mut self, situation: &Situation) {
+        self.machine.answer(&situation.current());
+    }
+
     /// Returns the next event to log.
     pub fn poll_notice(&mut self) -> Option<Notice> {
         let GroupEvent { kind, resource, detail } = self.machine.poll_event()?;
@@ -145,7 +163,6 @@ impl Group {
 
     forward! {
         &Self;
-        fn share(now: Moment) -> Share;
         fn is_away() -> bool;
         fn lease() -> Moment;
         fn overtakes(place: Place) -> bool;
@@ -153,8 +170,6 @@ impl Group {
 
     forward! {
         &mut Self;
-        fn plan(now: Moment, situation: &Situation);
-        fn answer(situation: &Situation);
         fn poll_action() -> Option<Action>;
         fn path(path: Result<(), String>);
         fn claimed(now: Moment, epoch: u32, is_member: bool);

@@ -163,6 +163,7 @@ pub struct ResourceSpec {
 impl ClusterSpec {
     pub(super) fn settings(&self) -> ClusterSettings {
         ClusterSettings {
+            file: None,
             name: self.name.clone(),
             tag: self.tag,
             state: self.state.clone(),

@@ -28,6 +28,8 @@ pub enum Request {
     Events {
         follow: bool,
     },
+    /// Read this node's configuration file again.
+    Reload,
     #[serde(rename = "order")]
     Command(AdminCommand),
 }
@@ -73,6 +75,9 @@ pub enum Reply {
 /// Reports whether a command has reached stable storage.
 pub type Kept = oneshot::Receiver<Result<(), String>>;
 
+/// Receives the result of a reload.
+pub(crate) type Reloaded = oneshot::Sender<Result<(), String>>;
+
 /// A command whose client is waiting for the response.
 #[derive(Debug)]
 pub struct PendingCommand {
@@ -101,15 +106,18 @@ pub struct ControlServer {
     pub(crate) journal: Arc<Journal>,
     /// Sends commands to the daemon.
     pub(crate) commands: mpsc::Sender<PendingCommand>,
+    pub(crate) reloads: mpsc::Sender<Reloaded>,
 }
 
 impl ControlServer {
     pub async fn serve(self, listener: UnixListener) {
         let slots = Arc::new(Semaphore::new(CONTROL_CLIENTS_MAX));
+        let mut is_failing = false;
         loop {
             let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
             match listener.accept().await {
                 Ok((stream, _)) => {
+                    is_failing = false;
                     let control = self.clone();
                     tasks::spawn(async move {
                         if let Err(error) = control.client(stream).await {
@@ -119,7 +127,9 @@ impl ControlServer {
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the control socket");
+                    if !std::mem::replace(&mut is_failing, true) {
+                        tracing::warn!(%error, "the control socket");
+                    }
                     // Out of descriptors, most likely.
                     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
                 }
@@ -172,6 +182,13 @@ impl ControlServer {
                     Err(reason) => Reply::Refused(reason),
                 };
                 send(&mut writer, &reply).await
+            }
+            Request::Reload => {
+                let (done, result) = oneshot::channel();
+                drop(self.reloads.send(done).await);
+                let result =
+                    result.await.unwrap_or_else(|_| Err("this node cannot reload; restart it".into()));
+                send(&mut writer, &result.map_or_else(Reply::Refused, |()| Reply::Done)).await
             }
             Request::Watch => {
                 let watching = async {
@@ -259,7 +276,9 @@ mod tests {
         let journal = Arc::new(Journal::open(&folder.path().join("events"), "a").unwrap());
         let (orders, mut ordered) = mpsc::channel(2);
         let (_status, status) = watch::channel(Status::default());
-        let server = tokio::spawn(ControlServer { status, journal, commands: orders }.serve(listener));
+        let server = tokio::spawn(
+            ControlServer { status, journal, commands: orders, reloads: mpsc::channel(1).0 }.serve(listener),
+        );
         let mut left = UnixStream::connect(&path).await.unwrap();
         left.write_all(request("left").as_bytes()).await.unwrap();
         // The client disconnects after the command has reached a daemon that is stopped or busy.
@@ -285,8 +304,10 @@ mod tests {
         let listener = UnixListener::bind(&path).unwrap();
         let journal = Arc::new(Journal::open(&folder.path().join("events"), "a").unwrap());
         let (_status, status) = watch::channel(Status::default());
-        let server =
-            tokio::spawn(ControlServer { status, journal, commands: mpsc::channel(1).0 }.serve(listener));
+        let server = tokio::spawn(
+            ControlServer { status, journal, commands: mpsc::channel(1).0, reloads: mpsc::channel(1).0 }
+                .serve(listener),
+        );
         let mut silent = Vec::new();
         for _ in 0..CONTROL_CLIENTS_MAX {
             silent.push(UnixStream::connect(&path).await.unwrap());

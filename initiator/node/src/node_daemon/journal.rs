@@ -8,7 +8,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lunkeep_console::{Queue, Sink};
 use serde::{Deserialize, Serialize};
@@ -70,12 +70,18 @@ const BACKLOG_MAX: usize = 4 << 20;
 /// Approximate size of a record without its detail.
 const RECORD_OVERHEAD: usize = 256;
 
+/// How many refusals in a row are stored. After that, one attempt is stored every [`RETRY_NOTE_PAUSE`], so
+/// that retries do not displace all other events.
+const RETRIES_STORED: u32 = 10;
+const RETRY_NOTE_PAUSE: Duration = Duration::from_secs(60);
+
 struct Writer {
     path: PathBuf,
     file: File,
     len: u64,
     /// The last line is incomplete, after a full disk or a power loss.
     torn: bool,
+    is_failing: bool,
 }
 
 #[derive(Default)]
@@ -88,9 +94,35 @@ struct Inner {
     counts: HashMap<(EventKind, String, Option<String>), u64>,
     /// By group: why its last claim was refused.
     refusals: HashMap<String, String>,
+    /// By group: how often that refusal has been repeated, and when it was last stored.
+    retries: HashMap<String, (u32, Instant)>,
 }
 
 impl Inner {
+    /// Whether the event is one more attempt of a claim that keeps being refused for the same reason.
+    fn is_surplus(&mut self, record: &Entry, is_repeat: bool) -> bool {
+        let Some(group) = &record.group else { return false };
+        let is_limited = |(count, stored): &(u32, Instant)| {
+            *count >= RETRIES_STORED && stored.elapsed() < RETRY_NOTE_PAUSE
+        };
+        match record.event {
+            EventKind::Claiming => self.retries.get(group).is_some_and(is_limited),
+            EventKind::Refused if is_repeat => {
+                let retries = self.retries.entry(group.clone()).or_insert((0, Instant::now()));
+                let is_surplus = is_limited(retries);
+                if !is_surplus {
+                    *retries = (retries.0.saturating_add(1), Instant::now());
+                }
+                is_surplus
+            }
+            EventKind::Refused | EventKind::Claimed => {
+                self.retries.remove(group);
+                false
+            }
+            _ => false,
+        }
+    }
+
     /// Counts the event. Returns true if it reports that claiming the group's LUNs failed for the same reason
     /// as last time. Such repeats are common, since claims are retried several times a second.
     fn note(&mut self, record: &Entry) -> bool {
@@ -125,7 +157,7 @@ impl Journal {
         let file = append(path)?;
         let len = file.metadata()?.len();
         let torn = is_torn(path);
-        let writer = Writer { path: path.to_owned(), file, len, torn };
+        let writer = Writer { path: path.to_owned(), file, len, torn, is_failing: false };
         Ok(Self { node: node.to_owned(), file: Queue::new(writer, BACKLOG_MAX), inner: Mutex::default() })
     }
 
@@ -171,6 +203,9 @@ impl Journal {
         let is_repeat = self.inner.lock().unwrap_or_else(PoisonError::into_inner).note(&record);
         log(&record, is_repeat);
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        if inner.is_surplus(&record, is_repeat) {
+            return;
+        }
         self.file.push(record.clone(), RECORD_OVERHEAD + record.detail.len());
         if inner.recent.len() >= JOURNAL_KEPT {
             make_room(&mut inner.recent);
@@ -214,9 +249,11 @@ impl Sink for Writer {
     type Item = Entry;
 
     fn write(&mut self, record: Entry) -> bool {
-        if let Err(error) = self.append(&record) {
-            tracing::warn!(%error, "{}", self.path.display());
+        let result = self.append(&record);
+        if let (Err(error), false) = (&result, self.is_failing) {
+            tracing::warn!(%error, "events are missing from {} until it can be written", self.path.display());
         }
+        self.is_failing = result.is_err();
         true
     }
 
@@ -378,6 +415,19 @@ mod tests {
     }
 
     #[test]
+    fn retried_claim_is_counted_but_does_not_flood_the_log() {
+        let folder = tempfile::tempdir().unwrap();
+        let journal = Journal::open(&folder.path().join("events.jsonl"), "a").unwrap();
+        for _ in 0..1000 {
+            journal.record(EventKind::Claiming, Some("db"), None, "");
+            journal.record(EventKind::Refused, Some("db"), None, "x");
+        }
+        journal.record(EventKind::Refused, Some("db"), None, "y");
+        assert_eq!(journal.recent().len(), 2 * (1 + usize::try_from(RETRIES_STORED).unwrap()) + 1);
+        assert_eq!(journal.count(EventKind::Refused, "db", None), 1001);
+    }
+
+    #[test]
     fn deleted_log_file_is_recreated_at_rotation() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("events.jsonl");
@@ -395,7 +445,8 @@ mod tests {
         let mut journal = Journal::open(&folder.path().join("events.jsonl"), "a").unwrap();
         let (_unread, pipe) = io::pipe().unwrap();
         let file = File::from(std::os::fd::OwnedFd::from(pipe));
-        let writer = Writer { path: folder.path().join("pipe"), file, len: 0, torn: false };
+        let writer =
+            Writer { path: folder.path().join("pipe"), file, len: 0, torn: false, is_failing: false };
         journal.file = Queue::new(writer, 8192);
         (0..100).for_each(|_| journal.record(EventKind::Output, None, None, "x".repeat(4000)));
         journal.record(EventKind::Online, None, None, "");

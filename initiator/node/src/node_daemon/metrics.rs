@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use super::control::ControlServer;
 use super::journal::{Journal, event_name};
 use super::policy::{Eligibility, EventKind, ResourceState};
-use super::status::{BLOCKED, NodeStatus, Status, UNKNOWN};
+use super::status::{BLOCKED, NodeStatus, Readiness, Status, UNKNOWN};
 use crate::limits::{CONTROL_CLIENTS_MAX, CONTROL_LIMIT};
 
 /// Pause after `accept` has failed, for example for lack of file descriptors.
@@ -145,6 +145,9 @@ fn nodes(text: &mut Text, status: &Status) {
         }
     };
     each("node_up", "1 while the node is a member.", |node| node.state != "absent");
+    each("node_ready", "1 while the node is a member and passes all its checks.", |node| {
+        node.state != "absent" && node.problems.is_empty()
+    });
     each("node_drained", "1 while the node is drained.", |node| node.drained);
     each("node_configuration_differs", "1 while the node has another configuration.", |node| {
         !node.same_configuration
@@ -158,6 +161,11 @@ fn groups(text: &mut Text, status: &Status) {
             let labels = [("group", group.name.as_str()), ("state", state)];
             text.value("group_state", &labels, u8::from(group.state == state));
         }
+    }
+    text.head("group_failover_ready", "gauge", "1 while the group would survive the loss of its owner.");
+    for group in &status.groups {
+        let is_ready = group.failover.as_ref().is_some_and(|failover| failover.state == Readiness::Ready);
+        text.value("group_failover_ready", &[("group", &group.name)], u8::from(is_ready));
     }
     text.head("group_active", "gauge", "1 while the node holds the group.");
     for group in &status.groups {

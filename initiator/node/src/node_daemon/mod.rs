@@ -9,6 +9,7 @@
 //! runner               its resources: started, watched and stopped through the group's guard
 //! guard              a process for each group, which kills and stops its resources when the daemon is silent
 //! cleanup, watchdog  stopping what a guard or an earlier daemon has left; resetting the node if that fails
+//! checks, readiness  what a takeover would need from this node; whether each group would survive its owner
 //! status, journal    the cluster's state, and the event log
 //! metrics            both of them for Prometheus
 //! control            the control socket
@@ -18,6 +19,7 @@
 //! ```
 
 pub mod agent;
+mod checks;
 mod cleanup;
 pub mod control;
 pub mod daemon;
@@ -28,6 +30,7 @@ mod metrics;
 pub mod ocf;
 pub mod policy;
 pub mod preflight;
+mod readiness;
 pub mod relay;
 pub mod runner;
 pub mod settings;

@@ -29,7 +29,7 @@ use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_PAUSE, GUARD_REST, PAUSE_DETECTION_MAX, READY_PAUSE};
 use crate::tasks;
 
-/// An event from a group's resources. Each `usize` is a resource's index.
+/// An event from a group's resources. Each `usize` is a resource's ID, which is its index until a reload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ResourceEvent {
     /// An attempt to start the resource has finished.
@@ -59,6 +59,9 @@ struct IoState {
 pub struct ResourceRunner {
     group: usize,
     spec: Arc<GroupSettings>,
+    /// The ID of each resource. Unlike its index, it survives a reload, and so do its task and its events.
+    ids: Vec<usize>,
+    next_id: usize,
     guards: Guards,
     listener: Listener,
     events: EventSender,
@@ -76,7 +79,7 @@ pub struct ResourceRunner {
     /// The earliest time at which `rest` may start another idle guard process.
     next_idle_guard_at: Moment,
     life: u32,
-    /// By resource index: a token that is cancelled to stop the resource.
+    /// By resource ID: a token that is cancelled to stop the resource.
     stops: HashMap<usize, CancellationToken>,
     tasks: Vec<AbortHandle>,
     /// See [`ResourceRunner::has_failed_permanently`].
@@ -96,6 +99,8 @@ impl ResourceRunner {
     ) -> Self {
         Self {
             records: state.map(|state| cleanup::directory(state).join(&spec.name)),
+            ids: (0..spec.resources.len()).collect(),
+            next_id: spec.resources.len(),
             group,
             spec,
             guards,
@@ -114,6 +119,28 @@ impl ResourceRunner {
             tasks: Vec::new(),
             permanent_failure: HashMap::new(),
         }
+    }
+
+    /// Adopts the group's present settings. Resources that they change or remove must have stopped.
+    pub(super) fn follow(&mut self, spec: &Arc<GroupSettings>) {
+        if Arc::ptr_eq(&self.spec, spec) {
+            return;
+        }
+        let ids = spec.resources.iter().zip(self.next_id..).map(|(resource, unused)| {
+            self.spec.position(&resource.name).map_or(unused, |index| self.id(index))
+        });
+        self.ids = ids.collect();
+        self.next_id += spec.resources.len();
+        self.spec = Arc::clone(spec);
+    }
+
+    fn id(&self, index: usize) -> usize {
+        self.ids.get(index).copied().unwrap_or(index)
+    }
+
+    /// The index of the resource with this ID, unless a reload has removed it.
+    pub(super) fn index(&self, id: usize) -> Option<usize> {
+        self.ids.iter().position(|known| *known == id)
     }
 
     /// Stops leftover resources: those that are recorded as started, and those that `monitor` finds running
@@ -153,8 +180,8 @@ impl ResourceRunner {
 
     /// Whether the resource has had a permanent failure since its last start, meaning that a retry on this
     /// node cannot succeed.
-    pub(super) fn has_failed_permanently(&self, resource: usize) -> bool {
-        self.permanent_failure.get(&resource).is_some_and(|flag| flag.load(Ordering::Relaxed))
+    pub(super) fn has_failed_permanently(&self, id: usize) -> bool {
+        self.permanent_failure.get(&id).is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
 
     /// A generation number that each kill increments. Events of earlier generations are obsolete.
@@ -209,18 +236,17 @@ impl ResourceRunner {
     /// Starts a resource.
     pub fn start(&mut self, resource: usize) {
         let Some(spec) = self.spec.resources.get(resource).cloned() else { return };
-        self.stops.remove(&resource);
+        let id = self.id(resource);
+        self.stops.remove(&id);
         let guard = match self.guard() {
             Ok(guard) => guard,
             Err(error) => {
-                return self.report(ResourceEvent::Started(
-                    resource,
-                    Err(format!("cannot start the watchdog: {error}")),
-                ));
+                return self
+                    .report(ResourceEvent::Started(id, Err(format!("cannot start the watchdog: {error}"))));
             }
         };
         let stop = CancellationToken::new();
-        self.stops.insert(resource, stop.clone());
+        self.stops.insert(id, stop.clone());
         let record = cleanup::record(&self.spec, resource, &self.environment);
         // Include the guard process's PID in the stop record's file name. Otherwise a guard that survives
         // from a previous daemon could find the record at a path that it tracks, and stop the newly started
@@ -231,7 +257,7 @@ impl ResourceRunner {
         });
         self.has_records |= record.is_some();
         let permanent_failure = Arc::default();
-        self.permanent_failure.insert(resource, Arc::clone(&permanent_failure));
+        self.permanent_failure.insert(id, Arc::clone(&permanent_failure));
         let (group, life, events) = (self.group, self.life, self.events.clone());
         let report = move |event| drop(events.send((group, life, event)));
         let task = ResourceTask {
@@ -248,14 +274,15 @@ impl ResourceRunner {
             permanent_failure,
         };
         self.tasks.retain(|task| !task.is_finished());
-        self.tasks.push(tasks::spawn(task.run(resource, stop, report)).abort_handle());
+        self.tasks.push(tasks::spawn(task.run(id, stop, report)).abort_handle());
     }
 
     /// Stops a resource, even if it is still starting.
     pub fn stop(&mut self, resource: usize) {
-        match self.stops.get(&resource) {
+        let id = self.id(resource);
+        match self.stops.get(&id) {
             Some(stop) => stop.cancel(),
-            None => self.report(ResourceEvent::Stopped(resource, Ok(()))),
+            None => self.report(ResourceEvent::Stopped(id, Ok(()))),
         }
     }
 

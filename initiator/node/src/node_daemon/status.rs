@@ -4,6 +4,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::policy::{Absent, Block, Phase, Place, Report, Share, Situation, Standing};
+use super::readiness;
+pub use super::readiness::{Failover, Readiness};
 use super::settings::{ClusterSettings, GroupSettings};
 use crate::cluster::keys::NodeId;
 
@@ -47,6 +49,16 @@ pub struct NodeStatus {
     pub same_configuration: bool,
     /// Whether the node keeps the resources of each group in a cgroup.
     pub cgroups: bool,
+    /// What is wrong with the node, each with a remedy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<String>,
+}
+
+impl NodeStatus {
+    /// Whether the node runs, but with a configuration under which it cannot be a member.
+    pub fn is_excluded(&self) -> bool {
+        self.state == "absent" && !self.same_configuration
+    }
 }
 
 /// A group.
@@ -71,6 +83,9 @@ pub struct GroupStatus {
     pub resources: Vec<ResourceStatus>,
     /// The nodes that may run it, the preferred first.
     pub nodes: Vec<ShareStatus>,
+    /// Whether it would survive the loss of its owner. Releases up to 0.1.2 do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<Failover>,
 }
 
 /// A resource on the group's node.
@@ -118,7 +133,9 @@ impl Status {
                 id: id.number(),
                 state: state.to_owned(),
                 drained: situation.wishes.drained(*id),
-                same_configuration: report.is_none_or(|report| Some(report.config) == own),
+                same_configuration: report
+                    .map_or(!situation.excluded.contains(id), |report| Some(report.config) == own),
+                problems: readiness::problems(spec, situation, me, *id),
                 cgroups: report.is_some_and(|report| report.cgroups),
             }
         };
@@ -209,9 +226,13 @@ impl GroupStatus {
             None => "offline",
         };
         let shown = there.map(|(node, _)| node).or(blocker);
+        // Reports list resources by index, which a reload may have changed on only one of the two nodes.
+        let reported = shown.and_then(|node| share(&node)).map_or(0, |share| share.resources.len());
+        let has_other_resources = reported > 0 && reported != group.resources.len();
         let resource = |(place, resource): (usize, &super::settings::ResourceSettings)| ResourceStatus {
             name: resource.name.clone(),
             state: match shown.and_then(|node| share(&node)?.resources.get(place)) {
+                _ if has_other_resources => UNKNOWN,
                 None if [UNKNOWN, BLOCKED].contains(&state) => UNKNOWN,
                 known => known.copied().unwrap_or_default().name(),
             }
@@ -231,6 +252,7 @@ impl GroupStatus {
                 .map(|node| spec.name_of(node)),
             epoch: there.and_then(|(_, share)| share.epoch),
             moved_to,
+            failover: Some(readiness::predict(spec, group, situation)),
             resources: group.resources.iter().enumerate().map(resource).collect(),
             nodes: group
                 .nodes

@@ -23,6 +23,7 @@ fn status_with_group(quorate: bool, state: &str) -> Status {
         moved_to: None,
         resources: Vec::new(),
         nodes: vec![share],
+        failover: None,
     };
     Status { node: "b".into(), quorate, groups: vec![group], ..Status::default() }
 }
@@ -47,7 +48,7 @@ async fn ask_node(command: Command, answers: Vec<String>, ends: bool) -> Result<
         }
     };
     let node = tokio::spawn(node);
-    let arguments = Arguments { socket: Some(socket), json: false, command };
+    let arguments = Arguments { socket: Some(socket), config: None, json: false, command };
     // A timeout, so that a bug cannot hang the test.
     let result = timeout(4 * CONTROL_LIMIT, run(&arguments)).await.expect("an end");
     node.abort();

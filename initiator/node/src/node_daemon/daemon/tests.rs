@@ -1,6 +1,7 @@
 //! Tests of conditions under which the daemon must refuse to start.
 
 use super::*;
+use crate::cluster::membership::driver::StateFile;
 use crate::node_daemon::settings;
 
 #[tokio::test]
@@ -15,7 +16,8 @@ async fn second_daemon_is_refused_even_if_control_socket_is_missing() {
     std::fs::create_dir(state.join("nbd")).unwrap();
     std::fs::write(&socket, "").unwrap();
     let (_end, ends) = mpsc::channel(1);
-    let error = serve(cluster, node, state.to_owned(), ends).await.unwrap_err().to_string();
+    let error =
+        serve(cluster, node, state.to_owned(), ends, mpsc::channel(1).1).await.unwrap_err().to_string();
     assert!(error.contains("another process is running as this node"), "{error}");
     assert!(socket.exists());
 }

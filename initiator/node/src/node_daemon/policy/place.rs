@@ -21,6 +21,10 @@ pub struct Situation {
     pub wishes: DesiredState,
     /// The disks that this node's groups are using or claiming, by the checksums of their identities.
     pub in_use: BTreeSet<u32>,
+    /// The last reports of the nodes that are not in `members`.
+    pub(crate) departed: BTreeMap<NodeId, Report>,
+    /// The running nodes that cannot be members, because their nodes, votes, coordinators or timers differ.
+    pub(crate) excluded: BTreeSet<NodeId>,
 }
 
 /// The result of the placement rule for one group.

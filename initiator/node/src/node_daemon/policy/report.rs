@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::desired_state::DesiredState;
 use super::resources::ResourceState;
 use crate::cluster::keys::ClaimKey;
+use crate::limits::PEER_STATE_LEN_MAX;
 
 /// A node's state. It is sent in UDP datagrams, so its keys are short.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +29,10 @@ pub struct Report {
     /// The node's copy of the state that all nodes replicate, such as operators' commands.
     #[serde(rename = "w")]
     pub wishes: DesiredState,
+    /// For each coordinator, why the node cannot use it. `None` until the node has run all its checks once,
+    /// and from releases up to 0.1.2.
+    #[serde(rename = "q", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) coordinators: Option<Vec<Option<String>>>,
 }
 
 impl Report {
@@ -37,12 +42,24 @@ impl Report {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// The report without error texts.
+    /// The report without error texts. If it is still too long, which takes a cluster near all its limits at
+    /// once, it also omits what release 0.1.2 did not send.
     #[must_use]
     pub fn in_short(&self) -> Self {
         let mut short = self.clone();
         short.wishes.clear_former_origins();
-        short.groups.values_mut().for_each(|share| share.trouble = None);
+        for share in short.groups.values_mut() {
+            share.trouble = None;
+            share.obstacle.iter_mut().for_each(String::clear);
+        }
+        short.coordinators.iter_mut().flatten().flatten().for_each(String::clear);
+        if short.bytes().len() > PEER_STATE_LEN_MAX {
+            short.coordinators = None;
+            for share in short.groups.values_mut() {
+                share.luns.clear();
+                share.obstacle = None;
+            }
+        }
         short
     }
 
@@ -93,6 +110,13 @@ pub struct Share {
     /// The last error.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
+    /// The checksums of the group's LUNs in the node's configuration. Releases up to 0.1.2 send none.
+    #[serde(rename = "l", default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) luns: Vec<u32>,
+    /// Why the node's checks expect a takeover to fail. It does not affect placement, so that a wrong check
+    /// cannot prevent one.
+    #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) obstacle: Option<String>,
 }
 
 /// The `trouble` text that a node reports while its claim is suspended. Other nodes match this exact text, so

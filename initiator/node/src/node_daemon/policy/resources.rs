@@ -52,6 +52,8 @@ pub(super) enum Step {
 struct Slot {
     state: ResourceState,
     not_before: Moment,
+    /// A reload has changed or removed the resource, so it must stop.
+    is_outdated: bool,
 }
 
 /// Whether resources with `needs_quorum` may start, may only keep running, or must stop.
@@ -75,6 +77,28 @@ impl Resources {
     pub(super) fn new(specs: &[ResourceSettings]) -> Self {
         let gated = (0..specs.len()).filter(|index| specs[*index].needs_quorum).collect();
         Self { slots: vec![Slot::default(); specs.len()], gated, gate: Gate::Keep }
+    }
+
+    /// Stops the resources for which `is_outdated` holds, and keeps them stopped.
+    pub(super) fn set_outdated(
+        &mut self,
+        specs: &[ResourceSettings],
+        is_outdated: impl Fn(&ResourceSettings) -> bool,
+    ) {
+        self.slots.iter_mut().zip(specs).for_each(|(slot, spec)| slot.is_outdated = is_outdated(spec));
+    }
+
+    pub(super) fn are_outdated_stopped(&self) -> bool {
+        self.slots.iter().all(|slot| !slot.is_outdated || slot.state == ResourceState::Stopped)
+    }
+
+    /// Switches to `specs`. `former` gives the index that a resource had before.
+    pub(super) fn replace(&mut self, specs: &[ResourceSettings], former: impl Fn(&str) -> Option<usize>) {
+        let before = std::mem::replace(self, Self::new(specs));
+        for (slot, spec) in self.slots.iter_mut().zip(specs) {
+            let kept = former(&spec.name).and_then(|index| before.slots.get(index));
+            *slot = kept.filter(|slot| !slot.is_outdated).cloned().unwrap_or_default();
+        }
     }
 
     pub(super) fn states(&self) -> Vec<ResourceState> {
@@ -117,7 +141,7 @@ impl Resources {
         let mut sound: Vec<bool> = Vec::with_capacity(specs.len());
         let step = specs.iter().enumerate().find_map(|(place, spec)| {
             let slot = self.slots.get(place)?;
-            let supplied = spec.after.iter().all(|need| sound.get(*need) == Some(&true));
+            let supplied = !slot.is_outdated && spec.after.iter().all(|need| sound.get(*need) == Some(&true));
             sound.push(supplied && slot.state == ResourceState::Running);
             let needed = |(user, spec): (usize, &ResourceSettings)| {
                 spec.after.contains(&place) && self.state(user) != ResourceState::Stopped

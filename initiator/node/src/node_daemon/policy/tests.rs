@@ -2,6 +2,7 @@
 
 mod blocks;
 mod quorum;
+mod simulation;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -259,6 +260,8 @@ fn largest_node_report_fits_the_membership_payload_limit() {
         resources: vec![ResourceState::Running; crate::limits::RESOURCES_MAX],
         through: Some(4095),
         trouble: None,
+        luns: vec![u32::MAX; usize::from(crate::limits::SLOTS_MAX) / crate::limits::GROUPS_MAX],
+        obstacle: Some(String::new()),
     };
     let mut report = Report { cgroups: true, config: u32::MAX, ..Report::default() };
     for number in 0..crate::limits::GROUPS_MAX {
@@ -273,6 +276,7 @@ fn largest_node_report_fits_the_membership_payload_limit() {
         let name = "iqn.2026-11.org.example:node".parse().unwrap();
         report.wishes.set_origin(node(number), Origin::of(&InitiatorPort { name, isid }));
     }
+    let report = report.in_short();
     let bytes = report.bytes();
     // The report's counters (versions of operator commands, and counts of cleared failures) grow over time.
     // Allow nine more digits for each counter.

@@ -31,6 +31,7 @@ impl ClusterSettings {
             coordinators,
             groups,
             // The remaining settings may differ between nodes, so they are left out of the checksum.
+            file: _,
             state: _,
             heartbeat: _,
             misses: _,

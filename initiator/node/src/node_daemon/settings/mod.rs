@@ -4,6 +4,7 @@
 //! shows them all. A new key needs a field in `tables` and in `model`, a line in `resolve`, an entry in
 //! [`tables::KEYS`] and a row in docs/reference/cluster-configuration.md.
 
+mod changes;
 mod checksum;
 mod model;
 mod resolve;
@@ -45,6 +46,7 @@ pub fn load(path: &Path, name: Option<&str>) -> Result<(ClusterSettings, NodeId)
     let error = |problems| ConfigError::new(&file, &text, problems);
     let tables = deserialize(&file, &text).map_err(LoadError::Wrong)?;
     let cluster = resolve(&tables, directory).map_err(|problems| LoadError::Wrong(error(problems)))?;
+    let cluster = ClusterSettings { file: Some(path.to_owned()), ..cluster };
     let unknown = if name.is_some() { LoadError::Wrong } else { LoadError::Missing };
     let node = find_node(&cluster, name).map_err(|problem| unknown(error(vec![problem])))?;
     let problems = secrets::check(&tables, directory, &cluster, node);

@@ -7,13 +7,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
-use lunkeep_common::text::TargetAddress;
+use lunkeep_common::text::{TargetAddress, url};
 
 use crate::cluster::keys::NodeId;
 use crate::iscsi::engine::url::Url;
 use crate::limits::AGENT_TIMEOUT_MIN;
 use crate::node_daemon::agent::{Agent, Operation, Timeouts};
 use crate::node_daemon::guard::Launch;
+use crate::supervisor::quoted;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,6 +24,8 @@ pub type Portals = HashMap<IscsiName, Vec<TargetAddress>>;
 
 #[derive(Clone, Debug)]
 pub struct ClusterSettings {
+    /// The file from which a reload reads the settings again.
+    pub(crate) file: Option<PathBuf>,
     pub name: String,
     /// Prefix of the cluster's reservation keys.
     pub tag: NonZeroU16,
@@ -80,7 +83,7 @@ pub struct NodeSettings {
 }
 
 /// LUNs and resources that move together.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupSettings {
     pub name: String,
     /// The allowed nodes, in order of preference.
@@ -139,7 +142,7 @@ pub enum PathLost {
 }
 
 /// A LUN of a group, or a coordinator.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LunSettings {
     pub name: String,
     pub url: Url,
@@ -148,6 +151,24 @@ pub struct LunSettings {
 }
 
 impl LunSettings {
+    /// Identifies the LUN in reports. It omits the portal, which may differ between nodes.
+    pub(crate) fn checksum(&self) -> u32 {
+        crc32c::crc32c(format!("{}/{}", self.url.target.as_str(), self.url.lun.0).as_bytes())
+    }
+
+    /// The URL, without credentials.
+    pub(crate) fn address(&self) -> String {
+        url::format(&self.url.portal, self.url.target.as_given(), self.url.lun)
+    }
+
+    /// The LUN's arguments for a suggested `lunkeep-initiator` command, quoted for a shell.
+    pub(crate) fn arguments(&self) -> String {
+        let chap = self.url.user.as_ref().zip(self.secret_file.as_ref()).map(|(user, file)| {
+            format!(" --chap-user {} --chap-secret-file {}", quoted(user), quoted(&file.to_string_lossy()))
+        });
+        quoted(&self.address()) + &chap.unwrap_or_default()
+    }
+
     /// The suffix of the LUN's environment variables.
     pub fn variable(&self) -> String {
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
@@ -155,7 +176,7 @@ impl LunSettings {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResourceSettings {
     pub name: String,
     pub agent: Agent,

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use lunkeep_common::scsi::persistent::Key;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{StorageEvent, Task};
 use crate::cluster::claim::Failure;
 use crate::cluster::claim::driver::{ClaimError, Claimed, Step};
 use crate::cluster::keys::{ClaimKey, EvictionProof, Evidence, NodeId};
 use crate::cluster::redirect::Refusal as Interrupted;
-use crate::limits::{CLAIM_LIMIT, CONTINUE_TRIES, PARK_LIMIT};
+use crate::limits::{CLAIM_LIMIT, CLAIM_PAUSE, CONTINUE_TRIES, PARK_LIMIT};
 use crate::node_daemon::policy::{Held, Refusal};
+use crate::tasks;
 
 impl Task {
     pub(super) async fn claim(&mut self, over: Option<EvictionProof>) {
@@ -108,7 +109,14 @@ impl Task {
         for unit in &self.units {
             let (Some(claimed), Some(locks)) = (&unit.claimed, &unit.locks) else { continue };
             let Ok(Ok(keys)) = timeout(PARK_LIMIT, claimed.keys()).await else {
-                return self.report(StorageEvent::NotFenced(node));
+                // The daemon retries as soon as it gets the event, and without a session that fails at once.
+                let reports = self.reports.clone();
+                let event = (self.group, StorageEvent::NotFenced(node));
+                tasks::spawn(async move {
+                    sleep(CLAIM_PAUSE).await;
+                    drop(reports.send(event));
+                });
+                return;
             };
             let of_node = |key: &Key| {
                 ClaimKey::of(*key)

@@ -25,6 +25,8 @@ pub enum StorageEvent {
     Path(Result<(), String>),
     /// Reports which disk is behind one of the group's LUNs, as a checksum of the disk's identity.
     Disk(u32),
+    /// Why a claim is expected to fail although every LUN has a session, or `None` if it is not.
+    Obstacle(Option<String>),
     /// All LUNs are claimed.
     Claimed {
         /// The epoch of the claim on the group's first LUN.
@@ -103,6 +105,7 @@ impl Storage {
         let task = Task {
             context,
             group,
+            name: spec.name.clone(),
             units,
             reports,
             unit_events,

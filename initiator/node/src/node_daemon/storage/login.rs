@@ -48,9 +48,11 @@ pub(super) async fn open(
     slot: u16,
     (spec, portals): (&LunSettings, Vec<TargetAddress>),
     (shared, identity): (bool, Option<String>),
+    alias: &str,
 ) -> Result<Claimed, String> {
     let url = &spec.url;
-    let (slot, engine) = login_config(context, slot, spec)?;
+    let (slot, mut engine) = login_config(context, slot, spec)?;
+    engine.set_alias(alias);
     let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
     // The group's policy decides how long to wait for the target, so requests must not time out first.
     let forever = Duration::from_secs(24 * 3600);

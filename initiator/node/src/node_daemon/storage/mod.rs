@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `handle` | the daemon's commands and events |
 //! | `login` | sessions |
+//! | `check` | whether a claim would succeed |
 //! | `claims` | claiming, and fencing on shared LUNs |
 //! | `serve` | NBD sockets, and parking |
 //! | `served` | the device behind a socket |
@@ -14,6 +15,7 @@
 //! LUNs are claimed in the order of the configuration. The node that wins the first one takes the others from
 //! any node of the cluster, so a group is never split between two nodes.
 
+mod check;
 mod claims;
 mod handle;
 mod help;
@@ -75,6 +77,8 @@ struct Unit {
     up: bool,
     suspended: bool,
     trouble: String,
+    /// The result of the last [`check`].
+    obstacle: Option<String>,
     /// The task that opens the LUN and forwards its events.
     listener: Option<AbortHandle>,
     server: Option<(CancellationToken, JoinHandle<std::io::Result<()>>)>,
@@ -110,6 +114,7 @@ impl Unit {
             up: false,
             suspended: false,
             trouble,
+            obstacle: None,
             listener: None,
             server: None,
             device: None,
@@ -155,12 +160,15 @@ impl Unit {
 impl Drop for Unit {
     fn drop(&mut self) {
         self.set_monitor(None);
+        // The listener would keep the session and its initiator port after a reload has removed the LUN.
+        self.listener.iter().for_each(AbortHandle::abort);
     }
 }
 
 /// An event of one LUN.
 enum UnitEvent {
     Opened(Result<Claimed, String>),
+    Checked(Option<String>),
     Claim(Event),
     Device(DeviceEvent),
     /// The redirection state machine requests an action.
@@ -184,6 +192,7 @@ enum UnitEvent {
 struct Task {
     context: StorageContext,
     group: usize,
+    name: String,
     units: Vec<Unit>,
     reports: UnboundedSender<(usize, StorageEvent)>,
     unit_events: UnboundedSender<(usize, UnitEvent)>,
@@ -259,17 +268,22 @@ impl Task {
         let (context, slot, spec, unit_events) =
             (self.context.clone(), unit.slot, unit.spec.clone(), self.unit_events.clone());
         let (identity, portals) = (unit.designator.clone(), unit.portals.clone());
+        let alias = format!("{} on {}", self.name, context.cluster.name_of(context.node));
         let listener = tasks::spawn(async move {
             if let Some(old) = old {
                 // Limit the wait, because the old session's outstanding requests no longer matter.
                 drop(timeout(PARK_LIMIT, old.close()).await);
             }
             sleep(after).await;
-            let result = open(&context, slot, (&spec, portals), (shared, identity)).await;
+            let result = open(&context, slot, (&spec, portals), (shared, identity), &alias).await;
             let claimed = result.as_ref().ok().cloned();
             drop(unit_events.send((number, UnitEvent::Opened(result))));
             if let Some(claimed) = claimed {
-                listen(number, &claimed, &unit_events).await;
+                let checked = |obstacle| drop(unit_events.send((number, UnitEvent::Checked(obstacle))));
+                tokio::select! {
+                    () = listen(number, &claimed, &unit_events) => {}
+                    () = check::repeat(&claimed, &spec, context.cluster.tag, checked) => {}
+                }
             }
         });
         unit.listener = Some(listener.abort_handle());
@@ -295,6 +309,11 @@ impl Task {
             UnitEvent::Opened(Err(reason)) => {
                 unit.trouble = reason;
                 self.open(number, OPEN_PAUSE);
+            }
+            UnitEvent::Checked(obstacle) if obstacle == unit.obstacle => {}
+            UnitEvent::Checked(obstacle) => {
+                unit.obstacle = obstacle;
+                self.report(StorageEvent::Obstacle(self.units.iter().find_map(|unit| unit.obstacle.clone())));
             }
             UnitEvent::Device(DeviceEvent::PathUp { .. }) => unit.up = true,
             UnitEvent::Device(DeviceEvent::PathLost { reason, .. }) => {

@@ -100,6 +100,6 @@ impl Group {
             Some(report) => report.groups.get(&self.spec.name).is_some_and(|share| share.phase.holds()),
             None => !self.is_gone(now, owner, situation),
         };
-        needed && !leaving
+        needed && !leaving && !self.is_retiring()
     }
 }

@@ -1,14 +1,12 @@
 //! Handles the events of a group's LUNs: claims, paths and redirection.
 
 use lunkeep_common::scsi::persistent::Key;
-use lunkeep_common::text::url;
 
 use super::{Group, Refusal, Stage};
 use crate::cluster::keys::NodeId;
 use crate::limits::{CLAIM_PAUSE, STRANGER_PAUSE};
 use crate::node_daemon::policy::{EventKind, Moment, Verdict};
 use crate::node_daemon::settings::LunSettings;
-use crate::supervisor::quoted;
 
 /// Introduces the command that takes a LUN from a foreign holder.
 pub(super) const HANDOVER_ADVICE: &str = "if it is no longer in use, hand it over with";
@@ -104,16 +102,11 @@ impl Group {
     fn handle_foreign_holder(&mut self, now: Moment, who: &str, mode: &str) -> String {
         self.claim_at = now + STRANGER_PAUSE;
         let command = |lun: &LunSettings| {
-            let url = quoted(&url::format(&lun.url.portal, lun.url.target.as_given(), lun.url.lun));
-            let chap = lun.url.user.as_ref().zip(lun.secret_file.as_ref()).map(|(user, file)| {
-                format!(
-                    " --chap-user {} --chap-secret-file {}",
-                    quoted(user),
-                    quoted(&file.to_string_lossy())
-                )
-            });
-            let (chap, tag) = (chap.unwrap_or_default(), self.cluster);
-            format!("`lunkeep-initiator claim {url}{chap} --cluster {tag:x}{mode} --force -- true`")
+            format!(
+                "`lunkeep-initiator claim {} --cluster {:x}{mode} --force -- true`",
+                lun.arguments(),
+                self.cluster
+            )
         };
         let commands: Vec<_> = self.spec.luns.iter().map(command).collect();
         let trouble = format!("{who}; {HANDOVER_ADVICE} {}", commands.join(" and "));

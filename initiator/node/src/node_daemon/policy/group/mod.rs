@@ -16,6 +16,7 @@
 //! | `processes` | events of the resources |
 //! | `cleanup` | probes at start-up, failed stops and blocks |
 //! | `quorum` | resources that run only with quorum |
+//! | `reload` | new settings, and nodes whose settings conflict with this node's |
 
 mod claims;
 mod cleanup;
@@ -23,6 +24,7 @@ mod luns;
 mod plan;
 mod processes;
 mod quorum;
+mod reload;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU16;
@@ -33,6 +35,7 @@ use lunkeep_common::scsi::persistent::Key;
 
 use self::cleanup::Leftovers;
 pub use self::cleanup::{Cleaned, CleanupRequest, Consequence, can_block};
+use self::reload::Pending;
 use super::Moment;
 use super::desired_state::Place;
 use super::detour::RedirectState;
@@ -42,7 +45,7 @@ use super::notice::{EventKind, GroupEvent};
 use super::report::{Eligibility, Held, PAUSED, Phase, Share};
 use super::resources::{ResourceState, Resources, Step};
 use crate::cluster::keys::NodeId;
-use crate::node_daemon::settings::{ClusterSettings, GroupSettings, Isolated};
+use crate::node_daemon::settings::{ClusterSettings, GroupSettings, Isolated, LunSettings};
 
 /// An action for the caller to execute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,6 +125,11 @@ enum Stage {
 #[derive(Clone, Debug)]
 pub struct Group {
     spec: Arc<GroupSettings>,
+    /// See [`Share::luns`].
+    luns: Vec<u32>,
+    pending: Option<Pending>,
+    /// Why another node's configuration keeps this node from claiming the group.
+    conflict: Option<String>,
     me: NodeId,
     cluster: NonZeroU16,
     names: Names,
@@ -193,6 +201,9 @@ impl Group {
         Self {
             resources: Resources::new(&spec.resources),
             leftovers: Leftovers::default(),
+            luns: spec.luns.iter().map(LunSettings::checksum).collect(),
+            pending: None,
+            conflict: None,
             spec,
             me,
             cluster: cluster.tag,
@@ -250,6 +261,7 @@ impl Group {
         };
         let fitness = match () {
             () if self.failures.banned(now) || self.leftovers.trouble().is_some() => Eligibility::Failed,
+            () if self.is_retiring() || (self.conflict.is_some() && !phase.holds()) => Eligibility::NoPath,
             // A node that holds the group stays eligible even without a path to the LUNs. `handle_lost_path`
             // decides when it gives up the group.
             () if !self.path && !phase.holds() => Eligibility::NoPath,
@@ -263,7 +275,11 @@ impl Group {
         let cleaning =
             self.leftovers.cleaning.then(|| "looking for resources that are still active".to_owned());
         let no_path = self.no_path.as_ref().filter(|_| self.is_away());
+        let conflict = self.conflict.as_ref().filter(|_| !phase.holds());
+        let retiring = self.is_retiring().then(|| reload::RETIRING.to_owned());
         Share {
+            luns: self.luns.clone(),
+            obstacle: None,
             phase,
             fitness,
             epoch: self.epoch,
@@ -275,6 +291,8 @@ impl Group {
                 .leftovers
                 .trouble()
                 .or(paused.as_ref())
+                .or(retiring.as_ref())
+                .or(conflict)
                 .or(cleaning.as_ref())
                 .or(no_path)
                 .or(self.trouble.as_ref())

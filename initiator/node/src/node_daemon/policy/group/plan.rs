@@ -1,5 +1,8 @@
 //! Decides from the nodes' reports whether to claim, keep or release the group.
 
+use std::collections::BTreeSet;
+
+use super::reload::RETIRING;
 use super::{Action, Group, Stage};
 use crate::cluster::keys::{ClaimKey, KeyKind, NodeId};
 use crate::node_daemon::policy::detour::Next;
@@ -11,6 +14,8 @@ impl Group {
     /// Decides from the cluster state whether to claim, keep or release the group, and queues the resulting
     /// actions.
     pub fn plan(&mut self, now: Moment, situation: &Situation) {
+        self.adopt_settings();
+        self.conflict = self.find_conflict(situation);
         self.observe(now, situation);
         self.fence(situation);
         let has_leftovers = self.plan_cleanup(now);
@@ -65,7 +70,8 @@ impl Group {
             });
             self.seen_able.extend(able.map(|(node, _)| node));
             self.absent.retain(|node, _| !members.contains_key(node));
-            for node in self.spec.nodes.iter().filter(|node| !members.contains_key(node)) {
+            // Include nodes outside `nodes`, whose own configuration may let them run the group.
+            for node in self.spec.nodes.iter().chain(&self.met).filter(|node| !members.contains_key(node)) {
                 self.absent.entry(*node).or_insert(now);
             }
         }
@@ -127,7 +133,7 @@ impl Group {
         let gone = |node: &&NodeId| {
             situation.quorate && !situation.members.contains_key(*node) && !self.fenced.contains(*node)
         };
-        let gone: Vec<NodeId> = self.spec.nodes.iter().filter(gone).copied().collect();
+        let gone: BTreeSet<NodeId> = self.spec.nodes.iter().chain(&self.met).filter(gone).copied().collect();
         for node in gone {
             self.fenced.insert(node);
             self.actions.push_back(Action::Fence { node });
@@ -137,6 +143,9 @@ impl Group {
     /// Replans a running group: stops it if it should no longer run on this node, and otherwise checks for a
     /// lost path.
     fn stay(&mut self, now: Moment, situation: &Situation, placement: &Placement) {
+        if self.is_retiring() {
+            return self.leave(RETIRING.to_owned());
+        }
         let elsewhere = placement.owner.filter(|owner| *owner != self.me);
         if placement.owner != Some(self.me) {
             let why = elsewhere.map_or("it is not assigned to any node".to_owned(), |node| {

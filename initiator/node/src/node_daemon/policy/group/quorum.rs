@@ -12,6 +12,7 @@
 use std::time::Duration;
 
 use super::{Group, Stage};
+use crate::cluster::keys::NodeId;
 use crate::limits::{FENCE_SLACK, TICK};
 use crate::node_daemon::policy::resources::Gate;
 use crate::node_daemon::policy::{EventKind, Moment, Phase, ResourceState, Share, Situation};
@@ -79,14 +80,19 @@ impl Group {
         let is_stopped = |share: &Share, place: &usize| {
             share.resources.get(*place).is_none_or(|state| *state == ResourceState::Stopped)
         };
-        let is_clear = |share: &Share| match share.phase {
+        let config = |node: NodeId| situation.members.get(&node).map(|report| report.config);
+        let is_clear = |(node, share): (NodeId, &Share)| match share.phase {
             Phase::Away | Phase::Claiming => true,
             Phase::Starting | Phase::Online => false,
+            // Under another configuration, the indices may refer to other resources.
+            Phase::Stopping if config(node) != config(self.me) => {
+                (0..share.resources.len()).all(|place| is_stopped(share, &place))
+            }
             Phase::Stopping => self.resources.gated.iter().all(|place| is_stopped(share, place)),
         };
         situation.quorate
             && situation.complete
             && self.absent.values().all(|since| now.saturating_sub(*since) >= self.quorum_times.delay)
-            && self.others(situation).into_iter().all(|(_, share)| is_clear(share))
+            && self.others(situation).into_iter().all(is_clear)
     }
 }

@@ -124,6 +124,7 @@ impl Resolver<'_> {
         let replay_buffer = file.replay_buffer.as_ref().map_or(REPLAY_BUFFER, |size| self.size(size));
         let portals = self.portals(file, &groups);
         Some(ClusterSettings {
+            file: None,
             portals,
             watchdog,
             replay_buffer,

@@ -1,0 +1,97 @@
+//! Checks that a coordinator could break a tie. It has a session of its own, so that it never delays a
+//! tie-break, and it only reads.
+
+use std::sync::Arc;
+
+use tokio::time::timeout;
+
+use super::CHECK_LIMIT;
+use crate::cluster::membership::Record;
+use crate::cluster::membership::driver::CoordinatorUnit;
+use crate::iscsi::commands::{ModeSenseCaching, PersistentReadReservation};
+use crate::iscsi::engine::{Error, Session};
+use crate::node_daemon::settings::{ClusterSettings, LunSettings};
+
+/// The Block Limits VPD page, and the offset of MAXIMUM COMPARE AND WRITE LENGTH in its body (SBC-3 §6.6.3).
+const BLOCK_LIMITS: u8 = 0xb0;
+const COMPARE_AND_WRITE_LEN_AT: usize = 1;
+
+pub(super) struct Coordinator {
+    cluster: Arc<ClusterSettings>,
+    spec: LunSettings,
+    unit: CoordinatorUnit,
+    session: Option<Session>,
+}
+
+impl Coordinator {
+    pub(super) const fn new(cluster: Arc<ClusterSettings>, spec: LunSettings, unit: CoordinatorUnit) -> Self {
+        Self { cluster, spec, unit, session: None }
+    }
+
+    /// Fails with the cause and the remedy.
+    pub(super) async fn check(&mut self) -> Result<(), String> {
+        let attempts = async {
+            let had_session = self.session.is_some();
+            match self.inspect().await {
+                // The target may have restarted since the last check.
+                Err(error) if had_session && error.is_transient() => {
+                    self.session = None;
+                    self.inspect().await
+                }
+                result => result,
+            }
+        };
+        let problem = match timeout(CHECK_LIMIT, attempts).await {
+            Ok(Ok(None)) => return Ok(()),
+            Ok(Ok(Some(problem))) => problem,
+            Ok(Err(Error::Command { error, .. })) if error.is_absence() => {
+                "the target has no such LUN; add it, or correct the coordinator's `url`".to_owned()
+            }
+            Ok(Err(Error::Command { error, .. })) => format!("{error}; check the LUN at the target"),
+            Ok(Err(error)) => {
+                self.session = None;
+                format!("{error}; check the target and the coordinator's `url`")
+            }
+            Err(_) => {
+                self.session = None;
+                "it does not answer; check the target and the network".to_owned()
+            }
+        };
+        Err(format!("coordinator {}: {problem}", self.spec.address()))
+    }
+
+    /// Returns what is wrong with a LUN that answers.
+    async fn inspect(&mut self) -> Result<Option<String>, Error> {
+        let CoordinatorUnit { initiator, portal, target, lun } = &self.unit;
+        let lun = match &self.session {
+            Some(session) => session.lun(*lun),
+            None => self.session.insert(initiator.login(portal, target).await?).lun(*lun),
+        };
+        lun.ready().await?;
+        // A coordinator needs none of the next three commands, so a target may refuse them.
+        if lun.run(&PersistentReadReservation).await.is_ok_and(|reservation| reservation.held.is_some()) {
+            let arguments = self.spec.arguments();
+            return Ok(Some(format!(
+                "it is reserved; if it holds no data, free it with `lunkeep-initiator claim {arguments} --release --force`"
+            )));
+        }
+        if lun.run(&ModeSenseCaching).await.is_ok_and(|header| header.write_protected) {
+            return Ok(Some("it is read-only; serve it writable".to_owned()));
+        }
+        let limits = lun.vital_product_data(BLOCK_LIMITS).await;
+        if limits.is_ok_and(|page| page.get(COMPARE_AND_WRITE_LEN_AT) == Some(&0)) {
+            return Ok(Some("it lacks COMPARE AND WRITE; use a LUN of another target".to_owned()));
+        }
+        let block_len = lun.read_capacity().await?.block_len;
+        let is_ours = |record: &Record| {
+            record.cluster == self.cluster.tag
+                && record.nodes.iter().any(|node| self.cluster.nodes.contains_key(node))
+        };
+        let content = match Record::decode(&lun.read(0, 1, block_len).await?) {
+            Ok(record) if record.as_ref().is_none_or(is_ours) => return Ok(None),
+            Ok(_) => "it belongs to another cluster",
+            Err(_) => "it holds other data",
+        };
+        Ok(Some(format!("{content}; use another LUN, or zero its first block if nothing needs it")))
+    }
+}

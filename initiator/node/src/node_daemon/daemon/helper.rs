@@ -1,0 +1,70 @@
+//! Listens for redirected I/O on the heartbeat addresses, for the groups with which this node may help.
+
+use std::collections::HashMap;
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+
+use super::slot::Slot;
+use crate::cluster::keys::NodeId;
+use crate::cluster::membership::Secret;
+use crate::node_daemon::relay;
+use crate::node_daemon::settings::{ClusterSettings, PathLost};
+use crate::tasks;
+
+pub(super) struct Helper {
+    secret: Secret,
+    listeners: Vec<TcpListener>,
+    /// The IDs of the slots that `tasks` serve.
+    served: Vec<usize>,
+    tasks: JoinSet<()>,
+}
+
+impl Helper {
+    pub(super) fn new(secret: Secret) -> Self {
+        Self { secret, listeners: Vec::new(), served: Vec::new(), tasks: JoinSet::new() }
+    }
+
+    /// Binds the ports, if a group of `cluster` needs them and they are not bound yet.
+    pub(super) fn bind(&mut self, cluster: &ClusterSettings, me: NodeId) -> Result<(), String> {
+        let mut groups = cluster.groups.iter().filter(|group| group.nodes.contains(&me));
+        if !self.listeners.is_empty() || !groups.any(|group| group.path_lost == PathLost::Redirect) {
+            return Ok(());
+        }
+        let listeners = cluster.nodes.get(&me).into_iter().flat_map(|node| &node.addresses).map(|address| {
+            let bound = TcpListener::bind(address)
+                .and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
+            bound.map_err(|error| {
+                format!("cannot listen on TCP port {address} for redirected I/O (`path_lost`): {error}")
+            })
+        });
+        self.listeners = listeners.collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
+    /// Accepts requests for the eligible groups among `slots`. Established redirections are not affected.
+    pub(super) fn serve(&mut self, slots: &[Slot]) {
+        let eligible = slots.iter().filter(|slot| {
+            slot.storage.is_some()
+                && slot.group.spec().path_lost == PathLost::Redirect
+                && slot.group.may_help()
+        });
+        let ids: Vec<_> = eligible.clone().map(|slot| slot.id).collect();
+        if ids == self.served {
+            return;
+        }
+        let pleas = eligible
+            .filter_map(|slot| Some((slot.group.spec().name.clone(), slot.storage.as_ref()?.pleas())));
+        let pleas = Arc::new(pleas.collect::<HashMap<_, _>>());
+        self.tasks = JoinSet::new();
+        for listener in &self.listeners {
+            // Without a free descriptor, the next call tries again.
+            let Ok(listener) = listener.try_clone().and_then(tokio::net::TcpListener::from_std) else {
+                return self.served.clear();
+            };
+            self.tasks.spawn(tasks::boxed(relay::listen(listener, self.secret.clone(), Arc::clone(&pleas))));
+        }
+        self.served = ids;
+    }
+}
