@@ -16,6 +16,7 @@ mod redirect;
 mod reinstall;
 mod relay_upgrade;
 mod reload;
+mod restore;
 mod runaways;
 mod scale;
 mod shapes;
