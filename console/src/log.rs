@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use lunkeep_common::text::{escape, redact};
 use tracing::field::Field;
+use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::MakeExt as _;
@@ -19,12 +20,20 @@ use tracing_subscriber::fmt::format::{Writer, debug_fn};
 use crate::Stream;
 use crate::repeats::Repeats;
 
-/// Makes the directives of `filter` for the modules of `program` also apply in its internal crates, so that
-/// `lunkeep_target::iscsi=debug` works whichever crate has `iscsi`.
+/// Completes a user's `filter`. Directives for the modules of `program` also apply in its internal crates, so
+/// that `lunkeep_target::iscsi=debug` works whichever crate has `iscsi`. A mistyped level, which `EnvFilter`
+/// would take for the name of the only module to log, is reported and hides no warnings.
 #[doc(hidden)]
 #[must_use]
-pub fn include_crates(filter: &str, program: &str, crates: &[&str]) -> String {
+pub fn complete_filter(filter: &str, program: &str, crates: &[&str]) -> String {
     let mut extended = filter.to_owned();
+    let is_word = filter.chars().all(char::is_alphanumeric) && !filter.starts_with("lunkeep");
+    if is_word && filter.parse::<LevelFilter>().is_err() {
+        crate::stderr(&format!(
+            "warning: {filter:?} is no log level; write error, warn, info, debug or trace\n"
+        ));
+        extended.push_str(",warn");
+    }
     for directive in filter.split(',') {
         if let Some(module) = directive.strip_prefix(program).filter(|rest| rest.starts_with("::")) {
             extended.extend(crates.iter().map(|name| format!(",{program}_{name}{module}")));
@@ -130,8 +139,16 @@ fn only_warnings_and_errors_are_limited() {
 
 #[test]
 fn module_directives_reach_internal_crates() {
-    let extend = |filter| include_crates(filter, "a", &["x", "y"]);
+    let extend = |filter| complete_filter(filter, "a", &["x", "y"]);
     assert_eq!(extend("warn,a::m=debug"), "warn,a::m=debug,a_x::m=debug,a_y::m=debug");
     // A directive matches every name that begins with it, so this one needs no help.
     assert_eq!(extend("a=debug,ab::m=off"), "a=debug,ab::m=off");
+}
+
+#[test]
+fn mistyped_level_keeps_warnings() {
+    assert_eq!(complete_filter("warning", "a", &[]), "warning,warn");
+    for correct in ["", "off", "ERROR", "3", "lunkeep", "lunkeep_target"] {
+        assert_eq!(complete_filter(correct, "a", &[]), correct);
+    }
 }

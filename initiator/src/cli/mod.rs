@@ -167,7 +167,7 @@ pub fn main() -> ExitCode {
 fn start_log() {
     let default = || EnvFilter::new(format!("warn,{}=info", crate::node_daemon::journal::LOG_TARGET));
     let chosen = std::env::var("LUNKEEP_LOG").ok().and_then(|filter| {
-        let filter = lunkeep_console::log::include_crates(&filter, "lunkeep_initiator", &["client", "node"]);
+        let filter = lunkeep_console::log::complete_filter(&filter, "lunkeep_initiator", &["client", "node"]);
         EnvFilter::try_new(filter).ok()
     });
     let filter = chosen.unwrap_or_else(default);
