@@ -19,6 +19,8 @@ pub(crate) struct Pair {
     /// A second way to the target, which tests can cut.
     pub(crate) relay: CutRelay,
     pub(crate) target: Target,
+    /// A target that a test has added.
+    pub(crate) other: Option<Target>,
     pub(crate) folder: Folder,
 }
 
@@ -63,7 +65,7 @@ impl Pair {
         for node in ["a", "b"] {
             folder.write(&format!("{node}.toml"), &config);
         }
-        Self { nodes: BTreeMap::new(), relay: CutRelay::to(target.portal()), target, folder }
+        Self { nodes: BTreeMap::new(), relay: CutRelay::to(target.portal()), target, other: None, folder }
     }
 
     /// Starts both nodes, and waits until the group runs on a.

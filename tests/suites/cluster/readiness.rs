@@ -9,6 +9,7 @@ use std::time::Duration;
 use lunkeep_initiator::cluster::keys::NodeId;
 use lunkeep_initiator::cluster::membership::Record;
 use lunkeep_tests::http::Door;
+use lunkeep_tests::target::Target;
 use serde_json::{Value, json};
 
 use super::fixture::PROGRAMS;
@@ -101,6 +102,26 @@ cases! {
         shown: "b cannot claim data",
         ..BROKEN
     },
+    removed_lun: Case {
+        change: |pair| {
+            lead_b_to_a_copy(pair);
+            wait_shown(pair, SOUND.shown);
+            PROGRAMS.ctl(pair.other.as_ref().unwrap(), &["lun", "remove", "0"]);
+        },
+        shown: "  b cannot ",
+        ..BROKEN
+    },
+    lun_reserved_outside_the_cluster: Case {
+        change: |pair| {
+            lead_b_to_a_copy(pair);
+            let url = pair.other.as_ref().unwrap().url(0);
+            PROGRAMS.initiator_in(&pair.folder, &["pr", "register", &url, "--key", "7"]).expect_success();
+            let reserve = ["pr", "reserve", &url, "--key", "7", "--type", "write-exclusive"];
+            PROGRAMS.initiator_in(&pair.folder, &reserve).expect_success();
+        },
+        shown: "is reserved outside this cluster",
+        ..BROKEN
+    },
     missing_program: Case {
         change: |pair| pair.folder.shell("rm b/run"),
         shown: "./run is missing or not executable",
@@ -188,6 +209,18 @@ fn use_relay(pair: &Pair, node: &str, lun: usize) {
         &url,
         &url.replace(&pair.target.portal().to_string(), &pair.relay.portal().to_string()),
     );
+}
+
+/// Lets b find the group's LUN at a target of its own, so that a fault there spares a.
+fn lead_b_to_a_copy(pair: &mut Pair) {
+    let disk = |number| ["--disk".to_owned(), pair.folder.name(&format!("copy{number}.raw,size=16M"))];
+    let arguments = (0..2).flat_map(disk).chain(["--iqn".to_owned(), pair.target.iqn()]);
+    let copy = Target::serve(PROGRAMS, arguments);
+    reload_b(pair, &pair.target.url(0), &copy.url(0));
+    pair.wait_for("b logs in", |_| {
+        PROGRAMS.ctl(&copy, &["session", "list"]).to_string().contains(r#""node":"b""#)
+    });
+    pair.other = Some(copy);
 }
 
 fn overwrite_coordinator(pair: &Pair, block: &[u8]) {

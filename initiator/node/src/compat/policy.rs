@@ -94,6 +94,12 @@ impl Wishes {
 }
 
 impl Absent {
+    /// Whether `node` may be running `group` or about to start it, although no current report shows that.
+    #[must_use]
+    pub fn may_have(&self, group: &str, node: NodeId, situation: &Situation) -> bool {
+        self.may_run(group, node, &situation.current())
+    }
+
     /// Works out which absent nodes are known not to run each resource group, and which status reports are
     /// outdated. `last` returns a node's latest report.
     pub fn learn<'a>(

@@ -214,7 +214,7 @@ impl GroupStatus {
         let state_on = |node: NodeId| match share(&node).map_or(Phase::Away, |share| share.phase) {
             _ if is_blocked(node) => BLOCKED,
             _ if is_stale(node) => UNKNOWN,
-            Phase::Away if absent.may_have(&group.name, node, situation) => UNKNOWN,
+            Phase::Away if absent.may_run(&group.name, node, situation) => UNKNOWN,
             phase => phase.name(),
         };
         let wanted = situation.wishes.place(&group.name);

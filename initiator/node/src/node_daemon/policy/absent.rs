@@ -75,7 +75,7 @@ impl Absent {
 
     /// Whether `node` may be running `group` or about to start it, although no current report shows that.
     #[must_use]
-    pub fn may_have(&self, group: &str, node: NodeId, situation: &Situation) -> bool {
+    pub(crate) fn may_run(&self, group: &str, node: NodeId, situation: &Situation) -> bool {
         match situation.members.get(&node) {
             // A cluster member may still start the group if the latest operator command, such as `stop`, has
             // not reached that member yet.
