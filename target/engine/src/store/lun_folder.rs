@@ -97,6 +97,7 @@ impl StateLocation {
     /// Chooses between `self` and `fallback` as the location for the state of `image`. A block device uses
     /// `fallback`. A regular file uses the first location that already has its state. If neither does, the
     /// file uses `self` if that is writable, and otherwise `fallback`.
+    #[doc(hidden)]
     pub fn or_fallback(self, image: &Path, fallback: Option<&Path>) -> Self {
         let Some(fallback) = fallback.map(|folder| Self::Folder(folder.into())) else { return self };
         let Ok(real) = image.canonicalize() else { return self };
@@ -261,6 +262,7 @@ impl LunFolder {
     }
 
     /// Opens `path` for a LUN whose image and identity are not on this host.
+    #[doc(hidden)]
     pub fn without_image(path: PathBuf, image: &Path, naa: Naa) -> Result<Self, StoreError> {
         make_folder(&HostFiles, &path)?;
         let lock = lock(&path, image)?;
@@ -271,6 +273,7 @@ impl LunFolder {
     }
 
     /// Another handle to the directory, which shares its lock.
+    #[doc(hidden)]
     pub fn share(&self) -> Self {
         let Self { path, identity, access, lock, identity_locks, files } = self;
         Self {
@@ -291,6 +294,7 @@ impl LunFolder {
     }
 
     /// Holds `locks` for as long as the directory's lock.
+    #[doc(hidden)]
     pub fn hold(&self, locks: Vec<IdentityLock>) {
         *self.identity_locks.lock().unwrap_or_else(PoisonError::into_inner) = locks;
     }
@@ -326,6 +330,7 @@ impl LunFolder {
     }
 
     /// The state that [`LunFolder::settle`] would find. Creates and locks nothing.
+    #[doc(hidden)]
     pub fn inspect(
         location: &StateLocation,
         image: &Path,
@@ -404,6 +409,7 @@ impl LunFolder {
     }
 
     /// The directory to which `folder` leads, if it holds state that has registrations or has lost them.
+    #[doc(hidden)]
     pub fn registered_in(folder: &Path) -> Option<PathBuf> {
         let found = follow(&HostFiles, folder).ok()??.found()?;
         has_registrations(&found.folder, found.identity.naa).then_some(found.folder)
@@ -411,6 +417,7 @@ impl LunFolder {
 
     /// The directory to which the pointer of the missing `image` leads, if the state is neither there nor in
     /// `location`.
+    #[doc(hidden)]
     pub fn away_from(location: &StateLocation, image: &Path) -> Result<Option<PathBuf>, StoreError> {
         let lookup = follow(&HostFiles, &StateLocation::BesideImage.folder_of(image))?;
         let Some(away) = lookup.filter(|lookup| lookup.identity.is_none()) else { return Ok(None) };
@@ -418,12 +425,14 @@ impl LunFolder {
     }
 
     /// Searches `location` for the state of LUN `naa`.
+    #[doc(hidden)]
     pub fn with_designator(location: &StateLocation, naa: Naa) -> Option<StoredState> {
         let folders = location.all(Path::new("")).ok()?;
         folders.iter().filter_map(|folder| StoredState::at(folder)).find(|it| it.identity.naa == naa)
     }
 
     /// Whether a server holds the lock on the state directory `folder`.
+    #[doc(hidden)]
     pub fn is_in_use(folder: &Path) -> bool {
         // A shared lock, so that two callers do not mistake each other for a server.
         File::open(folder.join(LOCK))
@@ -431,6 +440,7 @@ impl LunFolder {
     }
 
     /// Records the sector size.
+    #[doc(hidden)]
     pub fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
         let path = self.path.join(SECTOR_SIZE);
         if record::load(&self.files, &path)?.map_or(raw::USUAL_BLOCK, |kept: SectorSize| kept.bytes) == bytes
@@ -441,6 +451,7 @@ impl LunFolder {
     }
 
     /// Records the LUN's number in `target`. Returns the previous one if it differs.
+    #[doc(hidden)]
     pub fn keep_number(&self, target: &str, number: u16) -> Result<Option<u16>, StoreError> {
         let path = self.path.join(NUMBERS);
         let mut numbers: LunNumbers = record::load(&self.files, &path)?.unwrap_or_default();
@@ -463,6 +474,7 @@ impl LunFolder {
     }
 
     /// Removes the record of the image's format.
+    #[doc(hidden)]
     pub fn forget_image(&self) -> Result<(), StoreError> {
         let path = self.path.join(IMAGE);
         match std::fs::remove_file(&path) {
@@ -473,6 +485,7 @@ impl LunFolder {
 
     /// Records that the LUN's content identifier belongs to the file `image`. With `None`, the LUN gets a new
     /// identifier at its next start.
+    #[doc(hidden)]
     pub fn bind_content(&self, image: Option<ImageId>) {
         FileClaims::new(self.files.clone(), &self.path, self.identity.naa).bind(image);
     }
@@ -490,6 +503,7 @@ impl LunFolder {
     }
 
     /// The directory's present canonical path.
+    #[doc(hidden)]
     pub fn current_path(&self) -> PathBuf {
         self.files.moved_to().or_else(|| self.path.canonicalize().ok()).unwrap_or_else(|| self.path.clone())
     }
@@ -557,6 +571,7 @@ pub struct Settled<'a> {
     random: Option<[u8; 8]>,
     /// Whether another process has modified the image in place. If so, starting the LUN invalidates cluster
     /// nodes' claims on it.
+    #[doc(hidden)]
     pub image_changed: bool,
 }
 
@@ -584,6 +599,7 @@ impl Settled<'_> {
     }
 
     /// See [`LunFolder::keep_sector_size`].
+    #[doc(hidden)]
     pub fn keep_sector_size(&self, bytes: u32) -> Result<(), StoreError> {
         self.folder.keep_sector_size(bytes)
     }

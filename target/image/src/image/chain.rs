@@ -168,6 +168,7 @@ impl Lineage {
 
     /// The two linkages that the VHDX child in `file` should have, if it lacks the checksum of its
     /// [unclosed parent](unclosed_parent).
+    #[doc(hidden)]
     pub fn missing_checksum(
         &self,
         file: &Arc<dyn BlockFile>,

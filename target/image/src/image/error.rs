@@ -90,6 +90,7 @@ impl OpenError {
     }
 
     /// Appends a further remedy.
+    #[doc(hidden)]
     pub fn advise_also(self, advice: &str) -> Self {
         let both = format!("{}; {advice}", self.advice);
         self.advise(both)

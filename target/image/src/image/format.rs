@@ -282,18 +282,21 @@ impl Format {
 
     /// Whether opening `file` recovers all the metadata that a killed process had only in memory. Changes
     /// nothing.
+    #[doc(hidden)]
     pub fn is_recoverable(self, file: &Arc<dyn BlockFile>, env: &dyn Environment) -> bool {
         self.ops().sidecar.as_ref().is_none_or(|ops| (ops.is_recoverable)(file, env).unwrap_or(false))
     }
 
     /// The offset of a header that differs between images, and between versions of one. `None` if the image
     /// has no tables, so that nothing in memory depends on its content.
+    #[doc(hidden)]
     pub fn header_offset(self, file: &dyn BlockFile) -> Result<Option<u64>, OpenError> {
         self.ops().sidecar.as_ref().map_or(Ok(None), |ops| (ops.header_offset)(file))
     }
 
     /// Returns the ID that links `file` to its metadata sidecar file, even after a rename. The ID remains in
     /// `file` if a process exits without closing the image.
+    #[doc(hidden)]
     pub fn stamp(self, file: &dyn BlockFile) -> Option<Uuid> {
         (self.ops().sidecar.as_ref()?.stamp)(file)
     }

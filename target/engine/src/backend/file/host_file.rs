@@ -253,6 +253,7 @@ impl HostFile {
     }
 
     /// Wraps a file without locking it, for inspection. Reads may see another process's partial changes.
+    #[doc(hidden)]
     pub fn unlocked(file: File, path: &Path) -> Self {
         Self {
             file: Arc::new(file),
@@ -296,6 +297,7 @@ impl HostFile {
     }
 
     /// The identity that distinguishes this file from a later file with the same name. Does not block.
+    #[doc(hidden)]
     pub const fn id(&self) -> Option<ImageId> {
         self.id
     }
@@ -307,6 +309,7 @@ impl HostFile {
     }
 
     /// The path that the file has now, unless it was deleted. Blocks.
+    #[doc(hidden)]
     pub fn current_path(&self) -> Option<PathBuf> {
         current_path(&self.file).filter(|path| !is_silly_name(path) && self.is_at(path))
     }
@@ -324,6 +327,7 @@ impl HostFile {
     }
 
     /// The length now. For a block device, [`BlockFile::len`] gives the length that is in use. Blocks.
+    #[doc(hidden)]
     pub fn current_len(&self) -> io::Result<u64> {
         // All I/O is positional, so the file offset is free to use.
         Ok(rustix::fs::seek(&self.file, rustix::fs::SeekFrom::End(0))?)
@@ -359,6 +363,7 @@ impl HostFile {
     }
 
     /// A weak reference to the open file, for a monitor that must not keep it locked.
+    #[doc(hidden)]
     pub fn descriptor(&self) -> std::sync::Weak<File> {
         Arc::downgrade(&self.file)
     }
@@ -374,11 +379,13 @@ impl HostFile {
     }
 
     /// The logical sector size of a block device.
+    #[doc(hidden)]
     pub fn sector_size(&self) -> Option<u32> {
         self.device.as_ref().map(|device| device.sector)
     }
 
     /// Fails if the file's length or headers have changed since [`BlockFile::note_loaded`].
+    #[doc(hidden)]
     pub fn check_unchanged(&self) -> io::Result<()> {
         match self.stamp.get() {
             Some(stamp) if !stamp.has_same_headers(&self.file)? => Err(stamps::modified(&self.path)),
@@ -393,12 +400,14 @@ impl HostFile {
 
     /// Makes writes and syncs fail once another process is found to have changed the sector at `offset`, or
     /// to have truncated the file. Reads continue, because a reopen inspects the new content.
+    #[doc(hidden)]
     pub fn guard_header(&self, offset: u64) -> io::Result<()> {
         let len = self.len()?;
         self.header_guard.get_or_init(|| Arc::new(HeaderGuard::new(&self.file, len, offset)));
         Ok(())
     }
 
+    #[doc(hidden)]
     pub fn header_guard(&self) -> Option<&Arc<HeaderGuard>> {
         self.header_guard.get()
     }
@@ -409,6 +418,7 @@ impl HostFile {
     }
 
     /// See [`HeaderGuard::try_check`].
+    #[doc(hidden)]
     pub fn try_check_header(&self) -> io::Result<()> {
         self.header_guard().map_or(Ok(()), |guard| guard.try_check(&self.file))
     }
@@ -465,6 +475,7 @@ impl HostFile {
     }
 
     /// Makes the modification time final and durable, which `fdatasync` does not.
+    #[doc(hidden)]
     pub fn sync_modified(&self) -> io::Result<()> {
         // An SMB server updates the time some seconds after a write, unless the client has set it.
         if is_smb(fstatfs(&self.file)) {

@@ -38,6 +38,7 @@ pub struct ParentFolders {
     /// Golden images: the base images that the user has named in a LUN's `from` setting.
     goldens: Mutex<HashSet<PathBuf>>,
     open: Mutex<HashMap<FileKey, Weak<dyn Disk>>>,
+    #[doc(hidden)]
     pub files: super::open_parents::OpenParents,
 }
 
@@ -60,6 +61,7 @@ impl ParentFolders {
     }
 
     /// Returns a copy that finds the same files, but neither shares nor records open parents with `self`.
+    #[doc(hidden)]
     pub fn separate(&self) -> Arc<Self> {
         let goldens = self.goldens.lock().unwrap_or_else(PoisonError::into_inner).clone();
         Arc::new(Self { folders: self.folders.clone(), goldens: goldens.into(), ..Self::default() })
@@ -67,6 +69,7 @@ impl ParentFolders {
 
     /// Allows the golden image `golden` as a parent regardless of its location. Its own parents may be in the
     /// same directory as `golden`.
+    #[doc(hidden)]
     pub fn allow_golden(&self, golden: &Path) {
         let golden = golden.canonicalize();
         self.goldens.lock().unwrap_or_else(PoisonError::into_inner).extend(golden);
@@ -74,6 +77,7 @@ impl ParentFolders {
 
     /// Whether `parent` is below the directory of `child` or below a configured parent directory. Golden
     /// images, which are allowed anywhere, get no special treatment here. Both paths are canonical.
+    #[doc(hidden)]
     pub fn allows(&self, child: &Path, parent: &Path) -> bool {
         let mut folders = self.folders.iter().map(PathBuf::as_path).chain(child.parent());
         folders.any(|folder| parent.starts_with(folder))
@@ -81,6 +85,7 @@ impl ParentFolders {
 
     /// Follows the open parent images of `child`, and returns the path of the first that was registered with
     /// `allow_golden`.
+    #[doc(hidden)]
     pub fn golden_of(&self, child: Option<Arc<HostFile>>) -> Option<PathBuf> {
         let chain = std::iter::successors(child, |file| self.files.of(file.key().ok()?));
         let ancestors: Vec<PathBuf> =

@@ -55,6 +55,7 @@ pub(super) fn free_name(files: &impl Files, state: &Found) {
 impl LunFolder {
     /// Sets aside all state at the name `image`, which need not exist. Pointers are dropped, not followed,
     /// because they may lead to another disk's state. Returns the directories that hold the old state.
+    #[doc(hidden)]
     pub fn set_aside(location: &StateLocation, image: &Path, keep: Keep) -> Result<Vec<PathBuf>, StoreError> {
         let mut folders = location.starts(image);
         let is_named = |folder: &PathBuf| {

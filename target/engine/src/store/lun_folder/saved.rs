@@ -63,6 +63,7 @@ impl SavedState {
 
 impl LunFolder {
     /// Reads the state of a LUN that is being served.
+    #[doc(hidden)]
     pub fn save(&self) -> Result<SavedState, StoreError> {
         let LunIdentity { naa, serial, .. } = self.identity.clone();
         let mut area = empty_area();
@@ -79,6 +80,7 @@ impl LunFolder {
 
     /// Whether the LUN `naa` is being served, either by one of this user's processes on this host, or by any
     /// server that uses the state directory `folder`.
+    #[doc(hidden)]
     pub fn is_serving(folder: &Path, naa: Naa) -> bool {
         let identity = record::load::<LunIdentity>(&HostFiles, &folder.join(IDENTITY));
         let is_there = identity.is_ok_and(|found| found.is_some_and(|found| found.naa == naa));
@@ -88,6 +90,7 @@ impl LunFolder {
     /// Creates the state directory for a restored image. `id` identifies the file, and `image` is the
     /// canonical path that it is about to get. No content identifier is written, so the LUN gets a new one
     /// when first served, which invalidates cluster nodes' claims.
+    #[doc(hidden)]
     pub fn restore(image: &Path, id: ImageId, state: RestoredState<'_>) -> Result<(), StoreError> {
         let RestoredState { naa, serial, is_new, parameters, area, is_lost } = state;
         let folder = StateLocation::BesideImage.folder_of(image);

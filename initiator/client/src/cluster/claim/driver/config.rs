@@ -57,6 +57,7 @@ pub struct ClaimOptions {
     /// Set by `--self-fence`. If the claim ends because the LUN's content was replaced, leave the reservation
     /// key unchanged instead of marking the LUN as free (parked). A standby node then waits for its full
     /// timeout, which this node may need to stop COMMAND.
+    #[doc(hidden)]
     pub self_fences: bool,
 }
 

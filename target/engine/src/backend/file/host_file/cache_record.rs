@@ -162,6 +162,7 @@ fn identity(file: &Metadata, mount: Mount, boot: uuid::Uuid) -> Option<[u8; 16]>
 impl HostFile {
     /// Assigns a cache identifier to an image that is about to be opened for writing; later calls do nothing.
     /// `is_recoverable` returns whether the image format can recover all unflushed state of a killed process.
+    #[doc(hidden)]
     pub fn track_cache(&self, is_recoverable: impl FnOnce() -> bool) {
         if !self.cache.is_tracked.swap(true, Ordering::Relaxed) {
             *lock(&self.cache.id) = new_id();
@@ -229,12 +230,14 @@ impl HostFile {
 
     /// Whether another process has changed the file, or its attributes, since a target last served it. Always
     /// false if the file has no cache record, the extended attribute that is needed to detect this.
+    #[doc(hidden)]
     pub fn was_changed_elsewhere(&self) -> bool {
         self.cache.changed_elsewhere.load(Ordering::Relaxed)
     }
 
     /// Clears the `was_changed_elsewhere` flag. The caller must first invalidate any initiator's claim on the
     /// LUN that predates the change.
+    #[doc(hidden)]
     pub fn acknowledge_changes(&self) {
         let _writing = lock(&self.cache.writing);
         self.cache.changed_elsewhere.store(false, Ordering::Relaxed);
@@ -310,6 +313,7 @@ impl HostFile {
     }
 
     /// Discards the file's cache identifier. Call this if acknowledged writes may have been lost.
+    #[doc(hidden)]
     pub fn revoke_cache_id(&self) {
         self.replace_cache_id(None);
     }
@@ -320,6 +324,7 @@ impl HostFile {
 
     /// Moves the cache identifier from `old` to this file, which replaces `old` and starts with its flushed
     /// content.
+    #[doc(hidden)]
     pub fn inherit_cache_id(&self, old: &Self) {
         if let Some(id) = old.cache_id() {
             old.revoke_cache_id();

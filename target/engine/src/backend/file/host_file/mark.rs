@@ -83,11 +83,13 @@ fn warn(image: &Path, error: &io::Error) {
 }
 
 impl HostFile {
+    #[doc(hidden)]
     pub fn remove_mark(&self) -> io::Result<()> {
         Ok(fremovexattr(&self.file, ATTRIBUTE)?)
     }
 
     /// Records that this file is the LUN `naa` under the name `path`. A failure is only logged.
+    #[doc(hidden)]
     pub fn set_mark(&self, naa: Naa, path: &Path) {
         let Some(id) = self.id().filter(|_| !self.is_device()) else { return };
         let value = encode(naa, id, path);

@@ -61,6 +61,7 @@ impl HostFile {
         self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    #[doc(hidden)]
     pub fn sidecar_path(&self) -> io::Result<PathBuf> {
         if let Some(path) = &*self.adopted() {
             return Ok(path.clone());
@@ -102,6 +103,7 @@ impl HostFile {
 
     /// Tries each orphaned sidecar in the image's directory, and adopts the first for which `matches` returns
     /// true.
+    #[doc(hidden)]
     pub fn adopt_sidecar(&self, matches: impl Fn() -> bool) -> io::Result<()> {
         let own = self.sidecar_path()?;
         let entries = fs::read_dir(own.with_file_name(""))?.collect::<io::Result<Vec<_>>>()?;
@@ -124,6 +126,7 @@ impl HostFile {
     /// Copies the sidecar file that `adopt_sidecar` found, if any, to this image's own sidecar path, where it
     /// may be modified and removed. The original is kept: if this image is a copy, the source image still
     /// needs it.
+    #[doc(hidden)]
     pub fn copy_adopted_sidecar(&self) -> io::Result<()> {
         let Some(original) = self.adopted().take() else { return Ok(()) };
         let own = self.sidecar_path()?;
