@@ -198,7 +198,7 @@ pub const MISSES_MAX: u32 = 100;
 
 /// Maximum size in bytes of the state that a node publishes to its peers. It must fit operators' commands and
 /// the states of [`RESOURCES_MAX`] resources in each of [`GROUPS_MAX`] groups.
-pub const PEER_STATE_LEN_MAX: usize = 48 * 1024;
+pub const PEER_STATE_LEN_MAX: usize = 56 * 1024;
 
 /// Size of the node daemon's configuration file, far above what the largest cluster needs.
 pub const CONFIG_LEN_MAX: u64 = 1024 * 1024;

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use super::desired_state::DesiredState;
 use super::resources::ResourceState;
 use crate::cluster::keys::ClaimKey;
-use crate::limits::PEER_STATE_LEN_MAX;
 
 /// A node's state. It is sent in UDP datagrams, so its keys are short.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,8 +41,7 @@ impl Report {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// The report without error texts. If it is still too long, which takes a cluster near all its limits at
-    /// once, it also omits what release 0.1.2 did not send.
+    /// The report without error texts.
     #[must_use]
     pub fn in_short(&self) -> Self {
         let mut short = self.clone();
@@ -53,13 +51,6 @@ impl Report {
             share.obstacle.iter_mut().for_each(String::clear);
         }
         short.coordinators.iter_mut().flatten().flatten().for_each(String::clear);
-        if short.bytes().len() > PEER_STATE_LEN_MAX {
-            short.coordinators = None;
-            for share in short.groups.values_mut() {
-                share.luns.clear();
-                share.obstacle = None;
-            }
-        }
         short
     }
 
