@@ -30,7 +30,7 @@ pub fn complete_filter(filter: &str, program: &str, crates: &[&str]) -> String {
     let is_word = filter.chars().all(char::is_alphanumeric) && !filter.starts_with("lunkeep");
     if is_word && filter.parse::<LevelFilter>().is_err() {
         crate::stderr(&format!(
-            "warning: {filter:?} is no log level; write error, warn, info, debug or trace\n"
+            "warning: {filter:?} is no log level; write error, warn, info, debug or trace"
         ));
         extended.push_str(",warn");
     }
