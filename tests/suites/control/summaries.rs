@@ -148,3 +148,20 @@ fn new_login_ends_the_fenced_mark_only_for_a_cluster_node() {
         assert_eq!(text(&served, "session list").contains("fenced"), stays_fenced, "{alias}");
     }
 }
+
+#[test]
+fn shared_claim_tells_who_joins_and_leaves() {
+    let served = Served::disk(PROGRAMS, "a.raw,size=4M");
+    let mut a = login(&served, "host-1", 1, Some("data on a"));
+    let mut b = login(&served, "host-2", 1, Some("data on b"));
+    send(&mut b, REGISTER, 0, CLAIM_B);
+    let all_registrants = [0x5f, RESERVE, 7, 0, 0, 0, 0, 0, 24, 0];
+    assert_eq!(
+        b.command_out(0, &all_registrants, &[&CLAIM_B.to_be_bytes()[..], &[0; 16]].concat()).status,
+        0
+    );
+    send(&mut a, REGISTER, 0, CLAIM_A);
+    send(&mut a, REGISTER, 0, PARKED_A);
+    let expected = ["b reserved data for all registrants", "a registered for data", "a released data"];
+    assert_eq!(story(&served)[2..], expected);
+}

@@ -243,6 +243,7 @@ impl Change<'_> {
         let text = match self.event.record.key_of(&self.event.nexus) {
             _ if !self.event.removed.is_empty() => format!("{node} removed other registrations from {disk}"),
             None => format!("{node} unregistered from {disk}"),
+            Some(key) if is_parked(key) => format!("{node} released {disk}"),
             Some(_) if is_registration => format!("{node} registered for {disk}"),
             Some(_) => return Summary::routine(format!("{node} renewed its reservation of {disk}")),
         };
