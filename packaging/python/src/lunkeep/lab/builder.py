@@ -1,0 +1,179 @@
+"""Builds a guest from Debian's packages. They are unpacked and not configured, which needs no root."""
+
+from __future__ import annotations
+
+import json
+import lzma
+import os
+import pkgutil
+import platform
+import shutil
+import stat
+import sys
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from .. import Error
+from .apt import Apt, run
+
+FORMAT = 1
+"""Changes when the host's code cannot use older guests."""
+SUITE = "trixie"
+KERNELS = ("stable", "backports")
+
+_KERNEL = "linux-image-cloud-amd64"
+_PACKAGES = """
+    base-files base-passwd bash busybox-static coreutils dash diffutils findutils grep libc-bin mount ncurses-base sed
+    tar util-linux iproute2 kmod procps socat udev open-iscsi sg3-utils e2fsprogs fence-agents-scsi
+"""
+# Only the installation scripts of packages need these.
+_ASSUMED = "adduser debconf debconf-2.0 dpkg init-system-helpers initramfs-tools linux-initramfs-tool systemd ucf"
+_UNUSED = "boot usr/share/doc usr/share/info usr/share/locale usr/share/man"
+_BOOT_MODULES = "virtio_pci virtio_blk virtio_console ext4 overlay"
+
+
+def resource(name: str) -> bytes:
+    """Return a file of this package, which may be in a zip archive."""
+    return pkgutil.get_data(__name__, name) or b""
+
+
+def recipe() -> bytes:
+    """Return what determines a guest, apart from the user's choices and Debian's archive."""
+    return resource("builder.py") + b"".join(resource(f"files/{n}.sh") for n in ("agent", "functions", "init", "initrd"))
+
+
+def build(work: Path, kernel: str, packages: Sequence[str]) -> Path:
+    """Build a guest below the new directory `work`, and return its directory."""
+    if platform.machine() != "x86_64":
+        raise Error(
+            "building the guest needs an x86-64 host\n"
+            "Run `lunkeep-lab build` on one, copy the directory, and name it in LUNKEEP_LAB_GUEST."
+        )
+    _say(f"Building a guest from Debian {SUITE} with the {kernel} kernel; it will be cached")
+    backports = f"{SUITE}-backports" if kernel == "backports" else None
+    apt = Apt(work / "apt", [SUITE, *filter(None, [backports])], _ASSUMED.split())
+    apt.download([*_PACKAGES.split(), *packages])
+    files = apt.download([_KERNEL], backports)
+
+    _say("  unpacking")
+    root, out = work / "root", work / "guest"
+    out.mkdir()
+    versions = _unpack(files, root)
+    release = next(root.glob("usr/lib/modules/*-cloud-amd64")).name
+    # Newer packages leave it to their installation script to copy the kernel to /boot.
+    images = [*root.glob(f"boot/vmlinuz-{release}"), *root.glob(f"usr/lib/modules/{release}/vmlinuz*")]
+    images[0].rename(out / "vmlinuz")
+    for name in _UNUSED.split():
+        shutil.rmtree(root / name, ignore_errors=True)
+
+    _say(f"  preparing Linux {release}")
+    _configure(root)
+    _prepare_modules(root, release)
+    _write_initrd(root, release, out / "initrd")
+    _say("  making the root file system")
+    _write_file_system(root, out / "root.ext4")
+    (out / "guest.json").write_text(json.dumps({"format": FORMAT, "kernel": release, "packages": versions}, indent=1))
+    return out
+
+
+def _say(text: str) -> None:
+    print(text, file=sys.stderr)
+
+
+def _run_from(root: Path, program: str, *arguments: str | Path, text: str = "") -> str:
+    """Run one of the guest's programs on the host, which then need not have it."""
+    libraries = root / "usr/lib/x86_64-linux-gnu"
+    environment = {"MKE2FS_CONFIG": str(root / "etc/mke2fs.conf"), "PYTHONHOME": str(root / "usr"), "LC_ALL": "C"}
+    loader = [libraries / "ld-linux-x86-64.so.2", "--library-path", libraries]
+    return run(*map(str, loader), root / program, *arguments, environment=environment, text=text)
+
+
+def _unpack(files: Sequence[Path], root: Path) -> dict[str, str]:
+    for name in ("bin", "sbin", "lib", "lib64"):
+        (root / "usr" / name).mkdir(parents=True)
+
+    def unpack(file: Path) -> tuple[str, str]:
+        run("dpkg-deb", "--extract", file, root)
+        name, version = run("dpkg-deb", "--show", file).split()
+        return name.partition(":")[0], version
+
+    with ThreadPoolExecutor(os.cpu_count()) as threads:
+        versions = dict(threads.map(unpack, files))
+    # A package from before the /usr merge replaces the links to /usr with directories.
+    for name in ("bin", "sbin", "lib", "lib64"):
+        if not (root / name).is_symlink():
+            if (root / name).exists():
+                run("cp", "-a", root / name, root / "usr")
+                shutil.rmtree(root / name)
+            (root / name).symlink_to(f"usr/{name}")
+    return versions
+
+
+def _configure(root: Path) -> None:
+    """Do the essential part of what the packages' installation scripts would."""
+    for name in ("passwd", "group"):
+        shutil.copyfile(root / f"usr/share/base-passwd/{name}.master", root / "etc" / name)
+    with (root / "etc/group").open("a") as groups:
+        groups.writelines(f"{name}:x:{990 + n}:\n" for n, name in enumerate(("input", "kvm", "render", "sgx")))
+    for name in ("mnt", "usr/local/bin", "etc/iscsi", "var/lib/iscsi"):
+        (root / name).mkdir(parents=True, exist_ok=True)
+    links = {"var/run": "../run", "var/lock": "../run/lock", "etc/mtab": "../proc/self/mounts"}
+    for name, target in links.items():
+        if (root / name).is_dir() and not (root / name).is_symlink():
+            shutil.rmtree(root / name)
+        if not os.path.lexists(root / name):
+            (root / name).symlink_to(target)
+    for applet in run(root / "usr/bin/busybox", "--list").split():
+        if not any(os.path.lexists(root / directory / applet) for directory in ("usr/bin", "usr/sbin")):
+            (root / "usr/bin" / applet).symlink_to("busybox")
+    (root / "usr/lib/lab").mkdir()
+    for name in ("agent.sh", "functions.sh"):
+        (root / "usr/lib/lab" / name).write_bytes(resource(f"files/{name}"))
+    (root / "usr/sbin/init").unlink(missing_ok=True)
+    (root / "usr/sbin/init").write_bytes(resource("files/init.sh"))
+    (root / "usr/sbin/init").chmod(0o755)
+    # Without bytecode, each guest would compile the library when it first runs fence_scsi.
+    sources = [*root.glob("usr/lib/python3*"), root / "usr/share/fence"]
+    script = "import compileall, sys; [compileall.compile_dir(d, quiet=2, stripdir=sys.argv[1]) for d in sys.argv[2:]]"
+    _run_from(root, "usr/bin/python3", "-S", "-c", script, root, *sources)
+
+
+def _prepare_modules(root: Path, release: str) -> None:
+    """Decompress the kernel's modules, which is slow under emulation, and index them."""
+
+    def decompress(path: Path) -> None:
+        path.with_suffix("").write_bytes(lzma.decompress(path.read_bytes()))
+        path.unlink()
+
+    with ThreadPoolExecutor(os.cpu_count()) as threads:
+        list(threads.map(decompress, list((root / "usr/lib/modules").rglob("*.ko.xz"))))
+    _run_from(root, "usr/sbin/depmod", "-b", root, release)
+
+
+def _write_initrd(root: Path, release: str, path: Path) -> None:
+    options = ["-d", str(root), "-S", release, "-C", os.devnull, "--show-depends", "-a"]
+    needed = _run_from(root, "usr/sbin/modprobe", *options, *_BOOT_MODULES.split()).splitlines()
+    modules = dict.fromkeys(Path(line[len("insmod ") :].strip()) for line in needed if line.startswith("insmod "))
+    files = {"bin": b"", "modules": b"", "init": resource("files/initrd.sh")}
+    files["bin/busybox"] = (root / "usr/bin/busybox").read_bytes()
+    # The init script loads them in the order of their names.
+    files.update((f"modules/{number:02}-{module.name}", module.read_bytes()) for number, module in enumerate(modules))
+    with path.open("wb") as archive:
+        # The "newc" format of the kernel's Documentation/driver-api/early-userspace/buffer-format.rst.
+        for inode, (name, data) in enumerate([*files.items(), ("TRAILER!!!", b"")], 1):
+            mode = (stat.S_IFREG if data else stat.S_IFDIR) | 0o755
+            fields = (inode, mode, 0, 0, 1, 0, len(data), 0, 0, 0, 0, len(name) + 1, 0)
+            header = f"070701{''.join(f'{field:08x}' for field in fields)}{name}\0".encode()
+            archive.writelines(part + bytes(-len(part) % 4) for part in (header, data))
+
+
+def _write_file_system(root: Path, path: Path) -> None:
+    files = list(root.rglob("*"))
+    blocks = sum(file.lstat().st_size // 4096 + 1 for file in files)
+    options = f"-q -t ext4 -b 4096 -O ^has_journal,^metadata_csum,^resize_inode -m 0 -N {len(files) + 100}"
+    _run_from(root, "usr/sbin/mke2fs", *options.split(), "-d", root, path, str(blocks * 11 // 10 + 4096))
+    # The files belong to the user who unpacked them, and a set-user-ID mount would run as that user.
+    inodes = range(11, len(files) + 12)
+    commands = "".join(f"sif <{inode}> uid 0\nsif <{inode}> gid 0\n" for inode in inodes)
+    _run_from(root, "usr/sbin/debugfs", "-w", "-f", "-", path, text=commands)
