@@ -137,13 +137,16 @@ def test_control_socket_is_required():
         lunkeep.Target(options=["--no-control"])
 
 
-def test_fault_refuses_node_name(lunkeep_target, lunkeep_disk, tmp_path):
-    with pytest.raises(lunkeep.Error, match="--initiator-name"):
-        lunkeep_disk.inject("drop", initiator="a")
+def test_fault_selects_node_or_initiator_name(lunkeep_target, lunkeep_disk, tmp_path):
+    def read(node, *flags):
+        return lunkeep_target.run_initiator(
+            node, "read", lunkeep_disk.url, "-o", str(tmp_path / "out"), *flags
+        ).returncode
+
     name = "iqn.2026-11.org.example:a"
-    lunkeep_disk.inject("error", answer="3/11/00", operation="read", initiator=name)
-    read = ["read", lunkeep_disk.url, "-o", str(tmp_path / "out"), "--initiator-name", name]
-    assert lunkeep_target.run_initiator("a", *read).returncode == 5
+    for initiator in [name, "b"]:
+        lunkeep_disk.inject("error", answer="3/11/00", operation="read", initiator=initiator)
+    assert (read("a"), read("a", "--initiator-name", name), read("b")) == (0, 5, 5)
 
 
 def test_long_socket_path(tmp_path, monkeypatch):
@@ -244,11 +247,12 @@ with lunkeep.Target() as target:
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "0\n"
 
 
-def test_second_reader_needs_own_state(lunkeep_target, tmp_path):
+def test_second_reader_gets_clone_unless_it_has_own_state(lunkeep_target, tmp_path):
     image = tmp_path / "own.raw"
-    image.write_bytes(bytes(4096))
-    lunkeep_target.add_image(image, read_only=True)
-    with lunkeep.Target() as second, pytest.raises(lunkeep.Error, match=r"Target\(options"):
-        second.add_image(image, read_only=True)
+    image.write_bytes(b"y" * 4096)
+    assert lunkeep_target.add_image(image, read_only=True).path == image
+    with lunkeep.Target() as second:
+        disk = second.add_image(image, read_only=True)
+        assert (disk.path.parent, disk.read()) == (second.directory, b"y" * 4096)
     with lunkeep.Target(options=["--state", str(tmp_path / "state")]) as second:
-        assert second.add_image(image, read_only=True).number == 1
+        assert second.add_image(image, read_only=True).path == image

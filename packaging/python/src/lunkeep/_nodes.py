@@ -1,0 +1,116 @@
+"""The nodes of a test: their identities, and their lunkeep-initiator processes."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import json
+import os
+import re
+import subprocess
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from ._claim import Claim
+from ._process import GRACE, TIMEOUT, Process, watchdog
+from ._programs import Error, program
+
+_TMPDIR_MAX = 79  # Bytes. With more, the path of a claim's NBD socket exceeds `sun_path`.
+_P = TypeVar("_P", bound=Process)
+
+
+def initiator_name(node: str) -> str:
+    """Return the iSCSI name of a node. An iSCSI name is its own, so it can be given wherever a node is."""
+    if node.lower().startswith(("iqn.", "eui.", "naa.")):
+        return node
+    # iSCSI names have few punctuation marks, and ignore case (RFC 3722).
+    return "iqn.2026-11.org.example.node:" + (node if re.fullmatch("[a-z0-9.-]+", node) else _digest(node))
+
+
+def _digest(node: str) -> str:
+    return hashlib.sha256(os.fsencode(node)).hexdigest()[:12]
+
+
+class Nodes:
+    """Keeps the nodes' state in `directory`, and their sockets in `sockets`, whose path must be short."""
+
+    def __init__(self, directory: Path, sockets: Path) -> None:
+        self._directory = directory
+        self._sockets = sockets
+        self._socket_numbers = itertools.count()
+        self._lock = threading.Lock()
+        self.processes: list[Process] = []
+
+    def _state(self, node: str) -> Path:
+        state = self._directory / f"initiator-{node}"
+        identity = {"version": 1, "initiator_name": initiator_name(node), "isid_seed": list(os.urandom(3))}
+        with self._lock:
+            if not (state / "identity.json").exists():
+                state.mkdir(parents=True, exist_ok=True)
+                (state / "identity.json").write_text(json.dumps(identity))
+        return state
+
+    def _daemon_state(self, node: str) -> Path:
+        return self._sockets / f"node-{_digest(node)}"
+
+    def _environment(self, node: str) -> dict[str, str]:
+        environment = {**os.environ, "LUNKEEP_INITIATOR_STATE": str(self._state(node))}
+        if self._daemon_state(node).exists():
+            environment["LUNKEEP_NODE_SOCKET"] = str(self._daemon_state(node) / "control.sock")
+        if len(os.fsencode(environment.get("TMPDIR", ""))) > _TMPDIR_MAX:
+            del environment["TMPDIR"]
+        return environment
+
+    def run(self, node: str, arguments: Sequence[str], timeout: float) -> subprocess.CompletedProcess[str]:
+        command = [str(program("lunkeep-initiator")), *arguments]
+        pipe = subprocess.PIPE
+        try:
+            environment = self._environment(node)
+            with subprocess.Popen(command, env=environment, stdout=pipe, stderr=pipe, errors="backslashreplace") as run:
+                try:
+                    with watchdog(run.pid):
+                        stdout, stderr = run.communicate(timeout=timeout)
+                finally:
+                    _terminate(run)
+        except subprocess.TimeoutExpired as error:
+            output = ((error.stdout or b"") + (error.stderr or b"")).decode(errors="backslashreplace")
+            raise Error(f"lunkeep-initiator: {error}\n{output}".rstrip()) from error
+        except OSError as error:
+            raise Error(f"lunkeep-initiator: {error}") from error
+        return subprocess.CompletedProcess(command, run.returncode, stdout, stderr)
+
+    def start(self, kind: type[_P], node: str, arguments: Sequence[str], journal: Path | None = None) -> _P:
+        process = kind(node, [str(program("lunkeep-initiator")), *arguments], self._environment(node), journal)
+        self.processes.append(process)
+        return process
+
+    def claim(self, node: str, url: str, arguments: Sequence[str]) -> Claim:
+        flags = itertools.takewhile(lambda argument: argument != "--", arguments)
+        has_socket = any(flag.partition("=")[0] == "--socket" for flag in flags)
+        socket = [] if has_socket else ["--socket", str(self._sockets / f"{next(self._socket_numbers)}.sock")]
+        claim = self.start(Claim, node, ["claim", url, "--json", *socket, *arguments])
+        claim._wait_until(lambda: claim.events or None, "claiming the LUN", TIMEOUT)
+        return claim
+
+    def start_daemon(self, node: str, config: str) -> Process:
+        state = self._daemon_state(node)
+        if not state.exists():
+            state.mkdir()
+            (state / "initiator").symlink_to(self._state(node))
+        daemon = self.start(
+            Process, node, ["node", config, "--name", node, "--state", str(state)], state / "events.jsonl"
+        )
+        daemon._wait_until(lambda: daemon.events or None, "starting", TIMEOUT)
+        return daemon
+
+
+def _terminate(process: subprocess.Popen[str]) -> None:
+    """Give the initiator time to stop its command and remove its socket, then kill it."""
+    if process.poll() is None:
+        process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.communicate(timeout=GRACE)
+        process.kill()
