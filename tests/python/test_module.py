@@ -48,6 +48,16 @@ def test_preempt_fences_holder(lunkeep_target, lunkeep_disk, tmp_path):
         assert len(lunkeep_disk.reservations().registrations) == kept
 
 
+@pytest.mark.skipif(not shutil.which("qemu-io"), reason="needs qemu-io with the iSCSI driver")
+def test_claim_keeps_qemu_out(lunkeep_target, lunkeep_disk):
+    direct = ["qemu-io", "-f", "raw", "-c", "write 0 4k", lunkeep_disk.url]
+    subprocess.run(direct, check=True)
+    owner = 'qemu-io -f raw -c "write -P 0x41 0 4k" "$NBD_URI"'
+    assert lunkeep_disk.claim("b", "--", "sh", "-c", owner).wait() == 0
+    assert subprocess.run(direct, check=False).returncode != 0
+    assert lunkeep_disk.read(0, 4096) == b"A" * 4096
+
+
 def test_fault_hits_one_disk(lunkeep_target, tmp_path):
     def read(disk):
         return lunkeep_target.run_initiator("a", "read", disk.url, "-o", str(tmp_path / "out")).returncode
