@@ -63,6 +63,8 @@ def main(args: argparse.Namespace) -> int:
     """Run the command, and return its exit code."""
     url = Url.parse(args.url)
     portals = [Portal.parse(portal) for portal in args.portal]
+    if url.user and not url.secret:
+        raise Error(f"no CHAP secret for {url.user}; put it in the URL or in LUNKEEP_CHAP_SECRET")
     if not 0 < args.timeout <= 3600:
         raise Error("--timeout is between 1 and 3600 seconds")
     if len(args.initiator_name) != len(set(args.initiator_name)):
@@ -144,8 +146,6 @@ def _run_one(bench: Bench, name: str, report: Report) -> Outcome:
     if any(check.name == "login" and check.verdict == "failed" for check in report.checks):
         return Outcome(name, "skipped", "This check needs a LUN that Linux can log in to and read.")
     began = time.monotonic()
-    for node in bench.nodes:
-        bench.kernel_log(node)
     verdict: Verdict
     log = ""
     try:
@@ -154,9 +154,7 @@ def _run_one(bench: Bench, name: str, report: Report) -> Outcome:
         verdict, message = "skipped", str(reason)
     except Failed as reason:
         verdict, message = "failed", str(reason)
-        log = "\n".join(
-            f"{node.name}: {line}" for node in bench.nodes for line in bench.kernel_log(node).splitlines()[:40]
-        )
+        log = bench.kernel_log()
     return Outcome(name, verdict, printable(message), round(time.monotonic() - began, 1), printable(log))
 
 

@@ -25,6 +25,8 @@ ILLEGAL_REQUEST, _UNIT_ATTENTION, INVALID_OPCODE, CONFLICT = 5, 6, 9, 24
 
 _SLACK = 90  # Seconds that a step may take in an emulated guest on a busy host, apart from waiting for the target.
 _LOAD = "/run/check-load"
+_KEY_PREFIX = 0x1AB
+_CLEAR = "On a spare LUN, `lunkeep-initiator pr register` and then `pr clear` remove all registrations."
 
 
 class Failed(Exception):
@@ -67,13 +69,18 @@ class Bench:
         self.url = url
         self.destructive = destructive
         self.timeout = timeout
+        self.mounted = False
+        """Whether the cleanup has to unmount /mnt on the first node."""
         self._stop = stop
         self._cleaning = False
         self._disk: Disk | None = None
+        self._readable = False
+        self._used: set[Node] = set()
         self._load: Job | None = None
         self._registered = False
+        self._gave_up = False
         # Random, so that no key of another initiator or another run is taken for ours. The third is for the cleanup.
-        base = 0x1AB << 40 | secrets.randbits(32) << 8
+        base = _KEY_PREFIX << 40 | secrets.randbits(32) << 8
         self._keys = [base + 1, base + 2, base + 3]
 
     def attempt(self, node: Node, what: str, script: str) -> Result:
@@ -100,31 +107,39 @@ class Bench:
             node.run("true")
             raise Failed(explain(error)) from None
 
-    def login(self, node: Node, url: Url | None = None, digests: str = "None,CRC32C") -> None:
-        """Replace the node's session with a new one."""
+    def login(self, node: Node, url: Url | None = None, *, digests: bool = False) -> None:
+        """Replace the node's session with a new one. It prefers `digests`, or else accepts them."""
         self.logout(node)
+        url = url or self.url
         settings = {
-            "node.conn[0].iscsi.HeaderDigest": digests,
-            "node.conn[0].iscsi.DataDigest": digests,
             "node.conn[0].timeo.noop_out_timeout": str(self.timeout),
             "node.session.timeo.replacement_timeout": str(self.timeout),
             "node.session.scan": "manual",  # Leaves the target's other LUNs alone.
         }
+        for key, given in (("HeaderDigest", url.header_digest), ("DataDigest", url.data_digest)):
+            if not given:
+                settings[f"node.conn[0].iscsi.{key}"] = "CRC32C,None" if digests else "None,CRC32C"
 
         def explain(error: Error) -> str:
             # The error of a login that hangs quotes its script, which has the secrets.
             reason = str(error).partition(f"cannot log in to {self.url}: ")[2] or "it did not end"
             if found := re.search(r"initiator reported error \((.*)\)", reason):
                 reason = f"open-iscsi reports error {found[1]}"
+                if found[1].startswith("24 "):
+                    reason += ". Check the URL's CHAP account, and allow this name or give --initiator-name"
             return f"The login of {node.initiator} failed: {gist(reason)}."
 
+        self.run(node, "dmesg", "dmesg --clear")
         with self._step(node, explain):
-            node.login(url or self.url, settings)
+            # A login that fails may leave a record or a session too.
+            self._used.add(node)
+            node.login(url, settings)
 
     def logout(self, node: Node) -> None:
-        with self._step(node, lambda error: f"The logout of {node.name} failed: {gist(str(error))}."):
-            # A login that failed may have left a record or a session.
-            node.logout()
+        if node in self._used:
+            with self._step(node, lambda error: f"The logout of {node.name} failed: {gist(str(error))}."):
+                node.logout()
+            self._used.remove(node)
 
     def connect(self, *nodes: Node) -> Disk:
         """Log in those of the nodes that have no session."""
@@ -148,10 +163,10 @@ class Bench:
         disk = self.connect(self.first)
         if disk.size < AREA:
             raise Skipped("The LUN is smaller than 1 MiB.")
-        if (
-            self.scsi(self.first, f"sg_raw -R -r {disk.block_size} -o /dev/null $DISK 28 0 0 0 0 0 0 0 1 0").code
-            == CONFLICT
-        ):
+        if not self._readable:
+            read = f"sg_raw --readonly -r {disk.block_size} -o /dev/null $DISK 28 0 0 0 0 0 0 0 1 0"
+            self._readable = self.scsi(self.first, read).code != CONFLICT
+        if not self._readable:
             raise Skipped("Another initiator's reservation forbids reading.")
 
     def may_write(self) -> bool:
@@ -164,6 +179,8 @@ class Bench:
             return True
         except Failed as failure:
             raise Error(f"refusing to write, because the LUN may be in use. {failure}") from None
+        if keys and all(key >> 40 == _KEY_PREFIX for key in keys):
+            raise Error(f"refusing to write: another or a killed run has registered {names(keys)}\n{_CLEAR}")
         if keys:
             raise Error(
                 f"refusing to write to a LUN on which other initiators have registered ({names(keys)})\n"
@@ -236,9 +253,10 @@ class Bench:
         self._load = None
         return self.counts()
 
-    def kernel_log(self, node: Node) -> str:
-        """Return and forget what the node's kernel has logged."""
-        return node.run("dmesg --read-clear --notime").output
+    def kernel_log(self) -> str:
+        """The start of what each kernel has logged since its last login."""
+        logs = ((node, node.run("dmesg --notime").output) for node in self.nodes if node in self._used)
+        return "\n".join(f"{node.name}: {line}" for node, log in logs for line in log.splitlines()[:60])
 
     def clean_up(self, *, reconnect: bool) -> None:
         """Undo what a check has left, however it ended. With `reconnect`, the next check gets new sessions."""
@@ -247,11 +265,14 @@ class Bench:
             if self._load:
                 with contextlib.suppress(Failed):
                     self.stop_load()
-            if self._registered:
+            if self._registered and not self._gave_up:
                 self._unregister()
+            if self.mounted:
+                with contextlib.suppress(Failed):
+                    self.attempt(self.first, "umount", "umount /mnt")
+                self.mounted = False
             for node in self.nodes if reconnect else ():
                 with contextlib.suppress(Failed):
-                    self.attempt(node, "umount", "! mountpoint -q /mnt || umount /mnt")
                     self.logout(node)
         finally:
             self._cleaning = False
@@ -261,10 +282,7 @@ class Bench:
         """Says which keys may still be registered, if any."""
         if not self._registered:
             return None
-        return (
-            f"the LUN may still have registrations of this run ({self._keys[0]:#x} to {self._keys[-1]:#x})\n"
-            "Remove them with `lunkeep-initiator pr register` and `pr preempt`, or with sg_persist."
-        )
+        return f"the LUN may still have this run's keys, {self._keys[0]:#x} to {self._keys[-1]:#x}\n{_CLEAR}"
 
     def _unregister(self) -> None:
         # A session may have died with the check, so the second try makes a new one.
@@ -275,6 +293,7 @@ class Bench:
                 if self._remove_keys(node):
                     self._registered = False
                     return
+        self._gave_up = True
         raise Error(self.leftovers)
 
     def _remove_keys(self, node: Node) -> bool:

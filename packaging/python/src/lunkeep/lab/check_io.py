@@ -88,12 +88,12 @@ def chap(bench: Bench) -> str:
 
 def digests(bench: Bench) -> str:
     node = bench.first
-    bench.login(node, digests="CRC32C,None")
+    bench.login(node, digests=True)
     flags = bench.run(node, "Reading sysfs", "cat /sys/class/iscsi_connection/*/{header,data}_digest").split()
     agreed = " and ".join(name for name, flag in zip(("header", "data"), flags) if flag == "1")
     try:
         if not agreed:
-            raise Skipped("The target declines header and data digests.")
+            raise Skipped("The target declines digests, or the URL turns them off.")
         bench.require_reading()
         if writes := bench.may_write():
             write = "dd if=/run/written of=$DISK bs=256K oflag=direct status=none"
@@ -103,7 +103,7 @@ def digests(bench: Bench) -> str:
             raise Failed(f"With {agreed} digests, Linux read other data than it had written.")
         # Linux hides a bad digest: it drops the connection and sends the command again.
         if error := re.search(r"detected conn error \((\d+)\)", bench.run(node, "dmesg", "dmesg")):
-            cause = {"1014": "a wrong data digest", "1015": "a wrong header digest"}.get(error[1], f"error {error[1]}")
+            cause = {"1014": "a wrong header digest", "1015": "a wrong data digest"}.get(error[1], f"error {error[1]}")
             raise Failed(f"With {agreed} digests, the connection broke with {cause}.")
     finally:
         # If digests are broken, the other checks should not fail too.
@@ -123,11 +123,13 @@ def file_system(bench: Bench) -> str:
         for number in {1..50}; do echo "$number $RANDOM" >"$number"; done"""
     bench.run(node, "Making test files", files)
     bench.run(node, "mkfs.ext4", f"mkfs.ext4 -q -F -b 4096 $DISK {size // 4096}")
+    bench.mounted = True
     # umount does not report write errors, but sync does.
     bench.run(node, "Writing files", "mount -t ext4 $DISK /mnt; cp -r /run/files /mnt; sync -f /mnt; umount /mnt")
     bench.run(node, "Mounting again", "blockdev --flushbufs $DISK; mount -t ext4 -o ro $DISK /mnt")
     compared = bench.attempt(node, "Reading files", "diff -rq /run/files /mnt/files")
     bench.run(node, "umount", "umount /mnt")
+    bench.mounted = False
     if compared.code:
         raise Failed(f"The files on ext4 did not read back as written: {gist(compared.output)}.")
     bench.run(node, "e2fsck", "e2fsck -fn $DISK")

@@ -24,7 +24,7 @@ class Outcome:
     message: str
     seconds: float = 0
     log: str = ""
-    """What the nodes' kernels logged during a check that failed."""
+    """What the nodes' kernels logged, if the check failed."""
 
     def __str__(self) -> str:
         return f"{self.verdict:<8} {self.name:<12} {self.message}"
