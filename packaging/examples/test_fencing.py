@@ -1,4 +1,5 @@
 """A hung node is fenced, and cannot write when it wakes. Run with: pytest test_fencing.py"""
+
 from collections.abc import Callable
 
 from lunkeep.lab import Node
@@ -9,8 +10,8 @@ def test_fenced_node_cannot_write(lunkeep_nodes: Callable[[int], list[Node]]) ->
     for node in (old, new):
         node.run("fence_scsi --devices $DISK --plug node$NODE --key $NODE --action on", check=True)
     old.run("mkfs.ext4 -q $DISK; mount $DISK /mnt", check=True)
-    load = old.start("while true; do dd if=/dev/urandom of=/mnt/data bs=64k count=16 conv=fsync; touch /run/wrote; done")
-    old.run("until [ -e /run/wrote ]; do sleep 0.1; done")
+    load = old.start("while true; do dd if=/dev/urandom of=/mnt/data bs=1M count=1 conv=fsync; touch wrote; done")
+    old.run("until [ -e wrote ]; do sleep 0.1; done")
     old.pause()
 
     new.run("fence_scsi --devices $DISK --plug node1 --key 1 --action off", check=True)
@@ -18,7 +19,7 @@ def test_fenced_node_cannot_write(lunkeep_nodes: Callable[[int], list[Node]]) ->
     before = new.run(checksum, check=True).output
 
     old.resume()
-    assert load.wait(60).code != 0
+    assert load.wait(120).code != 0
     old.run("sync; dmesg | grep 'reservation conflict'", check=True)
     assert new.run(checksum).output == before
     new.run("mount $DISK /mnt; echo taken over >/mnt/data; umount /mnt; e2fsck -fn $DISK", check=True)

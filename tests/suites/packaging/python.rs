@@ -22,7 +22,8 @@ fn link_programs(folder: &Folder) {
 /// Runs the Python module's tests and the examples in docs/programming/python.md.
 fn run_tests(mut pytest: Command, folder: &Folder) {
     pytest.args(["-q", "-W", "error", "-p", "no:cacheprovider"]).env("PYTHONDONTWRITEBYTECODE", "1");
-    pytest.arg(repository().join("tests/python")).current_dir(folder.path());
+    // The suite `lab` runs the tests that boot guests.
+    pytest.arg(repository().join("tests/python")).arg("--ignore-glob=*/test_lab*").current_dir(folder.path());
     if foreign::available_for("the manual's example", &["qemu-io"]) {
         let page = fs::read_to_string(repository().join("docs/programming/python.md")).unwrap();
         let examples: String = page.split("```").filter_map(|block| block.strip_prefix("python\n")).collect();
@@ -72,4 +73,25 @@ fn released_tarball_deb_and_wheel_can_serve_a_disk() {
         manual::assert_links_resolve(&folder.file(root));
     }
     run_tests(Command::new(folder.file("venv/bin/pytest")), &folder);
+    if foreign::available_for("lunkeep-lab", &["qemu-system-x86_64", "apt-get", "/usr/bin/python3"]) {
+        lab_works_for_an_ordinary_user(&folder);
+    }
+}
+
+/// Builds a guest, boots it with each of the three installed commands, and runs the fencing example.
+fn lab_works_for_an_ordinary_user(folder: &Folder) {
+    // The system's Python, because the caller's may be in a private directory.
+    let script = r#"/usr/bin/python3 -m venv --without-pip user
+        venv/bin/pip -q --python user/bin/python install out/*.whl pytest
+        chmod 755 . && mkdir -m 777 home && cd home
+        as=(env -i PATH="$0:/usr/bin:/bin" HOME="$PWD")
+        ((EUID)) || as=(setpriv --reuid 65534 --regid 65534 --clear-groups "${as[@]}")
+        for bin in user/bin tar/bin deb/usr/bin; do
+            "${as[@]}" ../$bin/lunkeep-lab run -- 'sg_inq $DISK' | grep 'Virtual Disk'
+        done
+        "${as[@]}" ../user/bin/pytest -q -p no:cacheprovider ../user/share/doc/lunkeep/packaging/examples/test_fencing.py"#;
+    let qemu = foreign::find("qemu-system-x86_64").unwrap();
+    let mut shell = Command::new("bash");
+    shell.args(["-euo", "pipefail", "-c", script]).arg(qemu.parent().unwrap());
+    run(shell.current_dir(folder.path()), 1800).expect_success();
 }

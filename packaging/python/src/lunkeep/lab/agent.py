@@ -85,7 +85,7 @@ class Agent:
                 self._unanswered = None
                 return line[len(mark) :]
             with self._channel(deadline) as channel:
-                while keyboard and channel not in select.select([channel, 0], [], [])[0]:
+                while keyboard and select.select([channel.fileno(), 0], [], [])[0] == [0]:
                     typed = os.read(0, 4096)
                     keyboard = bool(typed)
                     channel.sendall(typed or b"\nexit\n")

@@ -40,7 +40,9 @@ def resource(name: str) -> bytes:
 
 def recipe() -> bytes:
     """Return what determines a guest, apart from the user's choices and Debian's archive."""
-    return resource("builder.py") + b"".join(resource(f"files/{n}.sh") for n in ("agent", "functions", "init", "initrd"))
+    return resource("builder.py") + b"".join(
+        resource(f"files/{n}.sh") for n in ("agent", "functions", "init", "initrd")
+    )
 
 
 def build(work: Path, kernel: str, packages: Sequence[str]) -> Path:

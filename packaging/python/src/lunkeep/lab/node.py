@@ -43,6 +43,8 @@ class Node:
 
     def __init__(self, guest: Guest, number: int = 1, *, initiator: str | None = None, memory: int = MEMORY) -> None:
         """Prepare a node. `boot` starts it, and `kill` ends it."""
+        if memory < 128:
+            raise Error("a node needs at least 128 MiB of memory")
         self.guest = guest
         self.number = number
         self.name = f"node{number}"
@@ -102,6 +104,8 @@ class Node:
         `settings` are those of iscsid.conf, such as {"node.conn[0].iscsi.HeaderDigest": "CRC32C"}.
         """
         url = Url.parse(url) if isinstance(url, str) else url
+        if url.user and not url.secret:
+            raise Error(f"no CHAP secret for {url.user}; put it in the URL or in LUNKEEP_CHAP_SECRET")
         self.allow(url.portal)
         account = {
             "authmethod": url.user and "CHAP",
@@ -111,6 +115,9 @@ class Node:
             "password_in": url.target_secret,
         }
         values = {f"node.session.auth.{key}": value for key, value in account.items() if value}
+        for key, digest in (("HeaderDigest", url.header_digest), ("DataDigest", url.data_digest)):
+            if digest:
+                values[f"node.conn[0].iscsi.{key}"] = "None" if digest.lower() == "none" else "CRC32C"
         pairs = itertools.chain.from_iterable({**values, **(settings or {})}.items())
         result = self.run(shlex.join(["lab-login", str(url.portal), url.target, str(url.lun), *pairs]))
         if result.code:

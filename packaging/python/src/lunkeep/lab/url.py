@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import dataclass, field
 from urllib.parse import parse_qsl
@@ -9,7 +10,8 @@ from urllib.parse import parse_qsl
 from .. import Error
 
 _PORTAL = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([\w.-]+))(?::(\d{1,5}))?", re.ASCII)
-_URL = re.compile(r"iscsi://(?:([^%:]+)[%:](.+)@)?([^/@]+)/([^/@\s]+)/(\d{1,5})(?:\?(.*))?", re.ASCII)
+_ARGUMENTS = ("target_user", "target_password", "header_digest", "data_digest")
+_URL = re.compile(r"iscsi://(?:([^%:@]+)(?:[%:](.+))?@)?([^/@,]+)(?:,\d+)?/([^/@\s]+)/(\d{1,5})(?:\?(.*))?", re.ASCII)
 
 
 @dataclass(frozen=True)
@@ -42,19 +44,26 @@ class Url:
     secret: str | None = field(default=None, repr=False)
     target_user: str | None = None
     target_secret: str | None = field(default=None, repr=False)
+    header_digest: str | None = None
+    data_digest: str | None = None
 
     @staticmethod
     def parse(text: str) -> Url:
-        """Parse libiscsi's iscsi://[USER%SECRET@]HOST[:PORT]/IQN/LUN[?target_user=USER&target_password=SECRET]."""
+        """Parse libiscsi's iscsi://[USER%SECRET@]HOST[:PORT]/IQN/LUN[?ARGUMENT&...].
+
+        A user without a secret has $LUNKEEP_CHAP_SECRET.
+        """
         match = _URL.fullmatch(text)
         if not match:
             raise Error("a LUN's URL has the form iscsi://[USER%SECRET@]HOST[:PORT]/IQN/LUN")
         user, secret, portal, target, lun, query = match.groups()
         options = dict(parse_qsl((query or "").replace("%", "%25").replace("+", "%2B"), keep_blank_values=True))
-        mutual = options.pop("target_user", None), options.pop("target_password", None)
-        if options:
-            raise Error("the only options of a URL are target_user and target_password")
-        return Url(Portal.parse(portal), target, int(lun), user, secret, *mutual)
+        if options.keys() - _ARGUMENTS:
+            raise Error(f"the arguments of a URL are {', '.join(_ARGUMENTS)}")
+        if any(options.get(name, "none").lower() not in ("none", "crc32c") for name in _ARGUMENTS[2:]):
+            raise Error("a digest is crc32c or none")
+        secret = user and (secret or os.environ.get("LUNKEEP_CHAP_SECRET"))
+        return Url(Portal.parse(portal), target, int(lun), user, secret, *map(options.get, _ARGUMENTS))
 
     def __str__(self) -> str:
         return f"iscsi://{self.portal}/{self.target}/{self.lun}"
