@@ -45,13 +45,13 @@ impl Checks {
         let (found, findings) = watch::channel(Findings::default());
         let mut tasks = JoinSet::new();
         for (index, (unit, spec)) in units.into_iter().zip(&cluster.coordinators).enumerate() {
-            let mut coordinator = Coordinator::new(Arc::clone(cluster), spec.clone(), unit);
+            let mut coordinator = Coordinator::new(Arc::clone(cluster), me, spec.clone(), unit);
             let found = found.clone();
             tasks.spawn(tasks::boxed(async move {
                 loop {
                     let problem = coordinator.check().await.err();
                     found.send_modify(|findings| drop(findings.coordinators.insert(index, problem)));
-                    sleep(CHECK_INTERVAL).await;
+                    sleep(coordinator.pause()).await;
                 }
             }));
         }

@@ -2,10 +2,12 @@
 //! tie-break, and it only reads.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::CHECK_LIMIT;
+use super::{CHECK_INTERVAL, CHECK_LIMIT};
+use crate::cluster::keys::NodeId;
 use crate::cluster::membership::Record;
 use crate::cluster::membership::driver::CoordinatorUnit;
 use crate::iscsi::commands::{ModeSenseCaching, PersistentReadReservation};
@@ -18,18 +20,32 @@ const COMPARE_AND_WRITE_LEN_AT: usize = 1;
 
 pub(super) struct Coordinator {
     cluster: Arc<ClusterSettings>,
+    me: NodeId,
     spec: LunSettings,
     unit: CoordinatorUnit,
     session: Option<Session>,
+    /// Whether the last check found a record without this node.
+    is_unlisted: bool,
 }
 
 impl Coordinator {
-    pub(super) const fn new(cluster: Arc<ClusterSettings>, spec: LunSettings, unit: CoordinatorUnit) -> Self {
-        Self { cluster, spec, unit, session: None }
+    pub(super) const fn new(
+        cluster: Arc<ClusterSettings>,
+        me: NodeId,
+        spec: LunSettings,
+        unit: CoordinatorUnit,
+    ) -> Self {
+        Self { cluster, me, spec, unit, session: None, is_unlisted: false }
+    }
+
+    /// The time until the next check. A joining node is listed within a few heartbeats.
+    pub(super) fn pause(&self) -> Duration {
+        if self.is_unlisted { self.cluster.heartbeat.min(CHECK_INTERVAL) } else { CHECK_INTERVAL }
     }
 
     /// Fails with the cause and the remedy.
     pub(super) async fn check(&mut self) -> Result<(), String> {
+        self.is_unlisted = false;
         let attempts = async {
             let had_session = self.session.is_some();
             match self.inspect().await {
@@ -88,7 +104,13 @@ impl Coordinator {
                 && record.nodes.iter().any(|node| self.cluster.nodes.contains_key(node))
         };
         let content = match Record::decode(&lun.read(0, 1, block_len).await?) {
-            Ok(record) if record.as_ref().is_none_or(is_ours) => return Ok(None),
+            Ok(None) => return Ok(None),
+            Ok(Some(record)) if is_ours(&record) => {
+                let votes = self.cluster.nodes.get(&self.me).is_some_and(|node| node.votes > 0);
+                self.is_unlisted = votes && !record.nodes.contains(&self.me);
+                let problem = "it does not list this node yet; start the other nodes if any is off";
+                return Ok(self.is_unlisted.then(|| problem.to_owned()));
+            }
             Ok(_) => "it belongs to another cluster",
             Err(_) => "it holds other data",
         };
