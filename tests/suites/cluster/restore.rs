@@ -296,6 +296,62 @@ fn lab_fails_over_after_its_coordinator_was_reverted_with_it() {
     cluster.assert_fails_over();
 }
 
+/// Whether a and b both have quorum while only b has the file that adds c.
+fn has_two_quorums_while_adding(cluster: &mut Cluster, starts_early: bool) -> bool {
+    let c = format!("[[node]]\nname = \"c\"\naddresses = [\"{}\"]\n[[group]]", free_address());
+    cluster.folder.write("three.toml", cluster.read("cluster.toml").replace("[[group]]", &c));
+    if starts_early {
+        cluster.boot_with("three.toml", "c");
+    }
+    cluster.stop("b");
+    cluster.boot_with("three.toml", "b");
+    let end = Instant::now() + if starts_early { TIMEOUT } else { Duration::from_secs(4) };
+    while Instant::now() < end {
+        if ["a", "b"].iter().all(|node| cluster.status(node).is_some_and(|status| status.quorate)) {
+            return true;
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    false
+}
+
+#[test]
+fn added_node_that_starts_last_never_splits_the_cluster() {
+    let folder = Folder::new();
+    let target = new_lab(&folder);
+    let mut cluster = Cluster::start("lab", &["a", "b"], &target);
+    assert!(!has_two_quorums_while_adding(&mut cluster, false), "{}", cluster.logs());
+    cluster.stop("a");
+    cluster.boot_with("three.toml", "a");
+    cluster.boot_with("three.toml", "c");
+    cluster.wait_for("the check passes", || cluster.ask("c", &["check"]).code() == Some(0));
+}
+
+#[test]
+fn negative_control_added_node_that_starts_first_splits_the_cluster() {
+    let folder = Folder::new();
+    let target = new_lab(&folder);
+    let mut cluster = Cluster::start("lab", &["a", "b"], &target);
+    assert!(has_two_quorums_while_adding(&mut cluster, true), "{}", cluster.logs());
+}
+
+#[test]
+fn node_that_the_coordinator_does_not_list_says_so() {
+    let folder = Folder::new();
+    let target = new_lab(&folder);
+    let mut cluster = Cluster::start("lab", &["a", "b"], &target);
+    cluster.stop("b");
+    cluster.wait_for("a has won the tie", || {
+        cluster.status("a").is_some_and(|status| status.quorate && status.nodes[1].state == "absent")
+    });
+    cluster.kill("a");
+    cluster.boot("b");
+    cluster
+        .wait_for("b explains", || cluster.ask("b", &["status"]).stdout.contains("does not list this node"));
+    cluster.boot("a");
+    cluster.wait_for("the check passes", || cluster.ask("b", &["check"]).code() == Some(0));
+}
+
 /// Gives the coordinator a far newer record than the nodes know, and leaves b alone.
 fn overtakes_newer_record(restarts: bool) {
     let folder = Folder::new();
