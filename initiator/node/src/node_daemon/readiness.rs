@@ -208,7 +208,7 @@ pub(super) fn problems(
     let mut problems: Vec<_> = coordinator_problems(cluster, node, report).collect();
     if situation.members.get(&me).is_some_and(|own| own.config != report.config) {
         problems.push(format!(
-            "{name} has another configuration; give all nodes the same file, and run `cluster reload` on each"
+            "{name} has another configuration; give all nodes the same file, and reload or restart each"
         ));
     }
     for (group, share) in report.groups.iter().filter(|(_, share)| !share.phase.holds()) {
@@ -233,7 +233,7 @@ fn absence(cluster: &ClusterSettings, situation: &Situation, node: NodeId) -> St
     let name = cluster.name_of(node);
     if situation.excluded.contains(&node) {
         format!(
-            "{name} has another node list, or other votes, coordinators or timers; restart it with the same file"
+            "{name} has another node list, or other votes, coordinators or timers; give all nodes the same file, and restart those whose file has changed"
         )
     } else {
         format!("{name} is absent; start it, or compare its file and secret with this node's")

@@ -73,6 +73,13 @@ impl Daemon {
                 match known.map(|share| share.fitness.as_str()) {
                     _ if drained => return Err(format!("{to} is drained; `undrain` it first")),
                     Some("able") => {}
+                    Some("absent")
+                        if status.nodes.iter().any(|node| node.name == *to && node.state != "absent") =>
+                    {
+                        return Err(format!(
+                            "{to} lacks {name}; give it the same file, and run `cluster reload` there"
+                        ));
+                    }
                     fitness => {
                         let trouble = known.and_then(|share| share.trouble.clone()).unwrap_or_default();
                         return Err(format!(

@@ -180,6 +180,7 @@ async fn park(claimed: &Claimed, suspended: bool) -> Result<Option<String>, Stri
         Ok(Ok(())) => return Ok(lost),
         // There was no claim to park.
         Ok(Err(ClaimError::Phase(_) | ClaimError::Lost(_))) if !suspended => return Ok(lost),
+        Ok(Err(ClaimError::Phase(Phase::Lost))) => "the claim was already lost".to_owned(),
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("the target did not answer within {} s", PARK_LIMIT.as_secs()),
     };

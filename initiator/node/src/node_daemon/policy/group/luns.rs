@@ -70,7 +70,9 @@ impl Group {
                 }
             },
             Refusal::Namesake(who) => {
-                let who = format!("{who} (a copy of a cluster needs its own `cluster` name and LUNs)");
+                let who = format!(
+                    "{who} (a `claim --cluster` command, or a copy of this cluster that needs its own name and LUNs)"
+                );
                 self.handle_foreign_holder(now, &who, "")
             }
             Refusal::Forgotten => {
