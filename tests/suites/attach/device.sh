@@ -245,7 +245,7 @@ tester() {
 	url=nonsense exits 6 agent 1 start
 	INITIATOR=/missing exits 5 agent 1 start
 	INITIATOR=/missing exits 7 agent 1 monitor
-	OCF_RESKEY_cluster=nonsense exits 2 agent 1 start
+	OCF_RESKEY_patience=nonsense exits 2 agent 1 start
 	agent 1 stop
 }
 
