@@ -3,7 +3,9 @@
 /// Re-exported at the crate root.
 pub(crate) mod root {
     pub use crate::block::{delivery, io};
+    #[doc(hidden)]
     pub use crate::cluster::{claim, keys, lock, membership, redirect};
+    #[doc(hidden)]
     pub use crate::iscsi::{commands, session};
     #[cfg(feature = "node")]
     #[doc(hidden)]

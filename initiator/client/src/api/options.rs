@@ -40,6 +40,7 @@ pub enum Mode {
 /// LUN. An invalid setting is reported when the LUN is opened.
 ///
 /// ```no_run
+/// # use lunkeep_initiator_client::api as lunkeep_initiator;
 /// # async fn example() -> Result<(), lunkeep_initiator::Error> {
 /// let claim = lunkeep_initiator::Options::new("iscsi://192.0.2.1/iqn.2026-11.org.example:lab/0")
 ///     .state_dir("/var/lib/my-service")

@@ -4,6 +4,7 @@
 //! makes it a block device.
 
 #[cfg(feature = "node")]
+#[doc(hidden)]
 pub mod driver;
 pub mod machine;
 
