@@ -88,8 +88,8 @@ pub const LOG_LINES_PER_MINUTE_MAX: u32 = 60;
 /// Active injected faults. Each command is checked against all of them.
 pub const FAULTS_MAX: usize = 64;
 
-/// Maximum number of commands with an injected delay that have not started their I/O. Beyond this limit, the
-/// oldest command runs without its delay. Enough for all outstanding commands of 64 nodes.
+/// Maximum number of commands whose injected delay, corruption or lost answer is still to come. Beyond this
+/// limit, the oldest command runs without it. Enough for all outstanding commands of 64 nodes.
 pub const FAULT_HOLDS_MAX: usize = 4096;
 
 /// Bytes of PDUs that a session trace buffers until they are fetched.

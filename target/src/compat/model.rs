@@ -152,3 +152,44 @@ pub struct Event {
     pub ownership: bool,
     pub holder: Option<String>,
 }
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AddFault {
+    pub effect: String,
+    pub milliseconds: Option<u64>,
+    pub answer: Option<String>,
+    pub lun: Option<String>,
+    pub initiator: Option<String>,
+    pub operation: Option<String>,
+    pub after: Option<u32>,
+    pub times: Option<u32>,
+    pub seconds: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct PowerCycle {
+    pub seconds: Option<u64>,
+    pub only_aptpl: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Faults {
+    pub allowed: bool,
+    pub faults: Vec<Fault>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fault {
+    pub fault: u64,
+    pub effect: String,
+    pub lun: Option<String>,
+    pub initiator: Option<String>,
+    pub operation: Option<String>,
+    pub after: u32,
+    pub times: Option<u32>,
+    pub seconds: Option<u64>,
+    pub met: u32,
+    pub over: bool,
+}

@@ -216,6 +216,7 @@ fn example(document: &Value, schema: &Value) -> Value {
         "string" => json!("text"),
         "boolean" => json!(true),
         "integer" => schema["maximum"].as_u64().unwrap_or(u64::MAX).into(),
+        "number" => json!(0.5),
         "array" => json!([example(document, &schema["items"])]),
         _ => fields(&schema).map(|(name, field)| (name.clone(), example(document, field))).collect(),
     }

@@ -172,8 +172,11 @@ pub(crate) static ROUTES: &[Route] = &[
         "For testing: drop connections without notice"),
     route!(POST "/v1/faults/freeze" freeze(model::FreezeSessions) -> model::SessionsHit,
         "For testing: freeze connections"),
-    route!(POST "/v1/faults/power-cycle" power_cycle(model::PowerCycle) -> model::SessionsHit,
+    route!(POST "/v1/faults/power-cycle" power_cycle(model::PowerCycle) -> model::PowerCycled,
         "For testing: simulate power loss"),
+    route!(POST "/v1/faults/heal" heal(model::Heal) -> model::FaultsRemoved, "End the isolation of initiators"),
+    route!(POST "/v1/faults/kill" kill(model::Nothing) -> model::Nothing,
+        "For testing: kill the server with SIGKILL; there is no response"),
 ];
 
 fn unserializable(error: serde_json::Error) -> ApiError {

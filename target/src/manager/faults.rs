@@ -1,9 +1,14 @@
 //! Fault injection for testing. It must be enabled at startup, so that a mistyped command cannot break a
 //! production server.
 
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use lunkeep_common::name::Tsih;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
+use signal_hook::consts::SIGKILL;
+use signal_hook::low_level;
 
 use super::inventory::Named;
 use super::model;
@@ -11,8 +16,8 @@ use super::refusal::ApiError;
 use super::requests::iscsi_name;
 use super::state::Manager;
 use crate::device::Completion;
-use crate::server::FaultError;
-use crate::server::faults::{Fault, FaultEffect, FaultOperation, FaultStatus};
+use crate::server::faults::{Chance, Effect, FaultOperation, Rule, RuleStatus};
+use crate::server::{FaultError, PowerCut};
 use crate::settings::spec::LunAddress;
 
 /// Injectable statuses that have no sense data.
@@ -33,24 +38,32 @@ impl Manager {
     }
 
     pub(crate) async fn faults(&self, _: model::Nothing) -> Result<model::Faults, ApiError> {
-        let faults = self.server.faults().iter().map(describe).collect();
+        let faults = self.server.rules().iter().map(describe).collect();
         Ok(model::Faults { allowed: self.configuration.active().faults, faults })
     }
 
     pub(crate) async fn add_fault(&self, asked: model::AddFault) -> Result<model::Fault, ApiError> {
         self.faults_allowed()?;
         let lun = asked.lun.as_deref().map(|lun| self.inventory.named(lun)).transpose()?;
-        let fault = Fault {
+        if asked.session.is_some() {
+            self.inventory.which(asked.session, None)?;
+        }
+        let rule = Rule {
             effect: effect(&asked)?,
             lun: lun.map(|Named { target, number, .. }| (target, number)),
             initiator: asked.initiator.as_deref().map(iscsi_name).transpose()?,
             operation: asked.operation.as_deref().map(operation).transpose()?,
+            blocks: asked.blocks.as_deref().map(blocks).transpose()?,
+            portal: asked.portal.as_deref().map(|text| portal(text, &self.portals)).transpose()?,
+            session: asked.session.map(Tsih),
+            chance: chance(asked.probability, asked.seed),
             after: asked.after.unwrap_or(0),
             times: asked.times,
             lasts: asked.seconds.map(Duration::from_secs),
         };
-        let number = self.server.add_fault(fault)?;
-        let all = self.server.faults();
+        check_selection(&rule)?;
+        let number = self.server.add_rule(rule)?;
+        let all = self.server.rules();
         let added = all.iter().find(|fault| fault.number == number).map(describe);
         added.ok_or_else(|| ApiError::conflict("it was removed immediately"))
     }
@@ -65,6 +78,22 @@ impl Manager {
             Some(number) if removed == 0 => Err(ApiError::absent(format!("there is no fault {number}"))),
             _ => Ok(model::FaultsRemoved { removed }),
         }
+    }
+
+    pub(crate) async fn heal(&self, asked: model::Heal) -> Result<model::FaultsRemoved, ApiError> {
+        let initiator = asked.initiator.as_deref().map(iscsi_name).transpose()?;
+        match (self.server.heal(initiator.as_ref()), initiator) {
+            (0, Some(name)) => Err(ApiError::absent(format!("{name} is not isolated; see `ctl fault list`"))),
+            (removed, _) => Ok(model::FaultsRemoved { removed }),
+        }
+    }
+
+    /// Ends the process without responding, so that no client sees it run after a successful request.
+    pub(crate) async fn kill(&self, _: model::Nothing) -> Result<model::Nothing, ApiError> {
+        self.faults_allowed()?;
+        // The kernel ignores this signal in the first process of a container, which exits instead.
+        let _ = low_level::raise(SIGKILL);
+        low_level::exit(128 + SIGKILL)
     }
 
     pub(crate) async fn force_attention(
@@ -99,10 +128,18 @@ impl Manager {
     }
 
     /// Simulates a power loss.
-    pub(crate) async fn power_cycle(&self, asked: model::PowerCycle) -> Result<model::SessionsHit, ApiError> {
+    pub(crate) async fn power_cycle(&self, asked: model::PowerCycle) -> Result<model::PowerCycled, ApiError> {
         self.faults_allowed()?;
         let outage = Duration::from_secs(asked.seconds.unwrap_or(0));
-        Ok(model::SessionsHit { sessions: self.server.power_cycle(outage, asked.only_aptpl).await? })
+        if asked.seed.is_some() && asked.probability.is_none() {
+            return Err(ApiError::malformed(
+                "`seed` selects a share of the blocks; add a `probability`, such as 0.5",
+            ));
+        }
+        let loss = chance(asked.probability, asked.seed);
+        let PowerCut { sessions, lost_blocks } =
+            self.server.cut_power(outage, asked.only_aptpl, loss).await?;
+        Ok(model::PowerCycled { sessions, lost_blocks })
     }
 }
 
@@ -118,18 +155,74 @@ impl From<FaultError> for ApiError {
     }
 }
 
-fn effect(asked: &model::AddFault) -> Result<FaultEffect, ApiError> {
+fn effect(asked: &model::AddFault) -> Result<Effect, ApiError> {
     match (asked.effect.as_str(), asked.milliseconds, asked.answer.as_deref()) {
-        ("delay", Some(time), None) => Ok(FaultEffect::Delay(Duration::from_millis(time))),
-        ("error", None, Some(answer)) => self::answer(answer).map(FaultEffect::Answer),
-        ("drop", None, None) => Ok(FaultEffect::Drop),
-        ("delay" | "error" | "drop", ..) => Err(ApiError::malformed(
+        ("delay", Some(time), None) => Ok(Effect::Delay(Duration::from_millis(time))),
+        ("error", None, Some(answer)) => self::answer(answer).map(Effect::Answer),
+        ("drop", None, None) => Ok(Effect::Drop),
+        ("lose-answer", None, None) => Ok(Effect::LoseAnswer),
+        ("corrupt", None, None) => Ok(Effect::Corrupt),
+        ("isolate", None, None) => Ok(Effect::Isolate),
+        ("delay" | "error" | "drop" | "lose-answer" | "corrupt" | "isolate", ..) => Err(ApiError::malformed(
             "`delay` needs `milliseconds` and `error` needs `answer`; no other effect takes them",
         )),
-        (other, ..) => {
-            Err(ApiError::malformed(format!("unknown effect {other:?}: expected `delay`, `error` or `drop`")))
-        }
+        (other, ..) => Err(ApiError::malformed(format!(
+            "unknown effect {other:?}: expected `delay`, `error`, `drop`, `lose-answer`, `corrupt` or `isolate`"
+        ))),
     }
+}
+
+/// Refuses a selection that the rule's effect would ignore, or that could never match.
+fn check_selection(rule: &Rule) -> Result<(), ApiError> {
+    use FaultOperation::{Flush, Other, Reservation};
+    let reason = match (&rule.effect, rule) {
+        (
+            Effect::Isolate,
+            Rule {
+                initiator: Some(_),
+                lun: None,
+                operation: None,
+                blocks: None,
+                session: None,
+                after: 0,
+                times: None,
+                chance,
+                ..
+            },
+        ) if *chance == Chance::ALWAYS => return Ok(()),
+        (Effect::Isolate, _) => "`isolate` needs `initiator`, and takes only `portal` and `seconds` besides",
+        (Effect::Corrupt, Rule { operation: Some(Flush | Reservation | Other), .. }) => {
+            "`corrupt` applies only to the operations `read` and `write`"
+        }
+        _ => return Ok(()),
+    };
+    Err(ApiError::malformed(reason))
+}
+
+fn chance(probability: Option<f64>, seed: Option<u64>) -> Chance {
+    Chance { probability: probability.unwrap_or(1.0), seed: seed.unwrap_or(0) }
+}
+
+/// Parses `FIRST-LAST` or one number.
+fn blocks(text: &str) -> Result<RangeInclusive<u64>, ApiError> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.parse(), last.parse()) {
+        (Ok(first), Ok(last)) if first <= last => Ok(first..=last),
+        _ => Err(ApiError::malformed(format!(
+            "invalid blocks {text:?}: expected FIRST-LAST, such as 100-199, or one block number"
+        ))),
+    }
+}
+
+/// Parses an address at which one of the `bound` portals listens.
+fn portal(text: &str, bound: &[SocketAddr]) -> Result<SocketAddr, ApiError> {
+    let is_served = |portal: &SocketAddr| {
+        bound.iter().any(|own| own == portal || own.port() == portal.port() && own.ip().is_unspecified())
+    };
+    text.parse().ok().filter(is_served).ok_or_else(|| {
+        let all: Vec<_> = bound.iter().map(ToString::to_string).collect();
+        ApiError::malformed(format!("unknown portal {text:?}: the server listens on {}", all.join(", ")))
+    })
 }
 
 /// Parses an injected completion: `KEY/ASC/ASCQ` in hexadecimal, or a status name.
@@ -169,14 +262,17 @@ fn hexadecimal<const N: usize>(text: &str) -> Option<[u8; N]> {
 }
 
 /// Converts a fault to its API form.
-fn describe(FaultStatus { number, fault, met, over }: &FaultStatus) -> model::Fault {
+fn describe(RuleStatus { number, rule: fault, met, over }: &RuleStatus) -> model::Fault {
     let effect = match &fault.effect {
-        FaultEffect::Delay(time) => format!("delay of {} ms", time.as_millis()),
-        FaultEffect::Drop => "no answer".into(),
-        FaultEffect::Answer(Completion { sense: Some(sense), .. }) => {
+        Effect::Delay(time) => format!("delay of {} ms", time.as_millis()),
+        Effect::Drop => "no answer".into(),
+        Effect::LoseAnswer => "lost answer".into(),
+        Effect::Corrupt => "corrupt data".into(),
+        Effect::Isolate => "isolation".into(),
+        Effect::Answer(Completion { sense: Some(sense), .. }) => {
             format!("CHECK CONDITION, {sense}")
         }
-        FaultEffect::Answer(completion) => STATUSES
+        Effect::Answer(completion) => STATUSES
             .iter()
             .find(|(_, status)| *status == completion.status)
             .map_or_else(String::new, |(name, _)| (*name).to_owned()),
@@ -187,6 +283,11 @@ fn describe(FaultStatus { number, fault, met, over }: &FaultStatus) -> model::Fa
         lun: fault.lun.clone().map(|(target, number)| LunAddress { target, number }.to_string()),
         initiator: fault.initiator.as_ref().map(ToString::to_string),
         operation: fault.operation.map(|operation| operation.to_string()),
+        blocks: fault.blocks.as_ref().map(|blocks| format!("{}-{}", blocks.start(), blocks.end())),
+        portal: fault.portal.map(|portal| portal.to_string()),
+        session: fault.session.map(|session| session.0),
+        probability: Some(fault.chance.probability).filter(|probability| *probability < 1.0),
+        seed: Some(fault.chance.seed).filter(|seed| *seed != 0),
         after: fault.after,
         times: fault.times,
         seconds: fault.lasts.map(|lasts| lasts.as_secs()),

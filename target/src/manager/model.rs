@@ -4,9 +4,11 @@
 
 // `http::openapi` derives the OpenAPI document from these types and their doc comments.
 mod additions;
+mod faults;
 mod requests;
 mod responses;
 
 pub(crate) use additions::{AddLun, AddTarget, NewLun, Options, Reload, UpdateLun};
+pub(crate) use faults::{AddFault, Fault, Faults, Heal, PowerCycle, PowerCycled};
 pub use requests::*;
 pub use responses::*;

@@ -103,6 +103,7 @@ impl Manager {
         spec: LunSettings,
         served: Vec<(String, Arc<PreparedLun>)>,
     ) -> Result<PendingLun, ApiError> {
+        self.configuration.active().check_faults(&spec).map_err(ApiError::conflict)?;
         let place = LunAddress { target: target.clone(), number }.to_string();
         if is_rbd(&spec.path) {
             let export = Export {

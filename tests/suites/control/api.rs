@@ -194,6 +194,7 @@ fn every_route_matches_openapi() {
             serde_json::json!({"effect": "delay", "milliseconds": 5, "operation": "flush"}),
         ),
         ("POST", "/v1/faults/remove".into(), serde_json::json!({"fault": 1})),
+        ("POST", "/v1/faults/heal".into(), serde_json::json!({})),
         ("POST", "/v1/faults/attention".into(), serde_json::json!({"lun": "1", "code": "29/04"})),
         ("POST", "/v1/faults/freeze".into(), serde_json::json!({"target": IQN, "seconds": 0})),
         ("POST", "/v1/connections/close".into(), serde_json::json!({"session": 1})),
@@ -222,6 +223,8 @@ fn every_route_matches_openapi() {
         ("POST", "/v1/backups/freeze", Some("{}"), 400),
         ("POST", "/v1/backups/release", Some("{}"), 400),
         ("POST", "/v1/group", Some(r#"{"file": "/site.toml"}"#), 409),
+        // A successful request gets no response.
+        ("POST", "/v1/faults/kill", Some(r#"{"signal": 9}"#), 400),
     ] {
         let reply = local(&served).ask(method, path, body);
         assert_eq!(reply.status, status, "{path}: {}", reply.body);

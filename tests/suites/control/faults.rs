@@ -1,5 +1,8 @@
 //! Fault injection: the scope and expiry of faults, and that none of them lets a fenced node write.
 
+mod cache;
+mod effects;
+
 use std::thread;
 
 use lunkeep_common::claim_format::{ClaimKey, ClaimRecord, KeyKind, Layout, NodeId};
@@ -10,6 +13,7 @@ use super::*;
 
 const IQN: &str = "iqn.2026-11.org.example:faults";
 const GOOD: u8 = 0;
+const CONFLICT: u8 = 0x18;
 const BLOCK: usize = 512;
 
 /// Two LUNs, and a drain timeout longer than any test.
@@ -71,6 +75,10 @@ fn faults_are_disabled_by_default() {
         &["disconnect", "1"],
         &["freeze", "1", "--for", "1"],
         &["power-cycle"],
+        &["lose-answer"],
+        &["corrupt"],
+        &["isolate", "iqn.2026-11.org.example:node1"],
+        &["kill"],
     ] {
         let reason = PROGRAMS.ctl_refused(&target, &[&["fault"], fault].concat());
         assert!(reason.contains("--allow-faults"), "{fault:?}: {reason}");

@@ -3,6 +3,7 @@
 mod api;
 mod availability;
 mod examples;
+mod power_cuts;
 mod replay;
 
 use std::process::Command;

@@ -2,6 +2,7 @@
 //!
 //! | request | where it runs |
 //! |---|---|
+//! | write to a simulated volatile cache | thread pool |
 //! | short read or write that the page cache can take | the connection's event loop |
 //! | short read, short write or flush at queue depth 1 | the connection's event loop |
 //! | other read, or direct write, of a range that the disk maps to its file | io_uring |
@@ -45,6 +46,7 @@ impl IoEngine {
 pub(super) struct DiskBackend {
     disk: Arc<dyn Disk>,
     queues: Arc<Queues>,
+    has_volatile_cache: bool,
 }
 
 impl std::fmt::Debug for DiskBackend {
@@ -56,11 +58,13 @@ impl std::fmt::Debug for DiskBackend {
 impl DiskBackend {
     pub(super) fn new(disk: Arc<dyn Disk>, engine: IoEngine, pool: Pool) -> Self {
         pool.set_storage(disk.storage());
-        Self { disk, queues: Queues::new(pool, engine == IoEngine::Auto && ring::unavailable().is_none()) }
+        let queues = Queues::new(pool, engine == IoEngine::Auto && ring::unavailable().is_none());
+        let has_volatile_cache = swappable(&*disk).is_some_and(SwappableDisk::has_volatile_cache);
+        Self { disk, queues, has_volatile_cache }
     }
 
     fn swappable(&self) -> Option<&SwappableDisk> {
-        self.disk.as_any()?.downcast_ref()
+        swappable(&*self.disk)
     }
 
     /// Submits a request directly to the NBD backend. Returns `None` unless the disk is currently an NBD
@@ -75,6 +79,21 @@ impl DiskBackend {
     ) -> Request<T> {
         let disk = self.disk.clone();
         self.queues.pool.run(move || work(&*disk))
+    }
+}
+
+fn swappable(disk: &dyn Disk) -> Option<&SwappableDisk> {
+    disk.as_any()?.downcast_ref()
+}
+
+/// Writes with blocking calls.
+fn write_now(disk: &dyn Disk, offset: u64, data: &[Bytes], fua: bool) -> Result<(), DiskError> {
+    write(disk, offset, data)?;
+    let len: usize = data.iter().map(Bytes::len).sum();
+    match swappable(disk) {
+        _ if !fua => Ok(()),
+        Some(disk) => disk.flush_range(offset..offset + len as u64),
+        None => disk.flush(),
     }
 }
 
@@ -103,6 +122,9 @@ impl Backend for DiskBackend {
     }
 
     fn write(&self, offset: u64, mut data: Vec<Bytes>, fua: bool) -> Request<()> {
+        if self.has_volatile_cache {
+            return self.on_thread(move |disk| write_now(disk, offset, &data, fua));
+        }
         if let Some(request) = self.on_nbd(|nbd| nbd.write(offset, std::mem::take(&mut data), fua)) {
             return request;
         }
@@ -113,7 +135,8 @@ impl Backend for DiskBackend {
     }
 
     fn emulates_fua(&self) -> bool {
-        self.swappable().and_then(|disk| disk.with_nbd(Backend::emulates_fua)).unwrap_or(true)
+        !self.has_volatile_cache
+            && self.swappable().and_then(|disk| disk.with_nbd(Backend::emulates_fua)).unwrap_or(true)
     }
 
     fn flush(&self) -> Request<()> {
@@ -162,11 +185,7 @@ impl Backend for DiskBackend {
             if let Some(at) = first_difference(&found, &expected) {
                 return Ok(Some(at as u64));
             }
-            write(disk, offset, &data)?;
-            if fua {
-                disk.flush()?;
-            }
-            Ok(None)
+            write_now(disk, offset, &data, fua).map(|()| None)
         })
     }
 

@@ -33,6 +33,7 @@ mod swappable;
 #[cfg(test)]
 mod tests;
 mod uring;
+mod volatile_cache;
 
 use std::sync::Arc;
 

@@ -6,6 +6,7 @@
 
 use std::io::{self, IoSlice};
 use std::num::{NonZeroU64, NonZeroU128};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 use super::ejected::{EjectedMedium, IsLoaded, OwnChange};
 use super::nbd::NbdBackend;
 use super::request::Request;
+use super::volatile_cache::VolatileCache;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, PinCounts, Storage, VhdLayer};
 
 /// How often a swap checks whether extents are still in use.
@@ -55,6 +57,7 @@ pub struct SwappableDisk {
     direct_io: AtomicBool,
     /// The physical block size to report instead of the current disk's.
     physical_block: Option<u32>,
+    volatile_cache: Option<VolatileCache>,
     #[doc(hidden)]
     pub ejected: EjectedMedium,
     medium_id: AtomicU64,
@@ -143,6 +146,7 @@ impl SwappableDisk {
             storage,
             direct_io: AtomicBool::new(false),
             physical_block: None,
+            volatile_cache: None,
             ejected: EjectedMedium::default(),
             medium_id: AtomicU64::new(0),
         }
@@ -172,6 +176,37 @@ impl SwappableDisk {
         self.physical_block
     }
 
+    /// Simulates a write cache of this many bytes, whose content an injected power cut loses.
+    #[doc(hidden)]
+    pub fn volatile_cache(self, capacity: Option<u64>) -> Self {
+        Self { volatile_cache: capacity.map(VolatileCache::new), ..self }
+    }
+
+    pub(crate) const fn has_volatile_cache(&self) -> bool {
+        self.volatile_cache.is_some()
+    }
+
+    /// Undoes the unflushed writes to the logical blocks that `is_lost` selects, if there is a volatile cache.
+    /// Returns the number of blocks whose content changed. Blocks.
+    pub(crate) fn lose_unflushed(&self, is_lost: &dyn Fn(u64) -> bool) -> io::Result<u64> {
+        let Some(cache) = self.volatile_cache.as_ref().filter(|cache| !cache.is_empty()) else {
+            return Ok(0);
+        };
+        self.while_idle(|disk| cache.lose(disk, is_lost).map_err(io::Error::other))
+    }
+
+    /// Makes at least `range` durable. In a volatile cache, the other blocks can still be lost.
+    pub(super) fn flush_range(&self, range: Range<u64>) -> Result<(), DiskError> {
+        let entered = self.enter(Access::ReadWrite);
+        if let Some(cache) = &self.volatile_cache {
+            cache.flush(range);
+        }
+        if self.ejected.is_flushed().map_err(DiskError::Write)? {
+            return Ok(());
+        }
+        self.change(&entered, |disk| disk.flush())
+    }
+
     /// Whether the current disk bypasses the host's page cache; see [`Disk::set_direct_io`].
     #[must_use]
     pub fn is_direct_io(&self) -> bool {
@@ -192,7 +227,8 @@ impl SwappableDisk {
     /// waits for the request to end.
     pub(super) fn submit<T>(&self, submit: impl FnOnce(&NbdBackend) -> Request<T>) -> Option<Request<T>> {
         self.with_nbd(|backend| {
-            (!self.ejected.needs_check()).then(|| submit(backend).counted_in(&self.submitted))
+            let is_direct = !self.ejected.needs_check() && !self.has_volatile_cache();
+            is_direct.then(|| submit(backend).counted_in(&self.submitted))
         })?
     }
 
@@ -239,9 +275,18 @@ impl SwappableDisk {
         work(entered.disk()?)
     }
 
-    fn write(&self, work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>) -> Result<(), DiskError> {
+    fn write(
+        &self,
+        range: Range<u64>,
+        work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
         self.ejected.check_writable().map_err(DiskError::Write)?;
-        self.change(&self.enter(Access::ReadWrite), work)
+        self.change(&self.enter(Access::ReadWrite), |disk| {
+            if let Some(cache) = &self.volatile_cache {
+                cache.record(disk, range);
+            }
+            work(disk)
+        })
     }
 
     /// Runs a write or a flush.
@@ -273,7 +318,7 @@ impl SwappableDisk {
     }
 
     /// Calls `work` while the disk has no other I/O.
-    fn while_idle(&self, work: impl FnOnce(&dyn Disk) -> io::Result<()>) -> io::Result<()> {
+    fn while_idle<T>(&self, work: impl FnOnce(&dyn Disk) -> io::Result<T>) -> io::Result<T> {
         self.ejected.check()?;
         let result = self.exchange(DRAIN_TIMEOUT, |disk| (Some(disk.clone()), work(&*disk)));
         result.map_err(|error| match error {
@@ -413,6 +458,10 @@ impl ResumeGuard<'_> {
 impl Drop for ResumeGuard<'_> {
     fn drop(&mut self) {
         drop(self.1.take());
+        // The cached content may belong to a disk that is no longer served.
+        if let Some(cache) = &self.0.volatile_cache {
+            cache.flush(0..u64::MAX);
+        }
         self.0.resume();
     }
 }
@@ -455,6 +504,9 @@ impl Disk for SwappableDisk {
     }
 
     fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
+        if access == Access::ReadWrite && self.has_volatile_cache() {
+            return None;
+        }
         let entered = self.try_enter().filter(|_| !self.ejected.needs_check())?;
         entered.disk().ok()?.map(offset, len, access)?.pinned(&self.pins, 0)
     }
@@ -471,15 +523,16 @@ impl Disk for SwappableDisk {
     }
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
-        self.write(|disk| disk.write_at(bufs, offset))
+        let len: usize = bufs.iter().map(|buf| buf.len()).sum();
+        self.write(offset..offset + len as u64, |disk| disk.write_at(bufs, offset))
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
-        self.write(|disk| disk.write_zeroes(offset, len, may_deallocate))
+        self.write(offset..offset + len, |disk| disk.write_zeroes(offset, len, may_deallocate))
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<(), DiskError> {
-        self.write(|disk| disk.discard(offset, len))
+        self.write(offset..offset + len, |disk| disk.discard(offset, len))
     }
 
     fn discard_zeroes(&self) -> bool {
@@ -487,15 +540,12 @@ impl Disk for SwappableDisk {
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        let entered = self.enter(Access::ReadWrite);
-        if self.ejected.is_flushed().map_err(DiskError::Write)? {
-            return Ok(());
-        }
-        self.change(&entered, |disk| disk.flush())
+        self.flush_range(0..u64::MAX)
     }
 
+    /// False with a volatile cache, because the server's background flush would hide a missing one.
     fn is_volatile(&self) -> bool {
-        self.enter(Access::ReadOnly).disk().is_ok_and(|disk| disk.is_volatile())
+        !self.has_volatile_cache() && self.enter(Access::ReadOnly).disk().is_ok_and(|disk| disk.is_volatile())
     }
 
     fn cache_id(&self) -> Option<NonZeroU128> {

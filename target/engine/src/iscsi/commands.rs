@@ -102,8 +102,15 @@ fn inject_fault(session: &Arc<SessionHandle>, request: &ScsiRequest, seen: &View
     let Some(unit) = seen.resolve(request.lun) else { return false };
     let task = TaskId(request.task.0);
     let target = session.target.as_ref().map(|port| &port.name);
-    let incoming =
-        IncomingCommand { task, initiator: &session.initiator.name, target, unit, cdb: &request.cdb };
+    let incoming = IncomingCommand {
+        task,
+        initiator: &session.initiator.name,
+        session: session.tsih,
+        portal: session.link(request.cid).map(|link| link.peer.portal),
+        target,
+        unit,
+        cdb: &request.cdb,
+    };
     match session.faults.apply_rules(&incoming) {
         None => return false,
         Some(Injected::Answered(completion)) => {
@@ -198,9 +205,10 @@ fn take_step(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, step:
     }
 }
 
-fn start_request(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, op: MediaOp) {
+fn start_request(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, mut op: MediaOp) {
     let since = Instant::now();
-    let hold = session.faults.are_armed().then(|| session.faults.hold(task)).flatten();
+    let (hold, corrupt) =
+        if session.faults.are_armed() { session.faults.before_io(task, &mut op) } else { (None, None) };
     let (own, unit) = (session.clone(), unit.clone());
     session.executor.start(async move {
         let session = own;
@@ -211,7 +219,7 @@ fn start_request(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, o
         if session.scans.are_unsaved() {
             Box::pin(session.scans.save()).await;
         }
-        let result =
+        let mut result =
             request::run(&unit, Some(task), op, since, Some(&session.account)).await.map_err(|error| {
                 if !matches!(error.failure(), MediaFailure::NotServed(_))
                     && let Some(left_out) = unit.failures.admit(Instant::now())
@@ -221,6 +229,9 @@ fn start_request(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, o
                 }
                 error.failure()
             });
+        if let (Some(corrupt), Ok(reply)) = (corrupt, &mut result) {
+            corrupt.apply(reply);
+        }
         unit.step(
             task,
             |device| device.media_done(task, result),

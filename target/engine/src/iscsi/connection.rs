@@ -17,7 +17,7 @@ use tokio::time::Sleep;
 use tracing::Instrument;
 
 use super::busy_poll::{BusyPoll, Next};
-use super::faults::InjectedConnectionFault;
+use super::faults::{InjectedConnectionFault, InjectedDelay};
 use super::login::{self, Established, LoginFailure};
 use super::logins::LoginSlot;
 use super::session::{Link, SessionHandle};
@@ -179,16 +179,19 @@ impl Connection {
     /// Processes the PDUs that have arrived.
     async fn receive(&mut self) -> Result<(), ConnectionError> {
         let Self { shared, session, link, wire, .. } = self;
-        while let Some(disturbance) = link.disturbed.now() {
-            let InjectedConnectionFault::Silent(until) = disturbance else {
-                return Err(ConnectionError::Cut);
+        loop {
+            let silence = match link.disturbed.now() {
+                Some(InjectedConnectionFault::Cut) => return Err(ConnectionError::Cut),
+                Some(InjectedConnectionFault::Silent(until)) => Some(InjectedDelay::until(until)),
+                None => session.faults.isolation(&session.initiator.name, wire.route.target),
             };
+            let Some(silence) = silence else { break };
             tokio::select! {
                 // The connection was cancelled during an injected freeze. Return now, so that a command that
                 // was read just after the freeze began does not run.
                 () = link.cancel.cancelled() => return Ok(()),
                 () = link.wake.notified() => {}
-                () = tokio::time::sleep_until(until.into()) => {}
+                () = Box::pin(silence.over()) => {}
             }
         }
         let received = receive(session, link.cid, wire);

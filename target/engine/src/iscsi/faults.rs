@@ -1,34 +1,70 @@
 //! Fault injection: rules that match commands, and faults on connections.
 //!
 //! No fault weakens a fence. A delayed command counts as I/O in flight, so fences, aborts and session
-//! teardown wait for it. A dropped or failed command never does any I/O.
+//! teardown wait for it. A dropped or failed command never does any I/O, and the other effects change only
+//! the data or the response of a command that runs as usual.
 //!
 //! Without rules, the cost per command is one flag check.
 //!
 //! The daemon decides whether fault injection is allowed at all.
 
+mod compat;
+mod corruption;
+
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use lunkeep_common::name::IscsiName;
+use lunkeep_common::name::{IscsiName, Tsih};
+use lunkeep_common::scsi::Cdb;
 use lunkeep_common::scsi::opcode_table::{Lookup, MediumAccess, ReservationRule, lookup};
 use tokio_util::sync::CancellationToken;
+use twox_hash::XxHash64;
 
-use crate::device::{Completion, TaskId};
+pub use self::compat::{Fault, FaultEffect, FaultStatus};
+pub(crate) use self::corruption::CorruptRead;
+use self::corruption::Corruption;
+use crate::device::{Completion, MediaOp, TaskId};
 use crate::limits::{FAULT_HOLDS_MAX, FAULTS_MAX};
 use crate::lun::unit::Unit;
 
-/// What a rule does to a command.
+/// What a rule does.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FaultEffect {
+#[doc(hidden)]
+pub enum Effect {
     /// Delay the command's first I/O by this long. Copies and erasures are not delayed.
     Delay(Duration),
     /// Complete the command with this result, without running it.
     Answer(Completion),
     /// Discard the command without running it or responding.
     Drop,
+    /// Run the command, and discard its data and status.
+    LoseAnswer,
+    /// Flip one bit in each matching block of a READ or WRITE.
+    Corrupt,
+    /// Silence the initiator's connections and logins. Only `initiator` and `portal` select them.
+    Isolate,
+}
+
+/// A probability, with the seed that decides each case.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[doc(hidden)]
+pub struct Chance {
+    /// From 0 to 1.
+    pub probability: f64,
+    pub seed: u64,
+}
+
+impl Chance {
+    pub const ALWAYS: Self = Self { probability: 1.0, seed: 0 };
+
+    pub(crate) fn hits(self, case: u64) -> bool {
+        let random = XxHash64::oneshot(self.seed, &case.to_le_bytes()) >> 11;
+        (random as f64) < self.probability * (1_u64 << 53) as f64
+    }
 }
 
 /// The kind of command that a rule matches.
@@ -94,16 +130,24 @@ impl std::fmt::Display for FaultOperation {
 }
 
 /// A fault injection rule: its effect, the commands that it matches, and its lifetime.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+#[derive(Clone, Debug, PartialEq)]
+#[doc(hidden)]
+pub struct Rule {
     /// The effect on matching commands.
-    pub effect: FaultEffect,
+    pub effect: Effect,
     /// The target and LUN to match; `None` matches all.
     pub lun: Option<(IscsiName, u16)>,
     /// The initiator to match; `None` matches all.
     pub initiator: Option<IscsiName>,
     /// The kind of command to match; `None` matches all that the effect applies to.
     pub operation: Option<FaultOperation>,
+    /// The logical blocks that the command's CDB must overlap.
+    pub blocks: Option<RangeInclusive<u64>>,
+    /// The target's end of the connection. An unspecified address matches all with that port.
+    pub portal: Option<SocketAddr>,
+    pub session: Option<Tsih>,
+    /// Which of the matching commands are affected. The others go on to the next rule.
+    pub chance: Chance,
     /// Number of matching commands to skip first.
     pub after: u32,
     /// Maximum number of commands to affect; `None` is unlimited.
@@ -113,12 +157,13 @@ pub struct Fault {
 }
 
 /// A rule and its statistics.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FaultStatus {
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+pub struct RuleStatus {
     /// Its number.
     pub number: u64,
     /// The rule.
-    pub fault: Fault,
+    pub rule: Rule,
     /// Number of commands affected so far.
     pub met: u32,
     /// Whether the rule has expired or reached its count.
@@ -131,46 +176,92 @@ pub struct FaultStatus {
 pub struct TooManyFaults;
 
 #[derive(Debug)]
-struct Rule {
+struct Entry {
     number: u64,
-    fault: Fault,
+    rule: Rule,
     /// The logical unit, resolved when the rule was added. Initiators may see it under other numbers.
     unit: Option<Weak<Unit>>,
-    passed: u32,
+    /// Number of matching commands so far.
+    seen: u64,
     met: u32,
     until: Option<Instant>,
-    /// Cancelled when the rule is removed, which releases its delayed commands.
+    /// Cancelled when the rule is removed, which releases its delayed commands and isolated connections.
     released: CancellationToken,
 }
 
 impl Rule {
+    fn is_for_path(&self, initiator: &IscsiName, portal: Option<SocketAddr>) -> bool {
+        let is_portal = |wanted: SocketAddr, portal: SocketAddr| {
+            wanted.port() == portal.port()
+                && (wanted.ip().is_unspecified() || wanted.ip() == portal.ip().to_canonical())
+        };
+        self.initiator.as_ref().is_none_or(|name| name == initiator)
+            && self.portal.is_none_or(|wanted| portal.is_some_and(|portal| is_portal(wanted, portal)))
+    }
+}
+
+impl Entry {
     fn is_over(&self, now: Instant) -> bool {
-        self.fault.times.is_some_and(|times| self.met >= times)
-            || self.until.is_some_and(|until| until <= now)
+        self.rule.times.is_some_and(|times| self.met >= times) || self.until.is_some_and(|until| until <= now)
     }
 
     fn is_for(&self, command: &IncomingCommand<'_>, operation: FaultOperation) -> bool {
-        let Fault { effect, lun, initiator, operation: wanted, .. } = &self.fault;
+        let Rule { effect, lun, operation: wanted, blocks, session, .. } = &self.rule;
         let right_operation = match wanted {
             Some(FaultOperation::Opcode(code)) => command.cdb.first() == Some(code),
             Some(wanted) => *wanted == operation,
             None => true,
         };
+        let has_effect = match effect {
+            Effect::Delay(_) => operation.is_on_medium(),
+            Effect::Corrupt => command.transfers_data(),
+            Effect::Isolate => false,
+            Effect::Answer(_) | Effect::Drop | Effect::LoseAnswer => true,
+        };
         right_operation
-            && (operation.is_on_medium() || !matches!(effect, FaultEffect::Delay(_)))
+            && has_effect
             && lun.as_ref().is_none_or(|(target, _)| command.target == Some(target))
             && self.unit.as_ref().is_none_or(|unit| std::ptr::eq(unit.as_ptr(), Arc::as_ptr(command.unit)))
-            && initiator.as_ref().is_none_or(|name| name == command.initiator)
+            && self.rule.is_for_path(command.initiator, command.portal)
+            && session.is_none_or(|session| session == command.session)
+            && blocks.as_ref().is_none_or(|blocks| overlaps(command.cdb, blocks))
     }
+}
+
+/// Whether a CDB addresses any of `blocks`. UNMAP and copies name no blocks in their CDBs.
+fn overlaps(cdb: &[u8], blocks: &RangeInclusive<u64>) -> bool {
+    // In these commands, 0 means up to the last block (SBC-3 §5.8, §5.26, §5.43).
+    let or_rest = |count: u32| if count == 0 { u64::MAX } else { count.into() };
+    let (first, count) = match Cdb::parse(cdb).map(|(_, cdb)| cdb) {
+        Ok(Cdb::Read(it) | Cdb::Write(it) | Cdb::OrWrite(it)) => (it.lba, it.blocks.into()),
+        Ok(Cdb::Verify(it) | Cdb::WriteAndVerify(it)) => (it.lba, it.blocks.into()),
+        Ok(Cdb::CompareAndWrite(it)) => (it.lba, it.blocks.into()),
+        Ok(Cdb::WriteSame(it)) => (it.lba, or_rest(it.blocks)),
+        Ok(Cdb::SynchronizeCache(it) | Cdb::PreFetch(it)) => (it.lba, or_rest(it.blocks)),
+        _ => return false,
+    };
+    count > 0 && first <= *blocks.end() && first.saturating_add(count - 1) >= *blocks.start()
 }
 
 /// A command to match against the rules.
 pub(crate) struct IncomingCommand<'a> {
     pub(crate) task: TaskId,
     pub(crate) initiator: &'a IscsiName,
+    pub(crate) session: Tsih,
+    /// The target's end of its connection, unless that has closed.
+    pub(crate) portal: Option<SocketAddr>,
     pub(crate) target: Option<&'a IscsiName>,
     pub(crate) unit: &'a Arc<Unit>,
     pub(crate) cdb: &'a [u8],
+}
+
+impl IncomingCommand<'_> {
+    /// Whether it is a READ or WRITE of the medium. The metadata of claims lies beyond the medium's end.
+    fn transfers_data(&self) -> bool {
+        let Ok((_, Cdb::Read(transfer) | Cdb::Write(transfer))) = Cdb::parse(self.cdb) else { return false };
+        let geometry = self.unit.backend.geometry();
+        transfer.lba < geometry.size / u64::from(geometry.logical_block)
+    }
 }
 
 /// The outcome of a command that a rule failed or dropped.
@@ -180,7 +271,7 @@ pub(crate) enum Injected {
     Dropped,
 }
 
-/// An injected delay before a command's I/O.
+/// An injected delay of a command's I/O, or of a connection.
 #[derive(Debug)]
 pub(crate) struct InjectedDelay {
     delay: Duration,
@@ -188,6 +279,10 @@ pub(crate) struct InjectedDelay {
 }
 
 impl InjectedDelay {
+    pub(crate) fn until(end: Instant) -> Self {
+        Self { delay: end.saturating_duration_since(Instant::now()), released: CancellationToken::new() }
+    }
+
     /// Waits until the delay expires or the rule is removed.
     pub(crate) async fn over(self) {
         let _ = tokio::time::timeout(self.delay, self.released.cancelled()).await;
@@ -230,12 +325,19 @@ impl ConnectionFaultState {
     }
 }
 
+/// The effect on a command that has begun.
+#[derive(Debug)]
+enum Pending {
+    Delay(InjectedDelay),
+    Corrupt(Corruption),
+    LoseAnswer,
+}
+
 #[derive(Debug, Default)]
 struct State {
-    rules: Vec<Rule>,
+    rules: Vec<Entry>,
     last: u64,
-    /// The delays of commands whose I/O has not started.
-    holds: BTreeMap<TaskId, InjectedDelay>,
+    pending: BTreeMap<TaskId, Pending>,
 }
 
 /// The server's fault injection rules.
@@ -258,7 +360,7 @@ impl Faults {
     /// Adds a rule and returns its number. Cancelling `stop` releases its delayed commands.
     pub(crate) fn add(
         &self,
-        fault: Fault,
+        rule: Rule,
         unit: Option<&Arc<Unit>>,
         stop: &CancellationToken,
     ) -> Result<u64, TooManyFaults> {
@@ -270,19 +372,31 @@ impl Faults {
             state.rules.remove(over);
         }
         state.last += 1;
-        let (number, until) = (state.last, fault.lasts.map(|lasts| now + lasts));
+        let (number, until) = (state.last, rule.lasts.map(|lasts| now + lasts));
         let (unit, released) = (unit.map(Arc::downgrade), stop.child_token());
-        state.rules.push(Rule { number, fault, unit, passed: 0, met: 0, until, released });
+        state.rules.push(Entry { number, rule, unit, seen: 0, met: 0, until, released });
         self.armed.store(true, Ordering::Relaxed);
         Ok(number)
     }
 
     /// Removes one rule or all of them, releasing their delayed commands. Returns the number removed.
     pub(crate) fn remove(&self, number: Option<u64>) -> usize {
+        self.remove_if(|entry| number.is_none_or(|number| number == entry.number))
+    }
+
+    /// Removes the rules that isolate one initiator, or any. Returns the number removed.
+    pub(crate) fn heal(&self, initiator: Option<&IscsiName>) -> usize {
+        self.remove_if(|Entry { rule, .. }| {
+            rule.effect == Effect::Isolate
+                && initiator.is_none_or(|name| rule.initiator.as_ref() == Some(name))
+        })
+    }
+
+    fn remove_if(&self, is_removed: impl Fn(&Entry) -> bool) -> usize {
         let mut state = self.state();
         let before = state.rules.len();
         state.rules.retain(|rule| {
-            let stays = number.is_some_and(|number| number != rule.number);
+            let stays = !is_removed(rule);
             if !stays {
                 rule.released.cancel();
             }
@@ -293,13 +407,13 @@ impl Faults {
     }
 
     /// Every rule, in the order of their numbers.
-    pub(crate) fn all(&self) -> Vec<FaultStatus> {
+    pub(crate) fn all(&self) -> Vec<RuleStatus> {
         let now = Instant::now();
-        let status = |rule: &Rule| FaultStatus {
-            number: rule.number,
-            fault: rule.fault.clone(),
-            met: rule.met,
-            over: rule.is_over(now),
+        let status = |entry: &Entry| RuleStatus {
+            number: entry.number,
+            rule: entry.rule.clone(),
+            met: entry.met,
+            over: entry.is_over(now),
         };
         self.state().rules.iter().map(status).collect()
     }
@@ -308,31 +422,83 @@ impl Faults {
     pub(crate) fn apply_rules(&self, command: &IncomingCommand<'_>) -> Option<Injected> {
         let (mut state, now) = (self.state(), Instant::now());
         let operation = FaultOperation::of(command.cdb);
-        let State { rules, holds, .. } = &mut *state;
-        let rule = rules.iter_mut().find(|rule| !rule.is_over(now) && rule.is_for(command, operation))?;
-        if rule.passed < rule.fault.after {
-            rule.passed += 1;
-            return None;
+        let State { rules, pending, .. } = &mut *state;
+        let is_skipped = |entry: &Entry| entry.seen <= u64::from(entry.rule.after);
+        let mut matching = rules.iter_mut().filter(|it| !it.is_over(now) && it.is_for(command, operation));
+        let entry = loop {
+            let entry = matching.next()?;
+            entry.seen += 1;
+            if is_skipped(entry) {
+                return None;
+            }
+            if entry.rule.chance.hits(entry.seen) {
+                break entry;
+            }
+        };
+        entry.met = entry.met.saturating_add(1);
+        let effect = match &entry.rule.effect {
+            Effect::Answer(completion) => return Some(Injected::Answered(completion.clone())),
+            Effect::Drop => return Some(Injected::Dropped),
+            Effect::Isolate => return None,
+            Effect::Delay(delay) => {
+                Pending::Delay(InjectedDelay { delay: *delay, released: entry.released.clone() })
+            }
+            Effect::LoseAnswer => Pending::LoseAnswer,
+            Effect::Corrupt => Pending::Corrupt(Corruption {
+                blocks: entry.rule.blocks.clone().unwrap_or(0..=u64::MAX),
+                block_len: command.unit.backend.geometry().logical_block,
+                seed: entry.rule.chance.seed,
+            }),
+        };
+        // Bound the map, because the entry of an aborted command is never removed.
+        if pending.len() >= FAULT_HOLDS_MAX {
+            pending.pop_first();
         }
-        rule.met += 1;
-        match &rule.fault.effect {
-            FaultEffect::Answer(completion) => Some(Injected::Answered(completion.clone())),
-            FaultEffect::Drop => Some(Injected::Dropped),
-            FaultEffect::Delay(delay) => {
-                // Bound the map, because an entry is never removed if its command ends without starting any
-                // I/O.
-                if holds.len() >= FAULT_HOLDS_MAX {
-                    holds.pop_first();
-                }
-                holds.insert(command.task, InjectedDelay { delay: *delay, released: rule.released.clone() });
-                None
+        pending.insert(command.task, effect);
+        None
+    }
+
+    /// Call before each I/O of `task`. Corrupts a write, and returns a delay to wait for or a corruption to
+    /// apply to the reply.
+    pub(crate) fn before_io(
+        &self,
+        task: TaskId,
+        op: &mut MediaOp,
+    ) -> (Option<InjectedDelay>, Option<Box<CorruptRead>>) {
+        let mut state = self.state();
+        match state.pending.remove(&task) {
+            None => (None, None),
+            Some(Pending::Delay(delay)) => (Some(delay), None),
+            Some(Pending::Corrupt(corruption)) => {
+                state.pending.insert(task, Pending::Corrupt(corruption.clone()));
+                drop(state);
+                (None, corruption.apply(op))
+            }
+            Some(Pending::LoseAnswer) => {
+                state.pending.insert(task, Pending::LoseAnswer);
+                (None, None)
             }
         }
     }
 
-    /// Removes and returns the injected delay to apply before the I/O of `task`, if any.
-    pub(crate) fn hold(&self, task: TaskId) -> Option<InjectedDelay> {
-        self.state().holds.remove(&task)
+    /// Call when `task` has completed. Returns whether its response must be discarded.
+    pub(crate) fn loses_answer(&self, task: TaskId) -> bool {
+        self.are_armed() && matches!(self.state().pending.remove(&task), Some(Pending::LoseAnswer))
+    }
+
+    /// How long a connection of `initiator` to `portal` must stay silent, if it is isolated.
+    pub(crate) fn isolation(&self, initiator: &IscsiName, portal: SocketAddr) -> Option<InjectedDelay> {
+        if !self.are_armed() {
+            return None;
+        }
+        let (state, now) = (self.state(), Instant::now());
+        let entry = state.rules.iter().find(|entry| {
+            entry.rule.effect == Effect::Isolate
+                && !entry.is_over(now)
+                && entry.rule.is_for_path(initiator, Some(portal))
+        })?;
+        let delay = entry.until.map_or(Duration::MAX, |until| until - now);
+        Some(InjectedDelay { delay, released: entry.released.clone() })
     }
 }
 
@@ -360,9 +526,34 @@ mod tests {
         }
     }
 
-    fn fault(lasts: Option<Duration>) -> Fault {
+    #[test]
+    fn block_range_matches_overlapping_commands() {
+        let cdb = |opcode, lba, count| [opcode, 0, 0, 0, 0, lba, 0, 0, count, 0];
+        for (opcode, lba, count, expected) in [
+            (0x28, 8, 2, false),
+            (0x28, 8, 3, true),
+            (0x2a, 19, 1, true),
+            (0x2a, 20, 1, false),
+            (0x2a, 15, 0, false),
+            (0x41, 0, 100, true),
+            (0x35, 0, 0, true),
+            (0x00, 0, 0, false),
+        ] {
+            assert_eq!(overlaps(&cdb(opcode, lba, count), &(10..=19)), expected, "{opcode:#x} {lba} {count}");
+        }
+    }
+
+    #[test]
+    fn chance_hits_in_proportion_to_its_probability() {
+        let hits =
+            |probability| (0..10_000).filter(|&case| Chance { probability, seed: 7 }.hits(case)).count();
+        assert_eq!((hits(0.0), hits(1.0)), (0, 10_000));
+        assert!((2300..2700).contains(&hits(0.25)), "{}", hits(0.25));
+    }
+
+    fn fault(lasts: Option<Duration>) -> Rule {
         let effect = FaultEffect::Drop;
-        Fault { effect, lun: None, initiator: None, operation: None, after: 0, times: None, lasts }
+        Fault { effect, lun: None, initiator: None, operation: None, after: 0, times: None, lasts }.current()
     }
 
     #[test]

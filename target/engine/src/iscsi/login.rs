@@ -53,6 +53,8 @@ pub(super) enum LoginFailure {
     Io(#[from] std::io::Error),
     #[error("cannot get random bytes for a CHAP challenge: {0}")]
     Random(#[from] getrandom::Error),
+    #[error("the initiator was isolated by an injected fault")]
+    Isolated,
 }
 
 fn who(initiator: Option<&str>) -> String {
@@ -90,6 +92,12 @@ pub(super) async fn log_in(
             Ok(request) => login.handle(&policy, &request),
             Err(failure) => Err(failure),
         };
+        let isolation = |port: &InitiatorPort| shared.faults.isolation(&port.name, wire.route.target);
+        if let Some(isolation) = login.initiator().and_then(isolation) {
+            // Do not continue afterwards: a login that the initiator has given up would replace its new session.
+            Box::pin(isolation.over()).await;
+            return Err(LoginFailure::Isolated);
+        }
         match step {
             Ok(TargetStep::Send(response)) => send(wire, response).await?,
             Ok(TargetStep::Complete(completed)) => return Ok(Some(*completed)),
@@ -226,7 +234,8 @@ async fn begin(
     };
     let key = port.clone().map(|port| (outcome.initiator.clone(), port));
     let connection = new_connection(shared, wire, outcome);
-    let source = Arc::new(Peer { address: peer, alias: outcome.initiator_alias.clone() });
+    let source =
+        Arc::new(Peer { address: peer, portal: wire.route.target, alias: outcome.initiator_alias.clone() });
     let mut reinstates = false;
     loop {
         let admission = {
@@ -356,7 +365,11 @@ async fn join(
         old.cancel.cancel();
         wait_closed(&old.closed, deadline).await?;
     }
-    let source = Arc::new(Peer { address: wire.route.initiator, alias: outcome.initiator_alias.clone() });
+    let source = Arc::new(Peer {
+        address: wire.route.initiator,
+        portal: wire.route.target,
+        alias: outcome.initiator_alias.clone(),
+    });
     {
         // Hold the lock until the credentials and address are recorded, so that a concurrent change to the
         // access rules either applies to this login or sees the new connection.

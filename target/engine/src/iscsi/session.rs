@@ -97,6 +97,8 @@ pub(crate) struct Origin {
 #[derive(Debug)]
 pub struct Peer {
     pub address: SocketAddr,
+    /// The address that it connected to.
+    pub(crate) portal: SocketAddr,
     /// InitiatorAlias.
     pub alias: Option<String>,
 }
@@ -327,6 +329,10 @@ impl SessionHandle {
 
     /// Completes a task and wakes its connection.
     pub(crate) fn complete(&self, task: TaskId, completion: Completion) {
+        if self.faults.loses_answer(task) {
+            self.lock().abort_task(TaskHandle(task.0));
+            return self.wake();
+        }
         let Completion { status, sense, sense_format, data_in } = self.follower.filter(completion);
         tracing::trace!(task = task.0, ?status, "command answered");
         self.counters.answered(status, data_in.len());

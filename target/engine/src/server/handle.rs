@@ -40,7 +40,7 @@ use crate::store::{PortNumbers, TooManyPorts};
 use crate::tasks;
 use crate::telemetry::events::EventKind;
 
-pub use faults::FaultError;
+pub use faults::{FaultError, PowerCut};
 pub use io::{IoStatus, MemoryStatus};
 pub use sessions::{LoggedOut, RemovedTarget, SessionSelector};
 pub use settings::Excluded;

@@ -5,13 +5,13 @@ mod handle;
 mod listener;
 mod run;
 
-#[doc(hidden)]
-pub use handle::Excluded;
 pub use handle::{
     ChangeError, FaultError, IoStatus, LoggedOut, LunStatus, MemoryStatus, Remaining, RemovedLun,
     RemovedTarget, ServerHandle, ServerTotals, SessionSelector, SessionStatus, TargetSettings, TargetStatus,
     shape_of,
 };
+#[doc(hidden)]
+pub use handle::{Excluded, PowerCut};
 pub use run::{Server, ShutdownReport};
 
 pub use crate::iscsi::error::StartError;

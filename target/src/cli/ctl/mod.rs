@@ -112,7 +112,7 @@ enum Command {
     /// The configuration that gateways share: show, apply
     #[command(subcommand)]
     Group(group::Command),
-    /// Inject faults for testing, if `serve` allows it: delay, fail or drop commands, drop connections, simulate power loss
+    /// Inject faults for testing, if `serve` allows it: delay, fail or drop commands, corrupt data, isolate nodes, simulate power loss
     #[command(subcommand)]
     Fault(fault::Command),
 }

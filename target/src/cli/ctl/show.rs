@@ -197,10 +197,19 @@ pub(super) fn faults(faults: &model::Faults) -> String {
 
 pub(super) fn fault(fault: &model::Fault) -> String {
     let mut line = format!("{}  {}", fault.fault, fault.effect);
-    let scope = [(" for ", &fault.operation), (" on LUN ", &fault.lun), (" of ", &fault.initiator)];
+    let scope = [
+        (" for ", &fault.operation),
+        (" on LUN ", &fault.lun),
+        (" of ", &fault.initiator),
+        (" at portal ", &fault.portal),
+        (", blocks ", &fault.blocks),
+    ];
     for (name, value) in scope {
         line.extend(value.iter().map(|value| format!("{name}{value}")));
     }
+    line.extend(fault.session.map(|session| format!(", session {session}")));
+    line.extend(fault.probability.map(|probability| format!(", probability {probability}")));
+    line.extend(fault.seed.map(|seed| format!(", seed {seed}")));
     if fault.after > 0 {
         line.push_str(&format!(", after {}", fault.after));
     }

@@ -142,6 +142,7 @@ fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
         spec.portals.retain(|portal| portal.listen.is_ipv4());
     }
     spec.check_addresses()?;
+    spec.images().try_for_each(|lun| spec.check_faults(lun))?;
     spec.notes.extend(connect::windows_secret_note(&spec));
     Ok(spec)
 }

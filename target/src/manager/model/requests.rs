@@ -7,13 +7,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::limits::{EVENTS_KEPT_MAX, EVENTS_WAIT_MAX, FAULT_SECONDS_MAX};
 
-const DELAY_MILLISECONDS_MAX: u64 = FAULT_SECONDS_MAX * 1000;
-const OUTAGE_SECONDS_MAX: u64 = 3600;
 const HISTORY_LIMIT_MAX: u64 = 10_000;
 const EVENTS_LIMIT_MAX: u64 = EVENTS_KEPT_MAX as u64;
 
 /// A field that [`at_most`] can limit.
-trait Limited {
+pub(super) trait Limited {
     fn number(&self) -> u64;
 }
 
@@ -35,7 +33,7 @@ impl<T: Limited> Limited for Option<T> {
     }
 }
 
-fn at_most<'de, const MAX: u64, D: Deserializer<'de>, T: Deserialize<'de> + Limited>(
+pub(super) fn at_most<'de, const MAX: u64, D: Deserializer<'de>, T: Deserialize<'de> + Limited>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     let value = T::deserialize(deserializer)?;
@@ -165,38 +163,6 @@ pub struct RemoveTarget {
     pub within: Option<u16>,
 }
 
-/// A fault to inject.
-///
-/// Request of `POST /v1/faults`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct AddFault {
-    /// `delay`, `error` or `drop`.
-    pub effect: String,
-    /// For the `delay` effect: how long to delay a command's I/O.
-    #[serde(default, deserialize_with = "at_most::<DELAY_MILLISECONDS_MAX, _, _>")]
-    #[cfg_attr(test, schemars(range(max = DELAY_MILLISECONDS_MAX)))]
-    pub milliseconds: Option<u64>,
-    /// For the `error` effect: the result to return, as `KEY/ASC/ASCQ`, `busy`, `task-set-full` or
-    /// `reservation-conflict`.
-    pub answer: Option<String>,
-    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served; absent: any.
-    pub lun: Option<String>,
-    /// Name of the initiator; absent: any.
-    pub initiator: Option<String>,
-    /// `read`, `write`, `flush`, `reservation`, `other`, or an operation code such as `0x2a`; absent: any.
-    pub operation: Option<String>,
-    /// Number of matching commands to let through before the fault takes effect.
-    pub after: Option<u32>,
-    /// Maximum number of commands to affect; absent: no limit.
-    pub times: Option<u32>,
-    /// Lifetime of the fault. By default, it lasts until it is removed.
-    #[serde(default, deserialize_with = "at_most::<FAULT_SECONDS_MAX, _, _>")]
-    #[cfg_attr(test, schemars(range(max = FAULT_SECONDS_MAX)))]
-    pub seconds: Option<u64>,
-}
-
 /// Faults to remove.
 ///
 /// Request of `POST /v1/faults/remove`.
@@ -254,21 +220,6 @@ pub struct FreezeSessions {
     #[serde(deserialize_with = "at_most::<FAULT_SECONDS_MAX, _, _>")]
     #[cfg_attr(test, schemars(range(max = FAULT_SECONDS_MAX)))]
     pub seconds: u64,
-}
-
-/// A simulated power loss.
-///
-/// Request of `POST /v1/faults/power-cycle`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct PowerCycle {
-    /// Seconds until power returns; absent: 0.
-    #[serde(default, deserialize_with = "at_most::<OUTAGE_SECONDS_MAX, _, _>")]
-    #[cfg_attr(test, schemars(range(max = OUTAGE_SECONDS_MAX)))]
-    pub seconds: Option<u64>,
-    /// Keep only registrations made with APTPL.
-    pub only_aptpl: bool,
 }
 
 /// The sessions to log out. Set exactly one of `session` and `target`.

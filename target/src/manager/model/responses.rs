@@ -42,44 +42,6 @@ pub struct Claim {
     pub in_force: bool,
 }
 
-/// Injected faults.
-///
-/// Response of `GET /v1/faults`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Faults {
-    /// Whether faults may be injected.
-    pub allowed: bool,
-    /// The faults, sorted by ID.
-    pub faults: Vec<Fault>,
-}
-
-/// An injected fault.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Fault {
-    /// ID of the fault.
-    pub fault: u64,
-    /// Description of the fault's effect.
-    pub effect: String,
-    /// The LUN; null: any.
-    pub lun: Option<String>,
-    /// Name of the initiator; absent: any.
-    pub initiator: Option<String>,
-    /// The kind of command; null: any.
-    pub operation: Option<String>,
-    /// Number of matching commands to let through before the fault takes effect.
-    pub after: u32,
-    /// Maximum number of commands to affect; null: no limit.
-    pub times: Option<u32>,
-    /// Lifetime of the fault; null if it lasts until it is removed.
-    pub seconds: Option<u64>,
-    /// Commands affected so far.
-    pub met: u32,
-    /// Whether the fault has expired.
-    pub over: bool,
-}
-
 /// Removed faults.
 ///
 /// Response of `POST /v1/faults/remove`.

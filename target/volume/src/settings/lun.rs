@@ -39,6 +39,7 @@ pub struct LunSettings {
     pub cache: Cache,
     pub iops: Option<NonZeroU64>,
     pub bandwidth: Option<NonZeroU64>,
+    pub volatile_cache: Option<u64>,
 }
 
 /// An image driver that overrides the default driver for the image's format.
@@ -98,6 +99,7 @@ pub const OPTIONS: &[LunOption] = &[
     option!(cache, "cache=none", Text, Online, Cache::from_str, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
     option!(iops, "iops=1000", Limit, Online, io::iops, "Limit in requests per second; absent, or 0 in JSON: none"),
     option!(bandwidth, "bandwidth=100M", SizeLimit, Online, io::bandwidth, "Limit in bytes per second; absent, or 0 in JSON: none"),
+    option!(volatile_cache, "volatile_cache=64M", Size, Reopen, cache_size, "For testing: simulate a write cache of this size, which `ctl fault power-cycle` loses"),
 ];
 
 /// One option of a LUN. Its value is handled as text in the syntax of `--disk`.
@@ -175,6 +177,11 @@ fn path(text: &str) -> Result<Option<PathBuf>, String> {
 pub fn block_size(text: &str) -> Result<Option<u32>, String> {
     let valid = text.parse().ok().filter(|bytes| matches!(bytes, 512 | 4096));
     valid.map(Some).ok_or_else(|| "the block size must be 512 or 4096".into())
+}
+
+fn cache_size(text: &str) -> Result<Option<u64>, String> {
+    let valid = Some(size::parse(text)?).filter(|bytes| *bytes >= 4096);
+    valid.map(Some).ok_or_else(|| "`volatile_cache` is a size of at least 4K, such as 64M".into())
 }
 
 fn serial_width(text: &str) -> Result<Option<u32>, String> {
@@ -255,6 +262,9 @@ impl LunSettings {
             }
             _ if self.write_through && is_rbd(&self.path) => {
                 Err(("write_through", "an RBD LUN has no write cache; remove `write_through`"))
+            }
+            _ if self.volatile_cache.is_some() && is_rbd(&self.path) => {
+                Err(("volatile_cache", "an RBD LUN has no write cache; remove `volatile_cache`"))
             }
             None if self.from_format.is_some() => Err(("from_format", "`from_format` requires `from`")),
             Some(from) if is_rbd(from) != is_rbd(&self.path) => Err((

@@ -181,6 +181,17 @@ impl ServeSpec {
         Some(absolute(&folder.join(control_socket::NAME)))
     }
 
+    /// Refuses a LUN that needs fault injection, unless that is allowed.
+    pub fn check_faults(&self, lun: &LunSettings) -> Result<(), String> {
+        if self.faults || lun.volatile_cache.is_none() {
+            return Ok(());
+        }
+        Err(format!(
+            "{}: `volatile_cache` needs fault injection: start `serve` with --allow-faults, or set `faults = true`",
+            lun.path.display()
+        ))
+    }
+
     /// Checks that all listen addresses can be bound together.
     ///
     /// # Errors

@@ -1,5 +1,7 @@
 //! Fault injection. The caller checks that the operator has enabled it.
 
+mod compat;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -9,15 +11,17 @@ use lunkeep_common::scsi::Asc;
 
 use super::sessions::closed_by;
 use super::{ChangeError, ServerHandle, SessionSelector, find};
-use crate::iscsi::faults::{Fault, FaultStatus, InjectedConnectionFault, TooManyFaults};
+use crate::backend::SwappableDisk;
+use crate::iscsi::faults::{Chance, InjectedConnectionFault, Rule, RuleStatus, TooManyFaults};
 use crate::iscsi::session::SessionHandle;
 use crate::store::LunStateError;
+use crate::tasks;
 use crate::telemetry::events::EventKind;
 
 /// Why a fault was not injected.
 #[derive(Debug, thiserror::Error)]
 pub enum FaultError {
-    /// There is no such LUN.
+    /// There is no such LUN, or its image failed.
     #[error(transparent)]
     Absent(#[from] ChangeError),
     /// Too many rules are active.
@@ -34,19 +38,30 @@ pub enum FaultError {
     NoThread,
 }
 
+/// What a simulated power failure did.
+#[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
+pub struct PowerCut {
+    /// Number of sessions dropped.
+    pub sessions: usize,
+    /// Number of logical blocks that returned to older content.
+    pub lost_blocks: u64,
+}
+
 impl ServerHandle {
     /// Adds a fault injection rule and returns its number.
     ///
     /// # Errors
     /// Fails if the rule's LUN does not exist, or too many rules are active.
-    pub fn add_fault(&self, fault: Fault) -> Result<u64, FaultError> {
-        let unit = match &fault.lun {
+    #[doc(hidden)]
+    pub fn add_rule(&self, rule: Rule) -> Result<u64, FaultError> {
+        let unit = match &rule.lun {
             None => None,
             Some((target, number)) => {
                 Some(find(self.shared.topology().targets.get(target), target, *number)?.1)
             }
         };
-        let number = self.shared.faults.add(fault, unit.as_ref(), &self.shared.stop)?;
+        let number = self.shared.faults.add(rule, unit.as_ref(), &self.shared.stop)?;
         self.log_fault("", "", format_args!("fault {number} injected"));
         Ok(number)
     }
@@ -61,9 +76,19 @@ impl ServerHandle {
         removed
     }
 
+    /// Ends the isolation of one initiator or of all. Returns the number of rules removed.
+    #[doc(hidden)]
+    pub fn heal(&self, initiator: Option<&IscsiName>) -> usize {
+        let removed = self.shared.faults.heal(initiator);
+        if removed > 0 {
+            self.log_fault("", initiator.map(ToString::to_string).unwrap_or_default(), "isolation ended");
+        }
+        removed
+    }
+
     /// All rules, including expired ones.
-    #[must_use]
-    pub fn faults(&self) -> Vec<FaultStatus> {
+    #[doc(hidden)]
+    pub fn rules(&self) -> Vec<RuleStatus> {
         self.shared.faults.all()
     }
 
@@ -113,16 +138,18 @@ impl ServerHandle {
     }
 
     /// Simulates a power failure that lasts for `outage`: drops every session, refuses logins meanwhile, and
-    /// resets every LUN to its power-on state. Written data is kept. With `only_aptpl`, registrations survive
-    /// only if APTPL is set, whatever the settings. Returns the number of sessions dropped.
-    ///
-    /// # Errors
-    /// Fails if sessions do not close in time, the reservations cannot be stored, or a thread cannot be
-    /// started.
-    pub async fn power_cycle(&self, outage: Duration, only_aptpl: bool) -> Result<usize, FaultError> {
+    /// resets every LUN to its power-on state. `loss` selects the blocks that volatile caches lose. With
+    /// `only_aptpl`, registrations survive only if APTPL is set, whatever the settings.
+    #[doc(hidden)]
+    pub async fn cut_power(
+        &self,
+        outage: Duration,
+        only_aptpl: bool,
+        loss: Chance,
+    ) -> Result<PowerCut, FaultError> {
         let _change_lock = self.shared.changes.lock().await;
         let was_draining = self.refuse_logins();
-        let done = self.lose_power(only_aptpl).await;
+        let done = self.lose_power(only_aptpl, loss).await;
         if done.is_ok() {
             tokio::time::sleep(outage).await;
         }
@@ -130,7 +157,7 @@ impl ServerHandle {
         done
     }
 
-    async fn lose_power(&self, only_aptpl: bool) -> Result<usize, FaultError> {
+    async fn lose_power(&self, only_aptpl: bool, loss: Chance) -> Result<PowerCut, FaultError> {
         let sessions = self.shared.sessions.all();
         for session in &sessions {
             session.disturb(InjectedConnectionFault::Cut);
@@ -161,7 +188,42 @@ impl ServerHandle {
             drop(unit.abort(|unit| unit.power_on(left)));
         }
         self.log_fault("", "", "power lost");
-        Ok(sessions.len())
+        Ok(PowerCut { sessions: sessions.len(), lost_blocks: self.lose_unflushed(loss).await? })
+    }
+
+    /// Loses unflushed writes on the LUNs that have a volatile cache. Returns the number of blocks.
+    async fn lose_unflushed(&self, loss: Chance) -> Result<u64, FaultError> {
+        let targets = self.shared.topology().targets.clone();
+        let mut total = 0;
+        for (target, own) in targets {
+            for (&number, unit) in &own.units {
+                // An erasure continues after power-on, and must leave no old data behind.
+                if !unit.swappable().is_some_and(SwappableDisk::has_volatile_cache)
+                    || unit.lock().erasing().is_some()
+                {
+                    continue;
+                }
+                let unit = unit.clone();
+                let lose = move || {
+                    unit.swappable().map_or(Ok(0), |disk| disk.lose_unflushed(&|block| loss.hits(block)))
+                };
+                let lost = tasks::spawn_blocking(lose).await.map_err(|_| FaultError::NoThread)?;
+                let lost = lost.map_err(|error| ChangeError::Work {
+                    target: target.clone(),
+                    number,
+                    reason: format!("cannot undo its unflushed writes: {error}"),
+                })?;
+                if lost > 0 {
+                    self.log_fault(
+                        format!("{target}/{number}"),
+                        "",
+                        format!("unflushed blocks lost: {lost}"),
+                    );
+                }
+                total += lost;
+            }
+        }
+        Ok(total)
     }
 
     fn log_fault(&self, subject: impl ToString, initiator: impl ToString, text: impl ToString) {

@@ -109,7 +109,11 @@ impl<'a> Opener<'a> {
             &mut self.seen.dependents,
             settings.break_children,
         )?;
-        let disk = Arc::new(SwappableDisk::new(disk).physical_block(settings.physical_block));
+        let disk = Arc::new(
+            SwappableDisk::new(disk)
+                .physical_block(settings.physical_block)
+                .volatile_cache(settings.volatile_cache),
+        );
         let mut settle = || -> Result<_, PrepareError> {
             sector_size::check_physical(settings, disk.geometry())?;
             let random = getrandom::u64().map_err(PrepareError::Random)?.to_be_bytes();

@@ -126,7 +126,11 @@ pub(crate) fn open(
         let stored = LunFolder::inspect(BESIDE, &file, access)?;
         spec.logical_block = spec.logical_block.or(stored.and_then(|it| it.sector_size));
     }
-    let disk = Arc::new(SwappableDisk::new(connect(&spec)?).physical_block(settings.physical_block));
+    let disk = Arc::new(
+        SwappableDisk::new(connect(&spec)?)
+            .physical_block(settings.physical_block)
+            .volatile_cache(settings.volatile_cache),
+    );
     sector_size::check_physical(settings, disk.geometry())?;
     create(&file, &path.to_string_lossy(), &names).map_err(|source| StoreError::Host {
         action: "create",
