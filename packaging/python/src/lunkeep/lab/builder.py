@@ -7,6 +7,7 @@ import lzma
 import os
 import pkgutil
 import platform
+import re
 import shutil
 import stat
 import sys
@@ -22,7 +23,7 @@ FORMAT = 1
 SUITE = "trixie"
 KERNELS = ("stable", "backports")
 
-_KERNEL = "linux-image-cloud-amd64"
+_KERNEL = "linux-image-amd64"  # The smaller cloud kernel has no ALUA handler.
 _PACKAGES = """
     base-files base-passwd bash busybox-static coreutils dash diffutils findutils grep libc-bin mount ncurses-base sed
     tar util-linux iproute2 kmod procps socat udev open-iscsi sg3-utils e2fsprogs fence-agents-scsi
@@ -30,6 +31,11 @@ _PACKAGES = """
 # Only the installation scripts of packages need these.
 _ASSUMED = "adduser debconf debconf-2.0 dpkg init-system-helpers initramfs-tools linux-initramfs-tool systemd ucf"
 _UNUSED = "boot usr/share/doc usr/share/info usr/share/locale usr/share/man"
+# Most modules are for hardware that a guest does not have.
+_DRIVERS = """
+    base block cdrom char connector dax dca dma md nvme scsi target uio virtio watchdog
+    net/bonding net/dummy net/net_failover net/tun net/veth net/virtio_net
+"""
 _BOOT_MODULES = "virtio_pci virtio_blk virtio_console ext4 overlay"
 
 
@@ -62,7 +68,7 @@ def build(work: Path, kernel: str, packages: Sequence[str]) -> Path:
     root, out = work / "root", work / "guest"
     out.mkdir()
     versions = _unpack(files, root)
-    release = next(root.glob("usr/lib/modules/*-cloud-amd64")).name
+    release = next(root.glob("usr/lib/modules/*-amd64")).name
     # Newer packages leave it to their installation script to copy the kernel to /boot.
     images = [*root.glob(f"boot/vmlinuz-{release}"), *root.glob(f"usr/lib/modules/{release}/vmlinuz*")]
     images[0].rename(out / "vmlinuz")
@@ -142,14 +148,17 @@ def _configure(root: Path) -> None:
 
 
 def _prepare_modules(root: Path, release: str) -> None:
-    """Decompress the kernel's modules, which is slow under emulation, and index them."""
+    """Keep the modules that a guest can use, decompress them (which is slow under emulation), and index them."""
+    modules = root / "usr/lib/modules" / release
+    unused = re.compile(rf"kernel/(sound/|drivers/(?!{'|'.join(_DRIVERS.split())}))")
 
     def decompress(path: Path) -> None:
-        path.with_suffix("").write_bytes(lzma.decompress(path.read_bytes()))
+        if not unused.match(str(path.relative_to(modules))):
+            path.with_suffix("").write_bytes(lzma.decompress(path.read_bytes()))
         path.unlink()
 
     with ThreadPoolExecutor(os.cpu_count()) as threads:
-        list(threads.map(decompress, list((root / "usr/lib/modules").rglob("*.ko.xz"))))
+        list(threads.map(decompress, list(modules.rglob("*.ko.xz"))))
     _run_from(root, "usr/sbin/depmod", "-b", root, release)
 
 
