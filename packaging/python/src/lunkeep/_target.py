@@ -220,17 +220,15 @@ class Target:
         self,
         *,
         only_aptpl: bool = False,
-        seconds: int | None = None,
         probability: float | None = None,
         seed: int | None = None,
     ) -> None:
-        """Drop all sessions, reset all LUNs, and refuse logins for `seconds`.
+        """Drop all sessions and reset all LUNs.
 
         With `only_aptpl`, other registrations are lost. A disk with a `volatile_cache` loses its unflushed
         blocks: all of them, or each with `probability`. The same `seed` gives the same choices.
         """
-        parameters = {"only_aptpl": only_aptpl, "seconds": seconds, "probability": probability, "seed": seed}
-        self.request("POST", "/v1/faults/power-cycle", **parameters)
+        self.request("POST", "/v1/faults/power-cycle", only_aptpl=only_aptpl, probability=probability, seed=seed)
 
     def kill(self) -> None:
         """End the target with SIGKILL. Its ports refuse connections until `restart`."""
