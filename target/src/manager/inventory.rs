@@ -137,7 +137,7 @@ impl DiskId {
             naa: Some(lun.naa),
             file,
             medium: lun.disk.medium_id(),
-            block: (file.is_some() || is_remote(&lun.path)).then(|| lun.disk.geometry().logical_block),
+            block: (file.is_some() || is_remote(&lun.path)).then(|| lun.logical_block()),
             is_overwritten: false,
         }
     }

@@ -227,7 +227,7 @@ impl Numbers {
                 // Ignore errors here: opening the LUN reports them.
                 None => LunFolder::peek(&config.state, &path, Mode::ReadOnly).ok().flatten().map(|id| id.naa),
             };
-            let block = config.image(address)?.block_size;
+            let block = config.image(address).map(|it| it.device_type.logical_block().or(it.block_size))?;
             Some((address.number, DiskId { file: file_at(&path), path, naa, block, ..DiskId::default() }))
         };
         let of_target = |(name, spec): (&IscsiName, &TargetSpec)| {

@@ -13,7 +13,7 @@ use crate::device::{MediumChange, Properties};
 use crate::image::Disk as _;
 use crate::image::DiskFormat;
 use crate::lun::health::State;
-use crate::settings::lun::{Effect, LunSettings};
+use crate::settings::lun::{Effect, LunSettings, OPTIONS};
 use crate::volume::change::online;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::open::Context;
@@ -34,6 +34,13 @@ impl Manager {
             refused("its options are those of the configuration or of another LUN; change them there")
         })?;
         let names_access = request.options.contains("read_only");
+        let is_cleared =
+            |key| request.options.contains(key) && request.options.values().all(|(it, _)| it.key != key);
+        if OPTIONS.iter().any(|option| old.implies(option.key) && is_cleared(option.key)) {
+            return Err(refused(
+                "a CD-ROM is always read-only and removable; add the image as a disk instead",
+            ));
+        }
         let options = model::Options::from(&old).with(request.options);
         let new = model::NewLun { path: Some(old.path.clone()), options, ..model::NewLun::default() };
         let new = lun_settings(&new)?.unwrap_or_default();

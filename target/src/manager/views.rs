@@ -15,8 +15,8 @@ use super::refusal::ApiError;
 use super::state::Manager;
 use super::targets::sessions_ended;
 use super::temporary::Temporary;
-use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Reservation};
+use crate::device::{DeviceType, Nexus};
 use crate::image::Disk as _;
 use crate::limits::EVENTS_WAIT_MAX;
 use crate::server::config::PortalGroups;
@@ -101,11 +101,13 @@ impl Manager {
                 path: image.spec.path.clone(),
                 format: image.format.name().to_owned(),
                 size: geometry.size,
-                block_size: geometry.logical_block,
+                block_size: properties.device_type.logical_block().unwrap_or(geometry.logical_block),
                 chain: lun.disk.chain_depth(),
                 thin: geometry.thin,
                 read_only: geometry.read_only,
                 removable: properties.removable,
+                device_type: (properties.device_type != DeviceType::Disk)
+                    .then(|| properties.device_type.name().into()),
                 medium: status.medium,
                 reserved: status.reserved,
                 holder: holder_of(&status.record),

@@ -259,8 +259,7 @@ impl IncomingCommand<'_> {
     /// Whether it is a READ or WRITE of the medium. The metadata of claims lies beyond the medium's end.
     fn transfers_data(&self) -> bool {
         let Ok((_, Cdb::Read(transfer) | Cdb::Write(transfer))) = Cdb::parse(self.cdb) else { return false };
-        let geometry = self.unit.backend.geometry();
-        transfer.lba < geometry.size / u64::from(geometry.logical_block)
+        transfer.lba < self.unit.backend.geometry().size / u64::from(self.unit.logical_block())
     }
 }
 
@@ -446,7 +445,7 @@ impl Faults {
             Effect::LoseAnswer => Pending::LoseAnswer,
             Effect::Corrupt => Pending::Corrupt(Corruption {
                 blocks: entry.rule.blocks.clone().unwrap_or(0..=u64::MAX),
-                block_len: command.unit.backend.geometry().logical_block,
+                block_len: command.unit.logical_block(),
                 seed: entry.rule.chance.seed,
             }),
         };

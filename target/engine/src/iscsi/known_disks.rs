@@ -29,7 +29,7 @@ pub(crate) fn disk_of(unit: &Unit) -> u64 {
     let naa = unit.config.device.identity.naa.iter();
     let naa = naa.fold(0, |folded: u64, byte| folded.rotate_left(8) ^ u64::from(*byte));
     // Include the block size in the disk's ID, because changing it changes which data each LBA refers to.
-    naa ^ u64::from(unit.backend.geometry().logical_block ^ 512)
+    naa ^ u64::from(unit.logical_block() ^ 512)
         ^ unit.config.reservations.store.medium().unwrap_or(0)
         ^ unit.swappable().map_or(0, SwappableDisk::medium_id)
 }

@@ -106,7 +106,8 @@ fn load_unit(export: Export, events: &Arc<Events>) -> Result<StoredUnit, StartEr
         Ok(None) => {}
         Err(source) => return Err(StartError::Parameters { name, number, source }),
     }
-    let mut device = match LogicalUnit::new(device) {
+    let mut device = match LogicalUnit::new(device).and_then(|it| it.with_type(export.properties.device_type))
+    {
         Ok(device) => device,
         Err(source) => return Err(StartError::Shape { name, number, source }),
     };

@@ -19,7 +19,8 @@ use crate::backend::pool::Pool;
 use crate::backend::{self, Backend, IoEngine};
 use crate::budget::Owner;
 use crate::device::{
-    Aborted, AbortedTask, ChangeRefusal, Completion, Interrupted, LogicalUnit, NexusId, Resumed, Step, TaskId,
+    Aborted, AbortedTask, ChangeRefusal, Completion, DeviceType, Interrupted, LogicalUnit, NexusId, Resumed,
+    Step, TaskId,
 };
 use crate::image::Disk;
 use crate::limits::{LONG_WRITES_MAX, UNIT_OPERATIONS_MAX};
@@ -43,6 +44,7 @@ pub(crate) trait Transport: Send + Sync {
 /// A logical unit that several sessions share.
 pub(crate) struct Unit {
     state: Mutex<LogicalUnit>,
+    device_type: DeviceType,
     /// The configuration that it was created from.
     pub(crate) config: Arc<UnitConfig>,
     pub(crate) backend: Arc<dyn Backend>,
@@ -157,6 +159,11 @@ impl std::fmt::Debug for Unit {
 }
 
 impl Unit {
+    /// The block size that initiators see.
+    pub(crate) fn logical_block(&self) -> u32 {
+        self.device_type.logical_block().unwrap_or_else(|| self.backend.geometry().logical_block)
+    }
+
     pub(crate) fn new(
         mut device: LogicalUnit,
         config: Arc<UnitConfig>,
@@ -169,6 +176,7 @@ impl Unit {
         let storage = config.disk.storage();
         device.set_unmapped_reads_zero(backend.unmap_zeroes());
         Self {
+            device_type: device.device_type(),
             state: Mutex::new(device),
             config,
             backend,

@@ -33,12 +33,20 @@ impl LogicalUnit {
         step
     }
 
+    /// Sets the state of the medium. An eject or load is a media event for every nexus.
+    pub(super) fn set_medium(&mut self, medium: MediumState) {
+        let old = std::mem::replace(&mut self.state.medium, medium);
+        if (old == MediumState::Absent) != (medium == MediumState::Absent) {
+            self.state.media_events = self.nexuses.keys().copied().collect();
+        }
+    }
+
     /// Applies a change requested by `nexus` and raises unit attentions for the other nexuses.
     pub(super) fn apply(&mut self, nexus: NexusId, change: Change) {
         match change {
             Change::Medium(medium) => {
                 let loaded = self.state.medium == MediumState::Absent && medium == MediumState::Ready;
-                self.state.medium = medium;
+                self.set_medium(medium);
                 if medium == MediumState::Absent {
                     self.invalidate_copies();
                     self.tasks.fail_after_eject();

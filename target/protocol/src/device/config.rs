@@ -1,9 +1,63 @@
 //! Configuration of a logical unit: identity, geometry and limits.
 
+use std::str::FromStr;
+
 use lunkeep_common::scsi::capacity::Capacity;
 
 use super::parameters::SavedParameters;
 use crate::limits;
+
+/// Bytes in a block of a CD-ROM.
+pub(super) const CD_BLOCK: u32 = 2048;
+
+/// The kind of device that initiators see.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DeviceType {
+    #[default]
+    Disk,
+    /// A CD-ROM drive (MMC). Its image must have 512-byte blocks, and be read-only.
+    Cd,
+}
+
+impl DeviceType {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Disk => "disk",
+            Self::Cd => "cd",
+        }
+    }
+
+    /// The block size that initiators see, unless it is that of the image.
+    pub const fn logical_block(self) -> Option<u32> {
+        match self {
+            Self::Disk => None,
+            Self::Cd => Some(CD_BLOCK),
+        }
+    }
+
+    /// The medium that initiators see in an image of this shape. A CD-ROM omits a partial last block.
+    pub(super) fn medium(self, image: MediumShape) -> MediumShape {
+        let Some(block) = self.logical_block() else { return image };
+        MediumShape {
+            size: image.size - image.size % u64::from(block),
+            logical_block: block,
+            physical_block: block,
+            allocation_unit: block,
+            thin: false,
+            read_only: true,
+        }
+    }
+}
+
+impl FromStr for DeviceType {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let known = [Self::Disk, Self::Cd].into_iter().find(|it| it.name() == text);
+        known.ok_or_else(|| format!("unknown type {text:?}; expected disk or cd"))
+    }
+}
 
 /// The identifiers that initiators see. They must not change while the LUN has reservations.
 #[derive(Clone, Debug, PartialEq, Eq)]

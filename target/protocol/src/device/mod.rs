@@ -57,6 +57,8 @@ use lunkeep_common::scsi::report_luns::SelectReport;
 pub use access_state::AccessState;
 #[doc(hidden)]
 pub use access_state::PortGroup;
+#[doc(hidden)]
+pub use config::DeviceType;
 pub use config::{CommandLimits, Identity, InvalidShape, LogicalUnitConfig, MediumShape, TaskLimits};
 pub use copy::{Copy, CopyIo, CopyPass, CopyTotals};
 pub use erase::ERASURE;

@@ -230,7 +230,7 @@ impl LogicalUnit {
             return Err(ChangeRefusal::Prevented);
         }
         self.state.preventing.clear();
-        self.state.medium = MediumState::Absent;
+        self.set_medium(MediumState::Absent);
         self.invalidate_copies();
         self.tasks.fail_after_eject();
         Ok(())
@@ -313,7 +313,7 @@ impl LogicalUnit {
             MediumChange::Loaded => shape,
             MediumChange::Same | MediumChange::Replaced { .. } => MediumShape { size: shape.size, ..old },
         };
-        let new = shape.checked()?;
+        let new = self.state.device_type.medium(shape).checked()?;
         self.config.medium = new;
         // Revoke the ROD tokens for blocks beyond the new size.
         self.tokens.changed(&(new.size..u64::MAX));
@@ -324,7 +324,7 @@ impl LogicalUnit {
             MediumChange::Same => {}
             MediumChange::Loaded | MediumChange::Replaced { .. } => {
                 if change == MediumChange::Loaded {
-                    self.state.medium = MediumState::Ready;
+                    self.set_medium(MediumState::Ready);
                 }
                 self.establish_unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED, None);
             }

@@ -2,13 +2,15 @@
 
 use lunkeep_common::scsi::Asc;
 
-use super::config::{Identity, LogicalUnitConfig};
+use super::config::{DeviceType, Identity, InvalidShape, LogicalUnitConfig};
 use super::identity::ChosenIdentity;
 use super::state::MediumState;
 use super::unit::LogicalUnit;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Properties {
+    /// Fixed once the LUN is served.
+    pub device_type: DeviceType,
     pub identity: ChosenIdentity,
     pub serial: String,
     pub removable: bool,
@@ -20,6 +22,7 @@ impl Properties {
     /// The properties that `config` implies, without the operator's overrides.
     pub fn of(config: &LogicalUnitConfig) -> Self {
         Self {
+            device_type: DeviceType::Disk,
             identity: ChosenIdentity::default(),
             serial: config.identity.serial.clone(),
             removable: config.removable,
@@ -29,6 +32,22 @@ impl Properties {
 }
 
 impl LogicalUnit {
+    /// Makes a new logical unit a device of this type.
+    ///
+    /// # Errors
+    /// Fails if the medium is smaller than one block of that type.
+    #[doc(hidden)]
+    pub fn with_type(mut self, device_type: DeviceType) -> Result<Self, InvalidShape> {
+        self.config.medium = device_type.medium(self.config.medium).checked()?;
+        self.state.device_type = device_type;
+        Ok(self)
+    }
+
+    #[doc(hidden)]
+    pub const fn device_type(&self) -> DeviceType {
+        self.state.device_type
+    }
+
     /// Overrides the `generated` INQUIRY identifiers with those in `properties`, and updates RMB. Tasks,
     /// reservations and mode parameters are not affected.
     pub fn set_properties(&mut self, generated: &Identity, properties: &Properties) {

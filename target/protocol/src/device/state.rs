@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use lunkeep_common::scsi::opcode_table::{Lookup, MediumAccess, Operation, OperationInfo, lookup};
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 
-use super::config::LogicalUnitConfig;
+use super::config::{DeviceType, LogicalUnitConfig};
 use super::erase::EraseState;
 use super::media::{MediaFailure, MediaOp};
 use super::online::Exchange;
@@ -55,7 +55,10 @@ pub(super) enum Change {
 
 #[derive(Debug)]
 pub(super) struct State {
+    pub(super) device_type: DeviceType,
     pub(super) medium: MediumState,
+    /// Nexuses to which GET EVENT STATUS NOTIFICATION has not yet reported the last eject or load.
+    pub(super) media_events: BTreeSet<NexusId>,
     /// How often an initiator has loaded the medium.
     pub(super) loads: u64,
     /// The administrative medium change in progress.
@@ -85,7 +88,9 @@ impl State {
         };
         let saved = config.saved.clone().unwrap_or_else(|| SavedParameters::new(default_mode));
         Self {
+            device_type: DeviceType::Disk,
             medium: MediumState::Ready,
+            media_events: BTreeSet::new(),
             loads: 0,
             exchange: Exchange::None,
             preventing: BTreeSet::new(),

@@ -13,8 +13,9 @@ use super::access_state::AccessState;
 use super::attention::{Slot, UnitAttentions};
 use super::claims::Claims;
 use super::commands::lba_status;
+use super::commands::mmc::Mmc;
 use super::commands::{self, Context, Next, Outcome};
-use super::config::{InvalidShape, LogicalUnitConfig};
+use super::config::{DeviceType, InvalidShape, LogicalUnitConfig};
 use super::copy::records::CopyRecords;
 use super::copy::tokens::Tokens;
 use super::fence::{Reservations, Resumed};
@@ -71,7 +72,7 @@ pub(super) struct Attached {
     pub(super) aborts: u64,
 }
 
-/// A direct access block device.
+/// A direct access block device, or a CD-ROM drive.
 #[derive(Debug)]
 pub struct LogicalUnit {
     pub(super) config: LogicalUnitConfig,
@@ -443,7 +444,9 @@ impl LogicalUnit {
         rule: &mut ReservationRule,
     ) -> Outcome {
         let opcode = command.cdb.first().copied().unwrap_or(0);
+        let mmc = if self.state.device_type == DeviceType::Cd { Mmc::parse(command.cdb) } else { None };
         if !PASSES_UNIT_ATTENTION.contains(opcode)
+            && !mmc.is_some_and(|(mmc, _)| mmc.is_for_drive())
             && let Some(asc) = self.attentions.take(*slot, command.knows_unit)
         {
             return Err(Sense::unit_attention(asc));
@@ -452,9 +455,12 @@ impl LogicalUnit {
             // NACA is not supported, so there is never an ACA condition (SAM-5 §8.6).
             return Err(Sense::illegal_request(Asc::INVALID_MESSAGE));
         }
+        if let Some((mmc, cdb)) = mmc {
+            return self.process_mmc(command.nexus, nexus, mmc, cdb);
+        }
         let (info, cdb) = Cdb::parse(command.cdb)
             .map_err(|error| self.state.refusal_while_erasing(command.cdb).unwrap_or_else(|| error.into()))?;
-        if !commands::supported(&self.config, &self.groups, info) {
+        if !commands::supported(&self.config, &self.state, &self.groups, info) {
             return Err(Sense::illegal_request(Asc::INVALID_OPERATION_CODE));
         }
         *rule = match cdb {
@@ -517,6 +523,21 @@ impl LogicalUnit {
             self.copies.status_reported(command.nexus, list_identifier);
         }
         outcome
+    }
+
+    /// Runs a command that only a CD-ROM has. One that describes the disc is refused whenever a READ is.
+    #[cold]
+    fn process_mmc(&mut self, id: NexusId, nexus: &Arc<Nexus>, mmc: Mmc, cdb: [u8; 10]) -> Outcome {
+        if !mmc.is_for_drive() {
+            let read = Operation::Read10.info();
+            if let Some(refusal) = self.reservations.refuses(id, nexus, read.reservation) {
+                return refusal.into();
+            }
+            if let Some(sense) = self.state.refusal(&self.config, read) {
+                return Err(sense);
+            }
+        }
+        mmc.run(cdb, &self.config.medium, &mut self.state, id)
     }
 
     fn after_medium(&mut self, then: Continuation, reply: MediaReply) -> Outcome {

@@ -142,7 +142,10 @@ impl CloneArgs {
                 .ok_or_else(|| Failure::Refused(format!("there is no LUN {origin}")))?;
             target.get_or_insert(own.clone());
             disk.from_format = disk.from_format.or(lun.format.parse().ok());
-            disk.block_size.get_or_insert(lun.block_size);
+            // The blocks of a CD-ROM are not those of its image.
+            if lun.device_type.is_none() {
+                disk.block_size.get_or_insert(lun.block_size);
+            }
             let listed: LunList =
                 context.send(Method::GET, &of_target("/v1/luns", Some(&own)), None::<&()>)?;
             let listed = listed.luns.into_iter().find(|listed| listed.number == lun.number);

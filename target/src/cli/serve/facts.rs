@@ -230,7 +230,7 @@ fn lun_facts<F>(
         path: lun.path.clone(),
         format,
         size: geometry.size,
-        block_size: geometry.logical_block,
+        block_size: lun.logical_block(),
         thin: geometry.thin,
         read_only: geometry.read_only,
         created: lun.created,
@@ -312,7 +312,8 @@ impl<F: fmt::Display> fmt::Display for LunFacts<F> {
         let url = self.urls.first().map_or("", String::as_str);
         let flags = [
             (self.thin, "thin"),
-            (self.block_size != 512, "4096-byte blocks"),
+            (self.block_size == 2048, "CD-ROM"),
+            (self.block_size == 4096, "4096-byte blocks"),
             (self.read_only, "read-only"),
             (self.created, "created now"),
         ];

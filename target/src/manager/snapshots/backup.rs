@@ -330,6 +330,7 @@ fn restorable(
         let image = LunSettings {
             read_only: lun.disk.geometry().read_only,
             removable: properties.removable,
+            device_type: properties.device_type,
             serial: serial.map(|serial| serial.parse()).transpose().map_err(ApiError::failed)?,
             identity: properties.identity,
             write_through: properties.write_through,

@@ -9,9 +9,10 @@ use lunkeep_common::config::size;
 
 use super::ceph::snapshot_of;
 use super::io::{self, Cache, LunIo};
-use super::paths::{is_nbd, is_rbd};
+use super::paths::{is_nbd, is_rbd, is_remote};
 use super::spec::{CreateSpec, LunSpec, Serial};
 use crate::backend::nbd::NbdUrl;
+use crate::device::DeviceType;
 use crate::device::identity::{Ascii, ChosenIdentity, NaaDesignator};
 use crate::image::{Allocation, DiskFormat, Format, QemuFormat};
 use crate::limits::SERIAL_LEN_MAX;
@@ -21,6 +22,8 @@ use crate::server::config::IoLimits;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LunSettings {
     pub path: PathBuf,
+    /// Set it with [`Self::set_type`].
+    pub device_type: DeviceType,
     pub format: Option<DiskFormat>,
     pub driver: Option<Driver>,
     pub size: Option<u64>,
@@ -56,17 +59,24 @@ impl FromStr for Driver {
     }
 }
 
-/// Defines an option by its field, whose name is also its key in TOML and JSON.
+/// Defines an option by its field, whose name is also its key in TOML and JSON unless one is given.
 macro_rules! option {
-    ($field:ident $(in $group:ident)?, $flag:literal, $kind:ident, $effect:ident, $parse:expr, $about:literal) => {
+    ($field:ident $(in $group:ident)?, $($rest:tt)*) => {
+        option!(stringify!($field) => $field $(in $group)?, $($rest)*)
+    };
+    ($key:expr => $field:ident $(in $group:ident)?, $flag:literal, $kind:ident, $effect:ident, $parse:expr, $about:literal) => {
         LunOption {
-            key: stringify!($field),
+            key: $key,
             flag: $flag,
             kind: Kind::$kind,
             effect: Effect::$effect,
             #[cfg(any(test, feature = "cli"))]
             about: $about,
-            set: |lun, text| $parse(text).map(|value| lun$(.$group)?.$field = value),
+            set: |lun, text| {
+                lun$(.$group)?.$field = $parse(text)?;
+                lun.set_type(lun.device_type);
+                Ok(())
+            },
             get: |lun| lun$(.$group)?.$field.text(),
         }
     };
@@ -86,6 +96,7 @@ pub const OPTIONS: &[LunOption] = &[
     option!(read_only, "ro", Flag, Update, flag, "Reject writes"),
     option!(break_children, "break_children", Flag, Create, flag, "Serve the image writable although others are based on it, which makes them unusable"),
     option!(removable, "removable", Flag, Update, flag, "The medium is removable"),
+    option!("type" => device_type, "type=cd", Text, Reopen, DeviceType::from_str, "`disk`, or `cd` for a CD-ROM drive, which is read-only and removable; absent: `disk`"),
     option!(optional, "optional", Flag, Open, flag, "The server starts even if the image cannot be opened, and shows the LUN as failed"),
     option!(serial, "serial=TEXT", Text, Update, parsed, "Serial number to use instead of the stored one"),
     option!(serial_width in identity, "serial_width=36", Number, Update, serial_width, "Right-align the serial number in this many bytes"),
@@ -208,6 +219,7 @@ macro_rules! fields {
 fields! {
     bool: |set| set.then(|| "true".into());
     Cache: |mode| (*mode != Cache::default()).then(|| mode.name().into());
+    DeviceType: |kind| (*kind != DeviceType::default()).then(|| kind.name().into());
     Option<u32>: |number| number.map(|number| number.to_string());
     Option<u64>: |number| number.map(|number| number.to_string());
     Option<NonZeroU64>: |number| number.map(|number| number.to_string());
@@ -237,9 +249,25 @@ impl LunSettings {
         Self { path: path.as_ref().into(), ..Self::default() }
     }
 
+    /// Sets the device type, and the options that it implies.
+    pub fn set_type(&mut self, device_type: DeviceType) {
+        self.device_type = device_type;
+        if device_type == DeviceType::Cd {
+            (self.read_only, self.removable) = (true, true);
+        }
+    }
+
+    /// Whether the device type sets the option with this key.
+    pub fn implies(&self, key: &str) -> bool {
+        self.device_type == DeviceType::Cd && matches!(key, "read_only" | "removable")
+    }
+
     /// Checks the combination of options. On failure, returns the offending key and a message.
     pub fn validate(&self) -> Result<(), (&'static str, &'static str)> {
         let ChosenIdentity { naa, second_naa, .. } = &self.identity;
+        if self.device_type == DeviceType::Cd && is_remote(&self.path) {
+            return Err(("type", "an RBD image or NBD export cannot be a CD-ROM; copy it to a file"));
+        }
         if is_nbd(&self.path) {
             self.validate_nbd()?;
         }
@@ -301,9 +329,12 @@ impl LunSettings {
         }
     }
 
-    /// The options that are set, with their values.
+    /// The options that are set, with their values. Omits those that the device type implies.
     pub fn options(&self) -> impl Iterator<Item = (&'static LunOption, String)> {
-        OPTIONS.iter().filter_map(|option| Some((option, (option.get)(self)?)))
+        OPTIONS
+            .iter()
+            .filter(|option| !self.implies(option.key))
+            .filter_map(|option| Some((option, (option.get)(self)?)))
     }
 
     /// Whether a LUN with these settings must be removed and added again to get the `new` ones.

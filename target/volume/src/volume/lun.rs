@@ -149,10 +149,16 @@ impl PreparedLun {
         *self.properties.lock().unwrap_or_else(PoisonError::into_inner) = properties;
     }
 
+    /// The block size that initiators see.
+    pub fn logical_block(&self) -> u32 {
+        self.properties().device_type.logical_block().unwrap_or_else(|| self.disk.geometry().logical_block)
+    }
+
     /// The properties that this LUN would have with `settings`.
     pub fn properties_by(&self, settings: &LunSettings) -> Properties {
         let serial = settings.serial.as_ref().map_or(&*self.folder.identity().serial, Serial::as_str);
         Properties {
+            device_type: settings.device_type,
             identity: settings.identity.clone(),
             serial: serial.into(),
             removable: settings.removable,

@@ -9,9 +9,12 @@ use lunkeep_common::scsi::vpd::{
     self, BlockCharacteristics, BlockLimits, ExtendedInquiry, LogicalBlockProvisioning, ProvisioningType,
 };
 
-use super::super::config::LogicalUnitConfig;
+use super::super::config::{DeviceType, LogicalUnitConfig};
 use super::super::nexus::ExportPort;
 use super::{Context, Next, Outcome, data_in, port_groups, third_party_copy};
+
+/// The version descriptor of MMC-3, with no revision claimed.
+const MMC_3: u16 = 0x02a0;
 
 /// Makes the body of a VPD page.
 type Body = fn(&Context<'_>) -> Vec<u8>;
@@ -41,7 +44,20 @@ pub(super) const PAGES: &[(u8, Body)] = &[
 /// The pages that this unit has.
 fn pages(context: &Context<'_>) -> impl Iterator<Item = &'static (u8, Body)> {
     let has_claims = context.claims.support(&context.config.medium).is_some();
-    PAGES.iter().filter(move |(code, _)| has_claims || *code != ClaimSupport::PAGE)
+    let is_disk = context.state.device_type == DeviceType::Disk;
+    PAGES.iter().filter(move |(code, _)| match *code {
+        ClaimSupport::PAGE => is_disk && has_claims,
+        // These pages describe third-party copies, or are defined by SBC.
+        vpd::THIRD_PARTY_COPY.. => is_disk,
+        _ => true,
+    })
+}
+
+const fn peripheral(context: &Context<'_>) -> Peripheral {
+    match context.state.device_type {
+        DeviceType::Disk => Peripheral::BLOCK,
+        DeviceType::Cd => Peripheral(0x05),
+    }
 }
 
 /// The Extended INQUIRY Data page. It lists the task attributes that [`task_order`](super::super::task_order)
@@ -63,7 +79,7 @@ pub(super) fn inquiry(
     let data = if vital_product_data {
         let page = pages(context).find(|(code, _)| *code == page_code);
         let (_, body) = page.ok_or(Sense::invalid_field_in_cdb(2, None))?;
-        vpd::encode_page(Peripheral::BLOCK, page_code, &body(context))
+        vpd::encode_page(peripheral(context), page_code, &body(context))
     } else if page_code != 0 {
         // PAGE CODE has a meaning only with EVPD (SPC-4 §6.6.1).
         return Err(Sense::invalid_field_in_cdb(2, None));
@@ -75,13 +91,14 @@ pub(super) fn inquiry(
 
 fn standard(context: &Context<'_>) -> StandardInquiry {
     let identity = &context.config.identity;
+    let is_disk = context.state.device_type == DeviceType::Disk;
     StandardInquiry {
-        peripheral: Peripheral::BLOCK,
+        peripheral: peripheral(context),
         removable: context.config.removable,
         version: 6,
         command_queueing: true,
         multi_port: context.ports.len() > 1,
-        third_party_copy: true,
+        third_party_copy: is_disk,
         protection: false,
         // With gateways, ALUA is implicit only. Without them it is also explicit: SET TARGET PORT GROUPS is
         // accepted if it requests the current state of the only port group.
@@ -89,7 +106,12 @@ fn standard(context: &Context<'_>) -> StandardInquiry {
         vendor: identity.vendor.clone(),
         product: identity.product.clone(),
         revision: identity.revision.clone(),
-        versions: vec![version::SAM_5, version::SPC_4, version::SBC_3, version::ISCSI],
+        versions: vec![
+            version::SAM_5,
+            version::SPC_4,
+            if is_disk { version::SBC_3 } else { MMC_3 },
+            version::ISCSI,
+        ],
     }
 }
 

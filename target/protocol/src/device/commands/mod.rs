@@ -11,6 +11,7 @@ mod identifying;
 mod inquiry;
 pub(super) mod lba_status;
 mod log_sense;
+pub(super) mod mmc;
 mod mode_select;
 mod mode_sense;
 mod port_groups;
@@ -35,7 +36,7 @@ use lunkeep_common::scsi::{Asc, Cdb, Sense};
 
 use super::access_state::AccessState;
 use super::claims::Claims;
-use super::config::{LogicalUnitConfig, MediumShape};
+use super::config::{DeviceType, LogicalUnitConfig, MediumShape};
 use super::copy;
 use super::copy::records::CopyRecords;
 use super::erase::OverwritePattern;
@@ -192,10 +193,16 @@ impl PendingDataOut {
     }
 }
 
-/// Whether this LUN supports the command. Some commands in the table need a thin or removable LUN, or one
-/// without gateways.
-pub(super) fn supported(config: &LogicalUnitConfig, groups: &PortGroups, info: &OperationInfo) -> bool {
+/// Whether this LUN supports the command. Some commands in the table need a disk, a thin or removable LUN, or
+/// one without gateways.
+pub(super) fn supported(
+    config: &LogicalUnitConfig,
+    state: &State,
+    groups: &PortGroups,
+    info: &OperationInfo,
+) -> bool {
     match info.operation {
+        _ if state.device_type == DeviceType::Cd && !mmc::shares(info) => false,
         Operation::Unmap => config.medium.thin,
         Operation::PreventAllowMediumRemoval => config.removable,
         // Reject SET TARGET PORT GROUPS if gateways serve the LUN, because they choose the active port group

@@ -5,10 +5,10 @@ use lunkeep_common::scsi::Sense;
 use lunkeep_common::scsi::cdb::{Form, ModeSense};
 use lunkeep_common::scsi::mode::{ALL_PAGES, ALL_SUBPAGES, BlockDescriptor, ModeHeader, Page};
 
-use super::super::config::LogicalUnitConfig;
+use super::super::config::{DeviceType, LogicalUnitConfig};
 use super::super::parameters::ModeParameters;
 use super::super::state::State;
-use super::{Next, Outcome, data_in};
+use super::{Next, Outcome, data_in, mmc};
 
 /// PS: the page can be saved.
 const SAVEABLE: u8 = 0x80;
@@ -31,8 +31,12 @@ pub(super) fn mode_sense(
         }
         bytes
     };
-    let pages: Vec<u8> =
+    let mut pages: Vec<u8> =
         pages(&values).iter().filter(|page| is_selected(&cdb, page)).flat_map(encode).collect();
+    let is_cd = state.device_type == DeviceType::Cd;
+    if is_cd && matches!((cdb.page, cdb.subpage), (mmc::CAPABILITIES_PAGE | ALL_PAGES, 0 | ALL_SUBPAGES)) {
+        pages.extend(mmc::capabilities_page(state, cdb.page_control == 0b01));
+    }
     if pages.is_empty() {
         return Err(unknown_page(&values, &cdb));
     }
@@ -43,7 +47,8 @@ pub(super) fn mode_sense(
     let header = ModeHeader {
         write_protected: is_read_only || medium.read_only || state.mode.software_write_protect,
         dpo_fua: true,
-        block_descriptor: (!cdb.disable_block_descriptors).then_some(descriptor),
+        // MMC has no block descriptors.
+        block_descriptor: (!cdb.disable_block_descriptors && !is_cd).then_some(descriptor),
     };
     Ok(Next::Done(data_in(header.encode(cdb.form, &pages), cdb.allocation_length.into())))
 }

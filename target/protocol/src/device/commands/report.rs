@@ -41,7 +41,7 @@ pub(super) struct OpcodeQuery {
 
 pub(super) fn operation_codes(context: &Context<'_>, query: &OpcodeQuery, allocation_length: u32) -> Outcome {
     let config = context.config;
-    let commands = || TABLE.iter().filter(|info| supported(config, context.groups, info));
+    let commands = || TABLE.iter().filter(|info| supported(config, context.state, context.groups, info));
     let of_code = || commands().filter(|info| info.opcode == query.opcode);
     let has_actions = of_code().any(|info| info.service_action.is_some());
     let action = |info: &OperationInfo| info.service_action.map_or(0, u16::from);

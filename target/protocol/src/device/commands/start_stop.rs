@@ -3,7 +3,7 @@
 
 use lunkeep_common::scsi::{Asc, Sense};
 
-use super::super::config::LogicalUnitConfig;
+use super::super::config::{DeviceType, LogicalUnitConfig};
 use super::super::media::MediaOp;
 use super::super::state::{Change, MediumState, NO_MEDIUM, State};
 use super::super::task_set::Continuation;
@@ -37,6 +37,8 @@ pub(super) fn start_stop(
         (true, _) => MediumState::Ready,
         // Keep a fixed disk ready: Windows stops every disk at shutdown, even if other nodes still use it.
         (false, false) if !config.removable => MediumState::Ready,
+        // A CD-ROM drive spins up by itself at the next read.
+        (false, false) if state.device_type == DeviceType::Cd => MediumState::Ready,
         (false, false) => MediumState::Stopped,
         (false, true) if !state.preventing.is_empty() => {
             return Err(Sense::illegal_request(Asc::MEDIUM_REMOVAL_PREVENTED));

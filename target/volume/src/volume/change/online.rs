@@ -515,6 +515,7 @@ fn open_other(
         images::open_file(&spec, file, access, parents)
     });
     let open = open?;
+    sector_size::check_type(&spec.path, lun.properties().device_type, open.disk.geometry())?;
     images::verify(&open, parents)?;
     dependents.forget_gone().inspect(|warning| tracing::warn!("{warning}"));
     record_chain(&open.file, open.disk.chain_depth(), open.format, parents);

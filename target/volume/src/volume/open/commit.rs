@@ -116,6 +116,7 @@ impl<'a> Opener<'a> {
         );
         let mut settle = || -> Result<_, PrepareError> {
             sector_size::check_physical(settings, disk.geometry())?;
+            sector_size::check_type(&spec.path, settings.device_type, disk.geometry())?;
             let random = getrandom::u64().map_err(PrepareError::Random)?.to_be_bytes();
             let state = LunFolder::settle(self.state, &spec.path, images::access_of(&spec), random)?;
             // Only a new LUN adopts its device's sector size, and it is new only until its identity is stored.
@@ -187,7 +188,11 @@ pub(super) fn prepared(
     let mut unit =
         unit_config(&disk, &folder, (naa, serial_of(settings, folder.identity())), settings.removable);
     unit.device.saved = settings.write_through.then_some(WRITE_THROUGH);
-    let properties = Properties { identity: settings.identity.clone(), ..Properties::of(&unit.device) };
+    let properties = Properties {
+        device_type: settings.device_type,
+        identity: settings.identity.clone(),
+        ..Properties::of(&unit.device)
+    };
     PreparedLun {
         path: image.spec.path.clone(),
         format: image.format,
