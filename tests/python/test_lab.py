@@ -100,7 +100,7 @@ def test_node(lunkeep_node, lunkeep_target, tmp_path, monkeypatch):
     node = lunkeep_node
     node.run("printf written | dd of=$DISK conv=fsync", check=True)
     assert lunkeep_target.disks[0].path.read_bytes()[:7] == b"written"
-    result = node.run("echo $NODE $HOSTNAME $INITIATOR; printf '@@lab x 0' >&2; (exit 3); echo more")
+    result = node.run("echo $NODE $HOSTNAME $INITIATOR; printf '@@lab x 0' >/dev/stderr; (exit 3); echo more")
     assert (result.code, result.output) == (3, f"1 node1 {node.initiator}\n@@lab x 0")
     with pytest.raises(Error, match=r"(?s)no end after 2 seconds.*\nbegun"):
         node.run("echo begun; sleep 600", 2)

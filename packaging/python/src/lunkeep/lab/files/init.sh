@@ -16,5 +16,7 @@ for _ in {1..600}; do
 	sleep 0.1
 done
 port=(/dev/vport*p1)
-BASH_ENV=/usr/lib/lab/functions.sh sh /usr/lib/lab/agent.sh bash -e <>"${port[0]}" >&0
+exec 3<>"${port[0]}" <&3
+# Through a pipe, because scripts open /dev/stdout, and the port can be opened only once.
+BASH_ENV=/usr/lib/lab/functions.sh sh /usr/lib/lab/agent.sh bash -e > >(exec cat >&3)
 busybox poweroff -f

@@ -10,7 +10,8 @@ mkdir -p /dev /proc /sys /run /root /lower /upper
 mount -t proc proc /proc
 mount -t sysfs sysfs /sys
 mount -t devtmpfs devtmpfs /dev
-for module in /modules/*; do insmod "$module"; done
+# Some are for instructions that the processor may lack.
+for module in /modules/*; do insmod "$module" 2>/dev/null || true; done
 if grep -qw rw /proc/cmdline; then
 	mount -t ext4 /dev/vda /root
 else
