@@ -10,6 +10,7 @@ use super::case::{Body, Case, Need, Stop};
 use super::lab::Lab;
 use super::port::{Answer, Command, Port, send};
 use super::wire::{self, ListFlags};
+use super::words;
 use crate::iscsi::commands::Transfer;
 
 /// A case implemented in Rust.
@@ -182,13 +183,13 @@ async fn good(port: &mut Port, what: &str, command: Command) -> Result<Bytes, St
     match port.send(&command).await {
         Answer::Good(data) => Ok(data),
         other if other.is_unsupported() => Err(Stop::NotSupported(format!("{what}: {other}"))),
-        other => Err(Stop::Failed(format!("{what}: {other}"))),
+        other => Err(Stop::Failed(format!("{what}: {}", other.instead_of(&"GOOD")))),
     }
 }
 
 async fn open(lab: &Lab, node: &str, isid: u16) -> Result<Port, Stop> {
     let mut port = lab.port(node, isid, false)?;
-    port.open().await.map_err(|error| Stop::Failed(format!("the login: {error}")))?;
+    port.open().await.map_err(|error| Stop::Failed(format!("the login failed: {error}")))?;
     Ok(port)
 }
 
@@ -208,7 +209,9 @@ async fn unknown(lab: &mut Lab, opcode: u8, actions: std::ops::RangeInclusive<u8
         };
         let answer = port.send(&command).await;
         let expected = Answer::Check(SenseKey::IllegalRequest, Asc { code: 0x24, qualifier: 0 });
-        check(answer == expected, || format!("service action {action:02x}h: {answer}"))?;
+        check(answer == expected, || {
+            format!("service action {action:02x}h: {}", answer.instead_of(&expected))
+        })?;
     }
     drop(port.log_out().await);
     Ok(())
@@ -225,7 +228,9 @@ async fn truncated(lab: &mut Lab, action: u8) -> Result<(), Stop> {
         let data = good(&mut b, "PERSISTENT RESERVE IN", command).await?;
         let expected = all.slice(..all.len().min(allocation.into()));
         check(data == expected, || {
-            format!("with ALLOCATION LENGTH {allocation}: {data:02x?}, expected {expected:02x?}")
+            format!(
+                "with ALLOCATION LENGTH {allocation} the target sent {data:02x?} instead of {expected:02x?}"
+            )
         })?;
     }
     drop(a.log_out().await);
@@ -235,32 +240,45 @@ async fn truncated(lab: &mut Lab, action: u8) -> Result<(), Stop> {
 
 async fn reservation(lab: &mut Lab) -> Result<(), Stop> {
     let mut a = registered(lab, "a", 1, KEY_A).await?;
-    check(lab.reservation().await?.is_none(), || "unexpected reservation".into())?;
+    check(lab.reservation().await?.is_none(), || {
+        "READ RESERVATION shows a reservation before any RESERVE".into()
+    })?;
     good(&mut a, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
     let found = lab.reservation().await?;
-    check(found == Some((KEY_A, 5)), || format!("the reservation is {found:x?}"))?;
+    check(found == Some((KEY_A, 5)), || {
+        let (found, expected) = (words::reservation(found), words::reservation(Some((KEY_A, 5))));
+        format!("READ RESERVATION shows {found} instead of {expected}")
+    })?;
     drop(a.log_out().await);
     Ok(())
 }
 
 async fn full_status(lab: &mut Lab) -> Result<(), Stop> {
     let found = lab.full_status().await?;
-    check(found.is_empty(), || format!("unexpected registrations: {found:x?}"))?;
+    check(found.is_empty(), || {
+        format!("before any REGISTER, READ FULL STATUS shows {}", words::registrations(&found))
+    })?;
     let mut a = registered(lab, "a", 1, KEY_A).await?;
     let mut b = registered(lab, "b", 2, KEY_B).await?;
     good(&mut a, "RESERVE", out(wire::RESERVE, 6, KEY_A, 0)).await?;
     let found = lab.full_status().await?;
     let [first, second] = found.as_slice() else {
-        return Err(Stop::Failed(format!("two registrations were made, and {found:x?} are listed")));
+        return Err(Stop::Failed(format!(
+            "two initiators registered, but READ FULL STATUS shows {}",
+            words::registrations(&found)
+        )));
     };
     check((first.port.as_str(), first.key, first.holds) == (a.text().as_str(), KEY_A, Some(6)), || {
-        format!("the holder is listed as {first:x?}")
+        format!("the holder {} is listed as {}", a.text(), words::registration(first))
     })?;
     check((second.port.as_str(), second.key, second.holds) == (b.text().as_str(), KEY_B, None), || {
-        format!("the registrant is listed as {second:x?}")
+        format!("the registrant {} is listed as {}", b.text(), words::registration(second))
     })?;
     check(first.target_port == second.target_port && first.target_port != 0, || {
-        format!("RELATIVE TARGET PORT IDENTIFIERs {} and {}", first.target_port, second.target_port)
+        format!(
+            "one target port is listed with the RELATIVE TARGET PORT IDENTIFIERs {} and {}, which must be equal and not 0",
+            first.target_port, second.target_port
+        )
     })?;
     drop(a.log_out().await);
     drop(b.log_out().await);
@@ -279,7 +297,8 @@ async fn type_mask(lab: &mut Lab) -> Result<(), Stop> {
         let answer = a.send(&out(wire::RESERVE, kind, KEY_A, 0)).await;
         let reserved = matches!(answer, Answer::Good(_));
         check(reserved == named.contains(&kind), || {
-            format!("type {kind}: named is {}, and RESERVE is answered {answer}", named.contains(&kind))
+            let lists = if named.contains(&kind) { "lists" } else { "does not list" };
+            format!("REPORT CAPABILITIES {lists} {}, but RESERVE is answered {answer}", words::kind(kind))
         })?;
         if reserved {
             good(&mut a, "RELEASE", out(wire::RELEASE, kind, KEY_A, 0)).await?;
@@ -296,7 +315,9 @@ async fn many(lab: &mut Lab) -> Result<(), Stop> {
         ports.push(registered(lab, &format!("n{number}"), 10 + number, KEY_A + u64::from(number % 2)).await?);
     }
     let (_, keys) = lab.keys().await?;
-    check(keys.len() == usize::from(COUNT), || format!("{} keys are listed", keys.len()))?;
+    check(keys.len() == usize::from(COUNT), || {
+        format!("{COUNT} initiators registered, but READ KEYS shows {} keys", keys.len())
+    })?;
     let Some(first) = ports.first_mut() else { return Ok(()) };
     good(first, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
     // Half of the ports, including the sender, have `KEY_A`, and the rest have `KEY_A + 1`. Preempting both
@@ -304,7 +325,13 @@ async fn many(lab: &mut Lab) -> Result<(), Stop> {
     good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A)).await?;
     good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A + 1)).await?;
     let (_, keys) = lab.keys().await?;
-    check(keys == [KEY_A], || format!("{} keys are left", keys.len()))?;
+    check(keys == [KEY_A], || {
+        format!(
+            "after PREEMPT AND ABORT, READ KEYS shows {} instead of only {}",
+            words::keys(&keys),
+            words::key(KEY_A)
+        )
+    })?;
     for port in &mut ports {
         drop(port.log_out().await);
     }
@@ -398,7 +425,9 @@ async fn fence_under_load(lab: &mut Lab) -> Result<(), Stop> {
     answered?;
     // Require a response within three seconds, the time that cluster software gives a disk's owner to defend
     // its reservation.
-    check(elapsed < Duration::from_secs(3), || format!("the answer took {:.1} s", elapsed.as_secs_f64()))
+    check(elapsed < Duration::from_secs(3), || {
+        format!("PREEMPT AND ABORT was answered after {:.1} s instead of within 3 s", elapsed.as_secs_f64())
+    })
 }
 
 /// Number of writes that the victim issues before it is preempted.
@@ -439,11 +468,14 @@ async fn aborts_reported(lab: &mut Lab) -> Result<(), Stop> {
         fenced?;
         let cleared = Asc { code: 0x2f, qualifier: 0 };
         check(silent == 0 || attentions.contains(&cleared), || {
-            format!("{silent} commands were not answered; unit attentions: {attentions:?}")
+            format!(
+                "{silent} aborted commands got no status, and their initiator got {} instead of {cleared:?}",
+                words::attentions(&attentions)
+            )
         })?;
         let preempted = Asc { code: 0x2a, qualifier: 5 };
         check(attentions.contains(&preempted), || {
-            format!("REGISTRATIONS PREEMPTED is not among {attentions:?}")
+            format!("the preempted initiator got {} instead of {preempted:?}", words::attentions(&attentions))
         })?;
     }
     Ok(())

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::case::{Body, Case, Need, Stop, Verdict};
 use super::port::{Answer, Command, Port};
-use super::report::CaseReport;
+use super::report::{CaseReport, OUTAGE};
 use super::wire::{self, Capabilities};
 use super::{coded, matrix, script};
 use crate::iscsi::commands::Transfer;
@@ -87,8 +87,10 @@ pub(super) struct Lab {
     pub(super) facts: Facts,
     control: Port,
     case: u16,
-    /// The case after which the target stopped accepting logins.
-    down_after: Option<String>,
+    /// The last case that was run.
+    previous: Option<String>,
+    /// Why no more cases can run.
+    down: Option<String>,
 }
 
 impl Lab {
@@ -96,7 +98,7 @@ impl Lab {
         let identity = identity(&settings, "janitor", u16::MAX, 0)?;
         let control = Port::new(identity, settings.portal.clone(), settings.clone());
         let facts = Facts { device: String::new(), block_length: 512, capabilities: None };
-        let mut lab = Self { settings, facts, control, case: 0, down_after: None };
+        let mut lab = Self { settings, facts, control, case: 0, previous: None, down: None };
         lab.control.open().await?;
         lab.facts.device = lab.device().await?;
         lab.facts.block_length = lab.block_length().await?;
@@ -140,10 +142,8 @@ impl Lab {
     /// Runs one case, clearing all reservations before and after it.
     pub(super) async fn run_case(&mut self, number: usize, case: &Case) -> CaseReport {
         self.case = u16::try_from(number).unwrap_or(u16::MAX);
-        if let Some(culprit) = &self.down_after {
-            let reason =
-                format!("the target has refused logins since {culprit}, and no --restart-command was given");
-            return CaseReport::new(case, Verdict::NotRun, Some(reason));
+        if self.down.is_some() {
+            return CaseReport::new(case, Verdict::NotRun, self.down.clone());
         }
         for need in &case.needs {
             if let Err((verdict, reason)) = self.check_need(*need) {
@@ -154,39 +154,46 @@ impl Lab {
         if case.needs.contains(&Need::Restart) {
             limit += RESTART_LIMIT * 2;
         }
-        let result = match timeout(limit, self.attempt(case)).await {
-            Ok(result) => result,
-            Err(_) => Err(Stop::Failed(format!("did not end within {} s", limit.as_secs()))),
+        let prepared = within(limit, "the cleanup", self.clear()).await;
+        // A target that is gone before a case sends its first step was ended by the previous one.
+        let moment = match self.previous.replace(case.name.clone()) {
+            Some(previous) if prepared.is_err() => format!("after case {previous}"),
+            _ => format!("during case {}", case.name),
+        };
+        let result = match prepared {
+            Ok(()) => within(limit, "the case", self.attempt(case)).await,
+            Err(stop) => Err(stop),
         };
         // Clean up even after a failure, since the next case needs a clean state.
-        let slow = |_| Err(Stop::Failed("cleanup timed out".into()));
-        let cleared = timeout(limit, self.clear()).await.unwrap_or_else(slow);
-        match result.and(cleared) {
-            Ok(()) => CaseReport::new(case, Verdict::Passed, None),
-            Err(Stop::NotSupported(reason)) => CaseReport::new(case, Verdict::NotSupported, Some(reason)),
-            Err(Stop::Failed(reason)) => {
-                let after = self.restart_if_down(case).await;
-                CaseReport::new(case, Verdict::Failed, Some(reason + after))
+        let cleared = within(limit, "the cleanup", self.clear()).await;
+        match (result, cleared) {
+            (Err(Stop::Failed(reason)), _) | (_, Err(Stop::Failed(reason))) => {
+                CaseReport::new(case, Verdict::Failed, Some(self.restart_if_down(&moment, reason).await))
             }
+            (Err(Stop::NotSupported(reason)), _) | (_, Err(Stop::NotSupported(reason))) => {
+                CaseReport::new(case, Verdict::NotSupported, Some(reason))
+            }
+            (Ok(()), Ok(())) => CaseReport::new(case, Verdict::Passed, None),
         }
     }
 
     /// Restarts the target if a failed case left it refusing logins, so that the other cases can still run.
-    async fn restart_if_down(&mut self, case: &Case) -> &'static str {
+    /// Returns the case's `reason` with what happened to the target.
+    async fn restart_if_down(&mut self, moment: &str, reason: String) -> String {
         if self.control.open().await.is_ok() {
-            return "";
+            return reason;
         }
-        match self.restart().await {
-            Ok(()) => "; the target refused further logins and was restarted",
-            Err(_) => {
-                self.down_after = Some(case.name.clone());
-                "; the target refuses further logins"
-            }
-        }
+        let outage = format!("{OUTAGE} {moment}");
+        let next = match self.restart().await {
+            Ok(()) => return format!("{outage}, and was restarted; {reason}"),
+            Err(_) if self.settings.restart.is_none() => "--restart-command lets the suite continue".into(),
+            Err(Stop::Failed(error) | Stop::NotSupported(error)) => error,
+        };
+        self.down = Some(format!("{outage}; {next}"));
+        format!("{outage}; {reason}")
     }
 
     async fn attempt(&mut self, case: &Case) -> Result<(), Stop> {
-        self.clear().await?;
         match &case.body {
             Body::Script(text) => script::run(self, text).await,
             Body::Coded(coded) => coded::run(self, *coded).await,
@@ -310,7 +317,8 @@ impl Lab {
         };
         self.control.disconnect();
         let end = Instant::now() + RESTART_LIMIT;
-        let failed = |error: &dyn std::fmt::Display| Stop::Failed(format!("the restart command: {error}"));
+        let failed =
+            |error: &dyn std::fmt::Display| Stop::Failed(format!("the restart command failed: {error}"));
         let mut child = Process::new("sh")
             .args(["-c", &line])
             .stdin(Stdio::null())
@@ -340,6 +348,15 @@ impl Lab {
             }
         }
     }
+}
+
+async fn within(
+    limit: Duration,
+    what: &str,
+    work: impl Future<Output = Result<(), Stop>>,
+) -> Result<(), Stop> {
+    let slow = |_| Err(Stop::Failed(format!("{what} did not end within {} s", limit.as_secs())));
+    timeout(limit, work).await.unwrap_or_else(slow)
 }
 
 /// Builds a port's name and ISID. The ISID has type 10b (RFC 7143 §11.12.5): random bits, and a qualifier

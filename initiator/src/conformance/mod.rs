@@ -32,6 +32,7 @@ pub mod scripts;
 #[cfg(test)]
 mod tests;
 mod wire;
+mod words;
 
 pub use case::{Case, Need, Stop, Verdict};
 pub use lab::{Facts, Portal, Settings};

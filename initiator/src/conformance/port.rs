@@ -12,6 +12,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::lab::{Portal, Settings};
+use super::words;
 use crate::iscsi::commands::{Completion, Request, Transfer};
 use crate::iscsi::engine::{Config, Error, Identity, Initiator, LostCause, Session};
 
@@ -55,6 +56,14 @@ impl Answer {
         let codes = [Asc { code: 0x20, qualifier: 0 }, Asc { code: 0x24, qualifier: 0 }];
         matches!(self, Self::Check(SenseKey::IllegalRequest, asc) if codes.contains(asc))
     }
+
+    /// Says that this answer came in place of the `expected` one.
+    pub(super) fn instead_of(&self, expected: &dyn fmt::Display) -> String {
+        match self {
+            Self::None(why) | Self::Lost(why) => format!("expected {expected}, but got no status ({why})"),
+            _ => format!("the target answered {self} instead of {expected}"),
+        }
+    }
 }
 
 impl fmt::Display for Answer {
@@ -63,7 +72,7 @@ impl fmt::Display for Answer {
             Self::Good(_) => f.write_str("GOOD"),
             Self::Conflict => f.write_str("RESERVATION CONFLICT"),
             Self::Check(key, asc) => write!(f, "CHECK CONDITION {:02x}/{asc:?}", *key as u8),
-            Self::Status(status) => write!(f, "{status:?}"),
+            Self::Status(status) => f.write_str(&words::spaced(status)),
             Self::None(text) | Self::Lost(text) => f.write_str(text),
         }
     }

@@ -5,6 +5,9 @@ use serde::Serialize;
 use super::case::{Case, Verdict};
 use super::lab::Facts;
 
+/// How a reason starts if the target died. The words up to the first semicolon name the case that ended it.
+pub(super) const OUTAGE: &str = "the target stopped accepting logins";
+
 /// The result of one case.
 #[derive(Clone, Debug, Serialize)]
 pub struct CaseReport {
@@ -52,6 +55,11 @@ impl CaseReport {
     pub(super) fn new(case: &Case, verdict: Verdict, reason: Option<String>) -> Self {
         let Case { name, clause, requirement, .. } = case.clone();
         Self { name, clause, requirement, verdict, reason }
+    }
+
+    /// If this case failed or was not run because the target died, says which case ended the target.
+    pub(crate) fn outage(&self) -> Option<&str> {
+        self.reason.as_deref().filter(|reason| reason.starts_with(OUTAGE))?.split(';').next()
     }
 
     /// The group, which is the first component of the name.

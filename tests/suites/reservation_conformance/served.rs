@@ -34,8 +34,9 @@ fn free_port() -> SocketAddr {
 const KILL: &str = "\
 cd \"$(dirname \"$0\")\"
 if [ -f pid ]; then
-  kill -9 \"$(cat pid)\" 2>/dev/null
-  while kill -0 \"$(cat pid)\" 2>/dev/null; do sleep 0.02; done
+  pid=$(cat pid)
+  kill -9 \"$pid\" 2>/dev/null
+  while kill -0 \"$pid\" 2>/dev/null; do sleep 0.02; done
 fi
 ";
 
@@ -106,13 +107,26 @@ impl Served {
         format!("iscsi://{portal}/{}/{}", self.target, self.lun)
     }
 
-    /// Runs the suite through `portal`.
-    pub(crate) fn run_suite(&self, portal: SocketAddr, arguments: &[&str]) -> (Outcome, Value) {
+    /// A shell script that kills the target.
+    pub(crate) fn kill_script(&self) -> PathBuf {
+        self.folder.write("kill.sh", KILL)
+    }
+
+    pub(crate) fn restart_command(&self) -> String {
+        format!("sh {}", self.script.display())
+    }
+
+    /// Runs the suite through `portal`, with the output for people.
+    pub(crate) fn run_as_text(&self, portal: SocketAddr, arguments: &[&str]) -> Outcome {
         let state = self.folder.name("state");
         let mut command = Command::new(programs!().initiator);
         command.args(["conformance", "reservations", &self.url(portal), "--state", &state]);
-        command.args(["--destructive", "--json"]).args(arguments);
-        let outcome = run(&mut command, LIMIT);
+        run(command.arg("--destructive").args(arguments), LIMIT)
+    }
+
+    /// Runs the suite through `portal`, and parses its JSON report.
+    pub(crate) fn run_suite(&self, portal: SocketAddr, arguments: &[&str]) -> (Outcome, Value) {
+        let outcome = self.run_as_text(portal, &[arguments, &["--json"]].concat());
         let report =
             serde_json::from_str(&outcome.stdout).unwrap_or_else(|error| panic!("{error}: {outcome}"));
         (outcome, report)
@@ -120,7 +134,7 @@ impl Served {
 
     /// Runs every case.
     pub(crate) fn run_all_cases(&self) -> (Outcome, Value) {
-        let restart = format!("sh {}", self.script.display());
+        let restart = self.restart_command();
         let second = self.portals.get(1).map(|portal| self.url(*portal));
         let mut arguments = vec!["--restart-command", &restart];
         arguments.extend(second.iter().flat_map(|url| ["--second-portal", url]));
@@ -130,8 +144,7 @@ impl Served {
 
 impl Drop for Served {
     fn drop(&mut self) {
-        let kill = self.folder.write("kill.sh", KILL);
-        drop(Command::new("sh").arg(kill).status());
+        drop(Command::new("sh").arg(self.kill_script()).status());
     }
 }
 

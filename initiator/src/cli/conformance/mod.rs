@@ -117,10 +117,16 @@ impl Reservations {
         if failed == 0 {
             return Ok(());
         }
-        Err(Failure {
-            exit: Exit::Nonconforming,
-            message: format!("the target failed {failed} of {} cases", cases.len()),
-        })
+        let mut message = format!("the target failed {failed} of {} cases", cases.len());
+        let mut outages =
+            report.cases.iter().filter(|case| case.verdict == Verdict::Failed).filter_map(CaseReport::outage);
+        if let Some(first) = outages.next() {
+            message += &match outages.count() {
+                0 => format!("; {first}"),
+                more => format!("; {first} (and {more} more times)"),
+            };
+        }
+        Err(Failure { exit: Exit::Nonconforming, message })
     }
 
     /// The cases selected by `--only`.
@@ -191,7 +197,7 @@ fn text(report: &Report) -> String {
     for verdict in [Verdict::NotRun, Verdict::NotSupported] {
         let mut folded: Vec<(String, &CaseReport, usize)> = Vec::new();
         for case in report.cases.iter().filter(|case| case.verdict == verdict) {
-            let name = table::case_of(&case.name);
+            let name = if case.outage().is_some() { "the rest".into() } else { table::case_of(&case.name) };
             match folded.iter_mut().find(|(known, first, _)| *known == name && first.reason == case.reason) {
                 Some((_, _, count)) => *count += 1,
                 None => folded.push((name, case, 1)),
@@ -204,8 +210,9 @@ fn text(report: &Report) -> String {
         }
     }
     for case in report.cases.iter().filter(|case| case.verdict == Verdict::Failed) {
-        lines.push(line(case));
-        lines.push(format!("{:15}{} ({})", "", case.requirement, case.clause));
+        lines.push(format!("{:<14} {}", case.verdict.text(), case.name));
+        lines.push(format!("{:15}Required: {} ({})", "", case.requirement, case.clause));
+        lines.push(format!("{:15}Found: {}", "", case.reason.as_deref().unwrap_or_default()));
     }
     lines.push(String::new());
     lines.push(format!(

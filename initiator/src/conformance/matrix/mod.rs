@@ -159,7 +159,7 @@ pub(super) async fn run(lab: &mut Lab, cell: Cell) -> Result<(), Stop> {
 }
 
 async fn open(port: &mut Port) -> Result<(), Stop> {
-    port.open().await.map_err(|error| Stop::Failed(format!("the login: {error}")))
+    port.open().await.map_err(|error| Stop::Failed(format!("the login failed: {error}")))
 }
 
 async fn check_cell(
@@ -200,10 +200,10 @@ async fn check_cell(
         (Expected::Conflicts | Expected::Either, Answer::Conflict) => Ok(()),
         (Expected::Passes | Expected::Either, _) if same(&before, &answer) => Ok(()),
         (Expected::Conflicts, _) if cell.row.probe || !answer.is_unsupported() => {
-            Err(Stop::Failed(format!("{answer}, expected RESERVATION CONFLICT")))
+            Err(Stop::Failed(answer.instead_of(&Answer::Conflict)))
         }
         (_, _) if cell.row.probe || !answer.is_unsupported() => {
-            Err(Stop::Failed(format!("{answer}; without a reservation it was {before}")))
+            Err(Stop::Failed(format!("{}, its answer without a reservation", answer.instead_of(&before))))
         }
         _ => Err(Stop::NotSupported(answer.to_string())),
     }
@@ -223,7 +223,7 @@ fn require_good(what: &str, answer: Answer) -> Result<(), Stop> {
     match answer {
         Answer::Good(_) => Ok(()),
         other if other.is_unsupported() => Err(Stop::NotSupported(format!("{what}: {other}"))),
-        other => Err(Stop::Failed(format!("{what}: {other}"))),
+        other => Err(Stop::Failed(format!("{what}: {}", other.instead_of(&"GOOD")))),
     }
 }
 

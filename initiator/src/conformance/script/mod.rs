@@ -40,6 +40,7 @@
 //! (RESERVATION CONFLICT or any CHECK CONDITION). `|` separates alternatives. A step that expects no unit
 //! attention records any that arrive and is retried.
 
+mod describe;
 mod parse;
 mod run;
 

@@ -3,6 +3,7 @@
 use lunkeep_common::scsi::Asc;
 
 use super::super::wire;
+use super::super::words::SCRIPT_KEY;
 
 /// A syntax error in a script, which is a bug in this suite.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,7 +25,6 @@ pub(super) struct PortId {
 /// A parsed step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Step {
-    pub(super) text: String,
     pub(super) act: Action,
     /// The acceptable results.
     pub(super) expect: Vec<Expect>,
@@ -132,7 +132,7 @@ fn step(line: &str) -> Result<Step, String> {
         None => (line, "good"),
     };
     let expect = expect.split('|').map(|one| expectation(one.trim())).collect::<Result<_, _>>()?;
-    Ok(Step { text: line.to_owned(), act: self::act(act)?, expect })
+    Ok(Step { act: self::act(act)?, expect })
 }
 
 fn expectation(text: &str) -> Result<Expect, String> {
@@ -158,8 +158,7 @@ fn hex(text: &str) -> Result<u8, String> {
 fn key(text: &str) -> Result<u64, String> {
     match text.as_bytes() {
         [b'0'] => Ok(0),
-        // All bytes of a key differ, which exposes byte order errors.
-        [letter @ b'a'..=b'f'] => Ok(0x1032_5476_98ba_dc00 | u64::from(*letter)),
+        [letter @ b'a'..=b'f'] => Ok(SCRIPT_KEY | u64::from(*letter)),
         _ => Err(format!("{text:?} is no key")),
     }
 }

@@ -10,6 +10,8 @@ use super::super::case::Stop;
 use super::super::lab::Lab;
 use super::super::port::{Answer, Command, Port};
 use super::super::wire::{self, ListFlags};
+use super::super::words;
+use super::describe;
 use super::parse::{Action, Expect, Listed, Options, Plain, PortAction, PortId, Ports, Reset, Step, parse};
 use crate::iscsi::commands::Transfer;
 use crate::iscsi::engine::Error;
@@ -40,10 +42,10 @@ pub(in super::super) async fn run(lab: &mut Lab, text: &str) -> Result<(), Stop>
         }
     }
     let mut result = Ok(());
-    for step in &steps {
+    for (done, step) in steps.iter().enumerate() {
         result = interpreter.step(step).await.map_err(|stop| match stop {
-            Stop::Failed(reason) => Stop::Failed(format!("{}: {reason}", step.text)),
-            Stop::NotSupported(reason) => Stop::NotSupported(format!("{}: {reason}", step.text)),
+            Stop::Failed(reason) => Stop::Failed(describe::failure(&steps[..done], step, &reason)),
+            Stop::NotSupported(reason) => Stop::NotSupported(reason),
         });
         if result.is_err() {
             break;
@@ -72,9 +74,7 @@ impl Interpreter<'_> {
     async fn ensure_logged_in(&mut self, who: PortId) -> Result<(), Stop> {
         if !self.ports.contains_key(&who) {
             let mut port = self.new_port(who)?;
-            port.open()
-                .await
-                .map_err(|error| Stop::Failed(format!("{} cannot log in: {error}", who.letter)))?;
+            port.open().await.map_err(|error| Stop::Failed(format!("{who} cannot log in: {error}")))?;
             self.ports.insert(who, port);
         }
         Ok(())
@@ -91,17 +91,25 @@ impl Interpreter<'_> {
             Action::By(who, verb) => self.port_step(*who, verb, &step.expect).await,
             Action::Keys(expected) => {
                 let (_, found) = self.lab.keys().await?;
-                equal(*expected == found, || format!("READ KEYS shows {found:x?}, not {expected:x?}"))
+                equal(*expected == found, || {
+                    format!("READ KEYS shows {} instead of {}", words::keys(&found), words::keys(expected))
+                })
             }
             Action::Holder(expected) => {
                 let found = self.lab.reservation().await?;
-                equal(*expected == found, || format!("READ RESERVATION shows {found:x?}, not {expected:x?}"))
+                equal(*expected == found, || {
+                    let (found, expected) = (words::reservation(found), words::reservation(*expected));
+                    format!("READ RESERVATION shows {found} instead of {expected}")
+                })
             }
             Action::Status(expected) => self.status(expected).await,
             Action::Persists(expected) => {
                 let data = self.lab.read(wire::REPORT_CAPABILITIES).await?;
                 let found = wire::capabilities(&data).map_err(Stop::Failed)?.persist_active;
-                equal(*expected == found, || format!("PTPL_A is {found}"))
+                equal(*expected == found, || {
+                    let (found, expected) = (u8::from(found), u8::from(*expected));
+                    format!("REPORT CAPABILITIES shows PTPL_A {found} instead of {expected}")
+                })
             }
             Action::Mark => {
                 self.mark = self.lab.keys().await?.0;
@@ -111,7 +119,7 @@ impl Interpreter<'_> {
                 let (found, _) = self.lab.keys().await?;
                 let grown = found.wrapping_sub(self.mark);
                 equal(grown == *by, || {
-                    format!("PRGENERATION has grown by {grown}, from {} to {found}", self.mark)
+                    format!("PRGENERATION went from {} to {found} instead of growing by {by}", self.mark)
                 })
             }
             Action::Restart => {
@@ -145,7 +153,7 @@ impl Interpreter<'_> {
             PortAction::Login | PortAction::Logout | PortAction::Disconnect => {
                 return self.session(who, verb).await;
             }
-            PortAction::Reset(reset) => return self.reset(who, *reset).await,
+            PortAction::Reset(reset) => return self.reset(who, verb, *reset).await,
         };
         let port = self.port(who)?;
         let answer = if expect.iter().any(|one| matches!(one, Expect::Attention(_))) {
@@ -158,9 +166,9 @@ impl Interpreter<'_> {
         if let (PortAction::Write(_), Answer::Check(SenseKey::NotReady, Asc::TARGET_PORT_IN_STANDBY_STATE)) =
             (verb, &answer)
         {
-            return Err(Stop::NotSupported(answer.to_string()));
+            return Err(declined(verb, &answer));
         }
-        check_response(&answer, expect)
+        check_response(verb, &answer, expect)
     }
 
     /// The TransportIDs for SPEC_I_PT. The ports need not be logged in.
@@ -230,24 +238,28 @@ impl Interpreter<'_> {
                 Some(_) if listed.all => missing.retain(|one| !fits(one)),
                 Some(at) => drop(missing.remove(at)),
                 None => {
-                    let what = if listed.holds { ", holder" } else { "" };
+                    let what = if listed.holds { " as a holder" } else { "" };
                     return Err(Stop::Failed(format!(
-                        "READ FULL STATUS has no {port} with key {:x}{what}: {found:x?}",
-                        listed.key
+                        "READ FULL STATUS does not show {} ({port}) with {}{what}; it shows {}",
+                        listed.who,
+                        words::key(listed.key),
+                        words::registrations(&found)
                     )));
                 }
             }
         }
-        equal(missing.is_empty(), || format!("READ FULL STATUS has unexpected entries: {missing:x?}"))
+        equal(missing.is_empty(), || {
+            format!("READ FULL STATUS should not show {}", words::registrations(&missing))
+        })
     }
 
     async fn block(&mut self, who: PortId, byte: u8) -> Result<(), Stop> {
         let command = Plain::Read.command(self.lab.facts.block_length);
         match self.port(who)?.send(&command).await {
-            Answer::Good(data) => equal(data.iter().all(|found| *found == byte), || {
-                format!("the block begins with {:02x?}, not {byte:02x}", data.get(..4).unwrap_or_default())
+            Answer::Good(data) => data.iter().find(|found| **found != byte).map_or(Ok(()), |found| {
+                Err(Stop::Failed(format!("{who} read {found:02x}h from block 0 instead of {byte:02x}h")))
             }),
-            other => Err(Stop::Failed(format!("READ(10): {other}"))),
+            other => Err(Stop::Failed(format!("{who} cannot read block 0: {other}"))),
         }
     }
 
@@ -256,12 +268,14 @@ impl Interpreter<'_> {
         port.drain_attentions().await;
         let seen = std::mem::take(&mut port.attentions);
         match verb {
-            PortAction::Attention(expected) => {
-                equal(seen.contains(expected), || format!("reported {seen:?}, expected {expected:?}"))
-            }
+            PortAction::Attention(expected) => equal(seen.contains(expected), || {
+                format!("{who} got {} instead of {expected:?}", words::attentions(&seen))
+            }),
             _ => {
                 let about = seen.iter().any(|asc| RESERVATION_ATTENTIONS.contains(asc));
-                equal(!about, || format!("reported {seen:?}, expected nothing"))
+                equal(!about, || {
+                    format!("{who} got {}, but should get none about reservations", words::attentions(&seen))
+                })
             }
         }
     }
@@ -270,10 +284,10 @@ impl Interpreter<'_> {
         let port = self.port(who)?;
         match verb {
             PortAction::Login => {
-                port.log_in().await.map_err(|error| Stop::Failed(format!("the login: {error}")))
+                port.log_in().await.map_err(|error| Stop::Failed(format!("the login failed: {error}")))
             }
             PortAction::Logout => {
-                port.log_out().await.map_err(|error| Stop::Failed(format!("the logout: {error}")))
+                port.log_out().await.map_err(|error| Stop::Failed(format!("the logout failed: {error}")))
             }
             _ => {
                 port.disconnect();
@@ -282,7 +296,7 @@ impl Interpreter<'_> {
         }
     }
 
-    async fn reset(&mut self, who: PortId, reset: Reset) -> Result<(), Stop> {
+    async fn reset(&mut self, who: PortId, verb: &PortAction, reset: Reset) -> Result<(), Stop> {
         let function = match reset {
             Reset::Unit => TaskManagementFunction::LogicalUnitReset,
             Reset::Warm => TaskManagementFunction::TargetWarmReset,
@@ -295,12 +309,14 @@ impl Interpreter<'_> {
                 | TaskManagementResult::AuthorizationFailed
                 | TaskManagementResult::Rejected),
             ) => {
-                return Err(Stop::NotSupported(format!("{function:?}: {result:?}")));
+                return Err(declined(verb, &words::response(result)));
             }
-            Ok(result) => return Err(Stop::Failed(format!("{function:?}: {result:?}"))),
+            Ok(result) => {
+                return Err(Stop::Failed(format!("the target answered {}", words::response(result))));
+            }
             // A cold reset may end the session before its response arrives (RFC 7143 §11.5.1).
             Err(Error::Lost { .. }) if reset == Reset::Cold => {}
-            Err(error) => return Err(Stop::Failed(format!("{function:?}: {error}"))),
+            Err(error) => return Err(Stop::Failed(error.to_string())),
         }
         if reset == Reset::Cold {
             self.ports.values_mut().for_each(Port::disconnect);
@@ -334,7 +350,7 @@ impl Plain {
 }
 
 /// Checks a response against the expected results.
-fn check_response(answer: &Answer, expect: &[Expect]) -> Result<(), Stop> {
+fn check_response(verb: &PortAction, answer: &Answer, expect: &[Expect]) -> Result<(), Stop> {
     let fits = |one: &Expect| match (one, answer) {
         (Expect::Good, Answer::Good(_)) | (Expect::Conflict, Answer::Conflict) => true,
         (Expect::Illegal(code), Answer::Check(SenseKey::IllegalRequest, asc)) => code == asc,
@@ -346,9 +362,14 @@ fn check_response(answer: &Answer, expect: &[Expect]) -> Result<(), Stop> {
         return Ok(());
     }
     if answer.is_unsupported() {
-        return Err(Stop::NotSupported(answer.to_string()));
+        return Err(declined(verb, answer));
     }
-    Err(Stop::Failed(format!("answered {answer}")))
+    Err(Stop::Failed(answer.instead_of(&describe::expected(expect))))
+}
+
+/// Names only the command, so that the report can merge the cases that one missing feature stops.
+fn declined(verb: &PortAction, answer: &dyn std::fmt::Display) -> Stop {
+    Stop::NotSupported(format!("{}: {answer}", describe::command(verb).unwrap_or_default()))
 }
 
 fn equal(equal: bool, reason: impl FnOnce() -> String) -> Result<(), Stop> {
