@@ -22,14 +22,15 @@ fn link_programs(folder: &Folder) {
 /// Runs the Python module's tests and the examples in docs/programming/python.md.
 fn run_tests(mut pytest: Command, folder: &Folder) {
     pytest.args(["-q", "-W", "error", "-p", "no:cacheprovider"]).env("PYTHONDONTWRITEBYTECODE", "1");
-    // The suite `lab` runs the tests that boot guests.
-    pytest.arg(repository().join("tests/python")).arg("--ignore-glob=*/test_lab*").current_dir(folder.path());
-    if foreign::available_for("the manual's example", &["qemu-io"]) {
-        let page = fs::read_to_string(repository().join("docs/programming/python.md")).unwrap();
-        let examples: String = page.split("```").filter_map(|block| block.strip_prefix("python\n")).collect();
-        assert!(examples.contains("def test_"), "{page}");
-        pytest.arg(folder.write("test_example.py", examples));
-    }
+    // The suite `lab` runs the tests that boot guests. A relative glob would start at `folder`.
+    pytest
+        .arg(repository().join("tests/python"))
+        .arg("--ignore-glob=/*/test_lab*")
+        .current_dir(folder.path());
+    let page = fs::read_to_string(repository().join("docs/programming/python.md")).unwrap();
+    let examples: String = page.split("```").filter_map(|block| block.strip_prefix("python\n")).collect();
+    assert!(examples.contains("def test_"), "{page}");
+    pytest.arg(folder.write("test_example.py", examples)).env("PATH", foreign::path());
     run(&mut pytest, 600).expect_success();
 }
 
@@ -62,7 +63,7 @@ fn released_tarball_deb_and_wheel_can_serve_a_disk() {
         mkdir tar && tar -xf out/lunkeep-$1-*.tar.gz --strip-components=1 -C tar
         dpkg-deb -x out/lunkeep_$1-1_*.deb deb
         for link in {tar,deb/usr/lib/lunkeep}/tgt/{tgtd,tgtadm}; do $link --version | grep "^${link##*/} "; done
-        python3 -m venv venv && venv/bin/pip install -q out/lunkeep-$1-*manylinux*.whl pytest"#;
+        python3 -m venv venv && venv/bin/pip install -q out/lunkeep-$1-*manylinux*.whl pytest pytest-xdist"#;
     let mut shell = Command::new("bash");
     shell.args(["-euc", script]).arg(repository().join("packaging/build-release"));
     run(shell.arg(env!("CARGO_PKG_VERSION")).current_dir(folder.path()), 1800).expect_success();
