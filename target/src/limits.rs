@@ -4,9 +4,11 @@ pub use lunkeep_target_volume::limits::*;
 
 /// Maximum size in bytes of a file to import, and maximum total size of its included files. LIO saves about 3
 /// KiB for each LUN.
+#[cfg(feature = "cli")]
 pub(crate) const IMPORT_LEN_MAX: u64 = 32 * 1024 * 1024;
 
 /// Deepest nesting of includes or blocks in a `targets.conf`. tgt uses two levels of blocks.
+#[cfg(feature = "cli")]
 pub(crate) const IMPORT_DEPTH_MAX: usize = 16;
 
 /// Unused; kept for compatibility.
