@@ -288,6 +288,9 @@ impl OpcodeSet {
 /// Obsolete bits of byte 1, which are ignored: RELADR (SBC-2) and FUA_NV (SBC-3 before revision 36).
 const RELADR: (usize, u8) = (1, 0x01);
 const FUA_NV: (usize, u8) = (1, 0x02);
+/// LOGICAL UNIT NUMBER of SCSI-2. Linux fills it in until an INQUIRY has shown a later version, so it is set
+/// when a scan starts at a LUN other than 0.
+const SCSI_2_LUN: (usize, u8) = (1, 0xe0);
 /// The obsolete SYNC_NV bit (SBC-3 before revision 36).
 const SYNC_NV: (usize, u8) = (1, 0x04);
 /// The obsolete PBDATA and LBDATA bits (SBC-2).
@@ -374,7 +377,7 @@ table! {
     Write6, "WRITE(6)", 0x0a, Write, Write, "SBC-2 §5.24",
         [0x0a 0x1f 0xff 0xff 0xff 0x00], [];
     Inquiry, "INQUIRY", 0x12, None, Always, "SPC-4 §6.6",
-        [0x12 0x01 0xff 0xff 0xff 0x00], [];
+        [0x12 0x01 0xff 0xff 0xff 0x00], [SCSI_2_LUN];
     ModeSelect6, "MODE SELECT(6)", 0x15, None, Write, "SPC-4 §6.10",
         [0x15 0x11 0x00 0x00 0xff 0x00], [];
     Reserve6, "RESERVE(6)", 0x16, None, Reserve, "SPC-2 §7.21",

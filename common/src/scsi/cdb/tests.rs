@@ -114,6 +114,12 @@ fn parse_errors_map_to_sense() {
 }
 
 #[test]
+fn inquiry_ignores_the_lun_field_of_scsi_2() {
+    let parse = |byte| Cdb::parse(&[0x12, byte, 0, 0, 36, 0]).unwrap().1;
+    assert_eq!(parse(0xe0), parse(0));
+}
+
+#[test]
 fn cdb_padding_is_ignored() {
     assert_eq!(Cdb::parse(&[0, 0, 0, 0, 0, 0, 0xff, 0xff]).unwrap().1, Cdb::TestUnitReady);
 }
