@@ -10,6 +10,7 @@ use lunkeep_common::text::escape;
 use serde::Serialize;
 
 use super::connect::{self, Connect, Connection};
+use crate::device::DeviceType;
 use crate::image::advice::shell;
 use crate::image::{Disk as _, DiskFormat};
 use crate::server::config::PortalGroups;
@@ -231,7 +232,7 @@ fn lun_facts<F>(
         format,
         size: geometry.size,
         block_size: lun.logical_block(),
-        thin: geometry.thin,
+        thin: geometry.thin && lun.properties().device_type == DeviceType::Disk,
         read_only: geometry.read_only,
         created: lun.created,
         serial: lun.properties().serial,
