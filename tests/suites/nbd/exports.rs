@@ -170,6 +170,23 @@ fn lun_fails_until_reopened_after_nbd_server_dies() {
     probe.stop();
 }
 
+/// nbdkit answers with NBD_ESHUTDOWN after SIGTERM, and exits when its clients have disconnected.
+#[test]
+fn nbdkit_can_shut_down() {
+    if !foreign::available(&["nbdkit"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let mut server = nbdkit(&folder, "memory 8M");
+    let mut probe = serve(&folder, "");
+    server.signal(Signal::TERM);
+    wait_until("a read fails", || probe.read(0).is_err());
+    assert!(server.wait(TIMEOUT).is_some());
+    let _server = nbdkit(&folder, "memory 8M");
+    probe.reopen(0, &[]);
+    probe.stop();
+}
+
 #[test]
 fn read_only_export_is_refused_without_ro_option() {
     if !foreign::available(&["nbdkit"]) {

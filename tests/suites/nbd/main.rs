@@ -4,9 +4,11 @@ mod clusters;
 mod exports;
 mod failures;
 mod formats;
+mod hosts;
 mod kills;
 mod protocol;
 mod refusals;
+mod tasks;
 
 use std::fs;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use lunkeep_tests::probe::*;
 use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, run, wait_until};
 use lunkeep_tests::random::Random;
 use lunkeep_tests::target::{Folder, Programs, Target};
-use lunkeep_tests::wire::Peer;
+use lunkeep_tests::wire::{Answer, Peer};
 use lunkeep_tests::{foreign, programs};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -97,10 +99,14 @@ fn login(target: &Target, isid: u16) -> Peer {
 }
 
 /// PERSISTENT RESERVE OUT with APTPL and the type Write Exclusive, Registrants Only.
+fn try_reserve_out(peer: &mut Peer, action: u8, key: u64, other: u64) -> Answer {
+    let list = [&key.to_be_bytes()[..], &other.to_be_bytes(), &[0, 0, 0, 0, 1, 0, 0, 0]].concat();
+    peer.command_out(0, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list)
+}
+
 #[track_caller]
 fn reserve_out(peer: &mut Peer, action: u8, key: u64, other: u64) {
-    let list = [&key.to_be_bytes()[..], &other.to_be_bytes(), &[0, 0, 0, 0, 1, 0, 0, 0]].concat();
-    let answer = peer.command_out(0, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list);
+    let answer = try_reserve_out(peer, action, key, other);
     assert_eq!((answer.status, answer.sense_code()), (0, None), "service action {action}");
 }
 

@@ -7,7 +7,9 @@ use super::*;
 
 const READ: u16 = 0;
 const WRITE: u16 = 1;
+const DISCONNECT: u16 = 2;
 const FLUSH: u16 = 3;
+const ESHUTDOWN: u32 = 108;
 /// HAS_FLAGS and SEND_FLUSH.
 const FLAGS: u16 = 5;
 
@@ -157,6 +159,27 @@ fn preempt_waits_for_nbd_disconnect_after_protocol_error() {
     assert!(during(fence, script));
     drop(other);
     probe.stop();
+}
+
+#[test]
+fn client_disconnects_after_eshutdown_once_its_requests_are_answered() {
+    let folder = Folder::new();
+    let (mut server, mut probe) = start(&folder);
+    let mut writer = login(&probe.target, 2);
+    send_write(&mut writer, 64, &[1; 4096]);
+    let write = server.request(WRITE);
+    let script = || {
+        let cookie = server.request(READ);
+        server.reply(&cookie, ESHUTDOWN);
+    };
+    assert_eq!(during(|| probe.read(0), script), Err(READ_ERROR));
+    server.reply(&write, 0);
+    assert_eq!(writer.expect(0x21).bhs[3], 0);
+    server.request(DISCONNECT);
+    assert_eq!(server.0.read(&mut [0]).unwrap(), 0);
+    probe.await_health(0, "failed", "the NBD server is shutting down");
+    drop(writer);
+    probe.stop_with_failure();
 }
 
 #[test]

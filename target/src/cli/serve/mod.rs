@@ -27,6 +27,7 @@ use signals::{Hangups, Signals};
 
 use self::facts::{Endpoints, ServerInfo};
 use self::notify::ServiceManager;
+pub(super) use self::resources::raise_open_files;
 use super::{Exit, output};
 use crate::http::listen::ControlSocket;
 use crate::http::registry;
@@ -79,12 +80,21 @@ pub(super) struct Launch {
     json: bool,
     /// Reads the settings, at the start and at each reload.
     pub(super) read: Reader,
+    /// Receives the manager once the server runs.
+    pub(super) started: Box<dyn FnOnce(Arc<Manager>) + Send>,
 }
 
 impl Launch {
     pub(super) fn of(args: ServeArgs, io_args: IoArgs) -> Self {
         let (log, config, check, json) = (args.log.clone(), args.config.clone(), args.check, args.json);
-        Self { log, config, check, json, read: Box::new(move || read(&args, &io_args)) }
+        Self {
+            log,
+            config,
+            check,
+            json,
+            read: Box::new(move || read(&args, &io_args)),
+            started: Box::new(drop),
+        }
     }
 }
 
@@ -116,7 +126,7 @@ pub(super) fn launch(args: Launch) -> Exit {
         output::error(error);
         return Exit::Failure;
     }
-    resources::raise_open_files();
+    raise_open_files();
     // Reserve the spare file descriptors before opening any image, so that they get low numbers and stay
     // usable even if RLIMIT_NOFILE is lowered later.
     descriptors::reserve();
@@ -223,7 +233,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, args: Launc
     };
     let spec = &spec;
     prepared.notes.iter().for_each(output::note);
-    resources::low_limits(spec).iter().for_each(|advice| tracing::warn!("{advice}"));
+    resources::warn_of_low_limits(spec);
     let control = match bind_control(spec, &prepared) {
         Ok(control) => control,
         Err(error) => {
@@ -263,6 +273,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, args: Launc
         Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), source);
     *manager.inventory.failed() = failed;
     let manager = Arc::new(manager);
+    (args.started)(manager.clone());
     if let Err(error) = manager.start_monitor() {
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
     }

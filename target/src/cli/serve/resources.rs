@@ -10,8 +10,10 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, getuid, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
+use crate::backend::qemu;
 use crate::limits::TASKS_NEEDED;
 use crate::settings::model::ServeSpec;
+use crate::tasks;
 
 /// Workers of the runtime. They run fences, timers and the control interface, but no connections.
 const WORKERS_MAX: usize = 4;
@@ -33,7 +35,7 @@ const FILES_FREE_MIN: u64 = 256;
 const FILES_PER_LUN: usize = 4;
 
 /// Each session and each image needs a file descriptor; the usual soft limit of 1024 is soon used up.
-pub(super) fn raise_open_files() {
+pub(in crate::cli) fn raise_open_files() {
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
         limit.current = limit.maximum;
@@ -85,18 +87,34 @@ fn probe_threads(count: usize) -> io::Result<()> {
     })
 }
 
-/// Returns a warning for each thread or file descriptor limit that is too low. Call after opening the images.
-pub(super) fn low_limits(spec: &ServeSpec) -> Vec<String> {
-    let tasks = task_limit().filter(|limit| *limit < TASKS_NEEDED).map(|limit| {
-        format!(
-            "the limit of {limit} tasks can slow down I/O; raise it to {TASKS_NEEDED} (TasksMax, --pids-limit, ulimit -u)"
-        )
+/// Warns if the thread or file descriptor limit is too low, and again when added LUNs need more threads than
+/// were advised. Call after opening the images.
+pub(super) fn warn_of_low_limits(spec: &ServeSpec) {
+    let mut of_qemu = qemu::tasks_needed();
+    let mut advised = warn_of_task_limit(*of_qemu.borrow_and_update(), 0);
+    tasks::spawn(async move {
+        while of_qemu.changed().await.is_ok() {
+            let tasks = *of_qemu.borrow_and_update();
+            advised = warn_of_task_limit(tasks, advised);
+        }
     });
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64);
     let free = getrlimit(Resource::Nofile).current.map(|limit| limit.saturating_sub(open));
-    let files = free.filter(|free| *free < FILES_FREE_MIN);
-    let files = files.map(|free| format!("only {free} more files can be opened; {}", file_advice(spec)));
-    tasks.into_iter().chain(files).collect()
+    if let Some(free) = free.filter(|free| *free < FILES_FREE_MIN) {
+        tracing::warn!("only {free} more files can be opened; {}", file_advice(spec));
+    }
+}
+
+/// Warns unless the task limit, or the one that was `advised` before, is enough. Returns the latest advice.
+fn warn_of_task_limit(of_qemu: u64, advised: u64) -> u64 {
+    let needed = TASKS_NEEDED + of_qemu;
+    let Some(limit) = task_limit().filter(|limit| advised.max(*limit) < needed) else { return advised };
+    let harm = if of_qemu > 0 { "make qemu-nbd abort under load" } else { "slow down I/O" };
+    let advice = needed.next_power_of_two();
+    tracing::warn!(
+        "the limit of {limit} tasks can {harm}; raise it to {advice} (TasksMax, --pids-limit, ulimit -u)"
+    );
+    advice
 }
 
 /// If the startup `error` is `EMFILE`, appends advice on raising the file descriptor limit.

@@ -1,13 +1,13 @@
 //! One connection in the transmission phase, with a thread that sends and one that receives.
 //!
 //! The connection is never reopened: the server may have lost writes, or may export another disk by then. If
-//! the connection breaks, requests in flight fail only after the server has closed its end, because fencing
+//! the connection breaks, writes in flight fail only after the server has finished with them, because fencing
 //! assumes that a completed write can no longer reach the disk. For the same reason requests have no timeout.
 
 use std::collections::VecDeque;
-use std::io::{self, BufReader, IoSlice};
+use std::io::{self, BufReader, ErrorKind, IoSlice};
 use std::net::Shutdown;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::task::{Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -34,6 +34,8 @@ const RECEIVE_BUFFER_LEN: usize = 64 << 10;
 const SLICES_MAX: usize = 1024;
 /// How long [`Connection::abort`] waits for the server to release its files.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to ask [`Server::has_finished`].
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Connection {
     socket: Socket,
@@ -66,13 +68,18 @@ struct State {
     /// Whether writes are no longer safe. After a failed sync, a later sync may succeed although data was
     /// lost (fsync(2)).
     is_poisoned: bool,
-    /// The pending disconnect request. It completes once the server can no longer write.
+    /// The pending disconnect request. It completes when `is_over` is set.
     closing: Option<Completer<()>>,
+    /// The server has replied with NBD_ESHUTDOWN, so the client must disconnect, and should first wait for the
+    /// requests in flight (NBD spec, "Terminating the transmission phase").
+    is_shutting_down: bool,
     /// The reason why the connection ended. Once this is set, no more requests are sent.
     end: Option<String>,
     is_sender_waiting: bool,
-    /// The connection has ended and the server can no longer write, so remaining jobs can safely fail.
+    /// The connection has ended, and a server that this process started has exited. New jobs fail.
     is_over: bool,
+    /// The backend has been dropped.
+    is_aborted: bool,
 }
 
 impl State {
@@ -142,8 +149,10 @@ impl Connection {
         let (has_work, has_ended) = Default::default();
         let connection = Arc::new(Self { socket, export, server, state, has_work, has_ended });
         let (receiver, sender) = (connection.clone(), connection.clone());
-        tasks::spawn_thread("nbd-receive", move || receiver.receive())?;
-        let started = tasks::spawn_thread("nbd-send", move || sender.send());
+        let (report, send_error) = mpsc::channel();
+        tasks::spawn_thread("nbd-receive", move || receiver.receive(&send_error))?;
+        let started =
+            tasks::spawn_thread("nbd-send", move || drop(sender.send().map_err(|it| report.send(it))));
         started.inspect_err(|_| connection.abort())?;
         Ok(connection)
     }
@@ -161,7 +170,7 @@ impl Connection {
         self.lock().is_poisoned
     }
 
-    /// The reason why the connection ended. `None` until the server is known to have stopped.
+    /// The reason why the connection ended, once new jobs fail.
     pub(super) fn failure(&self) -> Option<String> {
         let state = self.lock();
         state.end.clone().filter(|_| state.is_over)
@@ -194,15 +203,14 @@ impl Connection {
     }
 
     fn wake_sender(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
-        let has_work = !state.queued.is_empty() || state.closing.is_some();
+        let has_work = !state.queued.is_empty() || state.closing.is_some() || state.is_shutting_down;
         if has_work && std::mem::take(&mut state.is_sender_waiting) {
             drop(state);
             batch::wake(Waker::from(self.clone()));
         }
     }
 
-    /// Closes the connection once it is idle. `done` completes when the NBD server can no longer modify the
-    /// disk.
+    /// Closes the connection once it is idle. `done` completes when it has ended.
     pub(super) fn disconnect(self: &Arc<Self>, done: Completer<()>) {
         let mut state = self.lock();
         if state.is_over {
@@ -214,18 +222,20 @@ impl Connection {
 
     /// Closes the connection without a flush, and kills the server if this process started it.
     pub(super) fn abort(&self) {
+        self.lock().is_aborted = true;
         self.server.kill();
         drop(self.socket.shutdown(Shutdown::Both));
         drop(self.has_ended.wait_timeout_while(self.lock(), ABORT_TIMEOUT, |state| !state.is_over));
     }
 
-    fn send(&self) {
+    fn send(&self) -> io::Result<()> {
         let mut out = Vec::new();
         while let Some(writes) = self.take_requests(&mut out) {
-            if self.server.check(writes).and_then(|()| self.send_all(&out)).is_err() {
+            if let Err(error) = self.server.check(writes).and_then(|()| self.send_all(&out)) {
                 // Close only the sending side. The receiver thread fails the jobs once the server has closed
                 // its side too.
-                return drop(self.socket.shutdown(Shutdown::Write));
+                drop(self.socket.shutdown(Shutdown::Write));
+                return Err(error);
             }
             out.clear();
         }
@@ -234,6 +244,7 @@ impl Connection {
             drop(self.send_all(&[request.encode()]));
             drop(self.socket.shutdown(Shutdown::Both));
         }
+        Ok(())
     }
 
     /// Waits for requests and encodes them into `out`. Returns whether any of them may cause the server to
@@ -241,7 +252,8 @@ impl Connection {
     fn take_requests(&self, out: &mut Vec<Bytes>) -> Option<bool> {
         let (mut state, mut writes) = (self.lock(), false);
         while state.end.is_none() {
-            while state.in_flight < self.server.queue_depth()
+            while !state.is_shutting_down
+                && state.in_flight < self.server.queue_depth()
                 && let Some(mut job) = state.next_job(&self.export)
             {
                 if let Action::Flush { covers, .. } = &mut job.action {
@@ -258,7 +270,7 @@ impl Connection {
             if !out.is_empty() {
                 return Some(writes);
             }
-            if state.closing.is_some() && state.in_flight == 0 {
+            if (state.closing.is_some() || state.is_shutting_down) && state.in_flight == 0 {
                 break;
             }
             state.is_sender_waiting = true;
@@ -274,7 +286,7 @@ impl Connection {
             while !rest.is_empty() {
                 match self.socket.send_vectored_with_flags(rest, libc::MSG_NOSIGNAL) {
                     Ok(sent) => IoSlice::advance_slices(&mut rest, sent),
-                    Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
                     Err(error) => return Err(error),
                 }
             }
@@ -282,7 +294,7 @@ impl Connection {
         Ok(())
     }
 
-    fn receive(self: Arc<Self>) {
+    fn receive(self: Arc<Self>, send_error: &mpsc::Receiver<io::Error>) {
         let mut stream = BufReader::with_capacity(RECEIVE_BUFFER_LEN, &*self);
         let mut coalescing = Coalescing::new(Instant::now());
         let error = loop {
@@ -295,12 +307,19 @@ impl Connection {
                 coalescing.pause(Instant::now(), in_flight).into_iter().for_each(thread::sleep);
             }
         };
-        let has_closed = error.kind() == io::ErrorKind::UnexpectedEof;
-        let mut reason = match has_closed {
-            true => "the NBD server has closed the connection".to_owned(),
-            false => format!("the connection to the NBD server has failed: {error}"),
-        };
+        self.end(&error, send_error);
+    }
+
+    /// Fails the remaining jobs, after the receiver has stopped with `error`.
+    fn end(self: &Arc<Self>, error: &io::Error, send_error: &mpsc::Receiver<io::Error>) {
+        let has_closed = error.kind() == ErrorKind::UnexpectedEof;
+        let failed = |error: &io::Error| format!("the connection to the NBD server has failed: {error}");
         let mut state = self.lock();
+        let mut reason = match has_closed {
+            _ if state.is_shutting_down => "the NBD server is shutting down".to_owned(),
+            true => "the NBD server has closed the connection".to_owned(),
+            false => failed(error),
+        };
         let is_orderly = has_closed && state.closing.is_some() && state.in_flight == 0;
         state.end = Some(reason.clone());
         drop(state);
@@ -308,18 +327,37 @@ impl Connection {
 
         drop(self.socket.shutdown(Shutdown::Write));
         let ended = self.server.wait(is_orderly);
-        drop(io::copy(&mut &self.socket, &mut io::sink()));
-        if let Err(ended) = &ended {
-            reason.clone_from(ended);
-        }
+        let drain_error = io::copy(&mut &self.socket, &mut io::sink()).err();
+        // A socket reports its error only once. If the sender got it, the receiver saw an end of file.
+        let send_error = send_error.recv().ok();
+        let timeout = drain_error.iter().chain(&send_error).chain([error]).find(|error| is_timeout(error));
+        reason = ended.err().or_else(|| timeout.map(failed)).unwrap_or(reason);
 
+        let sent = std::mem::take(&mut self.lock().sent);
+        let (writes, others): (Vec<_>, Vec<_>) = sent.into_values().partition(Job::changes_data);
+        self.fail_new_jobs(&reason);
+        others.into_iter().for_each(|job| job.fail(&reason));
+        while !writes.is_empty() && !self.server.has_finished(timeout.is_some()) {
+            let mut state = self.lock();
+            if state.is_aborted {
+                break;
+            }
+            state.end = Some(format!(
+                "{reason}; writes in flight and their fences wait until it accepts a new client"
+            ));
+            drop(state);
+            thread::sleep(PROBE_INTERVAL);
+        }
+        self.lock().end = Some(reason.clone());
+        writes.into_iter().for_each(|job| job.fail(&reason));
+    }
+
+    fn fail_new_jobs(self: &Arc<Self>, reason: &str) {
         let mut state = self.lock();
-        (state.end, state.is_over) = (Some(reason.clone()), true);
-        let (sent, queued) = (std::mem::take(&mut state.sent), std::mem::take(&mut state.queued));
-        let closing = state.closing.take();
+        (state.end, state.is_over) = (Some(reason.into()), true);
+        let (queued, closing) = (std::mem::take(&mut state.queued), state.closing.take());
         drop(state);
         self.has_ended.notify_all();
-        sent.into_values().for_each(|job| job.fail(&reason));
         queued.into_iter().for_each(|job| self.submit(job));
         // Report success even if the server exited abnormally: a disconnect follows a successful flush, so no
         // data was lost.
@@ -355,6 +393,7 @@ impl Connection {
             _ => {}
         }
         state.in_flight -= 1;
+        state.is_shutting_down |= job.reports_shutdown();
         let queued = if has_failed { std::mem::take(&mut state.queued) } else { VecDeque::new() };
         self.wake_sender(state);
         if has_failed {
@@ -372,6 +411,12 @@ impl Connection {
             Next::Disconnect(done) => self.disconnect(done),
         }
     }
+}
+
+/// Whether TCP has given up on the connection. It reports ETIMEDOUT, or the last ICMP error.
+fn is_timeout(error: &io::Error) -> bool {
+    error.raw_os_error().is_some()
+        && !matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)
 }
 
 #[cfg(test)]

@@ -45,8 +45,7 @@ pub(super) fn read_array<const LEN: usize>(stream: &mut impl Read) -> io::Result
     stream.read_exact(&mut bytes).map(|()| bytes)
 }
 
-/// Selects the export `name`, and enters the transmission phase.
-pub(super) fn negotiate(stream: &mut (impl Read + Write), name: &str) -> io::Result<Export> {
+fn greet(stream: &mut (impl Read + Write)) -> io::Result<()> {
     let greeting = read_array::<18>(stream)?;
     let mut fields = Fields(&greeting);
     if fields.u64() != Some(wire::NBDMAGIC) {
@@ -55,8 +54,21 @@ pub(super) fn negotiate(stream: &mut (impl Read + Write), name: &str) -> io::Res
     if fields.u64() != Some(wire::IHAVEOPT) || fields.u16().unwrap_or(0) & handshake::FIXED_NEWSTYLE == 0 {
         return Err(io::Error::other("the server lacks the fixed newstyle handshake"));
     }
-    stream.write_all(&u32::from(handshake::FIXED_NEWSTYLE).to_be_bytes())?;
+    stream.write_all(&u32::from(handshake::FIXED_NEWSTYLE).to_be_bytes())
+}
 
+/// Succeeds if the server greets this client. Selects no export, because `qemu-nbd` exits after the first
+/// client that does.
+pub(super) fn greet_and_abort(stream: &mut (impl Read + Write)) -> io::Result<()> {
+    greet(stream)?;
+    // The server may close the connection without a reply (NBD spec, "Option types").
+    drop(request(stream, option::ABORT, &[]));
+    Ok(())
+}
+
+/// Selects the export `name`, and enters the transmission phase.
+pub(super) fn negotiate(stream: &mut (impl Read + Write), name: &str) -> io::Result<Export> {
+    greet(stream)?;
     let mut allocation = None;
     if request(stream, option::STRUCTURED_REPLY, &[])?.is_ok() {
         let query = [&text(name)[..], &1_u32.to_be_bytes(), &text(ALLOCATION_CONTEXT)].concat();

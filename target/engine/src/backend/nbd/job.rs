@@ -265,6 +265,11 @@ impl Job {
         Next::Nothing
     }
 
+    /// Whether the reply says that the server is shutting down.
+    pub(super) const fn reports_shutdown(&self) -> bool {
+        matches!(self.error, Some((ESHUTDOWN, _)))
+    }
+
     /// Fails the job with the error in its reply.
     pub(super) fn fail_as_replied(mut self) {
         let (number, message) = self.error.take().unwrap_or_default();

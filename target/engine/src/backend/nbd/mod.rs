@@ -5,6 +5,7 @@
 
 mod coalescing;
 mod connection;
+mod external;
 mod handshake;
 mod job;
 mod reply;
@@ -20,6 +21,7 @@ use lunkeep_common::nbd_wire::transmission;
 use socket2::Socket;
 
 use self::connection::Connection;
+use self::external::External;
 use self::handshake::Export;
 use self::job::{Action, Done, Job};
 pub use self::url::NbdUrl;
@@ -77,21 +79,15 @@ pub(super) trait Server: Send + Sync {
     /// Stops the server without letting it write anything more.
     fn kill(&self) {}
 
-    /// Blocks until the NBD server can no longer modify the disk. Called after the connection has ended.
-    /// Returns an error if the server exited abnormally.
+    /// Blocks until a server that this process started has exited. Called after the connection has ended.
+    /// Returns an error if it exited abnormally.
     fn wait(&self, _is_orderly: bool) -> Result<(), String> {
         Ok(())
     }
-}
 
-/// An external NBD server. Each connection gets a random cache identifier, because the server may have lost
-/// its cache between connections.
-struct Foreign(Option<NonZeroU128>);
-
-impl Server for Foreign {
-    fn cache_id(&self) -> Option<NonZeroU128> {
-        self.0
-    }
+    /// Whether the server can no longer perform the requests that it has left unanswered. Called after
+    /// [`Self::wait`], until it is true. May block.
+    fn has_finished(&self, has_timed_out: bool) -> bool;
 }
 
 /// How a LUN uses an export.
@@ -131,12 +127,12 @@ impl NbdBackend {
                 export => break (socket, export?),
             }
         };
-        let id = HostEnvironment.random_guid().ok().and_then(|id| NonZeroU128::new(id.as_u128()));
+        let cache_id = HostEnvironment.random_guid().ok().and_then(|id| NonZeroU128::new(id.as_u128()));
         Self::start(
             socket,
             export,
             options,
-            Box::new(Foreign(id)),
+            Box::new(External { url: url.clone(), cache_id }),
             Files::default(),
             AllocatedClusters::default(),
         )

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use socket2::{Domain, SockAddr, Socket, Type};
+use socket2::{Domain, SockAddr, Socket, TcpKeepalive, Type};
 
 const DEFAULT_PORT: u16 = 10809;
 /// Maximum length of an export name: the limit for all strings (NBD spec, "Values").
@@ -15,6 +15,11 @@ const NAME_LEN_MAX: usize = 4096;
 /// Limit on following symbolic links, as in Linux (path_resolution(7)).
 const LINKS_MAX: usize = 40;
 const SEND_BUFFER_LEN: usize = 1 << 20;
+/// A host that has restarted answers the next keepalive probe with a reset.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// A connection fails if the host acknowledges nothing for this long, or accepts none of the data that is
+/// waiting (TCP_USER_TIMEOUT in tcp(7)). Long, because only the operator can resume the LUN.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// An export of an NBD server. `Display` gives its canonical URL.
@@ -91,7 +96,7 @@ impl NbdUrl {
                 let mut failure = io::Error::other("the host has no address");
                 for address in format!("{host}:{port}").to_socket_addrs()? {
                     match TcpStream::connect_timeout(&address, timeout) {
-                        Ok(stream) => return stream.set_nodelay(true).map(|()| stream.into()),
+                        Ok(stream) => return configure_tcp(stream.into()),
                         Err(error) => failure = error,
                     }
                 }
@@ -99,6 +104,15 @@ impl NbdUrl {
             }
         }
     }
+}
+
+fn configure_tcp(socket: Socket) -> io::Result<Socket> {
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_keepalive(
+        &TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL),
+    )?;
+    socket.set_tcp_user_timeout(Some(SILENCE_MAX))?;
+    Ok(socket)
 }
 
 pub(crate) fn connect_unix(path: &Path, timeout: Duration) -> io::Result<Socket> {

@@ -22,6 +22,7 @@ use socket2::Socket;
 
 pub use self::chain::Chain;
 use self::process::Process;
+pub use self::process::tasks_needed;
 use super::file::HostFile;
 use super::nbd::{Files, NbdBackend, Options, Server, connect_unix};
 use crate::image::{Access, BlockFile as _, Disk, OpenError, OpenErrorKind, QemuFormat};
@@ -232,6 +233,10 @@ impl Server for Qemu {
         }
         image.inspect(|image| image.revoke_cache_id());
         Err(self.stopped_for.get().cloned().unwrap_or_else(|| self.process.describe_end()))
+    }
+
+    fn has_finished(&self, _has_timed_out: bool) -> bool {
+        self.process.wait(Duration::ZERO)
     }
 }
 

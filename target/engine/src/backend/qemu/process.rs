@@ -4,11 +4,12 @@ use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use tokio::sync::watch;
 
 use super::sys;
 use crate::backend::file::HostFile;
@@ -19,6 +20,19 @@ const PROGRAM: &str = "qemu-nbd";
 /// The maximum length of a line of QEMU's output, and the maximum number of lines that are logged.
 const LINE_LEN_MAX: u64 = 256 << 10;
 const LOGGED_LINES_MAX: usize = 100;
+
+/// The most tasks that one process needs: QEMU's pool of up to 64 I/O threads (`THREAD_POOL_MAX_THREADS_DEFAULT`),
+/// its main and RCU threads, and our supervisor, sender and receiver.
+const TASKS_MAX: u64 = 64 + 2 + 3;
+
+static TASKS_NEEDED: LazyLock<watch::Sender<u64>> = LazyLock::new(watch::Sender::default);
+
+/// Follows the number of tasks that the running `qemu-nbd` processes may need. QEMU aborts if it cannot start a
+/// thread.
+#[doc(hidden)]
+pub fn tasks_needed() -> watch::Receiver<u64> {
+    TASKS_NEEDED.subscribe()
+}
 
 /// Finds `qemu-nbd` in `PATH`.
 pub(super) fn program() -> io::Result<PathBuf> {
@@ -73,8 +87,10 @@ impl Process {
             match spawned {
                 Ok(child) => {
                     supervised.lock().pid = Some(Pid::from_child(&child));
+                    TASKS_NEEDED.send_modify(|tasks| *tasks += TASKS_MAX);
                     drop(report.send(Ok(())));
                     let end = supervised.supervise(child, &image);
+                    TASKS_NEEDED.send_modify(|tasks| *tasks -= TASKS_MAX);
                     // Drop the files only after the child has exited, because that releases the child's locks
                     // too.
                     drop(files);

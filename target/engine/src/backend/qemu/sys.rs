@@ -15,8 +15,8 @@ use rustix::io::{Errno, FdFlags, fcntl_setfd};
 use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
 
 /// Makes the child inherit `files` with the same descriptor numbers, and get SIGHUP when the thread that
-/// spawns it ends. SIGTERM is blocked in the child: a shutdown sends it to every process, and the child must
-/// keep running until our last flush.
+/// spawns it ends. SIGTERM and SIGABRT are blocked in the child: a shutdown and systemd's watchdog send them to
+/// every process, and the child must outlive this one. abort(3) still works.
 pub(super) fn bind_to_parent(command: &mut Command, files: Vec<Arc<File>>) {
     let parent = getpid();
     let prepare = move || {
@@ -25,6 +25,7 @@ pub(super) fn bind_to_parent(command: &mut Command, files: Vec<Arc<File>>) {
         unsafe {
             libc::sigemptyset(blocked.as_mut_ptr());
             libc::sigaddset(blocked.as_mut_ptr(), libc::SIGTERM);
+            libc::sigaddset(blocked.as_mut_ptr(), libc::SIGABRT);
             libc::sigprocmask(libc::SIG_SETMASK, blocked.as_ptr(), std::ptr::null_mut());
             // Under nohup, the child would inherit SIGHUP as ignored.
             libc::signal(libc::SIGHUP, libc::SIG_DFL);
