@@ -63,3 +63,8 @@ pub const MAX_VHDX_BAT_SCAN: u64 = 17 << 20;
 /// Memory for a decompressor's window. `xz -9` needs 64 MiB, and `zstd --ultra -22` or `--long` 128 MiB.
 #[cfg(feature = "decompress")]
 pub(crate) const DECOMPRESSION_WINDOW_MAX: u32 = 512 << 20;
+
+/// Bytes after the last member of a gzip or bzip2 file that are ignored, apart from zeros. Enough for
+/// metadata and a signature; more may be the rest of the image, behind a damaged header.
+#[cfg(feature = "decompress")]
+pub(crate) const TRAILER_LEN_MAX: u64 = 64 << 10;

@@ -94,11 +94,11 @@ fn extension_before_compression_suffix_must_match_format() {
     shell.assert_copy_refused("plain.gz", "specify its format");
     shell.converts("-f raw plain.gz");
     // A raw disk to which a guest wrote a gzip stream is not decompressed.
-    shell.assert_copy_refused("guest.img", "specify the format raw");
+    shell.assert_copy_refused("guest.img", "gzip with another extension");
     shell.ok(
         "lunkeep-target image convert -f raw guest.img g.raw; cmp -n $(wc -c < guest.img) guest.img g.raw",
     );
-    shell.assert_copy_refused("other.raw.xz", "gzip with another extension");
+    shell.converts("other.raw.xz");
 }
 
 #[test]
@@ -125,6 +125,11 @@ fn truncated_or_damaged_stream_is_refused() {
         // Append a second, truncated stream to the complete one.
         shell.ok(&format!("(cat {whole}; head -c 3 {whole}) > {name}"));
         shell.assert_copy_refused(&name, "truncated or damaged");
+        // A second stream with a damaged signature, or behind a gap, is not taken for a trailer.
+        for second in [format!("printf x; tail -c +2 {whole}"), format!("printf gap; {tool} < a.txt")] {
+            shell.ok(&format!("echo data > a.txt; (cat {whole}; {second}) > {name}"));
+            shell.assert_copy_refused(&name, "truncated or damaged");
+        }
         // Flip a bit in the data, and then one in the checksum or the footer.
         for from_end in [2000, 2] {
             shell.copy_prefix(&whole, &name, |len| len);

@@ -5,6 +5,7 @@ mod chains;
 mod commands;
 mod compressed;
 mod crashes;
+mod downloads;
 mod edits;
 mod families;
 mod flushes;

@@ -133,7 +133,8 @@ impl Shell {
 
 /// Extracts the commands that an error message suggests.
 pub(super) fn suggested_commands(error: &str) -> Vec<&str> {
-    let programs = ["lunkeep-target ", "qemu-img ", "tar "];
+    let programs =
+        ["lunkeep-target ", "qemu-img ", "tar ", "gzip ", "xz ", "zstd ", "bzip2 ", "lz4 ", "unzip ", "mv "];
     error
         .split('`')
         .skip(1)

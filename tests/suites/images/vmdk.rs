@@ -92,6 +92,7 @@ fn unsupported_vmdk_is_refused_with_reason() {
     fs::write(at("data"), [1; 1024]).unwrap();
     for (content, reason) in [
         (descriptor("RW 2 SESPARSE \"data\""), "SESPARSE"),
+        (descriptor("RW 2 VMFSSPARSE \"data\""), "qemu-img convert -f vmdk"),
         (descriptor("RW 2 SPARSE \"data\"\nRW 2 ZERO"), "not supported in a sparse image"),
         (descriptor("RW 2 SPARSE \"data\"\nencryption.keySafe=\"x\""), "encrypted"),
         (descriptor("encryption.keySafe=\"x\"\nRW 2 VMFS \"data\""), "encrypted"),

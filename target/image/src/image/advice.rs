@@ -24,8 +24,13 @@ fn serve(disk: &str) -> String {
 /// Suggests a file name for a VHDX copy of `path`. Appends `.vhdx` instead of replacing the extension: if an
 /// unrelated `NAME.vhdx` existed, the suggested command would serve that file instead of making a copy.
 fn copy_of(path: &Path) -> PathBuf {
+    with_suffix(path, "vhdx")
+}
+
+/// `path` with a further extension.
+pub(super) fn with_suffix(path: &Path, extension: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(".vhdx");
+    name.push(format!(".{extension}"));
     name.into()
 }
 
@@ -70,6 +75,12 @@ fn argument(path: &Path) -> String {
     shell(&if is_ambiguous { format!("./{text}") } else { text.into_owned() })
 }
 
+/// The command `program`, which may include options, applied to `files`.
+pub(super) fn command(program: &str, files: &[&Path]) -> String {
+    let files: Vec<_> = files.iter().map(|file| argument(file)).collect();
+    format!("`{program} {}`", files.join(" "))
+}
+
 /// Advice on using the image `inner`, which is packed in the compressed file or archive at `path`.
 pub(super) fn copy_container(path: &Path, inner: &Path) -> String {
     let copy = copy_of(path);
@@ -85,11 +96,14 @@ pub(super) fn copy_container(path: &Path, inner: &Path) -> String {
 
 /// Advice on converting an image that only QEMU can read. `name` is QEMU's name for the format.
 pub(super) fn convert_with_qemu(path: &Path, name: &str) -> String {
-    format!(
-        "convert it with `qemu-img convert -f {name} -O vhdx {} {}`",
-        argument(path),
-        argument(&copy_of(path))
-    )
+    let program = format!("qemu-img convert -f {name} -O vhdx");
+    format!("convert it with {}", command(&program, &[path, &copy_of(path)]))
+}
+
+/// Like [`convert_with_qemu`], for a driver that does not know the image's path. QEMU opens every file that
+/// an image names, so the image must be trusted.
+pub(super) fn convert_unnamed(name: &str) -> String {
+    format!("if you trust it, {}", convert_with_qemu(Path::new("IMAGE"), name))
 }
 
 /// The command that extracts `members` from a tar archive, or everything if `members` is empty. The command

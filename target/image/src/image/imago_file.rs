@@ -21,12 +21,20 @@ pub(super) struct ImagoFile {
     pub(super) len: u64,
     /// The file's name in error messages.
     label: String,
+    /// The offset of a byte, and the bits in it that read as zero.
+    hidden: Option<(u64, u8)>,
     helper: CommonStorageHelper,
 }
 
 impl ImagoFile {
     pub(super) fn new(file: Arc<dyn BlockFile>, label: impl Into<String>) -> io::Result<Self> {
-        Ok(Self { len: file.len()?, file, label: label.into(), helper: CommonStorageHelper::default() })
+        let helper = CommonStorageHelper::default();
+        Ok(Self { len: file.len()?, file, label: label.into(), hidden: None, helper })
+    }
+
+    /// Makes `bits` of the byte at `offset` read as zero.
+    pub(super) fn hide(&mut self, offset: u64, bits: u8) {
+        self.hidden = Some((offset, bits));
     }
 }
 
@@ -55,6 +63,12 @@ impl Storage for ImagoFile {
             past.fill(0);
             if !stored.is_empty() {
                 self.file.read_exact_at(stored, offset)?;
+            }
+            if let Some((at, bits)) = self.hidden
+                && let Some(byte) =
+                    at.checked_sub(offset).and_then(|at| stored.get_mut(usize::try_from(at).ok()?))
+            {
+                *byte &= !bits;
             }
             offset = offset.saturating_add(len as u64);
         }

@@ -33,7 +33,7 @@ use super::imago_disk::{ImagoDisk, SIZE_MAX, guarded};
 use super::imago_file::ImagoFile;
 use super::{
     Access, BlockFile, CheckReport, CreateError, CreateOptions, Disk, Environment, FileSize, Format,
-    ImageInfo, Lineage, OpenError, OpenErrorKind, ParentInfo, decide, padded_file,
+    ImageInfo, Lineage, OpenError, OpenErrorKind, ParentInfo, advice, decide, padded_file,
 };
 use crate::limits::MAX_CHAIN_DEPTH;
 
@@ -187,6 +187,7 @@ impl BackingFile {
                     "backing file",
                     format!("{name:?} has the format {format:?}, which is not supported"),
                 )
+                .advise(advice::convert_unnamed("qcow2"))
             })?,
             // Require a known file name extension instead of probing the content alone, because a guest can
             // write any header to a raw disk.
@@ -262,7 +263,8 @@ impl Header {
         }
         let version = be32(&bytes, 4);
         if !matches!(version, 2 | 3) {
-            return Err(unsupported("version", format!("{version}; only 2 and 3 are supported")));
+            let error = unsupported("version", format!("{version}; only 2 and 3 are supported"));
+            return Err(if version == 1 { error.advise(advice::convert_unnamed("qcow")) } else { error });
         }
         let features = if version == 3 { be64(&bytes, 72) } else { 0 };
         // Byte 104 is the compression type only if the header is long enough. Before QEMU 5.1, the header
@@ -346,14 +348,19 @@ impl Header {
     fn check_features(bytes: &[u8], features: u64) -> Result<(), OpenError> {
         let encryption = be32(bytes, 32);
         if encryption != 0 {
-            return Err(unsupported("encryption", format!("the content is encrypted (method {encryption})")));
+            return Err(unsupported("encryption", format!("the content is encrypted (method {encryption})"))
+                .advise(
+                    "decrypt it with `qemu-img convert --object secret,id=key,file=KEYFILE --image-opts \
+                 driver=qcow2,encrypt.key-secret=key,file.filename=IMAGE -O vhdx IMAGE.vhdx`",
+                ));
         }
         if features & CORRUPT != 0 {
             return Err(damaged("features", "the image is marked as corrupt".to_owned())
                 .advise("repair it with `qemu-img check -f qcow2 -r all IMAGE`"));
         }
         if features & EXTERNAL_DATA != 0 {
-            return Err(unsupported("features", "the image has an external data file"));
+            return Err(unsupported("features", "the image has an external data file")
+                .advise(advice::convert_unnamed("qcow2")));
         }
         let known = DIRTY | COMPRESSION | EXTENDED_L2;
         if features & !known != 0 {
@@ -381,7 +388,12 @@ pub fn open(
     header.check_readable()?;
     header.check_length(&*file, Tail::MayBeShort)?;
     let storage = file.storage();
-    let file = ImagoFile::new(file, "the image").map_err(|e| OpenError::io(Format::Qcow2, "file", e))?;
+    let mut file = ImagoFile::new(file, "the image").map_err(|e| OpenError::io(Format::Qcow2, "file", e))?;
+    // imago refuses the dirty bit, which a killed QEMU leaves. It marks only the reference counts as stale,
+    // and reading does not use them. The bit is in the last byte of the big-endian field.
+    if header.features & DIRTY != 0 {
+        file.hide(79, 1);
+    }
     let opened =
         guarded(|| Qcow2::<ImagoFile>::builder(file).backing(None).open(DenyImplicitOpenGate::default()));
     let inner = match opened {

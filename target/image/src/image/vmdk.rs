@@ -14,7 +14,7 @@ use imago::{FormatAccess, FormatDriverBuilder, Mapping, StorageOpenOptions};
 
 use super::imago_disk::{ImagoDisk, SIZE_MAX, guarded};
 use super::imago_file::ImagoFile;
-use super::{BlockFile, Disk, Lineage, MemoryFile, OpenError, OpenErrorKind};
+use super::{BlockFile, Disk, Lineage, MemoryFile, OpenError, OpenErrorKind, advice};
 
 /// The signature at the start of a descriptor file.
 pub(super) const SIGNATURE: &[u8] = b"# Disk DescriptorFile";
@@ -79,7 +79,11 @@ fn reduce(descriptor: &str) -> Result<Option<String>, String> {
                     Some("FLAT" | "ZERO") | None => reduced.push_str(line),
                     // `VMFS` is ESXi's name for a flat extent.
                     Some("VMFS") => reduced.push_str(&line.replacen("VMFS", "FLAT", 1)),
-                    Some("SPARSE" | "VMFSSPARSE") => needs_qemu = true,
+                    Some("SPARSE") => needs_qemu = true,
+                    Some(kind @ ("VMFSSPARSE" | "SESPARSE")) => {
+                        let advice = advice::convert_unnamed("vmdk");
+                        return Err(format!("ESXi snapshots ({kind}) are not supported; {advice}"));
+                    }
                     Some(kind) => return Err(format!("extents of type {kind:?} are not supported")),
                 }
             }

@@ -110,6 +110,9 @@ struct Named {
 enum UnpackError {
     #[error("cannot read its {} data, which may be truncated or damaged: {source}", container.name())]
     Read { container: Container, source: io::Error },
+    /// The container may be intact, and its own program can unpack it.
+    #[error("{reason}; unpack it with {command}")]
+    Unsupported { reason: String, command: String },
     #[error("cannot unpack it in {}: {source}", folder.display())]
     Write { folder: PathBuf, source: io::Error },
     #[error("it unpacks to more than {limit}; if that is expected, give a larger size with {option}")]
@@ -184,11 +187,16 @@ impl Request<'_> {
         name: &Path,
         is_unpacked: bool,
     ) -> Result<DiskFormat, OpenError> {
-        let error = match DiskFormat::decide(file, name, self.format, Access::ReadOnly) {
+        let (head, option) = (head_of(file).unwrap_or_default(), self.format_option);
+        // The format is that of the image inside, so it does not make the file around it a raw disk.
+        let is_wrapper =
+            content::has_other_compression(&head, name) || is_unpacked && content::is_named_tar(&head, name);
+        let format = self.format.filter(|_| !is_wrapper);
+        let error = match DiskFormat::decide(file, name, format, Access::ReadOnly) {
             Ok(format) => return Ok(format),
             Err(error) => error,
         };
-        let (head, option) = (head_of(file).unwrap_or_default(), self.format_option);
+        let unpack = format!("unpack it first, with {}", content::unpack_command(self.path));
         let specify = format!("specify its format with {option}FORMAT");
         // Replace the error's advice for an unpacked image, because the default advice would name a file that
         // does not exist.
@@ -205,8 +213,9 @@ impl Request<'_> {
             (OpenErrorKind::Unsupported, true) if content::is_tar(&head) => {
                 error.advise(format!("extract the image first, with {}", advice::extract(self.path, &[])))
             }
+            (OpenErrorKind::Unsupported, true) if content::is_packed(&head) => error.advise(unpack),
             (OpenErrorKind::Unsupported, true) => {
-                error.advise(format!("unpack it first; if it is a raw disk, specify {option}raw"))
+                error.advise(format!("{unpack}; if it is a raw disk, specify {option}raw"))
             }
             _ => error,
         })
@@ -252,7 +261,10 @@ impl Request<'_> {
         // Refuse a compressed descriptor: QEMU looks for extents next to the descriptor's path, and an
         // unpacked file has no path.
         if has_extents && !containers.is_empty() {
-            return Err(VolumeError::Reported("a VMDK descriptor must be decompressed first".into()));
+            let command = content::unpack_command(self.path);
+            return Err(VolumeError::Reported(format!(
+                "a VMDK descriptor must be decompressed first, with {command}"
+            )));
         }
         Ok(chain.serve(nbd::Options { access: Access::ReadOnly, logical_block: None })?)
     }

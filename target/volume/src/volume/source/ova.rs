@@ -26,10 +26,25 @@ fn invalid(reason: impl Into<String>) -> UnpackError {
     UnpackError::Ova(reason.into())
 }
 
+/// The error for an OVA at `path` that may be intact, but whose disk must be extracted by hand.
+fn unsupported(path: &Path, reason: impl Into<String>) -> UnpackError {
+    UnpackError::Unsupported { reason: reason.into(), command: advice::extract(path, &[]) }
+}
+
 /// A regular file in the archive.
 struct Member {
     name: String,
     data: Range<u64>,
+}
+
+/// Whether `tar --sparse` has left out the holes of this member. Its data is then not the file's content.
+fn is_sparse(entry: &mut tar::Entry<'_, Headers<'_>>) -> io::Result<bool> {
+    let kind = entry.header().entry_type();
+    if !kind.is_file() {
+        return Ok(kind.is_gnu_sparse());
+    }
+    let mut extensions = entry.pax_extensions()?.into_iter().flatten().flatten();
+    Ok(extensions.any(|extension| extension.key_bytes().starts_with(b"GNU.sparse.")))
 }
 
 /// Limits the bytes of tar headers that are read, because the tar library keeps long names and extended
@@ -62,17 +77,24 @@ impl Seek for Headers<'_> {
     }
 }
 
-struct Members(Vec<Member>);
+struct Members {
+    files: Vec<Member>,
+    /// Whether there are also sparse members, which cannot be read.
+    has_sparse: bool,
+}
 
 impl Members {
     fn read(file: &dyn BlockFile) -> io::Result<Self> {
         let (at, end) = (Cell::new(0), file.len()?);
         let headers = Headers { section: Section { file, at: &at, end }, allowed: OVA_METADATA_LEN_MAX };
         let (mut archive, mut members) = (tar::Archive::new(headers), Vec::new());
+        let mut has_sparse = false;
         for entry in archive.entries_with_seek()? {
-            let entry = entry?;
+            let mut entry = entry?;
             let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-            if entry.header().entry_type().is_file() {
+            if is_sparse(&mut entry)? {
+                has_sparse = true;
+            } else if entry.header().entry_type().is_file() {
                 let data = entry.raw_file_position()..entry.raw_file_position().saturating_add(entry.size());
                 if data.end > end {
                     return Err(io::Error::other(format!("the archive ends within {name:?}")));
@@ -83,23 +105,28 @@ impl Members {
                 members.push(Member { name, data });
             }
         }
-        Ok(Self(members))
+        Ok(Self { files: members, has_sparse })
     }
 
     /// The member that the descriptor or the manifest calls `name`. If several have that name, the last one
-    /// wins, as with `tar`.
+    /// wins, as with `tar`. Names are relative to the descriptor's directory, or to the top of the archive.
     fn find(&self, name: &str) -> Result<&Member, UnpackError> {
-        let named = |name: &str| {
-            self.0
+        let folder = self.first("ovf").and_then(|descriptor| descriptor.name.rsplit_once('/'));
+        let exactly = |name: &str| {
+            self.files
                 .iter()
                 .rfind(|member| member.name.trim_start_matches("./") == name.trim_start_matches("./"))
+        };
+        let named = |name: &str| {
+            let beside = |(folder, _)| exactly(&format!("{folder}/{}", name.trim_start_matches("./")));
+            folder.and_then(beside).or_else(|| exactly(name))
         };
         let found = named(name).or_else(|| named(&percent_decode_str(name).decode_utf8_lossy()));
         found.ok_or_else(|| invalid(format!("the OVA lacks {name:?} as a regular file; it may be truncated")))
     }
 
-    /// The content of the first member with this extension.
-    fn text(&self, file: &dyn BlockFile, extension: &str) -> Result<Option<String>, UnpackError> {
+    /// The first member with this extension.
+    fn first(&self, extension: &str) -> Option<&Member> {
         let is_it = |member: &&Member| {
             let path = Path::new(&member.name);
             // Skip `._NAME` members, in which macOS stores the attributes of the file `NAME`.
@@ -107,7 +134,12 @@ impl Members {
                 path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"._"));
             !is_attributes && path.extension().is_some_and(|found| found.eq_ignore_ascii_case(extension))
         };
-        let Some(Member { name, data }) = self.0.iter().find(is_it) else { return Ok(None) };
+        self.files.iter().find(is_it)
+    }
+
+    /// The content of the first member with this extension.
+    fn text(&self, file: &dyn BlockFile, extension: &str) -> Result<Option<String>, UnpackError> {
+        let Some(Member { name, data }) = self.first(extension) else { return Ok(None) };
         if data.end - data.start > OVA_METADATA_LEN_MAX {
             return Err(invalid(format!("{name:?} in the OVA is too long")));
         }
@@ -144,7 +176,7 @@ struct Expected {
 }
 
 impl Expected {
-    fn parse(line: &str, members: &Members) -> Result<Self, UnpackError> {
+    fn parse(line: &str, members: &Members, path: &Path) -> Result<Self, UnpackError> {
         let parts = || {
             let (algorithm, rest) = line.split_once('(')?;
             let (name, digest) = rest.rsplit_once(')')?;
@@ -160,10 +192,13 @@ impl Expected {
             Some((name, hash, digest))
         };
         let (name, hash, digest) = parts().ok_or_else(|| {
-            invalid(format!(
-                "the OVA's manifest has a line that is no SHA1, SHA256 or SHA512 digest: {:?}",
-                line.chars().take(200).collect::<String>()
-            ))
+            unsupported(
+                path,
+                format!(
+                    "the OVA's manifest has a line that is no SHA1, SHA256 or SHA512 digest: {:?}",
+                    line.chars().take(200).collect::<String>()
+                ),
+            )
         })?;
         Ok(Self { name: name.into(), data: members.find(name)?.data.clone(), hash, digest })
     }
@@ -186,10 +221,13 @@ impl Appliance {
     /// Reads the metadata of the OVA in `file`, which the user knows as `path`.
     pub(super) fn read(file: &dyn BlockFile, path: &Path) -> Result<Self, UnpackError> {
         let members = Members::read(file).map_err(unreadable)?;
+        if members.has_sparse {
+            return Err(unsupported(path, "the OVA stores sparse files, which is not supported"));
+        }
         let descriptor =
-            members.text(file, "ovf")?.ok_or_else(|| invalid("the OVA has no .ovf descriptor"))?;
+            members.text(file, "ovf")?.ok_or_else(|| unsupported(path, "the OVA has no .ovf descriptor"))?;
         let descriptor = Document::parse(&descriptor)
-            .map_err(|error| invalid(format!("the OVA's descriptor: {error}")))?;
+            .map_err(|error| unsupported(path, format!("the OVA's descriptor: {error}")))?;
         let elements = |name| descriptor.descendants().filter(move |node| node.tag_name().name() == name);
         if elements("Disk").any(|disk| attribute(disk, "parentRef").is_some_and(|parent| !parent.is_empty()))
         {
@@ -206,9 +244,10 @@ impl Appliance {
                 return Err(invalid(format!("the OVA's descriptor has no file for the disk {id:?}")));
             };
             if attribute(reference, "chunkSize").is_some() {
-                return Err(invalid(format!(
-                    "the OVA has split {name:?} into chunks, which is not supported"
-                )));
+                return Err(unsupported(
+                    path,
+                    format!("the OVA has split {name:?} into chunks, which must be joined with `cat`"),
+                ));
             }
             let member = members.find(name)?;
             // Check the declared size only if there is no manifest, whose digests are more reliable.
@@ -235,7 +274,11 @@ impl Appliance {
         let mut manifest: Vec<Expected> = Vec::new();
         if let Some(text) = checksums {
             for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
-                let expected = Expected::parse(line, &members)?;
+                let expected = Expected::parse(line, &members, path)?;
+                // Skip a manifest's digest of itself, which cannot be right. `sha256sum * > NAME.mf` writes one.
+                if members.first("mf").is_some_and(|own| own.data == expected.data) {
+                    continue;
+                }
                 // Each digest costs a pass over the member, so allow only as many as there are algorithms.
                 if manifest.iter().filter(|other| other.data == expected.data).count() == 3 {
                     return Err(invalid(format!(
@@ -246,7 +289,10 @@ impl Appliance {
                 manifest.push(expected);
             }
             if manifest.iter().all(|expected| expected.data != disk.data) {
-                return Err(invalid(format!("the OVA's manifest has no digest of {:?}", disk.name)));
+                return Err(unsupported(
+                    path,
+                    format!("the OVA's manifest has no digest of {:?}", disk.name),
+                ));
             }
         }
         let suffix =

@@ -9,7 +9,7 @@ use lunkeep_common::config::size;
 
 use super::{Named, Progress, Report, Request, Space, UnpackError, ova};
 use crate::backend::file::HostFile;
-use crate::image::content::Container;
+use crate::image::content::{self, Container};
 use crate::image::copy::data_runs;
 use crate::image::decompress;
 use crate::image::{Access, BlockFile, Format, MemoryFile};
@@ -73,6 +73,17 @@ pub(super) fn stream(
 }
 
 impl Request<'_> {
+    /// Keeps a decompressor's limits from being reported as damage.
+    fn explain(&self, error: UnpackError) -> UnpackError {
+        match error {
+            UnpackError::Read { container, source } if source.kind() == io::ErrorKind::Unsupported => {
+                let reason = format!("cannot read its {} data: {source}", container.name());
+                UnpackError::Unsupported { reason, command: content::unpack_command(self.path) }
+            }
+            error => error,
+        }
+    }
+
     /// Checks for the errors that can be found without unpacking all of `outer`.
     pub(super) fn preview(&self, container: Container, outer: &Named) -> Result<(), UnpackError> {
         if container == Container::Ova {
@@ -82,12 +93,12 @@ impl Request<'_> {
         let input = Section { file: &outer.file, at: &Cell::new(0), end: outer.file.len().map_err(failed)? };
         let mut head = [0; 512];
         fill(&mut decompress::reader(container, BufReader::new(Box::new(input))), &mut head)
-            .map_err(failed)?;
+            .map_err(|source| self.explain(failed(source)))?;
         // If the file extension implies a raw image, check now that the content agrees: cloud images are
         // often qcow2 files named .img. Skip other extensions, for which the format may depend on a VHD
-        // footer that has not been read yet.
+        // footer that has not been read yet. A tar archive would be refused after unpacking.
         let name = Container::inner(&outer.name);
-        if Format::of_extension(&name) == Some(Format::Raw) {
+        if Format::of_extension(&name) == Some(Format::Raw) || content::is_named_tar(&head, &name) {
             let start = MemoryFile::with_len(1 << 20);
             start.write_all_at(&head, 0).map_err(failed)?;
             self.identify(&start, &name, true).map_err(|error| UnpackError::Content(error.into()))?;
@@ -127,7 +138,8 @@ impl Request<'_> {
             }
             len += chunk.len() as u64;
             Ok(())
-        })?;
+        })
+        .map_err(|error| self.explain(error))?;
         // Only a sync reports a failed writeback, whose pages would later read as zeros.
         file.set_len(len).and_then(|()| file.sync_data()).map_err(failed)?;
         let file =
