@@ -19,8 +19,8 @@ use crate::backend::pool::Pool;
 use crate::backend::{Backend, Buffer, Completer, Request};
 use crate::image::{BlockStatus, DiskError, Geometry};
 
-/// Maximum number of objects that one block status request looks at. Without the feature `fast-diff` each
-/// costs a round trip.
+/// Maximum number of objects that one block status request looks at. Without the feature `fast-diff`, or on a
+/// read-only LUN, each costs a round trip.
 const STATUS_OBJECTS_MAX: u64 = 256;
 
 /// An open image. Dropping it blocks until all requests have completed, and releases the lock.
@@ -423,8 +423,10 @@ impl Backend for Image {
         let window = (STATUS_OBJECTS_MAX * u64::from(self.geometry.allocation_unit)).next_multiple_of(period);
         let end = (offset + len).min(start.saturating_add(window));
         let query_end = end.next_multiple_of(period).min(self.size.load(Ordering::Relaxed)).max(end);
+        // A read-only LUN must not take the exclusive lock, so it asks the OSDs about each object.
+        let use_map = !self.geometry.read_only || self.rbd.is_read_only;
         self.threads.run(move || {
-            let allocated = rbd.allocated(start, query_end - start).map_err(read_error)?;
+            let allocated = rbd.allocated(start, query_end - start, use_map).map_err(read_error)?;
             let (status, end) = first_run(offset..end, allocated, period);
             Ok((status, end - offset))
         })

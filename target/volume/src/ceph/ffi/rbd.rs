@@ -81,6 +81,8 @@ pub(in super::super) struct OpenImage {
     // `handle` must be declared first, because dropping `closer` waits until the handle has been dropped.
     handle: Arc<Handle>,
     closer: Closer,
+    /// Whether librbd opened the image read-only, and so never takes its exclusive lock.
+    pub(in super::super) is_read_only: bool,
 }
 
 struct Closer {
@@ -114,6 +116,7 @@ impl OpenImage {
         let mut image = Self {
             handle: Arc::new(Handle { api, raw, _alive: alive }),
             closer: Closer { io, raw, handle_dropped, updates, update_watch: None },
+            is_read_only: matches!(which, Open::NameReadOnly(_)),
         };
         let (counter, mut watch) = (Arc::as_ptr(&image.closer.updates).cast_mut().cast(), 0);
         // SAFETY: the image is open, and `Closer` keeps the counter alive until it has removed the watch.
@@ -284,12 +287,30 @@ impl Handle {
     }
 
     /// The parts of a range whose objects exist in the image or a parent, in any order.
-    pub(in super::super) fn allocated(&self, offset: u64, len: u64) -> Result<Vec<Range<u64>>> {
+    ///
+    /// With `use_map`, librbd answers from the object map if the image has `fast-diff`. Since Ceph 16.2.15 it
+    /// then acquires a free exclusive lock, and keeps it, unless the image was opened read-only.
+    pub(in super::super) fn allocated(
+        &self,
+        offset: u64,
+        len: u64,
+        use_map: bool,
+    ) -> Result<Vec<Range<u64>>> {
+        let whole_object = use_map.into();
         let extents = Mutex::new(Vec::<Range<u64>>::new());
         let argument = (&raw const extents).cast_mut().cast();
         // SAFETY: the handle is live, and the callback runs only during the call.
         check(unsafe {
-            (self.api.rbd_diff_iterate2)(self.raw.0, null(), offset, len, 1, 1, on_extent, argument)
+            (self.api.rbd_diff_iterate2)(
+                self.raw.0,
+                null(),
+                offset,
+                len,
+                1,
+                whole_object,
+                on_extent,
+                argument,
+            )
         })?;
         Ok(extents.into_inner().unwrap_or_else(PoisonError::into_inner))
     }

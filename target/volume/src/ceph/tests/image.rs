@@ -145,7 +145,25 @@ fn block_status_finds_all_data() {
         // A range that is zeroed without unmapping must be reported as mapped.
         clone.write_zeroes(0, 4096, false).wait().unwrap();
         assert_eq!(runs(&clone, 0), [&[(Mapped, period)], &expected[..]].concat(), "{options}");
+
+        // A read-only LUN gets its answers without the object map.
+        for image in [&image, &clone] {
+            let read_only = lab.client().attach_image(&image.id(), 512, true).unwrap();
+            assert_eq!(runs(&read_only, 0), runs(image, 0), "{options}");
+        }
     }
+}
+
+#[test]
+fn block_status_of_read_only_lun_leaves_exclusive_lock_free() {
+    let Some(lab) = Lab::shared() else { return };
+    let image = create(&lab, "--size 8M");
+    write(&image, OBJECT, &[1; 512]);
+    let id = image.id();
+    drop(image);
+    let image = lab.client().attach_image(&id, 512, true).unwrap();
+    assert_eq!(runs(&image, 0), [(Deallocated, OBJECT), (Mapped, 2 * OBJECT)]);
+    assert_eq!(lab.json("rbd", "lock ls ~/disk"), serde_json::json!([]));
 }
 
 #[test]
