@@ -1,7 +1,10 @@
 //! Options of network file systems that weaken flushes or locks.
 
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+
 use procfs::process::{MountInfo, Process};
-use rustix::fs::{AtFlags, NFS_SUPER_MAGIC, StatxFlags, fstatfs, statx};
+use rustix::fs::{NFS_SUPER_MAGIC, fstatfs};
 
 use super::HostFile;
 
@@ -23,9 +26,14 @@ pub fn hazard(file: &HostFile) -> Option<Hazard> {
     if ![NFS_SUPER_MAGIC.into(), 0xff53_4d42, 0xfe53_4d42].contains(&kind) {
         return None;
     }
-    let id = statx(&*file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID).ok()?.stx_mnt_id;
-    let mounts = Process::myself().ok()?.mountinfo().ok()?;
-    hazard_of(mounts.iter().find(|mount| u64::try_from(mount.mnt_id) == Ok(id))?)
+    hazard_of(&mount_of(&file)?)
+}
+
+/// Finds the mount through fdinfo, which has had its ID since Linux 3.15. statx(2) has it only since 5.8.
+fn mount_of(file: &File) -> Option<MountInfo> {
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
+    let id: i32 = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim().parse().ok()?;
+    Process::myself().ok()?.mountinfo().ok()?.into_iter().find(|mount| mount.mnt_id == id)
 }
 
 fn hazard_of(MountInfo { super_options: options, .. }: &MountInfo) -> Option<Hazard> {
@@ -39,6 +47,12 @@ fn hazard_of(MountInfo { super_options: options, .. }: &MountInfo) -> Option<Haz
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mount_of_an_open_file_is_found() {
+        let mount = mount_of(&File::open("/proc/self/status").unwrap()).unwrap();
+        assert_eq!((&*mount.fs_type, mount.mount_point.to_str()), ("proc", Some("/proc")));
+    }
 
     #[test]
     fn unsafe_nfs_and_smb_mount_options_are_detected() {
