@@ -182,6 +182,7 @@ impl Console {
 }
 
 pub(super) fn run(BackupArgs { json, command }: &BackupArgs) -> Exit {
+    super::serve::raise_open_files();
     let console = Console::new(*json);
     let observer: Observer<'_> = &|step, done, total| console.progress(step, done, total);
     let done = match command {

@@ -56,6 +56,7 @@ enum Command {
 /// Runs an `image` command, and prints any error.
 #[must_use]
 pub fn run(args: &ImageArgs) -> ExitCode {
+    super::serve::raise_open_files();
     let ended = match &args.command {
         Command::Create(args) => long(args, create::create),
         Command::Info(args) => info::run(args),

@@ -300,3 +300,34 @@ fn damaged_backup_is_not_used_as_base() {
     assert_eq!(snapshots(&target).len(), 1);
     target.stop();
 }
+
+#[test]
+fn backup_create_needs_no_more_open_files_than_the_server() {
+    if !foreign::available(&["prlimit"]) {
+        return;
+    }
+    let folder = Folder::new();
+    PROGRAMS.target_in(&folder, "image create --size 1M golden.vhd").expect_success();
+    for _ in 0..9 {
+        PROGRAMS.target_in(&folder, "image snapshot golden.vhd").expect_success();
+    }
+    let disks: Vec<_> = (0..12).map(|n| format!("d{n}.vhd,from=golden.vhd")).collect();
+    let target = serve(&folder, &Vec::from_iter(disks.iter().map(String::as_str)));
+    let limited = |limit: &str| {
+        let mut command = foreign::command("prlimit");
+        command.args([&format!("--nofile={limit}"), PROGRAMS.target, "backup", "create", "--json", "dir"]);
+        process::run(command.args(["--socket", &target.socket()]).current_dir(folder.path()), TIMEOUT)
+    };
+    // The 12 chains have 132 files, but only 22 different ones. The soft limit alone would not be enough.
+    limited("16:80").expect_success();
+    // A lack of files is reported at once, and is neither a merge nor a reason for a full backup.
+    let incremental = (20..80).step_by(5).map(|limit| limited(&limit.to_string())).find(|outcome| {
+        if !outcome.success() {
+            assert_fails(outcome, "raise the limit of open files");
+        }
+        outcome.success()
+    });
+    assert_eq!(modes(&serde_json::from_str(&incremental.unwrap().stdout).unwrap()), ["incremental"; 12]);
+    assert_fails(&limited("20"), "raise the limit of open files");
+    target.stop();
+}

@@ -1,11 +1,13 @@
 //! Copies the frozen LUNs of a server into a new backup.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
 use serde::Serialize;
 
 use super::Observer;
@@ -73,17 +75,32 @@ pub fn create(
     observer: Observer<'_>,
 ) -> Result<Created, BackupError> {
     let Frozen { created, config, luns, notes } = frozen;
-    let add = || {
+    let add = || -> Result<_, BackupError> {
         // Open all sources before copying any, so that their file locks keep the snapshots from being
         // deleted.
-        let sources: Vec<_> = luns.iter().map(|lun| Source::open(lun, observer)).collect::<Result<_, _>>()?;
+        // LUNs with the same oldest ancestor share their open parents, as they do in the server.
+        let mut families = BTreeMap::<_, Arc<ParentFolders>>::new();
+        let sources = luns.iter().map(|lun| {
+            let parents = families.entry(lun.parents.last().unwrap_or(&lun.path)).or_default();
+            Source::open(lun, parents.clone(), observer)
+        });
+        let sources: Vec<_> = sources.collect::<Result<_, _>>()?;
         let number = directory.next_number()?;
         let copies = sources.into_iter().map(|source| source.copy(directory, number, full, observer));
         let (saved, luns) = copies.collect::<Result<(Vec<_>, Vec<_>), _>>()?;
         directory.add(Manifest { number, created, config, luns: saved })?;
         Ok(Created { number, created, luns, notes })
     };
-    add().inspect_err(|_| drop(directory.remove_garbage()))
+    add().inspect_err(|_| drop(directory.remove_garbage())).map_err(|error| match lacks_files(&error) {
+        true => BackupError::OpenFiles(error.into()),
+        false => error,
+    })
+}
+
+/// Whether `error` is a lack of file descriptors. The search for a parent keeps only the text of its errors.
+fn lacks_files(error: &dyn ToString) -> bool {
+    let text = error.to_string();
+    [Errno::MFILE, Errno::NFILE].iter().any(|errno| text.contains(&errno.to_string()))
 }
 
 /// A `FrozenLun` whose image is open for copying.
@@ -104,13 +121,19 @@ struct Base {
 }
 
 impl<'a> Source<'a> {
-    fn open(lun: &'a FrozenLun, observer: Observer<'_>) -> Result<Self, BackupError> {
-        let (path, parents) = (&lun.path, Arc::<ParentFolders>::default());
+    fn open(
+        lun: &'a FrozenLun,
+        parents: Arc<ParentFolders>,
+        observer: Observer<'_>,
+    ) -> Result<Self, BackupError> {
+        let path = &lun.path;
         lun.parents.iter().for_each(|parent| parents.allow_golden(parent));
         let format: Format = lun.format.parse().map_err(at::<String>(path))?;
         let is_locked = |error: &ImageError| match error {
             ImageError::File(HostFileError::InUse { .. } | HostFileError::Replaced { .. }) => true,
-            ImageError::Open { source, .. } => source.kind() == OpenErrorKind::ParentNeeded,
+            ImageError::Open { source, .. } => {
+                source.kind() == OpenErrorKind::ParentNeeded && !lacks_files(source)
+            }
             _ => false,
         };
         let deadline = Instant::now() + LOCK_TIMEOUT;
@@ -156,6 +179,12 @@ impl<'a> Source<'a> {
         let FrozenLun { disk, layer, .. } = self.lun;
         let base = if full { Err("--full was given".into()) } else { self.base(directory, observer) };
         let path = directory.image_path(number, &disk.name);
+        // A lack of descriptors says nothing about the earlier backup, and is no reason for a full one.
+        if let Err(reason) = &base
+            && lacks_files(reason)
+        {
+            return Err(at(&path)(io::Error::from(Errno::MFILE)));
+        }
         let new = NewImage::begin(&path)?;
         new.format(disk, base.as_ref().ok().map(|base| &base.image))?;
         let (mode, scope) = match &base {
@@ -192,7 +221,7 @@ impl<'a> Source<'a> {
             return Err(format!("the chain of backup {number} has reached {MAX_CHAIN_DEPTH} files"));
         }
         let layers = self.lun.layer.as_ref().map(|_| {
-            let layers = old.layer.as_ref().and_then(|layer| self.layers_above(layer));
+            let layers = old.layer.as_ref().map_or(Ok(None), |layer| self.layers_above(layer))?;
             layers.ok_or_else(|| format!("it is no longer based on the snapshot of backup {number}"))
         });
         let layers = layers.transpose()?;
@@ -202,10 +231,13 @@ impl<'a> Source<'a> {
     }
 
     /// Opens the files of the source's chain that are newer than `base`, starting with the source itself.
-    fn layers_above(&self, base: &Layer) -> Option<Vec<Arc<dyn Disk>>> {
+    /// `None` if `base` is not in the chain.
+    fn layers_above(&self, base: &Layer) -> Result<Option<Vec<Arc<dyn Disk>>>, String> {
         let OpenImage { format, disk, file } = &self.image;
         let content: Arc<dyn BlockFile> = file.clone();
-        let (ancestors, _) = chain::ancestors(*format, &content, &self.parents.lineage(file).ok()?);
+        let unreadable = |error: &dyn ToString| format!("its chain cannot be read: {}", error.to_string());
+        let lineage = self.parents.lineage(file).map_err(|error| unreadable(&error))?;
+        let (ancestors, broken) = chain::ancestors(*format, &content, &lineage);
         // Match the snapshot's name as well as its UUID. A modified copy of a VHD or a partly merged parent
         // can have the same UUID as `base`, but not the same name.
         let is_base = |member: &chain::Member| {
@@ -214,11 +246,15 @@ impl<'a> Source<'a> {
                     .file_name()
                     .is_some_and(|name| name.to_string_lossy().split('.').any(|part| part == base.snapshot))
         };
-        let between = ancestors.get(..ancestors.iter().position(is_base)?)?;
-        let open = |member: &chain::Member| {
-            image::open(member.label.as_ref(), *format, None, &self.parents).ok().map(|open| open.disk)
+        let Some(depth) = ancestors.iter().position(is_base) else {
+            return broken.map_or(Ok(None), |error| Err(unreadable(&error)));
         };
-        std::iter::once(Some(disk.clone())).chain(between.iter().map(open)).collect()
+        let open = |member: &chain::Member| {
+            let opened = image::open(member.label.as_ref(), *format, None, &self.parents);
+            opened.map(|open| open.disk).map_err(|error| unreadable(&error))
+        };
+        let between = ancestors.iter().take(depth).map(open);
+        std::iter::once(Ok(disk.clone())).chain(between).collect::<Result<_, _>>().map(Some)
     }
 }
 

@@ -52,6 +52,8 @@ pub enum BackupError {
          restore a copy with --new-identities. --force restores it anyway, for use once that server no longer serves it"
     )]
     StillServed(String),
+    #[error("{0}; raise the limit of open files (LimitNOFILE, --ulimit nofile, ulimit -n)")]
+    OpenFiles(Box<Self>),
     #[error("interrupted")]
     Interrupted,
 }
