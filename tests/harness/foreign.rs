@@ -1,6 +1,7 @@
 //! External programs: QEMU, libiscsi's tools, tgt. `tests/run` installs them; if one is missing, the test is
 //! reported as skipped.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -13,13 +14,17 @@ pub fn root() -> &'static Path {
 
 /// Finds `program` among the tools that `tests/run` unpacked, in `PATH`, or in an sbin directory.
 pub fn find(program: &str) -> Option<PathBuf> {
-    let unpacked = root().join(".build/tools/bin");
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::iter::once(unpacked)
-        .chain(std::env::split_paths(&path))
+    std::env::split_paths(&path())
         .chain(["/usr/sbin".into(), "/sbin".into()])
         .map(|folder| folder.join(program))
         .find(|candidate| candidate.is_file())
+}
+
+/// `PATH` for a program that starts others: with the tools that `tests/run` unpacked.
+pub fn path() -> OsString {
+    let mut path = root().join(".build/tools/bin:").into_os_string();
+    path.push(std::env::var_os("PATH").unwrap_or_default());
+    path
 }
 
 /// Whether all `programs` are installed; if not, the running test is reported as skipped.

@@ -22,7 +22,7 @@ use super::target::{Folder, Programs, Target};
 
 use capture::Capture;
 pub use guest::{Guest, Said};
-pub use qemu::host;
+pub use qemu::{has_guest, host};
 
 /// The name of the target that [`Lab::serve`] serves; guests know it as `$IQN`.
 pub const IQN: &str = "iqn.2026-11.org.example:lab";
@@ -92,6 +92,7 @@ impl Lab {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "nsenter"]);
         command.arg(format!("--net=/proc/{}/ns/net", self.holder.id())).arg(program);
+        command.env("PATH", foreign::path());
         command
     }
 
@@ -150,7 +151,11 @@ impl Lab {
         let mut command = self.command(script("boot"));
         command.arg(&self.image).arg(number.to_string()).arg(folder).arg(format!("IQN={IQN}"));
         command.args(variables.iter().map(|(name, value)| format!("{name}={value}")));
-        Guest::start(&mut command, number).ready()
+        let mut guest = Guest::start(&mut command, number).ready();
+        if variables.contains(&("KERNEL", "debian")) {
+            guest.run(qemu::JOIN);
+        }
+        guest
     }
 
     /// Cuts guest `number` off one network (`'a'`, `'b'`, or `'m'` for the cluster's), as a pulled cable

@@ -1,7 +1,7 @@
 //! Runs scripts in a guest over its serial line.
 //!
-//! A script is sent as one line to the guest's agent (`tests/lab/guest/init`), which replies with the
-//! script's output and a line with its exit code. Scripts run one at a time; background processes keep
+//! A script is sent as one line to the guest's agent (`files/agent.sh` of `lunkeep-lab`), which replies with
+//! the script's output and its exit code. Scripts run one at a time; background processes keep
 //! running during later ones.
 
 use std::io::Write as _;
@@ -83,7 +83,7 @@ impl Guest {
     #[track_caller]
     pub fn begin(&mut self, script: &str) {
         self.scripts += 1;
-        let line = format!("{} {}\n", self.scripts, base64(script.as_bytes()));
+        let line = format!("{} 0 0 {}\n", self.scripts, base64(script.as_bytes()));
         assert!(line.len() < 4000, "a script of {} bytes", script.len());
         let input = self.input.as_mut().expect("the guest runs");
         input.write_all(line.as_bytes()).unwrap_or_else(|error| panic!("{error}: {}", self.daemon));
@@ -114,14 +114,15 @@ impl Guest {
             let before = heard;
             said = self.daemon.find_output(limit, |lines| {
                 heard = Some(lines.len());
-                let (end, code) = lines
+                let (end, (last, code)) = lines
                     .iter()
                     .enumerate()
                     .rev()
-                    .find_map(|(at, line)| Some((at, line.strip_prefix(&to)?)))?;
+                    .find_map(|(at, line)| Some((at, line.split_once(&to)?)))?;
                 let begin = lines.iter().position(|line| line.contains(&from))? + 1;
                 let code = code.trim().parse().ok()?;
-                Some(Said { code, text: lines[begin..end].join("\n").trim_end().to_owned() })
+                let text = lines[begin..end].iter().map(String::as_str).chain([last]).collect::<Vec<_>>();
+                Some(Said { code, text: text.join("\n").trim_end().to_owned() })
             });
             if said.is_some() || heard == before {
                 break;

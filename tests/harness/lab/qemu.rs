@@ -6,7 +6,7 @@ use std::process::Command;
 
 use super::{A, Guest, IQN, Lab, script};
 use crate::process::{TIMEOUT, run};
-use crate::report;
+use crate::{foreign, report};
 
 /// Sends one command to QEMU's monitor at port `$0`, which responds once the machine and its disks are set
 /// up.
@@ -18,9 +18,34 @@ const MONITOR: &str = "until { exec 3<>/dev/tcp/127.0.0.1/$0; } 2>/dev/null; do 
 /// The QEMU command line that `claim` runs. QEMU is killed when the `claim` process dies. The CHS geometry is
 /// explicit because QEMU would otherwise read the disk to guess it, even while waiting for an incoming
 /// migration.
-const CLAIMED: &str = "exec setpriv --pdeathsig KILL \"$0\" \"$1\" /sbin/init -m 128M $2 \\
+const CLAIMED: &str = "exec setpriv --pdeathsig KILL \"$0\" rw -m 128M $1 \\
     -drive \"if=none,id=disk,driver=raw,file.driver=nbd,file.server.type=unix,file.server.path=$NBD_SOCKET\" \\
     -device virtio-blk-pci,drive=disk,cyls=130,heads=16,secs=63";
+
+/// Gives the guest of `lunkeep-lab` the lab's files from its second disk, and the lab's network.
+pub(super) const JOIN: &str = "mkdir /lab
+    tar -xf /dev/vdb -C /lab
+    /lab/start &>/dev/console
+    echo 'export PATH=/lab:$PATH LANG=C; . /lab/lib' >/run/lab/env";
+
+/// Whether `lunkeep-lab` can boot its default guest; if not, the test is reported as skipped.
+pub fn has_guest() -> bool {
+    let mut build = Command::new("python3");
+    build.args(["-B", "-m", "lunkeep.lab", "build"]);
+    can_boot(build.env("PYTHONPATH", foreign::root().join("packaging/python/src")))
+}
+
+/// Whether QEMU is there, and the guest that `build` makes.
+fn can_boot(build: &mut Command) -> bool {
+    if !foreign::available(&["python3", "qemu-system-x86_64"]) {
+        return false;
+    }
+    let built = run(build.arg("--check"), TIMEOUT).success();
+    if !built {
+        report::skip("", "the guest for QEMU has not been built; tests/run builds it");
+    }
+    built
+}
 
 /// The initiator name of the QEMU on host `number`.
 pub fn host(number: u32) -> String {
@@ -30,11 +55,7 @@ pub fn host(number: u32) -> String {
 impl Lab {
     /// Whether QEMU guests can run; if not, the test is reported as skipped.
     pub fn has_qemu(&self) -> bool {
-        let outcome = run(Command::new(script("build-qemu")).arg("--check"), TIMEOUT);
-        if !outcome.success() {
-            report::skip("", outcome.stderr.trim());
-        }
-        outcome.success()
+        can_boot(&mut Command::new(script("build-guest")))
     }
 
     /// Makes the root disk of a guest for [`Lab::boot_from_lun`], a raw image.
@@ -47,11 +68,9 @@ impl Lab {
     /// Boots a guest at host `number` whose root disk is LUN 0 of [`IQN`]. `prepare` runs when QEMU has
     /// logged in, before the guest's first instruction.
     pub fn boot_from_lun(&self, number: u32, prepare: impl FnOnce()) -> Guest {
-        let folder = self.folder.file(&format!("host{number}"));
-        std::fs::create_dir_all(&folder).expect("a folder for a guest");
         let port = 5500 + number;
         let mut command = self.command(script("qemu"));
-        command.arg(folder).args(["/sbin/init", "-S", "-m", "128M"]);
+        command.args(["rw", "-S", "-m", "128M"]);
         command.args(["-monitor", &format!("tcp:127.0.0.1:{port},server=on,wait=off")]);
         command.args(["-iscsi", &format!("initiator-name={}", host(number))]);
         command.args(["-drive", &format!("file=iscsi://{A}/{IQN}/0,format=raw,if=virtio")]);
@@ -71,7 +90,7 @@ impl Lab {
         let mut command = self.command(self.programs.initiator);
         command.args(["claim", &format!("iscsi://{A}/{IQN}/0"), "--node", &number.to_string(), "--state"]);
         command.arg(folder.join("state")).args(claim).args(["--", "sh", "-c", CLAIMED]);
-        Guest::start(command.arg(script("qemu")).arg(folder).arg(more), number)
+        Guest::start(command.arg(script("qemu")).arg(more), number)
     }
 
     /// Sends a command to the QEMU monitor at `port`.

@@ -5,8 +5,7 @@ mod ovmf;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use lunkeep_tests::foreign;
 use lunkeep_tests::lab::{A, IQN, Lab, host};
@@ -55,16 +54,7 @@ fn serve(lab: &Lab, disk: &str) -> Target {
 
 /// Runs the lab's QEMU until the machine powers off.
 fn boot(lab: &Lab, arguments: &[&str]) -> Outcome {
-    let parts = run(Command::new(foreign::root().join("tests/lab/build-qemu")).arg("--check"), TIMEOUT);
-    let parts = PathBuf::from(parts.expect_success().trim());
-    let libraries = ["lib", "usr/lib"].map(|folder| parts.join(folder).join("x86_64-linux-gnu"));
-    let mut command = lab.command(parts.join("lib64/ld-linux-x86-64.so.2"));
-    command.env("QEMU_MODULE_DIR", libraries[1].join("qemu"));
-    command.arg("--library-path").arg(std::env::join_paths(libraries).unwrap());
-    command.arg(parts.join("qemu-system-x86_64"));
-    for folder in ["usr/share/qemu", "usr/share/seabios", "usr/lib/ipxe/qemu"] {
-        command.arg("-L").arg(parts.join(folder));
-    }
+    let mut command = lab.command("qemu-system-x86_64");
     command.args("-M q35,graphics=off -accel tcg -m 256M -nodefaults -no-user-config".split(' '));
     command.args("-no-reboot -display none -serial stdio".split(' '));
     run(command.args(arguments), TIMEOUT * 5)

@@ -1,8 +1,8 @@
 //! The Linux kernel's initiator, in emulated guests, against `serve`; and our initiator against other targets
 //! in guests.
 //!
-//! Every test boots its guests in its own network; `tests/lab/shell` provides the same setup interactively.
-//! docs/reference/interoperability.md lists what these tests cover.
+//! Every test boots its guests in its own network. docs/reference/interoperability.md lists what these tests
+//! cover.
 
 mod claims;
 mod clusters;
@@ -13,6 +13,7 @@ mod firmware;
 mod first_light;
 mod gateways;
 mod imports;
+mod kit;
 mod leases;
 mod logins;
 mod paths;

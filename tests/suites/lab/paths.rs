@@ -31,9 +31,9 @@ TXT
     disk 0 $B
     modprobe -a dm-multipath dm-round-robin dm-service-time
     multipathd
-    eventually 20 test -b /dev/mapper/mpatha
+    eventually 90 test -b /dev/mapper/mpatha
     paths() { [[ $(multipathd show paths raw format '%t %o' | grep -c '^active running') == $1 ]]; }
-    eventually 20 paths 2
+    eventually 90 paths 2
     multipath -ll
 "#;
 

@@ -1,0 +1,46 @@
+//! `lunkeep-lab` and its pytest fixtures, as users get them. The tests themselves are in `tests/python`.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use lunkeep_tests::foreign;
+use lunkeep_tests::lab::has_guest;
+use lunkeep_tests::process::{TIMEOUT, run};
+use lunkeep_tests::target::Folder;
+
+/// Runs a file of tests against the sources, with the `lunkeep-lab` of the tarball and the Debian package.
+fn pytest(file: &str) {
+    if !foreign::available(&["pytest"]) || !has_guest() {
+        return;
+    }
+    let (folder, programs, root) = (Folder::new(), lunkeep_tests::programs!(), foreign::root());
+    symlink(programs.target, folder.file("lunkeep-target")).unwrap();
+    symlink(programs.initiator, folder.file("lunkeep-initiator")).unwrap();
+    let lab = folder.file("lunkeep-lab");
+    run(foreign::command("bash").arg(root.join("packaging/build-lab")).arg(&lab), TIMEOUT).expect_success();
+    let mut pytest = foreign::command("pytest");
+    pytest.args(["-q", "-W", "error", "-p", "no:cacheprovider"]).env("PYTHONDONTWRITEBYTECODE", "1");
+    pytest.args(["-p", "lunkeep.pytest_plugin", "-p", "lunkeep.lab.pytest_plugin"]);
+    pytest.env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1").env("PYTHONPATH", root.join("packaging/python/src"));
+    pytest.env("LUNKEEP_PROGRAMS", folder.path()).env("LUNKEEP_LAB", lab).env("PATH", foreign::path());
+    // Where KVM hangs, finding that out would cost each process ten seconds.
+    pytest.env("LUNKEEP_LAB_ACCEL", "tcg");
+    run(pytest.arg(root.join(file)).current_dir(folder.path()), TIMEOUT * 60).expect_success();
+}
+
+#[test]
+fn nodes_and_commands_pass_their_tests() {
+    pytest("tests/python/test_lab.py");
+}
+
+#[test]
+fn check_passes_its_tests() {
+    pytest("tests/python/test_lab_check.py");
+}
+
+#[test]
+fn short_example_fences_a_paused_node() {
+    let example = "packaging/examples/test_fencing.py";
+    assert!(fs::read_to_string(foreign::root().join(example)).unwrap().lines().count() <= 25);
+    pytest(example);
+}
