@@ -114,7 +114,6 @@ class Bench:
         settings = {
             "node.conn[0].timeo.noop_out_timeout": str(self.timeout),
             "node.session.timeo.replacement_timeout": str(self.timeout),
-            "node.session.scan": "manual",  # Leaves the target's other LUNs alone.
         }
         for key, given in (("HeaderDigest", url.header_digest), ("DataDigest", url.data_digest)):
             if not given:
@@ -133,7 +132,14 @@ class Bench:
         with self._step(node, explain):
             # A login that fails may leave a record or a session too.
             self._used.add(node)
-            node.login(url, settings)
+            try:
+                # A manual scan leaves the other LUNs alone, but some targets show a LUN only after LUN 0.
+                node.login(url, {**settings, "node.session.scan": "manual"})
+            except Error as error:
+                if "no disk at LUN" not in str(error):
+                    raise
+                node.logout()
+                node.login(url, settings)
 
     def logout(self, node: Node) -> None:
         if node in self._used:
