@@ -20,6 +20,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use exit::Exit;
+#[doc(hidden)]
+pub use {crate::import::tgt::table as tgt_table, tgt::options_of as tgtadm_options};
 
 /// Serves virtual disk images as iSCSI LUNs, and manages images.
 #[derive(Debug, Parser)]

@@ -192,6 +192,7 @@ impl PreparedLun {
             image: Mutex::new(current::LunImage { spec: spec.current(), format: format.into(), file }),
             created: self.created,
             naa: self.naa,
+            identifiers: Mutex::default(),
             properties: Mutex::new(Properties { serial, removable, ..Properties::of(&self.unit.device) }),
             disk: self.disk.clone(),
             unit: self.unit.clone(),

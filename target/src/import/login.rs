@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 /// The converted login keys, by their names in `[target.login]`.
-pub(super) type LoginKeys = BTreeMap<&'static str, Offer>;
+pub(crate) type LoginKeys = BTreeMap<&'static str, Offer>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Offer {
+pub(crate) enum Offer {
     Digest(&'static str),
     Flag(bool),
     Number(u32),

@@ -6,9 +6,9 @@
 //! serving them.
 
 mod lio;
-mod login;
+pub(crate) mod login;
 mod setup;
-mod tgt;
+pub(crate) mod tgt;
 mod write;
 
 use std::fmt::Display;

@@ -124,6 +124,9 @@ impl Setup {
             for (number, lun) in &target.luns {
                 let (place, path) = (format!("LUN {}/{number}", target.name), lun.path.display());
                 match images.insert(ImageKey::of(&lun.path), (place.clone(), &target.name, lun)) {
+                    Some((_, _, other)) if other != lun && other.may_share_image() && lun.may_share_image() => {
+                        check_identifiers(&mut identifiers, lun, &place, report);
+                    }
                     Some((first, name, _)) if *name == target.name => {
                         report.problem(place, format_args!("{first} of the same target serves {path} too; remove one"));
                     }
@@ -135,16 +138,26 @@ impl Setup {
                         ),
                     ),
                     Some(_) => {}
-                    None => {
-                        let own = lun.identity.unique(lun.serial.as_ref().map(Serial::as_str)).into_iter();
-                        let mut taken = own.filter_map(|what| Some((identifiers.insert(what.clone(), place.clone())?, what)));
-                        if let Some((first, what)) = taken.next() {
-                            let text = format!("{first} has other data but the same {what}; give one of them its own");
-                            report.problem(&place, text);
-                        }
-                    }
+                    None => check_identifiers(&mut identifiers, lun, &place, report),
                 }
             }
         }
+    }
+}
+
+/// Adds the identifiers of the LUN at `place` to `taken`, and reports one that another LUN has.
+fn check_identifiers(
+    taken: &mut BTreeMap<String, String>,
+    lun: &LunSettings,
+    place: &str,
+    report: &mut Report,
+) {
+    let own = lun.identity.unique(lun.serial.as_ref().map(Serial::as_str)).into_iter();
+    let mut twice = own.filter_map(|what| Some((taken.insert(what.clone(), place.into())?, what)));
+    if let Some((first, what)) = twice.next() {
+        report.problem(
+            place,
+            format_args!("{first} is another LUN with the same {what}; give one of them its own"),
+        );
     }
 }

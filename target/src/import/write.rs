@@ -97,8 +97,8 @@ fn numbers<'a>(all: impl IntoIterator<Item = &'a u16>) -> Item {
 struct Writer<'a> {
     name: &'a str,
     secrets: BTreeMap<Account, PathBuf>,
-    /// The address of the first LUN that uses each image. Later LUNs refer to that LUN with `same_as`.
-    images: BTreeMap<ImageKey, String>,
+    /// The address of the first LUN with each image and set of options. Later LUNs refer to that LUN with `same_as`.
+    images: BTreeMap<(ImageKey, Vec<String>), String>,
 }
 
 impl Writer<'_> {
@@ -126,7 +126,8 @@ impl Writer<'_> {
     fn lun(&mut self, target: &str, number: u16, lun: &LunSettings) -> Table {
         let mut table = Table::from_iter([("number", value(i64::from(number)))]);
         let address = format!("{target}/{number}");
-        let first = self.images.entry(ImageKey::of(&lun.path)).or_insert_with(|| address.clone());
+        let options = lun.options().map(|(option, text)| format!("{}={text}", option.key)).collect();
+        let first = self.images.entry((ImageKey::of(&lun.path), options)).or_insert_with(|| address.clone());
         if *first != address {
             table["same_as"] = value(&*first);
             return table;

@@ -54,7 +54,7 @@ impl Manager {
             initiator: asked.initiator.as_deref().map(iscsi_name).transpose()?,
             operation: asked.operation.as_deref().map(operation).transpose()?,
             blocks: asked.blocks.as_deref().map(blocks).transpose()?,
-            portal: asked.portal.as_deref().map(|text| portal(text, &self.portals)).transpose()?,
+            portal: asked.portal.as_deref().map(|text| portal(text, &self.server.portals())).transpose()?,
             session: asked.session.map(Tsih),
             chance: chance(asked.probability, asked.seed),
             after: asked.after.unwrap_or(0),

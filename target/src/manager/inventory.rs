@@ -245,7 +245,7 @@ impl Inventory {
         }
     }
 
-    pub(super) fn named(&self, text: &str) -> Result<Named, ApiError> {
+    pub(crate) fn named(&self, text: &str) -> Result<Named, ApiError> {
         self.at(&self.address(text)?)
     }
 

@@ -184,7 +184,7 @@ impl Manager {
             if let Some(own) = self.inventory.targets().get_mut(target) {
                 own.luns.insert(number, lun.clone());
             }
-            self.monitor.wake();
+            self.monitor.watch(LunAddress { target: target.clone(), number });
             Ok(())
         };
         match adding.await {
@@ -255,7 +255,7 @@ impl Manager {
     ) -> Result<(), ApiError> {
         let place = LunAddress { target: target.clone(), number }.to_string();
         let PendingLun::New(lun, _) = opened else { return Ok(()) };
-        Ok(refuse_duplicate_identity(lun, &place, &self.inventory.served())?)
+        Ok(refuse_duplicate_identity(lun, &place, self.inventory.served())?)
     }
 }
 

@@ -92,11 +92,26 @@ fn probe(lun: Arc<PreparedLun>, health: Arc<Health>) {
 pub(crate) struct Monitor {
     pub(super) thread: OnceLock<Thread>,
     pub(super) stopped: AtomicBool,
+    /// Whether all files are to be checked before their time.
+    pub(super) is_due: AtomicBool,
+    /// The LUNs that were added since all files were last checked.
+    pub(super) added: Mutex<Vec<LunAddress>>,
 }
 
 impl Monitor {
-    /// Wakes the monitor to run its checks now, so that newly opened files are watched from the start.
+    /// Wakes the monitor to run its checks now.
     pub(crate) fn wake(&self) {
+        self.is_due.store(true, std::sync::atomic::Ordering::Release);
+        self.unpark();
+    }
+
+    /// Wakes the monitor to check only a new LUN, so that its files are watched from the start.
+    pub(crate) fn watch(&self, lun: LunAddress) {
+        lock(&self.added).push(lun);
+        self.unpark();
+    }
+
+    fn unpark(&self) {
         self.thread.get().into_iter().for_each(Thread::unpark);
     }
 }

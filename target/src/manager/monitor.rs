@@ -21,6 +21,7 @@ use self::volume::Volumes;
 use super::changes;
 use super::model::ForceLun;
 use super::state::Manager;
+use super::sync::lock;
 use crate::backend::nbd::NbdBackend;
 use crate::image::{Disk as _, DiskFormat, Format};
 use crate::lun::health::{Block, Finding, Health, Report, State};
@@ -44,9 +45,21 @@ impl Manager {
         let started = tasks::spawn_thread("health", move || {
             let _context = runtime.enter();
             let (mut luns, mut volumes) = (HashMap::new(), Volumes::default());
+            let mut next = Instant::now();
             while !manager.monitor.stopped.load(Ordering::Acquire) {
-                luns = manager.check_luns(luns, &mut volumes);
-                thread::park_timeout(INTERVAL);
+                let is_due = manager.monitor.is_due.swap(false, Ordering::AcqRel) || Instant::now() >= next;
+                if is_due {
+                    lock(&manager.monitor.added).clear();
+                }
+                if volumes.take_news() || is_due {
+                    luns = manager.check_luns(luns, &mut volumes, is_due);
+                } else {
+                    manager.check_added(&mut luns, &mut volumes);
+                }
+                if is_due {
+                    next = Instant::now() + INTERVAL;
+                }
+                thread::park_timeout(next.saturating_duration_since(Instant::now()));
             }
         })?;
         drop(self.monitor.thread.set(started.thread().clone()));
@@ -60,11 +73,12 @@ impl Manager {
     }
 
     /// Checks the health of every logical unit. Units are keyed by their `Health` pointer, so a unit exported
-    /// by two targets is checked only once.
+    /// by two targets is checked only once. Unless `is_due`, only the checks of new files are started.
     fn check_luns(
         self: &Arc<Self>,
         mut before: HashMap<*const Health, Watched>,
         volumes: &mut Volumes,
+        is_due: bool,
     ) -> HashMap<*const Health, Watched> {
         let mut now = HashMap::with_capacity(before.len());
         for (address, lun, health) in self.inventory.with_health() {
@@ -73,15 +87,38 @@ impl Manager {
                 continue;
             }
             let mut watched = before.remove(&key).unwrap_or_else(|| Watched::new(health));
-            self.check_files(&address, &lun, &mut watched, volumes);
-            if let Some(report) = watched.health.sample(Instant::now()) {
-                self.announce(&address, &watched.path, &report);
-            }
-            self.restart_qemu(&address, &lun, &mut watched);
+            self.check_lun(&address, &lun, &mut watched, volumes);
             now.insert(key, watched);
         }
-        volumes.check(now.values().flat_map(|watched| &watched.files));
+        volumes.check(now.values().flat_map(|watched| &watched.files), is_due);
         now
+    }
+
+    /// Checks only the LUNs that were just added, so that the cost of adding does not grow with the others.
+    fn check_added(self: &Arc<Self>, luns: &mut HashMap<*const Health, Watched>, volumes: &mut Volumes) {
+        let (added, mut files) = (lock(&self.monitor.added).clone(), Vec::new());
+        for address in added {
+            let health = self.server.health(&address.target, address.number);
+            let (Ok(named), Some(health)) = (self.inventory.at(&address), health) else { continue };
+            let watched = luns.entry(Arc::as_ptr(&health)).or_insert_with(|| Watched::new(health));
+            self.check_lun(&address, &named.lun, watched, volumes);
+            files.extend(watched.files.iter().cloned());
+        }
+        volumes.check(files.iter(), false);
+    }
+
+    fn check_lun(
+        self: &Arc<Self>,
+        address: &LunAddress,
+        lun: &Arc<PreparedLun>,
+        watched: &mut Watched,
+        volumes: &Volumes,
+    ) {
+        self.check_files(address, lun, watched, volumes);
+        if let Some(report) = watched.health.sample(Instant::now()) {
+            self.announce(address, &watched.path, &report);
+        }
+        self.restart_qemu(address, lun, watched);
     }
 
     /// Reopens a LUN whose QEMU process has died, provided that no write was lost. Otherwise the operator

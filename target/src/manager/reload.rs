@@ -387,6 +387,9 @@ impl Manager {
         luns.sort_by_key(|(own, _)| *own != to);
         let mut user = None;
         for (own, lun) in luns {
+            if own != to && plan.keeps(&own) && wanted.may_share_image() && lun.may_share_image() {
+                continue;
+            }
             let image = lun.image();
             let is_in = image.spec.path == path;
             // Skip LUNs that do not use this image. For an RBD LUN, ignore the original path, because the

@@ -413,7 +413,7 @@ impl FileWriter<'_> {
                 other => *other == Temporary::LunAdded(lun.clone()),
             })
         };
-        let (mut files, mut written, mut identifiers) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let (mut files, mut written, mut identifiers) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
         let mut chains = Vec::new();
         for (name, target) in spec.targets.iter().filter_map(|target| Some((target.name.clone()?, target))) {
             for (&number, source) in &target.luns {
@@ -431,7 +431,8 @@ impl FileWriter<'_> {
                     }
                 };
                 let path = real(&image.path);
-                if !files.insert(path.clone()) {
+                let may_share = image.may_share_image();
+                if files.insert(path.clone(), may_share).is_some_and(|other| !(other && may_share)) {
                     return Err(Conflict::SameImage(path));
                 }
                 let mut own =

@@ -47,6 +47,7 @@ use crate::volume::lun::Prepared;
 #[derive(Debug)]
 pub struct Manager {
     pub(crate) server: ServerHandle,
+    /// The bound address of each configured portal.
     pub(crate) portals: Vec<SocketAddr>,
     pub(crate) parents: Arc<ParentFolders>,
     pub(crate) state: StateLocation,

@@ -19,6 +19,7 @@ use crate::server::{ChangeError, LoggedOut, RemovedTarget};
 use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
 use crate::settings::name;
+use crate::settings::spec::LunAddress;
 use crate::settings::spec::{Credential, alias};
 use crate::volume::open::PendingLun;
 use crate::volume::open::rbd::{Logins, hand_over};
@@ -189,8 +190,10 @@ impl Manager {
             let logins = self.configuration.login_policy(&target.access, &target.login)?;
             let setup = TargetSetup { name: name.clone(), alias, luns, logins, portal_groups, redirect };
             self.server.serve_target(setup).await?;
-            self.inventory.targets().insert(name, target);
-            self.monitor.wake();
+            self.inventory.targets().insert(name.clone(), target);
+            for number in opened.keys() {
+                self.monitor.watch(LunAddress { target: name.clone(), number: *number });
+            }
             Ok::<_, ApiError>(())
         };
         let added = adding.await;

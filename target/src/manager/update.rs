@@ -71,6 +71,8 @@ impl Manager {
             Err("it is an NBD export; remove the LUN and add it again")
         } else if image.path != lun.path {
             Err("another medium is loaded")
+        } else if new.physical_block.is_some_and(|physical| physical < lun.disk.geometry().logical_block) {
+            Err("the physical block size must be at least the logical one")
         } else if !new.removable && is_ejected() {
             Err("its medium is ejected")
         } else if changes_access && !lun.folder.is_authoritative() {
@@ -105,6 +107,17 @@ impl Manager {
             self.maintenance.change(named, MediumChange::Same, event, work).await?;
         }
         named.lun.read_only.store(read_only, Ordering::Relaxed);
+        let (physical_block, no_unmap) = (new.physical_block, new.no_unmap);
+        if (physical_block, no_unmap) != (named.lun.disk.chosen_physical_block(), named.lun.disk.no_unmap()) {
+            let (server, at) = (self.server.clone(), named.address());
+            let work = move |lun: &PreparedLun, _: &Arc<ParentFolders>| {
+                lun.disk.set_physical_block(physical_block);
+                lun.disk.set_no_unmap(no_unmap);
+                server.follow_geometry(&at.target, at.number);
+                Ok(())
+            };
+            self.maintenance.change(named, MediumChange::Same, "geometry changed", work).await?;
+        }
         if properties == old {
             return Ok(());
         }
@@ -127,8 +140,6 @@ impl Manager {
     fn refuse_taken(&self, named: &Named, properties: &Properties) -> Result<(), ApiError> {
         let mut others = self.inventory.served();
         others.retain(|(_, other)| !Arc::ptr_eq(other, &named.lun));
-        let mut seen = Seen::configured(&others);
-        others.iter().for_each(|(place, other)| drop(seen.naa(place, other.naa)));
-        Ok(seen.properties(&named.name(), properties)?)
+        Ok(Seen::of(others).properties(&named.name(), properties)?)
     }
 }

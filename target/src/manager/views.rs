@@ -50,7 +50,7 @@ impl Manager {
             version: env!("CARGO_PKG_VERSION").into(),
             pid: std::process::id(),
             draining: self.server.is_draining(),
-            portals: self.portals.iter().map(ToString::to_string).collect(),
+            portals: self.server.portals().iter().map(ToString::to_string).collect(),
             targets: targets.collect(),
             memory: Some(Memory { budget: memory.budget, used: memory.used }),
             warnings: self.server.warnings(),
@@ -103,7 +103,7 @@ impl Manager {
                 size: geometry.size,
                 block_size: properties.device_type.logical_block().unwrap_or(geometry.logical_block),
                 chain: lun.disk.chain_depth(),
-                thin: geometry.thin,
+                thin: geometry.thin && properties.device_type == DeviceType::Disk,
                 read_only: geometry.read_only,
                 removable: properties.removable,
                 device_type: (properties.device_type != DeviceType::Disk)

@@ -2,16 +2,20 @@
 
 use std::fmt::Write as _;
 use std::fs;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
+use lunkeep_target::cli::tgt_table::{Entry, Kind, Support, TABLE, find};
+use lunkeep_target::cli::tgtadm_options;
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{TIMEOUT, run};
+use lunkeep_tests::process::{Daemon, TIMEOUT, run, wait_until};
 use lunkeep_tests::wire::Peer;
 
-use super::rig::{Rig, TARGET, has_write_cache};
+use super::rig::{Rig, TARGET, geometry, has_write_cache};
 
 /// Each line has either arguments for `tgtadm` or, if it starts with `?`, an initiator action. `SID` stands
-/// for the ID of the session that the `hold` action opened.
+/// for the ID of the session that the `hold` action opened, and `PORT` for a free port. After `~`, only the exit
+/// codes are compared. After `+`, tgt may fail, because it lacks that in some builds or on some file systems.
 const CALLS: &str = "\
 -m target -o show
 --lld iscsi --op new --mode target --tid 1 -T iqn.lunkeep.no-date
@@ -64,6 +68,90 @@ const CALLS: &str = "\
 -m lu -o update -t 1 -l 12 --params readonly=1,removable=1
 ? disk 1
 ? disk 12
+-m lu -o update -t 1 -l 1 --params lbppbe=0,thin_provisioning=0
+? geometry 1
+-m lu -o update -t 1 -l 1 --params lbppbe=3,thin_provisioning=1,sense_format=0,la_lba=0,readonly=0,removable=0
+? geometry 1
+-m lu -o update -t 1 -l 1 --params mode_page=0x08:0:18:0x14:0
+? disk 1
+-m lu -o update -t 1 -l 1 --params mode_page=0x8:0:18:0:0
+? disk 1
+-m lu -o new -t 17 -l 1 -b @shared --blocksize 512 --bsoflags sync --bsopts any
+-m lu -o update -t 17 -l 1 --params readonly=1
+-m lu -o new -t 1 -l 2 -b @shared
+-m lu -o update -t 1 -l 2 --params readonly=1
+? disk 2
+-m lu -o update -t 17 -l 1 --params optimal_xfer_gran=8,optimal_xfer_len=256,rotation_rate=1,la_lba=7,sense_format=1
+-m lu -o update -t 17 -l 1 --params mode_page=0x1c:0:10:8
+-m lu -o delete -t 17 -l 1
+? disk 2
+-m lu -o delete -t 1 -l 2
++ -m lu -o new -t 17 -l 1 -b @shared --bstype aio --bsoflags direct
++ -m lu -o delete -t 17 -l 1
++ -m lu -o new -t 17 -l 1 -b @shared --bstype io_uring
++ -m lu -o delete -t 17 -l 1
+-m lu -o new -t 1 -l 3 -b @one.iso --device-type cd --bstype mmc --blocksize 2048
+? cd 3
+-m lu -o update -t 1 -l 3 --params path=@two.iso
+-m lu -o update -t 1 -l 3 --params online=0
+-m lu -o update -t 1 -l 3 --params online=1
+-m lu -o update -t 1 -l 3 --params online=0
+-m lu -o update -t 1 -l 3 --params path=@two.iso
+? cd 3
+-m lu -o update -t 1 -l 3 --params readonly=1
+-m target -o show
+-m lu -o delete -t 1 -l 3
+-m portal -o new
+-m portal -o new --param portal=127.0.0.1:PORT
+? portal
+-m portal -o new --param portal=127.0.0.1:PORT
+~ -m portal -o show
+-m portal -o delete --param portal=127.0.0.1:PORT
+? portal
+-m portal -o delete --param portal=127.0.0.1:PORT
+~ -m system -o show --debug
+~ -m lld -o show
+-m lld -o start --lld iscsi
+-m system -o update -n debug -v on
+-m system -o update -n debug -v off
+-m system -o update -n iSNSServerIP -v 127.0.0.1
+-m system -o update -n iSNSServerPort -v 3205
+-m system -o update -n iSNSAccessControl -v Off
+-m system -o update -n iSNS -v Off
+-m target -o update -t 17 -n HeaderDigest -v None
+-m target -o update -t 17 -n DataDigest -v CRC32C,None
+-m target -o update -t 17 -n DataDigest -v None,CRC32C
+-m target -o update -t 17 -n DataDigest -v None
+-m target -o update -t 17 -n immediatedata -v Yes
+-m target -o update -t 17 -n MaxBurstLength -v 16776192
+-m target -o update -t 17 -n FirstBurstLength -v 262144
+-m target -o update -t 17 -n MaxOutstandingR2T -v 4
+-m target -o update -t 17 -n MaxConnections -v 2
+-m target -o update -t 17 -n ErrorRecoveryLevel -v 1
+-m target -o update -t 17 -n DefaultTime2Wait -v 0
+-m target -o update -t 17 -n DefaultTime2Retain -v 30
+-m target -o update -t 17 -n DataPDUInOrder -v Yes
+-m target -o update -t 17 -n DataSequenceInOrder -v Yes
+-m target -o update -t 17 -n IFMarker -v No
+-m target -o update -t 17 -n OFMarker -v No
+-m target -o show -t 17
+-m target -o update -t 17 -n MaxConnections -v 65535
+-m target -o update -t 17 -n MaxRecvDataSegmentLength -v 16777215
+-m target -o update -t 17 -n DataPDUInOrder -v No
+-m target -o update -t 17 -n DataSequenceInOrder -v No
+-m target -o update -t 17 -n IFMarker -v Yes
+-m target -o update -t 17 -n OFMarker -v Yes
+-m target -o update -t 17 -n IFMarkInt -v 2048
+-m target -o update -t 17 -n OFMarkInt -v 2048
+-m target -o update -t 17 -n MaxXmitDataSegmentLength -v 262144
+-m target -o update -t 17 -n MaxQueueCmd -v 256
+-m target -o update -t 17 -n RDMAExtensions -v No
+-m target -o update -t 17 -n TargetRecvDataSegmentLength -v 8192
+-m target -o update -t 17 -n InitiatorRecvDataSegmentLength -v 8192
+-m target -o update -t 17 -n MaxOutstandingUnexpectedPDUs -v 16
+-m target -o update -t 17 -n nop_interval -v 0
+-m target -o update -t 17 -n nop_count -v 0
+-m target -o update -t 17 -n nothing -v 0
 -m target -o show -t 1
 ? digest
 -m target -o update -t 1 -n HeaderDigest -v CRC32C
@@ -142,11 +230,14 @@ const ONLY_IN_TGT: [&str; 5] = [
     "MaxXmitDataSegmentLength=",
 ];
 
+const SUCCESS: &str = "exit Some(0)\n";
+
 struct Run {
     rig: Rig,
     held: Option<Peer>,
     /// The session ID that `tgtadm` uses for the session in `held`. In tgt, it is the byte-swapped TSIH.
     sid: String,
+    port: u16,
 }
 
 impl Run {
@@ -156,7 +247,11 @@ impl Run {
         image.resize(3 << 20, 0);
         fs::write(rig.folder.file("one.vhdx"), image).unwrap();
         rig.disk("two");
-        Self { rig, held: None, sid: "0".into() }
+        rig.disk("shared");
+        for (name, byte) in [("one.iso", 1), ("two.iso", 2)] {
+            fs::write(rig.folder.file(name), vec![byte; 1 << 20]).unwrap();
+        }
+        Self { rig, held: None, sid: "0".into(), port: 0 }
     }
 
     /// Runs one line of `CALLS`, and returns its normalized output and its error message.
@@ -164,16 +259,31 @@ impl Run {
         if let Some(action) = line.strip_prefix("? ") {
             return (self.client(&Vec::from_iter(action.split(' '))), String::new());
         }
+        if line.contains("PORT") && self.port == 0 {
+            self.port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        }
         let sid = &self.sid;
-        let outcome = self.rig.adm(&line.replace("SID", sid));
+        let call = line.trim_start_matches(['~', '+', ' ']);
+        let outcome = self.rig.adm(&call.replace("SID", sid).replace("PORT", &self.port.to_string()));
         let mut result = format!("exit {:?}\n", outcome.code());
+        if call != line {
+            return (result, String::new());
+        }
         for line in outcome.stdout.lines().filter(|line| !ONLY_IN_TGT.iter().any(|key| line.starts_with(key)))
         {
             let line = line.replace(&self.rig.folder.name(""), "@");
             let line = line.replace(&format!("nexus: {sid}"), "nexus: SID");
             writeln!(result, "{}", line.replace(&format!("Session: {sid}"), "Session: SID")).unwrap();
         }
-        (result, outcome.stderr.lines().next().unwrap_or_default().into())
+        (
+            result,
+            outcome
+                .stderr
+                .lines()
+                .find(|line| !line.starts_with("tgtadm: note: "))
+                .unwrap_or_default()
+                .into(),
+        )
     }
 
     fn client(&mut self, action: &[&str]) -> String {
@@ -199,6 +309,22 @@ impl Run {
                 format!("admitted: {}", run(command.arg(url), TIMEOUT).success())
             }
             ["disk", lun] => disk(login("a").unwrap(), lun.parse().unwrap()),
+            ["geometry", lun] => format!("{:?}", geometry(&mut login("a").unwrap(), lun.parse().unwrap())),
+            ["cd", lun] => {
+                let (mut peer, lun) = (login("a").unwrap(), lun.parse().unwrap());
+                assert!(peer.is_ready(lun));
+                let inquiry = peer.command_in(lun, &[0x12, 0, 0, 0, 36, 0], 36).data;
+                let data = peer.read_blocks(lun, 1, 1, 2048).data;
+                let names = String::from_utf8_lossy(&inquiry[8..]).replace('\0', " ");
+                format!("{:?} {names} {} {}", &inquiry[..2], data.len(), data[0])
+            }
+            ["portal"] => {
+                let added = SocketAddr::from(([127, 0, 0, 1], self.port));
+                format!(
+                    "{:?}",
+                    TcpStream::connect(added).ok().map(|_| Peer::login(added, TARGET, 1).is_ready(1))
+                )
+            }
             ["hold"] => {
                 // Sessions that have logged out may still be listed for a moment.
                 let end = Instant::now() + TIMEOUT;
@@ -256,10 +382,16 @@ fn tgtadm_results_match_real_tgt() {
         return;
     }
     let (mut real, mut ours) = (Run::new(Rig::real()), Run::new(Rig::ours()));
-    let mut differences = String::new();
+    let (mut differences, mut used) = (String::new(), Vec::new());
     for line in CALLS.lines() {
         println!("{line}");
         let ((expected, complaint), (found, message)) = (real.step(line), ours.step(line));
+        let expected = if line.starts_with('+') { SUCCESS.into() } else { expected };
+        if found.starts_with(SUCCESS) {
+            let call = line.trim_start_matches(['~', '+', ' ']);
+            // The rig adds the control port for tgt.
+            used.extend(tgtadm_options(&Vec::from_iter(call.split(' ').chain(["-C1"]))));
+        }
         // Our error message may be tgt's message followed by a reason.
         let is_explained = !complaint.is_empty() && message.starts_with(&format!("{complaint}: "));
         if expected != found || complaint != message && !is_explained {
@@ -269,4 +401,42 @@ fn tgtadm_results_match_real_tgt() {
     }
     assert!(differences.is_empty(), "{differences}");
     assert_eq!(ours.rig.adm("-m target -o show").code(), Some(107));
+    assert_eq!(
+        untested(&[Kind::Operation, Kind::Option, Kind::Lun, Kind::Target, Kind::System], &used),
+        [""; 0]
+    );
+}
+
+/// The options and values of these `kinds` that Lunkeep takes, but that are not among those `used`.
+fn untested(kinds: &[Kind], used: &[(Kind, String, String)]) -> Vec<String> {
+    let mut missing = Vec::new();
+    let is_taken = |entry: &&Entry| matches!(entry.support, Support::Implemented(_) | Support::Hint(_));
+    for entry in TABLE.iter().filter(|entry| kinds.contains(&entry.kind)).filter(is_taken) {
+        let own = used.iter().filter(|(kind, name, value)| find(*kind, name, value) == Some(entry));
+        let own = Vec::from_iter(own.map(|(_, name, value)| (entry.name(name), entry.value(value))));
+        let names = entry.names.iter().filter(|name| !own.iter().any(|it| it.0 == Some(name)));
+        let values = entry.values.iter().filter(|value| !own.iter().any(|it| it.1 == Some(value)));
+        missing.extend(names.chain(values).map(|what| format!("{what} in {entry:?}")));
+    }
+    missing
+}
+
+#[test]
+fn tgtd_takes_the_options_of_real_tgt() {
+    const LONG: &str =
+        "--foreground --nodaemonize --control-port 1 --pid-file pid --debug 0 --nr_iothreads 2 --iscsi";
+    const ISCSI: &str = "portal=127.0.0.1:0,nop_interval=5,nop_count=3";
+    let names = LONG.split(' ').filter_map(|word| word.strip_prefix("--")).chain(ISCSI.split([',', '=']));
+    let used = Vec::from_iter(names.map(|name| (Kind::Daemon, name.to_owned(), String::new())));
+    assert_eq!(untested(&[Kind::Daemon], &used), [""; 0]);
+    assert_ne!(untested(&[Kind::Daemon], &used[1..]), [""; 0]);
+    if !foreign::available(&["tgtd", "tgtadm"]) {
+        return;
+    }
+    let [real, ours] = [Rig::linked_to(|name| foreign::find(name).unwrap()), Rig::new()].map(|rig| {
+        let _daemon = Daemon::start(rig.command("tgtd").args(LONG.split(' ')).arg(ISCSI));
+        wait_until("tgtd runs", || rig.adm("-C1 -m target -o new -t 1 -T iqn.a").success());
+        rig.ok("-C1 -m target -o show")
+    });
+    assert_eq!(real, ours);
 }

@@ -16,7 +16,7 @@ fn access_restrictions_fail_closed_on_tgtadm_errors() {
     let rig = Rig::ours();
     rig.disk("disk");
     rig.serve("disk");
-    rig.refused("-m lu -o update -t 1 -l 1 --params readonly=1,sense_format=1", "not supported");
+    rig.refused("-m lu -o update -t 1 -l 1 --params readonly=1,nothing=1", "no parameter nothing");
     assert_eq!(node(&rig, "a").write_blocks(1, 0, &[7; 512], 512).sense_code(), Some((7, 0x27, 0)));
 
     for account in ["out -p same", "in -p same", "other -p another"] {

@@ -228,12 +228,13 @@ fn lun_is_still_served_after_failed_update() {
     rig.disk("other");
     rig.serve("disk");
     rig.ok("-m lu -o new -t 1 -l 2 -b other --bsoflags sync");
+    rig.ok("-m lu -o update -t 1 -l 1 --params scsi_sn=1");
     rig.ok("-m lu -o update -t 1 -l 2 --params scsi_id=abc");
     let before = rig.ok("-m target -o show");
     for (line, reason) in [
         ("-m lu -o update -t 1 -l 1 --params scsi_id=abc", "invalid request"),
-        ("-m lu -o update -t 1 -l 1 --params vendor_id=x,lbppbe=0", "lbppbe=0 is not supported"),
-        ("-m lu -o update -t 1 -l 1 --params thin_provisioning=0", "isn't supported"),
+        ("-m lu -o update -t 1 -l 1 --params vendor_id=x,lbppbe=16", "must be 0 to 15"),
+        ("-m lu -o update -t 1 -l 1 --params path=other", "take it offline first"),
         ("-m lu -o update -t 1 -l 1 --params online=0", "only a removable LUN"),
         ("-m lu -o new -t 1 -l 3 -b disk", "invalid request"),
         ("-m lu -o new -t 1 -l 3 -b disk --bstype null", "bstype null"),

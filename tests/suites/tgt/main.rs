@@ -4,11 +4,14 @@
 
 mod advice;
 mod callers;
+mod cost;
 mod equivalence;
 mod failures;
 mod front_end;
 mod media;
+mod options;
 mod rig;
+mod sharing;
 mod switching;
 
 use lunkeep_tests::content::sparse_disk;

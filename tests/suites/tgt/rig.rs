@@ -28,7 +28,7 @@ impl Rig {
         Self::linked_to(|_| programs!().target.into())
     }
 
-    fn linked_to(program: impl Fn(&str) -> PathBuf) -> Self {
+    pub(super) fn linked_to(program: impl Fn(&str) -> PathBuf) -> Self {
         let folder = Folder::new();
         fs::create_dir(folder.file("bin")).unwrap();
         for name in ["tgtd", "tgtadm"] {
@@ -61,6 +61,10 @@ impl Rig {
     pub(super) fn run_suggested(&self, line: &str) {
         let script = line.replacen("lunkeep-target", "\"$0\"", 1);
         run(self.command("sh").args(["-c", &script, programs!().target]), TIMEOUT).expect_success();
+    }
+
+    pub(super) fn pid(&self) -> u32 {
+        self.daemon.as_ref().unwrap().id()
     }
 
     pub(super) fn kill(&mut self) {
@@ -151,4 +155,11 @@ impl Rig {
 pub(super) fn has_write_cache(peer: &mut Peer, lun: u8) -> bool {
     let page = peer.command_in(lun, &[0x1a, 8, 8, 0, 255, 0], 255).data;
     page[4 + usize::from(page[3]) + 2] & 4 != 0
+}
+
+/// The logical blocks per physical block exponent, and whether the LUN is thin (LBPME).
+pub(super) fn geometry(peer: &mut Peer, lun: u8) -> (u8, bool) {
+    assert!(peer.is_ready(lun));
+    let data = peer.command_in(lun, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32).data;
+    (data[13] & 0xf, data[14] & 0x80 != 0)
 }

@@ -7,7 +7,7 @@
 use std::io::{self, IoSlice};
 use std::num::{NonZeroU64, NonZeroU128};
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -55,8 +55,10 @@ pub struct SwappableDisk {
     storage: AtomicU64,
     /// Whether direct I/O is enabled. The setting also applies to disks that are swapped in later.
     direct_io: AtomicBool,
-    /// The physical block size to report instead of the current disk's.
-    physical_block: Option<u32>,
+    /// The physical block size to report instead of the current disk's, unless it is zero.
+    physical_block: AtomicU32,
+    /// Whether to report full provisioning even if the current disk is thin.
+    no_unmap: AtomicBool,
     volatile_cache: Option<VolatileCache>,
     #[doc(hidden)]
     pub ejected: EjectedMedium,
@@ -145,7 +147,8 @@ impl SwappableDisk {
             submitted: Arc::default(),
             storage,
             direct_io: AtomicBool::new(false),
-            physical_block: None,
+            physical_block: AtomicU32::new(0),
+            no_unmap: AtomicBool::new(false),
             volatile_cache: None,
             ejected: EjectedMedium::default(),
             medium_id: AtomicU64::new(0),
@@ -167,13 +170,31 @@ impl SwappableDisk {
     /// reported size is never below the logical block size.
     #[doc(hidden)]
     pub fn physical_block(self, physical_block: Option<u32>) -> Self {
-        Self { physical_block, ..self }
+        self.set_physical_block(physical_block);
+        self
+    }
+
+    /// As [`Self::physical_block`]. If the disk is served, call it during a medium change.
+    #[doc(hidden)]
+    pub fn set_physical_block(&self, physical_block: Option<u32>) {
+        self.physical_block.store(physical_block.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// Hides that the disk is thin. If the disk is served, call it during a medium change.
+    #[doc(hidden)]
+    pub fn set_no_unmap(&self, no_unmap: bool) {
+        self.no_unmap.store(no_unmap, Ordering::Relaxed);
+    }
+
+    #[doc(hidden)]
+    pub fn no_unmap(&self) -> bool {
+        self.no_unmap.load(Ordering::Relaxed)
     }
 
     /// The value that was given to [`Self::physical_block`].
     #[doc(hidden)]
-    pub const fn chosen_physical_block(&self) -> Option<u32> {
-        self.physical_block
+    pub fn chosen_physical_block(&self) -> Option<u32> {
+        Some(self.physical_block.load(Ordering::Relaxed)).filter(|bytes| *bytes != 0)
     }
 
     /// Simulates a write cache of this many bytes, whose content an injected power cut loses.
@@ -476,8 +497,9 @@ impl Disk for SwappableDisk {
         // A disk that wraps a backend can be resized without a swap, so ask the backend for its geometry.
         let backend = state.disk.as_deref().and_then(super::blocking::backend_of);
         let geometry = backend.map_or(state.geometry, |it| it.geometry());
-        let physical = self.physical_block.unwrap_or(geometry.physical_block);
-        Geometry { physical_block: physical.max(geometry.logical_block), ..geometry }
+        let physical = self.chosen_physical_block().unwrap_or(geometry.physical_block);
+        let thin = geometry.thin && !self.no_unmap();
+        Geometry { physical_block: physical.max(geometry.logical_block), thin, ..geometry }
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use lunkeep_common::name::Cid;
+use lunkeep_common::name::{Cid, PortalGroupTag};
 use lunkeep_common::pdu::{Digests, FrameError, FrameLimits, Framer};
 use tokio::net::TcpStream;
 use tokio::task::yield_now;
@@ -58,7 +58,7 @@ enum ConnectionError {
 /// Logs a connection in, and serves it until it closes.
 pub(crate) async fn serve(
     shared: Arc<Shared>,
-    portal: usize,
+    portal: PortalGroupTag,
     stream: TcpStream,
     peer: SocketAddr,
     place: LoginSlot,
@@ -95,7 +95,7 @@ fn report(shared: &Shared, peer: SocketAddr, outcome: Result<(), ConnectionError
 /// Runs the login phase. Returns `None` if the peer closed the connection without a request, or on shutdown.
 async fn log_in(
     shared: &Arc<Shared>,
-    portal: usize,
+    portal: PortalGroupTag,
     socket: Socket,
     peer: SocketAddr,
     place: LoginSlot,

@@ -51,8 +51,8 @@ impl ConnectionDirectory {
     /// The portals at which a login to the target succeeds: those of this server, then those of other
     /// gateways.
     fn addresses(&self, target: &Target) -> Vec<TargetAddress> {
-        let portals = self.shared.portals.iter();
-        let own = portals.filter(|portal| target.portal_groups.contains(portal.config.group));
+        let portals = self.shared.portals();
+        let own = portals.iter().filter(|portal| target.portal_groups.contains(portal.config.group));
         let mut addresses: Vec<_> = own.filter_map(|portal| self.address(portal)).collect();
         addresses.dedup();
         let units = target.units.values();

@@ -76,10 +76,9 @@ pub(super) struct Established {
 /// rejection is sent to the peer first.
 pub(super) async fn log_in(
     shared: &Arc<Shared>,
-    portal: usize,
+    portal_group: PortalGroupTag,
     wire: &mut Wire,
 ) -> Result<Option<CompletedLogin>, LoginFailure> {
-    let portal_group = shared.portals.get(portal).map_or(PortalGroupTag(1), |portal| portal.config.group);
     let policy = Policy { shared, portal_group, route: wire.route };
     let mut login = TargetLogin::new(shared.offer.clone(), challenge()?);
     let mut begun = false;

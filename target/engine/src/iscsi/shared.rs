@@ -34,7 +34,7 @@ use crate::telemetry::log_limit::LogLimit;
 
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) portals: Vec<BoundPortal>,
+    portals: RwLock<Vec<BoundPortal>>,
     /// The current targets and LUNs.
     pub(crate) topology: RwLock<Topology>,
     /// Held while the topology changes, but not while waiting for storage or for sessions to end.
@@ -74,9 +74,27 @@ pub(crate) struct Shared {
 pub(crate) struct BoundPortal {
     pub(crate) config: PortalConfig,
     pub(crate) bound: SocketAddr,
+    /// Cancelled to stop listening.
+    pub(crate) removed: CancellationToken,
+    /// Cancelled once the socket is closed.
+    pub(crate) closed: CancellationToken,
+}
+
+impl BoundPortal {
+    pub(crate) fn new(config: PortalConfig, bound: SocketAddr) -> Self {
+        Self { config, bound, removed: CancellationToken::new(), closed: CancellationToken::new() }
+    }
 }
 
 impl Shared {
+    pub(crate) fn portals(&self) -> Vec<BoundPortal> {
+        self.portals.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn portals_mut(&self) -> RwLockWriteGuard<'_, Vec<BoundPortal>> {
+        self.portals.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn new(
         portals: Vec<BoundPortal>,
         topology: Topology,
@@ -87,7 +105,7 @@ impl Shared {
         context: &Context,
     ) -> Self {
         Self {
-            portals,
+            portals: RwLock::new(portals),
             topology: RwLock::new(topology),
             changes: tokio::sync::Mutex::new(()),
             discovery_authentication: RwLock::new(discovery_authentication),

@@ -131,7 +131,7 @@ impl Topology {
     }
 
     fn plan(&self, mut exports: Vec<Export>) -> Result<LoadPlan, StartError> {
-        let served = self.served();
+        let served = self.served(exports.iter().map(|export| &export.unit));
         exports.retain(|export| !served.contains_key(&Arc::as_ptr(&export.unit)));
         for Export { unit, first: (name, number), .. } in &exports {
             // If this LUN was served before, stop its old `Unit` from changing the stored reservations, which
@@ -181,7 +181,8 @@ impl Topology {
         let ports = self.ports_of_new(&configs)?;
         let in_order = configs.iter().filter_map(|config| ports.get(&config.name)).flatten();
         self.number(in_order.cloned().collect(), &PortNumbers::default())?;
-        let units = self.build(stored, &ports, settings)?;
+        let served = self.served(configs.iter().flat_map(|config| &config.luns).map(|lun| &lun.unit));
+        let units = self.build(served, stored, &ports, settings)?;
         for config in configs {
             let luns = config.luns.iter();
             let view: LunView = luns
@@ -221,11 +222,16 @@ impl Topology {
     ) -> Result<(), StartError> {
         check_new_lun(target, lun)?;
         let ports = BTreeMap::from([(target.name.clone(), self.ports_of(target))]);
-        let unit = self.build(stored, &ports, settings)?.remove(&Arc::as_ptr(&lun.unit));
+        let served = self.served([&lun.unit]);
+        let is_new = served.is_empty();
+        let unit = self.build(served, stored, &ports, settings)?.remove(&Arc::as_ptr(&lun.unit));
         let mut changed = Target::clone(target);
         changed.units.extend(unit.map(|unit| (lun.number, unit)));
         self.targets.insert(target.name.clone(), Arc::new(changed));
-        self.refresh_ports();
+        // A new unit is built with its ports.
+        if !is_new {
+            self.refresh_ports();
+        }
         Ok(())
     }
 
@@ -286,19 +292,23 @@ impl Topology {
         self.retired.clear();
     }
 
-    fn served(&self) -> Units {
-        self.units().map(|unit| (Arc::as_ptr(&unit.config), unit.clone())).collect()
+    /// Those of the units `wanted` that are served.
+    fn served<'a>(&self, wanted: impl IntoIterator<Item = &'a Arc<UnitConfig>>) -> Units {
+        let wanted: BTreeSet<_> = wanted.into_iter().map(Arc::as_ptr).collect();
+        let all = self.targets.values().flat_map(|target| target.units.values());
+        let found = all.filter(|unit| wanted.contains(&Arc::as_ptr(&unit.config)));
+        found.map(|unit| (Arc::as_ptr(&unit.config), unit.clone())).collect()
     }
 
-    /// Creates the logical units in `stored` that are not served yet. Returns both the new and the already
-    /// served units.
+    /// Creates the logical units in `stored` that are not among the served `units`, and returns both.
     fn build(
         &mut self,
+        mut units: Units,
         stored: Stored,
         ports: &BTreeMap<IscsiName, Vec<TargetPort>>,
         settings: &Settings,
     ) -> Result<Units, StartError> {
-        let (mut units, mut returned) = (self.served(), Vec::new());
+        let mut returned = Vec::new();
         for StoredUnit { export, device, metadata, keeper, record } in stored.units {
             if units.contains_key(&Arc::as_ptr(&export.unit)) {
                 continue;

@@ -276,7 +276,8 @@ impl ServerHandle {
         let mut topology = self.shared.topology_mut();
         let served = served(&topology)?;
         topology.add_lun(&served, &lun, &self.shared.settings, stored)?;
-        topology.units().for_each(gateway::join);
+        let added = topology.targets.get(target).and_then(|target| target.units.get(&lun.number));
+        added.into_iter().for_each(gateway::join);
         for session in self.sessions_of(target) {
             let Some(port) = &session.target else { continue };
             let nexus = topology.nexus(&session.initiator, port);
@@ -488,6 +489,15 @@ impl ServerHandle {
         if let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) {
             let read_only = unit.backend.geometry().read_only;
             unit.lock().set_read_only(read_only);
+        }
+    }
+
+    /// Makes a LUN report its disk's physical block size and provisioning. Call it during a medium change.
+    #[doc(hidden)]
+    pub fn follow_geometry(&self, target: &IscsiName, number: u16) {
+        if let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) {
+            let Geometry { physical_block, thin, .. } = unit.backend.geometry();
+            unit.lock().set_geometry(physical_block, thin);
         }
     }
 

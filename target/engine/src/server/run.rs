@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunkeep_common::name::PortalGroupTag;
 use tokio::net::TcpListener;
 
 use super::config::{IoConfig, PortalConfig, ServerConfig, ServerSetup};
@@ -79,7 +80,7 @@ impl Server {
             let bound = listener
                 .local_addr()
                 .map_err(|source| StartError::Bind { address: portal.listen, source })?;
-            portals.push(BoundPortal { config: portal, bound });
+            portals.push(BoundPortal::new(portal, bound));
         }
         let budget = Budget::new(io.memory_budget.max(MEMORY_BUDGET_MIN), config.settings.sessions_max);
         let rules = (config.settings, offer, config.discovery_authentication);
@@ -88,7 +89,9 @@ impl Server {
         ServerHandle::new(shared.clone()).set_discovery_sources(discovery_sources);
         ServerHandle::new(shared.clone()).set_single_path(single_path);
         shared.topology().units().for_each(gateway::join);
-        start_accepting(&shared, listeners);
+        for (portal, listener) in shared.portals().into_iter().zip(listeners) {
+            start_accepting(&shared, portal, listener);
+        }
         Ok(Self { shared })
     }
 
@@ -101,7 +104,7 @@ impl Server {
     /// The addresses that were bound, in the order of the portals.
     #[must_use]
     pub fn portals(&self) -> Vec<SocketAddr> {
-        self.shared.portals.iter().map(|portal| portal.bound).collect()
+        self.handle().portals()
     }
 
     /// Stops accepting connections, notifies the initiators, closes their sessions, and waits up to `grace`
@@ -113,6 +116,34 @@ impl Server {
         self.shared.tasks.close();
         let complete = tokio::time::timeout(grace, self.shared.tasks.wait()).await.is_ok();
         ShutdownReport { sessions, complete }
+    }
+}
+
+impl ServerHandle {
+    /// The addresses at which the server listens.
+    #[doc(hidden)]
+    pub fn portals(&self) -> Vec<SocketAddr> {
+        self.shared.portals().iter().map(|portal| portal.bound).collect()
+    }
+
+    /// Listens at one more portal, whose group the server already has. Call it inside a tokio runtime.
+    #[doc(hidden)]
+    pub fn add_portal(&self, config: PortalConfig) -> std::io::Result<()> {
+        let listener = listener::bind(config.listen)?;
+        let portal = BoundPortal::new(config, listener.local_addr()?);
+        self.shared.portals_mut().push(portal.clone());
+        start_accepting(&self.shared, portal, listener);
+        Ok(())
+    }
+
+    /// Closes the portal at `address`, and returns whether there was one. Its sessions go on.
+    #[doc(hidden)]
+    pub async fn remove_portal(&self, address: SocketAddr) -> bool {
+        let removed = self.shared.portals_mut().extract_if(.., |portal| portal.bound == address).next();
+        let Some(portal) = removed else { return false };
+        portal.removed.cancel();
+        portal.closed.cancelled().await;
+        true
     }
 }
 
@@ -143,13 +174,15 @@ fn displace_oldest(shared: &Shared) -> bool {
 }
 
 /// Not `async`, so that the connections are compiled in this crate, which is optimised for speed.
-fn start_accepting(shared: &Arc<Shared>, listeners: Vec<TcpListener>) {
-    for (index, listener) in listeners.into_iter().enumerate() {
-        shared.tasks.spawn(tasks::boxed(accept(shared.clone(), index, listener)));
-    }
+fn start_accepting(shared: &Arc<Shared>, portal: BoundPortal, listener: TcpListener) {
+    let accepting = accept(shared.clone(), portal.config.group, listener);
+    shared.tasks.spawn(tasks::boxed(async move {
+        let _closed = portal.closed.drop_guard();
+        portal.removed.run_until_cancelled(accepting).await;
+    }));
 }
 
-async fn accept(shared: Arc<Shared>, portal: usize, listener: TcpListener) {
+async fn accept(shared: Arc<Shared>, portal: PortalGroupTag, listener: TcpListener) {
     let mut failing = false;
     loop {
         let accepted = tokio::select! {

@@ -261,6 +261,24 @@ impl LunFolder {
         Ok(Settled { place, folder, random: (!is_begun).then_some(random), image_changed: false })
     }
 
+    /// As [`Self::settle`] for the read-only LUN `lun`, if another read-only LUN has the state of `image`. It
+    /// gets separate state.
+    #[doc(hidden)]
+    pub fn settle_further_reader<'a>(
+        location: &'a StateLocation,
+        image: &Path,
+        lun: &str,
+        random: [u8; 8],
+    ) -> Result<Settled<'a>, StoreError> {
+        let mut place = StatePaths::find(location, image)?;
+        let name = place.folder.file_name().unwrap_or_default().to_string_lossy();
+        let name = format!("reader-{}-{name}", hex(&Sha256::digest(lun)[..8]));
+        place.folder.set_file_name(name);
+        let (lock, identity) = place.settle_reader(&HostFiles, random)?;
+        let folder = Self::new(place.folder.clone(), identity, Access::ReadOnly, lock);
+        Ok(Settled { place, folder, random: None, image_changed: false })
+    }
+
     /// Opens `path` for a LUN whose image and identity are not on this host.
     #[doc(hidden)]
     pub fn without_image(path: PathBuf, image: &Path, naa: Naa) -> Result<Self, StoreError> {

@@ -2,7 +2,7 @@
 
 use lunkeep_common::scsi::Asc;
 
-use super::config::{DeviceType, Identity, InvalidShape, LogicalUnitConfig};
+use super::config::{DeviceType, Identity, InvalidShape, LogicalUnitConfig, MediumShape};
 use super::identity::ChosenIdentity;
 use super::state::MediumState;
 use super::unit::LogicalUnit;
@@ -75,6 +75,18 @@ impl LogicalUnit {
         self.state.saved.mode.write_cache = enabled;
         if std::mem::replace(&mut self.state.mode.write_cache, enabled) != enabled {
             self.establish_unit_attention(Asc::MODE_PARAMETERS_CHANGED, None);
+        }
+    }
+
+    /// Changes the physical block size and the provisioning that initiators see. A CD keeps its own.
+    pub fn set_geometry(&mut self, physical_block: u32, thin: bool) {
+        let old = self.config.medium;
+        let Ok(new) = self.state.device_type.medium(MediumShape { physical_block, thin, ..old }).checked()
+        else {
+            return;
+        };
+        if std::mem::replace(&mut self.config.medium, new) != new {
+            self.establish_unit_attention(Asc::INQUIRY_DATA_CHANGED, None);
         }
     }
 

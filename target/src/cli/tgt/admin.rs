@@ -16,13 +16,16 @@ use super::api::Api;
 use super::args::{Backing, Request, TargetOp};
 use super::error::{Error, Result};
 use super::keys;
+use super::local::{Local, Served};
 use super::luns::{self, Unit};
 use super::paths::StateDirectory;
+use super::portals;
 use super::show::{self, ShownTarget};
 use super::store::Store;
 use super::wire::Reply;
 use crate::image::advice::shell;
-use crate::manager::health;
+use crate::import::tgt::parameters::pairs;
+use crate::import::tgt::table::{self, Kind};
 use crate::store::files::descriptors;
 
 /// The only allowed source address of an offline target. It blocks all logins, because no TCP connection can
@@ -30,6 +33,9 @@ use crate::store::files::descriptors;
 const NO_ADDRESS: &str = "255.255.255.255";
 
 const READ_ONLY: &str = "readonly=1";
+
+/// Part of the server's error for two LUNs with one identifier. The error starts with the other LUN.
+const SAME_IDENTIFIER: &str = " have the same ";
 
 /// File descriptors reserved for logins and `tgtadm`, which needs several per call. New LUNs may not use
 /// them.
@@ -83,6 +89,18 @@ impl Records {
         self.targets.get_mut(&tid).ok_or(Error::Missing("target"))
     }
 
+    /// Every LUN, with its target id.
+    fn units(&self) -> impl Iterator<Item = (u32, &Unit)> {
+        self.targets.iter().flat_map(|(tid, target)| target.units.values().map(|unit| (*tid, unit)))
+    }
+
+    /// Removes the symbolic link of a backing store that `unit` was the last to use.
+    fn forget(&self, unit: &Unit) {
+        if unit.store.is_device() && !self.units().any(|(_, it)| it.store.opened_as == unit.store.opened_as) {
+            unit.store.forget();
+        }
+    }
+
     fn account(&self, user: &str) -> Result<Account> {
         self.accounts.iter().find(|account| account.user == user).cloned().ok_or(Error::Missing("account"))
     }
@@ -104,7 +122,8 @@ impl Records {
 }
 
 pub(super) struct Admin {
-    pub(super) api: Api,
+    api: Api,
+    local: Local,
     state: StateDirectory,
     control_port: u16,
     nop: Nop,
@@ -133,8 +152,14 @@ impl Drop for QueueGuard<'_> {
 }
 
 impl Admin {
-    pub(super) fn new(api: Api, state: StateDirectory, control_port: u16, nop: Nop, debug: bool) -> Self {
-        Self { api, state, control_port, nop, debug, records: Mutex::default(), idle: Condvar::new() }
+    pub(super) fn new(
+        (api, local): (Api, Local),
+        state: StateDirectory,
+        control_port: u16,
+        nop: Nop,
+        debug: bool,
+    ) -> Self {
+        Self { api, local, state, control_port, nop, debug, records: Mutex::default(), idle: Condvar::new() }
     }
 
     fn records(&self) -> MutexGuard<'_, Records> {
@@ -147,17 +172,20 @@ impl Admin {
         QueueGuard(self, queue)
     }
 
-    /// Locks `Records` and removes the entries of targets that are no longer served. Also returns the
-    /// server's status.
-    fn current(&self) -> Result<(MutexGuard<'_, Records>, health::Status)> {
+    /// Locks `Records` and removes the entry of the target `tid`, or else of every target, if it is no longer
+    /// served.
+    fn current(&self, tid: Option<u32>) -> Result<MutexGuard<'_, Records>> {
         let mut records = self.records();
         if records.stopping {
             return Err(Error::invalid("the daemon is stopping"));
         }
-        let status = self.api.status()?;
-        let served: BTreeSet<_> = status.targets.iter().map(|own| own.name.to_ascii_lowercase()).collect();
-        records.targets.retain(|_, target| served.contains(&target.name.to_ascii_lowercase()));
-        Ok((records, status))
+        let is_gone = |target: &Target| !self.local.has_target(&target.name);
+        match tid {
+            Some(tid) if records.targets.get(&tid).is_some_and(is_gone) => drop(records.targets.remove(&tid)),
+            Some(_) => {}
+            None => records.targets.retain(|_, target| !is_gone(target)),
+        }
+        Ok(records)
     }
 
     /// Executes a `tgtadm` request. `directory` is the working directory of the `tgtadm` process.
@@ -176,25 +204,28 @@ impl Admin {
             }
             _ => None,
         };
-        let (mut records, status) = self.current()?;
+        let mut records =
+            self.current(if let Request::Target(tid, _) = request { Some(tid) } else { None })?;
         match request {
-            Request::Target(tid, TargetOp::New { name }) => {
-                self.new_target(&mut records, &status, tid, name)?
-            }
+            Request::Target(tid, TargetOp::New { name }) => self.new_target(&mut records, tid, name)?,
             Request::Target(tid, op) => {
                 let name = records.target(tid)?.name.clone();
                 drop(records);
-                let served = status.targets.into_iter().find(|own| own.name.eq_ignore_ascii_case(&name));
-                self.on_target(tid, &served.ok_or(Error::Missing("target"))?, op, directory, reply)?;
+                self.on_target(tid, &name, op, directory, reply)?;
             }
             Request::ShowSystem => {
-                reply.stdout = show::system(status.draining, self.debug, &records.discovery)
+                reply.stdout = show::system(self.api.status()?.draining, self.debug, &records.discovery)
             }
             Request::ShowDrivers => reply.stdout = show::drivers(&records.targets),
-            Request::ShowPortals => reply.stdout = show::portals(&status.portals),
+            Request::StartDriver => {}
+            Request::ShowPortals => reply.stdout = show::portals(&self.api.status()?.portals),
+            Request::ChangePortals { params, add } => {
+                drop(records);
+                self.change_portals(&params, add)?;
+            }
             Request::ShowAccounts => reply.stdout = show::accounts(&records.accounts),
             Request::ShowTargets => {
-                let connections = self.api.connections()?;
+                let (status, connections) = (self.api.status()?, self.api.connections()?);
                 for (tid, target) in &records.targets {
                     let served =
                         status.targets.iter().find(|own| own.name.eq_ignore_ascii_case(&target.name));
@@ -205,9 +236,10 @@ impl Admin {
             }
             Request::UpdateSystem { key, value } => {
                 drop(records);
+                reply.note(table::check(Kind::System, &key, &value)?);
                 self.update_system(&key, &value)?;
             }
-            Request::Shutdown => match status.targets.first() {
+            Request::Shutdown => match self.api.status()?.targets.first() {
                 Some(target) => {
                     return Err(Error::invalid(format_args!("target {} still exists", target.name)));
                 }
@@ -249,10 +281,20 @@ impl Admin {
                 self.api.status()?.targets.iter().try_for_each(|target| self.end_sessions(&target.name))
             }
             ("State", "ready") => self.api.post("/v1/drain", &json!({ "off": true })),
-            ("debug", "on" | "off") if (value == "on") == self.debug => Ok(()),
-            ("iSNS" | "iSNSAccessControl", "Off") => Ok(()),
-            _ => Err(Error::unsupported(format_args!("the system parameter {key}={value}"))),
+            _ => Ok(()),
         }
+    }
+
+    fn change_portals(&self, params: &str, add: bool) -> Result<()> {
+        for (key, value) in pairs(params) {
+            if key != "portal" {
+                return Err(Error::invalid(format_args!("{key}: the parameter must be portal=ADDR:PORT")));
+            }
+            for address in portals::resolve(value).map_err(Error::Invalid)? {
+                if add { self.local.add_portal(address) } else { self.local.remove_portal(address) }?;
+            }
+        }
+        Ok(())
     }
 
     /// Stops the I/O of an offline target by logging out its sessions (tgt suspends their commands instead).
@@ -275,19 +317,11 @@ impl Admin {
         Ok(())
     }
 
-    fn new_target(
-        &self,
-        records: &mut Records,
-        status: &health::Status,
-        tid: u32,
-        name: String,
-    ) -> Result<()> {
+    fn new_target(&self, records: &mut Records, tid: u32, name: String) -> Result<()> {
         if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b":.-".contains(&byte)) {
             return Err(Error::invalid("a target name consists of letters, digits, ':', '.' and '-'"));
         }
-        if records.targets.contains_key(&tid)
-            || status.targets.iter().any(|it| it.name.eq_ignore_ascii_case(&name))
-        {
+        if records.targets.contains_key(&tid) || self.local.has_target(&name) {
             return Err(Error::Exists("target"));
         }
         self.api
@@ -299,13 +333,12 @@ impl Admin {
     fn on_target(
         &self,
         tid: u32,
-        served: &health::Target,
+        name: &str,
         op: TargetOp,
         directory: Option<&Path>,
         reply: &mut Reply,
     ) -> Result<()> {
-        let (api, name) = (&self.api, &*served.name);
-        let lun = |number| served.luns.iter().find(|own| u64::from(own.lun.number) == number);
+        let (api, lun) = (&self.api, |number| self.local.lun(name, number));
         let existing = |number| lun(number).ok_or(Error::Missing("logical unit"));
         match op {
             TargetOp::New { .. } => return Err(Error::Exists("target")),
@@ -315,7 +348,8 @@ impl Admin {
                 }
                 let units = self.records().target(tid)?.units.clone();
                 api.post("/v1/targets/remove", &json!({ "name": name, "within": 0 }))?;
-                units.values().for_each(Unit::forget);
+                let records = self.current(Some(tid))?;
+                units.values().for_each(|unit| records.forget(unit));
             }
             TargetOp::Show => {
                 reply.stdout = vec![
@@ -324,7 +358,7 @@ impl Admin {
                 ];
                 reply.stdout.extend(keys::show(api, name)?);
             }
-            TargetOp::Update { key, value } => self.update_target(tid, served, &key, &value)?,
+            TargetOp::Update { key, value } => reply.note(self.update_target(tid, name, &key, &value)?),
             TargetOp::Bind { address, name: initiator, bind } => {
                 let edit = |rules: &mut Rules| rules.bind(address, initiator, bind);
                 self.records().target(tid)?.rules.change(api, Some(name), edit)?;
@@ -333,17 +367,18 @@ impl Admin {
                 return Err(Error::Exists("logical unit number"));
             }
             TargetOp::NewLun(number, backing) => {
-                reply.stderr.extend(self.new_lun(tid, name, number, backing, directory)?);
+                reply.note(self.new_lun(tid, name, number, backing, directory)?);
             }
             TargetOp::UpdateLun(0, _) | TargetOp::DeleteLun(0) if lun(0).is_none() => {
                 return Err(Error::invalid("LUN 0 is reserved for the controller"));
             }
-            TargetOp::UpdateLun(number, params) => self.update_lun(tid, name, existing(number)?, &params)?,
+            TargetOp::UpdateLun(number, params) => {
+                reply.note(self.update_lun(tid, (name, &existing(number)?), &params, directory)?)
+            }
             TargetOp::DeleteLun(number) => {
-                let number = existing(number)?.lun.number;
+                let number = existing(number)?.number;
                 luns::remove(api, name, number)?;
-                let unit = self.records().target(tid)?.units.remove(&number);
-                unit.iter().for_each(Unit::forget);
+                self.forget_lun(tid, number)?;
             }
             TargetOp::ShowConnections => reply.stdout = show::connections(name, &api.connections()?),
             TargetOp::CloseConnection { session, connection } => self.close(name, session, connection)?,
@@ -351,33 +386,29 @@ impl Admin {
         Ok(())
     }
 
-    fn update_target(&self, tid: u32, served: &health::Target, key: &str, value: &str) -> Result<()> {
-        let nop = |own: u16| match value.parse::<u16>() {
-            Ok(value) if own == value => Ok(()),
-            _ => Err(Error::unsupported(format_args!(
-                "{key} is set for all targets, with tgtd --iscsi {key}=N"
-            ))),
-        };
-        match key {
-            "nop_interval" => nop(self.nop.interval),
-            "nop_count" => nop(self.nop.count),
-            "state" => {
-                let before = self.records().target(tid)?.offline.clone();
-                let (filter, offline) = match (value, before) {
-                    ("offline", None) => {
-                        (vec![NO_ADDRESS.into()], Some(served.allow_from.clone().unwrap_or_default()))
-                    }
-                    ("ready", Some(before)) => (before, None),
-                    ("offline", Some(_)) => return self.end_sessions(&served.name),
-                    ("ready", None) => return Ok(()),
-                    _ => return Err(Error::invalid("the state is ready or offline")),
-                };
-                self.api.post("/v1/access", &json!({ "target": served.name, "allow_from": filter }))?;
-                self.records().target(tid)?.offline = offline;
-                if value == "offline" { self.end_sessions(&served.name) } else { Ok(()) }
-            }
-            _ => keys::update(&self.api, &served.name, key, value),
+    /// Returns the note if the parameter is only a hint.
+    fn update_target(&self, tid: u32, name: &str, key: &str, value: &str) -> Result<Option<String>> {
+        if key != "state" {
+            return keys::update(&self.api, name, key, value);
         }
+        let before = self.records().target(tid)?.offline.clone();
+        let (filter, offline) = match (value, before) {
+            ("offline", None) => {
+                let served =
+                    self.api.status()?.targets.into_iter().find(|it| it.name.eq_ignore_ascii_case(name));
+                (vec![NO_ADDRESS.into()], Some(served.and_then(|it| it.allow_from).unwrap_or_default()))
+            }
+            ("ready", Some(before)) => (before, None),
+            ("offline", Some(_)) => return self.end_sessions(name).map(|()| None),
+            ("ready", None) => return Ok(None),
+            _ => return Err(Error::invalid("the state is ready or offline")),
+        };
+        self.api.post("/v1/access", &json!({ "target": name, "allow_from": filter }))?;
+        self.records().target(tid)?.offline = offline;
+        if value == "offline" {
+            self.end_sessions(name)?;
+        }
+        Ok(None)
     }
 
     /// Adds a LUN to the target. Returns an optional note for `tgtadm` to print.
@@ -394,18 +425,48 @@ impl Admin {
                 "too few file descriptors are left; raise tgtd's limit (LimitNOFILE, ulimit -n)",
             ));
         }
-        let unit = Unit::new(tid, number, backing, directory, &self.state)?;
-        let path = unit.settings.path.to_string_lossy();
+        let mut unit = Unit::new(tid, number, backing, directory, &self.state)?;
+        let shared = self.share(&mut unit)?;
+        let path = unit.path().to_string_lossy();
         let note = unit.add(&self.api, name)?.then(|| {
             format!(
-                "note: {path} keeps its persistent reservations. For a new disk without them, run `lunkeep-target \
+                "{path} keeps its persistent reservations. For a new disk without them, run `lunkeep-target \
                  image state reset --tgtd={} {}`",
                 self.control_port,
                 shell(&path)
             )
         });
         self.records().target(tid)?.units.insert(unit.number, unit);
-        Ok(note)
+        Ok(note.or(shared))
+    }
+
+    /// Makes the new `unit` read-only if a read-only LUN has its backing store, and returns a note that says
+    /// so. Scripts set `readonly` only after `--op new`.
+    fn share(&self, unit: &mut Unit) -> Result<Option<String>> {
+        let records = self.records();
+        let is_served = |tid, other: &Unit| {
+            records
+                .targets
+                .get(&tid)
+                .is_some_and(|it| self.local.lun(&it.name, other.number.into()).is_some())
+        };
+        let found = records.units().find(|(tid, other)| other.file == unit.file && is_served(*tid, other));
+        let Some((tid, other)) = found else { return Ok(None) };
+        let shared = format!("{} is also LUN {} of target {tid}", unit.path().display(), other.number);
+        if !other.parameters.settings.read_only {
+            return Err(Error::invalid(format_args!(
+                "{shared}. Only read-only LUNs can share a backing store; set readonly=1 there first"
+            )));
+        }
+        let was_read_only = std::mem::replace(&mut unit.parameters.settings.read_only, true);
+        Ok((!was_read_only).then(|| format!("{shared}, so it is read-only")))
+    }
+
+    fn forget_lun(&self, tid: u32, number: u16) -> Result<()> {
+        let mut records = self.records();
+        let unit = records.target(tid)?.units.remove(&number);
+        unit.iter().for_each(|unit| records.forget(unit));
+        Ok(())
     }
 
     /// Makes the backing store `path` a new disk. If it is served, its LUN is removed and added again.
@@ -418,7 +479,7 @@ impl Admin {
                 Some((*tid, target.name.clone(), unit.clone()))
             })
         };
-        drop(self.current()?);
+        drop(self.current(None)?);
         let _turn = find().map(|(tid, ..)| self.turn(Queue::Storage(tid)));
         let Some((_, name, mut unit)) = find() else {
             return store.reset().map(|()| store.forget()).map_err(failed);
@@ -429,17 +490,60 @@ impl Admin {
         unit.add(&self.api, &name).and(reset)
     }
 
-    fn update_lun(&self, tid: u32, name: &str, served: &health::Lun, params: &str) -> Result<()> {
-        let unit = self.records().target(tid)?.units.get(&served.lun.number).cloned();
-        let mut unit = unit.filter(|unit| unit.is(&served.lun)).ok_or(Error::Missing("logical unit"))?;
-        let updated = unit.update(&self.api, name, params, served);
+    /// Returns the notes on hints.
+    fn update_lun(
+        &self,
+        tid: u32,
+        lun @ (name, served): (&str, &Served),
+        params: &str,
+        directory: Option<&Path>,
+    ) -> Result<Vec<String>> {
+        let unit = self.records().target(tid)?.units.get(&served.number).cloned();
+        let unit = unit.filter(|unit| unit.is(served.number, &served.path));
+        let mut unit = unit.ok_or(Error::Missing("logical unit"))?;
+        let is_new = !unit.is_updated;
+        let updated = unit.update(&self.api, lun, params, directory);
         // If the update failed, still apply its read-only parameter, so that a script that ignores errors is
         // not left with a writable LUN.
         if updated.is_err() && params != READ_ONLY && params.split(',').any(|param| param == READ_ONLY) {
-            drop(unit.update(&self.api, name, READ_ONLY, served));
+            drop(unit.update(&self.api, lun, READ_ONLY, directory));
         }
         self.records().target(tid)?.units.insert(unit.number, unit);
-        updated
+        let given =
+            |wanted| pairs(params).filter(move |(key, _)| *key == wanted).last().map(|(_, value)| value);
+        let mut notes = match (updated, given("scsi_id")) {
+            (Err(Error::Invalid(reason)), Some(id)) if reason.contains(SAME_IDENTIFIER) => {
+                let other = reason.split(' ').next().unwrap_or_default();
+                let is_removed = is_new && self.remove_unused(tid, name, served.number)?;
+                return Err(Error::invalid(format_args!(
+                    "scsi_id={id} gives the same WWID as LUN {other}, since only its hexadecimal digits count. {}Set a \
+                     scsi_id with other digits",
+                    if is_removed { "The new LUN was deleted. " } else { "" }
+                )));
+            }
+            (updated, _) => updated?,
+        };
+        let is_thick = || self.local.lun(name, served.number.into()).is_some_and(|now| !now.is_thin);
+        if given("thin_provisioning").is_some_and(|value| table::number(value) != Some(0u32)) && is_thick() {
+            notes.push(table::ignored(
+                "thin_provisioning",
+                "the backing store is read-only or cannot free blocks",
+            ));
+        }
+        Ok(notes)
+    }
+
+    /// Deletes a new LUN that did not get its identity, unless an initiator has used it. Otherwise the
+    /// pacemaker agent's next attempt would find the LUN and report success. Returns whether it was deleted.
+    fn remove_unused(&self, tid: u32, name: &str, number: u16) -> Result<bool> {
+        let targets = self.api.status()?.targets.into_iter().filter(|it| it.name.eq_ignore_ascii_case(name));
+        let lun = targets.flat_map(|target| target.luns).find(|it| it.lun.number == number);
+        let is_unused = lun.is_some_and(|it| it.lun.counted.reads == 0 && it.lun.counted.writes == 0);
+        if is_unused {
+            luns::remove(&self.api, name, number)?;
+            self.forget_lun(tid, number)?;
+        }
+        Ok(is_unused)
     }
 
     fn close(&self, target: &str, session: u64, id: u64) -> Result<()> {

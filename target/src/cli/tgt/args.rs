@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use clap::{Arg, ArgAction, ArgMatches};
 
 use super::error::{Error, Result};
+use crate::import::tgt::parameters::pairs;
+use crate::import::tgt::table::{self, Kind, number};
 
 /// Letter, name, value and help of each option.
 #[rustfmt::skip]
@@ -26,20 +28,23 @@ const OPTIONS: &[(char, &str, Option<&str>, &str)] = &[
     ('E', "bstype", Some("TYPE"), "rdwr or aio"),
     ('f', "bsoflags", Some("FLAGS"), "sync, direct or sync:direct"),
     ('Y', "device-type", Some("TYPE"), "disk"),
-    ('P', "params", Some("KEY=VALUE,..."), "Parameters of a LUN"),
+    ('P', "params", Some("KEY=VALUE,..."), "Parameters of a LUN, or portal=ADDR:PORT"),
     ('u', "user", Some("NAME"), "CHAP name"),
     ('p', "password", Some("SECRET"), "CHAP secret"),
     ('O', "outgoing", None, "The account is the target's own, for mutual CHAP"),
     ('s', "sid", Some("N"), "Session id"),
     ('c', "cid", Some("N"), "Connection id"),
     ('d', "debug", None, "Print the daemon's socket"),
-    ('S', "bsopts", Some("OPTIONS"), "Not supported"),
+    ('S', "bsopts", Some("OPTIONS"), "Has no effect"),
     ('B', "bus", Some("BUS"), "Not supported"),
     ('H', "host", Some("N"), "Not supported"),
 ];
 
 /// The options that every operation takes.
 const COMMON: &str = "CLmod";
+
+/// For the operations whose options tgt does not check.
+const ANY: &str = "tTFIQnvlbyEfYPupOscS";
 
 pub(super) fn command() -> clap::Command {
     let argument =
@@ -66,6 +71,12 @@ pub(super) enum Request {
     ShowSystem,
     ShowDrivers,
     ShowPortals,
+    /// Adds or deletes the portals in `params`.
+    ChangePortals {
+        params: String,
+        add: bool,
+    },
+    StartDriver,
     ShowTargets,
     ShowAccounts,
     UpdateSystem {
@@ -111,6 +122,7 @@ pub(super) struct Backing {
     pub(super) block_size: Option<String>,
     pub(super) kind: Option<String>,
     pub(super) flags: Option<String>,
+    pub(super) device_type: Option<String>,
     pub(super) read_only: bool,
     /// Reuse the LUN number even if a logged-in initiator has seen a different disk at that number.
     pub(super) force: bool,
@@ -168,12 +180,8 @@ impl Options {
         Ok((self.needed('n', complaint)?, self.needed('v', complaint)?))
     }
 
-    pub(super) fn request(&self) -> Result<Request> {
-        let op = self.needed('o', "specify the operation type")?;
-        if !["new", "delete", "bind", "unbind", "show", "update", "stat", "start", "stop"].contains(&&*op) {
-            return Err(Error::Unknown("operation", op));
-        }
-        let mode = match &*self.needed('m', "specify the mode")? {
+    fn mode(&self) -> Result<&'static str> {
+        Ok(match &*self.needed('m', "specify the mode")? {
             "system" | "sys" => "system",
             "target" | "tgt" => "target",
             "logicalunit" | "lu" => "logicalunit",
@@ -183,10 +191,55 @@ impl Options {
             "account" => "account",
             "lld" => "lld",
             other => return Err(Error::Unknown("mode", other.into())),
-        };
-        if self.text('L').is_some_and(|driver| driver != "iscsi" && !driver.is_empty()) {
+        })
+    }
+
+    /// The operation and all options, as the table of options names them.
+    fn listed(&self) -> Vec<(Kind, String, String)> {
+        let (mode, text) = (self.mode().unwrap_or_default(), |letter| self.text(letter).unwrap_or_default());
+        let mut all = vec![(Kind::Operation, mode.into(), text('o'))];
+        for (letter, name, ..) in OPTIONS.iter().filter(|(letter, ..)| self.has(*letter)) {
+            let value = text(*letter);
+            let values = value.split(|c| c == ':' && *letter == 'f');
+            let is_listed = !"mo".contains(*letter) && (*letter != 'L' || !value.is_empty());
+            all.extend(
+                values.filter(|_| is_listed).map(|value| (Kind::Option, (*name).into(), value.into())),
+            );
+        }
+        match mode {
+            "logicalunit" => {
+                all.extend(pairs(&text('P')).map(|(key, value)| (Kind::Lun, key.into(), value.into())))
+            }
+            "target" if self.has('n') => all.push((Kind::Target, text('n'), text('v'))),
+            "system" if self.has('n') => all.push((Kind::System, text('n'), text('v'))),
+            _ => {}
+        }
+        all
+    }
+
+    /// Checks the operation and options against the table, and returns the notes on hints. Parameters are
+    /// checked when they are applied.
+    pub(super) fn notes(&self) -> Result<Vec<String>> {
+        let own =
+            self.listed().into_iter().filter(|(kind, ..)| matches!(kind, Kind::Operation | Kind::Option));
+        let notes = own.filter_map(|(kind, name, value)| table::check(kind, &name, &value).transpose());
+        Ok(notes.collect::<Result<_, _>>()?)
+    }
+
+    pub(super) fn request(&self) -> Result<Request> {
+        let op = self.needed('o', "specify the operation type")?;
+        if !["new", "delete", "bind", "unbind", "show", "update", "stat", "start", "stop"].contains(&&*op) {
+            return Err(Error::Unknown("operation", op));
+        }
+        let mode = self.mode()?;
+        if self.text('L').is_some_and(|it| !it.is_empty() && table::find(Kind::Option, "lld", &it).is_none())
+        {
             return Err(Error::Missing("driver"));
         }
+        if table::find(Kind::Operation, mode, &op).is_none() {
+            return Err(Error::Usage(format!("operation {op} not supported in {mode} mode")));
+        }
+        self.notes()?;
         let (request, taken) = self.operation(mode, &op)?;
         match self.0.keys().find(|letter| !taken.contains(**letter) && !COMMON.contains(**letter)) {
             Some(letter) => {
@@ -201,24 +254,24 @@ impl Options {
         let bind = op == "bind";
         let user = || self.needed('u', "'user' option is necessary");
         Ok(match (mode, op) {
-            ("system", "show") => (Request::ShowSystem, ""),
-            ("system", "delete") => (Request::Shutdown, "F"),
+            ("system", "show") => (Request::ShowSystem, ANY),
+            ("system", "delete") => (Request::Shutdown, ANY),
             ("system", "update") => {
                 let (key, value) = self.key_value()?;
                 (Request::UpdateSystem { key, value }, "nv")
             }
             ("lld", "show") => (Request::ShowDrivers, ""),
+            ("lld", "start") => (Request::StartDriver, ""),
             ("portal", "show") => (Request::ShowPortals, ""),
             ("portal", "new" | "delete") => {
-                return Err(Error::unsupported(
-                    "portals are set at the start, with tgtd --iscsi portal=ADDR:PORT",
-                ));
+                let params = self.needed('P', "you must specify --param portal=<portal>")?;
+                (Request::ChangePortals { params, add: op == "new" }, "P")
             }
             ("account", "show") => (Request::ShowAccounts, ""),
             ("account", "new") => {
                 let complaint = "'user' and 'password' options are required";
                 let (user, secret) = (self.needed('u', complaint)?, self.needed('p', complaint)?);
-                (Request::NewAccount { user, secret }, "up")
+                (Request::NewAccount { user, secret }, "upf")
             }
             ("account", "delete") => (Request::DeleteAccount { user: user()? }, "u"),
             ("account", "bind" | "unbind") => {
@@ -257,41 +310,45 @@ impl Options {
             ("target", _) => {
                 (TargetOp::Bind { address: self.text('I'), name: self.text('Q'), bind: op == "bind" }, "tIQ")
             }
-            ("logicalunit", "new") => (TargetOp::NewLun(self.lun()?, self.backing()?), "tlbyEfYPF"),
+            ("logicalunit", "new") => (TargetOp::NewLun(self.lun()?, self.backing()?), "tlbyEfYPFS"),
             ("logicalunit", "update") => {
                 (TargetOp::UpdateLun(self.lun()?, self.text('P').unwrap_or_default()), "tlP")
             }
             ("logicalunit", _) => (TargetOp::DeleteLun(self.lun()?), "tl"),
-            (_, "show") => (TargetOp::ShowConnections, "tsc"),
+            (_, "show") => (TargetOp::ShowConnections, ANY),
             _ => {
                 let (session, connection) = (self.number('s')?.unwrap_or(0), self.number('c')?.unwrap_or(0));
-                (TargetOp::CloseConnection { session, connection }, "tsc")
+                (TargetOp::CloseConnection { session, connection }, ANY)
             }
         })
     }
 
     fn backing(&self) -> Result<Backing> {
-        if let Some(kind) = self.text('Y').filter(|kind| kind != "disk") {
-            return Err(Error::unsupported(format_args!("device type {kind}; only disks are served")));
-        }
-        let path = self.text('b').ok_or_else(|| Error::unsupported("a LUN without --backing-store"))?;
+        let path = self.text('b').ok_or_else(|| {
+            Error::unsupported("a new LUN needs --backing-store; online=0 and path=FILE change it later")
+        })?;
         if self.text('P').is_some_and(|params| params != "readonly=1") {
             return Err(Error::unsupported(
                 "a new LUN takes only readonly=1; set other parameters with --op update",
             ));
         }
         let (block_size, kind, flags) = (self.text('y'), self.text('E'), self.text('f'));
-        Ok(Backing { path, block_size, kind, flags, read_only: self.has('P'), force: self.has('F') })
+        Ok(Backing {
+            path,
+            block_size,
+            kind,
+            flags,
+            device_type: self.text('Y'),
+            read_only: self.has('P'),
+            force: self.has('F'),
+        })
     }
 }
 
-/// Reads a number as strtoul(3) does with base 0.
-pub(super) fn number<T: TryFrom<u64>>(text: &str) -> Option<T> {
-    let (digits, radix) = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
-        Some(digits) => (digits, 16),
-        None => (text, if text.starts_with('0') { 8 } else { 10 }),
-    };
-    u64::from_str_radix(digits, radix).ok()?.try_into().ok()
+/// The options of a `tgtadm` command line, as the table of options names them.
+#[must_use]
+pub fn options_of(arguments: &[&str]) -> Vec<(Kind, String, String)> {
+    Options::parse(arguments).map(|options| options.listed()).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -316,13 +373,13 @@ mod tests {
     #[test]
     fn unsupported_options_and_values_are_refused() {
         for (line, reason) in [
-            ("-m lu -o new -t 1 -l 1 -b a --bsopts x", "option '-S'"),
+            ("-m target -o bind -t 1 --host 1", "--initiator-address"),
             ("-m lu -o new -t 1 -l 1 -b a --params removable=1", "only readonly=1"),
             ("-m lu -o update -t 1 -l 1 --blocksize 4096", "option '-y'"),
-            ("-m lu -o new -t 1 -l 1 -b a -Y cd", "device type cd"),
-            ("-m target -o stat -t 1", "stat not supported"),
+            ("-m lu -o new -t 1 -l 1 -b a -Y tape", "disk and cd"),
+            ("-m target -o stat -t 1", "ctl status"),
             ("-m target -o show -t 2147483648", "-t argument"),
-            ("-m target -o show -L iser", "can't find the driver"),
+            ("-m target -o show -L iser", "iSER is not served"),
         ] {
             let error = request(line).unwrap_err().to_string();
             assert!(error.contains(reason), "{line}: {error}");

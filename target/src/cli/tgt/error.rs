@@ -4,6 +4,7 @@
 use std::fmt::Display;
 
 use crate::cli::ctl::client::Failure;
+use crate::import::tgt::table::Refusal;
 
 /// EINVAL: tgt's exit code for a refused request.
 pub(super) const REFUSED: u8 = 22;
@@ -47,6 +48,15 @@ impl Error {
 
     pub(super) const fn exit(&self) -> u8 {
         if matches!(self, Self::Unknown(..)) { 1 } else { REFUSED }
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Invalid(reason) => Self::Invalid(reason),
+            Refusal::Unsupported(reason) => Self::Unsupported(reason),
+        }
     }
 }
 

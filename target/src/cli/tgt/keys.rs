@@ -3,8 +3,9 @@
 use serde_json::{Value, json};
 
 use super::api::Api;
-use super::args::number;
-use super::error::{Error, Result};
+use super::error::Result;
+use crate::import::login::LoginKeys;
+use crate::import::tgt::parameters::{login_key, login_object};
 
 /// How an iSCSI parameter maps to the control API. The string is the field name in the API's `login` object,
 /// except for `Fixed`, where it is the only supported value.
@@ -39,23 +40,14 @@ const KEYS: &[(&str, Key)] = &[
     ("MaxQueueCmd", Key::Fixed("128")),
 ];
 
-/// Sets an iSCSI parameter of `target`. It applies to future logins.
-pub(super) fn update(api: &Api, target: &str, name: &str, text: &str) -> Result<()> {
-    let key = KEYS.iter().find(|(own, _)| own.eq_ignore_ascii_case(name));
-    let (_, key) = key.ok_or_else(|| Error::unsupported(format_args!("the target parameter {name}")))?;
-    let (member, value) = match *key {
-        Key::Fixed(only) if text == only => return Ok(()),
-        Key::Fixed(only) => return Err(Error::unsupported(format_args!("{name} is always {only}"))),
-        Key::Number(member) => (member, number::<u32>(text).map(Value::from)),
-        Key::Flag(member) => (member, ["Yes", "No"].contains(&text).then(|| json!(text == "Yes"))),
-        // Map CRC32C to `accept` rather than `require`, because tgt never requires a digest.
-        Key::Digest(member) => {
-            let is_valid = text.split(',').all(|digest| matches!(digest, "None" | "CRC32C"));
-            (member, is_valid.then(|| json!(if text.contains("CRC32C") { "accept" } else { "refuse" })))
-        }
-    };
-    let value = value.ok_or_else(|| Error::invalid(format_args!("{text:?} is not a value of {name}")))?;
-    api.post("/v1/targets/login", &json!({ "target": target, "login": { member: value } }))
+/// Sets an iSCSI parameter of `target`. It applies to future logins. Returns the note if it is only a hint.
+pub(super) fn update(api: &Api, target: &str, name: &str, text: &str) -> Result<Option<String>> {
+    let mut keys = LoginKeys::new();
+    let note = login_key(&mut keys, name, text)?;
+    if !keys.is_empty() {
+        api.post("/v1/targets/login", &json!({ "target": target, "login": login_object(&keys) }))?;
+    }
+    Ok(note)
 }
 
 pub(super) fn show(api: &Api, target: &str) -> Result<Vec<String>> {

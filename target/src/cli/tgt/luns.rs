@@ -1,7 +1,7 @@
 //! tgt's logical units, as LUNs of the control API.
 
 use std::fmt::Display;
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use lunkeep_common::scsi::Lun as WireLun;
@@ -9,19 +9,14 @@ use rustix::fs::Access;
 use serde_json::json;
 
 use super::api::Api;
-use super::args::{Backing, number};
+use super::args::Backing;
 use super::error::{Error, Result};
+use super::local::Served;
 use super::paths::StateDirectory;
 use super::store::Store;
-use crate::image::Format;
+use crate::import::tgt::parameters::{Parameters, pairs};
 use crate::manager::model::{AddLun, NewLun, Options, UpdateLun};
-use crate::manager::{health, model};
-use crate::settings::identity::TgtIdentity;
-use crate::settings::io::Cache;
-use crate::settings::lun::{self, LunSettings};
-
-/// The caching mode page as `tgt-admin` sets it for `write-cache off`, without its third byte.
-const CACHING_PAGE: (&str, &str) = ("8:0:18:", ":0:0xff:0xff:0:0:0xff:0xff:0xff:0xff:0x80:0x14:0:0:0:0:0:0");
+use crate::settings::lun::LunSettings;
 
 /// A LUN that `tgtadm` has made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,14 +24,14 @@ pub(super) struct Unit {
     pub(super) number: u16,
     /// The options exactly as given to `tgtadm`, because scripts look for them in the output of `show`.
     pub(super) backing: Backing,
-    pub(super) identity: TgtIdentity,
-    /// The LUN's settings, excluding `identity`.
-    pub(super) settings: LunSettings,
-    /// The backing store's path as the server reports it.
+    pub(super) parameters: Parameters,
+    /// The path of the current medium as the server reports it.
     real_path: PathBuf,
     pub(super) store: Store,
-    /// Whether a removable medium is loaded.
-    online: bool,
+    /// The device and inode of the backing store.
+    pub(super) file: (u64, u64),
+    /// Whether `--op update` has succeeded.
+    pub(super) is_updated: bool,
 }
 
 impl Unit {
@@ -52,27 +47,16 @@ impl Unit {
         let number =
             number.ok_or_else(|| Error::invalid(format_args!("LUNs go up to {}", WireLun::NUMBER_MAX)))?;
         let path = directory.unwrap_or(Path::new("")).join(&backing.path);
-        let mut settings = LunSettings { format: Some(Format::Raw.into()), ..LunSettings::of(&path) };
-        settings.block_size = match &backing.block_size {
-            Some(text) => lun::block_size(&self::number::<u32>(text).unwrap_or(0).to_string())
-                .map_err(Error::unsupported)?,
-            // Default to 512-byte blocks, even for a device with larger sectors or a file previously served
-            // with larger blocks.
-            None => Some(512),
-        };
-        match backing.kind.as_deref() {
-            None | Some("rdwr") => {}
-            Some("aio") => settings.cache = Cache::None,
-            Some(kind) => {
-                return Err(Error::unsupported(format_args!("bstype {kind}; there are rdwr and aio")));
-            }
-        }
-        for flag in backing.flags.iter().flat_map(|flags| flags.split(':')) {
-            match flag {
-                "direct" => settings.cache = Cache::None,
-                "sync" => settings.write_through = true,
-                _ => return Err(Error::invalid(format_args!("bsoflags {flag}; there are sync and direct"))),
-            }
+        let mut parameters = Parameters::new(tid, number, &path);
+        let flags =
+            backing.flags.iter().flat_map(|flags| flags.split(':')).map(|flag| ("bsoflags", Some(flag)));
+        let options = [
+            ("device-type", &backing.device_type),
+            ("blocksize", &backing.block_size),
+            ("bstype", &backing.kind),
+        ];
+        for (name, value) in options.map(|(name, value)| (name, value.as_deref())).into_iter().chain(flags) {
+            value.map(|value| parameters.option(name, value)).transpose()?;
         }
         let failed = |error| Error::invalid(format_args!("{}: {error}", path.display()));
         let found = path.metadata().map_err(failed)?;
@@ -80,65 +64,29 @@ impl Unit {
             return Err(Error::invalid(format_args!("{} is not a file or block device", path.display())));
         }
         // Like tgt, serve a backing store that is not writable as read-only.
-        settings.read_only = backing.read_only || rustix::fs::access(&path, Access::WRITE_OK).is_err();
-        let (real_path, identity) = (path.canonicalize().map_err(failed)?, TgtIdentity::new(tid, number));
+        let settings = &mut parameters.settings;
+        settings.read_only |= backing.read_only || rustix::fs::access(&path, Access::WRITE_OK).is_err();
+        let (real_path, file) = (path.canonicalize().map_err(failed)?, (found.dev(), found.ino()));
         let store = Store::find(state, &path, !settings.read_only).map_err(failed)?;
-        Ok(Self { number, backing, identity, settings, real_path, store, online: true })
+        Ok(Self { number, backing, parameters, real_path, store, file, is_updated: false })
     }
 
-    /// Whether `served` is this LUN.
-    pub(super) fn is(&self, served: &model::Lun) -> bool {
-        served.number == self.number && served.path == self.real_path
+    /// Whether the served LUN with this number and image is this LUN.
+    pub(super) fn is(&self, number: u16, path: &Path) -> bool {
+        number == self.number && path == self.real_path
     }
 
-    /// Returns a copy with the comma-separated `params` applied. `served` is the LUN's current state.
-    fn with(&self, params: &str, served: &health::Lun) -> Result<Self> {
-        let mut new = Self { online: served.lun.medium, ..self.clone() };
-        for param in params.split(',').filter(|param| !param.is_empty()) {
-            let (key, value) = param.split_once('=').unwrap_or((param, ""));
-            let flag = || {
-                let flag = number::<u32>(value).map(|number| number != 0);
-                flag.ok_or_else(|| Error::invalid(format_args!("{param}: the value must be 0 or 1")))
-            };
-            let caching =
-                value.strip_prefix(CACHING_PAGE.0).and_then(|page| page.strip_suffix(CACHING_PAGE.1));
-            match key {
-                _ if new.identity.set(key, value) => {}
-                "readonly" => new.settings.read_only = flag()?,
-                "removable" => new.settings.removable = flag()?,
-                "online" => new.online = flag()?,
-                "mode_page" if caching == Some("0x10") => new.settings.write_through = true,
-                "mode_page" if caching == Some("0x14") => new.settings.write_through = self.is_synchronous(),
-                // These parameters cannot be changed, so only their current values are accepted.
-                "thin_provisioning" if flag()? == served.lun.thin => {}
-                "sense_format" | "la_lba" if !flag()? => {}
-                "thin_provisioning" => {
-                    return Err(Error::unsupported(
-                        "a LUN is thin exactly if its backing store can free blocks",
-                    ));
-                }
-                _ => return Err(Error::Invalid(format!("the LUN parameter {param} is not supported"))),
-            }
-        }
-        if !new.online && !new.settings.removable {
-            return Err(Error::unsupported("only a removable LUN can be offline"));
-        }
-        Ok(new)
+    pub(super) fn path(&self) -> &Path {
+        &self.parameters.settings.path
     }
 
-    fn is_synchronous(&self) -> bool {
-        self.backing.flags.as_ref().is_some_and(|flags| flags.contains("sync"))
-    }
-
-    /// The LUN's settings with `identity` applied.
+    /// The LUN's settings with its identity applied.
     fn options(&self) -> Result<LunSettings> {
-        let mut settings = self.settings.clone();
-        self.identity.apply(&mut settings).map_err(Error::Invalid)?;
-        Ok(settings)
+        self.parameters.complete().map_err(Error::Invalid)
     }
 
     fn failed(&self, error: impl Display) -> Error {
-        Error::invalid(format_args!("{}: {error}", self.settings.path.display()))
+        Error::invalid(format_args!("{}: {error}", self.path().display()))
     }
 
     /// The server's errors start with the link through which it opens a device.
@@ -146,8 +94,7 @@ impl Unit {
         let Error::Invalid(text) = &error else { return error };
         let link = self.store.opened_as.display().to_string();
         let rest = text.strip_prefix(&link).filter(|rest| rest.starts_with([':', ' ']));
-        rest.map(|rest| Error::invalid(format_args!("{}{rest}", self.settings.path.display())))
-            .unwrap_or(error)
+        rest.map(|rest| Error::invalid(format_args!("{}{rest}", self.path().display()))).unwrap_or(error)
     }
 
     /// Adds the LUN to `target`. Returns whether the disk keeps earlier persistent reservations.
@@ -157,7 +104,7 @@ impl Unit {
         let prepare = || {
             self.store.link_device()?;
             self.store.refuse_image()?;
-            Ok(!self.settings.read_only && self.store.keeps_registrations()?)
+            Ok(!self.parameters.settings.read_only && self.store.keeps_registrations()?)
         };
         let is_registered = prepare().map_err(|error: std::io::Error| self.failed(error))?;
         api.post("/v1/luns", &AddLun { target: Some(target.into()), force: self.backing.force, lun })
@@ -165,17 +112,33 @@ impl Unit {
         Ok(is_registered)
     }
 
-    /// Applies the comma-separated `params` to the running LUN. `served` is the LUN's current state.
+    /// Applies the comma-separated `params` to the running LUN, whose current state is `served`. Returns the
+    /// notes on hints. A relative `path` is resolved against `directory`.
     pub(super) fn update(
         &mut self,
         api: &Api,
-        target: &str,
+        (target, served): (&str, &Served),
         params: &str,
-        served: &health::Lun,
-    ) -> Result<()> {
-        let new = self.with(params, served)?;
-        let (before, after, lun) = (self.options()?, new.options()?, format!("{target}/{}", self.number));
-        if new.online && !served.lun.medium {
+        directory: Option<&Path>,
+    ) -> Result<Vec<String>> {
+        let mut new = self.parameters.clone();
+        new.online = served.has_medium;
+        let (mut notes, mut medium) = (Vec::new(), None);
+        for (key, value) in pairs(params) {
+            notes.extend(new.set(key, value)?);
+            if key == "path" && std::mem::replace(&mut new.online, true) {
+                return Err(Error::invalid(
+                    "the LUN has a backing store; take it offline first, with online=0",
+                ));
+            }
+            medium = medium.or((key == "path").then_some(value));
+        }
+        if !new.settings.removable && (!new.online || medium.is_some()) {
+            return Err(Error::unsupported("only a removable LUN can be offline; set removable=1 first"));
+        }
+        let (before, after) = (self.options()?, new.complete().map_err(Error::Invalid)?);
+        let lun = format!("{target}/{}", self.number);
+        if new.online && !served.has_medium && medium.is_none() {
             api.post("/v1/luns/insert", &json!({ "lun": lun }))?;
         }
         if before != after {
@@ -184,17 +147,27 @@ impl Unit {
                 &UpdateLun { lun: lun.clone(), options: Options::between(&before, &after) },
             )?;
         }
-        *self = new;
-        if !self.online && served.lun.medium {
+        self.parameters = new;
+        if (!self.parameters.online || medium.is_some()) && served.has_medium {
             api.post("/v1/luns/eject", &json!({ "lun": lun }))?;
         }
-        Ok(())
+        if let Some(given) = medium {
+            self.load(api, &lun, given, directory)?;
+        }
+        self.is_updated = true;
+        Ok(notes)
     }
 
-    /// Removes the backing store's symbolic links from tgtd's state directory. Call this after the LUN has
-    /// stopped being served.
-    pub(super) fn forget(&self) {
-        self.store.forget();
+    /// Inserts the backing store `given` into the offline `lun`.
+    fn load(&mut self, api: &Api, lun: &str, given: &str, directory: Option<&Path>) -> Result<()> {
+        let path = directory.unwrap_or(Path::new("")).join(given).canonicalize();
+        let path = path.map_err(|error| Error::invalid(format_args!("{given}: {error}")))?;
+        let read_only = rustix::fs::access(&path, Access::WRITE_OK).is_err();
+        let block_size = self.parameters.settings.block_size;
+        let medium = json!({ "lun": lun, "path": path, "format": "raw", "block_size": block_size, "read_only": read_only });
+        api.post("/v1/luns/insert", &medium)?;
+        (self.real_path, self.backing.path) = (path, given.into());
+        Ok(())
     }
 }
 

@@ -11,8 +11,10 @@ mod api;
 mod args;
 mod error;
 mod keys;
+mod local;
 mod luns;
 mod paths;
+mod portals;
 mod replaced;
 mod show;
 mod store;
@@ -24,6 +26,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
+pub use self::args::options_of;
 pub(super) use self::tgtadm::reset;
 
 /// The definitions of both commands, for help, manual pages and completions.

@@ -30,7 +30,7 @@ pub(super) fn system(offline: bool, debug: bool, discovery: &Rules) -> Vec<Strin
     for (heading, items) in [
         ("LLDs:", &["iscsi: ready"][..]),
         ("Backing stores:", &["rdwr (bsoflags sync:direct)", "aio"]),
-        ("Device types:", &["disk"]),
+        ("Device types:", &["disk", "cd/dvd"]),
     ] {
         lines.add(0, heading);
         items.iter().for_each(|item| lines.add(1, item));
@@ -125,21 +125,28 @@ impl ShownTarget<'_> {
     /// Appends the description of a LUN. `None` stands for tgt's controller at LUN 0, which is not served but
     /// which scripts expect in the output.
     fn lun(&self, lines: &mut Lines, lun: Option<&model::Lun>) {
-        let unit = lun.and_then(|lun| self.target.units.get(&lun.number).filter(|unit| unit.is(lun)));
+        let unit = lun
+            .and_then(|lun| self.target.units.get(&lun.number).filter(|unit| unit.is(lun.number, &lun.path)));
         let controller = TgtIdentity::new(self.tid, 0);
         let (id, serial, path) = match (lun, unit) {
-            (_, Some(unit)) => (&unit.identity.scsi_id, &unit.identity.scsi_sn, unit.backing.path.clone()),
+            (_, Some(unit)) => (
+                &unit.parameters.identity.scsi_id,
+                &unit.parameters.identity.scsi_sn,
+                unit.backing.path.clone(),
+            ),
             (Some(lun), None) => (&lun.naa, &lun.serial, lun.path.display().to_string()),
             (None, None) => (&controller.scsi_id, &controller.scsi_sn, "None".into()),
         };
         let flag = |get: fn(&model::Lun) -> bool| if lun.is_some_and(get) { "Yes" } else { "No" };
         let (size, block) = lun.map_or((0, 1), |lun| (lun.size, lun.block_size));
         let kind = unit.and_then(|unit| unit.backing.kind.as_deref()).unwrap_or("rdwr");
+        let is_cd = unit.is_some_and(|unit| unit.parameters.is_cd());
+        let (device, kind) = if is_cd { ("cd/dvd", "mmc") } else { ("disk", kind) };
         let flags = unit.and_then(|unit| unit.backing.flags.as_deref()).unwrap_or_default();
         let flags = Vec::from_iter(["sync", "direct"].into_iter().filter(|flag| flags.contains(flag)));
         lines.add(2, format!("LUN: {}", lun.map_or(0, |lun| lun.number)));
         for (label, value) in [
-            ("Type", if lun.is_some() { "disk" } else { "controller" }),
+            ("Type", if lun.is_some() { device } else { "controller" }),
             ("SCSI ID", id),
             ("SCSI SN", serial),
             ("Size", &format!("{} MB, Block size: {block}", megabytes(size))),

@@ -50,7 +50,7 @@ impl Store {
         Ok(Self { root, path: path.into(), opened_as, location, name_link })
     }
 
-    fn is_device(&self) -> bool {
+    pub(super) fn is_device(&self) -> bool {
         self.opened_as.starts_with(self.root.join("devices"))
     }
 

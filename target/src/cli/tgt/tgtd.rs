@@ -3,13 +3,13 @@
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -18,15 +18,17 @@ use rustix::process::{Signal, getpid, kill_process, setsid};
 
 use super::admin::{Admin, Nop};
 use super::api::Api;
-use super::args::{Options, Request, number};
+use super::args::{Options, Request};
 use super::error::{Error, REFUSED};
+use super::local::Local;
 use super::paths::{RunDirectory, StateDirectory};
+use super::portals;
 use super::wire::{self, Call, Reply};
 use crate::cli::{self, output, serve};
+use crate::import::tgt::table::{self, Kind, number};
 use crate::limits::CONTROL_BODY_LEN_MAX;
 use crate::settings::control_socket::Reachable;
 use crate::settings::model::ServeSpec;
-use crate::settings::spec::parse_listen;
 use crate::store::runtime::within;
 use crate::tasks;
 
@@ -51,6 +53,13 @@ struct Args {
     /// Any of portal=ADDR[:PORT], nop_interval=SECONDS and nop_count=N [default: port 3260, all addresses]
     #[arg(long, value_name = "KEY=VALUE,...", value_parser = Iscsi::parse)]
     iscsi: Option<Iscsi>,
+
+    /// Has no effect
+    #[arg(short = 't', long = "nr_iothreads", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    nr_iothreads: Option<u32>,
+
+    #[arg(long, hide = true)]
+    iser: Option<String>,
 
     /// Write the process id to this file
     #[arg(short, long, value_name = "FILE")]
@@ -82,7 +91,7 @@ impl Iscsi {
             let count =
                 |value: &str| value.parse().map_err(|_| format!("{pair}: not a number from 0 to 65535"));
             match pair.split_once('=') {
-                Some(("portal", value)) => iscsi.portals.extend(portals(value)?),
+                Some(("portal", value)) => iscsi.portals.extend(portals::resolve(value)?),
                 Some(("nop_interval", value)) => iscsi.nop.interval = count(value)?,
                 Some(("nop_count", value)) => iscsi.nop.count = count(value)?,
                 _ => return Err(format!("{pair} is not supported")),
@@ -90,20 +99,6 @@ impl Iscsi {
         }
         Ok(iscsi)
     }
-}
-
-/// The addresses of `HOST[:PORT]` or `:PORT`.
-fn portals(text: &str) -> Result<Vec<SocketAddr>, String> {
-    if let Some(port) = text.strip_prefix(':').and_then(|port| port.parse().ok()) {
-        return Ok(vec![(Ipv4Addr::UNSPECIFIED, port).into()]);
-    }
-    parse_listen(text).map(|address| vec![address]).or_else(|_| {
-        let found = if text.contains(':') { text.to_socket_addrs() } else { (text, 3260).to_socket_addrs() };
-        let mut found: Vec<_> = found.map_err(|error| format!("portal {text}: {error}"))?.collect();
-        found.sort();
-        found.dedup();
-        Ok(found)
-    })
 }
 
 pub(super) fn command() -> clap::Command {
@@ -119,6 +114,18 @@ pub(super) fn run(arguments: &[OsString]) -> ExitCode {
             return exit.into();
         }
     };
+    let threads = args.nr_iothreads.map(|count| count.to_string());
+    for (name, value) in [("nr_iothreads", &threads), ("iser", &args.iser)] {
+        match value.as_ref().filter(|_| !args.background).map(|value| table::check(Kind::Daemon, name, value))
+        {
+            Some(Ok(Some(note))) => output::named("tgtd", format_args!("note: {note}")),
+            Some(Err(refusal)) => {
+                output::named("tgtd", refusal);
+                return REFUSED.into();
+            }
+            _ => {}
+        }
+    }
     let started = RunDirectory::of(args.control_port).and_then(|directory| {
         directory.create()?;
         if args.foreground || args.background {
@@ -196,14 +203,15 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
         (spec.settings.session.ping_interval, spec.settings.session.ping_timeout) = nop.ping();
         Ok(spec)
     });
-    let admin = Arc::new(Admin::new(
-        Api::new(directory.control_socket()),
-        state,
-        args.control_port,
-        nop,
-        args.debug == 1,
-    ));
-    tasks::spawn_thread("tgtadm", move || accept(&listener, &admin))?;
+    let (started, server) = mpsc::channel();
+    launch.started = Box::new(move |manager| drop(started.send(Local::new(manager))));
+    let (api, port, debug) = (Api::new(directory.control_socket()), args.control_port, args.debug == 1);
+    // Until the server runs, `tgtadm` connections stay in the listen backlog.
+    tasks::spawn_thread("tgtadm", move || {
+        if let Ok(local) = server.recv() {
+            accept(&listener, &Arc::new(Admin::new((api, local), state, port, nop, debug)));
+        }
+    })?;
     if let Some(path) = &pid_file {
         fs::write(path, format!("{}\n", std::process::id())).map_err(|error| within(path, &error))?;
     }
@@ -224,11 +232,6 @@ fn listen(directory: &RunDirectory) -> io::Result<UnixListener> {
 }
 
 fn accept(listener: &UnixListener, admin: &Arc<Admin>) {
-    // Leave `tgtadm` connections in the listen backlog until the server is ready. No timeout is needed,
-    // because the process exits if startup fails.
-    while admin.api.status().is_err() {
-        thread::sleep(POLL);
-    }
     for stream in listener.incoming() {
         let admin = admin.clone();
         let work = |stream| {
@@ -250,13 +253,15 @@ fn answer(stream: UnixStream, admin: &Admin) -> io::Result<()> {
     stream.set_write_timeout(Some(CALL_TIMEOUT))?;
     let call: Call = wire::receive(&stream, CONTROL_BODY_LEN_MAX)?;
     let mut reply = Reply::default();
-    let request =
-        Options::parse(&call.arguments).map_err(Error::invalid).and_then(|options| options.request());
-    let stops = request == Ok(Request::Shutdown);
+    let options = Options::parse(&call.arguments).map_err(Error::invalid);
+    let request = options.and_then(|options| Ok((options.request()?, options.notes()?)));
+    let stops = matches!(request, Ok((Request::Shutdown, _)));
     let directory = call.directory.as_deref();
     let done = match &call.reset {
         Some(image) => admin.reset(&directory.unwrap_or("".as_ref()).join(image)),
-        None => request.and_then(|request| admin.run(request, directory, &mut reply)),
+        None => request.and_then(|(request, notes)| {
+            admin.run(request, directory, &mut reply).map(|()| reply.note(notes))
+        }),
     };
     if let Err(error) = done {
         reply.exit = error.exit();

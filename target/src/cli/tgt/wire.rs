@@ -23,6 +23,12 @@ pub(super) struct Reply {
     pub(super) exit: u8,
 }
 
+impl Reply {
+    pub(super) fn note(&mut self, notes: impl IntoIterator<Item = String>) {
+        self.stderr.extend(notes.into_iter().map(|note| format!("note: {note}")));
+    }
+}
+
 pub(super) fn send(mut stream: &UnixStream, document: &impl Serialize) -> io::Result<()> {
     stream.write_all(&serde_json::to_vec(document)?)
 }

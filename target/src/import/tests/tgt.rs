@@ -24,7 +24,7 @@ fn unsupported_lines_are_refused() {
             (address, "", "matches no initiator"),
             ("alice wonder", "alice  wonder", "exactly one space"),
             ("alice wonder", "alice wonder$1", "shell"),
-            ("readonly 1", "readonly yes", "reads \"yes\" as 0"),
+            ("readonly 1", "readonly yes", "must be 0 or 1"),
             ("readonly 1", "readonly 1\nreadonly 0", "already set"),
             ("readonly 1", "incominguser bob wonder", "ignores it"),
             ("readonly 1", "params online=0", "not supported"),
@@ -47,7 +47,6 @@ fn unsupported_lines_are_refused() {
             ("/d.img", "/a.img", "another identity"),
             ("/a.img", "/gone.img", "does not exist"),
             ("@DIR@/a.img", "a.img", "absolute"),
-            ("backing-store @DIR@/a.img", "direct-store @DIR@/a.img", "takes its identity"),
             ("driver iscsi", "driver iser", "iser"),
             ("default-driver iscsi", "iSNS On", "iSNS"),
             ("default-driver iscsi", "include @DIR@/gone.conf", "no file"),
@@ -107,6 +106,21 @@ fn rbd_store_becomes_rbd_lun() {
         (setup.targets[0].luns[&1].path.to_str(), &*setup.ceph["ceph_id"]),
         (Some("rbd:pool/image"), "tgt")
     );
+    host.store(&setup).unwrap();
+}
+
+#[test]
+fn hints_are_left_out_and_parameters_are_converted() {
+    let host = Host::new();
+    let text = "iSNSServerPort 3205\n<target iqn.a>\nbacking-store @DIR@/a.img\nMaxXmitDataSegmentLength 262144\n\
+                MaxConnections 65535\nMaxQueueCmd 512\nrotation_rate 1\nlbppbe 0\nparams thin_provisioning=0,la_lba=7\n\
+                mode_page 8:0:18:0x10:0\nmode_page 0x1c:0:10:8\n</target>\n\
+                <target iqn.b>\nbacking-store @DIR@/c.img\ndevice-type cd\n</target>";
+    let setup = host.read(text).unwrap();
+    let (disk, cd) = (&setup.targets[0].luns[&1], &setup.targets[1].luns[&1]);
+    assert_eq!((disk.physical_block, disk.no_unmap, disk.write_through), (Some(512), true, true));
+    assert!(setup.targets[0].login.is_empty());
+    assert_eq!(cd.device_type, crate::device::DeviceType::Cd);
     host.store(&setup).unwrap();
 }
 

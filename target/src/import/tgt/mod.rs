@@ -1,9 +1,13 @@
 //! Reads tgt's `targets.conf` as `tgt-admin --execute` applies it to an empty `tgtd`.
 
+mod direct;
+pub(crate) mod parameters;
 mod stores;
 mod syntax;
+pub mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -11,8 +15,9 @@ use ipnet::IpNet;
 
 use self::stores::Stores;
 use self::syntax::{Block, Setting};
+use self::table::Kind;
 use super::setup::{Account, Chap, Initiator, Others, Setup, Target};
-use super::{Report, Selection, login};
+use super::{Report, Selection};
 
 /// The error message for a line that `tgt-admin` ignores. The import refuses such a line, because the user
 /// may believe that it has an effect.
@@ -76,6 +81,23 @@ fn single<'a>(block: &'a Block, key: &str, report: &mut Report) -> Option<&'a Se
     Some(first)
 }
 
+/// Reports the note or the refusal of an option.
+fn take(report: &mut Report, place: impl Display, taken: parameters::Taken) {
+    match taken {
+        Ok(note) => note.into_iter().for_each(|note| report.note(&place, note)),
+        Err(refusal) => report.problem(place, refusal),
+    }
+}
+
+/// Reports a line that `tgt-admin` ignores. It is harmless if it could only have tuned a LUN.
+fn ignore(report: &mut Report, Setting { place, key, .. }: &Setting) {
+    if table::rows(Kind::Lun, key).next().is_some() {
+        report.note(place, table::ignored(key, "tgt-admin takes it only in `params`"));
+    } else {
+        report.problem(place, format_args!("`{key}` {IGNORED}"));
+    }
+}
+
 /// Parses a positive number, refusing a sign or leading zero: tgtadm reads `010` as octal, and `tgt-admin`
 /// compares numbers as text.
 fn positive(text: &str) -> Option<u32> {
@@ -92,10 +114,11 @@ impl Reader<'_> {
     fn globals(&mut self, root: &Block) {
         for Setting { place, key, value } in &root.options {
             match key.as_str() {
-                "iSNS" if value == "On" => self.report.problem(place, "iSNS is not supported"),
                 "incomingdiscoveryuser" | "outgoingdiscoveryuser" => drop(single(root, key, self.report)),
-                "default-driver" | "ignore-errors" | "control-port" | "iSNS" | "iSNSAccessControl"
-                | "iSNSServerIP" | "iSNSServerPort" => {}
+                "default-driver" | "ignore-errors" | "control-port" => {}
+                _ if key.starts_with("iSNS") => {
+                    take(self.report, place, table::check(Kind::System, key, value))
+                }
                 _ => self.report.problem(place, format_args!("`{key}` {IGNORED}")),
             }
         }
@@ -116,28 +139,21 @@ impl Reader<'_> {
                 .problem(&block.place, format_args!("tgt-admin cannot create a target named {name:?}"));
         }
         let driver = single(block, "driver", self.report).or(default_driver);
-        if let Some(driver) = driver.filter(|driver| driver.value != "iscsi") {
-            self.report.problem(
-                &driver.place,
-                format_args!("the driver {} is not supported, only iscsi", driver.value),
-            );
+        if let Some(driver) = driver {
+            take(self.report, &driver.place, table::check(Kind::Option, "lld", &driver.value));
         }
         // Iterate in reverse, so that the first value of a repeated login key takes precedence.
-        for Setting { place, key, value } in block.options.iter().rev() {
+        for line @ Setting { place, key, value } in block.options.iter().rev() {
             match key.as_str() {
                 "state" if value == "ready" => {}
                 "state" => self.report.problem(place, "a target that is not ready cannot be imported"),
-                // Allow "None" too, because tgt falls back to no digest.
-                "HeaderDigest" | "DataDigest" if value.eq_ignore_ascii_case("CRC32C") => {
-                    self.report.keep(place, login::set(&mut target.login, key, "CRC32C,None"));
-                }
-                _ if login::is_key(key) => {
-                    self.report.keep(place, login::set(&mut target.login, key, value));
+                _ if table::rows(Kind::Target, key).any(|entry| entry.names.contains(&&**key)) => {
+                    take(self.report, place, parameters::login_key(&mut target.login, key, value));
                 }
                 "backing-store" | "direct-store" | "controller_tid" | "driver" | "incominguser"
                 | "outgoinguser" | "initiator-address" | "initiator-name" => {}
                 _ if stores::is_option(key) => {}
-                _ => self.report.problem(place, format_args!("`{key}` {IGNORED}")),
+                _ => ignore(self.report, line),
             }
         }
         target.chap = self.chap(block, "incominguser", "outgoinguser");

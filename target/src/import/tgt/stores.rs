@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use super::parameters::{Parameters, pairs};
 use super::syntax::{Block, Setting};
-use super::{IGNORED, positive, single};
-use crate::image::Format;
+use super::table;
+use super::{IGNORED, direct, ignore, positive, single, take};
 use crate::import::Report;
 use crate::import::setup::{Found, look_at, lun_number};
-use crate::settings::identity::TgtIdentity;
-use crate::settings::io::Cache;
-use crate::settings::lun::{LunSettings, block_size};
+use crate::settings::lun::LunSettings;
 
 /// The options that `tgt-admin` passes on as parameters of the LUN.
 const PARAMETERS: [&str; 15] = [
@@ -30,6 +29,8 @@ const PARAMETERS: [&str; 15] = [
     "optimal_xfer_len",
     "readonly",
 ];
+
+const STORES: [&str; 2] = ["backing-store", "direct-store"];
 
 const OTHER_OPTIONS: [&str; 8] =
     ["lun", "params", "write-cache", "device-type", "bs-type", "bsopts", "bsoflags", "allow-in-use"];
@@ -53,29 +54,27 @@ pub(super) struct Stores<'a> {
 impl Stores<'_> {
     pub(super) fn luns(&mut self) -> BTreeMap<u16, LunSettings> {
         let target = self.target;
-        let plain: Vec<_> = target
-            .all("backing-store")
-            .map(|line| (&line.value, Block { place: line.place.clone(), ..Block::default() }))
-            .collect();
-        // The stores are sorted by path, which determines their LUN numbers.
-        let mut stores: BTreeMap<_, _> = plain.iter().map(|(path, block)| (*path, block)).collect();
-        let mut direct: Vec<_> = target.all("direct-store").map(|line| &line.place).collect();
-        for ((kind, path), block) in &target.blocks {
-            match kind.as_str() {
-                "backing-store" if plain.is_empty() => drop(stores.insert(path, block)),
-                "backing-store" => {
-                    self.report.problem(&block.place, "tgt-admin cannot mix `backing-store` lines and blocks")
-                }
-                "direct-store" => direct.push(&block.place),
-                _ => self.report.problem(&block.place, format_args!("<{kind}> {IGNORED}")),
-            }
+        for ((kind, _), block) in target.blocks.iter().filter(|((kind, _), _)| !STORES.contains(&&**kind)) {
+            self.report.problem(&block.place, format_args!("<{kind}> {IGNORED}"));
         }
-        for place in direct {
-            self.report.problem(
-                place,
-                "`direct-store` takes its identity from the device. Replace it with a <backing-store> block that has the \
-                 `lun`, `vendor_id`, `product_id`, `product_rev` and `scsi_sn` that hosts see",
-            );
+        let plain = STORES.map(|kind| {
+            let bare = |line: &Setting| Block { place: line.place.clone(), ..Block::default() };
+            Vec::from_iter(target.all(kind).map(|line| (&line.value, bare(line))))
+        });
+        // The stores are sorted by kind and then by path, which determines their LUN numbers.
+        let mut stores = BTreeMap::new();
+        for (kind, lines) in STORES.into_iter().zip(&plain) {
+            stores.extend(lines.iter().map(|(path, block)| ((kind, *path), block)));
+            for ((_, path), block) in target.blocks.iter().filter(|((own, _), _)| own == kind) {
+                if lines.is_empty() {
+                    stores.insert((kind, path), block);
+                } else {
+                    self.report.problem(
+                        &block.place,
+                        format_args!("tgt-admin cannot mix `{kind}` lines and blocks"),
+                    );
+                }
+            }
         }
         let own: Vec<_> = stores.values().map(|store| self.number(store)).collect();
         let (for_all, mut taken) =
@@ -84,7 +83,7 @@ impl Stores<'_> {
         // same.
         let in_use = stores.values().flat_map(|store| store.all("allow-in-use"));
         taken.extend(in_use.filter_map(|line| positive(&line.value)).map(u64::from));
-        if !plain.is_sorted_by_key(|(path, _)| *path) {
+        if !plain.iter().all(|lines| lines.is_sorted_by_key(|(path, _)| *path)) {
             self.report.note(
                 &target.place,
                 "its LUNs are numbered by sorted path, not in the order of the lines. If the file is from `tgt-admin \
@@ -93,10 +92,10 @@ impl Stores<'_> {
         }
         let mut free = (1..).filter(|number| !taken.contains(number));
         let mut luns = BTreeMap::new();
-        for ((path, store), own) in stores.into_iter().zip(own) {
+        for (((kind, path), store), own) in stores.into_iter().zip(own) {
             let number = for_all.or(own).or_else(|| free.next()).unwrap_or(u64::MAX);
             let Some(number) = self.report.keep(&store.place, lun_number(number)) else { continue };
-            let lun = self.lun(path, store, number);
+            let lun = self.lun(path, store, number, kind == "direct-store");
             if self.report.keep(&store.place, lun).is_some_and(|lun| luns.insert(number, lun).is_some()) {
                 self.report.problem(&store.place, format_args!("another store is LUN {number} too"));
             }
@@ -125,43 +124,53 @@ impl Stores<'_> {
         self.option(store, key).map(|line| line.value)
     }
 
-    fn lun(&mut self, path: &str, store: &Block, number: u16) -> Result<LunSettings, String> {
+    fn lun(
+        &mut self,
+        path: &str,
+        store: &Block,
+        number: u16,
+        is_direct: bool,
+    ) -> Result<LunSettings, String> {
         for line in store.options.iter().filter(|line| !is_option(&line.key) && line.key != "block-size") {
-            self.report.problem(&line.place, format_args!("`{}` {IGNORED}", line.key));
+            ignore(self.report, line);
         }
         for ((kind, _), block) in &store.blocks {
             self.report.problem(&block.place, format_args!("<{kind}> {IGNORED}"));
         }
-        if let Some(kind) = self.value(store, "device-type").filter(|kind| kind != "disk") {
-            return Err(format!("the device type {kind} is not supported, only disk"));
+        let is_rbd = self.value(store, "bs-type").as_deref() == Some("rbd");
+        if !is_rbd && matches!(look_at(Path::new(path))?, Found::Nothing) {
+            return Err(format!(
+                "{path} does not exist, so tgt-admin skips it and renumbers the following LUNs. Remove it, or run the \
+                 import on the target's host"
+            ));
         }
-        let mut lun = LunSettings { format: Some(Format::Raw.into()), ..LunSettings::of(path) };
-        lun.block_size =
-            block_size(single(store, "block-size", self.report).map_or("512", |line| &line.value))?;
+        let of_device = if is_direct { direct::parameters(path)? } else { Vec::new() };
+        let line =
+            |(key, value): (&str, String)| Setting { place: store.place.clone(), key: key.into(), value };
+        let of_device = Block { options: of_device.into_iter().map(line).collect(), ..Block::default() };
+        let mut lun = Parameters::new(self.tid, number, Path::new(path));
+        let block_size = single(store, "block-size", self.report).or(of_device.all("block-size").next());
+        let options = [
+            ("device-type", self.option(store, "device-type")),
+            ("blocksize", block_size.cloned()),
+            ("bstype", self.option(store, "bs-type").filter(|_| !is_rbd)),
+            ("bsopts", self.option(store, "bsopts").filter(|_| !is_rbd)),
+            ("bsoflags", self.option(store, "bsoflags")),
+        ];
+        for (name, line) in options.iter().filter_map(|(name, line)| Some((*name, line.as_ref()?))) {
+            for value in line.value.split(|c| c == ':' && name == "bsoflags") {
+                take(self.report, &line.place, lun.option(name, value));
+            }
+        }
         match self.value(store, "write-cache").as_deref() {
             None | Some("on") => {}
-            Some("off") => lun.write_through = true,
+            Some("off") => lun.settings.write_through = true,
             Some(_) => return Err("`write-cache` must be on or off".into()),
         }
-        for flag in self.value(store, "bsoflags").iter().flat_map(|flags| flags.split(':')) {
-            match flag {
-                "direct" => lun.cache = Cache::None,
-                "sync" => lun.write_through = true,
-                _ => return Err(format!("the open flag {flag:?} is not supported")),
-            }
-        }
-        self.parameters(store, number, &mut lun)?;
-        match self.value(store, "bs-type").as_deref() {
-            None | Some("rdwr" | "aio" | "io_uring") => {
-                if let Found::Nothing = look_at(Path::new(path))? {
-                    return Err(format!(
-                        "{path} does not exist, so tgt-admin skips it and renumbers the following LUNs. Remove it, or \
-                         run the import on the target's host"
-                    ));
-                }
-            }
-            Some("rbd") => self.rbd(path, store, &mut lun)?,
-            Some(kind) => return Err(format!("the backing store type {kind} is not supported")),
+        self.parameters(store, &of_device, number, &mut lun);
+        let mut lun = lun.complete()?;
+        if is_rbd {
+            self.rbd(path, store, &mut lun)?;
         }
         Ok(lun)
     }
@@ -178,6 +187,9 @@ impl Stores<'_> {
         lun.path = format!("rbd:{}{path}", if path.contains('/') { "" } else { "rbd/" }).into();
         // Write-through does not apply, since an RBD LUN has no cache.
         lun.write_through = false;
+        if std::mem::take(&mut lun.no_unmap) {
+            self.report.note(&store.place, table::ignored("thin_provisioning", "an RBD LUN is always thin"));
+        }
         let mut keys = CephKeys::new();
         let options = self.value(store, "bsopts").unwrap_or_default();
         for option in options
@@ -199,15 +211,20 @@ impl Stores<'_> {
 
     /// Applies the parameters in `tgt-admin`'s order, so that conflicting parameters resolve as they do
     /// there.
-    fn parameters(&mut self, store: &Block, number: u16, lun: &mut LunSettings) -> Result<(), String> {
+    fn parameters(&mut self, store: &Block, of_device: &Block, number: u16, lun: &mut Parameters) {
         let (mut own, mut inherited) = (Vec::new(), Vec::new());
         for key in PARAMETERS {
-            let Some(line) = self.option(store, key) else { continue };
-            let list = if store.all(key).next().is_some() { &mut own } else { &mut inherited };
-            list.push(Setting { value: format!("{key}={}", line.value), ..line });
+            let pair = |line: &Setting| Setting { value: format!("{key}={}", line.value), ..line.clone() };
+            if key == "mode_page" {
+                own.extend(store.all(key).map(pair));
+                inherited.extend(self.target.all(key).map(pair));
+            } else if let Some(line) = self.option(store, key).or_else(|| of_device.all(key).next().cloned())
+            {
+                let list = if store.all(key).next().is_some() { &mut own } else { &mut inherited };
+                list.push(pair(&line));
+            }
         }
         let lines = own.iter().chain(store.all("params")).chain(&inherited).chain(self.target.all("params"));
-        let mut identity = TgtIdentity::new(self.tid, number);
         for line in lines {
             let mut text = line.value.clone();
             if line.key == "params" {
@@ -220,32 +237,13 @@ impl Stores<'_> {
                 );
                 continue;
             }
-            for pair in text.split(',').filter(|pair| !pair.is_empty()) {
-                let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-                let is_set = value.parse::<u32>().map(|value| value != 0);
-                match (key, is_set) {
-                    _ if identity.set(key, value) => {}
-                    ("readonly", Ok(set)) => lun.read_only = set,
-                    ("removable", Ok(set)) => lun.removable = set,
-                    ("online", Ok(true)) => {}
-                    ("readonly" | "removable" | "online", Err(_)) => {
-                        self.report.problem(
-                            &line.place,
-                            format_args!("tgt reads {value:?} as 0; write 0 or 1 for `{key}`"),
-                        );
-                    }
-                    (
-                        "thin_provisioning" | "rotation_rate" | "sense_format" | "lbppbe" | "la_lba"
-                        | "optimal_xfer_gran" | "optimal_xfer_len",
-                        _,
-                    ) => self.report.note(
-                        &line.place,
-                        format_args!("`{key}` is left out; Lunkeep reports its own value"),
-                    ),
-                    _ => self.report.problem(&line.place, format_args!("`{pair}` is not supported")),
+            for (key, value) in pairs(&text) {
+                take(self.report, &line.place, lun.set(key, value));
+                if key == "path" || !std::mem::replace(&mut lun.online, true) {
+                    self.report
+                        .problem(&line.place, format_args!("`{key}={value}` is not supported; remove it"));
                 }
             }
         }
-        identity.apply(lun)
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -25,8 +26,10 @@ pub(super) struct Volumes(HashMap<u64, Volume>);
 
 /// A handle to the thread that checks one file system. Dropping it ends the thread.
 struct Volume {
-    jobs: mpsc::Sender<Vec<Arc<Watch>>>,
+    jobs: mpsc::Sender<(Vec<Arc<Watch>>, bool)>,
     busy: Busy,
+    /// Set when a check of all files has changed a result.
+    news: Arc<AtomicBool>,
 }
 
 /// When the running check started.
@@ -41,11 +44,12 @@ impl Busy {
 
 impl Volumes {
     /// Starts checking these files, except on file systems that are still busy with the last round. Wakes the
-    /// calling thread when a result changes.
-    pub(super) fn check<'a>(&mut self, files: impl Iterator<Item = &'a Arc<Watch>>) {
+    /// calling thread when a result changes. Unless `all`, skips the files that have a result.
+    pub(super) fn check<'a>(&mut self, files: impl Iterator<Item = &'a Arc<Watch>>, all: bool) {
         let mut jobs: HashMap<u64, Vec<_>> = HashMap::new();
+        let files = files.filter(|file| all || file.finding().is_none());
         files.for_each(|file| jobs.entry(file.key.device).or_default().push(file.clone()));
-        self.0.retain(|device, volume| jobs.contains_key(device) || volume.busy.since().is_some());
+        self.0.retain(|device, volume| !all || jobs.contains_key(device) || volume.busy.since().is_some());
         for (device, job) in jobs {
             let volume = match self.0.entry(device) {
                 Entry::Occupied(known) => known.into_mut(),
@@ -58,10 +62,15 @@ impl Volumes {
                 },
             };
             let mut since = volume.busy.since();
-            if since.is_none() && volume.jobs.send(job).is_ok() {
+            if since.is_none() && volume.jobs.send((job, all)).is_ok() {
                 *since = Some(Instant::now());
             }
         }
+    }
+
+    /// Whether a check of all files has changed a result since the last call.
+    pub(super) fn take_news(&self) -> bool {
+        self.0.values().filter(|volume| volume.news.swap(false, Ordering::AcqRel)).count() > 0
     }
 
     /// Returns a `Stalled` finding if a check on the file system of `file` is hung.
@@ -78,25 +87,27 @@ impl Volumes {
 
 impl Volume {
     fn start() -> io::Result<Self> {
-        let (jobs, queue) = mpsc::channel::<Vec<Arc<Watch>>>();
+        let (jobs, queue) = mpsc::channel::<(Vec<Arc<Watch>>, bool)>();
         let (busy, monitor) = (Busy::default(), thread::current());
-        let progress = busy.clone();
+        let news = Arc::<AtomicBool>::default();
+        let (progress, has_news) = (busy.clone(), news.clone());
         tasks::spawn_thread("health-check", move || {
             let mut is_low = false;
-            for files in queue {
+            for (files, all) in queue {
                 let mut changed = false;
-                is_low = is_low_on_space(&files, is_low);
+                is_low = is_low_on_space(&files, is_low) || is_low && !all;
                 for file in files {
                     changed |= file.check(is_low);
                     *progress.since() = Some(Instant::now());
                 }
                 *progress.since() = None;
                 if changed {
+                    has_news.fetch_or(all, Ordering::AcqRel);
                     monitor.unpark();
                 }
             }
         })?;
-        Ok(Self { jobs, busy })
+        Ok(Self { jobs, busy, news })
     }
 }
 

@@ -32,6 +32,7 @@ pub struct LunSettings {
     pub from_format: Option<DiskFormat>,
     pub block_size: Option<u32>,
     pub physical_block: Option<u32>,
+    pub no_unmap: bool,
     pub read_only: bool,
     pub break_children: bool,
     pub removable: bool,
@@ -92,7 +93,8 @@ pub const OPTIONS: &[LunOption] = &[
     option!(from, "from=GOLDEN", Path, Open, path, "Golden image from which a missing image is cloned; in JSON, an absolute path"),
     option!(from_format, "from_format=qcow2", Text, Open, parsed, "Format of the golden image; absent: detected from name and content"),
     option!(block_size, "block=4096", Number, Reopen, block_size, "Logical block size, 512 or 4096"),
-    option!(physical_block, "physical_block=512", Number, Reopen, block_size, "Physical block size, 512 or 4096; absent: that of the image, or 4096 if it records none"),
+    option!(physical_block, "physical_block=512", Number, Update, block_size, "Physical block size, 512 or 4096; absent: that of the image, or 4096 if it records none"),
+    option!(no_unmap, "no_unmap", Flag, Update, flag, "Report full provisioning, so that initiators free no blocks"),
     option!(read_only, "ro", Flag, Update, flag, "Reject writes"),
     option!(break_children, "break_children", Flag, Create, flag, "Serve the image writable although others are based on it, which makes them unusable"),
     option!(removable, "removable", Flag, Update, flag, "The medium is removable"),
@@ -291,6 +293,9 @@ impl LunSettings {
             _ if self.write_through && is_rbd(&self.path) => {
                 Err(("write_through", "an RBD LUN has no write cache; remove `write_through`"))
             }
+            _ if self.no_unmap && is_rbd(&self.path) => {
+                Err(("no_unmap", "an RBD LUN is always thin; remove `no_unmap`"))
+            }
             _ if self.volatile_cache.is_some() && is_rbd(&self.path) => {
                 Err(("volatile_cache", "an RBD LUN has no write cache; remove `volatile_cache`"))
             }
@@ -355,6 +360,12 @@ impl LunSettings {
     /// Formats the configured identifiers that must be unique among all LUNs, such as the serial number.
     pub(crate) fn identifiers(&self) -> Vec<String> {
         self.identity.unique(self.serial.as_ref().map(Serial::as_str))
+    }
+
+    /// Whether the LUN may have the same image as others of which this is true: the image is raw and
+    /// read-only, and initiators do not see its stored designator.
+    pub fn may_share_image(&self) -> bool {
+        self.identity.naa.is_some() && self.format == Some(Format::Raw.into()) && self.image().read_only
     }
 
     /// How to create and open the image.

@@ -95,6 +95,8 @@ pub struct PreparedLun {
     /// designator.
     pub naa: Naa,
     pub properties: Mutex<Properties>,
+    /// The cache of [`Self::has_identifier`].
+    pub identifiers: Mutex<Option<Vec<String>>>,
     /// The LUN's `read_only` option, which applies to every medium.
     pub read_only: AtomicBool,
     /// The disk, which can be exchanged while it is served.
@@ -147,6 +149,24 @@ impl PreparedLun {
 
     pub fn set_properties(&self, properties: Properties) {
         *self.properties.lock().unwrap_or_else(PoisonError::into_inner) = properties;
+        *self.identifiers.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// Whether `what` describes one of the identifiers that no other LUN may have.
+    pub(super) fn has_identifier(&self, what: &str) -> bool {
+        let mut cache = self.identifiers.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = cache.get_or_insert_with(|| {
+            let Properties { identity, serial, .. } = self.properties();
+            [identity.unique(Some(&serial)), vec![describe(self.naa)]].concat()
+        });
+        all.iter().any(|own| own == what)
+    }
+
+    /// See [`LunSettings::may_share_image`].
+    pub fn may_share_image(&self) -> bool {
+        let has_naa = self.properties().identity.naa.is_some();
+        let image = self.image();
+        has_naa && image.format == Format::Raw && image.spec.read_only
     }
 
     /// The block size that initiators see.
@@ -315,6 +335,11 @@ impl PreparedLun {
     pub fn extents(&self) -> Vec<Arc<HostFile>> {
         self.disk.with_nbd(NbdBackend::extents).unwrap_or_default()
     }
+}
+
+/// A designator as error messages name it.
+pub(super) fn describe(naa: Naa) -> String {
+    format!("NAA designator {naa}")
 }
 
 /// Marks the disk `file` as that of the LUN whose state is `folder`.

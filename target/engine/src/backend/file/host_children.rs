@@ -140,14 +140,21 @@ pub fn differencing_disks(folder: &Path, format: Format) -> io::Result<Vec<(Path
 
 /// The qcow2, VMDK and VDI images in `folder` that have a backing file, each with that file's canonical path.
 /// `.img` files are examined too, because cloud images use that extension. With `any_name`, so is every file
-/// except VHD and VHDX, because libvirt's overlays can have any extension.
-pub fn overlays(folder: &Path, any_name: bool) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+/// except VHD and VHDX, because libvirt's overlays can have any extension. Without it, an `.img` file is
+/// skipped if `is_raw` says so.
+pub fn overlays(
+    folder: &Path,
+    any_name: bool,
+    is_raw: &dyn Fn(&Path) -> bool,
+) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     let is_wanted = |path: &Path| match DiskFormat::of_extension(path) {
         // Skip flat VMDK extents, because an initiator could write data that makes one look like an overlay.
         Some(DiskFormat::Qemu(_)) => !is_flat_extent(path),
         Some(DiskFormat::Builtin(Format::Qcow2)) => true,
         Some(DiskFormat::Builtin(Format::Vhd | Format::Vhdx)) => false,
-        _ if !any_name && path.extension().is_none_or(|extension| extension != "img") => false,
+        _ if !any_name && path.extension().is_none_or(|extension| extension != "img" || is_raw(path)) => {
+            false
+        }
         // Skip symbolic links, which may lead to a hung file system.
         _ => !is_temporary(path) && !path.is_symlink(),
     };

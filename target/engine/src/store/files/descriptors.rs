@@ -44,6 +44,10 @@ pub(crate) fn is_scarce(descriptor: &impl AsRawFd) -> bool {
 /// The number of open descriptors and their limit, if there is one.
 pub fn usage() -> Option<(u64, u64)> {
     let limit = getrlimit(Resource::Nofile).current?;
+    // Since Linux 6.2, the directory's size is the number of its entries.
+    if let Some(open) = std::fs::metadata("/proc/self/fd").ok().map(|it| it.len()).filter(|len| *len > 0) {
+        return Some((open, limit));
+    }
     let open = match std::fs::read_dir("/proc/self/fd") {
         Ok(entries) => entries.count() as u64,
         Err(error) if exhausted(&error) => limit,

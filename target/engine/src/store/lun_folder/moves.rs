@@ -174,6 +174,17 @@ impl StatePaths<'_> {
         self.lock_folder(files)
     }
 
+    /// Locks `self.folder` as the separate state of a read-only LUN.
+    pub(super) fn settle_reader(
+        &self,
+        files: &impl Files,
+        random: [u8; 8],
+    ) -> Result<(File, LunIdentity), StoreError> {
+        let held = self.lock_folder(files)?;
+        mark(files, &self.folder, READER)?;
+        Ok((held, self.keep(files, self.own(files)?, random)?))
+    }
+
     fn lock_folder(&self, files: &impl Files) -> Result<File, StoreError> {
         make_folder(files, &self.folder)?;
         lock(&self.folder, &self.image)

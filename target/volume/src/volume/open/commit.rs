@@ -64,7 +64,7 @@ impl<'a> Opener<'a> {
         }
         let created = CreatedImage::make(&spec, settings, self.state, &self.parents)?;
         let load = || {
-            self.seen.image(place, &spec.path)?;
+            self.seen.image(place, settings)?;
             let file = images::lock(&spec, |_| Ok::<_, ImageError>(()))?;
             // If another process has created the image meanwhile, the state is that image's.
             if created.is_some() {
@@ -118,7 +118,12 @@ impl<'a> Opener<'a> {
             sector_size::check_physical(settings, disk.geometry())?;
             sector_size::check_type(&spec.path, settings.device_type, disk.geometry())?;
             let random = getrandom::u64().map_err(PrepareError::Random)?.to_be_bytes();
-            let state = LunFolder::settle(self.state, &spec.path, images::access_of(&spec), random)?;
+            let state = match LunFolder::settle(self.state, &spec.path, images::access_of(&spec), random) {
+                Err(StoreError::InUse { .. }) if plan.shares_image => {
+                    LunFolder::settle_further_reader(self.state, &spec.path, place, random)?
+                }
+                state => state?,
+            };
             // Only a new LUN adopts its device's sector size, and it is new only until its identity is stored.
             if before.is_none() && format == Format::Raw && file.is_device() {
                 state.keep_sector_size(disk.geometry().logical_block)?;
@@ -164,7 +169,7 @@ impl<'a> Opener<'a> {
     ) -> Result<Naa, PrepareError> {
         let mut naa = stored.naa;
         if plan.shares_naa {
-            let name = state_name(&settings.path);
+            let name = if plan.shares_image { place.into() } else { state_name(&settings.path) };
             let seed = u64::from_be_bytes(naa.to_bytes());
             naa = Naa::generate(XxHash64::oneshot(seed, name.as_os_str().as_encoded_bytes()).to_be_bytes());
         }
@@ -185,6 +190,7 @@ pub(super) fn prepared(
     folder: LunFolder,
     naa: Naa,
 ) -> PreparedLun {
+    disk.set_no_unmap(settings.no_unmap);
     let mut unit =
         unit_config(&disk, &folder, (naa, serial_of(settings, folder.identity())), settings.removable);
     unit.device.saved = settings.write_through.then_some(WRITE_THROUGH);
@@ -200,6 +206,7 @@ pub(super) fn prepared(
         image: Mutex::new(image),
         created: false,
         naa,
+        identifiers: Mutex::default(),
         properties: Mutex::new(properties),
         disk,
         unit: Arc::new(unit),

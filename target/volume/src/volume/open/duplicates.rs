@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::device::{ChosenIdentity, Properties};
+use crate::settings::lun::LunSettings;
 use crate::settings::paths::real_name;
 use crate::store::Naa;
 use crate::volume::error::PrepareError;
-use crate::volume::lun::PreparedLun;
+use crate::volume::lun::{PreparedLun, describe};
 use crate::volume::rules::Twin;
 use crate::volume::rules::dependents::Dependents;
 
@@ -21,11 +22,11 @@ use crate::volume::rules::dependents::Dependents;
 pub fn refuse_duplicate_identity(
     lun: &PreparedLun,
     place: &str,
-    served: &[(String, Arc<PreparedLun>)],
+    served: Vec<(String, Arc<PreparedLun>)>,
 ) -> Result<(), PrepareError> {
     let mut seen = Seen::of(served);
     if let Some(key) = lun.key() {
-        same_image(seen.images.remove(&key), place, &lun.path)?;
+        seen.add_image(key, place, &lun.path, lun.may_share_image())?;
     }
     seen.naa(place, lun.naa)?;
     seen.properties(place, &lun.properties())
@@ -34,7 +35,10 @@ pub fn refuse_duplicate_identity(
 /// The images and identifiers in use, each with its LUN's name.
 #[derive(Default)]
 pub struct Seen {
-    images: BTreeMap<(u64, u64), String>,
+    /// These are searched rather than copied into the maps, which would cost more than a new LUN's few lookups.
+    served: Vec<(String, Arc<PreparedLun>)>,
+    /// Also whether the LUN [may share](LunSettings::may_share_image) the image.
+    images: BTreeMap<(u64, u64), (String, bool)>,
     /// Images that do not exist yet, by canonical path.
     new_images: BTreeMap<PathBuf, String>,
     /// Maps each designator or serial number, as described in error messages, to the name of its LUN.
@@ -51,7 +55,7 @@ impl Seen {
         for (place, lun) in served {
             self.identifiers.insert(describe(lun.naa), place.clone());
             if let Some(key) = lun.key() {
-                self.images.insert(key, place.clone());
+                self.images.insert(key, (place.clone(), lun.may_share_image()));
             }
         }
         self
@@ -69,14 +73,30 @@ impl Seen {
     }
 
     /// The images and identifiers of the served LUNs.
-    pub(crate) fn of(served: &[(String, Arc<PreparedLun>)]) -> Self {
-        Self::configured(served).stored(served)
+    pub fn of(served: Vec<(String, Arc<PreparedLun>)>) -> Self {
+        Self { served, ..Self::default() }
     }
 
-    pub(crate) fn image(&mut self, place: &str, path: &Path) -> Result<(), PrepareError> {
+    /// Marks the image of a LUN as in use. Returns whether another LUN shares it.
+    pub(crate) fn image(&mut self, place: &str, lun: &LunSettings) -> Result<bool, PrepareError> {
         // If the file was removed meanwhile, opening it reports the error.
-        let Ok(metadata) = path.metadata() else { return Ok(()) };
-        same_image(self.images.insert((metadata.dev(), metadata.ino()), place.into()), place, path)
+        let Ok(metadata) = lun.path.metadata() else { return Ok(false) };
+        self.add_image((metadata.dev(), metadata.ino()), place, &lun.path, lun.may_share_image())
+    }
+
+    fn add_image(
+        &mut self,
+        key: (u64, u64),
+        place: &str,
+        path: &Path,
+        may_share: bool,
+    ) -> Result<bool, PrepareError> {
+        let served = self.served.iter().find(|(_, lun)| lun.key() == Some(key));
+        let served = served.map(|(first, lun)| (first.clone(), lun.may_share_image()));
+        match self.images.insert(key, (place.into(), may_share)).or(served) {
+            Some((_, true)) if may_share => Ok(true),
+            first => same_image(first.map(|(first, _)| first), place, path).map(|()| false),
+        }
     }
 
     pub(crate) fn new_image(&mut self, place: &str, path: &Path) -> Result<(), PrepareError> {
@@ -85,7 +105,7 @@ impl Seen {
 
     /// The LUN that has the designator `naa`.
     pub(crate) fn twin(&self, naa: Naa) -> Option<Twin> {
-        let place = self.identifiers.get(&describe(naa))?.clone();
+        let place = self.owner(&describe(naa))?.clone();
         Some(Twin::Lun { place, copy: self.copies.get(&naa).cloned() })
     }
 
@@ -106,19 +126,18 @@ impl Seen {
         self.identity(place, &properties.identity, Some(&properties.serial))
     }
 
-    fn identifier(&mut self, place: &str, what: String) -> Result<(), PrepareError> {
-        match self.identifiers.insert(what.clone(), place.into()) {
-            // Allow a duplicate within one LUN, whose configured designator may equal its stored designator.
-            Some(first) if first != place => {
-                Err(PrepareError::SameIdentity { first, second: place.into(), what })
-            }
-            _ => Ok(()),
-        }
+    /// The LUN that has the identifier `what`.
+    fn owner(&self, what: &str) -> Option<&String> {
+        let served = || self.served.iter().find(|(_, lun)| lun.has_identifier(what));
+        self.identifiers.get(what).or_else(|| Some(&served()?.0))
     }
-}
 
-fn describe(naa: Naa) -> String {
-    format!("NAA designator {naa}")
+    fn identifier(&mut self, place: &str, what: String) -> Result<(), PrepareError> {
+        // Allow a duplicate within one LUN, whose configured designator may equal its stored designator.
+        let first = self.owner(&what).filter(|first| *first != place).cloned();
+        self.identifiers.insert(what.clone(), place.into());
+        first.map_or(Ok(()), |first| Err(PrepareError::SameIdentity { first, second: place.into(), what }))
+    }
 }
 
 fn same_image(first: Option<String>, second: &str, path: &Path) -> Result<(), PrepareError> {

@@ -34,6 +34,7 @@ use self::duplicates::Seen;
 use self::inspect::Locks;
 use self::recovery::recover;
 use crate::backend::file::ParentFolders;
+use crate::image::Format;
 use crate::server::ServerHandle;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_nbd;
@@ -71,10 +72,10 @@ impl<'a> Opener<'a> {
 
     /// Runs the first two steps, which change nothing.
     fn plan(&mut self, settings: &LunSettings, place: &str) -> Result<(Plan, Locks), LunError> {
-        self.seen.image(place, &settings.path)?;
+        let shares_image = self.seen.image(place, settings)?;
         let (found, locks) = inspect::lun(settings, self.state, &self.seen)?;
         let plan = admit(Purpose::of(settings), found).map_err(|it| Refusal::new(self.state, it))?;
-        Ok((plan, locks))
+        Ok((Plan { shares_image, ..plan }, locks))
     }
 }
 
@@ -132,7 +133,12 @@ impl PendingLun {
         place: &str,
         served: &[(String, Arc<PreparedLun>)],
     ) -> Result<Self, LunError> {
-        let mut opener = Opener::new(state, parents, Seen::of(served));
+        let mut opener = Opener::new(state, parents, Seen::of(served.to_vec()));
+        let raw = served.iter().filter_map(|(_, lun)| {
+            let image = lun.image();
+            (image.format == Format::Raw && image.file.is_some()).then(|| image.spec.path.clone().into())
+        });
+        opener.seen.dependents.raw_luns = raw.collect();
         if is_nbd(&settings.path) {
             return Ok(Self::New(Arc::new(nbd::open(settings, state, place, &mut opener.seen)?), None));
         }

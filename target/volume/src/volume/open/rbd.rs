@@ -256,6 +256,7 @@ fn join(
         image: Mutex::new(LunImage { spec: spec.clone(), format: Format::Raw.into(), file: None }),
         created: lun.created(),
         naa,
+        identifiers: Mutex::default(),
         properties: Mutex::new(Properties { identity: export.identity, ..Properties::of(&device) }),
         unit: Arc::new(UnitConfig { device, disk: lun.disk(), reservations, parameters }),
         disk,

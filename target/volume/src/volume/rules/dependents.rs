@@ -11,7 +11,8 @@ mod gone;
 mod records;
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ffi::OsString;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -40,6 +41,8 @@ pub struct Dependents {
     folders: HashMap<(PathBuf, &'static str), Vec<(PathBuf, Link)>>,
     /// Cached directory scans: the overlay images in each directory, each paired with its backing file.
     overlays: HashMap<(PathBuf, bool), Vec<(PathBuf, PathBuf)>>,
+    /// The canonical paths of images that are being served as raw. They need not be read to rule them out.
+    pub(crate) raw_luns: HashSet<OsString>,
     /// The image that last passed [`Self::protect`], and its children that are gone.
     gone: Option<(PathBuf, Vec<Recorded>)>,
 }
@@ -163,7 +166,10 @@ impl Dependents {
     fn overlays_in(&mut self, folder: &Path, any_name: bool) -> io::Result<&[(PathBuf, PathBuf)]> {
         Ok(match self.overlays.entry((folder.into(), any_name)) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(host_children::overlays(folder, any_name)?),
+            Entry::Vacant(new) => {
+                let is_raw = |path: &Path| self.raw_luns.contains(path.as_os_str());
+                new.insert(host_children::overlays(folder, any_name, &is_raw)?)
+            }
         })
     }
 

@@ -98,6 +98,8 @@ pub(crate) struct Plan {
     pub(crate) stored: Option<Box<StoredState>>,
     /// Whether another LUN of this server has the same stored designator.
     pub(crate) shares_naa: bool,
+    /// Whether another read-only LUN of this server has the same image.
+    pub(crate) shares_image: bool,
 }
 
 /// Applies rules 2 and 3.
@@ -138,6 +140,8 @@ pub(crate) fn admit(purpose: Purpose<'_>, found: Found) -> Result<Plan, Refused>
             Err(Refused { image, cause: Cause::Twin(Twin::Original(name)) })
         }
         (Purpose::Lun { has_own_naa: false }, Some(twin)) => refuse(Cause::Twin(twin)),
-        (_, twin) => Ok(Plan { stored, shares_naa: matches!(twin, Some(Twin::Lun { .. })) }),
+        (_, twin) => {
+            Ok(Plan { stored, shares_naa: matches!(twin, Some(Twin::Lun { .. })), shares_image: false })
+        }
     }
 }

@@ -1,0 +1,60 @@
+//! What `tgtd` asks of the server in its own process, because the control API has no request for it, or only
+//! one that lists every LUN.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use lunkeep_common::name::PortalGroupTag;
+use tokio::runtime::Handle;
+
+use super::error::{Error, Result};
+use crate::image::Disk as _;
+use crate::manager::state::Manager;
+use crate::server::config::PortalConfig;
+
+pub(super) struct Local {
+    manager: Arc<Manager>,
+    runtime: Handle,
+}
+
+/// A LUN that is served.
+pub(super) struct Served {
+    pub(super) number: u16,
+    /// The path of its current image.
+    pub(super) path: PathBuf,
+    pub(super) has_medium: bool,
+    pub(super) is_thin: bool,
+}
+
+impl Local {
+    /// Call it inside the server's runtime.
+    pub(super) fn new(manager: Arc<Manager>) -> Self {
+        Self { manager, runtime: Handle::current() }
+    }
+
+    pub(super) fn has_target(&self, name: &str) -> bool {
+        self.manager.inventory.target(Some(name)).is_ok()
+    }
+
+    pub(super) fn lun(&self, target: &str, number: u64) -> Option<Served> {
+        let named = self.manager.inventory.named(&format!("{target}/{number}")).ok()?;
+        let path = named.lun.image().spec.path.clone();
+        let has_medium = self.manager.server.has_medium(&named.target, named.number);
+        Some(Served { number: named.number, path, has_medium, is_thin: named.lun.disk.geometry().thin })
+    }
+
+    pub(super) fn add_portal(&self, listen: SocketAddr) -> Result<()> {
+        let _context = self.runtime.enter();
+        let config = PortalConfig { listen, announce: None, group: PortalGroupTag(1) };
+        let added = self.manager.server.add_portal(config);
+        added.map_err(|error| Error::invalid(format_args!("cannot listen at {listen}: {error}")))
+    }
+
+    pub(super) fn remove_portal(&self, address: SocketAddr) -> Result<()> {
+        if self.runtime.block_on(self.manager.server.remove_portal(address)) {
+            return Ok(());
+        }
+        Err(Error::invalid(format_args!("there is no portal {address}; see --mode portal --op show")))
+    }
+}
