@@ -547,7 +547,7 @@ mod tests {
         let mut until = |done: &dyn Fn(&Volumes) -> bool| {
             while !done(&volumes) {
                 assert!(Instant::now() < deadline);
-                volumes.check(files.iter());
+                volumes.check(files.iter(), true);
                 std::thread::sleep(Duration::from_millis(20));
             }
         };
