@@ -118,7 +118,7 @@ def test_node(lunkeep_node, lunkeep_target, tmp_path, monkeypatch):
     (tmp_path / "a tree/below/data").write_bytes(data)
     node.copy_to(tmp_path / "a tree")
     node.copy_from("a tree", tmp_path / "back")
-    node.copy_from("/root/a tree/below/data", tmp_path)
+    node.copy_from("a tree/below/data", tmp_path)
     assert (tmp_path / "back/below/data").read_bytes() == (tmp_path / "data").read_bytes() == data
     with pytest.raises(Error, match="No such file"):
         node.copy_from("absent", tmp_path)
