@@ -44,3 +44,10 @@ fn short_example_fences_a_paused_node() {
     assert!(fs::read_to_string(foreign::root().join(example)).unwrap().lines().count() <= 25);
     pytest(example);
 }
+
+#[test]
+fn linux_uses_a_cd_rom() {
+    if foreign::available(&["xorriso"]) {
+        pytest("tests/python/test_cd.py");
+    }
+}

@@ -7,6 +7,7 @@ mod attentions;
 mod block_io;
 mod cache;
 mod capacity;
+mod cd;
 mod claims;
 mod compare_and_write;
 mod conformance_page;
