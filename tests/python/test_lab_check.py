@@ -224,11 +224,11 @@ def test_nothing_is_written_reserved_or_mounted_without_destructive(run, proxy, 
     assert scripts and not [script for script in scripts if re.search(r"\bmount\b", script)]
 
 
+@full
 def test_tgt_passes_io_checks_but_lacks_preempt_and_abort(run, tgt, target):
-    only = check.CHECKS if FULL else ["file-system", "fence_scsi"]
-    report = run(f"iscsi://{tgt}/{IQN}/1", "--destructive", only=only)
+    report = run(f"iscsi://{tgt}/{IQN}/1", "--destructive")
     others = {"chap": "skipped", "digests": "skipped", "fence_scsi": "failed"}
-    assert (report["code"], report["verdicts"]) == (1, {name: others.get(name, "passed") for name in only}), report
+    assert (report["code"], report["verdicts"]) == (1, {**dict.fromkeys(check.CHECKS, "passed"), **others}), report
     assert "does not support PREEMPT AND ABORT" in report["messages"]["fence_scsi"]
     assert json.loads(pr(target, "keys", "--json", url=f"iscsi://{tgt}/{IQN}/1"))["keys"] == []
 
@@ -335,7 +335,6 @@ def hide_conflicts(pdu):
         pdu.header[1], pdu.header[3], pdu.header[44:48] = 0x80, 0, bytes(4)
 
 
-@full
 def test_sg_persist_fails_if_a_stranger_can_write_and_cleans_up(run, proxy, target):
     report = run(proxy.to(target.portal, hide_conflicts), "--destructive", only=["sg_persist"])
     assert_fails(report, "sg_persist", "node2, which is not registered, succeeded")
@@ -441,7 +440,9 @@ def test_lun_is_found_by_a_manual_scan_or_else_by_a_full_one(run, proxy, target,
 
 
 def command(*words):
-    return [sys.executable, "-m", "lunkeep.lab", "check", *words]
+    """The installed command if there is one to test."""
+    lab = [os.environ["LUNKEEP_LAB"]] if "LUNKEEP_LAB" in os.environ else [sys.executable, "-m", "lunkeep.lab"]
+    return [*lab, "check", *words]
 
 
 @full

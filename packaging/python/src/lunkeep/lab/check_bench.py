@@ -161,8 +161,14 @@ class Bench:
 
     def scsi(self, node: Node, command: str) -> Result:
         """Run a program of sg3_utils, and repeat it after each unit attention."""
-        script = f"for _ in {{1..16}}; do out=$({command} 2>&1) && code=0 || code=$?; ((code == {_UNIT_ATTENTION})) || break; done"
-        return self.attempt(node, command.split()[0], f'{script}; echo "$out"; exit $code')
+        script = f"""
+            for _ in {{1..16}}; do
+                out=$({command} 2>&1) && code=0 || code=$?
+                ((code == {_UNIT_ATTENTION})) || break
+            done
+            echo "$out"
+            exit $code"""
+        return self.attempt(node, command.split()[0], script)
 
     def require_reading(self) -> None:
         """Skip the check if the first node is not meant to read."""
