@@ -85,7 +85,8 @@ fn gateways(text: &mut Text, manager: &Manager) {
     let luns = manager.inventory.luns().into_iter();
     let luns: Vec<_> = luns.filter_map(|(at, lun)| Some((at, LunGateway::of(&lun)?))).collect();
     let takeovers: u64 = luns.iter().map(|(_, lun)| lun.takeovers).sum();
-    text.single("takeovers_total", "counter", "LUNs taken over from a failed gateway.", takeovers);
+    let about = "LUNs that this gateway took over from a failed one.";
+    text.single("takeovers_total", "counter", about, takeovers);
     text.head("lun_owner_info", "gauge", "The gateway that owns the LUN, if one does.");
     for (at, lun) in luns.iter().take(METRICS_LUNS_MAX) {
         let Some(owner) = &lun.owner else { continue };
@@ -148,8 +149,8 @@ fn luns(text: &mut Text, manager: &Manager, targets: &[TargetStatus]) {
         })
     });
     let mut all: Vec<Lun<'_>> = all.collect();
-    let about = "LUNs omitted from the per-LUN series because of the series limit.";
-    text.single("luns_without_series", "gauge", about, all.len().saturating_sub(METRICS_LUNS_MAX));
+    let about = format!("LUNs beyond the first {METRICS_LUNS_MAX}, which have no series of their own.");
+    text.single("luns_without_series", "gauge", &about, all.len().saturating_sub(METRICS_LUNS_MAX));
     all.truncate(METRICS_LUNS_MAX);
     let mut counter = |name: &str, about: &str, value: fn(&OperationTotals) -> f64| {
         text.head(name, "counter", about);

@@ -10,6 +10,9 @@ use serde_json::Value;
 
 use super::{PROGRAMS, read, repository};
 
+mod configuration;
+mod metrics;
+
 const REGENERATE: &str = "LUNKEEP_WRITE=1 cargo test --workspace --test guide reference::";
 
 fn assert_current(page: &str, content: &str) {

@@ -18,7 +18,7 @@ use crate::node_daemon::policy::{Block, Cleaned, Consequence, EventKind, GroupEv
 /// Defines [`Kind`] with the event kinds of earlier releases.
 macro_rules! kinds {
     ($($released:ident),* $(,)?) => {
-        /// The kind of an event; docs/reference/cluster-configuration.md lists them.
+        /// The kind of an event; docs/reference/output.md lists them.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(rename_all = "snake_case")]
         #[allow(missing_docs, reason = "frozen copy of a released type")]

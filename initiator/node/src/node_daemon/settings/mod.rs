@@ -1,8 +1,8 @@
 //! The node's configuration: one TOML file, the same on all nodes, parsed once into [`ClusterSettings`].
 //!
 //! `tables` is the syntax of the file. `resolve` validates it and collects every problem, so that one run
-//! shows them all. A new key needs a field in `tables` and in `model`, a line in `resolve`, an entry in
-//! [`tables::KEYS`] and a row in docs/reference/cluster-configuration.md.
+//! shows them all. A new key needs a documented field in `tables`, a field in `model`, a line in `resolve` and
+//! an entry in [`tables::KEYS`].
 
 mod changes;
 mod checksum;

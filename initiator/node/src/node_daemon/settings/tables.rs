@@ -1,4 +1,7 @@
-//! The syntax of the configuration file. Every table rejects unknown keys. docs/reference/cluster-configuration.md describes them.
+//! The syntax of the configuration file. Every table rejects unknown keys.
+//!
+//! The comments of the structs and their fields are the text of docs/reference/cluster-configuration.md, so
+//! their links start there. CONTRIBUTING.md says how to regenerate it.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +12,7 @@ use toml::Spanned;
 /// A value and its position in the file.
 pub type At<T> = Spanned<T>;
 
-/// Every table with its keys, in the order of the documentation.
+/// Every table with its keys, for error messages.
 pub const KEYS: [(&str, &[&str]); 6] = [
     (
         "",
@@ -94,26 +97,48 @@ pub const DICTIONARY: Dictionary = Dictionary {
     same_as: &[],
 };
 
-/// The whole file.
+/// Configuration
+///
+/// Durations are written as `200ms`, `5s`, `10m` or `2h`. `lunkeep-initiator node FILE --check [--name NODE]`
+/// reports everything that would prevent a start.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct File {
+    /// Cluster name.
     pub(crate) cluster: At<String>,
+    /// Reservation key prefix, 1 to 65535. Default: derived from the name.
     pub(crate) tag: Option<At<u16>>,
+    /// State directory; each node uses `CLUSTER/NODE` below it. Default: `$XDG_STATE_HOME/lunkeep/node`.
     pub(crate) state: Option<At<String>>,
+    /// Heartbeat interval. Default: `200ms`.
     pub(crate) heartbeat: Option<At<String>>,
+    /// Missed heartbeats before a node is considered failed. Default: 5.
     pub(crate) misses: Option<At<u32>>,
+    /// Time without a lease after which resources are killed. Default: `3s`.
     pub(crate) self_fence: Option<At<String>>,
+    /// How long a newly started node waits for preferred nodes to become eligible. Default: `5s`.
     pub(crate) join_wait: Option<At<String>>,
+    /// Shared secret of at least 16 bytes; one trailing newline is ignored. Without it, anyone who can reach
+    /// the nodes' ports can disrupt the cluster, and redirection is disabled.
     pub(crate) secret_file: Option<At<String>>,
+    /// Further portals of each target; for example `{ "iqn...:lab" = ["10.0.1.9"] }`. Coordinators use only
+    /// their URL.
     #[serde(default)]
     pub(crate) portals: BTreeMap<At<String>, Vec<At<String>>>,
+    /// Device, such as `/dev/watchdog`, that resets the node after a [failed
+    /// stop](../operating/cluster-maintenance.md#failed-stops).
     pub(crate) watchdog: Option<At<String>>,
+    /// Memory per LUN for unflushed writes, which make a [target crash](../concepts/claims.md#target-crashes)
+    /// a pause. With 0 it restarts the group.
+    /// Default: `"64M"`.
     pub(crate) replay_buffer: Option<At<Size>>,
+    /// The [nodes](#node).
     #[serde(default)]
     pub(crate) node: Vec<Node>,
+    /// [LUNs](#coordinator) that break a tie between two halves of the cluster.
     #[serde(default)]
     pub(crate) coordinator: Vec<Coordinator>,
+    /// The [resource groups](#group).
     #[serde(default)]
     pub(crate) group: Vec<Group>,
 }
@@ -122,21 +147,34 @@ pub struct File {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
+    /// Matched against the host name or `--name`.
     pub(crate) name: At<String>,
+    /// Node number, up to 4095. Default: position in the list.
     pub(crate) id: Option<At<u16>>,
+    /// The node's own IP address (not `0.0.0.0`) and a fixed port on each network. Heartbeats use UDP,
+    /// redirection TCP.
     pub(crate) addresses: At<Vec<At<String>>>,
+    /// Quorum votes; may be 0. Default: 1.
     pub(crate) votes: Option<At<u16>>,
+    /// iSCSI initiator name. Default: generated.
     pub(crate) initiator: Option<At<String>>,
+    /// Address and port for [metrics](metrics.md#cluster-nodes), which are served without authentication.
     pub(crate) metrics: Option<At<String>>,
 }
 
 /// `[[coordinator]]`
+///
+/// One, three or five dedicated LUNs of a few MiB, preferably on different targets.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Coordinator {
+    /// Name in messages. Default: position in the list.
     pub(crate) name: Option<At<String>>,
+    /// `iscsi://host[:port]/target/lun`.
     pub(crate) url: At<String>,
+    /// CHAP user.
     pub(crate) user: Option<At<String>>,
+    /// File whose first line is the CHAP secret.
     pub(crate) secret_file: Option<At<String>>,
 }
 
@@ -151,30 +189,62 @@ impl Coordinator {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Group {
+    /// Group name.
     pub(crate) name: At<String>,
+    /// Allowed nodes, in order of preference. Default: all, ordered differently per group.
     pub(crate) nodes: Option<At<Vec<At<String>>>>,
+    /// Number of nodes that run the group; see [shared groups](../concepts/clusters.md#shared-groups).
+    /// Default: 1.
     pub(crate) nodes_at_once: Option<At<u32>>,
+    /// When to return to a preferred node: `"immediate"`, or after it has been eligible for a duration.
+    /// Default: `"never"`.
     pub(crate) failback: Option<At<String>>,
+    /// Action without quorum. `"run"` continues while the target confirms the claim. `"stop"` stops the
+    /// group, and the successor waits until that is certain.
+    /// Default: `"run"`.
     pub(crate) isolated: Option<At<String>>,
+    /// Resource or claim failures retried locally within `restart_window`; the next moves the group.
+    /// Default: 3.
     pub(crate) restarts: Option<At<u32>>,
+    /// Period for counting failures. Default: `10m`.
     pub(crate) restart_window: Option<At<String>>,
+    /// Delay before retrying on a node where the group failed; doubles each time, up to an hour.
+    /// Default: `1m`.
     pub(crate) retry_after: Option<At<String>>,
+    /// How long the owner may lack a path while another node has one. Default: `10s`.
     pub(crate) path_wait: Option<At<String>>,
+    /// Action after `path_wait`; see [path failure](../concepts/clusters.md#path-failure). Not allowed with
+    /// `nodes_at_once`.
+    /// Default: `"redirect"` with `secret_file`, otherwise `"move"`.
     pub(crate) path_lost: Option<At<String>>,
+    /// Its [LUNs](#grouplun).
     #[serde(default)]
     pub(crate) lun: Vec<Lun>,
+    /// Its [resources](#groupresource).
     #[serde(default)]
     pub(crate) resource: Vec<Resource>,
 }
 
 /// `[[group.lun]]`
+///
+/// A group needs at least one LUN. The node that claims the first owns the group and claims the rest.
+/// Resources reach LUNs only through `device` or NBD.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lun {
+    /// Suffix of the LUN's environment variables, which must be unique in the group.
+    /// Default: position, from 0.
     pub(crate) name: Option<At<String>>,
+    /// `iscsi://host[:port]/target/lun`.
     pub(crate) url: At<String>,
+    /// CHAP user.
     pub(crate) user: Option<At<String>>,
+    /// File whose first line is the CHAP secret.
     pub(crate) secret_file: Option<At<String>>,
+    /// `true` provides the [block device](../operating/failover.md#use-a-file-system)
+    /// `/dev/lunkeep/GROUP/NAME`; a path chooses another link. It is the resource `device:NAME`, which starts
+    /// first and stops last.
+    /// Default: `false`.
     pub(crate) device: Option<At<Device>>,
 }
 
@@ -193,26 +263,51 @@ pub(crate) enum Device {
 }
 
 /// `[[group.resource]]`
+///
+/// A resource has one of `ocf`, `systemd`, `run` and `start`. A command is a shell string, or an array of
+/// program and arguments. [Environment variables](../operating/clusters.md#environment-variables) name the
+/// group's LUNs.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Resource {
+    /// Resource name.
     pub(crate) name: At<String>,
+    /// [OCF agent](../operating/clusters.md#ocf-agents), such as `"heartbeat:IPaddr2"`.
     pub(crate) ocf: Option<At<String>>,
+    /// Table of its parameters.
     pub(crate) params: Option<At<Variables>>,
+    /// Unit to start, monitor and stop with `systemctl`; do not enable it.
     pub(crate) systemd: Option<At<String>>,
+    /// Long-running process; its exit is a failure.
     pub(crate) run: Option<At<CommandLine>>,
+    /// Command that exits with 0 once the resource is up.
     pub(crate) start: Option<At<CommandLine>>,
+    /// Stop command. It should also succeed if the resource is down.
+    /// Default: for `run`, SIGTERM to it and its descendants, SIGKILL after `stop_timeout`.
     pub(crate) stop: Option<At<CommandLine>>,
+    /// Command that fails when the resource is down on this node.
     pub(crate) monitor: Option<At<CommandLine>>,
+    /// Account for its commands; other accounts cannot open the NBD sockets. Default: the daemon's.
     pub(crate) user: Option<At<String>>,
+    /// Table of further environment variables.
     pub(crate) env: Option<At<Variables>>,
+    /// Working directory. Default: the daemon's.
     pub(crate) directory: Option<At<String>>,
+    /// Resources that start before this one and stop after it.
     #[serde(default)]
     pub(crate) after: Vec<At<String>>,
+    /// Run only with quorum; see [floating addresses](../operating/clusters.md#floating-addresses).
     pub(crate) needs_quorum: Option<At<bool>>,
+    /// Limit for `start`, or for the first successful `monitor` of a `run` process.
+    /// Default: `1m`, or [the agent's](../operating/clusters.md#ocf-agents).
     pub(crate) start_timeout: Option<At<String>>,
+    /// Limit for stopping; the process is then killed. Default: `20s`, or the agent's.
     pub(crate) stop_timeout: Option<At<String>>,
+    /// Interval and timeout of `monitor`; agents and units get at least 20 seconds. Default: `10s`.
     pub(crate) interval: Option<At<String>>,
+    /// `"move"` lets another node start the group although this resource [could not be
+    /// stopped](../operating/cluster-maintenance.md#failed-stops).
+    /// Default: `"block"`.
     pub(crate) on_stop_failure: Option<At<String>>,
 }
 

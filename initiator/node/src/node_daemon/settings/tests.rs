@@ -247,27 +247,6 @@ fn list_of_config_keys_matches_the_parser() {
 }
 
 #[test]
-fn every_key_is_documented() {
-    let page = read("cluster.md");
-    let configuration = page.split("## Configuration").nth(1).unwrap().split("\n## ").next().unwrap();
-    for (table, keys) in tables::KEYS {
-        let section = match table {
-            "" => configuration.split("\n### ").next().unwrap(),
-            table => {
-                let header = format!("[[{table}]]");
-                let mut sections = configuration.split("\n### ");
-                sections
-                    .find(|section| section.lines().next().unwrap().contains(&header))
-                    .unwrap_or_else(|| panic!("{header}"))
-            }
-        };
-        for key in keys.iter().filter(|key| !tables::KEYS.iter().any(|(table, _)| table.ends_with(*key))) {
-            assert!(section.contains(&format!("\n| `{key}` |")), "[{table}] {key}");
-        }
-    }
-}
-
-#[test]
 fn invalid_metrics_address_or_quorum_setting_is_rejected() {
     for (from, to, message) in [
         ("10.0.0.1:9261", "9261", "invalid listen address"),
