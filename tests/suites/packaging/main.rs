@@ -486,7 +486,7 @@ echo ALL DONE
 #[test]
 fn container_builds_serves_and_stops() {
     let folder = Folder::new();
-    if debian(&folder, "debian.tar", "base-files", "the container", &["podman"]).is_none() {
+    if debian(&folder, "debian.tar", "qemu-utils", "the container", &["podman", "qemu-img"]).is_none() {
         return;
     }
     std::fs::copy(PROGRAMS.target, folder.file("lunkeep-target")).unwrap();
@@ -496,8 +496,8 @@ fn container_builds_serves_and_stops() {
     assert!(outcome.success() && outcome.stdout.ends_with("ALL DONE\n"), "{outcome}");
 }
 
-/// Builds and runs the image. `$0` is the repository and `$1` the initiator. A plain Debian replaces the
-/// registry images, and a stub `cargo` installs the prebuilt target.
+/// Builds and runs the image. `$0` is the repository and `$1` the initiator. A Debian that already has
+/// `qemu-utils` replaces the registry images, and a stub `cargo` installs the prebuilt target.
 const CONTAINER: &str = r#"
 ip link set lo up
 # crun refuses to run where both versions of cgroups are mounted. The container needs none.
@@ -511,9 +511,11 @@ printf '%s\n' debian.tar storage run >.containerignore
 build() { podman build --isolation chroot --pull=never --layers=false --format docker "$@"; }
 build -t rust .
 build -t lunkeep --build-arg RUST=localhost/rust --build-arg DEBIAN=localhost/debian -f "$0/packaging/Containerfile" "$0"
+mkdir images
+qemu-img create -f qcow2 images/shared.qcow2 64M
 # No network of podman's own, and limits that need no privilege.
 podman run --name lunkeep --network host --cgroups=disabled --ulimit nofile=1024:1024 --ulimit nproc=1000:1000 --health-interval=disable \
-	--cap-drop all --read-only lunkeep --disk /images/shared.vhdx,size=64M --iqn iqn.2026-11.org.example:container >log 2>&1 </dev/null &
+	--cap-drop all --read-only -v "$PWD/images:/images:U" lunkeep --disk /images/shared.qcow2 --iqn iqn.2026-11.org.example:container >log 2>&1 </dev/null &
 container=$!
 until podman healthcheck run lunkeep; do kill -0 $container || { cat log; exit 1; }; sleep 0.5; done
 export LUNKEEP_INITIATOR_STATE=$PWD/node

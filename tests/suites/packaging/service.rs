@@ -1,4 +1,4 @@
-//! `lunkeep-node.service` under a real systemd, booted from an overlay of this machine's root in private
+//! The packaged units under a real systemd, booted from an overlay of this machine's root in private
 //! namespaces, so that no change persists.
 
 use std::process::Command;
@@ -11,6 +11,18 @@ use crate::{PROGRAMS, repository, run};
 
 #[test]
 fn systemd_restarts_and_cleans_up_node() {
+    boot(LIFECYCLE_SCRIPT);
+}
+
+#[test]
+fn target_service_keeps_qcow2_writes_and_identities() {
+    if foreign::available(&["qemu-img", "qemu-nbd", "useradd", "setpriv", "strace", "systemd-notify"]) {
+        boot(TARGET_SCRIPT);
+    }
+}
+
+/// Runs `script` as a service of a new systemd.
+fn boot(script: &str) {
     if !foreign::available(&["systemd", "systemctl", "unshare", "findmnt"]) {
         return;
     }
@@ -18,7 +30,7 @@ fn systemd_restarts_and_cleans_up_node() {
         return skip("", "needs root");
     }
     let folder = Folder::new();
-    folder.write("life", LIFECYCLE_SCRIPT);
+    folder.write("life", script);
     let mut command = Command::new("bash");
     command.args(["-euc", CGROUP]).arg(folder.path()).arg(BOOT);
     command.arg(PROGRAMS.target).arg(PROGRAMS.initiator).arg(repository().join("packaging"));
@@ -55,9 +67,13 @@ cd root
 mount -t proc proc proc
 mount -t sysfs -o ro sysfs sys
 mount -t cgroup2 cgroup2 sys/fs/cgroup
-for folder in dev run tmp var/tmp; do mount -t tmpfs tmpfs $folder; done
+for folder in dev run; do mount -t tmpfs -o mode=755 tmpfs $folder; done
+for folder in tmp var/tmp; do mount -t tmpfs tmpfs $folder; done
 for device in null zero full random urandom; do touch dev/$device; mount --bind /dev/$device dev/$device; done
 ln -s /proc/self/fd dev/fd
+mkdir dev/pts dev/shm
+mount -t devpts -o newinstance devpts dev/pts
+ln -s pts/ptmx dev/ptmx
 mkdir -p run/test usr/share/doc/lunkeep
 mount --bind "$0" run/test
 touch usr/bin/lunkeep-target usr/bin/lunkeep-initiator
@@ -65,9 +81,9 @@ mount --bind "$1" usr/bin/lunkeep-target
 mount --bind "$2" usr/bin/lunkeep-initiator
 
 # Of the services that this machine has, none is started.
-rm -rf etc/systemd/system etc/fstab var/lib/lunkeep-node
+rm -rf etc/systemd/system etc/fstab var/lib/lunkeep-node var/lib/lunkeep
 mkdir -p etc/systemd/system etc/lunkeep
-cp "$3/lunkeep-node.service" etc/systemd/system/
+cp "$3/lunkeep-node.service" "$3/lunkeep-target.service" etc/systemd/system/
 echo a >etc/hostname
 cat >etc/lunkeep/cluster.toml <<'TOML'
 cluster = "service"
@@ -85,6 +101,7 @@ TOML
 cat >etc/systemd/system/life.service <<'UNIT'
 [Service]
 Type=oneshot
+TimeoutStartSec=120
 ExecStart=/bin/bash /run/test/life
 StandardOutput=append:/run/test/log
 StandardError=append:/run/test/log
@@ -95,7 +112,11 @@ Requires=life.service
 After=life.service
 AllowIsolate=yes
 UNIT
-exec env -i container=lunkeep PATH=/usr/sbin:/usr/bin:/sbin:/bin chroot . /lib/systemd/systemd --unit=life.target
+# Not chroot, under which systemd cannot give a service its own mounts.
+mkdir old
+pivot_root . old
+umount -l /old
+exec env -i container=lunkeep PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --unit=life.target
 "#;
 
 /// The service's lifecycle, as a script that stops at the first failure.
@@ -131,5 +152,79 @@ systemctl stop lunkeep-node
 gone $second $daemon
 [[ ! -e /sys/fs/cgroup/system.slice/lunkeep-node.service ]]
 grep -q '"released"' /var/lib/lunkeep-node/events.jsonl
+echo ALL DONE
+"#;
+
+/// The failures of docs/operating/qcow2.md, and the identity lock, under `lunkeep-target.service`.
+const TARGET_SCRIPT: &str = r#"
+set -eEuo pipefail
+trap 'echo "FAILED: $BASH_COMMAND"; systemctl status --no-pager --full lunkeep-target' ERR
+trap 'systemctl --force --force poweroff >/dev/null 2>&1' EXIT
+value() { systemctl show --property "$1" --value lunkeep-target; }
+user=(setpriv --reuid=lunkeep --regid=lunkeep --clear-groups env HOME=/var/lib/lunkeep)
+qemu() { grep -vx "$(value MainPID)" /sys/fs/cgroup/system.slice/lunkeep-target.service/cgroup.procs; }
+restarted() { until [[ $(value MainPID) != "$1" && $(value SubState) == running ]]; do sleep 0.1; done; }
+setting() { printf '%s\n' '[Service]' RestartSec=0 StartLimitInterval=0 "$@" >/etc/systemd/system/lunkeep-target.service.d/test.conf; systemctl daemon-reload; }
+export LUNKEEP_INITIATOR_STATE=/run/node
+url=iscsi://127.0.0.1/iqn.2026-11.org.example:service/0
+getent passwd lunkeep >/dev/null || useradd --system --user-group lunkeep
+install -d -o lunkeep -g lunkeep /var/lib/lunkeep
+mkdir /etc/systemd/system/lunkeep-target.service.d
+cd /var/lib/lunkeep
+"${user[@]}" qemu-img create -q -f qcow2 a.qcow2 8M
+cat >/etc/lunkeep/target.toml <<'TOML'
+state = "/var/lib/lunkeep"
+control = "/run/lunkeep/control.sock"
+portal = [{ listen = "127.0.0.1:3260" }]
+target = [{ name = "iqn.2026-11.org.example:service", lun = [{ path = "/var/lib/lunkeep/a.qcow2" }, { path = "/var/lib/lunkeep/b.vhdx", size = "8M" }] }]
+TOML
+
+# Ends the server with the command $1 and prints QEMU's exit status. Only a QEMU that exits by itself writes out its metadata.
+# Tracing slows its exit, so that systemd's signals arrive first.
+end_of_qemu() {
+	local server=$(value MainPID)
+	rm -f /run/trace /run/attached
+	strace -o /run/trace -e trace=exit_group -e inject=exit_group:delay_enter=500ms -p "$(qemu)" 2>/run/attached &
+	until grep -qs attached /run/attached; do sleep 0.05; done
+	$1 "$server"
+	wait $!
+	restarted "$server"
+	tail -n 1 /run/trace
+}
+setting KillMode=mixed
+systemctl start lunkeep-target
+[[ $(end_of_qemu 'kill -KILL') == *'killed by SIGKILL'* ]] # the control
+setting
+[[ $(end_of_qemu 'kill -KILL') == *'exited with 0'* ]]
+# As when the server hangs.
+watchdog() { NOTIFY_SOCKET=/run/systemd/notify systemd-notify WATCHDOG=trigger; }
+in_service() { (echo $BASHPID >/sys/fs/cgroup/system.slice/lunkeep-target.service/cgroup.procs; watchdog) || true; }
+setting NotifyAccess=all LimitCORE=0
+[[ $(end_of_qemu in_service) == *'exited with 0'* ]]
+setting
+
+# A killed QEMU is restarted, and the server goes on.
+[[ $(value OOMPolicy) == continue ]]
+server=$(value MainPID)
+head -c 1M /dev/urandom >/run/data
+lunkeep-initiator write $url -i /run/data
+kill -KILL "$(qemu)"
+until lunkeep-target ctl --socket /run/lunkeep/control.sock events | grep 'LUN 0 is ok' >/dev/null; do sleep 0.2; done
+lunkeep-initiator read $url --length 1M -o /run/back
+cmp /run/data /run/back
+[[ $(value MainPID) == "$server" ]]
+
+# The service and the commands of its user see each other's identities.
+"${user[@]}" lunkeep-target backup create backups --only 1
+if "${user[@]}" lunkeep-target backup restore backups --to restored 2>/run/refusal; then false; fi
+grep -q -- --new-identities /run/refusal
+systemctl stop lunkeep-target
+[[ $(value Result) == success ]]
+"${user[@]}" lunkeep-target backup restore backups --to restored --listen 127.0.0.1:3261
+"${user[@]}" lunkeep-target serve restored/lab.toml --json >/run/restored &
+until [[ -s /run/restored ]]; do kill -0 $!; sleep 0.1; done
+setting Restart=no StandardError=append:/run/refusal
+if systemctl start lunkeep-target; then false; fi
+grep -q 'same identity as a disk of another server' /run/refusal
 echo ALL DONE
 "#;

@@ -11,6 +11,10 @@ use rustix::process::geteuid;
 /// directory.
 pub const VARIABLE: &str = "LUNKEEP_RUNTIME_DIR";
 
+/// The `RuntimeDirectory` of lunkeep-target.service. The service has a private `/tmp`, so this is where it meets
+/// the commands that are run as its user.
+const OF_SERVICE: &str = "/run/lunkeep";
+
 /// Creates the runtime directory, unless it is disabled.
 pub fn create() -> io::Result<Option<PathBuf>> {
     let Some(directory) = directory() else { return Ok(None) };
@@ -28,6 +32,9 @@ pub fn existing() -> io::Result<Option<PathBuf>> {
 fn directory() -> Option<PathBuf> {
     if let Some(directory) = std::env::var_os(VARIABLE) {
         return (!directory.is_empty()).then(|| directory.into());
+    }
+    if !geteuid().is_root() && Path::new(OF_SERVICE).symlink_metadata().is_ok_and(|it| is_private(&it)) {
+        return Some(OF_SERVICE.into());
     }
     // After `su` the variable may still name the directory of another user.
     let session = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
