@@ -8,6 +8,7 @@ use std::path::Path;
 use lunkeep_target::cli::tgt_table::{Kind, Support, TABLE};
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::programs;
+use lunkeep_tests::target::Target;
 use lunkeep_tests::wire::Peer;
 
 use super::front_end::node;
@@ -100,6 +101,16 @@ fn session_outlasts_its_portal() {
     let shown = rig.ok("-m portal -o show");
     let added = shown.trim().trim_start_matches("Portal: ").trim_end_matches(",1").parse().unwrap();
     assert!(Peer::login(added, TARGET, 1).is_ready(1));
+}
+
+#[test]
+fn path_does_not_load_an_image_that_was_served_in_another_format() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("disk");
+    Target::serve(programs!(), ["--disk", &rig.folder.name("other.vhdx,size=8M")]).stop();
+    rig.ok("-m lu -o update -t 1 -l 1 --params removable=1,online=0");
+    rig.refused("-m lu -o update -t 1 -l 1 --params path=other.vhdx", "only raw files");
 }
 
 /// The pacemaker agent's default `scsi_id` is the name of the resource.

@@ -502,11 +502,11 @@ impl Admin {
         let unit = unit.filter(|unit| unit.is(served.number, &served.path));
         let mut unit = unit.ok_or(Error::Missing("logical unit"))?;
         let is_new = !unit.is_updated;
-        let updated = unit.update(&self.api, lun, params, directory);
+        let updated = unit.update(&self.api, lun, params, (directory, &self.state));
         // If the update failed, still apply its read-only parameter, so that a script that ignores errors is
         // not left with a writable LUN.
         if updated.is_err() && params != READ_ONLY && params.split(',').any(|param| param == READ_ONLY) {
-            drop(unit.update(&self.api, lun, READ_ONLY, directory));
+            drop(unit.update(&self.api, lun, READ_ONLY, (directory, &self.state)));
         }
         self.records().target(tid)?.units.insert(unit.number, unit);
         let given =

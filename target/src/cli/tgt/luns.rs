@@ -113,13 +113,13 @@ impl Unit {
     }
 
     /// Applies the comma-separated `params` to the running LUN, whose current state is `served`. Returns the
-    /// notes on hints. A relative `path` is resolved against `directory`.
+    /// notes on hints. A relative `path` is resolved against the first of `places`.
     pub(super) fn update(
         &mut self,
         api: &Api,
         (target, served): (&str, &Served),
         params: &str,
-        directory: Option<&Path>,
+        places: (Option<&Path>, &StateDirectory),
     ) -> Result<Vec<String>> {
         let mut new = self.parameters.clone();
         new.online = served.has_medium;
@@ -152,21 +152,31 @@ impl Unit {
             api.post("/v1/luns/eject", &json!({ "lun": lun }))?;
         }
         if let Some(given) = medium {
-            self.load(api, &lun, given, directory)?;
+            self.load(api, &lun, given, places)?;
         }
         self.is_updated = true;
         Ok(notes)
     }
 
     /// Inserts the backing store `given` into the offline `lun`.
-    fn load(&mut self, api: &Api, lun: &str, given: &str, directory: Option<&Path>) -> Result<()> {
-        let path = directory.unwrap_or(Path::new("")).join(given).canonicalize();
-        let path = path.map_err(|error| Error::invalid(format_args!("{given}: {error}")))?;
+    fn load(
+        &mut self,
+        api: &Api,
+        lun: &str,
+        given: &str,
+        (directory, state): (Option<&Path>, &StateDirectory),
+    ) -> Result<()> {
+        let failed = |error| Error::invalid(format_args!("{given}: {error}"));
+        let path = directory.unwrap_or(Path::new("")).join(given).canonicalize().map_err(failed)?;
+        let found = path.metadata().map_err(failed)?;
+        if found.is_file() {
+            Store::find(state, &path, false).and_then(|store| store.refuse_image()).map_err(failed)?;
+        }
         let read_only = rustix::fs::access(&path, Access::WRITE_OK).is_err();
         let block_size = self.parameters.settings.block_size;
         let medium = json!({ "lun": lun, "path": path, "format": "raw", "block_size": block_size, "read_only": read_only });
         api.post("/v1/luns/insert", &medium)?;
-        (self.real_path, self.backing.path) = (path, given.into());
+        (self.real_path, self.backing.path, self.file) = (path, given.into(), (found.dev(), found.ino()));
         Ok(())
     }
 }
