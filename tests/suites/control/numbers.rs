@@ -85,7 +85,7 @@ fn lun_update_changes_options_of_lun_added_by_ctl() {
     assert_eq!(update("vendor="), ("LUNKEEP ".into(), true));
     assert!(PROGRAMS.ctl_refused(&target, &["lun", "update", "0", "ro"]).contains("configuration"));
     let error = PROGRAMS.target(["ctl", "lun", "update", "3", "block=4096"]).expect_failure();
-    assert!(error.contains("these can be updated: ro,"), "{error}");
+    assert!(error.contains("these can be updated: physical_block, no_unmap, ro,"), "{error}");
     PROGRAMS.ctl(&target, &["--save", "lun", "update", "3", "vendor=SAVED"]);
     assert!(std::fs::read_to_string(folder.file("lab.toml")).unwrap().contains("SAVED"));
 }
