@@ -118,6 +118,9 @@ pub(crate) struct Lun {
     #[serde(flatten)]
     pub(crate) lun: model::Lun,
     // The fields below are optional, since `ctl` may query an older server that omits them.
+    /// `cd` for a CD-ROM drive; absent for a disk.
+    #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) device_type: Option<String>,
     /// Its health.
     pub(crate) health: Option<LunHealth>,
     /// The LUN's I/O engine, cache mode and limits.

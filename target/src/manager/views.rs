@@ -106,8 +106,6 @@ impl Manager {
                 thin: geometry.thin && properties.device_type == DeviceType::Disk,
                 read_only: geometry.read_only,
                 removable: properties.removable,
-                device_type: (properties.device_type != DeviceType::Disk)
-                    .then(|| properties.device_type.name().into()),
                 medium: status.medium,
                 reserved: status.reserved,
                 holder: holder_of(&status.record),
@@ -122,6 +120,8 @@ impl Manager {
             let holding = Holding::of(&status.record);
             Some(health::Lun {
                 lun,
+                device_type: (properties.device_type != DeviceType::Disk)
+                    .then(|| properties.device_type.name().into()),
                 health,
                 io,
                 gateway,

@@ -13,6 +13,7 @@ use super::client::Failure;
 use super::{CtlContext, absolute, list, of_target, save, show};
 use crate::cli::output;
 use crate::cli::serve::help::disk_help;
+use crate::device::DeviceType;
 use crate::image::{DiskFormat, Format};
 use crate::manager::detach::DetachLun;
 use crate::manager::health::Status;
@@ -143,7 +144,7 @@ impl CloneArgs {
             target.get_or_insert(own.clone());
             disk.from_format = disk.from_format.or(lun.format.parse().ok());
             // The blocks of a CD-ROM are not those of its image.
-            if lun.device_type.is_none() {
+            if Some(lun.block_size) != DeviceType::Cd.logical_block() {
                 disk.block_size.get_or_insert(lun.block_size);
             }
             let listed: LunList =

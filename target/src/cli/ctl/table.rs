@@ -59,14 +59,14 @@ pub(super) fn label(name: &str) -> &str {
     State::ALL.into_iter().find(|state| state.name() == name).map_or(name, |state| state.label())
 }
 
-fn row(Lun { lun, health, io, .. }: &Lun) -> [String; HEADINGS.len()] {
+fn row(Lun { lun, device_type, health, io, .. }: &Lun) -> [String; HEADINGS.len()] {
     let options = [
         (!lun.medium).then(|| "ejected".to_owned()),
-        lun.device_type.as_ref().map(|name| format!("type={name}")),
+        device_type.as_ref().map(|name| format!("type={name}")),
         lun.read_only.then(|| "ro".into()),
         lun.thin.then(|| "thin".into()),
         lun.removable.then(|| "removable".into()),
-        (lun.block_size != 512 && lun.device_type.is_none()).then(|| format!("block={}", lun.block_size)),
+        (lun.block_size != 512 && device_type.is_none()).then(|| format!("block={}", lun.block_size)),
         (lun.chain > 1).then(|| format!("parents={}", lun.chain - 1)),
     ];
     let io = io.as_ref().map(|io| {

@@ -199,9 +199,6 @@ pub struct Lun {
     pub read_only: bool,
     /// Whether the medium is removable.
     pub removable: bool,
-    /// `cd` for a CD-ROM drive; absent for a disk.
-    #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
-    pub device_type: Option<String>,
     /// Whether a medium is loaded.
     pub medium: bool,
     /// Whether an initiator holds a reservation.
