@@ -121,11 +121,11 @@ fn failed_import_lists_all_errors_and_writes_nothing() {
     let folder = Folder::new();
     let input = prepare(&folder, "targets.conf");
     let good = std::fs::read_to_string(&input).unwrap();
-    let bad = good.replace("initiator-address", "initiator_address").replace("lun 5", "device-type cd");
+    let bad = good.replace("initiator-address", "initiator_address").replace("lun 5", "device-type tape");
     // The second case uses one secret for both CHAP directions, which is detected only when the generated
     // configuration is validated.
     for (text, causes) in [
-        (bad, &["targets.conf:7: `initiator_address`", "targets.conf:14: the device type cd"][..]),
+        (bad, &["targets.conf:7: `initiator_address`", "targets.conf:15: device-type tape"][..]),
         (good.replace("incominguser", "outgoinguser bob wonder\nincominguser"), &["would be invalid"]),
     ] {
         folder.write("targets.conf", text);
