@@ -316,7 +316,7 @@ fn backup_create_needs_no_more_open_files_than_the_server() {
     let limited = |limit: &str| {
         let mut command = foreign::command("prlimit");
         command.args([&format!("--nofile={limit}"), PROGRAMS.target, "backup", "create", "--json", "dir"]);
-        process::run(command.args(["--socket", &target.socket()]).current_dir(folder.path()), TIMEOUT)
+        process::run(command.args(["--socket", target.socket()]).current_dir(folder.path()), TIMEOUT)
     };
     // The 12 chains have 132 files, but only 22 different ones. The soft limit alone would not be enough.
     limited("16:80").expect_success();
