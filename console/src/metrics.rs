@@ -33,7 +33,7 @@ impl Text {
 
     /// Adds the metrics that both programs have: the version, and the lines that the log has dropped.
     pub fn process(&mut self) {
-        self.head("build_info", "gauge", "The program.");
+        self.head("build_info", "gauge", "The version and commit of the program.");
         let labels = [("version", env!("CARGO_PKG_VERSION")), ("commit", crate::COMMIT.unwrap_or_default())];
         self.value("build_info", &labels, 1);
         let about = "Log lines dropped because standard error was blocked.";

@@ -12,36 +12,41 @@ use crate::limits::CONNECTIONS_PER_SESSION_MAX;
 const DIGESTS: [(&str, DigestPolicy); 3] =
     [("refuse", DigestPolicy::Refuse), ("accept", DigestPolicy::Accept), ("require", DigestPolicy::Require)];
 
-/// The login keys that a target offers. An absent key has the value of the preset.
+/// `[target.login]`
+///
+/// The keys that the target offers at login (RFC 7143 §13). An absent key has the value of the preset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
 pub struct LoginKeys {
     /// `lunkeep` (the default), `lio` or `tgt`.
     pub(crate) preset: Option<String>,
-    /// HeaderDigest: `refuse`, `accept` or `require`.
+    /// HeaderDigest. With `accept` the initiator chooses. A login fails if the initiator does not offer a
+    /// required digest.
+    /// Values: `refuse`, `accept` or `require`.
     pub(crate) header_digest: Option<String>,
-    /// DataDigest: `refuse`, `accept` or `require`.
+    /// DataDigest, likewise. The libiscsi of Debian 12 offers none. Values: `refuse`, `accept` or `require`.
     pub(crate) data_digest: Option<String>,
     /// InitialR2T.
     pub(crate) initial_r2t: Option<bool>,
     /// ImmediateData.
     pub(crate) immediate_data: Option<bool>,
-    /// MaxRecvDataSegmentLength, in bytes.
+    /// MaxRecvDataSegmentLength, in bytes. LIO declares its parameter `MaxXmitDataSegmentLength` here.
+    /// Values: 512 to 16777215.
     pub(crate) max_recv_data_segment_length: Option<u32>,
-    /// MaxBurstLength, in bytes.
+    /// MaxBurstLength, in bytes. Values: 512 to 16777215.
     pub(crate) max_burst_length: Option<u32>,
-    /// FirstBurstLength, in bytes; MaxBurstLength limits it.
+    /// FirstBurstLength, in bytes; `max_burst_length` caps it. Values: 512 to 16777215.
     pub(crate) first_burst_length: Option<u32>,
-    /// MaxOutstandingR2T.
+    /// MaxOutstandingR2T. Values: 1 to 65535.
     pub(crate) max_outstanding_r2t: Option<u16>,
-    /// MaxConnections.
+    /// MaxConnections. The preset `lunkeep` takes it from `[limits]`. Values: 1 to 64.
     pub(crate) max_connections: Option<u16>,
-    /// ErrorRecoveryLevel.
+    /// ErrorRecoveryLevel. The preset `lunkeep` takes it from `[limits]`. Values: 0 to 2.
     pub(crate) error_recovery_level: Option<u8>,
-    /// DefaultTime2Wait, in seconds.
+    /// DefaultTime2Wait, in seconds. Values: 0 to 3600.
     pub(crate) default_time2wait: Option<u16>,
-    /// DefaultTime2Retain, in seconds.
+    /// DefaultTime2Retain, in seconds. Values: 0 to 3600.
     pub(crate) default_time2retain: Option<u16>,
 }
 

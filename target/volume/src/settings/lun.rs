@@ -83,35 +83,43 @@ macro_rules! option {
     };
 }
 
-/// All LUN options, in the order of the manual.
+/// All LUN options. Each line is also a row of docs/reference/configuration.md, which adds the comment above
+/// the line.
 #[rustfmt::skip]
 pub const OPTIONS: &[LunOption] = &[
-    option!(format, "format=vhdx", Text, Reopen, parsed, "`vhdx`, `vhd`, `raw`, `qcow2`, `vmdk` or `vdi`; absent: the format it was last served with, else detected from name and content"),
+    // See [detection](images.md#detection).
+    option!(format, "format=vhdx", Text, Reopen, parsed, "`vhdx`, `vhd`, `raw`, `qcow2`, `vmdk` or `vdi`; a new image follows its extension, or is VHDX; absent: the format it was last served with, else detected from name and content"),
     option!(driver, "driver=qemu", Text, Reopen, parsed, "`qemu` serves the image through qemu-nbd; absent: only if the image needs that"),
-    option!(size, "size=10G", Size, Create, |text| size::parse(text).map(Some), "Create the image with this size when it is missing"),
-    option!(fixed, "fixed", Flag, Create, flag, "Preallocate all blocks"),
+    option!(size, "size=10G", Size, Create, |text| size::parse(text).map(Some), "Create the image with this size if it is missing; an existing one keeps its size"),
+    option!(fixed, "fixed", Flag, Create, flag, "Preallocate all blocks of a new image"),
+    // See [clones](../operating/clones.md).
     option!(from, "from=GOLDEN", Path, Open, path, "Golden image from which a missing image is cloned; in JSON, an absolute path"),
     option!(from_format, "from_format=qcow2", Text, Open, parsed, "Format of the golden image; absent: detected from name and content"),
-    option!(block_size, "block=4096", Number, Reopen, block_size, "Logical block size, 512 or 4096"),
+    // See [sector size](../operating/images.md#choose-the-sector-size).
+    option!(block_size, "block=4096", Number, Reopen, block_size, "Logical block size, 512 or 4096; absent: the recorded one, or 512"),
     option!(physical_block, "physical_block=512", Number, Update, block_size, "Physical block size, 512 or 4096; absent: that of the image, or 4096 if it records none"),
     option!(no_unmap, "no_unmap", Flag, Update, flag, "Report full provisioning, so that initiators free no blocks"),
     option!(read_only, "ro", Flag, Update, flag, "Reject writes"),
+    // See [parents](../concepts/chains.md#parents-do-not-change).
     option!(break_children, "break_children", Flag, Create, flag, "Serve the image writable although others are based on it, which makes them unusable"),
-    option!(removable, "removable", Flag, Update, flag, "The medium is removable"),
+    option!(removable, "removable", Flag, Update, flag, "The medium can be ejected and loaded"),
+    // See [CD-ROM drives](../operating/luns.md#serve-a-cd-rom).
     option!("type" => device_type, "type=cd", Text, Reopen, DeviceType::from_str, "`disk`, or `cd` for a CD-ROM drive, which is read-only and removable; absent: `disk`"),
     option!(optional, "optional", Flag, Open, flag, "The server starts even if the image cannot be opened, and shows the LUN as failed"),
-    option!(serial, "serial=TEXT", Text, Update, parsed, "Serial number to use instead of the stored one"),
-    option!(serial_width in identity, "serial_width=36", Number, Update, serial_width, "Right-align the serial number in this many bytes"),
-    option!(naa in identity, "naa=60014050123456789abcdef012345678", Text, Update, parsed, "NAA designator to report instead of the stored one: 32 or 16 hexadecimal digits"),
+    option!(serial, "serial=TEXT", Text, Update, parsed, "Serial number of 1 to 64 ASCII characters; absent: the stored one"),
+    option!(serial_width in identity, "serial_width=36", Number, Update, serial_width, "Right-align the serial number in this many bytes, 1 to 64"),
+    option!(naa in identity, "naa=60014050123456789abcdef012345678", Text, Update, parsed, "NAA designator: 32 hexadecimal digits that start with 6, or 16 that start with 2, 3 or 5; absent: the stored one"),
     option!(second_naa in identity, "second_naa=3000000100000001", Text, Update, parsed, "A further NAA designator; requires `naa`"),
     option!(t10_id in identity, "t10_id=TEXT", Text, Update, parsed, "The whole T10 vendor ID designator; absent: vendor, product and serial number"),
-    option!(vendor in identity, "vendor=TEXT", Text, Update, parsed, "Vendor identification, at most 8 characters"),
-    option!(product in identity, "product=TEXT", Text, Update, parsed, "Product identification, at most 16 characters"),
-    option!(revision in identity, "revision=TEXT", Text, Update, parsed, "Product revision level, at most 4 characters"),
-    option!(write_through, "write_through", Flag, Update, flag, "Report no write cache, and make each write durable before it is acknowledged"),
+    option!(vendor in identity, "vendor=TEXT", Text, Update, parsed, "Vendor identification, at most 8 characters; absent: `LUNKEEP`"),
+    option!(product in identity, "product=TEXT", Text, Update, parsed, "Product identification, at most 16 characters; absent: `Virtual Disk`"),
+    option!(revision in identity, "revision=TEXT", Text, Update, parsed, "Product revision level, at most 4 characters; absent: the version"),
+    option!(write_through, "write_through", Flag, Update, flag, "Report no write cache, and make each write durable before it is acknowledged. A Caching page that an initiator has saved overrides this"),
+    // See [tuning](../operating/tuning.md).
     option!(cache, "cache=none", Text, Online, Cache::from_str, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
     option!(iops, "iops=1000", Limit, Online, io::iops, "Limit in requests per second; absent, or 0 in JSON: none"),
     option!(bandwidth, "bandwidth=100M", SizeLimit, Online, io::bandwidth, "Limit in bytes per second; absent, or 0 in JSON: none"),
+    // See [lost writes](../operating/faults.md#lose-unflushed-writes).
     option!(volatile_cache, "volatile_cache=64M", Size, Reopen, cache_size, "For testing: simulate a write cache of this size, which `ctl fault power-cycle` loses"),
 ];
 

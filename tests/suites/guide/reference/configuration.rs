@@ -6,7 +6,9 @@
 
 use std::fmt::Write as _;
 
-use super::{assert_current, read};
+use lunkeep_tests::served::Served;
+
+use super::{PROGRAMS, assert_current, read};
 
 /// A struct.
 struct Table {
@@ -109,4 +111,90 @@ fn cluster_keys_are_current() {
         page += &section(table, &["Default"], |key| vec![default_of(key, &tables)]);
     }
     assert_current("docs/reference/cluster-configuration.md", &page);
+}
+
+/// The cell for a key's type: its `Values:`, or else what its Rust type means in TOML.
+fn type_of(key: &Key, tables: &[Table]) -> String {
+    if let Some(values) = &key.values {
+        return values.clone();
+    }
+    let plural = if key.field_type.contains("Vec<") { "s" } else { "" };
+    if let Some(table) = table_of(key, tables) {
+        let heading = table.paragraphs[0].to_lowercase().replace(' ', "-");
+        let anchor = heading.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "");
+        return format!("[table{plural}](#{anchor})");
+    }
+    match key.field_type.trim_end_matches('>').rsplit('<').next().unwrap() {
+        "String" => format!("string{plural}"),
+        "List" => "strings".into(),
+        "bool" => "boolean".into(),
+        "u8" | "u16" | "u32" => format!("number{plural}"),
+        "NonZeroU32" => "1 or more".into(),
+        other => panic!("the comment of `{}` needs `Values:` for the type {other}", key.name),
+    }
+}
+
+/// The keys for the lines of `OPTIONS`. A description gives its default after `; absent`, and the comment
+/// above a line is added to its row.
+fn lun_options() -> Vec<Key> {
+    let source = read("target/volume/src/settings/lun.rs");
+    let lines = source.lines().skip_while(|line| !line.starts_with("pub const OPTIONS")).skip(1);
+    let (mut keys, mut note) = (Vec::new(), String::new());
+    for line in lines.take_while(|line| *line != "];").map(str::trim) {
+        if let Some(text) = line.strip_prefix("//") {
+            note += text;
+            continue;
+        }
+        let arguments = line.strip_prefix("option!(").and_then(|rest| rest.strip_suffix("\"),"));
+        let arguments = arguments.unwrap_or_else(|| panic!("cannot interpret {line}"));
+        let (arguments, about) = arguments.rsplit_once(", \"").unwrap();
+        let arguments: Vec<_> = arguments.split(", ").collect();
+        let name = arguments[0].split(' ').next().unwrap().trim_matches('"');
+        let field_type = match arguments[2] {
+            "Flag" => "bool",
+            "Number" => "u32",
+            "Limit" => "NonZeroU32",
+            "Text" | "Path" | "Size" | "SizeLimit" => "String",
+            other => panic!("unknown kind {other}"),
+        };
+        let note = std::mem::take(&mut note);
+        let comment = match about.split_once("; absent") {
+            Some((about, rest)) => format!("{about}.{note} Default: {}", rest.split_once(": ").unwrap().1),
+            None => format!("{about}.{note}"),
+        };
+        keys.push(Key::new(name, field_type, &comment, true));
+    }
+    keys
+}
+
+/// The section of the login keys, with the values that a server reports for each preset.
+fn login_section(table: &Table) -> String {
+    let served = Served::disk(PROGRAMS, "disk.raw,size=1M");
+    let presets = ["lunkeep", "lio", "tgt"]
+        .map(|preset| served.ctl(&format!("target login {} preset={preset}", served.target.iqn())));
+    section(table, &["Type", "`lunkeep`", "`lio`", "`tgt`"], |key| {
+        let values = presets.iter().map(|preset| preset["login"][&key.name].to_string().replace('"', ""));
+        std::iter::once(type_of(key, &[])).chain(values).collect()
+    })
+}
+
+#[test]
+fn target_keys_are_current() {
+    let mut page = "# Target configuration\n\n\
+        See [Use a configuration file](../operating/luns.md#use-a-configuration-file) for an example.\n"
+        .to_owned();
+    let sources = ["target/volume/src/settings/config/tables.rs", "target/volume/src/settings/login.rs"];
+    let mut tables: Vec<_> = sources.into_iter().flat_map(tables).collect();
+    let lun = tables.iter_mut().find(|table| table.name == "Lun").unwrap();
+    lun.keys.retain(|key| key.name != "options");
+    lun.keys.extend(lun_options());
+    for table in &tables {
+        page += &match table.name.as_str() {
+            "LoginKeys" => login_section(table),
+            _ => section(table, &["Type", "Default"], |key| {
+                vec![type_of(key, &tables), default_of(key, &tables)]
+            }),
+        };
+    }
+    assert_current("docs/reference/configuration.md", &page);
 }

@@ -3,8 +3,6 @@
 //! [`tables`] defines the file's structure, which serde reads with unknown keys denied. [`resolve`] then
 //! validates names, addresses, cross-references and secrets, and collects all problems so that one run
 //! reports them. [`ConfigError`] shows either kind of error with file, line, column, key and advice.
-//!
-//! docs/reference/configuration.md describes every key; a test checks it against [`tables::KEYS`].
 
 pub mod edit;
 pub mod resolve;

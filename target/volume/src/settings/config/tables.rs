@@ -1,4 +1,7 @@
 //! The structure of the configuration file. Every table rejects unknown keys.
+//!
+//! The comments of the structs and their fields are the text of docs/reference/configuration.md, so their
+//! links start there. CONTRIBUTING.md says how to regenerate it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,7 +30,7 @@ const LUN_KEYS: [&str; 3 + OPTIONS.len()] = {
     keys
 };
 
-/// Every table with its keys, in the order of the documentation.
+/// Every table with its keys, for error messages.
 pub const KEYS: [(&str, &[&str]); 15] = [
     (
         "",
@@ -134,70 +137,90 @@ pub const WORDS: Dictionary = Dictionary {
     same_as: &[("discovery.", "target.")],
 };
 
-/// The whole file.
+/// Configuration file
+///
+/// The file is UTF-8 or UTF-16. Unknown keys are errors, and relative paths start at the file's directory. In
+/// sizes, `K` to `P` are powers of 1024, also in `10GB`. A server without targets needs `state` or `control`.
+///
+/// [Flags](lunkeep-target.md#serve) override the server's keys, and `--parent-dir` adds to them. Flags that
+/// describe a target cannot be combined with a file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct File {
-    /// State directory.
+    /// [State directory](../concepts/state.md). Default: beside each image.
     pub state: Option<At<String>>,
-    /// The control socket; empty: none.
+    /// [Control socket](../programming/api.md); `""` disables it.
+    /// Default: `control.sock` in the state directory, or with the first image.
     pub control: Option<At<String>>,
-    /// Directories that may contain parents of differencing disks.
+    /// Further directories allowed for parents.
     #[serde(default)]
     pub parent_dirs: Vec<At<String>>,
-    /// Whether fault injection is allowed.
+    /// Allow [fault injection](../operating/faults.md).
     #[serde(default)]
     pub faults: bool,
+    /// Of `md5`, `sha1`, `sha256` and `sha3-256`. Windows, iPXE and libiscsi need `md5`. Default: all.
     pub chap_algorithms: Option<List>,
+    /// Accept CHAP secrets under 12 bytes, which can be guessed from a captured login.
     #[serde(default)]
     pub allow_short_secrets: bool,
+    /// `auto`, `io_uring` or `threads`. Default: `"auto"`.
     pub io_engine: Option<At<String>>,
+    /// This [gateway's](../operating/ceph.md) name.
     pub gateway: Option<At<String>>,
+    /// `rbd:POOL/NAME` of the configuration that gateways share.
     pub group: Option<At<String>>,
+    /// Initiators without multipath; a name may end in `*`.
     #[serde(default)]
     pub single_path: Vec<At<String>>,
+    /// Ceph's configuration file. Default: `$CEPH_CONF` or `/etc/ceph/ceph.conf`.
     pub ceph_conf: Option<At<String>>,
+    /// Ceph user. Default: from `$CEPH_ARGS`, or `admin`.
     pub ceph_id: Option<At<String>>,
+    /// Its keyring. Default: from Ceph's configuration.
     pub ceph_keyring: Option<At<String>>,
-    /// The control interface over TCP.
+    /// The API over TCP.
     pub web: Option<Web>,
-    /// Where to listen.
+    /// Where to listen for initiators.
     #[serde(default)]
     pub portal: Vec<Portal>,
-    /// Authentication for discovery sessions.
+    /// Who may discover targets.
     pub discovery: Option<Discovery>,
     /// Bounds and timeouts.
     pub limits: Option<Limits>,
     /// Persistent reservations.
     pub reservations: Option<Reservations>,
-    /// The targets to serve.
+    /// The targets.
     #[serde(default)]
     pub target: Vec<Target>,
 }
 
 /// `[web]`
+///
+/// Serves the API, status page and metrics over TCP. Give one source for the token.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Web {
-    /// Address and port.
+    /// `ADDR[:PORT]`; the default port is 9260.
     pub listen: At<String>,
-    /// File with the token.
+    /// File with the token: at least 16 printable ASCII characters. One trailing newline is ignored.
     pub token_file: Option<At<String>>,
     /// Environment variable with the token.
     pub token_env: Option<At<String>>,
-    /// File with the token for read-only access.
+    /// File with a second token, which allows no changes.
     pub read_token_file: Option<At<String>>,
 }
 
 /// `[[portal]]`
+///
+/// Without one, the server listens on `0.0.0.0:3260` and `[::]:3260`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Portal {
-    /// Address and port.
+    /// `ADDR[:PORT]`; the default port is 3260.
     pub listen: At<String>,
-    /// Address to announce to initiators instead of `listen`.
+    /// `HOST[:PORT]` to advertise instead.
     pub announce: Option<At<String>>,
-    /// Portal group tag.
+    /// Portal group tag. A target has one port per portal group. Values: 1 to 65535. Default: 1.
     pub group: Option<At<u16>>,
 }
 
@@ -205,47 +228,61 @@ pub struct Portal {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Discovery {
-    /// Users for discovery sessions.
+    /// As `[[target.chap]]`.
     #[serde(default)]
     pub chap: Vec<At<Chap>>,
-    /// The target's mutual CHAP credential for discovery sessions.
+    /// As `[target.mutual_chap]`.
     pub mutual_chap: Option<At<Chap>>,
+    /// As in `[[target]]`. Default: any.
     pub allow_from: Option<List>,
 }
 
-/// `[limits]`; times are in seconds.
+/// `[limits]`
+///
+/// Times are 1 to 3600 seconds. A gateway uses 2 seconds for both ping times if they are 30 and 15, even in
+/// the file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Limits {
-    /// Sessions at one time.
+    /// Sessions across all targets, excluding discovery. An initiator that holds half of them gets none of
+    /// the last quarter.
+    /// Values: 1 to 65535. Default: 1024.
     pub sessions: Option<At<u32>>,
-    /// Commands outstanding in one session.
+    /// Outstanding commands per session. Values: 1 to 4096. Default: 128.
     pub queue_depth: Option<At<u32>>,
-    /// Bytes of data held for one session.
+    /// Read buffers per session. Writes have a separate 32 MiB.
+    /// Values: `"16M"` to `"4095M"`. Default: `"64M"`.
     pub session_memory: Option<At<String>>,
-    /// Bytes of data in flight across all sessions.
+    /// Memory for all data in flight. Values: `"256M"` or more. Default: `"1G"`.
     pub memory_budget: Option<At<String>>,
-    /// MaxConnections that is offered.
+    /// Connections per session (MaxConnections). Values: 1 to 64. Default: 1.
     pub max_connections: Option<At<u32>>,
-    /// ErrorRecoveryLevel that is offered.
+    /// Highest [ErrorRecoveryLevel](iscsi.md) offered. Values: 0 to 2. Default: 0.
     pub error_recovery_level: Option<At<u32>>,
-    /// Time allowed for a login.
+    /// Time to complete a login. Values: seconds. Default: 15.
     pub login_timeout: Option<At<u32>>,
-    /// Quiet time before a NOP-In.
+    /// Idle time before the target pings an initiator. Values: seconds. Default: 30; gateways 2.
     pub ping_interval: Option<At<u32>>,
-    /// Time allowed for the reply to a NOP-In.
+    /// Time to answer a ping before the connection is closed. Above error recovery level 0, the ping is tried
+    /// three times.
+    /// Values: seconds. Default: 15; gateways 2.
     pub ping_timeout: Option<At<u32>>,
-    /// Time that an abort waits for I/O in flight before it fails.
+    /// How long an abort, reset or [reservation change](reservations.md) waits for storage before it fails.
+    /// Values: seconds. Default: 10.
     pub drain_timeout: Option<At<u32>>,
 }
 
 /// `[reservations]`
+///
+/// The defaults [deviate](reservations.md#deviations) from the standard.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Reservations {
-    /// Persist reservations across restarts regardless of APTPL.
+    /// Keep reservations across restarts regardless of APTPL. Default: `true`.
     pub force_aptpl: Option<bool>,
-    /// Who may send TARGET COLD RESET: `everyone`, `harmless` or `nobody`.
+    /// Which initiators may send TARGET COLD RESET: `"everyone"`, `"nobody"`, or `"harmless"` (refused if it
+    /// would end a reservation that the sender does not hold).
+    /// Default: `"harmless"`.
     pub cold_reset: Option<At<String>>,
 }
 
@@ -253,48 +290,68 @@ pub struct Reservations {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Target {
-    /// iSCSI name.
+    /// Any printable text up to 223 bytes, compared without regard to case. One that is not an `iqn.`, `eui.`
+    /// or `naa.` name gets a warning.
     pub name: At<String>,
-    /// Human-readable alias.
+    /// Description.
     pub alias: Option<At<String>>,
-    /// Logical units.
+    /// Its LUNs. Initiators can log in to a target that has none, and find later ones by a rescan.
     #[serde(default)]
     pub lun: Vec<At<Lun>>,
-    /// Users.
+    /// If present, CHAP is required.
     #[serde(default)]
     pub chap: Vec<At<Chap>>,
-    /// The target's mutual CHAP credential.
+    /// The target's own credentials.
     pub mutual_chap: Option<At<Chap>>,
-    /// The access list. If it is empty, all initiators are allowed by default.
+    /// The entries of the [access list](../operating/access.md#which-rule-applies).
     #[serde(default)]
     pub initiator: Vec<At<Initiator>>,
+    /// What a login gets that matches no entry: `"allow"`, `"read-only"` or `"deny"`.
+    /// Default: `"deny"` if there is an entry, else `"allow"`.
     pub others: Option<At<String>>,
+    /// The keys that it offers at login.
     pub login: Option<At<LoginKeys>>,
+    /// If present, only these addresses may log in or discover the target: `["192.0.2.0/24", "2001:db8::7"]`.
+    /// Each gateway has its own list, unless they have a `group`.
+    /// Default: any.
     pub allow_from: Option<List>,
-    /// Portal groups that expose the target; by default all.
+    /// Portal groups that expose the target, such as `[1]`. Other portals are not advertised and answer
+    /// logins with "not found".
+    /// Default: all.
     pub portal_groups: Option<At<Vec<At<u16>>>>,
-    /// Where logins are redirected.
+    /// Where its logins are redirected.
     pub redirect: Option<Redirect>,
 }
 
 /// `[target.redirect]`
+///
+/// Redirects logins before authentication. Discovery still lists the local portals.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Redirect {
-    /// `HOST:PORT`.
+    /// `HOST[:PORT]`, with an IPv6 address in brackets.
     pub to: At<String>,
-    /// Permanent instead of temporary redirection.
+    /// Report "moved permanently" (0102h) instead of "moved temporarily" (0101h).
     pub permanent: Option<bool>,
 }
 
 /// `[[target.lun]]`
+///
+/// The same options follow the path in `--disk` and `ctl lun add`, where `block_size` is `block` and
+/// `read_only` is `ro`. Double a comma in such a path.
+///
+/// The keys from `serial` to `revision` replace the generated identifiers, so that hosts recognise a disk
+/// that another target served before. They belong to the configuration: a clone does not inherit them, and
+/// reservations stay when they change. A server refuses two LUNs with one designator, or with one serial
+/// number unless both `naa` and `t10_id` are set.
 #[derive(Debug, Default)]
 pub struct Lun {
-    /// LUN number; by default its position among the target's LUNs.
+    /// LUN number. Values: 0 to 16383. Default: its position in the list.
     pub number: Option<At<u16>>,
-    /// The image.
+    /// An image, device, `rbd:POOL/IMAGE` or NBD URL. A LUN needs `path` or `same_as`.
     pub path: Option<At<String>>,
-    /// `TARGET/NUMBER` of another target's LUN to export, instead of an image.
+    /// In place of `path`: `TARGET/NUMBER` of another target's LUN. Initiators see one disk with several
+    /// paths; access rules stay separate.
     pub same_as: Option<At<String>>,
     /// The options, with their values as text.
     pub options: Vec<(&'static LunOption, At<String>)>,
@@ -356,13 +413,20 @@ impl<'de> Visitor<'de> for LunVisitor {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Initiator {
+    /// The initiator: any printable name up to 223 bytes. Default: any.
     pub name: Option<At<String>>,
+    /// Its addresses or networks. An entry needs `name` or `from`. Default: any.
     pub from: Option<List>,
-    /// The LUNs visible to it; by default all.
+    /// Visible LUNs. `[0, 2]` keeps their numbers; `{ 0 = 2, 1 = 5 }` shows LUN 2 as 0 and LUN 5 as 1.
+    /// Values: numbers or table. Default: all.
     pub luns: Option<At<LunMap>>,
+    /// Write-protect all LUNs for it, or those that it sees under these numbers.
+    /// Values: boolean or numbers. Default: `false`.
     pub read_only: Option<At<Protection>>,
+    /// Its own CHAP users. They replace the target's `chap` and `mutual_chap`.
     #[serde(default)]
     pub chap: Vec<At<Chap>>,
+    /// The target's credentials towards these users.
     pub mutual_chap: Option<At<Chap>>,
 }
 
@@ -374,13 +438,21 @@ pub enum Protection {
     Luns(Vec<u16>),
 }
 
-/// `[[target.chap]]`, `[target.mutual_chap]`, `[[discovery.chap]]`, `[discovery.mutual_chap]`
+/// CHAP credentials
+///
+/// `[[target.chap]]`, `[target.mutual_chap]` and the same tables of an initiator and of `[discovery]` have
+/// these keys.
+///
+/// Give exactly one source for the secret, and save a file as plain UTF-8. A target's own secret must differ
+/// from every user's, including those of other targets and discovery, to prevent reflection attacks (RFC 7143
+/// §9.2.1).
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Chap {
     /// CHAP name.
     pub user: At<String>,
-    /// File with the secret.
+    /// 12 to 255 bytes, or fewer with `allow_short_secrets` (Windows accepts 12 to 16). UTF-16 is decoded;
+    /// byte order marks and trailing blank lines are ignored.
     pub secret_file: Option<At<String>>,
     /// Environment variable with the secret.
     pub secret_env: Option<At<String>>,

@@ -165,29 +165,6 @@ fn parser_accepts_every_key_that_error_messages_suggest() {
 }
 
 #[test]
-fn every_key_is_documented() {
-    let page =
-        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/serve.md")).unwrap();
-    let configuration = page.split("## Configuration file").nth(1).unwrap().split("\n## ").next().unwrap();
-    for (table, keys) in tables::KEYS {
-        let section = match table {
-            "" => configuration.split("\n### ").next().unwrap(),
-            table => configuration
-                .split("\n### ")
-                .find(|section| section.lines().next().unwrap().contains(&format!("[{table}]")))
-                .unwrap_or_else(|| panic!("no section [{table}]")),
-        };
-        for key in
-            keys.iter().filter(|key| !(table.is_empty() && configuration.contains(&format!("[{key}]"))))
-        {
-            assert!(section.contains(&format!("\n| `{key}` |")), "[{table}] {key}");
-        }
-        let rows = section.lines().filter(|line| line.starts_with("| `")).count();
-        assert!(rows <= keys.len(), "the manual lists unknown keys for [{table}]");
-    }
-}
-
-#[test]
 fn error_messages_do_not_reveal_inline_secrets() {
     for file in fixtures("bad").iter().filter(|path| path.to_str().unwrap().contains("/inline_secret")) {
         assert!(!load_fixture(file).unwrap_err().to_string().contains("horse"), "{}", file.display());
