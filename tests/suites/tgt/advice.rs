@@ -84,6 +84,38 @@ fn error_for_moved_state_directory_suggests_working_remedy() {
 }
 
 #[test]
+fn locked_medium_is_taken_offline_with_force() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("disk -Y cd");
+    let mut peer = node(&rig, "a");
+    assert_eq!(peer.command_in(1, &[0x1e, 0, 0, 0, 1, 0], 0).status, 0);
+    let offline = "-m lu -o update -t 1 -l 1 --params online=0";
+    assert_suggests(
+        &rig,
+        offline,
+        "this device has Prevent Removal set; unmount it on the initiator, or use --force",
+    );
+    assert!(peer.is_ready(1));
+    rig.ok(&format!("{offline} --force"));
+    assert!(!peer.is_ready(1));
+}
+
+#[test]
+fn account_that_is_bound_both_ways_is_named_once() {
+    let rig = Rig::ours();
+    rig.ok("-m target -o new -t 1 -T iqn.a");
+    rig.ok("-m account -o new -u one -p first");
+    rig.ok("-m account -o bind -t 1 -u one");
+    rig.refused(
+        "-m account -o bind -t 1 -u one --outgoing",
+        "account \"one\" cannot be both incoming and outgoing",
+    );
+    rig.ok("-m account -o new -u two -p second");
+    rig.ok("-m account -o bind -t 1 -u two --outgoing");
+}
+
+#[test]
 fn same_secret_for_incoming_and_outgoing_chap_is_refused() {
     for incoming in ["-m account -o bind -t 1 -u in", "-m account -o bind -u in"] {
         let rig = Rig::ours();

@@ -68,7 +68,8 @@ const CALLS: &str = "\
 -m lu -o update -t 1 -l 12 --params readonly=1,removable=1
 ? disk 1
 ? disk 12
--m lu -o update -t 1 -l 1 --params lbppbe=0,thin_provisioning=0
+-m lu -o update -t 1 -l 1 --params lbppbe=0,thin_provisioning=0\treadonly=1
+? disk 1
 ? geometry 1
 -m lu -o update -t 1 -l 1 --params lbppbe=3,thin_provisioning=1,sense_format=0,la_lba=0,readonly=0,removable=0
 ? geometry 1
@@ -217,6 +218,8 @@ const CALLS: &str = "\
 -m target -o delete -t 1 --force
 ? dropped
 ? login a
+-m lu -o update -t 17 -l 0 --params vendor_id=QUANTUM,scsi_sn=CTRL
+-m lu -o update -t 17 -l 0 --params nothing=1
 -m target -o delete -t 17
 -m target -o show
 -m system -o delete";

@@ -63,6 +63,8 @@ fn hint_is_accepted_with_one_note() {
         ("-m lu -o update -t 1 -l 1 --params rotation_rate=1,scsi_sn=a", 1),
         ("-m lu -o update -t 1 -l 1 --params lbppbe=5", 1),
         ("-m lu -o update -t 1 -l 1 --params lbppbe=3,sense_format=0,thin_provisioning=1", 0),
+        ("-m lu -o update -t 1 -l 1 --params thin_provisioning=1\trotation_rate=1\tsense_format=1", 1),
+        ("-m lu -o update -t 1 -l 0 --params vendor_id=QUANTUM,scsi_sn=CTRL", 1),
         ("-m target -o update -t 1 -n MaxXmitDataSegmentLength -v 262144", 1),
         ("-m target -o update -t 1 -n MaxConnections -v 65535", 1),
         ("-m target -o update -t 1 -n MaxConnections -v 2", 0),
@@ -70,6 +72,40 @@ fn hint_is_accepted_with_one_note() {
         let outcome = rig.adm(line);
         assert!(outcome.success() && outcome.stderr.matches("note: ").count() == notes, "{outcome}");
     }
+}
+
+#[test]
+fn import_ignores_the_words_after_a_number_with_a_note() {
+    let rig = Rig::new();
+    let lines =
+        format!("backing-store {}\nparams readonly=1 removable=1,product_id=A disk", rig.disk("a").display());
+    rig.folder.write("targets.conf", format!("<target {TARGET}>\n{lines}\n</target>\n"));
+    let outcome =
+        run(rig.command(programs!().target).args("import targets.conf -o lab.toml".split(' ')), TIMEOUT);
+    assert!(outcome.success() && outcome.to_string().contains("\"removable=1\" has no effect"), "{outcome}");
+    let config = fs::read_to_string(rig.folder.file("lab.toml")).unwrap();
+    assert!(config.contains("read_only = true") && config.contains("\"A disk\""), "{config}");
+    assert!(!config.contains("removable"), "{config}");
+}
+
+#[test]
+fn controller_takes_no_backing_store() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("disk");
+    rig.refused("-m lu -o update -t 1 -l 0 --params path=disk", "controller");
+}
+
+/// As docs/reference/images.md says under "Freeing space".
+#[test]
+fn lun_with_large_blocks_has_lbprz_only_in_its_vpd_page() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("disk -y 4096 -f direct");
+    let mut peer = node(&rig, "a");
+    let capacity = peer.command_in(1, &[0x9e, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0], 32).data;
+    let page = peer.command_in(1, &[0x12, 1, 0xb2, 0, 8, 0], 8).data;
+    assert_eq!((capacity[14] & 0xc0, page[5] & 0x84), (0x80, 0x84));
 }
 
 #[test]

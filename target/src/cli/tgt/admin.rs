@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::access::{Account, Rules};
 use super::api::Api;
-use super::args::{Backing, Request, TargetOp};
+use super::args::{Backing, Request, TargetOp, Update};
 use super::error::{Error, Result};
 use super::keys;
 use super::local::{Local, Served};
@@ -113,10 +113,13 @@ impl Records {
         let mut opposite =
             all.flat_map(|it| if outgoing { &it.incoming[..] } else { it.outgoing.as_slice() });
         let other = opposite.find(|other| other.secret == new.secret)?;
+        let cause = match other.user == new.user {
+            true => format!("the account {:?} cannot be both incoming and outgoing", new.user),
+            false => format!("the accounts {:?} and {:?} have the same secret", other.user, new.user),
+        };
         Some(Error::invalid(format_args!(
-            "the accounts {:?} and {:?} have the same secret; outgoing and incoming secrets must differ, even across \
-             targets",
-            other.user, new.user
+            "{cause}; outgoing and incoming secrets must differ, even across targets. Bind an account with \
+             another secret"
         )))
     }
 }
@@ -369,11 +372,14 @@ impl Admin {
             TargetOp::NewLun(number, backing) => {
                 reply.note(self.new_lun(tid, name, number, backing, directory)?);
             }
-            TargetOp::UpdateLun(0, _) | TargetOp::DeleteLun(0) if lun(0).is_none() => {
+            TargetOp::UpdateLun(0, update) if lun(0).is_none() => {
+                reply.note(Some(luns::update_controller(&update.params)?));
+            }
+            TargetOp::DeleteLun(0) if lun(0).is_none() => {
                 return Err(Error::invalid("LUN 0 is reserved for the controller"));
             }
-            TargetOp::UpdateLun(number, params) => {
-                reply.note(self.update_lun(tid, (name, &existing(number)?), &params, directory)?)
+            TargetOp::UpdateLun(number, update) => {
+                reply.note(self.update_lun(tid, (name, &existing(number)?), &update, directory)?)
             }
             TargetOp::DeleteLun(number) => {
                 let number = existing(number)?.number;
@@ -495,18 +501,19 @@ impl Admin {
         &self,
         tid: u32,
         lun @ (name, served): (&str, &Served),
-        params: &str,
+        update @ Update { params, .. }: &Update,
         directory: Option<&Path>,
     ) -> Result<Vec<String>> {
         let unit = self.records().target(tid)?.units.get(&served.number).cloned();
         let unit = unit.filter(|unit| unit.is(served.number, &served.path));
         let mut unit = unit.ok_or(Error::Missing("logical unit"))?;
         let is_new = !unit.is_updated;
-        let updated = unit.update(&self.api, lun, params, (directory, &self.state));
+        let updated = unit.update(&self.api, lun, update, (directory, &self.state));
         // If the update failed, still apply its read-only parameter, so that a script that ignores errors is
         // not left with a writable LUN.
-        if updated.is_err() && params != READ_ONLY && params.split(',').any(|param| param == READ_ONLY) {
-            drop(unit.update(&self.api, lun, READ_ONLY, (directory, &self.state)));
+        if updated.is_err() && params != READ_ONLY && pairs(params).any(|pair| pair == ("readonly", "1")) {
+            let read_only = Update { params: READ_ONLY.into(), force: false };
+            drop(unit.update(&self.api, lun, &read_only, (directory, &self.state)));
         }
         self.records().target(tid)?.units.insert(unit.number, unit);
         let given =

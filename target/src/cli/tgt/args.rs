@@ -17,7 +17,7 @@ const OPTIONS: &[(char, &str, Option<&str>, &str)] = &[
     ('o', "op", Some("OP"), "new, delete, bind, unbind, show or update"),
     ('t', "tid", Some("N"), "Target id"),
     ('T', "targetname", Some("NAME"), "Target name"),
-    ('F', "force", None, "Delete a target that has sessions; give a LUN number in use to another disk"),
+    ('F', "force", None, "Delete a target that has sessions; reuse a known LUN number; eject a locked medium"),
     ('I', "initiator-address", Some("ADDR"), "Address or network that may log in, or ALL"),
     ('Q', "initiator-name", Some("NAME"), "Initiator that may log in from any address"),
     ('n', "name", Some("KEY"), "Parameter of a target or the system"),
@@ -109,7 +109,7 @@ pub(super) enum TargetOp {
     Update { key: String, value: String },
     Bind { address: Option<String>, name: Option<String>, bind: bool },
     NewLun(u64, Backing),
-    UpdateLun(u64, String),
+    UpdateLun(u64, Update),
     DeleteLun(u64),
     ShowConnections,
     CloseConnection { session: u64, connection: u64 },
@@ -125,6 +125,14 @@ pub(super) struct Backing {
     pub(super) device_type: Option<String>,
     pub(super) read_only: bool,
     /// Reuse the LUN number even if a logged-in initiator has seen a different disk at that number.
+    pub(super) force: bool,
+}
+
+/// The options that change a LUN.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Update {
+    pub(super) params: String,
+    /// Take the LUN offline even if an initiator prevents the removal of its medium.
     pub(super) force: bool,
 }
 
@@ -312,7 +320,8 @@ impl Options {
             }
             ("logicalunit", "new") => (TargetOp::NewLun(self.lun()?, self.backing()?), "tlbyEfYPFS"),
             ("logicalunit", "update") => {
-                (TargetOp::UpdateLun(self.lun()?, self.text('P').unwrap_or_default()), "tlP")
+                let update = Update { params: self.text('P').unwrap_or_default(), force: self.has('F') };
+                (TargetOp::UpdateLun(self.lun()?, update), "tlPF")
             }
             ("logicalunit", _) => (TargetOp::DeleteLun(self.lun()?), "tl"),
             (_, "show") => (TargetOp::ShowConnections, ANY),
@@ -366,7 +375,7 @@ mod tests {
         assert_eq!(request(line), Ok(Request::Target(16, update)));
         let account = Request::NewAccount { user: "u".into(), secret: "--op".into() };
         assert_eq!(request("-m account -o new -u u --password --op"), Ok(account));
-        let params = TargetOp::UpdateLun(8, "readonly=1".into());
+        let params = TargetOp::UpdateLun(8, Update { params: "readonly=1".into(), force: false });
         assert_eq!(request("-m lu -o update -t 1 -l 010 --param readonly=1"), Ok(Request::Target(1, params)));
     }
 

@@ -35,6 +35,8 @@ pub(super) enum Error {
     OutgoingExists,
     #[error("this target is still active")]
     TargetActive,
+    #[error("this device has Prevent Removal set; unmount it on the initiator, or use --force")]
+    Locked,
 }
 
 impl Error {

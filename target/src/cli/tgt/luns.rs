@@ -9,12 +9,14 @@ use rustix::fs::Access;
 use serde_json::json;
 
 use super::api::Api;
-use super::args::Backing;
+use super::args::{Backing, Update};
 use super::error::{Error, Result};
 use super::local::Served;
 use super::paths::StateDirectory;
 use super::store::Store;
-use crate::import::tgt::parameters::{Parameters, pairs};
+use crate::device::ChangeRefusal;
+use crate::import::tgt::parameters::{Parameters, ignored_words, pairs};
+use crate::import::tgt::table::{self, Kind};
 use crate::manager::model::{AddLun, NewLun, Options, UpdateLun};
 use crate::settings::lun::LunSettings;
 
@@ -118,12 +120,12 @@ impl Unit {
         &mut self,
         api: &Api,
         (target, served): (&str, &Served),
-        params: &str,
+        Update { params, force }: &Update,
         places: (Option<&Path>, &StateDirectory),
     ) -> Result<Vec<String>> {
         let mut new = self.parameters.clone();
         new.online = served.has_medium;
-        let (mut notes, mut medium) = (Vec::new(), None);
+        let (mut notes, mut medium) = (Vec::from_iter(ignored_words(params)), None);
         for (key, value) in pairs(params) {
             notes.extend(new.set(key, value)?);
             if key == "path" && std::mem::replace(&mut new.online, true) {
@@ -149,7 +151,9 @@ impl Unit {
         }
         self.parameters = new;
         if (!self.parameters.online || medium.is_some()) && served.has_medium {
-            api.post("/v1/luns/eject", &json!({ "lun": lun }))?;
+            let is_locked = |error: &Error| error.to_string().contains(&ChangeRefusal::Prevented.to_string());
+            api.post("/v1/luns/eject", &json!({ "lun": lun, "force": force }))
+                .map_err(|error| if is_locked(&error) { Error::Locked } else { error })?;
         }
         if let Some(given) = medium {
             self.load(api, &lun, given, places)?;
@@ -179,6 +183,19 @@ impl Unit {
         (self.real_path, self.backing.path, self.file) = (path, given.into(), (found.dev(), found.ino()));
         Ok(())
     }
+}
+
+/// Takes `params` for tgt's controller at LUN 0, which has no data, as a hint. Returns the note.
+pub(super) fn update_controller(params: &str) -> Result<String> {
+    for (key, value) in pairs(params) {
+        table::check(Kind::Lun, key, value)?;
+        if key == "path" {
+            return Err(Error::invalid(
+                "LUN 0 is reserved for the controller; serve the file as another LUN",
+            ));
+        }
+    }
+    Ok(table::ignored("--params", "LUN 0 is tgt's controller, which is not served"))
 }
 
 pub(super) fn remove(api: &Api, target: &str, number: u16) -> Result<()> {

@@ -16,6 +16,20 @@ use crate::settings::lun::LunSettings;
 /// The write cache bit (WCE) in the first byte of the caching mode page.
 const WRITE_CACHE: u8 = 0x04;
 
+/// The parameters that tgt reads with atoi(3), which stops at a space.
+const NUMBERS: [&str; 10] = [
+    "readonly",
+    "removable",
+    "online",
+    "thin_provisioning",
+    "sense_format",
+    "lbppbe",
+    "la_lba",
+    "optimal_xfer_gran",
+    "optimal_xfer_len",
+    "rotation_rate",
+];
+
 /// The note for the user, if an option was taken only as a hint.
 pub(crate) type Taken = Result<Option<String>, Refusal>;
 
@@ -108,9 +122,28 @@ impl Parameters {
     }
 }
 
+/// Splits the value of `--params` into keys, values, and the words that tgt ignores after a number.
+fn split(params: &str) -> impl Iterator<Item = (&str, &str, &str)> {
+    params.split(',').filter(|pair| !pair.is_empty()).map(|pair| {
+        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        if !NUMBERS.contains(&key) {
+            return (key, value, "");
+        }
+        let value = value.trim();
+        let (value, rest) = value.split_once(char::is_whitespace).unwrap_or((value, ""));
+        (key, value, rest.trim_start())
+    })
+}
+
 /// Splits the value of `--params` into keys and values.
 pub(crate) fn pairs(params: &str) -> impl Iterator<Item = (&str, &str)> {
-    params.split(',').filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+    split(params).map(|(key, value, _)| (key, value))
+}
+
+/// The notes on the words of `params` that [`pairs`] leaves out.
+pub(crate) fn ignored_words(params: &str) -> impl Iterator<Item = String> {
+    let rests = split(params).map(|(.., rest)| rest).filter(|rest| !rest.is_empty());
+    rests.map(|rest| ignored(&format!("{rest:?}"), "as in tgt, only a comma starts the next parameter"))
 }
 
 /// Adds a parameter of a target to its login `keys`, if it is a login key that Lunkeep varies.

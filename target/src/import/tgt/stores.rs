@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::parameters::{Parameters, pairs};
+use super::parameters::{Parameters, ignored_words, pairs};
 use super::syntax::{Block, Setting};
 use super::table;
 use super::{IGNORED, direct, ignore, positive, single, take};
@@ -237,6 +237,7 @@ impl Stores<'_> {
                 );
                 continue;
             }
+            ignored_words(&text).for_each(|note| self.report.note(&line.place, note));
             for (key, value) in pairs(&text) {
                 take(self.report, &line.place, lun.set(key, value));
                 if key == "path" || !std::mem::replace(&mut lun.online, true) {

@@ -84,7 +84,7 @@ pub const TABLE: &[Entry] = table! {
     }
     Option {
         ["control-port" "debug" "tid" "targetname" "lun" "sid" "cid" "name" "value" "params" "user" "password" "outgoing"] [] YES;
-        ["force"] [] Implemented("Beyond tgt, it gives a known LUN number to another disk");
+        ["force"] [] Implemented("Beyond tgt, it gives a known LUN number to another disk, or takes a locked medium offline");
         ["initiator-address" "initiator-name"] [] Implemented("Either one admits an initiator. Sessions go on after `unbind`");
         ["lld"] ["iscsi"] YES;
         ["lld"] ["iser"] NO_ISER;
