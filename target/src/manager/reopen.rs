@@ -234,7 +234,11 @@ impl Plan {
             if old.is_some() && (is_damaged || !is_flushed) {
                 lun.disk.abandon();
             }
-            let is_clean = old.is_some_and(|old| is_flushed && old.close().is_ok());
+            if old.is_some_and(|old| is_flushed && old.close().is_ok()) {
+                lun.disk.set_closed_cleanly();
+            }
+            // An earlier attempt may have closed the disk, and then failed to open it.
+            let is_clean = lun.disk.is_closed_cleanly();
             let file = lun.image().file.take();
             if let Some(file) = file.as_ref().filter(|_| !is_clean) {
                 // Discard the sidecar file, since its metadata may point at data that never reached the disk.

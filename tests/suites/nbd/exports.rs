@@ -170,6 +170,32 @@ fn lun_fails_until_reopened_after_nbd_server_dies() {
     probe.stop();
 }
 
+#[test]
+fn failed_reopen_neither_invents_nor_hides_a_loss_of_writes() {
+    if !foreign::available(&["nbdkit"]) {
+        return;
+    }
+    let folder = Folder::new();
+    // This server fails every flush that follows a write.
+    let never_flushes = "eval get_size=echo\t8M pread=head\t-c$3\t/dev/zero \
+                         pwrite=cat>$tmpdir/written flush=test\t!\t-e\t$tmpdir/written";
+    let mut server = nbdkit(&folder, "memory 8M");
+    let mut probe = serve(&folder, "");
+    // The second round shows that the clean close of the first one is forgotten.
+    for (flush, next, flush_after) in [(None, never_flushes, None), (WRITE_ERROR, "memory 8M", WRITES_LOST)] {
+        assert_eq!((probe.write(0, 1), probe.flush(0)), (None, flush));
+        server.kill();
+        wait_until("the LUN has failed", || probe.health(0)["state"] == "failed");
+        for _ in 0..2 {
+            assert!(probe.ctl(&["lun", "reopen", "0"]).expect_failure().contains("cannot connect"));
+        }
+        server = nbdkit(&folder, next);
+        probe.reopen(0, &[]);
+        assert_eq!(probe.flush(0), flush_after);
+    }
+    probe.stop();
+}
+
 /// nbdkit answers with NBD_ESHUTDOWN after SIGTERM, and exits when its clients have disconnected.
 #[test]
 fn nbdkit_can_shut_down() {

@@ -84,6 +84,8 @@ struct State {
     exchanging: bool,
     /// The last disk was dropped although it may lack acknowledged writes, and none has replaced it.
     is_abandoned: bool,
+    /// The last disk was flushed and closed for a reopen, and none has replaced it.
+    is_closed_cleanly: bool,
 }
 
 /// Guard for one operation on the current disk.
@@ -137,6 +139,7 @@ impl SwappableDisk {
             changes: 0,
             exchanging: false,
             is_abandoned: false,
+            is_closed_cleanly: false,
         };
         Self {
             state: Mutex::new(state),
@@ -271,6 +274,18 @@ impl SwappableDisk {
     #[doc(hidden)]
     pub fn is_abandoned(&self) -> bool {
         self.lock().is_abandoned
+    }
+
+    /// Records that the disk that is being replaced was flushed and closed. This lasts until another disk is
+    /// served.
+    #[doc(hidden)]
+    pub fn set_closed_cleanly(&self) {
+        self.lock().is_closed_cleanly = true;
+    }
+
+    #[doc(hidden)]
+    pub fn is_closed_cleanly(&self) -> bool {
+        self.lock().is_closed_cleanly
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -470,7 +485,7 @@ impl ResumeGuard<'_> {
             self.0.storage.store(disk.storage().id.map_or(0, u64::from), Ordering::Relaxed);
             (state.geometry, state.depth) = (disk.geometry(), disk.chain_depth());
             state.discard_zeroes = disk.discard_zeroes();
-            state.is_abandoned = false;
+            (state.is_abandoned, state.is_closed_cleanly) = (false, false);
         }
         (state.disk, state.cache_id) = (disk, None);
     }
