@@ -1,6 +1,9 @@
 //! Intact files, as the real tools make them: each gives the source's bytes, or its true reason and a command
 //! that helps.
 
+use lunkeep_tests::programs;
+use lunkeep_tests::target::Target;
+
 use super::shell::{Shell, suggested_commands};
 
 /// The arguments of `image convert`, a script that makes the file from `want.raw`, and the refusals on the way.
@@ -110,8 +113,47 @@ fn lz4_and_zip_files_name_their_tools() {
             ("a.raw.lz4", "lz4 < want.raw > a.raw.lz4", &[("compressed by lz4", "a.raw")]),
             ("-f raw a.raw.lz4", "lz4 -l < want.raw > a.raw.lz4", &[("compressed by lz4", "a.raw")]),
             ("a.zip", "cp want.raw d.raw; zip -qm a.zip d.raw", &[("zip archive", "d.raw")]),
+            ("-f raw a.img.zip", "cp want.raw d.raw; zip -qm a.img.zip d.raw", &[("zip archive", "d.raw")]),
         ],
     );
+}
+
+/// A guest can write any signature to its disk, and a disk can have any name. Only both together are refused.
+#[test]
+fn raw_disk_that_resembles_an_archive_is_copied() {
+    let Some(shell) = Shell::with(&["zip", "xz", "gzip", "tar"]) else { return };
+    shell.ok(r#"copied() { rm -f new.raw; lunkeep-target image convert -f raw $1 new.raw; cmp $2 new.raw; }
+        echo data > file
+        for pack in 'zip -q - file' 'xz -0c -F lzma file' 'gzip -c file' 'tar -cf - file'; do
+            $pack > disk.img; truncate -s 1M disk.img; cp disk.img disk; gzip -kf disk.img
+            for name in disk.img disk disk.img.gz; do copied $name disk; done
+        done
+        cp disk disk.tar; copied disk.tar disk
+        yes | head -c 1M > disk
+        for name in d.zip d.7z d.lzma d.gz d.tar.gz d.ova; do cp disk $name; copied $name disk; done"#);
+}
+
+#[test]
+fn serve_suggests_extracting_a_compressed_tar_archive() {
+    let Some(shell) = Shell::with(&["tar", "gzip"]) else { return };
+    for name in ["a.tar.gz", "a.tgz"] {
+        shell.ok(&format!("cp want.raw d.raw; tar -Sz --remove-files -cf {name} d.raw"));
+        let serve = format!("lunkeep-target serve --listen 127.0.0.1:0 --disk {name}");
+        let error = shell.refused(&serve, "tar archive");
+        let [command] = suggested_commands(&error)[..] else { panic!("{error}") };
+        shell.ok(&format!("{command}; cmp d.raw want.raw"));
+    }
+}
+
+#[test]
+fn compressed_qcow2_image_is_not_called_writable() {
+    let Some(shell) = Shell::with(&["qemu-img"]) else { return };
+    shell.ok("qemu-img convert -c -f raw -O qcow2 want.raw cloud.img");
+    let disk = format!("{},format=qcow2,ro", shell.at("cloud.img").display());
+    let target = Target::serve(programs!(), ["--disk", &disk]);
+    let output = format!("{}{}", target.log(), target.document());
+    target.stop();
+    assert!(output.contains("cloud.img") && !output.contains("writable"), "{output}");
 }
 
 #[test]

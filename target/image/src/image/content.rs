@@ -33,7 +33,7 @@ const OTHER_COMPRESSIONS: &[(Signature, &str, &str, &str)] = &[
     ((0, b"\x1f\x9d"), "compress", "Z", "gzip -dk"),
 ];
 
-/// Archives other than tar: signature, name, and the command that extracts them without overwriting a file.
+/// Archives other than tar: signature, name and extension in one, and the command that extracts them without overwriting a file.
 const ARCHIVES: &[(Signature, &str, &str)] =
     &[((0, b"PK\x03\x04"), "zip", "unzip -n"), ((0, b"7z\xbc\xaf\x27\x1c"), "7z", "7z x -aos")];
 
@@ -155,11 +155,12 @@ pub fn is_tar(head: &[u8]) -> bool {
     has(head, TAR) || has_checksum() == Some(true)
 }
 
-/// Whether name and content agree that the file is compressed in a format that is not read.
+/// Whether name and content agree that the file is compressed in a format that is not read, such as lzma or
+/// zip.
 pub fn has_other_compression(head: &[u8], path: &Path) -> bool {
-    OTHER_COMPRESSIONS
-        .iter()
-        .any(|(signature, _, extension, _)| has(head, *signature) && is_named(path, extension))
+    let agree = |signature, extension| has(head, signature) && is_named(path, extension);
+    OTHER_COMPRESSIONS.iter().any(|&(signature, _, extension, _)| agree(signature, extension))
+        || ARCHIVES.iter().any(|&(signature, extension, _)| agree(signature, extension))
 }
 
 /// Whether name and content agree that the file is a tar archive.
@@ -227,7 +228,12 @@ fn describe(head: &[u8], path: &Path) -> Option<(String, String)> {
         Some((what, format!("{advice}; if it is a raw disk, specify the format raw")))
     };
     if let Some(container) = Container::of(head, path) {
-        let advice = advice::copy_container(path, &Container::inner(path));
+        let inner = Container::inner(path);
+        if is_named(&inner, "tar") {
+            let advice = format!("extract the image first, with {}", advice::extract(path, &[]));
+            return Some((format!("a tar archive compressed by {}", container.name()), advice));
+        }
+        let advice = advice::copy_container(path, &inner);
         return Some((format!("an image packed as {}, which can only be copied", container.name()), advice));
     }
     for (is_it, what, extension) in

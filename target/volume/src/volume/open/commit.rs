@@ -137,10 +137,6 @@ impl<'a> Opener<'a> {
         }
         // A block device resolves to its node, which may differ from the path in the LUN's state.
         let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&state.identity().image));
-        if format == Format::Qcow2 {
-            self.notes
-                .push(format!("{} is read-only; without `ro` it is writable through QEMU", path.display()));
-        }
         let spec = LunSpec { path, format: Some(format), ..spec };
         let settings = settings.clone();
         let parents = self.parents.clone();
