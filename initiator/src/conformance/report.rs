@@ -1,9 +1,12 @@
 //! The results of a run.
 
+use std::borrow::Cow;
+
 use serde::Serialize;
 
 use super::case::{Case, Verdict};
 use super::lab::Facts;
+use super::wire;
 
 /// How a reason starts if the target died. The words up to the first semicolon name the case that ended it.
 pub(super) const OUTAGE: &str = "the target stopped accepting logins";
@@ -60,6 +63,24 @@ impl CaseReport {
     /// If this case failed or was not run because the target died, says which case ended the target.
     pub(crate) fn outage(&self) -> Option<&str> {
         self.reason.as_deref().filter(|reason| reason.starts_with(OUTAGE))?.split(';').next()
+    }
+
+    /// The reason for text output. Cases observe the target with PERSISTENT RESERVE IN, so a missing service
+    /// action must not read as if the command under test were missing.
+    pub(crate) fn explanation(&self) -> Option<Cow<'_, str>> {
+        let reason = self.reason.as_deref()?;
+        let actions = [
+            (wire::READ_KEYS, "READ KEYS"),
+            (wire::READ_RESERVATION, "READ RESERVATION"),
+            (wire::REPORT_CAPABILITIES, "REPORT CAPABILITIES"),
+            (wire::READ_FULL_STATUS, "READ FULL STATUS"),
+        ];
+        let missing =
+            actions.iter().filter(|_| self.verdict == Verdict::NotSupported).find_map(|(action, name)| {
+                let answer = reason.strip_prefix(&format!("PERSISTENT RESERVE IN {action:02x}h: "))?;
+                Some(format!("the case needs {name}, which the target lacks ({answer})"))
+            });
+        Some(missing.map_or(reason.into(), Cow::Owned))
     }
 
     /// The group, which is the first component of the name.

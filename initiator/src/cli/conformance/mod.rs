@@ -27,7 +27,7 @@ pub(super) struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Test persistent reservations: every service action, type, role and command, with up to five initiator
-    /// ports. Clears all reservations and overwrites data on the LUN.
+    /// ports. Clears all reservations and overwrites data on the LUN. May crash the target, as it does tgt.
     Reservations(Box<Reservations>),
     /// Print reports saved with --json as a Markdown table, one column per report.
     Table {
@@ -44,7 +44,8 @@ struct Reservations {
     url: Option<Url>,
     #[command(flatten)]
     connection: ConnectionArguments,
-    /// Allow the suite to clear the LUN's reservations, overwrite its data and reset the target.
+    /// Allow the suite to clear the LUN's reservations, overwrite its data and reset the target. A target
+    /// with bugs may crash, which affects all its LUNs.
     #[arg(long, required_unless_present = "list")]
     destructive: bool,
     /// The same LUN through another target port.
@@ -185,7 +186,7 @@ fn matches(name: &str, only: &str) -> bool {
 }
 
 fn line(case: &CaseReport) -> String {
-    let reason = case.reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}"));
+    let reason = case.explanation().map_or_else(String::new, |reason| format!(": {reason}"));
     format!("{:<14} {}{reason}", case.verdict.text(), case.name)
 }
 
@@ -204,7 +205,7 @@ fn text(report: &Report) -> String {
             }
         }
         for (name, case, count) in folded {
-            let reason = case.reason.as_deref().unwrap_or_default();
+            let reason = case.explanation().unwrap_or_default();
             let count = if count == 1 { String::new() } else { format!(" ({count} cases)") };
             lines.push(format!("{:<14} {name}{count}: {reason}", verdict.text()));
         }
@@ -240,6 +241,21 @@ fn row(name: &str, totals: Totals) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_names_the_missing_service_action_and_json_keeps_its_number() {
+        let reason = "PERSISTENT RESERVE IN 03h: CHECK CONDITION 05/24/00";
+        let case = CaseReport {
+            name: "register/new".into(),
+            clause: "",
+            requirement: String::new(),
+            verdict: Verdict::NotSupported,
+            reason: Some(reason.into()),
+        };
+        let words = "the case needs READ FULL STATUS, which the target lacks (CHECK CONDITION 05/24/00)";
+        assert_eq!(line(&case), format!("not supported  register/new: {words}"));
+        assert_eq!(serde_json::to_value(&case).unwrap()["reason"], reason);
+    }
 
     #[test]
     fn filter_matches_whole_name_components() {
