@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 from lunkeep import Error, Target
-from lunkeep.lab import Guest, Node, Portal, Url, get_guest, start_nodes
+from lunkeep.lab import Guest, Node, Portal, Url, builder, cli, get_guest, start_nodes
+from lunkeep.lab.apt import Apt
 
 # The installed command if there is one to test.
 LAB = [os.environ["LUNKEEP_LAB"]] if "LUNKEEP_LAB" in os.environ else [sys.executable, "-m", "lunkeep.lab"]
@@ -65,6 +66,8 @@ def test_urls():
         (["run", "iscsi://127.0.0.1", "--", "true"], {}, 125, "has the form iscsi://"),
         (["run", "--portal", "127.0.0.1:70000", "--", "true"], {}, 125, "is not a portal"),
         (["run", "--copy", "absent", "--", "true"], {}, 125, "cannot copy absent"),
+        (["run", "--", "./absent.sh"], {}, 125, "cannot run ./absent.sh: no such file"),
+        (["run", "--copy", "/dev/null", "--", "nullable/absent", "a"], {}, 125, "cannot run nullable/absent"),
         (["run", "--guest", "absent", "--", "true"], {}, 125, "no guest in absent"),
         (["run", "--nodes", "2", "--initiator-name", IQN, "--", "true"], {}, 125, "need 2 initiator names"),
         (["run", "--memory", "1", "--", "true"], {"LUNKEEP_LAB_ACCEL": "tcg"}, 125, "at least 128 MiB"),
@@ -75,6 +78,14 @@ def test_urls():
 def test_bad_input_is_explained(arguments, variables, code, message, tmp_path):
     done = lab(*arguments, cwd=tmp_path, **variables)
     assert done.returncode == code and message in done.stderr and len(done.stderr.splitlines()) <= 3, done.stderr
+
+
+@pytest.mark.parametrize("command", ["sg_inq", "/etc/init.d/iscsid", "../bin/true", "./tree/run", "cd /mnt", "A=b/c"])
+def test_command_that_may_exist_only_in_the_guest_is_not_refused(command, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    (tmp_path / "tree").mkdir()
+    assert cli.main(["run", "--copy", f"{tmp_path}/tree/", "--guest", "absent", "--", command]) == 125
+    assert "no guest in absent" in capsys.readouterr().err
 
 
 def test_missing_programs_are_named(tmp_path):
@@ -106,6 +117,14 @@ def test_node(lunkeep_node, lunkeep_target, tmp_path, monkeypatch):
         node.run("echo begun; sleep 600", 2)
     assert node.run("pgrep -x sleep").code == 1
 
+    read = "dd if=$DISK of=/dev/null count=1 iflag=direct"
+    for name in (node, node.name, node.initiator):
+        assert lunkeep_target.sessions(name) == lunkeep_target.sessions() != []
+        fault = lunkeep_target.disks[0].inject("error", answer="3/11/00", operation="read", initiator=name)
+        assert "error reading" in node.run(read).output
+        lunkeep_target.remove_fault(fault)
+    node.run(read, check=True)
+
     job = node.start("echo one; until [ -e go ]; do sleep 0.1; done; exit 7")
     assert job.poll() is None
     node.run("touch go")
@@ -136,9 +155,12 @@ def test_node(lunkeep_node, lunkeep_target, tmp_path, monkeypatch):
             assert connection.recv(100) == b"allowed\n"
     with pytest.raises(Error, match="Connection refused"):
         node.login(f"iscsi://127.0.0.1:{port}/{IQN}/0")
-    with pytest.raises(Error, match="no disk at LUN 5"):
+    with pytest.raises(Error, match="no disk at LUN 5; its disks are at LUN 0$"):
         node.login(f"iscsi://{lunkeep_target.portal}/{IQN}/5")
     assert node.login(lunkeep_target.add_disk().url) == "/dev/sdb"
+    # A controller, and a disk that is not connected, get no block device to wait for.
+    for first_byte, code in (("00", 0), ("05", 0), ("0c", 1), ("20", 1)):
+        assert node.run(rf"printf '\x{first_byte}\0' >inquiry; lab-is-disk .").code == code
 
     (tmp_path / "secret").write_text("it's a $ecret@12")
     monkeypatch.setenv("LUNKEEP_CHAP_SECRET", "it's a $ecret@12")
@@ -255,3 +277,17 @@ def test_backports_kernel_with_an_added_package(lunkeep_disk):
         assert result.output == f"{guest.kernel_version}\n"
     done = lab("build", "--add", "lunkeep-absent")
     assert done.returncode == 1 and "Unable to locate package lunkeep-absent" in done.stderr
+
+
+@full
+def test_intact_downloads_are_used_again(tmp_path, capsys):
+    def download(name):
+        files = Apt(tmp_path / name, tmp_path / "kept", [builder.SUITE], ["dpkg"]).download(["base-passwd"])
+        return [file.read_bytes() for file in files], capsys.readouterr().err
+
+    files, said = download("first")
+    assert len(files) > 1 and f"downloading {len(files)} packages" in said
+    damaged = next((tmp_path / "kept").iterdir())
+    damaged.write_bytes(bytes(damaged.stat().st_size))
+    again, said = download("second")
+    assert again == files and "downloading 1 packages" in said

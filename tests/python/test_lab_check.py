@@ -137,6 +137,7 @@ def run(nodes, monkeypatch, capsys):
         assert SECRET not in output.out + output.err and TARGET_SECRET not in output.out + output.err
         report = json.loads(output.out)
         verdicts, messages = ({one["name"]: one[key] for one in report["checks"]} for key in ("verdict", "message"))
+        assert all(f"{one['verdict']:<8} {one['name']}" in output.err for one in report["checks"])
         return {**report, "code": code, "verdicts": verdicts, "messages": messages}
 
     return run
@@ -233,12 +234,20 @@ def test_tgt_passes_io_checks_but_lacks_preempt_and_abort(run, tgt, target):
     assert json.loads(pr(target, "keys", "--json", url=f"iscsi://{tgt}/{IQN}/1"))["keys"] == []
 
 
+@full
+def test_controller_and_absent_lun_of_tgt_name_its_disks(tgt, nodes):
+    for lun in (0, 7):
+        with pytest.raises(lunkeep.Error, match=f"no disk at LUN {lun}; its disks are at LUN 1$"):
+            nodes[0].login(f"iscsi://{tgt}/{IQN}/{lun}")
+        nodes[0].logout()
+
+
 def test_lun_with_registrations_of_others_is_refused(run, proxy, target):
     pr(target, "register", "--key", "77")
     url = proxy.to(target.portal)
-    for name in ["digests", "recovery", *WRITING] if FULL else ["file-system"]:
-        report = run(url, "--destructive", only=[name])
-        assert (report["code"], report["verdicts"]) == (2, {name: "skipped"})
+    for only in [[], *([name] for name in ["digests", "recovery", *WRITING] if FULL)]:
+        report = run(url, "--destructive", only=only)
+        assert (report["code"], report["verdicts"]) == (2, dict.fromkeys(only or check.CHECKS, "skipped"))
         assert "refusing to write" in report["error"] and "0x77" in report["error"]
     assert set(proxy.sent) <= HARMLESS and keys(target) == [0x77]
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 
 from ._claim import Claim
 from ._image import read_image
-from ._nodes import initiator_name
+from ._nodes import LinuxNode, initiator_name
 from ._programs import Error
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class Disk:
         milliseconds: int | None = None,
         answer: str | None = None,
         operation: str | None = None,
-        initiator: str | None = None,
+        initiator: str | LinuxNode | None = None,
         blocks: int | range | None = None,
         portal: str | None = None,
         session: int | None = None,

@@ -12,7 +12,7 @@ import subprocess
 import threading
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from ._claim import Claim
 from ._process import GRACE, TIMEOUT, Process, watchdog
@@ -22,8 +22,18 @@ _TMPDIR_MAX = 79  # Bytes. With more, the path of a claim's NBD socket exceeds `
 _P = TypeVar("_P", bound=Process)
 
 
-def initiator_name(node: str) -> str:
+class LinuxNode(Protocol):
+    """What is needed of `lab.Node`, which this module cannot import."""
+
+    initiator: str
+
+
+def initiator_name(node: str | LinuxNode) -> str:
     """Return the iSCSI name of a node. An iSCSI name is its own, so it can be given wherever a node is."""
+    if not isinstance(node, str):
+        if not hasattr(node, "initiator"):
+            raise TypeError(f"a node is a name or a lunkeep.lab.Node, not {type(node).__name__}")
+        return node.initiator
     if node.lower().startswith(("iqn.", "eui.", "naa.")):
         return node
     # iSCSI names have few punctuation marks, and ignore case (RFC 3722).

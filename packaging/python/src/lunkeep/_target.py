@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 from . import _settings
 from ._disk import Disk
-from ._nodes import Nodes, initiator_name
+from ._nodes import LinuxNode, Nodes, initiator_name
 from ._process import GRACE, TIMEOUT, Process, end_all, poll
 from ._programs import Error
 from ._server import Server
@@ -177,7 +177,7 @@ class Target:
             self.disks[:] = [*(other for other in self.disks if other._lun != disk._lun), disk]
         return disk
 
-    def sessions(self, node: str | None = None) -> list[int]:
+    def sessions(self, node: str | LinuxNode | None = None) -> list[int]:
         """List the numbers of all sessions, or of a node's."""
         name = None if node is None else initiator_name(node).lower()
         sessions = self.request("GET", "/v1/sessions")["sessions"]
@@ -199,7 +199,7 @@ class Target:
         """Remove a fault, and release the commands that it delays."""
         self.request("POST", "/v1/faults/remove", fault=number)
 
-    def disconnect(self, node: str | None = None) -> None:
+    def disconnect(self, node: str | LinuxNode | None = None) -> None:
         """Close the connections of all sessions, or of a node's, without notice."""
         if node is None:
             for name in self._names:
@@ -208,11 +208,11 @@ class Target:
             for session in self.sessions(node):
                 self.request("POST", "/v1/faults/disconnect", session=session)
 
-    def isolate(self, node: str, *, portal: str | None = None) -> None:
+    def isolate(self, node: str | LinuxNode, *, portal: str | None = None) -> None:
         """Cut a node off from the target, or from one portal, until `heal`. Its connections and logins go silent."""
         self.request("POST", "/v1/faults", effect="isolate", initiator=initiator_name(node), portal=portal)
 
-    def heal(self, node: str | None = None) -> None:
+    def heal(self, node: str | LinuxNode | None = None) -> None:
         """End the isolation of a node, or of all nodes."""
         self.request("POST", "/v1/faults/heal", initiator=None if node is None else initiator_name(node))
 

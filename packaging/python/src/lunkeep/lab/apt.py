@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import shutil
@@ -37,9 +38,12 @@ def _mirror() -> str:
 
 
 class Apt:
-    """The packages of some suites, for an amd64 system on which only the names in `assumed` are installed."""
+    """The packages of some suites, for an amd64 system on which only the names in `assumed` are installed.
 
-    def __init__(self, directory: Path, suites: Sequence[str], assumed: Sequence[str]) -> None:
+    The directory `kept` saves downloads for later builds.
+    """
+
+    def __init__(self, directory: Path, kept: Path, suites: Sequence[str], assumed: Sequence[str]) -> None:
         if not (shutil.which("apt-get") and shutil.which("dpkg-deb")):
             raise Error(
                 "building the guest needs apt-get and dpkg-deb\n"
@@ -49,6 +53,8 @@ class Apt:
         if not os.path.exists(keyring):
             raise Error(f"{keyring} is missing\nInstall it: sudo apt-get install debian-archive-keyring")
         mirror = _mirror()
+        self._kept = kept
+        kept.mkdir(exist_ok=True)
         self._archives = directory / "var/cache/apt/archives"
         for name in ("etc/apt/apt.conf.d", "etc/apt/preferences.d", "var/lib/apt/lists/partial"):
             (directory / name).mkdir(parents=True)
@@ -90,7 +96,20 @@ class Apt:
     def download(self, packages: Sequence[str], suite: str | None = None) -> list[Path]:
         """Download packages with their dependencies, and return all files so far. `suite` is preferred."""
         install = ["install", "--download-only", *(["-t", suite] if suite else []), *packages]
-        sizes = [int(line.split()[2]) for line in self._run(*install, "--print-uris", "-qq").splitlines()]
-        print(f"  downloading {len(sizes)} packages, {sum(sizes) / 1e6:.0f} MB", file=sys.stderr)
+        sizes = {}
+        for line in self._run(*install, "--print-uris", "-qq", "-o", "Acquire::ForceHash=SHA256").splitlines():
+            _, name, size, *digest = line.split()
+            kept = self._kept / name
+            # apt compares only the size of a file that it finds.
+            if kept.exists() and digest == [f"SHA256:{hashlib.sha256(kept.read_bytes()).hexdigest()}"]:
+                shutil.copyfile(kept, self._archives / name)
+            else:
+                sizes[name] = int(size)
+        if sizes:
+            print(f"  downloading {len(sizes)} packages, {sum(sizes.values()) / 1e6:.0f} MB", file=sys.stderr)
         self._run(*install)
-        return sorted(self._archives.glob("*.deb"))
+        files = sorted(self._archives.glob("*.deb"))
+        for file in files:
+            if file.name in sizes:
+                shutil.copyfile(file, self._kept / file.name)
+        return files

@@ -51,8 +51,8 @@ def recipe() -> bytes:
     )
 
 
-def build(work: Path, kernel: str, packages: Sequence[str]) -> Path:
-    """Build a guest below the new directory `work`, and return its directory."""
+def build(work: Path, downloads: Path, kernel: str, packages: Sequence[str]) -> Path:
+    """Build a guest below the new directory `work`, and return its directory. Packages stay in `downloads`."""
     if platform.machine() != "x86_64":
         raise Error(
             "building the guest needs an x86-64 host\n"
@@ -60,7 +60,7 @@ def build(work: Path, kernel: str, packages: Sequence[str]) -> Path:
         )
     _say(f"Building a guest from Debian {SUITE} with the {kernel} kernel; it will be cached")
     backports = f"{SUITE}-backports" if kernel == "backports" else None
-    apt = Apt(work / "apt", [SUITE, *filter(None, [backports])], _ASSUMED.split())
+    apt = Apt(work / "apt", downloads, [SUITE, *filter(None, [backports])], _ASSUMED.split())
     apt.download([*_PACKAGES.split(), *packages])
     files = apt.download([_KERNEL], backports)
 

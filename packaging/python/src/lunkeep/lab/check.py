@@ -30,6 +30,7 @@ CHECKS: dict[str, Callable[[Bench], str]] = {
     "sg_persist": check_fencing.sg_persist,
     "fence_scsi": check_fencing.fence_scsi,
 }
+_WRITING = {"digests", "file-system", "recovery", "sg_persist", "fence_scsi"}
 _TIMEOUT = 30
 _ABOUT = """\
 Test a LUN of any iSCSI target with open-iscsi on two Linux nodes. Without --destructive, nothing is mounted, written
@@ -71,6 +72,12 @@ def main(args: argparse.Namespace) -> int:
         raise Error("the two nodes need different initiator names")
     report = Report(str(url), args.destructive, error="interrupted")
     received: list[int] = []
+    shown: list[Outcome] = []
+
+    def show(outcome: Outcome) -> None:
+        shown.append(outcome)
+        print(outcome, file=sys.stderr if args.json else sys.stdout, flush=True)
+
     with contextlib.ExitStack() as stack:
         if args.junit:
             junit = stack.enter_context(open(args.junit, "w", encoding="utf-8"))
@@ -92,8 +99,10 @@ def main(args: argparse.Namespace) -> int:
                     only=args.only,
                     timeout=args.timeout,
                     stop=stop,
-                    progress=lambda outcome: print(outcome, file=sys.stderr if args.json else sys.stdout, flush=True),
+                    progress=show,
                 )
+    for outcome in report.checks[len(shown) :]:
+        show(outcome)
     if args.json or report.checks:
         print(report.json() if args.json else report.summary(), flush=True)
     if report.error:
@@ -122,6 +131,11 @@ def run(
         try:
             for node in nodes:
                 node.allow(url.portal)
+            if _WRITING.intersection(names):
+                try:
+                    bench.may_write()  # Refuses a LUN that is in use before the first check.
+                except Failed:
+                    bench.clean_up(reconnect=True)  # A check reports why the login fails.
             for name in names:
                 report.checks.append(_run_one(bench, name, report))
                 progress(report.checks[-1])

@@ -132,14 +132,8 @@ class Bench:
         with self._step(node, explain):
             # A login that fails may leave a record or a session too.
             self._used.add(node)
-            try:
-                # A manual scan leaves the other LUNs alone, but some targets show a LUN only after LUN 0.
-                node.login(url, {**settings, "node.session.scan": "manual"})
-            except Error as error:
-                if "no disk at LUN" not in str(error):
-                    raise
-                node.logout()
-                node.login(url, settings)
+            # A manual scan leaves the other LUNs alone.
+            node.login(url, {**settings, "node.session.scan": "manual"})
 
     def logout(self, node: Node) -> None:
         if node in self._used:

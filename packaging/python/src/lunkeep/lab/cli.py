@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
+import re
 import shlex
 import signal
 import sys
@@ -132,6 +133,15 @@ class _Output:
             self.write(b"\n")
 
 
+def _check_exists_in_guest(command: str, copies: Sequence[str]) -> None:
+    """Refuse a relative path that cannot exist, because scripts start in /root, which has only the copies."""
+    if re.fullmatch(r"[\w.+-]+(/[\w.+-]+)+", command):
+        path = os.path.normpath(f"/root/{command}") + "/"
+        copied = (f"/root/{os.path.basename(os.path.abspath(copy))}/" for copy in copies)
+        if not path.startswith((*_SYSTEM, *copied)):
+            raise Error(f"cannot run {command}: no such file")
+
+
 def _run(args: argparse.Namespace) -> int:
     words = list(args.script)
     local = os.path.isfile(words[0]) and not words[0].startswith(_SYSTEM)
@@ -140,6 +150,8 @@ def _run(args: argparse.Namespace) -> int:
         args.copy.append(words[0])
         words[0] = f"./{Path(words[0]).name}"
         prelude = f"chmod +x {shlex.quote(words[0])}; "
+    else:
+        _check_exists_in_guest(words[0], args.copy)
     # The caller's shell has split the words, but cannot know the disk.
     script = words[0] if len(words) == 1 and not local else prelude + shlex.join(words).replace("$DISK", "'\"$DISK\"'")
 

@@ -76,8 +76,11 @@ def get_guest(kernel: str | None = None, packages: Sequence[str] = (), *, refres
             # One name for all builds, so that each removes what a killed one has left.
             work = path.parent / "build.tmp"
             shutil.rmtree(work, ignore_errors=True)
+            downloads = path.parent / "downloads"
+            if refresh:
+                shutil.rmtree(downloads, ignore_errors=True)  # Otherwise old versions would pile up.
             try:
-                built = builder.build(work, kernel, packages)
+                built = builder.build(work, downloads, kernel, packages)
                 if path.exists():
                     path.rename(work / "replaced")
                 built.rename(path)

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from .. import Error
+from .. import Error, initiator_name
 from .agent import Agent
 from .guest import Guest, get_guest
 from .qemu import Machine
@@ -49,7 +49,7 @@ class Node:
         self.number = number
         self.name = f"node{number}"
         """The host name."""
-        self.initiator = initiator or f"iqn.2026-11.org.example:{self.name}"
+        self.initiator = initiator or initiator_name(self.name)
         """The iSCSI name."""
         self.disk: str | None = None
         """The block device of the last login."""

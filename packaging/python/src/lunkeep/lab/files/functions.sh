@@ -25,7 +25,7 @@ lab-forward() {
 
 # lab-login PORTAL TARGET LUN [SETTING VALUE]...: prints the block device.
 lab-login() {
-	local node=(iscsiadm -m node -p "$1" -T "$2") lun=$3 settings=() session disk code=0
+	local node=(iscsiadm -m node -p "$1" -T "$2") lun=$3 settings=() session scan device disk luns=() code=0
 	shift 3
 	# The default of 8 retries would take two minutes to report a closed port.
 	set -- node.session.initial_login_retry_max 1 "$@"
@@ -43,16 +43,32 @@ lab-login() {
 		[[ $(<"$session/targetname") == "${node[6]}" ]] || continue
 		((code)) || [[ " ${before[*]} " != *" $session "* ]] || continue
 		# This returns when the scan is complete. The disk's driver may still be probing it.
-		echo "- - $lun" >"$(echo "$session"/device/../scsi_host/*)/scan"
-		compgen -G "$session/device/target*/*:$lun" >/dev/null || continue
+		scan=$(echo "$session"/device/../scsi_host/*)/scan
+		echo "- - $lun" >"$scan"
+		if ! lab-is-disk "$session"/device/target*/*:"$lun"; then
+			# Some targets show a LUN only after LUN 0.
+			echo "- - -" >"$scan"
+			for device in "$session"/device/target*/*:*; do
+				# The index sorts them, and merges those of several sessions.
+				if lab-is-disk "$device"; then luns[${device##*:}]=${device##*:}; fi
+			done
+			[[ ${luns[lun]} ]] || continue
+		fi
 		for _ in {1..600}; do
 			disk=$(compgen -G "$session/device/target*/*:$lun/block/*") && [[ -b /dev/${disk##*/} ]] &&
 				udevadm settle && echo "/dev/${disk##*/}" && return
 			sleep 0.1
 		done
 	done
-	echo "the target has no disk at LUN $lun"
+	disk=${luns[*]}
+	if [[ $disk ]]; then disk="its disks are at LUN ${disk// /, }"; fi
+	echo "the target has no disk at LUN $lun; ${disk:-it shows this initiator no disks}"
 	return 1
+}
+
+# lab-is-disk DIRECTORY: whether sd or sr takes this SCSI device, by its qualifier and type (SPC-4 §6.6.2).
+lab-is-disk() {
+	[[ -e $1/inquiry && $(od -An -N1 -tx1 "$1/inquiry") =~ 00|04|05|07|0e|14 ]]
 }
 
 lab-logout() {
