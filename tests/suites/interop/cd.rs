@@ -1,5 +1,5 @@
 //! The CD-ROM LUN: machines boot from it, and the option `type` works wherever LUNs are configured. Linux's
-//! tests are in `tests/python/test_cd.py`.
+//! tests are in `tests/python/test_lab_cd.py`.
 
 use std::fs;
 

@@ -48,6 +48,6 @@ fn short_example_fences_a_paused_node() {
 #[test]
 fn linux_uses_a_cd_rom() {
     if foreign::available(&["xorriso"]) {
-        pytest("tests/python/test_cd.py");
+        pytest("tests/python/test_lab_cd.py");
     }
 }
