@@ -198,25 +198,37 @@ fn vhd_sidecar_is_replayed() {
     check_sidecar("vhd");
 }
 
+/// The last write is in an allocated block, so the sidecar lacks its sector bits.
+#[test]
+fn vhdx_sidecar_with_a_lagging_page_is_replayed() {
+    let create = ["base.vhdx --size 8M --block-size 2M", "disk.vhdx --parent base.vhdx --block-size 2M"];
+    check_killed("vhdx-child-killed", "disk.vhdx", &create, [3, 2]);
+}
+
 fn check_sidecar(format: &str) {
     let disk = format!("disk.{format}");
+    check_killed(&format!("{format}-killed"), &disk, &[&format!("{disk} --size 8M --block-size 1M")], [3, 6]);
+}
+
+fn check_killed(name: &str, disk: &str, create: &[&str], unflushed: [u8; 2]) {
     let record = |programs: Programs, folder: &Folder| {
-        let create = format!("image create {disk} --size 8M --block-size 1M");
-        run(programs.target, folder, &create).expect_success();
+        for arguments in create {
+            run(programs.target, folder, &format!("image create {arguments}")).expect_success();
+        }
         let target = serve(programs, folder, &format!("--disk {disk} --no-control"));
         let mut peer = target.login(1);
         write_pattern(&mut peer, 1);
         flush(&mut peer);
-        write_pattern(&mut peer, 3);
-        write_pattern(&mut peer, 6);
+        write_pattern(&mut peer, unflushed[0]);
+        write_pattern(&mut peer, unflushed[1]);
         target.kill();
     };
-    for archive in fixture::archives(&format!("{format}-killed"), record) {
+    for archive in fixture::archives(name, record) {
         // A different boot ID invalidates the sidecar. That case is also the negative control: without the
         // sidecar, the image lacks the last two writes.
-        for (boot, seeds) in [(tools::boot_id(), &[1, 3, 6][..]), (Uuid::max(), &[1])] {
+        for (boot, seeds) in [(tools::boot_id(), &[1, unflushed[0], unflushed[1]][..]), (Uuid::max(), &[1])] {
             let folder = archive.unpack();
-            rebind_sidecar(&folder, &disk, boot);
+            rebind_sidecar(&folder, disk, boot);
             let target = serve(TODAY, &folder, &format!("--disk {disk}"));
             assert_content(&target, seeds);
             target.stop();

@@ -14,6 +14,9 @@
 //! the payload of later updates. So each update first writes the session ID and its update number (the
 //! *stamp*) into the image. The stamp precedes all payload, so a copying program reads it first. A sidecar
 //! that is newer than the image's stamp is ignored.
+//!
+//! A page may be marked as *lagging*: it then lacks changes that recovery must infer from the payload.
+//! Releases up to 0.1.2 take such a page for absent, find a wrong checksum, and ignore the sidecar.
 
 use std::collections::HashSet;
 use std::io;
@@ -40,6 +43,10 @@ const PART_WORDS: usize = PAGE_WORDS / 2;
 
 /// Number of separately written parts in a table page.
 const PARTS: u64 = 2;
+
+/// Values of a page's presence byte, which is zero if the page is absent.
+const PRESENT: u8 = 1;
+const LAGGING: u8 = 2;
 
 /// Identifies the state of the image that a sidecar belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +103,8 @@ pub struct MetadataSidecar {
     pages: u64,
     /// The offset in the image of the page that holds the stamp (session and update number), if any.
     stamp_at: Option<u64>,
+    /// See [`MetadataSidecar::fresh_start`].
+    fresh_start: u64,
     open: Mutex<Option<OpenSidecar>>,
     failed: AtomicBool,
 }
@@ -110,12 +119,20 @@ struct OpenSidecar {
     /// Whether each update's number is also written into the image. False for sidecars from releases up to
     /// 0.1.1.
     is_stamped: bool,
+    fresh_start: u64,
+    /// Whether the file system reports holes. Otherwise inferring would read every new block in full.
+    allows_lag: bool,
 }
 
 impl OpenSidecar {
     fn write_mark(&self) -> io::Result<()> {
-        let rest = [&self.newest.number.to_le_bytes()[..], &[self.is_stamped.into()]].concat();
-        self.file.write_all_at(&[self.mark.encode(), rest].concat(), 0)
+        let (number, fresh_start) = (self.newest.number.to_le_bytes(), self.fresh_start.to_le_bytes());
+        let header = [&self.mark.encode()[..], &number, &[self.is_stamped.into()], &fresh_start].concat();
+        self.file.write_all_at(&header, 0)
+    }
+
+    fn write_presence(&self, page: u64, presence: u8) -> io::Result<()> {
+        self.file.write_all_at(&[presence], PAGE_LEN as u64 + page)
     }
 
     /// Writes the changed halves of `page`, which is stored at sidecar offset `place`. `old` holds the
@@ -145,7 +162,7 @@ impl OpenSidecar {
             return Ok(());
         }
         self.present.insert(page);
-        self.file.write_all_at(&[1], PAGE_LEN as u64 + page)
+        self.write_presence(page, PRESENT)
     }
 
     /// Writes half a page and its `Change` header at sidecar offset `place`. `more` is the amount by which
@@ -167,12 +184,24 @@ impl MetadataSidecar {
     /// Creates the sidecar state for an image with `pages` table pages, without touching any file.
     #[must_use]
     pub fn new(image: Arc<dyn BlockFile>, pages: u64) -> Self {
-        Self { image, pages, stamp_at: None, open: Mutex::new(None), failed: AtomicBool::new(false) }
+        let (open, failed) = Default::default();
+        Self { image, pages, stamp_at: None, fresh_start: u64::MAX, open, failed }
     }
 
     /// Sets the image offset of the page that stores the stamp (session ID and update number).
     pub(super) fn stamped_at(self, offset: u64) -> Self {
         Self { stamp_at: Some(offset), ..self }
+    }
+
+    /// Sets [`MetadataSidecar::fresh_start`] for the session that is about to begin.
+    pub(super) fn fresh_from(self, fresh_start: u64) -> Self {
+        Self { fresh_start, ..self }
+    }
+
+    /// The offset from which the image held no data when the sidecar's session began.
+    pub(super) fn fresh_start(&self) -> u64 {
+        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.as_ref().map_or(self.fresh_start, |open| open.fresh_start)
     }
 
     /// Writes `session` and `number` into the image, to record that the image contains the payload for all
@@ -224,7 +253,9 @@ impl MetadataSidecar {
             file.set_len(0)?;
             file.set_len(self.offset_of(self.pages))?;
             let (present, is_stamped) = (HashSet::new(), self.stamp_at.is_some());
-            let open = OpenSidecar { file, mark, present, newest: Change::default(), is_stamped };
+            let (newest, fresh_start) = (Change::default(), self.fresh_start);
+            let allows_lag = matches!(file.next_data(0), Ok(None));
+            let open = OpenSidecar { file, mark, present, newest, is_stamped, fresh_start, allows_lag };
             open.write_mark()?;
             Ok(Some(open))
         };
@@ -250,6 +281,28 @@ impl MetadataSidecar {
             self.fail(&error);
             *open = None;
         }
+    }
+
+    /// Marks a page that has been kept as lagging or as complete. Returns whether it did.
+    pub(super) fn set_lagging(&self, page: u64, lags: bool) -> bool {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(sidecar) = open.as_ref().filter(|open| open.allows_lag && open.present.contains(&page))
+        else {
+            return false;
+        };
+        if let Err(error) = sidecar.write_presence(page, if lags { LAGGING } else { PRESENT }) {
+            self.fail(&error);
+            *open = None;
+        }
+        open.is_some()
+    }
+
+    /// Whether a page is marked as lagging.
+    pub(super) fn is_lagging(&self, page: u64) -> io::Result<bool> {
+        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(OpenSidecar { file, .. }) = &*open else { return Err(io::ErrorKind::NotFound.into()) };
+        let mut presence = [0];
+        file.read_exact_at(&mut presence, PAGE_LEN as u64 + page).map(|()| presence == [LAGGING])
     }
 
     /// Stores a flush's sequence number in the sidecar header. Call this before the flush writes to the
@@ -295,9 +348,10 @@ impl MetadataSidecar {
         if owner[..] != mark.encode() && owner[..] != begun.encode() {
             return Ok(Vec::new());
         }
-        let mut rest = [0; 9];
+        let (mut rest, mut fresh_start) = ([0; 9], [0; 8]);
         file.read_exact_at(&mut rest, Mark::LEN as u64)?;
-        let [flushed @ .., stamped] = rest;
+        file.read_exact_at(&mut fresh_start, (Mark::LEN + rest.len()) as u64)?;
+        let ([flushed @ .., stamped], fresh_start) = (rest, u64::from_le_bytes(fresh_start));
         let found = self.pages_in(&*file)?;
         let (mut newest, mut sum) = (Change::default(), 0_u64);
         for page in &found {
@@ -318,7 +372,7 @@ impl MetadataSidecar {
         }
         let present = found.iter().copied().collect();
         *self.open.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(OpenSidecar { file, mark, present, newest, is_stamped });
+            Some(OpenSidecar { file, mark, present, newest, is_stamped, fresh_start, allows_lag: false });
         Ok(found)
     }
 
@@ -333,9 +387,9 @@ impl MetadataSidecar {
         let mut part = [0; PAGE_LEN];
         for first in (0..self.pages).step_by(PAGE_LEN) {
             file.read_exact_at(&mut part, PAGE_LEN as u64 + first)?;
-            found.extend(
-                (first..self.pages).zip(part).filter(|(_, present)| *present == 1).map(|(page, _)| page),
-            );
+            let present =
+                (first..self.pages).zip(part).filter(|(_, byte)| matches!(*byte, PRESENT | LAGGING));
+            found.extend(present.map(|(page, _)| page));
         }
         Ok(found)
     }

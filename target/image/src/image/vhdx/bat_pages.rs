@@ -7,6 +7,7 @@
 //! * Loading and eviction are serialised per shard, so a page that is not cached is not being changed in the
 //!   file either.
 //! * A flush sees a changed entry, its page's dirty state and the space that it freed atomically.
+//! * A page [lags](super::inference) in the sidecar only while it is pinned and marked as lagging there.
 //!
 //! Limits: [`MAX_VHDX_BAT_PAGES`] clean pages and about
 //! [`MAX_VHDX_DIRTY_PAGES`](crate::limits::MAX_VHDX_DIRTY_PAGES) pinned ones.
@@ -37,6 +38,18 @@ pub(super) struct BatPages {
     dirty: Mutex<Dirty>,
     /// The sidecar file that receives changed pages, and the offset added to page numbers in that file.
     sidecar: Option<(Arc<MetadataSidecar>, u64)>,
+    /// While this is not zero, every change is written to the sidecar at once.
+    recording: AtomicU64,
+}
+
+/// See [`BatPages::record_changes`].
+#[derive(Debug)]
+pub(super) struct Recording<'a>(&'a AtomicU64);
+
+impl Drop for Recording<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
 }
 
 /// Where the pages are in the file.
@@ -75,6 +88,10 @@ struct Page {
     /// Pin count, which prevents eviction: one if the page is dirty, plus one for each logged copy that is
     /// not yet written in place.
     pins: u32,
+    /// The content in the sidecar, if that lags behind `entries`.
+    recorded: Option<Box<[u64; PAGE_ENTRIES]>>,
+    /// Whether the page is marked as lagging in the sidecar.
+    may_lag: bool,
 }
 
 /// The result of looking up an entry.
@@ -121,6 +138,7 @@ impl BatPages {
             changed: (0..pages.div_ceil(64)).map(|_| AtomicU64::new(0)).collect(),
             dirty: Mutex::default(),
             sidecar: None,
+            recording: AtomicU64::new(0),
         }
     }
 
@@ -135,6 +153,58 @@ impl BatPages {
     fn keep(&self, page: u32, entries: &[u64; PAGE_ENTRIES], changed: usize, old: &[u64]) {
         if let Some((sidecar, first)) = &self.sidecar {
             sidecar.keep(first + u64::from(page), entries, changed, old);
+        }
+    }
+
+    fn set_lagging(&self, page: u32, lags: bool) -> bool {
+        self.sidecar
+            .as_ref()
+            .is_some_and(|(sidecar, first)| sidecar.set_lagging(first + u64::from(page), lags))
+    }
+
+    /// Writes the changes of a locked page that the sidecar lacks.
+    fn record(&self, page: u32, slot: &mut Page) {
+        let Some(recorded) = slot.recorded.take() else { return };
+        let differs = |word: &usize| recorded[*word] != slot.entries[*word];
+        if let Some((first, last)) = (0..PAGE_ENTRIES).find(differs).zip((0..PAGE_ENTRIES).rfind(differs)) {
+            self.keep(page, &slot.entries, first, &recorded[first..=last]);
+        }
+    }
+
+    /// Completes a locked page in the sidecar, so that recovery infers nothing for it.
+    fn end_lag(&self, page: u32, slot: &mut Page) {
+        self.record(page, slot);
+        if std::mem::take(&mut slot.may_lag) {
+            self.set_lagging(page, false);
+        }
+    }
+
+    /// Writes the changes of `pages` that the sidecar lacks, and all further changes until the result is
+    /// dropped.
+    pub(super) fn record_changes(&self, pages: impl Iterator<Item = u32>) -> Recording<'_> {
+        self.recording.fetch_add(1, Ordering::SeqCst);
+        for page in pages {
+            if let Some(slot) = write(&self.shard(page).pages).get_mut(&page) {
+                self.record(page, slot);
+            }
+        }
+        Recording(&self.recording)
+    }
+
+    /// Completes `pages` in the sidecar. A flush does so between copying and logging them.
+    pub(super) fn end_lags(&self, pages: &BTreeSet<u32>) {
+        for page in pages {
+            if let Some(slot) = write(&self.shard(*page).pages).get_mut(page) {
+                self.end_lag(*page, slot);
+            }
+        }
+    }
+
+    /// Completes all pages in the sidecar, and lets none lag again.
+    pub(super) fn forbid_lag(&self) {
+        self.recording.fetch_add(1, Ordering::SeqCst);
+        for shard in &self.shards {
+            write(&shard.pages).iter_mut().for_each(|(page, slot)| self.end_lag(*page, slot));
         }
     }
 
@@ -178,17 +248,24 @@ impl BatPages {
         }
     }
 
-    /// Like [`BatPages::look`], but returns `None` instead of blocking.
-    pub(super) fn try_look<T>(&self, page: u32, look: impl FnOnce(&[u64; PAGE_ENTRIES]) -> T) -> Option<T> {
+    /// Like [`BatPages::look`], but returns `None` instead of blocking. With `as_recorded`, leaves out the
+    /// changes that the sidecar lacks.
+    pub(super) fn try_look<T>(
+        &self,
+        page: u32,
+        as_recorded: bool,
+        look: impl FnOnce(&[u64; PAGE_ENTRIES]) -> T,
+    ) -> Option<T> {
         let pages = self.shard(page).pages.try_read().ok()?;
         let slot = pages.get(&page)?;
         if !slot.used.load(Ordering::Relaxed) {
             slot.used.store(true, Ordering::Relaxed);
         }
-        Some(look(&slot.entries))
+        Some(look(slot.recorded.as_ref().filter(|_| as_recorded).unwrap_or(&slot.entries)))
     }
 
-    /// Calls `change` to modify `words` of page `page`. `change` returns whether it changed anything.
+    /// Calls `change` to modify `words` of page `page`. `change` returns whether it changed anything. If
+    /// the change `is_inferable`, the sidecar may lag behind it.
     ///
     /// # Errors
     /// Fails, changing nothing, if the page cannot be read.
@@ -196,6 +273,7 @@ impl BatPages {
         &self,
         page: u32,
         words: &Range<usize>,
+        is_inferable: bool,
         change: impl Fn(&mut [u64; PAGE_ENTRIES]) -> bool,
     ) -> io::Result<()> {
         loop {
@@ -204,9 +282,23 @@ impl BatPages {
                 if let Some(slot) = write(&self.shard(page).pages).get_mut(&page) {
                     slot.used.store(true, Ordering::Relaxed);
                     let old: SmallVec<[u64; 8]> = slot.entries.get(words.clone()).unwrap_or_default().into();
+                    let defers = is_inferable && self.recording.load(Ordering::SeqCst) == 0;
                     if change(&mut slot.entries) {
-                        slot.pins += u32::from(dirty.pages.insert(page));
-                        self.keep(page, &slot.entries, words.start, &old);
+                        let was_clean = dirty.pages.insert(page);
+                        slot.pins += u32::from(was_clean);
+                        // Marking the page would not pay if each write is flushed.
+                        if defers && !was_clean && !slot.may_lag {
+                            slot.may_lag = self.set_lagging(page, true);
+                        }
+                        if !slot.may_lag {
+                            self.keep(page, &slot.entries, words.start, &old);
+                        } else if slot.recorded.is_none() {
+                            let recorded = slot.recorded.insert(slot.entries.clone());
+                            recorded.iter_mut().skip(words.start).zip(old).for_each(|(to, word)| *to = word);
+                        }
+                    }
+                    if !defers {
+                        self.record(page, slot);
                     }
                     return Ok(());
                 }
@@ -345,7 +437,10 @@ impl BatPages {
         if pages.len() >= MAX_VHDX_BAT_PAGES / SHARDS {
             evict(&mut pages, &mut order);
         }
-        pages.insert(page, Page { entries, used: AtomicBool::new(true), pins: 0 });
+        pages.insert(
+            page,
+            Page { entries, used: AtomicBool::new(true), pins: 0, recorded: None, may_lag: false },
+        );
         order.push_back(page);
         Ok(())
     }
@@ -371,7 +466,7 @@ impl BatPages {
     }
 }
 
-fn bytes_of(entries: &[u64; PAGE_ENTRIES]) -> Box<[u8; PAGE_LEN]> {
+pub(super) fn bytes_of(entries: &[u64; PAGE_ENTRIES]) -> Box<[u8; PAGE_LEN]> {
     let mut bytes = Box::new([0; PAGE_LEN]);
     for (entry, to) in entries.iter().zip(bytes.chunks_exact_mut(8)) {
         to.copy_from_slice(&entry.to_le_bytes());
@@ -379,7 +474,7 @@ fn bytes_of(entries: &[u64; PAGE_ENTRIES]) -> Box<[u8; PAGE_LEN]> {
     bytes
 }
 
-fn entries_of(bytes: &[u8; PAGE_LEN]) -> [u64; PAGE_ENTRIES] {
+pub(super) fn entries_of(bytes: &[u8; PAGE_LEN]) -> [u64; PAGE_ENTRIES] {
     let mut entries = [0; PAGE_ENTRIES];
     for (entry, from) in entries.iter_mut().zip(bytes.chunks_exact(8)) {
         *entry = le::u64_at(from, 0);

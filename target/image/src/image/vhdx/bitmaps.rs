@@ -15,10 +15,10 @@ use super::bat::{Entry, PAGE_ENTRIES};
 use super::bat_pages::BITMAP_PAGES;
 use super::disk::{Mapping, Vhdx};
 use super::transfer::Piece;
-use crate::image::{BlockStatus, DiskError};
+use crate::image::{Access, BlockStatus, DiskError};
 
 /// Number of sectors that one bitmap page covers.
-const PAGE_SECTORS: u64 = 64 * PAGE_ENTRIES as u64;
+pub(super) const PAGE_SECTORS: u64 = 64 * PAGE_ENTRIES as u64;
 
 /// A run of sectors in a block, and whether they are present in this file.
 type Run = (Range<u64>, bool);
@@ -31,6 +31,13 @@ struct Segment {
     page: u32,
     bit: u64,
     sectors: Range<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Clear,
+    Set,
+    SetInferable,
 }
 
 impl Vhdx {
@@ -55,6 +62,13 @@ impl Vhdx {
             at = end;
             Some(segment)
         })
+    }
+
+    /// The bitmap pages that cover a range of the disk.
+    pub(super) fn bitmap_pages(&self, offset: u64, len: u64) -> Range<u32> {
+        let covered = PAGE_SECTORS * self.shape.sector_len();
+        let number = |page: u64| u32::try_from(page).unwrap_or(u32::MAX);
+        number(offset / covered)..number((offset + len).div_ceil(covered))
     }
 
     /// File offset of the bitmap of `chunk`, if it has one.
@@ -106,11 +120,16 @@ impl Vhdx {
         Ok(runs)
     }
 
-    /// Like [`Vhdx::runs`], but returns `None` if that would block.
-    pub(super) fn cached_runs(&self, block: u64, sectors: Range<u64>) -> Option<Runs> {
+    /// Like [`Vhdx::runs`], but returns `None` if that would block. For writing, a sector counts as present
+    /// only once the sidecar has its bit, since it may be overwritten with zeros.
+    pub(super) fn cached_runs(&self, block: u64, sectors: Range<u64>, access: Access) -> Option<Runs> {
+        let writes = access == Access::ReadWrite;
         let mut runs = Runs::new();
         for Segment { page, bit, sectors } in self.segments(block, sectors) {
-            append(&mut runs, self.bitmaps.try_look(page, |words| bit_runs(words, bit, &sectors).collect())?);
+            append(
+                &mut runs,
+                self.bitmaps.try_look(page, writes, |words| bit_runs(words, bit, &sectors).collect())?,
+            );
         }
         Some(runs)
     }
@@ -135,24 +154,32 @@ impl Vhdx {
 
     /// Sets the bits of `sectors`, whose data must already be written.
     pub(super) fn set_bits(&self, block: u64, sectors: Range<u64>) -> Result<(), DiskError> {
-        self.change_bits(block, sectors, true)
+        self.change_bits(block, sectors, Change::Set)
+    }
+
+    /// Like [`Vhdx::set_bits`], for the block at `place`. Leaves the bits to [inference](super::inference) if
+    /// possible.
+    pub(super) fn set_written_bits(&self, piece: Piece, place: u64) -> Result<(), DiskError> {
+        let change = if place >= self.opened_len() { Change::SetInferable } else { Change::Set };
+        self.change_bits(piece.block, self.sectors_of(piece), change)
     }
 
     /// Marks only `sectors` of `block` as present, clearing stale bits from an earlier allocation.
     pub(super) fn reset_bits(&self, block: u64, sectors: Range<u64>) -> Result<(), DiskError> {
         let all = self.shape.sectors();
-        self.change_bits(block, 0..sectors.start, false)?;
-        self.change_bits(block, sectors.end..all, false)?;
+        self.change_bits(block, 0..sectors.start, Change::Clear)?;
+        self.change_bits(block, sectors.end..all, Change::Clear)?;
         self.set_bits(block, sectors)
     }
 
-    fn change_bits(&self, block: u64, sectors: Range<u64>, to: bool) -> Result<(), DiskError> {
+    fn change_bits(&self, block: u64, sectors: Range<u64>, change: Change) -> Result<(), DiskError> {
+        let (to, is_inferable) = (change != Change::Clear, change == Change::SetInferable);
         self.require_bitmap(block)?;
         for Segment { page, bit, sectors } in self.segments(block, sectors) {
             let bits = bit..bit + (sectors.end - sectors.start);
             let words = word_of(bits.start).0..word_of(bits.end.saturating_sub(1)).0 + 1;
             self.bitmaps
-                .update(page, &words, |words| fill(words, &bits, to))
+                .update(page, &words, is_inferable, |words| fill(words, &bits, to))
                 .map_err(|e: io::Error| DiskError::Read(e))?;
         }
         Ok(())
@@ -219,7 +246,7 @@ fn word_of(bit: u64) -> (usize, u64) {
 }
 
 /// Splits `sectors` into runs of equal bits. `bit` is the position of the first sector in `words`.
-fn bit_runs<'a>(
+pub(super) fn bit_runs<'a>(
     words: &'a [u64; PAGE_ENTRIES],
     bit: u64,
     sectors: &'a Range<u64>,
@@ -239,7 +266,7 @@ fn bit_runs<'a>(
 }
 
 /// Sets `bits` to the value `to`. Returns whether any changed.
-fn fill(words: &mut [u64; PAGE_ENTRIES], bits: &Range<u64>, to: bool) -> bool {
+pub(super) fn fill(words: &mut [u64; PAGE_ENTRIES], bits: &Range<u64>, to: bool) -> bool {
     let mut changed = false;
     let mut bit = bits.start;
     while bit < bits.end {

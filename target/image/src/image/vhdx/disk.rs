@@ -158,7 +158,8 @@ impl Vhdx {
             thin: !metadata.fixed,
             read_only: access == Access::ReadOnly,
         };
-        let sidecar = (access == Access::ReadWrite).then(|| Arc::new(sidecar_for(&file, &container)));
+        let sidecar =
+            (access == Access::ReadWrite).then(|| Arc::new(sidecar_for(&file, &container).fresh_from(len)));
         let bat = BatPages::new(Arc::clone(&file), container.regions.bat.start, shape.entries())
             .with_sidecar(&sidecar, 0);
         let chunks = if backing.is_some() { shape.chunks() } else { 0 };

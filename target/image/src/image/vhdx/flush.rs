@@ -217,6 +217,8 @@ impl Vhdx {
         let table = self.images(pages.iter().rev().map(|page| Page::Bat(*page)));
         let bitmaps = self.bitmaps.take_dirty().pages;
         let bitmaps_images = self.images(bitmaps.iter().map(|page| Page::Bitmap(*page)));
+        // Recovery replaces logged pages with those of the sidecar, which must therefore not be older.
+        self.bitmaps.end_lags(&bitmaps);
         let has_pages = !pages.is_empty() || !bitmaps.is_empty();
         self.committing.store(has_pages, Ordering::SeqCst);
         let unsynced = self.unsynced.swap(false, Ordering::AcqRel);

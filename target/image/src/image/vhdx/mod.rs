@@ -8,7 +8,7 @@
 //! | `replay`, `overlay` | log replay, in place or in memory |
 //! | `recover` | recovery after a crash or a process kill |
 //! | `bat_pages`, `bat_scan`, `trim` | block allocation table (BAT): page cache, full scan, end of content |
-//! | `bitmaps` | sector bitmaps of differencing disks |
+//! | `bitmaps`, `inference` | sector bitmaps of differencing disks, and the bits that a kill leaves unrecorded |
 //! | `space`, `mib_map`, `log_writer` | block allocation, appending to the log |
 //! | `disk`, `transfer`, `unmap`, `flush` | the open disk |
 //! | `create`, `inspect`, `check`, `edit`, `pack` | operations on closed files |
@@ -51,6 +51,7 @@ mod edit;
 mod flush;
 mod guid;
 mod header;
+mod inference;
 mod inspect;
 mod le;
 mod log_entry;

@@ -3,20 +3,20 @@
 //!
 //! Recovery finishes the killed process's write session: the pages go through that session's log in normal
 //! flush order, and stay in the sidecar until all are durable in place. Recovery can therefore be repeated
-//! after another kill at any point. It does not read payload, and so needs no parent.
+//! after another kill at any point. It reads only this file, and so needs no parent.
 
 use std::io;
 use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::bat::{Entry, PAGE_ENTRIES, PAGE_LEN, Shape};
+use super::bat::{Entry, PAGE_ENTRIES, PAGE_LEN, Shape, State};
 use super::bat_pages::BITMAP_PAGES;
 use super::container::Container;
 use super::log_entry::PageImage;
 use super::log_writer::LogWriter;
 use super::trim::ContentLayout;
-use super::{MIB, le};
+use super::{MIB, inference, le};
 use crate::image::sidecar::{self, Mark, MetadataSidecar};
 use crate::image::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind};
 
@@ -193,7 +193,7 @@ impl KilledSession<'_> {
     /// Logs `pages` as one entry, then writes them in place.
     fn log_pages(&mut self, pages: &[u64]) -> io::Result<()> {
         let image =
-            |page: &u64| Ok(PageImage { offset: self.place_of(*page)?, bytes: self.sidecar.page(*page)? });
+            |page: &u64| Ok(PageImage { offset: self.place_of(*page)?, bytes: self.content_of(*page)? });
         let images = pages.iter().map(image).collect::<io::Result<Vec<_>>>()?;
         self.sidecar.flushes(self.log.next())?;
         self.log.append(self.file, images.iter(), self.len, self.len.next_multiple_of(MIB))?;
@@ -208,23 +208,42 @@ impl KilledSession<'_> {
         Ok(())
     }
 
-    /// The offset in the image to which sidecar page `page` must be written. Bitmap pages are located through
-    /// the newest version of the BAT.
-    fn place_of(&self, page: u64) -> io::Result<u64> {
-        let Container { shape, regions, reserved, .. } = self.container;
-        let of_table = |page: u64| regions.bat.start + page * PAGE_LEN as u64;
-        let Some(bitmap_page) = page.checked_sub(table_pages(shape)) else { return Ok(of_table(page)) };
-        let index = shape.bitmap_index(bitmap_page / BITMAP_PAGES);
+    /// The content of sidecar page `page`, with the bits that it lacks if it lags.
+    fn content_of(&self, page: u64) -> io::Result<Box<[u8; PAGE_LEN]>> {
+        let (shape, bytes) = (self.container.shape, self.sidecar.page(page)?);
+        let Some(bitmap_page) = page.checked_sub(table_pages(&shape)) else { return Ok(bytes) };
+        if !self.sidecar.is_lagging(page)? {
+            return Ok(bytes);
+        }
+        let fresh_start = self.sidecar.fresh_start();
+        inference::complete(self.file, shape, bitmap_page, &bytes, |block| {
+            let entry = self.entry(shape.index(block))?;
+            let is_new = entry.state() == State::PartiallyPresent && entry.offset() >= fresh_start;
+            Ok(is_new.then(|| entry.offset()))
+        })
+    }
+
+    /// The newest version of the BAT entry at `index`.
+    fn entry(&self, index: u64) -> io::Result<Entry> {
         let (page, entry) = (index / PAGE_ENTRIES as u64, index % PAGE_ENTRIES as u64);
         let bytes = if self.pages.binary_search(&page).is_ok() {
             self.sidecar.page(page)?
         } else {
             let mut bytes = Box::new([0; PAGE_LEN]);
-            self.file.read_exact_at(&mut bytes[..], of_table(page))?;
+            self.file.read_exact_at(&mut bytes[..], self.place_of(page)?)?;
             bytes
         };
-        let entry = Entry(le::u64_at(&bytes[..], usize::try_from(entry * 8).unwrap_or(PAGE_LEN)));
-        let place = reserved.bitmap_at(index, entry, self.len).map_err(io::Error::other)?;
+        Ok(Entry(le::u64_at(&bytes[..], usize::try_from(entry * 8).unwrap_or(PAGE_LEN))))
+    }
+
+    /// The offset in the image to which sidecar page `page` must be written.
+    fn place_of(&self, page: u64) -> io::Result<u64> {
+        let Container { shape, regions, reserved, .. } = self.container;
+        let Some(bitmap_page) = page.checked_sub(table_pages(shape)) else {
+            return Ok(regions.bat.start + page * PAGE_LEN as u64);
+        };
+        let index = shape.bitmap_index(bitmap_page / BITMAP_PAGES);
+        let place = reserved.bitmap_at(index, self.entry(index)?, self.len).map_err(io::Error::other)?;
         let place =
             place.ok_or_else(|| io::Error::other(format!("the bitmap at entry {index} is not allocated")))?;
         Ok(place + bitmap_page % BITMAP_PAGES * PAGE_LEN as u64)

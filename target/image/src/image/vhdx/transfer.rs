@@ -137,7 +137,9 @@ fn read_cached_parent(disk: &Vhdx, buf: &mut [u8], block: u64, within: u64) -> R
 }
 
 fn read_cached_partial(disk: &Vhdx, buf: &mut [u8], piece: Piece, place: u64) -> Result<bool, DiskError> {
-    let Some(runs) = disk.cached_runs(piece.block, disk.sectors_of(piece)) else { return Ok(false) };
+    let Some(runs) = disk.cached_runs(piece.block, disk.sectors_of(piece), Access::ReadOnly) else {
+        return Ok(false);
+    };
     let sector = disk.shape.sector_len();
     let mut rest = buf;
     for (run, present) in runs {
@@ -171,7 +173,7 @@ pub(super) fn map(disk: &Vhdx, offset: u64, len: u64, access: Access) -> Option<
     let mapping = match disk.cached_mapping(piece.block)?.ok()? {
         // Sectors that the bitmap marks as present are safe to map. Their bits are cleared only when the
         // block gets a new slot in the file, which cannot happen while the `Extent` pins the block.
-        Mapping::Partial(place) => match disk.cached_runs(piece.block, disk.sectors_of(piece))?[..] {
+        Mapping::Partial(place) => match disk.cached_runs(piece.block, disk.sectors_of(piece), access)?[..] {
             [(_, true)] => Mapping::At(place),
             [(_, false)] => Mapping::Parent,
             _ => return None,
@@ -201,6 +203,7 @@ pub(super) fn write(disk: &Vhdx, bufs: &[IoSlice<'_>], offset: u64) -> Result<()
         return Ok(());
     }
     disk.start_session()?;
+    let _recording = disk.prepare_write(bufs, offset, len)?;
     let mut cursor = Cursor { bufs, skip: 0 };
     for piece in disk.pieces(offset, len) {
         disk.flush_if_backlogged()?;
@@ -236,8 +239,9 @@ fn write_allocated(disk: &Vhdx, piece: Piece, bufs: &[IoSlice<'_>]) -> Result<bo
         Mapping::Zero | Mapping::Parent => return Ok(false),
         Mapping::At(place) => write_payload(disk, place + piece.within, piece.len, bufs)?,
         Mapping::Partial(place) => {
-            write_payload(disk, place + piece.within, piece.len, bufs)?;
-            disk.set_bits(piece.block, disk.sectors_of(piece))?;
+            write_payload(disk, place + piece.within, piece.len, bufs)
+                .and_then(|()| disk.set_written_bits(piece, place))
+                .inspect_err(|_| disk.bitmaps.forbid_lag())?;
         }
     }
     Ok(true)

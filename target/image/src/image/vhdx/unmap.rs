@@ -24,6 +24,7 @@ pub(super) fn write_zeroes(
         let error = io::Error::new(io::ErrorKind::InvalidInput, "the range ends past the disk");
         return Err(DiskError::Write(error));
     }
+    let _recording = disk.prepare_zeros(offset, len)?;
     for piece in disk.pieces(offset, len) {
         if may_deallocate && !disk.fixed && disk.is_whole(piece) {
             disk.deallocate(piece)?;

@@ -1,6 +1,7 @@
 //! Recovery of unflushed table changes after a process kill, including a kill during recovery.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 
 use super::*;
 
@@ -10,13 +11,21 @@ struct KillableFile {
     file: Arc<MemoryFile>,
     sidecar: Arc<Mutex<Option<Arc<MemoryFile>>>>,
     changes_left: Arc<AtomicU64>,
-    sidecar_fails: Arc<std::sync::atomic::AtomicBool>,
+    sidecar_fails: Arc<AtomicBool>,
+    /// Makes one write report an error although it has stored its data.
+    next_write_fails: Arc<AtomicBool>,
 }
 
 impl KillableFile {
     fn new(file: Arc<MemoryFile>, sidecar: Option<Arc<MemoryFile>>, changes: u64) -> Arc<Self> {
         let (sidecar, changes_left) = (Arc::new(Mutex::new(sidecar)), Arc::new(AtomicU64::new(changes)));
-        Arc::new(Self { file, sidecar, changes_left, sidecar_fails: Arc::default() })
+        Arc::new(Self {
+            file,
+            sidecar,
+            changes_left,
+            sidecar_fails: Arc::default(),
+            next_write_fails: Arc::default(),
+        })
     }
 
     /// Simulates a restart: copies both files for a new process that dies after `changes` changes.
@@ -50,7 +59,15 @@ impl BlockFile for KillableFile {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.change()?;
-        self.file.write_all_vectored_at(bufs, offset)
+        self.file.write_all_vectored_at(bufs, offset)?;
+        if self.next_write_fails.swap(false, Ordering::SeqCst) {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            Ok(())
+        }
+    }
+    fn extent(&self, offset: u64, _len: u64) -> Option<Extent> {
+        Some(Extent::new(Arc::new(std::fs::File::open("/dev/null").unwrap()), 0, offset, 1))
     }
     fn companion(&self, create: bool) -> io::Result<Option<Arc<dyn BlockFile>>> {
         let mut sidecar = self.sidecar.lock().unwrap();
@@ -155,6 +172,145 @@ fn sidecar_write_error_does_not_lose_earlier_writes() {
         written.is_ok()
     });
     assert!(survivor.is_some());
+}
+
+const PARENT_BYTE: u8 = 9;
+
+/// An unopened child of 3 MiB, whose parent is filled with [`PARENT_BYTE`].
+fn new_child() -> (Arc<KillableFile>, Lineage) {
+    let parent = created(&options(3 * MIB, MIB));
+    let disk = open(&parent);
+    write(&*disk, 0, &vec![PARENT_BYTE; 3 << 20]);
+    disk.close().unwrap();
+    let (file, lineage) = child_of(parent, 3 * MIB);
+    (KillableFile::new(file, None, u64::MAX), lineage)
+}
+
+/// The first byte of each of the first 8 sectors after a kill.
+fn recovered(process: &KillableFile, lineage: &Lineage) -> Vec<u8> {
+    let disk = process.restart(u64::MAX).open(lineage).unwrap();
+    read(&*disk, 0, 4096).into_iter().step_by(512).collect()
+}
+
+#[test]
+fn first_write_to_a_new_block_of_a_child_is_one_host_write() {
+    let (process, lineage) = new_child();
+    let disk = process.open(&lineage).unwrap();
+    (0..2).for_each(|sector| write(&*disk, sector * 512, &[1; 512]));
+    process.changes_left.store(2, Ordering::SeqCst);
+    write(&*disk, 3 * 512, &[2; 1024]);
+    write(&*disk, 7 * 512, &[3; 512]);
+    assert_eq!(recovered(&process, &lineage), [1, 1, PARENT_BYTE, 2, 2, PARENT_BYTE, PARENT_BYTE, 3]);
+}
+
+#[test]
+fn kill_while_an_unrecorded_sector_is_zeroed_does_not_expose_the_parent() {
+    for (by_write, sidecar_fails) in [(true, false), (false, false), (true, true), (false, true)] {
+        let survivor = (0..50).find(|changes| {
+            let (process, lineage) = new_child();
+            let disk = process.open(&lineage).unwrap();
+            (0..2).for_each(|sector| write(&*disk, sector * 512, &[1; 512]));
+            process.sidecar_fails.store(sidecar_fails, Ordering::SeqCst);
+            process.changes_left.store(*changes, Ordering::SeqCst);
+            let zeroed = match by_write {
+                true => disk.write_at(&[IoSlice::new(&[0; 1024])], 512),
+                false => disk.write_zeroes(512, 1024, true),
+            };
+            match recovered(&process, &lineage)[..3] {
+                [1, 0, 0] => {}
+                [1, 0 | 1, PARENT_BYTE] if zeroed.is_err() => {}
+                ref found => panic!("{found:?}, killed after {changes} changes"),
+            }
+            zeroed.is_ok()
+        });
+        assert!(survivor.is_some());
+    }
+}
+
+#[test]
+fn unrecorded_sector_is_not_mapped_for_writing() {
+    let (process, lineage) = new_child();
+    let disk = process.open(&lineage).unwrap();
+    (0..2).for_each(|sector| write(&*disk, sector * 512, &[1; 512]));
+    let is_mapped = |offset, access| disk.map(offset, 512, access).is_some();
+    assert!(is_mapped(0, Access::ReadWrite) && is_mapped(512, Access::ReadOnly));
+    assert!(!is_mapped(512, Access::ReadWrite));
+    disk.flush().unwrap();
+    assert!(is_mapped(512, Access::ReadWrite));
+}
+
+#[test]
+fn data_of_a_failed_write_does_not_appear_after_a_kill() {
+    let (process, lineage) = new_child();
+    let disk = process.open(&lineage).unwrap();
+    (0..2).for_each(|sector| write(&*disk, sector * 512, &[1; 512]));
+    process.next_write_fails.store(true, Ordering::SeqCst);
+    assert!(disk.write_at(&[IoSlice::new(&[2; 512])], 1024).is_err());
+    assert_eq!(recovered(&process, &lineage)[..3], [1, 1, PARENT_BYTE]);
+    write(&*disk, 1536, &[3; 512]);
+    assert_eq!(recovered(&process, &lineage)[..4], [1, 1, PARENT_BYTE, 3]);
+}
+
+#[test]
+fn data_that_an_earlier_session_lost_does_not_appear_after_a_kill() {
+    let (first, lineage) = new_child();
+    let disk = first.open(&lineage).unwrap();
+    write(&*disk, 0, &[1; 512]);
+    disk.flush().unwrap();
+    write(&*disk, 512, &[2; 512]);
+    // Without the sidecar, the second write leaves only its payload.
+    let second = KillableFile::new(killed(&first.file), None, u64::MAX);
+    let disk = second.open(&lineage).unwrap();
+    for offset in [MIB, MIB + 512, 1024, MIB + 1024] {
+        write(&*disk, offset, &[3; 512]);
+    }
+    assert_eq!(recovered(&second, &lineage)[..3], [1, PARENT_BYTE, 3]);
+}
+
+/// Blocks are smaller and larger than the range of a bitmap page, and lie in two chunks.
+#[test]
+fn random_changes_of_a_child_survive_a_kill() {
+    for (sector, block) in [(512, MIB), (512, 32 * MIB), (4096, 2 * MIB), (4096, 256 * MIB)] {
+        let (len, chunk) = (usize::try_from(sector).unwrap(), u64::from(sector) << 23);
+        let (size, places) = (chunk + block / 2, [0, block / 2, block, chunk - block / 2, chunk]);
+        let parent = created(&CreateOptions { logical_sector: Some(sector), ..options(size, block) });
+        let disk = open(&parent);
+        places.iter().for_each(|place| write(&*disk, *place, &vec![PARENT_BYTE; 16 * len]));
+        disk.close().unwrap();
+        let (file, lineage) = child_with(parent, size, block, sector);
+        let mut process = KillableFile::new(file, None, u64::MAX);
+        let mut disk = process.open(&lineage).unwrap();
+        let (mut expected, mut state) = (places.map(|_| vec![PARENT_BYTE; 16 * len]), block);
+        let mut below = |limit: u8| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state.to_be_bytes()[0] % limit
+        };
+        for step in 1..=90_u8 {
+            let (place, at) = (usize::from(below(5)), usize::from(below(15)) * len);
+            let (offset, part) = (places[place] + at as u64, &mut expected[place][at..at + 2 * len]);
+            part.fill(0);
+            match below(8) {
+                0 => disk.write_zeroes(offset, part.len() as u64, true).unwrap(),
+                kind => {
+                    (part[len - 1], part[len]) = (step, if kind == 1 { 0 } else { step });
+                    write(&*disk, offset, part);
+                }
+            }
+            if below(20) == 0 {
+                disk.flush().unwrap();
+            }
+            if step % 6 == 0 {
+                let next = process.restart(u64::MAX);
+                let reopened = next.open(&lineage).unwrap();
+                for (place, bytes) in places.iter().zip(&expected) {
+                    assert!(read(&*reopened, *place, bytes.len()) == *bytes, "step {step}, at {place}");
+                }
+                if step == 60 {
+                    (process, disk) = (next, reopened);
+                }
+            }
+        }
+    }
 }
 
 #[test]

@@ -113,6 +113,10 @@ impl ParentSource for Parent {
 
 /// Creates a child of `parent`, a disk of `size` bytes.
 fn child_of(parent: Arc<dyn BlockFile>, size: u64) -> (Arc<MemoryFile>, Lineage) {
+    child_with(parent, size, MIB, 512)
+}
+
+fn child_with(parent: Arc<dyn BlockFile>, size: u64, block: u64, sector: u32) -> (Arc<MemoryFile>, Lineage) {
     let id = super::identity(&parent).unwrap();
     let options = ChildOptions {
         parent: ParentRecord {
@@ -122,8 +126,8 @@ fn child_of(parent: Arc<dyn BlockFile>, size: u64) -> (Arc<MemoryFile>, Lineage)
             modified: 0,
         },
         size,
-        block_size: Some(MIB),
-        logical_sector: 512,
+        block_size: Some(block),
+        logical_sector: sector,
         physical_sector: 4096,
     };
     let file = Arc::new(MemoryFile::default());
