@@ -61,7 +61,7 @@ impl Images {
             if !path.exists() {
                 self.create(&stem, size)?;
             }
-            if (format, cache) == (Format::Vhdx, Cache::Cold) {
+            if format == Format::Vhdx {
                 // Remove any clone left by an interrupted run.
                 self.remove_clone(&path)?;
             }

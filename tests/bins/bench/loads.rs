@@ -1,4 +1,4 @@
-//! The workloads, and the ratios to tgt that the target must reach in them.
+//! The workloads, and the ratios to a baseline that the target must reach in them.
 
 /// The state of the page cache when a measurement starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -9,22 +9,31 @@ pub(crate) enum Cache {
     Cold,
 }
 
+/// What `lunkeep-target` is compared with. Except for tgt, it serves a new differencing VHDX in every round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Baseline {
+    Tgt,
+    /// `lunkeep-target` on the clone's parent.
+    Flat,
+    /// A new qcow2 overlay behind `qemu-nbd`. The generator is then `qemu-img bench`, which speaks both protocols.
+    Overlay,
+}
+
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Load {
     pub(crate) name: &'static str,
     pub(crate) cache: Cache,
     /// Flags of `lunkeep-initiator bench`.
     pub(crate) flags: &'static str,
-    /// The minimum IOPS relative to tgt that `--required` checks, for every format.
+    /// The minimum IOPS relative to the baseline that `--required` checks, for every format.
     pub(crate) required: Option<f64>,
     /// Whether the load is also measured with `cache=none`. Either result may then meet the requirement.
     pub(crate) direct: bool,
-    /// Whether `lunkeep-target` serves a new differencing VHDX in every round, with the image as its parent.
-    pub(crate) on_clone: bool,
+    pub(crate) baseline: Baseline,
 }
 
 const fn warm(name: &'static str, flags: &'static str) -> Load {
-    Load { name, cache: Cache::Warm, flags, required: None, direct: false, on_clone: false }
+    Load { name, cache: Cache::Warm, flags, required: None, direct: false, baseline: Baseline::Tgt }
 }
 
 const fn cold(name: &'static str, flags: &'static str) -> Load {
@@ -36,12 +45,21 @@ impl Load {
         Self { required: Some(ratio), ..self }
     }
 
-    const fn on_clone(self) -> Self {
-        Self { on_clone: true, ..self }
+    const fn on_clone(self, baseline: Baseline) -> Self {
+        Self { baseline, ..self }
     }
 
     const fn also_direct(self) -> Self {
         Self { direct: true, ..self }
+    }
+
+    pub(crate) fn is_on_clone(&self) -> bool {
+        self.baseline != Baseline::Tgt
+    }
+
+    /// Whether the load measures the first write to each sector of a clone.
+    pub(crate) fn has_first_writes(&self) -> bool {
+        self.is_on_clone() && self.flag("--pattern").is_some_and(|pattern| pattern.ends_with("write"))
     }
 
     pub(crate) fn is_sequential(&self) -> bool {
@@ -61,8 +79,8 @@ pub(crate) const LOADS: &[Load] = &[
     cold("cold-randwrite-512-qd32", "--pattern randwrite --block-size 512 --queue-depth 32").requires(3.0).also_direct(),
     cold("fua-randwrite-4k-qd1", "--pattern fuawrite --block-size 4K --queue-depth 1").requires(0.95),
     cold("fua-randwrite-4k-qd32", "--pattern fuawrite --block-size 4K --queue-depth 32").requires(1.5),
-    cold("clone-fua-randwrite-4k-qd1", "--pattern fuawrite --block-size 4K --queue-depth 1").on_clone(),
-    cold("clone-fua-randwrite-4k-qd32", "--pattern fuawrite --block-size 4K --queue-depth 32").requires(0.8).on_clone(),
+    cold("clone-fua-randwrite-4k-qd1", "--pattern fuawrite --block-size 4K --queue-depth 1").on_clone(Baseline::Overlay),
+    cold("clone-fua-randwrite-4k-qd32", "--pattern fuawrite --block-size 4K --queue-depth 32").requires(1.5).on_clone(Baseline::Overlay),
     cold("cold-seqread-128k-qd8", "--pattern seqread --block-size 128K --queue-depth 8").requires(1.0),
     cold("cold-seqread-1m-qd8", "--pattern seqread --block-size 1M --queue-depth 8").requires(1.0),
     cold("cold-seqwrite-128k-qd8", "--pattern seqwrite --block-size 128K --queue-depth 8").requires(1.0),
@@ -71,6 +89,8 @@ pub(crate) const LOADS: &[Load] = &[
     warm("randread-4k-qd32", "--pattern randread --block-size 4K --queue-depth 32").requires(6.0),
     warm("randwrite-4k-qd1", "--pattern randwrite --block-size 4K --queue-depth 1").requires(1.0),
     warm("randwrite-4k-qd32", "--pattern randwrite --block-size 4K --queue-depth 32").requires(3.5),
+    warm("clone-randread-4k-qd32", "--pattern randread --block-size 4K --queue-depth 32").requires(0.95).on_clone(Baseline::Flat),
+    warm("clone-randwrite-4k-qd32", "--pattern randwrite --block-size 4K --queue-depth 32").requires(0.7).on_clone(Baseline::Flat),
     warm("mixed-4k-qd32", "--pattern mixed --block-size 4K --queue-depth 32"),
     warm("randread-4k-qd32-digests", "--pattern randread --block-size 4K --queue-depth 32 --digests"),
     warm("randread-4k-qd32-16-sessions", "--pattern randread --block-size 4K --queue-depth 32 --sessions 16"),

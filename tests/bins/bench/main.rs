@@ -7,6 +7,8 @@ mod bare;
 mod fio;
 mod images;
 mod loads;
+mod memory;
+mod qemu;
 mod report;
 mod scale;
 mod settings;
@@ -18,7 +20,7 @@ use lunkeep_tests::foreign;
 use serde_json::Value;
 
 use self::images::Images;
-use self::loads::{Cache, LOADS, Load};
+use self::loads::{Baseline, Cache, LOADS, Load};
 use self::report::Measured;
 use self::settings::{Call, HELP, Settings};
 use self::subjects::{Subject, beside};
@@ -72,6 +74,9 @@ fn installed(program: &str) -> bool {
 fn compare(settings: &Settings, images: &mut Images) -> Vec<Value> {
     let mut results = Vec::new();
     for load in settings.loads() {
+        if load.baseline == Baseline::Overlay && !(installed("qemu-img") && installed("qemu-nbd")) {
+            continue;
+        }
         let rows = report::summary(load, &rounds(settings, images, load));
         if !settings.json {
             println!("{}", report::table(&rows, results.is_empty()));

@@ -12,8 +12,9 @@ pub(crate) type Measured = (Subject, Vec<Value>);
 
 /// Builds a JSON document for each measured `Subject`, with its per-round results and their medians.
 pub(crate) fn summary(load: &Load, measured: &[Measured]) -> Vec<Value> {
-    let baseline =
-        measured.iter().find(|(subject, _)| matches!(subject.kind, Kind::Tgt)).unwrap_or(&measured[0]);
+    let is_baseline =
+        |subject: &Subject| matches!(subject.kind, Kind::Tgt | Kind::Flat(_) | Kind::Overlay(_));
+    let baseline = measured.iter().find(|(subject, _)| is_baseline(subject)).unwrap_or(&measured[0]);
     let fio = measured.iter().find(|(subject, _)| matches!(subject.kind, Kind::Fio));
     let documents = measured.iter().map(|(subject, rounds)| {
         let middle = |pointer: &str| median_of(rounds, |round| round.pointer(pointer)?.as_f64());
@@ -34,7 +35,8 @@ pub(crate) fn summary(load: &Load, measured: &[Measured]) -> Vec<Value> {
             "spread": median_of(rounds, spread),
             "rounds": rounds,
         });
-        if let (Some(required), Kind::Judged(_), Kind::Tgt) = (load.required, &subject.kind, &baseline.0.kind)
+        if let (Some(required), Kind::Judged(_), true) =
+            (load.required, &subject.kind, is_baseline(&baseline.0))
         {
             document["required"] = json!({
                 "format": subject.format.extension(),
@@ -90,9 +92,8 @@ fn row(cells: &[String]) -> String {
 pub(crate) fn table(results: &[Value], with_head: bool) -> String {
     let head = with_head.then(|| {
         format!(
-            "| load | target | IOPS | MB/s | to {} | of fio | CPU us | p50 | p90 | p99 | p99.9 | generator | spread |\n|---|---|{}",
-            text(&results[0]["baseline"]),
-            "--:|".repeat(11)
+            "| load | target | IOPS | MB/s | ratio | to | of fio | CPU us | p50 | p90 | p99 | p99.9 | generator | spread |\n|---|---|--:|--:|--:|---|{}",
+            "--:|".repeat(8)
         )
     });
     let rows = results.iter().map(|result| {
@@ -103,6 +104,7 @@ pub(crate) fn table(results: &[Value], with_head: bool) -> String {
             fixed(&result["iops"], 0),
             fixed(&result["mb_per_s"], 0),
             fixed(&result["ratio"], 2),
+            text(&result["baseline"]),
             percent(&result["share_of_fio"]),
             fixed(&result["cpu_us"], 1),
             latency("p50"),
@@ -116,7 +118,7 @@ pub(crate) fn table(results: &[Value], with_head: bool) -> String {
     head.into_iter().chain(rows).collect::<Vec<_>>().join("\n")
 }
 
-/// Formats the required and measured IOPS ratios to tgt, with one row per workload and format. If a workload
+/// Formats the required and measured IOPS ratios, with one row per workload and format. If a workload
 /// ran both with and without `cache=none`, the faster result is shown.
 pub(crate) fn requirements(results: &[Value]) -> String {
     let mut best: Vec<&Value> = Vec::new();
@@ -130,13 +132,13 @@ pub(crate) fn requirements(results: &[Value]) -> String {
             None => best.push(result),
         }
     }
-    let head =
-        "| load | target | to tgt | required | CPU us | of fio | result |\n|---|---|--:|--:|--:|--:|---|";
+    let head = "| load | target | ratio | to | required | CPU us | of fio | result |\n|---|---|--:|---|--:|--:|--:|---|";
     let rows = best.iter().map(|result| {
         row(&[
             text(&result["load"]),
             text(&result["target"]),
             fixed(&result["ratio"], 2),
+            text(&result["baseline"]),
             fixed(&result["required"]["ratio"], 2),
             fixed(&result["cpu_us"], 1),
             percent(&result["share_of_fio"]),
@@ -169,13 +171,10 @@ mod tests {
     fn table_shows_iops_relative_to_tgt_and_fio() {
         assert_eq!((median([3.0, 1.0, 2.0].into_iter()), median([4.0, 1.0].into_iter())), (2.0, 2.5));
         let text = table(&results("--only cold-randread-4k-qd32", &[400.0, 200.0, 100.0, 800.0], 9.0), true);
-        assert!(
-            text.contains("| to tgt |") && text.contains("| lunkeep raw | 800 |  | 4.00 | 50 % | 9.0 |"),
-            "{text}"
-        );
+        assert!(text.contains("| lunkeep raw | 800 |  | 4.00 | tgt | 50 % | 9.0 |"), "{text}");
         let text =
             table(&results("--only cold-randread-4k-qd32 --no-tgt --no-fio", &[400.0, 200.0], 9.0), true);
-        assert!(text.contains("| to lunkeep raw |") && text.contains("| 400 |  | 0.50 |  | 9.0 |"), "{text}");
+        assert!(text.contains("| 400 |  | 0.50 | lunkeep raw |  | 9.0 |"), "{text}");
     }
 
     #[test]
@@ -186,11 +185,12 @@ mod tests {
     }
 
     #[test]
-    fn clone_workload_skips_raw_format_for_lunkeep() {
-        let flags = "--only clone-fua-randwrite-4k-qd32 --no-fio --program old=x";
-        let results = results(flags, &[80.0, 40.0, 100.0], 9.0);
-        let names: Vec<_> = results.iter().map(|result| text(&result["target"])).collect();
-        assert_eq!(names, ["lunkeep vhdx", "old vhdx", "tgt"]);
+    fn clone_is_compared_with_an_overlay_or_its_parent() {
+        let durable =
+            results("--only clone-fua-randwrite-4k-qd32 --program old=x", &[80.0, 9.0, 40.0, 80.0], 9.0);
+        let text = requirements(&[durable, results("--only clone-randread", &[90.0, 100.0], 9.0)].concat());
+        assert!(text.contains("| lunkeep vhdx | 2.00 | qcow2 overlay | 1.50 | 9.0 |  | met |"), "{text}");
+        assert!(text.contains("| lunkeep vhdx | 0.90 | flat vhdx | 0.95 | 9.0 |  | SHORT |"), "{text}");
     }
 
     #[test]
@@ -199,9 +199,12 @@ mod tests {
         let text = requirements(&results("--only 512 --no-fio --variant x=--no-control", &iops, 9.0));
         let [_, _, raw, vhdx] = text.lines().collect::<Vec<_>>()[..] else { panic!("{text}") };
         assert!(
-            raw.contains("| lunkeep cache=none raw | 4.00 | 3.00 |") && raw.ends_with("| met |"),
+            raw.contains("| lunkeep cache=none raw | 4.00 | tgt | 3.00 |") && raw.ends_with("| met |"),
             "{text}"
         );
-        assert!(vhdx.contains("| lunkeep vhdx | 2.00 | 3.00 |") && vhdx.ends_with("| SHORT |"), "{text}");
+        assert!(
+            vhdx.contains("| lunkeep vhdx | 2.00 | tgt | 3.00 |") && vhdx.ends_with("| SHORT |"),
+            "{text}"
+        );
     }
 }

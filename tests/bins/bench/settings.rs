@@ -14,11 +14,12 @@ Usage: tests/bench [--required | --quick] [--only TEXT]... [OPTION]...
        tests/bench --scale [--time SECONDS] [--size MIB] [--dir DIR] [--json]
 
 Compares lunkeep-target, on a raw file and on a dynamic VHDX, with tgt and with the disk (fio) under the loads of
-lunkeep-initiator bench. In the clone loads it serves a new differencing VHDX in every round, and tgt the raw file.
+lunkeep-initiator bench. In the clone loads it serves a new differencing VHDX in every round. That is compared with
+a flat VHDX or, for FUA writes from qemu-img bench, with a qcow2 overlay behind qemu-nbd.
 docs/reference/performance.md describes the method.
 
 Loads:
-  --required         the loads that have a required ratio to tgt; ends with a table of required and measured ratios.
+  --required         the loads that have a required ratio; ends with a table of required and measured ratios.
                      Implies --previous
   --quick            three warm loads, 2 rounds of 1 second
   --only TEXT        only loads whose name contains TEXT, or is NAME for =NAME; may be repeated
@@ -50,8 +51,8 @@ Subjects:
   --profile release|dist  the Cargo profile of all builds (dist, as in packages); release builds sooner
   --json             print JSON, with every round
 
-Columns: IOPS, MB/s, the ratio of IOPS to tgt and their share of fio's (medians over the rounds), microseconds of the
-subject's CPU time per command, latency percentiles in microseconds, the generator's share of one CPU (near 1.00 it
+Columns: IOPS, MB/s, the ratio of IOPS to the baseline, their share of fio's (medians over the rounds), microseconds of
+the subject's CPU time per command, latency percentiles in microseconds, the generator's share of one CPU (near 1.00 it
 was the limit), and the IOPS of the fastest session over those of the slowest. The subject `bare` of simple warm loads
 is two threads that exchange the same bytes over TCP and read or write the file, without a protocol.
 Exit code: 0 measured (whatever the ratios), 2 a wrong call, otherwise a failure.";
@@ -236,8 +237,8 @@ mod tests {
         let count = |words: &[&str]| call(words).unwrap().loads().len();
         assert_eq!(count(&[]), LOADS.len());
         assert_eq!(count(&["--quick"]), QUICK.len());
-        assert_eq!(count(&["--required"]), 17);
-        assert_eq!(count(&["--required", "--only", "randread"]), 3);
+        assert_eq!(count(&["--required"]), 19);
+        assert_eq!(count(&["--required", "--only", "randread"]), 4);
         assert_eq!(count(&["--only", "=randread-4k-qd32"]), 1);
     }
 

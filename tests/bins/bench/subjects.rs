@@ -10,9 +10,9 @@ use lunkeep_tests::tgt::Tgt;
 use serde_json::Value;
 
 use crate::images::{self, Format, Images};
-use crate::loads::{Cache, Load};
+use crate::loads::{Baseline, Cache, Load};
 use crate::settings::Settings;
-use crate::{bare, fio};
+use crate::{bare, fio, memory, qemu};
 
 /// iSCSI parameters for tgt, which by default splits all data into PDUs of 8 KiB.
 const TGT_TUNING: &[(&str, &str)] = &[
@@ -29,6 +29,9 @@ const SESSIONS_PER_SECOND: f64 = 400.0;
 /// Assumed upper bound on sequential throughput in MiB/s. It limits a cold run so that it does not wrap
 /// around its image.
 const SEQUENTIAL_RATE_MAX: f64 = 5120.0;
+
+/// Assumed rate of unflushed first writes in MiB/s. It limits a run to about half of the clone's sectors.
+const FIRST_WRITE_RATE: f64 = 1024.0;
 
 /// Extra time allowed for a run's setup and teardown.
 const SLACK: Duration = Duration::from_secs(60);
@@ -56,6 +59,10 @@ pub(crate) enum Kind {
     Judged(Build),
     /// An additional build or configuration of `lunkeep-target`, given by `--program` or `--variant`.
     Other(Build),
+    /// `lunkeep-target` on the parent of a clone.
+    Flat(Build),
+    /// A qcow2 overlay with these options, behind `qemu-nbd`.
+    Overlay(&'static str),
     Tgt,
     /// An already running target, given by `--target`.
     Running {
@@ -81,7 +88,7 @@ pub(crate) fn of(settings: &Settings, load: &Load) -> Vec<Subject> {
         disk_options: disk_options.map(str::to_owned),
         serve_flags: Vec::new(),
     };
-    let formats = if load.on_clone { &[Format::Vhdx] } else { &settings.formats[..] };
+    let formats = if load.is_on_clone() { &[Format::Vhdx] } else { &settings.formats[..] };
     let mut subjects = Vec::new();
     let mut each_format = |build: &Build, kind: fn(Build) -> Kind| {
         subjects.extend(formats.iter().map(|&format| Subject {
@@ -95,7 +102,17 @@ pub(crate) fn of(settings: &Settings, load: &Load) -> Vec<Subject> {
         each_format(&ours("lunkeep cache=none", Some("cache=none")), Kind::Judged);
     }
     settings.builds.iter().for_each(|build| each_format(build, Kind::Other));
+    if load.baseline == Baseline::Flat {
+        let kind = Kind::Flat(ours("lunkeep", None));
+        subjects.push(Subject { name: "flat vhdx".into(), format: Format::Vhdx, kind });
+        return subjects;
+    }
     let mut add = |name: &str, kind| subjects.push(Subject { name: name.into(), format: Format::Raw, kind });
+    if load.baseline == Baseline::Overlay {
+        add("qcow2 overlay", Kind::Overlay("extended_l2=off"));
+        add("qcow2 extended_l2", Kind::Overlay("extended_l2=on"));
+        return subjects;
+    }
     if settings.tgt {
         add("tgt", Kind::Tgt);
     }
@@ -129,7 +146,12 @@ impl Build {
 
     fn measure(&self, settings: &Settings, load: &Load, image: &Path) -> Value {
         let mut target = Target::start(self.serve(settings, image));
-        let result = generate(settings, load, &target.url(0), Some(target.daemon().id()));
+        let result = match load.baseline {
+            Baseline::Overlay => qemu::generate(settings, load, &target.url(0)),
+            Baseline::Tgt | Baseline::Flat => {
+                generate(settings, load, &target.url(0), Some(target.daemon().id()))
+            }
+        };
         // Sync first: writing back gigabytes of dirty pages could exceed the stop timeout.
         images::sync(image).expect("the image can be synced");
         target.stop();
@@ -164,10 +186,13 @@ impl Subject {
     ) -> Result<Value, String> {
         let image = images.prepare(self.format, load.cache, settings.size(load.cache));
         let result = match &self.kind {
-            Kind::Judged(build) | Kind::Other(build) if load.on_clone => {
+            Kind::Judged(build) | Kind::Other(build) if load.is_on_clone() => {
                 images.with_clone(&image, |clone| build.measure(settings, load, clone))
             }
-            Kind::Judged(build) | Kind::Other(build) => build.measure(settings, load, &image),
+            Kind::Judged(build) | Kind::Other(build) | Kind::Flat(build) => {
+                build.measure(settings, load, &image)
+            }
+            Kind::Overlay(options) => qemu::measure_overlay(settings, load, &image, options),
             Kind::Tgt => {
                 let tgt = Tgt::serve(&settings.dir, &image);
                 tgt.allow_digests();
@@ -203,6 +228,11 @@ fn limit(seconds: f64) -> Duration {
 fn generate(settings: &Settings, load: &Load, url: &str, pid: Option<u32>) -> Value {
     let (seconds, warmup) = match load.cache {
         Cache::Cold => (cold_time(settings, load), 0.0),
+        Cache::Warm if load.has_first_writes() => {
+            let size = settings.size(Cache::Warm);
+            memory::prefault(&settings.dir, size).expect("room for a temporary file");
+            (settings.time.min(size as f64 / FIRST_WRITE_RATE).max(0.1), 0.0)
+        }
         Cache::Warm => {
             let sessions = load.flag("--sessions").map_or(1.0, |text| text.parse().expect("a number"));
             let seconds = settings.time.max(sessions / SESSIONS_PER_SECOND);
