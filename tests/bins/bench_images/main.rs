@@ -10,6 +10,8 @@
 
 mod costs;
 mod loads;
+#[path = "../bench/memory.rs"]
+mod memory;
 mod run;
 mod table;
 

@@ -13,9 +13,9 @@ use lunkeep_target::image::{Access, Disk, Environment, Format};
 use lunkeep_tests::foreign;
 use rustix::fs::{Advice, fadvise};
 
-use super::Options;
 use super::costs::{self, Costs};
 use super::loads::{KINDS, Kind, Load, MIB, PROGRAMS, Program};
+use super::{Options, memory};
 
 /// One run of a load.
 #[derive(Clone, Copy, Debug)]
@@ -66,6 +66,11 @@ pub(crate) fn rounds(load: &'static Load, options: &Options) -> Result<LoadResul
                 make(&image, load, kind)?;
             }
             settle(&image, load)?;
+            if !load.full {
+                let written = (count * load.request).div_ceil(MIB);
+                memory::prefault(&options.dir, written)
+                    .map_err(|e| format!("{}: {e}", options.dir.display()))?;
+            }
             match timed(&image, kind, load, count, program) {
                 Ok(run) => series[kind_index][program as usize].runs[round] = Some(run),
                 Err(e) => eprintln!("{} {} {program:?} failed: {e}", kind.format.name(), load.name),
