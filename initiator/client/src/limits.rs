@@ -41,6 +41,14 @@ pub const REDIRECTS_MAX: u32 = 4;
 /// management prompt.
 pub const OUTPUT_LEN_MAX: usize = 1024 * 1024;
 
+/// How long a session polls for the response to its only command before it sleeps. A local target answers from
+/// its cache within 15 to 30 microseconds.
+pub(crate) const BUSY_POLL_TIME: Duration = Duration::from_micros(50);
+
+/// Commands between two polls while responses take longer than [`BUSY_POLL_TIME`], so that polling wastes 50 ns
+/// per command.
+pub(crate) const BUSY_POLL_SKIPS_MAX: u32 = 1024;
+
 /// Numbered initiator ports (path slots) per state directory, and so concurrent sessions per initiator name.
 /// Each claimed LUN needs a port. Each port in use takes a socket and a lock file, and a process is typically
 /// limited to 1024 descriptors.

@@ -7,7 +7,7 @@
 //! The generator must be cheaper than the target that it measures. Sessions are therefore driven inline
 //! ([`Direct`](crate::iscsi::engine::Direct)), all responses from one receive are processed before the next
 //! commands go out in one write, and the clock is read once per batch. The report includes the generator's
-//! own CPU time, which shows when it was the bottleneck.
+//! own CPU time, which shows when it was the bottleneck. At queue depth 1 that includes busy polling.
 //!
 //! The data that is read is not verified.
 

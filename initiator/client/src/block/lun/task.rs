@@ -26,7 +26,7 @@ use super::wire::{self, Found, Opened, Owner, UnitProbe, UnitSense, Wanted, Wire
 use super::{Envelope, Lun, Message, UnitId};
 use crate::block::delivery::{Ended, Reconnect, RequestId};
 use crate::iscsi::commands::{Completion, Operation as _, SynchronizeCache};
-use crate::iscsi::engine::{Alarm, Dialed, Error, Initiator, LostCause, yield_to_ready};
+use crate::iscsi::engine::{Alarm, Dialed, Error, Initiator, LostCause, yield_to_callers};
 use crate::iscsi::session::{Event as SessionEvent, SessionError, TaskFailure, Ticket};
 use crate::limits::{COMMANDS_MAX, RELOGIN_LIMIT_MIN, UNIT_ATTENTIONS_MAX};
 
@@ -164,8 +164,9 @@ impl Task {
                     self.take_events(now);
                     // Yield, so that callers whose requests completed can submit more before the next
                     // iteration.
-                    if self.deliver() {
-                        yield_to_ready().await;
+                    let completed = self.deliver();
+                    if completed > 0 {
+                        yield_to_callers(completed).await;
                         now = wire::now();
                     }
                 }
@@ -360,13 +361,9 @@ impl Task {
     }
 
     /// For each LUN with pending work, emits its events and replies to its completed requests. Returns
-    /// whether any request completed.
-    fn deliver(&mut self) -> bool {
-        let mut any_completed = false;
-        for id in &self.touched {
-            any_completed |= self.units.get_mut(id).is_some_and(Unit::deliver);
-        }
-        any_completed
+    /// their number.
+    fn deliver(&mut self) -> usize {
+        self.touched.iter().map(|id| self.units.get_mut(id).map_or(0, Unit::deliver)).sum()
     }
 
     fn touch_all(&mut self) {

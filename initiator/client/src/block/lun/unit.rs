@@ -298,8 +298,8 @@ impl Unit {
         self.announce(Event::Flushed);
     }
 
-    /// Delivers pending events and results. Returns whether any request completed.
-    pub(super) fn deliver(&mut self) -> bool {
+    /// Delivers pending events and results. Returns the number of results.
+    pub(super) fn deliver(&mut self) -> usize {
         // Publish events before results, so that a caller whose request has completed can already see every
         // earlier event, especially a device restart.
         while let Some(event) = self.core.poll_event() {
@@ -307,11 +307,11 @@ impl Unit {
             self.announce(event);
         }
         self.shared.replay_transitions.store(self.core.replay_transitions(), Ordering::SeqCst);
-        let mut answered = false;
+        let mut answered = 0;
         while let Some((id, result)) = self.core.poll_answer() {
             if let Some(reply) = self.replies.remove(&id) {
                 send(reply, result);
-                answered = true;
+                answered += 1;
             }
         }
         if !self.draining.is_empty() && self.core.is_drained() {

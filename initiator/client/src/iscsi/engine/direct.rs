@@ -9,7 +9,7 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use lunkeep_common::name::Cid;
 use lunkeep_common::pdu::task_management::TaskManagementFunction;
@@ -18,9 +18,11 @@ use lunkeep_common::text::TargetAddress;
 use tokio::time::Instant;
 
 use super::alarm::Alarm;
+use super::busy_poll::BusyPoll;
 use super::error::{Error, LostCause};
 use super::joiner::Joiner;
 use super::login::LoggedIn;
+use super::pending::is_single_threaded;
 use super::wire::{Received, Receiver, Sender};
 use crate::iscsi::commands::Request;
 use crate::iscsi::session::{Event, FullFeature, Ticket};
@@ -34,6 +36,7 @@ pub struct Direct {
     links: Vec<Link>,
     joiner: Joiner,
     alarm: Alarm,
+    busy_poll: BusyPoll,
 }
 
 /// A connection.
@@ -62,7 +65,8 @@ impl std::fmt::Debug for Direct {
 impl Direct {
     pub(super) fn new(first: LoggedIn, machine: FullFeature, joiner: Joiner) -> Self {
         let LoggedIn { portal, cid, receiver, sender, .. } = first;
-        Self { portal, machine, links: vec![Link { cid, receiver, sender }], joiner, alarm: Alarm::default() }
+        let links = vec![Link { cid, receiver, sender }];
+        Self { portal, machine, links, joiner, alarm: Alarm::default(), busy_poll: BusyPoll::default() }
     }
 
     /// The session's portal, after redirections.
@@ -168,6 +172,10 @@ impl Direct {
     pub(super) async fn step(&mut self, until: Option<std::time::Instant>) -> Result<(), LostCause> {
         self.joiner.start_due_login(&self.machine, self.links.len(), now)?;
         self.fill()?;
+        let sends = self.links.iter().any(|link| link.sender.len() > 0);
+        let polls =
+            sends && self.machine.task_count() == 1 && is_single_threaded() && self.busy_poll.is_due();
+        let busy_poll = polls.then_some(&mut self.busy_poll);
         // Choose receive buffers as late as possible. By now the caller may have dropped the data of its last
         // read, so that buffer can be reused while it is still in the CPU cache.
         for link in &mut self.links {
@@ -178,7 +186,7 @@ impl Direct {
         self.alarm.set(times.into_iter().flatten().min());
         let wakeup = tokio::select! {
             biased;
-            (at, moved) = moved(&mut self.links) => Wakeup::Moved(at, moved),
+            (at, moved) = moved(&mut self.links, busy_poll) => Wakeup::Moved(at, moved),
             (cid, joined) = self.joiner.joined() => Wakeup::Joined(cid, joined),
             () = self.alarm.fired() => Wakeup::Time,
         };
@@ -269,25 +277,37 @@ impl Direct {
 }
 
 /// Waits until a connection has received data, or has freed space in a full send queue. Cancel-safe.
-async fn moved(links: &mut [Link]) -> (usize, Result<(), LostCause>) {
-    poll_fn(|context| {
-        for (at, link) in links.iter_mut().enumerate() {
-            while link.sender.len() > 0 {
-                let more = link.sender.len() >= OUTPUT_LEN_MAX;
-                match pin!(link.sender.write()).poll(context) {
-                    // No further PDUs are waiting to be encoded, so there is no need to wake the caller.
-                    Poll::Ready(Ok(())) if !more => {}
-                    Poll::Ready(written) => return Poll::Ready((at, written)),
-                    Poll::Pending => break,
-                }
-            }
-            if let Poll::Ready(filled) = pin!(link.receiver.fill()).poll(context) {
-                return Poll::Ready((at, filled));
+async fn moved(links: &mut [Link], busy_poll: Option<&mut BusyPoll>) -> (usize, Result<(), LostCause>) {
+    if let Some(busy_poll) = busy_poll {
+        if let Poll::Ready(moved) = poll_fn(|context| Poll::Ready(poll_links(links, context))).await {
+            return moved;
+        }
+        let attempt =
+            || links.iter_mut().enumerate().find_map(|(at, link)| Some((at, link.receiver.try_fill()?)));
+        if let Some(moved) = busy_poll.run(attempt).await {
+            return moved;
+        }
+    }
+    poll_fn(|context| poll_links(links, context)).await
+}
+
+/// Sends what the sockets accept, and receives from the first that has data.
+fn poll_links(links: &mut [Link], context: &mut Context<'_>) -> Poll<(usize, Result<(), LostCause>)> {
+    for (at, link) in links.iter_mut().enumerate() {
+        while link.sender.len() > 0 {
+            let more = link.sender.len() >= OUTPUT_LEN_MAX;
+            match pin!(link.sender.write()).poll(context) {
+                // No further PDUs are waiting to be encoded, so there is no need to wake the caller.
+                Poll::Ready(Ok(())) if !more => {}
+                Poll::Ready(written) => return Poll::Ready((at, written)),
+                Poll::Pending => break,
             }
         }
-        Poll::Pending
-    })
-    .await
+        if let Poll::Ready(filled) = pin!(link.receiver.fill()).poll(context) {
+            return Poll::Ready((at, filled));
+        }
+    }
+    Poll::Pending
 }
 
 /// The current time on tokio's clock, which all timers of the engine use.

@@ -9,7 +9,7 @@ use tracing::{debug, info};
 
 use super::direct::{Direct, now};
 use super::error::{Error, LostCause};
-use super::pending::{close_and_drain, yield_to_ready};
+use super::pending::{close_and_drain, yield_to_callers};
 use crate::iscsi::commands::{Completion, Request};
 use crate::iscsi::session::{
     Event, FullFeature, SessionError, SubmitError, TaskFailure, TextFailure, Ticket,
@@ -65,17 +65,15 @@ impl Driver {
     async fn drive(&mut self, waiting: &mut FxHashMap<Ticket, Waiting>) -> Result<(), LostCause> {
         let mut handles = true;
         loop {
-            let mut answered = false;
+            let mut answered = 0;
             while let Some(event) = self.direct.poll_event() {
                 if event == Event::LoggedOut {
                     return Ok(());
                 }
                 answer(waiting, event, self.direct.portal());
-                answered = true;
+                answered += 1;
             }
-            if answered {
-                yield_to_ready().await;
-            }
+            yield_to_callers(answered).await;
             // Drain the channel first, so that its commands are sent in one batch.
             for _ in 0..self.messages.len() {
                 if self.direct.machine().has_room()

@@ -18,6 +18,7 @@
 //! commands fail with [`Error::Lost`], and may or may not have executed.
 
 mod alarm;
+mod busy_poll;
 mod config;
 mod dial;
 mod direct;
@@ -46,4 +47,4 @@ pub use direct::Direct;
 pub use error::{Error, LostCause};
 pub use handle::{LunHandle, Session, SessionInfo};
 pub use initiator::{Dialed, Initiator};
-pub(crate) use pending::{Pending, close_and_drain, yield_to_ready};
+pub(crate) use pending::{Pending, close_and_drain, yield_to_callers};

@@ -4,6 +4,7 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{mpsc, oneshot};
 
 /// Closes and drains the channel of a task that is exiting. Dropping the receiver is not enough: a message
@@ -13,9 +14,21 @@ pub(crate) async fn close_and_drain<T>(asked: &mut mpsc::Receiver<T>) {
     while asked.recv().await.is_some() {}
 }
 
-/// Yields to the ready tasks. A caller that has just received a result usually submits its next request
-/// immediately. Letting it run first saves this task from going to sleep only to be woken again.
-pub(crate) async fn yield_to_ready() {
+/// Whether the runtime has only one thread. Otherwise a task that yields may wake an idle thread, which costs
+/// more than a whole command.
+pub(super) fn is_single_threaded() -> bool {
+    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread)
+}
+
+/// Yields to the callers whose requests have just completed. They usually submit their next requests
+/// immediately, and those are then sent in one batch. A single caller is not worth waking a thread.
+pub(crate) async fn yield_to_callers(completed: usize) {
+    if completed > 1 || completed == 1 && is_single_threaded() {
+        yield_to_ready().await;
+    }
+}
+
+async fn yield_to_ready() {
     let mut passed = false;
     poll_fn(|context| {
         if std::mem::replace(&mut passed, true) {
@@ -76,8 +89,15 @@ mod tests {
         tokio::task::yield_now().await;
         reply.send(()).unwrap();
         assert!(asked.try_recv().is_err(), "the control");
-        yield_to_ready().await;
+        yield_to_callers(1).await;
         asked.try_recv().unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn only_a_batch_is_worth_a_yield_among_threads() {
+        let mut context = Context::from_waker(std::task::Waker::noop());
+        let yields = |completed| std::pin::pin!(yield_to_callers(completed)).poll(&mut context).is_pending();
+        assert_eq!([0, 1, 2].map(yields), [false, false, true]);
     }
 
     #[tokio::test]

@@ -2,11 +2,14 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use lunkeep_common::pdu::{
     Bhs, DataIn, Digests, FrameError, FrameLimits, Framer, Header, Pdu, TargetPdu, WirePdu,
 };
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
 use smallvec::SmallVec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -96,6 +99,23 @@ impl Receiver {
         }
     }
 
+    /// Like [`Receiver::fill`], but returns `None` if no bytes have arrived. It asks the socket itself, since
+    /// the runtime learns of new bytes only when it polls for events.
+    pub(super) fn try_fill(&mut self) -> Option<Result<(), LostCause>> {
+        let mut room = self.framer.room();
+        let mut bytes = [MaybeUninit::uninit(); PLACED_LEN_MIN];
+        let most = room.remaining_mut().min(bytes.len());
+        match recv(self.half.as_ref(), &mut bytes[..most], RecvFlags::DONTWAIT) {
+            Ok((_, 0)) => Some(Err(SessionError::Closed.into())),
+            Ok(((received, _), _)) => {
+                room.put_slice(received);
+                Some(Ok(()))
+            }
+            Err(Errno::AGAIN | Errno::INTR) => None,
+            Err(error) => Some(Err(io::Error::from(error).into())),
+        }
+    }
+
     /// Waits for a PDU during the login, which uses no digests.
     pub(super) async fn receive(&mut self) -> Result<TargetPdu, LostCause> {
         loop {
@@ -160,5 +180,60 @@ impl Sender {
             self.write().await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::{Ipv4Addr, TcpListener};
+    use std::time::Duration;
+
+    use lunkeep_common::pdu::BHS_LEN;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(60);
+
+    async fn connect() -> (Receiver, Sender, std::net::TcpStream) {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let (receiver, sender) = split(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        (receiver, sender, listener.accept().unwrap().0)
+    }
+
+    /// Never lets the runtime poll for events.
+    fn spin(receiver: &mut Receiver) -> Result<(), LostCause> {
+        let until = std::time::Instant::now() + LIMIT;
+        (0..)
+            .take_while(|_| std::time::Instant::now() < until)
+            .find_map(|_: u64| receiver.try_fill())
+            .unwrap()
+    }
+
+    #[tokio::test]
+    async fn waiting_receives_the_rest_of_a_pdu_that_polling_began() {
+        let (mut receiver, _sender, mut peer) = connect().await;
+        assert!(receiver.try_fill().is_none());
+        // A NOP-In with 8 KiB of data.
+        let mut pdu = vec![0; BHS_LEN];
+        (pdu[0], pdu[1], pdu[6]) = (0x20, 0x80, 0x20);
+        pdu.extend((0..=250).cycle().take(8192));
+        peer.write_all(&pdu).unwrap();
+        spin(&mut receiver).unwrap();
+        assert!(receiver.take().unwrap().is_none());
+        assert_eq!(timeout(LIMIT, receiver.receive()).await.unwrap().unwrap().data, pdu[BHS_LEN..]);
+    }
+
+    #[tokio::test]
+    async fn polling_reports_the_end_of_a_connection_as_waiting_does() {
+        for linger in [None, Some(Duration::ZERO)] {
+            let ((mut polls, _one, first), (mut waits, _other, second)) = (connect().await, connect().await);
+            for peer in [first, second] {
+                socket2::SockRef::from(&peer).set_linger(linger).unwrap();
+            }
+            let (polled, waited) = (spin(&mut polls).unwrap_err(), waits.fill().await.unwrap_err());
+            assert_eq!(polled.to_string(), waited.to_string());
+        }
     }
 }

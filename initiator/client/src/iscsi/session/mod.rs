@@ -274,6 +274,11 @@ impl FullFeature {
         self.tasks.len() < TASKS_MAX
     }
 
+    /// Number of queued and in-flight commands.
+    pub(crate) fn task_count(&self) -> usize {
+        self.tasks.len()
+    }
+
     /// Number of open connections.
     #[must_use]
     pub fn connection_count(&self) -> usize {
