@@ -11,8 +11,11 @@ pub const LOCK_HOLDERS_NAMED_MAX: usize = 4;
 pub const STATE_FILE_LEN_MAX: u64 = 2 << 20;
 
 /// Concurrent backend requests per LUN, and thus the most pool threads for its I/O. A fence waits for at most
-/// this many writes.
+/// this many writes or batches.
 pub const UNIT_OPERATIONS_MAX: usize = 64;
+
+/// Commands in one batch. Their data fits into one reused buffer, and their responses into one send.
+pub(crate) const BATCH_COMMANDS_MAX: usize = 32;
 
 /// How long an administrative command waits for storage that it only reads. Enough for a disk to spin up.
 pub(crate) const OTHER_STORAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);

@@ -121,6 +121,10 @@ impl Pool {
         limit.saturating_sub(on_storage.unwrap_or(held) + bytes + headroom)
     }
 
+    fn admits(&self, owner: Owner, bytes: u64, threshold: u64) -> bool {
+        self.used <= threshold && self.has_share(owner, bytes, threshold)
+    }
+
     /// Whether the LUN and storage device in `owner` are within their fair share of the pool. The pool's
     /// usage plus a penalty must not exceed `threshold`. The penalty is half the LUN's usage or a quarter of
     /// the device's usage, whichever is larger, summed over all sessions. A LUN thus gets at most half of the
@@ -178,7 +182,7 @@ impl Usage {
     /// Charges `bytes` to this session if the memory is available now. Returns false otherwise.
     fn take(&mut self, pools: &mut [Pool; 2], class: Class, bytes: u64) -> bool {
         let pool = &pools[class.0.pool()];
-        let fits = |threshold| pool.used <= threshold && pool.has_share(class.1, bytes, threshold);
+        let fits = |threshold| pool.admits(class.1, bytes, threshold);
         let is_available = self.threshold(pools, class, bytes).is_some_and(fits);
         if is_available {
             self.add(pools, class, bytes);
@@ -336,6 +340,22 @@ impl Account {
         taken.then(|| Lease { account: self.clone(), class, bytes, ticket: None })
     }
 
+    /// Leases memory for several reads at once, if it is available now. They get none of the exemptions of a
+    /// LUN's first request, and do not overtake the session's waiting requests.
+    pub fn try_take_reads(self: &Arc<Self>, owner: Owner, bytes: u64) -> Option<Lease> {
+        let class = (Kind::Read, owner);
+        let state = &mut *self.budget.lock();
+        let (usage, pool) = (state.accounts.get_mut(&self.id)?, &state.pools[Kind::Read.pool()]);
+        if usage.waiters > 0 || usage.reads + bytes > usage.reads_max {
+            return None;
+        }
+        if !pool.admits(owner, bytes, pool.threshold(usage.held[Kind::Read.pool()], None, bytes)) {
+            return None;
+        }
+        usage.add(&mut state.pools, class, bytes);
+        Some(Lease { account: self.clone(), class, bytes, ticket: None })
+    }
+
     /// Leases memory for read data or solicited write data. If none is available yet, wait for it with
     /// [`Lease::poll_granted`]. Leases of one class are granted in order.
     pub fn take(self: &Arc<Self>, class: Class, bytes: u64) -> Lease {
@@ -377,6 +397,14 @@ impl Lease {
     /// Whether the lease is already known to be granted. Does not consult the budget.
     pub const fn is_granted(&self) -> bool {
         self.ticket.is_none()
+    }
+
+    /// Moves up to `bytes` of a granted lease into a lease of their own.
+    #[must_use]
+    pub fn split_off(&mut self, bytes: u64) -> Self {
+        let bytes = if self.is_granted() { bytes.min(self.bytes) } else { 0 };
+        self.bytes -= bytes;
+        Self { account: self.account.clone(), class: self.class, bytes, ticket: None }
     }
 
     /// Returns `Ready` once the memory is granted. The waker is called by whichever thread frees memory,

@@ -4,6 +4,7 @@
 mod admission;
 mod atomic;
 mod backends;
+mod batches;
 mod connections;
 mod copy;
 mod endings;

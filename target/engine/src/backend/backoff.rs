@@ -17,6 +17,10 @@ impl Skips {
         self.0.store(count, Ordering::Relaxed);
     }
 
+    pub(super) fn any(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > 0
+    }
+
     /// Whether to skip this attempt.
     pub(super) fn take(&self) -> bool {
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |skips| skips.checked_sub(1)).is_ok()
@@ -33,6 +37,10 @@ pub(super) struct Backoff {
 impl Backoff {
     pub(super) fn new(limit: Duration) -> Self {
         Self { limit, skips: Skips::default() }
+    }
+
+    pub(super) fn is_skipping(&self) -> bool {
+        self.skips.any()
     }
 
     /// Runs `call`, or returns `None` if a recent call exceeded the time limit.

@@ -16,6 +16,7 @@ use lunkeep_common::compare::first_difference;
 
 use super::buffer::Buffer;
 use super::interface::Backend;
+use super::job::cached::CachedIo;
 use super::job::{Job, Op, Queues, write};
 use super::nbd::NbdBackend;
 use super::pool::Pool;
@@ -132,6 +133,13 @@ impl Backend for DiskBackend {
         let len = data.iter().map(Bytes::len).sum();
         Job::submit(self.disk.clone(), self.queues.clone(), offset, len, Op::Write { data, fua, done });
         request
+    }
+
+    fn cached_io(&self) -> Option<CachedIo> {
+        if self.has_volatile_cache || self.swappable().and_then(|disk| disk.with_nbd(|_| ())).is_some() {
+            return None;
+        }
+        CachedIo::new(&self.disk, &self.queues)
     }
 
     fn emulates_fua(&self) -> bool {

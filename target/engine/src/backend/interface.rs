@@ -6,6 +6,7 @@ use std::num::NonZeroU128;
 use bytes::Bytes;
 
 use super::buffer::Buffer;
+use super::job::cached::CachedIo;
 use super::request::Request;
 use crate::image::{BlockStatus, Geometry};
 
@@ -31,6 +32,12 @@ pub trait Backend: Send + Sync + Debug {
     /// Writes the parts of `data` one after another. With `fua` they are on stable storage at completion,
     /// otherwise after the next flush.
     fn write(&self, offset: u64, data: Vec<Bytes>, fua: bool) -> Request<()>;
+
+    /// Access for batches of short reads and writes, if the backend uses the host's page cache.
+    #[doc(hidden)]
+    fn cached_io(&self) -> Option<CachedIo> {
+        None
+    }
 
     /// Whether the backend implements `fua` as a plain write followed by a flush. If so, the server issues
     /// the flush itself, so that the blocks are not locked during the flush.

@@ -1,5 +1,7 @@
 //! Reads and writes of a [`Disk`], and the choice of the thread that performs them.
 
+pub(crate) mod cached;
+
 use std::io::IoSlice;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
@@ -56,6 +58,15 @@ impl Queues {
             cached_writes: Backoff::new(CACHED_WRITE_TIME),
             lone_transfers: Backoff::new(reactor::TICK),
         })
+    }
+
+    /// Fills `data` from the page cache, or returns false. The queued read that follows reports any error.
+    fn read_cached(&self, disk: &dyn Disk, data: &mut [u8], offset: u64) -> bool {
+        let is_hit = matches!(disk.read_cached_at(data, offset), Ok(true));
+        if !is_hit {
+            self.cached_reads.set(SKIPS_AFTER_MISS);
+        }
+        is_hit
     }
 }
 
@@ -122,12 +133,7 @@ impl Job {
             Op::Read { .. } if self.queues.cached_reads.take() => None,
             Op::Read { .. } => {
                 let mut data = Buffer::new(self.len);
-                // Errors are ignored here: the queued read that follows reports them.
-                if matches!(self.disk.read_cached_at(&mut data, self.offset), Ok(true)) {
-                    return Some(Ok(Some(data)));
-                }
-                self.queues.cached_reads.set(SKIPS_AFTER_MISS);
-                None
+                self.queues.read_cached(&*self.disk, &mut data, self.offset).then_some(Ok(Some(data)))
             }
             Op::Write { .. } if self.len > CACHED_WRITE_MAX => None,
             Op::Write { .. } => self.queues.cached_writes.attempt(|| self.transfer()),

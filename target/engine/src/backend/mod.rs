@@ -42,6 +42,7 @@ pub use buffer::Buffer;
 pub(crate) use buffer::allocated_len;
 pub use disk::IoEngine;
 pub use interface::Backend;
+pub(crate) use job::cached;
 #[doc(hidden)]
 pub use merging::MergingDisk;
 pub use request::{BackendError, Completer, Request};

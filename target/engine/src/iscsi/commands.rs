@@ -17,6 +17,7 @@ use crate::device::{
     NexusId, Resumed, Step, TaskId, absent,
 };
 use crate::lun::context::now_ms;
+use crate::lun::error::RequestError;
 use crate::lun::unit::{Transport, Unit, Waits};
 use crate::lun::{copy, erase, request, reservations};
 use crate::session::{ScsiRequest, TaskHandle};
@@ -49,35 +50,55 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
         let cache_id = unit.config.disk.cache_id();
         unit.lock().set_cache_id(cache_id);
     }
-    // Pass immediate data straight to the device if the command needs all of it. Do not do so for a
-    // reservation command: another task could complete that command before the session has recorded the
-    // transfer length, and the response would have a wrong residual count.
-    let at_once = !device::decides_access(&request.cdb);
-    let (data, took) = (Cell::new(request.data.take()), Cell::new(None));
-    let begin =
-        |unit: &mut LogicalUnit| match (unit.begin(command(session, &request, &seen.inventory)), data.take())
-        {
-            (Step::DataOut(wanted), Some(all)) if at_once && wanted >= request.expected_out.into() => {
-                took.set(Some(wanted));
-                unit.data_out(task, all)
-            }
-            (step, all) => {
-                data.set(all);
-                step
-            }
-        };
+    let (lent, took) = (Cell::new(request.data.take()), Cell::new(None));
+    let begin = |unit: &mut LogicalUnit| {
+        let mut data = lent.take();
+        let (step, wanted) = first_step(unit, command(session, &request, &seen.inventory), &mut data);
+        lent.set(data);
+        took.set(wanted);
+        step
+    };
     unit.step(task, begin, |step, waits| {
-        if let Some(wanted) = took.get() {
-            session.counters.received(request.expected_out as usize);
-            session.lock().took_data(request.task, wanted);
-        } else if let Some(data) = data.take() {
-            session.lock().keep_data(request.task, data);
-        }
+        settle_data(session, &request, took.get(), lent.take());
         match step {
             Step::Done(answer) if reads_record => unit.complete_confirmed(session.nexus, task, answer),
             step => take_step(session, unit, task, step, waits),
         }
     });
+}
+
+/// Starts a command in the device, and passes it the immediate `data` if it needs all of it. In that case,
+/// also returns the length that it asked for.
+pub(super) fn first_step(
+    device: &mut LogicalUnit,
+    command: Command<'_>,
+    data: &mut Option<Vec<Bytes>>,
+) -> (Step, Option<u64>) {
+    let (task, cdb, expected) = (command.task, command.cdb, u64::from(command.expected_out));
+    let step = device.begin(command);
+    // Hold back the data of a reservation command: another task could complete that command before the
+    // session has recorded the transfer length, and the response would have a wrong residual count.
+    if let Step::DataOut(wanted) = step
+        && let Some(all) = data.take_if(|_| wanted >= expected && !device::decides_access(cdb))
+    {
+        return (device.data_out(task, all), Some(wanted));
+    }
+    (step, None)
+}
+
+/// Tells the session what [`first_step`] did with the immediate data.
+pub(super) fn settle_data(
+    session: &SessionHandle,
+    request: &ScsiRequest,
+    took: Option<u64>,
+    left: Option<Vec<Bytes>>,
+) {
+    if let Some(wanted) = took {
+        session.counters.received(request.expected_out as usize);
+        session.lock().took_data(request.task, wanted);
+    } else if let Some(data) = left {
+        session.lock().keep_data(request.task, data);
+    }
 }
 
 /// Handles a command to a LUN whose disk was replaced since the initiator last used it. Tracks the
@@ -143,7 +164,7 @@ fn begin_report_luns(session: &Arc<SessionHandle>, request: &ScsiRequest, task: 
     }
 }
 
-fn command<'a>(session: &SessionHandle, request: &'a ScsiRequest, luns: &'a [Lun]) -> Command<'a> {
+pub(super) fn command<'a>(session: &SessionHandle, request: &'a ScsiRequest, luns: &'a [Lun]) -> Command<'a> {
     Command {
         nexus: session.nexus,
         task: TaskId(request.task.0),
@@ -176,7 +197,13 @@ pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lu
 }
 
 /// Performs the next action that the SCSI state machine requested for `task`.
-fn take_step(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, step: Step, waits: Waits) {
+pub(super) fn take_step(
+    session: &Arc<SessionHandle>,
+    unit: &Arc<Unit>,
+    task: TaskId,
+    step: Step,
+    waits: Waits,
+) {
     match step {
         Step::DataOut(wanted) => {
             let mut machine = session.lock();
@@ -219,16 +246,8 @@ fn start_request(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, m
         if session.scans.are_unsaved() {
             Box::pin(session.scans.save()).await;
         }
-        let mut result =
-            request::run(&unit, Some(task), op, since, Some(&session.account)).await.map_err(|error| {
-                if !matches!(error.failure(), MediaFailure::NotServed(_))
-                    && let Some(left_out) = unit.failures.admit(Instant::now())
-                {
-                    let (lun, initiator) = (unit.health.label(), &session.initiator);
-                    tracing::error!(%error, %lun, %initiator, left_out, "an operation on the medium failed");
-                }
-                error.failure()
-            });
+        let result = request::run(&unit, Some(task), op, since, Some(&session.account)).await;
+        let mut result = result.map_err(|error| report_failure(&session, &unit, &error));
         if let (Some(corrupt), Ok(reply)) = (corrupt, &mut result) {
             corrupt.apply(reply);
         }
@@ -241,6 +260,18 @@ fn start_request(session: &Arc<SessionHandle>, unit: &Arc<Unit>, task: TaskId, m
             },
         );
     });
+}
+
+/// Logs a failed request, and returns the failure for the device.
+#[cold]
+pub(super) fn report_failure(session: &SessionHandle, unit: &Unit, error: &RequestError) -> MediaFailure {
+    if !matches!(error.failure(), MediaFailure::NotServed(_))
+        && let Some(left_out) = unit.failures.admit(Instant::now())
+    {
+        let (lun, initiator) = (unit.health.label(), &session.initiator);
+        tracing::error!(%error, %lun, %initiator, left_out, "an operation on the medium failed");
+    }
+    error.failure()
 }
 
 impl Transport for Sessions {

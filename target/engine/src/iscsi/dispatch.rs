@@ -6,7 +6,7 @@ use lunkeep_common::scsi::{Lun, Sense};
 
 use super::session::SessionHandle;
 use super::shared::Shared;
-use super::{commands, lifecycle, task_management};
+use super::{batch, commands, lifecycle, task_management};
 use crate::device::{Completion, TaskId};
 use crate::lun::unit::Ended;
 use crate::session::{Event, TaskHandle};
@@ -16,9 +16,16 @@ use crate::tasks;
 pub(super) fn pump(session: &Arc<SessionHandle>, shared: &Arc<Shared>) {
     let _one_at_a_time = session.pumping();
     loop {
-        let event = session.lock().poll_event();
+        let mut machine = session.lock();
+        let event = machine.poll_event();
+        let followers = match &event {
+            Some(Event::Command(first)) => batch::followers(&mut machine, first),
+            _ => Vec::new(),
+        };
+        drop(machine);
         match event {
             None => return,
+            Some(Event::Command(first)) if !followers.is_empty() => batch::begin(session, first, followers),
             Some(Event::Command(request)) => commands::begin(session, request),
             Some(Event::DataOut { task, lun, data }) => commands::data_out(session, task, lun, data),
             Some(Event::Abandon { task, lun, sense }) => abandon(session, shared, task, lun, sense),

@@ -329,15 +329,28 @@ impl SessionHandle {
 
     /// Completes a task and wakes its connection.
     pub(crate) fn complete(&self, task: TaskId, completion: Completion) {
-        if self.faults.loses_answer(task) {
-            self.lock().abort_task(TaskHandle(task.0));
-            return self.wake();
+        self.complete_all([(task, completion)]);
+    }
+
+    /// Completes tasks in order, and wakes their connections.
+    pub(super) fn complete_all(&self, completions: impl IntoIterator<Item = (TaskId, Completion)>) {
+        let mut machine = None;
+        for (task, completion) in completions {
+            if self.faults.are_armed() {
+                // The fault rules are never locked under the session's lock.
+                machine = None;
+                if self.faults.loses_answer(task) {
+                    self.lock().abort_task(TaskHandle(task.0));
+                    continue;
+                }
+            }
+            let Completion { status, sense, sense_format, data_in } = self.follower.filter(completion);
+            tracing::trace!(task = task.0, ?status, "command answered");
+            self.counters.answered(status, data_in.len());
+            let result = TaskResult { status, sense, sense_format, data_in: data_in.into() };
+            machine.get_or_insert_with(|| self.lock()).complete(TaskHandle(task.0), result);
         }
-        let Completion { status, sense, sense_format, data_in } = self.follower.filter(completion);
-        tracing::trace!(task = task.0, ?status, "command answered");
-        self.counters.answered(status, data_in.len());
-        let result = TaskResult { status, sense, sense_format, data_in: data_in.into() };
-        self.lock().complete(TaskHandle(task.0), result);
+        drop(machine);
         self.wake();
     }
 

@@ -10,7 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Mutex, OwnedMutexGuard, Semaphore, SemaphorePermit};
 
 use super::error::RequestError;
 use super::range_lock::{Mode, RangeGuard};
@@ -29,8 +29,21 @@ pub(super) struct Admitted<'a> {
     /// The memory budget for the data that the request reads.
     pub(super) memory: Option<Lease>,
     _slots: [Option<SemaphorePermit<'a>>; 2],
+    _batch_slot: Option<OwnedMutexGuard<SemaphorePermit<'a>>>,
     pub(super) range: Option<RangeGuard<'a>>,
 }
+
+/// The resources of requests that were admitted together. They run one after another, so they need one slot.
+pub(super) struct AdmittedBatch<'a> {
+    /// The memory budget for one buffer with the data of all reads.
+    pub(super) memory: Option<Lease>,
+    pub(super) slot: SemaphorePermit<'a>,
+    /// One for each admitted request.
+    pub(super) ranges: Vec<RangeGuard<'a>>,
+}
+
+/// The slot of a batch, on which the requests that it could not complete take turns.
+pub(super) type BatchSlot<'a> = Arc<Mutex<SemaphorePermit<'a>>>;
 
 /// Waits until `op` may be submitted. If `task` is `None`, the wait cannot be cancelled. If `account` is
 /// `None`, the memory budget and the rate limits are left to the caller.
@@ -67,11 +80,54 @@ pub(super) async fn admit<'a>(
         Some((range, mode)) => Some(unless_cancelled(unit, task, unit.ranges.lock(range, mode)).await?),
         None => None,
     };
-    check_served(unit)?;
-    if task.is_some_and(|task| !unit.may_begin(task)) {
-        return Err(RequestError::Cancelled);
+    check_may_begin(unit, task)?;
+    Ok(Admitted { memory, _slots: [slot, long_write], _batch_slot: None, range })
+}
+
+/// Admits the first of these reads and writes, as many as pass every stage without waiting.
+pub(super) fn try_admit_batch<'a>(
+    unit: &'a Unit,
+    requests: &[(TaskId, MediaOp)],
+    account: &Arc<Account>,
+) -> Option<AdmittedBatch<'a>> {
+    if unit.throttle.is_enabled() || check_served(unit).is_err() {
+        return None;
     }
-    Ok(Admitted { memory, _slots: [slot, long_write], range })
+    let slot = unit.queue.try_acquire().ok()?;
+    let count = requests.iter().take_while(|(task, _)| unit.may_begin(*task)).count();
+    let ranges = unit.ranges.lock_while_free(requests[..count].iter().map(|(_, op)| locked_range(op)));
+    let memory = match requests[..ranges.len()].iter().filter_map(|(_, op)| read_memory(op)).sum() {
+        0 => None,
+        bytes => Some(account.try_take_reads(unit.owner(), allocated_len(bytes) as u64)?),
+    };
+    (!ranges.is_empty()).then_some(AdmittedBatch { memory, slot, ranges })
+}
+
+/// Admits a request that its batch has skipped. It keeps its memory and its range, and so its place in the
+/// order. The holders of all other slots may be waiting for that range, so it can also use the batch's slot.
+pub(super) async fn readmit<'a>(
+    unit: &'a Unit,
+    task: TaskId,
+    memory: Option<Lease>,
+    range: RangeGuard<'a>,
+    batch_slot: BatchSlot<'a>,
+) -> Result<Admitted<'a>, RequestError> {
+    let either = async {
+        tokio::select! {
+            biased;
+            shared = batch_slot.lock_owned() => (None, Some(shared)),
+            Ok(own) = unit.queue.acquire() => (Some(own), None),
+        }
+    };
+    let (own, shared) = unless_cancelled(unit, Some(task), either).await?;
+    check_may_begin(unit, Some(task))?;
+    Ok(Admitted { memory, _slots: [own, None], _batch_slot: shared, range: Some(range) })
+}
+
+/// The last check before a request is submitted.
+fn check_may_begin(unit: &Unit, task: Option<TaskId>) -> Result<(), RequestError> {
+    check_served(unit)?;
+    if task.is_none_or(|task| unit.may_begin(task)) { Ok(()) } else { Err(RequestError::Cancelled) }
 }
 
 /// Fails unless this process still serves the unit.

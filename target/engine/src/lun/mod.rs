@@ -3,13 +3,14 @@
 //!
 //! A command that needs storage becomes a `request`. It passes `admission` (limits, memory, queue depth,
 //! range lock) and is then performed by `operations`. `reservations`, `copy` and `erase` run the commands
-//! that take several steps.
+//! that take several steps. Short reads and writes that arrive together take the same way as one `batch`.
 //!
 //! The state machine is locked for one step at a time, never across an await and never together with a
 //! session. This layer knows no iSCSI: results leave through [`unit::Transport`].
 
 mod admission;
 mod audit;
+pub(crate) mod batch;
 pub(crate) mod claims;
 pub(crate) mod config;
 mod confirmation;
@@ -18,7 +19,7 @@ pub(crate) mod copy;
 mod drains;
 pub(crate) mod eject;
 pub(crate) mod erase;
-mod error;
+pub(crate) mod error;
 pub(crate) mod executor;
 pub(crate) mod gateway;
 pub mod health;

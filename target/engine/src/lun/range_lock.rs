@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::mem::ManuallyDrop;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
@@ -38,14 +39,55 @@ impl Entry {
 #[derive(Debug, Default)]
 struct Entries {
     next_ticket: u64,
-    /// Holders and waiters in order of arrival. The queue depth of the LUN keeps it short.
+    /// Holders and waiters in order of arrival. The queue depth of the LUN bounds it.
     queue: VecDeque<Entry>,
     waiting: usize,
+    writes: usize,
 }
 
 impl Entries {
+    /// The entry for a request that arrives now.
+    fn next(&self, range: Range<u64>, mode: Mode) -> Entry {
+        let mut entry = Entry { ticket: self.next_ticket, range, mode, blockers: 0, waker: None };
+        if mode == Mode::Write || self.writes > 0 {
+            entry.blockers = self.queue.iter().filter(|earlier| earlier.conflicts(&entry)).count();
+        }
+        entry
+    }
+
+    /// Appends the result of [`Entries::next`], and returns its ticket.
+    fn push(&mut self, entry: Entry) -> u64 {
+        let ticket = entry.ticket;
+        self.next_ticket += 1;
+        self.waiting += usize::from(entry.blockers > 0);
+        self.writes += usize::from(entry.mode == Mode::Write);
+        self.queue.push_back(entry);
+        ticket
+    }
+
     fn position(&self, ticket: u64) -> Option<usize> {
+        if self.queue.front()?.ticket == ticket {
+            return Some(0);
+        }
         self.queue.binary_search_by_key(&ticket, |entry| entry.ticket).ok()
+    }
+
+    /// Removes an entry, and collects the wakers of the requests that only waited for it.
+    fn remove(&mut self, ticket: u64, wakers: &mut Vec<Waker>) {
+        let Some(at) = self.position(ticket) else { return };
+        let Some(gone) = self.queue.remove(at) else { return };
+        self.waiting -= usize::from(gone.blockers > 0);
+        self.writes -= usize::from(gone.mode == Mode::Write);
+        if self.waiting == 0 {
+            return;
+        }
+        for later in self.queue.range_mut(at..).filter(|later| later.conflicts(&gone)) {
+            later.blockers -= 1;
+            if later.blockers == 0 {
+                self.waiting -= 1;
+                wakers.extend(later.waker.take());
+            }
+        }
     }
 }
 
@@ -71,14 +113,37 @@ impl RangeLock {
 
     fn enqueue(&self, range: Range<u64>, mode: Mode) -> (RangeGuard<'_>, bool) {
         let mut entries = self.entries();
-        let ticket = entries.next_ticket;
-        entries.next_ticket += 1;
-        let mut entry = Entry { ticket, range, mode, blockers: 0, waker: None };
-        entry.blockers = entries.queue.iter().filter(|earlier| earlier.conflicts(&entry)).count();
+        let entry = entries.next(range, mode);
         let is_free = entry.blockers == 0;
-        entries.waiting += usize::from(!is_free);
-        entries.queue.push_back(entry);
-        (RangeGuard { lock: self, ticket }, is_free)
+        (RangeGuard { lock: self, ticket: entries.push(entry) }, is_free)
+    }
+
+    /// Takes the ranges in order, up to the first that would have to wait.
+    pub(super) fn lock_while_free(
+        &self,
+        ranges: impl ExactSizeIterator<Item = Option<(Range<u64>, Mode)>>,
+    ) -> Vec<RangeGuard<'_>> {
+        let mut guards = Vec::with_capacity(ranges.len());
+        let mut entries = self.entries();
+        for (range, mode) in ranges.map_while(|range| range) {
+            let entry = entries.next(range, mode);
+            if entry.blockers > 0 {
+                break;
+            }
+            guards.push(RangeGuard { lock: self, ticket: entries.push(entry) });
+        }
+        guards
+    }
+
+    /// Drops guards of this lock, locking it only once.
+    pub(super) fn release(&self, guards: Vec<RangeGuard<'_>>) {
+        let mut wakers = Vec::new();
+        let mut entries = self.entries();
+        for guard in guards.into_iter().map(ManuallyDrop::new) {
+            entries.remove(guard.ticket, &mut wakers);
+        }
+        drop(entries);
+        wakers.into_iter().for_each(Waker::wake);
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
@@ -101,23 +166,8 @@ impl RangeGuard<'_> {
 
 impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
-        let mut guard = self.lock.entries();
-        let entries = &mut *guard;
-        let Some(at) = entries.position(self.ticket) else { return };
-        let Some(gone) = entries.queue.remove(at) else { return };
-        entries.waiting -= usize::from(gone.blockers > 0);
-        if entries.waiting == 0 {
-            return;
-        }
         let mut wakers = Vec::new();
-        for later in entries.queue.range_mut(at..).filter(|later| later.conflicts(&gone)) {
-            later.blockers -= 1;
-            if later.blockers == 0 {
-                entries.waiting -= 1;
-                wakers.extend(later.waker.take());
-            }
-        }
-        drop(guard);
+        self.lock.entries().remove(self.ticket, &mut wakers);
         wakers.into_iter().for_each(Waker::wake);
     }
 }
@@ -157,6 +207,18 @@ mod tests {
         assert_eq!(free(&guards), [true, false, false]);
         guards.remove(0);
         assert_eq!(free(&guards), [true, false]);
+    }
+
+    #[test]
+    fn batch_takes_ranges_up_to_the_first_conflict() {
+        let lock = RangeLock::default();
+        let ranges = [(0..8, Read), (0..8, Read), (8..16, Write), (15..17, Read), (32..40, Read)];
+        let batch = lock.lock_while_free(ranges.into_iter().map(Some));
+        assert_eq!(batch.len(), 3);
+        let later = enqueue(&lock, &[(8..9, Read), (0..1, Write), (32..40, Write)]);
+        assert_eq!(free(&later), [false, false, true]);
+        lock.release(batch);
+        assert_eq!(free(&later), [true; 3]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::error::RequestError;
-use super::health::Io;
+use super::health::{InFlight, Io};
 use super::unit::Unit;
 use super::{admission, claims, eject, operations};
 use crate::budget::Account;
@@ -68,6 +68,17 @@ pub(crate) async fn run(
         }
         (Err(error), _) => Err(error),
     };
+    conclude(unit, io, counted, since.elapsed(), result)
+}
+
+/// Accounts for a request that has ended, and returns its result for the SCSI state machine.
+pub(super) fn conclude(
+    unit: &Arc<Unit>,
+    io: Option<Io>,
+    counted: (Operation, u64),
+    took: Duration,
+    result: Result<MediaReply, RequestError>,
+) -> Result<MediaReply, RequestError> {
     if io == Some(Io::Write) {
         schedule_background_flush(unit);
     }
@@ -77,7 +88,7 @@ pub(crate) async fn run(
     // Skip the I/O counters if this gateway no longer owns the LUN, because the initiator retries the request
     // on the new owner.
     if !matches!(result, Err(RequestError::NotServed(_))) {
-        unit.counters.ended(counted, result.is_ok(), since.elapsed());
+        unit.counters.ended(counted, result.is_ok(), took);
     }
     result
 }
@@ -103,16 +114,31 @@ pub(super) async fn monitored<T, F: Future<Output = Result<T, RequestError>>>(
     work: impl FnOnce() -> F,
     proves_health: impl FnOnce(&T) -> bool,
 ) -> Result<T, RequestError> {
-    // After a panic the metadata may be inconsistent, so only reads are safe.
-    if io != Some(Io::Read) && unit.defective.load(Ordering::Acquire) {
-        return Err(RequestError::Panicked);
-    }
-    let _in_flight = io.map(|io| unit.health.admit(io)).transpose()?;
+    let _in_flight = enter(unit, io)?;
     // Catch panics: a command that never completes would block its nexus, every fence and the shutdown.
     let result = match AssertUnwindSafe(work()).catch_unwind().await {
         Ok(result) => result.map_err(|error| admission::map_ownership_loss(unit, error)),
         Err(_) => Err(RequestError::Panicked),
     };
+    observe(unit, io, result, proves_health)
+}
+
+/// Counts I/O as in flight, unless the unit's health blocks it.
+pub(super) fn enter(unit: &Unit, io: Option<Io>) -> Result<Option<InFlight>, RequestError> {
+    // After a panic the metadata may be inconsistent, so only reads are safe.
+    if io != Some(Io::Read) && unit.defective.load(Ordering::Acquire) {
+        return Err(RequestError::Panicked);
+    }
+    Ok(io.map(|io| unit.health.admit(io)).transpose()?)
+}
+
+/// Records the outcome of I/O in the unit's health state.
+pub(super) fn observe<T>(
+    unit: &Unit,
+    io: Option<Io>,
+    result: Result<T, RequestError>,
+    proves_health: impl FnOnce(&T) -> bool,
+) -> Result<T, RequestError> {
     match (&result, io) {
         (Ok(reply), Some(io)) if proves_health(reply) => unit.health.observe(io, Ok(())),
         (Err(RequestError::Disk(error)), Some(io)) => unit.health.observe(io, Err(error)),

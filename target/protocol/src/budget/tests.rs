@@ -37,6 +37,25 @@ fn new_session_gets_memory_while_other_sessions_stall() {
 }
 
 #[test]
+fn batch_of_reads_stays_within_the_limits_and_returns_all_memory() {
+    let budget = Budget::new(64 * MIB, 1024);
+    assert!(budget.open(MIB).try_take_reads(READ.1, 2 * MIB).is_none(), "beyond the session's limit");
+    let account = budget.open(64 * MIB);
+    let held = account.take(READ, 10 * MIB);
+    assert!(account.try_take_reads(READ.1, MIB).is_none(), "beyond its part of the shared half");
+    drop(held);
+    let mut batch = account.try_take_reads(READ.1, MIB).unwrap();
+    let skipped = batch.split_off(4096);
+    assert_eq!(budget.used(), MIB);
+    drop(batch);
+    assert_eq!(budget.used(), 4096);
+    drop(skipped);
+    assert_eq!(budget.used(), 0);
+    let _waiting = [account.take(READ, MIB), account.take(READ, 31 * MIB)];
+    assert!(account.try_take_reads(READ.1, 4096).is_none(), "behind a waiting read");
+}
+
+#[test]
 fn hung_lun_does_not_affect_other_luns() {
     let account = Budget::new(1024 * MIB, 1024).open(64 * MIB);
     let hung: Vec<_> = (0..128).map(|_| account.take(READ, MIB)).collect();

@@ -376,6 +376,17 @@ impl Session {
         Some(event)
     }
 
+    /// Like [`Session::poll_event`], but only if the next event is a command that `is_wanted` accepts.
+    pub fn poll_command(&mut self, is_wanted: impl FnOnce(&ScsiRequest) -> bool) -> Option<ScsiRequest> {
+        if !matches!(self.events.front()?, Event::Command(request) if is_wanted(request)) {
+            return None;
+        }
+        match self.poll_event()? {
+            Event::Command(request) => Some(request),
+            _ => None,
+        }
+    }
+
     /// The time at which to call [`Session::handle_timeout`] for a connection.
     pub fn poll_timeout(&mut self, cid: Cid, now: Instant) -> Option<Instant> {
         let settings = self.settings;

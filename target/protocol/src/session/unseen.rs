@@ -52,6 +52,12 @@ impl Session {
         }
     }
 
+    /// Updates [`ScsiRequest::knows_unit`]. Call it if an earlier command has completed since `request` was
+    /// polled, because that command may have reported a unit attention.
+    pub fn recheck(&mut self, request: &mut ScsiRequest) {
+        request.knows_unit = request.knows_unit && self.knows_unit(request);
+    }
+
     /// Whether the initiator sent `request` after seeing the last unit attention that signalled a possible
     /// disk replacement on this LUN. Uses the command's ExpStatSN rather than the connection's, which later
     /// commands may have advanced. Call this in CmdSN order: once the result is true, it stays true for later
