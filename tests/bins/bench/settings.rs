@@ -53,8 +53,9 @@ Subjects:
 
 Columns: IOPS, MB/s, the ratio of IOPS to the baseline, their share of fio's (medians over the rounds), microseconds of
 the subject's CPU time per command, latency percentiles in microseconds, the generator's share of one CPU (near 1.00 it
-was the limit), and the IOPS of the fastest session over those of the slowest. The subject `bare` of simple warm loads
-is two threads that exchange the same bytes over TCP and read or write the file, without a protocol.
+was the limit, except at QD1, where it polls), and the IOPS of the fastest session over those of the slowest. The subject
+`bare` of simple warm loads is two threads that exchange the same bytes over TCP
+and read or write the file, without a protocol.
 Exit code: 0 measured (whatever the ratios), 2 a wrong call, otherwise a failure.";
 
 #[derive(Debug)]
