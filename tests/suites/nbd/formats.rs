@@ -165,7 +165,10 @@ fn read_only_qcow2_needs_no_qemu() {
     };
     assert!(run(&mut serve(&image), TIMEOUT).expect_failure().contains("qemu-utils"));
     let target = Target::start(serve(&format!("{image},ro")));
-    target.wait_for_log("without `ro` it is writable");
+    let read = PROGRAMS
+        .initiator_in(&folder, &["read", &target.url(0), "--length", "4K", "-o", &folder.name("read")]);
+    read.expect_success();
+    assert_eq!(fs::read(folder.file("read")).unwrap(), [0; 4096]);
     target.stop();
 }
 

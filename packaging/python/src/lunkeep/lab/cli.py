@@ -26,6 +26,7 @@ _RUN = """\
 Boot Linux nodes, log each in with open-iscsi, and run SCRIPT on all of them. SCRIPT is a line of bash, a command
 with arguments, or a local script file. It gets $DISK, $NODE (1, 2, ...), $INITIATOR, $PORTAL and $TARGET.
 The exit code is that of the first node that failed, or 125 if the script could not be run."""
+_GUEST_HOME = "/root"
 
 
 def _positive(text: str) -> int:
@@ -136,8 +137,8 @@ class _Output:
 def _check_exists_in_guest(command: str, copies: Sequence[str]) -> None:
     """Refuse a relative path that cannot exist, because scripts start in /root, which has only the copies."""
     if re.fullmatch(r"[\w.+-]+(/[\w.+-]+)+", command):
-        path = os.path.normpath(f"/root/{command}") + "/"
-        copied = (f"/root/{os.path.basename(os.path.abspath(copy))}/" for copy in copies)
+        path = os.path.normpath(f"{_GUEST_HOME}/{command}") + "/"
+        copied = (f"{_GUEST_HOME}/{os.path.basename(os.path.abspath(copy))}/" for copy in copies)
         if not path.startswith((*_SYSTEM, *copied)):
             raise Error(f"cannot run {command}: no such file")
 
