@@ -9,7 +9,7 @@ def test_fenced_node_cannot_write(lunkeep_nodes: Callable[[int], list[Node]]) ->
     old, new = lunkeep_nodes(2)
     for node in (old, new):
         node.run("fence_scsi --devices $DISK --plug node$NODE --key $NODE --action on", check=True)
-    old.run("mkfs.ext4 -q $DISK; mount $DISK /mnt", check=True)
+    old.run("mkfs.ext4 -q $DISK; mount $DISK /mnt; echo 10 >/sys/block/${DISK##*/}/device/timeout", check=True)
     load = old.start("while true; do dd if=/dev/urandom of=/mnt/data bs=1M count=1 conv=fsync; touch wrote; done")
     old.run("until [ -e wrote ]; do sleep 0.1; done")
     old.pause()
