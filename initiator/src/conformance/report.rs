@@ -61,14 +61,14 @@ impl CaseReport {
     }
 
     /// If this case failed or was not run because the target died, says which case ended the target.
-    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command line prints it"))]
     pub(crate) fn outage(&self) -> Option<&str> {
         self.reason.as_deref().filter(|reason| reason.starts_with(OUTAGE))?.split(';').next()
     }
 
     /// The reason for text output. Cases observe the target with PERSISTENT RESERVE IN, so a missing service
     /// action must not read as if the command under test were missing.
-    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command line prints it"))]
     pub(crate) fn explanation(&self) -> Option<Cow<'_, str>> {
         let reason = self.reason.as_deref()?;
         let actions = [

@@ -23,7 +23,7 @@ pub(super) async fn may_release(arguments: &Arguments, lun: &Claimed) -> bool {
         && matches!(timeout(CHECK_TIMEOUT, lun.keys()).await, Ok(Ok(keys)) if keys.is_empty())
 }
 
-/// If the parked LUN is a coordinator, releases it or tells the user to.
+/// If the parked LUN is a coordinator, releases it or prints how to do so.
 pub(super) async fn check(lun: &Claimed, may_release: bool) {
     if !is_coordinator(lun).await {
         return;

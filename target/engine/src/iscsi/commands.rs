@@ -86,7 +86,7 @@ pub(super) fn first_step(
     (step, None)
 }
 
-/// Tells the session what [`first_step`] did with the immediate data.
+/// Marks the immediate data as consumed by [`first_step`], or returns it to the session.
 pub(super) fn settle_data(
     session: &SessionHandle,
     request: &ScsiRequest,

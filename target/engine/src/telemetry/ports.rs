@@ -196,7 +196,7 @@ impl Ports {
         });
     }
 
-    /// Notes that a LUN excludes nobody any more.
+    /// Records that a LUN no longer excludes any initiator.
     pub(crate) fn lift_fences(&self, lun: &str) {
         for port in self.table().ports.values_mut() {
             port.fenced.remove(lun);
