@@ -185,8 +185,9 @@ fn process_group_dies_if_initiator_and_supervisor_are_both_killed() {
     let mut holder = start(&rig, "claim --json", &format!("sleep 100 & echo member $!; {STUBBORN} wait"));
     let (workers, supervisor) = (workers(&holder), pid(&holder, "supervisor"));
     holder.wait_for_output(|lines| lines.iter().any(|line| line.contains("\"claimed\"")).then_some(()));
-    send_signal(supervisor.as_raw_pid().unsigned_abs(), Signal::STOP).unwrap();
+    // The initiator first, because it would resume the supervisor.
     holder.signal(Signal::STOP);
+    send_signal(supervisor.as_raw_pid().unsigned_abs(), Signal::STOP).unwrap();
     kill_process(supervisor, Signal::KILL).unwrap();
     holder.kill();
     wait_until_dead(&[pid(&holder, "shell"), pid(&holder, "member")]);
