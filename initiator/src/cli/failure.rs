@@ -3,7 +3,11 @@
 use std::fmt;
 use std::process::ExitCode;
 
+use lunkeep_common::scsi::Sense;
+use lunkeep_common::scsi::asc::Asc;
+
 use crate::block::{Cause, IoError};
+use crate::iscsi::commands::CommandError;
 use crate::iscsi::engine::Error;
 use crate::iscsi::engine::state::StateError;
 use crate::iscsi::session::SubmitError;
@@ -90,6 +94,16 @@ impl Failure {
         Self { exit: Exit::Conflict, message: format!("{error}. {hint}") }
     }
 
+    /// Builds the error for a CHECK CONDITION.
+    fn device(error: impl fmt::Display, sense: &Sense) -> Self {
+        let hint = if sense.asc == Asc::PERSISTENT_RESERVATION_INFORMATION_LOST {
+            ". Once no fenced node is running, `claim URL --release --force` opens the LUN to all"
+        } else {
+            ""
+        };
+        Self { exit: Exit::Device, message: format!("{error}{hint}") }
+    }
+
     /// Prefixes the message with the operation that failed.
     pub(super) fn while_doing(self, what: impl fmt::Display) -> Self {
         Self { message: format!("{what}: {}", self.message), ..self }
@@ -106,6 +120,9 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let exit = match &error {
             Error::Command { error: refusal, .. } if refusal.is_conflict() => return Self::conflict(&error),
+            Error::Command { error: CommandError::Status { sense: Some(sense), .. }, .. } => {
+                return Self::device(&error, sense);
+            }
             Error::Resolve { .. } | Error::Connect { .. } | Error::Slow { .. } => Exit::Unreachable,
             Error::Login { .. } if error.is_transient() => Exit::Unreachable,
             Error::Login { .. } | Error::Redirects { .. } => Exit::Refused,
@@ -125,6 +142,7 @@ impl From<IoError> for Failure {
             Cause::Request(_) => Exit::Usage,
             Cause::Host(_) => Exit::Failure,
             Cause::ReservationConflict => return Self::conflict(&error),
+            Cause::Device { sense: Some(sense), .. } => return Self::device(&error, sense),
             Cause::ClaimLost(_) => Exit::Conflict,
             Cause::Lost(_) | Cause::Deadline | Cause::Closed | Cause::CacheLost | Cause::InDoubt => {
                 Exit::Lost

@@ -70,6 +70,17 @@ fn node_fenced_after_backup_stays_fenced_after_restore() {
         Model { bytes: vec![7; 1 << 20], ..Model::new(1, 0) }.assert_served(&target);
         target.stop();
     }
+    let target = restored(&folder, "advised", "");
+    let url = target.url(0);
+    let read = ["read", &url, "--length", "512", "-o", &folder.name("block")];
+    for command in [&read[..], &["pr", "keys", &url]] {
+        let refusal = PROGRAMS.initiator_in(&folder, command).expect_failure();
+        assert!(refusal.contains("`claim URL --release --force`"), "{refusal}");
+    }
+    PROGRAMS.initiator_in(&folder, &["claim", &url, "--release", "--force"]).expect_success();
+    assert_eq!(node(&target, 1).write_blocks(0, 0, &[1; 512], 512).status, 0);
+    target.stop();
+
     let target = restored(&folder, "cleared", "--clear-reservations");
     assert!(!has_qemu || qemu_can_write(&target));
     assert_eq!(node(&target, 1).write_blocks(0, 0, &[1; 512], 512).status, 0);
