@@ -192,6 +192,12 @@ def test_run_streams_a_local_script_on_a_guest_from_elsewhere(tmp_path):
     assert (done.returncode, sorted(done.stdout.splitlines()), done.stderr) == (9, lines, "")
 
 
+@full
+def test_script_can_log_in_by_itself():
+    done = lab("run", "--no-login", "--", 'iscsiadm -m discovery -t st -p $PORTAL; iscsiadm -m node -T $TARGET -l')
+    assert done.returncode == 0 and "successful" in done.stdout, done
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 @pytest.mark.parametrize("moment", ["booting", pytest.param("running", marks=full)])
 def test_signal_leaves_nothing_behind(number, moment, tmp_path):

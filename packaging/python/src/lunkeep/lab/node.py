@@ -37,8 +37,8 @@ class Result:
 
 
 class Node:
-    """A Linux guest with open-iscsi. Scripts run in bash as root, with $NODE, $INITIATOR and, after a login,
-    $DISK, $PORTAL and $TARGET. Its files are in memory, and it has no network but the portals that it is allowed.
+    """A Linux guest with open-iscsi. Scripts run in bash as root, with $NODE, $INITIATOR, $PORTAL, $TARGET and,
+    after a login, $DISK. Its files are in memory, and it has no network but the portals that it is allowed.
     """
 
     def __init__(self, guest: Guest, number: int = 1, *, initiator: str | None = None, memory: int = MEMORY) -> None:
@@ -286,6 +286,8 @@ def start_nodes(
             node.allow(portal)
         if lun and login:
             node.login(lun)
+        elif lun:
+            node._export(PORTAL=str(lun.portal), TARGET=lun.target)
 
     # The nodes are killed first, which ends the threads that wait for them.
     with ThreadPoolExecutor(count) as threads, contextlib.ExitStack() as cleanup:
