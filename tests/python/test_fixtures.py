@@ -185,3 +185,11 @@ def test_example_fails_only_without_fsync_and_only_with_volatile_cache(tmp_path)
     for name in ["journal.py", "test_journal.py"]:
         (tmp_path / name).write_text((EXAMPLES / name).read_text().replace("volatile_cache=16 << 20", ""))
     assert "2 passed" in run_pytest("--runxfail", tmp_path)
+
+
+def test_example_service_continues_after_takeover(lunkeep_disk):
+    for node in "ab":
+        service = lunkeep_disk.claim(node, "--standby", "--", sys.executable, str(EXAMPLES / "journal.py"), node)
+        service.wait_for_output(f"committed {node}")
+        service.kill()
+    assert [lunkeep_disk.read(offset, 1) for offset in (0, 4096)] == [b"a", b"b"]
