@@ -29,8 +29,10 @@ fn groups_are_added_changed_and_removed_beside_a_running_one() {
     };
     let [first, second] = [2, 3].map(table);
     pair.edit(BOTH, "[[group]]", &format!("{first}[[group]]"));
-    BOTH.iter().for_each(|node| pair.node(node).signal(Signal::HUP));
+    pair.node("b").signal(Signal::HUP);
     wait_starts(&pair, &["a data/program", "b web/server"]);
+    assert!(pair.cluster("b", &["move", "web", "a"]).expect_failure().contains("a lacks web"));
+    pair.node("a").signal(Signal::HUP);
     pair.node("a").wait_for_log("reload adds web");
 
     // While the files name different LUNs, no claim would keep the nodes apart.
