@@ -43,7 +43,7 @@ enum ConnectionError {
     Io(#[from] io::Error),
     #[error("malformed PDU: {0}")]
     Frame(#[from] FrameError),
-    #[error("protocol violation: {0}")]
+    #[error("{0}")]
     Fault(#[from] ConnectionFault),
     #[error("login failed: {0}")]
     Login(#[from] LoginFailure),

@@ -227,8 +227,13 @@ impl ServerHandle {
     }
 
     fn log_fault(&self, subject: impl ToString, initiator: impl ToString, text: impl ToString) {
-        let text = text.to_string();
-        tracing::warn!(subject = subject.to_string(), initiator = initiator.to_string(), %text, "a fault was injected or removed");
+        let [subject, initiator, text] = [subject.to_string(), initiator.to_string(), text.to_string()];
+        tracing::warn!(
+            subject = (!subject.is_empty()).then_some(&subject),
+            initiator = (!initiator.is_empty()).then_some(&initiator),
+            %text,
+            "a fault was injected or removed"
+        );
         self.shared.events.record(EventKind::Fault, subject, initiator, text);
     }
 
