@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::backoff::{Backoff, Skips};
 use super::buffer::Buffer;
@@ -27,6 +28,12 @@ const INLINE_MAX: usize = 1 << 20;
 /// keep receiving requests.
 const CACHED_WRITE_MAX: usize = 32 << 10;
 
+/// Copying a read of this length costs about as much as sending it, so threads share that work with the loop.
+const LONG_READ: usize = 512 << 10;
+
+/// How many of a LUN's long reads are left to threads. With more, the loop waits for them.
+const LONG_READ_THREADS: usize = 2;
+
 /// After a cache miss, this many reads go straight to a thread. Trying the cache first would probably miss
 /// again, and would start read-ahead.
 const SKIPS_AFTER_MISS: u32 = 64;
@@ -44,6 +51,7 @@ pub(super) struct Queues {
     pub(super) flushes: Arc<FlushQueue>,
     pub(super) uses_ring: bool,
     cached_reads: Skips,
+    long_reads: Arc<Semaphore>,
     cached_writes: Backoff,
     lone_transfers: Backoff,
 }
@@ -55,6 +63,7 @@ impl Queues {
             pool,
             uses_ring,
             cached_reads: Skips::default(),
+            long_reads: Arc::new(Semaphore::new(LONG_READ_THREADS)),
             cached_writes: Backoff::new(CACHED_WRITE_TIME),
             lone_transfers: Backoff::new(reactor::TICK),
         })
@@ -139,6 +148,22 @@ impl Job {
             Op::Write { .. } => self.queues.cached_writes.attempt(|| self.transfer()),
         }
     }
+
+    /// Returns a permit if this is a long buffered read, and a thread may take it.
+    fn long_read_permit(&self) -> Option<OwnedSemaphorePermit> {
+        let is_long_read = matches!(self.op, Op::Read { .. }) && self.len >= LONG_READ && !self.is_direct;
+        is_long_read.then(|| self.queues.long_reads.clone().try_acquire_owned().ok()).flatten()
+    }
+
+    /// Runs the job on the pool, and holds `permit` during the transfer.
+    fn spawn(self: Box<Self>, permit: Option<OwnedSemaphorePermit>) {
+        self.queues.pool.clone().spawn(move || {
+            self.cache_partial_blocks();
+            let result = self.transfer();
+            drop(permit);
+            self.complete(result);
+        });
+    }
 }
 
 impl Call for Job {
@@ -147,6 +172,9 @@ impl Call for Job {
     }
 
     fn run(self: Box<Self>, is_alone: bool) {
+        if !is_alone && let Some(permit) = self.long_read_permit() {
+            return self.spawn(Some(permit));
+        }
         let lone = is_alone.then(|| self.queues.lone_transfers.attempt(|| self.transfer())).flatten();
         match lone.or_else(|| self.transfer_cached()) {
             Some(result) => self.complete(result),
@@ -198,11 +226,7 @@ impl RingJob for Job {
     }
 
     fn run_on_pool(self: Box<Self>) {
-        self.queues.pool.clone().spawn(move || {
-            self.cache_partial_blocks();
-            let result = self.transfer();
-            self.complete(result);
-        });
+        self.spawn(None);
     }
 }
 
