@@ -238,8 +238,8 @@ mod tests {
         let count = |words: &[&str]| call(words).unwrap().loads().len();
         assert_eq!(count(&[]), LOADS.len());
         assert_eq!(count(&["--quick"]), QUICK.len());
-        assert_eq!(count(&["--required"]), 19);
-        assert_eq!(count(&["--required", "--only", "randread"]), 4);
+        assert_eq!(count(&["--required"]), 20);
+        assert_eq!(count(&["--required", "--only", "randread"]), 5);
         assert_eq!(count(&["--only", "=randread-4k-qd32"]), 1);
     }
 
