@@ -1,6 +1,21 @@
 //! Decodes text files saved on Windows. Notepad may write a byte order mark, and `>` in PowerShell 5 writes
 //! UTF-16.
 
+use std::io::Read;
+
+/// Reads and [`decode`]s `file`. Stops after `limit` bytes, because a device or a pipe reports no length.
+///
+/// # Errors
+/// Fails if `file` cannot be read or decoded, or is longer than `limit`.
+pub fn read(file: impl Read, limit: u64) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    file.take(limit.saturating_add(1)).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
+    if bytes.len() as u64 > limit {
+        return Err(format!("it exceeds the limit of {limit} bytes"));
+    }
+    decode(&bytes)
+}
+
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. The result is never reallocated, so wiping it
 /// leaves no copy of a decoded secret in memory.
 ///
@@ -61,6 +76,14 @@ mod tests {
         ] {
             assert!(decode(bytes).unwrap_err().contains(cause), "{bytes:?}");
         }
+    }
+
+    #[test]
+    fn reading_stops_at_the_limit() {
+        assert_eq!(read(&b"a = 1"[..], 5).unwrap(), "a = 1");
+        let mut long = &b"a = 1234"[..];
+        assert_eq!(read(&mut long, 5).unwrap_err(), "it exceeds the limit of 5 bytes");
+        assert_eq!(long, b"34");
     }
 
     proptest::proptest! {

@@ -183,3 +183,30 @@ fn configuration_errors_name_cause() {
         assert!(error.contains(told), "{error}");
     }
 }
+
+#[test]
+fn disk_given_without_its_flag_gets_a_command_that_serves_it() {
+    let folder = Folder::new();
+    PROGRAMS.target_in(&folder, "image create disk.vhdx --size 8M").expect_success();
+    std::fs::copy(folder.file("disk.vhdx"), folder.file("no extension")).unwrap();
+    folder.write("a,b.raw", [b'x'; 4096]);
+    for name in ["disk.vhdx", "no extension", "a,b.raw", "new.vhdx,size=8M"] {
+        let error = PROGRAMS.refused(&["serve", &folder.name(name)], 2);
+        assert!(error.contains("is a disk, not a configuration file"), "{error}");
+        let advice = error.split('`').nth(1).unwrap().replacen("lunkeep-target", "exec \"$0\"", 1);
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("{advice} --listen 127.0.0.1:0 --json"), PROGRAMS.target]);
+        assert!(Target::start(command).login(1).is_ready(0), "{name}");
+    }
+    let error = PROGRAMS.refused(&["serve", "nbd://127.0.0.1/disk"], 2);
+    assert!(error.contains("serve --disk nbd://127.0.0.1/disk`"), "{error}");
+
+    // A configuration keeps its own errors, and may have any name.
+    folder.write("zeroed.toml", [0; 512]);
+    folder.write("lab.conf", utf16("[[target]\n"));
+    for name in ["zeroed.toml", "lab.conf", "absent"] {
+        assert!(!PROGRAMS.refused(&["serve", &folder.name(name)], 2).contains("--disk"), "{name}");
+    }
+    folder.write("lab.img", "target = []");
+    PROGRAMS.target_in(&folder, "serve --check lab.img --no-control").expect_success();
+}

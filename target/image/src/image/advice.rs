@@ -13,11 +13,12 @@ pub fn shell(word: &str) -> String {
 }
 
 /// Escapes a path for use in `--disk`, by doubling commas.
-fn value(path: &Path) -> String {
+pub fn value(path: &Path) -> String {
     path.to_string_lossy().replace(',', ",,")
 }
 
-fn serve(disk: &str) -> String {
+/// The command that serves `disk`, a value of `--disk`.
+pub fn serve(disk: &str) -> String {
     format!("`lunkeep-target serve --disk {}`", shell(disk))
 }
 

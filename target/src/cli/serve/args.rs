@@ -1,19 +1,26 @@
 //! The arguments of `serve`, and their conversion to a `ServeSpec`.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read as _;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
+use lunkeep_common::config::{ConfigError, Problem};
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::scsi::Lun;
 
+use crate::image::{DiskFormat, advice};
 use crate::iscsi::access::Selector;
 use crate::server::config::Settings;
 use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
 use crate::settings::disk_flag::DiskFlag;
+use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec, WebSpec};
+use crate::settings::paths::is_remote;
 use crate::settings::spec::{
     Announce, Authentication, Control, Credential, PortalSpec, default_portals, parse_listen, parse_web,
 };
@@ -112,7 +119,7 @@ impl ServeArgs {
                 let variable = &|name: &str| std::env::var(name).ok();
                 config::Parser { variable, allow_short_secrets }
                     .load(path)
-                    .map_err(|error| error.to_string())?
+                    .map_err(|error| mistaken_disk(path).unwrap_or(error).to_string())?
             }
             None => self.spec_of_flags(allow_short_secrets)?,
         };
@@ -179,12 +186,34 @@ impl ServeArgs {
     }
 }
 
+/// Returns the error for a disk that was given without `--disk`, or `None` if `path` does not look like one.
+fn mistaken_disk(path: &Path) -> Option<ConfigError> {
+    let value = if path.exists() { advice::value(path) } else { path.to_string_lossy().into() };
+    let image = value.parse::<LunSettings>().ok()?.path;
+    let is_toml = image.extension().is_some_and(|extension| extension == "toml");
+    let is_disk = is_remote(&image) || DiskFormat::of_extension(&image).is_some() || is_binary(&image);
+    (is_disk && !is_toml).then(|| {
+        let help = format!("serve it with {}", advice::serve(&value));
+        let problem = Problem::new(None, "this is a disk, not a configuration file", help);
+        ConfigError::new(&path.to_string_lossy(), "", vec![problem])
+    })
+}
+
+/// Whether `path` is a block device, or a file that begins with more zeros in a row than encoded text has.
+fn is_binary(path: &Path) -> bool {
+    let Ok(kind) = path.metadata().map(|metadata| metadata.file_type()) else { return false };
+    let mut head = Vec::new();
+    kind.is_block_device()
+        || kind.is_file()
+            && File::open(path).and_then(|file| file.take(4096).read_to_end(&mut head)).is_ok()
+            && head.windows(8).any(|bytes| bytes == [0; 8])
+}
+
 #[cfg(test)]
 mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::settings::lun::LunSettings;
 
     #[derive(Parser)]
     struct Serve {

@@ -16,7 +16,7 @@ mod time;
 
 use std::path::Path;
 
-use lunkeep_common::config::{ConfigError, Problem};
+use lunkeep_common::config::{ConfigError, Problem, encoding};
 pub(crate) use model::StopFailure;
 pub use model::{ClusterSettings, GroupSettings, LunSettings, NodeSettings, ResourceSettings};
 
@@ -57,12 +57,8 @@ pub fn load(path: &Path, name: Option<&str>) -> Result<(ClusterSettings, NodeId)
 pub fn read(path: &Path) -> Result<String, LoadError> {
     let unreadable =
         |reason: String| LoadError::Wrong(ConfigError::unreadable(path.display().to_string(), &reason));
-    let length = path.metadata().map_err(|error| unreadable(error.to_string()))?.len();
-    if length > CONFIG_LEN_MAX {
-        return Err(unreadable(format!("it has {length} bytes; the limit is {CONFIG_LEN_MAX}")));
-    }
-    let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
-    lunkeep_common::config::encoding::decode(&bytes).map_err(unreadable)
+    let file = std::fs::File::open(path).map_err(|error| unreadable(error.to_string()))?;
+    encoding::read(file, CONFIG_LEN_MAX).map_err(unreadable)
 }
 
 /// Parses `text` without reading any file. `name` is the file name for error messages.

@@ -12,7 +12,7 @@ pub mod write;
 
 use std::path::Path;
 
-use lunkeep_common::config::{ConfigError, Problem};
+use lunkeep_common::config::{ConfigError, Problem, encoding};
 use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
@@ -33,12 +33,8 @@ impl Parser<'_> {
     pub fn load(self, path: &Path) -> Result<ServeSpec, ConfigError> {
         let name = path.display().to_string();
         let unreadable = |reason: String| ConfigError::unreadable(name.clone(), &reason);
-        let length = path.metadata().map_err(|error| unreadable(error.to_string()))?.len();
-        if length > CONFIG_LEN_MAX {
-            return Err(unreadable(format!("it has {length} bytes; the limit is {CONFIG_LEN_MAX}")));
-        }
-        let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
-        let text = lunkeep_common::config::encoding::decode(&bytes).map_err(unreadable)?;
+        let file = std::fs::File::open(path).map_err(|error| unreadable(error.to_string()))?;
+        let text = encoding::read(file, CONFIG_LEN_MAX).map_err(unreadable)?;
         self.parse(&name, &text, path.parent().unwrap_or(Path::new("")))
     }
 
