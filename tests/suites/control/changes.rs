@@ -515,6 +515,16 @@ fn control_socket_is_private_and_reusable() {
 }
 
 #[test]
+fn check_accepts_new_state_directory_without_luns() {
+    let folder = Folder::new();
+    let state = folder.name("new/state");
+    PROGRAMS.target(["serve", "--check", "--state", &state]).expect_success();
+    assert!(!folder.file("new").exists());
+    let target = Target::serve(PROGRAMS, ["--state", &state]);
+    assert_eq!(target.socket(), format!("{state}/control.sock"));
+}
+
+#[test]
 fn control_socket_never_replaces_or_deletes_other_files() {
     let folder = Folder::new();
     let disk = folder.name("a.raw");

@@ -121,8 +121,11 @@ impl Opener<'_> {
 /// state directory, or if it is below /run, where the service manager creates it.
 fn check_control(spec: &ServeSpec) -> Result<(), PrepareError> {
     let states = spec.images().map(|lun| absolute(&spec.state.folder_of(&absolute(&lun.path))));
-    let states: Vec<PathBuf> = states.collect();
+    let mut states: Vec<PathBuf> = states.collect();
     let Some(path) = spec.control_path(states.first().map(PathBuf::as_path)) else { return Ok(()) };
+    if let StateLocation::Folder(state) = &spec.state {
+        states.push(absolute(state));
+    }
     let folder = folder_of(&path);
     let comes = folder.starts_with("/run") || states.iter().any(|state| state.starts_with(folder));
     match control_socket::check(&path) {
