@@ -63,7 +63,8 @@ fn released_tarball_deb_and_wheel_can_serve_a_disk() {
         mkdir tar && tar -xf out/lunkeep-$1-*.tar.gz --strip-components=1 -C tar
         dpkg-deb -x out/lunkeep_$1-1_*.deb deb
         for link in {tar,deb/usr/lib/lunkeep}/tgt/{tgtd,tgtadm}; do $link --version | grep "^${link##*/} "; done
-        python3 -m venv venv && venv/bin/pip install -q out/lunkeep-$1-*manylinux*.whl pytest pytest-xdist"#;
+        python3 -m venv venv && venv/bin/pip install -q out/lunkeep-$1-*manylinux*.whl pytest pytest-xdist
+        for bin in {tar,deb/usr,venv}/bin; do $bin/lunkeep-lab --version | grep -xF "lunkeep-lab $1"; done"#;
     let mut shell = Command::new("bash");
     shell.args(["-euc", script]).arg(repository().join("packaging/build-release"));
     run(shell.arg(env!("CARGO_PKG_VERSION")).current_dir(folder.path()), 1800).expect_success();

@@ -33,6 +33,18 @@ fn reported_version_matches_changelog() {
 }
 
 #[test]
+fn packaged_lab_reports_the_same_version() {
+    if !foreign::available(&["python3"]) {
+        return;
+    }
+    let folder = Folder::new();
+    let lab = folder.file("lunkeep-lab");
+    run(Command::new(repository().join("packaging/build-lab")).arg(&lab), 60).expect_success();
+    let reported = run(Command::new(&lab).arg("--version"), 60).expect_success();
+    assert_eq!(reported, format!("lunkeep-lab {VERSION}\n"));
+}
+
+#[test]
 fn build_embeds_commit_of_own_repository_not_enclosing_one() {
     if !foreign::available(&["git"]) {
         return;

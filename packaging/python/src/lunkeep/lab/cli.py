@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import importlib.metadata
 import os
 import re
 import shlex
@@ -45,9 +46,17 @@ def _add_node_arguments(parser: argparse.ArgumentParser) -> None:
     add("--memory", type=_positive, default=MEMORY, metavar="MIB", help="for each node (default: %(default)s)")
 
 
+def _version() -> str:
+    try:
+        return importlib.metadata.version("lunkeep")
+    except importlib.metadata.PackageNotFoundError:
+        return "(not installed)"
+
+
 def _parser() -> argparse.ArgumentParser:
     about = "Test an iSCSI target or a cluster with the Linux initiator, in QEMU. Needs no root."
     parser = argparse.ArgumentParser(prog="lunkeep-lab", description=about)
+    parser.add_argument("-V", "--version", action="version", version=f"%(prog)s {_version()}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
 
     about = "Build the guest from Debian's packages unless it is cached, and print its directory."
