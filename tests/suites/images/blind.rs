@@ -11,7 +11,7 @@ use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::report;
 use lunkeep_tests::test_environment::TestEnvironment;
 
-use super::operations::image;
+use super::operations::{ignore_progress, image, read};
 
 const MIB: u64 = 1 << 20;
 
@@ -121,4 +121,17 @@ fn leaked_file_space_is_reused() {
     }
     disk.close().unwrap();
     assert_eq!((leaks(&file), file.len().unwrap()), (0, len));
+}
+
+#[test]
+fn compaction_frees_leaked_space() {
+    let env: Arc<dyn Environment> = TestEnvironment::shared();
+    let file: Arc<dyn BlockFile> = Arc::new(leaky());
+    let leaks = || Format::Vhdx.check(&file, false, &env).unwrap().leaks;
+    let content = || read(Format::Vhdx, &file, &Lineage::none(), Access::ReadOnly).unwrap();
+    let (before, len) = (content(), file.len().unwrap());
+    assert_eq!(leaks(), 1);
+    Format::Vhdx.compact(&file, &env, &mut ignore_progress).unwrap();
+    assert_eq!((leaks(), file.len().unwrap()), (0, len - 2 * MIB));
+    assert!(content() == before);
 }

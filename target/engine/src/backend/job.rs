@@ -234,3 +234,68 @@ pub(super) fn write(disk: &dyn Disk, offset: u64, data: &[Bytes]) -> Result<(), 
     let slices: SmallVec<[_; 4]> = data.iter().map(|part| IoSlice::new(part)).collect();
     disk.write_at(&slices, offset)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::RwLock;
+
+    use super::*;
+    use crate::backend::Request;
+    use crate::image::{BlockStatus, Geometry};
+
+    const FROM_CACHE: u8 = 1;
+    const FROM_THREAD: u8 = 2;
+
+    /// A fully cached disk whose data shows how it was read. Blocking reads wait for the lock.
+    #[derive(Debug, Default)]
+    struct Cached(RwLock<()>);
+
+    impl Disk for Cached {
+        fn read_at(&self, buf: &mut [u8], _: u64) -> Result<(), DiskError> {
+            drop(self.0.read());
+            buf.fill(FROM_THREAD);
+            Ok(())
+        }
+        fn read_cached_at(&self, buf: &mut [u8], _: u64) -> Result<bool, DiskError> {
+            buf.fill(FROM_CACHE);
+            Ok(true)
+        }
+        fn geometry(&self) -> Geometry {
+            unreachable!()
+        }
+        fn write_at(&self, _: &[IoSlice<'_>], _: u64) -> Result<(), DiskError> {
+            unreachable!()
+        }
+        fn write_zeroes(&self, _: u64, _: u64, _: bool) -> Result<(), DiskError> {
+            unreachable!()
+        }
+        fn flush(&self) -> Result<(), DiskError> {
+            unreachable!()
+        }
+        fn block_status(&self, _: u64, _: u64) -> Result<(BlockStatus, u64), DiskError> {
+            unreachable!()
+        }
+        fn close(&self) -> Result<(), DiskError> {
+            unreachable!()
+        }
+    }
+
+    #[test]
+    fn two_long_cached_reads_at_a_time_go_to_threads() {
+        let (disk, queues) = (Arc::new(Cached::default()), Queues::new(Pool::new(), false));
+        let read = |len| {
+            let (done, request) = Request::pending();
+            let (disk, queues, op) = (disk.clone(), queues.clone(), Op::Read { done });
+            Box::new(Job { disk, queues, offset: 0, len, is_direct: false, op }).run(false);
+            request
+        };
+        // The second round needs the permits of the first.
+        for _ in 0..2 {
+            let gate = disk.0.write().unwrap();
+            let reads = [LONG_READ - 512, LONG_READ, INLINE_MAX, LONG_READ].map(read);
+            drop(gate);
+            let sources = reads.map(|read| read.wait().unwrap()[0]);
+            assert_eq!(sources, [FROM_CACHE, FROM_THREAD, FROM_THREAD, FROM_CACHE]);
+        }
+    }
+}
