@@ -33,6 +33,7 @@ pub mod probe;
 pub mod process;
 pub mod random;
 pub mod relay;
+pub mod releases;
 pub mod report;
 pub mod scratch;
 pub mod served;

@@ -2,12 +2,12 @@
 //! module tests the setting that lets the group move anyway.
 
 use lunkeep_tests::process::TIMEOUT;
+use lunkeep_tests::releases;
 use rustix::process::Signal;
 
 use super::cleanup::MARKER;
 use super::fixture::PROGRAMS;
 use super::site::Site;
-use super::upgrade;
 
 /// Starts a cluster with the group online on node a, where the resource's `stop` will fail. `others` is the
 /// `lunkeep-initiator` binary for nodes b and c.
@@ -224,7 +224,7 @@ fn restarted_daemon_retries_failed_stop_with_new_timeout() {
 
 #[test]
 fn node_on_older_version_does_not_start_blocked_group() {
-    let Some(released) = upgrade::released("0.1.1", "1321604") else { return };
+    let Some(released) = releases::programs("0.1.1") else { return };
     let site = site_with_failing_stop(released.initiator);
     expect_refusal(&site, "a", &["move", "data", "b"]);
     expect_refusal(&site, "a", &["start", "data", "--wait", "3"]);

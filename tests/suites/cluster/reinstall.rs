@@ -5,11 +5,11 @@ use std::process::Command;
 
 use lunkeep_initiator::node::policy::Wishes;
 use lunkeep_tests::process::{self, Daemon, TIMEOUT};
+use lunkeep_tests::releases;
 use lunkeep_tests::target::Programs;
 use rustix::process::Signal;
 
 use super::fixture::{NAMES, PROGRAMS, ThreeNodes, is_alive, online, sockets};
-use super::upgrade::last_release;
 
 fn copy(from: &Path, to: &Path) {
     process::run(Command::new("cp").arg("-a").args([from, to]), TIMEOUT).expect_success();
@@ -70,8 +70,9 @@ fn restored_and_reinstalled_nodes_rejoin() {
 
 #[test]
 fn reinstalled_node_rejoins_cluster_running_old_release() {
-    let Some(released) = last_release() else { return };
-    rejoin(ThreeNodes::start_as(Programs { target: PROGRAMS.target, ..released }));
+    for released in ["0.1.1", "0.1.2"].into_iter().filter_map(releases::programs) {
+        rejoin(ThreeNodes::start_as(Programs { target: PROGRAMS.target, ..released }));
+    }
 }
 
 #[test]

@@ -1,14 +1,23 @@
-//! Redirected I/O between a node of the last release and a current one, in both roles.
+//! Redirected I/O between a node of an earlier release and a current one, in both roles.
 
+use lunkeep_tests::releases;
 use rustix::process::Signal;
 
 use super::fixture::{PROGRAMS, ThreeNodes};
 use super::redirect::{Client, Tags};
-use super::upgrade::last_release;
 
 #[test]
-fn redirection_works_across_releases() {
-    let Some(released) = last_release() else { return };
+fn redirection_works_with_0_1_1() {
+    redirect_with("0.1.1");
+}
+
+#[test]
+fn redirection_works_with_0_1_2() {
+    redirect_with("0.1.2");
+}
+
+fn redirect_with(release: &str) {
+    let Some(released) = releases::programs(release) else { return };
     let mut trio = ThreeNodes::relayed("path_wait = \"200ms\"");
     let programs = [released.initiator, PROGRAMS.initiator];
     for (name, program) in ["a", "b"].into_iter().zip(programs) {

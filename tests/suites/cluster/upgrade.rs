@@ -1,60 +1,16 @@
 //! A rolling upgrade from each release: old and current nodes form one cluster and take over the group from
 //! each other.
 
-use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use lunkeep_initiator::node::status::Status;
-use lunkeep_tests::foreign;
 use lunkeep_tests::process::{TIMEOUT, run};
-use lunkeep_tests::report::{full, skip};
+use lunkeep_tests::releases;
 use lunkeep_tests::target::Programs;
 use rustix::process::Signal;
 
 use super::fixture::{NAMES, PROGRAMS, ThreeNodes, online};
 use super::redirect::{Client, Tags};
-
-/// Finds the programs in `$LUNKEEP_RELEASED/RELEASE`, or with `--full` builds them from `commit`. Returns
-/// `None` if the test must be skipped.
-pub(super) fn released(release: &str, commit: &str) -> Option<Programs> {
-    let given = std::env::var_os("LUNKEEP_RELEASED").map(|directory| PathBuf::from(directory).join(release));
-    let directory = match given.filter(|directory| directory.exists()) {
-        Some(directory) => directory,
-        None if full() => build(release, commit)?,
-        None => {
-            skip("", &format!("needs --full, or the released programs in $LUNKEEP_RELEASED/{release}"));
-            return None;
-        }
-    };
-    let program = |name| -> &'static str { directory.join(name).to_str().unwrap().to_owned().leak() };
-    Some(Programs { target: program("lunkeep-target"), initiator: program("lunkeep-initiator") })
-}
-
-/// Calls [`released`] for the latest release.
-pub(crate) fn last_release() -> Option<Programs> {
-    released("0.1.1", "1321604")
-}
-
-fn build(release: &str, commit: &str) -> Option<PathBuf> {
-    let source = foreign::root().join(".build/released").join(release);
-    std::fs::create_dir_all(&source).unwrap();
-    // Lock the build directory, because several tests may build the same release at once.
-    let lock = std::fs::File::create(source.join("build.lock")).unwrap();
-    lock.lock().unwrap();
-    let archive = source.join("source.tar");
-    let mut git = Command::new("git");
-    git.current_dir(foreign::root()).args(["archive", commit, "--output"]).arg(&archive);
-    if foreign::find("git").is_none() || !run(&mut git, TIMEOUT).success() {
-        skip("", &format!("needs a git checkout that has commit {commit}"));
-        return None;
-    }
-    run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive), TIMEOUT).expect_success();
-    let mut cargo = Command::new(env!("CARGO"));
-    cargo.current_dir(&source).args(["build", "--locked", "--bins", "--target-dir", ".build"]);
-    run(&mut cargo, Duration::from_secs(3600)).expect_success();
-    Some(source.join(".build/debug"))
-}
 
 struct Upgrade {
     trio: ThreeNodes,
@@ -116,21 +72,21 @@ impl Upgrade {
 
 #[test]
 fn rolling_upgrade_from_0_1_0() {
-    roll("0.1.0", "e47cdf2");
+    roll("0.1.0");
 }
 
 #[test]
 fn rolling_upgrade_from_0_1_1() {
-    roll("0.1.1", "1321604");
+    roll("0.1.1");
 }
 
 #[test]
 fn rolling_upgrade_from_0_1_2() {
-    roll("0.1.2", "22e2b4b0");
+    roll("0.1.2");
 }
 
-fn roll(release: &str, commit: &str) {
-    let Some(released) = released(release, commit) else { return };
+fn roll(release: &str) {
+    let Some(released) = releases::programs(release) else { return };
     // The target may be upgraded before the nodes or after them.
     for target in [released.target, PROGRAMS.target] {
         let trio = ThreeNodes::start_as(Programs { target, ..released });

@@ -10,6 +10,7 @@ use lunkeep_tests::ceph::{Pool, USER};
 use lunkeep_tests::foreign;
 use lunkeep_tests::http::Door;
 use lunkeep_tests::process::{Outcome, TIMEOUT, run};
+use lunkeep_tests::releases;
 use lunkeep_tests::report::{full, skip};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::{Peer, rw10};
@@ -255,19 +256,16 @@ fn access_is_revoked_even_if_gateway_cannot_open_an_image() {
     assert_eq!(health(&b), health(&a));
 }
 
-/// The old gateways run release 0.1.1 if `LUNKEEP_RELEASED/0.1.1` exists, and otherwise the current program
-/// without the `group` setting.
+/// The old gateways run 0.1.1, the last release without the `group` setting.
 #[test]
 fn gateways_can_adopt_shared_config_in_rolling_restart() {
     if !full() {
         return skip("", "waits for missing reports: tests/run --full");
     }
     let Some(site) = Site::new() else { return };
-    let released =
-        std::env::var_os("LUNKEEP_RELEASED").map(|all| PathBuf::from(all).join("0.1.1/lunkeep-target"));
-    let old = released.filter(|path| path.exists()).unwrap_or_else(|| PROGRAMS.target.into());
+    let Some(old) = releases::programs("0.1.1").map(|programs| programs.target) else { return };
     let (before, after) = (site.target(&initiators(&[ONE, TWO])), site.target(&initiators(&[ONE])));
-    let [a, b] = ["a", "b"].map(|name| Target::start(site.command(&old, name, &before)));
+    let [a, b] = ["a", "b"].map(|name| Target::start(site.command(old, name, &before)));
     a.stop();
     let a = site.start("a", &before);
     assert!(site.apply("a", &after).expect_failure().contains("gateway b does not follow"));
@@ -277,7 +275,7 @@ fn gateways_can_adopt_shared_config_in_rolling_restart() {
     site.apply("b", &after).expect_success();
     assert!([&a, &b].iter().all(|gateway| site.login(gateway, TWO, None).is_none()));
     b.stop();
-    let said = run(&mut site.command(&old, "b", &before), TIMEOUT).expect_failure();
+    let said = run(&mut site.command(old, "b", &before), TIMEOUT).expect_failure();
     assert!(said.contains("`group`"), "{said}");
     let mut peer = site.login(&a, ONE, None).unwrap();
     wait_for("the LUN is ready", || peer.is_ready(0).then_some(()));
