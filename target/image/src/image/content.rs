@@ -225,7 +225,7 @@ fn describe_packed(head: &[u8], path: &Path) -> Option<(String, String)> {
 /// would start, and its disk would be useless.
 fn describe(head: &[u8], path: &Path) -> Option<(String, String)> {
     let or_raw = |(what, advice): (String, String)| {
-        Some((what, format!("{advice}; if it is a raw disk, specify the format raw")))
+        Some((what, format!("{advice}; if it is a raw disk, specify the format raw (format=raw, or -f raw)")))
     };
     if let Some(container) = Container::of(head, path) {
         let inner = Container::inner(path);

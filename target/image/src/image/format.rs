@@ -597,12 +597,12 @@ pub fn decide(file: &dyn BlockFile, path: &Path, wanted: Option<Format>) -> Resu
         ([], Some(named)) => refuse(
             OpenErrorKind::NotRecognised,
             format!("the extension indicates a {named} image, but the content has no {named} signature"),
-            "the file is damaged or has another format; if it is an uncompressed raw disk, specify the format raw",
+            "the file is damaged or has another format; if it is an uncompressed raw disk, specify the format raw (format=raw, or -f raw)",
         ),
         ([], None) => refuse(
             OpenErrorKind::NotRecognised,
             "cannot detect the format from the name or the content".to_owned(),
-            "if it is an uncompressed raw disk, specify the format raw",
+            "if it is an uncompressed raw disk, specify the format raw (format=raw, or -f raw)",
         ),
     }
 }
