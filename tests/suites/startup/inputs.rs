@@ -210,3 +210,24 @@ fn disk_given_without_its_flag_gets_a_command_that_serves_it() {
     folder.write("lab.img", "target = []");
     PROGRAMS.target_in(&folder, "serve --check lab.img --no-control").expect_success();
 }
+
+#[test]
+fn configuration_of_unknown_length_is_read_only_up_to_the_limit() {
+    let (target, initiator) = (PROGRAMS.target, PROGRAMS.initiator);
+    for (program, command) in [(target, "serve"), (target, "group restore"), (initiator, "node")] {
+        let script = format!("yes '# comment' | head -c 5M | \"$0\" {command} /dev/stdin");
+        let error = run(Command::new("sh").args(["-c", &script, program]), TIMEOUT).expect_failure();
+        assert!(error.contains("exceeds the limit"), "{command}: {error}");
+    }
+}
+
+#[test]
+fn undetected_raw_disk_gets_options_that_open_it() {
+    let folder = Folder::new();
+    let disk = folder.name("disk");
+    folder.write("disk", [0; 4096]);
+    let error = PROGRAMS.refused(&["serve", "--check", "--disk", &disk], 1);
+    assert!(error.contains("format=raw") && error.contains("-f raw"), "{error}");
+    PROGRAMS.target_in(&folder, "serve --check --disk disk,format=raw").expect_success();
+    PROGRAMS.target_in(&folder, "image info -f raw disk").expect_success();
+}

@@ -14,6 +14,7 @@ use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision, lost};
 use crate::manager::refusal::ApiError;
 use crate::manager::sync::lock;
 use crate::settings::ceph::CephSpec;
+use crate::settings::config;
 use crate::settings::group::Stored;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::store::rules_version::RulesVersion;
@@ -151,7 +152,7 @@ impl ConfigStore {
         allow_short_secrets: bool,
         force: bool,
     ) -> Result<u64, String> {
-        let text = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
+        let text = config::read(file).map_err(|error| error.to_string())?;
         // Load the file with placeholder secrets first, to get the group's name. The file may refer to stored
         // secrets, which can be read only once the group is known.
         let CephSpec { client, group, .. } =

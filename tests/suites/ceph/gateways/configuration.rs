@@ -400,7 +400,10 @@ fn lost_group_config_is_not_recreated_from_stale_local_file() {
     assert!(PROGRAMS.target(restore).expect_failure().contains("may know LUN 0"));
 
     let three = "iqn.2026-11.org.example:three";
-    let file = site.folder.write("restored.toml", shown.replace(ONE, three));
+    // In UTF-16, as `>` in Windows PowerShell saves it.
+    let text = format!("\u{feff}{}", shown.replace(ONE, three));
+    let file =
+        site.folder.write("restored.toml", Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)));
     let restore = ["group", "restore", "--json", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf()];
     let restored: serde_json::Value =
         serde_json::from_str(&PROGRAMS.target(restore).expect_success()).unwrap();

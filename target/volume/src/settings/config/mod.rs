@@ -31,11 +31,7 @@ pub struct Parser<'a> {
 impl Parser<'_> {
     /// Reads the configuration file at `path`. Relative paths in it start at its directory.
     pub fn load(self, path: &Path) -> Result<ServeSpec, ConfigError> {
-        let name = path.display().to_string();
-        let unreadable = |reason: String| ConfigError::unreadable(name.clone(), &reason);
-        let file = std::fs::File::open(path).map_err(|error| unreadable(error.to_string()))?;
-        let text = encoding::read(file, CONFIG_LEN_MAX).map_err(unreadable)?;
-        self.parse(&name, &text, path.parent().unwrap_or(Path::new("")))
+        self.parse(&path.display().to_string(), &read(path)?, path.parent().unwrap_or(Path::new("")))
     }
 
     /// Parses the configuration `text`; `name` is the file name in error messages.
@@ -58,6 +54,16 @@ impl Parser<'_> {
         resolve::resolve(tables, folder, self.variable)
             .map_err(|problems| ConfigError::new(name, text, problems))
     }
+}
+
+/// Returns the text of the configuration file at `path`.
+///
+/// # Errors
+/// Fails if the file cannot be read or decoded, or is too long.
+pub fn read(path: &Path) -> Result<String, ConfigError> {
+    let unreadable = |reason: String| ConfigError::unreadable(path.display().to_string(), &reason);
+    let file = std::fs::File::open(path).map_err(|error| unreadable(error.to_string()))?;
+    encoding::read(file, CONFIG_LEN_MAX).map_err(unreadable)
 }
 
 /// [`Parser::load`] without command-line overrides.
