@@ -260,8 +260,15 @@ fn flush_fails_if_concurrent_command_gets_power_on_attention() {
         let lun = Lun::open(config_via(&remote, valve.portal())).await.unwrap();
         lun.submit(write(0, vec![1; 512])).await.unwrap();
         armed.store(true, Ordering::SeqCst);
-        let ((), flush) = tokio::join!(lun.refresh(), lun.submit(Io::Flush));
-        let error = flush.unwrap_err();
+        // Flush once the relay holds that response. A flush that is answered before it rightly succeeds.
+        let flush = async {
+            while armed.load(Ordering::SeqCst) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            lun.submit(Io::Flush).await
+        };
+        let ((), flush) = tokio::join!(lun.refresh(), tokio::time::timeout(TIMEOUT, flush));
+        let error = flush.expect("TEST UNIT READY or the flush was not answered").unwrap_err();
         assert!(matches!(error.cause, Cause::CacheLost), "{error}");
         lun.close().await;
     });
