@@ -16,6 +16,9 @@ use super::config::Identity;
 /// T10 vendor identification. It is not registered with T10, and collides with no registered one.
 pub const VENDOR: &str = "LUNKEEP";
 pub const PRODUCT: &str = "Virtual Disk";
+/// The default product revision level. It does not follow the version, because Windows builds a disk's device
+/// ID from it.
+pub const REVISION: &str = "0.1";
 
 /// An NAA designator: 16 bytes for NAA 6h, or 8 for 2h, 3h and 5h (SPC-4 §7.8.6.6).
 #[derive(Clone, Debug, PartialEq, Eq)]

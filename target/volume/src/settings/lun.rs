@@ -113,7 +113,7 @@ pub const OPTIONS: &[LunOption] = &[
     option!(t10_id in identity, "t10_id=TEXT", Text, Update, parsed, "The whole T10 vendor ID designator; absent: vendor, product and serial number"),
     option!(vendor in identity, "vendor=TEXT", Text, Update, parsed, "Vendor identification, at most 8 characters; absent: `LUNKEEP`"),
     option!(product in identity, "product=TEXT", Text, Update, parsed, "Product identification, at most 16 characters; absent: `Virtual Disk`"),
-    option!(revision in identity, "revision=TEXT", Text, Update, parsed, "Product revision level, at most 4 characters; absent: the version"),
+    option!(revision in identity, "revision=TEXT", Text, Update, parsed, "Product revision level, at most 4 characters; absent: 0.1"),
     option!(write_through, "write_through", Flag, Update, flag, "Report no write cache, and make each write durable before it is acknowledged. A Caching page that an initiator has saved overrides this"),
     // See [tuning](../operating/tuning.md).
     option!(cache, "cache=none", Text, Online, Cache::from_str, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),

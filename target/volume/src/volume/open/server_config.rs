@@ -7,7 +7,7 @@ use lunkeep_common::login::chap::ChapPolicy;
 use lunkeep_common::login::target_side::Authentication as LoginAuthentication;
 
 use crate::backend::SwappableDisk;
-use crate::device::identity::{PRODUCT, VENDOR};
+use crate::device::identity::{PRODUCT, REVISION, VENDOR};
 use crate::device::{
     CommandLimits, Identity, LogicalUnitConfig, ModeParameters, SavedParameters, TaskLimits,
 };
@@ -142,15 +142,13 @@ pub(crate) fn unit_config(
 }
 
 pub fn device_config(geometry: Geometry, (naa, serial): (Naa, &str), removable: bool) -> LogicalUnitConfig {
-    // The revision level has room for four characters.
-    let revision: String = env!("CARGO_PKG_VERSION").chars().take(4).collect();
     LogicalUnitConfig {
         identity: Identity {
             naa: naa.to_bytes().to_vec(),
             serial: serial.to_owned(),
             vendor: VENDOR.into(),
             product: PRODUCT.into(),
-            revision: revision.trim_end_matches('.').to_owned(),
+            revision: REVISION.into(),
         },
         medium: shape_of(geometry),
         commands: CommandLimits::default(),
