@@ -43,6 +43,7 @@ impl Manager {
         let written = wanted.iter().filter(|wanted| !wanted.read_only);
         let _opening = self.changes.begin(written.map(|wanted| Scope::image(&wanted.path)).collect())?;
         let (manager, lun, health) = (self.clone(), named.lun.clone(), self.inventory.health_of(&named)?);
+        let (address, force) = (named.address(), request.force);
         let find = move || {
             wanted.iter().try_for_each(|wanted| manager.leaving.refuse(&wanted.path))?;
             let finding = health.finding();
@@ -52,6 +53,10 @@ impl Manager {
             let since = since_eject(&lun);
             if finding.block == Block::Everything && since != SinceEject::Overwritten {
                 return Err(ApiError::conflict(format!("{}; use `ctl lun reopen` first", finding.reason)));
+            }
+            // An eject that needed no `force`, such as another initiator's, can leave writers behind.
+            if !force && (wanted.is_some() || since != SinceEject::Unchanged) {
+                manager.server.refuse_writers(&address.target, address.number)?;
             }
             let path = wanted.as_ref().map_or_else(|| lun.image().spec.path.clone(), |it| it.path.clone());
             let state = manager.state.clone().or_fallback(&path, manager.fallback_state.as_deref());

@@ -52,9 +52,10 @@ impl From<ChangeError> for ApiError {
         let reason = error.to_string();
         match error {
             ChangeError::NoTarget(_) | ChangeError::NoLun(..) => Self::absent(reason),
-            ChangeError::Refused(_) | ChangeError::Unit { .. } | ChangeError::Busy { .. } => {
-                Self::conflict(reason)
-            }
+            ChangeError::Refused(_)
+            | ChangeError::Unit { .. }
+            | ChangeError::InUse { .. }
+            | ChangeError::Busy { .. } => Self::conflict(reason),
             ChangeError::StillBusy { .. }
             | ChangeError::SessionsRemain { .. }
             | ChangeError::Shape { .. }

@@ -74,13 +74,23 @@ fn administrator_creates_a_snapshot_and_reverts_to_it() {
 
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 0, &[2; 512], 512).status, GOOD);
+    browser.click("[data-control=revert]");
+    browser.click("#confirm");
+    browser.wait_for_text("#problem", "still logged in");
+    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [2; 512]);
+    browser.click("[name=force]");
+    confirm(&mut browser);
+    assert!(peer.is_ready(0));
+    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [1; 512]);
+
+    assert_eq!(peer.write_blocks(0, 0, &[2; 512], 512).status, GOOD);
     assert_eq!(peer.reserve_out(0, 0, 0, 0xa, 0), GOOD);
     assert_eq!(peer.reserve_out(0, 1, 0xa, 0, 0), GOOD);
     browser.wait_for_text(&row(0), "held by a");
     browser.click("[data-control=revert]");
     browser.wait_for_text("#dialog", "Revert although LUN 0 is held by a");
     browser.click("#confirm");
-    browser.wait_for_text("#problem", "reserved");
+    browser.wait_for_text("#problem", "--force");
     check_layout(&mut browser, "revert", DESKTOP);
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [2; 512]);
 

@@ -10,6 +10,7 @@ mod overwritten;
 mod power_cuts;
 mod space;
 mod unknown_children;
+mod writers;
 
 use std::path::Path;
 use std::process::Command;

@@ -51,9 +51,10 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
         unit.lock().set_cache_id(cache_id);
     }
     let (lent, took) = (Cell::new(request.data.take()), Cell::new(None));
-    let begin = |unit: &mut LogicalUnit| {
+    let begin = |device: &mut LogicalUnit| {
         let mut data = lent.take();
-        let (step, wanted) = first_step(unit, command(session, &request, &seen.inventory), &mut data);
+        let (step, wanted) = first_step(device, command(session, &request, &seen.inventory), &mut data);
+        unit.writers.observe(&session.initiator.name, device, (task, &request.cdb), &step);
         lent.set(data);
         took.set(wanted);
         step

@@ -205,6 +205,9 @@ pub(super) fn log_out(
             machine.logout_done(cid, itt, response, ends);
             ends
         };
+        if session.has_left.load(Ordering::Relaxed) {
+            forget_writer(&session, &shared);
+        }
         session.wake();
         if !drained && reason != LogoutReason::RemoveForRecovery {
             // The drain timed out, but close the connection or session anyway, because its tasks were aborted
@@ -216,6 +219,16 @@ pub(super) fn log_out(
             }
         }
     }));
+}
+
+/// After a logout, forgets that the initiator has written to the LUNs to which it has no other path.
+fn forget_writer(session: &SessionHandle, shared: &Shared) {
+    let name = &session.initiator.name;
+    let mut paths = shared.sessions.all();
+    paths.retain(|other| other.initiator.name == *name && !other.has_left.load(Ordering::Relaxed));
+    for unit in session.view.now().all().filter(|unit| !paths.iter().any(|path| path.view.has(unit))) {
+        unit.writers.remove(name);
+    }
 }
 
 /// Detaches the nexus from every LUN, and returns the tasks with writes in flight.

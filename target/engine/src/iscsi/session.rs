@@ -79,7 +79,7 @@ pub(crate) struct SessionHandle {
     /// Whether the target has asked the initiator to log out.
     pub(crate) is_evicted: AtomicBool,
     /// Whether the initiator has logged out without a request from the target.
-    pub(super) has_left: AtomicBool,
+    pub(crate) has_left: AtomicBool,
     pub(super) follower: Follower,
     /// A discovery session's slot in the bounded set of such sessions, released on drop.
     _place: Option<LoginSlot>,

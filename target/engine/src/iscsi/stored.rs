@@ -17,6 +17,7 @@ use crate::image::Storage;
 use crate::lun::claims;
 use crate::lun::config::UnitConfig;
 use crate::lun::record_keeper::RecordKeeper;
+use crate::lun::writers::Writers;
 use crate::store::LunStateError;
 use crate::telemetry::events::Events;
 
@@ -79,6 +80,7 @@ pub(super) struct StoredUnit {
     pub(super) device: LogicalUnit,
     pub(super) metadata: Option<Arc<dyn Disk>>,
     pub(super) keeper: RecordKeeper,
+    pub(super) writers: Arc<Writers>,
     pub(super) record: Record,
 }
 
@@ -116,8 +118,9 @@ fn load_unit(export: Export, events: &Arc<Events>) -> Result<StoredUnit, StartEr
     let place = places.join(", ");
     let metadata = claims::load(&mut device, reservations.store.claims(), &place);
     let keeper = RecordKeeper::new(reservations.clone(), place, events.clone(), export.unit.disk.storage());
+    let writers = Writers::load(parameters.clone(), export.unit.disk.storage());
     match keeper.load() {
-        Ok(record) => Ok(StoredUnit { export, device, metadata, keeper, record }),
+        Ok(record) => Ok(StoredUnit { export, device, metadata, keeper, writers, record }),
         Err(source) => Err(StartError::Reservations { name, number, source }),
     }
 }

@@ -309,7 +309,7 @@ impl Topology {
         settings: &Settings,
     ) -> Result<Units, StartError> {
         let mut returned = Vec::new();
-        for StoredUnit { export, device, metadata, keeper, record } in stored.units {
+        for StoredUnit { export, device, metadata, keeper, writers, record } in stored.units {
             if units.contains_key(&Arc::as_ptr(&export.unit)) {
                 continue;
             }
@@ -345,6 +345,7 @@ impl Topology {
                 export.unit.clone(),
                 metadata,
                 keeper,
+                writers,
                 &self.context,
                 self.transport.clone(),
             );

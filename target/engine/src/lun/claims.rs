@@ -118,5 +118,6 @@ pub(crate) fn renew_content(unit: &Unit) -> Result<(), StoreError> {
     let _renewing = unit.renewing_content.lock().unwrap_or_else(PoisonError::into_inner);
     let id = renew_content_id(unit.config.reservations.store.claims())?;
     unit.lock().set_content_id(id);
+    unit.writers.clear();
     Ok(())
 }

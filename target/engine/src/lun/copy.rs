@@ -308,6 +308,7 @@ impl Manager {
             return Err(Stop::Ended);
         }
         let len = leg.extent().1;
+        to.unit.writers.add(&self.origin.initiator.name);
         self.leg(to, leg).await.map_err(Stop::Destination)?;
         self.totals.bytes += len;
         Ok(())

@@ -32,3 +32,4 @@ pub(crate) mod request;
 pub(crate) mod reservations;
 pub(crate) mod throttle;
 pub(crate) mod unit;
+pub(crate) mod writers;

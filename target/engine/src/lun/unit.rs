@@ -15,6 +15,7 @@ use super::health::Health;
 use super::range_lock::RangeLock;
 use super::record_keeper::RecordKeeper;
 use super::throttle::Throttle;
+use super::writers::Writers;
 use crate::backend::pool::Pool;
 use crate::backend::{self, Backend, IoEngine};
 use crate::budget::Owner;
@@ -54,6 +55,7 @@ pub(crate) struct Unit {
     /// Orders ejects and loads, and limits them to one thread on a hung file system.
     pub(super) ejecting: tokio::sync::Mutex<()>,
     pub(crate) keeper: RecordKeeper,
+    pub(crate) writers: Arc<Writers>,
     pub(super) context: Arc<Context>,
     transport: Weak<dyn Transport>,
     /// A separate queue for the state directory, which can hang independently of the image.
@@ -169,6 +171,7 @@ impl Unit {
         config: Arc<UnitConfig>,
         metadata: Option<Arc<dyn Disk>>,
         keeper: RecordKeeper,
+        writers: Arc<Writers>,
         context: &Arc<Context>,
         transport: Weak<dyn Transport>,
     ) -> Self {
@@ -182,6 +185,7 @@ impl Unit {
             backend,
             metadata: metadata.map(|area| backend::open(&area, IoEngine::Threads, Pool::for_state(storage))),
             keeper,
+            writers,
             renewing_content: Mutex::default(),
             ejecting: tokio::sync::Mutex::default(),
             context: context.clone(),

@@ -14,6 +14,7 @@ mod io;
 mod sessions;
 mod settings;
 mod status;
+mod writers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +76,20 @@ pub enum ChangeError {
         number: u16,
         /// The cause.
         refusal: ChangeRefusal,
+    },
+    /// Initiators that are logged in have written to the content that would be replaced.
+    #[error(
+        "target {target}, LUN {number}: it was written by {}, still logged in; unmount it and log out there, or \
+         use --force",
+        writers::list(initiators)
+    )]
+    InUse {
+        /// The target.
+        target: IscsiName,
+        /// The LUN.
+        number: u16,
+        /// The initiators.
+        initiators: Vec<IscsiName>,
     },
     /// Draining timed out. The LUN is already hidden from all sessions, but its image is still in use.
     #[error(
@@ -361,7 +376,8 @@ impl ServerHandle {
     ///
     /// # Errors
     /// Fails if the LUN does not exist, its state does not allow the change, its I/O does not drain in time,
-    /// `work` fails, or the new geometry is invalid.
+    /// `work` fails, or the new geometry is invalid. A replacement that is not forced also fails with
+    /// [`ChangeError::InUse`].
     pub async fn change_medium<T: Send + 'static>(
         &self,
         target: &IscsiName,
@@ -387,6 +403,10 @@ impl ServerHandle {
     ) -> Result<T, ChangeError> {
         let change_lock = self.shared.changes.lock().await;
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let writers =
+            (change == MediumChange::Replaced { force: false }).then(|| self.writers(target, number, &unit));
+        let refuse_writers = || writers.as_ref().map_or(Ok(()), writers::Check::run);
+        refuse_writers()?;
         let InterruptedCommands { refused, finishing, resumed, answer } = unit
             .interrupt(|unit| unit.begin_change(change))
             .map_err(|refusal| ChangeError::Unit { target: target.clone(), number, refusal })?;
@@ -396,6 +416,8 @@ impl ServerHandle {
         drop(change_lock);
         answer_all(&self.shared, &refused, &answer);
         resume_all(resumed);
+        // Check again, now that no further write is admitted.
+        refuse_writers()?;
         let waited = self.shared.settings.drain_timeout;
         let finished = async {
             for left in finishing {
@@ -440,13 +462,26 @@ impl ServerHandle {
     ///
     /// # Errors
     /// Fails if the LUN does not exist, is not removable, or is being erased or changed, or if an initiator
-    /// prevents removal and `force` is not set. If the flush fails, the medium stays ejected.
+    /// prevents removal, or is logged in and has written to it, and `force` is not set. If the flush fails,
+    /// the medium stays ejected.
     pub async fn eject(&self, target: &IscsiName, number: u16, force: bool) -> Result<(), ChangeError> {
         let change_lock = self.shared.changes.lock().await;
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
         let refused = |refusal| ChangeError::Unit { target: target.clone(), number, refusal };
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
-        unit.lock().eject(force).map_err(refused)?;
+        let writers = self.writers(target, number, &unit);
+        {
+            let mut device = unit.lock();
+            // tgt takes a LUN offline under its writers, so `tgtd` refuses only to load another medium.
+            let is_tgtd = unit.config.reservations.store.medium().is_some();
+            if !force && !is_tgtd && device.config().removable {
+                writers.run()?;
+            }
+            device.eject(force).map_err(refused)?;
+        }
+        if force {
+            unit.writers.clear();
+        }
         drop(change_lock);
         let disk = unit.config.disk.clone();
         let _maintenance = (!disk.geometry().read_only).then(|| unit.health.maintenance());

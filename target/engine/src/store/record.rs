@@ -58,7 +58,7 @@ fn staging_path(path: &Path) -> PathBuf {
     new.into()
 }
 
-fn sync_folder_of(files: &impl Files, path: &Path) -> Result<(), StoreError> {
+pub(super) fn sync_folder_of(files: &impl Files, path: &Path) -> Result<(), StoreError> {
     let folder = path.parent().unwrap_or(Path::new("."));
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }

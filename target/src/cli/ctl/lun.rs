@@ -304,7 +304,7 @@ pub(super) struct SnapshotArgs {
 pub(super) struct ForceArgs {
     /// TARGET/NUMBER, or NUMBER if only one target is served
     lun: String,
-    /// Proceed even if an initiator holds a reservation
+    /// Proceed even if the LUN is reserved, or a logged-in initiator has written to it
     #[arg(long)]
     force: bool,
 }
@@ -324,7 +324,7 @@ pub(super) struct ReopenArgs {
 pub(super) struct EjectArgs {
     /// TARGET/NUMBER, or NUMBER if only one target is served
     lun: String,
-    /// Eject even if an initiator prevents medium removal
+    /// Eject even if a logged-in initiator has written to the medium, or prevents its removal
     #[arg(long)]
     force: bool,
 }
@@ -345,6 +345,9 @@ pub(super) struct InsertArgs {
     /// Reject writes
     #[arg(long, requires = "path")]
     read_only: bool,
+    /// Insert even if a logged-in initiator has written to the previous medium
+    #[arg(long)]
+    force: bool,
 }
 
 pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
@@ -418,6 +421,7 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
                 format: args.format.map(|format| format.name().to_owned()),
                 block_size: args.block_size,
                 read_only: args.read_only,
+                force: args.force,
             };
             context
                 .post("/v1/luns/insert", &request, show::lun_changed("in"))

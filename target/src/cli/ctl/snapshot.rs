@@ -41,7 +41,7 @@ enum Command {
     Revert {
         /// Snapshot name [default: the current snapshot]
         name: Option<String>,
-        /// Revert even if a LUN is reserved
+        /// Revert even if a LUN is reserved, or a logged-in initiator has written to it
         #[arg(long)]
         force: bool,
         /// Accept a snapshot that covers only some of the target's LUNs, and revert those LUNs

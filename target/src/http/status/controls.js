@@ -64,11 +64,13 @@ const CONTROLS = {
   revert({ target, name }) {
     const reserved = lunsOf(target).filter(lun => lun.reserved);
     const holders = reserved.map(lun => `LUN ${lun.number} is ${lun.summary ?? "reserved"}`).join(" and ");
-    const force = make("label", "line", make("span", "name", input({ name: "force", type: "checkbox" }), ` Revert although ${holders}`));
+    const force = reason =>
+      make("label", "line", make("span", "name", input({ name: "force", type: "checkbox" }), ` Revert although ${reason}`));
     return {
       title: `Revert to snapshot ${name}`,
-      effect: `All data on ${target} that no snapshot holds will be lost. First unmount its LUNs on all initiators.`,
-      fields: reserved.length ? [force] : [],
+      effect: `All data on ${target} that no snapshot holds will be lost.`,
+      fields: reserved.length ? [force(holders)] : [],
+      override: force("a LUN is in use"),
       confirm: "Revert and lose changes",
       isDestructive: true,
       send: form => post("/v1/snapshots/revert", { target, name, force: "force" in form }),
@@ -101,6 +103,7 @@ async function confirmDialog() {
   if (own !== chosen) return;
   at("confirm").disabled = false;
   at("problem").textContent = problem;
+  if (own.override && problem?.includes("--force") && !at("change").elements.force) at("fields").append(own.override);
   if (!problem) at("dialog").close();
   else if (!at("dialog").open) at("dialog").showModal();
 }

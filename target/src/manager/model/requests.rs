@@ -70,8 +70,9 @@ pub struct LunName {
 pub struct ForceLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
-    /// For reset and eject: proceed despite a reservation or prevented medium removal. For reopen: proceed
-    /// even if the LUN has not failed, or if its image was replaced or overwritten.
+    /// For reset and eject: proceed despite a logged-in initiator that has written to the LUN, a reservation
+    /// or prevented medium removal. For reopen: proceed even if the LUN has not failed, or if its image was
+    /// replaced or overwritten.
     #[serde(default)]
     pub force: bool,
 }
@@ -121,6 +122,9 @@ pub struct InsertMedium {
     /// Reject writes.
     #[serde(default)]
     pub read_only: bool,
+    /// Insert even if a logged-in initiator has written to the previous medium.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// The portal to which a target redirects logins.

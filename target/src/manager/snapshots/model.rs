@@ -33,7 +33,7 @@ pub(crate) struct RevertSnapshot {
     pub(crate) target: Option<String>,
     /// Snapshot name. Defaults to the current snapshot, which is the parent of the served images.
     pub(crate) name: Option<String>,
-    /// Revert even if a LUN is reserved.
+    /// Revert even if a LUN is reserved, or a logged-in initiator has written to it.
     #[serde(default)]
     pub(crate) force: bool,
     /// Allow a snapshot whose state is `partial`, and revert only the LUNs that it covers.

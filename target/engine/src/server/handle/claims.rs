@@ -26,6 +26,9 @@ impl ServerHandle {
         force: bool,
     ) -> Result<(), ChangeError> {
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        if !force {
+            self.writers(target, number, &unit).run()?;
+        }
         let device = unit.lock();
         let allowed =
             if device.is_reserved() && !force { Err(ChangeRefusal::Reserved) } else { device.may_leave() };

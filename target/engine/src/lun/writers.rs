@@ -1,0 +1,128 @@
+//! The initiators that have written to a LUN's content, and may therefore have it mounted or cached.
+//!
+//! An initiator counts by its node name, on all its paths. It stays listed when it loses its connections or the
+//! server restarts, since it then resumes with the same file system. It is forgotten when it logs out or
+//! ejects the medium, and when the content is replaced.
+//!
+//! The list is stored in the background, so no write waits for the state directory.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use lunkeep_common::name::IscsiName;
+use lunkeep_common::scsi::opcode_table::{OpcodeSet, Operation};
+
+use crate::backend::pool::Pool;
+use crate::device::{LogicalUnit, Step, TaskId};
+use crate::image::Storage;
+use crate::limits::KNOWN_NEXUSES_MAX;
+use crate::store::ParameterStore;
+
+/// The commands that change the medium. A third-party copy adds its initiator at each destination.
+const WRITES: OpcodeSet = OpcodeSet::of(&[
+    Operation::Write6,
+    Operation::Write10,
+    Operation::Write12,
+    Operation::Write16,
+    Operation::WriteAndVerify10,
+    Operation::WriteAndVerify12,
+    Operation::WriteAndVerify16,
+    Operation::WriteSame10,
+    Operation::WriteSame16,
+    Operation::CompareAndWrite,
+    Operation::OrWrite16,
+    Operation::Unmap,
+    Operation::FormatUnit,
+    Operation::SanitizeOverwrite,
+]);
+const START_STOP_UNIT: u8 = Operation::StartStopUnit.info().opcode;
+
+#[derive(Debug)]
+pub(crate) struct Writers {
+    names: Mutex<BTreeSet<IscsiName>>,
+    /// The names in `store`. Locked during a save, so that an older list never replaces a newer one.
+    saved: Mutex<BTreeSet<IscsiName>>,
+    store: Arc<dyn ParameterStore>,
+    threads: Pool,
+}
+
+impl Writers {
+    /// Blocks.
+    pub(crate) fn load(store: Arc<dyn ParameterStore>, storage: Storage) -> Arc<Self> {
+        let names = store.load_writers().unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot tell which initiators have written to the LUN");
+            BTreeSet::new()
+        });
+        let saved = Mutex::new(names.clone());
+        Arc::new(Self { names: Mutex::new(names), saved, store, threads: Pool::for_state(storage) })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<IscsiName>> {
+        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn names(&self) -> BTreeSet<IscsiName> {
+        self.lock().clone()
+    }
+
+    /// Takes note of a command that `device` has begun with `step`, and returns whether it is a write. The
+    /// device must still be locked, so that a medium change cannot miss an admitted write.
+    pub(crate) fn observe(
+        self: &Arc<Self>,
+        initiator: &IscsiName,
+        device: &LogicalUnit,
+        (task, cdb): (TaskId, &[u8]),
+        step: &Step,
+    ) -> bool {
+        match cdb.first() {
+            _ if matches!(step, Step::Done(_) | Step::Aborted) => {}
+            Some(&opcode) if WRITES.contains(opcode) => {
+                self.add(initiator);
+                return true;
+            }
+            Some(&START_STOP_UNIT) if device.is_eject(task) => self.remove(initiator),
+            _ => {}
+        }
+        false
+    }
+
+    pub(super) fn add(self: &Arc<Self>, initiator: &IscsiName) {
+        let mut names = self.lock();
+        if names.contains(initiator) {
+            return;
+        }
+        // Initiators that never return must not fill the memory. One that does write is added again.
+        if names.len() >= KNOWN_NEXUSES_MAX {
+            names.pop_first();
+        }
+        names.insert(initiator.clone());
+        drop(names);
+        self.save();
+    }
+
+    pub(crate) fn remove(self: &Arc<Self>, initiator: &IscsiName) {
+        if self.lock().remove(initiator) {
+            self.save();
+        }
+    }
+
+    pub(crate) fn clear(self: &Arc<Self>) {
+        if !std::mem::take(&mut *self.lock()).is_empty() {
+            self.save();
+        }
+    }
+
+    fn save(self: &Arc<Self>) {
+        let this = self.clone();
+        self.threads.spawn(move || {
+            let mut saved = this.saved.lock().unwrap_or_else(PoisonError::into_inner);
+            let names = this.names();
+            if names != *saved {
+                match this.store.save_writers(&names) {
+                    Ok(()) => *saved = names,
+                    Err(error) => tracing::warn!(%error, "cannot record which initiators have written"),
+                }
+            }
+        });
+    }
+}

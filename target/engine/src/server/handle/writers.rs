@@ -1,0 +1,65 @@
+//! The check that keeps a LUN's content from being replaced under a host that uses it.
+//!
+//! Linux and QEMU ignore the unit attention of a new medium, so their cached metadata and later writes would
+//! corrupt the new content.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use lunkeep_common::name::IscsiName;
+
+use super::{ChangeError, ServerHandle, find};
+use crate::lun::unit::Unit;
+use crate::lun::writers::Writers;
+
+/// The most initiators that an error names.
+const NAMED_MAX: usize = 3;
+
+/// Finds the initiators that have written to a LUN and are logged in. Takes no lock of a session, so it can
+/// run while the logical unit is locked.
+pub(super) struct Check {
+    target: IscsiName,
+    number: u16,
+    writers: Arc<Writers>,
+    /// The writers that were not logged in when the check was prepared.
+    absent: BTreeSet<IscsiName>,
+}
+
+impl Check {
+    pub(super) fn run(&self) -> Result<(), ChangeError> {
+        let initiators: Vec<_> = self.writers.names().difference(&self.absent).cloned().collect();
+        if initiators.is_empty() {
+            return Ok(());
+        }
+        Err(ChangeError::InUse { target: self.target.clone(), number: self.number, initiators })
+    }
+}
+
+impl ServerHandle {
+    pub(super) fn writers(&self, target: &IscsiName, number: u16, unit: &Arc<Unit>) -> Check {
+        let mut absent = unit.writers.names();
+        // Another target may export the unit too.
+        for session in self.shared.sessions.all() {
+            if !session.has_left.load(Ordering::Relaxed) && session.view.has(unit) {
+                absent.remove(&session.initiator.name);
+            }
+        }
+        Check { target: target.clone(), number, writers: unit.writers.clone(), absent }
+    }
+
+    /// Fails with [`ChangeError::InUse`] if an initiator that is logged in has written to the LUN.
+    #[doc(hidden)]
+    pub fn refuse_writers(&self, target: &IscsiName, number: u16) -> Result<(), ChangeError> {
+        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        self.writers(target, number, &unit).run()
+    }
+}
+
+pub(super) fn list(initiators: &[IscsiName]) -> String {
+    let named = Vec::from_iter(initiators.iter().take(NAMED_MAX).map(IscsiName::as_str)).join(", ");
+    match initiators.len().saturating_sub(NAMED_MAX) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
