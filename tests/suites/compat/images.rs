@@ -69,14 +69,14 @@ fn vhd_snapshot_with_a_recorded_checksum_opens() {
     };
     for archive in fixture::archives("snapshot-checksum", record) {
         let folder = archive.unpack();
-        assert!(folder.file("disk.vhd.lunkeep-checksums").exists());
         let target = serve(TODAY, &folder, "--disk disk.vhd");
         TODAY.ctl(&target, &["snapshot", "revert", "b"]);
         assert_content(&target, &[1]);
     }
     for archive in fixture::archives("snapshot-checksum-mark", record) {
         let folder = archive.unpack();
-        fs::remove_file(folder.file("disk.vhd.lunkeep-checksums")).unwrap();
+        // Only release 0.1.2 writes this file.
+        drop(fs::remove_file(folder.file("disk.vhd.lunkeep-checksums")));
         run(TODAY.target, &folder, "image create --parent disk.b.vhd clone.vhd").expect_success();
     }
 }
@@ -203,6 +203,16 @@ fn vhd_sidecar_is_replayed() {
 fn vhdx_sidecar_with_a_lagging_page_is_replayed() {
     let create = ["base.vhdx --size 8M --block-size 2M", "disk.vhdx --parent base.vhdx --block-size 2M"];
     check_killed("vhdx-child-killed", "disk.vhdx", &create, [3, 2]);
+}
+
+#[test]
+fn sidecar_of_a_differencing_vhd_is_replayed() {
+    check_killed(
+        "vhd-child-killed",
+        "disk.vhd",
+        &["base.vhd --size 8M", "disk.vhd --parent base.vhd"],
+        [3, 6],
+    );
 }
 
 fn check_sidecar(format: &str) {

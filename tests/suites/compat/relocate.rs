@@ -1,8 +1,9 @@
 //! Makes unpacked state look as if it had been written where it is, as after an upgrade in place.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use lunkeep_tests::target::Folder;
@@ -15,6 +16,8 @@ use super::{fixture, tools};
 const MARK: &str = "user.lunkeep.lun";
 /// The list of the hashes that a fixture's file names were derived from.
 const HASHES: &str = "hashes";
+/// The names of a fixture's images, by the inode numbers that they had.
+const INODES: &str = "inodes";
 
 /// The first `bytes` of the SHA-256 of `text`, in hexadecimal.
 pub(super) fn hash(text: &str, bytes: usize) -> String {
@@ -31,20 +34,34 @@ pub(super) fn save_hashes(folder: &Folder, hashes: &[String]) {
     folder.write(HASHES, hashes.join("\n"));
 }
 
+/// Stores the inode numbers of the `images` of a fixture that is being recorded, for [`relocate`].
+pub(super) fn save_inodes(folder: &Folder, images: &dyn Fn(&str) -> bool) {
+    let entry = |path: PathBuf| {
+        (path.metadata().unwrap().ino(), path.strip_prefix(folder.path()).unwrap().to_owned())
+    };
+    let inodes: BTreeMap<_, _> = tools::find(folder.path(), images).into_iter().map(entry).collect();
+    folder.write(INODES, json!(inodes).to_string());
+}
+
 /// Replaces the recorded directory by `folder`, and the saved hashes by `hashes`, in file names, links,
-/// records and marks. Every record of an image then describes the file `image`, if one is given.
+/// records and marks. Every record of an image then describes the file `image`, if one is given, or else
+/// the unpacked file that had its saved inode number.
 pub(super) fn relocate(folder: &Folder, hashes: &[String], image: Option<&Path>) {
     let here = folder.path().canonicalize().unwrap();
     let saved = fs::read_to_string(folder.file(HASHES)).unwrap_or_default();
     assert_eq!(saved.lines().count(), hashes.len());
     let mut replacements: Vec<_> = saved.lines().map(str::to_owned).zip(hashes.iter().cloned()).collect();
     replacements.push((fixture::origin(folder), here.to_str().unwrap().into()));
-    Relocation { replacements, image }.directory(&here);
+    let inodes = fs::read(folder.file(INODES)).map(|text| serde_json::from_slice(&text).unwrap());
+    let mut inodes: BTreeMap<u64, PathBuf> = inodes.unwrap_or_default();
+    inodes.values_mut().for_each(|path| *path = here.join(&path));
+    Relocation { replacements, image, inodes }.directory(&here);
 }
 
 struct Relocation<'a> {
     replacements: Vec<(String, String)>,
     image: Option<&'a Path>,
+    inodes: BTreeMap<u64, PathBuf>,
 }
 
 impl Relocation<'_> {
@@ -71,11 +88,12 @@ impl Relocation<'_> {
 
     fn record(&self, path: &Path) {
         let stored = fs::read_to_string(path).unwrap();
-        let Ok([mut header, mut body]) = <[Value; 2]>::try_from(tools::parse(&self.replace(&stored))) else {
+        let Ok([header, mut body]) = <[Value; 2]>::try_from(tools::parse(&self.replace(&stored))) else {
             return;
         };
+        let inode = body["inode"].as_u64().or(body["image"]["inode"].as_u64());
         let mut set = |pointer: &str, value: Value| body.pointer_mut(pointer).map(|field| *field = value);
-        if let Some(image) = self.image {
+        if let Some(image) = self.image.or_else(|| Some(self.inodes.get(&inode?)?)) {
             for parent in ["", "/image"] {
                 set(&format!("{parent}/inode"), json!(image.metadata().unwrap().ino()));
                 set(&format!("{parent}/born"), json!(born(image)));
@@ -86,7 +104,9 @@ impl Relocation<'_> {
         set("/mount", json!({ "point": point, "id": rustix::fs::statvfs(path).unwrap().f_fsid }));
         if body != tools::parse(&stored)[1] {
             let body = format!("{body:#}\n");
-            header["sha256"] = hash(&body, 32).into();
+            // A backup's manifest needs the header's fields in their order.
+            let line = stored.lines().next().unwrap();
+            let header = line.replace(header["sha256"].as_str().unwrap(), &hash(&body, 32));
             fs::write(path, format!("{header}\n{body}")).unwrap();
         }
     }
@@ -95,8 +115,11 @@ impl Relocation<'_> {
     fn mark(&self, path: &Path) {
         for (name, value) in tools::attributes(path, MARK) {
             let value = self.replace(str::from_utf8(&value).unwrap());
-            let file = format!("{}:{}", path.metadata().unwrap().ino(), born(path).unwrap_or(0));
             let mut fields: Vec<_> = value.splitn(3, ' ').collect();
+            // A copy has the mark of its original.
+            let inode = fields[1].split(':').next().unwrap().parse().unwrap();
+            let marked = self.inodes.get(&inode).map_or(path, PathBuf::as_path);
+            let file = format!("{}:{}", marked.metadata().unwrap().ino(), born(marked).unwrap_or(0));
             fields[1] = &file;
             rustix::fs::setxattr(path, name, fields.join(" ").as_bytes(), XattrFlags::REPLACE).unwrap();
         }

@@ -126,6 +126,8 @@ fn overlay_records_survive_upgrade() {
     for archive in archives {
         let folder = archive.unpack();
         let outcome = run(TODAY.target, &folder, "image resize --size 8M base.raw");
-        assert!(outcome.success() && outcome.stderr.contains("top.qcow2"), "{outcome}");
+        // Since 0.1.3, the overlay's state directory shows that it was not deleted on purpose.
+        let is_deleted = !folder.file("top.qcow2.lunkeep/child.json").exists();
+        assert!(outcome.success() == is_deleted && outcome.stderr.contains("top.qcow2"), "{outcome}");
     }
 }
