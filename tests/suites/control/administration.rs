@@ -148,10 +148,12 @@ fn explore(seed: u64, format: Format, steps: u32, overridden: Override) -> Resul
             5 => (format!("lun add @{image} --number {} {force}", 1 + random.below(3)), vec![]),
             6..8 => (format!("lun remove {number}"), vec![]),
             8 => (format!("lun clone @{image} @{new}"), vec![]),
-            9 => (format!("lun reset {number}"), vec![own.clone()]),
+            9 => (format!("lun reset {number} --force"), vec![own.clone()]),
             10 => (format!("lun grow {number} +1M"), vec![]),
             11 => (format!("snapshot create {snapshot}"), vec![]),
-            12 => (format!("snapshot revert {snapshot} --partial"), served.values().cloned().collect()),
+            12 => {
+                (format!("snapshot revert {snapshot} --partial --force"), served.values().cloned().collect())
+            }
             13 => {
                 let file =
                     |image: &String| image.replace(&format!(".{format}"), &format!(".{snapshot}.{format}"));

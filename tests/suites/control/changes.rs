@@ -179,7 +179,7 @@ fn snapshot_grow_and_reset_are_refused_if_parent_is_missing() {
         PROGRAMS.ctl(&target, &["lun", "snapshot", "0", "--name", "gold"]);
         let (parent, moved) = (folder.name(&format!("a.gold.{format}")), folder.name("moved"));
         std::fs::rename(&parent, &moved).unwrap();
-        for change in [&["snapshot", "0"] as &[&str], &["grow", "0", "8M"], &["reset", "0"]] {
+        for change in [&["snapshot", "0"] as &[&str], &["grow", "0", "8M"], &["reset", "0", "--force"]] {
             let reason = PROGRAMS.ctl_refused(&target, &[&["lun"], change].concat());
             assert!(reason.contains("a.gold") && reason.contains("nothing was changed"), "{reason}");
             assert_eq!((sense(&mut peer, 0), byte_at(&mut peer, 0, 1)), (None, 0x11), "{format}: {change:?}");
@@ -204,8 +204,8 @@ fn snapshot_and_reset_are_refused_if_image_was_replaced() {
     std::fs::rename(&restored, &disk).unwrap();
     assert_eq!(write(&mut peer, 0, 1, 0x11).status, GOOD);
     let there = std::fs::read(&disk).unwrap();
-    for change in ["snapshot", "reset"] {
-        let reason = PROGRAMS.ctl_refused(&target, &["lun", change, "0"]);
+    for change in [&["lun", "snapshot", "0"][..], &["lun", "reset", "0", "--force"]] {
+        let reason = PROGRAMS.ctl_refused(&target, change);
         assert!(reason.contains("replaced or removed while"), "{reason}");
         assert_eq!((sense(&mut peer, 0), byte_at(&mut peer, 0, 1)), (None, 0x11));
     }
@@ -266,7 +266,7 @@ fn ctl_lun_reset_reverts_to_parent_and_raises_unit_attention() {
         for round in 0..3 {
             assert_eq!(write(&mut peer, 0, 3, 0x44 + round).status, GOOD);
             assert_eq!(write(&mut peer, 0, 4, 0x55).status, GOOD);
-            PROGRAMS.ctl(&target, &["lun", "reset", "0"]);
+            PROGRAMS.ctl(&target, &["lun", "reset", "0", "--force"]);
             for peer in [&mut peer, &mut other] {
                 assert_eq!(sense(peer, 0), Some((6, 0x28, 0)), "{format}: the medium may have changed");
                 assert_eq!((byte_at(peer, 0, 3), byte_at(peer, 0, 4)), (0x33, 0));
@@ -329,7 +329,7 @@ fn eject_and_insert_change_medium() {
     assert!(peer.is_ready(0));
     assert_eq!(write(&mut peer, 0, 0, 0x12).status, GOOD);
     assert!(PROGRAMS.ctl_refused(&target, &["lun", "insert", "0", &other]).contains("not ejected"));
-    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "eject", "0", "--force"]);
     assert_eq!(sense(&mut peer, 0), Some((2, 0x3a, 0)));
     PROGRAMS.ctl(&target, &["lun", "insert", "0", &other]);
     assert_eq!(sense(&mut peer, 0), Some((6, 0x28, 0)));
@@ -353,7 +353,7 @@ fn reinserting_medium_applies_new_options() {
     assert!(peer.is_ready(0));
     assert_eq!(write(&mut peer, 0, 0, 0x12).status, GOOD);
     let insert = ["lun", "insert", "0", &disk];
-    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "eject", "0", "--force"]);
     PROGRAMS.ctl(&target, &[&insert[..], &["--read-only"]].concat());
     while sense(&mut peer, 0).is_some() {}
     assert_eq!(write(&mut peer, 0, 0, 0x13).sense_code(), Some((7, 0x27, 0)), "WRITE PROTECTED");
@@ -380,7 +380,7 @@ fn reinserting_medium_requires_path_if_file_was_replaced() {
     let mut peer = login(&target, 1);
     assert!(peer.is_ready(0));
     assert_eq!(write(&mut peer, 0, 0, 0x12).status, GOOD);
-    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(&target, &["lun", "eject", "0", "--force"]);
     std::fs::rename(new, &disk).unwrap();
     let reason = PROGRAMS.ctl_refused(&target, &["lun", "insert", "0"]);
     assert!(reason.contains("give its path"), "{reason}");

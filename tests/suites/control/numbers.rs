@@ -329,7 +329,7 @@ fn disk_swap_is_detected_despite_one_corrupt_state_file() {
 
 /// Replaces the medium of LUN 0 with a new image.
 fn insert(target: &Target, folder: &Folder, name: &str) {
-    PROGRAMS.ctl(target, &["lun", "eject", "0"]);
+    PROGRAMS.ctl(target, &["lun", "eject", "0", "--force"]);
     folder.write(name, vec![0; 1 << 20]);
     PROGRAMS.ctl(target, &["lun", "insert", "0", &folder.name(name)]);
 }

@@ -304,7 +304,7 @@ fn pending_write_does_not_reach_replacement_medium() {
     assert_eq!(peer.write_blocks(2, 0, &[3; BLOCK], BLOCK).status, GOOD);
     let asks = begin_write_without_data(&mut peer, 2);
     let (begun, may_end) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
-    let (handle, change) = (server.handle(), MediumChange::Replaced { force: false });
+    let (handle, change) = (server.handle(), MediumChange::Replaced { force: true });
     let replacing = server.runtime.spawn(async move {
         let work = move |_: &dyn Disk| {
             medium

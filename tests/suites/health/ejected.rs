@@ -72,7 +72,7 @@ fn eject(probe: &mut Probe, by_initiator: bool) {
     if by_initiator {
         initiator_eject(probe);
     } else {
-        probe.ctl(&["lun", "eject", "0"]).expect_success();
+        probe.ctl(&["lun", "eject", "0", "--force"]).expect_success();
     }
 }
 
@@ -101,7 +101,7 @@ fn written(path: &str) -> Probe {
 
 fn ejected(path: &str) -> Probe {
     let probe = written(path);
-    probe.ctl(&["lun", "eject", "0"]).expect_success();
+    probe.ctl(&["lun", "eject", "0", "--force"]).expect_success();
     probe
 }
 
@@ -114,10 +114,10 @@ fn touch(path: &str) {
 fn insert_loads_the_new_content() {
     for is_ejected_again in [false, true] {
         with_each_format(&["raw", "vhd", "vhdx", "qcow2", "vmdk"], |probe, overwrite| {
-            probe.ctl(&["lun", "eject", "0"]).expect_success();
+            probe.ctl(&["lun", "eject", "0", "--force"]).expect_success();
             overwrite();
             if is_ejected_again {
-                probe.ctl(&["lun", "eject", "0"]).expect_success();
+                probe.ctl(&["lun", "eject", "0", "--force"]).expect_success();
             }
         });
     }
@@ -131,7 +131,7 @@ fn initiator_cannot_use_the_old_metadata() {
                 initiator_eject(probe);
             }
             if by_operator {
-                probe.ctl(&["lun", "eject", "0"]).expect_success();
+                probe.ctl(&["lun", "eject", "0", "--force"]).expect_success();
             }
             overwrite();
             assert_load_fails(probe);
@@ -452,7 +452,7 @@ fn eject_can_be_repeated_after_a_timeout() {
         if by_initiator {
             assert_eq!(sense(&probe.peer.command_in(0, &[0x1b, 0, 0, 0, EJECT, 0], 0)), WRITE_ERROR);
         } else {
-            let outcome = probe.ctl(&["lun", "eject", "0"]);
+            let outcome = probe.ctl(&["lun", "eject", "0", "--force"]);
             assert!(!outcome.success() && outcome.stderr.contains("eject it again"), "{}", outcome.stderr);
         }
         assert_eq!(probe.read(0), Err(NO_MEDIUM));
@@ -471,8 +471,9 @@ fn eject_fails_if_an_initiator_loads_the_medium_meanwhile() {
     let folder = Folder::new();
     let (mut probe, mut writer) = with_delayed_write(&folder, 600);
     let socket = probe.target.socket().to_owned();
-    let eject =
-        std::thread::spawn(move || PROGRAMS.target(["ctl", "--socket", &socket, "lun", "eject", "0"]));
+    let eject = std::thread::spawn(move || {
+        PROGRAMS.target(["ctl", "--socket", &socket, "lun", "eject", "0", "--force"])
+    });
     while sense(&probe.peer.command_in(0, &[0; 6], 0)) != NO_MEDIUM {
         assert!(!eject.is_finished(), "the eject did not wait for the write");
         std::thread::sleep(Duration::from_millis(20));

@@ -289,9 +289,9 @@ fn image_changes_by_target_itself_keep_lun_healthy() {
         let (size, medium) = (format!("{}M", 16 + round), media[round % 2].to_str().unwrap());
         let changes: [&[&str]; 5] = [
             &["snapshot", "0"],
-            &["reset", "0"],
+            &["reset", "0", "--force"],
             &["grow", "1", &size],
-            &["eject", "2"],
+            &["eject", "2", "--force"],
             &["insert", "2", medium],
         ];
         for change in changes {
@@ -306,7 +306,7 @@ fn image_changes_by_target_itself_keep_lun_healthy() {
     // SANITIZE with OVERWRITE on a LUN that has been idle.
     let overwrite = [0x48, 0x01, 0, 0, 0, 0, 0, 0, 8, 0];
     assert_eq!(sense(&probe.peer.command_out(3, &overwrite, &[1, 0, 0, 4, 9, 9, 9, 9])), None);
-    probe.ctl(&["lun", "eject", "2"]).expect_success();
+    probe.ctl(&["lun", "eject", "2", "--force"]).expect_success();
     fs::remove_file(&media[round % 2]).unwrap();
     std::thread::sleep(TWO_ROUNDS);
     probe.ctl(&["lun", "insert", "2", media[(round + 1) % 2].to_str().unwrap()]).expect_success();

@@ -386,7 +386,7 @@ fn flush_reports_lost_writes_after_image_is_reset_to_snapshot() {
             &["lun", "add", "--number", "2", &format!("{},size=1M", remote.folder.name("other.raw"))],
         );
         ctl(&remote, &["lun", "grow", "1", "16M"]);
-        ctl(&remote, &["lun", "reset", "1"]);
+        ctl(&remote, &["lun", "reset", "1", "--force"]);
         let error = lun.submit(Io::Flush).await.unwrap_err();
         assert!(matches!(error.cause, Cause::CacheLost), "{error}");
         lun.submit(Io::Flush).await.unwrap();

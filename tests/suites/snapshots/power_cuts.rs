@@ -102,7 +102,7 @@ fn record(format: Format) -> (History, Vec<RecordedStep>) {
                 parent.clone_from(&content);
             }
             Step::Reset => {
-                ctl(&["lun", "reset", "0"]);
+                ctl(&["lun", "reset", "0", "--force"]);
                 content.clone_from(&parent);
                 assert!(peer.command_in(0, &[0; 6], 0).sense_code().is_some(), "the medium may have changed");
             }

@@ -171,3 +171,33 @@ fn insert_needs_force_unless_the_writer_has_ejected_the_medium() {
     assert_eq!(writer.command_in(0, &EJECT, 0).status, 0);
     ctl(&target, &insert("two.img"));
 }
+
+#[test]
+fn third_party_copy_counts_at_its_destination_only() {
+    let folder = Folder::new();
+    let target = serve(&folder);
+    let mut peer = login(&target, WRITER, 1);
+    let mut list = vec![0, 0x18, 0, 64, 0, 0, 0, 0, 0, 0, 0, 28, 0, 0, 0, 0];
+    for lun in [0, 1] {
+        let page = peer.command_in(lun, &[0x12, 1, 0x83, 4, 0, 0], 1024).data;
+        let naa = page.windows(12).find(|designator| designator[1..4] == [0x03, 0, 8]).unwrap();
+        list.extend([&[0xe4, 0, 0, 0][..], naa, &[0; 14], &[2, 0]].concat());
+    }
+    // One block from the first descriptor's LUN to the second's.
+    list.extend([&[2, 0, 0, 24, 0, 0, 0, 1, 0, 0, 0, 1][..], &[0; 16]].concat());
+    let answer = peer.command_out(0, &[0x83, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 108, 0, 0], &list);
+    assert_eq!(answer.status, 0, "{answer:?}");
+    assert_in_use(&target, "lun reset 1");
+    ctl(&target, "lun reset 0");
+}
+
+#[test]
+fn image_that_was_reset_offline_does_not_return_under_its_number() {
+    let folder = Folder::new();
+    let target = serve(&folder);
+    let mut peer = login(&target, WRITER, 1);
+    write(&mut peer, 1);
+    ctl(&target, "lun remove 1");
+    PROGRAMS.target_in(&folder, "image reset b.vhdx").expect_success();
+    assert_in_use(&target, &format!("lun add {} --number 1", folder.name("b.vhdx")));
+}

@@ -110,7 +110,7 @@ fn lun_rejects_io_after_interrupted_revert() {
     assert_ne!(peer.write16(0, 0, &[3; 512], 512).status, 0);
     let ctl = ["ctl", "--state", &group.folder.name("a"), "snapshot", "delete", "before"];
     assert!(PROGRAMS.target(ctl).expect_failure().contains("has not ended"));
-    group.ctl(0, &["snapshot", "revert", "before"]);
+    group.ctl(0, &["snapshot", "revert", "before", "--force"]);
     assert_eq!(read(&mut peer, 0), Some(0));
     assert_eq!(peer.write16(0, 0, &[3; 512], 512).status, 0);
 }
@@ -237,7 +237,8 @@ fn revert_is_refused_without_layering_feature() {
     let mut peer = session(&group, 0);
     assert_eq!(peer.write16(0, 0, &[2; 512], 512).status, 0);
     let revert = ["ctl", "--state", &group.folder.name("a"), "snapshot", "revert", "before"];
-    assert!(PROGRAMS.target(revert).expect_failure().contains("layering"));
+    assert!(PROGRAMS.target(revert).expect_failure().contains("still logged in"));
+    assert!(PROGRAMS.target([&revert[..], &["--force"]].concat()).expect_failure().contains("layering"));
     assert_eq!(read(&mut peer, 0), Some(2));
     group.ctl(0, &["snapshot", "delete", "before"]);
 }
@@ -253,6 +254,6 @@ fn revert_repairs_invalid_object_map() {
     group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
     group.pool.rbd(&["feature", "enable", &spec, "object-map"]);
     group.pool.rbd(&["object-map", "rebuild", &spec]);
-    group.ctl(0, &["snapshot", "revert", "before"]);
+    group.ctl(0, &["snapshot", "revert", "before", "--force"]);
     assert_eq!(read(&mut peer, 0), Some(1));
 }
