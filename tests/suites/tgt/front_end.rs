@@ -376,3 +376,19 @@ fn tgtd_starts_and_stops_as_daemon() {
     wait_for_end_of(pid);
     assert!(foreign.accept().is_err());
 }
+
+#[test]
+fn lun_goes_offline_under_a_writer_but_gets_no_other_backing_store() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.disk("other");
+    rig.serve("disk");
+    let mut peer = node(&rig, "a");
+    assert_eq!(peer.write_blocks(1, 0, &[1; 512], 512).status, 0);
+    rig.ok("-m lu -o update -t 1 -l 1 --params removable=1,online=0");
+    let change = "-m lu -o update -t 1 -l 1 --params path=other";
+    let error = rig.adm(change).expect_failure();
+    assert!(error.contains("example:a, still logged in"), "{error}");
+    peer.logout();
+    rig.ok(change);
+}
