@@ -17,6 +17,8 @@ pub mod claim_format;
 #[doc(hidden)]
 pub mod compare;
 pub mod config;
+#[doc(hidden)]
+pub mod disk_format;
 pub mod limits;
 pub mod login;
 pub mod name;

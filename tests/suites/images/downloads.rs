@@ -128,7 +128,6 @@ fn raw_disk_that_resembles_an_archive_is_copied() {
             $pack > disk.img; truncate -s 1M disk.img; cp disk.img disk; gzip -kf disk.img
             for name in disk.img disk disk.img.gz; do copied $name disk; done
         done
-        cp disk disk.tar; copied disk.tar disk
         yes | head -c 1M > disk
         for name in d.zip d.7z d.lzma d.gz d.tar.gz d.ova; do cp disk $name; copied $name disk; done"#);
 }

@@ -66,7 +66,7 @@ fn header_written_by_guest_does_not_select_format() {
         shell.assert_copy_refused("guest.img", "raw");
         shell.assert_copy_refused("guest.img.zst", "raw");
         shell.ok(&format!(
-            "lunkeep-target image convert --force -f raw {name} a.raw; cmp -n $(wc -c < {name}) {name} a.raw"
+            "lunkeep-target image convert --force -f raw guest.img a.raw; cmp -n $(wc -c < {name}) {name} a.raw"
         ));
     }
 }

@@ -58,7 +58,7 @@ fn vmware_extents_are_joined_in_order() {
     // A raw disk that contains a VMDK descriptor must not be opened as VMDK.
     fs::copy(at("a.vmdk"), at("guest.img")).unwrap();
     assert!(target(&["digest"], &[&at("guest.img")]).expect_failure().contains("specify the format raw"));
-    target(&["convert", "-f", "raw"], &[&at("a.vmdk"), &at("b.raw")]).expect_success();
+    target(&["convert", "-f", "raw"], &[&at("guest.img"), &at("b.raw")]).expect_success();
     assert!(fs::read(at("b.raw")).unwrap().starts_with(b"# Disk"));
 }
 

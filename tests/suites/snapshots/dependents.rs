@@ -329,7 +329,7 @@ fn child_image_is_not_considered_missing_after_snapshot() {
 
 #[test]
 fn parent_image_cannot_be_served_writable_as_raw() {
-    assert_refused(&image_tree("vhd"), "serve --check --disk base.vhd,format=raw", "is based on it");
+    assert_refused(&image_tree("vhd"), "serve --check --disk base.vhd,format=raw", "not a raw disk");
 }
 
 #[test]

@@ -131,8 +131,8 @@ fn written_magic_bytes_do_not_change_format_of_reinserted_medium() {
     let mut peer = target.login(1);
     assert_eq!(peer.write_blocks(0, 0, &block(VHDX), 512).status, 0);
     for image in [other.to_str().unwrap(), &own] {
-        PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
-        PROGRAMS.ctl(&target, &["lun", "insert", "0", image]);
+        PROGRAMS.ctl(&target, &["lun", "eject", "0", "--force"]);
+        PROGRAMS.ctl(&target, &["lun", "insert", "0", image, "--force"]);
     }
     assert!(peer.is_ready(0));
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, block(VHDX));

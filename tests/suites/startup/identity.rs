@@ -152,15 +152,17 @@ fn copy_and_claim_commands_work_with_configured_naa() {
 }
 
 #[test]
-fn explicit_raw_format_overrides_file_extension_and_signature() {
+fn explicit_raw_format_overrides_signature() {
     let folder = Folder::new();
     let mut disks = Vec::new();
-    for name in ["a.vhdx", "b.vhd"] {
-        PROGRAMS.target(["image", "create", "--size", "4M", &folder.name(name)]).expect_success();
+    for (name, format) in [("a.img", "vhdx"), ("b", "vhd")] {
+        PROGRAMS
+            .target(["image", "create", "--size=4M", "--format", format, &folder.name(name)])
+            .expect_success();
         disks.push(name);
     }
     for (name, head) in
-        [("c.qcow2", &b"QFI\xfb\0\0\0\x03"[..]), ("d.vmdk", b"KDMV"), ("e.vmdk", b"# Disk DescriptorFile\n")]
+        [("c.raw", &b"QFI\xfb\0\0\0\x03"[..]), ("d.disk", b"KDMV"), ("e.vhdx", b"# Disk DescriptorFile\n")]
     {
         folder.write(name, [head, &vec![0; 4096 - head.len()]].concat());
         disks.push(name);

@@ -153,5 +153,5 @@ fn renumbered_raw_device_never_takes_its_format_from_its_data() {
     assert!(serving(&mut rig, is_fenced));
     rig.run_suggested(&format!("ln -sf {} volume && dd if=a.vhdx of=volume bs=1M conv=fsync", first.0));
     let error = refusal(&rig, &["serve", "--check", "lab.toml"]);
-    assert!(error.contains("set `format`"), "{error}");
+    assert!(error.contains("a guest can write that"), "{error}");
 }

@@ -147,6 +147,8 @@ fn path_does_not_load_an_image_that_was_served_in_another_format() {
     Target::serve(programs!(), ["--disk", &rig.folder.name("other.vhdx,size=8M")]).stop();
     rig.ok("-m lu -o update -t 1 -l 1 --params removable=1,online=0");
     rig.refused("-m lu -o update -t 1 -l 1 --params path=other.vhdx", "only raw files");
+    programs!().target(["image", "create", "--size=8M", &rig.folder.name("new.vhd")]).expect_success();
+    rig.refused("-m lu -o new -t 1 -l 2 -b new.vhd", "only raw files");
 }
 
 /// The pacemaker agent's default `scsi_id` is the name of the resource.

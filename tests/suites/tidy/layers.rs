@@ -7,7 +7,10 @@ use super::source::{File, code_only};
 
 /// Each crate's modules from the bottom up. A module imports only those before it. `compat` is exempt.
 const ORDER: [(&str, &str); 9] = [
-    ("common", "limits serial compare config name scsi pdu text claim_format nbd_wire window login"),
+    (
+        "common",
+        "limits serial compare config disk_format name scsi pdu text claim_format nbd_wire window login",
+    ),
     ("target/image", "limits image"),
     ("target/protocol", "limits budget device session"),
     ("target/engine", "limits tasks reactor telemetry store backend lun iscsi server"),

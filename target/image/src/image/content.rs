@@ -1,66 +1,13 @@
-//! Recognizes files that have no [`Format`]: VMDK and VDI images, compressed files, archives and unsupported
-//! image formats.
-//!
-//! The file name and the content must agree, because a guest can write any header to a raw disk.
+//! Applies [`disk_format::decide`] to a file, and says what to do with one that cannot be opened as it is.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{Format, OpenError, OpenErrorKind, advice, vmdk};
+use lunkeep_common::disk_format::{self, Content, Doubt, Kind, Served};
 
-/// Offset and bytes of a signature.
-type Signature = (usize, &'static [u8]);
+use super::{BlockFile, DiskFormat, Format, OpenError, OpenErrorKind, advice};
 
-const VDI: Signature = (0x40, b"\x7f\x10\xda\xbe");
-const TAR: Signature = (257, b"ustar");
-
-/// Formats that are recognised but not supported: signature, description, and QEMU's name for the format if
-/// QEMU can read it.
-const UNSUPPORTED: &[(Signature, &str, Option<&str>)] = &[
-    ((0, b"QED\0"), "a QED image", Some("qed")),
-    ((0, b"WithoutFreeSpace"), "a Parallels image", Some("parallels")),
-    ((0, b"WithouFreSpacExt"), "a Parallels image", Some("parallels")),
-    ((0, b"EVF\x09\x0d\x0a\xff\x00"), "an EWF (EnCase) image", None),
-];
-
-/// Compression formats that are recognised but not read: signature, name, extension, and the command that
-/// unpacks them.
-const OTHER_COMPRESSIONS: &[(Signature, &str, &str, &str)] = &[
-    ((0, b"\x5d\0\0"), "lzma", "lzma", "xz -dk"),
-    ((0, b"LZIP"), "lzip", "lz", "lzip -dk"),
-    ((0, b"\x04\x22\x4d\x18"), "lz4", "lz4", "lz4 -dm"),
-    ((0, b"\x02\x21\x4c\x18"), "lz4", "lz4", "lz4 -dm"),
-    ((0, b"\x89LZO"), "lzop", "lzo", "lzop -d"),
-    ((0, b"\x1f\x9d"), "compress", "Z", "gzip -dk"),
-];
-
-/// Archives other than tar: signature, name and extension in one, and the command that extracts them without overwriting a file.
-const ARCHIVES: &[(Signature, &str, &str)] =
-    &[((0, b"PK\x03\x04"), "zip", "unzip -n"), ((0, b"7z\xbc\xaf\x27\x1c"), "7z", "7z x -aos")];
-
-/// The extensions of containers, each with the extension that replaces it in the name of the unpacked file.
-const EXTENSIONS: &[(&str, Container, &str)] = &[
-    ("gz", Container::Gzip, ""),
-    ("gzip", Container::Gzip, ""),
-    ("tgz", Container::Gzip, "tar"),
-    ("xz", Container::Xz, ""),
-    ("txz", Container::Xz, "tar"),
-    ("zst", Container::Zstd, ""),
-    ("zstd", Container::Zstd, ""),
-    ("tzst", Container::Zstd, "tar"),
-    ("bz2", Container::Bzip2, ""),
-    ("tbz", Container::Bzip2, "tar"),
-    ("tbz2", Container::Bzip2, "tar"),
-    // Some appliances are compressed as a whole, and keep their extension.
-    ("ova", Container::Ova, "ova"),
-];
-
-fn has(head: &[u8], (at, magic): Signature) -> bool {
-    head.get(at..).is_some_and(|rest| rest.starts_with(magic))
-}
-
-fn is_named(path: &Path, extension: &str) -> bool {
-    path.extension().is_some_and(|found| found.eq_ignore_ascii_case(extension))
-}
+const IF_RAW: &str = "if it is a raw disk, specify the format raw (format=raw, or -f raw)";
 
 /// A file from which an image must be unpacked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,66 +20,257 @@ pub enum Container {
 }
 
 impl Container {
-    const COMPRESSIONS: [Self; 4] = [Self::Gzip, Self::Xz, Self::Zstd, Self::Bzip2];
-
-    /// The container type's name, file extension and signature.
-    const fn facts(self) -> (&'static str, &'static str, Signature) {
+    pub(super) const fn kind(self) -> Kind {
         match self {
-            Self::Gzip => ("gzip", "gz", (0, b"\x1f\x8b\x08")),
-            Self::Xz => ("xz", "xz", (0, b"\xfd7zXZ\0")),
-            Self::Zstd => ("zstd", "zst", (0, b"\x28\xb5\x2f\xfd")),
-            Self::Bzip2 => ("bzip2", "bz2", (0, b"BZh")),
-            Self::Ova => ("OVA", "ova", TAR),
+            Self::Gzip => Kind::Gzip,
+            Self::Xz => Kind::Xz,
+            Self::Zstd => Kind::Zstd,
+            Self::Bzip2 => Kind::Bzip2,
+            Self::Ova => Kind::Ova,
         }
+    }
+
+    fn of(kind: Kind) -> Option<Self> {
+        [Self::Gzip, Self::Xz, Self::Zstd, Self::Bzip2, Self::Ova].into_iter().find(|it| it.kind() == kind)
     }
 
     pub const fn name(self) -> &'static str {
-        self.facts().0
-    }
-
-    #[cfg(feature = "decompress")]
-    pub(super) const fn signature(self) -> &'static [u8] {
-        self.facts().2.1
-    }
-
-    /// The container that the extension of `path` indicates, and the extension of the file inside it.
-    fn named(path: &Path) -> Option<(Self, &'static str)> {
-        EXTENSIONS
-            .iter()
-            .find(|(name, ..)| is_named(path, name))
-            .map(|&(_, container, inner)| (container, inner))
-    }
-
-    /// Detects the container type of the file `path`, whose first bytes are `head`. The name must be that of
-    /// a container, which rules out a raw disk; the content then decides which.
-    pub fn of(head: &[u8], path: &Path) -> Option<Self> {
-        match Self::named(path)? {
-            (Self::Ova, _) if is_tar(head) => Some(Self::Ova),
-            _ => compression(head),
-        }
+        self.kind().title()
     }
 
     /// The name of the file that decompressing `path` gives.
     pub fn inner(path: &Path) -> PathBuf {
-        path.with_extension(Self::named(path).map_or("", |(_, inner)| inner))
+        path.with_extension(inner_extension(path))
     }
 }
 
-/// The command that unpacks the container at `path` next to it, and keeps it.
-pub fn unpack_command(path: &Path) -> String {
-    let program = match Container::named(path) {
-        Some((Container::Gzip, "")) => "gzip -dk",
-        Some((Container::Xz, "")) => "xz -dk",
+/// The extension that replaces that of the container `path` in the name of the unpacked file.
+fn inner_extension(path: &Path) -> &'static str {
+    match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
+        Some("tgz" | "txz" | "tzst" | "tbz" | "tbz2") => "tar",
+        // Some appliances are compressed as a whole, and keep their extension.
+        Some("ova") => "ova",
+        _ => "",
+    }
+}
+
+/// The command that unpacks a file of this kind next to it, and overwrites nothing.
+fn unpack_kind(kind: Option<Kind>, path: &Path) -> String {
+    let program = match kind {
+        Some(Kind::Gzip | Kind::Compress) => "gzip -dk",
+        Some(Kind::Xz | Kind::Lzma) => "xz -dk",
         // Without `--long`, zstd refuses windows above 128 MiB.
-        Some((Container::Zstd, "")) => "zstd -dk --long=31",
-        Some((Container::Bzip2, "")) => "bzip2 -dk",
+        Some(Kind::Zstd) => "zstd -dk --long=31",
+        Some(Kind::Bzip2) => "bzip2 -dk",
+        Some(Kind::Lzip) => "lzip -dk",
+        Some(Kind::Lz4) => "lz4 -dm",
+        Some(Kind::Lzop) => "lzop -d",
+        Some(Kind::Zip) => "unzip -n",
+        Some(Kind::SevenZip) => "7z x -aos",
         _ => return advice::extract(path, &[]),
     };
     advice::command(program, &[path])
 }
 
-fn has_vmdk_signature(head: &[u8]) -> bool {
-    [b"KDMV", b"COWD", vmdk::SIGNATURE].iter().any(|signature| head.starts_with(signature))
+/// The command that unpacks the container at `path` next to it, and keeps it.
+pub fn unpack_command(path: &Path) -> String {
+    unpack_kind(Kind::named(path).filter(|_| inner_extension(path).is_empty()), path)
+}
+
+pub(super) fn read(file: &dyn BlockFile) -> io::Result<Content> {
+    Content::read(file.len()?, |bytes, at| file.read_exact_at(bytes, at))
+}
+
+/// Determines the format of `file`.
+///
+/// The extension of `path` and the signature must agree, unless the format is `wanted`. Raw has no signature.
+///
+/// # Errors
+/// [`OpenErrorKind::NotRecognised`] if the evidence is contradictory or insufficient, which includes a
+/// `wanted` raw image whose name and signature are those of another format; [`OpenErrorKind::Unsupported`] if
+/// the content has an unsupported format.
+pub fn decide(file: &dyn BlockFile, path: &Path, wanted: Option<Format>) -> Result<Format, OpenError> {
+    Detection::of(file, path, wanted.map(DiskFormat::from), None)?.builtin()
+}
+
+/// The decision about a file.
+#[derive(Debug)]
+pub struct Detection {
+    pub outcome: Result<Kind, Doubt>,
+    /// The name that was taken as evidence.
+    pub path: PathBuf,
+    content: Content,
+}
+
+impl Detection {
+    pub fn of(
+        file: &dyn BlockFile,
+        path: &Path,
+        stated: Option<DiskFormat>,
+        served: Option<Served>,
+    ) -> Result<Self, OpenError> {
+        let content =
+            read(file).map_err(|e| OpenError::new(OpenErrorKind::Io, None, "content", e.to_string()))?;
+        let outcome = disk_format::decide(path, &content, stated.and_then(DiskFormat::kind), served);
+        Ok(Self { outcome, path: path.into(), content })
+    }
+
+    /// What the file is, or else what its signature says.
+    pub fn apparent(&self) -> Option<Kind> {
+        use Doubt::{Contradicted, NoSignature, NotRaw, Replaced, Unconfirmed};
+        match self.outcome {
+            Ok(kind) | Err(NotRaw(kind) | Replaced(kind) | Contradicted(kind) | Unconfirmed(kind)) => {
+                Some(kind)
+            }
+            Err(NoSignature) => None,
+        }
+    }
+
+    pub fn container(&self) -> Option<Container> {
+        Container::of(self.outcome.ok()?)
+    }
+
+    /// The format in which the file can be served.
+    pub fn format(&self) -> Result<DiskFormat, OpenError> {
+        self.outcome.ok().and_then(DiskFormat::of_kind).ok_or_else(|| self.refusal())
+    }
+
+    /// The format in which the file can be opened without QEMU.
+    pub fn builtin(&self) -> Result<Format, OpenError> {
+        self.format()?.builtin().ok_or_else(|| self.refusal())
+    }
+
+    fn refusal(&self) -> OpenError {
+        let (kind, (detail, advice)) = match self.unsupported() {
+            Some((what, advice)) => (OpenErrorKind::Unsupported, (format!("this is {what}"), advice)),
+            None => (OpenErrorKind::NotRecognised, self.doubt()),
+        };
+        OpenError::new(kind, None, "content", detail).advise(advice)
+    }
+
+    /// Says what the file is and what to do with it, if it is not a [`Format`].
+    fn unsupported(&self) -> Option<(String, String)> {
+        let path = &self.path;
+        let Some(kind) = self.apparent() else { return self.unsigned() };
+        if kind.is_packed() {
+            return Some(self.packed(kind));
+        }
+        let unsupported = |advice| (format!("{kind}, which is not supported"), advice);
+        let (what, advice) = match (kind, self.outcome) {
+            (Kind::Vmdk | Kind::Vdi, Ok(_)) => {
+                (format!("{kind}, which can only be copied"), advice::serve_vmdk(path))
+            }
+            (Kind::Vmdk | Kind::Vdi, Err(Doubt::Contradicted(_) | Doubt::Unconfirmed(_))) => {
+                misnamed(kind, path)
+            }
+            (Kind::Qed, _) => unsupported(advice::convert_with_qemu(path, "qed")),
+            (Kind::Parallels, _) => unsupported(advice::convert_with_qemu(path, "parallels")),
+            (Kind::Ewf, _) => unsupported("export it as a raw image first".into()),
+            _ => return None,
+        };
+        let may_be_raw = matches!(self.outcome, Err(Doubt::Contradicted(_) | Doubt::Unconfirmed(_)));
+        Some((what, if may_be_raw { format!("{advice}; {IF_RAW}") } else { advice }))
+    }
+
+    /// Raw is never suggested for compressed bytes: a server would start, and its disk would be useless.
+    fn packed(&self, kind: Kind) -> (String, String) {
+        let path = &self.path;
+        let inner = Container::inner(path);
+        let extract = |kind| format!("extract the image first, with {}", unpack_kind(Some(kind), path));
+        match self.container() {
+            Some(_) if Kind::named(&inner) == Some(Kind::Tar) => {
+                (format!("a tar archive compressed by {}", kind.title()), extract(Kind::Tar))
+            }
+            Some(_) => (
+                format!("an image packed as {}, which can only be copied", kind.title()),
+                advice::copy_container(path, &inner),
+            ),
+            None if matches!(kind, Kind::Tar | Kind::Zip | Kind::SevenZip) => {
+                (kind.to_string(), extract(kind))
+            }
+            None if self.outcome.is_err() => misnamed(kind, path),
+            None => (kind.to_string(), format!("unpack it first, with {}", unpack_kind(Some(kind), path))),
+        }
+    }
+
+    /// Describes a file that is named like a VMDK or a container, and has no signature.
+    fn unsigned(&self) -> Option<(String, String)> {
+        let path = &self.path;
+        let named = Kind::named(path)?;
+        if named == Kind::Vmdk && is_bare_descriptor(&self.content.head) {
+            let what = "a VMDK descriptor without its first line, which is not supported";
+            return Some((what.into(), advice::convert_with_qemu(path, "vmdk")));
+        }
+        let what =
+            format!("named like a file packed as {}, but lacks that signature", Container::of(named)?.name());
+        if !inner_extension(path).is_empty() {
+            return Some((what, "download it again".into()));
+        }
+        let command = advice::command("mv -n", &[path, &Container::inner(path)]);
+        Some((
+            what,
+            format!("download it again or, if it has been unpacked already, rename it with {command}"),
+        ))
+    }
+
+    /// Says why the format is in doubt, and how to settle it.
+    fn doubt(&self) -> (String, String) {
+        let path = &self.path;
+        let if_raw = "if it is an uncompressed raw disk, specify the format raw (format=raw, or -f raw)";
+        let (found, named) = match (self.apparent(), Kind::named(path)) {
+            (Some(found), named) => (found, named),
+            (None, None) => {
+                return ("cannot detect the format from the name or the content".into(), if_raw.into());
+            }
+            (None, Some(named)) => {
+                return (
+                    format!(
+                        "the extension indicates {named}, but the content has no {} signature",
+                        named.title()
+                    ),
+                    format!("the file is damaged or has another format; {if_raw}"),
+                );
+            }
+        };
+        let name = found.extension();
+        let specify = format!("specify the format option {name} (format={name}, or -f {name})");
+        let change = format!("change the format from raw to {name}");
+        match (self.outcome, named) {
+            (Err(Doubt::NotRaw(_)), _) => {
+                let program = format!("lunkeep-target image convert -f {name}");
+                let convert = advice::command(&program, &[path, &advice::with_suffix(path, "raw")]);
+                (
+                    format!("this is {found}, not a raw disk"),
+                    format!("{change}, or convert it with {convert}"),
+                )
+            }
+            (Err(Doubt::Replaced(_)), _) => (
+                format!("{found} has taken the place of the raw disk that was served"),
+                format!(
+                    "{change}; if it is another raw disk, run {}",
+                    advice::command("lunkeep-target image state reset", &[path])
+                ),
+            ),
+            (_, Some(named)) => (
+                format!("the extension indicates {named}, but the content is {found}"),
+                // qcow2 cloud images are often named .img.
+                if (named, found) == (Kind::Raw, Kind::Qcow2) {
+                    let serve = advice::serve_qcow2(path);
+                    format!(
+                        "if it is a cloud image, {serve}; the image commands take -f qcow2. If it is a raw disk, specify the format raw"
+                    )
+                } else {
+                    format!("{specify}; {IF_RAW}")
+                },
+            ),
+            (_, None) => (
+                format!(
+                    "cannot detect the format: it looks like {found}, but a guest can write that to a raw disk"
+                ),
+                format!("{specify}; {IF_RAW}"),
+            ),
+        }
+    }
 }
 
 /// Whether `head` begins a VMDK descriptor that lacks its first line, a comment. QEMU accepts that.
@@ -143,136 +281,9 @@ fn is_bare_descriptor(head: &[u8]) -> bool {
         .is_some_and(|it| it.starts_with(b"version="))
 }
 
-/// Whether `head` begins a tar archive. The oldest format has no signature, but has the header's checksum:
-/// the octal sum of its bytes, with spaces in place of the checksum itself.
-pub fn is_tar(head: &[u8]) -> bool {
-    let has_checksum = || {
-        let (header, field) = (head.get(..512)?, head.get(148..156)?);
-        let sum = |bytes: &[u8]| bytes.iter().copied().map(u32::from).sum::<u32>();
-        let recorded = u32::from_str_radix(str::from_utf8(field).ok()?.trim_matches([' ', '\0']), 8).ok()?;
-        Some(recorded == sum(header) - sum(field) + sum(&[b' '; 8]))
-    };
-    has(head, TAR) || has_checksum() == Some(true)
-}
-
-/// Whether name and content agree that the file is compressed in a format that is not read, such as lzma or
-/// zip.
-pub fn has_other_compression(head: &[u8], path: &Path) -> bool {
-    let agree = |signature, extension| has(head, signature) && is_named(path, extension);
-    OTHER_COMPRESSIONS.iter().any(|&(signature, _, extension, _)| agree(signature, extension))
-        || ARCHIVES.iter().any(|&(signature, extension, _)| agree(signature, extension))
-}
-
-/// Whether name and content agree that the file is a tar archive.
-pub fn is_named_tar(head: &[u8], path: &Path) -> bool {
-    is_tar(head) && is_named(path, "tar")
-}
-
-/// Returns an error with a suggested remedy if `head`, the start of the file, has the signature of a known
-/// file type that is not a [`Format`].
-pub(super) fn refuse(head: &[u8], path: &Path) -> Option<OpenError> {
-    let (detail, advice) = describe(head, path)?;
-    let error = OpenError::new(OpenErrorKind::Unsupported, None, "content", format!("this is {detail}"));
-    Some(error.advise(advice))
-}
-
-/// Returns an error if the file is compressed, and so cannot be opened in the format that was specified.
-pub(super) fn refuse_compressed(head: &[u8], path: &Path) -> Option<OpenError> {
-    compression(head).and_then(|_| refuse(head, path))
-}
-
-/// Detects the compression format from the signature at the start of `head`.
-pub(super) fn compression(head: &[u8]) -> Option<Container> {
-    // pzstd begins with a skippable frame (RFC 8878 §3.1.2).
-    if matches!(head, [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]) {
-        return Some(Container::Zstd);
-    }
-    Container::COMPRESSIONS.into_iter().find(|container| has(head, container.facts().2))
-}
-
-/// Whether `head` begins a compressed file or an archive of any known kind.
-pub fn is_packed(head: &[u8]) -> bool {
-    compression(head).is_some() || describe_packed(head, Path::new("")).is_some()
-}
-
-/// Describes a file whose extension should be `extension`, and advises renaming it.
-fn misnamed(what: &str, path: &Path, extension: &str) -> (String, String) {
+/// Describes a file that lacks the extension of its kind, and advises renaming it.
+fn misnamed(kind: Kind, path: &Path) -> (String, String) {
+    let extension = kind.extension();
     let command = advice::command("mv -n", &[path, &advice::with_suffix(path, extension)]);
-    (format!("{what} with another extension"), format!("add .{extension} to its name, with {command}"))
-}
-
-/// Describes an archive, or a file in one of the `OTHER_COMPRESSIONS`.
-fn describe_packed(head: &[u8], path: &Path) -> Option<(String, String)> {
-    let archive = |name: &str, command: String| {
-        Some((format!("a {name} archive"), format!("extract the image first, with {command}")))
-    };
-    if is_tar(head) {
-        return archive("tar", advice::extract(path, &[]));
-    }
-    if let Some((_, name, program)) = ARCHIVES.iter().find(|(signature, ..)| has(head, *signature)) {
-        return archive(name, advice::command(program, &[path]));
-    }
-    let (_, name, extension, program) =
-        OTHER_COMPRESSIONS.iter().find(|(signature, ..)| has(head, *signature))?;
-    let what = format!("a file compressed by {name}");
-    Some(match is_named(path, extension) {
-        true => (what, format!("unpack it first, with {}", advice::command(program, &[path]))),
-        false => misnamed(&what, path, extension),
-    })
-}
-
-/// Says what the file is, and what to do with it. Raw is never suggested for compressed bytes: a server
-/// would start, and its disk would be useless.
-fn describe(head: &[u8], path: &Path) -> Option<(String, String)> {
-    let or_raw = |(what, advice): (String, String)| {
-        Some((what, format!("{advice}; if it is a raw disk, specify the format raw (format=raw, or -f raw)")))
-    };
-    if let Some(container) = Container::of(head, path) {
-        let inner = Container::inner(path);
-        if is_named(&inner, "tar") {
-            let advice = format!("extract the image first, with {}", advice::extract(path, &[]));
-            return Some((format!("a tar archive compressed by {}", container.name()), advice));
-        }
-        let advice = advice::copy_container(path, &inner);
-        return Some((format!("an image packed as {}, which can only be copied", container.name()), advice));
-    }
-    for (is_it, what, extension) in
-        [(has_vmdk_signature(head), "a VMDK image", "vmdk"), (has(head, VDI), "a VDI image", "vdi")]
-    {
-        match (is_it, is_named(path, extension)) {
-            (true, true) => {
-                return or_raw((format!("{what}, which can only be copied"), advice::serve_vmdk(path)));
-            }
-            (true, false) => return or_raw(misnamed(what, path, extension)),
-            (false, _) => {}
-        }
-    }
-    if let Some((name, extension, _)) = compression(head).map(Container::facts) {
-        return Some(misnamed(&format!("a file compressed by {name}"), path, extension));
-    }
-    if let Some((_, what, qemu)) = UNSUPPORTED.iter().find(|(signature, ..)| has(head, *signature)) {
-        let advice = qemu.map(|name| advice::convert_with_qemu(path, name));
-        let advice = advice.unwrap_or_else(|| "export it as a raw image first".into());
-        return or_raw((format!("{what}, which is not supported"), advice));
-    }
-    if is_named(path, "vmdk") && is_bare_descriptor(head) {
-        let what = "a VMDK descriptor without its first line, which is not supported";
-        return Some((what.into(), advice::convert_with_qemu(path, "vmdk")));
-    }
-    // A guest may have written a backup directly to its raw disk.
-    if Format::of_extension(path) == Some(Format::Raw) {
-        return None;
-    }
-    describe_packed(head, path).or_else(|| {
-        let (container, inner) = Container::named(path)?;
-        let what = format!("named like a file packed as {}, but lacks that signature", container.name());
-        if !inner.is_empty() {
-            return Some((what, "download it again".into()));
-        }
-        let command = advice::command("mv -n", &[path, &Container::inner(path)]);
-        Some((
-            what,
-            format!("download it again or, if it has been unpacked already, rename it with {command}"),
-        ))
-    })
+    (format!("{kind} with another extension"), format!("add .{extension} to its name, with {command}"))
 }

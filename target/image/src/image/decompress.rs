@@ -83,7 +83,7 @@ impl<R: BufRead> Member<R> {
 impl<R: BufRead> Members<R> {
     /// Begins the member at the start of `input`, or checks the trailer that is there instead.
     fn next(&self, mut input: R) -> io::Result<Option<Member<R>>> {
-        let (signature, mut bytes) = (self.container.signature(), Vec::new());
+        let (signature, mut bytes) = (self.container.kind().signatures()[0], Vec::new());
         (&mut input).take(signature.len() as u64).read_to_end(&mut bytes)?;
         // A signature that is cut off, or wrong in one byte, is a damaged member and no trailer. Its decoder
         // reports that.

@@ -1,7 +1,4 @@
-//! Format detection, and the dispatch table for opening, creating, describing and checking images.
-//!
-//! Raw has no signature and is never guessed. Otherwise an initiator could write another format's header to a
-//! raw disk, and the target would interpret it at its next start.
+//! The dispatch table for opening, creating, describing and checking images.
 
 use std::fmt;
 use std::io;
@@ -9,6 +6,7 @@ use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use lunkeep_common::disk_format::Kind;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use uuid::Uuid;
 
@@ -18,8 +16,8 @@ use super::tools::Progress;
 
 use super::{
     Access, BlockFile, CheckReport, ChildOptions, CreateError, CreateOptions, Disk, Environment, FileSize,
-    ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord, Severity, advice, chain, content,
-    qcow2, raw, vhd, vhdx,
+    ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord, Severity, chain, content, qcow2, raw,
+    vhd, vhdx,
 };
 
 /// An image format that can be served.
@@ -54,9 +52,7 @@ type InspectFn = fn(&Arc<dyn BlockFile>) -> Result<ImageInfo, OpenError>;
 type CheckFn = fn(&Arc<dyn BlockFile>, bool, &Arc<dyn Environment>) -> Result<CheckReport, OpenError>;
 
 struct FormatOps {
-    name: &'static str,
-    title: &'static str,
-    extensions: &'static [&'static str],
+    kind: Kind,
     open: OpenFn,
     create: CreateFn,
     measure: MeasureFn,
@@ -90,9 +86,7 @@ struct ChainOps {
 }
 
 static RAW: FormatOps = FormatOps {
-    name: "raw",
-    title: "raw",
-    extensions: &["raw", "img", "bin", "iso"],
+    kind: Kind::Raw,
     open: raw::open,
     create: raw::create,
     measure: raw::measure,
@@ -105,9 +99,7 @@ static RAW: FormatOps = FormatOps {
     check: raw::check,
 };
 static VHD: FormatOps = FormatOps {
-    name: "vhd",
-    title: "VHD",
-    extensions: &["vhd", "avhd", "vpc"],
+    kind: Kind::Vhd,
     open: vhd::open,
     create: vhd::create,
     measure: vhd::measure,
@@ -132,9 +124,7 @@ static VHD: FormatOps = FormatOps {
     check: vhd::check,
 };
 static VHDX: FormatOps = FormatOps {
-    name: "vhdx",
-    title: "VHDX",
-    extensions: &["vhdx", "avhdx"],
+    kind: Kind::Vhdx,
     open: vhdx::open,
     create: vhdx::create,
     measure: vhdx::measure,
@@ -160,9 +150,7 @@ static VHDX: FormatOps = FormatOps {
 };
 
 static QCOW2: FormatOps = FormatOps {
-    name: "qcow2",
-    title: "qcow2",
-    extensions: &["qcow2"],
+    kind: Kind::Qcow2,
     open: qcow2::open,
     create: qcow2::create,
     measure: qcow2::measure,
@@ -191,14 +179,19 @@ impl Format {
     /// The name that options use: `raw`, `vhd`, `vhdx`, `qcow2`.
     #[must_use]
     pub fn name(self) -> &'static str {
-        self.ops().name
+        self.kind().extension()
+    }
+
+    #[doc(hidden)]
+    pub fn kind(self) -> Kind {
+        self.ops().kind
     }
 
     /// The format indicated by the extension of `path`, ignoring case.
     #[must_use]
     pub fn of_extension(path: &Path) -> Option<Self> {
-        let extension = path.extension()?.to_str()?;
-        Self::ALL.into_iter().find(|f| f.ops().extensions.iter().any(|e| e.eq_ignore_ascii_case(extension)))
+        let named = Kind::named(path)?;
+        Self::ALL.into_iter().find(|format| format.kind() == named)
     }
 
     /// Whether `file` has this format's signature. Always true for raw, which has none.
@@ -206,7 +199,7 @@ impl Format {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn may_be_in(self, file: &dyn BlockFile) -> io::Result<bool> {
-        Ok(self == Self::Raw || signatures(file, &head_of(file)?)?.contains(&self))
+        Ok(self == Self::Raw || content::read(file)?.has(self.kind()))
     }
 
     /// Opens `file` as this format. A differencing disk is refused: it needs [`Format::open_in`].
@@ -498,7 +491,7 @@ impl Format {
 
 impl fmt::Display for Format {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.ops().title)
+        f.write_str(self.kind().title())
     }
 }
 
@@ -524,126 +517,5 @@ impl FromStr for Format {
             .into_iter()
             .find(|f| f.name().eq_ignore_ascii_case(s))
             .ok_or_else(|| format!("unknown image format {s:?}; expected raw, vhd, vhdx or qcow2{hint}"))
-    }
-}
-
-/// The first bytes of `file`, where most formats have their signature.
-pub fn head_of(file: &dyn BlockFile) -> io::Result<Vec<u8>> {
-    let mut head = vec![0; usize::try_from(file.len()?.min(512)).unwrap_or(512)];
-    file.read_exact_at(&mut head, 0)?;
-    Ok(head)
-}
-
-/// Returns the formats whose signatures are in `file`, which begins with `head`. There can be two: initiators
-/// control the first bytes of a fixed VHD, and often the last bytes of a VHDX, where a VHD has its footer.
-fn signatures(file: &dyn BlockFile, head: &[u8]) -> io::Result<Vec<Format>> {
-    let signatures = [
-        (Format::Vhdx, head.starts_with(vhdx::SIGNATURE)),
-        (Format::Vhd, vhd::has_footer(file)?),
-        (Format::Qcow2, head.starts_with(qcow2::SIGNATURE)),
-    ];
-    Ok(signatures.into_iter().filter_map(|(format, found)| found.then_some(format)).collect())
-}
-
-/// Determines the format of `file`.
-///
-/// `wanted`, the configured or recorded format, takes precedence. Otherwise the signature decides. A known
-/// file name extension must match the signature, and breaks the tie if the file has two signatures. A file
-/// without a signature is accepted only if its extension indicates a raw image.
-///
-/// # Errors
-/// [`OpenErrorKind::NotRecognised`] if extension and content disagree or are inconclusive;
-/// [`OpenErrorKind::Unsupported`] if the content has an unsupported format.
-pub fn decide(file: &dyn BlockFile, path: &Path, wanted: Option<Format>) -> Result<Format, OpenError> {
-    if let Some(format) = wanted {
-        return Ok(format);
-    }
-    let refuse = |kind, detail: String, advice: &'static str| {
-        Err(OpenError::new(kind, None, "content", detail).advise(advice))
-    };
-    let io = |e: io::Error| OpenError::new(OpenErrorKind::Io, None, "content", e.to_string());
-    let head = head_of(file).map_err(io)?;
-    let seen = signatures(file, &head).map_err(io)?;
-    if let Some(error) = content::refuse(&head, path).filter(|_| seen.is_empty()) {
-        return Err(error);
-    }
-    match (&seen[..], Format::of_extension(path)) {
-        (seen, Some(named)) if seen.contains(&named) => Ok(named),
-        ([seen], None) => Ok(*seen),
-        // Give specific advice for this mismatch, because qcow2 cloud images are often named .img.
-        ([Format::Qcow2], Some(Format::Raw)) => Err(OpenError::new(
-            OpenErrorKind::NotRecognised,
-            None,
-            "content",
-            "the extension indicates a raw image, but the content is a qcow2 image",
-        )
-        .advise(format!(
-            "if it is a cloud image, {}; the image commands take -f qcow2. If it is a raw disk, specify the format raw",
-            advice::serve_qcow2(path)
-        ))),
-        ([seen, ..], Some(named)) => refuse(
-            OpenErrorKind::NotRecognised,
-            format!("the extension indicates a {named} image, but the content is a {seen} image"),
-            "specify the format option",
-        ),
-        ([one, other, ..], None) => refuse(
-            OpenErrorKind::NotRecognised,
-            format!(
-                "the content matches both a {one} image and a {other} image, and the extension indicates neither"
-            ),
-            "specify the format option",
-        ),
-        ([], Some(Format::Raw)) => Ok(Format::Raw),
-        ([], Some(named)) => refuse(
-            OpenErrorKind::NotRecognised,
-            format!("the extension indicates a {named} image, but the content has no {named} signature"),
-            "the file is damaged or has another format; if it is an uncompressed raw disk, specify the format raw (format=raw, or -f raw)",
-        ),
-        ([], None) => refuse(
-            OpenErrorKind::NotRecognised,
-            "cannot detect the format from the name or the content".to_owned(),
-            "if it is an uncompressed raw disk, specify the format raw (format=raw, or -f raw)",
-        ),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::image::MemoryFile;
-
-    /// Detects the format of a file that has `start` in its first sector and `end` in its last.
-    fn detect(name: &str, start: &[u8], end: &[u8]) -> Result<Format, OpenErrorKind> {
-        let file = MemoryFile::with_len(1 << 20);
-        file.write_all_at(start, 0).unwrap();
-        file.write_all_at(end, (1 << 20) - 512).unwrap();
-        decide(&file, Path::new(name), None).map_err(|error| error.kind())
-    }
-
-    #[test]
-    fn extension_decides_format_if_file_has_two_signatures() {
-        let (vhdx, vhd) = (&vhdx::SIGNATURE[..], &b"conectix"[..]);
-        assert_eq!(detect("fixed.vhd", vhdx, vhd), Ok(Format::Vhd));
-        assert_eq!(detect("a.vhdx", vhdx, vhd), Ok(Format::Vhdx));
-        assert_eq!(detect("a.qcow2", qcow2::SIGNATURE, vhd), Ok(Format::Qcow2));
-        assert_eq!(detect("fixed.vhd", b"BZh", vhd), Ok(Format::Vhd));
-        for name in ["disk", "disk.img"] {
-            assert_eq!(detect(name, vhdx, vhd), Err(OpenErrorKind::NotRecognised), "{name}");
-        }
-    }
-
-    #[test]
-    fn extension_must_match_signature() {
-        for (name, start, expected) in [
-            ("disk", vhdx::SIGNATURE, Ok(Format::Vhdx)),
-            ("disk.vhd", vhdx::SIGNATURE, Err(OpenErrorKind::NotRecognised)),
-            ("disk.img", vhdx::SIGNATURE, Err(OpenErrorKind::NotRecognised)),
-            ("disk.img", b"\0\0\0\0\0\0\0\0", Ok(Format::Raw)),
-            ("disk.vhd", b"\0\0\0\0\0\0\0\0", Err(OpenErrorKind::NotRecognised)),
-            ("disk", b"\0\0\0\0\0\0\0\0", Err(OpenErrorKind::NotRecognised)),
-            ("disk.img", b"WithoutF", Ok(Format::Raw)),
-        ] {
-            assert_eq!(detect(name, start, b""), expected, "{name}");
-        }
     }
 }

@@ -77,6 +77,7 @@ pub mod vmdk;
 pub use block_file::FileVersion;
 pub use block_file::{BlockFile, Deallocation};
 pub use chain::{FileKey, Lineage, Link, ParentFile, ParentFiles, ParentSource};
+pub use content::decide;
 pub use copy::{CopyError, copy};
 pub use create_options::{Allocation, ChildOptions, CreateOptions, ParentRecord};
 pub use disk::{BlockStatus, Disk, DiskError, Geometry};
@@ -85,7 +86,7 @@ pub use error::{CreateError, OpenError, OpenErrorKind};
 pub use extent::Extent;
 #[doc(hidden)]
 pub use flush_gate::FlushGate;
-pub use format::{Format, decide};
+pub use format::Format;
 #[doc(hidden)]
 pub use health::Health;
 #[doc(hidden)]

@@ -29,6 +29,7 @@ use imago::{DenyImplicitOpenGate, FormatAccess, FormatDriverBuilder};
 pub(super) use self::layout::layout;
 use self::length::Tail;
 use super::chain::{Backing, FoundParent, parent_error};
+use super::content::Detection;
 use super::imago_disk::{ImagoDisk, SIZE_MAX, guarded};
 use super::imago_file::ImagoFile;
 use super::{
@@ -189,16 +190,12 @@ impl BackingFile {
                 )
                 .advise(advice::convert_unnamed("qcow2"))
             })?,
-            // Require a known file name extension instead of probing the content alone, because a guest can
-            // write any header to a raw disk.
-            None => Format::of_extension(name)
-                .and_then(|_| decide(&*found.parent.file, name, None).ok())
-                .ok_or_else(|| {
-                    let detail =
-                        format!("the format of {name:?} is not recorded, and its extension does not tell");
-                    OpenError::unsupported(Format::Qcow2, "backing file", detail)
-                        .advise("record it with `qemu-img rebase -u -b BACKING -F FORMAT IMAGE`")
-                })?,
+            None => decide(&*found.parent.file, name, None).ok().ok_or_else(|| {
+                let detail =
+                    format!("the format of {name:?} is not recorded, and its extension does not tell");
+                OpenError::unsupported(Format::Qcow2, "backing file", detail)
+                    .advise("record it with `qemu-img rebase -u -b BACKING -F FORMAT IMAGE`")
+            })?,
         };
         Ok((format, found))
     }
@@ -256,10 +253,9 @@ impl Header {
         let there = usize::try_from(len).unwrap_or(HEADER_LEN).min(HEADER_LEN);
         file.read_exact_at(bytes.get_mut(..there).unwrap_or_default(), 0).map_err(failed)?;
         if !bytes.starts_with(SIGNATURE) {
-            let cause =
-                super::content::compression(&bytes).map(|it| format!("; it is compressed by {}", it.name()));
-            let detail = format!("the file does not start with \"QFI\\xfb\"{}", cause.unwrap_or_default());
-            return Err(damaged("signature", detail));
+            let found = Detection::of(file, Path::new(""), None, None)?.apparent();
+            let cause = found.map(|kind| format!("; it looks like {kind}")).unwrap_or_default();
+            return Err(damaged("signature", format!("the file does not start with \"QFI\\xfb\"{cause}")));
         }
         let version = be32(&bytes, 4);
         if !matches!(version, 2 | 3) {

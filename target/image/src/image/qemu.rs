@@ -14,12 +14,13 @@ use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use lunkeep_common::disk_format::Kind;
 use serde::{Serialize, Serializer};
 
 pub use self::clusters::AllocatedClusters;
 pub use self::vdi::identifiers as vdi_identifiers;
 pub use self::vmdk::{Extent, extent_names};
-use super::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind, content, decide, qcow2};
+use super::{Access, BlockFile, Environment, Format, OpenError, OpenErrorKind, content, qcow2};
 
 /// A format that QEMU reads and writes for us.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,15 +51,6 @@ impl QemuFormat {
 
     pub fn of_extension(path: &Path) -> Option<Self> {
         Self::named(path.extension()?.to_str()?)
-    }
-
-    /// Whether `file` has this format's signature.
-    pub(crate) fn is_in(self, file: &dyn BlockFile) -> io::Result<bool> {
-        match self {
-            Self::Qcow2 => Format::Qcow2.may_be_in(file),
-            Self::Vmdk => Ok(vmdk::has_signature(&head(file)?)),
-            Self::Vdi => Ok(vdi::has_signature(&head(file)?)),
-        }
     }
 
     fn error(self, kind: OpenErrorKind, detail: impl fmt::Display) -> OpenError {
@@ -115,45 +107,25 @@ impl DiskFormat {
     }
 
     pub fn of_extension(path: &Path) -> Option<Self> {
-        Format::of_extension(path)
-            .map(Self::Builtin)
-            .or_else(|| QemuFormat::of_extension(path).map(Self::Qemu))
+        Self::of_kind(Kind::named(path)?)
     }
 
-    /// Detects the format like [`decide`], and also chooses the driver for `access`. VMDK and VDI are
-    /// detected only if both the file name and the content indicate them.
-    pub fn decide(
-        file: &dyn BlockFile,
-        path: &Path,
-        wanted: Option<Self>,
-        access: Access,
-    ) -> Result<Self, OpenError> {
-        let detect = || {
-            decide(file, path, None).map(Self::Builtin).or_else(|error| {
-                let named = QemuFormat::of_extension(path).filter(|it| it.is_in(file).unwrap_or(false));
-                named.map(Self::Qemu).ok_or(error)
-            })
-        };
-        // Refuse a compressed file that lacks the signature of the `wanted` format. Raw is exempt, because a
-        // raw disk may begin with any bytes.
-        if wanted.is_some_and(|format| format != Format::Raw && !format.may_be_in(file).unwrap_or(true))
-            && let Some(error) = head(file).ok().and_then(|head| content::refuse_compressed(&head, path))
-        {
-            return Err(error);
+    pub fn of_kind(kind: Kind) -> Option<Self> {
+        let mut all = Format::ALL.map(Self::Builtin).into_iter().chain(QemuFormat::ALL.map(Self::Qemu));
+        all.find(|format| format.kind() == Some(kind))
+    }
+
+    pub(super) fn kind(self) -> Option<Kind> {
+        match self {
+            Self::Qemu(QemuFormat::Vmdk) => Some(Kind::Vmdk),
+            Self::Qemu(QemuFormat::Vdi) => Some(Kind::Vdi),
+            _ => self.known().map(Format::kind),
         }
-        Ok(match wanted.map_or_else(detect, Ok)? {
-            Self::Builtin(Format::Qcow2) if access == Access::ReadWrite => Self::Qemu(QemuFormat::Qcow2),
-            format => format,
-        })
     }
 
     /// Whether `file` has this format's signature.
     pub fn may_be_in(self, file: &dyn BlockFile) -> io::Result<bool> {
-        match self {
-            Self::Builtin(format) => format.may_be_in(file),
-            Self::Qemu(format) => format.is_in(file),
-            Self::Nbd => Ok(false),
-        }
+        self.kind().map_or(Ok(false), |kind| Ok(kind == Kind::Raw || content::read(file)?.has(kind)))
     }
 
     /// Checks `file` for use by QEMU with `access`.

@@ -17,11 +17,10 @@ use crate::backend::file::{HostEnvironment, HostFile};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::image::copy::{CopyError, Sink, copy_with};
-use crate::image::{
-    Access, BlockFile, Disk, DiskFormat, Environment, Format, Geometry, OpenErrorKind, decide,
-};
+use crate::image::{Access, BlockFile, Disk, DiskFormat, Environment, Format, Geometry, OpenErrorKind};
 use crate::store::replace::{file_at, leads_to};
 use crate::store::snapshots::refuse_deleted;
+use crate::volume::formats;
 use crate::volume::open::sector_size;
 use crate::volume::rules::altered::refuse_partly_merged;
 use crate::volume::source::{Source, Space};
@@ -175,7 +174,7 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
     // exist now, a file created there during the conversion is never overwritten.
     let (existing, replaced) = if args.force && to.exists() {
         let old = Arc::new(HostFile::open(to, Access::ReadWrite).map_err(|e| e.to_string())?);
-        let format = match decide(&*old, to, None) {
+        let format = match formats::presume(&old) {
             Err(error) if error.kind() == OpenErrorKind::Io => {
                 return Err(format!("{}: {error}", to.display()));
             }

@@ -12,11 +12,11 @@ use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::cli::output;
 use crate::image::{
     Access, BlockFile, Disk, DiskFormat, Environment, FileKey, Format, Lineage, OpenError, OpenErrorKind,
-    decide, padded_file, raw,
+    padded_file, raw,
 };
 use crate::limits::UNPACKED_LEN_DEFAULT;
-use crate::volume::images;
 use crate::volume::source::{Request, Source};
+use crate::volume::{formats, images};
 
 /// The directories that may contain parents of differencing disks.
 #[derive(Clone, Debug, Default, Args)]
@@ -126,7 +126,7 @@ fn note_unflushed(file: &Arc<HostFile>, format: Format) {
     }
 }
 
-/// Opens the file and detects its format from the signature. Parents are not opened yet.
+/// Opens the file and detects its format. Parents are not opened yet.
 pub(super) fn open(
     path: &Path,
     format: Option<Format>,
@@ -139,7 +139,8 @@ pub(super) fn open(
     let host = Arc::new(HostFile::open(path, access).map_err(|e| failed(e.to_string()))?);
     let lineage = folders.lineage(&host).map_err(|e| failed(format!("{}: {e}", path.display())))?;
     let key = host.key().map_err(|e| failed(format!("{}: {e}", path.display())))?;
-    let format = decide(&*host, path, format).map_err(|e| Refused {
+    let format = formats::detect(&host, format.map(DiskFormat::from)).and_then(|found| found.builtin());
+    let format = format.map_err(|e| Refused {
         message: format!("{}: {e}", path.display()),
         unsupported: e.kind() == OpenErrorKind::Unsupported,
     })?;

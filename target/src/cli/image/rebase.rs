@@ -7,13 +7,15 @@ use clap::Args;
 use serde_json::json;
 
 use super::dependents::{ChildrenArgs, break_children, warn_if_unrecorded};
-use super::open::open;
+use super::open::{Opened, open};
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
+use crate::backend::file::HostFile;
 use crate::backend::file::host_parents;
 use crate::image::{Access, Format, OpenErrorKind, chain, rebase, unclosed_parent, vhd, vhdx};
 use crate::store::snapshots::{backed_up_image, refuse_pending};
 use crate::volume::create::child::{may_have_child, parent_identity, recover_parent};
+use crate::volume::formats;
 use crate::volume::rules::dependents::{self, Dependents};
 
 /// Change the parent of a differencing disk. Blocks that differ between the parents are copied into the disk first, so its
@@ -35,12 +37,18 @@ pub(super) struct RebaseArgs {
     output: OutputArgs,
 }
 
+/// No option gives the parent's format, but it must be the image's.
+fn open_parent(args: &RebaseArgs) -> Result<Opened, String> {
+    let format =
+        HostFile::open(&args.parent, Access::ReadOnly).ok().and_then(|it| formats::presume(&it).ok());
+    open(&args.parent, format, Access::ReadOnly, &args.image.parents).map_err(|refused| refused.message)
+}
+
 /// Rejects a parent whose chain contains the image. Call before taking the image's write lock, which would
 /// prevent opening that chain.
 fn check_no_parent_cycle(args: &RebaseArgs) -> Result<(), String> {
     let image = args.image.open(Access::ReadOnly)?;
-    let parent =
-        open(&args.parent, None, Access::ReadOnly, &args.image.parents).map_err(|refused| refused.message)?;
+    let parent = open_parent(args)?;
     let (ancestors, _) = chain::ancestors(parent.format, &parent.file, &parent.lineage);
     if parent.key == image.key || ancestors.iter().any(|member| image.host.is_at(Path::new(&member.label))) {
         return Err(args.image.failed(format_args!(
@@ -67,8 +75,7 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     if info.parent.is_none() {
         return Err(failed(&"it has no parent"));
     }
-    let parent =
-        open(&args.parent, None, Access::ReadOnly, &image.parents).map_err(|refused| refused.message)?;
+    let parent = open_parent(args)?;
     if parent.format != format {
         return Err(of_parent(&format_args!(
             "a {} image cannot be the parent of a {format} image: the formats must match",

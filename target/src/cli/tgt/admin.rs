@@ -508,12 +508,12 @@ impl Admin {
         let unit = unit.filter(|unit| unit.is(served.number, &served.path));
         let mut unit = unit.ok_or(Error::Missing("logical unit"))?;
         let is_new = !unit.is_updated;
-        let updated = unit.update(&self.api, lun, update, (directory, &self.state));
+        let updated = unit.update(&self.api, lun, update, directory);
         // If the update failed, still apply its read-only parameter, so that a script that ignores errors is
         // not left with a writable LUN.
         if updated.is_err() && params != READ_ONLY && pairs(params).any(|pair| pair == ("readonly", "1")) {
             let read_only = Update { params: READ_ONLY.into(), force: false };
-            drop(unit.update(&self.api, lun, &read_only, (directory, &self.state)));
+            drop(unit.update(&self.api, lun, &read_only, directory));
         }
         self.records().target(tid)?.units.insert(unit.number, unit);
         let given =

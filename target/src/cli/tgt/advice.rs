@@ -1,7 +1,11 @@
 //! Rewrites the advice in the server's errors, which is meant for `serve` and `ctl`, for `tgtadm`.
 
 /// Phrases in the server's errors, and their replacements.
-const ADVICE: [(&str, &str); 4] = [
+const ADVICE: [(&str, &str); 5] = [
+    (
+        "change the format from raw to",
+        "tgtd serves only raw files, so serve it with `lunkeep-target serve` as",
+    ),
     (
         "The option ro serves it read-only; break_children overrides this, and makes its children unusable",
         "The option --params readonly=1 serves it read-only",

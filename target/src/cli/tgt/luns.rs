@@ -105,7 +105,6 @@ impl Unit {
         let lun = NewLun { number, path, same_as: None, options: (&self.options()?).into() };
         let prepare = || {
             self.store.link_device()?;
-            self.store.refuse_image()?;
             Ok(!self.parameters.settings.read_only && self.store.keeps_registrations()?)
         };
         let is_registered = prepare().map_err(|error: std::io::Error| self.failed(error))?;
@@ -115,13 +114,13 @@ impl Unit {
     }
 
     /// Applies the comma-separated `params` to the running LUN, whose current state is `served`. Returns the
-    /// notes on hints. A relative `path` is resolved against the first of `places`.
+    /// notes on hints. A relative `path` is resolved against `directory`.
     pub(super) fn update(
         &mut self,
         api: &Api,
         (target, served): (&str, &Served),
         Update { params, force }: &Update,
-        places: (Option<&Path>, &StateDirectory),
+        directory: Option<&Path>,
     ) -> Result<Vec<String>> {
         let mut new = self.parameters.clone();
         new.online = served.has_medium;
@@ -156,26 +155,17 @@ impl Unit {
                 .map_err(|error| if is_locked(&error) { Error::Locked } else { error })?;
         }
         if let Some(given) = medium {
-            self.load(api, &lun, given, places)?;
+            self.load(api, &lun, given, directory)?;
         }
         self.is_updated = true;
         Ok(notes)
     }
 
     /// Inserts the backing store `given` into the offline `lun`.
-    fn load(
-        &mut self,
-        api: &Api,
-        lun: &str,
-        given: &str,
-        (directory, state): (Option<&Path>, &StateDirectory),
-    ) -> Result<()> {
+    fn load(&mut self, api: &Api, lun: &str, given: &str, directory: Option<&Path>) -> Result<()> {
         let failed = |error| Error::invalid(format_args!("{given}: {error}"));
         let path = directory.unwrap_or(Path::new("")).join(given).canonicalize().map_err(failed)?;
         let found = path.metadata().map_err(failed)?;
-        if found.is_file() {
-            Store::find(state, &path, false).and_then(|store| store.refuse_image()).map_err(failed)?;
-        }
         let read_only = rustix::fs::access(&path, Access::WRITE_OK).is_err();
         let block_size = self.parameters.settings.block_size;
         let medium = json!({ "lun": lun, "path": path, "format": "raw", "block_size": block_size, "read_only": read_only });

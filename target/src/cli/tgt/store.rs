@@ -12,9 +12,8 @@ use std::path::{Path, PathBuf};
 
 use super::paths::StateDirectory;
 use super::replaced;
-use crate::backend::file::{HostFile, extent};
-use crate::image::{Access, DiskFormat, Format};
-use crate::store::claims::ImageId;
+use crate::backend::file::extent;
+use crate::image::Access;
 use crate::store::lun_folder::{Keep, StoredState};
 use crate::store::{LunFolder, StateLocation};
 use crate::volume::change::state;
@@ -106,31 +105,6 @@ impl Store {
         self.link_device()?;
         let reset = state::reset(std::slice::from_ref(&self.opened_as), &self.location);
         reset.map(drop).map_err(io::Error::other)
-    }
-
-    /// Rejects a file that `serve` has served in a format other than raw. `tgtd` would serve it as raw, and
-    /// initiators would overwrite the image's headers.
-    pub(super) fn refuse_image(&self) -> io::Result<()> {
-        let path = &self.opened_as;
-        let access = Access::ReadOnly;
-        let Some(StoredState { identity, image, .. }) = self.stored(access) else { return Ok(()) };
-        let served = image.map(|image| image.format);
-        let id = ImageId { inode: identity.inode, born: identity.born };
-        if id != ImageId::of(&path.metadata()?) || served == Some(Format::Raw) {
-            return Ok(());
-        }
-        // Fall back to the file extension, because the state does not record formats that only QEMU reads.
-        let format = served.map(DiskFormat::from).or_else(|| DiskFormat::of_extension(path));
-        let is_in_file = |format: &DiskFormat| {
-            HostFile::open(path, access).is_ok_and(|file| format.may_be_in(&file).unwrap_or(true))
-        };
-        match format.filter(|format| *format != Format::Raw).filter(is_in_file) {
-            Some(format) => Err(io::Error::other(format!(
-                "it was served as a {} image, but tgtd serves only raw files; convert it with `lunkeep-target image convert`",
-                format.name()
-            ))),
-            None => Ok(()),
-        }
     }
 
     /// Removes the symbolic link of a device that is no longer served.

@@ -4,6 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_common::disk_format::Doubt;
+
+use super::formats;
 use super::rules::altered;
 use super::rules::backing;
 use super::rules::dependents::{self, Dependents};
@@ -162,14 +165,13 @@ pub fn admit(
     }
 }
 
-fn format_of(lun: &LunSpec, file: &HostFile, access: Access) -> Result<DiskFormat, ImageError> {
-    match DiskFormat::decide(file, &lun.path, lun.format, access) {
-        // Use QEMU, because the built-in qcow2 reader supports only 512-byte blocks.
-        Ok(DiskFormat::Builtin(Format::Qcow2)) if lun.logical_block.is_some_and(|block| block != 512) => {
-            Ok(DiskFormat::Qemu(QemuFormat::Qcow2))
-        }
-        decided => decided.map_err(|source| ImageError::Open { path: lun.path.clone(), source }),
-    }
+/// The driver for `lun` with `access`. A format in `lun` is final, so it must have passed [`as_before`].
+fn format_of(lun: &LunSpec, file: &Arc<HostFile>, access: Access) -> Result<DiskFormat, ImageError> {
+    let format = lun.format.map_or_else(|| formats::detect(file, None)?.format(), Ok);
+    let format = format.map_err(|source| ImageError::Open { path: lun.path.clone(), source })?;
+    // The built-in qcow2 driver only reads, and only 512-byte blocks.
+    let needs_qemu = access == Access::ReadWrite || lun.logical_block.is_some_and(|block| block != 512);
+    Ok(if format == Format::Qcow2 && needs_qemu { DiskFormat::Qemu(QemuFormat::Qcow2) } else { format })
 }
 
 /// Locks the file of `lun` and then calls `check`, which may inspect it by its path. Before the lock, the
@@ -242,45 +244,23 @@ pub(super) fn try_complete_fingerprint(path: &Path, disk: &dyn Disk) {
     }
 }
 
-/// If `lun` specifies no format, fills in the format with which the image was last served (`before`), unless
-/// the file has been replaced since.
+/// Checks the format that `lun` specifies, or else fills it in, given how the image was served `before`. It
+/// stays open only if the signature is the sole evidence.
 ///
 /// # Errors
-/// [`ImageError::File`] if the file cannot be examined, or the format of a device is ambiguous.
+/// [`ImageError::Open`] if the file cannot be examined or served, or the evidence is contradictory.
 pub fn as_before(
     lun: &LunSpec,
     before: Option<&ServedImage>,
     file: &HostFile,
 ) -> Result<LunSpec, ImageError> {
-    let format = match (lun.format, before) {
-        (None, Some(before)) if is_same_image(before, file)? => Some(before.format.into()),
-        (None, Some(before)) if file.is_device() => format_of_changed_device(before.format, file)
-            .map_err(|source| HostFileError::Io { path: file.path().into(), source })?,
-        (format, _) => format,
-    };
-    Ok(LunSpec { format, ..lun.clone() })
-}
-
-/// The format of a device that was served as `before`, and whose node or length has changed. A reboot changes
-/// the node too, so a new signature may be data that an initiator wrote.
-fn format_of_changed_device(before: Format, device: &HostFile) -> io::Result<Option<DiskFormat>> {
-    if !before.may_be_in(device)? {
-        return Ok(None);
+    let failed = |source| ImageError::Open { path: lun.path.clone(), source };
+    let detection = formats::examine(file, lun.format, before).map_err(failed)?;
+    if matches!(detection.outcome, Err(Doubt::Unconfirmed(_))) {
+        return Ok(lun.clone());
     }
-    let signed = [Format::Vhd, Format::Vhdx, Format::Qcow2]
-        .into_iter()
-        .filter(|it| *it != before)
-        .map(DiskFormat::from);
-    for other in signed.chain([QemuFormat::Vmdk, QemuFormat::Vdi].map(DiskFormat::Qemu)) {
-        if other.may_be_in(device)? {
-            return Err(io::Error::other(format!(
-                "it was served as {}, but has a {} signature, which an initiator may have written; set `format`",
-                before.name(),
-                other.name()
-            )));
-        }
-    }
-    Ok(Some(before.into()))
+    let found = detection.format().map_err(failed)?;
+    Ok(LunSpec { format: lun.format.or(Some(found)), ..lun.clone() })
 }
 
 /// Builds the `ServedImage` record that lets a restarted server recognize `file` and reuse its `format`.
@@ -288,24 +268,8 @@ fn format_of_changed_device(before: Format, device: &HostFile) -> io::Result<Opt
 /// # Errors
 /// [`ImageError::File`] if the file's length or inode cannot be read.
 pub fn served(format: Format, file: &HostFile) -> Result<ServedImage, ImageError> {
-    let facts = || {
-        let raw_length = if format == Format::Raw { Some(file.len()?) } else { None };
-        Ok(ServedImage { format, inode: file.key()?.inode, raw_length })
-    };
-    facts().map_err(|source| HostFileError::Io { path: file.path().into(), source }.into())
-}
-
-/// Whether `file` is still the image that was served `before`, and was not overwritten by another one.
-fn is_same_image(before: &ServedImage, file: &HostFile) -> Result<bool, ImageError> {
-    let marked = before.format.may_be_in(file);
-    let marked = marked.map_err(|source| HostFileError::Io { path: file.path().into(), source })?;
-    let now = served(before.format, file)?;
-    let same_length = match (before.raw_length, now.raw_length) {
-        // A block device that has grown still counts as the same image.
-        (Some(was), Some(is)) if file.is_device() => is >= was,
-        (was, is) => was == is,
-    };
-    Ok(marked && same_length && now.inode == before.inode)
+    formats::record(format, file)
+        .map_err(|source| HostFileError::Io { path: file.path().into(), source }.into())
 }
 
 /// As [`open`], for a file that is already open and locked.
@@ -362,7 +326,7 @@ fn open_builtin(
     // the disk runs crash recovery, which modifies the image and removes its sidecar file.
     let is_tracked = access == Access::ReadWrite;
     if is_tracked {
-        file.track_cache(|| format.is_recoverable(&content, &*environment));
+        file.track_cache(|| Some(format.is_recoverable(&content, &*environment)));
     }
     let disk = match (format, lun.logical_block) {
         (Format::Raw, Some(block)) => raw::open_with_blocks(content, access, block),

@@ -11,6 +11,7 @@
 //! | Module | Job | Error |
 //! |---|---|---|
 //! | [`rules`] | Decides whether a disk may be served or changed | `Refusal`, `DependentsError` |
+//! | [`formats`] | Decides which format a file has | `OpenError` |
 //! | [`images`] | Opens one image file in its format | `ImageError` |
 //! | [`create`] | Makes children and clones | `VolumeError` |
 //! | [`open`] | Turns settings into a [`lun`] with its state | `LunError` |
@@ -23,6 +24,7 @@ pub mod backup;
 pub mod change;
 pub mod create;
 pub mod error;
+pub mod formats;
 pub mod images;
 pub mod lun;
 pub mod open;

@@ -15,18 +15,20 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_common::disk_format::Kind;
+
 pub use self::space::Space;
 use super::error::{VolumeError, at};
+use super::formats;
 use super::rules::backing::check_chain;
 use crate::backend::file::stamps::Stamps;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::backend::nbd;
 use crate::backend::qemu::Chain;
-use crate::image::content::{self, Container};
-use crate::image::format::head_of;
+use crate::image::content::{self, Container, Detection};
 use crate::image::{
-    Access, BlockFile, Disk, DiskFormat, Environment, Format, Geometry, Lineage, OpenError, OpenErrorKind,
-    QemuFormat, advice, padded_file, qcow2, raw, vmdk,
+    Access, BlockFile as _, Disk, DiskFormat, Environment, Format, Geometry, Lineage, OpenError,
+    OpenErrorKind, QemuFormat, advice, padded_file, qcow2, raw, vmdk,
 };
 use crate::limits::CONTAINERS_MAX;
 
@@ -100,7 +102,7 @@ pub struct Request<'a> {
 
 /// A file, and the name from which its format is detected.
 struct Named {
-    file: HostFile,
+    file: Arc<HostFile>,
     name: PathBuf,
 }
 
@@ -131,27 +133,33 @@ enum UnpackError {
 /// because it has no built-in [`Format`].
 #[cfg(feature = "cli")]
 pub fn is_foreign(path: &Path, format: Option<DiskFormat>) -> Result<bool, VolumeError> {
-    let outer = Named { file: HostFile::open(path, Access::ReadOnly)?, name: path.into() };
-    let found = DiskFormat::decide(&outer.file, path, format, Access::ReadOnly);
-    Ok(outer.container().map_err(at(path))?.is_some() || matches!(found, Ok(DiskFormat::Qemu(_))))
+    let found =
+        formats::detect(&Arc::new(HostFile::open(path, Access::ReadOnly)?), format).map_err(at(path))?;
+    Ok(found.container().is_some() || matches!(found.format(), Ok(DiskFormat::Qemu(_))))
 }
 
 impl Request<'_> {
     /// Whether the file is a container. Fails if its first bytes already show that it cannot be opened.
     pub(crate) fn is_packed(&self) -> Result<bool, VolumeError> {
-        let outer = Named { file: HostFile::open(self.path, Access::ReadOnly)?, name: self.path.into() };
-        let Some(container) = outer.container().map_err(at(self.path))? else { return Ok(false) };
+        let (outer, found) = self.outermost()?;
+        let Some(container) = found.container() else { return Ok(false) };
         self.preview(container, &outer).map(|()| true).map_err(at(self.path))
+    }
+
+    fn outermost(&self) -> Result<(Named, Detection), VolumeError> {
+        let file = Arc::new(HostFile::open(self.path, Access::ReadOnly)?);
+        let found = formats::detect(&file, self.format).map_err(at(self.path))?;
+        Ok((Named { file, name: found.path.clone() }, found))
     }
 
     /// Unpacks and opens the image. The error names the file.
     pub fn open(&self, report: Report<'_>) -> Result<Source, VolumeError> {
         let path = self.path;
-        let mut current = Named { file: HostFile::open(path, Access::ReadOnly)?, name: path.into() };
+        let (mut current, mut found) = self.outermost()?;
         // Look up the parents of a compressed image as if it had been decompressed in place.
         let mut lineage = self.parents.lineage(&current.file).map_err(at(path))?;
         let (outermost, mut containers) = (current.file.key().map_err(at(path))?, Vec::new());
-        while let Some(container) = current.container().map_err(at(path))? {
+        while let Some(container) = found.container() {
             if containers.len() == CONTAINERS_MAX {
                 return Err(at(path)(UnpackError::TooDeep));
             }
@@ -159,14 +167,16 @@ impl Request<'_> {
                 // The disk in an OVA must not refer to files outside the archive.
                 lineage = Lineage::none();
             }
-            let stamps = Stamps::of([&current.file]);
+            let stamps = Stamps::of([&*current.file]);
             let inner = self.unpack(container, &current, report);
             stamps.check().map_err(at(path))?;
             current = inner.map_err(at(path))?;
             containers.push(container);
+            let inner = Detection::of(&*current.file, &current.name, self.format, None).map_err(at(path))?;
+            found = formats::accept_standalone(inner, current.file.clone());
         }
-        let format = self.identify(&current.file, &current.name, !containers.is_empty()).map_err(at(path))?;
-        let file = Arc::new(current.file);
+        let format = self.identify(&found, !containers.is_empty()).map_err(at(path))?;
+        let file = current.file;
         let disk = self.disk((&file, format), &lineage, &containers).map_err(at(path))?;
         if format == Format::Qcow2 {
             qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
@@ -180,40 +190,35 @@ impl Request<'_> {
         Ok(Source { disk, format, file, lineage, containers, stamps })
     }
 
-    /// The format of `file`, which is called `name`.
-    fn identify(
-        &self,
-        file: &dyn BlockFile,
-        name: &Path,
-        is_unpacked: bool,
-    ) -> Result<DiskFormat, OpenError> {
-        let (head, option) = (head_of(file).unwrap_or_default(), self.format_option);
-        // The format is that of the image inside, so it does not make the file around it a raw disk.
-        let is_wrapper =
-            content::has_other_compression(&head, name) || is_unpacked && content::is_named_tar(&head, name);
-        let format = self.format.filter(|_| !is_wrapper);
-        let error = match DiskFormat::decide(file, name, format, Access::ReadOnly) {
+    /// The format that was `found`, or an error with advice for the source of a copy.
+    fn identify(&self, found: &Detection, is_unpacked: bool) -> Result<DiskFormat, OpenError> {
+        let error = match found.format() {
             Ok(format) => return Ok(format),
             Err(error) => error,
         };
+        let option = self.format_option;
+        let kind = found.apparent();
+        let is_cloud = kind == Some(Kind::Qcow2) && Kind::named(&found.path) == Some(Kind::Raw);
         let unpack = format!("unpack it first, with {}", content::unpack_command(self.path));
         let specify = format!("specify its format with {option}FORMAT");
         // Replace the error's advice for an unpacked image, because the default advice would name a file that
         // does not exist.
         Err(match (error.kind(), is_unpacked) {
-            (OpenErrorKind::NotRecognised, false) if !head.starts_with(qcow2::SIGNATURE) => {
+            (OpenErrorKind::NotRecognised, false) if !is_cloud && self.format.is_none() => {
                 error.advise_also(&format!("to copy it, {specify}"))
             }
-            (OpenErrorKind::NotRecognised, true) if head.starts_with(qcow2::SIGNATURE) => {
-                error.advise(format!(
-                    "if it is a cloud image, specify {option}qcow2; if it is a raw disk, specify {option}raw"
-                ))
-            }
+            (OpenErrorKind::NotRecognised, true) if is_cloud => error.advise(format!(
+                "if it is a cloud image, specify {option}qcow2; if it is a raw disk, specify {option}raw"
+            )),
             (OpenErrorKind::NotRecognised, true) => error.advise(specify),
-            (OpenErrorKind::Unsupported, true) if content::is_tar(&head) => {
+            (OpenErrorKind::Unsupported, true) if kind == Some(Kind::Tar) => {
                 error.advise(format!("extract the image first, with {}", advice::extract(self.path, &[])))
             }
-            (OpenErrorKind::Unsupported, true) if content::is_packed(&head) => error.advise(unpack),
+            (OpenErrorKind::Unsupported, true)
+                if kind.is_some_and(Kind::is_packed) || found.outcome.is_ok() =>
+            {
+                error.advise(unpack)
+            }
             (OpenErrorKind::Unsupported, true) => {
                 error.advise(format!("{unpack}; if it is a raw disk, specify {option}raw"))
             }
@@ -277,11 +282,5 @@ impl Request<'_> {
     #[cfg(not(feature = "cli"))]
     fn unpack(&self, container: Container, _: &Named, _: Report<'_>) -> Result<Named, UnpackError> {
         Err(UnpackError::Read { container, source: io::ErrorKind::Unsupported.into() })
-    }
-}
-
-impl Named {
-    fn container(&self) -> io::Result<Option<Container>> {
-        Ok(Container::of(&head_of(&self.file)?, &self.name))
     }
 }

@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_common::disk_format::is_flat_extent;
 use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::Errno;
 use uuid::Uuid;
@@ -178,13 +179,6 @@ pub fn descriptors(folder: &Path) -> io::Result<Vec<(PathBuf, Vec<PathBuf>)>> {
     let resolve =
         |names: Vec<String>| names.iter().filter_map(|name| folder.join(name).canonicalize().ok()).collect();
     Ok(found.into_iter().map(|(descriptor, names)| (descriptor, resolve(names))).collect())
-}
-
-/// Whether `path` is named `NAME-flat.vmdk` or `NAME-f001.vmdk`, as VMware and QEMU do.
-fn is_flat_extent(path: &Path) -> bool {
-    let stem = path.file_stem().unwrap_or_default().to_string_lossy();
-    let suffix = stem.rsplit_once("-f").map(|(_, suffix)| suffix);
-    suffix.is_some_and(|suffix| suffix == "lat" || (suffix.len() >= 3 && suffix.parse::<u16>().is_ok()))
 }
 
 /// The (child, parent) pairs for the VDI parents in `folder`. A child names its parent by identifier, and

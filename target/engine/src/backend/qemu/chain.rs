@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::backend::file::host_parents::HostParents;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
+use crate::image::content::Detection;
 use crate::image::qemu::{AllocatedClusters, Extent, Layout, Parent};
 use crate::image::{
     Access, BlockFile, DiskFormat, Environment, FileKey, Format, OpenError, OpenErrorKind, QemuFormat,
@@ -135,12 +136,10 @@ fn format_of(parent: &Parent, file: &HostFile) -> Result<DiskFormat, OpenError> 
     match parent.format.as_deref() {
         Some("vpc") => Ok(Format::Vhd.into()),
         Some(format) => format.parse().map_err(|_| unsupported(format!("{format:?} is not supported"))),
-        None => DiskFormat::of_extension(name)
-            .and_then(|_| DiskFormat::decide(file, name, None, Access::ReadOnly).ok())
-            .ok_or_else(|| {
-                unsupported("it is not recorded, and the extension does not tell".into())
-                    .advise("record it with qemu-img rebase -u -b BACKING -F FORMAT IMAGE")
-            }),
+        None => Detection::of(file, name, None, None)?.format().ok().ok_or_else(|| {
+            unsupported("it is not recorded, and the extension does not tell".into())
+                .advise("record it with qemu-img rebase -u -b BACKING -F FORMAT IMAGE")
+        }),
     }
 }
 

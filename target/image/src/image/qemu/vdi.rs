@@ -20,7 +20,7 @@ const BLOCKS_MAX: u32 = 64 << 20;
 
 type Id = [u8; 16];
 
-pub(super) fn has_signature(head: &[u8]) -> bool {
+fn has_signature(head: &[u8]) -> bool {
     le32(head, 0x40) == SIGNATURE
 }
 

@@ -38,12 +38,6 @@ fn unsupported(detail: impl std::fmt::Display) -> OpenError {
     VMDK.error(OpenErrorKind::Unsupported, detail)
 }
 
-pub(super) fn has_signature(head: &[u8]) -> bool {
-    [SPARSE_SIGNATURE, ESXI_SIGNATURE, DESCRIPTOR_SIGNATURE]
-        .iter()
-        .any(|signature| head.starts_with(signature))
-}
-
 /// A file that a descriptor names.
 #[derive(Debug)]
 pub struct Extent {

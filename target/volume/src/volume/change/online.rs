@@ -267,6 +267,9 @@ pub fn may_reopen(
     if !format.may_be_in(&**file).map_err(at(path))? {
         return Err(VolumeError::OtherFormat { path: path.clone(), found: image.format, wanted: format });
     }
+    if format != image.format {
+        images::as_before(spec, None, file)?;
+    }
     match spec.logical_block {
         Some(wanted)
             if format == image.format

@@ -3,6 +3,7 @@
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
+use lunkeep_common::disk_format::{Kind, Served};
 use rustix::process::geteuid;
 
 use crate::backend::file::HostFile;
@@ -10,8 +11,9 @@ use crate::image::Access;
 use crate::settings::paths::state_name;
 use crate::store::lun_folder::transfer::transfer;
 use crate::store::lun_folder::{Keep, StoredState};
-use crate::store::{LunFolder, StateLocation, StoreError, stat};
+use crate::store::{LunFolder, ServedImage, StateLocation, StoreError, stat};
 use crate::volume::error::PrepareError;
+use crate::volume::formats;
 use crate::volume::images::ImageError;
 use crate::volume::lun::set_mark;
 use crate::volume::open::sector_size;
@@ -22,9 +24,16 @@ pub fn give(from: &Path, image: &Path, location: &StateLocation) -> Result<Vec<P
     let old = StoredState::at(from)
         .map(|it| [it.folder, StateLocation::BesideImage.folder_of(it.identity.image.as_ref())]);
     let owner = Owner::of(old.into_iter().flatten().chain(folders_of(image, location)).collect());
+    // The new file may be a conversion to raw, with a header that a guest wrote.
+    let is_stale = StoredState::at(from).and_then(|it| it.image).is_some_and(
+        |it| matches!(formats::compare(&it, &file), Ok(Served::Original(kind)) if kind != Kind::Raw),
+    );
     let moved = transfer(from, (image, location), random()?);
     owner.restore();
     let (folder, kept) = moved?;
+    if is_stale {
+        folder.forget_image()?;
+    }
     set_mark(&file, &folder);
     Ok(kept)
 }
@@ -68,7 +77,8 @@ fn reset_disk(image: &Path, location: &StateLocation) -> Result<Vec<PathBuf>, Pr
         .and_then(|it| it.sector_size)
         .or_else(|| sector_size::of_device(image, before.as_ref()));
     size.iter().try_for_each(|size| folder.keep_sector_size(*size))?;
-    before.and_then(|it| it.image).iter().try_for_each(|format| folder.keep_image(format))?;
+    let applies = |it: &ServedImage| !matches!(formats::compare(it, &file), Ok(Served::Replaced));
+    before.and_then(|it| it.image).filter(applies).iter().try_for_each(|format| folder.keep_image(format))?;
     set_mark(&file, &folder);
     Ok(kept)
 }

@@ -12,13 +12,14 @@ use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_childr
 use crate::image::advice::shell;
 use crate::image::vhd::Checksum;
 use crate::image::{
-    Access, BlockFile, ChildOptions, Environment, Format, Lineage, OpenError, OpenErrorKind, chain, decide,
+    Access, BlockFile, ChildOptions, Environment, Format, Lineage, OpenError, OpenErrorKind, chain,
     unclosed_parent, vhd, vhdx,
 };
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::settings::paths::real_name;
 use crate::store::snapshots;
 use crate::volume::error::{VolumeError, at};
+use crate::volume::formats;
 use crate::volume::images;
 use crate::volume::rules::{altered, dependents};
 
@@ -44,7 +45,7 @@ pub fn may_have_child(image: &Path, format: Format, depth: usize) -> Result<(), 
 pub fn recover_parent(parent: &Path) -> Result<(), VolumeError> {
     let recover_unflushed = |access| {
         let file = Arc::new(HostFile::open(parent, access)?);
-        let format = decide(&*file, parent, None);
+        let format = formats::presume(&file);
         if format.is_err() && !file.has_sidecar() {
             return Ok(false);
         }
@@ -150,7 +151,7 @@ fn build(
     // When the child replaces an existing image, the parent is known to have `format`. Otherwise detect the
     // parent's format.
     let known = (existing == Existing::Replace).then_some(format);
-    let found = decide(&file, parent, known).map_err(at(parent))?;
+    let found = known.map_or_else(|| formats::presume(&file), Ok).map_err(at(parent))?;
     if found != format {
         return Err(VolumeError::ParentFormat { path: parent.into(), found, child: format });
     }

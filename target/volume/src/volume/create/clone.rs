@@ -16,7 +16,7 @@ use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolde
 use crate::image::copy::copy_with;
 use crate::image::{
     Access, Allocation, BlockFile, CreateOptions, DiskFormat, Environment, FileKey, Format, Geometry,
-    OpenError, OpenErrorKind, decide, raw,
+    OpenError, OpenErrorKind, raw,
 };
 use crate::limits::UNPACKED_LEN_DEFAULT;
 use crate::settings::lun::Golden;
@@ -24,6 +24,7 @@ use crate::settings::paths::folder_of;
 use crate::settings::spec::{CreateSpec, LunSpec};
 use crate::store::snapshots;
 use crate::volume::error::VolumeError;
+use crate::volume::formats;
 use crate::volume::images::{self, ImageError};
 use crate::volume::source::{Progress, Request, Source};
 
@@ -194,7 +195,7 @@ impl Source {
         // option specifies the format of a parent image.
         let is_same = self.containers.is_empty()
             && self.format == DiskFormat::Builtin(format)
-            && match decide(&*self.file, self.file.path(), None) {
+            && match formats::presume(&self.file) {
                 Err(error) if error.kind() == OpenErrorKind::Io => return Err(error),
                 found => found.is_ok_and(|found| found == format),
             };

@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::backend::file::{HostFile, ParentFolders, host_children};
-use crate::image::{Access, FileKey, decide};
+use crate::image::{Access, FileKey};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
 use crate::store::StateLocation;
+use crate::volume::formats;
 use crate::volume::images::{self, ImageError};
 use crate::volume::rules::dependents;
 
@@ -54,7 +55,7 @@ impl CreatedImage {
         }
         let mut removed = std::fs::remove_file(&self.path);
         if let (Some(golden), Ok(())) = (&self.golden, &removed)
-            && let Ok(format) = decide(&held, &self.path, None)
+            && let Ok(format) = formats::presume(&held)
             && let Ok(id) = host_children::identity_at(golden, format)
         {
             dependents::unrecord(golden, id, &self.path);

@@ -67,7 +67,10 @@ impl<'a> Opener<'a> {
             self.seen.image(place, settings)?;
             let file = images::lock(&spec, |_| Ok::<_, ImageError>(()))?;
             // If another process has created the image meanwhile, the state is that image's.
+            let mut spec = spec;
             if created.is_some() {
+                // A clone may have a parent, or begin with a header that a guest wrote.
+                spec.format = Some(images::format_of_new(&spec)?.into());
                 let name = real_name(&spec.path);
                 Catalog::set_aside(&name)?;
                 LunFolder::set_aside(self.state, &name, Keep::Last)?;

@@ -4,15 +4,17 @@ use std::cell::Cell;
 use std::io::{self, BufReader, Read};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 
 use lunkeep_common::config::size;
+use lunkeep_common::disk_format::Kind;
 
 use super::{Named, Progress, Report, Request, Space, UnpackError, ova};
 use crate::backend::file::HostFile;
-use crate::image::content::{self, Container};
+use crate::image::content::{self, Container, Detection};
 use crate::image::copy::data_runs;
 use crate::image::decompress;
-use crate::image::{Access, BlockFile, Format, MemoryFile};
+use crate::image::{Access, BlockFile, MemoryFile};
 
 /// Bytes that are read and written at a time. A multiple of the block size, so that holes are aligned.
 const CHUNK: usize = 1 << 20;
@@ -87,10 +89,10 @@ impl Request<'_> {
     /// Checks for the errors that can be found without unpacking all of `outer`.
     pub(super) fn preview(&self, container: Container, outer: &Named) -> Result<(), UnpackError> {
         if container == Container::Ova {
-            return ova::Appliance::read(&outer.file, self.path).map(drop);
+            return ova::Appliance::read(&*outer.file, self.path).map(drop);
         }
         let failed = |source| UnpackError::Read { container, source };
-        let input = Section { file: &outer.file, at: &Cell::new(0), end: outer.file.len().map_err(failed)? };
+        let input = Section { file: &*outer.file, at: &Cell::new(0), end: outer.file.len().map_err(failed)? };
         let mut head = [0; 512];
         fill(&mut decompress::reader(container, BufReader::new(Box::new(input))), &mut head)
             .map_err(|source| self.explain(failed(source)))?;
@@ -98,10 +100,12 @@ impl Request<'_> {
         // often qcow2 files named .img. Skip other extensions, for which the format may depend on a VHD
         // footer that has not been read yet. A tar archive would be refused after unpacking.
         let name = Container::inner(&outer.name);
-        if Format::of_extension(&name) == Some(Format::Raw) || content::is_named_tar(&head, &name) {
+        if matches!(Kind::named(&name), Some(Kind::Raw | Kind::Tar)) {
             let start = MemoryFile::with_len(1 << 20);
             start.write_all_at(&head, 0).map_err(failed)?;
-            self.identify(&start, &name, true).map_err(|error| UnpackError::Content(error.into()))?;
+            Detection::of(&start, &name, self.format, None)
+                .and_then(|found| self.identify(&found, true))
+                .map_err(|error| UnpackError::Content(error.into()))?;
         }
         Ok(())
     }
@@ -114,8 +118,8 @@ impl Request<'_> {
         report: Report<'_>,
     ) -> Result<Named, UnpackError> {
         let (activity, name, range) = if container == Container::Ova {
-            let appliance = ova::Appliance::read(&outer.file, self.path)?;
-            appliance.verify(&outer.file, report)?;
+            let appliance = ova::Appliance::read(&*outer.file, self.path)?;
+            appliance.verify(&*outer.file, report)?;
             ("extracting", appliance.disk_name, appliance.disk)
         } else {
             self.preview(container, outer)?;
@@ -125,7 +129,7 @@ impl Request<'_> {
         let failed = |source| UnpackError::Write { folder: self.scratch.into(), source };
         let file = tempfile::tempfile_in(self.scratch).map_err(failed)?;
         let (mut space, mut len) = (Space::of(self.scratch), 0);
-        stream((container, &outer.file, range), (activity, report), &mut |chunk| {
+        stream((container, &*outer.file, range), (activity, report), &mut |chunk| {
             if chunk.len() as u64 > self.unpacked_max - len {
                 return Err(UnpackError::TooLarge {
                     limit: size::display(self.unpacked_max),
@@ -144,6 +148,6 @@ impl Request<'_> {
         file.set_len(len).and_then(|()| file.sync_data()).map_err(failed)?;
         let file =
             HostFile::locked(file, self.path, Access::ReadOnly).map_err(io::Error::other).map_err(failed)?;
-        Ok(Named { file, name })
+        Ok(Named { file: Arc::new(file), name })
     }
 }
