@@ -37,7 +37,7 @@ pub const MAX_VHDX_FILE_LEN: u64 = 128 << 40;
 /// would have to be read.
 pub const MAX_VHDX_LOG_LEN: u64 = 256 << 20;
 
-/// Maximum number of 4 KiB pages (64 MiB) kept when the log of a read-only VHDX is replayed in memory.
+/// Maximum number of 4 KiB pages (64 MiB) kept when an image is recovered in memory.
 pub const MAX_VHDX_OVERLAY_PAGES: usize = 16 << 10;
 
 /// Clean pages of 4 KiB of a VHDX block allocation table that are kept in memory: 16 MiB, the whole table of

@@ -6,12 +6,14 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::{self, Write as _};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 
 use tempfile::{NamedTempFile, TempPath};
 
+use crate::settings::paths::{folder_of, real_name};
 use crate::store::runtime::{self, within};
 
 const EXTENSION: &str = "server";
@@ -34,6 +36,19 @@ pub(crate) fn register(socket: &Path) -> io::Result<Option<Entry>> {
     let path = file.path().with_extension(EXTENSION);
     let file = file.persist_noclobber(&path)?;
     Ok(Some(Entry { _file: NamedTempFile::from_parts(file, TempPath::try_from_path(path)?) }))
+}
+
+/// The paths that stand in for the control socket `socket` if its file system is full.
+pub(crate) fn substitutes(socket: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(real_name(socket));
+    let name = format!("{hash:016x}.sock");
+    runtime::socket_directories().map(move |directory| directory.join(&name))
+}
+
+/// `socket`, or its substitute if only that exists.
+pub(crate) fn locate(socket: PathBuf) -> PathBuf {
+    let is_there = |other: &PathBuf| other.exists() && runtime::checked(folder_of(other).into()).is_ok();
+    if socket.exists() { socket } else { substitutes(&socket).find(is_there).unwrap_or(socket) }
 }
 
 /// The control sockets of this user's running servers.

@@ -1,6 +1,7 @@
 //! Images on real and failing storage.
 
 mod failures;
+mod full;
 mod hosts;
 mod images;
 mod life;

@@ -17,10 +17,20 @@ const OF_SERVICE: &str = "/run/lunkeep";
 
 /// Creates the runtime directory, unless it is disabled.
 pub fn create() -> io::Result<Option<PathBuf>> {
-    let Some(directory) = directory() else { return Ok(None) };
+    directory().map(create_private).transpose()
+}
+
+/// The directories for a socket whose own file system is full: the runtime directory, and one in memory. They
+/// may be missing; see [`create_private`] and [`checked`].
+pub fn socket_directories() -> impl Iterator<Item = PathBuf> {
+    directory().into_iter().chain([format!("/dev/shm/lunkeep-{}", geteuid().as_raw()).into()])
+}
+
+/// Creates `directory` if it is missing, and checks that it is private.
+pub fn create_private(directory: PathBuf) -> io::Result<PathBuf> {
     match DirBuilder::new().mode(0o700).create(&directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(within(&directory, &error)),
-        _ => checked(directory).map(Some),
+        _ => checked(directory),
     }
 }
 

@@ -1,6 +1,8 @@
 //! The interface between image formats and host files. The server implements it for real files and devices;
 //! tests implement it in memory, where unsynced writes can be dropped.
 
+pub(super) mod overlay;
+
 use std::fmt;
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -109,10 +111,17 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         Ok(())
     }
 
-    /// Never called; part of the interface of release 0.1.2.
+    /// The ID that [`BlockFile::set_write_id`] has stored.
     #[doc(hidden)]
-    fn snapshot_checksum(&self, _ids: (uuid::Uuid, uuid::Uuid)) -> io::Result<Option<u64>> {
-        Ok(None)
+    fn write_id(&self) -> Option<uuid::Uuid> {
+        None
+    }
+
+    /// Stores the write ID of a VHD outside the file's content, or removes it if `id` is nil. Returns whether
+    /// the storage can keep one. Also makes the modification time durable.
+    #[doc(hidden)]
+    fn set_write_id(&self, _id: uuid::Uuid) -> io::Result<bool> {
+        Ok(false)
     }
 
     /// The checksum that was last cached for this file under `key`.
@@ -248,6 +257,20 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
     /// # Errors
     /// Fails on an I/O error.
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>>;
+}
+
+/// Allocates the space of `range`, which nobody is changing, so that overwriting it works on a full file system.
+pub(super) fn allocate(file: &dyn BlockFile, range: Range<u64>) -> io::Result<()> {
+    const CHUNK: usize = 64 << 10;
+    if file.reserve(range.clone()).is_ok() {
+        return Ok(());
+    }
+    // A full XFS fails `fallocate` even for a range that has its space.
+    let mut chunk = vec![0; CHUNK];
+    range.clone().step_by(CHUNK).try_for_each(|at| {
+        chunk.truncate(usize::try_from(range.end - at).unwrap_or(CHUNK));
+        file.read_exact_at(&mut chunk, at).and_then(|()| file.write_all_at(&chunk, at))
+    })
 }
 
 /// Whether `file` is on [`Deallocation::Discarding`] storage. Only devices are checked, because probing a

@@ -1,6 +1,9 @@
 //! The interface of a virtual disk, addressed by byte offset.
 
+pub(super) mod deferred;
+
 use std::any::Any;
+use std::error::Error;
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::num::NonZeroU128;
@@ -62,11 +65,15 @@ impl DiskError {
     /// Classifies a failed write, sync, resize or hole punch as out of space or a write error.
     #[must_use]
     pub fn of_write(error: io::Error) -> Self {
-        match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace,
-            _ => Self::Write(error),
-        }
+        if is_out_of_space(&error) { Self::NoSpace } else { Self::Write(error) }
     }
+}
+
+/// Whether `error` or one of its sources is a full file system or an exceeded quota.
+pub fn is_out_of_space(error: &(dyn Error + 'static)) -> bool {
+    let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
+    matches!(kind, Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+        || error.source().is_some_and(is_out_of_space)
 }
 
 /// A virtual disk.

@@ -166,6 +166,10 @@ struct ReloadArgs {
 
 impl Place {
     pub(super) fn socket(&self) -> Result<PathBuf, String> {
+        self.usual_socket().map(registry::locate)
+    }
+
+    fn usual_socket(&self) -> Result<PathBuf, String> {
         match (&self.socket, &self.state, &self.image) {
             (Some(socket), ..) => Ok(socket.clone()),
             (None, Some(state), _) => Ok(state.join(control_socket::NAME)),

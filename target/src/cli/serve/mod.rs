@@ -32,6 +32,7 @@ use super::{Exit, output};
 use crate::http::listen::ControlSocket;
 use crate::http::registry;
 use crate::http::web::WebListener;
+use crate::image::disk::is_out_of_space;
 use crate::iscsi::access::Others;
 use crate::limits::LOGOUT_SECONDS;
 use crate::manager::configuration::Reader;
@@ -41,10 +42,11 @@ use crate::manager::state::{ConfigSource, Manager};
 use crate::server::{ShutdownReport, StartError};
 use crate::settings::control_socket::ControlError;
 use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::settings::paths::folder_of;
 use crate::settings::portal_addresses;
 use crate::settings::spec::{Control, PortalSpec};
-use crate::store::StateLocation;
 use crate::store::files::descriptors;
+use crate::store::{StateLocation, runtime};
 use crate::tasks;
 use crate::volume::create::clone;
 use crate::volume::error::CloseError;
@@ -376,7 +378,22 @@ fn bind_control(spec: &ServeSpec, prepared: &Prepared) -> Result<Option<ControlS
             "there is no control socket, because there is no image to put it beside; set `state` or `control`",
         );
     }
-    path.as_deref().map(ControlSocket::bind).transpose()
+    let Some(path) = path else { return Ok(None) };
+    match ControlSocket::bind(&path) {
+        Err(error) if is_out_of_space(&error) => {}
+        bound => return bound.map(Some),
+    }
+    let substitute = registry::substitutes(&path).find_map(|other| {
+        runtime::create_private(folder_of(&other).into()).ok()?;
+        ControlSocket::bind(&other).ok()
+    });
+    if substitute.is_none() {
+        output::note(format_args!(
+            "there is no space for the control socket {}; `ctl` needs a restart",
+            path.display()
+        ));
+    }
+    Ok(substitute)
 }
 
 /// Images to close.

@@ -25,6 +25,7 @@ use super::paths::{RunDirectory, StateDirectory};
 use super::portals;
 use super::wire::{self, Call, Reply};
 use crate::cli::{self, output, serve};
+use crate::image::disk::is_out_of_space;
 use crate::import::tgt::table::{self, Kind, number};
 use crate::limits::CONTROL_BODY_LEN_MAX;
 use crate::settings::control_socket::Reachable;
@@ -213,7 +214,10 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
         }
     })?;
     if let Some(path) = &pid_file {
-        fs::write(path, format!("{}\n", std::process::id())).map_err(|error| within(path, &error))?;
+        match fs::write(path, format!("{}\n", std::process::id())).map_err(|error| within(path, &error)) {
+            Err(error) if is_out_of_space(&error) => output::named("tgtd", format_args!("note: {error}")),
+            written => written?,
+        }
     }
     let _console = lunkeep_console::detach();
     let exit = serve::launch(launch);

@@ -6,6 +6,7 @@
 //! * A page that is dirty, or logged but not yet written in place, is pinned and cannot be evicted.
 //! * Loading and eviction are serialised per shard, so a page that is not cached is not being changed in the
 //!   file either.
+//! * A page has its space in the file before it changes, so that a full file system cannot keep it in the log.
 //! * A flush sees a changed entry, its page's dirty state and the space that it freed atomically.
 //! * A page [lags](super::inference) in the sidecar only while it is pinned and marked as lagging there.
 //!
@@ -22,7 +23,7 @@ use smallvec::SmallVec;
 
 use super::bat::{Entry, PAGE_ENTRIES, PAGE_LEN};
 use super::{MIB, le};
-use crate::image::{BlockFile, MetadataSidecar};
+use crate::image::{BlockFile, DiskError, MetadataSidecar};
 use crate::limits::MAX_VHDX_BAT_PAGES;
 
 const SHARDS: usize = 16;
@@ -102,15 +103,6 @@ pub(super) struct Lookup {
     /// Whether the entry's page has changed since the image was opened. If so, all its entries were
     /// validated.
     pub(super) page_changed: bool,
-}
-
-/// Why an entry could not be changed.
-#[derive(Debug)]
-pub(super) enum ChangeError {
-    /// The page could not be read.
-    Read(io::Error),
-    /// The page contains an invalid entry.
-    Damaged(String),
 }
 
 fn place(index: u64) -> (u32, usize) {
@@ -268,19 +260,25 @@ impl BatPages {
     /// the change `is_inferable`, the sidecar may lag behind it.
     ///
     /// # Errors
-    /// Fails, changing nothing, if the page cannot be read.
+    /// Fails, changing nothing, if the page cannot be read or allocated.
     pub(super) fn update(
         &self,
         page: u32,
         words: &Range<usize>,
         is_inferable: bool,
         change: impl Fn(&mut [u64; PAGE_ENTRIES]) -> bool,
-    ) -> io::Result<()> {
+    ) -> Result<(), DiskError> {
         loop {
             {
                 let mut dirty = self.dirty();
                 if let Some(slot) = write(&self.shard(page).pages).get_mut(&page) {
                     slot.used.store(true, Ordering::Relaxed);
+                    if !self.is_changed(page) {
+                        if !change(&mut slot.entries.clone()) {
+                            return Ok(());
+                        }
+                        self.prepare_change(page, slot)?;
+                    }
                     let old: SmallVec<[u64; 8]> = slot.entries.get(words.clone()).unwrap_or_default().into();
                     let defers = is_inferable && self.recording.load(Ordering::SeqCst) == 0;
                     if change(&mut slot.entries) {
@@ -303,7 +301,7 @@ impl BatPages {
                     return Ok(());
                 }
             }
-            self.load(page)?;
+            self.load(page).map_err(DiskError::Read)?;
         }
     }
 
@@ -340,14 +338,14 @@ impl BatPages {
     /// change durable. Before the first change to a page, `check` validates the page's other entries.
     ///
     /// # Errors
-    /// Fails, changing nothing, if the page cannot be read or `check` rejects an entry.
+    /// Fails, changing nothing, if the page cannot be read or allocated, or `check` rejects an entry.
     pub(super) fn set(
         &self,
         index: u64,
         entry: Entry,
         freed: Option<u64>,
         check: impl Fn(u64, Entry) -> Result<(), String>,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), DiskError> {
         let (page, within) = place(index);
         let shard = self.shard(page);
         loop {
@@ -358,10 +356,14 @@ impl BatPages {
                     let first = u64::from(page) * PAGE_ENTRIES as u64;
                     for (n, raw) in (first..).zip(slot.entries.iter()) {
                         if n != index {
-                            check(n, Entry(*raw)).map_err(ChangeError::Damaged)?;
+                            check(n, Entry(*raw)).map_err(|what| {
+                                DiskError::Corrupt(format!(
+                                    "{what}; blocks near it cannot be allocated or freed"
+                                ))
+                            })?;
                         }
                     }
-                    self.mark_changed(page);
+                    self.prepare_change(page, slot)?;
                 }
                 let old = slot.entries.get_mut(within).map(|to| std::mem::replace(to, entry.0));
                 slot.pins += u32::from(dirty.pages.insert(page));
@@ -370,7 +372,7 @@ impl BatPages {
                 return Ok(());
             }
             drop((pages, dirty));
-            self.load(page).map_err(ChangeError::Read)?;
+            self.load(page).map_err(DiskError::Read)?;
         }
     }
 
@@ -459,10 +461,16 @@ impl BatPages {
         word.is_some_and(|word| word.load(Ordering::Acquire) >> (page % 64) & 1 != 0)
     }
 
-    fn mark_changed(&self, page: u32) {
+    /// Precedes the first change of a locked page, which may be a hole. Writing it unchanged allocates it, and
+    /// unlike `fallocate` also unshares a reflinked page and does not wait for direct I/O.
+    fn prepare_change(&self, page: u32, slot: &Page) -> Result<(), DiskError> {
+        if let Some(offset) = self.page_offset(page) {
+            self.file.write_all_at(&bytes_of(&slot.entries)[..], offset).map_err(DiskError::of_write)?;
+        }
         if let Some(word) = usize::try_from(page / 64).ok().and_then(|n| self.changed.get(n)) {
             word.fetch_or(1 << (page % 64), Ordering::Release);
         }
+        Ok(())
     }
 }
 
@@ -569,7 +577,7 @@ mod tests {
     fn bat_update_fails_if_neighbouring_entry_is_invalid() {
         let table = table();
         let bad = |index: u64, _| if index == 9 { Err("bad".to_owned()) } else { Ok(()) };
-        assert!(matches!(table.set(5, Entry::ZERO, None, bad), Err(ChangeError::Damaged(_))));
+        assert!(matches!(table.set(5, Entry::ZERO, None, bad), Err(DiskError::Corrupt(_))));
         assert_eq!(table.get(5).unwrap(), Lookup { entry: Entry(0), page_changed: false });
         // Overwriting the invalid entry itself succeeds, because its old value is not validated.
         table.set(9, Entry::ZERO, None, bad).unwrap();

@@ -5,7 +5,6 @@
 //! blocks that are "partially present". A writer sets bits after writing the sectors, so a reader that sees a
 //! bit also sees the data. The parent module documents the durability order.
 
-use std::io;
 use std::ops::Range;
 use std::sync::PoisonError;
 
@@ -93,8 +92,11 @@ impl Vhdx {
         if self.locate_bitmap(chunk)?.is_some() {
             return Ok(());
         }
+        // Bitmaps are never freed, so first make sure that the entry can be changed.
+        let index = self.shape.bitmap_index(chunk);
+        self.set_index(index, Entry(0), None)?;
         let place = self.allocate_bitmap()?;
-        self.set_index(self.shape.bitmap_index(chunk), Entry::present(place), None)?;
+        self.set_index(index, Entry::present(place), None)?;
         self.bitmaps.learn_bitmap(chunk, place);
         Ok(())
     }
@@ -178,9 +180,7 @@ impl Vhdx {
         for Segment { page, bit, sectors } in self.segments(block, sectors) {
             let bits = bit..bit + (sectors.end - sectors.start);
             let words = word_of(bits.start).0..word_of(bits.end.saturating_sub(1)).0 + 1;
-            self.bitmaps
-                .update(page, &words, is_inferable, |words| fill(words, &bits, to))
-                .map_err(|e: io::Error| DiskError::Read(e))?;
+            self.bitmaps.update(page, &words, is_inferable, |words| fill(words, &bits, to))?;
         }
         Ok(())
     }

@@ -118,9 +118,7 @@ impl Container {
         };
         let view: Arc<dyn BlockFile> = match &replay {
             None => Arc::clone(file),
-            Some(replay) => {
-                Arc::new(replay.overlay(file).map_err(|e| OpenError::io(Format::Vhdx, "log", e))?)
-            }
+            Some(replay) => replay.overlay(file).map_err(|e| OpenError::io(Format::Vhdx, "log", e))?,
         };
         let len = view.len().map_err(|e| OpenError::io(Format::Vhdx, "length", e))?;
         let regions = region_table(view.as_ref(), &mut anomalies)?;

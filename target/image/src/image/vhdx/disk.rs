@@ -10,16 +10,17 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
 
 use super::bat::{Entry, Shape, State};
-use super::bat_pages::{BatPages, ChangeError, Lookup};
+use super::bat_pages::{BatPages, Lookup};
 use super::container::{Container, Reserved};
 use super::flush::Writer;
 use super::inspect::link_of;
-use super::recover::{recover, recover_unflushed, sidecar_for, table_pages};
+use super::recover::{has_unlogged_changes, recover, recover_unflushed, sidecar_for, table_pages};
 use super::space::Space;
 use super::trim::ContentLayout;
 use super::{MIB, transfer};
 use crate::image::OpenErrorKind;
 use crate::image::chain::Backing;
+use crate::image::disk::deferred;
 use crate::image::provisional::is_merging;
 use crate::image::{
     Access, BlockFile, BlockStatus, Disk, DiskError, Environment, FlushGate, Format, Geometry, Health,
@@ -85,10 +86,15 @@ pub fn open(
     env: &Arc<dyn Environment>,
     lineage: &Lineage,
 ) -> Result<Arc<dyn Disk>, OpenError> {
-    if access == Access::ReadWrite {
-        recover_unflushed(&file, access, env)?;
+    if access == Access::ReadOnly {
+        return Ok(Arc::new(Vhdx::open(file, access, env, lineage)?));
     }
-    Ok(Arc::new(Vhdx::open(file, access, env, lineage)?))
+    let (own_env, lineage) = (Arc::clone(env), lineage.clone());
+    let recover = move |file| -> Result<Arc<dyn Disk>, OpenError> {
+        recover_unflushed(&file, access, &own_env)?;
+        Ok(Arc::new(Vhdx::open(file, access, &own_env, &lineage)?))
+    };
+    deferred::open(file, Box::new(recover), &|file| has_unlogged_changes(file, &**env))
 }
 
 /// Where a block's data is stored.
@@ -254,12 +260,7 @@ impl Vhdx {
             Some(_) => Ok(()),
             None => self.bitmap_offset(index, other, self.opened_len).map(|_| ()),
         };
-        self.bat.set(index, entry, freed, check).map_err(|e| match e {
-            ChangeError::Read(e) => DiskError::Read(e),
-            ChangeError::Damaged(what) => {
-                DiskError::Corrupt(format!("{what}; blocks near it cannot be allocated or freed"))
-            }
-        })
+        self.bat.set(index, entry, freed, check)
     }
 
     /// The offset of the bitmap that `entry`, at `index`, points to. It must lie in the first `limit` bytes

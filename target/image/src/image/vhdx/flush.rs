@@ -14,6 +14,7 @@ use super::header::Headers;
 use super::log_entry::{PageImage, Ring};
 use super::log_writer::LogWriter;
 use super::writers;
+use crate::image::block_file::allocate;
 use crate::image::provisional::after_close;
 use crate::image::sidecar::Mark;
 use crate::image::{Access, Disk, DiskError, is_provisional};
@@ -34,6 +35,8 @@ pub(super) struct Writer {
     ring: Option<Ring>,
     /// The log writer; `None` until the first write to the image.
     log: Option<LogWriter>,
+    /// Whether both headers refer to `log`.
+    is_in_session: bool,
     /// Page images that are logged but not yet written in place, in log order. Each pins its page in the
     /// cache.
     images: Vec<Image>,
@@ -59,7 +62,15 @@ enum Page {
 impl Writer {
     /// Creates the state for a file of `len` bytes with an empty log in `ring`.
     pub(super) fn new(headers: Headers, ring: Option<Ring>, len: u64) -> Self {
-        Self { headers, ring, log: None, images: Vec::new(), durable: 0, durable_len: len }
+        Self {
+            headers,
+            ring,
+            log: None,
+            is_in_session: false,
+            images: Vec::new(),
+            durable: 0,
+            durable_len: len,
+        }
     }
 }
 
@@ -83,12 +94,21 @@ pub(super) fn close(disk: &Vhdx) -> Result<(), DiskError> {
     disk.drain();
     // Check whether the log was started. This cannot race with the first write, which holds the writer lock
     // while it starts the log and updates the headers.
-    if disk.writer().log.is_none() {
+    let closed = if disk.writer().log.is_none() {
         // Nothing was written since the image was opened, but a crash may have left its identity provisional.
-        return disk.mark_closed(&mut disk.writer());
+        disk.mark_closed(&mut disk.writer())
+    } else {
+        disk.gate.flush(|| disk.flush_now())?;
+        disk.end_session()
+    };
+    if let Err(DiskError::NoSpace) = closed {
+        tracing::warn!(
+            "a VHDX has all its data, but no space to be marked as closed; the next writer does that"
+        );
+        disk.sidecar.iter().for_each(|sidecar| sidecar.end());
+        return Ok(());
     }
-    disk.gate.flush(|| disk.flush_now())?;
-    disk.end_session()
+    closed
 }
 
 impl Vhdx {
@@ -106,56 +126,56 @@ impl Vhdx {
         let Some(ring) = writer.ring.filter(|_| !self.started.load(Ordering::Acquire)) else {
             return Ok(());
         };
-        if writer.log.is_some() {
-            return self.renew_identity(&mut writer);
-        }
-        let guid = || self.env.random_guid().map_err(DiskError::Write);
-        let (name, file_write) = (guid()?, guid()?);
+        let file_write = self.env.random_guid().map_err(DiskError::Write)?;
         let data_write = self.env.provisional_guid().map_err(DiskError::Write)?;
-        let number = u64::try_from(guid()?.as_u128() & u128::from(u64::MAX >> 2)).unwrap_or(0).max(1);
-        let mut log = LogWriter::new(ring, name, number);
-        let file = self.file.as_ref();
-        // Write the log entry first: a header that refers to an empty log makes the file unreadable.
-        log.append(file, [].iter(), writer.durable_len, self.space.last_length())
-            .map_err(DiskError::of_write)?;
-        writer.log = Some(log);
-        // Find the free block slots and punch holes in them now, so that the sync below makes them reusable.
-        // Any failure from here on poisons the disk, so a retry cannot add the same slots to the allocator
-        // twice.
-        if let Err(shared) = self.find_free_slots() {
-            self.health.poison();
-            writer.log = None;
-            return Err(shared);
-        }
-        self.space.punch(file, PUNCH_AT_START);
-        let started = self.sync(&mut writer).and_then(|()| {
-            let headers = &mut writer.headers;
-            headers
-                .update(file, |header| {
-                    header.file_write = file_write;
-                    header.data_write = data_write;
-                    header.log = name;
-                    header.log_version = 0;
-                })
-                .map_err(|e| self.poison(e))
+        // Keep the log of a failed attempt, because one header may already refer to it.
+        let mark = match &writer.log {
+            Some(log) => self.mark_of(log),
+            None => self.start_log(&mut writer, ring)?,
+        };
+        let is_first = !writer.is_in_session;
+        // Within a session, the new identity makes the children that were created during it refuse the image.
+        let updated = writer.headers.update(&*self.file, |header| {
+            header.data_write = data_write;
+            if is_first {
+                header.file_write = file_write;
+                header.log = mark.session;
+                header.log_version = 0;
+            }
         });
-        if started.is_err() {
-            writer.log = None;
-            return started;
-        }
-        if let Some(sidecar) = &self.sidecar {
-            sidecar.begin(Mark { session: name, boot: self.env.boot_id(), flush: number });
+        updated.map_err(|e| if is_first { self.fail(e) } else { self.poison(e) })?;
+        writer.is_in_session = true;
+        if let Some(sidecar) = self.sidecar.as_ref().filter(|_| is_first) {
+            sidecar.begin(mark);
         }
         writers::register(data_write, &self.started);
         Ok(())
     }
 
-    /// Makes the children that were created during this session refuse the image.
-    fn renew_identity(&self, writer: &mut Writer) -> Result<(), DiskError> {
-        let id = self.env.provisional_guid().map_err(DiskError::Write)?;
-        writer.headers.update(&*self.file, |header| header.data_write = id).map_err(|e| self.poison(e))?;
-        writers::register(id, &self.started);
-        Ok(())
+    fn mark_of(&self, log: &LogWriter) -> Mark {
+        Mark { session: log.guid(), boot: self.env.boot_id(), flush: log.next() - 1 }
+    }
+
+    /// Makes the first entry of a new log durable. A header that refers to an empty log makes the file unreadable.
+    fn start_log(&self, writer: &mut Writer, ring: Ring) -> Result<Mark, DiskError> {
+        let guid = || self.env.random_guid().map_err(DiskError::Write);
+        let name = guid()?;
+        let number = u64::try_from(guid()?.as_u128() & u128::from(u64::MAX >> 2)).unwrap_or(0).max(1);
+        let mut log = LogWriter::new(ring, name, number);
+        let file = self.file.as_ref();
+        // The log is a hole in a sparse copy, and in an image from qemu-img.
+        allocate(file, ring.range())
+            .and_then(|()| log.append(file, [].iter(), writer.durable_len, self.space.last_length()))
+            .map_err(DiskError::of_write)?;
+        // Find the free block slots and punch holes in them now, so that the sync below makes them reusable.
+        // Any failure from here on poisons the disk, so a retry cannot add the same slots to the allocator
+        // twice.
+        self.find_free_slots().inspect_err(|_| self.health.poison())?;
+        self.space.punch(file, PUNCH_AT_START);
+        let mark = self.mark_of(&log);
+        writer.log = Some(log);
+        self.sync(writer).inspect_err(|_| writer.log = None)?;
+        Ok(mark)
     }
 
     /// Flushes if too many pages or freed slots are pending, to bound memory use. The caller must not hold a
@@ -383,13 +403,13 @@ impl Vhdx {
         };
         // Maintenance presets `new` to `old`.
         let new =
-            if new != old && is_provisional(old) && writer.log.is_some() { after_close(old) } else { new };
+            if new != old && is_provisional(old) && writer.is_in_session { after_close(old) } else { new };
         if writer.log.is_none() && (new == old || self.health.is_poisoned()) {
             return Ok(());
         }
         let closed =
             writer.headers.update(&*self.file, |header| (header.log, header.data_write) = (Uuid::nil(), new));
-        closed.map_err(|e| self.poison(e))
+        closed.map_err(|e| self.fail(e))
     }
 
     /// Handles a failed metadata write. Any error other than a full file system poisons the disk.

@@ -69,6 +69,10 @@ impl LogWriter {
         }
     }
 
+    pub(super) fn guid(&self) -> Uuid {
+        self.log
+    }
+
     /// Sequence number of the next entry.
     pub(super) fn next(&self) -> u64 {
         self.sequence

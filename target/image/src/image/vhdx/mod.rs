@@ -5,7 +5,7 @@
 //! | `le`, `guid` | field accessors, known GUIDs |
 //! | `header`, `region`, `metadata`, `parent_locator`, `bat`, `log_entry` | on-disk structures |
 //! | `container` | reads and validates the top-level structures |
-//! | `replay`, `overlay` | log replay, in place or in memory |
+//! | `replay` | log replay, in place or in memory |
 //! | `recover` | recovery after a crash or a process kill |
 //! | `bat_pages`, `bat_scan`, `trim` | block allocation table (BAT): page cache, full scan, end of content |
 //! | `bitmaps`, `inference` | sector bitmaps of differencing disks, and the bits that a kill leaves unrecorded |
@@ -37,7 +37,9 @@
 //! 8. *Close*: flush, write the pages in place, sync, and clear the log GUID in both headers.
 //!
 //! A failed metadata write or sync poisons the disk, which then serves only reads. A write that fails on a
-//! full file system does not poison it.
+//! full file system does not poison it. The log and each table page get their space before a change depends on
+//! them, so flushing, closing and recovering need none. Where they do, as on a file system that copies on write,
+//! the log stays in the file, and [`deferred`](super::disk::deferred) lets the disk open.
 
 mod bat;
 mod bat_pages;
@@ -58,7 +60,6 @@ mod log_entry;
 mod log_writer;
 mod metadata;
 mod mib_map;
-mod overlay;
 mod pack;
 mod parent_locator;
 mod recover;
@@ -77,6 +78,7 @@ pub use check::check;
 pub use create::{create, create_child, create_child_of, measure};
 pub use disk::open;
 pub use edit::relink;
+pub(super) use edit::take_disk_metadata;
 pub use edit::{expect_parent, resize, set_identity, set_parent};
 pub(super) use header::HEADER_OFFSETS;
 pub(super) use inspect::is_unclosed;

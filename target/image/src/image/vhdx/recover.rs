@@ -143,6 +143,27 @@ pub(in crate::image) fn is_recoverable(
     Ok(sidecar.is_open())
 }
 
+/// Whether the sidecar has changes that replaying the log would not make.
+pub(super) fn has_unlogged_changes(
+    file: &Arc<dyn BlockFile>,
+    env: &dyn Environment,
+) -> Result<bool, OpenError> {
+    let container = Container::read(file)?;
+    let Some(replay) = &container.replay else { return Ok(false) };
+    let sidecar = &sidecar_for(file, &container);
+    let mark = Mark { session: container.headers.current().log, boot: env.boot_id(), flush: replay.newest() };
+    let pages = &sidecar.resume(mark).map_err(failed)?;
+    let file = &*container.view;
+    let killed =
+        KilledSession { file, container: &container, len: container.len, sidecar, pages, log: replay.log() };
+    let is_logged = |page: u64| -> io::Result<bool> {
+        let mut logged = [0; PAGE_LEN];
+        file.read_exact_at(&mut logged, killed.place_of(page)?)?;
+        Ok(logged == *killed.content_of(page)?)
+    };
+    Ok(!pages.iter().all(|page| is_logged(*page).unwrap_or(false)))
+}
+
 fn end_session(
     file: &Arc<dyn BlockFile>,
     mut container: Container,

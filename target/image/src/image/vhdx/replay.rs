@@ -14,9 +14,9 @@ use uuid::Uuid;
 
 use super::log_entry::{Change, EntryHeader, Ring, SECTOR, SECTOR_LEN, is_forbidden};
 use super::log_writer::LogWriter;
-use super::overlay::Overlay;
+use crate::image::block_file::overlay::Overlay;
 use crate::image::{BlockFile, Format, OpenError};
-use crate::limits::{MAX_VHDX_FILE_LEN, MAX_VHDX_LOG_LEN, MAX_VHDX_OVERLAY_PAGES};
+use crate::limits::{MAX_VHDX_FILE_LEN, MAX_VHDX_LOG_LEN};
 
 /// Limits the bytes checksummed while searching the log, as a multiple of the log's length. A valid log needs
 /// little more than one pass.
@@ -156,10 +156,9 @@ impl Replay {
     ///
     /// # Errors
     /// Fails on an I/O error, or with `OutOfMemory` if the log changes too many pages to hold in memory.
-    pub(super) fn overlay(&self, file: &Arc<dyn BlockFile>) -> io::Result<Overlay> {
-        let mut overlay = Overlay::new(Arc::clone(file), self.last_length, MAX_VHDX_OVERLAY_PAGES)?;
-        self.visit(file.as_ref(), |change| overlay.add(&change))?;
-        Ok(overlay)
+    pub(super) fn overlay(&self, file: &Arc<dyn BlockFile>) -> io::Result<Arc<dyn BlockFile>> {
+        let overlay = Overlay::of(file)?;
+        self.apply(&*overlay).map(|()| overlay)
     }
 }
 

@@ -15,6 +15,7 @@ use crate::store::replace::{file_at, rename_new};
 use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of};
 use crate::volume::error::PrepareError;
 use crate::volume::images::ImageError;
+use crate::volume::space;
 
 /// The locked file of an image that is not being served, and the directories to search for its parents.
 type Idle<'a> = (&'a Arc<HostFile>, &'a Arc<ParentFolders>);
@@ -31,6 +32,7 @@ pub(crate) fn recover(path: &Path, parents: &Arc<ParentFolders>) -> Result<bool,
     let Some(locked) = locked else { return Ok(false) };
     let file = Arc::new(HostFile::open(&locked, Access::ReadWrite).map_err(ImageError::from)?);
     tracing::warn!(image = %image.display(), "recovering from an interrupted snapshot operation");
+    space::use_reserves(&[&image]);
     resolve(&image, Some((&file, parents)))?;
     Ok(true)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lunkeep_common::name::{IscsiName, TargetPort};
@@ -17,29 +17,33 @@ use super::rbd;
 use super::{Opener, log_close};
 use super::{nbd, probe};
 use crate::backend::file::HostFileError;
+use crate::image::Access;
+use crate::image::disk::is_out_of_space;
 use crate::settings::access::AccessLists as _;
 #[cfg(feature = "cli")]
 use crate::settings::ceph::refused;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::name;
-use crate::settings::paths::{is_nbd, is_rbd, is_remote};
+use crate::settings::paths::{is_nbd, is_rbd, is_remote, real_name};
 use crate::settings::spec::{LunAddress, PortalSpec};
-use crate::store::PortNumbers;
+use crate::store::{LunFolder, PortNumbers, StoreError};
 use crate::volume::error::{LunError, PrepareError};
 use crate::volume::images::ImageError;
 use crate::volume::lun::{FailedLun, FailedLuns, Prepared, PreparedLun, PreparedTarget};
 use crate::volume::parallel::parallel_map;
 
 impl Prepared {
-    /// Opens all images and state directories of `spec`. Also returns the optional LUNs that failed.
+    /// Opens all images and state directories of `spec`. Also returns the LUNs that failed, and are
+    /// optional or lack space.
     ///
     /// # Errors
     /// Returns the first error, or all refusals, with everything closed again. Images that were created stay.
     pub fn open_all(spec: &ServeSpec) -> Result<(Self, FailedLuns), LunError> {
         let opener = Opener::new(&spec.state, &parents_of(spec)?, Seen::default());
+        let failed = FailedLuns::new();
         let mut start =
-            Start { spec, opener, open: Vec::new(), tolerated: Vec::new(), failed: FailedLuns::new() };
+            Start { spec, opener, open: Vec::new(), tolerated: Vec::new(), failed, shortage: None };
         match start.targets() {
             Ok((targets, port_numbers)) => {
                 let Opener { mut notes, parents, .. } = start.opener;
@@ -82,9 +86,11 @@ struct Start<'a> {
     spec: &'a ServeSpec,
     opener: Opener<'a>,
     open: Vec<(Slot, Arc<PreparedLun>)>,
-    /// Optional LUNs that have failed before their target's name is known.
+    /// LUNs that have failed before their target's name is known.
     tolerated: Vec<(Slot, FailedLun)>,
     failed: FailedLuns,
+    /// The first error of a required LUN that lacks space. It fails the start only if no LUN is open.
+    shortage: Option<LunError>,
 }
 
 impl<'a> Start<'a> {
@@ -106,6 +112,7 @@ impl<'a> Start<'a> {
         );
         // Add every LUN before returning an error, so that all of them are closed.
         results.map(|(slot, lun)| self.add(slot, lun)).fold(Ok(()), Result::and)?;
+        self.shortage.take().filter(|_| self.open.is_empty()).map_or(Ok(()), Err)?;
         let mut targets = self.assemble()?;
         let (port_numbers, errors) = number_ports(&targets, &spec.portals)?;
         self.fail_luns(&mut targets, errors)?;
@@ -208,9 +215,23 @@ impl<'a> Start<'a> {
         Ok(())
     }
 
-    /// Returns `error`, unless the LUN is optional.
+    /// Returns `error`, unless the LUN is optional or lacks space.
     fn tolerate(&mut self, slot: Slot, error: LunError) -> Result<(), LunError> {
-        self.tolerated.push((slot, tolerate(&self.spec.targets[slot.target], slot.number, error)?));
+        let target = &self.spec.targets[slot.target];
+        // A LUN without state has no stored name that its target would lose.
+        let is_new = |lun: &LunSettings| {
+            !lun.path.exists()
+                || matches!(LunFolder::peek(&self.spec.state, &lun.path, Access::ReadWrite), Ok(None))
+        };
+        match target.luns.get(&slot.number) {
+            Some(LunSource::Image(lun))
+                if is_out_of_space(&error) && (has_name_without(target, slot.number) || is_new(lun)) =>
+            {
+                self.tolerated.push((slot, FailedLun::new(lun, &error)));
+                self.shortage = self.shortage.take().or((!lun.optional).then_some(error));
+            }
+            _ => self.tolerated.push((slot, tolerate(target, slot.number, error)?)),
+        }
         Ok(())
     }
 
@@ -273,10 +294,14 @@ impl<'a> Start<'a> {
     }
 }
 
-/// Returns a `FailedLun` for `error` if the LUN is optional, and `Err(error)` otherwise. If the target's name
-/// is generated, its first LUN is never optional, because the name is stored in that LUN's state.
+/// Whether the target keeps its name if LUN `number` fails. A generated name is stored in the first LUN's state.
+fn has_name_without(target: &TargetSpec, number: u16) -> bool {
+    target.name.is_some() || target.luns.keys().next() != Some(&number)
+}
+
+/// Returns a `FailedLun` for `error` if the LUN is optional, and `Err(error)` otherwise.
 fn tolerate(target: &TargetSpec, number: u16, error: LunError) -> Result<FailedLun, LunError> {
-    let has_name = target.name.is_some() || target.luns.keys().next() != Some(&number);
+    let has_name = has_name_without(target, number);
     match target.luns.get(&number) {
         Some(LunSource::Image(lun)) if lun.optional && has_name => Ok(FailedLun::new(lun, &error)),
         _ => Err(error),
@@ -300,13 +325,28 @@ fn prepared(
 
 /// The configured name, or the one stored with the identity of the first LUN.
 fn name_of(spec: &TargetSpec, luns: &BTreeMap<u16, Arc<PreparedLun>>) -> Result<IscsiName, PrepareError> {
-    let first = match (&spec.name, luns.values().next()) {
-        (Some(name), _) => return Ok(name.clone()),
-        (None, None) => return name_from(name::proposal(&name::of_host(), "".as_ref()), PathBuf::new()),
-        (None, Some(first)) => first,
+    let proposal = |path: &Path| name::proposal(&name::of_host(), path);
+    let first = match (&spec.name, spec.luns.iter().next(), luns.values().next()) {
+        (Some(name), ..) => return Ok(name.clone()),
+        // The name that the LUN will store once there is space for its state.
+        (None, Some((number, LunSource::Image(lun))), _) if !luns.contains_key(number) => {
+            return name_from(proposal(&real_name(&lun.path)), PathBuf::new());
+        }
+        (None, _, None) => return name_from(proposal("".as_ref()), PathBuf::new()),
+        (None, _, Some(first)) => first,
     };
-    let kept = first.folder.target_name(&name::proposal(&name::of_host(), &first.path))?;
+    let proposal = proposal(&first.path);
+    let kept = first.folder.target_name(&proposal).or_else(|error| postpone(error).map(|()| proposal))?;
     name_from(kept, first.folder.path().into())
+}
+
+/// Tolerates a record that lacks space. The next start derives the same content, and stores it.
+fn postpone(error: StoreError) -> Result<(), StoreError> {
+    if !is_out_of_space(&error) {
+        return Err(error);
+    }
+    tracing::warn!("{error}. The next start tries again");
+    Ok(())
 }
 
 fn name_from(text: String, folder: PathBuf) -> Result<IscsiName, PrepareError> {
@@ -354,7 +394,7 @@ fn number_ports(
     let keep = |(lun, mut ports, known): (&Arc<PreparedLun>, BTreeSet<TargetPort>, PortNumbers)| {
         ports.extend(known.iter().map(|(port, _)| port.clone()));
         let own = numbers.only(&ports);
-        let stored = if own == known { Ok(()) } else { lun.folder.keep_port_numbers(&own) };
+        let stored = if own == known { Ok(()) } else { lun.folder.keep_port_numbers(&own).or_else(postpone) };
         stored.err().map(|error| (lun.clone(), error.into()))
     };
     let errors = parallel_map(kept, keep).into_iter().flatten().collect();

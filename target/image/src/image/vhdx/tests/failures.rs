@@ -154,7 +154,9 @@ fn disk_serves_only_reads_after_metadata_write_or_sync_fails() {
 fn io_error_during_first_write_leaves_image_valid() {
     for (fault, poisons) in [
         (Fault::Write(MIB, 2 * MIB, ErrorKind::StorageFull), false),
-        (Fault::Write(64 << 10, 192 << 10, ErrorKind::StorageFull), true),
+        (Fault::Write(64 << 10, 192 << 10, ErrorKind::StorageFull), false),
+        (Fault::Write(128 << 10, 192 << 10, ErrorKind::StorageFull), false),
+        (Fault::Write(64 << 10, 192 << 10, ErrorKind::Other), true),
         (Fault::Sync, true),
     ] {
         let (file, probe, disk) = probe(64);
