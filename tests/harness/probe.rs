@@ -112,6 +112,12 @@ impl Probe {
         clear_attentions(&mut self.peer, lun);
     }
 
+    /// Replaces the session by one that attaches the first `luns` LUNs, as a host must after lost writes.
+    pub fn attach_again(&mut self, luns: u8) {
+        self.peer = self.target.login(1);
+        (0..luns).for_each(|lun| self.peer.attach(lun));
+    }
+
     /// Closes the session and stops the server, which must exit cleanly.
     pub fn stop(self) {
         drop(self.peer);

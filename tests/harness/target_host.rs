@@ -70,14 +70,22 @@ impl TargetHost {
         let mut command = Command::new(self.programs.target);
         command
             .args(["serve", "--json", "--listen", &self.listen, "--disk", &self.name(disk)])
-            .args(&self.flags);
+            .args(&self.flags)
+            .env("LUNKEEP_RUNTIME_DIR", self.folder.file("run"));
         let target = Target::start(command);
         self.listen = SocketAddr::to_string(&target.portal());
         self.target = Some(target);
     }
 
+    /// Deletes the record of unflushed writes of the stopped disk `image`, for a negative control.
+    pub fn remove_unflushed_record(&self, image: &str) {
+        for turn in 0..2 {
+            std::fs::remove_file(self.name(&format!("{image}.lunkeep/unflushed-{turn}.json"))).unwrap();
+        }
+    }
+
     /// Simulates a host crash: stops the target, shuts its file system down without a flush, kills the
-    /// target, and mounts the file system again.
+    /// target, empties its runtime directory, and mounts the file system again.
     pub fn crash(&mut self) {
         let mut target = self.target.take().expect("the target runs");
         target.daemon().signal(Signal::STOP);
@@ -85,6 +93,7 @@ impl TargetHost {
         run(foreign::command("xfs_io").args(["-x", "-c", "shutdown", &self.name("")]), TIMEOUT)
             .expect_success();
         target.kill();
+        std::fs::remove_dir_all(self.folder.file("run")).unwrap();
         self.mount = None;
         // Mount a copy of the backing file, because the crashed file system may still be mounted in another
         // test's mount namespace.

@@ -627,6 +627,12 @@ impl Peer {
         self.command_out(lun, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list).status
     }
 
+    /// Asks for the LUN's type and size, as a host does when it attaches a disk.
+    pub fn attach(&mut self, lun: u8) {
+        assert_eq!(self.command_in(lun, &[0x12, 0, 0, 0, 36, 0], 36).status, 0);
+        assert!((0..5).any(|_| self.command_in(lun, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], 8).status == 0));
+    }
+
     /// Clears a new session's unit attentions, and returns whether the unit is ready.
     pub fn is_ready(&mut self, lun: u8) -> bool {
         (0..5).any(|_| self.command_in(lun, &[0; 6], 0).status == 0)

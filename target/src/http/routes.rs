@@ -13,7 +13,7 @@ use crate::manager::gateway::status as gateways;
 use crate::manager::refusal::ApiError;
 use crate::manager::snapshots::model as snapshots;
 use crate::manager::state::Manager;
-use crate::manager::{connections, detach, group, health, io, listing, model, save};
+use crate::manager::{connections, detach, group, health, io, listing, lost_writes, model, save};
 use crate::volume::backup::model as backup;
 
 /// The future that a handler returns.
@@ -134,6 +134,8 @@ pub(crate) static ROUTES: &[Route] = &[
         "Make a clone independent of its golden image; the response comes when the data is copied"),
     route!(POST "/v1/luns/reopen" reopen_lun(model::ForceLun) -> model::LunChanged,
         "Close the image of a failed LUN and open it again"),
+    route!(POST "/v1/luns/clear-loss" clear_loss(lost_writes::ClearLoss) -> model::LunChanged,
+        "Let initiators whose writes were lost continue without attaching the disk again"),
     route!(POST "/v1/luns/eject" eject_medium(model::ForceLun) -> model::LunChanged,
         "Eject the medium of a removable LUN"),
     route!(POST "/v1/luns/insert" insert_medium(model::InsertMedium) -> model::LunChanged,

@@ -130,6 +130,9 @@ pub(crate) struct Lun {
     /// Whether all I/O is refused until an initiator replaces the lost reservations.
     #[serde(default)]
     pub(crate) reservations_lost: bool,
+    /// The initiators whose unflushed writes may be lost. Their I/O fails until they attach the disk again.
+    #[serde(default)]
+    pub(crate) lost_writes: Vec<String>,
     /// The node that uses the LUN, or `all registrants`; null if it is free or released.
     pub(crate) used_by: Option<String>,
     /// The reservation in words, such as `held by b for group data`; null if there is none.

@@ -12,7 +12,7 @@ use super::refusal::ApiError;
 use super::sync::lock;
 use crate::backend::ExchangeError;
 use crate::gateway::GatewayLun;
-use crate::server::{Remaining, ServerHandle};
+use crate::server::Remaining;
 use crate::settings::paths::real_name;
 use crate::tasks;
 use crate::volume::error::CloseError;
@@ -64,13 +64,11 @@ impl Leaving {
     }
 
     /// Closes the LUN's image and unlocks its state directory in the background, once `remaining` has
-    /// drained. The result is sent to the returned receiver, or logged if the receiver was dropped. If the
-    /// flush fails, calls `on_loss` with the LUN's NAA designator before the image can be opened again.
+    /// drained. The result is sent to the returned receiver, or logged if the receiver was dropped.
     pub(crate) fn close(
         &self,
         lun: Arc<PreparedLun>,
         remaining: Remaining,
-        on_loss: impl FnOnce(&[u8]) + Send + 'static,
     ) -> oneshot::Receiver<Result<(), CloseError>> {
         self.lock().push(lun.clone());
         let (notify, closing) = oneshot::channel();
@@ -88,7 +86,7 @@ impl Leaving {
                 }
             };
             if matches!(disk, Err(ExchangeError::Work(_))) {
-                on_loss(&lun.naa.to_bytes());
+                lun.disk.abandon();
             }
             // Closing the disk leaves the LUN's own handle to the image file open, so close the LUN too.
             let file = lun.close();
@@ -113,27 +111,12 @@ impl Leaving {
         closing
     }
 
-    /// As [`Self::close`], for a LUN that `server` has served.
-    pub(super) fn close_later(
-        &self,
-        server: &ServerHandle,
-        lun: Arc<PreparedLun>,
-        remaining: Remaining,
-    ) -> oneshot::Receiver<Result<(), CloseError>> {
-        let server = server.clone();
-        self.close(lun, remaining, move |naa| server.closed_with_loss(naa))
-    }
-
     /// Closes the images of removed LUNs, continuing after errors.
-    pub(super) async fn close_all(
-        &self,
-        server: &ServerHandle,
-        luns: Vec<Arc<PreparedLun>>,
-    ) -> Result<(), ApiError> {
+    pub(super) async fn close_all(&self, luns: Vec<Arc<PreparedLun>>) -> Result<(), ApiError> {
         let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
         let close = |lun: Arc<PreparedLun>| {
             let path = lun.image().spec.path.clone();
-            (path, self.close_later(server, lun, Remaining::default()))
+            (path, self.close(lun, Remaining::default()))
         };
         let mut failed = Vec::new();
         for (path, closing) in luns.into_iter().map(close).collect::<Vec<_>>() {
@@ -186,7 +169,7 @@ mod tests {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _context = runtime.enter();
         let leaving = Leaving::default();
-        drop(leaving.close(lun.clone(), Remaining::default(), |_| ()));
+        drop(leaving.close(lun.clone(), Remaining::default()));
         assert_eq!(leaving.wait(Instant::now()).len(), 1);
         assert!(lun.image().file.is_some());
         assert!(leaving.refuse(&spec.path).is_err());

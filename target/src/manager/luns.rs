@@ -110,13 +110,13 @@ impl Manager {
         match removed {
             Ok(removed) => {
                 if removed.last {
-                    self.leaving.close_all(&self.server, vec![named.lun]).await?;
+                    self.leaving.close_all(vec![named.lun]).await?;
                 }
                 Ok(removed.last)
             }
             Err(error) => {
                 if let ChangeError::StillBusy { last: true, remaining, .. } = &error {
-                    drop(self.leaving.close_later(&self.server, named.lun, remaining.clone()));
+                    drop(self.leaving.close(named.lun, remaining.clone()));
                 }
                 Err(error.into())
             }

@@ -59,7 +59,7 @@ impl Maintenance {
             let before = file();
             busy.during(&lun, || work(&lun, &parents))?;
             if !before.ptr_eq(&file()) {
-                server.reopened(&target, number, false);
+                server.reopened(&target, number);
                 claims::bind_content(&lun);
             }
             Ok(())

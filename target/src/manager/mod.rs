@@ -19,6 +19,7 @@ pub(crate) mod inventory;
 pub(crate) mod io;
 mod leaving;
 pub(crate) mod listing;
+pub(crate) mod lost_writes;
 mod luns;
 mod maintenance;
 mod media;

@@ -311,7 +311,10 @@ fn detach(lun: Arc<PreparedLun>, health: Arc<Health>, is_intact: bool) {
     let work = move || {
         lun.disk.exchange(DETACH_TIMEOUT, |disk| match health.finding().block {
             Block::Everything if is_intact => (None, disk.close()),
-            Block::Everything => (None, Ok(())),
+            Block::Everything => {
+                lun.disk.abandon();
+                (None, Ok(()))
+            }
             // Keep the disk, since the LUN was reopened in the meantime.
             _ => (Some(disk), Ok(())),
         })

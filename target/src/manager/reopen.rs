@@ -87,8 +87,14 @@ impl Manager {
         }
         let replaces_content = plan.replaces_content;
         let (server, target, number) = (self.server.clone(), named.target.clone(), named.number);
+        let is_content_lost = plan.other.is_some() || plan.is_damaged;
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
-            plan.run(lun, parents, &health, |writes_lost| server.reopened(&target, number, writes_lost))
+            plan.run(lun, parents, &health, |writes_lost| {
+                if writes_lost {
+                    server.lose_writes(&target, number, is_content_lost);
+                }
+                server.reopened(&target, number);
+            })
         };
         // Report the medium as replaced, since its content may differ from what initiators have cached. Set
         // `force` to proceed despite a reservation, which a LUN used by a cluster always has.

@@ -153,13 +153,13 @@ impl Manager {
         self.history.record_removal(name, self.inventory.luns_of(name).into_keys().collect()).await;
         match self.server.remove_target(name, within).await {
             Ok(RemovedTarget { sessions, last }) => {
-                self.leaving.close_all(&self.server, self.inventory.take_out(name, &last)).await?;
+                self.leaving.close_all(self.inventory.take_out(name, &last)).await?;
                 Ok(sessions_ended(sessions))
             }
             Err(error) => {
                 if let ChangeError::SessionsRemain { last, remaining, .. } = &error {
                     let luns = self.inventory.take_out(name, last).into_iter();
-                    luns.for_each(|lun| drop(self.leaving.close_later(&self.server, lun, remaining.clone())));
+                    luns.for_each(|lun| drop(self.leaving.close(lun, remaining.clone())));
                 }
                 Err(error.into())
             }

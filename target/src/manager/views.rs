@@ -94,6 +94,7 @@ impl Manager {
             let io = LunIoStatus::of(&self.server, &target.name, status.number, lun);
             let reservations_pending = self.has_pending_change(&target.name, status.number);
             let gateway = LunGateway::of(lun).map(|gateway| LunGateway { reservations_pending, ..gateway });
+            let lost_writers = self.server.lost_writers(&target.name, status.number);
             let properties = lun.properties();
             let (geometry, image) = (lun.disk.geometry(), lun.image());
             let lun = model::Lun {
@@ -126,6 +127,7 @@ impl Manager {
                 io,
                 gateway,
                 reservations_lost: status.record.lost,
+                lost_writes: lost_writers.iter().map(ToString::to_string).collect(),
                 used_by: holding.user(&events.ports),
                 summary: holding.describe(&events.ports),
             })

@@ -1,4 +1,6 @@
-//! The list of the initiators that have written to a LUN.
+//! The lists of the initiators that have written to a LUN.
+
+use lunkeep_tests::probe::{self, WRITES_LOST};
 
 use super::fences::wait_until;
 use super::fixture;
@@ -21,5 +23,22 @@ fn recorded_writer_prevents_an_eject() {
         let target = serve(TODAY, &folder, FLAGS);
         let _session = target.login(1);
         assert!(TODAY.ctl_refused(&target, &["lun", "eject", "0"]).contains("still logged in"));
+    }
+}
+
+#[test]
+fn recorded_loss_fails_the_flush() {
+    const FLAGS: &str = "--disk disk.vhd,size=2M";
+    let archives = fixture::archives("lost-writes", |programs, folder| {
+        let target = serve(programs, folder, FLAGS);
+        write_pattern(&mut target.login(1), 1);
+        target.kill();
+        folder.shell("rm .lunkeep-open-*");
+        serve(programs, folder, FLAGS).stop();
+    });
+    for archive in archives {
+        let folder = archive.unpack();
+        let target = serve(TODAY, &folder, FLAGS);
+        assert_eq!(probe::flush(&mut target.login(1), 0), WRITES_LOST);
     }
 }

@@ -78,10 +78,12 @@ fn reopen_of_replaced_image_is_refused_without_force() {
     assert_eq!(probe.read(0), Ok(7));
 
     probe.reopen(0, &["--force"]);
-    assert_eq!(probe.read(0), Ok(3));
-    // Flushes keep reporting lost writes until the initiator sends a write after a failed flush.
-    assert_eq!((probe.write(0, 8), probe.flush(0), probe.flush(0)), (None, WRITES_LOST, WRITES_LOST));
-    assert_eq!((probe.write(0, 9), probe.flush(0)), (None, None));
+    assert_eq!(
+        (probe.read(0), probe.write(0, 8), probe.flush(0)),
+        (Err(WRITES_LOST), WRITES_LOST, WRITES_LOST)
+    );
+    probe.attach_again(1);
+    assert_eq!((probe.read(0), probe.write(0, 9), probe.flush(0)), (Ok(3), None, None));
     assert_eq!(probe.get("/v1/status").json()["targets"][0]["luns"][0]["reserved"], true);
     probe.stop();
     assert_eq!(fs::read(folder.file("a.raw")).unwrap()[0], 9);
@@ -103,8 +105,11 @@ fn flush_reports_lost_writes_even_after_earlier_flush_error() {
     replace(&backup, &image);
     probe.await_health(0, "failed", "replaced");
     probe.reopen(0, &["--force"]);
-    assert_eq!((probe.read(0), probe.write(0, 8), probe.flush(0)), (Ok(3), None, WRITES_LOST));
-    assert_eq!((probe.write(0, 9), probe.flush(0)), (None, None));
+    assert_eq!(probe.flush(0), WRITES_LOST);
+    // A clean restart does not forget the loss.
+    probe.stop();
+    let mut probe = Probe::serve(PROGRAMS, &[folder.name("a.raw")]);
+    assert_eq!(probe.flush(0), WRITES_LOST);
     probe.stop();
 }
 
@@ -164,6 +169,7 @@ fn overwritten_image_refuses_all_io() {
 
     assert!(probe.ctl(&["lun", "reopen", "0"]).expect_failure().contains("--force"));
     probe.reopen(0, &["--force"]);
+    probe.attach_again(1);
     assert_eq!(probe.read(0), Ok(7));
     let log = probe.stop_with_failure();
     assert!(log.contains("restored.vhdx: cannot write the image: the image was modified"), "{log}");
@@ -238,6 +244,7 @@ fn read_during_an_overwrite_fails_the_lun() {
         assert_eq!((probe.read(0), probe.write(0, 9)), (Err(READ_ERROR), WRITE_ERROR), "{name}");
         probe.await_health(0, "failed", "by another process");
         probe.reopen(0, &["--force"]);
+        probe.attach_again(1);
         assert_eq!(probe.read(0), Ok(7), "{name}");
     }
 }

@@ -1,5 +1,6 @@
 //! LUN health: what is detected, where it is reported, which I/O still works, and `ctl lun reopen`.
 
+mod crashes;
 mod ejected;
 mod files;
 mod storage;

@@ -80,13 +80,13 @@ fn failed_fsync_fails_lun_until_reopen() {
     fs::remove_file(below.name("filler")).unwrap();
     probe.reopen(0, &[]);
     clear_attentions(&mut other, 0);
+    assert_eq!((probe.flush(0), flush(&mut other, 0)), (WRITES_LOST, WRITES_LOST));
+    other.logout();
+    probe.attach_again(1);
     // Depending on the kernel, the block reads as zeros or fails.
-    let lost = other.read_blocks(0, 8192, 8, 512);
+    let lost = probe.peer.read_blocks(0, 8192, 8, 512);
     assert_ne!(lost.data.first(), Some(&8), "the lost write was served from the page cache");
-    assert_eq!(probe.flush(0), WRITES_LOST);
     assert_eq!((probe.read(0), probe.write(0, 9), probe.flush(0)), (Ok(7), None, None));
-    assert_eq!(flush(&mut other, 0), WRITES_LOST, "the loss must be reported to every initiator");
-    drop(other);
     probe.stop();
 }
 

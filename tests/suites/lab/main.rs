@@ -6,6 +6,7 @@
 
 mod claims;
 mod clusters;
+mod crashes;
 mod devices;
 mod failover;
 mod fencing;

@@ -7,9 +7,9 @@ use lunkeep_tests::report::{full, full_only, skip};
 use crate::restarts::progress;
 
 /// Enables the udev rules of multipath-tools, and a short ping timeout.
-const VARIABLES: [(&str, &str); 2] = [("UDEV", "all"), ("PING", "2")];
+pub(crate) const VARIABLES: [(&str, &str); 2] = [("UDEV", "all"), ("PING", "2")];
 
-const MULTIPATH: &str = r#"
+pub(crate) const MULTIPATH: &str = r#"
     cat >/etc/multipath.conf <<TXT
 defaults {
     user_friendly_names yes

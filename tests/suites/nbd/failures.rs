@@ -25,8 +25,9 @@ fn flush_fails_after_qemu_is_killed_with_unflushed_writes() {
         (Err(READ_ERROR), WRITE_ERROR, WRITE_ERROR)
     );
     probe.reopen(0, &[]);
-    assert_eq!((probe.flush(0), probe.flush(0), probe.read(0)), (WRITES_LOST, WRITES_LOST, Ok(1)));
-    assert_eq!((probe.write(0, 4), probe.flush(0)), (None, None));
+    assert_eq!((probe.flush(0), probe.flush(0), probe.read(0)), (WRITES_LOST, WRITES_LOST, Err(WRITES_LOST)));
+    probe.attach_again(1);
+    assert_eq!((probe.read(0), probe.write(0, 4), probe.flush(0)), (Ok(1), None, None));
     probe.stop();
 }
 
@@ -47,6 +48,25 @@ fn automatic_restart_of_killed_qemu_is_rate_limited() {
     probe.await_health(0, "failed", "signal 9; `ctl lun reopen`");
     probe.reopen(0, &[]);
     assert_eq!((probe.flush(0), probe.read(0)), (None, Ok(1)));
+    probe.stop();
+}
+
+/// As when their container is killed.
+#[test]
+fn io_fails_if_qemu_is_killed_with_the_target() {
+    if !has_qemu() {
+        return;
+    }
+    let folder = Folder::new();
+    let image = [create(&folder, "a.qcow2", "8M")];
+    let mut probe = Probe::serve(PROGRAMS, &image);
+    let process = qemu_of(&mut probe.target);
+    assert_eq!(probe.write(0, 1), None);
+    probe.target.daemon().signal(Signal::STOP);
+    kill_process(process, Signal::KILL).unwrap();
+    probe.target.kill();
+    let mut probe = Probe::serve(PROGRAMS, &image);
+    assert_eq!(probe.flush(0), WRITES_LOST);
     probe.stop();
 }
 
@@ -127,7 +147,8 @@ fn read_after_late_write(folder: &Folder) -> Result<u8, Sense> {
     probe.target.kill();
 
     let target = Target::serve(PROGRAMS, ["--disk", &image[0]]);
-    let peer = login(&target, 2);
+    let mut peer = login(&target, 2);
+    peer.attach(0);
     let mut probe = Probe::new(PROGRAMS, target, peer);
     reserve_out(&mut probe.peer, REGISTER, 0, 2);
     reserve_out(&mut probe.peer, PREEMPT_AND_ABORT, 2, 1);
@@ -197,6 +218,7 @@ fn qemu_does_not_write_stale_metadata_to_overwritten_image() {
     wait_for_exit(process);
     assert!(fs::read(folder.file("a.qcow2")).unwrap() == backup);
     probe.reopen(0, &["--force"]);
+    probe.attach_again(1);
     assert!(read_all(&mut probe.peer, 8 * MIB) == sample());
     probe.stop();
 }
@@ -238,7 +260,8 @@ fn vdi_lun_fails_until_reopened_after_allocation_error() {
     assert!(probe.write(0, 2).is_some());
     probe.reopen(0, &[]);
     assert_eq!(fs::metadata(&image[0]).unwrap().len(), 1024, "the partial block is cut off");
-    assert!(probe.flush(0).is_some());
+    assert_eq!(probe.flush(0), WRITES_LOST);
+    probe.attach_again(1);
     assert_eq!((probe.write(0, 3), probe.flush(0)), (None, None));
     probe.stop();
     assert_eq!(content_of(&folder, &image[0])[0], 3);
@@ -282,7 +305,9 @@ fn lost_writes_are_reported_after_lun_is_readded() {
     probe.ctl(&["lun", "remove", "0"]).expect_success();
     probe.ctl(&["lun", "add", &image[0]]).expect_success();
     clear_attentions(&mut probe.peer, 0);
-    assert_eq!((probe.flush(0), probe.write(0, 2), probe.flush(0)), (WRITES_LOST, None, None));
+    assert_eq!((probe.flush(0), probe.write(0, 2)), (WRITES_LOST, WRITES_LOST));
+    probe.attach_again(1);
+    assert_eq!((probe.write(0, 2), probe.flush(0)), (None, None));
     probe.stop();
 }
 

@@ -99,6 +99,10 @@ fn round(layout: &Layout, victim: Victim, random: &mut Random) -> usize {
     }
 
     let mut successor = login(&target, 9);
+    // It has the name of the writers, whose I/O fails if QEMU has lost their writes.
+    if victim != Victim::Target {
+        successor.attach(0);
+    }
     reserve_out(&mut successor, REGISTER, 0, 2);
     reserve_out(&mut successor, PREEMPT_AND_ABORT, 2, 1);
     let mut seen = Vec::new();

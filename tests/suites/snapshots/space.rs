@@ -130,5 +130,7 @@ fn unflushed_writes_are_recoverable_after_repair_hits_enospc() {
     folder.shell(&format!("mv {from} {to}; rm {}", host.name("filler")));
     let target = Target::serve(PROGRAMS, ["--disk", &image]);
     let mut peer = target.login(1);
+    // The target cannot know that the move has kept the unflushed writes.
+    peer.attach(0);
     assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [7; 512]);
 }

@@ -12,10 +12,12 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::ejected::{EjectedMedium, IsLoaded, OwnChange};
+use super::file::TrackedDisk;
 use super::nbd::NbdBackend;
 use super::request::Request;
 use super::volatile_cache::VolatileCache;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, PinCounts, Storage, VhdLayer};
+use crate::store::unflushed::WriteCache;
 
 /// How often a swap checks whether extents are still in use.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -74,6 +76,8 @@ struct State {
     discard_zeroes: bool,
     /// Cache identifier of the disk that is being exchanged.
     cache_id: Option<NonZeroU128>,
+    /// Where the current or last disk keeps unflushed writes.
+    write_cache: Option<WriteCache>,
     /// Number of operations in progress.
     users: usize,
     /// How many of them may change the disk's files.
@@ -116,6 +120,13 @@ impl IoGuard<'_> {
     }
 }
 
+fn write_cache_of(disk: &dyn Disk) -> Option<WriteCache> {
+    match NbdBackend::of(disk) {
+        Some(export) => export.write_cache(),
+        None => disk.as_any()?.downcast_ref::<TrackedDisk>()?.write_cache(),
+    }
+}
+
 fn closed() -> io::Error {
     io::Error::other("the image is closed")
 }
@@ -129,6 +140,7 @@ impl SwappableDisk {
         let is_nbd = AtomicBool::new(NbdBackend::of(&*disk).is_some());
         let storage = AtomicU64::new(disk.storage().id.map_or(0, u64::from));
         let state = State {
+            write_cache: write_cache_of(&*disk),
             disk: Some(disk),
             geometry,
             depth,
@@ -156,6 +168,12 @@ impl SwappableDisk {
             ejected: EjectedMedium::default(),
             medium_id: AtomicU64::new(0),
         }
+    }
+
+    /// Where the disk keeps unflushed writes. `None` if some may be lost, or a later process could not tell.
+    #[doc(hidden)]
+    pub fn write_cache(&self) -> Option<WriteCache> {
+        self.cache_id().and_then(|_| self.lock().write_cache.clone())
     }
 
     /// Identifies an inserted medium, also across restarts. Zero for the LUN's own image.
@@ -478,7 +496,10 @@ impl ResumeGuard<'_> {
             tracing::warn!(%error, "cannot use cache=none for the new image; it goes through the page cache");
             self.0.direct_io.store(false, Ordering::Relaxed);
         }
+        let write_cache = disk.as_deref().and_then(write_cache_of);
         let mut state = self.0.lock();
+        // A disk that is being merged names no cache, and keeps that of its image.
+        state.write_cache = write_cache.or(state.write_cache.take());
         if let Some(disk) = &disk {
             self.0.is_nbd.store(NbdBackend::of(&**disk).is_some(), Ordering::Relaxed);
             self.0.has_extents.store(disk.has_extents(), Ordering::Relaxed);

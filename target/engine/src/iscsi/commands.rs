@@ -8,10 +8,10 @@ use bytes::Bytes;
 use lunkeep_common::scsi::{Lun, Status};
 
 use super::faults::{IncomingCommand, Injected};
-use super::scan::Scan;
 use super::session::SessionHandle;
 use super::sessions::Sessions;
 use super::view::ViewState;
+use crate::device::scan::Scan;
 use crate::device::{
     self, AbortedTask, Command, Completion, CopyTotals, LogicalUnit, MediaFailure, MediaOp, MediaReply,
     NexusId, Resumed, Step, TaskId, absent,

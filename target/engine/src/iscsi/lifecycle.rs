@@ -174,6 +174,9 @@ pub(super) fn log_out(
     let (session, shared) = (session.clone(), shared.clone());
     shared.clone().tasks.spawn(tasks::boxed(async move {
         let own = subject == cid;
+        if reason == LogoutReason::CloseSession && !session.is_evicted.load(Ordering::Relaxed) {
+            session.view.now().units.values().for_each(|unit| unit.lock().log_out(session.nexus));
+        }
         let drained = match reason {
             LogoutReason::CloseSession => task_management::drain(&shared, detach(&session, &shared)).await,
             LogoutReason::CloseConnection => {

@@ -31,6 +31,7 @@ use super::target::Target;
 use super::trace::Route;
 use super::wire::Wire;
 use super::{moves, single_path, view};
+use crate::device::scan;
 use crate::lun::unit::LunView;
 use crate::session::{NewConnection, Session, SessionKind};
 use crate::telemetry::events::EventKind;
@@ -266,6 +267,9 @@ async fn begin(
                     let nexus_value = topology.nexus(&outcome.initiator, port);
                     for (number, unit) in &luns {
                         view::attach(unit, nexus, &nexus_value, grant.protects(*number));
+                        if is_resumed(outcome) {
+                            unit.lock().resume_attachment(nexus);
+                        }
                     }
                 }
                 let cancel = shared.stop.child_token();
@@ -325,6 +329,12 @@ fn warn_of_duplicate(shared: &Shared, old: &SessionHandle, peer: IpAddr) {
         }
         shared.events.record(EventKind::Session, name, &old.initiator, warning);
     }
+}
+
+/// Whether Linux is recovering a session, whose disks stay attached. Its CmdSN then runs on, while that of a new
+/// session starts at zero (`iscsi_session_setup`).
+fn is_resumed(outcome: &LoginOutcome) -> bool {
+    scan::is_linux(outcome.initiator.isid) && outcome.initial_cmd_sn.0 > 1
 }
 
 /// Checks a completed login against the access rules again, in case they changed during the login. On

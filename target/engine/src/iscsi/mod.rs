@@ -21,7 +21,6 @@ mod lifecycle;
 mod login;
 pub mod logins;
 mod moves;
-mod scan;
 pub(crate) mod session;
 pub(crate) mod sessions;
 pub(crate) mod shared;

@@ -114,6 +114,12 @@ fn load_unit(export: Export, events: &Arc<Events>) -> Result<StoredUnit, StartEr
         Err(source) => return Err(StartError::Shape { name, number, source }),
     };
     device.set_properties(&export.unit.device.identity, &export.properties);
+    // Opening the disk has normally recovered the record already, and has put off any error until now.
+    match reservations.store.unflushed().map(|store| store.recover(export.unit.write_cache().as_ref())) {
+        Some(Ok(unflushed)) => device.track_unflushed(unflushed),
+        Some(Err(error)) => return Err(StartError::Reservations { name, number, source: error.into() }),
+        None => {}
+    }
     let places: Vec<_> = export.places.iter().map(|(name, number)| format!("{name} LUN {number}")).collect();
     let place = places.join(", ");
     let metadata = claims::load(&mut device, reservations.store.claims(), &place);

@@ -3,7 +3,7 @@
 //! A logical unit is built once, however many targets export it, so they share its reservations, tasks and
 //! unit attentions.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 
 use lunkeep_common::login::target_side::LoginRefusal;
@@ -13,10 +13,11 @@ use super::config::{PortalGroups, Settings};
 use super::error::StartError;
 use super::stored::{Export, LoadPlan, Stored, StoredUnit, exports};
 use super::target::{LunSetup, Target, TargetSetup};
-use crate::device::{ExportPort, Nexus, ReservationSetup};
+use crate::device::{ExportPort, Nexus, ReservationSetup, Unflushed};
 use crate::limits::TARGETS_REMOVED_REMEMBERED_MAX;
 use crate::lun::config::UnitConfig;
 use crate::lun::context::Context;
+use crate::lun::unflushed;
 use crate::lun::unit::{LunView, Transport, Unit};
 use crate::store::{PortNumbers, TooManyPorts};
 
@@ -35,9 +36,6 @@ pub(crate) struct Topology {
     /// designator. They are kept because non-persistent reservations exist only in memory, yet must survive
     /// removing and re-adding a LUN. The map is bounded by the number of units with state on this host.
     retired: BTreeMap<Vec<u8>, Arc<Unit>>,
-    /// For each unit that is no longer exported, the initiators that may have lost writes on it. Their
-    /// flushes fail if the unit is added again.
-    lost_writes: BTreeMap<Vec<u8>, HashSet<IscsiName>>,
     /// The portal groups of the server.
     groups: Vec<PortalGroupTag>,
     /// Incremented when a unit stops being served. Stored state that was being loaded at that time may be
@@ -55,18 +53,8 @@ impl Topology {
         context: Arc<Context>,
         transport: Weak<dyn Transport>,
     ) -> Self {
-        let (targets, removed, retired, lost_writes) = Default::default();
-        Self {
-            targets,
-            port_numbers,
-            removed,
-            retired,
-            lost_writes,
-            groups,
-            unit_removals: 0,
-            context,
-            transport,
-        }
+        let (targets, removed, retired) = Default::default();
+        Self { targets, port_numbers, removed, retired, groups, unit_removals: 0, context, transport }
     }
 
     /// The target of that name.
@@ -254,23 +242,8 @@ impl Topology {
             // still referenced, because a session that has not ended yet can still register a key.
             self.retired.retain(|_, other| Arc::strong_count(other) > 1 || is_registered(other));
             self.retired.insert(unit.config.device.identity.naa.clone(), unit.clone());
-            let affected = std::mem::take(unit.lock().with_lost_writes());
-            if !affected.is_empty() {
-                self.lost_writes.insert(unit.config.device.identity.naa.clone(), affected);
-            }
         }
         last
-    }
-
-    /// Records that flushing the removed logical unit `naa` failed. Marks the initiators known to the unit,
-    /// and those in `logged_in`, as having possibly lost writes.
-    pub(crate) fn lose_writes(&mut self, naa: &[u8], logged_in: impl Iterator<Item = IscsiName>) {
-        let affected = self.lost_writes.entry(naa.into()).or_default();
-        affected.extend(logged_in);
-        if let Some(mut unit) = self.retired.get(naa).map(|unit| unit.lock()) {
-            unit.lose_unflushed_writes();
-            affected.extend(unit.with_lost_writes().drain());
-        }
     }
 
     /// Whether reservation keys are registered on the logical unit `naa`. Also checks removed units, whose
@@ -349,11 +322,14 @@ impl Topology {
                 &self.context,
                 self.transport.clone(),
             );
-            *unit.lock().with_lost_writes() = self.lost_writes.get(&naa).cloned().unwrap_or_default();
-            units.insert(Arc::as_ptr(&export.unit), Arc::new(unit));
+            let unit = Arc::new(unit);
+            if unit.lock().unflushed().0 != Unflushed::default() {
+                unflushed::start(&unit);
+            }
+            units.insert(Arc::as_ptr(&export.unit), unit);
             returned.push(naa);
         }
-        returned.iter().for_each(|naa| drop((self.retired.remove(naa), self.lost_writes.remove(naa))));
+        returned.iter().for_each(|naa| drop(self.retired.remove(naa)));
         Ok(units)
     }
 

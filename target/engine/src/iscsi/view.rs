@@ -8,7 +8,7 @@ use lunkeep_common::scsi::Lun;
 
 use super::access::Grant;
 use super::known_disks::disk_of;
-use super::scan::Scan;
+use crate::device::scan::Scan;
 use crate::device::{Nexus, NexusId};
 use crate::lun::unit::{LunView, Unit};
 use crate::store::known_disks::Disks;

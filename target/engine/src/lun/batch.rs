@@ -3,6 +3,7 @@
 //! Nothing in a batch waits. The first request that would wait in admission, and all after it, run as
 //! ordinary requests, which keeps overlapping ones in order. So does a request that the backend skips.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -16,7 +17,7 @@ use super::error::RequestError;
 use super::health::{InFlight, Io};
 use super::range_lock::RangeGuard;
 use super::unit::Unit;
-use super::{claims, operations, request};
+use super::{claims, observed, operations, request};
 use crate::backend::BackendError;
 use crate::backend::cached::{CachedIo, Outcome, Outcomes, Transfer};
 use crate::budget::{Account, Lease};
@@ -85,12 +86,14 @@ impl<'a> Batch<'a> {
     /// Admits as many of the first requests as possible.
     fn admit(unit: &'a Arc<Unit>, requests: &[(TaskId, MediaOp)], account: &Arc<Account>) -> Option<Self> {
         let backend = unit.backend.cached_io()?;
+        // A write that must wait for the record of its initiator runs alone.
+        let is_recorded = LazyCell::new(|| !unit.lock().has_unrecorded_writer());
         let is_short = |op: &MediaOp| match op {
             MediaOp::Read { len, .. } => {
                 backend.takes_read(*len as usize) && claims::area_for(unit, op).is_none()
             }
             MediaOp::Write { data, force_unit_access: false, .. } => {
-                backend.takes_write(data.iter().map(|part| part.len()).sum())
+                backend.takes_write(data.iter().map(|part| part.len()).sum()) && *is_recorded
             }
             _ => false,
         };
@@ -100,7 +103,7 @@ impl<'a> Batch<'a> {
         let enter = |io| {
             let mut taken = short.iter().take(admitted.ranges.len());
             let is_used = taken.any(|(_, op)| op.changes_medium() == (io == Io::Write));
-            if is_used { request::enter(unit, Some(io)).ok() } else { Some(None) }
+            if is_used { observed::enter(unit, Some(io)).ok() } else { Some(None) }
         };
         let (reading, writing) = (enter(Io::Read)?, enter(Io::Write)?);
         Some(Self { unit, backend, admitted, reading, writing })
@@ -167,7 +170,7 @@ impl<'a> Batch<'a> {
 
 fn observe(unit: &Unit, counted: (Operation, u64), result: Result<MediaReply, BackendError>) -> Reply {
     let result = result.map_err(|error| admission::map_ownership_loss(unit, error.into()));
-    request::observe(unit, io_of(counted), result, |_| true)
+    observed::observe(unit, io_of(counted), result, |_| true)
 }
 
 impl<'a> Unfinished<'a> {
@@ -194,6 +197,6 @@ impl<'a> Unfinished<'a> {
         };
         let admitted = admission::readmit(unit, task, memory, range, slot).await?;
         let perform = || operations::perform(unit, Some(task), op, admitted);
-        request::monitored(unit, io_of(counted), perform, |_| true).await
+        observed::monitored(unit, io_of(counted), perform, |_| true).await
     }
 }

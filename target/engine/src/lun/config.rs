@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use crate::backend::SwappableDisk;
 use crate::device::LogicalUnitConfig;
 use crate::image::Disk;
+use crate::store::unflushed::WriteCache;
 use crate::store::{AlwaysOwner, AuditTrail, LunStateStore, MemoryState, Ownership, ParameterStore};
 
 /// The configuration of one logical unit.
@@ -18,6 +20,12 @@ pub struct UnitConfig {
     pub reservations: ReservationConfig,
     /// The store for saved mode pages and other parameters. Its content overrides `device.saved`.
     pub parameters: Arc<dyn ParameterStore>,
+}
+
+impl UnitConfig {
+    pub(crate) fn write_cache(&self) -> Option<WriteCache> {
+        self.disk.as_any()?.downcast_ref::<SwappableDisk>()?.write_cache()
+    }
 }
 
 /// Where a logical unit's reservations are stored, and which process may serve it.

@@ -1,7 +1,5 @@
 //! The life of a request: admission, the backend, and the accounting of the result.
 
-use std::io;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,12 +8,12 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::error::RequestError;
-use super::health::{InFlight, Io};
+use super::health::Io;
+use super::observed::monitored;
 use super::unit::Unit;
-use super::{admission, claims, eject, operations};
+use super::{admission, claims, eject, operations, unflushed};
 use crate::budget::Account;
 use crate::device::{MediaOp, MediaReply, TaskId};
-use crate::image::DiskError;
 use crate::tasks;
 use crate::telemetry::counters::Operation;
 
@@ -64,7 +62,19 @@ pub(crate) async fn run(
         (Ok(admitted), None) => {
             // A COMPARE AND WRITE that miscompared wrote nothing, so it does not show that writes work.
             let proves_health = |reply: &MediaReply| !matches!(reply, MediaReply::Miscompare { .. });
-            monitored(unit, io, || operations::perform(unit, task, op, admitted), proves_health).await
+            let is_cached_write = op.is_cached_write();
+            let result =
+                monitored(unit, io, || operations::perform(unit, task, op, admitted), proves_health).await;
+            match result {
+                Ok(MediaReply::Done) if is_cached_write && unit.lock().has_unrecorded_writer() => {
+                    Box::pin(unflushed::record_writer(unit)).await.and(result)
+                }
+                Err(RequestError::Disk(_)) if io != Some(Io::Read) => {
+                    Box::pin(unflushed::save_in_time(unit)).await;
+                    result
+                }
+                result => result,
+            }
         }
         (Err(error), _) => Err(error),
     };
@@ -105,51 +115,6 @@ fn eject_or_load(
         return Some(eject::run(unit, flush).boxed());
     }
     device.is_load(task).then(|| eject::prepare_load(unit).boxed())
-}
-
-/// Runs `work` unless the unit's health blocks this kind of I/O, and records the outcome in the health state.
-pub(super) async fn monitored<T, F: Future<Output = Result<T, RequestError>>>(
-    unit: &Unit,
-    io: Option<Io>,
-    work: impl FnOnce() -> F,
-    proves_health: impl FnOnce(&T) -> bool,
-) -> Result<T, RequestError> {
-    let _in_flight = enter(unit, io)?;
-    // Catch panics: a command that never completes would block its nexus, every fence and the shutdown.
-    let result = match AssertUnwindSafe(work()).catch_unwind().await {
-        Ok(result) => result.map_err(|error| admission::map_ownership_loss(unit, error)),
-        Err(_) => Err(RequestError::Panicked),
-    };
-    observe(unit, io, result, proves_health)
-}
-
-/// Counts I/O as in flight, unless the unit's health blocks it.
-pub(super) fn enter(unit: &Unit, io: Option<Io>) -> Result<Option<InFlight>, RequestError> {
-    // After a panic the metadata may be inconsistent, so only reads are safe.
-    if io != Some(Io::Read) && unit.defective.load(Ordering::Acquire) {
-        return Err(RequestError::Panicked);
-    }
-    Ok(io.map(|io| unit.health.admit(io)).transpose()?)
-}
-
-/// Records the outcome of I/O in the unit's health state.
-pub(super) fn observe<T>(
-    unit: &Unit,
-    io: Option<Io>,
-    result: Result<T, RequestError>,
-    proves_health: impl FnOnce(&T) -> bool,
-) -> Result<T, RequestError> {
-    match (&result, io) {
-        (Ok(reply), Some(io)) if proves_health(reply) => unit.health.observe(io, Ok(())),
-        (Err(RequestError::Disk(error)), Some(io)) => unit.health.observe(io, Err(error)),
-        (Err(RequestError::Panicked), _) => {
-            unit.defective.store(true, Ordering::Release);
-            let error = DiskError::Write(io::Error::other("internal error (panic); see the log"));
-            unit.health.observe(Io::Write, Err(&error));
-        }
-        _ => {}
-    }
-    result
 }
 
 /// Schedules a flush if the backend holds completed writes only in this process's memory. Killing the process

@@ -21,10 +21,11 @@ use crate::backend::{self, Backend, IoEngine};
 use crate::budget::Owner;
 use crate::device::{
     Aborted, AbortedTask, ChangeRefusal, Completion, DeviceType, Interrupted, LogicalUnit, NexusId, Resumed,
-    Step, TaskId,
+    Step, TaskId, Unflushed,
 };
 use crate::image::Disk;
 use crate::limits::{LONG_WRITES_MAX, UNIT_OPERATIONS_MAX};
+use crate::store::unflushed::WriteCache;
 use crate::tasks;
 use crate::telemetry::counters::UnitCounters;
 use crate::telemetry::log_limit::LogLimit;
@@ -70,6 +71,7 @@ pub(crate) struct Unit {
     /// Wakes requests that wait for admission, to check whether they were aborted or fenced.
     pub(super) interrupted: Notify,
     pub(super) flush_scheduled: AtomicBool,
+    pub(super) recorder: Recorder,
     /// The tasks whose responses [`Unit::complete_confirmed`] is delaying.
     pub(super) unconfirmed: Mutex<Vec<(NexusId, TaskId)>>,
 
@@ -87,6 +89,17 @@ pub(crate) struct Unit {
     pub(crate) failures: LogLimit,
     /// Rate limit for the warning that a claim by a node running Lunkeep 0.1.0 was rejected.
     old_nodes: LogLimit,
+}
+
+/// The state of the module `unflushed`.
+#[derive(Debug, Default)]
+pub(super) struct Recorder {
+    /// What was stored last. Locked during a save.
+    pub(super) saved: tokio::sync::Mutex<Option<(Unflushed, Option<WriteCache>)>>,
+    /// Whether the last save has failed or is overdue. Writes then do not wait for another.
+    pub(super) is_failing: AtomicBool,
+    /// Whether its task is running.
+    pub(super) is_running: AtomicBool,
 }
 
 /// The logical units that a session sees, by LUN number.
@@ -198,6 +211,7 @@ impl Unit {
             drains: Drains::default(),
             interrupted: Notify::new(),
             flush_scheduled: AtomicBool::new(false),
+            recorder: Recorder::default(),
             unconfirmed: Mutex::default(),
             changing: watch::Sender::new(false),
             joined: Once::new(),

@@ -35,6 +35,7 @@ use crate::iscsi::stored::{LoadPlan, Stored};
 use crate::iscsi::target::{LunSetup, Target, TargetSetup};
 use crate::iscsi::topology::Topology;
 use crate::lun::claims::renew_content;
+use crate::lun::unflushed;
 use crate::lun::unit::{InterruptedCommands, Transport as _, Unit, Waits};
 use crate::lun::{eject, gateway, reservations};
 use crate::store::{PortNumbers, TooManyPorts};
@@ -428,6 +429,8 @@ impl ServerHandle {
         if tokio::time::timeout(waited, finished).await.is_err() {
             return Err(ChangeError::Busy { target: target.clone(), number, waited });
         }
+        // Nothing in the record may refer to files that `work` replaces. If the flush hangs, `work` reports that.
+        drop(tokio::time::timeout(waited, unflushed::flush_and_forget(&unit)).await);
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
         // The blocking task owns the guard, so the change stays active until `work` finishes, even if this
         // future is dropped.

@@ -11,6 +11,7 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 
 use super::claims::{ClaimStore, MemoryClaims};
 use super::error::StoreError;
+use super::unflushed::UnflushedStore;
 use crate::device::reservation::Record;
 use crate::device::{AccessState, PortGroup, RemoteChange};
 
@@ -160,6 +161,12 @@ pub trait LunStateStore: Debug + Send + Sync {
     /// The store that supports cluster nodes' whole-disk claims on the LUN. With `None`, the LUN has no
     /// metadata area and its content identifier is not persistent.
     fn claims(&self) -> Option<&dyn ClaimStore> {
+        None
+    }
+
+    /// The record of the initiators with unflushed writes. With `None`, a loss of such writes is not reported.
+    #[doc(hidden)]
+    fn unflushed(&self) -> Option<&UnflushedStore> {
         None
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::claims::{ClaimStore, ImageId};
 use super::lun_state::{LunStateError, LunStateStore, Version};
+use super::unflushed::UnflushedStore;
 use crate::device::reservation::Record;
 
 /// The store of a `tgtd` LUN. Initiators identify such a LUN by target ID and LUN number, so a replaced file
@@ -38,6 +39,10 @@ impl LunStateStore for MediumState {
 
     fn claims(&self) -> Option<&dyn ClaimStore> {
         self.store.claims()
+    }
+
+    fn unflushed(&self) -> Option<&UnflushedStore> {
+        self.store.unflushed()
     }
 
     fn medium(&self) -> Option<u64> {

@@ -66,6 +66,8 @@ pub mod runtime;
 pub mod snapshots;
 #[doc(hidden)]
 pub mod stat;
+#[doc(hidden)]
+pub mod unflushed;
 
 pub use audit::AuditTrail;
 pub use claims::ClaimStore;

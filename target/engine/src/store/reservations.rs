@@ -18,6 +18,7 @@ use super::files::followed::FollowedFiles;
 use super::identity::Naa;
 use super::lun_state::{LunStateError, LunStateStore, Version};
 use super::record::{self, Replacer};
+use super::unflushed::UnflushedStore;
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Registration, Reservation};
 
@@ -29,19 +30,26 @@ pub(super) const MARKER: &str = "has-reservations";
 pub struct FileState {
     record: Mutex<RecordFile<FollowedFiles>>,
     claims: Option<FileClaims>,
+    unflushed: Option<UnflushedStore>,
 }
 
 impl FileState {
     /// Creates the store at `path` for the LUN `naa`, without accessing the file.
     #[must_use]
     pub fn new(path: PathBuf, naa: Naa) -> Self {
-        Self { record: Mutex::new(RecordFile::new(FollowedFiles::FIXED, path, naa)), claims: None }
+        Self {
+            record: Mutex::new(RecordFile::new(FollowedFiles::FIXED, path, naa)),
+            claims: None,
+            unflushed: None,
+        }
     }
 
-    /// Creates the store in a LUN's state directory. It holds the reservation record and the claims' metadata.
+    /// Creates the store in a LUN's state directory. It also holds the claims' metadata and the record of
+    /// unflushed writes.
     pub(super) fn in_folder(files: FollowedFiles, folder: &Path, naa: Naa) -> Self {
         let record = Mutex::new(RecordFile::new(files.clone(), file_in(folder), naa));
-        Self { record, claims: Some(FileClaims::new(files, folder, naa)) }
+        let unflushed = Some(UnflushedStore::new(files.clone(), folder));
+        Self { record, claims: Some(FileClaims::new(files, folder, naa)), unflushed }
     }
 
     fn record(&self) -> MutexGuard<'_, RecordFile<FollowedFiles>> {
@@ -86,6 +94,10 @@ impl LunStateStore for FileState {
 
     fn claims(&self) -> Option<&dyn ClaimStore> {
         Some(self.claims.as_ref()?)
+    }
+
+    fn unflushed(&self) -> Option<&UnflushedStore> {
+        self.unflushed.as_ref()
     }
 }
 

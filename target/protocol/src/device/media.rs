@@ -133,6 +133,19 @@ impl MediaOp {
         )
     }
 
+    /// Whether the operation changes data, and may complete before that is durable.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_cached_write(&self) -> bool {
+        match self {
+            Self::Write { force_unit_access, .. }
+            | Self::CompareAndWrite { force_unit_access, .. }
+            | Self::OrWrite { force_unit_access, .. } => !*force_unit_access,
+            Self::WriteSame { .. } | Self::Unmap { .. } => true,
+            _ => false,
+        }
+    }
+
     /// The smallest range that covers all bytes that the operation may modify; empty if it modifies none.
     #[must_use]
     pub fn touches(&self) -> Range<u64> {

@@ -45,6 +45,8 @@ mod parameters;
 mod properties;
 mod protection;
 pub mod reservation;
+#[doc(hidden)]
+pub mod scan;
 mod state;
 pub mod step;
 mod task_order;
@@ -72,6 +74,8 @@ pub use parameters::{EraseKind, ModeParameters, SavedParameters};
 pub use properties::Properties;
 pub use step::{Command, Completion, NexusId, Step, TaskId};
 pub use task_set::{Aborted, AbortedTask};
+#[doc(hidden)]
+pub use unit::unflushed::Unflushed;
 pub use unit::{LogicalUnit, Reset};
 
 // Aliases for the names in earlier releases.

@@ -317,11 +317,6 @@ impl TaskSet {
         }
     }
 
-    /// Whether the task's running operation changes blocks.
-    pub(super) fn is_writing(&self, task: TaskId) -> bool {
-        matches!(self.tasks.get(&task), Some(Task { phase: Phase::Medium { touches, .. }, .. }) if !touches.is_empty())
-    }
-
     /// Removes a task whose I/O has completed, and returns whether it was aborted.
     pub(super) fn end_medium(&mut self, task: TaskId) -> Option<bool> {
         let (.., aborted) = self.take_medium(task)?;

@@ -32,6 +32,7 @@ use super::task_set::{Aborted, Continuation, DormantCommand, GATEWAY, Phase, Tas
 
 mod lost_writes;
 mod orphans;
+pub(super) mod unflushed;
 
 /// Commands that do not wait for an earlier session's writes, so that an initiator's LUN scan can finish.
 const NEVER_DELAYED: OpcodeSet =
@@ -82,6 +83,7 @@ pub struct LogicalUnit {
     pub(super) attentions: UnitAttentions,
     pub(super) tasks: TaskSet,
     order: TaskOrder,
+    cached: unflushed::CachedWriters,
     lost: lost_writes::LostWrites,
     pub(super) orphans: orphans::Orphans,
     pub(super) reservations: Reservations,
@@ -110,6 +112,7 @@ impl LogicalUnit {
             attentions: UnitAttentions::default(),
             tasks,
             order: TaskOrder::default(),
+            cached: unflushed::CachedWriters::default(),
             lost: lost_writes::LostWrites::default(),
             orphans: orphans::Orphans::default(),
             reservations: Reservations::default(),
@@ -127,6 +130,7 @@ impl LogicalUnit {
         nexus.relative_target_port =
             self.groups.number_of(&nexus.target).unwrap_or(nexus.relative_target_port);
         self.groups.record_login(&nexus.initiator.name);
+        self.lost.attach(id, &nexus.initiator);
         self.aborts += 1;
         let slot = self.attentions.attach((nexus.initiator.clone(), nexus.target.clone()));
         self.nexuses.insert(
@@ -158,6 +162,7 @@ impl LogicalUnit {
                 .for_each(|write| self.orphans.adopt(write.task, id, attached.nexus.clone()));
         }
         self.reservations.nexus_lost(id);
+        self.lost.paths.remove(&id);
         self.state.preventing.remove(&id);
         self.copies.forget(id);
         aborted
@@ -322,7 +327,6 @@ impl LogicalUnit {
     }
 
     fn after_media(&mut self, task: TaskId, result: Result<MediaReply, MediaFailure>) -> Step {
-        let is_write_after_failed_flush = self.lost.has_notified() && self.tasks.is_writing(task);
         let Some((nexus, rule, then, aborted)) = self.tasks.take_medium(task) else { return Step::Aborted };
         if let Err(failure) = result {
             self.state.count_failure(failure);
@@ -335,11 +339,6 @@ impl LogicalUnit {
         // Stored parameters must take effect despite the abort.
         if aborted && !(saves && matches!(result, Ok(MediaReply::Done))) {
             return Step::Aborted;
-        }
-        if matches!(then, Continuation::Synchronized) {
-            self.note_flush(nexus, result == Err(MediaFailure::Write));
-        } else if is_write_after_failed_flush && result.is_ok() {
-            self.note_write(nexus);
         }
         let outcome = match result {
             Ok(reply) => self.after_medium(then, reply),
@@ -443,6 +442,7 @@ impl LogicalUnit {
         command: &Command<'_>,
         rule: &mut ReservationRule,
     ) -> Outcome {
+        self.lost.observe(command.nexus, &nexus.initiator, command.cdb);
         let opcode = command.cdb.first().copied().unwrap_or(0);
         let mmc = if self.state.device_type == DeviceType::Cd { Mmc::parse(command.cdb) } else { None };
         if !PASSES_UNIT_ATTENTION.contains(opcode)
@@ -625,18 +625,20 @@ impl LogicalUnit {
                 if let Some(sense) = self.state.exchange.refusal().filter(|_| on_medium) {
                     return Step::Done(Completion::check_condition(sense));
                 }
-                // Skip `check_lost_writes` for the claim metadata area. It would take a write there as a sign
-                // that the initiator has recovered from lost writes, but such a write only renews a lock.
-                if !self.is_metadata(op.touches().start)
-                    && let Some(sense) = self.check_lost_writes(nexus, &op, &then)
+                // The claim metadata area is not cached, so none of its writes is ever lost.
+                let is_metadata = matches!(op, MediaOp::Read { offset, .. } | MediaOp::CompareAndWrite { offset, .. } if self.is_metadata(offset));
+                let is_data = on_medium && !is_metadata;
+                if is_data
+                    && let Some(sense) = self.check_lost_writes(nexus, matches!(op, MediaOp::Read { .. }))
                 {
                     return Step::Done(Completion::check_condition(sense));
                 }
                 if matches!(then, Continuation::Ejected) {
                     self.apply(nexus, Change::Medium(MediumState::Absent));
                 }
-                let (op, then) =
-                    if self.state.mode.write_cache { (op, then) } else { write_through(op, then) };
+                let may_cache = self.state.mode.write_cache
+                    && (!is_data || !op.is_cached_write() || self.note_cached_write(nexus));
+                let (op, then) = if may_cache { (op, then) } else { write_through(op, then) };
                 self.state.count(&op);
                 self.state.saving |= matches!(op, MediaOp::Save(_));
                 let (changes_medium, touches) = (op.changes_medium(), op.touches());

@@ -19,6 +19,7 @@ use crate::manager::detach::DetachLun;
 use crate::manager::health::Status;
 use crate::manager::io::LunLimits;
 use crate::manager::listing::LunList;
+use crate::manager::lost_writes::ClearLoss;
 use crate::manager::model;
 use crate::manager::model::{AddLun, NewLun};
 use crate::manager::snapshots::model::{DeleteSnapshot, SnapshotChanged, TargetSnapshot, TargetSnapshots};
@@ -52,6 +53,7 @@ pub(super) enum Command {
     Snapshot(SnapshotArgs),
     Reset(ForceArgs),
     Reopen(ReopenArgs),
+    ClearLoss(ClearLossArgs),
     Eject(EjectArgs),
     Insert(InsertArgs),
 }
@@ -319,6 +321,16 @@ pub(super) struct ReopenArgs {
     force: bool,
 }
 
+/// Let initiators whose writes were lost continue without attaching the disk again. A file system that is still
+/// mounted then goes on without those writes, and may be corrupted
+#[derive(Debug, Args)]
+pub(super) struct ClearLossArgs {
+    /// TARGET/NUMBER, or NUMBER if only one target is served
+    lun: String,
+    /// The initiator's name [default: all]
+    initiator: Option<String>,
+}
+
 /// Eject the medium of a removable LUN
 #[derive(Debug, Args)]
 pub(super) struct EjectArgs {
@@ -407,6 +419,10 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
         Command::Reopen(ReopenArgs { lun, force }) => {
             let request = model::ForceLun { lun: lun.clone(), force: *force };
             context.post("/v1/luns/reopen", &request, show::lun_changed("reopened"))
+        }
+        Command::ClearLoss(ClearLossArgs { lun, initiator }) => {
+            let request = ClearLoss { lun: lun.clone(), initiator: initiator.clone() };
+            context.post("/v1/luns/clear-loss", &request, show::lun_changed("cleared"))
         }
         Command::Eject(EjectArgs { lun, force }) => {
             let request = model::ForceLun { lun: lun.clone(), force: *force };

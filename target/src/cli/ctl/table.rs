@@ -100,7 +100,7 @@ fn row(Lun { lun, device_type, health, io, .. }: &Lun) -> [String; HEADINGS.len(
 }
 
 /// The lines below the table, for details that are too long for a column.
-fn notes(Lun { lun, health, gateway, reservations_lost, summary, .. }: &Lun) -> Vec<String> {
+fn notes(Lun { lun, health, gateway, reservations_lost, lost_writes, summary, .. }: &Lun) -> Vec<String> {
     let problem = health.as_ref().and_then(|health| {
         let refused = match (health.reads_refused, health.writes_refused && !lun.read_only) {
             (true, _) => "; all I/O is refused",
@@ -117,6 +117,13 @@ fn notes(Lun { lun, health, gateway, reservations_lost, summary, .. }: &Lun) -> 
         problem,
         reservations_lost
             .then(|| "its reservations are lost; all I/O is refused until `pr replace-lost`".into()),
+        (!lost_writes.is_empty()).then(|| {
+            format!(
+                "unflushed writes of {} may be lost; its I/O fails until that host has unmounted the disk, logged \
+                 out of all paths and logged in again, or until `ctl lun clear-loss`",
+                lost_writes.join(", ")
+            )
+        }),
         gateway.as_ref().map(|gateway| match &gateway.owner {
             Some(owner) => format!("owned by gateway {owner}, {} here", gateway.access),
             None => format!("no owner is known, {} here", gateway.access),

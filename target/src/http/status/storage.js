@@ -40,6 +40,7 @@ function lunRow(target, lun, reservation, rate) {
     swatch(lun.used_by),
     withData(holder, { holder: lun.holder ?? "" }),
     tag(lun.reservations_lost && "reservations lost", "bad"),
+    ...lun.lost_writes.map(name => tag(`writes of ${name} lost: unmount and log in again there`, "bad")),
     ...tags.map(text => tag(text)),
     withData(make("span", "soft end", activity(lun, rate)), { activity: "" }));
   const name = `${target}/${lun.number}`;

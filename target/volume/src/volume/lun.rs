@@ -303,6 +303,9 @@ impl PreparedLun {
         };
         let has_lost_extent = !self.disk.geometry().read_only && self.extents().iter().any(is_lost);
         let closed = self.disk.close();
+        if let Some(record) = self.unit.reservations.store.unflushed() {
+            record.close(closed.is_ok() && !self.disk.is_abandoned());
+        }
         #[cfg(feature = "cli")]
         gateway_of(self).iter().for_each(|gateway| gateway.leave());
         let (file, path) = {

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::HostFile;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Storage, VhdLayer};
+use crate::store::unflushed::WriteCache;
 
 #[derive(Debug)]
 #[doc(hidden)]
@@ -26,6 +27,10 @@ impl TrackedDisk {
     /// was opened.
     pub const fn new(disk: Arc<dyn Disk>, file: Arc<HostFile>) -> Self {
         Self { disk, file, is_closed: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn write_cache(&self) -> Option<WriteCache> {
+        self.file.write_cache()
     }
 
     fn unless_overwritten<T>(&self, read: Result<T, DiskError>) -> Result<T, DiskError> {
@@ -49,6 +54,10 @@ impl Drop for TrackedDisk {
 }
 
 impl Disk for TrackedDisk {
+    fn as_any(&self) -> Option<&dyn std::any::Any> {
+        Some(self)
+    }
+
     fn cache_id(&self) -> Option<NonZeroU128> {
         self.file.cache_id()
     }

@@ -33,6 +33,7 @@ use super::interface::Backend;
 use super::request::{Completer, Request};
 use crate::image::qemu::AllocatedClusters;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Environment as _, Geometry};
+use crate::store::unflushed::WriteCache;
 
 /// Limits the connection attempt, and each step of the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,6 +64,9 @@ pub(super) trait Server: Send + Sync {
 
     /// See [`Backend::cache_id`].
     fn cache_id(&self) -> Option<NonZeroU128>;
+
+    /// Where the server keeps unflushed writes, if a later process can tell whether it still has them. Blocks.
+    fn write_cache(&self) -> Option<WriteCache>;
 
     /// Checks that the server's replies can still be trusted. Called before requests are sent and after
     /// replies have arrived. `writes` is true if the requests may make the server write to the image. May
@@ -132,7 +136,7 @@ impl NbdBackend {
             socket,
             export,
             options,
-            Box::new(External { url: url.clone(), cache_id }),
+            Box::new(External::new(url, cache_id)),
             Files::default(),
             AllocatedClusters::default(),
         )
@@ -177,6 +181,10 @@ impl NbdBackend {
     /// The backend behind `disk`, if that is an NBD export.
     pub(super) fn of(disk: &dyn Disk) -> Option<&Self> {
         disk.as_any()?.downcast_ref::<BlockingDisk<Self>>().map(|disk| &*disk.0)
+    }
+
+    pub(super) fn write_cache(&self) -> Option<WriteCache> {
+        self.connection.server.write_cache()
     }
 
     /// Why the backend has stopped serving requests, if it has.

@@ -89,6 +89,14 @@ impl NbdUrl {
         self
     }
 
+    /// The path of the server's Unix socket.
+    pub(super) fn socket(&self) -> Option<&Path> {
+        match &self.server {
+            Address::Unix(path) => Some(path),
+            Address::Tcp(..) => None,
+        }
+    }
+
     pub(super) fn connect(&self, timeout: Duration) -> io::Result<Socket> {
         match &self.server {
             Address::Unix(path) => connect_unix(path, timeout),

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use rustix::process::{Resource, getrlimit};
 use socket2::Socket;
+use tempfile::TempDir;
 
 pub use self::chain::Chain;
 use self::process::Process;
@@ -26,6 +27,8 @@ pub use self::process::tasks_needed;
 use super::file::HostFile;
 use super::nbd::{Files, NbdBackend, Options, Server, connect_unix};
 use crate::image::{Access, BlockFile as _, Disk, OpenError, OpenErrorKind, QemuFormat};
+use crate::store::runtime;
+use crate::store::unflushed::WriteCache;
 
 /// Time allowed for QEMU to start. It is long because QEMU reads all tables of a dirty qcow2 image to rebuild
 /// the reference counts.
@@ -36,6 +39,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// File descriptors that QEMU needs for itself. It needs two more per image file, which it inherits and then
 /// reopens.
 const FILES_NEEDED: u64 = 16;
+/// Leaves room for our own names in the 108 bytes of a socket's path (unix(7)).
+const SOCKET_DIRECTORY_LEN_MAX: usize = 80;
 
 impl Chain {
     /// Starts QEMU for the image. `options` may ask for less access than the chain was opened with. Blocks.
@@ -53,7 +58,7 @@ impl Chain {
         self.files().iter().skip(1).for_each(|other| image.compare_with_record(other));
         // Never reuse the cache identifier after an unclean shutdown, because QEMU's in-memory metadata is
         // lost if QEMU is killed.
-        image.track_cache(|| false);
+        image.track_cache(|| None);
         image.renew_cache_record();
         // Truncate any data that an interrupted write left after the last block of a VDI image. QEMU maps a
         // new block before syncing it, so a power cut would expose that stale data.
@@ -80,10 +85,7 @@ impl Chain {
                 "qemu-nbd needs {needed} open files; raise the limit (ulimit -n)"
             )));
         }
-        let private = std::fs::Permissions::from_mode(0o700);
-        let directory = tempfile::Builder::new().prefix("lunkeep-").permissions(private).tempdir();
-        let directory = directory
-            .map_err(|error| io::Error::other(format!("cannot create a socket; set TMPDIR: {error}")))?;
+        let directory = socket_directory()?;
         let path = std::path::absolute(directory.path().join("nbd"))?;
         let mut command = Command::new(process::program()?);
         // Use thread-based AIO. With io_uring or native AIO, a write could land after QEMU has exited and the
@@ -92,23 +94,23 @@ impl Chain {
         command.arg(if is_writable { "--discard=unmap" } else { "--read-only" }).arg(format!("json:{graph}"));
         let with_length = |file| (Arc::downgrade(file), AtomicU64::new(length(file).unwrap_or(0)));
         files.iter().try_for_each(|file| file.note_loaded())?;
-        let server = Qemu {
+        let mut server = Qemu {
             process: Process::spawn(command, files.clone(), image.path())?,
             format: self.format,
             written: is_writable.then(|| Arc::downgrade(image)),
             lengths: files.iter().map(with_length).collect(),
             stopped_for: OnceLock::new(),
+            directory: Some(directory),
         };
-        let connected = server.connect(&path).and_then(|socket| {
-            // Remove the socket's path, so that no other process can connect.
-            drop(directory);
-            Ok((NbdBackend::negotiate(&socket, "", START_TIMEOUT)?, socket))
-        });
+        let connected = server
+            .connect(&path)
+            .and_then(|socket| Ok((NbdBackend::negotiate(&socket, "", START_TIMEOUT)?, socket)));
         let (mut export, socket) =
             connected.map_err(|error| match server.process.wait(Duration::from_secs(1)) {
                 true => io::Error::other(server.process.describe_end()),
                 false => error,
             })?;
+        server.directory.take_if(|_| !is_writable);
         // Tolerate a difference of less than a sector, because QEMU drops a partial last sector in some
         // formats.
         if let Some(size) = self.size.filter(|size| size.abs_diff(export.size) >= 512) {
@@ -136,6 +138,20 @@ struct Qemu {
     lengths: Vec<(Weak<HostFile>, AtomicU64)>,
     /// Why this process killed QEMU, if it did.
     stopped_for: OnceLock<String>,
+    /// Holds the socket of a writable image; see [`WriteCache::qemu`].
+    directory: Option<TempDir>,
+}
+
+/// Creates a private directory for QEMU's socket. The runtime directory is preferred because it outlasts a
+/// restart of the service, unlike its private `/tmp`.
+fn socket_directory() -> io::Result<TempDir> {
+    let private = std::fs::Permissions::from_mode(0o700);
+    let create = |at| tempfile::Builder::new().prefix("lunkeep-").permissions(private.clone()).tempdir_in(at);
+    let short = runtime::socket_directories().filter(|at| at.as_os_str().len() <= SOCKET_DIRECTORY_LEN_MAX);
+    let preferred = short.flat_map(runtime::create_private).find_map(|at| create(at).ok());
+    preferred
+        .map_or_else(|| create(std::env::temp_dir()), Ok)
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot create a socket; set TMPDIR: {error}")))
 }
 
 /// The file's length. Only the size is queried, because a query for timestamps makes NFS write back all dirty
@@ -190,6 +206,11 @@ impl Server for Qemu {
 
     fn cache_id(&self) -> Option<NonZeroU128> {
         self.written()?.cache_id()
+    }
+
+    fn write_cache(&self) -> Option<WriteCache> {
+        let qemu = self.directory.as_ref().map(|directory| directory.path().to_owned());
+        Some(WriteCache { qemu, ..self.written()?.write_cache()? })
     }
 
     /// Stops QEMU if another process has truncated an image file. QEMU would read the truncated part as zeros,

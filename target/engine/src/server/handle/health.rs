@@ -1,5 +1,6 @@
 //! Gives the daemon's monitor access to LUN health, and notifies initiators of health changes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -9,6 +10,7 @@ use lunkeep_common::scsi::Asc;
 use super::ServerHandle;
 use crate::lun::health::Health;
 use crate::lun::reports::Reports;
+use crate::lun::unflushed;
 use crate::lun::unit::Unit;
 
 impl ServerHandle {
@@ -59,22 +61,33 @@ impl ServerHandle {
         self.shared.topology().may_fence(naa)
     }
 
-    /// Records that the disk of a removed LUN could not be flushed. If the LUN is added again, each
-    /// initiator's next flush fails, as described for [`Self::reopened`].
+    /// The initiators whose I/O fails because their writes were lost.
     #[doc(hidden)]
-    pub fn closed_with_loss(&self, naa: &[u8]) {
-        let logged_in = self.sessions().into_iter().map(|session| session.initiator.name);
-        self.shared.topology_mut().lose_writes(naa, logged_in);
+    pub fn lost_writers(&self, target: &IscsiName, number: u16) -> BTreeSet<IscsiName> {
+        self.unit_at(target, number).map(|unit| unit.lock().lost_writers().clone()).unwrap_or_default()
     }
 
-    /// Records that a LUN has a freshly opened disk. Call it before the medium change ends. With
-    /// `writes_lost`, the previous disk could not be flushed, and each initiator's next flush fails.
+    /// Lets `initiators` use the LUN again although their writes were lost.
     #[doc(hidden)]
-    pub fn reopened(&self, target: &IscsiName, number: u16, writes_lost: bool) {
+    pub async fn clear_lost_writes(&self, target: &IscsiName, number: u16, initiators: &BTreeSet<IscsiName>) {
         let Some(unit) = self.unit_at(target, number) else { return };
-        if writes_lost {
-            unit.lock().lose_unflushed_writes();
-        }
+        initiators.iter().for_each(|initiator| unit.lock().clear_lost_writes(initiator));
+        unflushed::save_in_time(&unit).await;
+    }
+
+    /// Records that the LUN's previous disk could not be flushed, or with `is_content_lost` that its flushed
+    /// writes are gone too. Call it before the medium change ends. Blocks.
+    #[doc(hidden)]
+    pub fn lose_writes(&self, target: &IscsiName, number: u16, is_content_lost: bool) {
+        let Some(unit) = self.unit_at(target, number) else { return };
+        unit.lock().lose_unflushed_writes(is_content_lost);
+        tokio::runtime::Handle::current().block_on(unflushed::save_in_time(&unit));
+    }
+
+    /// Records that a LUN has a freshly opened disk. Call it before the medium change ends.
+    #[doc(hidden)]
+    pub fn reopened(&self, target: &IscsiName, number: u16) {
+        let Some(unit) = self.unit_at(target, number) else { return };
         unit.defective.store(false, Ordering::Release);
         unit.health.reset();
     }

@@ -25,6 +25,7 @@ use crate::store::files::Files;
 use crate::store::identity::{LunIdentity, Moved, Naa};
 use crate::store::record;
 use crate::store::replace::RECORD_BACKUP;
+use crate::store::unflushed;
 
 /// Maximum attempts to copy a state file that a running server keeps rewriting.
 const COPIES_MAX: usize = 5;
@@ -293,6 +294,8 @@ impl StatePaths<'_> {
             RESTORED,
             SECTOR_SIZE,
             TARGET,
+            unflushed::FILES[0],
+            unflushed::FILES[1],
         ]
         .map(|name| self.folder.join(name));
         for old in records.into_iter().chain([reservations::file_in(&self.folder)]) {

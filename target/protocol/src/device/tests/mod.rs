@@ -19,6 +19,7 @@ mod histories;
 mod identification;
 mod inquiry;
 mod lba_status;
+mod lost_writes;
 mod mode_select;
 mod mode_sense;
 mod opcodes;

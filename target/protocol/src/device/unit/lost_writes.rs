@@ -1,87 +1,162 @@
-//! Keeps SYNCHRONIZE CACHE from reporting writes as stable that were lost when a failed image was reopened.
+//! Fails the I/O of initiators whose acknowledged writes were lost, until they attach the disk again.
 //!
-//! One error is not enough: initiators retry a failed flush, and the retry would succeed. So an initiator's
-//! flushes fail until it has seen one fail and has written again. Initiators are identified by name, because
-//! with multipath a flush covers writes on other paths.
+//! Linux, Windows and QEMU neither resend such writes nor notice their loss, so a later flush would vouch for
+//! data that is gone. One error is not enough, because they retry it, also on another path.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 
-use lunkeep_common::name::IscsiName;
+use lunkeep_common::claim_format::ClaimSupport;
+use lunkeep_common::name::{InitiatorPort, IscsiName};
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
+use rustc_hash::FxHashMap;
 
 use super::LogicalUnit;
-use crate::device::media::MediaOp;
+use crate::device::scan::{self, INQUIRY, Scan};
 use crate::device::step::NexusId;
-use crate::device::task_set::Continuation;
-use crate::limits::NEXUSES_REMEMBERED_MAX;
 
-/// The sense data for a flush after lost writes. It uses HARDWARE ERROR, which Linux reports at once, because
-/// Linux would retry a MEDIUM ERROR with this ASC.
+/// Linux neither retries a HARDWARE ERROR nor fails the path for it (`scsi_check_sense`).
 const LOST: Sense = Sense::new(SenseKey::HardwareError, Asc::WRITE_ERROR);
 
 #[derive(Debug, Default)]
 pub(super) struct LostWrites {
-    /// Initiators that may have lost writes, and whose SYNCHRONIZE CACHE commands must therefore fail.
-    affected: HashSet<IscsiName>,
-    /// Initiators whose last flush failed, and that have completed no write since.
-    notified: HashSet<IscsiName>,
+    pub(super) initiators: BTreeSet<IscsiName>,
+    /// The attached nexuses of those initiators.
+    pub(super) paths: FxHashMap<NexusId, Path>,
+}
+
+/// What a nexus has shown about the attachment that it belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Path {
+    Linux(Scan),
+    /// Other initiators ask for both the type and the size when they attach a disk, and not when they
+    /// reconnect.
+    Other {
+        knows_type: bool,
+        knows_size: bool,
+    },
+    /// It has read the cache identifier. Lunkeep's initiator then replays its writes, or reports their loss.
+    Informed,
+    /// It continues the attachment whose writes were lost.
+    Stale {
+        was_refused: bool,
+    },
+}
+
+impl Path {
+    const STALE: Self = Self::Stale { was_refused: false };
+
+    fn after(self, port: &InitiatorPort, cdb: &[u8]) -> Self {
+        match (self, cdb) {
+            (Self::Linux(Scan::Done), _) => self,
+            (Self::Linux(scan), _) => match scan.advance(port.isid, cdb).0 {
+                Scan::Stale => Self::STALE,
+                scan => Self::Linux(scan),
+            },
+            (_, [INQUIRY, 1, ClaimSupport::PAGE, ..]) if !scan::is_linux(port.isid) => Self::Informed,
+            (Self::Other { knows_type, knows_size }, _) => Self::Other {
+                knows_type: knows_type || matches!(cdb, [INQUIRY, 0, ..]),
+                knows_size: knows_size || scan::reads_capacity(cdb),
+            },
+            _ => self,
+        }
+    }
+
+    const fn is_new(self) -> bool {
+        matches!(self, Self::Linux(Scan::Done) | Self::Other { knows_type: true, knows_size: true })
+    }
+
+    const fn is_stale(self) -> bool {
+        matches!(self, Self::Stale { .. })
+    }
 }
 
 impl LostWrites {
-    pub(super) fn has_notified(&self) -> bool {
-        !self.notified.is_empty()
+    pub(super) fn attach(&mut self, id: NexusId, port: &InitiatorPort) {
+        if self.initiators.contains(&port.name) {
+            let other = Path::Other { knows_type: false, knows_size: false };
+            self.paths.insert(id, if scan::is_linux(port.isid) { Path::Linux(Scan::Pending) } else { other });
+        }
+    }
+
+    /// Takes note of a command that has arrived.
+    pub(super) fn observe(&mut self, id: NexusId, port: &InitiatorPort, cdb: &[u8]) {
+        if let Some(path) = self.paths.get_mut(&id).filter(|_| !crate::device::reports_luns(cdb)) {
+            *path = path.after(port, cdb);
+        }
     }
 }
 
 impl LogicalUnit {
-    /// Records that acknowledged but unflushed writes may have been lost.
-    pub fn lose_unflushed_writes(&mut self) {
-        self.lost.affected = self.attentions.initiators().map(|port| port.name.clone()).collect();
+    /// Records that the cache was lost. With `is_content_lost` so were flushed writes, which affects every
+    /// initiator that is logged in.
+    pub fn lose_unflushed_writes(&mut self, is_content_lost: bool) {
+        let mut affected: BTreeSet<_> = self.cached.idle.drain().map(|(name, _)| name).collect();
+        for (id, attached) in &self.nexuses {
+            let name = &attached.nexus.initiator.name;
+            if is_content_lost || affected.contains(name) {
+                affected.insert(name.clone());
+                self.lost.paths.insert(*id, Path::STALE);
+            }
+        }
+        self.lost.initiators.append(&mut affected);
     }
 
-    /// The initiators that may have lost writes, and whose SYNCHRONIZE CACHE commands must therefore fail.
-    pub fn with_lost_writes(&mut self) -> &mut HashSet<IscsiName> {
-        &mut self.lost.affected
+    /// Reports that the session of a nexus that was just attached replaces one that had the disk open.
+    pub fn resume_attachment(&mut self, id: NexusId) {
+        self.lost.paths.entry(id).and_modify(|path| *path = Path::STALE);
     }
 
-    /// Returns the sense data to fail `op` with, if it is a SYNCHRONIZE CACHE from an initiator that may have
-    /// lost writes. Once the initiator has received that error and written again, its flushes are accepted.
-    pub(super) fn check_lost_writes(
-        &mut self,
-        nexus: NexusId,
-        op: &MediaOp,
-        then: &Continuation,
-    ) -> Option<Sense> {
-        if self.lost.affected.is_empty() {
+    /// Reports that the initiator logs the nexus out of its own accord. If that is its last path and it has
+    /// seen the error, it has detached the disk. Linux may have a path that is down, and must scan the LUN.
+    pub fn log_out(&mut self, id: NexusId) {
+        if self.lost.paths.get(&id) == Some(&Path::Stale { was_refused: true })
+            && let Some(port) = self.port_of(id).filter(|port| !scan::is_linux(port.isid))
+            && self.lost_paths_of(&port.name).count() == 1
+        {
+            self.clear_lost_writes(&port.name);
+        }
+    }
+
+    /// Lets the initiator use the disk again.
+    pub fn clear_lost_writes(&mut self, initiator: &IscsiName) {
+        let nexuses = &self.nexuses;
+        self.lost
+            .paths
+            .retain(|id, _| nexuses.get(id).is_some_and(|it| it.nexus.initiator.name != *initiator));
+        self.lost.initiators.remove(initiator);
+    }
+
+    /// The initiators whose I/O is refused because their writes were lost.
+    #[must_use]
+    pub const fn lost_writers(&self) -> &BTreeSet<IscsiName> {
+        &self.lost.initiators
+    }
+
+    /// Returns the sense data with which to refuse an access to the medium.
+    pub(super) fn check_lost_writes(&mut self, id: NexusId, is_read: bool) -> Option<Sense> {
+        let path = *self.lost.paths.get(&id)?;
+        let name = self.port_of(id)?.name;
+        // A path that is added to the old attachment is scanned too, so all old paths must have gone.
+        let has_stale_path = self.lost_paths_of(&name).any(Path::is_stale);
+        if !has_stale_path && (path == Path::Informed || self.lost_paths_of(&name).any(Path::is_new)) {
+            self.clear_lost_writes(&name);
             return None;
         }
-        let name = &self.nexuses.get(&nexus)?.nexus.initiator.name;
-        if matches!(then, Continuation::Synchronized) && self.lost.affected.contains(name) {
-            self.lost.notified.insert(name.clone());
-            return Some(LOST);
+        // A boot loader such as iPXE asks only for the size, and then reads.
+        let is_booting = is_read && !has_stale_path && matches!(path, Path::Other { knows_size: true, .. });
+        if is_booting || path == Path::Informed {
+            return None;
         }
-        if !op.touches().is_empty() && self.lost.affected.contains(name) && self.lost.notified.remove(name) {
-            self.lost.affected.remove(name);
-        }
-        None
+        self.lost.paths.insert(id, Path::Stale { was_refused: true });
+        Some(LOST)
     }
 
-    /// Removes the initiator from `notified` after a successful write, so that it gets a new flush error if
-    /// this write is lost too.
-    pub(super) fn note_write(&mut self, nexus: NexusId) {
-        if let Some(attached) = self.nexuses.get(&nexus) {
-            self.lost.notified.remove(&attached.nexus.initiator.name);
-        }
+    fn port_of(&self, id: NexusId) -> Option<InitiatorPort> {
+        Some(self.nexuses.get(&id)?.nexus.initiator.clone())
     }
 
-    /// Records the result that an initiator gets for SYNCHRONIZE CACHE.
-    pub(super) fn note_flush(&mut self, nexus: NexusId, failed: bool) {
-        let Some(attached) = self.nexuses.get(&nexus) else { return };
-        let (notified, name) = (&mut self.lost.notified, &attached.nexus.initiator.name);
-        if !failed {
-            notified.remove(name);
-        } else if notified.len() < NEXUSES_REMEMBERED_MAX {
-            notified.insert(name.clone());
-        }
+    fn lost_paths_of(&self, name: &IscsiName) -> impl Iterator<Item = Path> {
+        let is_own = move |id| self.nexuses.get(id).is_some_and(|it| it.nexus.initiator.name == *name);
+        self.lost.paths.iter().filter(move |(id, _)| is_own(*id)).map(|(_, path)| *path)
     }
 }

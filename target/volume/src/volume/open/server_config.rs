@@ -23,7 +23,7 @@ use crate::settings::login::LoginKeys;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::{self, Access, Authentication, Credential, LunView, PortalSpec};
 use crate::store::known_disks::KnownDisks;
-use crate::store::{AlwaysOwner, LunFolder, Naa};
+use crate::store::{AlwaysOwner, LunFolder, LunStateStore as _, Naa};
 use crate::volume::lun::{Prepared, PreparedTarget};
 
 /// The initial mode parameters of a `write_through` LUN. They apply until an initiator saves different
@@ -132,8 +132,12 @@ pub(crate) fn unit_config(
     removable: bool,
 ) -> UnitConfig {
     let device = device_config(disk.geometry(), (naa, serial), removable);
+    let store = folder.reservations();
+    // Decide now whether writes were lost: a start that fails later would close the disk, and with it the
+    // evidence. An error recurs when the server loads the unit.
+    drop(store.unflushed().map(|record| record.recover(disk.write_cache().as_ref())));
     let reservations = ReservationConfig {
-        store: Arc::new(folder.reservations()),
+        store: Arc::new(store),
         ownership: Arc::new(AlwaysOwner),
         audit: Some(Arc::new(folder.audit_trail())),
     };

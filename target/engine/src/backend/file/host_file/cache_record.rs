@@ -15,6 +15,10 @@
 //! The last two are skipped after a clean close. A writer renews the record before it changes the file, so a
 //! late or failed renewal can only invalidate the identifier.
 //!
+//! An identifier that changes needlessly only makes a claim replay its writes. Other initiators would get errors,
+//! so [`HostFile::write_cache`] reports a loss only on evidence: a withdrawn record, a write-back error, or
+//! metadata that cannot be recovered.
+//!
 //! A change well after the expiry also shows that another process [changed](HostFile::was_changed_elsewhere)
 //! the image. Until that is acknowledged the record is written as expired, so a failed start keeps the evidence.
 //!
@@ -36,9 +40,11 @@ use rustix::time::{ClockId, clock_gettime};
 use sha2::{Digest, Sha256};
 
 use super::HostFile;
-use super::mount::Mount;
+use super::mount::{self, Doubt, Mount};
 use crate::backend::file::HostEnvironment;
 use crate::image::Environment;
+use crate::store::files::can_make_files_in;
+use crate::store::unflushed::WriteCache;
 
 const ATTRIBUTE: &str = "user.lunkeep.cache";
 const VERSION: u8 = 1;
@@ -115,6 +121,8 @@ pub(super) struct CacheState {
     is_tracked: AtomicBool,
     /// See [`HostFile::was_changed_elsewhere`].
     changed_elsewhere: AtomicBool,
+    /// See [`WriteCache::has_lost_writes`].
+    has_lost_writes: AtomicBool,
     /// A hash of the boot, mount and inode. Unset if the file cannot have a cache record.
     identity: OnceLock<[u8; 16]>,
     /// The cache identifier. This mutex is never held during I/O.
@@ -161,13 +169,30 @@ fn identity(file: &Metadata, mount: Mount, boot: uuid::Uuid) -> Option<[u8; 16]>
 
 impl HostFile {
     /// Assigns a cache identifier to an image that is about to be opened for writing; later calls do nothing.
-    /// `is_recoverable` returns whether the image format can recover all unflushed state of a killed process.
+    /// `is_recoverable` returns whether the image format can recover all unflushed state of a killed process, or
+    /// `None` if the image does not show that.
     #[doc(hidden)]
-    pub fn track_cache(&self, is_recoverable: impl FnOnce() -> bool) {
+    pub fn track_cache(&self, is_recoverable: impl FnOnce() -> Option<bool>) {
         if !self.cache.is_tracked.swap(true, Ordering::Relaxed) {
             *lock(&self.cache.id) = new_id();
-            self.continue_cache_record(is_recoverable);
+            let is_recoverable = is_recoverable();
+            // Where there can be no sidecar, writes that allocate were flushed before they were acknowledged.
+            let takes_sidecar =
+                || self.sidecar_path().is_ok_and(|path| can_make_files_in(&path.with_file_name("")).is_ok());
+            let has_lost_metadata = is_recoverable == Some(false) && self.device.is_none() && takes_sidecar();
+            self.cache.has_lost_writes.store(has_lost_metadata, Ordering::Relaxed);
+            self.continue_cache_record(is_recoverable == Some(true));
         }
+    }
+
+    /// The page cache that holds the file's unflushed writes. Blocks.
+    pub(crate) fn write_cache(&self) -> Option<WriteCache> {
+        let boot = Some(HostEnvironment.boot_id()).filter(|boot| !boot.is_nil())?;
+        Some(WriteCache {
+            id: format!("{boot}/{}", mount::instance(&self.file)),
+            qemu: None,
+            has_lost_writes: self.cache.has_lost_writes.load(Ordering::Relaxed),
+        })
     }
 
     /// Checks `other`, a VMDK extent or backing file of this image, for changes by another process. Sets
@@ -183,11 +208,13 @@ impl HostFile {
     /// Reuses the previous process's cache identifier if the file's cache record (an extended attribute) is
     /// still valid. Returns `None` if the file cannot have such a record, in which case the identifier lasts
     /// only as long as this process.
-    fn continue_cache_record(&self, is_recoverable: impl FnOnce() -> bool) -> Option<()> {
+    fn continue_cache_record(&self, is_recoverable: bool) -> Option<()> {
         let mount = Mount::of(&self.file).filter(|_| self.device.is_none())?;
         let found = self.file.metadata().ok()?;
         let identity = identity(&found, mount, HostEnvironment.boot_id())?;
         let record = Record::read(&self.file);
+        let is_withdrawn = fgetxattr(&self.file, ATTRIBUTE, &mut [0_u8; 0][..]) == Err(Errno::NODATA);
+        self.cache.has_lost_writes.fetch_or(is_withdrawn, Ordering::Relaxed);
         let is_untouched = |record: &Record| {
             record.identity == identity && record.covers(&found) && !self.was_changed_elsewhere()
         };
@@ -201,19 +228,22 @@ impl HostFile {
             fremovexattr(&self.file, ATTRIBUTE).ok()?;
         }
         let stayed_in_memory = super::sys::mark_inode(&self.file);
-        let killed = record.filter(|record| !record.is_closed && is_untouched(record)).filter(|record| {
-            let sidecar = self.sidecar_path().and_then(|path| path.metadata());
-            sidecar.ok().is_none_or(|sidecar| record.covers(&sidecar))
-                && is_recoverable()
-                && mount.is_written_back(
-                    &self.file,
-                    stayed_in_memory,
-                    UNIX_EPOCH + Duration::from_millis(record.expiry),
-                )
+        let unclosed = record.filter(|record| !record.is_closed && record.identity == identity);
+        let written_back = unclosed.map(|record| {
+            mount.check_write_back(
+                &self.file,
+                stayed_in_memory,
+                UNIX_EPOCH + Duration::from_millis(record.expiry),
+            )
         });
-        if killed.is_none() && record.is_some_and(|record| !record.is_closed) {
-            tracing::warn!(image = %self.path.display(), "writes that were not flushed before the last exit may be lost");
-        }
+        self.cache.has_lost_writes.fetch_or(written_back == Some(Err(Doubt::Failed)), Ordering::Relaxed);
+        let killed = unclosed.filter(|record| {
+            let sidecar = self.sidecar_path().and_then(|path| path.metadata());
+            is_untouched(record)
+                && sidecar.ok().is_none_or(|sidecar| record.covers(&sidecar))
+                && is_recoverable
+                && written_back == Some(Ok(()))
+        });
         if let Some(record) = closed.or(killed) {
             *lock(&self.cache.id) = Some(record.id);
         }

@@ -15,9 +15,18 @@ use crate::tasks;
 /// How long opening an image waits for its file system to sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The start time of this process's last sync of each mount, or `None` if any sync has failed. A failure must
-/// be remembered, because the kernel reports it only once.
-static SYNCS: Mutex<BTreeMap<Mount, Option<SystemTime>>> = Mutex::new(BTreeMap::new());
+/// The start time of this process's last sync of each mount, or why one has not succeeded. A failure must be
+/// remembered, because the kernel reports it only once.
+static SYNCS: Mutex<BTreeMap<Mount, Result<SystemTime, Doubt>>> = Mutex::new(BTreeMap::new());
+
+/// Why data is not known to have been written back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Doubt {
+    /// The kernel has reported an error.
+    Failed,
+    /// An error may have gone unreported.
+    Unproven,
+}
 
 /// Identifies a mount of a local file system. The value is the same in every mount namespace, and changes
 /// after an unmount.
@@ -51,33 +60,58 @@ impl Mount {
         syncfs_reports_errors(&release).then_some(Self::Disk(directory.metadata().ok()?.ino()))
     }
 
-    /// Whether all data that was written to `file` before the time `written` has reached the disk without a
-    /// write-back error.
+    /// Checks that all data that was written to `file` before the time `written` has reached the disk without
+    /// a write-back error.
     ///
     /// Linux records an error in both the inode and the superblock (`mapping_set_error`). Both are checked,
     /// because either can be lost: the first is cleared by any fsync, even of a killed process, or when the
     /// inode is evicted; the second by any process's syncfs.
-    pub(super) fn is_written_back(self, file: &File, stayed_in_memory: bool, written: SystemTime) -> bool {
+    pub(super) fn check_write_back(
+        self,
+        file: &File,
+        stayed_in_memory: bool,
+        written: SystemTime,
+    ) -> Result<(), Doubt> {
         if self == Self::Memory {
-            return true;
+            return Ok(());
         }
         let mut syncs = SYNCS.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = syncs.entry(self).or_insert(Some(SystemTime::UNIX_EPOCH));
-        if last.is_some_and(|started| started <= written) {
-            *last = Some(SystemTime::now()).filter(|_| sync_in_time(file));
+        let last = syncs.entry(self).or_insert(Ok(SystemTime::UNIX_EPOCH));
+        if last.is_ok_and(|started| started <= written) {
+            let started = SystemTime::now();
+            *last = sync_in_time(file).map(|()| started);
         }
-        let synced = last.is_some();
+        let synced = *last;
         drop(syncs);
-        synced && stayed_in_memory && file.sync_data().is_ok()
+        synced?;
+        file.sync_data().map_err(|_| Doubt::Failed)?;
+        if stayed_in_memory { Ok(()) } else { Err(Doubt::Unproven) }
     }
 }
 
-fn sync_in_time(file: &File) -> bool {
+/// Names what must stay in place for the page cache of `file` to last, apart from the boot: its mount, or else
+/// its device or network connection. Empty if sysfs shows none of them, as for ZFS and overlayfs.
+pub(super) fn instance(file: &File) -> String {
+    let Ok(found) = file.metadata() else { return String::new() };
+    if let Some(Mount::Disk(number)) = Mount::of(file).filter(|_| found.is_file()) {
+        return number.to_string();
+    }
+    let device = if found.is_file() { found.dev() } else { found.rdev() };
+    let instances = ["/sys/dev/block", "/sys/class/bdi"].into_iter().filter_map(|class| {
+        let directory = Path::new(class).join(format!("{}:{}", major(device), minor(device)));
+        // A loop device keeps its directory, but counts the files that it was attached to.
+        let sequence = fs::read_to_string(directory.join("diskseq")).unwrap_or_default();
+        Some(format!("{}.{}", directory.metadata().ok()?.ino(), sequence.trim()))
+    });
+    instances.take(1).collect()
+}
+
+fn sync_in_time(file: &File) -> Result<(), Doubt> {
     // Reopen the file: a duplicate descriptor would keep the image locked for as long as the sync hangs.
-    let Ok(file) = File::open(format!("/proc/self/fd/{}", file.as_raw_fd())) else { return false };
+    let file = File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).map_err(|_| Doubt::Unproven)?;
     let (done, result) = tasks::channel();
-    let spawned = tasks::spawn_thread("syncfs", move || done.send(syncfs(file).is_ok()));
-    spawned.is_ok() && result.recv_timeout(SYNC_TIMEOUT) == Ok(true)
+    tasks::spawn_thread("syncfs", move || done.send(syncfs(file))).map_err(|_| Doubt::Unproven)?;
+    result.recv_timeout(SYNC_TIMEOUT).map_err(|_| Doubt::Unproven)?.map_err(|_| Doubt::Failed)
 }
 
 /// Finds the sysfs directory through the mount's source device, because Btrfs names it by UUID and gives

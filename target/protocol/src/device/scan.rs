@@ -1,4 +1,4 @@
-//! After the disk behind a LUN number was replaced, detects when an initiator has attached the new disk.
+//! Detects when an initiator attaches a disk, as opposed to going on with one that it has attached before.
 //!
 //! Most initiators ask for a disk's type, identity or size only when they attach it. Linux also asks on
 //! behalf of a device that it already has: at a rescan, and whenever udev sees a writer close it. So for
@@ -8,7 +8,7 @@ use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::vpd;
 
 const TEST_UNIT_READY: u8 = 0x00;
-const INQUIRY: u8 = 0x12;
+pub(super) const INQUIRY: u8 = 0x12;
 const START_STOP_UNIT: u8 = 0x1b;
 const READ_CAPACITY_10: u8 = 0x25;
 const PERSISTENT_RESERVE_IN: u8 = 0x5e;
@@ -22,9 +22,20 @@ const OPEN_ISCSI: [u8; 3] = [0x00, 0x02, 0x3d];
 /// The allocation length of the first INQUIRY in Linux's `scsi_probe_lun`.
 const PROBE_LEN: u8 = 36;
 
-/// A session's progress in rescanning a LUN whose disk was replaced.
+/// Whether the initiator is Linux with open-iscsi.
+#[must_use]
+pub fn is_linux(isid: Isid) -> bool {
+    isid.0.starts_with(&OPEN_ISCSI)
+}
+
+pub(super) const fn reads_capacity(cdb: &[u8]) -> bool {
+    matches!(cdb, [READ_CAPACITY_10, ..] | [SERVICE_ACTION_IN, READ_CAPACITY_16, ..])
+}
+
+/// A session's progress in scanning a LUN.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Scan {
+pub enum Scan {
+    /// The initiator has not asked about the disk.
     #[default]
     Pending,
     /// A non-Linux initiator has asked for the disk's type, identity or size. This does not complete the
@@ -36,15 +47,16 @@ pub(super) enum Scan {
     /// A Linux initiator is still using the SCSI device that it created for the old disk. It must start a new
     /// session to use the LUN.
     Stale,
+    /// The initiator has attached the disk.
     Done,
 }
 
 impl Scan {
     /// The state after `cdb`, and whether that command may run.
-    pub(super) fn advance(self, isid: Isid, cdb: &[u8]) -> (Self, bool) {
-        let reads_capacity =
-            matches!(cdb, [READ_CAPACITY_10, ..] | [SERVICE_ACTION_IN, READ_CAPACITY_16, ..]);
-        if isid.0.starts_with(&OPEN_ISCSI) {
+    #[must_use]
+    pub fn advance(self, isid: Isid, cdb: &[u8]) -> (Self, bool) {
+        let reads_capacity = reads_capacity(cdb);
+        if is_linux(isid) {
             return match (self, cdb) {
                 (Self::Probed, _) if reads_capacity => (Self::Done, true),
                 (Self::Pending, [INQUIRY, 0, 0, 0, PROBE_LEN, ..])
