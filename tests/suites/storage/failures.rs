@@ -342,7 +342,7 @@ cases! {
     lun_remove: Online, ALL, "lun remove 0", [unchanged("disk", DISK)];
     lun_grow: Online, ALL, "lun grow 0 8M", [Image("disk", Some(DISK), DISK, 8)];
     lun_snapshot: Online, CHAINS, "lun snapshot 0 --name s", [unchanged("disk", DISK), Image("disk.s", None, DISK, 4)];
-    lun_reset: Online, CHAINS, "lun reset 0", [Image("disk", Some(DISK), BASE, 4), unchanged("base", BASE)];
+    lun_reset: Online, CHAINS, "lun reset 0 --force", [Image("disk", Some(DISK), BASE, 4), unchanged("base", BASE)];
     lun_detach: Online, CHAINS, "lun detach 0", [unchanged("disk", DISK), unchanged("base", BASE)];
     reservation_record: Register, &[Format::Raw], "PERSISTENT RESERVE OUT", [unchanged("disk", DISK)];
 }

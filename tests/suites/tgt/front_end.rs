@@ -389,6 +389,5 @@ fn lun_goes_offline_under_a_writer_but_gets_no_other_backing_store() {
     let change = "-m lu -o update -t 1 -l 1 --params path=other";
     let error = rig.adm(change).expect_failure();
     assert!(error.contains("example:a, still logged in"), "{error}");
-    peer.logout();
-    rig.ok(change);
+    rig.ok(&format!("{change} --force"));
 }

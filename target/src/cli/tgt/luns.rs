@@ -155,20 +155,27 @@ impl Unit {
                 .map_err(|error| if is_locked(&error) { Error::Locked } else { error })?;
         }
         if let Some(given) = medium {
-            self.load(api, &lun, given, directory)?;
+            self.load(api, &lun, given, directory, *force)?;
         }
         self.is_updated = true;
         Ok(notes)
     }
 
     /// Inserts the backing store `given` into the offline `lun`.
-    fn load(&mut self, api: &Api, lun: &str, given: &str, directory: Option<&Path>) -> Result<()> {
+    fn load(
+        &mut self,
+        api: &Api,
+        lun: &str,
+        given: &str,
+        directory: Option<&Path>,
+        force: bool,
+    ) -> Result<()> {
         let failed = |error| Error::invalid(format_args!("{given}: {error}"));
         let path = directory.unwrap_or(Path::new("")).join(given).canonicalize().map_err(failed)?;
         let found = path.metadata().map_err(failed)?;
         let read_only = rustix::fs::access(&path, Access::WRITE_OK).is_err();
         let block_size = self.parameters.settings.block_size;
-        let medium = json!({ "lun": lun, "path": path, "format": "raw", "block_size": block_size, "read_only": read_only });
+        let medium = json!({ "lun": lun, "path": path, "format": "raw", "block_size": block_size, "read_only": read_only, "force": force });
         api.post("/v1/luns/insert", &medium)?;
         (self.real_path, self.backing.path, self.file) = (path, given.into(), (found.dev(), found.ino()));
         Ok(())
