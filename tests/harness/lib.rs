@@ -46,6 +46,7 @@ pub mod tgt;
 pub mod traced_folder;
 pub mod unit;
 pub mod valve_relay;
+pub mod vhd_check;
 pub mod wire;
 
 /// Compiles the examples in the library guide.

@@ -47,6 +47,11 @@ pub(super) fn archives(name: &str, write: impl FnOnce(Programs, &Folder)) -> Vec
     found.into_iter().map(Archive).collect()
 }
 
+/// Returns the archive `name`, which another test records, of each release.
+pub(super) fn recorded(name: &str) -> Vec<Archive> {
+    files(&format!("{name}.tar.gz"), |_, _| {}).into_iter().map(Archive).collect()
+}
+
 pub(super) struct Archive(PathBuf);
 
 impl Archive {

@@ -122,8 +122,9 @@ fn formats_use_minimal_syncs() {
         }
         assert_eq!(at(name, "idle"), 0, "{name}: a flush synced although nothing had changed");
         assert_eq!(at(name, "overwritten"), 1, "{name}");
-        // Before its first change, a VHDX syncs the log and its two headers, and a VHD its two footers.
-        assert_eq!(at(name, "first"), if name.ends_with("vhdx") { 3 } else { 2 }, "{name}");
+        // Before its first change, a VHDX syncs the log and its two headers, and a VHD its two footers and
+        // its write ID.
+        assert_eq!(at(name, "first"), 3, "{name}");
     }
     // A flush syncs once for a VHDX, and twice for a VHD or a differencing disk, regardless of the number of
     // new blocks.

@@ -115,7 +115,7 @@ fn check_resize(format: Format, options: &CreateOptions, size: u64, syncs: Syncs
     })
 }
 
-fn resize_cases() -> [(Format, CreateOptions, u64); 10] {
+fn resize_cases() -> [(Format, CreateOptions, u64); 12] {
     let vhd = CreateOptions { block_size: Some(4096), ..CreateOptions::dynamic(77 * 512) };
     let fixed = CreateOptions { block_size: Some(MIB), ..CreateOptions::fixed(2 * MIB) };
     let vhdx = CreateOptions { block_size: Some(MIB), ..CreateOptions::dynamic(MIB + 4096) };
@@ -132,6 +132,9 @@ fn resize_cases() -> [(Format, CreateOptions, u64); 10] {
         (Format::Vhdx, fixed, 4 * MIB + 512),
         (Format::Vhdx, fixed, MIB),
         (Format::Vhdx, vhdx, MIB + 8192),
+        // No footer may appear in the disk.
+        (Format::Vhd, CreateOptions::fixed(64 * 512), 100 * 512),
+        (Format::Vhd, CreateOptions::fixed(64 * 512), 40 * 512),
     ]
 }
 
@@ -182,30 +185,6 @@ fn negative_control_fixed_vhdx_resize_is_unsafe_without_syncs() {
         let needed: Vec<u64> = (0..12).filter(|number| without(*number).is_err()).collect();
         println!("to {size}: required syncs {needed:?}");
         assert!(!needed.is_empty(), "resize to {size}: no skipped sync caused damage");
-    }
-}
-
-#[test]
-fn fixed_vhd_resize_never_loses_footer() {
-    for size in [100 * 512, 40 * 512] {
-        let env = TestEnvironment::shared();
-        let before = image(Format::Vhd, &CreateOptions::fixed(64 * 512), &[0, 9, 39]);
-        let shared: Arc<dyn BlockFile> = Arc::new(before.clone());
-        let old = read(Format::Vhd, &shared, &Lineage::none(), Access::ReadOnly).unwrap();
-        let file = Arc::new(CrashFile::new(&before, Syncs::Honest));
-        Format::Vhd.resize(&(Arc::clone(&file) as _), size, &env).unwrap();
-        let kept = usize::try_from(size.min(64 * 512)).unwrap();
-        let count = search(&file, |image| {
-            let image: Arc<dyn BlockFile> = Arc::new(image);
-            let seen = read(Format::Vhd, &image, &Lineage::none(), Access::ReadWrite)?;
-            if seen[..kept] == old[..kept] { Ok(()) } else { Err("content is lost".to_owned()) }
-        });
-        println!("{count:?}");
-        assert!(count.is_ok(), "{count:?}");
-        let now: Arc<dyn BlockFile> = file;
-        let mut expected = old.clone();
-        expected.resize(usize::try_from(size).unwrap(), 0);
-        assert!(read(Format::Vhd, &now, &Lineage::none(), Access::ReadOnly).unwrap() == expected);
     }
 }
 

@@ -1,18 +1,14 @@
-//! The write ID, by which a VHD child detects that its parent has been written.
+//! A VHD child detects that its parent has been written, on storage without attributes and times.
 
 use std::io::{ErrorKind, IoSlice};
 use std::sync::Arc;
 
-use lunkeep_target::image::{
-    Access, BlockFile, CreateOptions, Disk, Environment, Format, MemoryFile, OpenErrorKind,
-};
+use lunkeep_target::image::{Access, BlockFile, CreateOptions, Disk, Format, MemoryFile, OpenErrorKind};
 use lunkeep_tests::chain::Folder;
-use lunkeep_tests::crash_file::{CrashFile, Syncs};
 use lunkeep_tests::faulty_file::{FaultyFile, Operation};
 use lunkeep_tests::test_environment::TestEnvironment;
-use uuid::Uuid;
 
-use super::operations::{copy, search};
+use super::operations::copy;
 
 const SIZE: u64 = 2 << 20;
 /// An offset that the fingerprint does not sample.
@@ -23,7 +19,7 @@ fn write(disk: &dyn Disk, at: u64) {
     disk.close().unwrap();
 }
 
-/// Returns a parent with ones at `AT`, and a child that got its fingerprint with its first write.
+/// Returns a parent with ones at `AT`, and a child that got its fingerprint when it was opened for writing.
 fn pair(options: &CreateOptions) -> (MemoryFile, MemoryFile) {
     let (env, folder) = (TestEnvironment::shared(), Folder::default());
     let parent: Arc<dyn BlockFile> = Arc::new(MemoryFile::default());
@@ -53,61 +49,19 @@ fn inherited(parent: MemoryFile, child: &MemoryFile) -> Option<u8> {
     Some(sector[0])
 }
 
-/// A [`TestEnvironment`] whose clock is ahead by a number of seconds.
-#[derive(Debug)]
-struct ShiftedClock(TestEnvironment, i64);
-
-impl Environment for ShiftedClock {
-    fn random_guid(&self) -> std::io::Result<Uuid> {
-        self.0.random_guid()
-    }
-
-    fn unix_time(&self) -> u64 {
-        self.0.unix_time().saturating_add_signed(self.1)
-    }
-}
-
-fn clock(seconds: i64) -> Arc<dyn Environment> {
-    Arc::new(ShiftedClock(TestEnvironment::default(), seconds))
-}
-
 #[test]
-fn child_without_fingerprint_refuses_parent_written_later() {
-    // The times are relative to the parent's modification time as the child records it.
-    let cases =
-        [(0, -1, Some(1)), (0, 0, Some(1)), (0, 1, None), (-9, 0, Some(1)), (9, 9, Some(1)), (9, 10, None)];
-    for options in [CreateOptions::dynamic(SIZE), CreateOptions::fixed(SIZE)] {
-        for (created, written, expected) in cases {
-            let (folder, parent) = (Folder::default(), Arc::new(MemoryFile::default()));
-            Format::Vhd.create(&*parent, &options, &*super::operations::env_skipping_guids(20)).unwrap();
-            folder.put("parent", parent.clone());
-            let child = folder.child_of(Format::Vhd, "parent", None, &clock(created));
-            write(&*Format::Vhd.open(parent.clone(), Access::ReadWrite, &clock(written)).unwrap(), AT);
-            assert_eq!(inherited(copy(&*parent), &child), expected, "created {created}, written {written}");
-        }
-    }
-}
-
-#[test]
-fn write_id_is_durable_before_content_changes() {
+fn child_refuses_a_changed_parent() {
     for options in [CreateOptions::dynamic(SIZE), CreateOptions::fixed(SIZE)] {
         let (parent, child) = pair(&options);
         assert_eq!(inherited(parent.clone(), &child), Some(1));
-        let check = |syncs| {
-            let file = Arc::new(CrashFile::new(&parent, syncs));
-            open_parent(file.clone()).write_zeroes(AT, 512, false).unwrap();
-            search(&file, |parent| match inherited(parent, &child) {
-                None | Some(1) => Ok(()),
-                Some(byte) => Err(format!("the child reads {byte}")),
-            })
-        };
-        check(Syncs::Honest).unwrap();
-        check(Syncs::None).expect_err("negative control");
+        let parent = Arc::new(parent);
+        open_parent(parent.clone()).write_zeroes(AT, 512, false).unwrap();
+        assert_eq!(inherited(copy(&*parent), &child), None);
     }
 }
 
 #[test]
-fn write_fails_until_write_id_is_durable() {
+fn first_write_fails_until_the_footers_are_durable() {
     for options in [CreateOptions::dynamic(SIZE), CreateOptions::fixed(SIZE)] {
         let (parent, child) = pair(&options);
         let file = Arc::new(FaultyFile::new(parent));
@@ -117,7 +71,7 @@ fn write_fails_until_write_id_is_durable() {
             disk.write_at(&[IoSlice::new(&[2; 512])], AT).unwrap_err();
         }
         file.heal();
+        assert_eq!(inherited(copy(&*file), &child), Some(1));
         write(&*disk, AT);
-        assert_eq!(inherited(copy(&*file), &child), None);
     }
 }

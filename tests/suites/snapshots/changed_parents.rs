@@ -5,6 +5,8 @@ use std::os::unix::fs::FileExt as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use lunkeep_tests::foreign;
+use lunkeep_tests::vhd_check::number;
+use rustix::fs::{XattrFlags, fremovexattr, fsetxattr};
 
 use super::unknown_children::{LBA, assert_refused, serve_and_write, write};
 use super::*;
@@ -12,6 +14,7 @@ use super::*;
 /// Offset, length and checksum offset of the structures in a VHD child.
 type Structure = (u64, usize, usize);
 const HEADER: Structure = (512, 1024, 36);
+const WRITE_ID: &str = "user.lunkeep.write-id";
 
 fn image(folder: &Folder, line: &str) -> String {
     PROGRAMS.target_in(folder, &format!("image {line}")).expect_success()
@@ -50,6 +53,16 @@ fn patch(file: &File, (start, len, sum_at): Structure, at: usize, new: &[u8]) {
 fn patch_footers(file: &File, at: usize, new: &[u8]) {
     for start in [0, file.metadata().unwrap().len() - 512] {
         patch(file, (start, 512, 64), at, new);
+    }
+}
+
+/// Overwrites a part of the fingerprint, which ends the first parent locator's space.
+fn patch_fingerprint(file: &File, at: usize, new: &[u8]) {
+    let mut locator = [0; 24];
+    file.read_exact_at(&mut locator, 512 + 576).unwrap();
+    let end = number(&locator, 16, 8) + number(&locator, 4, 4);
+    if end > 0 {
+        file.write_all_at(new, (end - 44 + at) as u64).unwrap();
     }
 }
 
@@ -126,10 +139,7 @@ fn serving_an_earlier_releases_child_records_the_checksum() {
     }
     let folder = pair();
     image(&folder, "create --parent c.vhd top.vhd");
-    patch_footers(&open(&folder, "p.vhd"), 456, &[0; 16]);
-    for child in ["c.vhd", "top.vhd"] {
-        patch(&open(&folder, child), HEADER, 448, &[0; 44]);
-    }
+    as_from_earlier_release(&folder, &["p.vhd", "c.vhd", "top.vhd"]);
     serve(&folder, "top.vhd").stop();
     assert_detects_qemu(&folder, "p.vhd", "top.vhd");
 }
@@ -137,7 +147,7 @@ fn serving_an_earlier_releases_child_records_the_checksum() {
 #[test]
 fn pending_checksum_needs_the_parents_time() {
     let folder = pair();
-    patch(&open(&folder, "c.vhd"), HEADER, 464, b"\0\0\0\0\0\0\0\0lks0");
+    patch_fingerprint(&open(&folder, "c.vhd"), 16, b"\0\0\0\0\0\0\0\0lks0");
     folder.shell("mkdir a b; cp *.vhd a; cp -p *.vhd b");
     assert_refused(&folder, "image digest a/c.vhd");
     serve(&folder, "b/c.vhd").stop();
@@ -209,7 +219,7 @@ fn child_without_fingerprint_is_checked_by_times() {
     const EPOCH: u64 = 946_684_800;
     let folder = pair();
     let (parent, child) = (open(&folder, "p.vhd"), open(&folder, "c.vhd"));
-    patch(&child, HEADER, 448, &[0; 44]);
+    patch_fingerprint(&child, 0, &[0; 44]);
     // Hyper-V does not record the parent's time.
     patch(&child, HEADER, 56, &[0; 4]);
     // Milliseconds: the parent was opened and last written, the child was created and last written.
@@ -223,7 +233,8 @@ fn child_without_fingerprint_is_checked_by_times() {
         (0, 500, None, 9000, false),
     ] {
         let millis = |after: u64| START * 1000 + after;
-        patch_footers(&parent, 456, &millis(opened).to_be_bytes()[2..]);
+        let id = uuid::Builder::from_unix_timestamp_millis(millis(opened), &[0; 10]).into_uuid();
+        fsetxattr(&parent, WRITE_ID, id.as_bytes(), XattrFlags::REPLACE).unwrap();
         let stored = created.map_or(0, |created| millis(created) / 1000 - EPOCH);
         patch_footers(&child, 24, &stored.to_be_bytes()[4..]);
         for (file, time) in [(&parent, written), (&child, child_written)] {
@@ -401,20 +412,58 @@ fn lun_commands_refuse_a_replaced_parent() {
 fn parent_with_same_checksum_and_other_write_id_is_accepted() {
     let folder = pair();
     // A merge by release 0.1.1 keeps the content, but not the write ID.
-    patch_footers(&open(&folder, "p.vhd"), 456, &[0; 16]);
+    fremovexattr(open(&folder, "p.vhd"), WRITE_ID).unwrap();
     image(&folder, "digest c.vhd");
+}
+
+#[test]
+fn child_without_fingerprint_refuses_a_parent_that_lunkeep_has_written() {
+    for options in ["", " --fixed"] {
+        let folder = Folder::new();
+        image(&folder, &format!("create --size 8M p.vhd{options}"));
+        image(&folder, "create --parent p.vhd c.vhd");
+        as_from_earlier_release(&folder, &["c.vhd"]);
+        // Make the link older than the write.
+        patch(&open(&folder, "c.vhd"), HEADER, 56, &[0; 4]);
+        patch_footers(&open(&folder, "c.vhd"), 24, &[0x20, 0, 0, 0]);
+        folder.shell(
+            "mkdir far; mv c.vhd far; rm -r lunkeep-children; touch -d 2010-01-01 p.vhd; cp -a p.vhd saved",
+        );
+        image(&folder, "forget p.vhd");
+        write(&folder, "p.vhd", 1);
+        assert_refused(&folder, "image digest --parent-dir . far/c.vhd");
+        // This leaves the attribute in place.
+        folder.shell("cp -a saved p.vhd");
+        image(&folder, "digest --parent-dir . far/c.vhd");
+    }
 }
 
 #[test]
 fn compact_is_refused_until_the_child_has_a_checksum() {
     let folder = pair();
-    patch(&open(&folder, "c.vhd"), HEADER, 448, &[0; 44]);
+    patch_fingerprint(&open(&folder, "c.vhd"), 0, &[0; 44]);
     assert!(
         PROGRAMS.target_in(&folder, "image compact p.vhd").stderr.contains("image rebase --parent p.vhd")
     );
     for line in ["rebase --parent p.vhd c.vhd", "compact p.vhd", "digest c.vhd"] {
         image(&folder, line);
     }
+}
+
+#[test]
+fn repair_keeps_an_earlier_releases_write_id_until_the_child_has_a_checksum() {
+    let folder = pair();
+    let parent = open(&folder, "p.vhd");
+    let mut id = [0; 16];
+    rustix::fs::fgetxattr(&parent, WRITE_ID, &mut id[..]).unwrap();
+    let modified = parent.metadata().unwrap().modified().unwrap();
+    as_from_earlier_release(&folder, &["p.vhd", "c.vhd"]);
+    patch_footers(&parent, 456, &id);
+    parent.set_modified(modified - Duration::from_secs(1)).unwrap();
+    assert!(image(&folder, "check --repair p.vhd").contains("image rebase --parent p.vhd"));
+    image(&folder, "rebase --parent p.vhd c.vhd");
+    assert!(image(&folder, "check --repair p.vhd").contains("(repaired)"));
+    image(&folder, "digest c.vhd");
 }
 
 #[test]
@@ -448,8 +497,8 @@ fn overwrite_sector(folder: &Folder, name: &str, old: u8, new: u8) {
 /// Removes the write IDs and fingerprints, which release 0.1.1 does not store.
 fn as_from_earlier_release(folder: &Folder, images: &[&str]) {
     for file in images.iter().map(|name| open(folder, name)) {
-        patch_footers(&file, 456, &[0; 16]);
-        patch(&file, HEADER, 448, &[0; 44]);
+        assert!(matches!(fremovexattr(&file, WRITE_ID), Ok(()) | Err(rustix::io::Errno::NODATA)));
+        patch_fingerprint(&file, 0, &[0; 44]);
     }
 }
 

@@ -3,19 +3,23 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+use uuid::Uuid;
+
 use super::{BlockFile, DiskError};
 
-/// Sectors that must be durable before the disk's content changes. A disk that is only read stays unchanged.
+/// A write ID and sectors that must be durable before the disk's content changes. A disk that is only read
+/// stays unchanged.
 #[derive(Debug, Default)]
 pub(super) struct FirstWrite {
     pending: AtomicBool,
+    write_id: Uuid,
     /// File offset and content of each sector.
     sectors: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 
 impl FirstWrite {
-    pub(super) fn new(sectors: Vec<(u64, Vec<u8>)>) -> Self {
-        Self { pending: AtomicBool::new(!sectors.is_empty()), sectors: Mutex::new(sectors) }
+    pub(super) fn new(write_id: Uuid, sectors: Vec<(u64, Vec<u8>)>) -> Self {
+        Self { pending: AtomicBool::new(true), write_id, sectors: Mutex::new(sectors) }
     }
 
     pub(super) fn is_pending(&self) -> bool {
@@ -29,9 +33,13 @@ impl FirstWrite {
             return Ok(());
         }
         let mut sectors = self.sectors.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.is_pending() {
+            return Ok(());
+        }
         for (at, bytes) in sectors.iter() {
             file.write_all_at(bytes, *at).and_then(|()| file.sync_data()).map_err(DiskError::of_write)?;
         }
+        file.set_write_id(self.write_id).map_err(DiskError::of_write)?;
         *sectors = Vec::new();
         self.pending.store(false, Ordering::Release);
         Ok(())

@@ -6,7 +6,7 @@
 //! stays linked throughout.
 
 use std::fmt;
-use std::io::{self, IoSlice};
+use std::io;
 use std::sync::Arc;
 
 use uuid::Uuid;
@@ -18,7 +18,7 @@ use super::provisional::{MERGING, is_merging, provisional};
 use super::tools::{self, Progress};
 use super::{
     Access, BlockFile, Disk, DiskError, Environment, FileKey, Format, Lineage, OpenError, ParentFile,
-    ParentFiles, ParentSource, vhd,
+    ParentFiles, ParentSource, vhd, vhdx,
 };
 
 /// Why a merge did not complete. It can be retried.
@@ -94,7 +94,12 @@ pub fn merge(
     let disk = prepare(format, file, &parent, heir, env)?;
     tools::merge(&*read_child(Arc::clone(&disk))?, &*disk, progress)?;
     disk.close().map_err(MergeError::Close)?;
-    let Some(checksum) = checksum else { return finish(format, file, &parent.file, heir, env) };
+    let Some(checksum) = checksum else {
+        finish(format, file, &parent.file, heir, env)?;
+        // DiscUtils reads only the first parent linkage.
+        let id = format.identity(&parent.file)?;
+        return Ok(format.expect_parent(file, id, id, env)?);
+    };
     // The child gets the checksum before other programs can open the parent again.
     let merged = Backing::new(format, &*parent.file, &parent.label, read_parent()?)?;
     vhd::keep_checksum(&**merged.disk(), checksum);
@@ -133,9 +138,6 @@ pub fn prepare(
     let size = format.open_in(Arc::clone(file), Access::ReadOnly, env, &through(&disk))?.geometry().size;
     let old_size = disk.geometry().size;
     let grows = old_size < size;
-    if grows {
-        store_boundary_sector(&*format.open_for_upkeep(Arc::clone(file), env, &through(&disk))?, &*disk)?;
-    }
     disk.close().map_err(MergeError::Close)?;
     format.expect_parent(file, now, next, env)?;
     let grow = || {
@@ -150,12 +152,16 @@ pub fn prepare(
     set_ids(next, vhd::MERGING)?;
     grow().inspect_err(|_| {
         if format.inspect(&parent.file).is_ok_and(|info| info.virtual_size == old_size) {
-            drop(set_ids(now, write_id));
+            let is_restored = set_ids(now, write_id).is_ok();
+            if is_restored && is_vhd {
+                drop(format.expect_parent(file, now, now, env));
+            }
         }
     })?;
     if is_vhd {
         // Copies from before earlier writes have the old ID too.
         format.expect_parent(file, next, next, env)?;
+        vhd::set_fingerprint(&**file, None)?;
     }
     Ok(open_parent()?)
 }
@@ -170,9 +176,11 @@ pub fn finish(
 ) -> Result<(), MergeError> {
     let now = format.identity(parent)?;
     if format == Format::Vhd {
+        vhd::conform(&**parent)?;
         // An heir must match the fingerprints in the children of `file`.
         vhd::set_ids(&**parent, if heir { vhd::ids(&**file)? } else { (now, Uuid::nil()) })?;
     } else {
+        vhdx::take_disk_metadata(parent, file, &with_content_guid(env, now))?;
         let next = final_identity(format, file, heir, &**env)?;
         format.expect_parent(file, now, next, env)?;
         format.set_identity(parent, next, env)?;
@@ -195,14 +203,4 @@ fn final_identity(
     env: &dyn Environment,
 ) -> Result<Uuid, MergeError> {
     if heir { Ok(format.identity(file)?) } else { env.random_guid().map_err(MergeError::Random) }
-}
-
-/// Reads and rewrites the sector of `child` at the offset where `parent` ends, to allocate that sector in the
-/// child. Otherwise, growing a fixed VHD parent could expose the parent's old footer there.
-fn store_boundary_sector(child: &dyn Disk, parent: &dyn Disk) -> Result<(), CopyError> {
-    let (end, sector) = (parent.geometry().size, child.geometry().logical_block);
-    let mut bytes = vec![0; usize::try_from(sector).unwrap_or(0)];
-    child.read_at(&mut bytes, end).map_err(CopyError::Read)?;
-    child.write_at(&[IoSlice::new(&bytes)], end).map_err(CopyError::Write)?;
-    child.close().map_err(CopyError::Write)
 }

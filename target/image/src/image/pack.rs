@@ -128,7 +128,7 @@ pub(super) fn pack(
 }
 
 /// Copies the data in `range` to `to`. Holes, and any part past the end of the file, become zeros.
-fn copy(file: &dyn BlockFile, range: Range<u64>, to: u64, buffer: &mut [u8]) -> io::Result<()> {
+pub(super) fn copy(file: &dyn BlockFile, range: Range<u64>, to: u64, buffer: &mut [u8]) -> io::Result<()> {
     file.punch_hole(to..to + (range.end - range.start))?;
     let mut at = range.start;
     while at < range.end {

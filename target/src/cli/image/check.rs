@@ -6,10 +6,11 @@ use std::process::ExitCode;
 use clap::Args;
 use serde::Serialize;
 
-use super::open::{ParentArgs, open};
+use super::open::{Opened, ParentArgs, open};
 use crate::cli::output;
-use crate::image::{Access, CheckReport, Format, OpenErrorKind, Severity};
+use crate::image::{Access, CheckReport, Format, OpenError, OpenErrorKind, Severity, vhd};
 use crate::volume::rules::altered;
+use crate::volume::rules::dependents::Dependents;
 
 /// Check an image for damage
 #[derive(Debug, Args)]
@@ -70,17 +71,17 @@ pub(super) fn check(args: &CheckArgs) -> CheckExit {
             return if refused.unsupported { CheckExit::Unsupported } else { CheckExit::Failed };
         }
     };
-    let mut report =
-        match opened.format.check_in(&opened.file, args.repair, &opened.environment, &opened.lineage) {
-            Ok(report) => report,
-            Err(e) => {
-                output::error(format_args!("{}: {e}", path.display()));
-                return match e.kind() {
-                    OpenErrorKind::Unsupported | OpenErrorKind::ParentNeeded => CheckExit::Unsupported,
-                    _ => CheckExit::Failed,
-                };
-            }
-        };
+    let checked = opened.format.check_in(&opened.file, args.repair, &opened.environment, &opened.lineage);
+    let mut report = match checked.and_then(|report| check_conformance(args, &opened, report)) {
+        Ok(report) => report,
+        Err(e) => {
+            output::error(format_args!("{}: {e}", path.display()));
+            return match e.kind() {
+                OpenErrorKind::Unsupported | OpenErrorKind::ParentNeeded => CheckExit::Unsupported,
+                _ => CheckExit::Failed,
+            };
+        }
+    };
     if let Err(error) = altered::refuse(&opened.host, opened.format.into()) {
         report.found(Severity::Error, error.to_string());
     }
@@ -100,6 +101,32 @@ pub(super) fn check(args: &CheckArgs) -> CheckExit {
         (0, _) => CheckExit::Leaks,
         _ => CheckExit::Damaged,
     }
+}
+
+/// Reports what other programs reject in a VHD of an earlier release, and repairs it unless a child would break.
+fn check_conformance(
+    args: &CheckArgs,
+    opened: &Opened,
+    mut report: CheckReport,
+) -> Result<CheckReport, OpenError> {
+    const FAULT: &str = "DiscUtils or vhd-util would reject what an earlier release has written";
+    if opened.format != Format::Vhd || report.errors > 0 || vhd::is_conforming(&*opened.file)? {
+        return Ok(report);
+    }
+    if !args.repair {
+        report.found(Severity::Note, format!("{FAULT}; --repair corrects that"));
+    } else if let Err(error) = Dependents::default().protect_rewrite(&args.path, opened.format, &opened.file)
+    {
+        report.found(Severity::Note, format!("{FAULT}, but {error}"));
+    } else {
+        vhd::conform(&*opened.file)?;
+        if vhd::is_conforming(&*opened.file)? {
+            report.repaired(Severity::Note, FAULT.to_owned());
+        } else {
+            report.found(Severity::Note, format!("{FAULT}; `image convert` makes a copy that they accept"));
+        }
+    }
+    Ok(report)
 }
 
 fn print(path: &Path, format: Format, report: &CheckReport) {

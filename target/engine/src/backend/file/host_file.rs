@@ -43,6 +43,7 @@ pub mod mark;
 mod mount;
 mod sidecar;
 mod sys;
+mod write_id;
 mod zeroing;
 
 /// Maximum number of buffers per system call (`UIO_MAXIOV`).
@@ -544,6 +545,17 @@ impl BlockFile for HostFile {
             drop(self.stamp.set(Stamp::of(&self.file)?));
         }
         Ok(())
+    }
+
+    fn write_id(&self) -> Option<uuid::Uuid> {
+        write_id::get(&self.file)
+    }
+
+    fn set_write_id(&self, id: uuid::Uuid) -> io::Result<bool> {
+        self.prepare_change()?;
+        let is_stored = write_id::set(&self.file, id);
+        self.file.sync_all().inspect_err(|_| self.note_failed_sync())?;
+        Ok(is_stored)
     }
 
     fn cached_checksum(&self, key: u64) -> Option<u64> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::footer::Kind;
 use super::layout::{FooterLocation, FoundFooter, Layout, UNALLOCATED, find_footer};
-use super::{bitmap, fixed, repair_tail};
+use super::{bitmap, block_map, fixed, metadata, repair_tail};
 use crate::image::{BlockFile, CheckReport, Format, ImageInfo, OpenError, Severity};
 
 /// Describes the file.
@@ -80,6 +80,7 @@ pub(super) fn check(file: &Arc<dyn BlockFile>, repair: bool) -> Result<CheckRepo
                 if unused > 0 {
                     report.found(Severity::Leak, format!("{unused} bytes that no block uses"));
                 }
+                check_block_map(&**file, repairable, &mut report)?;
             }
         }
     }
@@ -104,6 +105,32 @@ fn repair_leaks(
             .repaired(Severity::Leak, format!("{} bytes after the last block were truncated", unused - left));
     }
     Ok(left)
+}
+
+/// Checks the block map of a blktap image. Its faults are notes, because they affect only blktap.
+fn check_block_map(file: &dyn BlockFile, repair: bool, report: &mut CheckReport) -> Result<(), OpenError> {
+    let failed = |e| OpenError::io(Format::Vhd, "block map", e);
+    let found = find_footer(file)?;
+    let layout = Layout::load(file, &found)?;
+    let mut bits = vec![0; usize::try_from(layout.shape.bitmap_len).unwrap_or(0)];
+    let is_full = |block: usize| {
+        let is_read = layout.block_at(block).is_some_and(|at| file.read_exact_at(&mut bits, at).is_ok());
+        is_read && bitmap::is_full(&bits, layout.shape.sectors_in(u32::try_from(block).unwrap_or(u32::MAX)))
+    };
+    let is_wrong = match &layout.block_map {
+        Some(map) if repair => map.retain(file, is_full).map_err(failed)?,
+        Some(map) => map.read(file, is_full).map_err(failed)?.1,
+        None => block_map::is_required(&found.footer, &layout.header),
+    };
+    let fault = "Xen's block map is missing or wrong";
+    if is_wrong && repair {
+        file.sync_data().map_err(failed)?;
+        metadata::repair(file, &found, &layout)?;
+        report.repaired(Severity::Note, fault.to_owned());
+    } else if is_wrong {
+        report.found(Severity::Note, format!("{fault}; --repair restores it"));
+    }
+    Ok(())
 }
 
 fn footer_warnings(found: &FoundFooter, kind: Kind) -> Vec<String> {

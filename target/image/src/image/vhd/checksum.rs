@@ -6,6 +6,7 @@ use std::hash::Hasher as _;
 use std::io;
 
 use twox_hash::XxHash64;
+use uuid::Uuid;
 
 use super::fingerprint::Stamp;
 use super::layer::Layer;
@@ -37,8 +38,10 @@ pub(super) fn stamp(disk: &dyn Disk) -> Result<Option<Stamp>, OpenError> {
     let values = [found.len, time.as_secs(), time.subsec_nanos().into(), parent.portable];
     let portable = hash(found.footer.bytes(), &values);
     // Include the creation time, because the file system reuses inode numbers.
-    let created = version.created.unwrap_or_default().as_nanos().to_be_bytes();
-    Ok(Some(Stamp { portable, local: hash(&created, &[portable, version.inode, parent.local]) }))
+    let mut local = version.created.unwrap_or_default().as_nanos().to_be_bytes().to_vec();
+    // The write ID changes even if two writers leave the same modification time.
+    local.extend(layer.file.write_id().into_iter().flat_map(Uuid::into_bytes));
+    Ok(Some(Stamp { portable, local: hash(&local, &[portable, version.inode, parent.local]) }))
 }
 
 /// The checksum of the layer's parent, as verified when the layer was opened.

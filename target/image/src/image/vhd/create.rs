@@ -5,7 +5,7 @@
 //! * Differencing: like dynamic, with the parent's names between the table and the blocks.
 
 use super::footer::{FOOTER_LEN, Footer, Kind};
-use super::header::{Header, Locator, MAX_LOCATOR_TEXT, locator_texts};
+use super::header::{Header, encode_locators, locator_texts};
 use super::layout::Shape;
 use crate::image::{
     Allocation, BlockFile, ChildOptions, CreateError, CreateOptions, Environment, FileSize, Format,
@@ -157,24 +157,19 @@ pub(super) fn create_child(
     let Some(shape) = shape.filter(is_addressable) else {
         return refuse("block size", block_size, "a disk of this size needs larger blocks");
     };
-    let mut locators = Vec::new();
-    let mut at = TABLE_AT + table_len(&shape);
-    for (platform, text) in locator_texts(&options.parent) {
-        let Some(len) = u32::try_from(text.len()).ok().filter(|len| *len <= MAX_LOCATOR_TEXT) else {
-            return Err(CreateError::option(
-                Format::Vhd,
-                "parent",
-                &options.parent.absolute,
-                "the path is too long",
-            ));
-        };
-        locators.push((Locator::new(platform, len, at), text));
-        at += u64::from(len).next_multiple_of(512);
-    }
+    let Some(texts) = locator_texts(&options.parent, false) else {
+        return Err(CreateError::option(
+            Format::Vhd,
+            "parent",
+            &options.parent.absolute,
+            "the path is too long",
+        ));
+    };
+    let (locators, names) = encode_locators(&texts, TABLE_AT + table_len(&shape));
     let footer = Footer::new(Kind::Differencing, options.size, env.random_guid()?, env.unix_time());
-    let table: Vec<Locator> = locators.iter().map(|(locator, _)| *locator).collect();
-    let header = Header::new_child((TABLE_AT, shape.blocks, block), &options.parent, &table);
-    write_layout(file, &shape, (&footer, &header), &locators)?;
+    let header =
+        Header::new(TABLE_AT, shape.blocks, block).with_parent(&options.parent).with_locators(&locators);
+    write_layout(file, &shape, (&footer, &header), &names)?;
     Ok(())
 }
 
@@ -183,14 +178,13 @@ fn write_layout(
     file: &dyn BlockFile,
     shape: &Shape,
     (footer, header): (&Footer, &Header),
-    locators: &[(Locator, Vec<u8>)],
+    names: &[u8],
 ) -> std::io::Result<()> {
     let table_end = TABLE_AT + table_len(shape);
-    let end = locators.last().map_or(table_end, |(l, _)| l.offset + u64::from(l.len));
-    let len = Shape::file_len(end);
+    let len = Shape::file_len(table_end + names.len() as u64);
     file.set_len(len)?;
-    for (locator, text) in locators {
-        file.write_all_at(text, locator.offset)?;
+    if !names.is_empty() {
+        file.write_all_at(names, table_end)?;
     }
     let ones = [0xff; 64 * 1024];
     let mut at = TABLE_AT;

@@ -22,14 +22,14 @@
 
 use std::io::IoSlice;
 use std::ops::Range;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::bitmap;
 use super::bits::Bitmaps;
+use super::block_map::BlockMap;
 use super::layer::{Layer, ParentLink};
 use super::layout::{Layout, Shape};
-use super::parent_check::add_samples;
 use super::space::Space;
 use super::table::{Fullness, Table};
 use crate::image::chain::Backing;
@@ -65,8 +65,9 @@ pub(super) struct DynamicDisk {
     pub(super) bits: Bitmaps,
     /// The parent of a differencing disk.
     pub(super) backing: Option<Backing>,
-    /// End offset of the header, table and locators.
+    /// End offset of all metadata but the footer.
     metadata_end: u64,
+    block_map: Option<Mutex<BlockMap>>,
     first_write: FirstWrite,
     layer: Arc<Layer>,
 }
@@ -91,6 +92,7 @@ impl DynamicDisk {
         first_write: FirstWrite,
     ) -> Self {
         let shape = layout.shape;
+        let metadata_end = layout.metadata_end();
         let geometry = Geometry {
             size: shape.size,
             logical_block: 512,
@@ -113,7 +115,8 @@ impl DynamicDisk {
             unsynced: Arc::default(),
             pins: PinCounts::new(PIN_COUNTERS),
             bits: Bitmaps::new(shape.bitmap_len),
-            metadata_end: layout.metadata_end,
+            metadata_end,
+            block_map: layout.block_map.map(Mutex::new),
             first_write,
         }
     }
@@ -308,12 +311,24 @@ impl DynamicDisk {
         // Holding a block lock makes `close` wait for the footers.
         let _shared = self.first_write.is_pending().then(|| self.lock_shared(0));
         self.health.writable()?;
-        if self.first_write.is_pending()
-            && let Err(error) = add_samples(&self.layer)
-        {
-            tracing::warn!(%error, "cannot record the fingerprint of a parent VHD");
-        }
         self.first_write.apply(&*self.file)
+    }
+
+    /// Durably removes the blocks that the range covers from the block map, so that they may be freed.
+    fn remove_from_block_map(&self, offset: u64, len: u64) -> Result<(), DiskError> {
+        let Some(map) = &self.block_map else { return Ok(()) };
+        let mut covered = self.pieces(offset, len).filter(|piece| self.covers_block(piece));
+        let Some(first) = covered.next() else { return Ok(()) };
+        let blocks = first.block as usize..=covered.last().unwrap_or(first).block as usize;
+        // Holding a block lock makes `close` wait.
+        let _shared = self.lock_shared(0);
+        let map = map.lock().unwrap_or_else(PoisonError::into_inner);
+        self.health.writable()?;
+        if map.retain(&*self.file, |block| !blocks.contains(&block)).map_err(DiskError::of_write)? {
+            self.unsynced.store(true, Ordering::Release);
+            self.flush()?;
+        }
+        Ok(())
     }
 
     pub(super) fn metadata_end(&self) -> u64 {
@@ -412,6 +427,9 @@ impl Disk for DynamicDisk {
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
         self.begin_write()?;
+        if may_deallocate {
+            self.remove_from_block_map(offset, len)?;
+        }
         for piece in self.pieces(offset, len) {
             self.zero_piece(&piece, may_deallocate)?;
         }
@@ -484,7 +502,11 @@ impl Disk for DynamicDisk {
             if space.journal.close() {
                 self.file.sync_data().map_err(DiskError::Write)?;
             }
-            space.trim(&*self.file, self.end())
+            match space.trim(&*self.file, self.end()) {
+                // An unused tail is harmless.
+                Err(DiskError::NoSpace) => Ok(()),
+                trimmed => trimmed,
+            }
         })
     }
 }

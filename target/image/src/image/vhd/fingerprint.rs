@@ -1,10 +1,14 @@
 //! The stored form of the fingerprint by which a child recognises its parent's content.
 //!
+//! It lies in the padding after the text of a parent locator, which no program reads or reuses. Releases up to
+//! 0.1.3 put it after the parent's name in the header, where `vhd-util` and DiscUtils reject it.
+//!
 //! ```text
 //! big-endian:  0 u64 portable stamp   8 u64 local stamp   16 u64 checksum
 //!             24 "lks1", or "lks0" while the checksum is pending; otherwise bytes 0 to 23 are unused
 //!             28 u32 CRC-32C of the parent's unique ID
-//!             32 u32 CRC-32C of its write ID (unless nil) and the samples   36 u64 file length
+//!             32 u32 CRC-32C of the samples, which releases up to 0.1.3 precede with its write ID
+//!             36 u64 file length
 //! ```
 
 use uuid::Uuid;

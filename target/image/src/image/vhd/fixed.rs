@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::footer::Footer;
+use uuid::Uuid;
+
 use super::layer::Layer;
 use super::layout::FoundFooter;
 use crate::image::first_write::FirstWrite;
@@ -23,12 +24,12 @@ pub(super) fn size(found: &FoundFooter) -> Result<u64, OpenError> {
     Ok(size)
 }
 
-/// Opens a fixed disk. Its first write replaces the footer with `renewed`.
+/// Opens a fixed disk. Its first write gives it the write ID `renewed`.
 pub(super) fn open(
     file: Arc<dyn BlockFile>,
     found: &FoundFooter,
     access: Access,
-    renewed: Option<Footer>,
+    renewed: Option<Uuid>,
 ) -> Result<Arc<dyn Disk>, OpenError> {
     let geometry = Geometry {
         size: size(found)?,
@@ -42,9 +43,11 @@ pub(super) fn open(
     disk.layer = Some(Layer::new(file, None));
     // There is no copy of the footer, so it is replaced only if that takes a single sector.
     let at = found.body_end();
-    if let Some(footer) = renewed.filter(|_| at.is_multiple_of(512)) {
+    if let Some(id) = renewed {
+        let footer = found.footer.without_marks();
         let bytes = footer.bytes().iter().zip(at..found.len).map(|(byte, _)| *byte);
-        disk.first_write = FirstWrite::new(vec![(at, bytes.collect())]);
+        disk.first_write =
+            FirstWrite::new(id, Vec::from_iter(at.is_multiple_of(512).then(|| (at, bytes.collect()))));
     }
     Ok(Arc::new(disk))
 }

@@ -9,7 +9,7 @@
 //! ```
 //! The raw bytes are kept, so that rewriting a footer preserves whatever another program stored in it.
 
-use uuid::{Builder, Uuid};
+use uuid::{Uuid, Variant};
 
 use super::bytes::{be16, be32, be64, checksum, field, put};
 use super::geometry::Chs;
@@ -18,11 +18,13 @@ use crate::image::{Format, OpenError};
 /// Length of a footer in bytes.
 pub(super) const FOOTER_LEN: usize = 512;
 /// The signature at the start of a footer.
-pub(super) const COOKIE: &[u8; 8] = b"conectix";
+const COOKIE: &[u8; 8] = b"conectix";
 /// The creator application, version and host OS that we write. They are Hyper-V's, which makes every reader
 /// use the current size field. For unknown creators, QEMU before version 10 (Debian 12 has 7.2) uses the CHS
 /// geometry, which is up to a cylinder smaller, and would cut off the end of the disk.
 const CREATOR: [u8; 12] = *b"win \0\x01\0\0Wi2k";
+/// The creator applications for which every reader uses the current size field.
+const EXACT_SIZE_CREATORS: [&[u8; 4]; 5] = [b"win ", b"qem2", b"d2v ", b"CTXS", b"tap\0"];
 
 /// Offset of the journal tag in the last reserved bytes: a magic and a UUID. See [`Footer::tag`].
 const TAG_AT: usize = 488;
@@ -160,18 +162,26 @@ impl Footer {
         Self { bytes }.with_tag(Some(tag))
     }
 
-    /// A Lunkeep extension that changes with the first write after each open, like the data write GUID of a
-    /// VHDX. The unique ID must stay, because hypervisors identify the disk by it.
+    /// The bytes in which a footer may hold a [write ID](super::write_id).
     pub(super) fn write_id(&self) -> Uuid {
         Uuid::from_bytes(field(&self.bytes, WRITE_ID_AT))
     }
 
-    /// Returns a copy with a new write ID, which includes the time (RFC 9562 section 5.7).
-    pub(super) fn with_new_write_id(&self, random: Uuid, unix_time: u64) -> Self {
-        let millis = unix_time.saturating_mul(1000);
-        self.with_write_id(
-            Builder::from_unix_timestamp_millis(millis, &field(random.as_bytes(), 6)).into_uuid(),
-        )
+    /// Whether those bytes are Lunkeep's, rather than zeros or what Windows 10 leaves there.
+    pub(super) fn has_write_id(&self) -> bool {
+        let id = self.write_id();
+        id == MERGING || id.get_variant() == Variant::RFC4122 && matches!(id.get_version_num(), 4 | 7)
+    }
+
+    /// Whether the reserved bytes hold anything of Lunkeep's that no merge needs.
+    pub(super) fn has_obsolete_marks(&self) -> bool {
+        self.write_id() != MERGING && *self != self.without_marks()
+    }
+
+    /// Returns a copy without anything that Lunkeep has stored in the reserved bytes.
+    pub(super) fn without_marks(&self) -> Self {
+        let footer = self.with_tag(None);
+        if self.has_write_id() { footer.with_write_id(Uuid::nil()) } else { footer }
     }
 
     pub(super) fn with_write_id(&self, id: Uuid) -> Self {
@@ -194,9 +204,10 @@ impl Footer {
         let mut bytes = self.bytes;
         put(&mut bytes, 48, &size.to_be_bytes());
         put(&mut bytes, 56, &Chs::for_size(size).to_bytes());
-        // Replace the creator too. If it is Virtual PC or QEMU, readers take the size from the CHS geometry,
-        // which cannot express every size.
-        put(&mut bytes, 28, &CREATOR);
+        // For other creators, some readers take the size from the CHS geometry, which cannot express every size.
+        if !EXACT_SIZE_CREATORS.contains(&&self.creator_id()) {
+            put(&mut bytes, 28, &CREATOR);
+        }
         Self::sealed(bytes)
     }
 
@@ -236,6 +247,16 @@ impl Footer {
             .map(|b| if b.is_ascii_graphic() || *b == b' ' { char::from(*b) } else { '?' })
             .collect();
         format!("{} {}.{}", name.trim_end(), be16(&self.bytes, 32), be16(&self.bytes, 34))
+    }
+
+    /// Whether Lunkeep has created or resized the disk.
+    pub(super) fn is_ours(&self) -> bool {
+        field(&self.bytes, 28) == CREATOR
+    }
+
+    /// The creator version, if Xen's blktap has created the disk.
+    pub(super) fn blktap_version(&self) -> Option<u32> {
+        self.creator_id().starts_with(b"tap").then(|| be32(&self.bytes, 32))
     }
 
     fn creator_id(&self) -> [u8; 4] {

@@ -20,19 +20,17 @@ pub(super) const HEADER_LEN: usize = 1024;
 
 const COOKIE: &[u8; 8] = b"cxsparse";
 const CHECKSUM_AT: usize = 36;
-/// Offset of a second accepted parent ID, a Lunkeep extension. It follows the parent name's terminator, where
-/// other programs ignore it, and shares the first sector with the primary ID, so that both change in one
-/// write.
+/// Offset of the second parent ID that a child accepts as a merge begins. It follows the parent name's
+/// terminator, and shares the first sector with the primary ID, so that both change in one write.
 const SECOND_ID_AT: usize = 496;
-/// Location of the parent's [fingerprint](super::fingerprint). Like `SECOND_ID_AT`, it follows the parent
-/// name's terminator.
+/// Where releases up to 0.1.3 put the parent's [fingerprint](super::fingerprint).
 const FINGERPRINT_AT: usize = 448;
 const LOCATORS: std::ops::Range<usize> = 576..768;
 const LOCATOR_LEN: usize = 24;
 /// The supported locator platforms, most preferred first. `Mac `, a binary alias record, is not supported.
 const PLATFORMS: [&[u8; 4]; 5] = [b"W2ru", b"Wi2r", b"W2ku", b"Wi2k", b"MacX"];
 /// Longest locator text that is read: Windows' longest path is 32767 characters.
-pub(super) const MAX_LOCATOR_TEXT: u32 = 65_536;
+const MAX_LOCATOR_TEXT: u32 = 65_536;
 /// Largest block size: four times what any program is known to write.
 const MAX_BLOCK_SIZE: u32 = 1 << 28;
 
@@ -41,6 +39,9 @@ const MAX_BLOCK_SIZE: u32 = 1 << 28;
 pub(super) struct Header {
     bytes: [u8; HEADER_LEN],
 }
+
+/// The platform of a parent locator, and its text.
+pub(super) type Text = ([u8; 4], Vec<u8>);
 
 /// A parent locator entry: where one of the parent's names is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,17 +92,8 @@ impl Header {
         header
     }
 
-    /// A header for a new differencing disk. The caller writes the names that `locators` point to.
-    pub(super) fn new_child(
-        (table_offset, entries, block_size): (u64, u32, u32),
-        parent: &ParentRecord,
-        locators: &[Locator],
-    ) -> Self {
-        Self::new(table_offset, entries, block_size).with_parent(parent, locators)
-    }
-
-    /// Returns a copy with another parent. The caller writes the names that `locators` point to.
-    pub(super) fn with_parent(&self, parent: &ParentRecord, locators: &[Locator]) -> Self {
+    /// Returns a copy with another parent, whose locators are still to be set.
+    pub(super) fn with_parent(&self, parent: &ParentRecord) -> Self {
         let mut header = self.clone();
         let bytes = &mut header.bytes;
         put(bytes, 40, parent.id.as_bytes());
@@ -110,6 +102,14 @@ impl Header {
         let name: Vec<u8> = name.encode_utf16().take(255).flat_map(u16::to_be_bytes).collect();
         put(bytes, 64, &[0; 512]);
         put(bytes, 64, &name);
+        header.seal();
+        header
+    }
+
+    /// Returns a copy with other locators. The caller writes the names that they point to.
+    pub(super) fn with_locators(&self, locators: &[Locator]) -> Self {
+        let mut header = self.clone();
+        let bytes = &mut header.bytes;
         put(bytes, LOCATORS.start, &[0; LOCATORS.end - LOCATORS.start]);
         for (locator, at) in locators.iter().zip(LOCATORS.step_by(LOCATOR_LEN)) {
             put(bytes, at, &locator.platform);
@@ -123,32 +123,39 @@ impl Header {
 
     /// Returns a copy that accepts both parent IDs, `now` and `next`. Only the first sector differs.
     pub(super) fn with_parent_ids(&self, now: Uuid, next: Uuid) -> Self {
-        // A single ID means that the parent has taken it, and that its content is about to change.
-        let mut header = self.with_fingerprint(self.fingerprint().filter(|_| now != next));
+        let is_obsolete = now == next && self.fingerprint().is_some_and(|old| old.parent != next);
+        let mut header = if is_obsolete { self.without_fingerprint() } else { self.clone() };
         put(&mut header.bytes, 40, next.as_bytes());
-        // Terminate the parent name before the second ID. This truncates a long name, but the locators still
-        // hold the full path.
-        put(&mut header.bytes, SECOND_ID_AT - 2, &[0, 0]);
-        put(&mut header.bytes, SECOND_ID_AT, now.as_bytes());
+        if now != next {
+            // This truncates a long name, but the locators still hold the full path.
+            put(&mut header.bytes, SECOND_ID_AT - 2, &[0, 0]);
+            put(&mut header.bytes, SECOND_ID_AT, now.as_bytes());
+        } else if self.parent_ids().len() > 1 {
+            put(&mut header.bytes, SECOND_ID_AT, &[0; 16]);
+        }
         header.seal();
         header
     }
 
-    pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
-        self.parent_ids()
-            .into_iter()
-            .find_map(|id| Fingerprint::decode(&field(&self.bytes, FINGERPRINT_AT), id))
+    /// Decodes `bytes` as the fingerprint of a parent that this header accepts.
+    pub(super) fn decode_fingerprint(&self, bytes: &[u8; FINGERPRINT_LEN]) -> Option<Fingerprint> {
+        self.parent_ids().into_iter().find_map(|id| Fingerprint::decode(bytes, id))
     }
 
-    /// Returns a copy with the parent's fingerprint replaced or removed. Like the second parent ID, a
-    /// fingerprint truncates a long name.
-    pub(super) fn with_fingerprint(&self, fingerprint: Option<Fingerprint>) -> Self {
+    /// The fingerprint that a release up to 0.1.3 has stored in the header itself.
+    pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
+        self.decode_fingerprint(&field(&self.bytes, FINGERPRINT_AT))
+    }
+
+    /// Whether anything that no merge needs follows the parent's name.
+    pub(super) fn has_obsolete_marks(&self) -> bool {
+        self.fingerprint().is_some() || self.parent_ids() == [self.parent_id(); 2]
+    }
+
+    pub(super) fn without_fingerprint(&self) -> Self {
         let mut header = self.clone();
-        let needs_name = self.locators().next().is_none() && be16(&self.bytes, FINGERPRINT_AT - 2) != 0;
-        if !needs_name && fingerprint != self.fingerprint() {
-            let bytes = fingerprint.map_or([0; FINGERPRINT_LEN], |new| new.encode());
-            put(&mut header.bytes, FINGERPRINT_AT - 2, &[0, 0]);
-            put(&mut header.bytes, FINGERPRINT_AT, &bytes);
+        if self.fingerprint().is_some() {
+            put(&mut header.bytes, FINGERPRINT_AT, &[0; FINGERPRINT_LEN]);
             header.seal();
         }
         header
@@ -157,11 +164,6 @@ impl Header {
     /// Atomically replaces the on-disk header at offset `at` by writing only its first sector. The rest of
     /// that header must already equal `self`.
     pub(super) fn replace(&self, file: &dyn BlockFile, at: u64) -> Result<(), OpenError> {
-        self.write_first_sector(file, at)?;
-        file.sync_data().map_err(|e| OpenError::io(Format::Vhd, "dynamic header", e))
-    }
-
-    pub(super) fn write_first_sector(&self, file: &dyn BlockFile, at: u64) -> Result<(), OpenError> {
         if !at.is_multiple_of(512) {
             return Err(OpenError::unsupported(
                 Format::Vhd,
@@ -171,7 +173,8 @@ impl Header {
             .advise("convert the image"));
         }
         let first = self.bytes.get(..512).unwrap_or_default();
-        file.write_all_at(first, at).map_err(|e| OpenError::io(Format::Vhd, "dynamic header", e))
+        let written = file.write_all_at(first, at).and_then(|()| file.sync_data());
+        written.map_err(|e| OpenError::io(Format::Vhd, "dynamic header", e))
     }
 
     fn fill(&mut self, table_offset: u64, entries: u32, block_size: u32) {
@@ -281,15 +284,22 @@ fn data_space_bytes(field_value: u32) -> u32 {
 }
 
 impl Locator {
-    /// A locator for a name of `len` bytes at `offset`, with space rounded up to whole sectors.
-    pub(super) fn new(platform: [u8; 4], len: u32, offset: u64) -> Self {
-        Self { platform, len, offset, space: len.checked_next_multiple_of(512).unwrap_or(len) }
+    /// The offset of the fingerprint: at the end of the first sector that has room for it after the text and a
+    /// terminator.
+    pub(super) fn fingerprint_at(&self) -> u64 {
+        let len = FINGERPRINT_LEN as u64;
+        (self.offset + u64::from(self.len) + 2 + len).next_multiple_of(512) - len
+    }
+
+    /// The stored text, or `None` if it is too long or unreadable.
+    pub(super) fn text(&self, file: &dyn BlockFile) -> Option<Text> {
+        let mut text = vec![0; usize::try_from(self.len).ok().filter(|_| self.len <= MAX_LOCATOR_TEXT)?];
+        file.read_exact_at(&mut text, self.offset).ok()?;
+        Some((self.platform, text))
     }
 
     fn read(&self, file: &dyn BlockFile) -> Option<String> {
-        let len = self.len.min(MAX_LOCATOR_TEXT);
-        let mut text = vec![0; usize::try_from(len).ok()?];
-        file.read_exact_at(&mut text, self.offset).ok()?;
+        let (_, text) = self.text(file)?;
         match &self.platform {
             b"MacX" => Some(path_of_url(&text)),
             b"W2ku" | b"W2ru" => Some(utf16(&text)),
@@ -299,20 +309,37 @@ impl Locator {
     }
 }
 
+/// Lays out `texts` from the sector boundary `at`, each with room for a fingerprint. Returns their locators and
+/// the bytes to write there.
+pub(super) fn encode_locators(texts: &[Text], at: u64) -> (Vec<Locator>, Vec<u8>) {
+    let mut locators = Vec::new();
+    let mut bytes = Vec::new();
+    for (platform, text) in texts {
+        let start = bytes.len();
+        bytes.extend(text);
+        bytes.resize((bytes.len() + 2 + FINGERPRINT_LEN).next_multiple_of(512), 0);
+        let [len, space] = [text.len(), bytes.len() - start].map(|n| u32::try_from(n).unwrap_or(u32::MAX));
+        locators.push(Locator { platform: *platform, len, offset: at + start as u64, space });
+    }
+    (locators, bytes)
+}
+
 /// The locator texts for `parent` by platform, most preferred first: the relative and absolute Windows paths,
-/// and a Macintosh file URL, which can represent a Unix path exactly.
-pub(super) fn locator_texts(parent: &ParentRecord) -> [([u8; 4], Vec<u8>); 3] {
+/// and a Macintosh file URL, which can represent a Unix path exactly. Returns `None` if one is too long.
+///
+/// blktap stores the relative path in all three, and `vhd-util check` requires each to lead to the parent.
+pub(super) fn locator_texts(parent: &ParentRecord, is_blktap: bool) -> Option<[Text; 3]> {
     let windows = |path: &str| path.replace('/', "\\").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let relative = if parent.relative.starts_with("..") {
         parent.relative.clone()
     } else {
         format!("./{}", parent.relative)
     };
-    [
-        (*b"W2ru", windows(&relative)),
-        (*b"W2ku", windows(&parent.absolute)),
-        (*b"MacX", url_of_path(&parent.absolute).into_bytes()),
-    ]
+    let absolute = if is_blktap { &relative } else { &parent.absolute };
+    let url = if is_blktap { format!("file://{relative}") } else { url_of_path(absolute) };
+    let texts: [Text; 3] =
+        [(*b"W2ru", windows(&relative)), (*b"W2ku", windows(absolute)), (*b"MacX", url.into_bytes())];
+    texts.iter().all(|(_, text)| text.len() <= MAX_LOCATOR_TEXT as usize).then_some(texts)
 }
 
 fn url_of_path(path: &str) -> String {

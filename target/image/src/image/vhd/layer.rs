@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::fingerprint::Fingerprint;
-use super::header::Header;
+use super::layout::Layout;
 use crate::image::chain::Backing;
 use crate::image::{BlockFile, FileVersion};
 
@@ -21,21 +21,26 @@ pub struct Layer {
 #[derive(Debug)]
 pub(super) struct ParentLink {
     pub(super) parent: Backing,
-    pub(super) header_at: u64,
-    header: Mutex<Header>,
+    /// Where the open child can store a fingerprint.
+    pub(super) fingerprint_at: Option<u64>,
+    fingerprint: Mutex<Option<Fingerprint>>,
 }
 
 impl ParentLink {
-    pub(super) const fn new(parent: Backing, header: Header, header_at: u64) -> Self {
-        Self { parent, header_at, header: Mutex::new(header) }
+    pub(super) fn new(parent: Backing, layout: &Layout) -> Self {
+        // A fingerprint in the header would hide the new one.
+        let fingerprint_at = layout.fingerprint_at.filter(|_| layout.header.fingerprint().is_none());
+        let fingerprint =
+            Mutex::new(layout.fingerprint.filter(|fingerprint| fingerprint.parent == parent.id));
+        Self { parent, fingerprint_at, fingerprint }
     }
 
     pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
-        self.header().fingerprint().filter(|fingerprint| fingerprint.parent == self.parent.id)
+        *self.lock()
     }
 
-    pub(super) fn header(&self) -> MutexGuard<'_, Header> {
-        self.header.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn lock(&self) -> MutexGuard<'_, Option<Fingerprint>> {
+        self.fingerprint.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -56,9 +61,9 @@ impl Layer {
             && parent.is_none_or(|parent| parent.is_unmodified())
     }
 
-    /// Waits for a header update in progress, and prevents later ones.
+    /// Waits for a fingerprint update in progress, and prevents later ones.
     pub(super) fn close(&self) {
-        let _header = self.link.as_ref().map(ParentLink::header);
+        let _fingerprint = self.link.as_ref().map(ParentLink::lock);
         self.is_closed.store(true, Ordering::Relaxed);
     }
 

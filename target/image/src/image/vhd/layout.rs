@@ -7,7 +7,9 @@
 use std::ops::Range;
 
 use super::bitmap::bitmap_len;
+use super::block_map::BlockMap;
 use super::bytes::be32;
+use super::fingerprint::{FINGERPRINT_LEN, Fingerprint};
 use super::footer::{FOOTER_LEN, Fault, Footer, Kind};
 use super::header::{HEADER_LEN, Header, Locator};
 use crate::image::{BlockFile, Format, OpenError};
@@ -218,8 +220,13 @@ pub(super) struct Layout {
     /// One entry per block of the disk; the file's table may be longer.
     pub(super) table: Vec<u32>,
     pub(super) scan: BlockScan,
-    /// End offset of the header, table and locators.
-    pub(super) metadata_end: u64,
+    /// The file ranges of the footer copy, header, table, block map and locators.
+    pub(super) metadata: Vec<Range<u64>>,
+    /// `None` also if a block has overwritten it.
+    pub(super) block_map: Option<BlockMap>,
+    pub(super) fingerprint: Option<Fingerprint>,
+    /// The place for a fingerprint, if a locator has room for one.
+    pub(super) fingerprint_at: Option<u64>,
     /// The parts of the file that are not blocks.
     areas: Vec<Area>,
 }
@@ -295,9 +302,39 @@ impl Layout {
             }
         }
         let table = read_table(file, &shape)?;
+        let is_free = |range: &Range<u64>| {
+            let overlaps = |other: &Range<u64>| range.start < other.end && other.start < range.end;
+            let places = table.iter().filter(|place| **place != UNALLOCATED);
+            let mut blocks =
+                places.map(|place| u64::from(*place) * SECTOR).map(|at| at..at + shape.slot_len());
+            !areas.iter().any(|(area, _)| overlaps(area)) && !blocks.any(|block| overlaps(&block))
+        };
+        let fingerprint_at = header.locators().zip(&spaces).find_map(|(locator, space)| {
+            let range = area(locator.fingerprint_at(), FINGERPRINT_LEN as u64)?;
+            (range.end <= space.end && is_free(&range)).then_some(range.start)
+        });
+        let mut fingerprint = header.fingerprint();
+        if let (None, Some(at)) = (fingerprint, fingerprint_at) {
+            let mut bytes = [0; FINGERPRINT_LEN];
+            file.read_exact_at(&mut bytes, at).map_err(host("parent locator"))?;
+            fingerprint = header.decode_fingerprint(&bytes);
+        }
+        let block_map = BlockMap::find(file, &found.footer, &header, body_end).map_err(host("block map"))?;
+        let block_map = block_map.filter(|map| map.ranges().iter().all(is_free));
+        spaces.extend(block_map.iter().flat_map(BlockMap::ranges));
         let scan = scan(&shape, &table, (&areas, &spaces), body_end);
-        let metadata_end = areas.iter().map(|(a, _)| a).chain(&spaces).map(|a| a.end).max().unwrap_or(0);
-        Ok(Self { shape, header, table, scan, metadata_end, areas })
+        let metadata = areas.iter().map(|(area, _)| area.clone()).chain(spaces).collect();
+        Ok(Self { shape, header, table, scan, metadata, block_map, fingerprint, fingerprint_at, areas })
+    }
+
+    /// End offset of all metadata but the footer.
+    pub(super) fn metadata_end(&self) -> u64 {
+        self.metadata.iter().map(|range| range.end).max().unwrap_or(0)
+    }
+
+    /// File offset of `block`, if it is allocated.
+    pub(super) fn block_at(&self, block: usize) -> Option<u64> {
+        self.table.get(block).filter(|place| **place != UNALLOCATED).map(|place| u64::from(*place) * SECTOR)
     }
 
     /// Whether the image would be consistent with `table` as its block table.
@@ -346,7 +383,7 @@ fn read_table(file: &dyn BlockFile, shape: &Shape) -> Result<Vec<u32>, OpenError
 }
 
 /// Finds overlapping or out-of-bounds blocks, and free gaps in the file. `spaces` are the ranges reserved for
-/// parent locators. They never count as free, but blocks written by another program are allowed to overlap
+/// parent locators and the block map. They never count as free, but blocks written by another program are allowed to overlap
 /// them.
 fn scan(shape: &Shape, table: &[u32], (areas, spaces): (&[Area], &[Range<u64>]), body_end: u64) -> BlockScan {
     let mut scan = BlockScan { aligned: true, ..BlockScan::default() };

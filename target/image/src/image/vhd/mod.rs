@@ -10,10 +10,14 @@
 //! writable open restores the footer. All metadata is validated before any data is served (`layout`). Write
 //! ordering is described in `dynamic`.
 //!
+//! A closed file holds nothing of Lunkeep's where the specification or another reader expects zeros (`write_id`,
+//! `fingerprint`), and keeps Xen's `block_map` right.
+//!
 //! A disk that belongs to a virtual machine with saved state can only be read.
 
 mod bitmap;
 mod bits;
+mod block_map;
 mod bytes;
 mod check;
 mod checksum;
@@ -28,6 +32,7 @@ mod header;
 mod journal;
 mod layer;
 mod layout;
+mod metadata;
 mod pack;
 mod parent_check;
 mod rebase;
@@ -36,6 +41,7 @@ mod resize;
 mod space;
 mod table;
 mod write;
+mod write_id;
 
 use std::io;
 use std::sync::Arc;
@@ -43,6 +49,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::chain::Backing;
+use super::disk::deferred;
 use super::first_write::FirstWrite;
 use super::pack::PackError;
 use super::tools::Progress;
@@ -58,15 +65,15 @@ use journal::Journal;
 pub use layer::Layer;
 use layer::ParentLink;
 use layout::{FooterLocation, FoundFooter, Layout, Shape, find_footer};
-pub(super) use parent_check::ids;
+pub(super) use metadata::set_fingerprint;
 pub use parent_check::{
     Checksum, accepts_parent, complete_fingerprint, fingerprint, record_parent, relies_on_time,
 };
 
-pub(super) use rebase::set_ids;
 pub use rebase::{relink, set_parent_path};
 pub(super) use recover::{is_recoverable, stamp};
 use space::Space;
+pub(super) use write_id::{ids, set_ids};
 
 /// Opens a VHD file.
 ///
@@ -79,11 +86,25 @@ pub fn open(
     env: &Arc<dyn Environment>,
     lineage: &Lineage,
 ) -> Result<Arc<dyn Disk>, OpenError> {
+    if access == Access::ReadOnly {
+        return open_now(file, access, env, lineage);
+    }
+    let (own_env, lineage) = (Arc::clone(env), lineage.clone());
+    let recover = Box::new(move |file| open_now(file, access, &own_env, &lineage));
+    deferred::open(file, recover, &|file| recover_unflushed(file, Access::ReadOnly, env))
+}
+
+fn open_now(
+    file: Arc<dyn BlockFile>,
+    access: Access,
+    env: &Arc<dyn Environment>,
+    lineage: &Lineage,
+) -> Result<Arc<dyn Disk>, OpenError> {
     if access == Access::ReadWrite {
         // Sync first: a killed process may have left writes in the page cache, and they must be durable
         // before any new write that depends on them.
         file.sync_data().map_err(|e| OpenError::io(Format::Vhd, "file", e))?;
-        recover::recover_unflushed(&file, access, env)?;
+        recover_unflushed(&file, access, env)?;
     }
     let mut found = find_footer(&*file)?;
     if access == Access::ReadWrite && found.footer.has_saved_state() {
@@ -96,12 +117,12 @@ pub fn open(
         .advise("start and shut that machine down first, or open the disk read-only"));
     }
     let renewed = match access {
-        Access::ReadWrite => renewed_footer(&found.footer, &**env)?,
+        Access::ReadWrite => renewed_write_id(&found.footer, &**env)?,
         Access::ReadOnly => None,
     };
     // The result of a merge into the served image is complete once it has replaced that image.
     if renewed.is_some() && found.footer.write_id() == MERGING {
-        rebase::set_identity(&*file, found.footer.unique_id())?;
+        set_identity(&file, found.footer.unique_id(), env)?;
         found = find_footer(&*file)?;
     }
     match found.footer.kind()? {
@@ -110,18 +131,18 @@ pub fn open(
     }
 }
 
-/// Returns `footer` with a new write ID, or `None` for maintenance that must keep the children valid. Such
+/// Returns a new write ID, or `None` for maintenance that must keep the children valid. Such
 /// maintenance presets the content GUID to the image's identity.
-fn renewed_footer(footer: &Footer, env: &dyn Environment) -> Result<Option<Footer>, OpenError> {
+fn renewed_write_id(footer: &Footer, env: &dyn Environment) -> Result<Option<Uuid>, OpenError> {
     let id = env.content_guid().map_err(|e| OpenError::io(Format::Vhd, "write ID", e))?;
-    Ok((id != footer.unique_id()).then(|| footer.with_new_write_id(id, env.unix_time())))
+    Ok((id != footer.unique_id()).then(|| write_id::new(id, env.unix_time())))
 }
 
 fn open_dynamic(
     file: Arc<dyn BlockFile>,
     found: &FoundFooter,
     access: Access,
-    renewed: Option<Footer>,
+    renewed: Option<Uuid>,
     (env, lineage): (&Arc<dyn Environment>, &Lineage),
 ) -> Result<Arc<dyn Disk>, OpenError> {
     let layout = Layout::load(&*file, found)?;
@@ -137,33 +158,40 @@ fn open_dynamic(
 #[inline(never)]
 fn build_dynamic(
     file: Arc<dyn BlockFile>,
-    (found, layout): (&FoundFooter, Layout),
+    (found, mut layout): (&FoundFooter, Layout),
     access: Access,
-    renewed: Option<Footer>,
+    renewed: Option<Uuid>,
     backing: Option<Backing>,
     env: &Arc<dyn Environment>,
 ) -> Result<Arc<dyn Disk>, OpenError> {
-    backing
-        .iter()
-        .try_for_each(|parent| parent_check::check((&*file, &found.footer, &layout.header), parent))?;
+    backing.iter().try_for_each(|parent| parent_check::check((&*file, &found.footer, &layout), parent))?;
+    let mut found = found.clone();
+    if renewed.is_some() {
+        // Only other programs need the repair, so it may fail, as on a full file system.
+        let repaired = metadata::repair(&*file, &found, &layout);
+        if repaired
+            .inspect_err(|error| tracing::warn!(%error, "cannot repair the metadata of a VHD"))
+            .unwrap_or(true)
+        {
+            found = find_footer(&*file)?;
+            layout = Layout::load(&*file, &found)?;
+            layout.require_sound()?;
+        }
+    }
     let len = match access {
-        Access::ReadWrite => repair_tail(&*file, found, &layout)?,
+        Access::ReadWrite => repair_tail(&*file, &found, &layout)?,
         Access::ReadOnly => found.len,
     };
     let (shape, end) = (layout.shape, layout.scan.end);
-    let mut sectors = Vec::new();
-    if let Some(footer) = &renewed {
-        sectors.extend([len - footer::FOOTER_LEN as u64, 0].map(|at| (at, footer.bytes().to_vec())));
-    }
-    let adopts_parent = renewed.is_some()
-        && layout.header.fingerprint().is_none()
-        && backing.as_ref().is_some_and(|parent| parent.modified.is_some());
-    let footer = renewed.unwrap_or_else(|| found.footer.clone());
-    let link = backing.map(|parent| ParentLink::new(parent, layout.header.clone(), footer.data_offset()));
+    let footer = if renewed.is_some() { found.footer.without_marks() } else { found.footer };
+    // Rewriting the footers also advances the modification time before the content changes.
+    let sectors = [len - footer::FOOTER_LEN as u64, 0].map(|at| (at, footer.bytes().to_vec()));
+    let first_write = renewed.map(|id| FirstWrite::new(id, sectors.into())).unwrap_or_default();
+    let adopts_parent = renewed.is_some() && layout.fingerprint.is_none_or(|it| it.content.is_none());
+    let link = backing.map(|parent| ParentLink::new(parent, &layout));
     let journal = Journal::new(Arc::clone(&file), &footer, env);
     let space = Space::new(shape, footer, (end, len), &layout.scan.gaps, journal);
-    let disk = Arc::new(DynamicDisk::new(file, layout, space, access, link, FirstWrite::new(sectors)));
-    // Storage without modification times gets only samples, because each open would read the whole parent.
+    let disk = Arc::new(DynamicDisk::new(file, layout, space, access, link, first_write));
     if adopts_parent && let Err(error) = complete_fingerprint(&*disk) {
         tracing::warn!(%error, "cannot record the checksum of a parent VHD");
     }
@@ -178,6 +206,36 @@ pub(super) fn recover_unflushed(
     env: &Arc<dyn Environment>,
 ) -> Result<bool, OpenError> {
     recover::recover_unflushed(file, access, env)
+}
+
+/// Makes a closed VHD that a release up to 0.1.3 has written acceptable to other programs. Its content and
+/// identity stay, but a child that [relies on its time](relies_on_time) may refuse it afterwards.
+///
+/// # Errors
+/// Fails if the file is damaged, or on an I/O error.
+pub fn conform(file: &dyn BlockFile) -> Result<(), OpenError> {
+    let found = find_footer(file)?;
+    if found.footer.has_saved_state() {
+        return Ok(());
+    }
+    if found.footer.kind()? != Kind::Fixed {
+        let layout = Layout::load(file, &found)?;
+        layout.require_sound()?;
+        metadata::repair(file, &found, &layout)?;
+    }
+    if found.footer.has_obsolete_marks() { set_ids(file, ids(file)?) } else { Ok(()) }
+}
+
+/// Whether [`conform`] would find nothing to correct in the footer, the header or the layout.
+///
+/// # Errors
+/// As [`conform`].
+pub fn is_conforming(file: &dyn BlockFile) -> Result<bool, OpenError> {
+    let found = find_footer(file)?;
+    let layout = (found.footer.kind()? != Kind::Fixed).then(|| Layout::load(file, &found)).transpose()?;
+    let is_faulty =
+        |layout: Layout| metadata::is_misplaced(&found.footer, &layout) || layout.header.has_obsolete_marks();
+    Ok(!found.footer.has_obsolete_marks() && !layout.is_some_and(is_faulty))
 }
 
 /// Restores the footers and truncates the unused tail of a valid file; see [`restore_footers`]. Returns the
@@ -260,6 +318,15 @@ fn move_footer(file: &dyn BlockFile, footer: &Footer, len: u64) -> io::Result<()
     }
 }
 
+/// Writes both footers of a dynamic disk, starting with the authoritative one at the end.
+fn write_footers(file: &dyn BlockFile, footer: &Footer) -> io::Result<()> {
+    for at in [file.len()? - footer::FOOTER_LEN as u64, 0] {
+        file.write_all_at(footer.bytes(), at)?;
+        file.sync_data()?;
+    }
+    Ok(())
+}
+
 /// Creates a VHD in an empty file and syncs it.
 ///
 /// # Errors
@@ -329,7 +396,7 @@ pub fn expect_parent(
     rebase::expect_parent(&**file, now, next)
 }
 
-/// Sets the file's unique ID.
+/// Sets the file's unique ID, and clears the write ID that belonged to the old one.
 ///
 /// # Errors
 /// Fails if the file is damaged, or on an I/O error.
@@ -338,7 +405,7 @@ pub fn set_identity(
     id: Uuid,
     _env: &Arc<dyn Environment>,
 ) -> Result<(), OpenError> {
-    rebase::set_identity(&**file, id)
+    set_ids(&**file, (id, Uuid::nil()))
 }
 
 /// Resizes the disk to `size` bytes. A removed range must already be zero; an added range reads as zero.
@@ -375,22 +442,6 @@ pub fn check(
     _env: &Arc<dyn Environment>,
 ) -> Result<CheckReport, OpenError> {
     check::check(file, repair)
-}
-
-/// Whether the file has a footer's cookie at its end or its start.
-///
-/// # Errors
-/// Fails if the file cannot be read.
-pub(super) fn has_footer(file: &dyn BlockFile) -> io::Result<bool> {
-    let len = file.len()?;
-    for at in [len.checked_sub(512), len.checked_sub(511), (len >= 512).then_some(0)].into_iter().flatten() {
-        let mut cookie = [0; 8];
-        file.read_exact_at(&mut cookie, at)?;
-        if &cookie == footer::COOKIE {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// The offset of the footer's copy, which a fixed VHD lacks.

@@ -1,11 +1,8 @@
 //! Compacts a closed VHD: moves its last blocks into earlier gaps and truncates the file.
 
-use std::ops::Range;
-
 use super::footer::Kind;
-use super::header::HEADER_LEN;
 use super::layout::{Layout, UNALLOCATED, find_footer};
-use super::repair_tail;
+use super::{conform, repair_tail};
 use crate::image::pack::{Gaps, Item, PackError, pack};
 use crate::image::tools::Progress;
 use crate::image::{BlockFile, Format, OpenError, OpenErrorKind};
@@ -25,6 +22,8 @@ pub(super) fn compact(file: &dyn BlockFile, progress: Progress<'_>) -> Result<()
         )
         .into());
     }
+    conform(file)?;
+    let found = find_footer(file)?;
     let layout = Layout::load(file, &found)?;
     layout.require_sound()?;
     repair_tail(file, &found, &layout)?;
@@ -34,12 +33,7 @@ pub(super) fn compact(file: &dyn BlockFile, progress: Progress<'_>) -> Result<()
         .filter(|(_, place)| **place != UNALLOCATED)
         .map(|(block, place)| Item { at: u64::from(*place) * 512, len: shape.slot_len(), id: block })
         .collect();
-    let table = shape.table_offset..shape.table_offset + u64::from(layout.header.table_entries()) * 4;
-    let header_at = found.footer.data_offset();
-    let mut taken: Vec<Range<u64>> = vec![0..512, header_at..header_at + HEADER_LEN as u64, table];
-    taken.extend(
-        layout.header.locators().filter_map(|l| Some(l.offset..l.offset.checked_add(l.space.into())?)),
-    );
+    let mut taken = layout.metadata.clone();
     taken.extend(items.iter().map(|item| item.at..item.at + item.len));
     let publish = |moved: &[Item]| {
         for item in moved {

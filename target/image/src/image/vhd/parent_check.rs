@@ -1,8 +1,8 @@
 //! Detects that the parent of a differencing disk has been written.
 //!
 //! Writes do not change a VHD's unique ID, and copying changes its modification time. So a child records a
-//! [`Fingerprint`], in which the parent's [`checksum`] decides. Until it has that, the parent's write ID, its
-//! length and samples of its content must match. A child without a fingerprint can only be checked by times.
+//! [`Fingerprint`], in which the parent's [`checksum`] decides. Until it has that, the parent's stamp, its length
+//! and samples of its content must match. A child without a fingerprint can only be checked by times.
 
 use std::io;
 use std::sync::Arc;
@@ -13,9 +13,10 @@ use uuid::Uuid;
 use super::checksum::{checksum, keep_checksum, stamp};
 use super::fingerprint::{Content, Fingerprint};
 use super::footer::{Footer, MERGING, seconds_since_2000};
-use super::header::Header;
 use super::layer::{Layer, ParentLink};
 use super::layout::{Layout, find_footer};
+use super::metadata::set_fingerprint;
+use super::write_id::{ids, opened_at};
 use crate::image::chain::Backing;
 use crate::image::{BlockFile, Disk, Format, OpenError, OpenErrorKind};
 
@@ -39,29 +40,18 @@ fn failed(error: io::Error) -> OpenError {
     OpenError::io(Format::Vhd, "parent", error)
 }
 
-/// The disk's unique ID and write ID.
-pub(in crate::image) fn ids(file: &dyn BlockFile) -> Result<(Uuid, Uuid), OpenError> {
-    find_footer(file).map(|found| (found.footer.unique_id(), found.footer.write_id()))
-}
-
-/// The VHD time at which Lunkeep opened a disk to write it, if its write ID has one.
-fn opened_at(write_id: Uuid) -> Option<u32> {
-    let time = write_id.get_timestamp().filter(|_| write_id.get_version_num() == 7)?;
-    Some(seconds_since_2000(time.to_unix().0))
-}
-
 /// Whether `child` would refuse `parent` after a change to its file that keeps the content.
 pub fn relies_on_time(child: &dyn BlockFile, parent: &dyn BlockFile) -> Result<bool, OpenError> {
-    let header = Layout::load(child, &find_footer(child)?)?.header;
-    Ok(match header.fingerprint() {
+    let Layout { header, fingerprint, .. } = Layout::load(child, &find_footer(child)?)?;
+    Ok(match fingerprint {
         Some(fingerprint) => fingerprint.content.is_some_and(|content| content.checksum.is_none()),
         None => header.parent_ids().len() == 1 && opened_at(ids(parent)?.1).is_some(),
     })
 }
 
-/// The fingerprint of `parent` without its checksum.
-fn sample(parent: &Backing) -> Result<Fingerprint, OpenError> {
-    let (disk, write_id) = (parent.disk(), parent.write_id);
+/// The fingerprint of `parent` without its checksum. Those of releases up to 0.1.3 include the `write_id`.
+fn sample(parent: &Backing, write_id: Uuid) -> Result<Fingerprint, OpenError> {
+    let disk = parent.disk();
     let mut samples = if write_id.is_nil() { 0 } else { crc32c::crc32c(write_id.as_bytes()) };
     let size = disk.geometry().size;
     let spread = (1..SAMPLES).map(|n| (size / SAMPLES * n / SAMPLE_LEN * SAMPLE_LEN, SAMPLE_LEN));
@@ -88,44 +78,30 @@ pub fn fingerprint(
     let checksum = is_due.then(|| checksum(disk, is_cancelled)).transpose()?;
     Ok(Fingerprint {
         content: Some(Content { stamp: stamp.unwrap_or_default(), checksum }),
-        ..sample(parent)?
+        ..sample(parent, Uuid::nil())?
     })
 }
 
 /// Stores `fingerprint` in the closed child in `file`.
 pub fn record_parent(file: &dyn BlockFile, fingerprint: Fingerprint) -> Result<(), OpenError> {
-    let found = find_footer(file)?;
-    let header = Layout::load(file, &found)?.header;
-    header.with_fingerprint(Some(fingerprint)).replace(file, found.footer.data_offset())
+    set_fingerprint(file, Some(fingerprint))
 }
 
 /// Stores `fingerprint` in an open child. Does not sync, which could hide a writeback error from a flush.
 fn store(layer: &Layer, link: &ParentLink, fingerprint: Fingerprint) -> Result<(), OpenError> {
-    let mut header = link.header();
-    if !layer.is_closed() {
-        let updated = header.with_fingerprint(Some(fingerprint));
-        updated.write_first_sector(&*layer.file, link.header_at)?;
-        *header = updated;
+    let mut stored = link.lock();
+    if let Some(at) = link.fingerprint_at.filter(|_| !layer.is_closed()) {
+        layer.file.write_all_at(&fingerprint.encode(), at).map_err(failed)?;
+        *stored = Some(fingerprint);
     }
     Ok(())
-}
-
-/// Gives a child from another program or release the part of a fingerprint that is quick to take.
-pub(super) fn add_samples(layer: &Layer) -> Result<(), OpenError> {
-    let Some(link) = layer.link.as_ref().filter(|link| link.header_at.is_multiple_of(512)) else {
-        return Ok(());
-    };
-    if link.fingerprint().is_some() || link.parent.write_id == MERGING {
-        return Ok(());
-    }
-    store(layer, link, sample(&link.parent)?)
 }
 
 /// Records the parent's checksum and current stamp in `disk`, if that is a writable VHD child. I/O may
 /// continue meanwhile. Closing the disk cancels this.
 pub fn complete_fingerprint(disk: &dyn Disk) -> Result<(), OpenError> {
     let Some(layer) = disk.vhd_layer().filter(|_| !disk.geometry().read_only) else { return Ok(()) };
-    let Some(link) = layer.link.as_ref().filter(|link| link.header_at.is_multiple_of(512)) else {
+    let Some(link) = layer.link.as_ref().filter(|link| link.fingerprint_at.is_some()) else {
         return Ok(());
     };
     let (old, parent) = (link.fingerprint(), &link.parent);
@@ -152,23 +128,26 @@ fn has_content(parent: &dyn Disk, content: Content) -> Result<bool, OpenError> {
             Ok(true)
         }
         Some(sum) => Ok(checksum(parent, &|| false)? == sum),
-        // A library user's own storage has no times, which leaves the write ID and the samples.
+        // A library user's own storage has no times, which leaves the samples.
         None if stamp.is_none() => Ok(parent.storage().id.is_none()),
         None => Ok(stamp.is_some_and(|stamp| stamp.portable == content.stamp.portable)),
     }
 }
 
 /// Whether the times show that `parent` was last written before the child was created or rebased.
-fn predates_link((file, footer, header): Child<'_>, parent: &Backing) -> Result<bool, OpenError> {
+fn predates_link(
+    (file, footer, Layout { header, .. }): Child<'_>,
+    parent: &Backing,
+) -> Result<bool, OpenError> {
     // Releases without write IDs did not keep a parent's modification time, and their chains must open.
     let Some(opened) = opened_at(parent.write_id) else { return Ok(true) };
-    let ids = header.parent_ids();
-    // A merge has checked the parent before it changed the file. It may pass on the child's own write ID.
-    if ids.len() > 1 && parent.write_id == footer.write_id() {
+    // A merge has checked the parent before it changed the file, and has passed on the child's own IDs.
+    if (parent.id, parent.write_id) == ids(file)? {
         return Ok(true);
     }
     let linked = footer.created().max(header.parent_modified());
-    let times = parent.modified.zip(file.version().map_err(failed)?).filter(|_| ids.len() == 1);
+    let times =
+        parent.modified.zip(file.version().map_err(failed)?).filter(|_| header.parent_ids().len() == 1);
     let Some((modified, child)) = times.filter(|_| opened <= linked) else { return Ok(opened <= linked) };
     let second = |time: Duration| seconds_since_2000(time.as_secs());
     // VHD times are whole seconds, so the files' times decide the order within the second of the link. That of
@@ -178,8 +157,8 @@ fn predates_link((file, footer, header): Child<'_>, parent: &Backing) -> Result<
     Ok(second(modified) < linked || second(modified) == linked && is_ordered)
 }
 
-/// A child's file, footer and header.
-type Child<'a> = (&'a dyn BlockFile, &'a Footer, &'a Header);
+/// A child's file, footer and layout.
+type Child<'a> = (&'a dyn BlockFile, &'a Footer, &'a Layout);
 
 fn refusal(detail: String) -> OpenError {
     OpenError::new(OpenErrorKind::ParentNeeded, Some(Format::Vhd), "parent", detail)
@@ -204,7 +183,7 @@ pub(super) fn check(child: Child<'_>, parent: &Backing) -> Result<(), OpenError>
             ))
         })
     };
-    let recorded = child.2.fingerprint().filter(|recorded| recorded.parent == parent.id);
+    let recorded = child.2.fingerprint.filter(|recorded| recorded.parent == parent.id);
     let Some(recorded) = recorded else {
         return by_time(predates_link(child, parent)?);
     };
@@ -212,10 +191,11 @@ pub(super) fn check(child: Child<'_>, parent: &Backing) -> Result<(), OpenError>
     let stamp = stamp(&**parent.disk())?;
     let is_sampled =
         recorded.content.is_none_or(|content| content.checksum.is_none() || Some(content.stamp) == stamp);
-    if is_sampled
-        && (parent.file_len > recorded.file_len.saturating_add(SLACK)
-            || sample(parent)?.samples != recorded.samples)
-    {
+    let matches = |write_id| sample(parent, write_id).map(|now| now.samples == recorded.samples);
+    let has_samples = || {
+        Ok::<_, OpenError>(recorded.content.is_some() && matches(Uuid::nil())? || matches(parent.write_id)?)
+    };
+    if is_sampled && (parent.file_len > recorded.file_len.saturating_add(SLACK) || !has_samples()?) {
         return Err(modified(parent));
     }
     let Some(content) = recorded.content else { return Ok(()) };
@@ -228,7 +208,7 @@ pub(super) fn check(child: Child<'_>, parent: &Backing) -> Result<(), OpenError>
 /// Whether `parent` would pass [`check`] for the child in `file`.
 pub fn accepts_parent(file: &dyn BlockFile, parent: &Backing) -> Result<bool, OpenError> {
     let found = find_footer(file)?;
-    match check((file, &found.footer, &Layout::load(file, &found)?.header), parent) {
+    match check((file, &found.footer, &Layout::load(file, &found)?), parent) {
         Err(error) if error.kind() == OpenErrorKind::ParentNeeded => Ok(false),
         checked => checked.map(|()| true),
     }

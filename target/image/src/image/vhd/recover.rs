@@ -16,7 +16,7 @@ use super::bitmap;
 use super::footer::Kind;
 use super::journal::{self, Change, Owner, Records};
 use super::layout::{FoundFooter, Layout, Shape, UNALLOCATED, find_footer};
-use super::rebase::update_footer;
+use super::write_id;
 use crate::image::{Access, BlockFile, Environment, Format, OpenError};
 
 /// The combined changes of one block.
@@ -50,7 +50,7 @@ pub(super) fn recover_unflushed(
             tracing::info!(blocks = blocks.len(), "recovering unflushed writes of a VHD that was not closed");
             apply(file, shape, blocks).map_err(failed)?;
             let id = env.content_guid().map_err(failed)?;
-            update_footer(file, |footer| footer.with_new_write_id(id, env.unix_time()))?;
+            write_id::renew(file, write_id::new(id, env.unix_time()))?;
         }
         journal::remove(file, &*sidecar).map_err(failed)?;
     }

@@ -1,14 +1,16 @@
 //! Resizes a closed VHD.
 //!
 //! The header's first sector and each footer are written atomically, as single sectors, after everything that
-//! they refer to is durable. A larger table is placed after the last block, and the header is pointed at it.
+//! they refer to is durable. For a larger table, all [metadata](super::metadata) is rewritten.
 
-use std::ops::Range;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::footer::{FOOTER_LEN, Footer, Kind};
 use super::layout::{FoundFooter, Layout, Shape, UNALLOCATED, find_footer};
-use super::{fixed, move_footer, repair_tail};
+use super::metadata::Metadata;
+use super::{conform, fixed, pack, repair_tail, write_footers};
+use crate::image::pack::PackError;
 use crate::image::{BlockFile, Format, OpenError};
 use crate::limits::MAX_VHD_BLOCKS;
 
@@ -35,11 +37,11 @@ pub(super) fn resize(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenErr
     if found.footer.has_saved_state() {
         return refuse("the disk belongs to a virtual machine whose state is saved".to_owned());
     }
-    let footer = found.footer.with_size(size);
     match found.footer.kind()? {
-        Kind::Fixed => resize_fixed(file, &found, &footer),
-        Kind::Dynamic | Kind::Differencing => resize_dynamic(file, &footer),
-    }
+        Kind::Fixed => resize_fixed(file, &found, &found.footer.with_size(size)),
+        Kind::Dynamic | Kind::Differencing => resize_dynamic(file, size),
+    }?;
+    conform(file)
 }
 
 fn resize_fixed(file: &dyn BlockFile, found: &FoundFooter, footer: &Footer) -> Result<(), OpenError> {
@@ -52,24 +54,25 @@ fn resize_fixed(file: &dyn BlockFile, found: &FoundFooter, footer: &Footer) -> R
         let _ = file.set_len(found.len);
         return Err(failed(error));
     }
-    // A fixed disk has no footer copy, so write the new footer before removing the old one.
-    file.write_all_at(footer.bytes(), size).map_err(failed)?;
-    file.sync_data().map_err(failed)?;
+    // A fixed disk has no footer copy, so a footer is written at the new end before the old one is removed. While
+    // there are two, the last has the smaller size, so that the disk never contains the other.
+    let store = |footer: &Footer, at| {
+        file.write_all_at(footer.bytes(), at).and_then(|()| file.sync_data()).map_err(failed)
+    };
     if size < old {
-        file.set_len(size + FOOTER_LEN as u64).map_err(failed)?;
-    } else {
-        let footer_was = found.body_end();
-        let range: Range<u64> = old.min(footer_was)..found.len.min(size);
-        if !range.is_empty() {
-            file.zero_range(range).map_err(failed)?;
-        }
+        store(footer, found.body_end())?;
+    } else if size > old {
+        store(&found.footer, size)?;
+        file.zero_range(old..found.len.min(size)).map_err(failed)?;
         file.reserve(old..size).map_err(failed)?;
+        file.sync_data().map_err(failed)?;
     }
-    file.sync_data().map_err(failed)
+    store(footer, size)?;
+    file.set_len(size + FOOTER_LEN as u64).and_then(|()| file.sync_data()).map_err(failed)
 }
 
-/// Clears the footer that an interrupted shrink to `size` left inside a fixed disk. A shrink writes the new
-/// footer before it truncates the file.
+/// Clears the footer that a release up to 0.1.3 left inside a fixed disk, if its shrink to `size` was
+/// interrupted.
 pub(super) fn undo_shrink(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), OpenError> {
     let file = &**file;
     let found = find_footer(file)?;
@@ -78,18 +81,18 @@ pub(super) fn undo_shrink(file: &Arc<dyn BlockFile>, size: u64) -> Result<(), Op
     }
     let mut there = [0; FOOTER_LEN];
     file.read_exact_at(&mut there, size).map_err(failed)?;
-    // The disk may have been written since, which renews its write ID.
-    let left = Footer::parse(there).map(|left| left.with_write_id(found.footer.write_id()));
-    if left != Ok(found.footer.with_size(size)) {
+    // The footers of earlier releases differ in their write ID.
+    if Footer::parse(there).map(|left| left.without_marks())
+        != Ok(found.footer.with_size(size).without_marks())
+    {
         return Ok(());
     }
     file.write_all_at(&[0; FOOTER_LEN], size).map_err(failed)
 }
 
-fn resize_dynamic(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError> {
-    let size = footer.disk_size();
+fn resize_dynamic(file: &dyn BlockFile, size: u64) -> Result<(), OpenError> {
     let found = find_footer(file)?;
-    let mut layout = Layout::load(file, &found)?;
+    let layout = Layout::load(file, &found)?;
     layout.require_sound()?;
     repair_tail(file, &found, &layout)?;
     let block_size = layout.header.block_size();
@@ -103,8 +106,9 @@ fn resize_dynamic(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError
         clear_tail(file, &layout)?;
     }
     if shape.blocks > layout.header.table_entries() {
-        move_table(file, &found, &layout, shape.blocks)?;
-        layout = Layout::load(file, &find_footer(file)?)?;
+        let mut metadata = Metadata::read(file, &found.footer, &layout)?;
+        metadata.entries = shape.blocks;
+        metadata.write(file, &find_footer(file)?, &layout)?;
     } else if shape.blocks > layout.shape.blocks {
         // Mark the added blocks as unallocated, because table entries past the old end may contain garbage.
         let at = |blocks: u32| layout.shape.table_offset + u64::from(blocks) * 4;
@@ -113,12 +117,24 @@ fn resize_dynamic(file: &dyn BlockFile, footer: &Footer) -> Result<(), OpenError
         file.write_all_at(&fresh, at(layout.shape.blocks)).map_err(failed)?;
     }
     file.sync_data().map_err(failed)?;
-    let len = file.len().map_err(failed)?;
-    debug_assert!(layout.scan.end <= len);
-    file.write_all_at(footer.bytes(), len - FOOTER_LEN as u64).map_err(failed)?;
-    file.sync_data().map_err(failed)?;
-    file.write_all_at(footer.bytes(), 0).map_err(failed)?;
-    file.sync_data().map_err(failed)
+    let footer = find_footer(file)?.footer.with_size(size);
+    write_footers(file, &footer).map_err(failed)?;
+    if shape.blocks < layout.shape.blocks
+        && layout.block_map.is_none()
+        && let Err(error) = shorten_table(file)
+    {
+        tracing::warn!(%error, "cannot shorten the block table of a VHD");
+    }
+    Ok(())
+}
+
+/// Gives the table one entry per block, as the specification recommends.
+fn shorten_table(file: &dyn BlockFile) -> Result<(), PackError> {
+    let found = find_footer(file)?;
+    let layout = Layout::load(file, &found)?;
+    Metadata::read(file, &found.footer, &layout)?.write(file, &found, &layout)?;
+    // Fill the space that the table has left. With other gaps, that could take long.
+    if layout.scan.unused == 0 { pack::compact(file, &mut |_| ControlFlow::Continue(())) } else { Ok(()) }
 }
 
 /// Zeroes the part of the last block that lies past the end of the disk.
@@ -129,23 +145,4 @@ fn clear_tail(file: &dyn BlockFile, layout: &Layout) -> Result<(), OpenError> {
     let used = shape.sectors_in(shape.blocks - 1) * 512;
     let range = payload + used..payload + shape.block_size;
     if range.is_empty() { Ok(()) } else { file.zero_range(range).map_err(failed) }
-}
-
-/// Writes a table for `blocks` blocks, plus spare entries, after the last block, and points the header at it.
-fn move_table(
-    file: &dyn BlockFile,
-    found: &FoundFooter,
-    layout: &Layout,
-    blocks: u32,
-) -> Result<(), OpenError> {
-    let entries = blocks.saturating_add(blocks / 4).min(MAX_VHD_BLOCKS).max(blocks).next_multiple_of(128);
-    let at = layout.scan.end.max(layout.metadata_end).next_multiple_of(512);
-    let end = at + u64::from(entries) * 4;
-    let len = Shape::file_len(end);
-    move_footer(file, &found.footer, len).map_err(failed)?;
-    let mut table: Vec<u8> = layout.table.iter().flat_map(|place| place.to_be_bytes()).collect();
-    table.resize(usize::try_from(u64::from(entries) * 4).unwrap_or(0), 0xff);
-    file.write_all_at(&table, at).map_err(failed)?;
-    file.sync_data().map_err(failed)?;
-    layout.header.with_table(at, entries).replace(file, found.footer.data_offset())
 }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::bat::{Entry, Shape};
 use super::container::Container;
 use super::header::{HEADER_OFFSETS, Header};
-use super::metadata::{BLOCK_SIZES, DiskItem, Metadata, SIZE_MAX};
+use super::metadata::{BLOCK_SIZES, Metadata, OptionalItem, SIZE_MAX, Scope};
 use super::parent_locator::ParentLocator;
 use super::region::{RegionTable, TABLE_OFFSETS};
 use super::{MIB, SIGNATURE};
@@ -68,7 +68,8 @@ pub fn create_child_of(
 ) -> Result<(), CreateError> {
     let unreadable = |error| io::Error::other(format!("its parent: {error}"));
     let parent = Container::read(parent).map_err(unreadable)?;
-    let inherited = DiskItem::read_all(&*parent.view, &parent.regions.metadata).map_err(unreadable)?;
+    let inherited = OptionalItem::read_all(&*parent.view, &parent.regions.metadata, Scope::VirtualDisk)
+        .map_err(unreadable)?;
     write_layout(file, &child_metadata(options, parent.metadata.disk_id)?, &inherited, env)
 }
 
@@ -88,7 +89,7 @@ fn child_metadata(options: &ChildOptions, disk_id: Uuid) -> Result<Metadata, Cre
 fn write_layout(
     file: &dyn BlockFile,
     metadata: &Metadata,
-    inherited: &[DiskItem],
+    inherited: &[OptionalItem],
     env: &dyn Environment,
 ) -> Result<(), CreateError> {
     let Some(encoded) = metadata.encode(inherited) else {

@@ -1,4 +1,4 @@
-//! Changes the size or the parent of a closed image.
+//! Changes the size, the parent or the metadata of a closed image.
 //!
 //! A parent change is committed by one atomic write within a sector of the metadata region, after everything
 //! that it refers to is durable. This bypasses the log, so a log left by a crash is replayed first. A resize
@@ -16,7 +16,7 @@ use super::bat_scan::scan;
 use super::container::Container;
 use super::log_entry::PageImage;
 use super::log_writer::LogWriter;
-use super::metadata::{Metadata, Place, SIZE_MAX, TABLE_LEN};
+use super::metadata::{Metadata, OptionalItem, Place, SIZE_MAX, Scope, TABLE_LEN};
 use super::parent_locator::ParentLocator;
 use super::recover::recover;
 use super::region::{RegionTable, TABLE_OFFSETS};
@@ -113,8 +113,37 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) 
         }
     }
     let place = place(&container, &**file, guid::VIRTUAL_DISK_SIZE)?;
-    commit_resize(container, file, env, table, (place.item.start, size))?;
+    let regions = RegionTable { bat: table, ..container.regions.clone() };
+    commit(container, file, env, &regions, Some((place.item.start, size)))?;
     if size < old { cut(file) } else { Ok(()) }
+}
+
+/// Replaces the virtual disk metadata of `file` with that of its merged `child` (MS-VHDX 2.6.1.2). If that changes
+/// anything, a new metadata region is written at the end of the file.
+pub(in crate::image) fn take_disk_metadata(
+    file: &Arc<dyn BlockFile>,
+    child: &Arc<dyn BlockFile>,
+    env: &Arc<dyn Environment>,
+) -> Result<(), OpenError> {
+    let items = |of: &Container, scope| OptionalItem::read_all(&*of.view, &of.regions.metadata, scope);
+    let child = Container::read(child)?;
+    let old = Container::read(file)?;
+    let Metadata { disk_id, physical_sector, .. } = child.metadata;
+    let metadata = Metadata { disk_id, physical_sector, ..old.metadata.clone() };
+    let mut optional = items(&child, Scope::VirtualDisk)?;
+    if metadata == old.metadata && optional == items(&old, Scope::VirtualDisk)? {
+        return Ok(());
+    }
+    optional.extend(items(&old, Scope::File)?);
+    let too_large =
+        || OpenError::unsupported(Format::Vhdx, "metadata", "the merged items do not fit into a table");
+    let bytes = metadata.encode(&optional).ok_or_else(too_large)?;
+    let container = begin(file, env, None)?;
+    let at = end_of_content(&container, &**file)?;
+    let region = at..at + (bytes.len() as u64).next_multiple_of(MIB);
+    file.set_len(region.end).and_then(|()| file.write_all_at(&bytes, at)).map_err(failed("metadata"))?;
+    let regions = RegionTable { metadata: region, ..container.regions.clone() };
+    commit(container, file, env, &regions, None)
 }
 
 /// The first MiB-aligned offset past both the end of the file and everything that it references.
@@ -196,18 +225,17 @@ fn new_blocks(
     Ok(())
 }
 
-/// Atomically moves the BAT to `table`, stores `size` at `size_at` and renews the data write GUID. The region
-/// tables and the metadata change through the log (MS-VHDX 2.2.3); the header update that activates the log
-/// commits them.
-fn commit_resize(
+/// Atomically stores `regions` and a `size` at its offset, and renews the data write GUID. The region tables and
+/// the metadata change through the log (MS-VHDX 2.2.3); the header update that activates the log commits them.
+fn commit(
     mut container: Container,
     file: &Arc<dyn BlockFile>,
     env: &Arc<dyn Environment>,
-    table: Range<u64>,
-    (size_at, size): (u64, u64),
+    regions: &RegionTable,
+    size: Option<(u64, u64)>,
 ) -> Result<(), OpenError> {
     let no_log = failed("log");
-    let regions = RegionTable { bat: table, ..container.regions.clone() }.encode();
+    let regions = regions.encode();
     let mut pages = Vec::new();
     let mut change = |at: u64, bytes: &[u8]| {
         for (at, bytes) in (at..).step_by(PAGE_LEN).zip(bytes.chunks_exact(PAGE_LEN)) {
@@ -223,14 +251,16 @@ fn commit_resize(
     for at in TABLE_OFFSETS {
         change(at, &regions).map_err(&no_log)?;
     }
-    // Read up to two pages, because the size field may cross a page boundary.
-    let first = size_at / PAGE_LEN as u64 * PAGE_LEN as u64;
-    let mut metadata = vec![0; 2 * PAGE_LEN];
-    let there = (container.regions.metadata.end - first).min(2 * PAGE_LEN as u64);
-    metadata.truncate(usize::try_from(there).unwrap_or(PAGE_LEN));
-    file.read_exact_at(&mut metadata, first).map_err(&no_log)?;
-    le::put(&mut metadata, usize::try_from(size_at - first).unwrap_or(0), &size.to_le_bytes());
-    change(first, &metadata).map_err(&no_log)?;
+    if let Some((size_at, size)) = size {
+        // Read up to two pages, because the size field may cross a page boundary.
+        let first = size_at / PAGE_LEN as u64 * PAGE_LEN as u64;
+        let mut metadata = vec![0; 2 * PAGE_LEN];
+        let there = (container.regions.metadata.end - first).min(2 * PAGE_LEN as u64);
+        metadata.truncate(usize::try_from(there).unwrap_or(PAGE_LEN));
+        file.read_exact_at(&mut metadata, first).map_err(&no_log)?;
+        le::put(&mut metadata, usize::try_from(size_at - first).unwrap_or(0), &size.to_le_bytes());
+        change(first, &metadata).map_err(&no_log)?;
+    }
 
     let Some(ring) = container.ring else {
         return Err(OpenError::unsupported(Format::Vhdx, "log", "the file has none"));

@@ -69,17 +69,29 @@ struct Item {
     flags: u32,
 }
 
-/// An optional item that describes the virtual disk, not the file. A child inherits it (MS-VHDX 2.6.1.2).
+/// What an optional item describes. Those of the virtual disk pass to a new child, and back in a merge (MS-VHDX
+/// 2.6.1.2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    File,
+    VirtualDisk,
+}
+
+/// An item that [`Metadata`] has no field for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct DiskItem {
+pub(super) struct OptionalItem {
     id: Uuid,
     flags: u32,
     value: Vec<u8>,
 }
 
-impl DiskItem {
-    /// Reads the virtual disk items in `region` that [`Metadata`] has no field for.
-    pub(super) fn read_all(file: &dyn BlockFile, region: &Range<u64>) -> Result<Vec<Self>, OpenError> {
+impl OptionalItem {
+    /// Reads the items of `scope` in `region`.
+    pub(super) fn read_all(
+        file: &dyn BlockFile,
+        region: &Range<u64>,
+        scope: Scope,
+    ) -> Result<Vec<Self>, OpenError> {
         let failed = |e| OpenError::io(Format::Vhdx, "metadata", e);
         let mut table = vec![0; TABLE_LEN];
         file.read_exact_at(&mut table, region.start).map_err(failed)?;
@@ -89,7 +101,7 @@ impl DiskItem {
         for entry in table.get(32..).unwrap_or_default().chunks_exact(32).take(count) {
             let (id, flags) = (le::guid_at(entry, 0), le::u32_at(entry, 24));
             let is_known = flags & IS_USER == 0 && known.iter().any(|item| item.id == id);
-            if flags & IS_VIRTUAL_DISK == 0 || is_known {
+            if (flags & IS_VIRTUAL_DISK == 0) != (scope == Scope::File) || is_known {
                 continue;
             }
             let length = usize::try_from(le::u32_at(entry, 20)).unwrap_or(usize::MAX);
@@ -212,8 +224,8 @@ impl Metadata {
     }
 
     /// Encodes the table and items that start a metadata region. Returns `None` if the parent's names are too
-    /// long.
-    pub(super) fn encode(&self, inherited: &[DiskItem]) -> Option<Vec<u8>> {
+    /// long, or the items too many.
+    pub(super) fn encode(&self, inherited: &[OptionalItem]) -> Option<Vec<u8>> {
         let flags = if self.fixed { LEAVE_BLOCKS_ALLOCATED } else { 0 }
             | if self.parent.is_some() { HAS_PARENT } else { 0 };
         let mut parameters = self.block_size.to_le_bytes().to_vec();
@@ -232,7 +244,11 @@ impl Metadata {
         items.extend(inherited.iter().map(|item| (item.id, item.flags, item.value.clone())));
         let mut buf = vec![0; TABLE_LEN];
         le::put(&mut buf, 0, b"metadata");
-        le::put(&mut buf, 10, &u16::try_from(items.len()).unwrap_or(u16::MAX).to_le_bytes());
+        le::put(
+            &mut buf,
+            10,
+            &u16::try_from(items.len()).ok().filter(|count| *count <= ENTRIES_MAX)?.to_le_bytes(),
+        );
         let mut at = 32;
         for (id, flags, value) in items {
             let offset = if value.is_empty() { 0 } else { u32::try_from(buf.len()).unwrap_or(u32::MAX) };
@@ -339,11 +355,11 @@ mod tests {
 
     #[test]
     fn child_inherits_only_virtual_disk_metadata_items() {
-        let item = |id, flags, len| DiskItem { id, flags, value: vec![7; len] };
-        let inherited = |items: &[DiskItem]| {
+        let item = |id, flags, len| OptionalItem { id, flags, value: vec![7; len] };
+        let inherited = |items: &[OptionalItem]| {
             let file = MemoryFile::with_len(2 * MIB);
             file.write_all_at(&metadata().encode(items).unwrap(), MIB).unwrap();
-            DiskItem::read_all(&file, &(MIB..2 * MIB))
+            OptionalItem::read_all(&file, &(MIB..2 * MIB), Scope::VirtualDisk)
         };
         let items = [
             item(Uuid::from_u128(1), IS_VIRTUAL_DISK, 5),

@@ -72,6 +72,10 @@ pub(super) fn recover(
             header.log = Uuid::nil();
         })
         .map_err(|e| OpenError::io(Format::Vhdx, "headers", e))?;
+    // No sidecar can belong to the file now, and the stamp's bytes are reserved.
+    if stamp(file).is_some() {
+        file.write_all_at(&[0; PAGE_LEN], STAMP_AT).map_err(failed)?;
+    }
     truncate_tail(file, container).map_err(failed)
 }
 
