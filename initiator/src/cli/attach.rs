@@ -18,7 +18,7 @@ use super::connection::ConnectionArguments;
 use super::device::{self, Opened, PathArguments};
 use super::failure::{Exit, Failure};
 use super::job::{GraceArguments, Job, JobArguments, Limits};
-use super::place::{Place, quoted};
+use super::place::{Place, exit_code, quoted};
 use super::signals::Signals;
 use super::{output, size, url};
 use crate::block::{Answer, BlockDevice, Event, ExtentsAnswer, Geometry, Io, Refreshed};
@@ -178,9 +178,12 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     };
     let result = serve(arguments, &first, &more, socket, &place, &mut signals).await;
     drop(place);
-    // Flush and log out even if `serve` failed, but prefer the error from `serve`. A failed logout after a
+    // Flush and log out even if `serve` failed, but exit with the error from `serve`. A failed logout after a
     // successful flush loses no data.
     let ended = end(more.into_iter().chain([first]), &mut signals).await;
+    if let (Err(_), Err(failure)) = (&result, &ended) {
+        output::error(failure);
+    }
     let code = result?;
     ended.map(|()| code)
 }
@@ -227,7 +230,7 @@ async fn serve(
         }
     };
     job.stop(signals).await;
-    let result = failure.map_or_else(|| job.exit_code().map(ExitCode::from), Err);
+    let result = failure.map_or_else(|| job.exit_code(), Err);
     end.cancel();
     let drained = tokio::select! {
         drained = serving => drained,
@@ -238,11 +241,7 @@ async fn serve(
             "the target has lost unflushed writes or replaced the LUN's content, so the LUN was detached";
         return Err(Failure { exit: Exit::Lost, message: message.into() });
     }
-    match drained {
-        Ok(Ok(())) => result,
-        Ok(Err(error)) => result.and(Err(Failure::local(format!("{}: {error}", place.path.display())))),
-        Err(error) => result.and(Err(Failure::local(format!("internal task failed: {error}")))),
-    }
+    exit_code(result?, drained)
 }
 
 /// Reports the LUN's events, and returns when the device has failed permanently.
@@ -304,6 +303,7 @@ fn report(event: &Event, device: &Arc<dyn BlockDevice>, lun: &str) {
         }
         Event::PathUp { path } => output::note(format_args!("path {path} is in use")),
         Event::WriteLost { sense } => output::note(format_args!("{lun} has lost writes: {sense}")),
+        Event::FlushFailed => output::note(format_args!("{lun} has failed a flush")),
         Event::UnitAttention { asc } => output::note(format_args!("{lun} reports {asc:?}")),
         Event::Replaced { reason } | Event::Dead { reason } => output::note(reason),
     }

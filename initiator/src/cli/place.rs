@@ -1,13 +1,17 @@
 //! The Unix socket of an NBD export, and its address in the formats that clients use.
 
 use std::ffi::OsString;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
+use tokio::task::JoinError;
 
-use super::failure::Failure;
+use super::failure::{Exit, Failure};
+use super::output;
 use super::temporary::Folder;
-use crate::nbd::Socket;
+use crate::nbd::{FailedWrite, Socket};
 pub(super) use crate::supervisor::quoted;
 
 /// The socket's path, and any temporary directory, which is removed on drop.
@@ -67,6 +71,20 @@ const PATH: &AsciiSet = &SEGMENT.remove(b'/');
 
 fn percent_path(path: &Path) -> String {
     percent_encode(path.as_os_str().as_encoded_bytes(), PATH).to_string()
+}
+
+/// Combines COMMAND's exit code with the result of its NBD server, which knows of failed writes that COMMAND
+/// may not have seen. Those turn only a success into a failure, and are reported in any case.
+pub(super) fn exit_code(code: u8, served: Result<io::Result<()>, JoinError>) -> Result<ExitCode, Failure> {
+    if let Err(error) = served.unwrap_or_else(|error| Err(error.into())) {
+        let write = error.get_ref().and_then(|inner| inner.downcast_ref::<FailedWrite>());
+        let exit = write.map_or(Exit::Failure, |write| Failure::from(write.0.clone()).exit);
+        if code == 0 {
+            return Err(Failure { exit, message: error.to_string() });
+        }
+        output::error(error);
+    }
+    Ok(code.into())
 }
 
 #[cfg(test)]

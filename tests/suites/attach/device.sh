@@ -135,6 +135,20 @@ write_back() {
 	grep -q 'the final flush failed' node1.log
 	umount mnt
 	eventually is_gone
+
+	# The kernel reports a failed write-back only once, so the final flush succeeds.
+	hold 1
+	mount dev/1 mnt
+	pattern data 4K >mnt/second
+	sync -f mnt
+	fault error 3/0c/00 --operation write --times 1
+	pattern more 4K | dd of=mnt/second conv=notrunc status=none
+	exits 1 sync mnt/second
+	umount mnt
+	kill "$holder"
+	exits 5 wait "$holder"
+	grep -q 'data is missing' node1.log
+	eventually is_gone
 }
 
 failback() {
@@ -337,6 +351,16 @@ group() {
 	wait "$daemon"
 	eventually is_clean
 	[[ $(debugfs -R 'cat last' disk.raw 2>/dev/null) == unsynced ]]
+
+	boot
+	eventually starts 4
+	sync -f mnt
+	fault error 3/0c/00 --operation write --times 1
+	echo lost | dd of=mnt/last conv=notrunc status=none
+	exits 1 sync mnt/last
+	kill "$daemon"
+	wait "$daemon"
+	grep -rq --include=events.jsonl 'released.*data is missing' state
 }
 
 "$TARGET" serve --allow-faults --listen 127.0.0.1:3270 --iqn iqn.2026-11.org.example:device \

@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
@@ -23,6 +24,8 @@ use crate::limits::CHUNK_LEN;
 #[derive(Debug)]
 pub struct FileDevice {
     file: Arc<File>,
+    /// A sync has failed. Later ones would succeed without the data, so they fail too.
+    sync_failed: Arc<AtomicBool>,
     geometry: Geometry,
     events: broadcast::Sender<Event>,
 }
@@ -43,7 +46,7 @@ impl FileDevice {
             volatile_cache: true,
             identity,
         };
-        Self { file: Arc::new(file), geometry, events: broadcast::channel(1).0 }
+        Self { file: Arc::new(file), sync_failed: Arc::default(), geometry, events: broadcast::channel(1).0 }
     }
 
     fn check(&self, io: &Io) -> Result<(), Cause> {
@@ -76,7 +79,8 @@ impl BlockDevice for FileDevice {
             return Box::pin(async move { Err(IoError { request, outcome: Outcome::NotDone, cause }) });
         }
         let file = self.file.clone();
-        let done = tokio::task::spawn_blocking(move || carry_out(&file, io));
+        let sync_failed = self.sync_failed.clone();
+        let done = tokio::task::spawn_blocking(move || carry_out(&file, io, &sync_failed));
         Box::pin(async move {
             let result = done.await.unwrap_or_else(|error| Err(io::Error::other(error)));
             result.map_err(|error| failed(request, error))
@@ -101,7 +105,7 @@ fn failed(request: &'static str, error: io::Error) -> IoError {
     IoError { request, outcome: Outcome::Unknown, cause: Cause::Host(Arc::new(error)) }
 }
 
-fn carry_out(file: &File, io: Io) -> io::Result<Bytes> {
+fn carry_out(file: &File, io: Io, sync_failed: &AtomicBool) -> io::Result<Bytes> {
     let sync = match io {
         Io::Read { offset, len } => {
             let len = usize::try_from(len).map_err(|_| io::Error::from(ErrorKind::OutOfMemory))?;
@@ -127,7 +131,10 @@ fn carry_out(file: &File, io: Io) -> io::Result<Bytes> {
         Io::CompareAndWrite { .. } => return Err(ErrorKind::Unsupported.into()),
     };
     if sync {
-        file.sync_all()?;
+        file.sync_all().inspect_err(|_| sync_failed.store(true, Ordering::SeqCst))?;
+        if sync_failed.load(Ordering::SeqCst) {
+            return Err(io::Error::other("an earlier sync failed, so writes may be lost"));
+        }
     }
     Ok(Bytes::new())
 }

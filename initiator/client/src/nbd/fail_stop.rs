@@ -13,11 +13,12 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use lunkeep_common::scsi::{Asc, SenseKey, Status};
+use lunkeep_common::scsi::Asc;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::broadcast::{self, Receiver};
 use tokio_util::sync::CancellationToken;
 
+use super::failed_writes::FailedWrites;
 use crate::block::flush_queue::FlushQueue;
 use crate::block::io::is_restart;
 use crate::block::{
@@ -44,28 +45,15 @@ struct State {
     submitted: AtomicU64,
     ended: AtomicU64,
     flushed: AtomicU64,
+    failed_writes: FailedWrites,
 }
 
 /// Whether the event warns that writes may have been lost. A new session counts, because the unit attention
 /// that reports a restart can itself be lost.
 fn is_warning(event: &Event) -> bool {
     match event {
-        Event::PathUp { .. } | Event::WriteLost { .. } => true,
+        Event::PathUp { .. } | Event::WriteLost { .. } | Event::FlushFailed => true,
         Event::UnitAttention { asc } => is_restart(*asc),
-        _ => false,
-    }
-}
-
-/// Whether the storage failed a request, as opposed to refusing it. Such a failure can lose data, because
-/// Linux drops the dirty pages after a failed `fsync`.
-fn is_storage_error(cause: &Cause) -> bool {
-    match cause {
-        Cause::Device { sense: Some(sense), .. } => {
-            matches!(sense.key, SenseKey::MediumError | SenseKey::HardwareError)
-                || sense.asc == Asc::SPACE_ALLOCATION_FAILED
-        }
-        Cause::Device { status, sense: None } => *status == Status::CheckCondition,
-        Cause::Host(_) => true,
         _ => false,
     }
 }
@@ -79,6 +67,8 @@ impl State {
                 Ok(Event::WriteLost { sense }) if sense.asc == Asc::MEDIUM_MAY_HAVE_CHANGED => {
                     self.lost.cancel()
                 }
+                // Nothing is at risk, and checking with another flush would repeat for as long as flushes fail.
+                Ok(Event::FlushFailed) if !self.is_dirty() => {}
                 Ok(event) if !is_warning(&event) => {}
                 Ok(_) | Err(TryRecvError::Lagged(_)) => drop(self.warnings.fetch_add(1, SeqCst)),
                 Err(TryRecvError::Empty | TryRecvError::Closed) => return self.warnings.load(SeqCst),
@@ -114,7 +104,7 @@ impl State {
                     self.check("flush", Outcome::Unknown)?;
                 }
                 Err(IoError { cause: Cause::CacheLost, .. }) => self.lost.cancel(),
-                Err(error) if is_storage_error(&error.cause) && self.is_dirty() => self.lost.cancel(),
+                Err(error) if error.cause.is_storage_failure() && self.is_dirty() => self.lost.cancel(),
                 Err(_) => {}
             }
             result
@@ -144,6 +134,7 @@ impl FailStop {
             submitted: 0.into(),
             ended: 0.into(),
             flushed: 0.into(),
+            failed_writes: FailedWrites::default(),
         };
         Self { state: Arc::new(state), flushes: Arc::default() }
     }
@@ -157,6 +148,11 @@ impl FailStop {
                 return;
             }
         }
+    }
+
+    /// The error of a failed write whose blocks have not been written since, if there is one.
+    pub(super) fn failed_write(&self) -> Option<IoError> {
+        self.state.failed_writes.first()
     }
 
     fn flush(&self) -> Answer {
@@ -220,11 +216,16 @@ impl BlockDevice for FailStop {
             self.state.submitted.fetch_add(1, SeqCst);
             Change(self.state.clone())
         });
+        let write = self.state.failed_writes.begin(&io);
         let answer = self.state.device.submit(io);
         Box::pin(async move {
             let result = answer.await;
             drop(change);
-            this.complete(request, result).await
+            let result = this.complete(request, result).await;
+            if let Some(write) = write {
+                this.state.failed_writes.end(write, result.as_ref().err());
+            }
+            result
         })
     }
 
@@ -242,7 +243,7 @@ impl BlockDevice for FailStop {
 mod tests {
     use std::task::{Context, Waker};
 
-    use lunkeep_common::scsi::Sense;
+    use lunkeep_common::scsi::{Sense, SenseKey, Status};
 
     use super::*;
     use crate::block::testing::MemoryDevice;

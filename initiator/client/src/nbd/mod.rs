@@ -1,14 +1,15 @@
 //! Exports a block device over NBD on a Unix socket, for QEMU, libnbd and the kernel's client.
 //!
 //! ```text
-//! socket       binds the path with mode 0600, one server at a time
-//! server       accepts a bounded number of clients, and shuts down cleanly
-//! connection   one client: handshake, then concurrent requests
-//! fail_stop    fails all requests once the device has lost writes
-//! client       NBD client, for a device that another node serves
-//! local        an export as a block device of this machine
-//! negotiation  option handling (no I/O)
-//! errno        device errors as NBD error codes (no I/O)
+//! socket         binds the path with mode 0600, one server at a time
+//! server         accepts a bounded number of clients, and shuts down cleanly
+//! connection     one client: handshake, then concurrent requests
+//! fail_stop      fails all requests once the device has lost writes
+//! failed_writes  the writes that failed and were not repeated
+//! client         NBD client, for a device that another node serves
+//! local          an export as a block device of this machine
+//! negotiation    option handling (no I/O)
+//! errno          device errors as NBD error codes (no I/O)
 //! ```
 //!
 //! The server implements the fixed newstyle handshake, and simple and structured replies, as specified in
@@ -34,6 +35,7 @@ mod connection;
 mod errno;
 mod export;
 mod fail_stop;
+mod failed_writes;
 #[cfg(feature = "node")]
 #[doc(hidden)]
 pub mod local;
@@ -49,5 +51,6 @@ use lunkeep_common::nbd_wire as wire;
 pub use client::Remote;
 pub use connection::{ConnectionError, serve_connection};
 pub use export::{Export, ExportError};
+pub use failed_writes::FailedWrite;
 pub use server::Server;
 pub use socket::{Socket, SocketError};

@@ -12,6 +12,7 @@ use tracing::{debug, info, warn};
 use super::connection::serve_one_of;
 use super::export::{Export, ExportError};
 use super::fail_stop::FailStop;
+use super::failed_writes::FailedWrite;
 use super::socket::Socket;
 use super::zeroing;
 use crate::limits::NBD_CLIENTS_MAX;
@@ -72,15 +73,17 @@ impl Server {
     /// flight.
     ///
     /// # Errors
-    /// Fails if the listening socket returns a permanent error.
+    /// Fails if the listening socket returns a permanent error, or with a [`FailedWrite`] inside.
     pub async fn run(mut self) -> io::Result<()> {
         let listener = self.socket.take_listener()?;
         let places = Arc::new(Semaphore::new(NBD_CLIENTS_MAX));
         let (mut exports, mut monitors) = (self.exports, JoinSet::new());
+        let mut devices = Vec::new();
         for export in &mut exports {
             let device = FailStop::new(export.device.clone(), self.writes_lost.clone());
             monitors.spawn(tasks::boxed(device.clone().monitor()));
-            export.device = Arc::new(device);
+            export.device = Arc::new(device.clone());
+            devices.push(device);
         }
         exports.extend(exports.first().map(zeroing::view));
         let mut clients = JoinSet::new();
@@ -113,7 +116,10 @@ impl Server {
         // Stop the `FailStop` monitor tasks. If this cancels a flush, the caller's final flush still reports
         // any lost writes.
         monitors.shutdown().await;
-        result
+        devices
+            .iter()
+            .find_map(FailStop::failed_write)
+            .map_or(result, |error| Err(io::Error::other(FailedWrite(error))))
     }
 }
 

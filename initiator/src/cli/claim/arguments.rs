@@ -36,6 +36,7 @@ its URI for qemu, nbdcopy and nbd-client. LUNKEEP_DEVICE is the path of --device
 
 Exit codes:
   COMMAND's  COMMAND exited, and the LUN was flushed and parked
+   5, 6      COMMAND exited with 0, but one of its writes failed and was not repeated
    7         the LUN is in use; COMMAND was not run
   10         the claim or its unflushed writes were lost, and COMMAND was stopped
   others     see `lunkeep-initiator --help`; COMMAND was not run, or was stopped

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::failure::{Exit, Failure};
 use super::super::job::{Job, Outcome, unconfirmed};
-use super::super::place::Place;
+use super::super::place::{Place, exit_code};
 use super::super::signals::Signals;
 use super::device::Device;
 use super::report::Reporter;
@@ -96,10 +96,10 @@ pub(super) async fn run(
     }
     end.cancel();
     let lost = matches!(&result, Err(failure) if failure.exit == Exit::ClaimLost);
-    tokio::select! {
-        _ = serving => {}
-        () = signals.second() => if !lost { return Err(second_signal_error()) },
-    }
+    let served = tokio::select! {
+        served = serving => served,
+        () = signals.second() => if lost { Ok(Ok(())) } else { return Err(second_signal_error()) },
+    };
     if writes_lost.is_cancelled() {
         // Report the lost writes, unless `result` already reports the end of the claim. The loss may have
         // gone undetected until the block device's final flush.
@@ -112,7 +112,7 @@ pub(super) async fn run(
     if !lost {
         leave(arguments, lun, reporter, signals).await?;
     }
-    result.map(ExitCode::from)
+    exit_code(result?, served)
 }
 
 fn export(arguments: &Arguments, lun: &Claimed) -> Result<(Place, Server), Failure> {

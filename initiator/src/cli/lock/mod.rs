@@ -17,7 +17,7 @@ use super::connection::ConnectionArguments;
 use super::failure::{Exit, Failure};
 use super::job::{Job, JobArguments, Limits, Outcome, unconfirmed};
 use super::output;
-use super::place::Place;
+use super::place::{Place, exit_code};
 use super::signals::Signals;
 use super::url::{self, Url};
 use crate::api::login;
@@ -335,8 +335,8 @@ async fn hold(
     job.stop(signals).await;
     end.cancel();
     let flushed = async {
-        drop(serving.await);
-        if arguments.shared { Ok(()) } else { claimed.submit(Io::Flush).await.map(drop) }
+        let served = serving.await;
+        if arguments.shared { Ok(served) } else { claimed.submit(Io::Flush).await.map(|_| served) }
     };
     let flushed = tokio::select! {
         biased;
@@ -354,8 +354,8 @@ async fn hold(
         let message = format!("the target has lost unflushed writes while this node held {name}");
         return Err(Failure { exit: Exit::ClaimLost, message });
     }
-    failure.map_or(flushed.map_err(Failure::from), Err)?;
-    Ok(Held::Released(job.exit_code()?.into()))
+    let served = failure.map_or(flushed.map_err(Failure::from), Err)?;
+    Ok(Held::Released(exit_code(job.exit_code()?, served)?))
 }
 
 impl From<AcquireError> for Failure {

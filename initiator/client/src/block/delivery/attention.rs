@@ -105,6 +105,13 @@ impl RetryQueue {
         self.events.push_back(Event::WriteLost { sense });
     }
 
+    /// Handles a failed flush or FUA write. The device may have discarded unflushed writes, in which case
+    /// another flush would succeed without storing them.
+    pub(super) fn handle_failed_sync(&mut self) {
+        self.handle_loss();
+        self.events.push_back(Event::FlushFailed);
+    }
+
     /// Handles a possible loss of unflushed writes: replays them, or reports them as lost if replay is off.
     fn handle_loss(&mut self) {
         self.jobs.values_mut().for_each(Job::handle_cache_loss);

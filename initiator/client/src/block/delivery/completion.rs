@@ -18,12 +18,35 @@ impl RetryQueue {
     /// its request has already been handled.
     pub fn handle_end(&mut self, command: CommandId, ended: Ended, now: Instant) {
         let deferred = ended.deferred_error();
+        let failed_sync = self.is_failed_sync(command, &ended);
         self.process_command_result(command, ended, now);
+        if failed_sync {
+            self.handle_failed_sync();
+        }
         if let Some(sense) = deferred {
             self.handle_deferred_error(sense);
         }
         self.fail_if_replaced(now);
         self.unblock();
+    }
+
+    /// Handles the result of a flush that was sent outside this queue, which may show that writes are lost.
+    pub(crate) fn handle_flush_end(&mut self, ended: &Ended) {
+        if ended.is_failed_sync(false) {
+            self.handle_failed_sync();
+        }
+    }
+
+    /// Whether `command` was to make data durable, and may have lost cached writes instead.
+    fn is_failed_sync(&self, command: CommandId, ended: &Ended) -> bool {
+        if !ended.is_failed_sync(false) {
+            return false;
+        }
+        let mut flights = self.jobs.values().flat_map(|job| &job.pending_commands);
+        flights.find(|flight| flight.place == PieceState::Sent(command)).is_some_and(|flight| {
+            matches!(flight.piece, Piece::Flush)
+                || flight.piece.has_force_unit_access() && !flight.reads_back && ended.is_failed_sync(true)
+        })
     }
 
     fn process_command_result(&mut self, command: CommandId, ended: Ended, now: Instant) {
@@ -63,13 +86,14 @@ impl RetryQueue {
                 self.resend(id, index, false)
             }
             Verdict::Done(data) => self.done(id, index, data, now),
-            // Replay the unflushed writes before retrying a failed flush. The device may have discarded them,
-            // in which case a plain retry would succeed without storing them.
-            Verdict::Failed { maybe_done: true, .. }
-                if matches!(flight.piece, Piece::Flush) && can_replay && !job.internal =>
+            // Retry a failed flush after the replay that `handle_failed_sync` starts.
+            Verdict::Failed { cause, .. }
+                if matches!(flight.piece, Piece::Flush)
+                    && can_replay
+                    && !job.internal
+                    && cause.is_storage_failure() =>
             {
                 self.resend(id, index, false);
-                self.start_replay();
             }
             Verdict::Retry { backoff, maybe_done, cause } => {
                 flight.tries += 1;

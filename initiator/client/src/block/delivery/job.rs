@@ -257,7 +257,8 @@ impl Job {
             || self.pending_commands.iter().any(|f| f.maybe_done);
         // Report a cache loss as `Outcome::Unknown`. `NotDone` means "safe to retry", and a retried flush
         // would succeed and hide the loss.
-        let lost = matches!(cause, Cause::CacheLost);
+        let lost =
+            matches!(cause, Cause::CacheLost) || matches!(self.io, Io::Flush) && cause.is_storage_failure();
         let outcome =
             if lost || doubt && self.io.changes_data() { Outcome::Unknown } else { Outcome::NotDone };
         IoError { request: self.io.name(), outcome, cause }

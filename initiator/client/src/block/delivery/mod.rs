@@ -25,9 +25,9 @@
 //! * COMPARE AND WRITE is not idempotent, so it is never retried before its blocks have been read back.
 //! * A status is ignored while a different logical unit may be behind the LUN. The command is retried once
 //!   the identity is confirmed, or the request fails.
-//! * After a device restart or a deferred write error, unfinished requests start over, and a flush fails if
-//!   writes that it covers may be lost. If its caller never sees that error, the next flush fails. Under an
-//!   exclusive claim, `replay` repairs the loss instead.
+//! * After a device restart, a deferred write error, or a failed flush or FUA write, unfinished requests start
+//!   over, and a flush fails if writes that it covers may be lost. If its caller never sees that error, the
+//!   next flush fails. Under an exclusive claim, `replay` repairs the loss instead.
 //! * Every request completes by its deadline, or as soon after it as the target confirms the abort, which has
 //!   its own timeout.
 //! * This module never registers or reserves.

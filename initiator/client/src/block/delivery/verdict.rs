@@ -2,14 +2,13 @@
 //!
 //! | End of the command | Executed | Action |
 //! |---|---|---|
-//! | GOOD, RECOVERED ERROR | yes | complete |
+//! | GOOD, RECOVERED ERROR, a warning | yes | complete |
 //! | BUSY, TASK SET FULL, transient NOT READY (04/01, 04/04, 04/0A, 04/1B) | no | retry after a delay |
 //! | UNIT ATTENTION | no (SAM-5 §5.14) | retry, unless the policy objects |
-//! | ABORTED COMMAND, TASK ABORTED, ended without a status | possibly in part | retry |
+//! | ABORTED COMMAND, TASK ABORTED, NO SENSE, no status | possibly in part | retry |
 //! | never sent, rejected | no | retry |
 //! | a deferred error | no (SPC-4 §4.5.5) | retry |
-//! | RESERVATION CONFLICT, MISCOMPARE | no | fail |
-//! | ILLEGAL REQUEST, WRITE PROTECTED, other NOT READY | no | fail |
+//! | RESERVATION CONFLICT, the other codes of [`is_refusal`] | no | fail |
 //! | anything else | possibly in part | fail |
 
 use bytes::Bytes;
@@ -17,7 +16,7 @@ use lunkeep_common::pdu::scsi_response::Residual;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
 use super::shape::Piece;
-use crate::block::io::Cause;
+use crate::block::io::{Cause, is_refusal};
 use crate::iscsi::commands::Completion;
 
 /// How a command ended, independent of the transport.
@@ -29,6 +28,9 @@ pub enum Ended {
     NeverSent,
     /// The task ended at the target without a status. Any part of it may have executed.
     Gone,
+    /// The target reported a failure in place of a status (RFC 7143 §11.4.3), or its response was malformed.
+    /// Any part of the command may have executed.
+    Failed,
     /// The target rejected the command without executing it.
     Refused,
 }
@@ -40,6 +42,39 @@ impl Ended {
             Self::Completed(completion) => completion.decoded_sense().filter(|sense| sense.deferred),
             _ => None,
         }
+    }
+
+    /// Whether the device may have discarded cached writes, given that the command was a flush or, if
+    /// `is_write`, a FUA write. Targets sync their storage for both, and Linux reports a failed write-back only
+    /// to the first sync that follows it.
+    pub(super) fn is_failed_sync(&self, is_write: bool) -> bool {
+        let Self::Completed(completion) = self else { return matches!(self, Self::Failed) };
+        let sense = completion.decoded_sense();
+        let is_harmless = |sense: &Sense| {
+            is_success(sense)
+                || sense.key == SenseKey::AbortedCommand && TRANSPORT_ERRORS.contains(&sense.asc)
+                // A write that finds no space ends before its sync.
+                || is_write && sense.asc == Asc::SPACE_ALLOCATION_FAILED
+        };
+        !matches!(completion.status, Status::Good | Status::ConditionMet)
+            && !sense.as_ref().is_some_and(is_harmless)
+            && Cause::Device { status: completion.status, sense }.is_storage_failure()
+    }
+}
+
+/// Errors in the transfer of a command's data (RFC 7143 §11.4.7.2), which say nothing about the storage.
+const TRANSPORT_ERRORS: [Asc; 3] = [
+    Asc::PROTOCOL_SERVICE_CRC_ERROR,
+    Asc::WRITE_ERROR_UNEXPECTED_UNSOLICITED_DATA,
+    Asc::WRITE_ERROR_NOT_ENOUGH_UNSOLICITED_DATA,
+];
+
+/// Whether the command succeeded in spite of CHECK CONDITION. NO SENSE says so only with an informational
+/// exception: a warning (0B) or a failure prediction (5D).
+fn is_success(sense: &Sense) -> bool {
+    match sense.key {
+        SenseKey::NoSense => matches!(sense.asc.code, 0x0b | 0x5d),
+        key => matches!(key, SenseKey::RecoveredError | SenseKey::Completed),
     }
 }
 
@@ -89,6 +124,9 @@ pub(super) fn classify(piece: &Piece, read_len: usize, ended: Ended) -> Verdict 
             return retry(Backoff::Limited, false, Cause::Device { status: Status::Busy, sense: None });
         }
         Ended::Gone => return retry(Backoff::Immediate, true, Cause::Deadline),
+        Ended::Failed => {
+            return retry(Backoff::Limited, true, Cause::Device { status: Status::TaskAborted, sense: None });
+        }
     };
     let sense = completion.decoded_sense();
     let status = completion.status;
@@ -116,11 +154,10 @@ fn classify_sense(piece: &Piece, read_len: usize, sense: Sense, completion: Comp
     let refused = |cause| Verdict::Failed { cause, maybe_done: false };
     match sense.key {
         _ if sense.deferred => retry(Backoff::Immediate, false, device),
-        SenseKey::NoSense | SenseKey::RecoveredError | SenseKey::Completed => {
-            require_full_transfer(read_len, completion, || device)
-        }
+        _ if is_success(&sense) => require_full_transfer(read_len, completion, || device),
         SenseKey::UnitAttention => Verdict::Attention(sense.asc),
-        SenseKey::AbortedCommand => retry(Backoff::Limited, true, device),
+        SenseKey::AbortedCommand | SenseKey::NoSense => retry(Backoff::Limited, true, device),
+        _ if !is_refusal(&sense) => Verdict::Failed { cause: device, maybe_done: true },
         SenseKey::NotReady if TRANSIENT.contains(&code) => retry(Backoff::UntilDeadline, false, device),
         SenseKey::Miscompare => refused(Cause::Miscompare { offset: sense.information }),
         SenseKey::IllegalRequest
@@ -130,14 +167,12 @@ fn classify_sense(piece: &Piece, read_len: usize, sense: Sense, completion: Comp
             Verdict::NoWriteSame
         }
         SenseKey::IllegalRequest if sense.asc == Asc::INVALID_OPERATION_CODE => refused(Cause::NotSupported),
-        SenseKey::DataProtect
-            if matches!(sense.asc.code, 0x27) && sense.asc != Asc::SPACE_ALLOCATION_FAILED =>
-        {
-            refused(Cause::ReadOnly)
+        // tgt checks each range of UNMAP only after it has unmapped the preceding ones.
+        _ if sense.asc == Asc::LBA_OUT_OF_RANGE && matches!(piece, Piece::Unmap { .. }) => {
+            Verdict::Failed { cause: device, maybe_done: true }
         }
-        SenseKey::IllegalRequest | SenseKey::NotReady => refused(device),
-        SenseKey::DataProtect if sense.asc == Asc::PERSISTENT_RESERVATION_INFORMATION_LOST => refused(device),
-        _ => Verdict::Failed { cause: device, maybe_done: true },
+        SenseKey::DataProtect if sense.asc.code == 0x27 => refused(Cause::ReadOnly),
+        _ => refused(device),
     }
 }
 

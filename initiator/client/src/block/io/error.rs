@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::sync::Arc;
 
-use lunkeep_common::scsi::{Asc, Sense, Status};
+use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
 /// Whether a failed request may have changed the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +76,39 @@ impl Cause {
             Self::Device { sense: Some(sense), .. } => Some(sense.asc),
             _ => None,
         }
+    }
+
+    /// Whether the storage may have tried the request and failed, as opposed to refusing it. If the request
+    /// was a flush, earlier writes may be lost: Linux drops the dirty pages after a failed `fsync`, and lets
+    /// the next one succeed.
+    #[must_use]
+    pub fn is_storage_failure(&self) -> bool {
+        match self {
+            Self::Device { sense: Some(sense), .. } => !is_refusal(sense),
+            Self::Device { status, sense: None } => {
+                matches!(status, Status::CheckCondition | Status::TaskAborted)
+            }
+            Self::Host(_) => true,
+            _ => false,
+        }
+    }
+}
+
+/// Whether `sense` promises that the command changed nothing. The sense key alone does not: LIO reports every
+/// failure of its storage as NOT READY 08/00 (`sense_info_table` in `target_core_transport.c`).
+pub(crate) fn is_refusal(sense: &Sense) -> bool {
+    match (sense.key, sense.asc.code, sense.asc.qualifier) {
+        // SPC-4 §4.5.5 and SAM-5 §5.14.
+        _ if sense.is_attention_or_deferred() => true,
+        // Starting, stopped, formatting, an ALUA state or sanitizing; no medium.
+        (SenseKey::NotReady, 0x04, 0x01 | 0x02 | 0x04 | 0x0a..=0x0c | 0x12 | 0x1b)
+        | (SenseKey::NotReady, 0x3a, _) => true,
+        // An invalid list length, operation code, LBA, CDB field, LUN or parameter.
+        (SenseKey::IllegalRequest, 0x1a | 0x20 | 0x21 | 0x24..=0x26, _) => true,
+        // Write protection, but not 27/07: space can run out in the middle of a command.
+        (SenseKey::DataProtect, 0x27, 0x00..=0x06) => true,
+        (SenseKey::DataProtect, ..) => sense.asc == Asc::PERSISTENT_RESERVATION_INFORMATION_LOST,
+        (key, ..) => key == SenseKey::Miscompare,
     }
 }
 

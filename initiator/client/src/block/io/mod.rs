@@ -8,6 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense};
 
+pub(crate) use error::is_refusal;
 pub use error::{Cause, IoError, Outcome};
 
 /// A block device request. Offsets and lengths are in bytes, and multiples of [`Geometry::block_len`].
@@ -198,6 +199,9 @@ pub enum Event {
         /// The device's sense data.
         sense: Sense,
     },
+    /// The device failed a flush or a FUA write, and may have discarded unflushed writes. The next flush fails
+    /// if there were any, unless a claim has written them again.
+    FlushFailed,
     /// A unit attention that has no more specific `Event` variant.
     UnitAttention {
         /// Additional sense code and qualifier.

@@ -220,10 +220,13 @@ impl Task {
                 let Some(wire) = self.wire.as_mut().filter(|wire| unit.up && wire.successor.is_none()) else {
                     return send(reply, Err(self.last.clone()));
                 };
+                // SYNCHRONIZE CACHE (10) or (16).
+                let is_flush = matches!(request.cdb.first(), Some(0x35 | 0x91));
                 match wire.direct.submit_at(unit.number, request, now) {
                     Ok(ticket) => {
                         let after = unit.core.last_command();
-                        wire.owners.insert(ticket, (id, Owner::Raw { id: raw, after, operation, reply }));
+                        wire.owners
+                            .insert(ticket, (id, Owner::Raw { id: raw, after, is_flush, operation, reply }));
                     }
                     Err(error) => send(reply, Err(error)),
                 }
@@ -590,12 +593,15 @@ impl Task {
                     drop(probe.take_sense());
                 }
             }
-            (Owner::Raw { after, operation, reply, .. }, unit) => {
+            (Owner::Raw { after, is_flush, operation, reply, .. }, unit) => {
                 // The device reports a unit attention or deferred error only once, so pass it to the retry
                 // queue as well as to the sender of this command.
                 if let Some(unit) = unit {
                     if let Some(sense) = news(&result) {
                         unit.core.handle_sense(sense, Some(after), now);
+                    }
+                    if is_flush {
+                        unit.core.handle_flush_end(&ended(result.clone()));
                     }
                     // Publish events before replying, so that the caller sees any earlier report of lost
                     // writes.
@@ -607,6 +613,7 @@ impl Task {
                 send(reply, result.map_err(|failure| Error::Task { portal, operation, failure }));
             }
             (Owner::LastFlush { covers }, Some(unit)) => {
+                unit.core.handle_flush_end(&ended(result.clone()));
                 if let Some(sense) = news(&result) {
                     unit.core.handle_sense(sense, None, now);
                 } else if result.is_ok_and(|completion| completion.status == Status::Good)

@@ -34,6 +34,7 @@ pub(super) enum Owner {
         id: u64,
         /// The ID of the last I/O command issued before this raw command.
         after: CommandId,
+        is_flush: bool,
         operation: &'static str,
         reply: oneshot::Sender<Result<Completion, Error>>,
     },
@@ -360,12 +361,9 @@ pub(super) fn ended(result: Result<Completion, TaskFailure>) -> Ended {
         Err(TaskFailure::TimedOut { sent: false }) => Ended::NeverSent,
         Err(TaskFailure::Rejected { .. }) => Ended::Refused,
         Err(
-            TaskFailure::TimedOut { sent: true }
-            | TaskFailure::Aborted
-            | TaskFailure::NotReassigned { .. }
-            | TaskFailure::Target { .. }
-            | TaskFailure::Response(_),
+            TaskFailure::TimedOut { sent: true } | TaskFailure::Aborted | TaskFailure::NotReassigned { .. },
         ) => Ended::Gone,
+        Err(TaskFailure::Target { .. } | TaskFailure::Response(_)) => Ended::Failed,
     }
 }
 

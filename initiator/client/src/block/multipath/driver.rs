@@ -436,7 +436,7 @@ impl Driver {
                     self.core.handle_restart(path);
                 }
             }
-            Event::WriteLost { .. } => self.core.handle_write_lost(),
+            Event::WriteLost { .. } | Event::FlushFailed => self.core.handle_write_lost(),
             Event::UnitAttention { asc } if *asc == ACCESS_STATE_CHANGED => self.query_access(path),
             Event::UnitAttention { .. } => {}
             // Do not forward the event, because it covers only one path's writes.

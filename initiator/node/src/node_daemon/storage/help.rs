@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::claims::continue_claim;
+use super::redirect::flush_inherited;
 use super::{StorageEvent, Task, UnitEvent};
 use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError};
 use crate::cluster::claim::Phase;
@@ -112,12 +113,9 @@ impl Task {
             return Err(Refusal::Taken("another node has held the LUN since".into()));
         }
         // Flush, because the owner's acknowledged writes may still be only in the device's cache.
-        match claimed.submit(Io::Flush).await {
-            Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => {}
-            Err(error) => {
-                self.leave_unit(plea.lun).await;
-                return Err(refused(&error.to_string()));
-            }
+        if let Err(error) = flush_inherited(&claimed).await {
+            self.leave_unit(plea.lun).await;
+            return Err(refused(&error.to_string()));
         }
         let key = claimed.status().borrow().key;
         Ok((claimed, key.ok_or_else(|| refused("it has lost the claim again"))?))

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use super::claims::continue_claim;
 use super::witnessed::WriteHistory;
 use super::{StorageEvent, Task, UnitEvent};
-use crate::block::{BlockDevice, Cause, Io, IoError};
+use crate::block::{BlockDevice, Cause, Event as DeviceEvent, Io, IoError, Outcome};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::keys::{ClaimKey, KeyKind, NodeId};
@@ -243,10 +243,22 @@ async fn reclaim(
     let epoch = continue_claim(&claimed, over, "it was held on behalf of this node").await?;
     relay::check_content(content_id, claimed.content_id())?;
     history.verify(&claimed).await?;
+    flush_inherited(&claimed).await.map_err(|error| Refusal::Taken(error.to_string()))?;
+    Ok(epoch)
+}
+
+/// Flushes the writes that the LUN's previous holder sent for the same owner.
+pub(super) async fn flush_inherited(claimed: &Claimed) -> Result<(), IoError> {
+    let mut events = claimed.events();
     match claimed.submit(Io::Flush).await {
         // Treat `CacheLost` as success, because the `Redirected` device does its own tracking of the writes
         // that a target restart may have lost.
-        Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => Ok(epoch),
-        Err(error) => Err(Refusal::Taken(error.to_string())),
+        Ok(_) | Err(IoError { cause: Cause::CacheLost, .. }) => {}
+        Err(error) => return Err(error),
     }
+    // The claim repeats an aborted flush, because it has no unflushed writes of its own.
+    if std::iter::from_fn(|| events.try_recv().ok()).any(|event| event == DeviceEvent::FlushFailed) {
+        return Err(IoError { request: "flush", outcome: Outcome::Unknown, cause: Cause::CacheLost });
+    }
+    Ok(())
 }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::served::Served;
 use super::witnessed::{Witnessed, WriteHistory};
 use super::{StorageEvent, Task, Unit, UnitEvent};
-use crate::block::{BlockDevice, Cause, Io, IoError};
+use crate::block::{BlockDevice, Cause, Io};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
 use crate::cluster::lock::driver::{Locks, LocksConfig};
@@ -139,11 +139,14 @@ impl Unit {
                 // the target, and the programs that issued them have exited.
                 device.end("this node has released the claim");
             }
+            let mut failed_write = None;
             if let Some((end, server)) = server {
                 end.cancel();
                 // Limit the wait, since the NBD clients are dead. Requests that do not complete in time end
                 // when the session closes.
-                drop(timeout(PARK_LIMIT, server).await);
+                if let Ok(Ok(Err(error))) = timeout(PARK_LIMIT, server).await {
+                    failed_write = Some(error.to_string());
+                }
             }
             if let Some(device) = device {
                 device.end("this node has released the claim");
@@ -155,23 +158,28 @@ impl Unit {
             }
             let Some(claimed) = claimed else { return Ok(None) };
             let about = |trouble| format!("{target}: {trouble}");
-            park(&claimed, suspended).await.map(|lost| lost.map(about)).map_err(about)
+            park(&claimed, suspended, failed_write).await.map(|lost| lost.map(about)).map_err(about)
         }
     }
 }
 
-/// Flushes a claimed LUN and parks it, so that another node can claim it. Returns `Ok(Some(message))` if the
-/// flush revealed lost writes. After an error the LUN must be reopened.
-async fn park(claimed: &Claimed, suspended: bool) -> Result<Option<String>, String> {
+/// Flushes a claimed LUN and parks it, so that another node can claim it. Returns `Ok(Some(message))` if
+/// writes are known to be `lost`, or the flush revealed that. After an error the LUN must be reopened.
+async fn park(
+    claimed: &Claimed,
+    suspended: bool,
+    mut lost: Option<String>,
+) -> Result<Option<String>, String> {
     let phase = claimed.status().borrow().phase;
     if claimed.lun().session().is_none() && !matches!(phase, Phase::Idle | Phase::Lost) {
         return Err("it cannot be parked without a session".into());
     }
-    let mut lost = None;
     let leaving = async {
         // Flush to detect writes that were lost in a target restart. The group's programs are dead, so
         // nothing else would report the loss.
-        if let Err(error @ IoError { cause: Cause::CacheLost, .. }) = claimed.submit(Io::Flush).await {
+        if let Err(error) = claimed.submit(Io::Flush).await
+            && (matches!(error.cause, Cause::CacheLost) || error.cause.is_storage_failure())
+        {
             lost = Some(error.to_string());
         }
         claimed.park().await

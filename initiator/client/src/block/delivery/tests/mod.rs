@@ -2,6 +2,7 @@
 
 mod deferred;
 mod durable;
+mod failed_syncs;
 mod medium;
 mod oracle;
 mod replay;
