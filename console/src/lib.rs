@@ -1,16 +1,17 @@
-//! Standard output, standard error, the log and the metrics format of both Lunkeep programs.
+//! Standard output, standard error, the log, the metrics format and the output files of both Lunkeep programs.
 //!
 //! A one-shot command writes directly and blocks if the reader of its output is slow. A service calls
 //! [`detach`]; from then on its output goes through bounded queues, so that a stalled pipe, terminal or file
 //! cannot block the service.
 //!
-//! Every function here escapes control characters. The functions that write to standard error also redact the
+//! Every function that prints escapes control characters. The functions that write to standard error also redact the
 //! secrets of iSCSI URLs.
 
 #![forbid(unsafe_code)]
 
 pub mod log;
 pub mod metrics;
+pub mod output_file;
 mod queue;
 mod repeats;
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory as _, Subcommand};
 use clap_complete::Shell;
+use lunkeep_console::output_file;
 
 use super::failure::Failure;
 use super::{Cli, output};
@@ -25,9 +26,10 @@ pub(super) enum Artifact {
 
 pub(super) fn run(what: &Artifact) -> Result<(), Failure> {
     match what {
-        Artifact::Man { folder } => std::fs::create_dir_all(folder)
-            .and_then(|()| clap_mangen::generate_to(Cli::command(), folder))
-            .map_err(|error| Failure::local(format!("{}: {error}", folder.display()))),
+        Artifact::Man { folder } => {
+            output_file::write_all(folder, |new| clap_mangen::generate_to(Cli::command(), new))
+                .map_err(|error| Failure::local(format!("{}: {error}", folder.display())))
+        }
         Artifact::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut Cli::command(), "lunkeep-initiator", &mut text);

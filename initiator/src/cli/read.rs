@@ -6,6 +6,7 @@ use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use lunkeep_console::output_file::OutputFile;
 use serde_json::json;
 
 use super::connection::ConnectionArguments;
@@ -28,7 +29,7 @@ pub(super) struct Arguments {
     /// Bytes to read [default: up to the end of the LUN].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     length: Option<u64>,
-    /// File to write to, - for standard output.
+    /// File to write to, - for standard output. An existing file is replaced once all data has been read.
     #[arg(long, short, value_name = "FILE")]
     output: PathBuf,
     #[command(flatten)]
@@ -48,22 +49,17 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let range = range(arguments, opened.device.geometry().size)?;
     let name = if to_stdout { "standard output".into() } else { arguments.output.display().to_string() };
     let local = |error: io::Error| Failure::local(format!("{name}: {error}"));
-    let mut sink = if to_stdout {
-        output::bytes().map_err(local)?
-    } else {
-        let file = file::open(&arguments.output)?;
-        if file.metadata().is_ok_and(|found| found.is_file()) {
-            file.set_len(0).map_err(local)?;
-        }
-        file
-    };
+    let sink =
+        if to_stdout { output::bytes().map(OutputFile::from) } else { OutputFile::create(&arguments.output) };
+    let mut sink = sink.map_err(local)?;
 
-    copy(&*opened.device, range.clone(), |data| match sink.write_all(data) {
+    copy(&*opened.device, range.clone(), |data| match sink.file().write_all(data) {
         Ok(()) => Ok(ControlFlow::Continue(())),
         Err(error) if to_stdout && output::reader_left(&error) => Ok(ControlFlow::Break(())),
         Err(error) => Err(local(error)),
     })
     .await?;
+    sink.commit().map_err(local)?;
     opened.close().await;
     if connection.json {
         let (offset, length) = (range.start, range.end - range.start);

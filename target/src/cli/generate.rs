@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use clap_complete::Shell;
+use lunkeep_console::output_file;
 
 use super::{Exit, output};
 
@@ -54,8 +55,7 @@ pub fn run(args: &GenerateArgs) -> Exit {
 }
 
 fn pages(folder: &Path) -> io::Result<()> {
-    std::fs::create_dir_all(folder)?;
-    clap_mangen::generate_to(super::command(), folder)
+    output_file::write_all(folder, |new| clap_mangen::generate_to(super::command(), new))
 }
 
 #[cfg(test)]

@@ -63,7 +63,10 @@ fn trace_prints_text_and_valid_pcap() {
     line(&["WRITE(10), block 8, count 2048", "[the sender is registered, held by"]);
     line(&["PREEMPT AND ABORT", "type 5"]);
     line(&["<-", "Logout Response", "Closed"]);
-    assert!(PROGRAMS.ctl_refused(&target, &["session", "trace", "999"]).contains("no session"));
+    // The checks below show that this has left the capture.
+    assert!(
+        PROGRAMS.ctl_refused(&target, &["session", "trace", "999", "--pcap", &pcap]).contains("no session")
+    );
     drop(a);
     let iscsi = format!("tcp.port=={},iscsi", target.portal().port());
     target.stop();

@@ -1,103 +1,113 @@
-//! A destination file. It is not modified until all checks have passed.
+//! A destination file. An existing file is replaced when the copy is complete, unless `--to-offset` asks to
+//! change a part of it.
 
-use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use lunkeep_console::output_file::OutputFile;
 
 use super::super::failure::Failure;
 use super::super::file;
 use super::identity;
 use crate::block::{BlockDevice, FileDevice};
 
-/// What happens to the file's existing contents.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Content {
-    /// The contents are discarded.
-    Replace,
-    /// Data outside the copied range is preserved.
-    Keep,
-    /// The contents are from an interrupted run of the same copy.
-    Resumed,
-}
-
 #[derive(Debug)]
 pub(super) struct DestinationFile {
     path: PathBuf,
-    file: File,
+    output: OutputFile,
     identity: String,
-    content: Content,
-    is_new: bool,
+    /// The file's length before the copy.
+    old_len: u64,
     /// The file's length during the copy.
     len: u64,
+    /// The checkpoint file of `--resume`. As long as it exists, an incomplete copy is kept.
+    checkpoint: Option<PathBuf>,
+    /// The copy has set the file's length, and has not succeeded yet.
+    is_incomplete: bool,
 }
 
 impl DestinationFile {
-    /// Opens or creates the file. `end` is the offset at which the copy ends.
-    pub(super) fn open(path: &Path, end: u64, content: Content) -> Result<Self, Failure> {
+    /// Prepares the file without changing an existing one. `end` is the offset at which the copy ends. If
+    /// `is_in_place`, an existing file keeps its data outside the copied range.
+    pub(super) fn open(
+        path: &Path,
+        end: u64,
+        is_in_place: bool,
+        checkpoint: Option<&Path>,
+    ) -> Result<Self, Failure> {
         if path.exists() && !path.is_file() {
             return Err(Failure::local(format!("{}: not a regular file", path.display())));
         }
         file::refuse_image_name(path)?;
-        // Only an exclusive create proves that the file is new: `stat` may fail or return cached results.
-        let created = File::create_new(path).is_ok();
-        let file = file::open(path)?;
-        let (identity, metadata) = identity(path, &file)?;
-        let is_new = created && metadata.len() == 0;
-        let len = match content {
-            Content::Replace => end,
-            Content::Keep => metadata.len().max(end),
-            Content::Resumed => metadata.len(),
+        let is_resumed = checkpoint.is_some_and(Path::exists);
+        let open = || {
+            if is_in_place && let Some(output) = OutputFile::in_place(path)? {
+                return Ok(output);
+            }
+            if !is_resumed {
+                return if checkpoint.is_some() {
+                    OutputFile::create_resumable(path)
+                } else {
+                    OutputFile::create(path)
+                };
+            }
+            // The file has its final name if the last run ended just before it deleted the checkpoint, or was
+            // one of 0.1.3. The checkpoint identifies its file by the inode.
+            let output =
+                OutputFile::resume(path)?.map_or_else(|| OutputFile::in_place(path), |it| Ok(Some(it)))?;
+            output.ok_or_else(|| {
+                io::Error::other("the incomplete copy is gone; delete the checkpoint to start over")
+            })
         };
-        Ok(Self { path: path.to_owned(), file, identity, content, is_new, len })
+        let output = open().map_err(|error| failed(path, &error))?;
+        let (identity, metadata) = identity(path, output.file())?;
+        let old_len = metadata.len();
+        if old_len > 0 && !is_in_place && !is_resumed {
+            return Err(failed(
+                path,
+                &io::Error::other("an open file cannot be replaced; give its name instead"),
+            ));
+        }
+        let len = if is_resumed { old_len } else { old_len.max(end) };
+        let checkpoint = checkpoint.map(Path::to_owned);
+        Ok(Self { path: path.to_owned(), output, identity, old_len, len, checkpoint, is_incomplete: false })
     }
 
     pub(super) fn device(&self) -> Result<Arc<dyn BlockDevice>, Failure> {
-        let file = self.file.try_clone().map_err(|error| self.failed(&error))?;
+        let file = self.output.file().try_clone().map_err(|error| failed(&self.path, &error))?;
         Ok(Arc::new(FileDevice::new(file, self.len, false, self.identity.clone())))
     }
 
     /// Whether the file will be all zeroes when the copy starts.
-    pub(super) fn begins_empty(&self) -> bool {
-        self.is_new || self.content == Content::Replace
+    pub(super) const fn begins_empty(&self) -> bool {
+        self.old_len == 0
     }
 
-    /// Truncates or extends the file for the copy.
-    pub(super) fn begin(&self) -> Result<(), Failure> {
-        if self.content == Content::Replace {
-            self.file.set_len(0).map_err(|error| self.failed(&error))?;
-        }
-        self.file.set_len(self.len).map_err(|error| self.failed(&error))
+    /// Extends the file for the copy.
+    pub(super) fn begin(&mut self) -> Result<(), Failure> {
+        self.is_incomplete = true;
+        self.output.file().set_len(self.len).map_err(|error| failed(&self.path, &error))
     }
 
-    /// Removes the file if it was created for this copy and is still empty.
-    pub(super) fn abandon(&self) {
-        if self.is_new && self.path.metadata().is_ok_and(|found| found.len() == 0) {
-            // Ignore errors, because a leftover empty file is harmless.
-            let _ = fs::remove_file(&self.path);
-        }
-    }
-
-    fn failed(&self, error: &dyn std::fmt::Display) -> Failure {
-        Failure::local(format!("{}: {error}", self.path.display()))
+    /// Puts the complete copy in the place of the previous file.
+    pub(super) fn commit(&mut self) -> Result<(), Failure> {
+        self.is_incomplete = false;
+        self.output.commit().map_err(|error| failed(&self.path, &error))
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn aborted_copy_removes_destination_file_only_if_new_and_empty() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a.raw");
-        let open = || DestinationFile::open(&path, 512, Content::Replace).unwrap();
-        open().abandon();
-        assert!(!path.exists());
-        let destination = open();
-        fs::write(&path, "another program's").unwrap();
-        destination.abandon();
-        drop(destination);
-        open().abandon();
-        assert_eq!(fs::read(&path).unwrap(), b"another program's");
+impl Drop for DestinationFile {
+    fn drop(&mut self) {
+        if self.checkpoint.as_deref().is_some_and(Path::exists) {
+            self.output.keep();
+        } else if self.is_incomplete {
+            // Ignore errors, because the copy has failed already.
+            drop(self.output.file().set_len(self.old_len));
+        }
     }
+}
+
+fn failed(path: &Path, error: &io::Error) -> Failure {
+    Failure::local(format!("{}: {error}", path.display()))
 }

@@ -29,7 +29,7 @@ use crate::block::io::is_restart;
 use crate::block::{BlockDevice, Event, Io};
 use crate::cli::argument::RedactingParser;
 use checkpoint::Checkpoint;
-use destination::{Content, DestinationFile};
+use destination::DestinationFile;
 use offload::{Offload, OffloadError};
 use source::SourceFile;
 use through::{ByteCounts, CopyError, Ends, Part};
@@ -45,7 +45,7 @@ pub(super) struct Arguments {
     /// Source: iscsi://[user[%password]@]host[:port]/target/lun, or a file.
     #[arg(value_name = "SOURCE", value_parser = RedactingParser(location))]
     source: Location,
-    /// Destination: a URL, or a file to create or overwrite.
+    /// Destination: a URL, or a file. An existing file is replaced once the copy is complete.
     #[arg(value_name = "DESTINATION", value_parser = RedactingParser(location), required_unless_present = "to", conflicts_with = "to")]
     destination: Option<Location>,
     /// Copy to this LUN of the source's target instead of DESTINATION.
@@ -58,14 +58,14 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     length: Option<u64>,
     /// Offset in the destination [default: same as --offset; 0 for a file]. If given, a destination file
-    /// keeps its data outside the copied range.
+    /// is changed in place, and keeps its data outside the copied range.
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     to_offset: Option<u64>,
     /// Let the target copy the data itself (EXTENDED COPY). Both LUNs must be on the same target.
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     offload: When,
     /// Record progress in this file, and resume from it if it exists. It is deleted when the copy is
-    /// complete.
+    /// complete. Until then, a destination file is named DESTINATION.lunkeep-partial.
     #[arg(long, value_name = "FILE")]
     resume: Option<PathBuf>,
     /// Read back source and destination after the copy and compare them.
@@ -163,7 +163,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Location::File(_) => arguments.to_offset.unwrap_or(0),
     };
     let part = Part { from: arguments.offset, to, len: length };
-    let (destination, file) = match &destination {
+    let (destination, mut file) = match &destination {
         Location::Lun(url) => (Endpoint::Lun(arguments.open_destination(url, &source).await?), None),
         Location::File(path) => {
             let file = destination_file(path, part, arguments)?;
@@ -172,17 +172,15 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     };
     let zeroed = file.as_ref().is_some_and(DestinationFile::begins_empty);
     let ends = Ends { source: source.device().clone(), destination: destination.device().clone(), zeroed };
-    let prepared = prepare(arguments, &ends, part, (&source, &destination)).await;
-    if let Some(file) = &file {
-        if prepared.is_ok() { file.begin()? } else { file.abandon() }
-    }
-    let (checkpoint, offload) = prepared?;
+    let (checkpoint, offload) = prepare(arguments, &ends, part, (&source, &destination)).await?;
+    file.as_mut().map_or(Ok(()), DestinationFile::begin)?;
     let mut copy = Copy { ends, part, offload, checkpoint, counts: ByteCounts::default() };
     let resumed = copy.checkpoint.as_ref().map_or(0, Checkpoint::flushed);
     let copied = copy.run(arguments.offload, arguments.verify).await;
     let checked = copy.check(source_file.as_ref());
     let offloaded = copied?;
     checked?;
+    file.as_mut().map_or(Ok(()), DestinationFile::commit)?;
     copy.delete_checkpoint()?;
     let counts = copy.counts;
     drop(copy);
@@ -285,14 +283,7 @@ fn destination_file(path: &Path, part: Part, arguments: &Arguments) -> Result<De
     {
         return Err(Failure::usage("source and destination are the same file"));
     }
-    let content = if arguments.resume.as_deref().is_some_and(Path::exists) {
-        Content::Resumed
-    } else if arguments.to_offset.is_some() {
-        Content::Keep
-    } else {
-        Content::Replace
-    };
-    DestinationFile::open(path, end, content)
+    DestinationFile::open(path, end, arguments.to_offset.is_some(), arguments.resume.as_deref())
 }
 
 /// Prepares an offloaded copy, if it is wanted and possible.
@@ -440,7 +431,7 @@ fn has_restarted(events: &mut broadcast::Receiver<Event>) -> bool {
     loop {
         match events.try_recv() {
             Ok(Event::UnitAttention { asc }) => restarted |= is_restart(asc),
-            Ok(Event::WriteLost { .. }) => restarted = true,
+            Ok(Event::WriteLost { .. } | Event::FlushFailed) => restarted = true,
             Ok(_) => {}
             // Events were dropped, so assume that one of them reported a restart.
             Err(TryRecvError::Lagged(_)) => restarted = true,

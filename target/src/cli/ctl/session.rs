@@ -1,6 +1,5 @@
 //! `ctl session`.
 
-use std::fs::File;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::{ArgGroup, Args, Subcommand};
 use lunkeep_common::name::IscsiName;
+use lunkeep_console::output_file::OutputFile;
 
 use super::client::Failure;
 use super::{CtlContext, EVENTS_WAIT, show};
@@ -129,17 +129,20 @@ fn trace(context: &CtlContext, args: &TraceArgs) -> Result<(), Failure> {
     }
 }
 
-/// A pcap file that is valid after each PDU.
+/// A pcap file that is valid after each PDU. It replaces the previous file with its first PDU, because a trace
+/// usually ends with Ctrl-C.
 struct PcapFile {
     path: PathBuf,
-    file: File,
+    file: OutputFile,
+    is_empty: bool,
     capture: Capture,
 }
 
 impl PcapFile {
     fn create(path: PathBuf) -> Result<Self, Failure> {
-        match File::create(&path).and_then(|mut file| file.write_all(&pcap::header()).map(|()| file)) {
-            Ok(file) => Ok(Self { path, file, capture: Capture::default() }),
+        match OutputFile::create(&path).and_then(|file| file.file().write_all(&pcap::header()).map(|()| file))
+        {
+            Ok(file) => Ok(Self { path, file, is_empty: true, capture: Capture::default() }),
             Err(source) => Err(Failure::File { path, source }),
         }
     }
@@ -151,7 +154,10 @@ impl PcapFile {
         let bytes = pdu.bytes.as_deref().and_then(bytes);
         let bytes = bytes.ok_or_else(|| Failure::invalid_response("a traced PDU has no data"))?;
         let time = SystemTime::UNIX_EPOCH + Duration::from_micros(pdu.microseconds);
-        let written = self.file.write_all(&self.capture.packets(time, from, to, &bytes));
+        let mut written = self.file.file().write_all(&self.capture.packets(time, from, to, &bytes));
+        if std::mem::take(&mut self.is_empty) {
+            written = written.and_then(|()| self.file.commit());
+        }
         written.map_err(|source| Failure::File { path: self.path.clone(), source })
     }
 }

@@ -1,0 +1,167 @@
+//! `copy` and `read` replace a file only when they succeed.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, chown, symlink};
+use std::process::Command;
+
+use lunkeep_tests::content::assert_same;
+use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, run, wait_until};
+use lunkeep_tests::programs;
+use lunkeep_tests::target::{Folder, Target};
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::process::Signal;
+
+const PREVIOUS: &[u8] = b"the previous file";
+
+struct Setup {
+    folder: Folder,
+    /// Holds only the output files.
+    out: Folder,
+    target: Target,
+}
+
+impl Setup {
+    /// Serves `mebibytes`, with data at the start of each.
+    fn new(mebibytes: u64) -> Self {
+        let folder = Folder::new();
+        let disk = File::create(folder.file("disk.raw")).unwrap();
+        disk.set_len(mebibytes << 20).unwrap();
+        (0..mebibytes).for_each(|at| disk.write_all_at(&(at + 1).to_be_bytes(), at << 20).unwrap());
+        let target = Target::serve(programs!(), ["--allow-faults", "--disk", &folder.name("disk.raw")]);
+        let out = Folder::new();
+        out.write("saved", PREVIOUS);
+        Self { folder, out, target }
+    }
+
+    /// Runs `line` in a shell, with the LUN and the state directory after the subcommand.
+    fn command(&self, line: &str) -> Command {
+        let (subcommand, rest) = line.split_once(' ').unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("exec \"$0\" {subcommand} \"$1\" --state \"$2\" {rest}")]);
+        command.arg(programs!().initiator).arg(self.target.url(0)).arg(self.folder.file("state"));
+        command.current_dir(self.out.path());
+        command
+    }
+
+    fn run(&self, line: &str) -> Outcome {
+        run(&mut self.command(line), TIMEOUT)
+    }
+
+    fn fault(&self, line: &str) -> serde_json::Value {
+        programs!().ctl(&self.target, &["fault"].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
+    }
+
+    #[track_caller]
+    fn assert_files(&self, names: &[&str]) {
+        let mut found: Vec<_> =
+            fs::read_dir(self.out.path()).unwrap().map(|it| it.unwrap().file_name()).collect();
+        found.sort();
+        assert_eq!(found, names);
+    }
+
+    #[track_caller]
+    fn assert_unchanged(&self) {
+        assert!(fs::read(self.out.file("saved")).unwrap() == PREVIOUS, "the previous file was changed");
+    }
+
+    #[track_caller]
+    fn assert_saved(&self, name: &str) {
+        assert_same(&self.folder.file("disk.raw"), &self.out.file(name));
+    }
+}
+
+#[test]
+fn failure_leaves_the_previous_file_and_no_other() {
+    let setup = Setup::new(8);
+    setup.fault("error 3/11/00 --operation read --blocks 12288");
+    for command in ["copy", "read -o", "copy --resume checkpoint"] {
+        for name in ["saved", "new"] {
+            setup.run(&format!("{command} {name}")).expect_failure();
+            setup.assert_unchanged();
+            setup.assert_files(&["saved"]);
+        }
+    }
+    setup.run("copy saved --offset 6M --length 512 --to-offset 1M").expect_failure();
+    setup.assert_unchanged();
+}
+
+#[test]
+fn signal_leaves_the_previous_file() {
+    for (line, signal) in [("copy saved", Signal::INT), ("read -o saved", Signal::KILL)] {
+        let setup = Setup::new(8);
+        setup.fault("drop --operation read --blocks 12288");
+        let mut running = Daemon::start(&mut setup.command(line));
+        wait_until("a read hangs", || setup.fault("list")["faults"][0]["met"].as_u64() > Some(0));
+        running.signal(signal);
+        assert!(!running.wait(TIMEOUT).unwrap().success());
+        setup.assert_unchanged();
+    }
+}
+
+#[test]
+fn replacement_keeps_links_permissions_and_owner() {
+    let setup = Setup::new(2);
+    let saved = setup.out.file("saved");
+    symlink("saved", setup.out.file("link")).unwrap();
+    symlink("new", setup.out.file("dangling")).unwrap();
+    fs::set_permissions(&saved, Permissions::from_mode(0o640)).unwrap();
+    // Only root can give a file away.
+    drop(chown(&saved, Some(1234), Some(5678)));
+    let attributes = || saved.metadata().map(|it| (it.mode(), it.uid(), it.gid())).unwrap();
+    let before = attributes();
+    for command in ["copy", "read -o"] {
+        fs::write(&saved, PREVIOUS).unwrap();
+        for (link, file) in [("link", "saved"), ("dangling", "new")] {
+            setup.run(&format!("{command} {link}")).expect_success();
+            assert!(setup.out.file(link).is_symlink());
+            setup.assert_saved(file);
+        }
+        assert_eq!(attributes(), before);
+        setup.assert_files(&["dangling", "link", "new", "saved"]);
+    }
+}
+
+#[test]
+fn devices_pipes_and_descriptors_are_written_directly() {
+    let setup = Setup::new(2);
+    setup.run("read -o /dev/null").expect_success();
+    setup.run("read -o /dev/full").expect_failure();
+    setup.run("read -o /dev/stdout | cat >piped").expect_success();
+    setup.assert_saved("piped");
+    let inode = || setup.out.file("saved").metadata().unwrap().ino();
+    let before = inode();
+    for command in ["copy", "read -o"] {
+        setup.run(&format!("{command} /dev/stdout >saved")).expect_success();
+        setup.assert_saved("saved");
+        assert_eq!(inode(), before);
+    }
+}
+
+#[test]
+fn file_with_a_byte_range_lock_is_not_replaced() {
+    let setup = Setup::new(2);
+    let user = File::open(setup.out.file("saved")).unwrap();
+    fcntl_lock(&user, FlockOperation::LockShared).unwrap();
+    for line in ["copy saved", "read -o saved"] {
+        assert!(setup.run(line).expect_failure().contains("another program uses this file"));
+    }
+    setup.assert_unchanged();
+}
+
+#[test]
+fn resumed_copy_replaces_the_file_when_it_is_complete() {
+    let setup = Setup::new(66);
+    // After the first checkpoint, at 64 MiB.
+    setup.fault("error 3/11/00 --operation read --blocks 133120");
+    let line = "copy saved --resume checkpoint --json";
+    for _ in 0..2 {
+        setup.run(line).expect_failure();
+        setup.assert_unchanged();
+        setup.assert_files(&["checkpoint", "saved", "saved.lunkeep-partial"]);
+    }
+    setup.fault("remove");
+    let report: serde_json::Value = serde_json::from_str(&setup.run(line).expect_success()).unwrap();
+    assert_eq!(report["resumed_at"], 64 << 20);
+    setup.assert_saved("saved");
+    setup.assert_files(&["saved"]);
+}
