@@ -351,3 +351,20 @@ fn write_flushes_before_logout() {
         assert_eq!(writes.matches('w').count(), 5, "{trace}");
     });
 }
+
+#[test]
+fn preempt_aborts_outstanding_commands_by_default() {
+    let remote = RemoteDisk::ours(TargetMode::NoAuth);
+    let Served::Ours(target) = &remote.served else { unreachable!("the target is not ours") };
+    let pr = |line: &str| {
+        let state = remote.folder.name("state");
+        let words = ["pr"].into_iter().chain(line.split(' ')).chain([&*remote.url, "--state", &state]);
+        lunkeep_tests::programs!().initiator(words).expect_success();
+    };
+    pr("register --slot 0 --key a");
+    for (flag, action) in [("", "PREEMPT AND ABORT"), (" --no-abort", "PREEMPT")] {
+        pr("register --slot 1 --key b");
+        pr(&format!("preempt --slot 0 --key a --victim b --type 1{flag}"));
+        target.wait_for_log(&format!("action={action:?}"));
+    }
+}

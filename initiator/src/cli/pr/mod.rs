@@ -116,9 +116,12 @@ struct Preempt {
     /// The key to preempt.
     #[arg(long, value_name = "HEX", value_parser = values::key)]
     victim: Key,
-    /// Also abort the preempted initiators' commands (PREEMPT AND ABORT). Otherwise these may still complete.
+    /// Abort the preempted initiators' commands (PREEMPT AND ABORT). This is the default.
     #[arg(long)]
     abort: bool,
+    /// Send PREEMPT, which lets the preempted initiators' outstanding writes complete.
+    #[arg(long, conflicts_with = "abort")]
+    no_abort: bool,
 }
 
 #[derive(Debug, Args)]
@@ -188,9 +191,9 @@ impl Action {
             }
             Self::Reserve(hold) => PersistentReserveOut::Reserve(with(hold.key), hold.kind),
             Self::Release(hold) => PersistentReserveOut::Release(with(hold.key), hold.kind),
-            Self::Preempt(Preempt { hold, victim, abort }) => {
+            Self::Preempt(Preempt { hold, victim, abort, no_abort }) => {
                 let list = BasicList { service_action_key: *victim, ..with(hold.key) };
-                if *abort {
+                if *abort || !no_abort {
                     PersistentReserveOut::PreemptAndAbort(list, hold.kind)
                 } else {
                     PersistentReserveOut::Preempt(list, hold.kind)
