@@ -27,6 +27,8 @@ fn write(peer: &mut Peer, block: u32, byte: u8) {
 
 fn first_bytes(folder: &Folder, image: &str) -> [u8; 2] {
     let (target, mut peer) = serve(folder, image);
+    // Some of the writes may be lost.
+    peer.attach(0);
     let bytes = [0, 8].map(|block| peer.read_blocks(0, block, 1, 512).data[0]);
     peer.logout();
     target.stop();

@@ -43,7 +43,6 @@ use super::HostFile;
 use super::mount::{self, Doubt, Mount};
 use crate::backend::file::HostEnvironment;
 use crate::image::Environment;
-use crate::store::files::can_make_files_in;
 use crate::store::unflushed::WriteCache;
 
 const ATTRIBUTE: &str = "user.lunkeep.cache";
@@ -176,10 +175,8 @@ impl HostFile {
         if !self.cache.is_tracked.swap(true, Ordering::Relaxed) {
             *lock(&self.cache.id) = new_id();
             let is_recoverable = is_recoverable();
-            // Where there can be no sidecar, writes that allocate were flushed before they were acknowledged.
-            let takes_sidecar =
-                || self.sidecar_path().is_ok_and(|path| can_make_files_in(&path.with_file_name("")).is_ok());
-            let has_lost_metadata = is_recoverable == Some(false) && self.device.is_none() && takes_sidecar();
+            // Without a sidecar, writes that allocate were flushed before they were acknowledged.
+            let has_lost_metadata = is_recoverable == Some(false) && self.may_have_had_sidecar();
             self.cache.has_lost_writes.store(has_lost_metadata, Ordering::Relaxed);
             self.continue_cache_record(is_recoverable == Some(true));
         }

@@ -20,6 +20,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr};
+use rustix::io::Errno;
 
 use super::HostFile;
 use crate::image::BlockFile as _;
@@ -78,6 +79,11 @@ impl HostFile {
         let short = now.with_file_name(format!("{PREFIX}{}", self.key()?.inode));
         let long = name.map(|name| now.with_file_name(name));
         Ok(long.filter(|long| long.exists() || !short.exists()).unwrap_or(short))
+    }
+
+    /// False if the last writer is known to have left no sidecar.
+    pub(super) fn may_have_had_sidecar(&self) -> bool {
+        self.device.is_none() && fgetxattr(&self.file, ATTRIBUTE, &mut [0_u8; 0][..]) != Err(Errno::NODATA)
     }
 
     fn noted_sidecar(&self) -> Option<PathBuf> {
