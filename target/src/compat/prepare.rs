@@ -15,14 +15,12 @@ use crate::device::Properties;
 use crate::image::Format;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::spec::{Access, Authentication};
-use crate::store::{LunFolder, Naa, PortNumbers, StateLocation, StoreError, lun_folder::aside_of};
+use crate::store::{LunFolder, Naa, PortNumbers, StateLocation, StoreError};
 use crate::volume::create::created::CreatedImage;
 use crate::volume::error::LunError;
 pub use crate::volume::error::{CloseError, PrepareError};
 use crate::volume::lun as current;
 use crate::volume::open::{self, PendingLun};
-use crate::volume::rules::Twin;
-use crate::volume::rules::refusal::{Cause, Refused};
 
 pub type LunImage = current::LunImage<Format>;
 
@@ -31,26 +29,13 @@ pub fn check(spec: &ServeSpec) -> Result<(), Vec<PrepareError>> {
     checked.map_err(|errors| errors.into_iter().map(frozen).collect())
 }
 
-/// Converts a refusal to the variant that the releases have for its cause.
 fn frozen(error: LunError) -> PrepareError {
     let refusal = match error {
         LunError::Failed(error) => return error,
         LunError::Refused(refusal) => refusal,
     };
     let source = std::io::Error::other(refusal.to_string());
-    let Refused { image, cause } = *refusal.first;
-    let beside = StateLocation::BesideImage.folder_of(&image);
-    PrepareError::Store(match cause {
-        Cause::ImageMissing(folder) => {
-            return PrepareError::Vanished { image, aside: aside_of(&folder), folder };
-        }
-        Cause::StateMissing(folder) => StoreError::Away { image, folder, word: beside.join("moved.json") },
-        Cause::Outdated(folder) => StoreError::Outdated { image, folder, beside },
-        Cause::Moved { image: original, .. } | Cause::Twin(Twin::Original(original)) => {
-            StoreError::Copied { aside: aside_of(&beside), folder: beside, original, image }
-        }
-        _ => StoreError::Host { action: "serve", path: image, source },
-    })
+    PrepareError::Store(StoreError::Host { action: "serve", path: refusal.first.image, source })
 }
 
 #[derive(Debug)]

@@ -168,7 +168,7 @@ impl Manager {
     pub(super) async fn open_failed(&self, address: &LunAddress) -> Result<model::LunChanged, ApiError> {
         let config = self.configuration.current();
         if let Some(image) = config.image(address).filter(|image| !is_remote(&image.path)) {
-            probe::check(image, &self.state).map_err(|error| ApiError::conflict(error.to_string()))?;
+            probe::check(image).map_err(|error| ApiError::conflict(error.to_string()))?;
         }
         let image = config.image(address).map(|image| Scope::image(&image.path));
         let _under_way =

@@ -128,20 +128,19 @@ fn transferred_state_fences_its_new_image() {
     for archive in fixture::archives("fenced-transferred", transfer) {
         let folder = archive.unpack();
         relocate(&folder, &[], Some(&folder.file("new.raw")));
-        assert_refused(&folder, "--disk old.raw");
         assert_served_fenced(&folder, "--disk new.raw");
     }
 }
 
 #[test]
-fn transferred_state_does_not_return_to_its_old_image() {
+fn old_image_gets_a_copy_of_transferred_state() {
     for archive in fixture::archives("state-transferred", transfer) {
         let folder = archive.unpack();
         relocate(&folder, &[], Some(&folder.file("new.raw")));
         let identity = tools::read_json(&folder.file("new.raw.lunkeep/identity.json"));
-        assert_refused(&folder, "--disk old.raw --state state");
+        assert_served_fenced(&folder, "--disk old.raw --state state");
         assert_eq!(tools::read_json(&folder.file("new.raw.lunkeep/identity.json")), identity);
-        serve(TODAY, &folder, "--disk new.raw").stop();
+        assert_served_fenced(&folder, "--disk new.raw");
     }
 }
 

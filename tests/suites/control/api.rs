@@ -152,6 +152,7 @@ fn every_route_matches_openapi() {
         ("POST", "/v1/luns/snapshot".into(), serde_json::json!({"lun": "0", "name": "one"})),
         ("POST", "/v1/luns/reset".into(), serde_json::json!({"lun": "0", "force": true})),
         ("POST", "/v1/luns/reopen".into(), serde_json::json!({"lun": "0", "force": true})),
+        ("POST", "/v1/luns/clear-loss".into(), serde_json::json!({"lun": "0"})),
         ("POST", "/v1/luns/eject".into(), serde_json::json!({"lun": "1"})),
         ("POST", "/v1/luns/insert".into(), serde_json::json!({"lun": "1"})),
         ("POST", "/v1/targets".into(), serde_json::json!({"name": name, "luns": [{"path": more}]})),

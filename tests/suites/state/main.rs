@@ -33,6 +33,12 @@ mod locks {
         served_disk_is_not_reset: FILE,
             "serve --state lab/state --disk lab/c.img; refused: state reset lab/lab.toml; stop;
              serve lab/lab.toml; fenced 0; fenced 2";
+        readers_need_no_state_directory: LAB,
+            "serve --disk lab/a.vhdx,ro; identified; serve --disk lab/a.vhdx,ro; identified; serve --disk lab/a.vhdx,ro;
+             identified; stop; serve --disk lab/a.vhdx; fenced";
+        image_on_read_only_storage_keeps_its_identity: NONE,
+            "tmpfs mnt; truncate -s 8M mnt/a.iso; mount -o remount,ro mnt; serve --disk mnt/a.iso,ro; identify;
+             serve --disk mnt/a.iso,ro; identified; stop; rm -r run; serve --disk mnt/a.iso,ro; identified";
         readers_share_an_image: LAB,
             "serve --state one --disk lab/a.vhdx,ro; serve --state two --disk lab/a.vhdx,ro; stop;
              serve --disk lab/a.vhdx; fenced";
@@ -64,8 +70,6 @@ mod believed {
              serve --state state --disk lab/a.vhdx --disk job/a.vhdx; fenced 0; new 1";
         copy_does_not_inherit_from_an_earlier_job: STATE,
             "cp -a lab job; state reset job/a.vhdx; serve --state state --disk job/a.vhdx; new; stop; rm -r job;
-             cp -a lab job; serve --state state --disk job/a.vhdx; fenced; stop;
-             rm state/luns/$(grep -l job/a.vhdx state/luns/a*/identity.json | cut -d/ -f3)/*reservations*; rm -r job;
              cp -a lab job; serve --state state --disk job/a.vhdx; fenced";
         kept_jobs_keep_their_own_fences: NONE,
             "mkdir lab; serve --state state --disk lab/a.vhdx,size=8M; stop;
@@ -92,15 +96,16 @@ mod believed {
         rollback_of_the_whole_lab: FILE,
             "cp -a lab saved; serve lab/lab.toml; fence; stop; rm -r lab; cp -a saved lab; serve lab/lab.toml; fenced";
         replaced_image: STATE,
-            "cp lab/a.vhdx saved; rm -r lab/*; mv saved lab/a.vhdx; serve --state state --disk lab/a.vhdx; fenced";
+            "cp lab/a.vhdx saved; rm lab/a.vhdx; mv saved lab/a.vhdx; serve --state state --disk lab/a.vhdx; fenced";
         changed_state_directory: STATE,
             "serve --state other --disk lab/a.vhdx; fenced; stop; mv other third;
              serve --state third --disk lab/a.vhdx; fenced; stop; serve --disk lab/a.vhdx; fenced";
         swapped_names_cause_a_warning: FILE,
             "mv lab/a.vhdx x; mv lab/b.vhdx lab/a.vhdx; mv x lab/b.vhdx; serve lab/lab.toml; logged was last served as";
-        converted_image_gets_its_state: LAB,
-            "lunkeep-target image convert lab/a.vhdx b.img; state move lab/a.vhdx.lunkeep b.img;
-             state move lab/a.vhdx.lunkeep b.img; serve --disk b.img; fenced";
+        deleted_state_directory: FILE, "rm -r lab/state; serve lab/lab.toml; fenced 0; fenced 2";
+        image_keeps_its_fence_after_giving_its_state_away: LAB,
+            "cp lab/a.vhdx b.vhdx; state move lab/a.vhdx.lunkeep b.vhdx; serve --disk lab/a.vhdx; fenced; stop;
+             serve --disk b.vhdx; fenced";
         exchanged_devices_cause_a_warning: DEVICE,
             "ln -s $LOOP first; truncate -s 8M other; attach other; ln -s $LOOP volume;
              serve --state state --disk volume,format=raw; stop; ln -sf $(readlink first) volume;
@@ -190,28 +195,23 @@ mod traces {
              move: serve --disk lab/a.vhdx --disk b.vhdx; new 0; fenced 1";
         renamed_image_is_added: LAB,
             "mv lab/a.vhdx b.vhdx; serve --disk c.vhdx,size=8M; move: ctl lun add b.vhdx; fenced 1";
-        old_image_after_a_move: LAB,
-            "cp lab/a.vhdx b.vhdx; state move lab/a.vhdx.lunkeep b.vhdx; move: serve --disk lab/a.vhdx; fenced; stop;
-             reset: serve --disk b.vhdx; new; serve --disk lab/a.vhdx; fenced";
-        missing_state_directory: FILE,
-            "mv lab/state away; refused: serve lab/lab.toml; said lab/c.img has lost its state; rm -rf lab/state;
-             mv away lab/state; serve lab/lab.toml; fenced 2";
-        deleted_state_directory: FILE, "rm -r lab/state; reset: serve lab/lab.toml; new 0; new 2";
-        deleted_image_and_state_directory: STATE,
-            "rm -r state lab/a.vhdx; reset: serve --state state --disk lab/a.vhdx,size=8M; new";
-        older_state_directory: STATE,
-            "cp -a state saved; serve --state state --disk lab/a.vhdx; stop; serve --state state --disk lab/a.vhdx; stop;
-             rm -r state; mv saved state; move: serve --state state --disk lab/a.vhdx; fenced";
-        missing_image: STATE,
-            "mv lab away; mkdir lab; reset: serve --state state --disk lab/a.vhdx,size=8M; new; stop;
-             serve --state state --disk away/a.vhdx; fenced";
+        unmounted_file_system: NONE,
+            "ext4 mnt; mkdir mnt/lab; serve --disk mnt/a.vhdx,size=8M; fence; stop; umount mnt; rm -r run;
+             refused: serve --disk mnt/a.vhdx,size=8M; said is not mounted; test ! -e mnt/a.vhdx;
+             mount -o loop mnt.fs mnt; serve --disk mnt/a.vhdx,size=8M --disk mnt/lab/b.vhdx,size=8M; fenced 0; new 1";
+        file_system_that_is_given_up: NONE,
+            "ext4 mnt; serve --state state --disk mnt/a.vhdx,size=8M; fence; stop; umount mnt; rm -r index;
+             reset: serve --state state --disk mnt/a.vhdx,size=8M; new";
+        unmounted_tmpfs: NONE,
+            "tmpfs mnt; serve --disk mnt/a.vhdx,size=8M; fence; stop; umount mnt; serve --disk mnt/a.vhdx,size=8M; new";
+        recreated_job: STATE, "rm -r lab; mkdir lab; serve --state state --disk lab/a.vhdx,size=8M; new";
         device_with_another_state_directory: DEVICE,
-            "move: serve --state other --disk $LOOP,format=raw; fenced; stop; serve --state state --disk $LOOP,format=raw; fenced";
-        reset_outlasts_a_temporary_state_directory: STATE,
-            "rm -r state; refused: serve --state state --disk lab/a.vhdx; follow; rm -rf state;
-             serve --state state --disk lab/a.vhdx; new";
+            "move: serve --state other --disk $LOOP,format=raw; fenced; stop; move: serve --state state --disk $LOOP,format=raw; fenced";
         device_is_reset_under_another_name: DEVICE,
             "ln -s $LOOP volume; state reset volume --state state; serve --state state --disk $LOOP,format=raw; new";
+        device_that_has_given_its_state_away: DEVICE,
+            "ln -s $LOOP old; cp disk copy; attach copy; state move state/luns/loop* $LOOP --state state;
+             serve --state state --disk $LOOP,format=raw; fenced; stop; move: serve --state state --disk old,format=raw; fenced";
         device_as_a_new_disk: DEVICE, "reset: serve --state other --disk $LOOP,format=raw; new";
         renumbered_device: DEVICE, "attach disk; rm -r index; move: serve --state state --disk $LOOP,format=raw; fenced";
         device_with_unmounted_state: NONE,
@@ -221,6 +221,75 @@ mod traces {
         device_without_a_usable_index: NONE,
             "truncate -s 8M disk; attach disk; touch index; serve --state state --disk $LOOP,format=raw; fence;
              logged cannot record where its state is";
+    }
+}
+
+/// State at the name that the user gave is never ignored.
+mod links {
+    use super::*;
+
+    workflows! {
+        image_moved_behind_a_link: LAB,
+            "tmpfs mnt; cp lab/a.vhdx mnt; ln -sf ../mnt/a.vhdx lab; serve --disk lab/a.vhdx; fenced; stop;
+             test ! -e lab/a.vhdx.lunkeep; serve --disk mnt/a.vhdx; fenced";
+        chain_of_links: LAB, "cp lab/a.vhdx b.vhdx; ln -sf ../b.vhdx lab/a.vhdx; ln -s lab/a.vhdx c.vhdx; serve --disk c.vhdx; fenced";
+        file_behind_the_link_is_served: LAB,
+            "tmpfs mnt; mv lab/a.vhdx mnt; ln -s ../mnt/a.vhdx lab; move: serve --disk mnt/a.vhdx; fenced; stop;
+             serve --disk lab/a.vhdx; fenced";
+        state_was_copied_too: LAB, "mkdir new; cp -a lab/* new; ln -sf ../new/a.vhdx lab; serve --disk lab/a.vhdx; fenced";
+        file_has_other_state: LAB,
+            "cp lab/a.vhdx b.vhdx; serve --disk b.vhdx; new; stop; ln -sf ../b.vhdx lab/a.vhdx; move: serve --disk lab/a.vhdx; fenced";
+        file_with_other_state_is_reset: LAB,
+            "cp lab/a.vhdx b.vhdx; serve --disk b.vhdx; stop; ln -sf ../b.vhdx lab/a.vhdx; reset: serve --disk lab/a.vhdx; new";
+        link_under_tgtd: TGT, "cp lab/a b; ln -sf ../b lab/a; tgtd; lun 1 lab/a; fenced; state reset --tgtd lab/a; new";
+    }
+}
+
+/// Images without a durable place beside them.
+mod elsewhere {
+    use super::*;
+
+    /// The image is writable as `box/a.img`, but its directory is out of sight.
+    const MOUNTED: &str = "truncate -s 8M a.img; mkdir box; bind a.img box/a.img;";
+    /// The image is writable, and no file can be created beside it.
+    const IMMUTABLE: &str = "ext4 mnt; truncate -s 8M mnt/a.img; chattr +i mnt; serve --state state --disk mnt/a.img; fence; stop; chattr -i mnt;";
+
+    workflows! {
+        mounted_file_needs_a_state_directory: MOUNTED,
+            "refused: serve --disk box/a.img; said mounted without its directory; serve --state state --disk box/a.img; fence;
+             stop; rm -rf box/a.img.lunkeep; serve --state state --disk box/a.img; fenced";
+        mounted_file_is_read_without_one: MOUNTED,
+            "serve --disk box/a.img,ro; identify; stop; rm -r run; serve --disk box/a.img,ro; identified";
+        state_of_a_mounted_file_was_not_durable: MOUNTED,
+            "serve --state state --disk box/a.img; fence; stop; rm -r state index; reset: serve --state state --disk box/a.img; new";
+        directory_becomes_writable: IMMUTABLE,
+            "serve --state state --disk mnt/a.img; fenced; stop; rm -r state; serve --disk mnt/a.img; fenced";
+        directory_becomes_writable_and_the_flag_is_dropped: IMMUTABLE, "move: serve --disk mnt/a.img; fenced";
+        directory_becomes_unwritable: NONE,
+            "ext4 mnt; serve --disk mnt/a.img,size=8M; fence; stop; chattr +i mnt; serve --state state --disk mnt/a.img; fenced";
+        missing_image: IMMUTABLE, "mv mnt/a.img b.img; reset: serve --state state --disk mnt/a.img,size=8M; new";
+    }
+}
+
+/// A converted disk is a copy.
+mod converted {
+    use super::*;
+
+    workflows! {
+        both_disks_are_fenced: LAB,
+            "convert lab/a.vhdx b.img; serve --disk b.img; fenced; refused: serve --disk lab/a.vhdx; said has a copy; stop;
+             serve --disk lab/a.vhdx; fenced";
+        new_disk: LAB, "convert lab/a.vhdx b.img; convert --force --new-disk lab/a.vhdx b.img; serve --disk lab/a.vhdx; serve --disk b.img; new";
+        disk_without_registrations: NONE,
+            "serve --disk a.img,size=8M; stop; convert a.img b.vhdx; test ! -e b.vhdx.lunkeep; serve --disk a.img --disk b.vhdx";
+        state_can_still_be_moved: LAB,
+            "convert lab/a.vhdx b.img; state move lab/a.vhdx.lunkeep b.img; state move lab/a.vhdx.lunkeep b.img;
+             test ! -e old-*; serve --disk b.img; fenced";
+        output_replaces_the_input: LAB, "convert lab/a.vhdx b.vhdx; mv b.vhdx lab/a.vhdx; serve --disk lab/a.vhdx; fenced";
+        output_is_renamed: LAB, "convert lab/a.vhdx b.img; mv b.img c.img; move: serve --disk c.img; fenced";
+        input_was_renamed: LAB, "mv lab/a.vhdx b.vhdx; convert b.vhdx c.img; serve --disk c.img; fenced";
+        device: DEVICE, "convert -f raw $LOOP b.vhdx; serve --disk b.vhdx; fenced";
+        device_of_another_user: DEVICE, "rm -r index; convert -f raw --state state $LOOP b.vhdx; serve --disk b.vhdx; fenced";
     }
 }
 

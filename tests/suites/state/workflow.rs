@@ -10,7 +10,9 @@
 //! | `follow` | Runs the command that the last step has printed |
 //! | `said WORDS`, `logged WORDS` | The last step has printed these words; the server has logged them |
 //! | `root` | Skips the workflow for other users |
-//! | `attach FILE [OPTIONS]`, `tmpfs DIRECTORY` | Sets `$LOOP` to a new loop device; mounts a file system |
+//! | `attach FILE [OPTIONS]`, `tmpfs DIRECTORY`, `ext4 DIRECTORY` | Sets `$LOOP` to a new loop device; mounts a file system |
+//! | `bind FILE NAME` | Mounts a file by itself |
+//! | `identify`, `identified` | Notes the LUN's identity; it has one that was noted, here or by a `fence` |
 //! | `fence [LUN]` | Writes data and shuts a node out |
 //! | `fenced [LUN]` | That node is still shut out, and the LUN has the data and an identity from a `fence` |
 //! | `new [LUN]` | That node can write, and the LUN has another identity |
@@ -39,6 +41,7 @@ toml() {
     for image; do printf '[[target.lun]]\npath = "%s"\nsize = "8M"\n' "$image" >> "$file"; done
 }
 ctl() { lunkeep-target ctl --socket "$SOCKET" "$@"; }
+convert() { lunkeep-target image convert "$@"; }
 state() { lunkeep-target image state "$@"; }
 sums() { find "$1" -type f -exec cksum {} + | sort; }
 "#;
@@ -55,6 +58,8 @@ pub(crate) struct Workflow {
     servers: Vec<Server>,
     devices: Vec<String>,
     mounts: Vec<Mount>,
+    /// Files that are mount points.
+    bound: Vec<String>,
     /// The serial numbers of the LUNs that were fenced.
     identities: Vec<Vec<u8>>,
     said: String,
@@ -72,6 +77,7 @@ impl Workflow {
             servers: Vec::new(),
             devices: Vec::new(),
             mounts: Vec::new(),
+            bound: Vec::new(),
             identities: Vec::new(),
             said: String::new(),
             folder,
@@ -150,12 +156,25 @@ impl Workflow {
                 self.mounts
                     .push(Mount::new(self.folder.file(rest), &["-t", "tmpfs", "tmpfs"]).ok_or(Skipped)?);
             }
+            "ext4" => {
+                self.sh(&format!("truncate -s 64M {rest}.fs; mkfs.ext4 -q {rest}.fs")).expect_success();
+                let source = self.folder.name(&format!("{rest}.fs"));
+                self.mounts
+                    .push(Mount::new(self.folder.file(rest), &["-o", "loop", &source]).ok_or(Skipped)?);
+            }
+            "bind" => {
+                if !self.sh(&format!("touch {rest}; mount --bind {rest}")).success() {
+                    skip("", "cannot mount a file");
+                    return Err(Skipped);
+                }
+                self.bound.extend(rest.split(' ').nth(1).map(String::from));
+            }
             "root" if !rustix::process::geteuid().is_root() => {
                 skip("", "needs root, to change the user");
                 return Err(Skipped);
             }
             "root" => {}
-            "fence" | "fenced" | "new" => self.check(word, rest),
+            "fence" | "fenced" | "new" | "identify" | "identified" => self.check(word, rest),
             _ => {
                 let outcome = self.sh(&self.script(step));
                 assert!(outcome.success(), "{outcome}");
@@ -216,6 +235,11 @@ impl Workflow {
         let mut owner = login(1);
         let mut other = login(2);
         let serial = other.command_in(lun, &[0x12, 1, 0x80, 0, 255, 0], 255).data;
+        if what.starts_with("identif") {
+            self.identities.extend((what == "identify").then(|| serial.clone()));
+            assert!(self.identities.contains(&serial), "wrong identity");
+            return;
+        }
         if what == "fence" {
             // REGISTER AND IGNORE EXISTING KEY, then RESERVE with Write Exclusive.
             for action in [6, 1] {
@@ -265,6 +289,9 @@ impl Server {
 impl Drop for Workflow {
     fn drop(&mut self) {
         self.servers.clear();
+        for file in &self.bound {
+            self.sh(&format!("umount {file}"));
+        }
         for device in &self.devices {
             self.sh(&format!("losetup -d {device}"));
         }

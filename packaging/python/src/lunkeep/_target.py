@@ -79,7 +79,7 @@ class Target:
                 if config:
                     self._arguments = _settings.copy_config(Path(config).absolute(), self.directory, cleanup)
                 else:
-                    # No --state: the state of a user's image must stay beside it, and outlive this directory.
+                    # No --state: the state of a user's disk must outlive this directory.
                     disk = {"size": size, "format": format, "block_size": block_size, "volatile_cache": volatile_cache}
                     self._arguments = ["--iqn", name, _settings.disk_flag(self.directory / f"0.{format}", disk)]
                     self._arguments += _settings.listen_flags(portals, cleanup)
@@ -143,18 +143,11 @@ class Target:
         return self._add(self._new_path(suffix), {"from": golden, **options})
 
     def add_image(self, path: str | os.PathLike[str], *, read_only: bool = False, **options: object) -> Disk:
-        """Serve an existing image as the next LUN. `stop` keeps it, with its reservations.
-
-        If the state of a read-only image is in use or cannot be written, a read-only clone is served instead.
-        """
+        """Serve an existing image as the next LUN. `stop` keeps it, with its reservations."""
         try:
             return self._add(Path(path).absolute(), {"read_only": read_only, **options})
         except Error as error:
-            is_unwritable = "cannot create the state directory" in str(error)
-            if read_only and (is_unwritable or ".lunkeep/lock" in str(error)):
-                golden_format = options.pop("format", None)
-                return self.add_clone(path, read_only=True, from_format=golden_format, **options)
-            if is_unwritable:
+            if "cannot create the state directory" in str(error):
                 raise Error(f'{error}; keep the state elsewhere with Target(options=["--state", DIR])') from None
             raise
 

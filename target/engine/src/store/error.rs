@@ -55,68 +55,42 @@ pub enum StoreError {
         /// The lock file.
         lock: PathBuf,
     },
-    /// The image's state belongs to another image.
-    #[error("the state of {} in {} belongs to {}", image.display(), folder.display(), original.display())]
-    Copied {
-        /// The directory that holds the copied identity.
+    /// Both an image and a symbolic link to it have state, and the link's has other registrations.
+    #[error("{} has other persistent reservations in {} than the file to which it leads", link.display(), folder.display())]
+    Rival {
+        /// The name under which the image was given.
+        link: PathBuf,
+        /// The state of the link.
         folder: PathBuf,
-        /// A suggested new name for `folder`. After the rename, the state is still found for the original
-        /// image.
-        aside: PathBuf,
-        /// The image that the identity belongs to.
-        original: PathBuf,
-        /// The image that was to be served.
-        image: PathBuf,
     },
-    /// Not returned: a file that replaces an image continues its LUN.
-    #[doc(hidden)]
-    #[error("{} is not the file whose state is in {}", image.display(), folder.display())]
-    Replaced {
-        /// The image.
-        image: PathBuf,
-        /// The state directory of the earlier image file.
-        folder: PathBuf,
-        /// A suggested new name for `folder`. After the rename, the state is found only for the earlier image
-        /// file.
-        aside: PathBuf,
-    },
-    /// The state is stale: the image has since been served with another copy of it.
+    /// An earlier release has moved the image's state, and only an older copy of it was found.
     #[error("the state of {} in {} is older than the image's last start", image.display(), folder.display())]
     Outdated {
         /// The image.
         image: PathBuf,
-        /// The directory with the stale state.
+        /// The directory with the older copy.
         folder: PathBuf,
-        /// `IMAGE.lunkeep`, which records that the image was later served with another copy of the state.
-        beside: PathBuf,
     },
-    /// The counter that detects stale copies of the LUN's state could not be updated in `IMAGE.lunkeep`.
-    #[error(
-        "{source}. Each start records a number there to detect outdated copies of the image's state: make {} writable, \
-         or delete it if there is no other copy",
-        folder.display()
-    )]
-    Unnumbered {
-        /// The directory next to the image.
-        folder: PathBuf,
-        /// Why the write failed.
-        source: Box<StoreError>,
-    },
-    /// The image has state, but it is missing from its recorded location.
+    /// An earlier release has moved the image's state, and it was not found.
     #[error("the state of {} is missing from {}", image.display(), folder.display())]
     Away {
         /// The image.
         image: PathBuf,
         /// Where the state should be.
         folder: PathBuf,
-        /// The `moved.json` file that points to `folder`.
-        word: PathBuf,
     },
-    /// The image is not a regular file, so its state cannot be stored next to it.
-    #[error("{} is not a regular file, so its state cannot be kept next to it: give a state directory (--state DIR, or `state` in the configuration)", image.display())]
+    /// The disk has no durable place beside it.
+    #[error(
+        "{} is {}, so its state cannot be kept next to it: {}give a state directory (--state DIR, or `state` in the configuration)",
+        image.display(),
+        if *is_file { "mounted without its directory" } else { "not a regular file" },
+        if *is_file { "mount that directory instead, or " } else { "" }
+    )]
     NeedsStateFolder {
         /// The image.
         image: PathBuf,
+        /// Whether it is a regular file.
+        is_file: bool,
     },
     /// The path is not valid UTF-8, and so cannot be stored in a state file.
     #[error("the path {} is not valid UTF-8: rename the image", path.display())]
@@ -135,10 +109,9 @@ impl StoreError {
         }
     }
 
-    /// Whether the state is unavailable or ambiguous, rather than damaged. A read-only LUN can then be served
-    /// with separate state.
+    /// Whether the state is unavailable, rather than damaged. A read-only LUN can then do without it.
     pub(super) const fn is_unavailable(&self) -> bool {
-        matches!(self, Self::Away { .. } | Self::Outdated { .. } | Self::Host { .. })
+        !matches!(self, Self::Damaged { .. } | Self::NewerVersion { .. } | Self::NotUtf8 { .. })
     }
 
     /// Whether the file system is full or over quota.

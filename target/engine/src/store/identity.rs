@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -91,11 +92,17 @@ pub struct LunIdentity {
     /// Creation time of that inode in nanoseconds since 1970, if the file system records it. Needed because
     /// inode numbers are reused. Absent in version 1.
     pub born: Option<u64>,
-    /// The previous and current *start number*: a generation counter that detects stale copies of the LUN's
-    /// state. It grows by a random step each time the LUN is started, so two copies diverge once either is
-    /// used. The previous value is the one found in `IMAGE.lunkeep/moved.json`.
+    /// The last two start numbers, by which releases up to 0.1.3 matched a pointer with its state. They grew by
+    /// a random step at each start.
     #[serde(default)]
     pub starts: [u64; 2],
+}
+
+impl LunIdentity {
+    pub(super) fn new(naa: Naa, image: &Path) -> Self {
+        let image = image.to_string_lossy().into();
+        Self { naa, serial: naa.to_string(), image, inode: 0, born: None, starts: [0; 2] }
+    }
 }
 
 impl Record for LunIdentity {
@@ -159,27 +166,6 @@ pub struct TargetName {
 impl Record for TargetName {
     const KIND: &'static str = "target name";
     const VERSION: u32 = 1;
-}
-
-/// A pointer to the directory that holds a LUN's state, stored in `moved.json`. It overrides any other state
-/// in its own directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Moved {
-    /// Absolute path of the directory that holds the LUN's state.
-    pub to: String,
-    /// The LUN's NAA designator, to detect that the directory `to` now holds another LUN's state. Absent in
-    /// version 1.
-    pub naa: Option<Naa>,
-    /// The number assigned when the LUN was last started. It is compared with `LunIdentity::starts` to detect
-    /// a stale copy of the state. Absent before version 3.
-    #[serde(default)]
-    pub start: u64,
-}
-
-impl Record for Moved {
-    const KIND: &'static str = "moved state";
-    const VERSION: u32 = 3;
 }
 
 #[cfg(test)]

@@ -6,33 +6,37 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use sha2::{Digest, Sha256};
-
 pub use self::aside::{Keep, aside_places};
-pub use self::place::aside_of;
-use self::place::{StatePaths, follow};
+pub use self::location::{StateLocation, beside, has_place_beside, stands_alone};
+use self::migration::follow;
+use self::moves::Locked;
+pub use self::place::is_same;
+use self::place::{Found, StatePaths};
 use super::audit::AuditTrail;
 use super::claims::{FileClaims, ImageId};
 use super::error::StoreError;
 use super::files::followed::FollowedFiles;
-use super::files::{Files, HostFiles, can_make_files_in};
+use super::files::{Files, HostFiles};
 use super::identity::{LunIdentity, LunNumbers, Naa, SectorSize, ServedImage, TargetName};
 use super::identity_lock::IdentityLock;
 use super::lun_state::{LunStateError, LunStateStore as _};
 use super::parameters::FileParameters;
 use super::ports::{KeptPorts, PortNumbers};
-use super::record::{self, hex};
+use super::record;
 use super::reservations::{self, FileState};
-use super::stat;
 use crate::device::reservation::Record;
 use crate::image::{Access, raw};
 
 mod aside;
+mod copy;
+mod location;
+mod lookup;
+mod migration;
 mod moves;
 mod place;
+mod reader;
 pub mod saved;
 pub mod transfer;
-mod verdict;
 
 const IDENTITY: &str = "identity.json";
 const TARGET: &str = "target.json";
@@ -43,120 +47,16 @@ const NUMBERS: &str = "numbers.json";
 const PARAMETERS: &str = "parameters.json";
 const PORTS: &str = "ports.json";
 const LOCK: &str = "lock";
-/// The file that points to the directory where the LUN's state is now stored.
+/// See [`migration`].
 const MOVED: &str = "moved.json";
 /// Marker for state that was created for read-only serving.
 const READER: &str = "reader";
 /// Marker file in a state directory that `backup restore` created with the original LUN's identity.
 const RESTORED: &str = "restored";
-/// Marker file beside a `moved.json`: the state has moved to another image path. The server moves it back
-/// automatically only for the same inode.
-const TRANSFERRED: &str = "transferred";
 /// A file in the state of a copied disk, with the path of its original.
 const ORIGINAL: &str = "original";
 /// Subdirectory of the directory that [`StateLocation::Folder`] names.
 const LUNS: &str = "luns";
-
-/// Where the LUNs' state directories are placed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StateLocation {
-    /// `IMAGE.lunkeep` beside each image.
-    BesideImage,
-    /// `luns/NAME-HASH.lunkeep` in this directory, where HASH is a hash of the image's path. For an image
-    /// below this directory's parent the path is relative to that parent, so that the whole tree can be
-    /// moved.
-    Folder(PathBuf),
-}
-
-impl StateLocation {
-    /// The state directory of `image`, which must be a canonical path.
-    #[must_use]
-    pub fn folder_of(&self, image: &Path) -> PathBuf {
-        match self {
-            Self::BesideImage => with_suffix(image, ".lunkeep"),
-            Self::Folder(folder) => {
-                let real = folder.canonicalize().ok();
-                let around = real.as_deref().and_then(Path::parent);
-                folder_for(folder, around.and_then(|around| image.strip_prefix(around).ok()).unwrap_or(image))
-            }
-        }
-    }
-
-    /// Checks that the state directory of `image` is writable, or can be created.
-    ///
-    /// # Errors
-    /// [`StoreError::Host`] if its nearest existing ancestor is not a writable directory.
-    pub fn check(&self, image: &Path) -> Result<(), StoreError> {
-        let folder = self.folder_of(&image.canonicalize().unwrap_or_else(|_| image.into()));
-        let there = folder.ancestors().find(|above| above.exists()).unwrap_or(Path::new("."));
-        let checked =
-            if there.is_dir() { can_make_files_in(there) } else { Err(ErrorKind::NotADirectory.into()) };
-        checked.map_err(StoreError::host("create the state directory", &folder))
-    }
-
-    /// Chooses between `self` and `fallback` as the location for the state of `image`. A block device uses
-    /// `fallback`. A regular file uses the first location that already has its state. If neither does, the
-    /// file uses `self` if that is writable, and otherwise `fallback`.
-    #[doc(hidden)]
-    pub fn or_fallback(self, image: &Path, fallback: Option<&Path>) -> Self {
-        let Some(fallback) = fallback.map(|folder| Self::Folder(folder.into())) else { return self };
-        let Ok(real) = image.canonicalize() else { return self };
-        let is_here = || self.folder_of(&real).exists();
-        let falls_back = || fallback.folder_of(&real).exists() || self.check(&real).is_err();
-        if real.is_file() && (is_here() || !falls_back()) { self } else { fallback }
-    }
-
-    /// The directories at the name `image`, in order of precedence. `IMAGE.lunkeep` is first, because the
-    /// last server to write the image left the state or a `moved.json` pointer there, if it could.
-    fn starts(&self, image: &Path) -> Vec<PathBuf> {
-        let mut starts = vec![Self::BesideImage.folder_of(image)];
-        if let Self::Folder(folder) = self {
-            // The second is the legacy name, whose hash is always that of the absolute path.
-            starts.extend([self.folder_of(image), folder_for(folder, image)]);
-            starts.dedup();
-        }
-        starts
-    }
-
-    /// Lists the state directories that may belong to `image` under another hash or name. Moving the server's
-    /// state directory can change the hash, and a device has several names. Omits state that was set aside.
-    /// Empty for `BesideImage`, where similar names belong to other images.
-    fn renamed(&self, image: &Path) -> Result<Vec<PathBuf>, StoreError> {
-        let Self::Folder(folder) = self else { return Ok(Vec::new()) };
-        let own = format!("{}-", image.file_name().unwrap_or_default().to_string_lossy());
-        let is_device = image.metadata().is_ok_and(|it| !it.is_file());
-        let mut folders = folders_in(&folder.join(LUNS), if is_device { "" } else { &own })?;
-        folders.retain(|folder| {
-            let name = folder.file_name().unwrap_or_default().to_string_lossy();
-            name.ends_with(".lunkeep") && (name.starts_with(&own) || !name.starts_with("old-"))
-        });
-        Ok(folders)
-    }
-
-    /// Lists the per-LUN state directories in this location, and those in the same `luns` directory as
-    /// `left`. `left` is the last known path of the LUN's state.
-    fn all(&self, left: &Path) -> Result<Vec<PathBuf>, StoreError> {
-        // The state may have been moved away from `left` because its disk has failed.
-        let former = left.parent().filter(|above| above.ends_with(LUNS));
-        let mut folders = former.and_then(|luns| folders_in(luns, "").ok()).unwrap_or_default();
-        if let Self::Folder(folder) = self {
-            folders.extend(folders_in(&folder.join(LUNS), "")?);
-        }
-        Ok(folders)
-    }
-}
-
-fn folders_in(folder: &Path, prefix: &str) -> Result<Vec<PathBuf>, StoreError> {
-    let entries = stat::entries(folder).map_err(StoreError::host("list", folder))?.into_iter();
-    let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
-    Ok(named.map(|entry| entry.path()).filter(|path| stat::is_dir(path).unwrap_or(true)).collect())
-}
-
-fn folder_for(folder: &Path, image: &Path) -> PathBuf {
-    let hash = hex(&Sha256::digest(image.as_os_str().as_encoded_bytes())[..8]);
-    let name = image.file_name().unwrap_or_default().to_string_lossy();
-    folder.join(LUNS).join(format!("{name}-{hash}.lunkeep"))
-}
 
 /// The state of a disk that is not open.
 #[derive(Clone, Debug)]
@@ -173,23 +73,22 @@ pub struct StoredState {
 }
 
 impl StoredState {
-    fn load(folder: PathBuf, identity: LunIdentity) -> Result<Self, StoreError> {
+    fn load(Found { folder, identity, is_reader }: Found) -> Result<Self, StoreError> {
         let sector_size = record::load::<SectorSize>(&HostFiles, &folder.join(SECTOR_SIZE))?;
         Ok(Self {
             identity,
             image: record::load(&HostFiles, &folder.join(IMAGE))?,
             sector_size: sector_size.map(|it| it.bytes),
             original: None,
-            is_reader: folder.join(READER).exists(),
+            is_reader,
             is_restored: folder.join(RESTORED).exists(),
             folder: folder.canonicalize().unwrap_or(folder),
         })
     }
 
-    /// Follows any `moved.json` pointers from `folder`. `None` if the state is missing or unreadable.
+    /// The state in `folder`. `None` if it is missing or unreadable.
     pub fn at(folder: &Path) -> Option<Self> {
-        let found = follow(&HostFiles, folder).ok()??.found()?;
-        Self::load(found.folder, found.identity).ok()
+        Self::load(follow(&HostFiles, folder).ok()??).ok()
     }
 
     pub fn has_registrations(&self) -> bool {
@@ -229,54 +128,45 @@ impl LunFolder {
     /// Finds and locks the state directory of the existing `image`, which will be served with `access`.
     ///
     /// The directory and the identity are created if there are none, and state found elsewhere is moved here.
-    /// `random` seeds a new identity and the start number. Call [`Settled::begin`] before serving the image.
+    /// `random` seeds a new identity. Call [`Settled::begin`] before serving the image.
     ///
     /// # Errors
-    /// Fails if the state is in use, damaged, missing, stale or belongs to another image, or on an I/O error;
-    /// see [`StoreError`].
-    pub fn settle<'a>(
-        location: &'a StateLocation,
+    /// Fails if the state is in use, damaged, missing or outdated, or on an I/O error; see [`StoreError`].
+    pub fn settle(
+        location: &StateLocation,
         image: &Path,
         access: Access,
         random: [u8; 8],
-    ) -> Result<Settled<'a>, StoreError> {
-        Self::settle_in(&HostFiles, location, image, access, random)
+    ) -> Result<Settled, StoreError> {
+        Self::settle_in(&HostFiles, location, image, access, None, random)
     }
 
-    fn settle_in<'a>(
-        files: &impl Files,
-        location: &'a StateLocation,
-        image: &Path,
-        access: Access,
-        random: [u8; 8],
-    ) -> Result<Settled<'a>, StoreError> {
-        if let StateLocation::Folder(folder) = location {
-            // Create the server's state directory first, because the names of the per-LUN directories depend
-            // on its canonical path.
-            make_folder(files, folder)?;
-        }
-        let mut place = StatePaths::find(location, image)?;
-        let (lock, identity, is_begun) = place.settle(files, access, random)?;
-        let folder = Self::new(place.folder.clone(), identity, access, lock);
-        Ok(Settled { place, folder, random: (!is_begun).then_some(random), image_changed: false })
-    }
-
-    /// As [`Self::settle`] for the read-only LUN `lun`, if another read-only LUN has the state of `image`. It
-    /// gets separate state.
+    /// As [`Self::settle`] for the read-only LUN `lun`, whose server has another read-only LUN with `image`.
     #[doc(hidden)]
-    pub fn settle_further_reader<'a>(
-        location: &'a StateLocation,
+    pub fn settle_further_reader(
+        location: &StateLocation,
         image: &Path,
         lun: &str,
         random: [u8; 8],
-    ) -> Result<Settled<'a>, StoreError> {
-        let mut place = StatePaths::find(location, image)?;
-        let name = place.folder.file_name().unwrap_or_default().to_string_lossy();
-        let name = format!("reader-{}-{name}", hex(&Sha256::digest(lun)[..8]));
-        place.folder.set_file_name(name);
-        let (lock, identity) = place.settle_reader(&HostFiles, random)?;
-        let folder = Self::new(place.folder.clone(), identity, Access::ReadOnly, lock);
-        Ok(Settled { place, folder, random: None, image_changed: false })
+    ) -> Result<Settled, StoreError> {
+        Self::settle_in(&HostFiles, location, image, Access::ReadOnly, Some(lun), random)
+    }
+
+    fn settle_in(
+        files: &impl Files,
+        location: &StateLocation,
+        image: &Path,
+        access: Access,
+        further: Option<&str>,
+        random: [u8; 8],
+    ) -> Result<Settled, StoreError> {
+        let place = StatePaths::prepare(files, location, image, access)?;
+        let Locked { folder, identity, lock } = match access {
+            Access::ReadOnly => place.settle_reader(files, further, random),
+            Access::ReadWrite => place.settle(files, random),
+        }?;
+        let image = if place.metadata.is_file() { ImageId::of(&place.metadata) } else { ImageId::default() };
+        Ok(Settled { image, folder: Self::new(folder, identity, access, lock), image_changed: false })
     }
 
     /// Opens `path` for a LUN whose image and identity are not on this host.
@@ -284,10 +174,7 @@ impl LunFolder {
     pub fn without_image(path: PathBuf, image: &Path, naa: Naa) -> Result<Self, StoreError> {
         make_folder(&HostFiles, &path)?;
         let lock = lock(&path, image)?;
-        let image = image.to_string_lossy().into_owned();
-        let identity =
-            LunIdentity { naa, serial: naa.to_string(), image, inode: 0, born: None, starts: [0; 2] };
-        Ok(Self::new(path, identity, Access::ReadWrite, lock))
+        Ok(Self::new(path, LunIdentity::new(naa, image), Access::ReadWrite, lock))
     }
 
     /// Another handle to the directory, which shares its lock.
@@ -317,21 +204,11 @@ impl LunFolder {
         *self.identity_locks.lock().unwrap_or_else(PoisonError::into_inner) = locks;
     }
 
-    #[doc(hidden)]
-    pub fn let_go(&self) {
-        self.release_lock();
-    }
-
     /// Whether the LUN was opened for writing. Only then is this directory certain to hold the LUN's
     /// authoritative state rather than a copy.
     #[must_use]
     pub fn is_authoritative(&self) -> bool {
         self.access == Access::ReadWrite
-    }
-
-    #[doc(hidden)]
-    pub fn counts(&self) -> bool {
-        self.is_authoritative()
     }
 
     /// The identity that [`LunFolder::settle`] would find, or `None` if it would create one. Creates and
@@ -344,7 +221,7 @@ impl LunFolder {
         image: &Path,
         access: Access,
     ) -> Result<Option<LunIdentity>, StoreError> {
-        Ok(StatePaths::find(location, image)?.look(&HostFiles, access)?.map(|found| found.identity))
+        Ok(StatePaths::find(location, image, access)?.look(&HostFiles)?.map(|found| found.identity))
     }
 
     /// The state that [`LunFolder::settle`] would find. Creates and locks nothing.
@@ -354,42 +231,23 @@ impl LunFolder {
         image: &Path,
         access: Access,
     ) -> Result<Option<StoredState>, StoreError> {
-        let place = StatePaths::find(location, image)?;
-        let Some(found) = place.look(&HostFiles, access)? else { return Ok(None) };
+        let place = StatePaths::find(location, image, access)?;
+        let Some(found) = place.look(&HostFiles)? else { return Ok(None) };
         let original = place.original(&HostFiles, &found)?;
-        Ok(Some(StoredState { original, ..StoredState::load(found.folder, found.identity)? }))
+        Ok(Some(StoredState { original, ..StoredState::load(found)? }))
     }
 
-    /// Whether the state that was in `folder` has been given to another name.
-    pub(crate) fn is_transferred(folder: &Path) -> bool {
-        folder.join(TRANSFERRED).exists()
-    }
-
-    /// Finds a state directory for `image`, a file that does not exist. Such a directory suggests that the
-    /// image's file system is unmounted. State stored next to the image is ignored, because an unmount would
-    /// have hidden it too.
+    /// Finds state in `location` for the canonical path `image`, which does not exist. Such state suggests
+    /// that the image's file system is not mounted.
     ///
     /// # Errors
     /// As [`LunFolder::peek`].
     pub fn of_missing(location: &StateLocation, image: &Path) -> Result<Option<PathBuf>, StoreError> {
-        let above = image.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let above = match above.canonicalize() {
-            Ok(above) => above,
-            Err(error) if stat::is_failure(&error) => return Err(StoreError::host("find", above)(error)),
-            Err(_) => return Ok(None),
-        };
-        let image = above.join(image.file_name().unwrap_or_default());
-        let beside = StateLocation::BesideImage.folder_of(&image);
-        let own = location.starts(&image).into_iter().map(|place| (place, true));
-        let places = own.chain(location.renamed(&image)?.into_iter().map(|place| (place, false)));
-        for (place, is_own) in places {
-            let Some(lookup) = follow(&HostFiles, &place)? else { continue };
-            let served = lookup.image();
-            // Skip a state directory that belongs to an existing image at another path.
-            let is_left = served == image || is_own && !served.exists();
-            if is_left && lookup.folder != beside {
-                // Name only the pointer's directory, because another image uses the state.
-                return Ok(Some(if Self::is_transferred(&place) { place } else { lookup.folder }));
+        let own = location.folder_of(image);
+        for folder in location.renamed(image)? {
+            let Some(found) = Found::read(&HostFiles, &folder)? else { continue };
+            if !found.is_reader && (found.image() == image || folder == own && !found.image().exists()) {
+                return Ok(Some(folder));
             }
         }
         Ok(None)
@@ -404,7 +262,7 @@ impl LunFolder {
         image: &Path,
         access: Access,
     ) -> Result<Option<ServedImage>, StoreError> {
-        match StatePaths::find(location, image)?.look(&HostFiles, access)? {
+        match StatePaths::find(location, image, access)?.look(&HostFiles)? {
             Some(found) => record::load(&HostFiles, &found.folder.join(IMAGE)),
             None => Ok(None),
         }
@@ -418,7 +276,7 @@ impl LunFolder {
         location: &StateLocation,
         image: &Path,
     ) -> Result<Option<(Naa, Record)>, LunStateError> {
-        let Some(found) = StatePaths::find(location, image)?.look(&HostFiles, Access::ReadWrite)? else {
+        let Some(found) = StatePaths::find(location, image, Access::ReadWrite)?.look(&HostFiles)? else {
             return Ok(None);
         };
         let naa = found.identity.naa;
@@ -429,23 +287,14 @@ impl LunFolder {
     /// The directory to which `folder` leads, if it holds state that has registrations or has lost them.
     #[doc(hidden)]
     pub fn registered_in(folder: &Path) -> Option<PathBuf> {
-        let found = follow(&HostFiles, folder).ok()??.found()?;
+        let found = follow(&HostFiles, folder).ok()??;
         has_registrations(&found.folder, found.identity.naa).then_some(found.folder)
-    }
-
-    /// The directory to which the pointer of the missing `image` leads, if the state is neither there nor in
-    /// `location`.
-    #[doc(hidden)]
-    pub fn away_from(location: &StateLocation, image: &Path) -> Result<Option<PathBuf>, StoreError> {
-        let lookup = follow(&HostFiles, &StateLocation::BesideImage.folder_of(image))?;
-        let Some(away) = lookup.filter(|lookup| lookup.identity.is_none()) else { return Ok(None) };
-        Ok(away.naa.and_then(|naa| Self::with_designator(location, naa)).is_none().then_some(away.folder))
     }
 
     /// Searches `location` for the state of LUN `naa`.
     #[doc(hidden)]
     pub fn with_designator(location: &StateLocation, naa: Naa) -> Option<StoredState> {
-        let folders = location.all(Path::new("")).ok()?;
+        let folders = location.list("").ok()?;
         folders.iter().filter_map(|folder| StoredState::at(folder)).find(|it| it.identity.naa == naa)
     }
 
@@ -581,38 +430,31 @@ impl LunFolder {
 /// A LUN's state directory that has been found and locked. Call `begin` before serving the LUN; other LUNs
 /// can be opened before that call.
 #[must_use]
-pub struct Settled<'a> {
-    place: StatePaths<'a>,
+pub struct Settled {
+    image: ImageId,
     folder: LunFolder,
-    /// Random bytes with which `begin` advances the state's generation counter (`LunIdentity::starts`).
-    /// `None` if `begin` can skip that step.
-    random: Option<[u8; 8]>,
     /// Whether another process has modified the image in place. If so, starting the LUN invalidates cluster
     /// nodes' claims on it.
     #[doc(hidden)]
     pub image_changed: bool,
 }
 
-impl Settled<'_> {
+impl Settled {
     /// The LUN's identity.
     #[must_use]
     pub const fn identity(&self) -> &LunIdentity {
         self.folder.identity()
     }
 
-    /// Durably records this start of the LUN, which makes all older copies of its state stale. This needs
-    /// several syncs, and can run in parallel for many LUNs.
+    /// Makes the state durable. This needs several syncs, and can run in parallel for many LUNs.
     ///
     /// # Errors
-    /// Fails if the state or the start number cannot be written, or an existing record is damaged.
+    /// Fails if the state cannot be written, or an existing record is damaged.
     pub fn begin(self) -> Result<LunFolder, StoreError> {
-        let StatePaths { inode, born, is_file, .. } = self.place;
-        let image = if is_file { ImageId { inode, born } } else { ImageId::default() };
-        let changed = self.image_changed;
-        let folder = self.begin_in(&HostFiles)?;
+        self.store(&HostFiles)?;
+        let Self { image, folder, image_changed } = self;
         folder.reservations().allocate();
-        remove_retired(&folder.path);
-        FileClaims::new(folder.files.clone(), &folder.path, folder.identity.naa).start(image, changed);
+        FileClaims::new(folder.files.clone(), &folder.path, folder.identity.naa).start(image, image_changed);
         Ok(folder)
     }
 
@@ -622,21 +464,9 @@ impl Settled<'_> {
         self.folder.keep_sector_size(bytes)
     }
 
-    fn begin_in(self, files: &impl Files) -> Result<LunFolder, StoreError> {
-        let Self { place, folder, random, .. } = self;
-        if let Some(random) = random {
-            place.begin(files, &folder.identity, folder.access, random)?;
-        }
-        Ok(folder)
-    }
-}
-
-/// Removes the records that only 0.1.2 keeps current, so that they cannot mislead it after a downgrade.
-fn remove_retired(folder: &Path) {
-    for entry in folder.read_dir().into_iter().flatten().flatten() {
-        if entry.file_name().to_str().is_some_and(|name| name == "revisions" || name.starts_with("naa-")) {
-            drop(std::fs::remove_file(entry.path()));
-        }
+    fn store(&self, files: &impl Files) -> Result<(), StoreError> {
+        copy::write(files, &self.folder.path, &self.folder.identity)?;
+        copy::sync(files, &self.folder.path)
     }
 }
 

@@ -4,15 +4,13 @@
 //! these changed, a cluster would see its shared disk replaced by an unknown one. They are therefore
 //! generated once, at random, and stored in the image's *state directory*:
 //!
-//! * By default this is `IMAGE.lunkeep` next to the image, and is moved or deleted together with it.
-//! * If the server has a state directory `DIR`, it is `DIR/luns/NAME-HASH.lunkeep`, derived from the image's
-//!   path, and `IMAGE.lunkeep` points to it.
+//! * This is `IMAGE.lunkeep` next to the image, and is moved, copied or deleted together with it.
+//! * A disk without a durable place beside it has `DIR/luns/NAME-HASH.lunkeep` in the server's state directory.
 //!
 //! Invariants:
 //! * After a power cut, each file holds either its complete old or its complete new content. It holds the new
 //!   content once the call that stores it has returned.
-//! * A damaged file is an error that names the file, and so is state that is missing from its recorded
-//!   location. A new identity is created only if there was none.
+//! * A damaged file is an error that names the file. A new identity is created only if there was none.
 //! * Only one process at a time opens a directory ([`LunFolder`] locks it).
 //! * State is never taken from another image that still exists. A copy of a disk gets a copy of its state.
 //!

@@ -42,9 +42,24 @@ pub fn is_mounted(folder: &Path) -> io::Result<Option<bool>> {
     if stat::metadata(folder.parent().unwrap_or(folder))?.is_some_and(|above| above.dev() != found.dev()) {
         return Ok(Some(true));
     }
-    let found = match statx(CWD, folder, AtFlags::empty(), StatxFlags::empty()) {
+    mount_root(folder)
+}
+
+/// Whether something is mounted on `path`, which may be a file.
+pub fn is_mount_root(path: &Path) -> bool {
+    matches!(mount_root(path), Ok(Some(true)))
+}
+
+/// Whether another file system is mounted on `folder`. A Btrfs subvolume has only a device number of its own,
+/// and a bind mount may show what lies under a mount point.
+pub fn has_own_file_system(folder: &Path) -> bool {
+    is_mount_point(folder) && matches!(mount_root(folder), Ok(Some(true) | None)) && folder.exists()
+}
+
+fn mount_root(path: &Path) -> io::Result<Option<bool>> {
+    let found = match statx(CWD, path, AtFlags::empty(), StatxFlags::empty()) {
         Err(Errno::NOSYS) => None,
-        found => stat::optional(folder, found.map_err(Into::into))?,
+        found => stat::optional(path, found.map_err(Into::into))?,
     };
     let root = StatxAttributes::MOUNT_ROOT;
     Ok(found.filter(|it| it.stx_attributes_mask.contains(root)).map(|it| it.stx_attributes.contains(root)))

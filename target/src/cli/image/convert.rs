@@ -12,21 +12,27 @@ use super::super::output;
 use super::dependents::ChildrenArgs;
 use super::open::SourceArgs;
 use super::{NewImageArgs, OutputArgs, bytes, must_not_exist, rbd, work};
+use crate::backend::file::host_file::mark;
 use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
 use crate::backend::file::{HostEnvironment, HostFile};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::image::copy::{CopyError, Sink, copy_with};
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Environment, Format, Geometry, OpenErrorKind};
+use crate::settings::paths::real_name;
+use crate::store::lun_folder::transfer::copy_to;
+use crate::store::lun_folder::{Keep, StoredState, beside};
 use crate::store::replace::{file_at, leads_to};
 use crate::store::snapshots::refuse_deleted;
+use crate::store::{LunFolder, StateLocation};
+use crate::volume::change::state::with_registrations;
 use crate::volume::formats;
 use crate::volume::open::sector_size;
 use crate::volume::rules::altered::refuse_partly_merged;
 use crate::volume::source::{Source, Space};
 
 /// Convert an image to another format or allocation type. Zeros take no space in the copy. The output file appears only when it
-/// is complete
+/// is complete. A disk with registrations passes its identity and reservations on to the copy
 #[derive(Clone, Debug, Args)]
 pub(super) struct ConvertArgs {
     /// The image to read: rbd:POOL/IMAGE, or a raw, VHD, VHDX, qcow2, VMDK, VDI or OVA file, also as .gz, .xz, .zst or .bz2. It is not changed
@@ -39,6 +45,12 @@ pub(super) struct ConvertArgs {
     /// Overwrite the output file if it exists
     #[arg(long)]
     force: bool,
+    /// Make the output a new disk, without the input's identity and reservations. Fenced nodes can write to it
+    #[arg(long)]
+    new_disk: bool,
+    /// The server's state directory, if the input's state is there
+    #[arg(long, value_name = "DIR", conflicts_with = "new_disk")]
+    state: Option<PathBuf>,
     #[command(flatten)]
     children: ChildrenArgs,
     #[command(flatten)]
@@ -59,6 +71,12 @@ struct Input {
     geometry: Geometry,
     file: Option<Source>,
     rbd: Option<rbd::Source>,
+    /// The state that the copy is to get.
+    state: Option<StoredState>,
+}
+
+fn unfenced(reason: impl std::fmt::Display) -> String {
+    format!("{reason}. For a new disk, to which fenced nodes can write, add --new-disk")
 }
 
 impl Input {
@@ -67,7 +85,14 @@ impl Input {
         if let Some(name) = rbd::name_of(from)? {
             rbd::refuse_flags(&name, &[("--input-format", args.input_format.is_some())])?;
             let source = rbd::Source::open(name, &args.ceph)?;
+            if !args.new_disk && source.has_registrations()? {
+                return Err(unfenced(format_args!(
+                    "{} has persistent reservations, which cannot be copied out of Ceph",
+                    from.display()
+                )));
+            }
             return Ok(Self {
+                state: None,
                 disk: source.disk(),
                 geometry: source.disk().geometry(),
                 file: None,
@@ -81,7 +106,11 @@ impl Input {
                 .map_err(|error| format!("{}: {error}", from.display()))?;
         }
         let disk = source.disk.clone();
+        let location = args.state.clone().map_or(StateLocation::BesideImage, StateLocation::Folder);
+        let state =
+            if args.new_disk { None } else { with_registrations(from, &location).map_err(unfenced)? };
         Ok(Self {
+            state,
             geometry: source.geometry(sector_size::as_served(from)),
             disk,
             file: Some(source),
@@ -149,6 +178,12 @@ fn to_rbd(args: &ConvertArgs, name: ImageName, stop: &AtomicBool) -> Result<Geom
     ];
     rbd::refuse_flags(&name, &flags)?;
     let input = Input::open(args, None, stop)?;
+    if input.state.is_some() {
+        return Err(unfenced(format_args!(
+            "{} has persistent reservations, which cannot be copied into Ceph",
+            args.input.display()
+        )));
+    }
     let geometry = input.geometry;
     let mut new = rbd::NewImage::create(name, &args.ceph, geometry.size)?;
     input.copy(args, stop, &mut |offset, data| new.write(offset, data))?;
@@ -201,7 +236,26 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
     target.close().map_err(|e| failed(&e))?;
     drop(target);
     work::unless_stopped(stop, to)?;
+    // The state comes first, so that the image never exists without its fences.
+    let name = real_name(&place);
+    match &input.state {
+        Some(state) => copy_to(state, &name),
+        None if args.new_disk => {
+            LunFolder::set_aside(&StateLocation::BesideImage, to, Keep::Always).map(drop)
+        }
+        None => Ok(()),
+    }
+    .map_err(|e| e.to_string())?;
     new.commit(existing).map_err(|e| e.to_string())?;
+    if let Some(state) = &input.state {
+        drop(mark::initialize(&name, state.identity.naa, &name));
+        output::note(format_args!(
+            "{}: it has the identity and reservations of {}; keep {} with it",
+            to.display(),
+            args.input.display(),
+            beside(&name).display()
+        ));
+    }
     drop(replaced);
     Ok(geometry)
 }

@@ -13,7 +13,7 @@ use crate::backend::{Backend, BackendError, Request, into_disk};
 use crate::ceph::{CephError, Client, Image, ImageName};
 use crate::cli::ceph_flags::CephFlags;
 use crate::cli::output;
-use crate::gateway::offline::refuse_reverting;
+use crate::gateway::offline::{has_registrations, refuse_reverting};
 use crate::image::{Disk, DiskError};
 
 /// The sector size assumed for RBD images, which do not record one.
@@ -97,6 +97,11 @@ impl Source {
         source.must_be_unused()?;
         refuse_reverting(&source.client, &source.image.id()).map_err(|error| format!("{name}: {error}"))?;
         Ok(source)
+    }
+
+    pub(super) fn has_registrations(&self) -> Result<bool, String> {
+        let found = has_registrations(&self.client, &self.image.id());
+        found.map_err(|error| format!("{}: {error}. To copy only its data, add --new-disk", self.name))
     }
 
     pub(super) fn disk(&self) -> Arc<dyn Disk> {

@@ -39,8 +39,8 @@ struct Common {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Move a LUN's identity and reservations to another file or block device, for example after a conversion
-    /// or a rename
+    /// Move a LUN's identity and reservations to another file or block device, for example after a rename.
+    /// If the old file still exists, it keeps a copy
     Move {
         /// The state directory of the old image, such as OLD.lunkeep
         from: PathBuf,

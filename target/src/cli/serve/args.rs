@@ -53,7 +53,7 @@ pub struct ServeArgs {
     #[arg(long, value_name = "NAME", conflicts_with = "config", value_parser = IscsiName::foreign)]
     pub iqn: Option<IscsiName>,
 
-    /// State directory for LUN identities and reservations [default: IMAGE.lunkeep next to each image]
+    /// Directory for the server's own files, and for the state of disks that cannot have IMAGE.lunkeep, such as block devices
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
 

@@ -27,6 +27,7 @@ use crate::image::advice::shell;
 use crate::import::tgt::parameters::pairs;
 use crate::import::tgt::table::{self, Kind};
 use crate::store::files::descriptors;
+use crate::store::lun_folder::is_same;
 
 /// The only allowed source address of an offline target. It blocks all logins, because no TCP connection can
 /// come from the broadcast address.
@@ -481,7 +482,8 @@ impl Admin {
         let store = Store::find(&self.state, path, true).map_err(failed)?;
         let find = || {
             self.records().targets.iter().find_map(|(tid, target)| {
-                let unit = target.units.values().find(|unit| unit.store.opened_as == store.opened_as)?;
+                let unit =
+                    target.units.values().find(|unit| is_same(&unit.store.opened_as, &store.opened_as))?;
                 Some((*tid, target.name.clone(), unit.clone()))
             })
         };

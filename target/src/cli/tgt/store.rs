@@ -14,7 +14,7 @@ use super::paths::StateDirectory;
 use super::replaced;
 use crate::backend::file::extent;
 use crate::image::Access;
-use crate::store::lun_folder::{Keep, StoredState};
+use crate::store::lun_folder::{Keep, StoredState, beside};
 use crate::store::{LunFolder, StateLocation};
 use crate::volume::change::state;
 use crate::volume::rules::index::{self, set_link};
@@ -41,7 +41,9 @@ impl Store {
             directory.require_durable()?;
         }
         let (opened_as, name_link) = if path.metadata()?.is_file() {
-            (path.canonicalize()?, None)
+            // The server must see a symbolic link that has state of its own.
+            let has_state = path.is_symlink() && beside(path).exists();
+            (if has_state { std::path::absolute(path)? } else { path.canonicalize()? }, None)
         } else {
             let (key, is_identified) = index::device_key(&root, path)?;
             (root.join("devices").join(&key), (!is_identified).then(|| root.join("names").join(key)))
@@ -89,7 +91,6 @@ impl Store {
     /// the state at its name is set aside.
     pub(super) fn keeps_registrations(&self) -> io::Result<bool> {
         let Some(stored) = self.stored(Access::ReadWrite) else { return Ok(false) };
-        index::remove_registered(stored.identity.naa);
         if !stored.has_registrations() {
             return Ok(false);
         }

@@ -62,6 +62,12 @@ pub fn refuse_reverting(client: &Client, image_id: &str) -> Result<()> {
     }
 }
 
+/// Whether the image's LUN has registrations, or has lost them.
+pub fn has_registrations(client: &Client, image_id: &str) -> Result<bool> {
+    let state = StateObject::of(client.clone(), image_id).read()?;
+    Ok(state.is_some_and(|it| it.lun.reservations.to_record().map_or(true, |it| it.may_have_registrations())))
+}
+
 /// The RADOS objects that store the LUN state of one image. The image itself may have been deleted.
 struct Objects {
     /// The image's pool and namespace, with its identifier in place of its name.

@@ -49,17 +49,6 @@ pub enum PrepareError {
     /// A LUN's persistent state cannot be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A previously served image is missing, and would be replaced by an empty one.
-    #[error("{} is missing, but its state is in {}", image.display(), folder.display())]
-    Vanished {
-        /// The image.
-        image: PathBuf,
-        /// Its state directory.
-        folder: PathBuf,
-        /// A suggested new name for the state directory. After the rename, the state is still found for the
-        /// moved image, but not for a new image at the old path.
-        aside: PathBuf,
-    },
     /// The OS provided no random bytes for an identity.
     #[error("cannot get random bytes: {0}")]
     Random(getrandom::Error),

@@ -151,6 +151,8 @@ fn snapshot_revert_and_delete_are_mutually_exclusive() {
     group.ctl(0, &["lun", "snapshot", "0", "--name", "before"]);
     let mut peer = session(&group, 0);
     assert_eq!(peer.write16(0, 0, &[2; 512], 512).status, 0);
+    // A writer that is logged in would prevent the revert.
+    peer.logout();
     let claims = group.object().replace(".lun.", ".claims.");
     let record = |name: &str, value| group.rados(&["setxattr", &claims, name, value]).expect_success();
     let ctl =
@@ -166,7 +168,7 @@ fn snapshot_revert_and_delete_are_mutually_exclusive() {
     let id = &group.pool.rbd_json(&["snap", "ls", &group.pool.spec(IMAGE)])[0]["id"];
     record(&format!("deleting.{id}"), "1");
     assert!(ctl("revert").expect_failure().contains("is being deleted"));
-    assert_eq!(read(&mut peer, 0), Some(2));
+    assert_eq!(read(&mut session(&group, 0), 0), Some(2));
     ctl("delete").expect_success();
     assert!(!group.rados(&["listxattr", &claims]).expect_success().contains("deleting"));
 }

@@ -4,18 +4,17 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::place::{Found, aside_of, follow, is_same};
-use super::{BACKING, IDENTITY, LOCK, LUNS, LunFolder, MOVED, StateLocation, lock, make_folder, with_suffix};
+use super::copy::{clear, state_files, sync};
+use super::location::{StateLocation, names_of};
+use super::place::{Found, is_same};
+use super::{IDENTITY, LOCK, LUNS, LunFolder, MOVED, lock, make_folder, with_suffix};
 use crate::store::error::StoreError;
 use crate::store::files::{Files, HostFiles};
 use crate::store::identity::{LunIdentity, Naa};
-use crate::store::{record, reservations, stat};
+use crate::store::{record, reservations};
 
 /// The suffix of the directory that holds the state of the last disk that a new one has replaced.
 const PREVIOUS: &str = ".old";
-
-/// Files that describe the image or the directory, not the LUN.
-const STAYING: [&str; 3] = [BACKING, LOCK, "child.json"];
 
 /// How long state that is set aside is kept.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,58 +31,71 @@ pub fn aside_places(folder: &Path, naa: Naa) -> [PathBuf; 2] {
 }
 
 /// An unused name under which the state in `folder` can stay.
-pub(super) fn lasting_place(folder: &Path, naa: Option<Naa>) -> PathBuf {
-    let Some(naa) = naa else { return aside_of(folder) };
-    let [named, _] = aside_places(folder, naa);
-    let numbered = (2..u32::MAX).map(|number| folder.with_file_name(format!("old-{naa}-{number}.lunkeep")));
-    [named].into_iter().chain(numbered).find(|it| !it.exists()).unwrap_or_else(|| aside_of(folder))
+fn lasting_place(folder: &Path, naa: Option<Naa>) -> PathBuf {
+    let name = naa.map_or_else(|| "unknown".into(), |naa| naa.to_string());
+    let named = |suffix: &str| folder.with_file_name(format!("old-{name}{suffix}.lunkeep"));
+    let mut places = [named("")].into_iter().chain((2..u32::MAX).map(|number| named(&format!("-{number}"))));
+    places.find(|it| !it.exists()).unwrap_or_else(|| named(""))
 }
 
-/// Renames the unused state of an image that has left its name, so that a new disk there does not inherit it.
-/// If that image still exists, it finds the state by its designator. A failure leaves the state in place.
-pub(super) fn free_name(files: &impl Files, state: &Found) {
-    let naa = state.identity.naa;
-    let name = state.folder.file_name().unwrap_or_default().to_string_lossy();
-    if state.folder.parent().is_some_and(|above| above.ends_with(LUNS))
-        && !name.starts_with(&format!("old-{naa}"))
-        && let Ok(_held) = lock(&state.folder, state.identity.image.as_ref())
-    {
-        drop(files.rename(&state.folder, &lasting_place(&state.folder, Some(naa))));
+/// Takes the locked `state` out of use, after it has been copied. In a server's state directory it is only
+/// renamed, because copies of the image may still point to it. A failure is only logged.
+pub(super) fn retire(files: &impl Files, state: &Found) {
+    let Found { folder, identity, .. } = state;
+    let is_aside = folder
+        .file_name()
+        .is_some_and(|it| it.to_string_lossy().starts_with(&format!("old-{}", identity.naa)));
+    let retired = match folder.parent().filter(|above| above.ends_with(LUNS)) {
+        Some(_) if is_aside => Ok(()),
+        Some(above) => {
+            let renamed = files.rename(folder, &lasting_place(folder, Some(identity.naa)));
+            renamed.map_err(StoreError::host("rename", folder)).and_then(|()| sync(files, above))
+        }
+        None => clear(files, folder)
+            .map(|()| drop(files.remove(&folder.join(LOCK)).and_then(|()| fs::remove_dir(folder)))),
+    };
+    if let Err(error) = retired {
+        tracing::warn!(%error, "{} is out of date; delete it", folder.display());
     }
 }
 
+/// Locks the existing directories `folders`.
+pub(super) fn lock_all<'a>(
+    folders: impl Iterator<Item = &'a PathBuf>,
+    image: &Path,
+) -> Result<Vec<fs::File>, StoreError> {
+    let mut locked: Vec<(PathBuf, fs::File)> = Vec::new();
+    for folder in folders {
+        // A copy made with `cp -al` shares the lock file.
+        if !locked.iter().any(|(other, _)| is_same(other, &folder.join(LOCK))) {
+            locked.push((folder.join(LOCK), lock(folder, image)?));
+        }
+    }
+    Ok(locked.into_iter().map(|(_, held)| held).collect())
+}
+
 impl LunFolder {
-    /// Sets aside all state at the name `image`, which need not exist. Pointers are dropped, not followed,
-    /// because they may lead to another disk's state. Returns the directories that hold the old state.
+    /// Sets aside all state at the names of `image`, which need not exist. Returns the directories that hold
+    /// the old state.
     #[doc(hidden)]
     pub fn set_aside(location: &StateLocation, image: &Path, keep: Keep) -> Result<Vec<PathBuf>, StoreError> {
-        let mut folders = location.starts(image);
+        let names = names_of(image).map_err(StoreError::host("find", image))?;
+        let image = &names[0];
+        let mut folders = location.starts(&names);
         let is_named = |folder: &PathBuf| {
-            let own = follow(&HostFiles, folder).ok().flatten();
-            own.is_some_and(|own| own.folder == *folder && is_same(&own.image(), image))
+            Found::read(&HostFiles, folder).is_ok_and(|it| it.is_some_and(|it| is_same(it.image(), image)))
         };
         folders.extend(location.renamed(image)?.into_iter().filter(is_named));
-        let mut locked: Vec<(PathBuf, fs::File)> = Vec::new();
-        for folder in folders {
-            // A copy made with `cp -al` shares the lock file.
-            if folder.is_dir()
-                && !locked.iter().any(|(other, _)| is_same(&other.join(LOCK), &folder.join(LOCK)))
-            {
-                let held = lock(&folder, image)?;
-                locked.push((folder, held));
-            }
-        }
-        locked.iter().filter_map(|(folder, _)| vacate(folder, image, keep).transpose()).collect()
+        folders.retain(|folder| folder.is_dir());
+        let _held = lock_all(folders.iter(), image)?;
+        folders.iter().filter_map(|folder| vacate(folder, image, keep).transpose()).collect()
     }
 }
 
 /// Empties the locked `folder`, and returns where its state is kept. The directory stays, with its owner and
 /// a running server's control socket.
 pub(super) fn vacate(folder: &Path, image: &Path, keep: Keep) -> Result<Option<PathBuf>, StoreError> {
-    let entries = stat::entries(folder).map_err(StoreError::host("list", folder))?.into_iter();
-    let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()));
-    let mut names: Vec<_> = files.map(|entry| entry.file_name()).collect();
-    names.retain(|name| !STAYING.iter().any(|staying| name == staying));
+    let mut names = state_files(folder, &[])?;
     // After a crash, the directory must still be valid state of the old LUN.
     names.sort_by_key(|name| (name != reservations::MARKER, name == MOVED, name == IDENTITY));
     let has_state =
@@ -98,7 +110,7 @@ pub(super) fn vacate(folder: &Path, image: &Path, keep: Keep) -> Result<Option<P
         done.map_err(StoreError::host("move", &path))?;
     }
     for changed in destination.iter().map(PathBuf::as_path).chain([folder]) {
-        HostFiles.sync_folder(changed).map_err(StoreError::host("sync", changed))?;
+        sync(&HostFiles, changed)?;
     }
     Ok(destination)
 }

@@ -147,7 +147,7 @@ pub const WORDS: Dictionary = Dictionary {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct File {
-    /// [State directory](../concepts/state.md). Default: beside each image.
+    /// Directory for the server's own files, and for [state](../concepts/state.md) that cannot be beside its disk.
     pub state: Option<At<String>>,
     /// [Control socket](../programming/api.md); `""` disables it.
     /// Default: `control.sock` in the state directory, or with the first image.

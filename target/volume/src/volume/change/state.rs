@@ -1,4 +1,5 @@
-//! The two ways out of a [refusal](crate::volume::rules::refusal): `image state move` and `image state reset`.
+//! The two ways out of a [refusal](crate::volume::rules::refusal), `image state move` and `image state reset`, and
+//! the state that `image convert` copies.
 
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
@@ -10,20 +11,21 @@ use crate::backend::file::HostFile;
 use crate::image::Access;
 use crate::settings::paths::state_name;
 use crate::store::lun_folder::transfer::transfer;
-use crate::store::lun_folder::{Keep, StoredState};
+use crate::store::lun_folder::{Keep, StoredState, beside};
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError, stat};
 use crate::volume::error::PrepareError;
 use crate::volume::formats;
 use crate::volume::images::ImageError;
 use crate::volume::lun::set_mark;
+use crate::volume::open::inspect::trace_of;
 use crate::volume::open::sector_size;
+use crate::volume::rules::{Trace, mount_points};
 
 /// Gives `image` the state in the directory `from`. Returns the directories with the state that it had.
 pub fn give(from: &Path, image: &Path, location: &StateLocation) -> Result<Vec<PathBuf>, PrepareError> {
     let file = lock(image)?;
-    let old = StoredState::at(from)
-        .map(|it| [it.folder, StateLocation::BesideImage.folder_of(it.identity.image.as_ref())]);
-    let owner = Owner::of(old.into_iter().flatten().chain(folders_of(image, location)).collect());
+    let old = StoredState::at(from).map(|it| it.folder);
+    let owner = Owner::of(old.into_iter().chain(folders_of(image, location)).collect());
     // The new file may be a conversion to raw, with a header that a guest wrote.
     let is_stale = StoredState::at(from).and_then(|it| it.image).is_some_and(
         |it| matches!(formats::compare(&it, &file), Ok(Served::Original(kind)) if kind != Kind::Raw),
@@ -38,6 +40,23 @@ pub fn give(from: &Path, image: &Path, location: &StateLocation) -> Result<Vec<P
     Ok(kept)
 }
 
+/// The state of the existing `image`, if that has registrations. It may have been left behind by a rename.
+pub fn with_registrations(image: &Path, location: &StateLocation) -> Result<Option<StoredState>, StoreError> {
+    match LunFolder::inspect(location, image, Access::ReadWrite) {
+        Ok(Some(state)) if state.has_registrations() => return Ok(Some(state)),
+        Ok(Some(state)) if !state.is_reader => return Ok(None),
+        Ok(_) | Err(StoreError::NeedsStateFolder { .. } | StoreError::NotUtf8 { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    match trace_of(&state_name(image), location) {
+        Some(Trace::Marked { state, has_registrations: true, is_copy: false }) => Ok(Some(*state)),
+        Some(Trace::Hidden(folder) | Trace::Unmounted(folder)) => {
+            Err(StoreError::Away { image: image.into(), folder })
+        }
+        _ => Ok(None),
+    }
+}
+
 /// Makes each of `images` a new disk. Returns, for each, the directories with the state that it had. Changes
 /// nothing if one of them is in use.
 pub fn reset(images: &[PathBuf], location: &StateLocation) -> Result<Vec<Vec<PathBuf>>, PrepareError> {
@@ -48,6 +67,7 @@ pub fn reset(images: &[PathBuf], location: &StateLocation) -> Result<Vec<Vec<Pat
         let kept = if image.exists() {
             reset_disk(image, location)
         } else {
+            mount_points::forget(&state_name(image), location);
             Ok(LunFolder::set_aside(location, &state_name(image), Keep::Always)?)
         };
         owner.restore();
@@ -58,18 +78,14 @@ pub fn reset(images: &[PathBuf], location: &StateLocation) -> Result<Vec<Vec<Pat
 
 fn reset_disk(image: &Path, location: &StateLocation) -> Result<Vec<PathBuf>, PrepareError> {
     let file = lock(image)?;
-    let name = state_name(image);
     let before = match LunFolder::inspect(location, image, Access::ReadWrite) {
-        Err(StoreError::Outdated { folder, .. } | StoreError::Copied { folder, .. }) => {
+        Err(StoreError::Outdated { folder, .. } | StoreError::Rival { folder, .. }) => {
             StoredState::at(&folder)
         }
         Err(error @ StoreError::NeedsStateFolder { .. }) => return Err(error.into()),
         found => found.ok().flatten(),
     };
-    let kept = LunFolder::set_aside(location, &name, Keep::Always)?;
-    // The next start moves the state to its `--state`, which need not be visible here.
-    let beside = &StateLocation::BesideImage;
-    let location = if name.is_file() && beside.check(&name).is_ok() { beside } else { location };
+    let kept = LunFolder::set_aside(location, image, Keep::Always)?;
     let folder = LunFolder::settle(location, image, Access::ReadWrite, random()?)?.begin()?;
     // The data stays, and with it the format and the sector size.
     let size = before
@@ -95,7 +111,7 @@ fn random() -> Result<[u8; 8], PrepareError> {
 /// The state directories of `image`, followed by the server's directories above them.
 fn folders_of(image: &Path, location: &StateLocation) -> Vec<PathBuf> {
     let name = state_name(image);
-    let mut folders = vec![location.folder_of(&name), StateLocation::BesideImage.folder_of(&name)];
+    let mut folders = vec![location.folder_of(&name), beside(&name)];
     if let StateLocation::Folder(state) = location {
         folders.extend([state.join("luns"), state.clone()]);
     }

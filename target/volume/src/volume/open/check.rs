@@ -19,6 +19,7 @@ use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{absolute, folder_of, is_nbd, is_rbd};
 use crate::settings::spec::{LunSpec, Serial};
 use crate::store::StateLocation;
+use crate::store::lun_folder::beside;
 use crate::volume::error::{LunError, PrepareError};
 use crate::volume::images::{self, ImageError};
 use crate::volume::rules::backing::refuse_changed;
@@ -120,9 +121,11 @@ impl Opener<'_> {
 /// Checks the control socket's path. Its directory may be missing if the server creates it at startup as a
 /// state directory, or if it is below /run, where the service manager creates it.
 fn check_control(spec: &ServeSpec) -> Result<(), PrepareError> {
-    let states = spec.images().map(|lun| absolute(&spec.state.folder_of(&absolute(&lun.path))));
+    let states = spec.images().map(|lun| beside(&absolute(&lun.path)));
     let mut states: Vec<PathBuf> = states.collect();
-    let Some(path) = spec.control_path(states.first().map(PathBuf::as_path)) else { return Ok(()) };
+    // A read-only LUN may get private state, which is always a good place.
+    let first = states.first().filter(|_| spec.images().next().is_some_and(|lun| !lun.read_only));
+    let Some(path) = spec.control_path(first.map(PathBuf::as_path)) else { return Ok(()) };
     if let StateLocation::Folder(state) = &spec.state {
         states.push(absolute(state));
     }

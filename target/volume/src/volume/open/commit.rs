@@ -1,4 +1,4 @@
-//! The last step of opening a LUN: creates what is missing, loads the image and records the start.
+//! The last step of opening a LUN: creates what is missing, loads the image and stores its state.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -26,11 +26,11 @@ use crate::volume::error::PrepareError;
 use crate::volume::images::{self, ImageError, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::rules::Plan;
-use crate::volume::rules::dependents;
+use crate::volume::rules::{dependents, mount_points};
 use crate::volume::space;
 
-/// A LUN whose disk and state directory are open. Until [`Self::begin`], older copies of the state are valid.
-pub(super) struct StartingLun<'a> {
+/// A LUN whose disk and state directory are open.
+pub(super) struct StartingLun {
     settings: LunSettings,
     /// Has the canonical path.
     spec: LunSpec,
@@ -39,12 +39,12 @@ pub(super) struct StartingLun<'a> {
     disk: Arc<SwappableDisk>,
     created: Option<CreatedImage>,
     naa: Naa,
-    state: Settled<'a>,
+    state: Settled,
     identity_locks: Vec<IdentityLock>,
     parents: Arc<ParentFolders>,
 }
 
-impl<'a> Opener<'a> {
+impl Opener<'_> {
     /// Carries out `plan`. After a failure the disk is closed, and a new image is removed.
     pub(super) fn commit(
         &mut self,
@@ -52,7 +52,7 @@ impl<'a> Opener<'a> {
         place: &str,
         plan: Plan,
         locks: Locks,
-    ) -> Result<StartingLun<'a>, PrepareError> {
+    ) -> Result<StartingLun, PrepareError> {
         let spec = sector_size::of_new(settings, self.state);
         settings.golden().iter().for_each(|golden| self.parents.allow_golden(&golden.path));
         if let Some(file) = locks.file {
@@ -83,7 +83,7 @@ impl<'a> Opener<'a> {
         }
     }
 
-    fn note_ignored_size(&mut self, lun: &StartingLun<'_>) {
+    fn note_ignored_size(&mut self, lun: &StartingLun) {
         let found = lun.disk.geometry().size;
         if let Some(create) = lun.spec.create.filter(|create| create.size != found) {
             self.notes.push(format!(
@@ -102,7 +102,7 @@ impl<'a> Opener<'a> {
         spec: LunSpec,
         plan: &Plan,
         file: Arc<HostFile>,
-    ) -> Result<StartingLun<'a>, PrepareError> {
+    ) -> Result<StartingLun, PrepareError> {
         let before = plan.stored.as_ref().and_then(|it| it.image.as_ref());
         let OpenImage { format, disk, file } = images::open_admitted(
             &spec,
@@ -121,11 +121,10 @@ impl<'a> Opener<'a> {
             sector_size::check_physical(settings, disk.geometry())?;
             sector_size::check_type(&spec.path, settings.device_type, disk.geometry())?;
             let random = getrandom::u64().map_err(PrepareError::Random)?.to_be_bytes();
-            let state = match LunFolder::settle(self.state, &spec.path, images::access_of(&spec), random) {
-                Err(StoreError::InUse { .. }) if plan.shares_image => {
-                    LunFolder::settle_further_reader(self.state, &spec.path, place, random)?
-                }
-                state => state?,
+            let state = if plan.shares_image {
+                LunFolder::settle_further_reader(self.state, &spec.path, place, random)?
+            } else {
+                LunFolder::settle(self.state, &spec.path, images::access_of(&spec), random)?
             };
             // Only a new LUN adopts its device's sector size, and it is new only until its identity is stored.
             if before.is_none() && format == Format::Raw && file.is_device() {
@@ -140,6 +139,9 @@ impl<'a> Opener<'a> {
         }
         // A block device resolves to its node, which may differ from the path in the LUN's state.
         let path = spec.path.canonicalize().unwrap_or_else(|_| PathBuf::from(&state.identity().image));
+        if !spec.read_only && !file.is_device() {
+            mount_points::record(&path, self.state);
+        }
         let spec = LunSpec { path, format: Some(format), ..spec };
         let settings = settings.clone();
         let parents = self.parents.clone();
@@ -227,13 +229,12 @@ fn roll_back(created: Option<CreatedImage>, error: PrepareError) -> PrepareError
     error
 }
 
-impl StartingLun<'_> {
+impl StartingLun {
     pub(super) fn close(&self) {
         log_close(&self.spec.path, self.disk.close());
     }
 
-    /// Records the start in the state directory, which makes its older copies outdated. This needs several
-    /// syncs, and can run in parallel for many LUNs. Rolls back on failure.
+    /// See [`Settled::begin`]. Rolls back on failure.
     pub(super) fn begin(mut self) -> Result<(PreparedLun, Option<CreatedImage>), PrepareError> {
         let created = self.created.take();
         let path = self.spec.path.clone();

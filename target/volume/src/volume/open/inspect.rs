@@ -12,11 +12,11 @@ use crate::image::Access;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{folder_of, real_name, state_name};
 use crate::store::identity_lock::{IdentityLock, Key};
-use crate::store::lun_folder::{StoredState, aside_places};
+use crate::store::lun_folder::{StoredState, aside_places, beside, is_same, stands_alone};
 use crate::store::{LunFolder, StateLocation, StoreError};
 use crate::volume::error::PrepareError;
 use crate::volume::images::{self, ImageError};
-use crate::volume::rules::{Found, State, Trace, Twin, index};
+use crate::volume::rules::{Found, State, Trace, Twin, index, mount_points};
 
 /// Keeps what was inspected from changing.
 #[derive(Default)]
@@ -34,7 +34,9 @@ pub(super) fn lun(
 ) -> Result<(Found, Locks), PrepareError> {
     let path = &settings.path;
     let access = images::access_of(&settings.image());
-    state.check(path)?;
+    if access == Access::ReadWrite || !path.is_file() {
+        state.check(path)?;
+    }
     let failed = |source| ImageError::from(HostFileError::Io { path: path.clone(), source });
     if !path.try_exists().map_err(failed)? {
         let is_created = settings.size.is_some() || settings.from.is_some();
@@ -61,9 +63,7 @@ pub(super) fn disk(path: &Path, location: &StateLocation, access: Access) -> Res
         Ok(stored) => stored.map_or(State::None, |it| State::Stored(Box::new(it))),
         Err(StoreError::Away { folder, .. }) => State::Missing(folder),
         Err(StoreError::Outdated { folder, .. }) => State::Outdated(folder),
-        Err(StoreError::Copied { folder, original, .. }) => {
-            State::Moved { folder: StoredState::at(&folder).map_or(folder, |it| it.folder), image: original }
-        }
+        Err(StoreError::Rival { link, folder }) => State::Rival { link, folder },
         Err(error) => return Err(error.into()),
     };
     let name = state_name(path);
@@ -89,15 +89,15 @@ pub(super) fn medium(path: &Path, context: &Context) -> Result<Found, PrepareErr
 
 fn trace_of_missing(path: &Path, location: &StateLocation) -> Result<Option<Trace>, StoreError> {
     let name = real_name(path);
-    Ok(if StateLocation::BesideImage.folder_of(&name).exists() {
-        LunFolder::away_from(location, &name)?.map(Trace::Pointer)
-    } else {
-        LunFolder::of_missing(location, path)?.map(Trace::StateOnly)
-    })
+    if beside(&name).exists() {
+        return Ok(None);
+    }
+    let unmounted = mount_points::unmounted(&name, location).map(Trace::UnmountedImage);
+    Ok(unmounted.or(LunFolder::of_missing(location, &name)?.map(Trace::StateOnly)))
 }
 
 /// Follows the mark of a disk that has no state. It may lead to storage that fails or hangs.
-fn trace_of(name: &Path, location: &StateLocation) -> Option<Trace> {
+pub(in crate::volume) fn trace_of(name: &Path, location: &StateLocation) -> Option<Trace> {
     let location = location.clone();
     let follow = move |name: &Path| -> io::Result<_> {
         let marked = if name.is_file() { mark::read(name)? } else { None };
@@ -115,19 +115,22 @@ fn trace_of(name: &Path, location: &StateLocation) -> Option<Trace> {
 fn follow_mark(name: &Path, mark: &Mark, location: &StateLocation) -> Option<Trace> {
     // The image's directory may have been renamed too.
     let former_names = [mark.path.clone(), folder_of(name).join(mark.path.file_name()?)];
-    let starts =
-        former_names.iter().flat_map(|it| [StateLocation::BesideImage.folder_of(it), location.folder_of(it)]);
+    let starts = former_names.iter().flat_map(|it| [beside(it), location.folder_of(it)]);
     let places = starts.flat_map(|start| [start.clone()].into_iter().chain(aside_places(&start, mark.naa)));
     let mut states = places.filter_map(|place| StoredState::at(&place));
     let state = states.find(|it| it.identity.naa == mark.naa);
     let Some(state) = state.or_else(|| LunFolder::with_designator(location, mark.naa)) else {
+        // Its directory is out of sight, so the state may well exist.
+        if !mark.is_copy && stands_alone(name) {
+            return Some(Trace::Hidden(beside(&mark.path)));
+        }
         if mark.path == name {
             tracing::warn!(image = %name.display(), "its state is gone, so it gets a new identity and no reservations");
         }
         return None;
     };
     let original = Path::new(&state.identity.image);
-    let is_copy = mark.is_copy && original != name && original.exists();
+    let is_copy = mark.is_copy && original.exists() && !is_same(original, name);
     Some(Trace::Marked { is_copy, has_registrations: state.has_registrations(), state: Box::new(state) })
 }
 
@@ -185,8 +188,7 @@ fn lock_identity(
 
 /// Whether any server has `original` open with the identity of `copy`.
 fn is_served(original: &Path, copy: &StoredState) -> bool {
-    let its_own = StateLocation::BesideImage.folder_of(original);
-    StoredState::at(&its_own).is_some_and(|it| {
+    StoredState::at(&beside(original)).is_some_and(|it| {
         it.identity.naa == copy.identity.naa
             && Path::new(&it.identity.image) == original
             && LunFolder::is_in_use(&it.folder)

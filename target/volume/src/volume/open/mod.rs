@@ -14,7 +14,7 @@
 pub mod check;
 mod commit;
 pub mod duplicates;
-mod inspect;
+pub(super) mod inspect;
 pub mod nbd;
 #[cfg(feature = "cli")]
 pub mod numbers;
@@ -61,7 +61,7 @@ impl<'a> Opener<'a> {
     }
 
     /// Runs all three steps. `place` names the LUN in error messages.
-    fn open(&mut self, settings: &LunSettings, place: &str) -> Result<StartingLun<'a>, LunError> {
+    fn open(&mut self, settings: &LunSettings, place: &str) -> Result<StartingLun, LunError> {
         if recover(&settings.path, &self.parents)? {
             // Directory scans for earlier LUNs may list files that recovery has removed or renamed.
             self.seen.dependents = Default::default();

@@ -102,7 +102,7 @@ impl<'a> Start<'a> {
         let mut starting = Vec::new();
         self.open_local(&luns, &mut starting)
             .inspect_err(|_| starting.iter().for_each(|(_, it)| it.close()))?;
-        let begin = |(slot, lun): (Slot, StartingLun<'a>)| (slot, lun.begin().map(|(lun, _)| lun));
+        let begin = |(slot, lun): (Slot, StartingLun)| (slot, lun.begin().map(|(lun, _)| lun));
         let results = parallel_map(starting, begin).into_iter();
         #[cfg(feature = "cli")]
         let results = results.chain(
@@ -166,11 +166,11 @@ impl<'a> Start<'a> {
     fn open_local(
         &mut self,
         luns: &[(Slot, &LunSettings)],
-        starting: &mut Vec<(Slot, StartingLun<'a>)>,
+        starting: &mut Vec<(Slot, StartingLun)>,
     ) -> Result<(), LunError> {
         let spec = self.spec;
         let optional = luns.iter().map(|(_, lun)| *lun).filter(|lun| lun.optional && !is_remote(&lun.path));
-        let hung = probe::unresponsive(optional, &spec.state);
+        let hung = probe::unresponsive(optional);
         let place = |slot: Slot| place_of(&spec.targets[slot.target], slot.number);
         for (at, &(slot, lun)) in luns.iter().enumerate() {
             let opened = if is_nbd(&lun.path) {

@@ -1,5 +1,5 @@
-//! The marks of disks that cannot have `IMAGE.lunkeep`: block devices, and images in a directory that is not
-//! writable.
+//! The marks of disks that cannot have `IMAGE.lunkeep`: block devices, and images without a durable place
+//! beside them.
 //!
 //! A mark is a symbolic link `index/KEY/NAA-START-END` to the LUN's state directory. `KEY` identifies the
 //! underlying storage, and the two numbers are the disk's byte range in it. There are three such trees:
@@ -28,7 +28,7 @@ use crate::backend::file::extent::{self, Extent};
 use crate::image::Storage;
 use crate::settings::paths::{absolute, folder_of, real_name};
 use crate::store::files::HostFiles;
-use crate::store::lun_folder::{StoredState, make_folder};
+use crate::store::lun_folder::{StoredState, aside_places, beside, make_folder};
 use crate::store::mounts::{self, Mount};
 use crate::store::record::{self, Record, hex};
 use crate::store::runtime::within;
@@ -40,7 +40,7 @@ const LINK_ATTEMPTS_MAX: u32 = 3;
 /// The start of a link to state within the index's own state directory, which can be moved as a whole.
 const TO_ROOT: &str = "../..";
 
-const SERVE: &str = "serve";
+pub(super) const SERVE: &str = "serve";
 
 /// Where a LUN's disk and state were when it was last served.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
@@ -90,11 +90,6 @@ impl Entry {
     }
 }
 
-/// Whether `image` cannot point to its state through `IMAGE.lunkeep`.
-fn lacks_pointer(image: &Path) -> bool {
-    !image.is_file() || StateLocation::BesideImage.check(image).is_err()
-}
-
 /// The directory for the marks of `image` in `tree`, and the end of their names.
 fn place_of(tree: &Path, image: &Path) -> io::Result<(PathBuf, String)> {
     let (key, bytes) = if image.is_file() {
@@ -123,19 +118,22 @@ fn entries(image: &Path, state: Option<&Path>) -> io::Result<Vec<Entry>> {
 
 /// Follows the marks of `image`, which has no state in `location`.
 pub(crate) fn trace(image: &Path, location: &StateLocation) -> io::Result<Option<Trace>> {
-    let StateLocation::Folder(own) = location else { return Ok(None) };
-    if !lacks_pointer(image) {
-        return Ok(None);
-    }
-    Ok(entries(image, Some(own))?.into_iter().find_map(|Entry { naa, folder, .. }| {
-        match StoredState::at(&folder).filter(|it| it.identity.naa == naa) {
+    let own = if let StateLocation::Folder(own) = location { Some(own.as_path()) } else { None };
+    let mut entries = entries(image, own)?;
+    entries.sort_by_cached_key(|it| !it.folder.exists());
+    Ok(entries.into_iter().find_map(|Entry { naa, folder, .. }| {
+        // A device keeps no copy of the state that `image state move` has given to another.
+        let [retired, _] = aside_places(&folder, naa);
+        let state =
+            StoredState::at(&folder).or_else(|| StoredState::at(&retired).filter(|_| !image.is_file()));
+        match state.filter(|it| it.identity.naa == naa) {
             Some(state) => state.has_registrations().then(|| Trace::Marked {
                 state: Box::new(state),
                 has_registrations: true,
                 is_copy: false,
             }),
             None => Location::of(naa)
-                .filter(|it| folder.starts_with(real_name(own)) && it.is_unmounted())
+                .filter(|it| own.is_some_and(|own| folder.starts_with(real_name(own))) && it.is_unmounted())
                 .map(|it| Trace::Unmounted(it.mount.point)),
         }
     }))
@@ -154,7 +152,7 @@ pub fn forget(image: &Path) -> io::Result<bool> {
 pub fn record(folder: &LunFolder) {
     let naa = folder.identity().naa;
     let image = PathBuf::from(&folder.identity().image);
-    if !folder_of(folder.path()).ends_with("luns") || !lacks_pointer(&image) {
+    if !folder_of(folder.path()).ends_with("luns") || folder.path() == beside(&image) {
         return;
     }
     let folder = folder.current_path();
@@ -190,7 +188,6 @@ fn write(naa: Naa, location: &Location) -> io::Result<()> {
             "it was last served with the state in {}, whose reservations no longer apply", other.folder.display()
         );
     }
-    remove_registered(naa);
     if Location::of(naa).as_ref() != Some(location) {
         let path = Location::path(&root, naa);
         let saved = make_folder(&HostFiles, folder_of(&path))
@@ -201,12 +198,6 @@ fn write(naa: Naa, location: &Location) -> io::Result<()> {
         PRUNED.call_once(|| drop(Call::start(&root.join(SERVE), Storage::default(), move |_| prune(&root))));
     }
     Ok(())
-}
-
-/// Removes the record that only 0.1.2 keeps current, so that it cannot mislead that release after a downgrade.
-pub fn remove_registered(naa: Naa) {
-    let record = root().map(|root| root.join("registered").join(naa.to_string()));
-    drop(record.filter(|it| it.exists()).map(fs::remove_file));
 }
 
 /// Removes the marks whose state was deleted.
@@ -292,7 +283,7 @@ fn key_of(identity: &str) -> String {
     format!("device-{}", hash(identity.as_bytes()))
 }
 
-fn hash(text: &[u8]) -> String {
+pub(super) fn hash(text: &[u8]) -> String {
     hex(&Sha256::digest(text)[..16])
 }
 

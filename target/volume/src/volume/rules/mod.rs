@@ -14,6 +14,7 @@ pub mod altered;
 pub mod backing;
 pub mod dependents;
 pub mod index;
+pub(crate) mod mount_points;
 pub mod refusal;
 pub(crate) mod renamed_snapshots;
 
@@ -40,14 +41,14 @@ pub(crate) struct Found {
 pub(crate) enum State {
     None,
     Stored(Box<StoredState>),
-    /// `moved.json` points here, but the state is not there.
+    /// An earlier release has moved the state here, but it is not there.
     Missing(PathBuf),
-    /// `moved.json` has a later start number.
+    /// An earlier release has moved the state, and this is an older copy.
     Outdated(PathBuf),
-    /// The state belongs to another `image` now.
-    Moved {
+    /// The disk was given as `link`, which has other registrations than the disk.
+    Rival {
+        link: PathBuf,
         folder: PathBuf,
-        image: PathBuf,
     },
 }
 
@@ -59,8 +60,10 @@ pub(crate) enum Trace {
     Unmounted(PathBuf),
     /// The image and `IMAGE.lunkeep` are missing, but this state names the image.
     StateOnly(PathBuf),
-    /// The image is missing, and so is the state to which `moved.json` points.
-    Pointer(PathBuf),
+    /// The image is missing, and nothing is mounted on this former mount point above it.
+    UnmountedImage(PathBuf),
+    /// The mark of a file that is mounted by itself leads here, out of sight.
+    Hidden(PathBuf),
 }
 
 /// A served disk with the same stored identity.
@@ -118,7 +121,7 @@ pub(crate) fn admit(purpose: Purpose<'_>, found: Found) -> Result<Plan, Refused>
         _ if is_own_name => None,
         State::Missing(folder) => return refuse(Cause::StateMissing(folder)),
         State::Outdated(folder) => return refuse(Cause::Outdated(folder)),
-        State::Moved { folder, image } => return refuse(Cause::Moved { folder, image }),
+        State::Rival { link, folder } => return Err(Refused { image: link, cause: Cause::Rival(folder) }),
     };
     match trace {
         Some(Trace::Marked { state, has_registrations: true, is_copy: false }) if !is_enforced(&state) => {
@@ -127,7 +130,8 @@ pub(crate) fn admit(purpose: Purpose<'_>, found: Found) -> Result<Plan, Refused>
         }
         Some(Trace::Unmounted(point)) => return refuse(Cause::Unmounted(point)),
         Some(Trace::StateOnly(folder)) => return refuse(Cause::ImageMissing(folder)),
-        Some(Trace::Pointer(folder)) => return refuse(Cause::StateMissing(folder)),
+        Some(Trace::UnmountedImage(point)) => return refuse(Cause::UnmountedImage(point)),
+        Some(Trace::Hidden(folder)) => return refuse(Cause::StateMissing(folder)),
         Some(Trace::Marked { .. }) | None => {}
     }
     let is_copy = stored.as_ref().is_some_and(|it| it.original.is_some());

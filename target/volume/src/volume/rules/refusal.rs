@@ -13,11 +13,8 @@ use crate::store::StateLocation;
 pub enum Cause {
     StateMissing(PathBuf),
     Outdated(PathBuf),
-    /// The state was given to another `image`.
-    Moved {
-        folder: PathBuf,
-        image: PathBuf,
-    },
+    /// The disk is a symbolic link, whose registrations differ from those of its file.
+    Rival(PathBuf),
     /// The disk has registrations in other state. `image` is its former name, if it had another.
     Separated {
         folder: PathBuf,
@@ -25,6 +22,8 @@ pub enum Cause {
     },
     /// Holds the mount point.
     Unmounted(PathBuf),
+    /// Holds the mount point.
+    UnmountedImage(PathBuf),
     ImageMissing(PathBuf),
     Twin(Twin),
     /// A medium has registrations that its LUN would not enforce.
@@ -88,9 +87,7 @@ impl Cause {
     /// The state that may be the disk's own.
     fn candidate(&self) -> Option<&Path> {
         match self {
-            Self::Outdated(folder) | Self::Moved { folder, .. } | Self::Separated { folder, .. } => {
-                Some(folder)
-            }
+            Self::Outdated(folder) | Self::Rival(folder) | Self::Separated { folder, .. } => Some(folder),
             _ => None,
         }
     }
@@ -109,14 +106,17 @@ impl fmt::Display for Cause {
                 "was last served with newer state than that in {}, which may lack a fence",
                 folder.display()
             ),
-            Self::Moved { image, .. } => {
-                write!(f, "has given its state to {}, whose data may be newer", image.display())
-            }
+            Self::Rival(folder) => write!(
+                f,
+                "has persistent reservations in {}, but is a link to a file with other state",
+                folder.display()
+            ),
             Self::Separated { folder, image } => {
                 image.iter().try_for_each(|image| write!(f, "was served as {}, and ", image.display()))?;
                 write!(f, "has persistent reservations in {}", folder.display())
             }
             Self::Unmounted(point) => write!(f, "has its state on {}, which is not mounted. Mount it", point.display()),
+            Self::UnmountedImage(point) => write!(f, "is missing, and the file system on {} is not mounted. Mount it", point.display()),
             Self::ImageMissing(folder) => write!(
                 f,
                 "was served before and is missing now; its state is in {}. Mount its file system, or put it back",

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::io;
 
+use super::migration::Lab;
 use super::*;
 
 /// Wraps the real file system, and fails after `left` changes to simulate a power cut. Syncs are skipped,
@@ -62,101 +63,56 @@ impl Files for PowerCutFiles {
 }
 
 #[test]
-fn interrupted_state_directory_move_keeps_newest_state() {
-    let locations = |dir: &Path| {
-        [
-            StateLocation::Folder(dir.join("one")),
-            StateLocation::Folder(dir.join("two")),
-            StateLocation::BesideImage,
-        ]
-    };
-    let record = |folder: &LunFolder| folder.path().join("reservations.json");
-    let open = |location: &StateLocation, image: &Path, power: &PowerCutFiles| {
-        LunFolder::open_in(power, location, image, Access::ReadWrite, ONE)
-    };
-    let steady = PowerCutFiles::after(usize::MAX);
-    let moves = [(0, 1), (0, 2), (2, 0)];
-    for ((from, to), next) in moves.into_iter().flat_map(|way| (0..3).map(move |next| (way, next))) {
-        let mut cut = 0;
-        loop {
-            let dir = tempfile::tempdir().unwrap();
-            let (image, places) = (image(dir.path(), "disk.raw"), locations(dir.path()));
-            // Use both locations first, so that there is stale state that could reappear.
-            for (place, text) in [(to, "older"), (from, "newest")] {
-                std::fs::write(record(&open(&places[place], &image, &steady).unwrap()), text).unwrap();
-            }
-            let power = PowerCutFiles::after(cut);
-            let moved = open(&places[to], &image, &power).is_ok();
-            let mut text = "newest".to_owned();
-            for place in [next, to, from] {
-                let folder = open(&places[place], &image, &steady).unwrap();
-                let context = format!("{from} to {to}, cut after {cut}, then {next}, {place}");
-                assert_eq!(std::fs::read_to_string(record(&folder)).unwrap(), text, "{context}");
-                text = format!("changed in {place}");
-                std::fs::write(record(&folder), &text).unwrap();
-                drop(folder);
-                let StateLocation::Folder(newest) = &places[place] else { continue };
-                std::fs::rename(newest, dir.path().join("away")).unwrap();
-                for other in places.iter().filter(|other| **other != places[place]) {
-                    let older = open(other, &image, &steady);
-                    assert!(matches!(older, Err(StoreError::Away { .. })), "{context}, and then {other:?}");
-                }
-                std::fs::rename(dir.path().join("away"), newest).unwrap();
-            }
-            if moved && power.left.get() > 0 {
-                break;
-            }
-            cut += 1;
-        }
-        assert!(cut > 10, "{cut}");
-    }
-}
-
-#[test]
-fn hard_links_keep_one_identity_after_an_interrupted_move() {
-    let beside = StateLocation::BesideImage;
-    for order in [[0, 1, 0], [1, 0, 1]] {
+fn move_survives_a_power_cut_at_each_step() {
+    let situations = [
+        ("a pointer", "true", "lab"),
+        ("a pointer of a copy", "cp -a lab job", "job"),
+        ("a renamed lab", "mv lab job", "job"),
+        ("no pointer", "rm -r lab/disk.raw.lunkeep", "lab"),
+        (
+            "a symbolic link",
+            "rm -r lab/*.lunkeep; mv state/luns/* lab/disk.raw.lunkeep; mv lab/disk.raw .; ln -s ../disk.raw lab",
+            "lab",
+        ),
+    ];
+    for (situation, script, name) in situations {
         let cuts = (0..200).position(|cut| {
-            let dir = tempfile::tempdir().unwrap();
-            let links = [image(dir.path(), "a.raw"), dir.path().join("b.raw")];
-            std::fs::hard_link(&links[0], &links[1]).unwrap();
-            let first = naa(&beside, &links[0], ONE);
-            transfer::transfer(&beside.folder_of(&links[0]), (&links[1], &beside), ONE).unwrap();
+            let lab = Lab::new();
+            lab.shell(script);
+            let image = lab.image(name);
+            let has_pointer = beside(&image).join(MOVED).exists();
             let power = PowerCutFiles::after(cut);
-            let _ = LunFolder::open_in(&power, &beside, &links[0], Access::ReadWrite, TWO);
-            for link in order {
-                assert_eq!(naa(&beside, &links[link], TWO), first, "cut after {cut}, then {order:?}");
+            drop(LunFolder::open_in(&power, &lab.state, &image, Access::ReadWrite, TWO));
+            if has_pointer {
+                lab.shell(&format!("cp -a {name} copy"));
+            }
+            assert_eq!(lab.record(name), "first", "{situation}, cut after {cut}");
+            let home = beside(&image.canonicalize().unwrap());
+            std::fs::write(home.join("reservations.json"), "later").unwrap();
+            assert_eq!(lab.record(name), "later", "{situation}, cut after {cut}");
+            assert!(
+                !lab.state.folder_of(&image).exists() && !home.join(MOVED).exists(),
+                "{situation}, cut after {cut}"
+            );
+            if has_pointer {
+                assert_eq!(lab.record("copy"), "first", "{situation}, cut after {cut}");
             }
             power.left.get() > 0
         });
-        assert!(cuts > Some(10), "{cuts:?}");
+        assert!(cuts > Some(10), "{situation}: {cuts:?}");
     }
 }
 
 #[test]
-fn lun_identity_survives_power_cut_during_open() {
-    for cut in 0.. {
-        let dir = tempfile::tempdir().unwrap();
-        let image = image(dir.path(), "disk.raw");
-        let state = StateLocation::Folder(dir.path().join("state"));
-        let (first, other) = (naa(&state, &image, ONE), dir.path().join("copy"));
-        let power = PowerCutFiles::after(cut);
-        copy_state(&dir.path().join("state"), &other);
-        let _ = LunFolder::open_in(&power, &state, &image, Access::ReadWrite, TWO);
-        copy_state(&dir.path().join("state"), &dir.path().join("cut"));
-        for random in [ONE, TWO] {
-            assert_eq!(naa(&state, &image, random), first, "cut after {cut}");
-        }
-        for older in [other, dir.path().join("cut")] {
-            copy_state(&older, &dir.path().join("state"));
-            let error = open(&state, &image, TWO).unwrap_err();
-            assert!(matches!(error, StoreError::Outdated { .. }), "cut after {cut}: {error}");
-        }
-        if power.left.get() > 0 {
-            assert!(cut > 7, "{cut}");
-            break;
-        }
-    }
+fn moved_state_is_used_in_place_while_the_image_has_no_room() {
+    let lab = Lab::new();
+    let full = PowerCutFiles { is_full: true, ..PowerCutFiles::after(usize::MAX) };
+    let image = lab.image("lab");
+    let folder = LunFolder::open_in(&full, &lab.state, &image, Access::ReadWrite, TWO).unwrap();
+    assert_eq!(folder.path(), lab.state.folder_of(&image));
+    std::fs::write(folder.path().join("reservations.json"), "meanwhile").unwrap();
+    drop(folder);
+    assert_eq!(lab.record("lab"), "meanwhile");
 }
 
 #[test]
@@ -204,5 +160,5 @@ fn device_identity_survives_power_cut_and_renumbering() {
         }
     }
     let begun = kept.iter().position(|kept| *kept).unwrap();
-    assert!(begun < 8 && begun + 10 < kept.len() && !kept[begun..].contains(&false), "{kept:?}");
+    assert!(begun < 8 && !kept[begun..].contains(&false), "{kept:?}");
 }
