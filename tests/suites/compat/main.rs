@@ -15,6 +15,6 @@ mod relocate;
 mod snapshots;
 mod target_state;
 mod tools;
-mod writers;
 mod vhd_conformance;
+mod writers;
 mod written;

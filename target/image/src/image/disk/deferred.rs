@@ -21,7 +21,7 @@ type Open = dyn Fn(Arc<dyn BlockFile>) -> Result<Arc<dyn Disk>, OpenError> + Sen
 pub(in crate::image) fn open(
     file: Arc<dyn BlockFile>,
     recover: Box<Open>,
-    has_unflushed: &dyn Fn(&Arc<dyn BlockFile>) -> Result<bool, OpenError>,
+    has_unflushed: impl Fn(&Arc<dyn BlockFile>) -> Result<bool, OpenError>,
 ) -> Result<Arc<dyn Disk>, OpenError> {
     let error = match recover(Arc::clone(&file)) {
         Err(error) if is_out_of_space(&error) => error,

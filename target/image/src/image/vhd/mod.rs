@@ -91,7 +91,7 @@ pub fn open(
     }
     let (own_env, lineage) = (Arc::clone(env), lineage.clone());
     let recover = Box::new(move |file| open_now(file, access, &own_env, &lineage));
-    deferred::open(file, recover, &|file| recover_unflushed(file, Access::ReadOnly, env))
+    deferred::open(file, recover, |file| recover_unflushed(file, Access::ReadOnly, env))
 }
 
 fn open_now(

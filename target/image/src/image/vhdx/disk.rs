@@ -94,7 +94,7 @@ pub fn open(
         recover_unflushed(&file, access, &own_env)?;
         Ok(Arc::new(Vhdx::open(file, access, &own_env, &lineage)?))
     };
-    deferred::open(file, Box::new(recover), &|file| has_unlogged_changes(file, &**env))
+    deferred::open(file, Box::new(recover), |file| has_unlogged_changes(file, &**env))
 }
 
 /// Where a block's data is stored.
