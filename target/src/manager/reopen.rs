@@ -261,7 +261,9 @@ impl Plan {
                 open_uncached(&spec, file, was_closed, parents)
             };
             let opened = match other {
-                None if lun.format == DiskFormat::Nbd => nbd::connect(&spec).map_err(VolumeError::from),
+                None if lun.format == DiskFormat::Nbd => {
+                    nbd::connect(&spec, &lun.folder.current_path()).map_err(VolumeError::from)
+                }
                 _ => other.map_or_else(open, Ok).map(|OpenImage { format, disk, file }| {
                     let spec = lun.image().spec.clone();
                     lun.set_image(LunImage { spec, format, file: Some(file) });

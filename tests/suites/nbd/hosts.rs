@@ -8,45 +8,63 @@ use lunkeep_tests::network::{Host, Network, Side};
 
 use super::*;
 
-const ONE_CLIENT: &[&str] = &["--filter=limit"];
-const WAITING: &str = "fences wait until it accepts a new client";
+pub(super) const ONE_CLIENT: &str = "--filter=limit";
+const WAITING: &str = "fences fail while it may still perform writes";
 
-/// An nbdkit that serves `disk.raw`. Its writes wait for as long as the file `hold` exists.
-fn start_server(mut nbdkit: Command, folder: &Folder, address: SocketAddr, filters: &[&str]) -> Daemon {
+/// An nbdkit that serves `disk.raw`. Its writes wait for as long as the file `hold` exists, unless `pass`
+/// exists when they arrive.
+pub(super) fn start_server(mut nbdkit: Command, folder: &Folder, options: &str) -> Daemon {
     drop(fs::remove_file(folder.file("pid")));
-    nbdkit.args(["-f", "-P", "pid", "-i", &address.ip().to_string(), "-p", &address.port().to_string()]);
-    nbdkit.args(filters).args([
+    nbdkit.args(["-f", "-P", "pid"]).args(options.split_whitespace()).args([
         "eval",
         "thread_model=echo parallel",
         "get_size=echo 1M",
         "flush=exit 0",
         "pread=dd if=disk.raw skip=$4 count=$3 iflag=skip_bytes,count_bytes status=none",
-        "pwrite=cat >data; touch received; while [ -e hold ]; do sleep 0.05; done
-                [ -e pid ] && dd if=data of=disk.raw seek=$4 oflag=seek_bytes conv=notrunc status=none",
+        "pwrite=cat >data$$; [ -e pass ] || { touch received; while [ -e hold ]; do sleep 0.05; done; }
+                kill -0 $PPID && dd if=data$$ of=disk.raw seek=$4 oflag=seek_bytes conv=notrunc status=none",
     ]);
     let server = Daemon::start(nbdkit.current_dir(folder.path()));
     wait_until("nbdkit listens", || folder.file("pid").exists());
     server
 }
 
+pub(super) fn listening_on(address: SocketAddr, filter: &str) -> String {
+    format!("-i {} -p {} {filter}", address.ip(), address.port())
+}
+
+pub(super) fn free_address() -> SocketAddr {
+    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+}
+
+/// Deletes the file that `message` tells the operator to delete.
+pub(super) fn delete_as_advised(message: &str) {
+    let (_, rest) = message.split_once("Restart the NBD server, then delete ").expect(message);
+    fs::remove_file(rest.split([';', '\n']).next().unwrap()).unwrap();
+}
+
 fn start_on(host: &Host, folder: &Folder, address: SocketAddr) -> Daemon {
-    start_server(host.command(foreign::find("nbdkit").unwrap()), folder, address, ONE_CLIENT)
+    start_server(host.command(foreign::find("nbdkit").unwrap()), folder, &listening_on(address, ONE_CLIENT))
 }
 
 /// Two nodes. The holder of the reservation has sent a write of ones, which waits in the NBD server.
-struct Cluster<'a> {
+pub(super) struct Cluster<'a> {
     folder: &'a Folder,
-    holder: Peer,
-    other: Probe,
+    pub(super) holder: Peer,
+    pub(super) other: Probe,
 }
 
 impl<'a> Cluster<'a> {
     fn start(folder: &'a Folder, server: SocketAddr) -> Self {
+        Self::on(folder, &format!("nbd://{server}/"))
+    }
+
+    pub(super) fn on(folder: &'a Folder, url: &str) -> Self {
         folder.write("disk.raw", vec![0; MIB]);
         folder.write("hold", "");
         let config = format!(
             "state = 'state'\n[limits]\ndrain_timeout = 1\nping_interval = 300\n[[portal]]\nlisten = '127.0.0.1:0'\n\
-             [[target]]\nname = 'iqn.2026-11.org.example:t'\n[[target.lun]]\npath = 'nbd://{server}/'\n"
+             [[target]]\nname = 'iqn.2026-11.org.example:t'\n[[target.lun]]\npath = '{url}'\n"
         );
         let target = Target::configured(PROGRAMS, &folder.write("lab.toml", config), &[]);
         let (mut holder, mut other) = (login(&target, 2), Probe::log_in(PROGRAMS, target, 1));
@@ -83,23 +101,28 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// Runs `test` after the connection has been closed under the write, by a relay in front of the server.
-fn after_close(filters: &[&str], test: impl FnOnce(Cluster<'_>)) {
+/// Runs `test` after the connection has been closed under the write, by a relay in front of the server. Its
+/// second argument restarts the server.
+fn after_close(filter: &str, test: impl FnOnce(Cluster<'_>, &mut dyn FnMut())) {
     if !foreign::available(&["nbdkit"]) {
         return;
     }
-    let (folder, address) = (Folder::new(), TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap());
-    let _server = start_server(foreign::command("nbdkit"), &folder, address, filters);
+    let (folder, address) = (Folder::new(), free_address());
+    let start = || start_server(foreign::command("nbdkit"), &folder, &listening_on(address, filter));
+    let mut server = start();
     let relay = CutRelay::to(address);
     let cluster = Cluster::start(&folder, relay.portal());
     relay.cut();
     relay.heal();
-    test(cluster);
+    test(cluster, &mut || {
+        server.kill();
+        server = start();
+    });
 }
 
 #[test]
 fn fence_fails_until_write_of_closed_connection_has_landed() {
-    after_close(ONE_CLIENT, |mut cluster| {
+    after_close(ONE_CLIENT, |mut cluster, _| {
         cluster.other.await_health(0, "failed", WAITING);
         assert_eq!(sense(&cluster.other.peer.read_blocks(0, 64, 1, 512)), READ_ERROR);
         assert!(!cluster.fence() && !cluster.has_landed());
@@ -108,10 +131,24 @@ fn fence_fails_until_write_of_closed_connection_has_landed() {
     });
 }
 
-/// Disables the wait: a server without a client limit accepts a new client at once.
 #[test]
-fn negative_control_write_lands_after_fence_without_client_limit() {
-    after_close(&[], |mut cluster| {
+fn fence_fails_until_server_with_several_clients_is_restarted() {
+    after_close("", |mut cluster, restart| {
+        cluster.other.await_health(0, "failed", WAITING);
+        assert!((0..3).all(|_| !cluster.fence()));
+        restart();
+        delete_as_advised(cluster.other.health(0)["reason"].as_str().unwrap());
+        cluster.release_write();
+        cluster.recover(0);
+    });
+}
+
+/// Disables the wait, by deleting the record although the server was not restarted.
+#[test]
+fn negative_control_write_of_closed_connection_lands_after_fence_without_record() {
+    after_close("", |mut cluster, _| {
+        cluster.other.await_health(0, "failed", WAITING);
+        delete_as_advised(cluster.other.health(0)["reason"].as_str().unwrap());
         assert!((0..30).any(|_| cluster.fence()) && !cluster.has_landed());
         cluster.release_write();
         wait_until("the write lands", || cluster.has_landed());
@@ -133,7 +170,6 @@ fn lun_is_reopened_after_its_host_has_lost_power() {
     });
     before.cut(Side::Storage);
     server.kill();
-    fs::remove_file(folder.file("pid")).unwrap();
     cluster.release_write();
 
     // The second host stands for the first after its restart: it has the address, and knows no connection.

@@ -8,6 +8,7 @@ mod hosts;
 mod kills;
 mod protocol;
 mod refusals;
+mod restarts;
 mod tasks;
 
 use std::fs;

@@ -46,6 +46,7 @@ pub mod medium;
 mod metadata_area;
 #[doc(hidden)]
 pub mod mounts;
+pub(crate) mod nbd_writes;
 #[doc(hidden)]
 pub mod parameters;
 #[doc(hidden)]

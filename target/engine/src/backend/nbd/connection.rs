@@ -17,11 +17,11 @@ use lunkeep_common::nbd_wire::{Command, Request};
 use rustc_hash::FxHashMap;
 use socket2::Socket;
 
-use super::Server;
 use super::coalescing::Coalescing;
 use super::handshake::{Export, violation};
 use super::job::{Action, Done, Job, Next};
 use super::reply::Header;
+use super::{PROBE_INTERVAL, Server, WRITE_PAUSE};
 use crate::backend::batch;
 use crate::backend::request::Completer;
 use crate::image::DiskError;
@@ -34,8 +34,6 @@ const RECEIVE_BUFFER_LEN: usize = 64 << 10;
 const SLICES_MAX: usize = 1024;
 /// How long [`Connection::abort`] waits for the server to release its files.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to ask [`Server::has_finished`].
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Connection {
     socket: Socket,
@@ -230,8 +228,14 @@ impl Connection {
 
     fn send(&self) -> io::Result<()> {
         let mut out = Vec::new();
-        while let Some(writes) = self.take_requests(&mut out) {
-            if let Err(error) = self.server.check(writes).and_then(|()| self.send_all(&out)) {
+        while let Some((changes, writes)) = self.take_requests(&mut out) {
+            let counted = self.server.count_writes(changes);
+            if out.is_empty() {
+                continue;
+            }
+            if let Err(error) =
+                counted.and_then(|()| self.server.check(writes)).and_then(|()| self.send_all(&out))
+            {
                 // Close only the sending side. The receiver thread fails the jobs once the server has closed
                 // its side too.
                 drop(self.socket.shutdown(Shutdown::Write));
@@ -247,10 +251,11 @@ impl Connection {
         Ok(())
     }
 
-    /// Waits for requests and encodes them into `out`. Returns whether any of them may cause the server to
-    /// write to the image, or `None` if the connection is closing.
-    fn take_requests(&self, out: &mut Vec<Bytes>) -> Option<bool> {
-        let (mut state, mut writes) = (self.lock(), false);
+    /// Waits up to [`WRITE_PAUSE`] for requests, and encodes them into `out`. Returns how many change data and
+    /// whether any may cause the server to write to the image, or `None` if the connection is closing.
+    fn take_requests(&self, out: &mut Vec<Bytes>) -> Option<(isize, bool)> {
+        let mut state = self.lock();
+        let (mut changes, mut writes, mut has_waited) = (0, false, false);
         while state.end.is_none() {
             while !state.is_shutting_down
                 && state.in_flight < self.server.queue_depth()
@@ -260,21 +265,22 @@ impl Connection {
                     *covers = state.changes;
                     writes |= state.changes > state.flushed;
                 }
-                writes |= job.changes_data();
+                changes += isize::from(job.changes_data());
                 state.last_cookie += 1;
                 state.in_flight += 1;
                 let cookie = state.last_cookie;
                 job.encode(cookie, &self.export, out);
                 state.sent.insert(cookie, job);
             }
-            if !out.is_empty() {
-                return Some(writes);
+            if !out.is_empty() || has_waited {
+                return Some((changes, writes || changes > 0));
             }
             if (state.closing.is_some() || state.is_shutting_down) && state.in_flight == 0 {
                 break;
             }
             state.is_sender_waiting = true;
-            state = self.has_work.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self.has_work.wait_timeout(state, WRITE_PAUSE).unwrap_or_else(PoisonError::into_inner).0;
+            has_waited = true;
         }
         None
     }
@@ -337,14 +343,14 @@ impl Connection {
         let (writes, others): (Vec<_>, Vec<_>) = sent.into_values().partition(Job::changes_data);
         self.fail_new_jobs(&reason);
         others.into_iter().for_each(|job| job.fail(&reason));
-        while !writes.is_empty() && !self.server.has_finished(timeout.is_some()) {
+        while !writes.is_empty()
+            && let Err(advice) = self.server.finish(writes.len().cast_signed(), timeout.is_some())
+        {
             let mut state = self.lock();
             if state.is_aborted {
                 break;
             }
-            state.end = Some(format!(
-                "{reason}; writes in flight and their fences wait until it accepts a new client"
-            ));
+            state.end = Some(format!("{reason}; fences fail while it may still perform writes. {advice}"));
             drop(state);
             thread::sleep(PROBE_INTERVAL);
         }
@@ -379,6 +385,10 @@ impl Connection {
     }
 
     fn complete(self: &Arc<Self>, job: Job) {
+        if job.changes_data() {
+            // A record that still shows the write is safe.
+            drop(self.server.count_writes(-1));
+        }
         let mut state = self.lock();
         let (has_failed, syncs) = (job.error.is_some(), job.syncs(&self.export));
         // After a failed sync, the success of a concurrent sync does not prove that the data is durable.

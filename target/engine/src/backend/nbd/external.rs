@@ -1,13 +1,15 @@
 //! An NBD server that this process did not start.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::num::NonZeroU128;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use super::url::NbdUrl;
-use super::{CONNECT_TIMEOUT, Server, handshake};
-use crate::backend::file::HostEnvironment;
-use crate::image::Environment as _;
+use super::{CONNECT_TIMEOUT, PROBE_INTERVAL, Server, WRITE_PAUSE, peer};
+use crate::store::nbd_writes::{self, WriteRecord};
 use crate::store::unflushed::WriteCache;
 
 pub(super) struct External {
@@ -15,30 +17,51 @@ pub(super) struct External {
     /// Random for each connection, because the server may have lost its cache between connections.
     cache_id: Option<NonZeroU128>,
     write_cache: Option<WriteCache>,
+    /// `None` for a read-only LUN.
+    record: Option<WriteRecord>,
+    /// The backend has been dropped, so the record may belong to another connection.
+    is_dropped: AtomicBool,
+}
+
+fn advice(record: &Path) -> String {
+    format!("Restart the NBD server, then delete {}", record.display())
+}
+
+/// Waits until no write of the connection in `record` can land. Such a write would pass a fence, and could
+/// overwrite newer data. Blocks.
+pub(super) fn await_previous(url: &NbdUrl, record: &Path) -> io::Result<()> {
+    let until = Instant::now() + CONNECT_TIMEOUT;
+    while nbd_writes::unanswered(record, &peer::boot())?.is_some_and(|it| !peer::has_finished(url, &it, true))
+    {
+        if Instant::now() > until {
+            let cause =
+                "the NBD server may still perform writes that were in flight when this LUN was last served";
+            return Err(io::Error::other(format!("{cause}. {}", advice(record))));
+        }
+        std::thread::sleep(PROBE_INTERVAL);
+    }
+    Ok(())
 }
 
 impl External {
     /// A server that restarts creates its Unix socket again. Over TCP, nothing shows a restart.
-    pub(super) fn new(url: &NbdUrl, cache_id: Option<NonZeroU128>) -> Self {
+    pub(super) fn new(url: &NbdUrl, cache_id: Option<NonZeroU128>, record: Option<WriteRecord>) -> Self {
         let write_cache = url.socket().and_then(|socket| socket.metadata().ok()).map(|socket| WriteCache {
-            id: format!(
-                "{}/{}.{}.{}",
-                HostEnvironment.boot_id(),
-                socket.ino(),
-                socket.mtime(),
-                socket.mtime_nsec()
-            ),
+            id: format!("{}/{}.{}.{}", peer::boot(), socket.ino(), socket.mtime(), socket.mtime_nsec()),
             qemu: None,
             has_lost_writes: false,
         });
-        Self { url: url.clone(), cache_id, write_cache }
+        Self { url: url.clone(), cache_id, write_cache, record, is_dropped: AtomicBool::new(false) }
     }
 
-    /// Succeeds if the server accepts another client.
-    fn probe(&self) -> io::Result<()> {
-        let socket = self.url.connect(CONNECT_TIMEOUT)?;
-        socket.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-        handshake::greet_and_abort(&mut &socket)
+    fn count(&self, change: isize, pause: Duration) -> io::Result<()> {
+        let Some(record) = &self.record else { return Ok(()) };
+        if self.is_dropped.load(Ordering::Acquire) {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        record.count(change, pause).inspect_err(|error| {
+            tracing::error!(%error, "cannot write {}, which NBD writes need", record.path.display());
+        })
     }
 }
 
@@ -51,12 +74,26 @@ impl Server for External {
         self.write_cache.clone()
     }
 
-    /// NBD cannot cancel a request, and the end of a connection proves nothing: `qemu-nbd` closes it before its
-    /// writes have completed. A server that admits one client has finished once it admits the next, or has
-    /// exited. After a timeout a refusal does not show that it has exited, because a firewall may be refusing.
-    fn has_finished(&self, has_timed_out: bool) -> bool {
-        let is_absent =
-            |error: io::Error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
-        self.probe().err().is_none_or(|error| !has_timed_out && is_absent(error))
+    fn count_writes(&self, change: isize) -> io::Result<()> {
+        self.count(change, WRITE_PAUSE)
+    }
+
+    fn kill(&self) {
+        self.is_dropped.store(true, Ordering::Release);
+    }
+
+    fn wait(&self, _is_orderly: bool) -> Result<(), String> {
+        drop(self.count(0, Duration::ZERO));
+        Ok(())
+    }
+
+    fn finish(&self, writes: isize, has_timed_out: bool) -> Result<(), String> {
+        let Some(WriteRecord { path, peer, .. }) = &self.record else { return Ok(()) };
+        let is_deleted = path.try_exists().is_ok_and(|it| !it) && path.parent().is_some_and(Path::exists);
+        if !is_deleted && !peer::has_finished(&self.url, peer, has_timed_out) {
+            return Err(advice(path));
+        }
+        drop(self.count(-writes, Duration::ZERO));
+        Ok(())
     }
 }

@@ -8,11 +8,13 @@ mod connection;
 mod external;
 mod handshake;
 mod job;
+mod peer;
 mod reply;
 mod url;
 
 use std::io;
 use std::num::NonZeroU128;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,14 +35,19 @@ use super::interface::Backend;
 use super::request::{Completer, Request};
 use crate::image::qemu::AllocatedClusters;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Environment as _, Geometry};
+use crate::store::nbd_writes::WriteRecord;
 use crate::store::unflushed::WriteCache;
 
 /// Limits the connection attempt, and each step of the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRIES: u32 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How often to ask whether a server has finished with unanswered writes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// After this long without writes, a power cut of this host is known to leave none in the server.
+const WRITE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The NBD server process. The default methods are for an external server, which this process did not start.
+/// The NBD server process.
 pub(super) trait Server: Send + Sync {
     /// See [`Backend::engine`].
     fn engine(&self) -> &'static str {
@@ -75,23 +82,30 @@ pub(super) trait Server: Send + Sync {
         Ok(())
     }
 
+    /// Called with the number of writes that are about to be sent, with -1 before an answer to one is passed on,
+    /// and with 0 at least once per [`WRITE_PAUSE`]. May block.
+    fn count_writes(&self, _change: isize) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Whether [`Self::check`] has failed.
     fn is_overwritten(&self) -> bool {
         false
     }
 
-    /// Stops the server without letting it write anything more.
-    fn kill(&self) {}
+    /// Called when the backend is dropped. Stops a server that this process started without letting it write
+    /// anything more.
+    fn kill(&self);
 
     /// Blocks until a server that this process started has exited. Called after the connection has ended.
     /// Returns an error if it exited abnormally.
-    fn wait(&self, _is_orderly: bool) -> Result<(), String> {
+    fn wait(&self, _is_orderly: bool) -> Result<(), String>;
+
+    /// Succeeds if the server can no longer perform the `writes` that it has left unanswered, and otherwise says
+    /// what the operator can do. Called after [`Self::wait`], until it succeeds. May block.
+    fn finish(&self, _writes: isize, _has_timed_out: bool) -> Result<(), String> {
         Ok(())
     }
-
-    /// Whether the server can no longer perform the requests that it has left unanswered. Called after
-    /// [`Self::wait`], until it is true. May block.
-    fn has_finished(&self, has_timed_out: bool) -> bool;
 }
 
 /// How a LUN uses an export.
@@ -117,8 +131,11 @@ pub struct NbdBackend {
 }
 
 impl NbdBackend {
-    /// Connects to the export at `url`. Blocks.
-    pub fn connect(url: &NbdUrl, options: Options) -> io::Result<Arc<dyn Disk>> {
+    /// Connects to the export at `url`, once no write of an earlier connection can land. The file `record` keeps
+    /// track of that. Blocks.
+    pub fn connect(url: &NbdUrl, options: Options, record: &Path) -> io::Result<Arc<dyn Disk>> {
+        external::await_previous(url, record)?;
+        let before = url.socket().and_then(|_| peer::sockets(url, &|_| true).ok()).unwrap_or_default();
         // Retry after a connection reset: a server that allows only one client may not have noticed yet that
         // its previous client has disconnected.
         let mut retries = 0..RETRIES;
@@ -132,14 +149,10 @@ impl NbdBackend {
             }
         };
         let cache_id = HostEnvironment.random_guid().ok().and_then(|id| NonZeroU128::new(id.as_u128()));
-        Self::start(
-            socket,
-            export,
-            options,
-            Box::new(External::new(url, cache_id)),
-            Files::default(),
-            AllocatedClusters::default(),
-        )
+        let begin = || WriteRecord::begin(record, peer::observe(url, &socket, &before)?);
+        let record = (options.access == Access::ReadWrite).then(begin).transpose()?;
+        let server = Box::new(External::new(url, cache_id, record));
+        Self::start(socket, export, options, server, Files::default(), AllocatedClusters::default())
     }
 
     /// Connects to the server of `url`, without a handshake. Blocks.

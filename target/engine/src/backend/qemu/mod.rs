@@ -255,10 +255,6 @@ impl Server for Qemu {
         image.inspect(|image| image.revoke_cache_id());
         Err(self.stopped_for.get().cloned().unwrap_or_else(|| self.process.describe_end()))
     }
-
-    fn has_finished(&self, _has_timed_out: bool) -> bool {
-        self.process.wait(Duration::ZERO)
-    }
 }
 
 impl Drop for Qemu {

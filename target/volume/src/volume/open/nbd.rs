@@ -32,10 +32,12 @@ fn failed(url: &Path, source: io::Error) -> ImageError {
     HostFileError::Io { path: url.into(), source }.into()
 }
 
-/// Connects to the export of `lun`. Blocks.
-pub fn connect(lun: &LunSpec) -> Result<Arc<dyn Disk>, ImageError> {
+/// Connects to the export of `lun`, whose state directory is `folder`. Blocks.
+pub fn connect(lun: &LunSpec, folder: &Path) -> Result<Arc<dyn Disk>, ImageError> {
     let options = Options { access: access_of(lun), logical_block: lun.logical_block };
-    NbdBackend::connect(&parse(&lun.path)?, options).map_err(|source| failed(&lun.path, source))
+    // Beside the state directory, which is created only after the first connection.
+    let record = folder.with_extension("writes");
+    NbdBackend::connect(&parse(&lun.path)?, options, &record).map_err(|source| failed(&lun.path, source))
 }
 
 fn parse(url: &Path) -> Result<NbdUrl, ImageError> {
@@ -127,7 +129,7 @@ pub(crate) fn open(
         spec.logical_block = spec.logical_block.or(stored.and_then(|it| it.sector_size));
     }
     let disk = Arc::new(
-        SwappableDisk::new(connect(&spec)?)
+        SwappableDisk::new(connect(&spec, &BESIDE.folder_of(&file))?)
             .physical_block(settings.physical_block)
             .volatile_cache(settings.volatile_cache),
     );
