@@ -1,6 +1,7 @@
 //! Tests the server over real sockets, with storage that stalls or fails. Checks which operations wait for
 //! the storage and which do not.
 
+mod aborts;
 mod admission;
 mod atomic;
 mod backends;

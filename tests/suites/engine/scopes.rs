@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use lunkeep_common::pdu::TargetHeader;
 
+use super::aborts::{nop_out, receive};
 use super::*;
 
 const ABORT_TASK: u8 = 1;
@@ -29,6 +30,7 @@ impl Peers {
         (two.cmd_sn, two.tag) = (one.cmd_sn, one.tag + 0x1000);
         let mut other = Peer::login_with(portal, TARGET, 2, &[("TaskReporting", reporting)]).unwrap();
         assert!(other.is_ready(0) && other.is_ready(1));
+        other.tag += 0x2000;
         Self { one, two, other }
     }
 
@@ -44,40 +46,36 @@ impl Peers {
         server.disks[1].await_writes(1);
         [first, second, third, fourth]
     }
+
+    /// Serves both connections until the function `tag` is complete. Returns the tasks that completed.
+    fn complete(&mut self, tag: u32) -> BTreeSet<u32> {
+        let mut answered = BTreeSet::new();
+        wait_until("the function is complete", || {
+            collect_completions(&mut self.one, &mut answered);
+            collect_completions(&mut self.two, &mut answered);
+            answered.remove(&tag)
+        });
+        answered
+    }
 }
 
 fn server() -> InProcess {
     serve_with(|config| config.settings.offer.max_connections = 2)
 }
 
-/// Acknowledges every status on a connection, without requesting a response.
-fn acknowledge(peer: &mut Peer) {
-    let frame = Frame::new(opcode::NOP_OUT | 0x40)
-        .flags(0x80)
-        .word(16, u32::MAX)
-        .word(20, u32::MAX)
-        .word(24, peer.cmd_sn)
-        .word(28, peer.exp_stat_sn);
-    peer.send(&frame);
-}
-
-/// Sends a ping, and collects the tasks that complete with GOOD before its response.
+/// Sends a ping, and collects the tasks and functions that succeed before its response.
 fn collect_completions(peer: &mut Peer, answered: &mut BTreeSet<u32>) {
-    let ping = Frame::new(opcode::NOP_OUT | 0x40)
-        .flags(0x80)
-        .word(16, 0xabcd)
-        .word(20, u32::MAX)
-        .word(24, peer.cmd_sn)
-        .word(28, peer.exp_stat_sn);
+    let ping = nop_out(peer, 0xabcd);
     peer.send(&ping);
     loop {
-        let frame = peer.receive().expect("the connection stays");
-        if matches!(frame.opcode(), opcode::SCSI_RESPONSE | opcode::NOP_IN) {
-            peer.exp_stat_sn = frame.word_at(24).wrapping_add(1);
-        }
-        match frame.opcode() {
-            opcode::SCSI_RESPONSE if frame.bhs[3] == GOOD => drop(answered.insert(frame.word_at(16))),
-            opcode::NOP_IN => return,
+        let frame = receive(peer).expect("the connection stays");
+        match (frame.opcode(), frame.word_at(16)) {
+            (opcode::SCSI_RESPONSE | opcode::TASK_MANAGEMENT_RESPONSE, tag)
+                if frame.bhs[2..4] == [0, GOOD] =>
+            {
+                answered.insert(tag);
+            }
+            (opcode::NOP_IN, 0xabcd) => return,
             _ => {}
         }
     }
@@ -100,22 +98,18 @@ fn each_tmf_aborts_exactly_the_tasks_in_its_scope() {
         // Ping to ensure that the task management function has started and aborted the writes.
         peers.two.ping();
         server.disks.iter().for_each(|disk| disk.open());
-        assert_eq!(tmf_result(&mut peers.two, tag), 0, "function {function}");
-        for (connection, own) in [(0, &[0, 1][..]), (1, &[2]), (2, &[3])] {
-            let peer = match connection {
-                0 => &mut peers.one,
-                1 => &mut peers.two,
-                _ => &mut peers.other,
-            };
-            let expected: BTreeSet<_> = own.iter().filter(|&&at| answered[at]).map(|&at| tasks[at]).collect();
-            let mut found = BTreeSet::new();
-            // Wait for the surviving writes. A final ping then reveals any unexpected response.
-            while !found.is_superset(&expected) {
+        let mut found = peers.complete(tag);
+        let expected: BTreeSet<_> = (0..4).filter(|&at| answered[at]).map(|at| tasks[at]).collect();
+        let mut collect = || {
+            for peer in [&mut peers.one, &mut peers.two, &mut peers.other] {
                 collect_completions(peer, &mut found);
             }
-            collect_completions(peer, &mut found);
-            assert_eq!(found, expected, "function {function}, connection {connection}");
-        }
+            found.is_superset(&expected)
+        };
+        // Wait for the surviving writes. A final ping then reveals any unexpected response.
+        wait_until("the surviving writes complete", &mut collect);
+        collect();
+        assert_eq!(found, expected, "function {function}");
         assert_eq!(
             server.disks[0].passed() + server.disks[1].passed(),
             4,
@@ -140,11 +134,7 @@ fn fast_abort_notifies_other_session() {
             assert_eq!((message.bhs[36], message.bhs[9]), (5, 0), "expected AsyncEvent 5 for LUN 0");
             peers.other.exp_stat_sn = message.word_at(24).wrapping_add(1);
         }
-        // Acknowledge StatSN on both connections, because the response fence delays the task management
-        // response until then.
-        acknowledge(&mut peers.one);
-        acknowledge(&mut peers.two);
-        assert_eq!(tmf_result(&mut peers.two, tag), 0);
+        peers.complete(tag);
         let mut answered = BTreeSet::new();
         collect_completions(&mut peers.other, &mut answered);
         assert_eq!(answered, BTreeSet::new(), "{reporting}: aborted task {task} got a response");
@@ -166,11 +156,11 @@ fn response_fence_delays_tmf_response_until_status_is_acknowledged() {
     // not been sent.
     while peers.other.command_in(0, &[0; 6], 0).status == GOOD {}
     peers.one.exp_stat_sn = status.word_at(24).wrapping_add(1);
-    acknowledge(&mut peers.one);
-    assert_eq!(tmf_result(&mut peers.two, tag), 0);
+    let acknowledges = peers.one.exp_stat_sn;
+    peers.complete(tag);
     let passed = relay.passed();
     let acknowledged = passed.iter().position(|pdu| {
-        matches!(pdu, Passed::Request(InitiatorHeader::NopOut(nop)) if nop.exp_stat_sn.0 == peers.one.exp_stat_sn)
+        matches!(pdu, Passed::Request(InitiatorHeader::NopOut(nop)) if nop.exp_stat_sn.0 == acknowledges)
     });
     let reported = passed
         .iter()

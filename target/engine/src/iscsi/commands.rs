@@ -213,7 +213,7 @@ pub(super) fn take_step(
         }
         Step::Media(op) => start_request(session, unit, task, op),
         Step::Fence(fence) => reservations::start_fence(unit, task, *fence, waits),
-        Step::Record(change) => reservations::record(unit, task, *change),
+        Step::Record(change) => reservations::record(unit, session.nexus, task, *change),
         Step::Erase(erase) => erase::start(session.nexus, unit, *erase, waits),
         Step::Copy(copy) => {
             let origin = copy::Origin {
@@ -285,6 +285,12 @@ impl Transport for Sessions {
     fn drop_task(&self, task: &AbortedTask) {
         if let Some(session) = self.of_nexus(task.nexus) {
             session.drop_task(task);
+        }
+    }
+
+    fn aborted_by(&self, nexus: NexusId, task: TaskId) {
+        if let Some(session) = self.of_nexus(nexus) {
+            session.lock().aborted_by(TaskHandle(task.0));
         }
     }
 

@@ -12,7 +12,7 @@ use lunkeep_common::scsi::Lun;
 use super::config::ColdResetPolicy;
 use super::session::SessionHandle;
 use super::shared::Shared;
-use crate::device::{AbortedTask, NexusId, Reset, TaskId};
+use crate::device::{NexusId, Reset, TaskId};
 use crate::lun::unit::{Draining, Ended, Transport as _, Unit, drop_later};
 use crate::lun::{gateway, reservations};
 use crate::session::{ManagementScope, TaskHandle};
@@ -103,36 +103,25 @@ fn abort(
 ) -> Option<Ended> {
     use TaskManagementFunction as Function;
     let (nexus, seen) = (session.nexus, session.view.now());
-    let mut ended = Ended::default();
-    match scope {
-        ManagementScope::Task { task, lun } => {
-            let task = TaskId(task.0);
-            for unit in seen.resolve_task(lun) {
-                ended.merge(unit.abort(|unit| unit.abort_task(nexus, task)));
-            }
-            if ended.draining.is_empty() {
-                // Drop the task from the session explicitly: the device may have finished it while its
-                // response is still queued.
-                ended.gone.push(AbortedTask { task, nexus, status: None });
-            }
-        }
+    // The units that are being removed come last. Only the session's own tasks on them are aborted.
+    let (units, present): (Vec<_>, _) = match scope {
+        ManagementScope::Task { lun, .. } => (seen.resolve_task(lun).collect(), 0),
         ManagementScope::LogicalUnit(lun) => {
-            let unit = seen.resolve(lun)?;
-            ended = unit.abort(|unit| match function {
-                Function::AbortTaskSet => unit.abort_task_set(nexus),
-                Function::ClearTaskSet => unit.clear_task_set(nexus),
-                _ => unit.reset(Reset::LogicalUnit, nexus),
-            });
-            ended.gone.extend(unit.unconfirmed_tasks(nexus));
+            seen.resolve(lun).map(|_| (seen.resolve_task(lun).collect(), 1))?
         }
-        ManagementScope::Target => {
-            let cold = function == Function::TargetColdReset;
-            let reset = if cold { Reset::TargetCold } else { Reset::TargetWarm };
-            for unit in seen.units.values() {
-                ended.merge(unit.abort(|unit| unit.reset(reset, nexus)));
-                ended.gone.extend(unit.unconfirmed_tasks(nexus));
-            }
-        }
+        ManagementScope::Target => (seen.all().collect(), seen.units.len()),
+    };
+    let mut ended = Ended::default();
+    for (at, unit) in units.into_iter().enumerate() {
+        ended.merge(unit.abort(|unit| match (scope, function) {
+            (ManagementScope::Task { task, .. }, _) => unit.abort_task(nexus, TaskId(task.0)),
+            _ if at >= present => unit.abort_task_set(nexus),
+            (_, Function::AbortTaskSet) => unit.abort_task_set(nexus),
+            (_, Function::ClearTaskSet) => unit.clear_task_set(nexus),
+            (_, Function::TargetWarmReset) => unit.reset(Reset::TargetWarm, nexus),
+            (_, Function::TargetColdReset) => unit.reset(Reset::TargetCold, nexus),
+            _ => unit.reset(Reset::LogicalUnit, nexus),
+        }));
     }
     Some(ended)
 }

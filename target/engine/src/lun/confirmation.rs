@@ -2,12 +2,12 @@
 //! gateway might have been evicted and missed changes, or the other gateways might not enforce the latest
 //! change yet.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 
 use super::unit::Unit;
-use crate::device::{AbortedTask, Completion, NexusId, TaskId};
+use crate::device::{Completion, NexusId, TaskId};
 
 impl Unit {
     /// As [`Unit::complete`], but if `answer` may depend on the reservation record, first confirms that the
@@ -16,25 +16,11 @@ impl Unit {
         let is_from_record = matches!(answer.status, Status::Good | Status::ReservationConflict);
         let confirmation = is_from_record.then(|| self.config.reservations.ownership.confirmation());
         let Some(confirmation) = confirmation.flatten() else { return self.complete(nexus, task, answer) };
-        self.unconfirmed().push((nexus, task));
         let unit = self.clone();
         tokio::spawn(async move {
             let unavailable = Sense::new(SenseKey::NotReady, Asc::TARGET_PORT_IN_UNAVAILABLE_STATE);
             let answer = if confirmation.await { answer } else { unit.lock().check_condition(unavailable) };
             unit.complete(nexus, task, answer);
-            unit.unconfirmed().retain(|waiting| *waiting != (nexus, task));
         });
-    }
-
-    /// The tasks of `nexus` whose responses are delayed until the reservation record is confirmed to be
-    /// current. The SCSI state machine has already finished these tasks, so it cannot abort them.
-    pub(crate) fn unconfirmed_tasks(&self, nexus: NexusId) -> Vec<AbortedTask> {
-        let waiting = self.unconfirmed();
-        let own = waiting.iter().filter(|waiting| waiting.0 == nexus);
-        own.map(|&(nexus, task)| AbortedTask { task, nexus, status: None }).collect()
-    }
-
-    fn unconfirmed(&self) -> MutexGuard<'_, Vec<(NexusId, TaskId)>> {
-        self.unconfirmed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -24,7 +24,8 @@ use super::reports::log_change;
 use super::unit::{FenceWaits, Unit, Waits};
 use crate::device::reservation::Record;
 use crate::device::{
-    Fence, FenceFailure, LogicalUnit, Recorded, RemoteChange, ReservationEvent, Resumed, Step, TaskId,
+    Fence, FenceFailure, LogicalUnit, NexusId, Recorded, RemoteChange, ReservationEvent, Resumed, Step,
+    TaskId,
 };
 use crate::tasks;
 use crate::telemetry::summary::Holding;
@@ -100,9 +101,14 @@ impl Recording {
 }
 
 /// Persists, reports and applies a reservation change.
-pub(crate) fn record(unit: &Arc<Unit>, task: TaskId, change: Recorded) {
+pub(crate) fn record(unit: &Arc<Unit>, nexus: NexusId, task: TaskId, change: Recorded) {
     let Recorded { persist, aborted, event, attentions, abort } = change;
     aborted.all().for_each(|task| unit.drop_task(task));
+    if abort.contains(&event.nexus)
+        && let Some(transport) = unit.transport.upgrade()
+    {
+        transport.aborted_by(nexus, task);
+    }
     let change = RemoteChange { event, attentions, abort };
     let recording = Recording { unit: unit.clone(), task, _running: unit.context.tasks.token() };
     let is_shared = unit.keeper.config.store.is_shared();
@@ -253,7 +259,7 @@ async fn drain(unit: &Unit, waits: FenceWaits, deadline: Option<Instant>) -> Res
 pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, waits: Waits) {
     match step {
         Step::Fence(fence) => return start_fence(unit, task, *fence, waits),
-        Step::Record(change) => return record(unit, task, *change),
+        Step::Record(change) => return record(unit, nexus, task, *change),
         Step::Waiting => return,
         Step::Done(completion) => match unit.keeper.notices.take(task) {
             None => unit.complete_confirmed(nexus, task, completion),

@@ -39,6 +39,9 @@ pub(crate) trait Transport: Send + Sync {
     /// Ends an aborted task, with the status that the device gave it or with no response.
     fn drop_task(&self, task: &AbortedTask);
 
+    /// Ends the earlier tasks of a nexus that preempts itself, including those that the device has finished.
+    fn aborted_by(&self, nexus: NexusId, task: TaskId);
+
     /// Continues a task that had to wait for other tasks.
     fn resume(&self, unit: &Arc<Unit>, resumed: Resumed, waits: Waits);
 }
@@ -58,7 +61,7 @@ pub(crate) struct Unit {
     pub(crate) keeper: RecordKeeper,
     pub(crate) writers: Arc<Writers>,
     pub(super) context: Arc<Context>,
-    transport: Weak<dyn Transport>,
+    pub(super) transport: Weak<dyn Transport>,
     /// A separate queue for the state directory, which can hang independently of the image.
     pub(crate) state_threads: Pool,
 
@@ -72,8 +75,6 @@ pub(crate) struct Unit {
     pub(super) interrupted: Notify,
     pub(super) flush_scheduled: AtomicBool,
     pub(super) recorder: Recorder,
-    /// The tasks whose responses [`Unit::complete_confirmed`] is delaying.
-    pub(super) unconfirmed: Mutex<Vec<(NexusId, TaskId)>>,
 
     /// Whether the operator is changing the medium.
     pub(crate) changing: watch::Sender<bool>,
@@ -212,7 +213,6 @@ impl Unit {
             interrupted: Notify::new(),
             flush_scheduled: AtomicBool::new(false),
             recorder: Recorder::default(),
-            unconfirmed: Mutex::default(),
             changing: watch::Sender::new(false),
             joined: Once::new(),
             deadline: Mutex::default(),

@@ -62,6 +62,8 @@ pub(super) struct Connection {
     pub(super) logout_requested: bool,
     /// The logout response was sent. No PDU may follow it.
     pub(super) finished: bool,
+    /// A response fence waits for this connection.
+    pub(super) is_awaited: bool,
     last_activity: Instant,
     ping: Option<Ping>,
     /// When to send a NOP-In with the current sequence numbers, so that the initiator can detect lost PDUs.
@@ -82,6 +84,7 @@ impl Connection {
             leaving: None,
             logout_requested: false,
             finished: false,
+            is_awaited: false,
             last_activity: now,
             ping: None,
             resync_at: None,
@@ -128,9 +131,19 @@ impl Connection {
         self.acknowledged != self.stat_sn
     }
 
-    /// Whether a status is about to be sent.
-    pub(super) fn has_status_queued(&self) -> bool {
-        self.queue.iter().any(Item::takes_status)
+    /// Begins a barrier with a ping, which replaces any pending one. That counts as no try, since its time of
+    /// sending is unknown.
+    pub(super) fn begin_barrier(&mut self, ttt: TargetTransferTag) {
+        self.is_awaited = true;
+        self.ping = Some(Ping { ttt, sent: self.last_activity, tries: 0 });
+        self.push(Item::NopIn { answer_to: None, ttt, data: Bytes::new() });
+    }
+
+    /// Ends the barrier if the initiator has answered the ping and acknowledged every status, sent or queued.
+    /// It need do neither once it has asked to log out.
+    pub(super) fn check_barrier(&mut self) {
+        let is_behind = self.is_unacknowledged() || self.queue.iter().any(Item::takes_status);
+        self.is_awaited &= self.leaving.is_none() && (self.ping.is_some() || is_behind);
     }
 
     /// Processes an ExpStatSN. Stale values and values not yet issued are ignored.

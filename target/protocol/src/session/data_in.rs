@@ -69,6 +69,10 @@ impl DataInTransfer {
         self.sent == self.data.len()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.data.is_empty()
+    }
+
     /// Bytes that were not sent yet.
     pub(super) fn left(&self) -> usize {
         self.data.len() - self.sent

@@ -1,62 +1,54 @@
 //! Response fences (RFC 7143 §4.2.2.3.3), which order responses across the connections of a session.
 //!
-//! A fenced response is sent only after all earlier responses are acknowledged, and later responses wait
-//! until it is acknowledged itself. With a single connection, StatSN order gives the same guarantee.
+//! A fenced response is sent only after the initiator has received all earlier PDUs, and later responses wait
+//! until it has received the fenced one. Data-In and R2T have no StatSN to acknowledge, so each connection is
+//! pinged as well. This applies whatever TaskReporting was negotiated, because §11.5.1 does.
 
 use std::collections::VecDeque;
 
-use lunkeep_common::login::TaskReporting;
 use lunkeep_common::name::Cid;
-use lunkeep_common::serial::StatSn;
 
 use super::Session;
+use super::connection::Connection;
 use super::transmit::Item;
 
-/// The active response fence, and the responses queued behind it.
+/// The responses that wait for earlier PDUs to arrive.
 #[derive(Debug, Default)]
 pub(super) struct Fences {
-    active: Option<Fence>,
+    /// Whether a barrier is waiting for the connections.
+    is_active: bool,
     deferred: VecDeque<Deferred>,
 }
 
 #[derive(Debug)]
-struct Fence {
-    cid: Cid,
-    state: State,
-}
-
-#[derive(Debug)]
-enum State {
-    /// Earlier responses are not all acknowledged.
-    Waiting(Box<Item>),
-    /// The fenced response was sent with this StatSN.
-    Sent(StatSn),
-}
-
-/// A response that is queued behind a response fence.
-#[derive(Debug)]
-struct Deferred {
-    cid: Cid,
-    item: Item,
-    fenced: bool,
+enum Deferred {
+    Response(Cid, Item),
+    /// What follows waits until everything before it has arrived.
+    Barrier,
 }
 
 impl Fences {
-    pub(super) fn is_active(&self) -> bool {
-        self.active.is_some()
+    pub(super) const fn is_active(&self) -> bool {
+        self.is_active
     }
 
-    /// Number of responses queued behind the fence.
+    /// Number of deferred responses that the command window does not bound.
     pub(super) fn held_back(&self) -> usize {
-        self.deferred.len()
+        let counts = |next: &&Deferred| matches!(next, Deferred::Response(_, item) if !item.is_of_command());
+        self.deferred.iter().filter(counts).count()
+    }
+
+    /// Discards the responses for a connection that is gone.
+    pub(super) fn forget(&mut self, cid: Cid) {
+        self.deferred.retain(|next| !matches!(next, Deferred::Response(own, _) if *own == cid));
     }
 }
 
 impl Session {
     /// Queues an item on its connection, or behind the active fence.
     pub(super) fn push(&mut self, cid: Cid, item: Item) {
-        if self.fences.is_active() && item.takes_status() {
-            self.fences.deferred.push_back(Deferred { cid, item, fenced: false });
+        if self.fences.is_active && item.takes_status() {
+            self.fences.deferred.push_back(Deferred::Response(cid, item));
         } else {
             self.requeue(cid, item);
         }
@@ -70,52 +62,35 @@ impl Session {
         }
     }
 
-    /// Queues a fenced response. The fence applies only if it was negotiated and the session can have several
-    /// connections.
+    /// Queues a fenced response. A single connection keeps the order by itself, unless it may still
+    /// retransmit PDUs of an answered task.
     pub(super) fn push_fenced(&mut self, cid: Cid, item: Item) {
-        let fences =
-            self.parameters.task_reporting != TaskReporting::Rfc3720 && self.parameters.max_connections > 1;
-        if !fences {
+        if self.connections.len() == 1 && self.answered.is_empty() {
             return self.push(cid, item);
         }
-        self.fences.deferred.push_back(Deferred { cid, item, fenced: true });
+        self.fences.deferred.extend([Deferred::Barrier, Deferred::Response(cid, item), Deferred::Barrier]);
         self.advance_fences();
     }
 
     /// Releases the responses that a response fence no longer holds back. Call it after an acknowledgement, a
-    /// transmission or the loss of a connection.
+    /// NOP-Out, a logout request or the loss of a connection.
     pub(super) fn advance_fences(&mut self) {
         loop {
-            match self.fences.active.take() {
-                None => {
-                    let Some(Deferred { cid, item, fenced }) = self.fences.deferred.pop_front() else {
-                        return;
-                    };
-                    if fenced {
-                        let state = State::Waiting(Box::new(item));
-                        self.fences.active = Some(Fence { cid, state });
-                    } else {
-                        self.requeue(cid, item);
-                    }
+            if self.fences.is_active {
+                self.connections.iter_mut().for_each(Connection::check_barrier);
+                if self.connections.iter().any(|connection| connection.is_awaited) {
+                    return;
                 }
-                Some(Fence { cid, state: State::Waiting(item) }) => {
-                    let Some(own) = self.connection(cid).map(|own| own.stat_sn) else { continue };
-                    let clear = |connection: &super::connection::Connection| {
-                        !connection.has_status_queued() && !connection.is_unacknowledged()
-                    };
-                    if !self.connections.iter().all(clear) {
-                        self.fences.active = Some(Fence { cid, state: State::Waiting(item) });
-                        return;
-                    }
-                    self.requeue(cid, *item);
-                    self.fences.active = Some(Fence { cid, state: State::Sent(own) });
-                }
-                Some(Fence { cid, state: State::Sent(stat_sn) }) => {
-                    let passed =
-                        self.connection(cid).is_none_or(|connection| connection.acknowledged > stat_sn);
-                    if !passed {
-                        self.fences.active = Some(Fence { cid, state: State::Sent(stat_sn) });
-                        return;
+                self.fences.is_active = false;
+            }
+            match self.fences.deferred.pop_front() {
+                None => return,
+                Some(Deferred::Response(cid, item)) => self.requeue(cid, item),
+                Some(Deferred::Barrier) => {
+                    self.fences.is_active = true;
+                    for at in 0..self.connections.len() {
+                        let ttt = self.allocate_ttt();
+                        self.connections[at].begin_barrier(ttt);
                     }
                 }
             }

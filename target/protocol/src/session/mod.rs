@@ -14,7 +14,7 @@
 //! Invariants:
 //! * Sequence numbers are assigned at transmission, so they match the order on the wire.
 //! * A command gets exactly one response, or none if it was aborted.
-//! * A task tag is free once its response has been sent.
+//! * A task tag is free once its response has been sent, or that of a function that aborted the task.
 //! * A response waits for the task's outstanding Data-Out, so that late data never matches a reused tag.
 //!
 //! SCSI semantics are in `device`, login is in `common`, and the caller resolves LUNs.
@@ -186,8 +186,6 @@ pub struct Session {
     reassigned: Vec<TaskHandle>,
     fences: Fences,
     unseen: Vec<Unseen>,
-    /// Task management requests whose response needs an iSCSI response fence.
-    fenced: FxHashSet<InitiatorTaskTag>,
     /// Task management functions that arrived ahead of earlier commands, and must abort those commands on
     /// arrival.
     cutoffs: Vec<Cutoff>,
@@ -206,6 +204,10 @@ struct PendingRequest {
     cid: Cid,
     /// For a logout, the connection to close.
     logs_out: Option<Cid>,
+    /// For a task management function, its scope and a handle above those of the tasks that it covers.
+    aborts: Option<(ManagementScope, TaskHandle)>,
+    /// The response needs a response fence.
+    is_fenced: bool,
 }
 
 /// The result of a login, for adding the connection to a session.
@@ -278,7 +280,6 @@ impl Session {
             reassigned: Vec::new(),
             fences: Fences::default(),
             unseen: Vec::new(),
-            fenced: FxHashSet::default(),
             cutoffs: Vec::new(),
             serial: None,
             ending: false,
@@ -467,7 +468,7 @@ impl Session {
 
     /// Drops an aborted task: no response will be sent for it (SAM-5 §7.2, TAS = 0).
     pub fn abort_task(&mut self, handle: TaskHandle) {
-        self.forget_task(handle);
+        self.end_task(handle);
     }
 
     /// Reports that the caller has processed a logout. After a session logout, no connection can join.
@@ -612,10 +613,6 @@ impl Session {
         Ok(())
     }
 
-    fn forget_task(&mut self, handle: TaskHandle) {
-        self.end_task(handle);
-    }
-
     /// Removes a task, and releases its tag, quota and command window slot.
     fn end_task(&mut self, handle: TaskHandle) -> Option<Box<Task>> {
         let task = self.tasks.remove(&handle)?;
@@ -643,9 +640,10 @@ impl Session {
             // RFC 7143 §4.2.5.2 would allow an earlier response.
             if task.out.is_idle() && !task.answering && task.suspended_until.is_none() {
                 task.answering = true;
+                let (is_fenced, answer) = (task.is_fenced, Item::Answer(handle));
                 let (cid, solicited) = (task.cid, std::mem::take(&mut task.solicited));
                 self.release_quota(solicited);
-                self.push(cid, Item::Answer(handle));
+                if is_fenced { self.push_fenced(cid, answer) } else { self.push(cid, answer) }
             }
         } else if task.out.is_complete() && !task.delivered {
             task.delivered = true;

@@ -323,6 +323,7 @@ impl Session {
             let data = data.slice(..data.len().min(segment_max));
             connection.push(Item::NopIn { answer_to: Some(nop.itt), ttt: TargetTransferTag::RESERVED, data });
         }
+        self.advance_fences();
         Ok(())
     }
 
@@ -346,6 +347,7 @@ impl Session {
             self.ending |= session;
             let subject = if session { cid } else { logout.cid };
             self.begin_logout(cid, logout);
+            self.advance_fences();
             self.events.push_back(Event::Logout { cid, itt: logout.itt, reason: logout.reason, subject });
         }
         Ok(())
@@ -363,7 +365,7 @@ impl Session {
         if self.requests.len() >= limits::REQUESTS_PER_SESSION_MAX + self.tasks.len() {
             return Err(RejectReason::ImmediateCommandReject);
         }
-        self.requests.insert(itt, PendingRequest { cid, logs_out: None });
+        self.requests.insert(itt, PendingRequest { cid, logs_out: None, aborts: None, is_fenced: false });
         Ok(())
     }
 
@@ -428,6 +430,7 @@ impl Session {
                 owner: Owner::default(),
                 answer: None,
                 answering: false,
+                is_fenced: false,
                 answered: None,
                 suspended_until: None,
                 data_deadline: None,

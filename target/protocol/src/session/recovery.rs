@@ -245,6 +245,7 @@ impl Session {
         };
         let connection = self.connections.remove(at);
         self.requests.retain(|_, request| request.cid != cid);
+        self.fences.forget(cid);
         self.drop_held_of(cid);
         let lost = match self.retention() {
             Some(retention) if !connection.finished && !self.ending => {
@@ -340,14 +341,14 @@ impl Session {
 
     /// Removes the matching tasks and their queued events. Otherwise the device could start a task after it
     /// was told to abort it.
-    fn lose_tasks(&mut self, is_lost: impl Fn(&Task) -> bool) -> Vec<LostTask> {
+    pub(super) fn lose_tasks(&mut self, is_lost: impl Fn(&Task) -> bool) -> Vec<LostTask> {
         let lost: Vec<_> = self
             .tasks
             .values()
             .filter(|task| is_lost(task))
             .map(|task| LostTask { task: task.handle, lun: task.lun })
             .collect();
-        lost.iter().for_each(|lost| self.forget_task(lost.task));
+        lost.iter().for_each(|lost| self.abort_task(lost.task));
         self.events.retain(|event| event.task().is_none_or(|task| self.tasks.contains_key(&task)));
         lost
     }

@@ -102,6 +102,8 @@ pub(super) struct Task {
     pub(super) answer: Option<Answer>,
     /// The answer is queued for transmission.
     pub(super) answering: bool,
+    /// The answer needs a response fence.
+    pub(super) is_fenced: bool,
     /// StatSN of the response, once it was sent.
     pub(super) answered: Option<StatSn>,
     /// The connection was lost, and the task can be reassigned until this time (RFC 7143 §7.2.2).

@@ -1,4 +1,7 @@
 //! Task management function requests (RFC 7143 §11.5, §11.6).
+//!
+//! Nothing of a covered task may follow the function's response (§11.5.1). The device cannot ensure that,
+//! because it forgets a task before the session has its result. So the session ends those tasks itself.
 
 use lunkeep_common::login::TaskReporting;
 use lunkeep_common::name::Cid;
@@ -12,7 +15,7 @@ use lunkeep_common::window::Arrival;
 
 use super::event::{Event, ManagementScope};
 use super::transmit::{Item, Message};
-use super::{Session, TaskHandle, is_same_lun};
+use super::{PendingRequest, Session, TaskHandle, is_same_lun};
 use crate::limits;
 
 /// A task management function that overtook earlier commands on other connections, and must still abort them.
@@ -28,15 +31,21 @@ pub(super) struct Cutoff {
     before: CmdSn,
 }
 
+impl ManagementScope {
+    /// Whether it includes every task of the session on `lun`.
+    fn includes(self, lun: Lun) -> bool {
+        match self {
+            Self::Task { .. } => false,
+            Self::LogicalUnit(own) => is_same_lun(own, lun),
+            Self::Target => true,
+        }
+    }
+}
+
 impl Cutoff {
     fn ends(&self, header: &InitiatorHeader) -> bool {
         let InitiatorHeader::ScsiCommand(command) = header else { return false };
-        let in_scope = match self.scope {
-            ManagementScope::Task { .. } => false,
-            ManagementScope::LogicalUnit(lun) => is_same_lun(lun, command.lun),
-            ManagementScope::Target => true,
-        };
-        in_scope && !command.immediate && command.cmd_sn < self.before
+        self.scope.includes(command.lun) && !command.immediate && command.cmd_sn < self.before
     }
 }
 
@@ -52,48 +61,69 @@ impl Session {
         }
         self.begin_request(cid, request.itt)?;
         let scope = match request.function {
-            Function::AbortTask => match self.referenced_task(request) {
-                Ok(scope) => scope,
-                Err(response) => return self.answer_at_once(cid, request.itt, response),
-            },
+            Function::AbortTask => self.referenced_task(request),
             Function::AbortTaskSet | Function::ClearTaskSet | Function::LogicalUnitReset => {
-                ManagementScope::LogicalUnit(request.lun)
+                Ok(ManagementScope::LogicalUnit(request.lun))
             }
-            Function::TargetWarmReset | Function::TargetColdReset => ManagementScope::Target,
+            Function::TargetWarmReset | Function::TargetColdReset => Ok(ManagementScope::Target),
             Function::TaskReassign => {
                 let response = self.reassign(cid, request);
-                self.answer_at_once(cid, request.itt, response)?;
+                self.task_management_done(cid, request.itt, response);
                 self.resume_reassigned();
                 return Ok(());
             }
             // NormACA is not offered in INQUIRY, so no ACA is ever in effect.
-            Function::ClearAca | Function::Other(_) => {
-                return self.answer_at_once(cid, request.itt, TaskManagementResult::NotSupported);
-            }
+            Function::ClearAca | Function::Other(_) => Err(TaskManagementResult::NotSupported),
         };
-        if !matches!(request.function, Function::AbortTask) {
-            self.fenced.insert(request.itt);
-            self.cut_off(request, scope);
+        let is_fenced = match scope {
+            Ok(ManagementScope::Task { task, .. }) => self.tasks.get(&task).is_none_or(|it| it.cid != cid),
+            // A cold reset closes the connections, which could then not confirm the fence.
+            Ok(_) => request.function != Function::TargetColdReset,
+            // The task's status may be under way on another connection.
+            Err(response) => response == TaskManagementResult::TaskDoesNotExist,
+        };
+        let aborts = scope.ok().map(|scope| (scope, self.numbers.next()));
+        let (itt, function) = (request.itt, request.function);
+        self.requests.insert(itt, PendingRequest { cid, logs_out: None, aborts, is_fenced });
+        match scope {
+            Ok(scope) => {
+                if function != Function::AbortTask {
+                    self.cut_off(request, scope);
+                }
+                self.events.push_back(Event::TaskManagement { cid, itt, function, scope });
+            }
+            Err(response) => self.task_management_done(cid, itt, response),
         }
-        self.events.push_back(Event::TaskManagement {
-            cid,
-            itt: request.itt,
-            function: request.function,
-            scope,
-        });
         Ok(())
     }
 
-    /// Reports the result of a task management function.
+    /// Reports the result of a task management function. Success ends the tasks that it covers.
     pub fn task_management_done(&mut self, cid: Cid, itt: InitiatorTaskTag, response: TaskManagementResult) {
-        let fenced = self.fenced.remove(&itt);
-        if self.requests.remove(&itt).is_none() {
-            return;
-        }
+        let Some(request) = self.requests.remove(&itt) else { return };
         self.finish_cutoff(itt, response);
+        if let (Some((scope, before)), TaskManagementResult::FunctionComplete) = (request.aborts, response) {
+            self.end_covered(scope, before);
+        }
         let item = Item::TaskManagementResponse { itt, response };
-        // RFC 7143 §4.2.2.3.4: the response to a function that ends several tasks is fenced.
-        if fenced { self.push_fenced(cid, item) } else { self.push(cid, item) }
+        if request.is_fenced { self.push_fenced(cid, item) } else { self.push(cid, item) }
+    }
+
+    /// Reports that the task, a PREEMPT AND ABORT, has aborted the other tasks of this session on its LUN.
+    pub fn aborted_by(&mut self, handle: TaskHandle) {
+        let Some(task) = self.tasks.get_mut(&handle) else { return };
+        task.is_fenced = true;
+        let scope = ManagementScope::LogicalUnit(task.lun);
+        self.end_covered(scope, handle);
+    }
+
+    /// Ends the tasks in `scope` that are older than `before`. A queued status without data is left to go
+    /// first, as it may carry a unit attention. Data is not, because other PDUs overtake it.
+    fn end_covered(&mut self, scope: ManagementScope, before: TaskHandle) {
+        self.lose_tasks(|task| {
+            let is_named = scope == ManagementScope::Task { task: task.handle, lun: task.lun };
+            let goes_first = task.answering && task.answer.as_ref().is_some_and(|it| it.data_in.is_empty());
+            (is_named || scope.includes(task.lun) && task.handle < before) && !goes_first
+        });
     }
 
     fn cut_off(&mut self, request: &TaskManagementRequest, scope: ManagementScope) {
@@ -169,15 +199,5 @@ impl Session {
             return Err(TaskManagementResult::TaskDoesNotExist);
         };
         Ok(ManagementScope::Task { task: task.handle, lun: task.lun })
-    }
-
-    fn answer_at_once(
-        &mut self,
-        cid: Cid,
-        itt: InitiatorTaskTag,
-        response: TaskManagementResult,
-    ) -> Result<(), RejectReason> {
-        self.task_management_done(cid, itt, response);
-        Ok(())
     }
 }

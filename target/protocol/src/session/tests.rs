@@ -25,6 +25,7 @@ use super::*;
 mod functions;
 mod matrix;
 mod memory;
+mod model;
 mod order;
 mod recovery;
 mod text;

@@ -292,7 +292,7 @@ impl Session {
         let status = rides.then_some(DataInStatus { status: answer.status, residual: answer.residual });
         let lun = task.lun;
         let numbers = if rides {
-            self.forget_task(handle);
+            self.end_task(handle);
             self.consume_stat_sn(cid)?
         } else {
             self.requeue_answer(cid, handle, piece.data.len());

@@ -225,9 +225,20 @@ fn with_two_connections(reporting: TaskReporting) -> Peer {
     peer
 }
 
+/// Answers the ping that must be the only PDU of a connection.
+fn pong(peer: &mut Peer, cid: Cid, exp_stat_sn: StatSn) {
+    let ping = peer.session.poll_transmit(cid).map(|pdu| pdu.header);
+    let Some(TargetHeader::NopIn(ping)) = ping else { panic!("{ping:?}") };
+    assert_eq!(peer.session.poll_transmit(cid), None);
+    let (itt, cmd_sn) = (InitiatorTaskTag::RESERVED, peer.cmd_sn);
+    let header = NopOut { immediate: true, lun: Lun(0), itt, ttt: ping.ttt, cmd_sn, exp_stat_sn };
+    let raw = RawPdu { bhs: header.to_bhs(), ahs: Bytes::new(), data: Bytes::new() };
+    peer.session.handle_pdu(cid, raw, peer.now).unwrap();
+}
+
 #[test]
 fn response_fence_orders_responses_across_connections() {
-    for (reporting, fences) in [(TaskReporting::Rfc3720, false), (TaskReporting::ResponseFence, true)] {
+    for reporting in [TaskReporting::Rfc3720, TaskReporting::ResponseFence] {
         let mut peer = with_two_connections(reporting);
         let before = peer.read(7, 0);
         peer.good(before, &[]);
@@ -253,15 +264,14 @@ fn response_fence_orders_responses_across_connections() {
         );
         let after = peer.read(8, 0);
         peer.good(after, &[]);
-        if !fences {
-            assert!(peer.session.poll_transmit(OTHER).is_some() && peer.session.poll_transmit(CID).is_some());
-            continue;
-        }
+        pong(&mut peer, CID, StatSn(100));
+        pong(&mut peer, OTHER, StatSn(500));
         assert_eq!(peer.session.poll_transmit(OTHER), None, "an earlier status is not acknowledged");
         acknowledge(&mut peer, CID, StatSn(101));
         assert!(peer.session.poll_transmit(OTHER).is_some());
+        pong(&mut peer, CID, StatSn(101));
         assert_eq!(peer.session.poll_transmit(CID), None, "the fence is not acknowledged");
-        acknowledge(&mut peer, OTHER, StatSn(501));
+        pong(&mut peer, OTHER, StatSn(501));
         assert!(peer.session.poll_transmit(CID).is_some());
     }
 }
