@@ -257,12 +257,12 @@ with lunkeep.Target() as target:
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "0\n"
 
 
-def test_second_reader_gets_clone_unless_it_has_own_state(lunkeep_target, tmp_path):
+def test_second_reader_gets_the_image(lunkeep_target, tmp_path):
     image = tmp_path / "own.raw"
     image.write_bytes(b"y" * 4096)
     assert lunkeep_target.add_image(image, read_only=True).path == image
     with lunkeep.Target() as second:
         disk = second.add_image(image, read_only=True)
-        assert (disk.path.parent, disk.read()) == (second.directory, b"y" * 4096)
+        assert (disk.path, disk.read()) == (image, b"y" * 4096)
     with lunkeep.Target(options=["--state", str(tmp_path / "state")]) as second:
         assert second.add_image(image, read_only=True).path == image

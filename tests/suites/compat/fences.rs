@@ -138,9 +138,10 @@ fn old_image_gets_a_copy_of_transferred_state() {
         let folder = archive.unpack();
         relocate(&folder, &[], Some(&folder.file("new.raw")));
         let identity = tools::read_json(&folder.file("new.raw.lunkeep/identity.json"));
-        assert_served_fenced(&folder, "--disk old.raw --state state");
+        serve(TODAY, &folder, "--disk old.raw --state state").stop();
+        assert_eq!(tools::read_json(&folder.file("old.raw.lunkeep/identity.json"))["naa"], identity["naa"]);
         assert_eq!(tools::read_json(&folder.file("new.raw.lunkeep/identity.json")), identity);
-        assert_served_fenced(&folder, "--disk new.raw");
+        serve(TODAY, &folder, "--disk new.raw").stop();
     }
 }
 

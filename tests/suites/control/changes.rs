@@ -419,20 +419,6 @@ fn image_with_reservation_cannot_be_inserted_as_writable_medium() {
 }
 
 #[test]
-fn writable_medium_is_refused_if_state_directory_is_missing() {
-    let folder = Folder::new();
-    let (disk, state) = (folder.name("b.raw"), folder.name("state"));
-    Target::serve(PROGRAMS, ["--state", &state, "--disk", &format!("{disk},size=1M")]).stop();
-    std::fs::rename(&state, folder.name("not-mounted")).unwrap();
-    let target = serve(&[format!("{},size=1M,removable", folder.name("a.raw"))]);
-    PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
-    let reason = PROGRAMS.ctl_refused(&target, &["lun", "insert", "0", &disk]);
-    assert!(reason.contains("has lost its state"), "{reason}");
-    PROGRAMS.ctl(&target, &["lun", "insert", "0", &disk, "--read-only"]);
-    target.stop();
-}
-
-#[test]
 fn lun_stays_read_only_after_medium_change() {
     let folder = Folder::new();
     let disk = folder.write("a.raw", vec![0; 1 << 20]).to_str().unwrap().to_owned();

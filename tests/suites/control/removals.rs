@@ -192,9 +192,7 @@ fn config_without_aptpl(luns: &str) -> String {
 
 /// The state directory of an image.
 fn state_dir(folder: &Folder, image: &str) -> std::path::PathBuf {
-    let luns = std::fs::read_dir(folder.path().join("state/luns")).unwrap().map(|entry| entry.unwrap());
-    let mut own = luns.filter(|entry| entry.file_name().to_str().unwrap().starts_with(image));
-    own.next().unwrap().path()
+    folder.file(&format!("{image}.lunkeep"))
 }
 
 #[test]

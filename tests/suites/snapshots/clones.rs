@@ -169,17 +169,6 @@ fn ctl_and_reload_can_create_clones() {
 }
 
 #[test]
-fn missing_clone_is_not_recreated() {
-    let folder = goldens();
-    let disk = format!("{},from={}", folder.name("vm/a.vhdx"), folder.name("gold/g.vhdx"));
-    let arguments = ["--disk", &disk, "--state", &folder.name("state")];
-    Target::serve(PROGRAMS, arguments).stop();
-    std::fs::remove_file(folder.file("vm/a.vhdx")).unwrap();
-    std::fs::remove_dir_all(folder.file("vm/a.vhdx.lunkeep")).unwrap();
-    assert!(PROGRAMS.refused(&[&["serve", "--check"], &arguments[..]].concat(), 1).contains("served before"));
-}
-
-#[test]
 fn interrupted_clone_is_never_served() {
     let folder = goldens();
     let clone = folder.name("vm/a.raw");

@@ -94,13 +94,14 @@ fn fill(host: &Mount) {
     assert!((0..20_000).any(|_| filler.write_all(&[1; 4096]).is_err()));
 }
 
-/// The `claim` command fails because the file system of the target's state directory is full.
+/// The `claim` command fails because the file system of the LUN's state is full.
 #[test]
 fn lun_stays_writable_after_claim_command_hits_enospc() {
     let folder = Folder::new();
     let Some(host) = Mount::tmpfs(&folder, "4M") else { return };
     let disk = format!("{},size=8M", folder.name("a.raw"));
-    let target = Target::serve(PROGRAMS, ["--disk", &disk, "--state", &host.name("state")]);
+    std::os::unix::fs::symlink(host.path(), folder.file("a.raw.lunkeep")).unwrap();
+    let target = Target::serve(PROGRAMS, ["--disk", &disk, "--state", &folder.name("state")]);
     fill(&host);
     PROGRAMS
         .initiator(["claim", &target.url(0), "--state", &folder.name("node"), "--", "true"])

@@ -202,7 +202,7 @@ fn discovery_authenticates_and_filters_targets() {
     let stranger = found("iqn.2026-11.org.example:stranger");
     assert!(!stranger.contains("example:guarded") && stranger.contains("example:open"), "{stranger}");
     assert_eq!(PROGRAMS.initiator_in(&folder, &["discover", &portal]).code(), Some(4));
-    assert!(Path::new(&folder.name("state/luns")).is_dir(), "identities are in the state folder");
+    assert!(!Path::new(&folder.name("state/luns")).exists(), "identities are beside the images");
     target.stop();
 }
 
@@ -239,7 +239,7 @@ fn check_flag_finds_permission_errors() {
     for (state, disk, part) in [
         ("state", "a.raw", "a.raw: Permission denied"),
         ("state", "b.raw,size=1M", "cannot create"),
-        ("other", "a.raw,ro", "cannot create the state directory"),
+        ("other", "a.raw", "cannot create the state directory"),
     ] {
         let (code, check_output) = check(state, disk);
         assert!(code == Some(1) && check_output.contains(part), "{disk}: {check_output}");

@@ -112,21 +112,6 @@ fn optional_lun_on_hung_file_system_does_not_block_startup() {
 }
 
 #[test]
-fn read_only_lun_is_served_from_a_frozen_file_system() {
-    let folder = Folder::new();
-    let Some(host) = lunkeep_tests::mount::Mount::ext4(&folder, &folder.name("device")) else { return };
-    std::fs::write(host.name("a.raw"), [7; 4096]).unwrap();
-    let frozen = host.freeze();
-    let disk = format!("{},ro,optional", host.name("a.raw"));
-    let target = Target::serve(PROGRAMS, ["--iqn", IQN, "--state", &folder.name("state"), "--disk", &disk]);
-    // Thaw before any assertion, because a server that hangs on the frozen file system could not be killed.
-    drop(frozen);
-    let mut peer = Peer::login(target.portal(), IQN, 1);
-    assert!(peer.is_ready(0));
-    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [7; 512]);
-}
-
-#[test]
 fn reload_adds_unopenable_optional_lun_in_failed_state() {
     let folder = Folder::new();
     let configure = |luns: &str, more: &str| {

@@ -1,5 +1,6 @@
 //! What users do with disks and their state, and the outcome of each. Every command that a refusal prints is run.
 
+mod model;
 mod workflow;
 
 /// A stopped disk with a fence, whose state is beside it.
@@ -210,8 +211,8 @@ mod traces {
         device_is_reset_under_another_name: DEVICE,
             "ln -s $LOOP volume; state reset volume --state state; serve --state state --disk $LOOP,format=raw; new";
         device_that_has_given_its_state_away: DEVICE,
-            "ln -s $LOOP old; cp disk copy; attach copy; state move state/luns/loop* $LOOP --state state;
-             serve --state state --disk $LOOP,format=raw; fenced; stop; move: serve --state state --disk old,format=raw; fenced";
+            "ln -s $LOOP first; cp disk copy; attach copy; state move state/luns/loop* $LOOP --state state;
+             serve --state state --disk $LOOP,format=raw; fenced; stop; move: serve --state state --disk first,format=raw; fenced";
         device_as_a_new_disk: DEVICE, "reset: serve --state other --disk $LOOP,format=raw; new";
         renumbered_device: DEVICE, "attach disk; rm -r index; move: serve --state state --disk $LOOP,format=raw; fenced";
         device_with_unmounted_state: NONE,
@@ -241,7 +242,7 @@ mod links {
             "cp lab/a.vhdx b.vhdx; serve --disk b.vhdx; new; stop; ln -sf ../b.vhdx lab/a.vhdx; move: serve --disk lab/a.vhdx; fenced";
         file_with_other_state_is_reset: LAB,
             "cp lab/a.vhdx b.vhdx; serve --disk b.vhdx; stop; ln -sf ../b.vhdx lab/a.vhdx; reset: serve --disk lab/a.vhdx; new";
-        link_under_tgtd: TGT, "cp lab/a b; ln -sf ../b lab/a; tgtd; lun 1 lab/a; fenced; state reset --tgtd lab/a; new";
+        link_under_tgtd: TGT, "cp -a lab/a b; ln -sf ../b lab/a; tgtd; lun 1 lab/a; fenced; state reset --tgtd lab/a; new";
     }
 }
 
@@ -283,8 +284,8 @@ mod converted {
         disk_without_registrations: NONE,
             "serve --disk a.img,size=8M; stop; convert a.img b.vhdx; test ! -e b.vhdx.lunkeep; serve --disk a.img --disk b.vhdx";
         state_can_still_be_moved: LAB,
-            "convert lab/a.vhdx b.img; state move lab/a.vhdx.lunkeep b.img; state move lab/a.vhdx.lunkeep b.img;
-             test ! -e old-*; serve --disk b.img; fenced";
+            "convert lab/a.vhdx b.img; state move lab/a.vhdx.lunkeep b.img; test ! -e old-*;
+             state move lab/a.vhdx.lunkeep b.img; serve --disk b.img; fenced";
         output_replaces_the_input: LAB, "convert lab/a.vhdx b.vhdx; mv b.vhdx lab/a.vhdx; serve --disk lab/a.vhdx; fenced";
         output_is_renamed: LAB, "convert lab/a.vhdx b.img; mv b.img c.img; move: serve --disk c.img; fenced";
         input_was_renamed: LAB, "mv lab/a.vhdx b.vhdx; convert b.vhdx c.img; serve --disk c.img; fenced";

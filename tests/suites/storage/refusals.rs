@@ -8,6 +8,8 @@ use lunkeep_tests::inject::{Features, Tracer};
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::target::Target;
 use lunkeep_tests::{report, scratch, traced_folder};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
 
 use crate::PROGRAMS;
 use crate::failures::register;
@@ -59,16 +61,24 @@ fn assert_always_refused(prepare: impl Fn(&Path)) {
     assert!(errors.iter().any(|error| error.contains("Input/output error")), "{errors:?}");
 }
 
+/// Moves the state to `state/luns` as release 0.1.3 did, which last started the image under the number `start`.
+fn move_as_released(folder: &Path, start: u64) {
+    shell(folder, "mkdir -p state/luns; mv a.raw.lunkeep state/luns/moved; mkdir a.raw.lunkeep");
+    let body = json!({ "to": folder.join("state/luns/moved"), "start": start }).to_string();
+    let sha256: String = Sha256::digest(&body).iter().map(|byte| format!("{byte:02x}")).collect();
+    let header = json!({ "kind": "moved state", "version": 3, "sha256": sha256 });
+    std::fs::write(folder.join("a.raw.lunkeep/moved.json"), format!("{header}\n{body}")).unwrap();
+}
+
 #[test]
 fn missing_state() {
-    assert_always_refused(|folder| shell(folder, "rm -r state/luns/*"));
+    assert_always_refused(|folder| {
+        move_as_released(folder, 0);
+        shell(folder, "rm -r state/luns/*");
+    });
 }
 
 #[test]
 fn older_state() {
-    assert_always_refused(|folder| {
-        shell(folder, "cp -a state copy");
-        change(folder, "size=1M --state %/state", &[2]);
-        shell(folder, "rm -r state; mv copy state");
-    });
+    assert_always_refused(|folder| move_as_released(folder, 1));
 }

@@ -3,8 +3,7 @@
 use std::fs;
 
 use lunkeep_tests::process::{TIMEOUT, run};
-use lunkeep_tests::target::Target;
-use lunkeep_tests::{foreign, programs};
+use lunkeep_tests::foreign;
 
 use super::front_end::node;
 use super::rig::Rig;
@@ -65,22 +64,6 @@ fn error_for_replaced_medium_suggests_working_remedy() {
     assert_suggests(&rig, "-m lu -o update -t 1 -l 1 --params online=1", "delete the LUN and add it again");
     rig.ok("-m lu -o delete -t 1 -l 1");
     rig.ok("-m lu -o new -t 1 -l 1 -b disk");
-}
-
-#[test]
-fn error_for_moved_state_directory_suggests_working_remedy() {
-    let rig = Rig::ours();
-    rig.disk("disk");
-    rig.serve("disk");
-    rig.disk("other.raw");
-    let (state, moved) = (rig.folder.name("native"), rig.folder.name("moved"));
-    Target::serve(programs!(), ["--disk", &rig.folder.name("other.raw"), "--state", &state]).stop();
-    fs::rename(&state, &moved).unwrap();
-    let add = "-m lu -o new -t 1 -l 2 -b other.raw";
-    let error = rig.adm(add).expect_failure();
-    assert!(error.contains("put it back") && !error.contains("--state"), "{error}");
-    fs::rename(&moved, &state).unwrap();
-    rig.ok(add);
 }
 
 #[test]

@@ -48,7 +48,7 @@ const CALLS: &str = "\
 -m target -o bind -t 1 -I ALL
 -m target -o bind -t 3 -I ALL
 ? login b
--m lu -o new -t 1 -l 1 -b @one.vhdx
+-m lu -o new -t 1 -l 1 -b @one.img
 -m lu -o new -t 1 -l 1 -b @two
 -m lu -o new -t 1 -l 0 -b @two
 -m lu -o new -t 3 -l 2 -b @two
@@ -245,10 +245,10 @@ struct Run {
 
 impl Run {
     fn new(rig: Rig) -> Self {
-        // The image must be served as raw, although its name and content suggest VHDX.
+        // The image must be served as raw, although its content suggests VHDX.
         let mut image = b"vhdxfile".to_vec();
         image.resize(3 << 20, 0);
-        fs::write(rig.folder.file("one.vhdx"), image).unwrap();
+        fs::write(rig.folder.file("one.img"), image).unwrap();
         rig.disk("two");
         rig.disk("shared");
         for (name, byte) in [("one.iso", 1), ("two.iso", 2)] {

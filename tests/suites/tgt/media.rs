@@ -61,7 +61,7 @@ fn frozen_file_system_of_the_ejected_file_does_not_block_its_lun() {
     let mut rig = Rig::new();
     let Some(mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };
     rig.run_suggested("truncate -s 8M ext4/disk drive");
-    serving_drive(&mut rig, STATES[1], "ext4/disk", |rig| {
+    serving_drive(&mut rig, STATES[1], "drive", |rig| {
         insert_in_turn(rig, ["ext4/disk", "drive"]);
         let _frozen = mount.freeze();
         reserve(rig);
@@ -77,7 +77,7 @@ fn file_system_of_the_ejected_file_can_be_unmounted() {
     let mut rig = Rig::new();
     let Some(_mount) = Mount::ext4(&rig.folder, &rig.folder.name("fs")) else { return };
     rig.run_suggested("truncate -s 8M ext4/disk drive");
-    serving_drive(&mut rig, STATES[1], "ext4/disk", |rig| {
+    serving_drive(&mut rig, STATES[1], "drive", |rig| {
         insert_in_turn(rig, ["ext4/disk", "drive"]);
         rig.run_suggested("umount ext4");
         reserve(rig);

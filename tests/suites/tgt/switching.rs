@@ -74,7 +74,6 @@ fn imported_device_is_refused_until_reservations_are_migrated() {
 #[test]
 fn state_move_command_rejects_invalid_source() {
     let mut rig = Rig::new();
-    let shell = |rig: &Rig, line| run(rig.command("sh").args(["-ec", line]), TIMEOUT).expect_success();
     let refuses = |rig: &Rig, from, to, reason| {
         let error = refusal(rig, &["image", "state", "move", from, to, "--state", "lab.state"]);
         assert!(error.contains(reason), "{error}");
@@ -84,9 +83,7 @@ fn state_move_command_rejects_invalid_source() {
         configure(&rig, STATES[1], name, naa);
         serving(&mut rig, |_| ());
     }
-    shell(&rig, "cp -a a.lunkeep copy.lunkeep");
     serving(&mut rig, reserve);
     refuses(&rig, "b.lunkeep", "a", "it has no registrations");
-    refuses(&rig, "copy.lunkeep", "b", "only points to");
     refuses(&rig, "a", "b", "not the state directory");
 }

@@ -241,6 +241,8 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
     match &input.state {
         Some(state) => copy_to(state, &name),
         None if args.new_disk => {
+            // It has inherited that of a file that it replaces.
+            drop(new.file().remove_mark());
             LunFolder::set_aside(&StateLocation::BesideImage, to, Keep::Always).map(drop)
         }
         None => Ok(()),

@@ -49,15 +49,17 @@ impl StateLocation {
         }
     }
 
-    /// Checks that the state directory of `image` is writable, or can be created.
+    /// Checks that this location and the state directory of `image` are writable, or can be created.
     ///
     /// # Errors
-    /// [`StoreError::Host`] if its nearest existing ancestor is not a writable directory.
+    /// [`StoreError::Host`] if the nearest existing ancestor of either is not a writable directory.
     pub fn check(&self, image: &Path) -> Result<(), StoreError> {
+        let own = if let Self::Folder(folder) = self { Some(folder.clone()) } else { None };
         let home = self.home_of(&image.canonicalize().unwrap_or_else(|_| image.into()));
-        home.map_or(Ok(()), |home| {
-            can_create(&home).map_err(StoreError::host("create the state directory", home))
-        })
+        let check = |folder: PathBuf| {
+            can_create(&folder).map_err(StoreError::host("create the state directory", folder))
+        };
+        own.into_iter().chain(home).try_for_each(check)
     }
 
     /// Returns `fallback` if `image` needs it, or has state there.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 
 use super::location::StateLocation;
+use super::make_folder;
 use super::moves::Locked;
 use super::place::{Found, StatePaths};
 use crate::store::error::StoreError;
@@ -51,6 +52,10 @@ impl StatePaths<'_> {
         let digest = Sha256::digest(file);
         let seed = std::array::from_fn(|at| digest[at]);
 
+        if let StateLocation::Folder(folder) = self.location {
+            // The names in it depend on its canonical path.
+            drop(make_folder(files, folder));
+        }
         let usual = self.location.folder_of(&self.image);
         let name = format!("reader-{tag}{}", usual.file_name().unwrap_or_default().display());
         let is_durable = further.is_some() || *self.location != StateLocation::BesideImage;
