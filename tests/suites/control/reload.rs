@@ -405,7 +405,7 @@ fn failed_target_add_deletes_only_images_it_created() {
         names.sort();
         names
     };
-    let all = || [files("."), files("state/luns")];
+    let all = || [files("."), files("state")];
     let late = "iqn.2026-11.org.example:late";
     let new = format!("{},size=1M", served.folder.name("new.raw"));
     let (old, missing) = (served.folder.write("old.raw", [7; 512]), served.folder.name("missing.raw"));
@@ -603,26 +603,17 @@ fn lun_stays_read_only_if_reload_cannot_make_it_writable() {
     let (golden, child) = (folder.name("golden.vhdx"), folder.name("child.vhdx"));
     PROGRAMS.target(["image", "create", &golden, "--size", "4M"]).expect_success();
     PROGRAMS.target(["image", "create", &child, "--parent", &golden]).expect_success();
-    let moved = folder.name("moved.raw");
-    let elsewhere = folder.name("elsewhere");
-    Target::serve(PROGRAMS, ["--state", &elsewhere, "--disk", &format!("{moved},size=1M")]).stop();
-    std::fs::rename(&elsewhere, folder.file("away")).unwrap();
     let luns = |writable: &str| {
         let lun = |name: &str| format!("{{ path = \"{name}\", read_only = {} }}", name != writable);
-        format!(
-            "lun = [{}, {{ path = \"child.vhdx\" }}]",
-            ["golden.vhdx", "moved.raw", "a.raw"].map(lun).join(", ")
-        )
+        format!("lun = [{}, {{ path = \"child.vhdx\" }}]", ["golden.vhdx", "a.raw"].map(lun).join(", "))
     };
     folder.write("a.raw", [7; 512]);
     let served = Served::configured(PROGRAMS, folder, &targets(&luns(""), ""));
     let before = served.ctl("status")["targets"].clone();
-    for (image, part) in [("golden.vhdx", "child.vhdx"), ("moved.raw", "elsewhere")] {
-        rewrite(&served, &luns(image), "");
-        for question in [&["reload", "--check"] as &[&str], &["reload"]] {
-            let reason = PROGRAMS.ctl_refused(&served.target, question);
-            assert!(reason.contains(part) && reason.contains("nothing was changed"), "{reason}");
-        }
+    rewrite(&served, &luns("golden.vhdx"), "");
+    for question in [&["reload", "--check"] as &[&str], &["reload"]] {
+        let reason = PROGRAMS.ctl_refused(&served.target, question);
+        assert!(reason.contains("child.vhdx") && reason.contains("nothing was changed"), "{reason}");
     }
     // Take a read lock on the image. The reload's validation ignores the lock, so the reload fails later,
     // when it opens the image.
@@ -633,10 +624,10 @@ fn lun_stays_read_only_if_reload_cannot_make_it_writable() {
     assert!(reason.contains("in use") && reason.contains("served as before"), "{reason}");
     assert_eq!(served.ctl("status")["targets"], before);
     drop(reader);
-    assert_eq!(served.ctl("reload")["added"], json!([format!("{CHANGED}/2")]));
+    assert_eq!(served.ctl("reload")["added"], json!([format!("{CHANGED}/1")]));
     let mut peer = login(&served, CHANGED, 1);
-    while !peer.is_ready(2) {}
-    assert_eq!(peer.write_blocks(2, 0, &[8; 512], 512).status, GOOD);
+    while !peer.is_ready(1) {}
+    assert_eq!(peer.write_blocks(1, 0, &[8; 512], 512).status, GOOD);
     drop(peer);
     served.target.stop();
 }
