@@ -48,13 +48,6 @@
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
-#[cfg(feature = "cli")]
-mod compat;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod daemon {
-    pub use crate::compat::*;
-}
 mod embedded;
 #[doc(hidden)]
 pub mod engine;

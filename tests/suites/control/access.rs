@@ -109,8 +109,6 @@ fn login_is_allowed_by_name_or_by_address() {
     served.ctl("access revoke --from 127.0.0.3 --save");
     let served = assert_saved(served);
     assert_eq!(admitted(&served), [false; 3], "the last entry is gone");
-    let dropped = lunkeep_target::daemon::config::load(&served.folder.file("lab.toml"), &|_| None).unwrap();
-    assert_ne!(dropped.targets[0].access, lunkeep_target::daemon::spec::Access::Everyone);
     served.target.stop();
 }
 
@@ -164,8 +162,6 @@ fn read_only_initiator_cannot_modify_lun() {
 
     served.ctl(&format!("lun add {},size=1M", served.folder.name("c.raw")));
     assert_eq!(write(&mut guest, 2), PROTECTED, "a LUN added later must be write-protected too");
-    let error = lunkeep_target::daemon::config::load(&served.folder.file("lab.toml"), &|_| None).unwrap_err();
-    assert!(error.to_string().contains("`others`"), "the library must not ignore the protection: {error}");
     drop((mixed, guest));
     served.target.stop();
 }

@@ -100,11 +100,9 @@ fn reload_ends_sessions_from_addresses_no_longer_allowed() {
 
     let added = "iqn.2026-11.org.example:added";
     let more = format!("[[target]]\nname = '{added}'\n{only}\nlun = [{{ path = 'c.raw', size = '1M' }}]\n");
-    let file = folder.write("lab.toml", config("", "") + &more);
+    folder.write("lab.toml", config("", "") + &more);
     PROGRAMS.ctl(&target, &["reload"]);
     assert_eq!(login(&target, added, 3, 3, (0, 0)).err(), FORBIDDEN);
-    let dropped = lunkeep_target::daemon::config::load(&file, &|_| None).unwrap_err().to_string();
-    assert!(dropped.contains("allow_from"), "the library must not ignore the list: {dropped}");
     drop((stays, finder));
     target.stop();
 }
