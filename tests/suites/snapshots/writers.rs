@@ -1,5 +1,6 @@
 //! A LUN's content is not replaced under an initiator that has written to it and is logged in.
 
+use lunkeep_tests::probe::{self, WRITES_LOST};
 use lunkeep_tests::process::{TIMEOUT, wait_until};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::wire::{Peer, rw10};
@@ -140,6 +141,72 @@ fn writer_counts_after_a_restart_and_a_reader_does_not() {
         ctl(&target, "lun reset 0");
         writer.logout();
         ctl(&target, REVERT);
+    }
+}
+
+#[test]
+fn writer_that_was_away_during_a_change_must_attach_again() {
+    for (line, end) in [(REVERT, Target::stop as fn(Target)), ("lun reset 0", Target::kill)] {
+        let folder = Folder::new();
+        let target = serve(&folder);
+        let mut peer = login(&target, WRITER, 1);
+        write(&mut peer, 0);
+        assert_eq!(probe::flush(&mut peer, 0), None);
+        let record = folder.file("a.vhdx.lunkeep/writers");
+        wait_until("the writer is stored", || std::fs::read(&record).is_ok_and(|names| !names.is_empty()));
+        drop(peer);
+        end(target);
+        let target = serve(&folder);
+        ctl(&target, line);
+        target.kill();
+        let target = serve(&folder);
+        let mut peer = login(&target, WRITER, 2);
+        assert_eq!([0, 1].map(|lun| probe::flush(&mut peer, lun)), [WRITES_LOST, None]);
+        assert_eq!(first_byte(&mut login(&target, READER, 3), 0), 0);
+        let mut peer = login(&target, WRITER, 2);
+        peer.attach(0);
+        write(&mut peer, 0);
+        wait_until("an event says so", || ctl(&target, "events").to_string().contains("no longer recorded"));
+    }
+}
+
+#[test]
+fn writer_that_was_away_continues_after_a_failed_reset_but_not_on_another_medium() {
+    let folder = Folder::new();
+    let target = Target::serve(
+        PROGRAMS,
+        [0, 1].map(|n| format!("--disk={}{n}.vhdx,size=4M,removable", folder.name("d"))),
+    );
+    let mut peer = login(&target, WRITER, 1);
+    write(&mut peer, 0);
+    disconnect(&target, peer);
+    PROGRAMS.ctl_refused(&target, &["lun", "reset", "0"]);
+    let mut peer = login(&target, WRITER, 2);
+    assert_eq!(first_byte(&mut peer, 0), 1);
+    disconnect(&target, peer);
+    ctl(&target, "lun eject 0");
+    ctl(&target, &format!("lun insert 0 {}", folder.write("other.img", [0; 4096]).display()));
+    assert_eq!(probe::flush(&mut login(&target, WRITER, 3), 0), WRITES_LOST);
+}
+
+#[test]
+fn logout_of_qemu_img_does_not_speak_for_a_guest_that_is_away() {
+    const QEMU: &str = "iqn.2008-11.org.linux-kvm";
+    let folder = Folder::new();
+    let target = serve(&folder);
+    for expected in [None, WRITES_LOST] {
+        let mut guest = login(&target, QEMU, 1);
+        write(&mut guest, 0);
+        if expected.is_none() {
+            guest.logout()
+        } else {
+            disconnect(&target, guest)
+        }
+        login(&target, QEMU, 2).logout();
+        ctl(&target, REVERT);
+        let mut guest = login(&target, QEMU, 3);
+        assert_eq!(probe::flush(&mut guest, 0), expected);
+        disconnect(&target, guest);
     }
 }
 

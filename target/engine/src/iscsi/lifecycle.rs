@@ -83,6 +83,9 @@ async fn close_if_over(session: &SessionHandle, shared: &Arc<Shared>) -> bool {
         machine.end();
     }
     await_drain(session, shared, detach(session, shared)).await;
+    if !session.has_left.load(Ordering::Relaxed) {
+        session.view.now().all().for_each(|unit| unit.writers.set_away(&session.initiator.name, true));
+    }
     shared.sessions.remove(session);
     if !session.closed.send_replace(true) {
         tracing::info!(initiator = %session.initiator, "session ended");
@@ -230,7 +233,7 @@ fn forget_writer(session: &SessionHandle, shared: &Shared) {
     let mut paths = shared.sessions.all();
     paths.retain(|other| other.initiator.name == *name && !other.has_left.load(Ordering::Relaxed));
     for unit in session.view.now().all().filter(|unit| !paths.iter().any(|path| path.view.has(unit))) {
-        unit.writers.remove(name);
+        unit.writers.log_out(name);
     }
 }
 

@@ -27,8 +27,9 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// What the operator can do about an initiator whose writes were lost.
 fn describe_loss(initiator: &IscsiName) -> String {
     format!(
-        "unflushed writes of {initiator} may be lost, so its I/O fails. On that host, unmount the disk, log out \
-         of all its paths and log in again. To let it continue without them, run `ctl lun clear-loss`"
+        "reverted or unflushed writes of {initiator} may be lost, so its I/O fails. If that host is still \
+         running, unmount the disk, log out of all its paths and log in again. To let it continue without them, run \
+         `ctl lun clear-loss`"
     )
 }
 
@@ -51,7 +52,7 @@ pub(crate) async fn save_in_time(unit: &Arc<Unit>) -> bool {
     matches!(saved, Ok(Ok(true)))
 }
 
-async fn save(unit: &Unit) -> bool {
+pub(crate) async fn save(unit: &Unit) -> bool {
     let store = unit.config.reservations.store.clone();
     let mut saved = unit.recorder.saved.lock().await;
     let (unflushed, version) = unit.lock().unflushed();
@@ -153,7 +154,8 @@ fn announce(unit: &Unit, announced: &mut BTreeSet<IscsiName>) {
         unit.context.events.health_changed(lun, text);
     }
     for initiator in announced.difference(&lost) {
-        let text = format!("{initiator} can use the LUN again");
+        let text =
+            format!("the lost writes of {initiator} are no longer recorded, so it can use the LUN again");
         tracing::info!(%lun, "{text}");
         unit.context.events.health_changed(lun, text);
     }

@@ -7,6 +7,7 @@
 //! The list is stored in the background, so no write waits for the state directory.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
@@ -36,12 +37,16 @@ const WRITES: OpcodeSet = OpcodeSet::of(&[
     Operation::SanitizeOverwrite,
 ]);
 const START_STOP_UNIT: u8 = Operation::StartStopUnit.info().opcode;
+/// The name of `qemu-img`, `qemu-io` and every QEMU that has none of its own.
+const QEMU: &str = "iqn.2008-11.org.linux-kvm";
 
 #[derive(Debug)]
 pub(crate) struct Writers {
     names: Mutex<BTreeSet<IscsiName>>,
     /// The names in `store`. Locked during a save, so that an older list never replaces a newer one.
     saved: Mutex<BTreeSet<IscsiName>>,
+    /// Whether [`QEMU`] has lost a session since its last write. A logout may then be another program's.
+    is_qemu_away: AtomicBool,
     store: Arc<dyn ParameterStore>,
     threads: Pool,
 }
@@ -54,7 +59,13 @@ impl Writers {
             BTreeSet::new()
         });
         let saved = Mutex::new(names.clone());
-        Arc::new(Self { names: Mutex::new(names), saved, store, threads: Pool::for_state(storage) })
+        Arc::new(Self {
+            names: Mutex::new(names),
+            saved,
+            is_qemu_away: true.into(),
+            store,
+            threads: Pool::for_state(storage),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<IscsiName>> {
@@ -87,6 +98,7 @@ impl Writers {
     }
 
     pub(super) fn add(self: &Arc<Self>, initiator: &IscsiName) {
+        self.set_away(initiator, false);
         let mut names = self.lock();
         if names.contains(initiator) {
             return;
@@ -100,7 +112,19 @@ impl Writers {
         self.save();
     }
 
-    pub(crate) fn remove(self: &Arc<Self>, initiator: &IscsiName) {
+    pub(crate) fn set_away(&self, initiator: &IscsiName, is_away: bool) {
+        if initiator.as_str() == QEMU {
+            self.is_qemu_away.store(is_away, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn log_out(self: &Arc<Self>, initiator: &IscsiName) {
+        if initiator.as_str() != QEMU || !self.is_qemu_away.load(Ordering::Relaxed) {
+            self.remove(initiator);
+        }
+    }
+
+    fn remove(self: &Arc<Self>, initiator: &IscsiName) {
         if self.lock().remove(initiator) {
             self.save();
         }

@@ -404,9 +404,10 @@ impl ServerHandle {
     ) -> Result<T, ChangeError> {
         let change_lock = self.shared.changes.lock().await;
         let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let is_checked = change == MediumChange::Replaced { force: false };
         let writers =
-            (change == MediumChange::Replaced { force: false }).then(|| self.writers(target, number, &unit));
-        let refuse_writers = || writers.as_ref().map_or(Ok(()), writers::Check::run);
+            (is_checked || change == MediumChange::Loaded).then(|| self.writers(target, number, &unit));
+        let refuse_writers = || writers.as_ref().filter(|_| is_checked).map_or(Ok(()), writers::Check::run);
         refuse_writers()?;
         let InterruptedCommands { refused, finishing, resumed, answer } = unit
             .interrupt(|unit| unit.begin_change(change))
@@ -431,6 +432,10 @@ impl ServerHandle {
         }
         // Nothing in the record may refer to files that `work` replaces. If the flush hangs, `work` reports that.
         drop(tokio::time::timeout(waited, unflushed::flush_and_forget(&unit)).await);
+        let excluded = writers.map(|writers| writers.exclude_absent(&unit)).unwrap_or_default();
+        if !excluded.is_empty() {
+            drop(tokio::time::timeout(waited, unflushed::save(&unit)).await);
+        }
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
         // The blocking task owns the guard, so the change stays active until `work` finishes, even if this
         // future is dropped.
@@ -438,6 +443,10 @@ impl ServerHandle {
             let _maintenance = unit.health.maintenance();
             let renewed = if replaces_content { renew_content(&unit) } else { Ok(()) };
             let result = renewed.map_err(|error| error.to_string()).and_then(|()| work(&*unit.config.disk));
+            // The writers are still listed if `work` has failed before it touched the content.
+            for name in unit.writers.names().intersection(&excluded).filter(|_| result.is_err()) {
+                unit.lock().clear_lost_writes(name);
+            }
             let shape = result.is_ok().then(|| shape_of(unit.backend.geometry()));
             let ended = guard.end(shape);
             (result, ended)

@@ -28,6 +28,11 @@ pub fn is_linux(isid: Isid) -> bool {
     isid.0.starts_with(&OPEN_ISCSI)
 }
 
+/// Whether the ISID is of the random type (RFC 7143 §11.12.5). libiscsi draws a new one for each connection.
+pub(super) const fn is_random(isid: Isid) -> bool {
+    isid.0[0] >> 6 == 0b10
+}
+
 pub(super) const fn reads_capacity(cdb: &[u8]) -> bool {
     matches!(cdb, [READ_CAPACITY_10, ..] | [SERVICE_ACTION_IN, READ_CAPACITY_16, ..])
 }

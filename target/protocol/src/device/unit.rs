@@ -628,9 +628,7 @@ impl LogicalUnit {
                 // The claim metadata area is not cached, so none of its writes is ever lost.
                 let is_metadata = matches!(op, MediaOp::Read { offset, .. } | MediaOp::CompareAndWrite { offset, .. } if self.is_metadata(offset));
                 let is_data = on_medium && !is_metadata;
-                if is_data
-                    && let Some(sense) = self.check_lost_writes(nexus, matches!(op, MediaOp::Read { .. }))
-                {
+                if is_data && let Some(sense) = self.check_lost_writes(nexus, &op) {
                     return Step::Done(Completion::check_condition(sense));
                 }
                 if matches!(then, Continuation::Ejected) {

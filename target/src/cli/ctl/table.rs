@@ -119,8 +119,8 @@ fn notes(Lun { lun, health, gateway, reservations_lost, lost_writes, summary, ..
             .then(|| "its reservations are lost; all I/O is refused until `pr replace-lost`".into()),
         (!lost_writes.is_empty()).then(|| {
             format!(
-                "unflushed writes of {} may be lost; its I/O fails until that host has unmounted the disk, logged \
-                 out of all paths and logged in again, or until `ctl lun clear-loss`",
+                "reverted or unflushed writes of {} may be lost; its I/O fails until that host has unmounted the disk, \
+                 logged out of all paths and logged in again, or until `ctl lun clear-loss`",
                 lost_writes.join(", ")
             )
         }),

@@ -1,7 +1,8 @@
 //! The check that keeps a LUN's content from being replaced under a host that uses it.
 //!
 //! Linux and QEMU ignore the unit attention of a new medium, so their cached metadata and later writes would
-//! corrupt the new content.
+//! corrupt the new content. A writer that is not logged in may have ended for good, so it does not prevent the
+//! change. Its I/O fails instead if it returns without attaching the disk again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::sync::atomic::Ordering;
 use lunkeep_common::name::IscsiName;
 
 use super::{ChangeError, ServerHandle, find};
+use crate::lun::unflushed;
 use crate::lun::unit::Unit;
 use crate::lun::writers::Writers;
 
@@ -33,6 +35,16 @@ impl Check {
             return Ok(());
         }
         Err(ChangeError::InUse { target: self.target.clone(), number: self.number, initiators })
+    }
+
+    /// Fails the I/O of the absent writers. Returns those for which that is new, and must be stored.
+    pub(super) fn exclude_absent(self, unit: &Arc<Unit>) -> BTreeSet<IscsiName> {
+        let mut excluded = self.absent;
+        excluded.retain(|name| unit.lock().discard_writes_of(name));
+        if !excluded.is_empty() {
+            unflushed::start(unit);
+        }
+        excluded
     }
 }
 

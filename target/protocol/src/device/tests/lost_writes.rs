@@ -9,6 +9,7 @@ use crate::limits::NEXUSES_REMEMBERED_MAX;
 
 const LINUX: [u8; 3] = [0x00, 0x02, 0x3d];
 const OTHER: [u8; 3] = [0x80, 0, 0];
+const WINDOWS: [u8; 3] = [0x40, 0, 1];
 const TYPE: &[u8] = &[0x12, 0, 0, 0, 36, 0];
 const SIZE: &[u8] = &[0x25];
 const CACHE_ID: &[u8] = &[0x12, 1, 0xd4, 0, 64, 0];
@@ -68,7 +69,7 @@ fn only_a_new_attachment_is_admitted() {
     for (isid, commands, expected) in [
         (OTHER, &[TYPE][..], LOST),
         (OTHER, &[SIZE], LOST),
-        (OTHER, &[TYPE, SIZE], None),
+        (WINDOWS, &[TYPE, SIZE], None),
         (OTHER, &[FLUSH, CACHE_ID], None),
         (LINUX, &[TYPE, SIZE], None),
         (LINUX, &[&[0], TYPE, SIZE], LOST),
@@ -80,6 +81,35 @@ fn only_a_new_attachment_is_admitted() {
         assert_eq!(bench.over(2, FLUSH), expected, "{commands:?}");
         assert_eq!(bench.unit.lost_writers().is_empty(), expected.is_none());
     }
+}
+
+#[test]
+fn reader_with_the_same_name_admits_only_itself() {
+    let mut bench = crashed();
+    bench.log_in_path(2, OTHER, &[TYPE]);
+    bench.log_in_path(3, OTHER, &[TYPE, SIZE]);
+    assert_eq!(
+        [(3, READ), (3, FLUSH), (2, FLUSH), (3, READ)].map(|(path, cdb)| bench.over(path, cdb)),
+        [None, None, LOST, None]
+    );
+    bench.unit.log_out(NexusId(3));
+    for path in [2, 3] {
+        drop(bench.unit.detach(NexusId(path)));
+    }
+    bench.log_in_path(4, OTHER, &[TYPE]);
+    assert_eq!(bench.over(4, FLUSH), LOST);
+}
+
+#[test]
+fn new_writer_may_reconnect_but_admits_no_session_that_is_logged_in() {
+    let mut bench = crashed();
+    bench.log_in_path(2, OTHER, &[TYPE]);
+    bench.log_in_path(3, OTHER, &[TYPE, SIZE]);
+    good(bench.write_block());
+    drop(bench.unit.detach(NexusId(3)));
+    bench.log_in_path(4, OTHER, &[TYPE]);
+    assert_eq!([4, 2, 4].map(|path| bench.over(path, FLUSH)), [None, LOST, None]);
+    assert_eq!(bench.unit.lost_writers(), &names(&[2]));
 }
 
 #[test]

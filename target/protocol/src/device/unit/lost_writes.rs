@@ -11,8 +11,10 @@ use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 use rustc_hash::FxHashMap;
 
 use super::LogicalUnit;
+use crate::device::media::MediaOp;
 use crate::device::scan::{self, INQUIRY, Scan};
 use crate::device::step::NexusId;
+use crate::limits::NEXUSES_REMEMBERED_MAX;
 
 /// Linux neither retries a HARDWARE ERROR nor fails the path for it (`scsi_check_sense`).
 const LOST: Sense = Sense::new(SenseKey::HardwareError, Asc::WRITE_ERROR);
@@ -20,7 +22,8 @@ const LOST: Sense = Sense::new(SenseKey::HardwareError, Asc::WRITE_ERROR);
 #[derive(Debug, Default)]
 pub(super) struct LostWrites {
     pub(super) initiators: BTreeSet<IscsiName>,
-    /// The attached nexuses of those initiators.
+    /// The attached nexuses of those initiators, and any that have not attached the disk since their name was
+    /// cleared by another program.
     pub(super) paths: FxHashMap<NexusId, Path>,
 }
 
@@ -101,6 +104,21 @@ impl LogicalUnit {
         self.lost.initiators.append(&mut affected);
     }
 
+    /// Records that the content is about to be replaced under an initiator that is away, and may return with
+    /// the old content mounted. Returns false if its I/O is refused already.
+    pub fn discard_writes_of(&mut self, initiator: &IscsiName) -> bool {
+        if self.lost.initiators.contains(initiator) {
+            return false;
+        }
+        // Initiators that never return must not fill the record.
+        if self.lost.initiators.len() >= NEXUSES_REMEMBERED_MAX {
+            self.lost.initiators.pop_first();
+        }
+        let own = self.nexuses.iter().filter(|(_, it)| it.nexus.initiator.name == *initiator);
+        self.lost.paths.extend(own.map(|(id, _)| (*id, Path::STALE)));
+        self.lost.initiators.insert(initiator.clone())
+    }
+
     /// Reports that the session of a nexus that was just attached replaces one that had the disk open.
     pub fn resume_attachment(&mut self, id: NexusId) {
         self.lost.paths.entry(id).and_modify(|path| *path = Path::STALE);
@@ -133,21 +151,34 @@ impl LogicalUnit {
     }
 
     /// Returns the sense data with which to refuse an access to the medium.
-    pub(super) fn check_lost_writes(&mut self, id: NexusId, is_read: bool) -> Option<Sense> {
+    pub(super) fn check_lost_writes(&mut self, id: NexusId, op: &MediaOp) -> Option<Sense> {
         let path = *self.lost.paths.get(&id)?;
-        let name = self.port_of(id)?.name;
+        let InitiatorPort { name, isid } = self.port_of(id)?;
         // A path that is added to the old attachment is scanned too, so all old paths must have gone.
         let has_stale_path = self.lost_paths_of(&name).any(Path::is_stale);
-        if !has_stale_path && (path == Path::Informed || self.lost_paths_of(&name).any(Path::is_new)) {
+        // All QEMUs and QEMU's tools share a name by default, so such a session vouches only for itself. But it
+        // cannot be recognized after a reconnect, so the name is cleared once it writes, as the disk's new user.
+        let is_alone = scan::is_random(isid);
+        if is_alone && path.is_new() {
+            if !has_stale_path && (op.is_cached_write() || matches!(op, MediaOp::Write { .. })) {
+                self.lost.paths.remove(&id);
+                self.lost.initiators.remove(&name);
+            }
+            return None;
+        }
+        let is_attached = !is_alone && self.lost_paths_of(&name).any(Path::is_new);
+        if !has_stale_path && (path == Path::Informed || is_attached) {
             self.clear_lost_writes(&name);
             return None;
         }
         // A boot loader such as iPXE asks only for the size, and then reads.
+        let is_read = matches!(op, MediaOp::Read { .. });
         let is_booting = is_read && !has_stale_path && matches!(path, Path::Other { knows_size: true, .. });
         if is_booting || path == Path::Informed {
             return None;
         }
         self.lost.paths.insert(id, Path::Stale { was_refused: true });
+        self.lost.initiators.insert(name);
         Some(LOST)
     }
 
