@@ -104,6 +104,13 @@ impl Failure {
         Self { exit: Exit::Device, message: format!("{error}{hint}") }
     }
 
+    /// Adds the next step if a transfer has lost a device or its cache.
+    pub(super) fn or_repeat(self) -> Self {
+        let next =
+            if self.exit == Exit::Lost { ". The transfer is incomplete; run the command again" } else { "" };
+        Self { message: self.message + next, ..self }
+    }
+
     /// Prefixes the message with the operation that failed.
     pub(super) fn while_doing(self, what: impl fmt::Display) -> Self {
         Self { message: format!("{what}: {}", self.message), ..self }

@@ -79,7 +79,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     }
     while finish_one(&mut writes, &bar).await? {}
     bar.finish_and_clear();
-    device.submit(Io::Flush).await?;
+    device.submit(Io::Flush).await.map_err(|error| Failure::from(error).or_repeat())?;
     opened.close().await;
     if connection.json {
         output::json(
@@ -95,7 +95,7 @@ async fn finish_one(
     bar: &indicatif::ProgressBar,
 ) -> Result<bool, Failure> {
     let Some((len, write)) = writes.pop_front() else { return Ok(false) };
-    write.await?;
+    write.await.map_err(|error| Failure::from(error).or_repeat())?;
     bar.inc(len);
     Ok(true)
 }

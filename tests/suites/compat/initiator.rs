@@ -135,7 +135,8 @@ fn copy_resumes_from_checkpoint() {
         // Change the first block of the source, to detect a copy that restarts instead of resuming.
         open(&folder, "from.img").write_all_at(&pattern(3), 0).unwrap();
         let target = serve(TODAY, &folder, DISKS);
-        run(TODAY.initiator, &folder, &copy(&target.url(0))).expect_success();
+        run(TODAY.initiator, &folder, &format!("{} --assume-unchanged", copy(&target.url(0))))
+            .expect_success();
         target.stop();
         for (offset, seed) in [(0, 1), (CHECKPOINT, 2)] {
             let mut block = vec![0; 4096];

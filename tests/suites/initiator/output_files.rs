@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, cho
 use std::process::Command;
 
 use lunkeep_tests::content::assert_same;
+use lunkeep_tests::mount::Mount;
 use lunkeep_tests::process::{Daemon, Outcome, TIMEOUT, run, wait_until};
 use lunkeep_tests::programs;
 use lunkeep_tests::target::{Folder, Target};
@@ -128,6 +129,7 @@ fn devices_pipes_and_descriptors_are_written_directly() {
     setup.run("read -o /dev/full").expect_failure();
     setup.run("read -o /dev/stdout | cat >piped").expect_success();
     setup.assert_saved("piped");
+    assert!(setup.run("copy /dev/null").expect_failure().contains("use `read -o`"));
     let inode = || setup.out.file("saved").metadata().unwrap().ino();
     let before = inode();
     for command in ["copy", "read -o"] {
@@ -164,4 +166,53 @@ fn resumed_copy_replaces_the_file_when_it_is_complete() {
     assert_eq!(report["resumed_at"], 64 << 20);
     setup.assert_saved("saved");
     setup.assert_files(&["saved"]);
+}
+
+#[test]
+fn resumed_copy_follows_a_source_that_has_changed_unless_told_otherwise() {
+    for (option, first_byte) in [("", 7), ("--assume-unchanged", 0)] {
+        let setup = Setup::new(66);
+        setup.fault("error 3/11/00 --operation read --blocks 133120");
+        setup.run("copy saved --resume checkpoint").expect_failure();
+        setup.fault("remove");
+        setup.run(&format!("write -i {}", setup.folder.write("new", [7; 512]).display())).expect_success();
+        let resumed = setup.run(&format!("copy saved --resume checkpoint {option}"));
+        assert!(resumed.success() && resumed.stderr.contains("resuming at byte 67108864"), "{resumed}");
+        assert_eq!(fs::read(setup.out.file("saved")).unwrap()[0], first_byte);
+        if option.is_empty() {
+            setup.assert_saved("saved");
+        }
+    }
+}
+
+#[test]
+fn full_file_system_is_reported_with_the_state_of_the_file() {
+    let setup = Setup::new(2);
+    let Some(small) = Mount::new(setup.folder.file("small"), &["-t", "tmpfs", "-o", "size=4k", "none"])
+    else {
+        return;
+    };
+    let saved = small.name("saved");
+    fs::write(&saved, PREVIOUS).unwrap();
+    let error = setup.run(&format!("copy {saved}")).expect_failure();
+    assert!(error.contains(&format!("{saved} is unchanged")), "{error}");
+    assert!(error.contains("Free space") && !error.contains("partly"), "{error}");
+    assert_eq!(fs::read(&saved).unwrap(), PREVIOUS);
+    let error = setup.run(&format!("copy {saved} --to-offset 0")).expect_failure();
+    assert!(error.contains(&format!("{saved} may have only part")), "{error}");
+}
+
+#[test]
+fn command_that_loses_its_target_says_to_run_it_again() {
+    for line in ["write -i saved", "copy --to 0 --length 512 --to-offset 1M --offload never"] {
+        let setup = Setup::new(2);
+        setup.out.write("saved", [7; 512]);
+        setup.fault("drop --operation flush");
+        let mut command = setup.command(&format!("{line} --path-timeout 1"));
+        let running = std::thread::spawn(move || run(&mut command, TIMEOUT));
+        wait_until("the flush hangs", || setup.fault("list")["faults"][0]["met"].as_u64() > Some(0));
+        setup.target.kill();
+        let error = running.join().unwrap().expect_failure();
+        assert!(error.contains("run the command again"), "{error}");
+    }
 }

@@ -2,6 +2,7 @@
 //! change a part of it.
 
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -23,6 +24,8 @@ pub(super) struct DestinationFile {
     len: u64,
     /// The checkpoint file of `--resume`. As long as it exists, an incomplete copy is kept.
     checkpoint: Option<PathBuf>,
+    /// The copy is written to the file at `path`, and not to one that replaces it.
+    is_in_place: bool,
     /// The copy has set the file's length, and has not succeeded yet.
     is_incomplete: bool,
 }
@@ -37,7 +40,10 @@ impl DestinationFile {
         checkpoint: Option<&Path>,
     ) -> Result<Self, Failure> {
         if path.exists() && !path.is_file() {
-            return Err(Failure::local(format!("{}: not a regular file", path.display())));
+            return Err(Failure::local(format!(
+                "{}: not a regular file; use `read -o` for a pipe or a device",
+                path.display()
+            )));
         }
         file::refuse_image_name(path)?;
         let is_resumed = checkpoint.is_some_and(Path::exists);
@@ -71,7 +77,18 @@ impl DestinationFile {
         }
         let len = if is_resumed { old_len } else { old_len.max(end) };
         let checkpoint = checkpoint.map(Path::to_owned);
-        Ok(Self { path: path.to_owned(), output, identity, old_len, len, checkpoint, is_incomplete: false })
+        let is_in_place =
+            path.metadata().is_ok_and(|it| (it.dev(), it.ino()) == (metadata.dev(), metadata.ino()));
+        Ok(Self {
+            path: path.to_owned(),
+            output,
+            identity,
+            old_len,
+            len,
+            checkpoint,
+            is_in_place,
+            is_incomplete: false,
+        })
     }
 
     pub(super) fn device(&self) -> Result<Arc<dyn BlockDevice>, Failure> {
@@ -88,6 +105,16 @@ impl DestinationFile {
     pub(super) fn begin(&mut self) -> Result<(), Failure> {
         self.is_incomplete = true;
         self.output.file().set_len(self.len).map_err(|error| failed(&self.path, &error))
+    }
+
+    /// Adds to the `failure` of the copy what has become of the file.
+    pub(super) fn explain(&self, failure: Failure) -> Failure {
+        let state = match (self.is_in_place, self.path.exists()) {
+            (true, _) => "may have only part of the data",
+            (false, true) => "is unchanged",
+            (false, false) => "was not created",
+        };
+        failure.while_doing(format_args!("{} {state}", self.path.display()))
     }
 
     /// Puts the complete copy in the place of the previous file.

@@ -10,6 +10,7 @@ mod source;
 mod through;
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use super::failure::{Exit, Failure};
 use super::url::{self, Url};
 use super::{output, size};
 use crate::block::io::is_restart;
-use crate::block::{BlockDevice, Event, Io};
+use crate::block::{BlockDevice, Cause, Event, Io, IoError};
 use crate::cli::argument::RedactingParser;
 use checkpoint::Checkpoint;
 use destination::DestinationFile;
@@ -68,6 +69,10 @@ pub(super) struct Arguments {
     /// complete. Until then, a destination file is named DESTINATION.lunkeep-partial.
     #[arg(long, value_name = "FILE")]
     resume: Option<PathBuf>,
+    /// With --resume, do not compare the part that was already copied with a source LUN. Safe only if
+    /// nothing has written to that LUN in between.
+    #[arg(long, requires = "resume")]
+    assume_unchanged: bool,
     /// Read back source and destination after the copy and compare them.
     #[arg(long)]
     verify: bool,
@@ -176,9 +181,18 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     file.as_mut().map_or(Ok(()), DestinationFile::begin)?;
     let mut copy = Copy { ends, part, offload, checkpoint, counts: ByteCounts::default() };
     let resumed = copy.checkpoint.as_ref().map_or(0, Checkpoint::flushed);
-    let copied = copy.run(arguments.offload, arguments.verify).await;
+    // The checkpoint shows whether a source file has changed, but nothing shows that for a LUN.
+    let trusted = if source_file.is_some() || arguments.assume_unchanged { resumed } else { 0 };
+    if resumed > 0 {
+        let compared = if trusted == 0 { ", after comparing the part before it" } else { "" };
+        output::note(format_args!("resuming at byte {resumed}{compared}"));
+    }
+    let copied = copy.run(arguments.offload, arguments.verify, trusted).await;
     let checked = copy.check(source_file.as_ref());
-    let offloaded = copied?;
+    let offloaded = copied.map_err(Failure::or_repeat).map_err(|failure| match &file {
+        Some(file) => file.explain(failure),
+        None => failure,
+    })?;
     checked?;
     file.as_mut().map_or(Ok(()), DestinationFile::commit)?;
     copy.delete_checkpoint()?;
@@ -323,27 +337,39 @@ struct Copy {
 
 impl Copy {
     /// Copies and optionally verifies. Returns whether the copy was offloaded.
-    async fn run(&mut self, when: When, verify: bool) -> Result<bool, Failure> {
-        let offloaded = self.transfer(when).await?;
+    async fn run(&mut self, when: When, verify: bool, trusted: u64) -> Result<bool, Failure> {
+        let offloaded = self.transfer(when, trusted).await?;
         if verify {
             self.verify().await?;
         }
         Ok(offloaded)
     }
 
-    /// Copies and flushes everything after the checkpoint. Returns whether the copy was offloaded.
-    async fn transfer(&mut self, when: When) -> Result<bool, Failure> {
+    /// Copies and flushes everything after the first `trusted` bytes, except for batches before the checkpoint
+    /// that still equal the source. Returns whether the copy was offloaded.
+    async fn transfer(&mut self, when: When, trusted: u64) -> Result<bool, Failure> {
         let bar = output::progress(Some(self.part.len));
-        let mut at = self.checkpoint.as_ref().map_or(0, Checkpoint::flushed);
+        let flushed = self.checkpoint.as_ref().map_or(0, Checkpoint::flushed);
+        let mut at = trusted;
         let (mut events, mut restarts) = (self.ends.destination.events(), 0);
         while at < self.part.len {
             bar.set_position(at);
             let len = CHECKPOINT_INTERVAL.min(self.part.len - at);
             let batch = Part { from: self.part.from + at, to: self.part.to + at, len };
-            self.copy_part(batch, when, |bytes| bar.inc(bytes)).await.map_err(|failure| {
-                failure.while_doing(format_args!("bytes from offset {} may not have been copied", batch.from))
-            })?;
-            self.ends.destination.submit(Io::Flush).await?;
+            if at + len <= flushed {
+                match through::verify(&self.ends, batch, |bytes| bar.inc(bytes)).await {
+                    Ok(()) => {
+                        at += len;
+                        continue;
+                    }
+                    Err(CopyError::Differs(_)) => bar.set_position(at),
+                    Err(error) => return Err(failed(error)),
+                }
+            }
+            self.copy_part(batch, when, |bytes| bar.inc(bytes))
+                .await
+                .map_err(|failure| failure.while_doing(format_args!("copying from offset {}", batch.from)))?;
+            self.ends.destination.submit(Io::Flush).await.map_err(CopyError::Destination).map_err(failed)?;
             // After an offloaded copy, check explicitly for a device restart. A flush reports only the loss
             // of writes that this session sent, not of data that EXTENDED COPY wrote.
             if self.offload.is_some() && has_restarted(&mut events) {
@@ -443,6 +469,12 @@ fn has_restarted(events: &mut broadcast::Receiver<Event>) -> bool {
 fn failed(end: CopyError) -> Failure {
     match end {
         CopyError::Source(error) => Failure::from(error).while_doing("source"),
+        // What has become of a file is said once, for the whole copy.
+        CopyError::Destination(IoError { cause: Cause::Host(error), .. }) => {
+            let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+            let next = if is_full { ". Free space, and run the command again" } else { "" };
+            Failure::local(format!("destination: {error}{next}"))
+        }
         CopyError::Destination(error) => Failure::from(error).while_doing("destination"),
         CopyError::Differs(at) => Failure {
             exit: Exit::Differs,
