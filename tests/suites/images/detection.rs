@@ -62,6 +62,18 @@ fn served_raw_disk_stays_raw_whatever_its_guest_wrote() {
 }
 
 #[test]
+fn resized_raw_disk_stays_raw() {
+    let Some(shell) = Shell::with(&["qemu-img"]) else { return };
+    shell.ok(INNER_IMAGES[0]);
+    serve_and_write_inner(&shell, "vm.raw", "");
+    shell.ok("lunkeep-target image resize --size 32M vm.raw
+              mkdir copy; cp -a vm.raw vm.raw.lunkeep copy
+              lunkeep-target image resize --size 16M --shrink copy/vm.raw");
+    assert_served_as_raw(&shell, "copy/vm.raw");
+    shell.serve("lunkeep-target serve --disk vm.raw").stop();
+}
+
+#[test]
 fn raw_disk_may_have_the_name_and_the_header_of_an_image() {
     let Some(shell) = Shell::with(&["qemu-img"]) else { return };
     shell.ok(INNER_IMAGES[1]);

@@ -73,6 +73,11 @@ pub struct StoredState {
 }
 
 impl StoredState {
+    /// Replaces the record of the image. The caller must have locked the image.
+    pub fn keep_image(&self, image: &ServedImage) -> Result<(), StoreError> {
+        record::save(&HostFiles, &self.folder.join(IMAGE), image)
+    }
+
     fn load(Found { folder, identity, is_reader }: Found) -> Result<Self, StoreError> {
         let sector_size = record::load::<SectorSize>(&HostFiles, &folder.join(SECTOR_SIZE))?;
         Ok(Self {

@@ -14,6 +14,7 @@ use super::{OutputArgs, bytes, work};
 use crate::cli::output;
 use crate::image::{Access, DiskFormat, Format, chain, qcow2, tools};
 use crate::store::snapshots::refuse_pending;
+use crate::volume::change::state::keep_raw_length;
 use crate::volume::rules::dependents::Dependents;
 use crate::volume::source::Source;
 
@@ -225,6 +226,10 @@ pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String>
         return Err(failed(&format_args!("shrinking would discard data at byte {at}; nothing was changed")));
     }
     opened.format.resize(&opened.file, size, &opened.environment).map_err(|e| failed(&e))?;
+    if opened.format == Format::Raw {
+        keep_raw_length(&opened.host, old, size)
+            .map_err(|e| failed(&format_args!("it was resized, but {e}")))?;
+    }
     args.output.say(
         &json!({ "file": image.path, "virtual_size": size, "previous_virtual_size": old }),
         format_args!("{}: {} instead of {}", image.path.display(), bytes(size), bytes(old)),

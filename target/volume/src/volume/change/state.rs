@@ -99,6 +99,18 @@ fn reset_disk(image: &Path, location: &StateLocation) -> Result<Vec<PathBuf>, Pr
     Ok(kept)
 }
 
+/// Records that the raw disk `file`, which had `old` bytes, was resized, so that it is still known to be raw.
+pub fn keep_raw_length(file: &HostFile, old: u64, new: u64) -> Result<(), StoreError> {
+    // Errors are ignored, because a disk without readable state has no record to keep.
+    let found = LunFolder::inspect(&StateLocation::BesideImage, file.path(), Access::ReadOnly);
+    let Ok(Some(state)) = found else { return Ok(()) };
+    let Some(image) = state.image.clone().filter(|it| it.raw_length == Some(old)) else { return Ok(()) };
+    let owner = Owner::of(vec![state.folder.clone()]);
+    let kept = state.keep_image(&ServedImage { raw_length: Some(new), ..image });
+    owner.restore();
+    kept
+}
+
 /// Excludes a server that writes `image` but uses another state directory.
 fn lock(image: &Path) -> Result<HostFile, ImageError> {
     Ok(HostFile::open(image, Access::ReadOnly)?)
