@@ -21,7 +21,7 @@ const BACKLOG: i32 = 16;
 
 /// A bound control socket. Dropping it unlinks the path.
 #[derive(Debug)]
-pub struct ControlSocket {
+pub(crate) struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
     /// Device and inode of the socket file.
@@ -33,7 +33,7 @@ impl ControlSocket {
     ///
     /// # Errors
     /// Fails if another server listens there, [`Self::check`] fails, or the socket cannot be bound.
-    pub fn bind(path: &Path) -> Result<Self, ControlError> {
+    pub(crate) fn bind(path: &Path) -> Result<Self, ControlError> {
         let failed = |source| ControlError::Host { path: path.to_owned(), source };
         let way = Self::check(path)?;
         match BlockingStream::connect(way.path()) {
@@ -52,18 +52,18 @@ impl ControlSocket {
     ///
     /// # Errors
     /// Fails if the path is another kind of file, has no directory, or is not a valid socket address.
-    pub fn check(path: &Path) -> Result<Reachable, ControlError> {
+    pub(crate) fn check(path: &Path) -> Result<Reachable, ControlError> {
         control_socket::check(path)
     }
 
     /// The socket's path.
     #[must_use]
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Accepts connections until `stop` is cancelled; open connections keep running.
-    pub async fn serve(self, manager: Arc<Manager>, stop: CancellationToken) {
+    pub(crate) async fn serve(self, manager: Arc<Manager>, stop: CancellationToken) {
         accept(&self.listener, Gate::Open, manager, stop).await;
     }
 }

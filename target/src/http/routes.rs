@@ -17,7 +17,7 @@ use crate::manager::{connections, detach, group, health, io, listing, lost_write
 use crate::volume::backup::model as backup;
 
 /// The future that a handler returns.
-pub type Answer = Pin<Box<dyn Future<Output = Result<Value, ApiError>> + Send>>;
+pub(crate) type Answer = Pin<Box<dyn Future<Output = Result<Value, ApiError>> + Send>>;
 
 /// An endpoint and its handler.
 pub(crate) struct Route {

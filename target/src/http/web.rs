@@ -14,7 +14,7 @@ use crate::manager::state::Manager;
 
 /// The control interface's TCP listener. Clients need the bearer token from the active configuration.
 #[derive(Debug)]
-pub struct WebListener {
+pub(crate) struct WebListener {
     listener: TcpListener,
     address: SocketAddr,
 }
@@ -24,7 +24,7 @@ impl WebListener {
     ///
     /// # Errors
     /// Fails if the address cannot be bound.
-    pub async fn bind(listen: SocketAddr) -> Result<Self, String> {
+    pub(crate) async fn bind(listen: SocketAddr) -> Result<Self, String> {
         let failed = |error| {
             format!(
                 "cannot listen on {listen} for the control interface: {error}; choose another with `listen` in [web]"
@@ -37,12 +37,12 @@ impl WebListener {
 
     /// The bound address.
     #[must_use]
-    pub const fn address(&self) -> SocketAddr {
+    pub(crate) const fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Accepts connections until `stop` is cancelled; open connections keep running.
-    pub async fn serve(self, manager: Arc<Manager>, stop: CancellationToken) {
+    pub(crate) async fn serve(self, manager: Arc<Manager>, stop: CancellationToken) {
         accept(&self.listener, Gate::Token, manager, stop).await;
     }
 }

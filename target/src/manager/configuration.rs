@@ -24,7 +24,7 @@ use crate::volume::open::server_config::login_policy;
 pub(crate) type Reader = Box<dyn Fn() -> Result<ServeSpec, String> + Send + Sync>;
 
 /// The active configuration.
-pub struct Configuration {
+pub(crate) struct Configuration {
     /// The configuration that was last applied.
     in_force: Mutex<Arc<ServeSpec>>,
     /// Targets that still have sessions which the configuration no longer allows.

@@ -10,5 +10,5 @@ mod responses;
 
 pub(crate) use additions::{AddLun, AddTarget, NewLun, Options, Reload, UpdateLun};
 pub(crate) use faults::{AddFault, Fault, Faults, Heal, PowerCycle, PowerCycled};
-pub use requests::*;
-pub use responses::*;
+pub(crate) use requests::*;
+pub(crate) use responses::*;

@@ -10,7 +10,7 @@ use crate::volume::error::{LunError, PrepareError};
 
 /// An error with its HTTP status.
 #[derive(Clone, Debug)]
-pub struct ApiError {
+pub(crate) struct ApiError {
     /// The HTTP status.
     pub status: StatusCode,
     /// The error message.
@@ -20,29 +20,29 @@ pub struct ApiError {
 /// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Error"))]
-pub struct Body {
+pub(crate) struct Body {
     /// Error message.
     pub error: String,
 }
 
 impl ApiError {
     /// 400: the request is invalid.
-    pub fn malformed(reason: impl Into<String>) -> Self {
+    pub(crate) fn malformed(reason: impl Into<String>) -> Self {
         Self { status: StatusCode::BAD_REQUEST, reason: reason.into() }
     }
 
     /// 404: the object does not exist.
-    pub fn absent(reason: impl Into<String>) -> Self {
+    pub(crate) fn absent(reason: impl Into<String>) -> Self {
         Self { status: StatusCode::NOT_FOUND, reason: reason.into() }
     }
 
     /// 409: the request conflicts with the current state.
-    pub fn conflict(reason: impl Into<String>) -> Self {
+    pub(crate) fn conflict(reason: impl Into<String>) -> Self {
         Self { status: StatusCode::CONFLICT, reason: reason.into() }
     }
 
     /// 500: the operation failed after it started.
-    pub fn failed(reason: impl Into<String>) -> Self {
+    pub(crate) fn failed(reason: impl Into<String>) -> Self {
         Self { status: StatusCode::INTERNAL_SERVER_ERROR, reason: reason.into() }
     }
 }

@@ -25,7 +25,7 @@ const LEAVING_TIMEOUT: Duration = Duration::from_secs(30);
 impl Manager {
     /// Closes every image, and returns those that could not be closed. Blocks.
     #[must_use]
-    pub fn close(&self) -> Vec<(PathBuf, CloseError)> {
+    pub(crate) fn close(&self) -> Vec<(PathBuf, CloseError)> {
         self.stop_monitor();
         self.changes.close(CHANGE_TIMEOUT);
         let until = Instant::now() + LEAVING_TIMEOUT;

@@ -45,7 +45,7 @@ use crate::volume::lun::Prepared;
 
 /// Manages the running server and its open images, and holds the settings needed to open more images.
 #[derive(Debug)]
-pub struct Manager {
+pub(crate) struct Manager {
     pub(crate) server: ServerHandle,
     /// The bound address of each configured portal.
     pub(crate) portals: Vec<SocketAddr>,

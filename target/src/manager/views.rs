@@ -36,7 +36,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(600);
 impl Manager {
     /// How many LUNs are served.
     #[must_use]
-    pub fn luns(&self) -> usize {
+    pub(crate) fn luns(&self) -> usize {
         self.inventory.targets().values().map(|target| target.luns.len()).sum()
     }
 

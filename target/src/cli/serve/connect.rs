@@ -13,7 +13,7 @@ use crate::settings::spec::{Access, Authentication, LunView};
 /// The shell commands that connect each kind of initiator to a target. The Windows commands are for
 /// PowerShell.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Connect {
+pub(crate) struct Connect {
     /// Linux's open-iscsi.
     pub open_iscsi: Vec<String>,
     /// Windows's own initiator, in PowerShell as administrator.
@@ -24,7 +24,7 @@ pub struct Connect {
 
 /// The inputs from which the commands are built.
 #[derive(Clone, Copy, Debug)]
-pub struct Connection<'a> {
+pub(crate) struct Connection<'a> {
     /// `HOST:PORT` of the portal.
     pub portal: &'a str,
     /// The target's name.
@@ -47,7 +47,7 @@ const WINDOWS_SECRET_LEN_MAX: usize = 16;
 
 /// The commands for `connection`.
 #[must_use]
-pub fn commands(connection: &Connection<'_>) -> Connect {
+pub(crate) fn commands(connection: &Connection<'_>) -> Connect {
     commands_with_paths(connection, &[connection.portal])
 }
 

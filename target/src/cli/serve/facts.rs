@@ -22,7 +22,7 @@ use lunkeep_common::config::size;
 
 /// The document that `serve --json` prints; docs/reference/output.md describes it.
 #[derive(Clone, Debug, Serialize)]
-pub struct ServerInfo<F = DiskFormat> {
+pub(crate) struct ServerInfo<F = DiskFormat> {
     /// Always `serving`.
     pub event: &'static str,
     /// Version of the program.
@@ -43,7 +43,7 @@ pub struct ServerInfo<F = DiskFormat> {
 
 /// A portal.
 #[derive(Clone, Debug, Serialize)]
-pub struct PortalFacts {
+pub(crate) struct PortalFacts {
     /// Address and port that it is bound to.
     pub listen: SocketAddr,
     /// Portal group tag.
@@ -54,7 +54,7 @@ pub struct PortalFacts {
 
 /// A target.
 #[derive(Clone, Debug, Serialize)]
-pub struct TargetFacts<F = DiskFormat> {
+pub(crate) struct TargetFacts<F = DiskFormat> {
     /// iSCSI name.
     pub name: String,
     /// Human-readable alias.
@@ -75,7 +75,7 @@ pub struct TargetFacts<F = DiskFormat> {
 
 /// A logical unit.
 #[derive(Clone, Debug, Serialize)]
-pub struct LunFacts<F = DiskFormat> {
+pub(crate) struct LunFacts<F = DiskFormat> {
     /// Its number.
     pub number: u16,
     /// `iscsi://HOST:PORT/NAME/NUMBER` for each address, the most useful first.
@@ -104,7 +104,7 @@ pub struct LunFacts<F = DiskFormat> {
 
 /// The endpoints of the control interface.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Endpoints<'a> {
+pub(crate) struct Endpoints<'a> {
     /// The socket.
     pub socket: Option<&'a Path>,
     /// The TCP listener.

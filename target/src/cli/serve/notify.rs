@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// The service manager.
 #[derive(Debug)]
-pub struct ServiceManager {
+pub(crate) struct ServiceManager {
     socket: UnixDatagram,
     address: SocketAddr,
     /// The watchdog timeout.
@@ -20,7 +20,7 @@ pub struct ServiceManager {
 impl ServiceManager {
     /// The manager that started this process, if any. `variable` looks up an environment variable.
     #[must_use]
-    pub fn of_process(variable: &dyn Fn(&str) -> Option<OsString>) -> Option<Self> {
+    pub(crate) fn of_process(variable: &dyn Fn(&str) -> Option<OsString>) -> Option<Self> {
         let name = variable("NOTIFY_SOCKET")?;
         let address = match name.as_bytes().strip_prefix(b"@") {
             Some(name) => SocketAddr::from_abstract_name(name),
@@ -38,22 +38,22 @@ impl ServiceManager {
 
     /// How often to call [`ServiceManager::alive`]: half the watchdog timeout.
     #[must_use]
-    pub fn pace(&self) -> Option<Duration> {
+    pub(crate) fn pace(&self) -> Option<Duration> {
         self.watchdog.map(|limit| limit / 2)
     }
 
     /// Reports that initiators can log in.
-    pub fn ready(&self, status: &str) {
+    pub(crate) fn ready(&self, status: &str) {
         self.send(&format!("READY=1\nSTATUS={status}\n"));
     }
 
     /// Reports that shutdown has begun.
-    pub fn stopping(&self) {
+    pub(crate) fn stopping(&self) {
         self.send("STOPPING=1\nSTATUS=ending sessions and closing images\n");
     }
 
     /// Resets the watchdog.
-    pub fn alive(&self) {
+    pub(crate) fn alive(&self) {
         self.send("WATCHDOG=1\n");
     }
 

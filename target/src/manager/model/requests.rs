@@ -48,7 +48,7 @@ pub(super) fn at_most<'de, const MAX: u64, D: Deserializer<'de>, T: Deserialize<
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Nothing {}
+pub(crate) struct Nothing {}
 
 /// Names a LUN.
 ///
@@ -56,7 +56,7 @@ pub struct Nothing {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct LunName {
+pub(crate) struct LunName {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
 }
@@ -67,7 +67,7 @@ pub struct LunName {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct ForceLun {
+pub(crate) struct ForceLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// For reset and eject: proceed despite a logged-in initiator that has written to the LUN, a reservation
@@ -83,7 +83,7 @@ pub struct ForceLun {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct GrowLun {
+pub(crate) struct GrowLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// New size in bytes.
@@ -96,7 +96,7 @@ pub struct GrowLun {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct SnapshotLun {
+pub(crate) struct SnapshotLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// Snapshot name. Defaults to the lowest unused number.
@@ -110,7 +110,7 @@ pub struct SnapshotLun {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct InsertMedium {
+pub(crate) struct InsertMedium {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// Absolute path of the image. Omit it to reinsert the ejected image.
@@ -131,7 +131,7 @@ pub struct InsertMedium {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Redirect {
+pub(crate) struct Redirect {
     /// `HOST:PORT`.
     pub to: String,
     /// Permanent (0102h) instead of temporary (0101h).
@@ -145,7 +145,7 @@ pub struct Redirect {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct RedirectTarget {
+pub(crate) struct RedirectTarget {
     /// iSCSI name.
     pub name: String,
     /// The new redirection. Omit it to stop redirecting.
@@ -159,7 +159,7 @@ pub struct RedirectTarget {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct RemoveTarget {
+pub(crate) struct RemoveTarget {
     /// iSCSI name.
     pub name: String,
     /// Seconds to wait for initiators to log out; absent: 2.
@@ -173,7 +173,7 @@ pub struct RemoveTarget {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct RemoveFaults {
+pub(crate) struct RemoveFaults {
     /// ID of the fault to remove. Omit it to remove all faults.
     pub fault: Option<u64>,
 }
@@ -184,7 +184,7 @@ pub struct RemoveFaults {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct ForceAttention {
+pub(crate) struct ForceAttention {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// `ASC/ASCQ` in hexadecimal digits.
@@ -200,7 +200,7 @@ pub struct ForceAttention {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct WhichSessions {
+pub(crate) struct WhichSessions {
     /// The session's handle (TSIH).
     pub session: Option<u16>,
     /// Every session of this target.
@@ -213,7 +213,7 @@ pub struct WhichSessions {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct FreezeSessions {
+pub(crate) struct FreezeSessions {
     /// The session's handle (TSIH).
     #[serde(default)]
     pub session: Option<u16>,
@@ -232,7 +232,7 @@ pub struct FreezeSessions {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Logout {
+pub(crate) struct Logout {
     /// The session's handle (TSIH).
     pub session: Option<u16>,
     /// Every session of this target.
@@ -247,7 +247,7 @@ pub struct Logout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct TraceQuery {
+pub(crate) struct TraceQuery {
     /// The session's handle (TSIH).
     pub session: u16,
     /// Return only PDUs whose `number` is greater than this.
@@ -268,7 +268,7 @@ pub struct TraceQuery {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Drain {
+pub(crate) struct Drain {
     /// Accept logins again.
     pub off: bool,
     /// Seconds to wait for initiators to log out; absent: 2.
@@ -281,7 +281,7 @@ pub struct Drain {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct ReservationsQuery {
+pub(crate) struct ReservationsQuery {
     /// The LUN to report. Defaults to all LUNs that have registrations.
     pub lun: Option<String>,
 }
@@ -292,7 +292,7 @@ pub struct ReservationsQuery {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct HistoryQuery {
+pub(crate) struct HistoryQuery {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// Number of most recent entries; absent: 100.
@@ -307,7 +307,7 @@ pub struct HistoryQuery {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct EventsQuery {
+pub(crate) struct EventsQuery {
     /// Return only events whose `number` is greater than this.
     pub after: Option<u64>,
     /// Seconds to wait for a new event if there is none to return.

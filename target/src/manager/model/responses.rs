@@ -9,7 +9,7 @@ use super::Redirect;
 /// `GET /health`
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Health {
+pub(crate) struct Health {
     /// `draining` while logins are refused. Otherwise `degraded` if a LUN is stalled or failed, or if `group`
     /// is `failed`. Otherwise `ok`.
     pub status: String,
@@ -22,7 +22,7 @@ pub struct Health {
 /// Response of `POST /v1/targets/redirect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct TargetRedirected {
+pub(crate) struct TargetRedirected {
     /// iSCSI name.
     pub name: String,
     /// The redirection; null: none.
@@ -33,7 +33,7 @@ pub struct TargetRedirected {
 /// A cluster node's claim on a LUN, as stored in the LUN's claim record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Claim {
+pub(crate) struct Claim {
     /// ID of the node that made the claim.
     pub node: u16,
     /// The claim's epoch. Later claims have higher epochs.
@@ -47,7 +47,7 @@ pub struct Claim {
 /// Response of `POST /v1/faults/remove`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct FaultsRemoved {
+pub(crate) struct FaultsRemoved {
     /// Number of faults removed.
     pub removed: usize,
 }
@@ -55,7 +55,7 @@ pub struct FaultsRemoved {
 /// The result of injecting a fault into sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct SessionsHit {
+pub(crate) struct SessionsHit {
     /// Number of sessions affected.
     pub sessions: usize,
 }
@@ -63,7 +63,7 @@ pub struct SessionsHit {
 /// A LUN after a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct LunChanged {
+pub(crate) struct LunChanged {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// The image that is served now.
@@ -77,7 +77,7 @@ pub struct LunChanged {
 /// Response of `POST /v1/luns/remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct LunRemoved {
+pub(crate) struct LunRemoved {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// Whether the image was closed. False if another target still exports the logical unit.
@@ -89,7 +89,7 @@ pub struct LunRemoved {
 /// Response of `POST /v1/luns/snapshot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["lun", "path", "parent", "children"])))]
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// The image that is served: now a differencing disk.
@@ -106,7 +106,7 @@ pub struct Snapshot {
 /// Response of `POST /v1/reload`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Reloaded {
+pub(crate) struct Reloaded {
     /// Whether the changes were applied; false with `check`.
     pub done: bool,
     /// Targets and LUNs that were added or replaced.
@@ -123,7 +123,7 @@ pub struct Reloaded {
 /// The number of sessions that were asked to log out, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct SessionsEnded {
+pub(crate) struct SessionsEnded {
     /// Sessions that their initiators logged out.
     pub obeyed: usize,
     /// Sessions that the target dropped because their initiators did not log out.
@@ -137,7 +137,7 @@ pub struct SessionsEnded {
 /// Response of `POST /v1/targets` and `POST /v1/targets/remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["name", "sessions"])))]
-pub struct TargetChanged {
+pub(crate) struct TargetChanged {
     /// iSCSI name.
     pub name: String,
     /// Logout results for the target's sessions.
@@ -147,7 +147,7 @@ pub struct TargetChanged {
 
 /// `GET /v1/status`
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Status {
+pub(crate) struct Status {
     /// Program version.
     pub version: String,
     /// Process id.
@@ -162,7 +162,7 @@ pub struct Status {
 
 /// A target.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Target {
+pub(crate) struct Target {
     /// iSCSI name.
     pub name: String,
     /// Human-readable alias.
@@ -180,7 +180,7 @@ pub struct Target {
 /// A LUN.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Lun {
+pub(crate) struct Lun {
     /// LUN number.
     pub number: u16,
     /// The image.
@@ -224,7 +224,7 @@ pub struct Lun {
 /// I/O counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Counted {
+pub(crate) struct Counted {
     /// Reads.
     pub reads: u64,
     /// Bytes read.
@@ -303,7 +303,7 @@ pub(crate) struct Session {
 /// Response of `GET /v1/sessions/trace`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Trace {
+pub(crate) struct Trace {
     /// PDUs.
     pub pdus: Vec<TracedPdu>,
     /// Value of `after` for the next request.
@@ -315,7 +315,7 @@ pub struct Trace {
 /// A traced PDU.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct TracedPdu {
+pub(crate) struct TracedPdu {
     /// Consecutive number; a gap means that entries were discarded.
     pub number: u64,
     /// Capture time, in UTC.
@@ -345,7 +345,7 @@ pub struct TracedPdu {
 /// Response of `POST /v1/drain`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Drained {
+pub(crate) struct Drained {
     /// Whether logins are refused.
     pub draining: bool,
     /// Logout results for the affected sessions.
@@ -414,7 +414,7 @@ pub(crate) struct Registration {
 /// Response of `GET /v1/reservations/history`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct History {
+pub(crate) struct History {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// Entries of the persistent audit trail.
@@ -424,7 +424,7 @@ pub struct History {
 /// A change of reservations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct HistoryEntry {
+pub(crate) struct HistoryEntry {
     /// Time of the change, in UTC.
     pub time: String,
     /// The service action.

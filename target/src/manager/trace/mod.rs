@@ -1,7 +1,7 @@
 //! The PDU trace of a session, and its forms as text ([`pdu_text`]) and for Wireshark ([`pcap`]).
 
-pub mod pcap;
-pub mod pdu_text;
+pub(crate) mod pcap;
+pub(crate) mod pdu_text;
 
 use std::time::{Duration, SystemTime};
 

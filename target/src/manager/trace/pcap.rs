@@ -16,7 +16,7 @@ const FLAGS: u8 = 0x18;
 
 /// The file header: microsecond timestamps, untruncated packets.
 #[must_use]
-pub fn header() -> Vec<u8> {
+pub(crate) fn header() -> Vec<u8> {
     let mut file = Vec::new();
     file.extend(0xa1b2_c3d4_u32.to_le_bytes());
     file.extend([2_u16, 4].iter().flat_map(|version| version.to_le_bytes()));
@@ -26,13 +26,19 @@ pub fn header() -> Vec<u8> {
 
 /// The TCP sequence number of each direction of each connection.
 #[derive(Debug, Default)]
-pub struct Capture {
+pub(crate) struct Capture {
     sent: HashMap<(SocketAddr, SocketAddr), u32>,
 }
 
 impl Capture {
     /// Encodes `bytes` as pcap records of packets from one address to another.
-    pub fn packets(&mut self, time: SystemTime, from: SocketAddr, to: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+    pub(crate) fn packets(
+        &mut self,
+        time: SystemTime,
+        from: SocketAddr,
+        to: SocketAddr,
+        bytes: &[u8],
+    ) -> Vec<u8> {
         let mut all = Vec::new();
         for part in bytes.chunks(SEGMENT) {
             // Sequence numbers start at 1, as if the connection had begun with the trace.

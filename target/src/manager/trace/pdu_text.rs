@@ -9,7 +9,7 @@ use lunkeep_common::scsi::persistent::Key;
 use lunkeep_common::scsi::{Sense, Status};
 
 /// Describes a PDU, given without digests.
-pub fn text(bytes: &Bytes, from_initiator: bool) -> String {
+pub(crate) fn text(bytes: &Bytes, from_initiator: bool) -> String {
     let Some(raw) = raw(bytes) else { return "shorter than a header".into() };
     let description = if from_initiator {
         InitiatorPdu::decode(raw).map(|pdu| (pdu.header.name(), of_initiator(&pdu), pdu.data.len()))
