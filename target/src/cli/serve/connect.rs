@@ -45,13 +45,7 @@ const OWN_SECRET: &str = "TARGET_SECRET";
 
 const WINDOWS_SECRET_LEN_MAX: usize = 16;
 
-/// The commands for `connection`.
-#[must_use]
-pub(crate) fn commands(connection: &Connection<'_>) -> Connect {
-    commands_with_paths(connection, &[connection.portal])
-}
-
-/// Like [`commands`], but the Windows commands connect to each of `portals`.
+/// The commands for `connection`. Those for Windows connect to each of `portals`.
 pub(super) fn commands_with_paths(connection: &Connection<'_>, portals: &[&str]) -> Connect {
     Connect {
         open_iscsi: open_iscsi(connection),
@@ -208,6 +202,10 @@ mod tests {
     use zeroize::Zeroizing;
 
     use super::*;
+
+    fn commands(connection: &Connection<'_>) -> Connect {
+        commands_with_paths(connection, &[connection.portal])
+    }
     use crate::settings::spec::{Credential, Secret};
 
     fn credential(name: &str, secret: &str) -> Credential {

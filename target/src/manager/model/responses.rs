@@ -145,38 +145,6 @@ pub(crate) struct TargetChanged {
     pub sessions: SessionsEnded,
 }
 
-/// `GET /v1/status`
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Status {
-    /// Program version.
-    pub version: String,
-    /// Process id.
-    pub pid: u32,
-    /// Whether logins are refused.
-    pub draining: bool,
-    /// The addresses that are listened on.
-    pub portals: Vec<String>,
-    /// The served targets.
-    pub targets: Vec<Target>,
-}
-
-/// A target.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Target {
-    /// iSCSI name.
-    pub name: String,
-    /// Human-readable alias.
-    pub alias: Option<String>,
-    /// Portal groups that expose the target; absent: all.
-    pub portal_groups: Option<Vec<u16>>,
-    /// Where logins are redirected.
-    pub redirect: Option<Redirect>,
-    /// Number of sessions.
-    pub sessions: usize,
-    /// The target's LUNs.
-    pub luns: Vec<Lun>,
-}
-
 /// A LUN.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
