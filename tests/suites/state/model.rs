@@ -165,17 +165,22 @@ impl Model {
 
 impl Results {
     fn table(&self, name: &str, sequences: u64) -> String {
-        let mut rows = BTreeMap::<_, (usize, usize)>::new();
+        let mut rows = BTreeMap::<_, Vec<_>>::new();
         for found in &self.found {
-            let (all, whole) = rows.entry((found.is_inherited, found.finding.kind)).or_default();
-            *all += 1;
-            *whole += usize::from(found.sequence.moves_only_labs());
+            rows.entry((found.is_inherited, found.finding.kind)).or_default().push(&found.sequence);
         }
         let mut text =
             format!("{name}: {sequences} sequences, {} starts, {} refusals\n", self.starts, self.refusals);
-        for ((is_inherited, kind), (all, whole)) in rows {
+        for ((is_inherited, kind), row) in rows {
             let when = if is_inherited { " already before the upgrade" } else { "" };
-            writeln!(text, "  {kind}{when}: {all} sequences, {whole} without conversions or links").unwrap();
+            let all = row.len();
+            let whole = row.iter().filter(|sequence| sequence.moves_only_labs()).count();
+            let seeds: Vec<_> = row.iter().take(3).map(|sequence| sequence.seed).collect();
+            writeln!(
+                text,
+                "  {kind}{when}: {all} sequences, {whole} without conversions or links; seeds {seeds:?}"
+            )
+            .unwrap();
         }
         text
     }
