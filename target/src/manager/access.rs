@@ -60,7 +60,7 @@ impl Manager {
             target: target.map(|name| name.to_string()),
             allow_from: rules.sources.to_strings(),
             initiators: rules.entries.iter().map(|(selector, entry)| shown(selector, entry)).collect(),
-            others: rules.others.name().into(),
+            others: if request.discovery { Others::Allow } else { rules.others_in_force() }.name().into(),
             chap,
             mutual_chap,
         })

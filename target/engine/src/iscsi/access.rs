@@ -2,7 +2,7 @@
 //!
 //! A login must come from one of the target's allowed networks. The most specific entry that matches the
 //! initiator's name and address then applies. If no entry matches, `others` applies. The order of the entries
-//! has no meaning.
+//! has no meaning. A target without any rule admits only this host.
 
 mod edit;
 
@@ -11,6 +11,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::IscsiName;
 
 use super::config::LunMap;
@@ -64,6 +65,21 @@ pub enum Others {
     ReadOnly,
     #[default]
     Deny,
+    /// Not configured. The allowed networks and CHAP then decide; with neither, only this host may log in. The
+    /// first entry turns this into `Deny`.
+    Unset,
+}
+
+/// The authentication settings of [`Rules`].
+pub trait Authenticates {
+    /// Whether a login must prove that it knows a secret.
+    fn is_required(&self) -> bool;
+}
+
+impl Authenticates for Authentication {
+    fn is_required(&self) -> bool {
+        !matches!(self, Self::NotRequired)
+    }
 }
 
 static FULL: Grant = Grant::FULL;
@@ -138,6 +154,7 @@ impl Others {
             Self::Allow => "allow",
             Self::ReadOnly => "read-only",
             Self::Deny => "deny",
+            Self::Unset => "this-host",
         }
     }
 }
@@ -171,28 +188,6 @@ impl<A> Rules<A> {
         }
     }
 
-    /// The access for unlisted initiators if the configuration does not set `others`.
-    pub fn implied_others(&self) -> Others {
-        if self.entries.is_empty() { Others::Allow } else { Others::Deny }
-    }
-
-    /// Returns a login's LUN permissions and required authentication, or `None` if the login is refused.
-    pub fn admit(&self, initiator: &IscsiName, peer: IpAddr) -> Option<(&Grant, &A)> {
-        if !self.sources.admits(peer) {
-            return None;
-        }
-        let matches =
-            self.entries.iter().filter_map(|(own, entry)| Some((own.rank(initiator, peer)?, entry)));
-        match (matches.max_by_key(|(rank, _)| *rank), self.others) {
-            (Some((_, entry)), _) => {
-                Some((&entry.grant, entry.authentication.as_ref().unwrap_or(&self.authentication)))
-            }
-            (None, Others::Allow) => Some((&FULL, &self.authentication)),
-            (None, Others::ReadOnly) => Some((&READING, &self.authentication)),
-            (None, Others::Deny) => None,
-        }
-    }
-
     /// The authentication settings of the target itself and of each entry.
     pub fn authentications(&self) -> impl Iterator<Item = &A> {
         let of_entries = self.entries.values().filter_map(|entry| entry.authentication.as_ref());
@@ -215,9 +210,68 @@ impl<A> Rules<A> {
     }
 }
 
+impl<A: Authenticates> Rules<A> {
+    /// Whether `others`, an entry, an allowed network or CHAP is configured.
+    pub fn has_rule(&self) -> bool {
+        self.others_in_force() != Others::Unset
+    }
+
+    /// What a login gets that matches no entry. It is `Unset` only for a target without a rule.
+    pub fn others_in_force(&self) -> Others {
+        match self.others {
+            Others::Unset if !self.entries.is_empty() => Others::Deny,
+            Others::Unset if !self.sources.is_any() || self.authentication.is_required() => Others::Allow,
+            others => others,
+        }
+    }
+
+    /// Returns a login's LUN permissions and required authentication, or `None` if the login is refused.
+    pub fn admit(&self, initiator: &IscsiName, peer: IpAddr) -> Option<(&Grant, &A)> {
+        if !self.sources.admits(peer) {
+            return None;
+        }
+        let matches =
+            self.entries.iter().filter_map(|(own, entry)| Some((own.rank(initiator, peer)?, entry)));
+        match (matches.max_by_key(|(rank, _)| *rank), self.others_in_force()) {
+            (Some((_, entry)), _) => {
+                Some((&entry.grant, entry.authentication.as_ref().unwrap_or(&self.authentication)))
+            }
+            (None, Others::Allow) => Some((&FULL, &self.authentication)),
+            (None, Others::Unset) if peer.to_canonical().is_loopback() => Some((&FULL, &self.authentication)),
+            (None, Others::ReadOnly) => Some((&READING, &self.authentication)),
+            (None, Others::Deny | Others::Unset) => None,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Authenticates for &str {
+        fn is_required(&self) -> bool {
+            !self.is_empty()
+        }
+    }
+
+    #[test]
+    fn target_without_a_rule_admits_only_this_host() {
+        let name = IscsiName::foreign("a").unwrap();
+        let admitted = |rules: &Rules<&str>| {
+            ["127.0.0.2", "::1", "::ffff:127.0.0.1", "192.0.2.1", "fe80::1"]
+                .map(|peer| rules.admit(&name, peer.parse().unwrap()).is_some())
+        };
+        let mut rules = Rules::default();
+        assert_eq!(admitted(&rules), [true, true, true, false, false]);
+        assert_eq!(admitted(&Rules::open("")), [true; 5]);
+        assert_eq!(admitted(&Rules { authentication: "chap", ..Rules::default() }), [true; 5]);
+        let sources = Sources(vec!["192.0.2.0/24".parse().unwrap()]);
+        assert_eq!(admitted(&Rules { sources, ..Rules::default() }), [false, false, false, true, false]);
+        let other = Selector::named(IscsiName::foreign("b").unwrap());
+        rules.insert(other, Entry { grant: Grant::FULL, authentication: None }).unwrap();
+        rules.entries.clear();
+        assert_eq!(admitted(&rules), [false; 5]);
+    }
 
     #[test]
     fn login_uses_the_most_specific_access_rule() {

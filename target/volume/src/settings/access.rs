@@ -3,16 +3,22 @@
 use lunkeep_common::name::IscsiName;
 
 use super::spec::{Access, Authentication, Credential, LunView};
-use crate::iscsi::access::{Entry, Others, Rules};
+use crate::iscsi::access::{Authenticates, Entry, Others, Rules};
 
 pub type AccessRules = Rules<Authentication>;
+
+impl Authenticates for Authentication {
+    fn is_required(&self) -> bool {
+        *self != Self::None
+    }
+}
 
 /// Conversions between [`AccessRules`] and the plain lists of the settings.
 pub trait AccessLists {
     /// Builds the rules from a plain list of initiators.
     fn of_list(authentication: Authentication, list: Access) -> Self;
 
-    /// Builds rules that admit only the initiators in `names`, or every initiator if `names` is empty.
+    /// Builds rules that admit only the initiators in `names`, or that leave `others` unset if there are none.
     fn of_names(authentication: Authentication, names: Vec<IscsiName>) -> Self;
 
     /// The initiator names that may log in, and their LUNs. This summary omits addresses, write protection
@@ -37,8 +43,8 @@ impl AccessLists for AccessRules {
     }
 
     fn of_names(authentication: Authentication, names: Vec<IscsiName>) -> Self {
-        let rules = Self::only(authentication, names.into_iter().map(|name| (name, None)));
-        Self { others: rules.implied_others(), ..rules }
+        let others = if names.is_empty() { Others::Unset } else { Others::Deny };
+        Self { others, ..Self::only(authentication, names.into_iter().map(|name| (name, None))) }
     }
 
     fn list(&self) -> Access {

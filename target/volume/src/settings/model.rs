@@ -1,7 +1,7 @@
 //! The validated settings of `serve`, from flags or the configuration file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use lunkeep_common::login::chap::ChapAlgorithm;
@@ -100,6 +100,28 @@ impl Default for ServeSpec {
 const OTHER_PORT: &str = "give one of them another port (0.0.0.0 and [::] cover every address of the host)";
 
 impl ServeSpec {
+    /// Moves the default portals to loopback if there are targets and none of them has an access rule, and to
+    /// all addresses otherwise.
+    pub fn place_default_portals(&mut self) {
+        let is_local =
+            !self.targets.is_empty() && self.targets.iter().all(|target| !target.access.has_rule());
+        for portal in self.portals.iter_mut().filter(|_| self.default_portals) {
+            portal.listen.set_ip(match (portal.listen.is_ipv4(), is_local) {
+                (true, true) => Ipv4Addr::LOCALHOST.into(),
+                (true, false) => Ipv4Addr::UNSPECIFIED.into(),
+                (false, true) => Ipv6Addr::LOCALHOST.into(),
+                (false, false) => Ipv6Addr::UNSPECIFIED.into(),
+            });
+        }
+    }
+
+    /// The first configured portal that other hosts can reach. With one, each target needs an access rule,
+    /// since the operator expects those hosts to log in.
+    pub fn network_portal(&self) -> Option<SocketAddr> {
+        let mut given = self.portals.iter().filter(|_| !self.default_portals).map(|portal| portal.listen);
+        given.find(|listen| !listen.ip().to_canonical().is_loopback())
+    }
+
     /// The target of that name.
     pub fn target(&self, name: &IscsiName) -> Option<&TargetSpec> {
         self.targets.iter().find(|target| target.name.as_ref() == Some(name))
@@ -115,9 +137,10 @@ impl ServeSpec {
         self.targets.iter().flat_map(|target| target.access.credentials()).chain(self.discovery.credentials())
     }
 
-    /// The access rules for discovery sessions. These rules have no per-initiator entries.
+    /// The access rules for discovery sessions. Only their networks and authentication apply.
     pub fn discovery_access(&self) -> AccessRules {
-        AccessRules { sources: self.discovery_sources.clone(), ..AccessRules::open(self.discovery.clone()) }
+        let sources = self.discovery_sources.clone();
+        AccessRules { sources, authentication: self.discovery.clone(), ..AccessRules::default() }
     }
 
     /// The access rules of `target`, or of discovery sessions if `target` is `None`.

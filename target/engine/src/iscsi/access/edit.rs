@@ -8,24 +8,27 @@ use super::{Entry, Grant, Others, ReadOnly, Rules, Selector};
 
 impl<A: Default> Default for Rules<A> {
     fn default() -> Self {
-        Self::open(A::default())
+        Self { others: Others::Unset, ..Self::open(A::default()) }
     }
 }
 
 impl<A: Clone + PartialEq> Rules<A> {
-    /// Whether a generated configuration file must set `others`, the policy for unlisted initiators. Without
-    /// that key, deleting the last initiator entry would change the policy from deny to allow.
+    /// Whether a generated configuration file must set `others`, the policy for unlisted initiators. With
+    /// entries it does, so that deleting the last one cannot widen access.
     pub fn needs_others_key(&self) -> bool {
-        self.others != Others::Allow || !self.entries.is_empty()
+        self.others != Others::Unset
     }
 
-    /// Adds an entry.
+    /// Adds an entry, which closes the target to others unless it was opened explicitly.
     pub fn insert(&mut self, selector: Selector, entry: Entry<A>) -> Result<(), String> {
         match self.entries.keys().find(|other| other.ties_with(&selector)) {
             Some(other) if *other == selector => return Err("this initiator appears twice".into()),
             Some(other) => return Err(format!("the entry for {other} has the same network")),
             None => self.entries.insert(selector, entry),
         };
+        if self.others == Others::Unset {
+            self.others = Others::Deny;
+        }
         Ok(())
     }
 
@@ -43,13 +46,17 @@ impl<A: Clone + PartialEq> Rules<A> {
             entries.retain(|other, _| !other.ties_with(selector));
             entries.insert(selector.clone(), entry.clone());
         }
+        let others = match pick(&self.others, &old.others, &new.others) {
+            Others::Unset if !entries.is_empty() => Others::Deny,
+            others => others,
+        };
         Self {
             sources: pick(&self.sources, &old.sources, &new.sources),
             // Replace the authentication as a whole. Merging user by user could combine two removals into an
             // empty user list, which would turn authentication off.
             authentication: pick(&self.authentication, &old.authentication, &new.authentication),
             entries,
-            others: pick(&self.others, &old.others, &new.others),
+            others,
         }
     }
 }

@@ -75,7 +75,7 @@ impl Logins {
             Some(own) => format!("{selector} as {} with {}", users(own), mutual(own)),
         });
         let allowed = match access.others {
-            Others::Allow if access.entries.is_empty() => "everyone".into(),
+            Others::Allow | Others::Unset if access.entries.is_empty() => "everyone".into(),
             Others::Deny => list(entries.collect()),
             others => format!("{}, others {}", list(entries.collect()), others.name()),
         };

@@ -14,7 +14,8 @@ use crate::settings::spec::{Authentication, Credential};
 
 impl Resolver<'_> {
     pub(super) fn access(&mut self, table: &Target, luns: &BTreeMap<u16, LunSource>) -> AccessRules {
-        let mut rules = AccessRules::open(self.authentication(&table.chap, table.mutual_chap.as_ref()));
+        let authentication = self.authentication(&table.chap, table.mutual_chap.as_ref());
+        let mut rules = AccessRules { authentication, ..AccessRules::default() };
         for initiator in &table.initiator {
             let own = initiator.get_ref();
             let grant = self.grant(own, luns);
@@ -29,7 +30,7 @@ impl Resolver<'_> {
         }
         rules.sources = self.sources(table.allow_from.as_ref());
         let others = table.others.as_ref().and_then(|text| self.parsed(text));
-        AccessRules { others: others.unwrap_or(rules.implied_others()), ..rules }
+        AccessRules { others: others.unwrap_or(rules.others), ..rules }
     }
 
     fn selector(&mut self, table: &At<Initiator>) -> Option<Selector> {
