@@ -31,9 +31,10 @@ pub struct SecretFiles<'a> {
 
 impl<'a> SecretFiles<'a> {
     pub fn new(config: &'a Path, before: &'a ServeSpec) -> Self {
-        let mut name = config.file_name().unwrap_or_default().to_owned();
-        name.push(".secrets");
-        Self { config, before, folder: real_name(folder_of(&absolute(config))).join(name), new: Vec::new() }
+        // Beside the file itself: the directory of a link to it need not be writable.
+        let mut folder = real_name(&absolute(config)).into_os_string();
+        folder.push(".secrets");
+        Self { config, before, folder: folder.into(), new: Vec::new() }
     }
 
     /// The TOML key and value that refer to a credential's secret. If the secret needs a new file,
