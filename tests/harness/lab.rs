@@ -33,6 +33,9 @@ pub const A: &str = "10.30.1.1";
 /// The target's address in the second storage network; guests know it as `$B`.
 pub const B: &str = "10.30.2.1";
 
+/// All networks of the lab.
+const NETWORKS: &str = "10.30.0.0/16";
+
 /// Bytes that a guest needs in `/dev/shm`, where User Mode Linux keeps its memory.
 const GUEST_MEMORY: u64 = 400 << 20;
 
@@ -99,7 +102,8 @@ impl Lab {
     /// `serve` with these flags, as target [`IQN`] at port 3260 of both storage networks.
     pub fn serve<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Target {
         let mut command = self.command(self.programs.target);
-        command.args(["serve", "--json", "--listen", self::A, "--listen", B, "--iqn", IQN]).args(arguments);
+        command.args(["serve", "--json", "--listen", self::A, "--listen", B, "--iqn", IQN]);
+        command.args(["--allow-from", NETWORKS]).args(arguments);
         Target::start(command)
     }
 

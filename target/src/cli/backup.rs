@@ -335,6 +335,11 @@ fn restore(args: &RestoreArgs, console: &Console, observer: Observer<'_>) -> Res
     ];
     console.print(&restored, lines)?;
     output::note(note);
+    for name in &restored.open {
+        output::note(format_args!(
+            "target {name} admitted anyone when it was backed up, and still does; to restrict it, replace `others = \"allow\"`"
+        ));
+    }
     for lun in &restored.omitted {
         output::note(format_args!("LUN {lun} of another backup is not in this one, and was not restored"));
     }

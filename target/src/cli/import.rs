@@ -25,10 +25,14 @@ pub(super) struct ImportArgs {
     /// Serve all targets at this address; repeatable [default: LIO's portals, or port 3260 of all addresses for tgt]
     #[arg(long, value_name = "ADDR:PORT", value_parser = parse_listen)]
     listen: Vec<SocketAddr>,
+    /// Serve tgt's targets that have no access rule to any host, on all addresses
+    #[arg(long)]
+    allow_anyone: bool,
 }
 
 pub(super) fn run(args: ImportArgs) -> Exit {
-    let report = import(&args.file, &Selection { targets: args.target, listen: args.listen }, &args.output);
+    let selection = Selection { targets: args.target, listen: args.listen, allow_anyone: args.allow_anyone };
+    let report = import(&args.file, &selection, &args.output);
     if !report.problems.is_empty() {
         for problem in &report.problems {
             output::error_lines(

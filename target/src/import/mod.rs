@@ -28,6 +28,8 @@ pub(crate) struct Selection {
     pub(crate) targets: Vec<String>,
     /// If not empty, the listen addresses to use instead of the imported portals.
     pub(crate) listen: Vec<SocketAddr>,
+    /// Whether an open target may be served on all addresses if the input names no portals.
+    pub(crate) allow_anyone: bool,
 }
 
 impl Selection {

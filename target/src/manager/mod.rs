@@ -27,6 +27,7 @@ pub(crate) mod model;
 mod monitor;
 mod numbers;
 mod open;
+mod portals;
 pub(crate) mod refusal;
 mod reload;
 mod reopen;

@@ -8,6 +8,7 @@ use super::changes::{Change, Scope};
 use super::gateway::known;
 use super::inventory::{DiskId, ServedTarget};
 use super::model;
+use super::portals::listen_for;
 use super::refusal::ApiError;
 use super::requests::{authentication, free_number, iscsi_name, lun_settings, parsed, redirect};
 use super::state::Manager;
@@ -18,6 +19,7 @@ use crate::server::config::PortalGroups;
 use crate::server::{ChangeError, LoggedOut, RemovedTarget};
 use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
+use crate::settings::model::{RULE_FLAGS, needs_rule};
 use crate::settings::name;
 use crate::settings::spec::LunAddress;
 use crate::settings::spec::{Credential, alias};
@@ -56,6 +58,9 @@ impl Manager {
         access.sources =
             Sources(request.allow_from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?);
         access.others = request.others.as_deref().map_or(Ok(access.others), parsed)?;
+        if let Some(portal) = self.configuration.active().network_portal().filter(|_| !access.has_rule()) {
+            return Err(ApiError::conflict(needs_rule(Some(&name), portal, RULE_FLAGS)));
+        }
         let login = request.login.clone().unwrap_or_default();
         login.check().map_err(ApiError::malformed)?;
         let notes: Vec<_> =
@@ -190,6 +195,7 @@ impl Manager {
             let logins = self.configuration.login_policy(&target.access, &target.login)?;
             let setup = TargetSetup { name: name.clone(), alias, luns, logins, portal_groups, redirect };
             self.server.serve_target(setup).await?;
+            listen_for(&self.server, &self.configuration.active(), &target.access).await;
             self.inventory.targets().insert(name.clone(), target);
             for number in opened.keys() {
                 self.monitor.watch(LunAddress { target: name.clone(), number: *number });

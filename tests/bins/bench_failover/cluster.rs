@@ -66,7 +66,7 @@ impl Cluster {
         let folder = Folder::new();
         let network = Network::new(NAMES.len());
         let mut serve = network.at_target(&programs.target);
-        serve.args(["serve", "--json", "--listen", TARGET, "--log", "warn", "--disk"]);
+        serve.args(["serve", "--json", "--listen", TARGET, "--others", "allow", "--log", "warn", "--disk"]);
         let target = Target::start({
             serve.arg(format!("{},size=8M", folder.name("disk.raw")));
             serve
@@ -84,7 +84,7 @@ impl Cluster {
             nodes.collect::<String>(),
             target.url(0),
         );
-        folder.write("cluster.toml", config);
+        folder.write_cluster("cluster.toml", config);
         let answers = Answers::new(Path::new(&records));
         let mut cluster = Self {
             nodes: Vec::new(),

@@ -33,7 +33,8 @@ struct Rig {
 impl Rig {
     fn new(file_system: &str, is_multipath: bool) -> Option<Self> {
         let lab = Lab::new(lunkeep_tests::programs!(), 1)?;
-        let mut host = TargetHost::new(lunkeep_tests::programs!(), A, &["--listen", B, "--iqn", IQN])?;
+        let mut host =
+            TargetHost::new(lunkeep_tests::programs!(), A, &["--listen", B, "--iqn", IQN, "--allow-anyone"])?;
         lab.inside(|| host.serve(DISK));
         let mut guest = lab.boot_with(1, if is_multipath { &VARIABLES } else { &[] });
         guest.run_within(if is_multipath { MULTIPATH } else { "login" }, TIMEOUT * 2);

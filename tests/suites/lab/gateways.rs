@@ -68,7 +68,7 @@ fn longest_pause(guest: &mut Guest) -> String {
 fn gateway(lab: &Lab, ceph: &Cluster, name: &str) -> Target {
     let mut command = lab.command(lunkeep_tests::programs!().target);
     command.args(["serve", "--json", "--iqn", IQN, "--disk", "rbd:rbd/disk,size=128M", "--gateway", name]);
-    command.args(["--state", &lab.folder.name(name)]);
+    command.args(["--state", &lab.folder.name(name), "--allow-anyone"]);
     command.args(["--listen", if name == "a" { A } else { B }]).args(ceph.flags());
     Target::start(command)
 }

@@ -50,6 +50,7 @@ fn check_path_failover(lab: &Lab, variables: &[(&str, &str)], inspect: impl FnOn
         group = 2
         [[target]]
         name = "{IQN}"
+        others = "allow"
         lun = [{{ path = "disk.vhdx", size = "256M" }}]
         "#
     ));

@@ -141,7 +141,8 @@ fn many_luns_keep_their_identity() {
         return;
     }
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
-    let mut config = format!("[[portal]]\nlisten = \"{A}\"\n[[target]]\nname = \"{IQN}\"\nlun = [\n");
+    let mut config =
+        format!("[[portal]]\nlisten = \"{A}\"\n[[target]]\nname = \"{IQN}\"\nothers = \"allow\"\nlun = [\n");
     // Numbers beyond 255 need the flat address format (SAM-5 §4.7.7.4).
     let numbers: Vec<u32> = (0..if full() { 100 } else { 8 }).chain([255, 256, 1000, 16383]).collect();
     for number in &numbers {

@@ -1,5 +1,6 @@
 //! Starting and stopping `lunkeep-target serve`: its options, configuration, output and errors.
 
+mod closed;
 mod formats;
 mod identity;
 mod import;

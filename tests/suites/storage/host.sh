@@ -121,6 +121,8 @@ ready() {
 start() {
 	# An SMB share cannot hold a Unix socket.
 	if [[ -e smb.conf ]]; then set -- "$@" --control "$WORK/control.sock"; fi
+	# A guest serves the test through the lab's network.
+	if [[ $* == *"--listen 10."* ]]; then set -- "$@" --allow-anyone; fi
 	rm -f status
 	: >document
 	(

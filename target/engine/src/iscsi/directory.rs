@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Instant;
 
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::text::address::{DiscoveredTarget, TargetAddress};
 
+use super::advice;
 use super::shared::{BoundPortal, Shared};
 use super::target::Target;
 use crate::session::{Directory, SendTargets};
@@ -36,12 +38,20 @@ impl Directory for ConnectionDirectory {
             SendTargets::Named(name) => target.name == *name,
             SendTargets::Own => self.own.as_ref() == Some(&target.name),
         };
-        let topology = self.shared.topology();
-        let targets = topology.targets.values();
-        let visible = targets
+        let (visible, hidden): (Vec<_>, Vec<_>) = (self.shared.topology().targets.values())
             .filter(wanted)
-            .filter(|target| target.logins.access.admit(&self.initiator, self.peer).is_some());
+            .cloned()
+            .partition(|target| target.logins.access.admit(&self.initiator, self.peer).is_some());
+        // An initiator that finds nothing never tries a login, whose refusal would be logged.
+        if let ([], [target, ..]) = (&visible[..], &hidden[..])
+            && let Some(left_out) = self.shared.failures.admit(Instant::now())
+        {
+            let (initiator, peer) = (&self.initiator, self.peer);
+            let advice = advice::to_admit(&self.shared, Some(&target.name), initiator, peer);
+            tracing::warn!(%peer, left_out, "discovery found no target that admits {initiator}{advice}");
+        }
         visible
+            .iter()
             .map(|target| DiscoveredTarget { name: target.name.clone(), addresses: self.addresses(target) })
             .collect()
     }

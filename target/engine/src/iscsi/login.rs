@@ -30,7 +30,7 @@ use super::shared::Shared;
 use super::target::Target;
 use super::trace::Route;
 use super::wire::Wire;
-use super::{moves, single_path, view};
+use super::{advice, moves, single_path, view};
 use crate::device::scan;
 use crate::lun::unit::LunView;
 use crate::session::{NewConnection, Session, SessionKind};
@@ -46,8 +46,8 @@ const SUPERSEDE_AFTER: Duration = Duration::from_secs(1);
 /// Why a login failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LoginFailure {
-    #[error("{error}{}", who(.initiator.as_deref()))]
-    Refused { error: TargetLoginError, initiator: Option<String> },
+    #[error("{error}{}{advice}", who(.initiator.as_deref()))]
+    Refused { error: TargetLoginError, initiator: Option<String>, advice: String },
     #[error("malformed PDU: {0}")]
     Frame(#[from] FrameError),
     #[error("{0}")]
@@ -103,7 +103,14 @@ pub(super) async fn log_in(
             Ok(TargetStep::Complete(completed)) => return Ok(Some(*completed)),
             Err(failure) => {
                 let initiator = login.initiator().map(|port| port.name.to_string());
-                return Err(refuse(wire, *failure, initiator).await);
+                let advice = match (&failure.error, login.initiator()) {
+                    (
+                        TargetLoginError::Refused { refusal: LoginRefusal::AuthorizationFailure, target },
+                        Some(port),
+                    ) => advice::to_admit(shared, target.as_ref(), &port.name, wire.route.initiator.ip()),
+                    _ => String::new(),
+                };
+                return Err(refuse(wire, *failure, initiator, advice).await);
             }
         }
     }
@@ -161,13 +168,14 @@ async fn refuse(
     wire: &mut Wire,
     failure: lunkeep_common::login::target_side::LoginFailure,
     initiator: Option<String>,
+    advice: String,
 ) -> LoginFailure {
     if let Some(response) = failure.response
         && let Err(error) = send(wire, response).await
     {
         tracing::debug!(%error, "cannot send the login rejection to the peer");
     }
-    LoginFailure::Refused { error: failure.error, initiator }
+    LoginFailure::Refused { error: failure.error, initiator, advice }
 }
 
 fn closed_early(login: &TargetLogin) -> LoginFailure {
@@ -202,7 +210,7 @@ pub(super) async fn establish(
         Err(refusal) => {
             let failure = reply.refuse(refusal);
             failure.response.into_iter().for_each(|response| queue(wire, response));
-            return Err(LoginFailure::Refused { error: failure.error, initiator });
+            return Err(LoginFailure::Refused { error: failure.error, initiator, advice: String::new() });
         }
     };
     let machine = session.lock();

@@ -6,6 +6,7 @@
 //! targets and LUNs, and `shared` the state common to all connections.
 
 pub mod access;
+mod advice;
 mod batch;
 mod busy_poll;
 mod commands;

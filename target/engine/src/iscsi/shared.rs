@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::login::offer::ValidOffer;
@@ -43,6 +43,8 @@ pub(crate) struct Shared {
     pub(crate) discovery_sources: RwLock<Sources>,
     /// The initiators whose logins are redirected to the gateway that owns their LUNs.
     pub(crate) single_path: RwLock<Vec<NamePattern>>,
+    /// The start of a `ctl` command for this server, for advice in the log.
+    pub(crate) control_command: OnceLock<String>,
     /// The CHAP algorithms that logins may use.
     pub(super) chap_algorithms: BTreeSet<ChapAlgorithm>,
     pub(crate) settings: Settings,
@@ -111,6 +113,7 @@ impl Shared {
             discovery_authentication: RwLock::new(discovery_authentication),
             discovery_sources: RwLock::default(),
             single_path: RwLock::default(),
+            control_command: OnceLock::new(),
             chap_algorithms,
             sessions,
             budget,

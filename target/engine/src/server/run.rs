@@ -1,7 +1,7 @@
 //! Server start-up, the accept loop and shutdown.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -134,6 +134,30 @@ impl ServerHandle {
         self.shared.portals_mut().push(portal.clone());
         start_accepting(&self.shared, portal, listener);
         Ok(())
+    }
+
+    /// Moves the loopback portals to all addresses of their family. One that cannot be moved stays where it is.
+    #[doc(hidden)]
+    pub async fn listen_on_all_addresses(&self) {
+        for BoundPortal { config, bound, .. } in self.shared.portals() {
+            // Linux does not let a wildcard listen beside another address with the same port.
+            if !bound.ip().is_loopback() || !self.remove_portal(bound).await {
+                continue;
+            }
+            let any: IpAddr =
+                if bound.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+            let listen = SocketAddr::new(any, bound.port());
+            if let Err(error) = self.add_portal(PortalConfig { listen, ..config.clone() }) {
+                let is_kept = self.add_portal(config).is_ok();
+                tracing::error!(%listen, %error, is_kept, "cannot move the portal {bound}, so other hosts cannot log in");
+            }
+        }
+    }
+
+    /// Makes the log of a refused login name the `command` (`lunkeep-target ctl ...`) that would admit it.
+    #[doc(hidden)]
+    pub fn set_control_command(&self, command: String) {
+        drop(self.shared.control_command.set(command));
     }
 
     /// Closes the portal at `address`, and returns whether there was one. Its sessions go on.

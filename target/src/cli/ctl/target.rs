@@ -73,12 +73,15 @@ pub(super) struct AddArgs {
     /// File containing the CHAP secret; read by the server
     #[arg(long, value_name = "FILE", requires = "chap_user")]
     chap_secret_file: Option<PathBuf>,
-    /// Initiator that may log in; may be repeated [default: any initiator]
+    /// Initiator that may log in; may be repeated. Without an access rule, only this host may
     #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
     allow_initiator: Vec<IscsiName>,
-    /// Address or network from which initiators may log in; may be repeated [default: any]
+    /// Address or network from which initiators may log in; may be repeated
     #[arg(long, value_name = "ADDR[/BITS]")]
     allow_from: Vec<Network>,
+    /// Let any host that reaches a portal read and write
+    #[arg(long, conflicts_with_all = ["others", "allow_initiator", "allow_from"])]
+    allow_anyone: bool,
     /// Access for initiators not listed with --allow-initiator: allow, read-only or deny [default: deny if
     /// any are listed]
     #[arg(long, value_name = "ACCESS")]
@@ -122,12 +125,19 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
                 chap_secret_file: args.chap_secret_file.as_deref().map(absolute).transpose()?,
                 initiators: args.allow_initiator.iter().map(ToString::to_string).collect(),
                 allow_from: args.allow_from.iter().map(ToString::to_string).collect(),
-                others: args.others.map(|others| others.name().into()),
+                others: args
+                    .others
+                    .or(args.allow_anyone.then_some(Others::Allow))
+                    .map(|others| others.name().into()),
                 login: args.login.clone(),
                 portal_groups: args.portal_group.clone(),
                 redirect: None,
             };
             context.change("/v1/targets", &request, |added: &model::TargetChanged| {
+                let is_listed = !request.initiators.is_empty() || !request.allow_from.is_empty();
+                if !is_listed && request.chap_user.is_none() && request.others.is_none() {
+                    output::note("only this host may log in; to admit another, use `ctl access allow NAME`");
+                }
                 format!("{}: served", added.name)
             })
         }

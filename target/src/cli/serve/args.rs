@@ -41,7 +41,8 @@ pub struct ServeArgs {
     #[arg(long, value_name = "PATH[,OPTIONS]")]
     pub disk: Vec<DiskFlag>,
 
-    /// Address to listen on, in place of those in CONFIG.toml; port 0 picks a free one [default: all, port 3260]
+    /// Address to listen on, in place of those in CONFIG.toml; port 0 picks a free one [default: port 3260
+    /// of all addresses, or of loopback without an access rule]
     #[arg(long, value_name = "ADDR[:PORT]", value_parser = parse_listen)]
     pub listen: Vec<SocketAddr>,
 
@@ -94,7 +95,7 @@ pub struct ServeArgs {
     #[arg(long, value_name = "FILE", requires = "chap_user", conflicts_with = "config")]
     pub chap_secret_file: Option<PathBuf>,
 
-    /// Initiator that may log in; may be repeated [default: any initiator]
+    /// Initiator that may log in; may be repeated. Without an access rule, only this host may
     #[arg(long, value_name = "NAME", conflicts_with = "config", value_parser = IscsiName::foreign)]
     pub allow_initiator: Vec<IscsiName>,
 

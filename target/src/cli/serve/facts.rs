@@ -14,6 +14,7 @@ use crate::device::DeviceType;
 use crate::image::advice::shell;
 use crate::image::{Disk as _, DiskFormat};
 use crate::server::config::PortalGroups;
+use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::name;
 use crate::settings::portal_addresses::reachable;
 use crate::settings::spec::{Access, Authentication, PortalSpec};
@@ -116,7 +117,7 @@ impl<F> ServerInfo<F> {
     /// addresses.
     pub(crate) fn of(
         prepared: &Prepared,
-        discovery: &Authentication,
+        spec: &ServeSpec,
         portals: &[(PortalSpec, SocketAddr)],
         interfaces: &[IpAddr],
         doors: Endpoints<'_>,
@@ -140,9 +141,26 @@ impl<F> ServerInfo<F> {
             }
             addresses
         };
-        let facts_of =
-            |target| target_facts(target, discovery, &addresses_of(target), &paths(target, &portals), format);
-        let targets = prepared.targets.iter().map(facts_of).collect();
+        let discovery = &spec.discovery;
+        let facts_of = |(target, wanted): (_, &TargetSpec)| {
+            let mut addresses = addresses_of(target);
+            // Beside a target that has an access rule, one without is reachable only through loopback.
+            addresses.retain(|address| {
+                let is_remote = address
+                    .parse()
+                    .is_ok_and(|at: SocketAddr| !at.ip().is_loopback() && interfaces.contains(&at.ip()));
+                wanted.access.has_rule()
+                    || !is_remote
+                    || spec.portals.iter().any(|own| own.announce.is_some())
+            });
+            let paths = match addresses.first() {
+                // The default portals, one for IPv4 and one for IPv6, are one path.
+                Some(first) if spec.default_portals => vec![first.as_str()],
+                _ => paths(target, &portals),
+            };
+            target_facts(target, discovery, &addresses, &paths, format)
+        };
+        let targets = prepared.targets.iter().zip(&spec.targets).map(facts_of).collect();
         Self {
             event: "serving",
             version: env!("CARGO_PKG_VERSION"),
@@ -164,8 +182,8 @@ const fn authentication(authentication: &Authentication) -> &'static str {
     }
 }
 
-/// One address for each portal of `target`. IPv4 and IPv6 wildcard portals with the same port, such as the
-/// default portals, count as one path.
+/// One address for each portal of `target`. IPv4 and IPv6 wildcard portals with the same port count as one
+/// path.
 fn paths<'a>(target: &PreparedTarget, portals: &'a [PortalFacts]) -> Vec<&'a str> {
     let (mut paths, mut wildcard_ports) = (Vec::new(), BTreeSet::new());
     for portal in portals.iter().filter(|portal| target.portal_groups.contains(PortalGroupTag(portal.group)))
@@ -254,14 +272,6 @@ impl<F: fmt::Display> fmt::Display for ServerInfo<F> {
         writeln!(f, "Portals: {}", addresses.join("  "))?;
         if self.discovery_authentication != "none" {
             writeln!(f, "Discovery asks for {}.", self.discovery_authentication)?;
-        }
-        let open = |target: &&TargetFacts<F>| target.authentication == "none" && target.initiators.is_none();
-        let exposed = self.portals.iter().any(|portal| !portal.listen.ip().is_loopback());
-        if exposed && self.targets.iter().any(|target| open(&target)) {
-            writeln!(
-                f,
-                "Without authentication, anyone who reaches a portal can read and write: see --chap-user and --listen."
-            )?;
         }
         if let Some(web) = &self.web {
             writeln!(f, "Status page: {web}")?;

@@ -32,8 +32,16 @@ const GROUPS: &[Group] = &[
     Group { heading: "Storage", common: &["disk", "state", "check"], rare: &["parent_dir"] },
     Group {
         heading: "Access",
-        common: &["listen", "iqn", "allow_initiator", "chap_user", "chap_secret_file"],
-        rare: &["announce", "allow_from", "others", "chap_algorithms", "allow_short_secrets", "login"],
+        common: &[
+            "listen",
+            "iqn",
+            "allow_initiator",
+            "allow_from",
+            "chap_user",
+            "chap_secret_file",
+            "allow_anyone",
+        ],
+        rare: &["announce", "others", "chap_algorithms", "allow_short_secrets", "login"],
     },
     Group {
         heading: "Monitoring",

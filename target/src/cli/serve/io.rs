@@ -30,9 +30,13 @@ use crate::volume::open::server_config::server_setup;
 // No doc comment: clap would take it for the description of `serve`.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct IoArgs {
-    /// Address or network from which initiators may log in and discover; may be repeated [default: any]
+    /// Address or network from which initiators may log in and discover; may be repeated
     #[arg(long, value_name = "ADDR[/BITS]", conflicts_with = "config")]
     allow_from: Vec<Network>,
+
+    /// Let any host that reaches a portal read and write
+    #[arg(long, conflicts_with_all = ["config", "others", "allow_initiator", "allow_from"])]
+    allow_anyone: bool,
 
     /// Access for initiators not listed with --allow-initiator: allow, read-only or deny [default: deny if
     /// any are listed]
@@ -121,17 +125,21 @@ impl IoArgs {
         spec.ceph.gateway = self.gateway.clone().or(spec.ceph.gateway.take());
         spec.ceph.group = self.group.clone().or(spec.ceph.group.take());
         spec.single_path.extend(self.single_path.iter().cloned());
+        let others = self.others.or(self.allow_anyone.then_some(Others::Allow));
         let Some(target) = spec.targets.first_mut() else {
-            return match self.allow_from.is_empty() && self.others.is_none() && self.login.is_none() {
+            return match self.allow_from.is_empty() && others.is_none() && self.login.is_none() {
                 true => Ok(()),
-                false => Err("--allow-from, --others and --login need a target: add --disk or --iqn".into()),
+                false => Err(
+                    "--allow-from, --allow-anyone, --others and --login need a target: add --disk or --iqn"
+                        .into(),
+                ),
             };
         };
         if !self.allow_from.is_empty() {
             target.access.sources = Sources(self.allow_from.clone());
             spec.discovery_sources = target.access.sources.clone();
         }
-        target.access.others = self.others.unwrap_or(target.access.others);
+        target.access.others = others.unwrap_or(target.access.others);
         self.login.iter().for_each(|keys| target.login = keys.clone());
         target.luns.extend((0..=u16::MAX).zip(self.disks.iter().cloned().map(LunSource::Image)));
         Ok(())

@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunkeep_common::text::escape;
 use tokio_util::sync::CancellationToken;
 
 pub use args::ServeArgs;
@@ -32,6 +33,7 @@ use super::{Exit, output};
 use crate::http::listen::ControlSocket;
 use crate::http::registry;
 use crate::http::web::WebListener;
+use crate::image::advice::shell;
 use crate::image::disk::is_out_of_space;
 use crate::iscsi::access::Others;
 use crate::limits::LOGOUT_SECONDS;
@@ -41,7 +43,7 @@ use crate::manager::gateway::known::KnownRecords;
 use crate::manager::state::{ConfigSource, Manager};
 use crate::server::{ShutdownReport, StartError};
 use crate::settings::control_socket::ControlError;
-use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::settings::model::{RULE_FLAGS, RULE_KEYS, ServeSpec, TargetSpec};
 use crate::settings::paths::folder_of;
 use crate::settings::portal_addresses;
 use crate::settings::spec::{Control, PortalSpec};
@@ -119,7 +121,16 @@ pub(super) fn launch(args: Launch) -> Exit {
             return Exit::Failure;
         }
     };
+    if group.as_ref().is_some_and(ConfigStore::is_new)
+        && let Err(error) = spec.check_rules(rule_advice(args.config.is_some()))
+    {
+        output::error_lines(error);
+        return Exit::Usage;
+    }
     spec.notes.iter().for_each(output::note);
+    if spec.chooses_portals() {
+        note_closed_targets(&spec, args.config.is_some());
+    }
     if args.check {
         return check::run(&spec, args.config.as_deref(), args.json);
     }
@@ -154,9 +165,28 @@ fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
         spec.portals.retain(|portal| portal.listen.is_ipv4());
     }
     spec.check_addresses()?;
+    // A group serves its stored targets; `launch` checks this server's own if they are the first.
+    if spec.ceph.group.is_none() {
+        spec.check_rules(rule_advice(args.config.is_some()))?;
+    }
     spec.images().try_for_each(|lun| spec.check_faults(lun))?;
     spec.notes.extend(connect::windows_secret_note(&spec));
     Ok(spec)
+}
+
+const fn rule_advice(has_file: bool) -> &'static str {
+    if has_file { RULE_KEYS } else { RULE_FLAGS }
+}
+
+fn note_closed_targets(spec: &ServeSpec, has_file: bool) {
+    for target in spec.targets.iter().filter(|target| !target.access.has_rule()) {
+        match target.name.as_ref().filter(|_| has_file) {
+            Some(name) => {
+                output::note(format_args!("only this host may log in to {name}; for others, {RULE_KEYS}"))
+            }
+            None => output::note("only this host may log in; to admit another, add --allow-initiator NAME"),
+        }
+    }
 }
 
 /// Opens the LUNs. If the gateway group's configuration changes meanwhile, replaces `spec` and reopens the
@@ -264,6 +294,10 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, args: Launc
     };
     let last_save = record.keep(&server.handle());
     let at = control.as_ref().map(ControlSocket::path);
+    if let Some(socket) = at.filter(|_| !spec.is_tgtd) {
+        let socket = escape(shell(&socket.to_string_lossy()));
+        server.handle().set_control_command(format!("lunkeep-target ctl --socket {socket}"));
+    }
     let listed = at.map(registry::register).transpose().unwrap_or_else(|error| {
         tracing::info!(%error, "cannot list this server in the runtime directory; `ctl` needs --socket");
         None
@@ -426,9 +460,7 @@ fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: 
     let portals: Vec<(PortalSpec, SocketAddr)> =
         spec.portals.iter().cloned().zip(bound.iter().copied()).collect();
     let mut facts =
-        ServerInfo::of(prepared, &spec.discovery, &portals, &portal_addresses::of_host(), doors, |format| {
-            format
-        });
+        ServerInfo::of(prepared, spec, &portals, &portal_addresses::of_host(), doors, |format| format);
     // If the access rules restrict source addresses, report the rules from `spec`, because `prepared` has
     // only the initiator names.
     for (shown, TargetSpec { access, .. }) in facts.targets.iter_mut().zip(&spec.targets) {

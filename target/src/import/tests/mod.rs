@@ -27,6 +27,11 @@ fn seeded(cases: u32) -> ProptestConfig {
 /// A directory with the images of the fixtures.
 struct Host(tempfile::TempDir);
 
+/// Selects everything, including targets that admit anyone.
+fn open() -> Selection {
+    Selection { allow_anyone: true, ..Selection::default() }
+}
+
 impl Host {
     fn new() -> Self {
         let host = Self(tempfile::tempdir().unwrap());
@@ -48,7 +53,7 @@ impl Host {
     }
 
     fn read(&self, text: &str) -> Result<Setup, String> {
-        self.read_bytes(self.expand(text).as_bytes(), &Selection::default())
+        self.read_bytes(self.expand(text).as_bytes(), &open())
     }
 
     /// For each `(old, new, cause)` row, replaces `old` with `new` in the valid file `good`, and asserts that
@@ -82,7 +87,7 @@ fn encoding_and_line_ends_do_not_matter() {
         ];
         let expected = Ok(host.read(&text).unwrap());
         for (at, bytes) in variants.iter().enumerate() {
-            assert_eq!(host.read_bytes(bytes, &Selection::default()), expected, "variant {at}");
+            assert_eq!(host.read_bytes(bytes, &open()), expected, "variant {at}");
         }
     }
 }
@@ -99,10 +104,10 @@ fn error_for_invalid_input_states_the_cause() {
         (b"{\"targets\": [\n{\"wwn\"", "line 2"),
         (b"<target iqn.\xe9>\n</target>", "input:1: it is not UTF-8"),
     ] {
-        let error = host.read_bytes(bytes, &Selection::default()).unwrap_err();
+        let error = host.read_bytes(bytes, &open()).unwrap_err();
         assert!(error.contains(cause), "{error}");
     }
-    assert!(host.read_bytes(b"# caf\xe9\n<target iqn.a>\n</target>", &Selection::default()).is_ok());
+    assert!(host.read_bytes(b"# caf\xe9\n<target iqn.a>\n</target>", &open()).is_ok());
 }
 
 proptest! {
@@ -119,7 +124,7 @@ proptest! {
             let at = at.index(bytes.len());
             bytes.splice(at..bytes.len().min(at + len), new.into_bytes());
         }
-        match host.read_bytes(&bytes, &Selection::default()) {
+        match host.read_bytes(&bytes, &open()) {
             Ok(setup) => prop_assert!(write::render(&setup, ".".as_ref(), "lab").0.parse::<toml::Table>().is_ok()),
             Err(error) => prop_assert!(!error.contains("wonder"), "{}", error),
         }

@@ -75,7 +75,7 @@ fn include_handling_and_target_ids_match_tgt_admin() {
         ["3000000100000001", "3000000700000001", "3000000800000001"]
     );
     let only = |name: &str| {
-        host.read_bytes(text.as_bytes(), &Selection { targets: vec![name.into()], listen: Vec::new() })
+        host.read_bytes(text.as_bytes(), &Selection { targets: vec![name.into()], ..super::open() })
     };
     assert_eq!(naas(&only("iqn.c").unwrap()), ["3000000800000001"]);
     assert!(only("iqn.d").unwrap_err().contains("no target iqn.d"));

@@ -48,6 +48,15 @@ pub(super) fn read(path: &Path, text: &str, selection: &Selection, report: &mut 
         }
         let mut target = reader.target(name, block, default_driver);
         if selection.has(name) {
+            // targets.conf has no portals, and `portal=` may have been all that kept other hosts out.
+            let is_open = target.others == Others::Allow && target.chap.users.is_empty();
+            if is_open && selection.listen.is_empty() && !selection.allow_anyone {
+                reader.report.problem(
+                    &block.place,
+                    "this target admits anyone who reaches tgtd. Give the addresses of its `portal=` with --listen, or \
+                     --allow-anyone to serve all addresses",
+                );
+            }
             target.luns = Stores { tid, target: block, ceph: &mut ceph, report: reader.report }.luns();
             setup.targets.push(target);
         } else {

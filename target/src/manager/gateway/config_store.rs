@@ -16,7 +16,7 @@ use crate::manager::sync::lock;
 use crate::settings::ceph::CephSpec;
 use crate::settings::config;
 use crate::settings::group::Stored;
-use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::settings::model::{RULE_KEYS, ServeSpec, TargetSpec};
 use crate::store::rules_version::RulesVersion;
 use crate::tasks;
 use crate::volume::open::{numbers, rbd};
@@ -52,7 +52,7 @@ pub(crate) fn require_configured(revision: Revision) -> Result<Revision, ApiErro
 
 pub(crate) fn stored_of(revision: &Revision) -> Result<Stored, ApiError> {
     let secrets = revision.secrets.as_deref().map(String::as_str);
-    Stored::decode(revision.text.clone(), secrets).map_err(ApiError::conflict)
+    Stored::decode(&revision.text, secrets).map_err(ApiError::conflict)
 }
 
 /// Combines this server's local settings from `own` with the gateway group's shared settings from `stored`.
@@ -169,6 +169,14 @@ impl ConfigStore {
         };
         let mut spec = stored.load(file, allow_short_secrets).map_err(advise)?;
         refuse_no_targets(file, &spec, force)?;
+        // The file may be the output of 0.1.3, where such a target admitted anyone.
+        if let Some(name) =
+            spec.targets.iter().find(|own| !force && !own.access.has_rule()).and_then(|own| own.name.as_ref())
+        {
+            return Err(format!(
+                "target {name} has no access rule, so no other host could log in\n{RULE_KEYS}"
+            ));
+        }
         spec.check_rbd()?;
         let new = Stored::of(&spec)?;
         new.parse()?;
@@ -194,6 +202,11 @@ impl ConfigStore {
         spec.ceph.rules.set(head.id);
     }
 
+    /// Whether the group has no stored configuration yet, so that this server's own targets are served.
+    pub(crate) fn is_new(&self) -> bool {
+        lock(&self.report).applied == 0
+    }
+
     /// If the group's configuration has changed since `spec` was read, returns the new settings with which to
     /// retry the start-up.
     pub(crate) async fn newer_settings(&self, spec: &ServeSpec) -> Result<Option<ServeSpec>, String> {
@@ -216,7 +229,7 @@ impl ConfigStore {
     /// wait for this gateway. If the group is new, first stores this server's settings as version 1. Call it
     /// after the LUNs have opened successfully.
     pub(crate) async fn enrol(&self, spec: &ServeSpec) -> Result<(), String> {
-        if lock(&self.report).applied == 0 && !spec.targets.is_empty() {
+        if self.is_new() && !spec.targets.is_empty() {
             let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
             let version =
                 stored.map_err(|it| format!("cannot store the group's configuration: {}", it.reason))?;

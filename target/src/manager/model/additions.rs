@@ -68,7 +68,7 @@ pub(crate) struct AddTarget {
     pub(crate) chap_user: Option<String>,
     /// Absolute path of the file containing the CHAP secret.
     pub(crate) chap_secret_file: Option<PathBuf>,
-    /// Initiators that may log in; empty: any.
+    /// Initiators that may log in. Without these, CHAP, `allow_from` or `others`, only this host may.
     #[serde(default)]
     pub(crate) initiators: Vec<String>,
     /// Addresses or networks (CIDR) from which initiators may log in; empty: any.

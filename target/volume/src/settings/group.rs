@@ -12,7 +12,7 @@ use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, Value, value};
 use zeroize::Zeroizing;
 
 use super::access::AccessRules;
-use super::config::{self, write};
+use super::config::{self, stored, write};
 use super::lun::Kind;
 use super::model::{LunSource, ServeSpec, TargetSpec};
 use super::name;
@@ -41,7 +41,7 @@ impl Stored {
         }
         insert_list(&mut document, "single_path", spec.single_path.iter().map(ToString::to_string));
         let mut discovery = Table::new();
-        stored.insert_access(&mut discovery, "", &spec.discovery_access());
+        stored.insert_access(&mut discovery, None, &spec.discovery_access());
         if !discovery.is_empty() {
             document.insert("discovery", Item::Table(discovery));
         }
@@ -64,7 +64,7 @@ impl Stored {
             table.insert("redirect", value(InlineTable::from_iter(keys)));
         }
         table.extend(write::login(&target.login).map(|keys| ("login", keys)));
-        self.insert_access(&mut table, name, &target.access);
+        self.insert_access(&mut table, Some(name), &target.access);
         let luns = target.luns.iter().map(|(number, source)| {
             lun(*number, source)
                 .ok_or_else(|| format!("LUN {name}/{number} is not an RBD image, so a group cannot share it"))
@@ -73,8 +73,10 @@ impl Stored {
         Ok(table)
     }
 
-    fn insert_access(&mut self, table: &mut Table, owner: &str, rules: &AccessRules) {
-        let keys = write::access(rules, &mut |place, Credential { name, secret }| {
+    fn insert_access(&mut self, table: &mut Table, target: Option<&str>, rules: &AccessRules) {
+        let owner = target.unwrap_or_default();
+        let keys_of = if target.is_some() { stored::access } else { write::access };
+        let keys = keys_of(rules, &mut |place, Credential { name, secret }| {
             let digest = HEXLOWER.encode(&Sha256::digest(format!("{owner}\0{place}\0{name}")));
             let reference = format!("{SECRET_PREFIX}{digest:.24}");
             self.secrets.insert(reference.clone(), secret.clone());
@@ -99,7 +101,7 @@ impl Stored {
     }
 
     /// Rebuilds the stored form from its text and the output of [`Self::encoded_secrets`].
-    pub fn decode(text: String, secrets: Option<&str>) -> Result<Self, String> {
+    pub fn decode(text: &str, secrets: Option<&str>) -> Result<Self, String> {
         // Use a fixed message, since a parser's error could quote a secret.
         let damaged = || "the group's secrets are damaged".to_owned();
         let secret = |form: &String| {
@@ -110,7 +112,8 @@ impl Stored {
         let decode = |(name, [typed, verbatim]): (String, [String; 2])| {
             Ok((name, secret(&typed)?.or_verbatim(secret(&verbatim)?)))
         };
-        Ok(Self { text, secrets: all.into_iter().map(decode).collect::<Result<_, String>>()? })
+        let secrets = all.into_iter().map(decode).collect::<Result<_, String>>()?;
+        Ok(Self { text: explicit(text), secrets })
     }
 
     /// Replaces the configuration text but keeps the current secrets. Used when a gateway cannot read the new
@@ -121,13 +124,14 @@ impl Stored {
             getrandom::fill(&mut random).map_err(|error| error.to_string())?;
             self.secrets.entry(name.into()).or_insert(Secret::new(random)?);
         }
-        Ok(Self { text: text.into(), ..self })
+        Ok(Self { text: explicit(text), ..self })
     }
 
     /// Parses the stored text. In the result, only the settings that gateways share are meaningful.
     pub fn parse(&self) -> Result<ServeSpec, String> {
         let name = "the group's configuration";
-        let parsed = config::parse(name, &self.text, Path::new("/"), &|name| self.placeholder(name));
+        let text = edited(&self.text, stored::remove_stand_ins);
+        let parsed = config::parse(name, &text, Path::new("/"), &|name| self.placeholder(name));
         Ok(self.fill_secrets(parsed.map_err(|error| error.to_string())?))
     }
 
@@ -162,6 +166,18 @@ impl Stored {
         spec.discovery = fill(&spec.discovery);
         spec
     }
+}
+
+/// A group's stored `text`, with `others = "allow"` in the targets that an earlier release left open.
+pub fn explicit(text: &str) -> String {
+    edited(text, |document| drop(stored::state_open_targets(document)))
+}
+
+/// Invalid TOML is returned as it is, for the parser to report.
+fn edited(text: &str, edit: fn(&mut DocumentMut)) -> String {
+    let Ok(mut document) = text.parse() else { return text.into() };
+    edit(&mut document);
+    document.to_string()
 }
 
 fn insert_list(table: &mut Table, key: &str, items: impl IntoIterator<Item = String>) {
@@ -240,6 +256,21 @@ mod tests {
     "#;
 
     #[test]
+    fn stored_target_keeps_its_access_across_releases() {
+        let file = "[[target]]\nname = \"iqn.2026-11.org.example:a\"\n";
+        let stored = |rule: &str| {
+            let spec = config::parse("", &format!("{file}{rule}"), Path::new("/"), &|_| None).unwrap();
+            (Stored::of(&spec).unwrap(), spec.targets[0].access.clone())
+        };
+        assert_eq!(Stored::decode(file, None).unwrap(), stored("others = 'allow'").0);
+        for rule in ["", "others = 'allow'", "allow_from = ['127.0.0.1/8', '::1']"] {
+            let (stored, access) = stored(rule);
+            let again = Stored::decode(&stored.text, None).unwrap();
+            assert_eq!((&again.parse().unwrap().targets[0].access, again), (&access, stored));
+        }
+    }
+
+    #[test]
     fn group_config_round_trips_with_secrets_stored_separately() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("binary"), b"\x00\xff\x01 hidden bytes").unwrap();
@@ -249,7 +280,7 @@ mod tests {
         let stored = Stored::of(&spec).unwrap();
         assert!(!stored.text.contains("hidden"), "{}", stored.text);
         let secrets = stored.encoded_secrets().unwrap();
-        let again = Stored::decode(stored.text.clone(), Some(&secrets)).unwrap().parse().unwrap();
+        let again = Stored::decode(&stored.text, Some(&secrets)).unwrap().parse().unwrap();
         let plan = Plan::between(&spec, &again, &|_, _| false).unwrap();
         assert_eq!(format!("{plan:?}"), format!("{:?}", Plan::default()));
         assert_eq!(

@@ -30,7 +30,7 @@ use crate::store::StateLocation;
 /// The settings of `serve`.
 #[derive(Clone, Debug)]
 pub struct ServeSpec {
-    /// Where to listen; at least one.
+    /// Where to listen; at least one. See [`Self::listeners`] for the default ones.
     pub portals: Vec<PortalSpec>,
     /// Whether `portals` holds the defaults. If so, a lack of IPv6 on the host is not an error.
     pub default_portals: bool,
@@ -99,27 +99,58 @@ impl Default for ServeSpec {
 
 const OTHER_PORT: &str = "give one of them another port (0.0.0.0 and [::] cover every address of the host)";
 
+/// How to give a target an access rule on the command line.
+pub const RULE_FLAGS: &str =
+    "add --allow-initiator NAME, --allow-from NETWORK, --chap-user or --allow-anyone";
+
+/// How to give a target an access rule in a configuration file.
+pub const RULE_KEYS: &str = "add `initiator = [{ name = \"NAME\" }]`, `allow_from = [\"NETWORK\"]`, `chap`, or \
+                             `others = \"allow\"` for anyone, below its `name`";
+
+/// The refusal of a target without an access rule on the network address `portal`.
+pub fn needs_rule(name: Option<&IscsiName>, portal: SocketAddr, advice: &str) -> String {
+    let target = name.map_or_else(|| "the target".into(), |name| format!("target {name}"));
+    format!("{target} has no access rule, so no other host could log in at the portal {portal}\n{advice}")
+}
+
 impl ServeSpec {
-    /// Moves the default portals to loopback if there are targets and none of them has an access rule, and to
-    /// all addresses otherwise.
-    pub fn place_default_portals(&mut self) {
-        let is_local =
-            !self.targets.is_empty() && self.targets.iter().all(|target| !target.access.has_rule());
-        for portal in self.portals.iter_mut().filter(|_| self.default_portals) {
-            portal.listen.set_ip(match (portal.listen.is_ipv4(), is_local) {
-                (true, true) => Ipv4Addr::LOCALHOST.into(),
-                (true, false) => Ipv4Addr::UNSPECIFIED.into(),
-                (false, true) => Ipv6Addr::LOCALHOST.into(),
-                (false, false) => Ipv6Addr::UNSPECIFIED.into(),
-            });
-        }
+    /// Whether the operator has left the choice of addresses to the server. A gateway exists for other hosts,
+    /// so it has no such choice.
+    pub fn chooses_portals(&self) -> bool {
+        self.default_portals && self.ceph.gateway.is_none()
     }
 
-    /// The first configured portal that other hosts can reach. With one, each target needs an access rule,
-    /// since the operator expects those hosts to log in.
+    /// The portals to bind at the start. The default ones are on loopback while no target admits other hosts.
+    /// A server without targets exposes nothing, and listens everywhere for those that `ctl` adds.
+    pub fn listeners(&self) -> Vec<PortalSpec> {
+        let is_local = self.chooses_portals()
+            && !self.targets.is_empty()
+            && !self.targets.iter().any(|target| target.access.has_rule());
+        let mut portals = self.portals.clone();
+        for PortalSpec { listen, .. } in portals.iter_mut().filter(|_| is_local) {
+            listen.set_ip(if listen.is_ipv4() {
+                Ipv4Addr::LOCALHOST.into()
+            } else {
+                Ipv6Addr::LOCALHOST.into()
+            });
+        }
+        portals
+    }
+
+    /// The first portal that the operator has chosen for other hosts. With one, a target without an access
+    /// rule is a mistake.
     pub fn network_portal(&self) -> Option<SocketAddr> {
-        let mut given = self.portals.iter().filter(|_| !self.default_portals).map(|portal| portal.listen);
-        given.find(|listen| !listen.ip().to_canonical().is_loopback())
+        let mut chosen = self.portals.iter().filter(|_| !self.chooses_portals()).map(|portal| portal.listen);
+        chosen.find(|listen| !listen.ip().to_canonical().is_loopback())
+    }
+
+    /// Refuses a target without an access rule if there is a [network portal](Self::network_portal). `advice`
+    /// says how to add a rule.
+    pub fn check_rules(&self, advice: &str) -> Result<(), String> {
+        match (self.network_portal(), self.targets.iter().find(|target| !target.access.has_rule())) {
+            (Some(portal), Some(target)) => Err(needs_rule(target.name.as_ref(), portal, advice)),
+            _ => Ok(()),
+        }
     }
 
     /// The target of that name.

@@ -122,6 +122,7 @@ impl Group {
             .get(number)
             .map_or_else(|| Command::new(PROGRAMS.target), |host| host.command(PROGRAMS.target));
         command.args(self.serve(NAMES[number], &self.portals[number]));
+        command.args(self.hosts.get(number).map(|_| "--allow-anyone"));
         command.args([
             "--iqn",
             &self.iqn,

@@ -7,6 +7,7 @@
 pub mod edit;
 pub mod resolve;
 pub mod secret_files;
+pub(crate) mod stored;
 pub mod tables;
 pub mod write;
 

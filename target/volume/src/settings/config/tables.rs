@@ -212,7 +212,8 @@ pub struct Web {
 
 /// `[[portal]]`
 ///
-/// Without one, the server listens on `0.0.0.0:3260` and `[::]:3260`.
+/// Without one, the server listens on port 3260 of all addresses, or only of loopback while no target has an
+/// [access rule](../operating/access.md). With one on a network address, every target needs a rule.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Portal {
@@ -307,7 +308,7 @@ pub struct Target {
     #[serde(default)]
     pub initiator: Vec<At<Initiator>>,
     /// What a login gets that matches no entry: `"allow"`, `"read-only"` or `"deny"`.
-    /// Default: `"deny"` if there is an entry, else `"allow"`.
+    /// Default: `"deny"` with an entry, else `"allow"` with `chap` or `allow_from`, else only this host.
     pub others: Option<At<String>>,
     /// The keys that it offers at login.
     pub login: Option<At<LoginKeys>>,

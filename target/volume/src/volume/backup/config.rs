@@ -16,12 +16,13 @@ use super::model::SavedConfig;
 use crate::iscsi::access::ReadOnly;
 use crate::server::config::{ColdResetPolicy, PortalGroups};
 use crate::settings::access::AccessRules;
-use crate::settings::config;
 use crate::settings::config::write::{self, list, table};
+use crate::settings::config::{self, stored};
 use crate::settings::io::Engine;
 use crate::settings::lun::Kind;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::name;
+use crate::settings::spec::parse_listen;
 
 pub(crate) const FILE: &str = "lab.toml";
 pub(super) const SECRETS: &str = "lab.toml.secrets";
@@ -146,7 +147,7 @@ fn target(target: &TargetSpec, secret: &mut write::NameSecret<'_>) -> InlineTabl
         ("login", write::login(&target.login)),
         ("lun", list(target.luns.iter().map(|(number, source)| lun(*number, source)))),
     ];
-    keys.extend(write::access(&access(target), secret));
+    keys.extend(stored::access(&access(target), secret));
     table(keys)
 }
 
@@ -179,6 +180,20 @@ fn lun(number: u16, source: &LunSource) -> InlineTable {
 
 fn tables<'a>(parent: &'a mut dyn TableLike, key: &str) -> impl Iterator<Item = &'a mut Table> {
     parent.get_mut(key).and_then(Item::as_array_of_tables_mut).into_iter().flat_map(|all| all.iter_mut())
+}
+
+/// Turns the stored access rules into those of a configuration file. Returns the targets that an earlier release
+/// served to any host without a rule; they stay open.
+pub(super) fn restore_access(document: &mut DocumentMut) -> Vec<String> {
+    let is_local = |portal: &mut Table| {
+        let listen = portal.get("listen").and_then(Item::as_str).and_then(|text| parse_listen(text).ok());
+        listen.is_some_and(|listen| listen.ip().is_loopback())
+    };
+    let was_local =
+        document.contains_key("portal") && tables(document.as_table_mut(), "portal").all(is_local);
+    let open = if was_local { Vec::new() } else { stored::state_open_targets(document) };
+    stored::remove_stand_ins(document);
+    open
 }
 
 /// Replaces all portals with a single portal at `address`.

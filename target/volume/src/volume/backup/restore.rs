@@ -63,6 +63,9 @@ pub struct Restored {
     pub(crate) images: Vec<PathBuf>,
     /// The LUNs that are in other backups, but not in the restored backup.
     pub omitted: BTreeSet<String>,
+    /// The targets that admit anyone because an earlier release backed them up without an access rule.
+    #[serde(skip)]
+    pub open: Vec<String>,
 }
 
 /// Restores into the new or empty directory `to`, which a failure leaves empty.
@@ -97,7 +100,7 @@ pub fn restore(
     }
     // Creating this file also keeps a second restore out of the directory.
     let file = to.join(config::FILE);
-    let text = text(backup, options).map_err(at(&file))?;
+    let (text, open) = text(backup, options).map_err(at(&file))?;
     write_private(&partial(&file), text.as_bytes())?;
     let images: Vec<_> = backup.luns.iter().map(|lun| to.join(format!("{}.vhdx", lun.disk.name))).collect();
     let write = || {
@@ -130,18 +133,27 @@ pub fn restore(
     let others = directory.intact().flat_map(|other| &other.luns).map(|lun| &lun.disk);
     let omitted =
         others.filter(|disk| backup.lun(&disk.state.naa).is_none()).map(|disk| disk.lun.clone()).collect();
-    Ok(Restored { number, created: backup.created, config: file, fencing: options.fencing, images, omitted })
+    Ok(Restored {
+        number,
+        created: backup.created,
+        config: file,
+        fencing: options.fencing,
+        images,
+        omitted,
+        open,
+    })
 }
 
-fn text(backup: &Manifest, options: &Options) -> std::io::Result<String> {
+fn text(backup: &Manifest, options: &Options) -> std::io::Result<(String, Vec<String>)> {
     let mut document: DocumentMut = backup.config.text.parse().map_err(std::io::Error::other)?;
+    let open = config::restore_access(&mut document);
     if let Some(address) = options.listen {
         config::listen_on(&mut document, address);
     }
     if options.fencing == Fencing::NewIdentities {
         config::make_copy(&mut document, &random_tag()?);
     }
-    Ok(document.to_string())
+    Ok((document.to_string(), open))
 }
 
 fn restore_lun(

@@ -48,7 +48,7 @@ pub fn server_setup(spec: &ServeSpec, prepared: &Prepared, known: KnownDisks) ->
         })
     });
     Ok(ServerSetup {
-        portals: spec.portals.iter().map(portal).collect(),
+        portals: spec.listeners().iter().map(portal).collect(),
         targets: targets.collect::<Result<_, String>>()?,
         discovery_authentication: authentication(&spec.discovery),
         discovery_sources: spec.discovery_sources.clone(),
@@ -66,7 +66,7 @@ pub fn server_setup(spec: &ServeSpec, prepared: &Prepared, known: KnownDisks) ->
 pub fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
     ServerConfig {
         port_numbers: prepared.port_numbers.clone(),
-        portals: spec.portals.iter().map(portal).collect(),
+        portals: spec.listeners().iter().map(portal).collect(),
         targets: prepared.targets.iter().map(target_config).collect(),
         discovery_authentication: authentication(&spec.discovery),
         settings: spec.settings.clone(),

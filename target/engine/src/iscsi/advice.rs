@@ -1,0 +1,43 @@
+//! The commands that would admit a refused initiator, for the log.
+
+use std::net::IpAddr;
+
+use lunkeep_common::name::IscsiName;
+
+use super::access::Rules;
+use super::shared::Shared;
+use super::sources::Sources;
+use crate::image::advice::shell;
+
+/// A suffix for the log message of a refused login to `target`, or to discovery. It is empty if the server has
+/// no control command.
+pub(super) fn to_admit(
+    shared: &Shared,
+    target: Option<&IscsiName>,
+    initiator: &IscsiName,
+    peer: IpAddr,
+) -> String {
+    let Some(ctl) = shared.control_command.get() else { return String::new() };
+    let peer = peer.to_canonical();
+    let from = |sources: &Sources| format!("from {} {peer}", sources.to_strings().join(" "));
+    let Some(target) = target else {
+        let sources = shared.discovery_sources.read().unwrap_or_else(std::sync::PoisonError::into_inner);
+        return format!("; to admit it: {ctl} access --discovery {}", from(&sources));
+    };
+    let Some(rules) = shared.topology().targets.get(target).map(|own| own.logins.access.clone()) else {
+        return String::new();
+    };
+    let mut steps = Vec::from_iter((!rules.sources.admits(peer)).then(|| from(&rules.sources)));
+    let rules = Rules { sources: Sources::default(), others: rules.others_in_force(), ..rules };
+    if rules.admit(initiator, peer).is_none() {
+        // The peer chose the name, so it must be neither shell syntax nor an option.
+        let name = shell(initiator.as_str());
+        let name = if name.trim_start_matches('\'').starts_with('-') { format!("-- {name}") } else { name };
+        // A name that is tied to other addresses stays tied to addresses.
+        let is_listed = rules.entries.keys().any(|selector| selector.name.as_ref() == Some(initiator));
+        steps.push(if is_listed { format!("allow --from {peer} {name}") } else { format!("allow {name}") });
+    }
+    let command = |step: &String| format!("{ctl} access --target {} {step}", shell(target.as_str()));
+    let commands: Vec<_> = steps.iter().map(command).collect();
+    if commands.is_empty() { String::new() } else { format!("; to admit it: {}", commands.join(" && ")) }
+}
