@@ -79,6 +79,7 @@ impl<'a> SnapshotTarget<'a> {
     pub(crate) fn login(&self, isid: u16) -> Peer {
         let mut peer = Peer::login(self.target.portal(), &self.target.iqn(), isid);
         assert!((0..self.luns).all(|lun| peer.is_ready(lun)));
+        (0..self.luns).for_each(|lun| peer.attach(lun));
         peer
     }
 
