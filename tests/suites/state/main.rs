@@ -266,6 +266,14 @@ mod elsewhere {
         directory_becomes_writable: IMMUTABLE,
             "serve --state state --disk mnt/a.img; fenced; stop; rm -r state; serve --disk mnt/a.img; fenced";
         directory_becomes_writable_and_the_flag_is_dropped: IMMUTABLE, "move: serve --disk mnt/a.img; fenced";
+        state_directory_is_out_of_sight: IMMUTABLE,
+            "rm -r index; refused: serve --disk mnt/a.img; said Give that --state; refused: convert mnt/a.img b.vhdx;
+             serve --state state --disk mnt/a.img; fenced";
+        state_directory_is_given_again: IMMUTABLE,
+            "rm -r index; lunkeep-target image forget --name mnt/a.img; serve --disk mnt/a.img; stop;
+             move: serve --state state --disk mnt/a.img; fenced";
+        directory_is_not_writable: NONE,
+            "ext4 mnt; truncate -s 8M mnt/a.img; chattr +i mnt; refused: serve --disk mnt/a.img; said with --state";
         directory_becomes_unwritable: NONE,
             "ext4 mnt; serve --disk mnt/a.img,size=8M; fence; stop; chattr +i mnt; serve --state state --disk mnt/a.img; fenced";
         missing_image: IMMUTABLE, "mv mnt/a.img b.img; reset: serve --state state --disk mnt/a.img,size=8M; new";
@@ -323,6 +331,9 @@ mod tgtd {
         restart: TGT, "tgtd; lun 1 lab/a; said keeps its persistent reservations; fenced; follow; new";
         recreated_job: TGT, "rm -r lab; mkdir lab; echo data > lab/a; truncate -s 8M lab/a; tgtd; lun 1 lab/a; new";
         new_file_of_zeros: TGT, "truncate -s 8M b; mv b lab/a; tgtd; lun 1 lab/a; new";
+        copied_lab_with_a_disk_of_zeros: TGT,
+            "truncate -s 0 lab/a; truncate -s 8M lab/a; tar -cf lab.tar lab; cp -r lab job; rm -r lab; tar -xf lab.tar;
+             tgtd; lun 1 lab/a; said keeps its persistent reservations; lun 2 job/a; said keeps its persistent reservations";
         another_disk_takes_the_number: TGT, "cp lab/a b; tgtd; lun 1 b; new";
         swapped_numbers: TGT,
             "truncate -s 8M b; tgtd; lun 2 b; fence 2; stop; tgtd; lun 1 b; lun 2 lab/a; fenced 1; fenced 2";

@@ -55,12 +55,12 @@ pub enum StoreError {
         /// The lock file.
         lock: PathBuf,
     },
-    /// Both an image and a symbolic link to it have state, and the link's has other registrations.
-    #[error("{} has other persistent reservations in {} than the file to which it leads", link.display(), folder.display())]
+    /// A disk has a second state, for example beside a symbolic link to it.
+    #[error("{} has two states, of which {} has other persistent reservations", link.display(), folder.display())]
     Rival {
         /// The name under which the image was given.
         link: PathBuf,
-        /// The state of the link.
+        /// The second state.
         folder: PathBuf,
     },
     /// An earlier release has moved the image's state, and only an older copy of it was found.
@@ -92,6 +92,9 @@ pub enum StoreError {
         /// Whether it is a regular file.
         is_file: bool,
     },
+    /// `IMAGE.lunkeep` cannot be created.
+    #[error("{0}. Give a state directory with --state, or serve the image read-only")]
+    NoPlace(Box<Self>),
     /// The path is not valid UTF-8, and so cannot be stored in a state file.
     #[error("the path {} is not valid UTF-8: rename the image", path.display())]
     NotUtf8 {

@@ -1,7 +1,7 @@
 //! Decides whether a file inherits the reservations of an earlier file at the same path.
 //!
 //! They are inherited unless the file is certainly a new disk, that is, a different file that contains only
-//! zeros. A file with data may be a restored copy of the old disk.
+//! zeros, beside the state of the earlier one. A file with data may be a restored copy of the old disk.
 
 use std::fs::{DirEntry, File};
 use std::io;
@@ -12,13 +12,23 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
 use crate::settings::paths::folder_of;
+use crate::store::audit::timestamp;
 use crate::store::claims::ImageId;
-use crate::store::{LunIdentity, stat};
+use crate::store::lun_folder::StoredState;
+use crate::store::{AuditTrail, stat};
 
-/// Whether a new file of zeros has replaced the one that was `served` at the canonical `path`.
-pub(super) fn is_new_disk(path: &Path, served: &LunIdentity) -> io::Result<bool> {
-    let served = ImageId { inode: served.inode, born: served.born };
-    Ok(path.is_file() && !is_in_same_directory(path, served)? && is_blank(path)?)
+/// Whether a new file of zeros has replaced the one at `path` that was served with `state`.
+pub(super) fn is_new_disk(path: &Path, state: &StoredState) -> io::Result<bool> {
+    let served = ImageId { inode: state.identity.inode, born: state.identity.born };
+    Ok(path.is_file() && has_stayed(&state.folder) && !is_in_same_directory(path, served)? && is_blank(path)?)
+}
+
+/// Whether the state directory is older than its last reservation change. Otherwise it was copied or unpacked,
+/// presumably together with the file.
+fn has_stayed(folder: &Path) -> bool {
+    let created = folder.metadata().and_then(|it| it.created()).map(timestamp);
+    let last = AuditTrail::in_folder(folder).last(1).unwrap_or_default();
+    created.is_ok_and(|created| last.iter().any(|entry| entry["time"].as_str() > Some(&created)))
 }
 
 /// Whether the file with identity `id` is still at `path` or elsewhere in the same directory, from where it

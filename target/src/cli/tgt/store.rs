@@ -94,7 +94,7 @@ impl Store {
         if !stored.has_registrations() {
             return Ok(false);
         }
-        if !replaced::is_new_disk(&self.opened_as, &stored.identity)? {
+        if !replaced::is_new_disk(&self.opened_as, &stored)? {
             return Ok(true);
         }
         LunFolder::set_aside(&self.location, &self.opened_as, Keep::Last).map_err(io::Error::other)?;

@@ -27,6 +27,7 @@ use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{absolute, is_rbd};
 use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
+use crate::store::lun_folder::{beside, is_same};
 use crate::store::{LunFolder, Naa, PortNumbers};
 
 /// Targets with open disks.
@@ -348,8 +349,12 @@ pub(super) fn describe(naa: Naa) -> String {
 /// Marks the disk `file` as that of the LUN whose state is `folder`.
 pub(super) fn set_mark(file: &HostFile, folder: &LunFolder) {
     let identity = folder.identity();
-    file.set_mark(identity.naa, identity.image.as_ref());
-    index::record(folder);
+    let image = identity.image.as_ref();
+    let is_elsewhere = !is_same(folder.path(), &beside(image));
+    file.set_mark(identity.naa, image, is_elsewhere);
+    if is_elsewhere {
+        index::record(folder);
+    }
 }
 
 /// The group membership of an RBD LUN; `None` for a file.

@@ -52,14 +52,18 @@ impl StateLocation {
     /// Checks that this location and the state directory of `image` are writable, or can be created.
     ///
     /// # Errors
-    /// [`StoreError::Host`] if the nearest existing ancestor of either is not a writable directory.
+    /// Fails if the nearest existing ancestor of either is not a writable directory.
     pub fn check(&self, image: &Path) -> Result<(), StoreError> {
         let own = if let Self::Folder(folder) = self { Some(folder.clone()) } else { None };
         let home = self.home_of(&image.canonicalize().unwrap_or_else(|_| image.into()));
-        let check = |folder: PathBuf| {
-            can_create(&folder).map_err(StoreError::host("create the state directory", folder))
-        };
-        own.into_iter().chain(home).try_for_each(check)
+        own.iter().chain(&home).try_for_each(|folder| {
+            let action =
+                if folder.exists() { "write to the state directory" } else { "create the state directory" };
+            can_create(folder).map_err(|error| match StoreError::host(action, folder)(error) {
+                error if own.is_none() && !folder.exists() => StoreError::NoPlace(Box::new(error)),
+                error => error,
+            })
+        })
     }
 
     /// Returns `fallback` if `image` needs it, or has state there.

@@ -37,15 +37,24 @@ impl StatePaths<'_> {
         Ok(reader.into_iter().chain(renamed).min_by_key(|it| it.is_reader))
     }
 
-    /// Fails if a symbolic link to the image has other registrations than `state`.
+    /// Fails if the disk has other registrations than those in `state`: at a symbolic link to it, or from a time
+    /// when this same file was served with another identity.
     fn refuse_rivals(&self, files: &impl Files, state: &Found) -> Result<(), StoreError> {
         let record = |state: &Found| files.read(&reservations::file_in(&state.folder)).ok();
-        for link in self.names.iter().skip(1).filter(|_| self.access == Access::ReadWrite) {
-            if let Some(rival) = resolve(files, self, &beside(link))?
+        for start in self.starts().iter().skip(1).filter(|_| self.access == Access::ReadWrite) {
+            let rival = if self.names[1..].iter().any(|link| beside(link) == *start) {
+                resolve(files, self, start)?
+            } else {
+                let is_own =
+                    |it: &Found| it.identity.naa != state.identity.naa && self.is_file_of(&it.identity);
+                follow(files, start).ok().flatten().filter(is_own)
+            };
+            if let Some(rival) = rival
+                && !rival.is_reader
                 && has_registrations(&rival.folder, rival.identity.naa)
                 && record(&rival) != record(state)
             {
-                let link = self.names.last().unwrap_or(link).clone();
+                let link = self.names.last().unwrap_or(&self.image).clone();
                 return Err(StoreError::Rival { link, folder: rival.folder });
             }
         }

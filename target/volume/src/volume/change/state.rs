@@ -19,6 +19,7 @@ use crate::volume::images::ImageError;
 use crate::volume::lun::set_mark;
 use crate::volume::open::inspect::trace_of;
 use crate::volume::open::sector_size;
+use crate::volume::rules::refusal::Cause;
 use crate::volume::rules::{Trace, mount_points};
 
 /// Gives `image` the state in the directory `from`. Returns the directories with the state that it had.
@@ -41,20 +42,20 @@ pub fn give(from: &Path, image: &Path, location: &StateLocation) -> Result<Vec<P
 }
 
 /// The state of the existing `image`, if that has registrations. It may have been left behind by a rename.
-pub fn with_registrations(image: &Path, location: &StateLocation) -> Result<Option<StoredState>, StoreError> {
+pub fn with_registrations(image: &Path, location: &StateLocation) -> Result<Option<StoredState>, String> {
     match LunFolder::inspect(location, image, Access::ReadWrite) {
         Ok(Some(state)) if state.has_registrations() => return Ok(Some(state)),
         Ok(Some(state)) if !state.is_reader => return Ok(None),
         Ok(_) | Err(StoreError::NeedsStateFolder { .. } | StoreError::NotUtf8 { .. }) => {}
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.to_string()),
     }
-    match trace_of(&state_name(image), location) {
-        Some(Trace::Marked { state, has_registrations: true, is_copy: false }) => Ok(Some(*state)),
-        Some(Trace::Hidden(folder) | Trace::Unmounted(folder)) => {
-            Err(StoreError::Away { image: image.into(), folder })
-        }
-        _ => Ok(None),
-    }
+    let cause = match trace_of(&state_name(image), location) {
+        Some(Trace::Marked { state, has_registrations: true, is_copy: false }) => return Ok(Some(*state)),
+        Some(Trace::Hidden(folder)) => Cause::Hidden(folder),
+        Some(Trace::Unmounted(point)) => Cause::Unmounted(point),
+        _ => return Ok(None),
+    };
+    Err(format!("{} {cause}", image.display()))
 }
 
 /// Makes each of `images` a new disk. Returns, for each, the directories with the state that it had. Changes

@@ -101,10 +101,11 @@ pub(in crate::volume) fn trace_of(name: &Path, location: &StateLocation) -> Opti
     let location = location.clone();
     let follow = move |name: &Path| -> io::Result<_> {
         let marked = if name.is_file() { mark::read(name)? } else { None };
-        match marked.and_then(|mark| follow_mark(name, &mark, &location)) {
-            None => index::trace(name, &location),
-            trace => Ok(trace),
-        }
+        let trace = match marked.as_ref().and_then(|mark| follow_mark(name, mark, &location)) {
+            None => index::trace(name, &location)?,
+            trace => trace,
+        };
+        Ok(trace.or_else(|| dead_end(name, &marked?)))
     };
     bounded::call(name, follow).flatten().unwrap_or_else(|error| {
         tracing::warn!(image = %name.display(), %error, "cannot check whether it has had other state");
@@ -119,19 +120,21 @@ fn follow_mark(name: &Path, mark: &Mark, location: &StateLocation) -> Option<Tra
     let places = starts.flat_map(|start| [start.clone()].into_iter().chain(aside_places(&start, mark.naa)));
     let mut states = places.filter_map(|place| StoredState::at(&place));
     let state = states.find(|it| it.identity.naa == mark.naa);
-    let Some(state) = state.or_else(|| LunFolder::with_designator(location, mark.naa)) else {
-        // Its directory is out of sight, so the state may well exist.
-        if !mark.is_copy && stands_alone(name) {
-            return Some(Trace::Hidden(beside(&mark.path)));
-        }
-        if mark.path == name {
-            tracing::warn!(image = %name.display(), "its state is gone, so it gets a new identity and no reservations");
-        }
-        return None;
-    };
+    let state = state.or_else(|| LunFolder::with_designator(location, mark.naa))?;
     let original = Path::new(&state.identity.image);
     let is_copy = mark.is_copy && original.exists() && !is_same(original, name);
     Some(Trace::Marked { is_copy, has_registrations: state.has_registrations(), state: Box::new(state) })
+}
+
+/// Judges a `mark` that leads to no state. That may have been deleted, or may only be out of sight.
+fn dead_end(name: &Path, mark: &Mark) -> Option<Trace> {
+    if !mark.is_copy && (mark.is_elsewhere || stands_alone(name)) {
+        return Some(Trace::Hidden((!mark.is_elsewhere).then(|| beside(&mark.path))));
+    }
+    if mark.path == name {
+        tracing::warn!(image = %name.display(), "its state is gone, so it gets a new identity and no reservations");
+    }
+    None
 }
 
 /// Warns if the file at `name` was last served with other state.

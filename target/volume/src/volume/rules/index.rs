@@ -28,7 +28,7 @@ use crate::backend::file::extent::{self, Extent};
 use crate::image::Storage;
 use crate::settings::paths::{absolute, folder_of, real_name};
 use crate::store::files::HostFiles;
-use crate::store::lun_folder::{StoredState, aside_places, beside, make_folder};
+use crate::store::lun_folder::{StoredState, aside_places, make_folder};
 use crate::store::mounts::{self, Mount};
 use crate::store::record::{self, Record, hex};
 use crate::store::runtime::within;
@@ -121,22 +121,23 @@ pub(crate) fn trace(image: &Path, location: &StateLocation) -> io::Result<Option
     let own = if let StateLocation::Folder(own) = location { Some(own.as_path()) } else { None };
     let mut entries = entries(image, own)?;
     entries.sort_by_cached_key(|it| !it.folder.exists());
-    Ok(entries.into_iter().find_map(|Entry { naa, folder, .. }| {
+    let traces = entries.into_iter().filter_map(|Entry { naa, folder, .. }| {
         // A device keeps no copy of the state that `image state move` has given to another.
         let [retired, _] = aside_places(&folder, naa);
         let state =
             StoredState::at(&folder).or_else(|| StoredState::at(&retired).filter(|_| !image.is_file()));
         match state.filter(|it| it.identity.naa == naa) {
-            Some(state) => state.has_registrations().then(|| Trace::Marked {
+            Some(state) => Some(Trace::Marked {
+                has_registrations: state.has_registrations(),
                 state: Box::new(state),
-                has_registrations: true,
                 is_copy: false,
             }),
             None => Location::of(naa)
                 .filter(|it| own.is_some_and(|own| folder.starts_with(real_name(own))) && it.is_unmounted())
                 .map(|it| Trace::Unmounted(it.mount.point)),
         }
-    }))
+    });
+    Ok(traces.min_by_key(|it| matches!(it, Trace::Marked { has_registrations: false, .. })))
 }
 
 /// Removes the marks of `image` from the user's trees.
@@ -152,7 +153,7 @@ pub fn forget(image: &Path) -> io::Result<bool> {
 pub fn record(folder: &LunFolder) {
     let naa = folder.identity().naa;
     let image = PathBuf::from(&folder.identity().image);
-    if !folder_of(folder.path()).ends_with("luns") || folder.path() == beside(&image) {
+    if !folder_of(folder.path()).ends_with("luns") {
         return;
     }
     let folder = folder.current_path();

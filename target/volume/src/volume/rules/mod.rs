@@ -45,7 +45,7 @@ pub(crate) enum State {
     Missing(PathBuf),
     /// An earlier release has moved the state, and this is an older copy.
     Outdated(PathBuf),
-    /// The disk was given as `link`, which has other registrations than the disk.
+    /// The disk, given as `link`, has a second state with other registrations.
     Rival {
         link: PathBuf,
         folder: PathBuf,
@@ -62,8 +62,8 @@ pub(crate) enum Trace {
     StateOnly(PathBuf),
     /// The image is missing, and nothing is mounted on this former mount point above it.
     UnmountedImage(PathBuf),
-    /// The mark of a file that is mounted by itself leads here, out of sight.
-    Hidden(PathBuf),
+    /// The mark leads out of sight: to another `--state`, or to this directory outside a container.
+    Hidden(Option<PathBuf>),
 }
 
 /// A served disk with the same stored identity.
@@ -131,7 +131,7 @@ pub(crate) fn admit(purpose: Purpose<'_>, found: Found) -> Result<Plan, Refused>
         Some(Trace::Unmounted(point)) => return refuse(Cause::Unmounted(point)),
         Some(Trace::StateOnly(folder)) => return refuse(Cause::ImageMissing(folder)),
         Some(Trace::UnmountedImage(point)) => return refuse(Cause::UnmountedImage(point)),
-        Some(Trace::Hidden(folder)) => return refuse(Cause::StateMissing(folder)),
+        Some(Trace::Hidden(folder)) => return refuse(Cause::Hidden(folder)),
         Some(Trace::Marked { .. }) | None => {}
     }
     let is_copy = stored.as_ref().is_some_and(|it| it.original.is_some());

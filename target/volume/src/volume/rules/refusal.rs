@@ -13,7 +13,9 @@ use crate::store::StateLocation;
 pub enum Cause {
     StateMissing(PathBuf),
     Outdated(PathBuf),
-    /// The disk is a symbolic link, whose registrations differ from those of its file.
+    /// See [`Trace::Hidden`](super::Trace::Hidden).
+    Hidden(Option<PathBuf>),
+    /// The disk has a second state with other registrations.
     Rival(PathBuf),
     /// The disk has registrations in other state. `image` is its former name, if it had another.
     Separated {
@@ -101,6 +103,8 @@ impl fmt::Display for Cause {
                 "has lost its state, which was in {}. Mount that, put it back, or give its new location with --state",
                 folder.display()
             ),
+            Self::Hidden(None) => f.write_str("has its state in the --state with which it was last served. Give that --state"),
+            Self::Hidden(Some(folder)) => write!(f, "has its state in {}, which is out of reach. Mount the image's directory instead of the file", folder.display()),
             Self::Outdated(folder) => write!(
                 f,
                 "was last served with newer state than that in {}, which may lack a fence",
@@ -108,7 +112,7 @@ impl fmt::Display for Cause {
             ),
             Self::Rival(folder) => write!(
                 f,
-                "has persistent reservations in {}, but is a link to a file with other state",
+                "has two states, of which {} has other persistent reservations",
                 folder.display()
             ),
             Self::Separated { folder, image } => {

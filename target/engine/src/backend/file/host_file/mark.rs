@@ -1,9 +1,9 @@
 //! The mark of an image: an extended attribute that names the LUN as which it was last opened for writing.
 //!
 //! `mv` preserves the attribute, also across file systems, so it stays with an image that has left its state
-//! behind. The value is `NAA INODE:BTIME REVISION REGISTERED PATH`. The inode number and birth time (in
-//! nanoseconds, or 0 if unknown) distinguish the original file from a copy. Only 0.1.2 uses the next two
-//! fields, and accepts any state if they are zero.
+//! behind. The value is `NAA INODE:BTIME REVISION FLAG PATH`. The inode number and birth time (in
+//! nanoseconds, or 0 if unknown) distinguish the original file from a copy. FLAG is 2 if the state is not beside
+//! the image. REVISION and other values of FLAG mean nothing since 0.1.3.
 
 use std::fs::File;
 use std::io;
@@ -29,14 +29,16 @@ pub struct Mark {
     pub path: PathBuf,
     /// Whether the attribute was copied from the served file. A move to another file system counts too.
     pub is_copy: bool,
+    /// Whether the state was in a server's state directory.
+    pub is_elsewhere: bool,
 }
 
 fn id_text(ImageId { inode, born }: ImageId) -> String {
     format!("{inode}:{}", born.unwrap_or(0))
 }
 
-fn encode(naa: Naa, file: ImageId, path: &Path) -> String {
-    format!("{naa} {} {:032} 0 {}", id_text(file), 0, path.display())
+fn encode(naa: Naa, file: ImageId, path: &Path, is_elsewhere: bool) -> String {
+    format!("{naa} {} {:032} {} {}", id_text(file), 0, if is_elsewhere { 2 } else { 0 }, path.display())
 }
 
 /// Sets the attribute, if the file system has extended attributes.
@@ -54,23 +56,23 @@ pub fn read(image: &Path) -> io::Result<Option<Mark>> {
         len => len?,
     };
     let text = String::from_utf8_lossy(&value[..len]);
-    let [naa, id, _, _, path] = text.splitn(5, ' ').collect::<Vec<_>>()[..] else { return Ok(None) };
+    let [naa, id, _, flag, path] = text.splitn(5, ' ').collect::<Vec<_>>()[..] else { return Ok(None) };
     let is_copy = id != id_text(ImageId::of(&image.metadata()?));
-    Ok(naa.parse().ok().map(|naa| Mark { naa, path: path.into(), is_copy }))
+    Ok(naa.parse().ok().map(|naa| Mark { naa, path: path.into(), is_copy, is_elsewhere: flag == "2" }))
 }
 
 /// Marks the new file `image`, which is about to be renamed to `path`.
 pub fn initialize(image: &Path, naa: Naa, path: &Path) -> io::Result<()> {
     let file = File::open(image)?;
-    write(&file, &encode(naa, ImageId::of(&file.metadata()?), path))
+    write(&file, &encode(naa, ImageId::of(&file.metadata()?), path, false))
 }
 
 /// Passes the mark of `image` on to `successor`, which is about to replace it.
 pub fn inherit(successor: &File, image: &Path) {
     let copy = || {
-        let Some(Mark { naa, path, is_copy }) = read(image)? else { return Ok(()) };
+        let Some(Mark { naa, path, is_copy, is_elsewhere }) = read(image)? else { return Ok(()) };
         let id = if is_copy { ImageId::default() } else { ImageId::of(&successor.metadata()?) };
-        write(successor, &encode(naa, id, &path))
+        write(successor, &encode(naa, id, &path, is_elsewhere))
     };
     copy().unwrap_or_else(|error| warn(image, &error));
 }
@@ -90,9 +92,9 @@ impl HostFile {
 
     /// Records that this file is the LUN `naa` under the name `path`. A failure is only logged.
     #[doc(hidden)]
-    pub fn set_mark(&self, naa: Naa, path: &Path) {
+    pub fn set_mark(&self, naa: Naa, path: &Path, is_elsewhere: bool) {
         let Some(id) = self.id().filter(|_| !self.is_device()) else { return };
-        let value = encode(naa, id, path);
+        let value = encode(naa, id, path, is_elsewhere);
         let mut old = vec![0; VALUE_LEN_MAX];
         if fgetxattr(&self.file, ATTRIBUTE, &mut old[..]).is_ok_and(|len| old[..len] == *value.as_bytes()) {
             return;
