@@ -5,6 +5,8 @@
 //! is followed, and a file that another program has locked is never replaced. Pipes, devices and open
 //! descriptors such as `/dev/stdout` cannot be replaced, and are written directly.
 //!
+//! The files hold disk data, so a new one is for its owner alone. A replaced one keeps its permissions.
+//!
 //! The target's images have their own `NewFile`, which also updates their locks, marks and state.
 
 use std::ffi::OsStr;
@@ -32,6 +34,7 @@ const LINKS_MAX: usize = 40;
 /// `XATTR_SIZE_MAX` and `XATTR_LIST_MAX` of Linux.
 const ATTRIBUTE_LEN_MAX: usize = 65_536;
 const ACL: &str = "system.posix_acl_access";
+const PRIVATE: u32 = 0o600;
 
 /// An output file. Dropping it without [`OutputFile::commit`] discards what was written.
 #[derive(Debug)]
@@ -56,7 +59,7 @@ impl OutputFile {
     /// # Errors
     /// Fails if `path` is in use, or cannot be written or replaced.
     pub fn create(path: &Path) -> io::Result<Self> {
-        Self::start(path, false)
+        Self::start(path, PRIVATE, false)
     }
 
     /// Like [`OutputFile::create`], but the new file outlives a killed process, for [`OutputFile::resume`].
@@ -64,7 +67,7 @@ impl OutputFile {
     /// # Errors
     /// As [`OutputFile::create`].
     pub fn create_resumable(path: &Path) -> io::Result<Self> {
-        Self::start(path, true)
+        Self::start(path, PRIVATE, true)
     }
 
     /// Reopens the uncommitted file of [`OutputFile::create_resumable`], if there is one.
@@ -88,7 +91,7 @@ impl OutputFile {
         Ok(lock(path)?.map(Self::from))
     }
 
-    fn start(path: &Path, is_resumable: bool) -> io::Result<Self> {
+    fn start(path: &Path, mode: u32, is_resumable: bool) -> io::Result<Self> {
         let Some(destination) = resolve(path)? else {
             return open_directly(path).map(Self::from);
         };
@@ -97,7 +100,7 @@ impl OutputFile {
         if status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)) {
             return Err(io::Error::other("a mount point cannot be replaced; mount its directory instead"));
         }
-        let mode = if previous.is_some() { 0o600 } else { 0o666 };
+        let mode = if previous.is_some() { PRIVATE } else { mode };
         let created = create_beside(&destination, mode, is_resumable);
         let (file, name) = created.map_err(|error| match (error.kind(), &previous) {
             (ErrorKind::PermissionDenied, Some(_)) => io::Error::new(
@@ -164,7 +167,8 @@ impl From<File> for OutputFile {
     }
 }
 
-/// Lets `write` fill an empty directory, and then replaces the files of the same names in `folder`.
+/// Lets `write` fill an empty directory, and then replaces the files of the same names in `folder`. They
+/// are documentation, so only the umask restricts them.
 ///
 /// # Errors
 /// Fails if `write` does, or as [`OutputFile`].
@@ -174,7 +178,7 @@ pub fn write_all(folder: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> 
     write(written.path())?;
     fs::read_dir(&written)?.try_for_each(|entry| {
         let entry = entry?;
-        let mut output = OutputFile::create(&folder.join(entry.file_name()))?;
+        let mut output = OutputFile::start(&folder.join(entry.file_name()), 0o666, false)?;
         output.file().write_all(&fs::read(entry.path())?)?;
         output.commit()
     })

@@ -1,6 +1,7 @@
 //! Blocked logs, exhausted descriptors and a failing state directory do not stop the service, and no secret
 //! leaks.
 
+mod files;
 mod leaks;
 mod log;
 mod state;

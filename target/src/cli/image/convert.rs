@@ -224,6 +224,9 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
     let new = NewFile::beside(&place).map_err(|e| e.to_string())?;
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let failed = |e: &dyn std::fmt::Display| format!("{}: {e}", to.display());
+    if replaced.is_some() && input.file.is_some() {
+        new.restrict_to(&args.input).map_err(|e| failed(&e))?;
+    }
     let options = args.new.options_of_copy(format, geometry);
     format.create(&*new.file(), &options, &*environment).map_err(|e| failed(&e))?;
     let file: Arc<dyn BlockFile> = new.file();

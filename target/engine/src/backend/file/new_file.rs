@@ -52,7 +52,8 @@ pub struct NewFile {
 
 impl NewFile {
     /// Creates an empty temporary file next to `path`, with the owner and permissions of any existing file
-    /// there. Also removes temporary files that killed processes left in that directory.
+    /// there, and otherwise for its owner alone. Also removes temporary files that killed processes left in
+    /// that directory.
     ///
     /// # Errors
     /// Fails if the file cannot be created or locked, or as [`place_of`].
@@ -63,7 +64,7 @@ impl NewFile {
         remove_abandoned(folder);
         let temporary = tempfile::Builder::new()
             .prefix(PREFIX)
-            .permissions(Permissions::from_mode(0o666))
+            .permissions(Permissions::from_mode(0o600))
             .tempfile_in(folder)
             .map_err(failed)?;
         let (file, temporary) = temporary.into_parts();
@@ -71,6 +72,26 @@ impl NewFile {
         mark::inherit(&file, path);
         let file = Arc::new(HostFile::locked(file, path, Access::ReadWrite)?);
         Ok(Self { temporary, file, path: path.to_owned() })
+    }
+
+    /// Closes the file to those who cannot read `source`. A copy would otherwise show private data to the
+    /// readers of the file that it replaces.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn restrict_to(&self, source: &Path) -> io::Result<()> {
+        let (own, source_is) = (self.temporary.metadata()?, source.metadata()?);
+        // With an ACL, the group bits are its mask (acl(5)), and do not say who has access.
+        let has_acl = |path: &Path| getxattr(path, ACL, &mut [0u8; 0][..]).is_ok();
+        let is_same_group = own.gid() == source_is.gid() && !has_acl(source) && !has_acl(&self.temporary);
+        let allowed = match (source_is.mode() & 0o004 != 0, is_same_group && source_is.mode() & 0o040 != 0) {
+            (true, _) => 0o777,
+            (false, true) => 0o770,
+            (false, false) => 0o700,
+        };
+        // Some file systems have no permissions.
+        let _ = std::fs::set_permissions(&self.temporary, Permissions::from_mode(own.mode() & allowed));
+        Ok(())
     }
 
     /// The file, open and locked for writing.

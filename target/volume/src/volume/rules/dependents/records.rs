@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -196,12 +196,15 @@ fn save_record(parent: &Path, id: Uuid, child: &Path) -> Result<(), StoreError> 
     let file = record.file(&folder, id);
     let is_first = !folder_of(&file).exists();
     match record.save(&folder, id) {
-        // Every user of the parent must be able to read the record, whatever this user's umask.
+        // Every user of the parent must be able to read the record, whatever this user's umask, and also if
+        // the parent is shared only later.
         Ok(()) => {
             let models = [Some((&*file, parent)), is_first.then_some((folder_of(&file), &*folder))];
             for (new, model) in models.into_iter().flatten() {
                 File::open(new).iter().for_each(|new| imitate(new, model));
             }
+            let readable = |found: fs::Metadata| fs::Permissions::from_mode(found.mode() & 0o777 | 0o044);
+            drop(file.metadata().and_then(|found| fs::set_permissions(&file, readable(found))));
             Ok(())
         }
         // Continue without a record, because golden images are often in a directory that their users cannot
