@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -257,6 +258,18 @@ impl Folder {
         let path = self.file(name);
         std::fs::write(&path, content).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         path
+    }
+
+    /// Writes a cluster configuration, preceded by the key for a secret that it creates beside it.
+    pub fn write_cluster(&self, name: &str, config: impl AsRef<str>) -> PathBuf {
+        self.write_cluster_secret();
+        self.write(name, format!("secret_file = \"cluster.secret\"\n{}", config.as_ref()))
+    }
+
+    /// Creates the private file `cluster.secret`.
+    pub fn write_cluster_secret(&self) {
+        let secret = self.write("cluster.secret", "the secret of a test cluster");
+        std::fs::set_permissions(secret, PermissionsExt::from_mode(0o600)).expect("the test's own file");
     }
 
     /// Runs a shell script in the directory. It must succeed.

@@ -121,8 +121,10 @@ def test_group_fails_over(lunkeep_target_factory, tmp_path, monkeypatch, subdire
         monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / subdirectory))
     target = lunkeep_target_factory()
     config = tmp_path / "cluster.toml"
+    (tmp_path / "cluster.secret").write_text("the secret of a test cluster")
     config.write_text(f"""
 cluster = "lab"
+secret_file = "cluster.secret"
 join_wait = "60s"
 node = [{{ name = "a", addresses = ["{free_address()}"] }}, {{ name = "b", addresses = ["{free_address()}"] }}]
 coordinator = [{{ url = "{target.add_disk(4 << 20).url}" }}]

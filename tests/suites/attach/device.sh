@@ -308,8 +308,10 @@ is_clean() { ! grep -q " $PWD/mnt " /proc/mounts && is_gone; }
 
 group() {
 	make_ext4
+	(umask 077; head -c 32 /dev/urandom | base64 >cluster.secret)
 	cat >cluster.toml <<-TOML
 		cluster = "test"
+		secret_file = "cluster.secret"
 		self_fence = "${silence}s"
 		[[node]]
 		name = "a"

@@ -19,6 +19,7 @@ mod reload;
 mod restore;
 mod runaways;
 mod scale;
+mod secret;
 mod shapes;
 mod shared;
 mod simulation;

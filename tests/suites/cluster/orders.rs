@@ -35,7 +35,7 @@ fn cluster(folder: &Folder, names: &[&str]) -> (PathBuf, PathBuf) {
         format!("[[node]]\nname = \"{name}\"\naddresses = [\"{}\"]\n", socket.local_addr().unwrap())
     });
     let config = format!("cluster = \"one\"\nstate = \"state\"\n{}", nodes.collect::<String>());
-    let (config, state) = (folder.write("one.toml", config), folder.file("state/one/a"));
+    let (config, state) = (folder.write_cluster("one.toml", config), folder.file("state/one/a"));
     std::fs::create_dir_all(&state).unwrap();
     (config, state)
 }

@@ -63,7 +63,7 @@ impl Pair {
         // Unlike a copy by the test process, `install` cannot cause ETXTBSY.
         folder.shell("install -D script a/run && install -D script b/run");
         for node in ["a", "b"] {
-            folder.write(&format!("{node}.toml"), &config);
+            folder.write_cluster(&format!("{node}.toml"), &config);
         }
         Self { nodes: BTreeMap::new(), relay: CutRelay::to(target.portal()), target, other: None, folder }
     }

@@ -216,7 +216,7 @@ fn node_does_not_use_replaced_disk_until_daemon_restarts() {
         folder.name("trace"),
     );
     drop(socket);
-    let file = folder.write("one.toml", config);
+    let file = folder.write_cluster("one.toml", config);
     let boot =
         || Daemon::start(Command::new(PROGRAMS.initiator).arg("node").arg(&file).args(["--name", "a"]));
     let node = boot();

@@ -84,7 +84,7 @@ impl Cluster {
             data = target.url(0),
             starts = folder.name("starts"),
         );
-        folder.write("cluster.toml", config);
+        folder.write_cluster("cluster.toml", config);
         let mut cluster = Self { nodes: BTreeMap::new(), folder };
         cluster.boot_both();
         cluster

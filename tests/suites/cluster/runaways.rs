@@ -44,7 +44,7 @@ impl SingleNode {
             target.url(0),
             resource.replacen("= \"", &format!("= \"cd {} && ", folder.path().display()), 1),
         );
-        folder.write("lone.toml", config);
+        folder.write_cluster("lone.toml", config);
         Self { folder, _target: target }
     }
 

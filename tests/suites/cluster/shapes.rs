@@ -48,7 +48,7 @@ impl Cluster {
             names.iter().zip(&ports).map(node).collect::<String>(),
             (1..=groups).map(group).collect::<String>(),
         );
-        folder.write("cluster.toml", config);
+        folder.write_cluster("cluster.toml", config);
         drop(ports);
         let mut cluster = Self { folder, _target: target, names: names.clone(), running: BTreeMap::new() };
         names.iter().for_each(|name| cluster.boot(name));

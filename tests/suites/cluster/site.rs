@@ -45,7 +45,7 @@ impl Site {
             nodes.collect::<String>(),
             target.url(0),
         );
-        folder.write("site.toml", config.replace("FOLDER", folder.path().to_str().unwrap()));
+        folder.write_cluster("site.toml", config.replace("FOLDER", folder.path().to_str().unwrap()));
         Self { nodes: BTreeMap::new(), target, folder, environment: Vec::new(), prefix }
     }
 

@@ -109,7 +109,7 @@ impl SingleNode {
             stuck.replace("FOLDER", &folder.path().display().to_string()),
         );
         drop(socket);
-        folder.write("lone.toml", config);
+        folder.write_cluster("lone.toml", config);
         let node = node(&folder);
         let single = Self { folder, target, node };
         single.wait_for("the group `data` starts", |single| single.cluster(&["start", "data"]).success());

@@ -52,6 +52,8 @@ impl<'a> Cluster<'a> {
             resource = [{resources}]"#
         );
         folder.write("lab.toml", config);
+        // The releases ran without a secret, and the package leaves this opt-out for such a cluster.
+        folder.write("lab.toml.no-secret", "");
         Self { programs, folder, target, metrics }
     }
 

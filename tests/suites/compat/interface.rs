@@ -166,6 +166,7 @@ fn configuration_keys_are_accepted() {
         folder.write("data.img", [0; 4096]);
         fs::create_dir(folder.file("parents")).unwrap();
         let mut command = if path.ends_with("node.toml") {
+            folder.write("config.toml.no-secret", "");
             tools::command(TODAY.initiator, &folder, "node config.toml --name a --check")
         } else {
             tools::command(TODAY.target, &folder, "serve config.toml --check")

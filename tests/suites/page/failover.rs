@@ -1,7 +1,6 @@
 //! The page and `ctl` follow a planned move and a crash in a real two-node cluster.
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use lunkeep_tests::process::{Daemon, TIMEOUT, wait_until};
@@ -22,8 +21,7 @@ fn addresses() -> [SocketAddr; 2] {
 }
 
 fn configure_cluster(served: &Served) -> String {
-    let secret = served.folder.write("cluster.secret", "a secret of this test, with enough bytes in it");
-    std::fs::set_permissions(secret, std::fs::Permissions::from_mode(0o600)).unwrap();
+    served.folder.write_cluster_secret();
     let [a, b] = addresses();
     let [coordinator, data] = [0, 1].map(|lun| format!("iscsi://{}/{IQN}/{lun}", served.target.portal()));
     let config = format!(

@@ -91,7 +91,7 @@ fn cluster_node_works_while_log_pipe_is_full() {
     let mut command =
         with_shell_prelude(&format!("export LUNKEEP_LOG=debug; {redirect}"), PROGRAMS.initiator);
     let mut node =
-        Daemon::start(command.args(["node", "--name", "a"]).arg(folder.write("node.toml", config)));
+        Daemon::start(command.args(["node", "--name", "a"]).arg(folder.write_cluster("node.toml", config)));
     eventually(|| folder.file("ran").exists() || !node.is_alive());
     node.signal(Signal::TERM);
     assert!(node.wait(TIMEOUT).unwrap().success());

@@ -83,6 +83,6 @@ fn node_fails_over_between_portal_groups() {
         url(&setup),
         script(&setup),
     );
-    let config = setup.folder.write("node.toml", config);
+    let config = setup.folder.write_cluster("node.toml", config);
     survives(setup, &["node", config.to_str().unwrap(), "--name", "a"]);
 }

@@ -125,7 +125,7 @@ fn of_node(served: &Served) -> Vec<Metric> {
         resource = [{{ name = "nothing", start = "true", stop = "true" }}]"#,
         served.target.url(0)
     );
-    let config = served.folder.write("cluster.toml", config);
+    let config = served.folder.write_cluster("cluster.toml", config);
     let mut node =
         Daemon::start(Command::new(PROGRAMS.initiator).arg("node").arg(config).args(["--name", "a"]));
     wait_until("the node serves metrics", || {

@@ -46,6 +46,7 @@ pub fn load(path: &Path, name: Option<&str>) -> Result<(ClusterSettings, NodeId)
     let error = |problems| ConfigError::new(&file, &text, problems);
     let tables = deserialize(&file, &text).map_err(LoadError::Wrong)?;
     let cluster = resolve(&tables, directory).map_err(|problems| LoadError::Wrong(error(problems)))?;
+    secrets::require(&cluster, path).map_err(|problem| LoadError::Wrong(error(vec![problem])))?;
     let cluster = ClusterSettings { file: Some(path.to_owned()), ..cluster };
     let unknown = if name.is_some() { LoadError::Wrong } else { LoadError::Missing };
     let node = find_node(&cluster, name).map_err(|problem| unknown(error(vec![problem])))?;

@@ -118,8 +118,8 @@ pub struct File {
     pub(crate) self_fence: Option<At<String>>,
     /// How long a newly started node waits for preferred nodes to become eligible. Default: `5s`.
     pub(crate) join_wait: Option<At<String>>,
-    /// Shared secret of at least 16 bytes; one trailing newline is ignored. Without it, anyone who can reach
-    /// the nodes' ports can disrupt the cluster, and redirection is disabled.
+    /// Shared secret of at least 16 bytes; one trailing newline is ignored. Default: required, except
+    /// [during an upgrade](../operating/cluster-maintenance.md#add-a-secret).
     pub(crate) secret_file: Option<At<String>>,
     /// Further portals of each target; for example `{ "iqn...:lab" = ["10.0.1.9"] }`. Coordinators use only
     /// their URL.

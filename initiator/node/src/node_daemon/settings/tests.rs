@@ -28,7 +28,10 @@ fn good(more: &str) -> ClusterSettings {
 
 #[test]
 fn packaged_example_is_valid() {
-    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/cluster.toml");
+    let folder = tempfile::tempdir().unwrap();
+    let example = folder.path().join("cluster.toml");
+    std::fs::write(&example, read("cluster.toml")).unwrap();
+    std::fs::write(folder.path().join("cluster.secret"), "0123456789abcdef").unwrap();
     let (cluster, beta) = load(&example, Some("beta")).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(cluster.node("beta"), Some(beta));
     assert_eq!(cluster.nodes.len(), 3);
@@ -42,9 +45,7 @@ fn packaged_example_is_valid() {
     );
     assert!(database.resources[3].needs_quorum);
     assert_eq!(cluster.metrics(beta).unwrap().to_string(), "10.0.0.2:9261");
-    let text = read("cluster.toml");
-    let secret = parse("x", &format!("secret_file = \"secret\"\n{text}"), Path::new("")).unwrap();
-    assert!(secret.groups.iter().all(|group| group.path_lost == PathLost::Redirect));
+    assert!(cluster.groups.iter().all(|group| group.path_lost == PathLost::Redirect));
 }
 
 #[test]
