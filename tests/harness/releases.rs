@@ -1,6 +1,6 @@
 //! The programs of earlier releases, for tests that mix them with the current ones.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -15,11 +15,10 @@ const COMMITS: [(&str, &str); 4] =
 /// Finds the programs in `$LUNKEEP_RELEASED/RELEASE`, or with `--full` builds them from git. Returns
 /// `None` if the test must be skipped.
 pub fn programs(release: &str) -> Option<Programs> {
-    let (_, commit) = COMMITS.iter().find(|(name, _)| *name == release).expect("a release");
     let given = std::env::var_os("LUNKEEP_RELEASED").map(|directory| PathBuf::from(directory).join(release));
     let directory = match given.filter(|directory| directory.exists()) {
         Some(directory) => directory,
-        None if full() => build(release, commit)?,
+        None if full() => build(release)?,
         None => {
             skip("", &format!("needs --full, or the released programs in $LUNKEEP_RELEASED/{release}"));
             return None;
@@ -29,20 +28,27 @@ pub fn programs(release: &str) -> Option<Programs> {
     Some(Programs { target: program("lunkeep-target"), initiator: program("lunkeep-initiator") })
 }
 
-fn build(release: &str, commit: &str) -> Option<PathBuf> {
-    let source = foreign::root().join(".build/released").join(release);
-    std::fs::create_dir_all(&source).unwrap();
-    // Lock the build directory, because several tests may build the same release at once.
-    let lock = std::fs::File::create(source.join("build.lock")).unwrap();
-    lock.lock().unwrap();
+/// Puts the sources of `release` into the directory `source`. Returns `false` if the test must be skipped.
+pub fn extract(release: &str, source: &Path) -> bool {
+    let (_, commit) = COMMITS.iter().find(|(name, _)| *name == release).expect("a release");
     let archive = source.join("source.tar");
     let mut git = Command::new("git");
     git.current_dir(foreign::root()).args(["archive", commit, "--output"]).arg(&archive);
     if foreign::find("git").is_none() || !run(&mut git, TIMEOUT).success() {
         skip("", &format!("needs a git checkout that has commit {commit}"));
-        return None;
+        return false;
     }
-    run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive), TIMEOUT).expect_success();
+    run(Command::new("tar").current_dir(source).arg("-xf").arg(&archive), TIMEOUT).expect_success();
+    true
+}
+
+fn build(release: &str) -> Option<PathBuf> {
+    let source = foreign::root().join(".build/released").join(release);
+    std::fs::create_dir_all(&source).unwrap();
+    // Lock the build directory, because several tests may build the same release at once.
+    let lock = std::fs::File::create(source.join("build.lock")).unwrap();
+    lock.lock().unwrap();
+    extract(release, &source).then_some(())?;
     let mut cargo = Command::new(env!("CARGO"));
     cargo.current_dir(&source).args(["build", "--locked", "--bins", "--target-dir", ".build"]);
     run(&mut cargo, Duration::from_secs(3600)).expect_success();

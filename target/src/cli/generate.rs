@@ -1,5 +1,7 @@
-//! The hidden command `lunkeep-target generate`: builds manual pages and shell completions from the clap
-//! definitions.
+//! The hidden command `lunkeep-target generate`: builds what the packages need, such as manual pages and shell
+//! completions from the clap definitions.
+
+mod explicit;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,6 +11,7 @@ use clap_complete::Shell;
 use lunkeep_console::output_file;
 
 use super::{Exit, output};
+use crate::settings::{config, portal_addresses};
 
 /// The arguments of `generate`.
 #[derive(Debug, Args)]
@@ -28,6 +31,11 @@ enum Artifact {
     Completions {
         /// The shell
         shell: Shell,
+    },
+    /// Print a configuration of release 0.1 with its default portals and access written out
+    Explicit {
+        /// Configuration file
+        file: PathBuf,
     },
 }
 
@@ -51,7 +59,23 @@ pub fn run(args: &GenerateArgs) -> Exit {
             output::line(text.trim_end());
             Exit::Success
         }
+        Artifact::Explicit { file } => match explicit(file) {
+            Ok(text) => {
+                output::line(text.trim_end());
+                Exit::Success
+            }
+            Err(error) => {
+                output::error(error);
+                Exit::Failure
+            }
+        },
     }
+}
+
+fn explicit(file: &Path) -> Result<String, String> {
+    let text = config::read(file).map_err(|error| error.to_string())?;
+    explicit::configuration(&text, portal_addresses::has_ipv6())
+        .map_err(|error| format!("{}: {}", file.display(), error.message()))
 }
 
 fn pages(folder: &Path) -> io::Result<()> {

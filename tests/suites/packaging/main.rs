@@ -1,5 +1,6 @@
 //! Tests the packages: their content, installation, unprivileged operation, upgrade under load, and removal.
 
+mod deb;
 mod demo;
 mod install;
 mod python;
@@ -54,7 +55,9 @@ fn example_configs_are_valid() {
         // Replace the package's directories with the test's.
         let text = std::fs::read_to_string(&path)
             .unwrap()
-            .replace("/var/lib/lunkeep", folder.path().to_str().unwrap());
+            .replace("/var/lib/lunkeep", folder.path().to_str().unwrap())
+            .replace("/etc/lunkeep/first.secret", "cluster.secret");
+        folder.write_cluster_secret();
         // Omit the `[[group]]` sections of the cluster example, because they need resource agents. The
         // `cluster` suite tests those sections.
         let copy = folder.write("config.toml", text.split("\n[[group]]").next().unwrap());
@@ -77,7 +80,7 @@ fn node_config_check_reports_same_errors_as_startup() {
         state = "state"
         node = [{ name = "not-this-machine", addresses = ["127.0.0.1:1"] }]
     "#;
-    let config = folder.write("cluster.toml", config);
+    let config = folder.write_cluster("cluster.toml", config);
     for (name, code, problem) in [
         // Expect exit code 1, because 2 would keep systemd from restarting the node. The host may get its
         // name from the network later, so a restart can succeed.
@@ -190,6 +193,7 @@ fn node_systemd_unit_has_no_private_mount_namespace() {
     let example = std::fs::read_to_string(repository().join("packaging/examples/cluster.toml")).unwrap();
     let folder = Folder::new();
     let config = folder.write("cluster.toml", example.split("\n[[group]]").next().unwrap());
+    folder.write_cluster_secret();
     let arguments = command.replace("/etc/lunkeep/cluster.toml", config.to_str().unwrap());
     let checked =
         PROGRAMS.initiator(arguments.split(' ').chain(["--check", "--name", "alpha"])).expect_success();
@@ -420,10 +424,11 @@ fn deb_installs_upgrades_and_purges() {
 /// The package's lifecycle, as a script that stops at the first failure.
 const LIFECYCLE_SCRIPT: &str = r#"
 files() { find /etc /usr /lib /var/lib -xdev | grep -v /var/lib/dpkg | sort; }
-url=iscsi://127.0.0.1:3260/iqn.2026-11.org.lunkeep:first/0
+url=iscsi://first@127.0.0.1:3260/iqn.2026-11.org.lunkeep:first/0
 files >/before
 mkdir -p /run/systemd/system
 dpkg -i /first.deb
+export LUNKEEP_CHAP_SECRET=$(cat /etc/lunkeep/first.secret)
 id=$(cat /run/lunkeep.pid)
 # It serves as its user, with no capability and no way to one.
 grep -q "^Uid:[[:space:]]*$(id -u lunkeep)[[:space:]]" /proc/$id/status
@@ -447,7 +452,7 @@ lunkeep-initiator pr reserve $url --key a --type wero --state /node
 	{ head -c 8M; until [[ -e /upgraded ]]; do sleep 0.1; done; cat; } >/back) &
 reader=$!
 until (($(stat -c %s /back) >= 8388608)); do kill -0 $reader; sleep 0.1; done
-sed -i 's/size = "10G"/size = "10G" # kept/' /etc/lunkeep/target.toml
+sed -i --follow-symlinks 's/size = "10G"/size = "10G" # kept/' /etc/lunkeep/target.toml
 dpkg -i /second.deb
 [[ $(cat /run/lunkeep.pid) != "$id" ]]
 [[ $(dpkg-query -W -f '${Version}' lunkeep) == *-2 ]]

@@ -23,13 +23,22 @@ fn target_service_keeps_qcow2_writes_and_identities() {
 
 /// Runs `script` as a service of a new systemd.
 fn boot(script: &str) {
-    if !foreign::available(&["systemd", "systemctl", "unshare", "findmnt"]) {
-        return;
+    if can_boot() {
+        boot_in(&Folder::new(), script);
     }
+}
+
+/// Reports the test as skipped if not.
+pub(super) fn can_boot() -> bool {
     if !rustix::process::geteuid().is_root() {
-        return skip("", "needs root");
+        skip("", "needs root");
+        return false;
     }
-    let folder = Folder::new();
+    foreign::available(&["systemd", "systemctl", "unshare", "findmnt"])
+}
+
+/// Like [`boot`], with `folder` as `/run/test`.
+pub(super) fn boot_in(folder: &Folder, script: &str) {
     folder.write("life", script);
     let mut command = Command::new("bash");
     command.args(["-euc", CGROUP]).arg(folder.path()).arg(BOOT);
@@ -81,12 +90,14 @@ mount --bind "$1" usr/bin/lunkeep-target
 mount --bind "$2" usr/bin/lunkeep-initiator
 
 # Of the services that this machine has, none is started.
-rm -rf etc/systemd/system etc/fstab var/lib/lunkeep-node var/lib/lunkeep
+rm -rf etc/systemd/system etc/fstab etc/lunkeep var/lib/lunkeep{,-node,-target}
 mkdir -p etc/systemd/system etc/lunkeep
 cp "$3/lunkeep-node.service" "$3/lunkeep-target.service" etc/systemd/system/
 echo a >etc/hostname
+(umask 077; head -c 32 /dev/urandom | base64 >etc/lunkeep/cluster.secret)
 cat >etc/lunkeep/cluster.toml <<'TOML'
 cluster = "service"
+secret_file = "cluster.secret"
 node = [{ name = "a", addresses = ["127.0.0.1:7411"] }]
 [[group]]
 name = "data"
@@ -101,7 +112,7 @@ TOML
 cat >etc/systemd/system/life.service <<'UNIT'
 [Service]
 Type=oneshot
-TimeoutStartSec=120
+TimeoutStartSec=280
 ExecStart=/bin/bash /run/test/life
 StandardOutput=append:/run/test/log
 StandardError=append:/run/test/log
