@@ -7,7 +7,7 @@ use lunkeep_common::name::IscsiName;
 use self::model::{
     AccessChanged, AccessQuery, Account, ChangeAccess, Initiator, LoginQuery, MappedLun, TargetLogin,
 };
-use super::changes::Scope;
+use super::changes::{BeginChangeError, Scope};
 use super::gateway::rbd::check_group_logins;
 use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed, secret_file};
@@ -16,13 +16,13 @@ use super::targets::all_ended;
 use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Selector};
 use crate::iscsi::config::LunMap;
 use crate::iscsi::sources::Sources;
-use crate::server::Excluded;
+use crate::server::{Excluded, SessionPolicy};
 use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
 use crate::settings::model::TargetSpec;
 use crate::settings::plan::Plan;
 use crate::settings::secret;
-use crate::settings::spec::{Authentication, Credential};
+use crate::settings::spec::{Authentication, Credential, LunAddress};
 
 impl Manager {
     /// Puts the settings of `spec` in force, apart from its LUNs and portal groups.
@@ -30,18 +30,61 @@ impl Manager {
         &self,
         name: &IscsiName,
         spec: TargetSpec,
-        again: bool,
+        sessions: SessionPolicy,
     ) -> Result<Excluded, ApiError> {
         let TargetSpec { alias, access, login, redirect, .. } = spec;
         let policy = self.configuration.login_policy(&access, &login)?;
         if self.history.extends_view(name, &access) {
             self.history.record_export(name, &access, self.inventory.luns_of(name)).await?;
         }
-        let excluded = self.server.set_target(name, (alias.clone(), redirect.clone()), policy, again).await?;
+        self.numbers.remember();
+        let excluded =
+            self.server.set_target(name, (alias.clone(), redirect.clone()), policy, sessions).await?;
         if let Some(own) = self.inventory.targets().get_mut(name) {
-            (own.alias, own.access, own.login, own.redirect) = (alias, access, login, redirect);
+            (own.alias, own.access, own.login, own.redirect) = (alias, access.clone(), login, redirect);
+        }
+        super::portals::listen_for(&self.server, &self.configuration.active(), &access).await;
+        if sessions == SessionPolicy::Update {
+            // Initiators that are logged in may have gained disks.
+            self.server.known_disks_savers().save_one().await;
         }
         Ok(excluded)
+    }
+
+    /// Waits for other changes to a target's settings, and then changes them without being refused.
+    pub(super) async fn follow_up(
+        &self,
+        name: &IscsiName,
+        sessions: SessionPolicy,
+        change: impl FnOnce(&mut TargetSpec),
+    ) -> Result<Excluded, ApiError> {
+        let _under_way = loop {
+            match self.changes.begin(vec![Scope::Settings(name.clone())]) {
+                Err(BeginChangeError::UnderWay(other)) => self.changes.over(&other).await,
+                begun => break begun?,
+            }
+        };
+        let mut spec = self.inventory.target_spec(name)?;
+        change(&mut spec);
+        self.set_target(name, spec, sessions).await
+    }
+
+    /// The numbers of a target's LUNs, including those that failed to open.
+    pub(super) fn lun_numbers(&self, target: &IscsiName) -> Vec<u16> {
+        let failed = self.inventory.failed_luns().into_keys().filter(|lun| lun.target == *target);
+        failed.map(|lun| lun.number).chain(self.inventory.luns_of(target).into_keys()).collect()
+    }
+
+    /// Removes the grants of a LUN that is no longer served.
+    pub(super) async fn remove_grants(&self, lun: &LunAddress) -> Result<(), ApiError> {
+        let remove = |access: &mut AccessRules| access.remove_lun(lun.number, &self.lun_numbers(&lun.target));
+        let Ok(old) = self.inventory.access(Some(&lun.target)) else { return Ok(()) };
+        let mut new = old.clone();
+        remove(&mut new);
+        if new != old {
+            self.follow_up(&lun.target, SessionPolicy::Keep, |spec| remove(&mut spec.access)).await?;
+        }
+        Ok(())
     }
 
     fn subject(&self, target: Option<&str>, discovery: bool) -> Result<Option<IscsiName>, ApiError> {
@@ -68,6 +111,14 @@ impl Manager {
 
     pub(crate) async fn change_access(&self, request: ChangeAccess) -> Result<AccessChanged, ApiError> {
         let target = self.subject(request.target.as_deref(), request.discovery)?;
+        let sessions = match (request.end_sessions, request.keep_sessions) {
+            (true, true) => {
+                return Err(ApiError::malformed("specify at most one of `end_sessions` and `keep_sessions`"));
+            }
+            (true, false) => SessionPolicy::End { again: false },
+            (false, true) => SessionPolicy::Keep,
+            (false, false) => SessionPolicy::Update,
+        };
         let under_way =
             self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
         let old = self.inventory.access(target.as_ref())?;
@@ -98,28 +149,32 @@ impl Manager {
             return Ok(changed);
         };
         check_group_logins(&self.inventory, &self.configuration, &Plan::default(), &name, &new)?;
-        self.numbers.remember();
         if !request.force {
             self.numbers.check_access(&name, &new).await?;
         }
         if let Some(rollout) = &self.rollout {
-            if request.within.is_some() {
-                return Err(ApiError::conflict("`within` cannot be set for a group of gateways"));
+            if request.within.is_some() || request.keep_sessions {
+                return Err(ApiError::conflict(
+                    "`within` and `keep_sessions` cannot be set for a group of gateways",
+                ));
             }
-            changed.notes.extend(rollout.share_access(&name, new, (under_way, users)).await?);
+            changed
+                .notes
+                .extend(rollout.share_access(&name, new, request.end_sessions, (under_way, users)).await?);
             let note = "each gateway has ended the sessions that this excludes; they are not counted";
             changed.notes.extend(request.end_sessions.then(|| note.into()));
             return Ok(changed);
         }
         let spec = TargetSpec { access: new, ..self.inventory.target_spec(&name)? };
-        let excluded = self.set_target(&name, spec, false).await?;
-        drop(users);
+        let excluded = self.set_target(&name, spec, sessions).await?;
+        // A write that hangs must not block the next change, which may be another revocation.
+        drop((users, under_way));
         if request.others.as_deref() == Some(Others::Deny.name()) {
             self.configuration.additions().denials.insert(name);
         }
-        match request.end_sessions {
-            true => changed.sessions = all_ended(self.server.end_excluded(excluded, request.within).await)?,
-            false => changed.kept = excluded.count(),
+        match request.keep_sessions {
+            true => changed.kept = excluded.count(),
+            false => changed.sessions = all_ended(self.server.end_excluded(excluded, request.within).await)?,
         }
         Ok(changed)
     }
@@ -145,13 +200,17 @@ impl Manager {
         }
         for entry in &request.remove_initiators {
             let selector = selector(entry.name.as_deref(), &entry.from)?;
-            new.entries
-                .remove(&selector)
-                .ok_or_else(|| ApiError::absent(format!("there is no entry for {selector}")))?;
+            let is_gone = match request.force {
+                true => new.entries.remove(&selector).map(|_| true),
+                false => new.revoke(&selector),
+            };
+            if !is_gone.ok_or_else(|| ApiError::absent(format!("there is no entry for {selector}")))? {
+                notes.push(format!(
+                    "the entry for {selector} stays, without a LUN, since another rule would admit it; --force deletes it"
+                ));
+            }
         }
-        let failed = self.inventory.failed_luns().into_keys().filter(|lun| Some(&lun.target) == target);
-        let mut numbers: Vec<u16> = failed.map(|lun| lun.number).collect();
-        numbers.extend(target.into_iter().flat_map(|name| self.inventory.luns_of(name).into_keys()));
+        let numbers = target.map(|name| self.lun_numbers(name)).unwrap_or_default();
         for entry in &request.set_initiators {
             let selector = selector(entry.name.as_deref(), &entry.from)?;
             let users =
@@ -169,13 +228,26 @@ impl Manager {
             }
             new.insert(selector, entry).map_err(ApiError::conflict)?;
         }
-        if names_entries && new.others != Others::Deny {
+        if !request.set_initiators.is_empty() && new.others != Others::Deny {
             notes.push(format!(
                 "initiators without an entry may log in, since `others` is {:?}",
                 new.others.name()
             ));
         }
         new.authentication = changed_accounts(&old.authentication, request, allow_short)?;
+        if target.is_some() && old.has_rule() && !new.has_rule() {
+            new.others = Others::Deny;
+            notes.push(
+                "that was the last rule, so nobody may log in; `access others allow` admits anyone".into(),
+            );
+        } else if new.authentication.users().is_empty()
+            && !old.authentication.users().is_empty()
+            && !request.force
+        {
+            return Err(ApiError::conflict(
+                "without its last CHAP user, logins need no authentication; use --force for that",
+            ));
+        }
         for (selector, entry) in &new.entries {
             let mut users = entry.authentication.iter().flat_map(Authentication::users);
             if let Some(user) = users.find(|user| request.set_chap.iter().any(|set| set.user == user.name)) {
@@ -201,7 +273,7 @@ impl Manager {
         let _under_way = self.changes.begin(vec![Scope::Settings(name.clone())])?;
         let mut spec = self.inventory.target_spec(&name)?;
         spec.login = spec.login.changed_by(&request.login).map_err(ApiError::malformed)?;
-        self.set_target(&name, spec, false).await?;
+        self.set_target(&name, spec, SessionPolicy::Keep).await?;
         self.show_login(LoginQuery { target: Some(name.to_string()) }).await
     }
 }
@@ -212,7 +284,10 @@ fn dropped_restriction(old: &Entry<Authentication>, new: &Entry<Authentication>)
         let is_protected = !matches!(&grant.read_only, ReadOnly::Luns(numbers) if numbers.is_empty());
         [authentication.is_some(), grant.luns.is_some(), is_protected]
     };
-    let dropped = restrictions(old).into_iter().zip(restrictions(new)).position(|(old, new)| old && !new)?;
+    let mut before = restrictions(old);
+    // An entry without a LUN is a revocation, which any grant may replace.
+    before[1] &= old.grant.luns != Some(LunMap::new());
+    let dropped = before.into_iter().zip(restrictions(new)).position(|(old, new)| old && !new)?;
     ["CHAP users", "LUN mask", "write protection"].get(dropped).copied()
 }
 
@@ -271,11 +346,6 @@ fn changed_accounts(
             users.retain(|user| user.name != new.name);
             users.push(new);
         }
-    }
-    if users.is_empty() && !old.users().is_empty() && !request.force {
-        return Err(ApiError::conflict(
-            "without its last CHAP user, logins need no authentication; use --force for that",
-        ));
     }
     let mutual = match &request.mutual_chap {
         Some(account) => Some(credential(account, allow_short)?),

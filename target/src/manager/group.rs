@@ -21,10 +21,13 @@ use super::reload::ReloadError;
 use super::requests::absolute;
 use super::state::Manager;
 use super::sync::lock;
+use super::targets::all_ended;
 use super::{changes, model};
 use crate::gateway::group::{GroupStore, Head, Report};
 use crate::gateway::{GatewayError, GatewayLun, LunStatus};
-use crate::settings::group::{Stored, VERSION_LINE};
+use crate::server::SessionPolicy;
+use crate::settings::group::{Stored, VERSION_LINE, explicit};
+use crate::settings::model::RULE_KEYS;
 use crate::tasks;
 use crate::volume::lun::gateway_of;
 
@@ -149,9 +152,18 @@ impl Manager {
         let new = settings_of(&stored, revision.version, active.clone())?;
         renames::follow(&self.inventory, &mut active, &new).await?;
         // Apply the access rules and removals first. `force` allows LUN numbers to be reused. That is safe
-        // here, because a session whose LUN mask changes is closed, and its initiator must then rescan.
+        // here, because an initiator must rescan a shared LUN whose number leads to another disk.
         let restricted = active.without_additions(new.clone());
         self.try_reload(Some(&restricted), model::Reload { check: false, force: true }).await?;
+        let applied = lock(&group.report).applied;
+        for name in restricted.targets.iter().filter_map(|target| target.name.as_ref()) {
+            let is_asked =
+                revision.ends_sessions.get(name.as_str()).is_some_and(|version| *version > applied);
+            if is_asked && self.inventory.has_target(name) {
+                let excluded = self.follow_up(name, SessionPolicy::End { again: false }, |_| ()).await?;
+                all_ended(self.server.end_excluded(excluded, None).await)?;
+            }
+        }
         // Mark this version's access rules as enforced only if its CHAP secrets were read successfully. If
         // they were not, initiators can still log in with the old secrets.
         if unreadable.is_none() {
@@ -187,7 +199,7 @@ impl Manager {
             error: report.error,
         };
         let gateways = reports.into_iter().map(member).collect();
-        Ok(GroupConfiguration { version: revision.version, text: revision.text, gateways })
+        Ok(GroupConfiguration { version: revision.version, text: explicit(&revision.text), gateways })
     }
 
     /// Replaces the group's configuration with the shared settings from a configuration file.
@@ -220,7 +232,9 @@ impl Manager {
         refuse_no_targets(&file, &loaded, force || active.targets.is_empty()).map_err(ApiError::conflict)?;
         let new = active.with_shared(&loaded);
         new.check_rbd().map_err(ApiError::conflict)?;
+        new.check_rules(RULE_KEYS).map_err(ApiError::conflict)?;
         let shared = Stored::of(&new).map_err(ApiError::conflict)?;
+        let new = new.with_shared(&shared.parse().map_err(ApiError::conflict)?);
         let mut report = self.try_reload(Some(&new), model::Reload { check: true, force }).await?;
         report.notes = loaded.notes;
         if !check {

@@ -60,13 +60,18 @@ impl Manager {
         if let Some(address) = self.inventory.failed_at(&request.lun) {
             let _under_way = self.changes.begin(vec![Scope::Lun(address.clone())])?;
             self.inventory.failed().remove(&address);
+            self.remove_grants(&address).await?;
             return Ok(model::LunRemoved { lun: address.to_string(), closed: true });
         }
         let named = self.inventory.named(&request.lun)?;
         let _under_way = self.changes.begin_removal(named.touched(), self.server.drain_timeout())?;
         let named = self.inventory.still(named)?;
-        let lun = named.name();
-        Ok(model::LunRemoved { lun, closed: self.end_lun(named).await? })
+        let (lun, address) = (named.name(), named.address());
+        let closed = self.end_lun(named).await;
+        if self.inventory.at(&address).is_err() {
+            self.remove_grants(&address).await?;
+        }
+        Ok(model::LunRemoved { lun, closed: closed? })
     }
 
     pub(crate) async fn grow_lun(&self, request: model::GrowLun) -> Result<model::LunChanged, ApiError> {

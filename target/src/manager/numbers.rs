@@ -189,10 +189,10 @@ impl Numbers {
             false => old.path == new.path && old.may_share_file(&new),
         };
         let mut retired = self.history.retired_numbers(target, &new).await?;
-        // Also avoid the numbers of removed LUNs that are still in a LUN mask. The mask would expose the new
-        // disk to the old disk's initiators.
+        // Also avoid the numbers of removed LUNs that are still in a LUN mask of the file. The mask could expose
+        // the new disk to the old disk's initiators.
         let config = self.configuration.current();
-        let rules = self.inventory.access(Some(target))?;
+        let rules = config.access(Some(target)).unwrap_or_default();
         let served = self.inventory.luns_of(target);
         let was_other = |number: &u16| {
             let old = config.image(&LunAddress { target: target.clone(), number: *number });

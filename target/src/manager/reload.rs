@@ -28,6 +28,7 @@ use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
 use super::targets::all_ended;
+use crate::server::SessionPolicy;
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
@@ -225,7 +226,11 @@ impl Manager {
         let mut plan = Plan::between(old, new, &may_update).map_err(|restart| {
             unchanged(format!("changing {} requires a restart of the server", restart.join(", ")))
         })?;
-        for name in self.configuration.unsettled().iter() {
+        let mut unsettled = self.configuration.unsettled().clone();
+        // The unsaved grants of a removed LUN go with it.
+        let has_unsaved = |name: &IscsiName| self.inventory.access(Some(name)).ok() != old.access(Some(name));
+        unsettled.extend(plan.removed_luns.iter().map(|lun| lun.target.clone()).filter(has_unsaved));
+        for name in &unsettled {
             let is_changed = plan.changed_targets.iter().any(|(changed, _)| changed == name);
             if let (false, Some(_), Some(spec)) = (is_changed, old.target(name), new.target(name)) {
                 plan.changed_targets.push((name.clone(), spec.clone()));
@@ -253,7 +258,7 @@ impl Manager {
         mut new: ServeSpec,
         mut plan: Plan,
     ) -> Result<model::Reloaded, ReloadError> {
-        self.carry_over_unsaved(&mut plan, old);
+        self.carry_over_unsaved(&mut plan, old, &new);
         plan.io.iter().try_for_each(|change| self.check_io(change)).map_err(unchanged)?;
         let looking = {
             let (manager, mut plan, new) = (self.clone(), plan.clone(), new.clone());
@@ -518,7 +523,9 @@ impl Manager {
 
     /// Adjusts the reload `plan` to preserve unsaved target settings made with `ctl`, except settings that
     /// the new configuration also changes.
-    fn carry_over_unsaved(&self, plan: &mut Plan, old: &ServeSpec) {
+    fn carry_over_unsaved(&self, plan: &mut Plan, old: &ServeSpec, new: &ServeSpec) {
+        let gone = plan.removed_luns.iter().filter(|lun| !self.has(lun, new));
+        let gone: Vec<_> = gone.map(|lun| (lun.clone(), self.lun_numbers(&lun.target))).collect();
         let inventory = self.inventory.targets();
         if old.ceph.group.is_some() {
             // Skip changes to targets that were removed only on this gateway, so that the rest of the group's
@@ -529,7 +536,15 @@ impl Manager {
         }
         for (name, new) in &mut plan.changed_targets {
             let (Some(own), Some(old)) = (inventory.get(name), old.target(name)) else { continue };
-            new.access = own.access.updated(&old.access, &new.access);
+            let mut access = own.access.clone();
+            for (lun, numbers) in gone.iter().filter(|(lun, _)| lun.target == *name) {
+                access.remove_lun(lun.number, numbers);
+            }
+            // The file decides about the grants of its own entries.
+            let mut saved = own.access.entries.clone();
+            saved.retain(|selector, entry| old.access.entries.get(selector) == Some(entry));
+            access.entries.extend(saved);
+            new.access = access.updated(&old.access, &new.access);
             if old.redirect == new.redirect {
                 new.redirect.clone_from(&own.redirect);
             }
@@ -540,8 +555,7 @@ impl Manager {
     }
 
     async fn set(&self, name: &IscsiName, spec: &TargetSpec) -> Result<(), ApiError> {
-        let is_unsettled = self.configuration.unsettled().contains(name);
-        let excluded = self.set_target(name, spec.clone(), is_unsettled).await?;
+        let excluded = self.set_target(name, spec.clone(), SessionPolicy::Update).await?;
         all_ended(self.server.end_excluded(excluded, None).await).map(drop)
     }
 

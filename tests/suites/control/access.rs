@@ -1,6 +1,8 @@
 //! Tests of initiator access rules and iSCSI login parameters, and of changing them through `ctl`, HTTP,
 //! reload and save.
 
+mod sessions;
+
 use std::os::unix::fs::PermissionsExt as _;
 
 use lunkeep_common::scsi::designator::{Association, Designation, Designator};
@@ -104,7 +106,7 @@ fn login_is_allowed_by_name_or_by_address() {
         json!(["any initiator from 127.0.0.3/32", A])
     );
     served.ctl("access from --any");
-    served.ctl(&format!("access revoke {A}"));
+    served.ctl(&format!("access revoke {A} --force"));
     assert!(served.refused(&format!("access revoke {A}")).contains("no entry"));
     served.ctl("access revoke --from 127.0.0.3 --save");
     let served = assert_saved(served);
@@ -166,45 +168,6 @@ fn read_only_initiator_cannot_modify_lun() {
     served.target.stop();
 }
 
-#[test]
-fn revoking_access_ends_sessions_only_with_end_sessions_flag() {
-    let served = serve(&format!("initiator = [{{ name = '{A}' }}, {{ name = '{B}' }}]"), &[]);
-    let (mut stays, mut revoked) = (login(&served, A, 2).unwrap(), login(&served, B, 3).unwrap());
-    assert!(
-        served.refused(&format!("access allow {A} --lun 0=1")).contains("--force"),
-        "another disk as LUN 0"
-    );
-    assert_eq!(served.ctl(&format!("access revoke {B}"))["kept"], 1);
-    assert_eq!(
-        (login(&served, B, 4).err(), join(&served, B, 3, 3, revoked.tsih).err()),
-        (FORBIDDEN, FORBIDDEN)
-    );
-    served.ctl(&format!("lun add {},size=1M", served.folder.name("c.raw")));
-    assert_eq!(
-        [write(&mut revoked, 0), write(&mut stays, 2), write(&mut revoked, 2)],
-        [None, None, Some((5, 0x25, 0))]
-    );
-    assert_eq!(served.ctl("access others deny --end-sessions --within 0")["sessions"]["dropped"], 1);
-    revoked.until_closed();
-    assert_eq!(write(&mut stays, 0), None);
-    served.ctl(&format!("access allow {A} --read-only --end-sessions --within 0"));
-    stays.until_closed();
-    assert_eq!(write(&mut login(&served, A, 2).unwrap(), 0), PROTECTED);
-
-    // A reload that changes one entry keeps the changes that `ctl` made to other entries.
-    served.folder.write(
-        "lab.toml",
-        config(&format!("initiator = [{{ name = '{A}' }}, {{ name = '{B}' }}, {{ name = 'c' }}]")),
-    );
-    served.ctl("reload");
-    assert_eq!(
-        (login(&served, B, 3).err(), write(&mut login(&served, "c", 4).unwrap(), 0)),
-        (FORBIDDEN, None)
-    );
-    assert_eq!(write(&mut login(&served, A, 2).unwrap(), 0), PROTECTED);
-    served.target.stop();
-}
-
 /// Also checks that `ctl` can list the second connection and close it without ending the session.
 #[test]
 fn second_connection_needs_same_access_rights_as_session() {
@@ -230,7 +193,7 @@ fn second_connection_needs_same_access_rights_as_session() {
 #[test]
 fn chap_secrets_set_via_api_are_saved_but_not_shown() {
     let keys = "# The first user.\n[[target.chap]]\nuser = 'old'  # stays\nsecret_file = 'old.secret'";
-    let served = serve(keys, &["--allow-short-secrets", "--log", "trace"]);
+    let served = serve(&format!("others = 'allow'\n{keys}"), &["--allow-short-secrets", "--log", "trace"]);
     let account = |user: &str, secret: &str| json!({"user": user, "secret": secret});
     let change = json!({
         "set_chap": [account("u", "hush1")],
@@ -350,11 +313,6 @@ fn removing_write_protection_or_lun_mask_is_refused_without_force() {
     served.ctl(&format!("access allow {A} --lun 1 --read-only"));
     assert!(served.refused(&format!("access allow {A} --lun 1")).contains("write protection"));
     assert!(served.refused(&format!("access allow {A} --read-only")).contains("LUN mask"));
-    served.ctl("lun remove 1");
-    assert_eq!(
-        served.ctl(&format!("lun add {},size=1M", served.folder.name("c.raw")))["lun"],
-        format!("{IQN}/2")
-    );
     served.ctl(&format!("access allow {A} --force"));
 }
 

@@ -52,6 +52,7 @@ pub(crate) struct SessionHandle {
     pub(crate) view: View,
     pub(super) scans: Scans,
     grant: Mutex<Grant>,
+    drains: Mutex<Vec<watch::Receiver<bool>>>,
     /// The distinct credentials that its connections logged in with. `None` means unauthenticated.
     credentials: Mutex<Vec<Option<ChapCredentials>>>,
     /// The source addresses of the session's connections, including those still logging in. Unlike `links`,
@@ -160,6 +161,7 @@ impl SessionHandle {
             view: View::new(new.luns),
             scans: Scans::new(new.savers),
             grant: Mutex::new(new.grant),
+            drains: Mutex::default(),
             credentials: Mutex::new(vec![new.credentials]),
             peers: Mutex::new(vec![new.peer]),
             machine: Mutex::new(new.machine),
@@ -212,6 +214,21 @@ impl SessionHandle {
         self.credentials().iter().all(|proof| authentication.accepts(proof.as_ref()))
     }
 
+    /// Like [`Self::satisfies`], but a user's secret may have changed since the login.
+    pub(crate) fn has_users_of(&self, authentication: &Authentication) -> bool {
+        let Authentication::Chap(policy) = authentication else { return true };
+        let is_user = |proof: &ChapCredentials| policy.accounts.iter().any(|own| own.name == proof.name);
+        self.credentials().iter().all(|proof| proof.as_ref().is_some_and(is_user))
+    }
+
+    /// One flag for each LUN that the session has lost or may no longer write. It becomes true when the
+    /// session's earlier writes to that LUN have ended.
+    pub(crate) fn drains(&self) -> MutexGuard<'_, Vec<watch::Receiver<bool>>> {
+        let mut drains = self.drains.lock().unwrap_or_else(PoisonError::into_inner);
+        drains.retain(|ended| !*ended.borrow());
+        drains
+    }
+
     /// Records the source address of a joining connection, for as long as `peer` is alive.
     pub(crate) fn add_peer(&self, peer: &Arc<Peer>) {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -225,7 +242,7 @@ impl SessionHandle {
         peers.iter().filter_map(Weak::upgrade).map(|peer| peer.address.ip()).collect()
     }
 
-    /// The LUNs and rights granted at login. Change them only under the topology lock.
+    /// The LUNs and rights of the session. Change them only under the topology lock.
     pub(crate) fn grant(&self) -> MutexGuard<'_, Grant> {
         self.grant.lock().unwrap_or_else(PoisonError::into_inner)
     }

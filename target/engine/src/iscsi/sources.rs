@@ -17,6 +17,10 @@ impl Network {
     pub(super) fn prefix_matching(self, peer: IpAddr) -> Option<u8> {
         self.0.contains(&peer.to_canonical()).then(|| self.0.prefix_len())
     }
+
+    pub(super) fn contains(self, other: Self) -> bool {
+        self.0.contains(&other.0)
+    }
 }
 
 impl FromStr for Network {

@@ -70,7 +70,9 @@ fn may_reset_cold(shared: &Shared, session: &SessionHandle) -> bool {
         ColdResetPolicy::Everyone => true,
         ColdResetPolicy::Nobody => false,
         ColdResetPolicy::Harmless => {
-            session.view.now().units.values().all(|unit| unit.lock().power_on_is_harmless(session.nexus))
+            // An initiator whose access was revoked must not close the sessions of others.
+            let units = &session.view.now().units;
+            !units.is_empty() && units.values().all(|unit| unit.lock().power_on_is_harmless(session.nexus))
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The LUNs that one session sees. They can change while it is logged in.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use lunkeep_common::name::Isid;
@@ -74,6 +74,16 @@ impl ViewState {
     pub(super) fn usable_disks(&self) -> Disks {
         let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));
         present.filter(|(number, disk)| self.former.get(number).is_none_or(|former| former == disk)).collect()
+    }
+
+    /// Whether `units` differs only by added and removed LUNs. Otherwise a command that is under way could reach
+    /// another disk than the one that it was sent to, or lose its own.
+    pub(crate) fn can_become(&self, units: &LunView) -> bool {
+        let known: HashSet<_> = self.all().map(Arc::as_ptr).collect();
+        units.iter().all(|(number, unit)| match self.units.get(number) {
+            Some(old) => Arc::ptr_eq(old, unit),
+            None => !known.contains(&Arc::as_ptr(unit)),
+        })
     }
 
     /// The logical unit that a LUN addresses.

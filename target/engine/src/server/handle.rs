@@ -45,8 +45,8 @@ use crate::telemetry::events::EventKind;
 pub use faults::{FaultError, PowerCut};
 pub use io::{IoStatus, MemoryStatus};
 pub use sessions::{LoggedOut, RemovedTarget, SessionSelector};
-pub use settings::Excluded;
 pub use settings::TargetSettings;
+pub use settings::{Excluded, SessionPolicy};
 pub use status::{LunStatus, ServerTotals, SessionStatus, TargetStatus};
 
 /// Inspects and reconfigures a running server. Cheap to clone. It keeps the server's state alive, but not its

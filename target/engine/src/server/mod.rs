@@ -11,7 +11,7 @@ pub use handle::{
     shape_of,
 };
 #[doc(hidden)]
-pub use handle::{Excluded, PowerCut};
+pub use handle::{Excluded, PowerCut, SessionPolicy};
 pub use run::{Server, ShutdownReport};
 
 pub use crate::iscsi::error::StartError;

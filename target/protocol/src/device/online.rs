@@ -96,13 +96,19 @@ impl LogicalUnit {
     /// Returns [`ChangeRefusal::Erasing`], and changes nothing, while an erasure is running.
     pub fn begin_withdrawal(&mut self, ids: &[NexusId]) -> Result<Interrupted, ChangeRefusal> {
         self.may_leave()?;
+        Ok(self.withdraw(ids))
+    }
+
+    /// Like [`Self::begin_withdrawal`], for a LUN that stays in service. An erasure goes on.
+    #[doc(hidden)]
+    pub fn withdraw(&mut self, ids: &[NexusId]) -> Interrupted {
         for id in ids {
             if let Some(attached) = self.nexuses.get_mut(id) {
                 attached.leaving = true;
             }
         }
         let interrupted = self.tasks.withdraw(ids);
-        Ok(self.interrupted_by(interrupted))
+        self.interrupted_by(interrupted)
     }
 
     /// The next step after `begin_withdrawal`: call it when the tasks in `Interrupted::finishing` have ended.
@@ -115,6 +121,23 @@ impl LogicalUnit {
             ids.iter().for_each(|&id| drop(self.detach(id)));
         }
         Interrupted { refused, finishing }
+    }
+
+    /// Changes the write protection of a nexus that has been using the LUN. Once the `finishing` tasks have
+    /// ended, a protected nexus changes nothing more.
+    #[doc(hidden)]
+    pub fn set_write_protection(&mut self, id: NexusId, is_read_only: bool) -> Interrupted {
+        self.nexuses.entry(id).and_modify(|attached| attached.is_read_only = is_read_only);
+        // MODE SENSE reports the protection in the WP bit (SBC-3 §6.4.1).
+        self.add_unit_attention(id, Asc::MODE_PARAMETERS_CHANGED);
+        let interrupted = if is_read_only { self.tasks.clear_changes(id) } else { Default::default() };
+        self.interrupted_by(interrupted)
+    }
+
+    /// The response to a command that [`Self::set_write_protection`] has refused.
+    #[doc(hidden)]
+    pub fn write_protected(&self) -> Completion {
+        self.check_condition(super::protection::sense())
     }
 
     /// The response to a command for a LUN that does not exist or was removed.

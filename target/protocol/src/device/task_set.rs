@@ -420,6 +420,14 @@ impl TaskSet {
         self.interrupt(|task| nexuses.contains(&task.nexus))
     }
 
+    /// Like `withdraw`, but spares the reads, and the dormant tasks, which are checked when they are enabled.
+    pub(super) fn clear_changes(&mut self, nexus: NexusId) -> (Vec<AbortedTask>, Vec<TaskId>) {
+        self.interrupt(|task| {
+            task.nexus == nexus
+                && !matches!(task.phase, Phase::Medium { changes_medium: false, .. } | Phase::Dormant(_))
+        })
+    }
+
     /// Ends the tasks that are reading the medium or waiting for data-out for it. Returns the ended tasks,
     /// and the tasks that keep running because they have writes in flight.
     pub(super) fn clear_medium(&mut self) -> (Vec<AbortedTask>, Vec<TaskId>) {

@@ -23,13 +23,13 @@ pub(super) struct AccessArgs {
     /// Apply the command to discovery sessions instead of a target
     #[arg(long, global = true, conflicts_with = "target")]
     discovery: bool,
-    /// Close the sessions whose access has changed [default: they keep their old access until the next login]
+    /// Also close the sessions that logged in with a replaced secret, or whose LUNs change
     #[arg(long, global = true)]
     end_sessions: bool,
     /// Seconds to wait for initiators to log out before their sessions are dropped [default: 2]
     #[arg(long, value_name = "SECONDS", global = true)]
     within: Option<u16>,
-    /// Allow removing the last CHAP user or an entry's restrictions, or mapping a different disk to a LUN
+    /// Allow removing the last CHAP user, an entry or its restrictions, or mapping a different disk to a LUN
     /// number that a logged-in initiator has seen
     #[arg(long, global = true)]
     force: bool,
@@ -42,7 +42,7 @@ enum Command {
     /// Show who may log in
     Show,
     Allow(AllowArgs),
-    /// Remove the access list entry with the given initiator name and networks
+    /// Take all LUNs from the entry with the given initiator name and networks, and remove it
     Revoke(SelectorArgs),
     /// Set the access for initiators that match no access list entry
     Others {
@@ -107,13 +107,13 @@ struct AllowArgs {
     /// Write-protect this LUN, numbered as the initiator sees it; may be repeated
     #[arg(long, value_name = "SEEN")]
     read_only_lun: Vec<u16>,
-    /// CHAP user name for this initiator; overrides the target's CHAP users
+    /// CHAP user name for this initiator; overrides the target's CHAP users; may be repeated, with a file for each
     #[arg(long, value_name = "NAME", requires = "chap_secret_file")]
-    chap_user: Option<String>,
+    chap_user: Vec<String>,
     /// File containing the initiator's CHAP secret; read by the server. With `-`, the secret is read from
     /// standard input
     #[arg(long, value_name = "FILE", requires = "chap_user")]
-    chap_secret_file: Option<PathBuf>,
+    chap_secret_file: Vec<PathBuf>,
     /// User name that the target presents to this initiator for mutual CHAP
     #[arg(long, value_name = "NAME", requires_all = ["chap_user", "mutual_secret_file"])]
     mutual_user: Option<String>,
@@ -146,9 +146,11 @@ fn account(user: &str, file: &Path) -> Result<Account, Failure> {
 
 impl AllowArgs {
     fn entry(&self) -> Result<Initiator, Failure> {
-        let given = |user: &Option<String>, file: &Option<PathBuf>| {
-            user.as_ref().zip(file.as_ref()).map(|(user, file)| account(user, file)).transpose()
-        };
+        let mutual = self.mutual_user.as_ref().zip(self.mutual_secret_file.as_ref());
+        if self.chap_user.len() != self.chap_secret_file.len() {
+            return Err(Failure::Usage("give one --chap-secret-file for each --chap-user".into()));
+        }
+        let users = self.chap_user.iter().zip(&self.chap_secret_file);
         let luns = self.lun.iter().map(|&(number, lun)| MappedLun { number, lun });
         Ok(Initiator {
             name: self.selector.name.clone(),
@@ -156,8 +158,8 @@ impl AllowArgs {
             luns: (!self.lun.is_empty()).then(|| luns.collect()),
             read_only: self.read_only,
             read_only_luns: self.read_only_lun.clone(),
-            chap: given(&self.chap_user, &self.chap_secret_file)?.into_iter().collect(),
-            mutual_chap: given(&self.mutual_user, &self.mutual_secret_file)?,
+            chap: users.map(|(user, file)| account(user, file)).collect::<Result<_, _>>()?,
+            mutual_chap: mutual.map(|(user, file)| account(user, file)).transpose()?,
         })
     }
 }
@@ -189,10 +191,9 @@ pub(super) fn run(context: &CtlContext, args: &AccessArgs) -> Result<(), Failure
     context.change(ROUTE, &request, |changed: &AccessChanged| {
         changed.notes.iter().for_each(output::note);
         let done = format!("{}: access changed", changed.target.as_deref().unwrap_or("discovery"));
-        match changed.kept {
-            0 if end_sessions => format!("{done}; {}", show::ended(&changed.sessions)),
-            0 => done,
-            kept => format!("{done}. Sessions that keep their earlier access: {kept}; see --end-sessions and `session kick`"),
+        match changed.sessions.obeyed + changed.sessions.dropped {
+            0 if !end_sessions => done,
+            _ => format!("{done}; {}", show::ended(&changed.sessions)),
         }
     })
 }

@@ -141,6 +141,7 @@ impl Rules {
             json!(Vec::from_iter(new.incoming.iter().filter(|it| !self.incoming.contains(it))));
         // Allow removing the last CHAP account. As in tgt, the target then requires no authentication.
         patch["force"] = json!(true);
+        patch["keep_sessions"] = json!(true);
         match new.mutual() {
             same if same == self.mutual() => {}
             Some(account) => patch["mutual_chap"] = json!(account),

@@ -410,7 +410,8 @@ impl Admin {
             ("ready", None) => return Ok(None),
             _ => return Err(Error::invalid("the state is ready or offline")),
         };
-        self.api.post("/v1/access", &json!({ "target": name, "allow_from": filter }))?;
+        self.api
+            .post("/v1/access", &json!({ "target": name, "allow_from": filter, "keep_sessions": true }))?;
         self.records().target(tid)?.offline = offline;
         if value == "offline" {
             self.end_sessions(name)?;

@@ -110,7 +110,7 @@ pub(crate) struct ChangeAccess {
     pub(crate) others: Option<String>,
     /// The networks from which all logins must come; empty: any; absent: unchanged.
     pub(crate) allow_from: Option<Vec<String>>,
-    /// Entries to remove.
+    /// Entries to remove. One stays, without a LUN, if another rule would admit its initiators.
     pub(crate) remove_initiators: Vec<InitiatorSelector>,
     /// Entries to add. Each replaces the one with the same `name` and `from`.
     pub(crate) set_initiators: Vec<Initiator>,
@@ -122,13 +122,15 @@ pub(crate) struct ChangeAccess {
     pub(crate) remove_mutual_chap: bool,
     /// The target's own credential, for mutual CHAP.
     pub(crate) mutual_chap: Option<Account>,
-    /// Allow the change even if it removes the last CHAP user, drops a restriction from an existing entry, or
+    /// Allow the change even if it removes the last CHAP user, drops an entry or its restrictions, or
     /// shows a logged-in initiator a different disk under a LUN number that it has seen.
     pub(crate) force: bool,
-    /// End existing sessions if the new rules would refuse them, or would change their LUNs or write
-    /// protection.
+    /// Also end the sessions that logged in with a replaced secret, and those whose LUNs or write protection
+    /// change.
     pub(crate) end_sessions: bool,
-    /// With `end_sessions`: seconds to wait for initiators to log out; absent: 2.
+    /// Let sessions keep their access until they end, as `tgtd` does.
+    pub(crate) keep_sessions: bool,
+    /// Seconds to wait for initiators to log out; absent: 2.
     pub(crate) within: Option<u16>,
 }
 
@@ -140,7 +142,7 @@ pub(crate) struct AccessChanged {
     pub(crate) target: Option<String>,
     /// Logout results for the affected sessions.
     pub(crate) sessions: SessionsEnded,
-    /// Number of sessions that keep their previous access because `end_sessions` was not set.
+    /// Number of sessions that keep their previous access because of `keep_sessions`.
     pub(crate) kept: usize,
     /// Warnings.
     pub(crate) notes: Vec<String>,

@@ -256,9 +256,10 @@ impl Rollout {
         &self,
         name: &IscsiName,
         access: AccessRules,
+        ends_sessions: bool,
         locks: impl Sized,
     ) -> Result<Vec<String>, ApiError> {
-        let current = self.store.call(GroupStore::read).await?;
+        let mut current = self.store.call(GroupStore::read).await?;
         let (own, mut version) = (self.configuration.current(), current.version);
         // Start from the configuration stored in Ceph rather than the active one, so that revoking access
         // works even if this gateway could not apply the stored configuration, for example because a LUN
@@ -270,7 +271,8 @@ impl Rollout {
         }
         let old =
             old.ok_or_else(|| ApiError::conflict(format!("the group has no target {name}; see `ctl save`")))?;
-        if old != access {
+        if old != access || ends_sessions {
+            current.ends_sessions.extend(ends_sessions.then(|| (name.to_string(), version + 1)));
             new.set_access(Some(name), access);
             version = self.publish(current, &Stored::of(&new).map_err(ApiError::conflict)?, false).await?;
         }

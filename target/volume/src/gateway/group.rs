@@ -51,6 +51,10 @@ pub struct Revision {
     /// Whether this version may assign a LUN number to a disk even if initiators have seen a different disk
     /// under that number.
     pub force: bool,
+    /// For each target, the last version whose change also ends the sessions that logged in with a replaced
+    /// secret. Later versions repeat it, since a gateway may skip some.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ends_sessions: BTreeMap<String, u64>,
     secrets_key: Option<String>,
     #[serde(skip)]
     pub secrets: Option<Zeroizing<String>>,
@@ -249,6 +253,7 @@ impl GroupStore {
             id: Some(id),
             text,
             force,
+            ends_sessions: current.ends_sessions.clone(),
             secrets_key: current.secrets_key.clone(),
             secrets,
         };

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use lunkeep_common::scsi::Lun;
 
 use super::{Entry, Grant, Others, ReadOnly, Rules, Selector};
+use crate::iscsi::config::LunMap;
 
 impl<A: Default> Default for Rules<A> {
     fn default() -> Self {
@@ -32,6 +33,35 @@ impl<A: Clone + PartialEq> Rules<A> {
         Ok(())
     }
 
+    /// Takes all LUNs from the logins that `selector` has an entry for. If a less specific rule would then admit
+    /// some of them, the entry stays, without a LUN. Returns whether it was removed, or `None` if there is none.
+    pub fn revoke(&mut self, selector: &Selector) -> Option<bool> {
+        let entry = self.entries.remove(selector)?;
+        let is_last =
+            self.others == Others::Deny && !self.entries.keys().any(|other| other.underlies(selector));
+        if !is_last {
+            let grant = Grant { luns: Some(LunMap::new()), read_only: ReadOnly::NONE };
+            self.entries.insert(selector.clone(), Entry { grant, ..entry });
+        }
+        Some(is_last)
+    }
+
+    /// Removes the grants of a removed LUN, so that none applies to the next disk with its number. `remaining` has
+    /// the target's other LUNs.
+    pub fn remove_lun(&mut self, number: u16, remaining: &[u16]) {
+        for Entry { grant: Grant { luns, read_only }, .. } in self.entries.values_mut() {
+            // Without a map, the initiator could write to a LUN that was protected when it is added again.
+            if luns.is_none() && matches!(read_only, ReadOnly::Luns(numbers) if numbers.contains(&number)) {
+                *luns = Some(remaining.iter().map(|own| (*own, *own)).collect());
+            }
+            let Some(map) = luns else { continue };
+            map.retain(|_, own| *own != number);
+            if let ReadOnly::Luns(numbers) = read_only {
+                numbers.retain(|seen| map.contains_key(seen));
+            }
+        }
+    }
+
     /// Three-way merge: returns these rules with the changes between the `old` and `new` configuration files
     /// applied.
     pub fn updated(&self, old: &Self, new: &Self) -> Self {
@@ -47,7 +77,8 @@ impl<A: Clone + PartialEq> Rules<A> {
             entries.insert(selector.clone(), entry.clone());
         }
         let others = match pick(&self.others, &old.others, &new.others) {
-            Others::Unset if !entries.is_empty() => Others::Deny,
+            // Deleting the last entry from a file must not admit those whom the entries kept out.
+            Others::Unset if !entries.is_empty() || !self.entries.is_empty() => Others::Deny,
             others => others,
         };
         Self {
@@ -62,6 +93,17 @@ impl<A: Clone + PartialEq> Rules<A> {
 }
 
 impl Selector {
+    /// Whether this selector is less specific than `other` for some login that matches both.
+    fn underlies(&self, other: &Self) -> bool {
+        let mut pairs = self.from.iter().flat_map(|own| other.from.iter().map(move |theirs| (*own, *theirs)));
+        if self.name == other.name {
+            return self.from.is_empty() || pairs.any(|(own, theirs)| own.contains(theirs));
+        }
+        self.name.is_none()
+            && (other.from.is_empty()
+                || pairs.any(|(own, theirs)| own.contains(theirs) || theirs.contains(own)))
+    }
+
     /// A warning if the name has no standard form, since it may be a mistake that locks the initiator out.
     pub fn note(&self) -> Option<String> {
         let name = self.name.as_ref().filter(|name| !name.is_standard())?.as_given();

@@ -5,14 +5,19 @@ use std::sync::{Arc, PoisonError};
 
 use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::IscsiName;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
-use super::{ChangeError, LoggedOut, ServerHandle};
+use super::{ChangeError, LoggedOut, Remaining, ServerHandle, answer_all, leave, resume_all};
 use crate::iscsi::access::Grant;
 use crate::iscsi::config::{AccessList, Redirect};
 use crate::iscsi::session::SessionHandle;
 use crate::iscsi::single_path::NamePattern;
 use crate::iscsi::sources::Sources;
 use crate::iscsi::target::{LoginPolicy, Target};
+use crate::iscsi::topology::Topology;
+use crate::lun::unit::{InterruptedCommands, Unit};
+use crate::tasks;
 use crate::telemetry::events::EventKind;
 
 /// The settings of a target that can change at run time, apart from its LUNs.
@@ -26,6 +31,20 @@ pub struct TargetSettings {
     pub access: AccessList,
     /// If set, new logins are redirected.
     pub redirect: Option<Redirect>,
+}
+
+/// What new access rules do to the sessions that are logged in.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SessionPolicy {
+    /// A session gains and loses LUNs and write access in place. It is excluded if it is no longer admitted, or if
+    /// its LUNs are renumbered. A new secret for its CHAP user does not affect it.
+    Update,
+    /// A session whose access would change is excluded. It keeps its LUNs, but gets no new ones.
+    Keep,
+    /// Like `Keep`, and excludes the sessions that logged in with a replaced secret. With `again`, also those
+    /// that were dropped and have not ended.
+    End { again: bool },
 }
 
 impl ServerHandle {
@@ -62,38 +81,54 @@ impl ServerHandle {
     ) -> Result<LoggedOut, ChangeError> {
         let TargetSettings { alias, authentication, access, redirect } = settings;
         let logins = LoginPolicy::new(authentication, access);
-        let excluded = self.set_target(name, (alias, redirect), logins, again).await?;
+        let excluded = self.set_target(name, (alias, redirect), logins, SessionPolicy::End { again }).await?;
         Ok(self.end_excluded(excluded, None).await)
     }
 
-    /// Replaces a target's settings, and returns the sessions that the new settings would refuse or treat
-    /// differently. Those sessions keep their current LUNs, but get no new ones.
+    /// Replaces a target's settings. A restriction is complete only after [`Self::end_excluded`].
     #[doc(hidden)]
     pub async fn set_target(
         &self,
         name: &IscsiName,
         (alias, redirect): (Option<String>, Option<Redirect>),
         logins: LoginPolicy,
-        again: bool,
+        policy: SessionPolicy,
     ) -> Result<Excluded, ChangeError> {
         let change_lock = self.shared.changes.lock().await;
-        let mut sessions;
-        {
+        let (kept, sessions) = {
             let mut topology = self.shared.topology_mut();
             let target = topology.targets.get_mut(name).ok_or_else(|| ChangeError::NoTarget(name.clone()))?;
             *target = Arc::new(Target { alias, logins, redirect, ..Target::clone(target) });
-            sessions = self.sessions_of(name);
-            sessions.retain(|session| !readmit(session, target) || again && session.cancel.is_cancelled());
-        }
+            let target = target.clone();
+            self.sessions_of(name).into_iter().partition::<Vec<_>, _>(|session| match policy {
+                SessionPolicy::Update => {
+                    self.regrant(&topology, session, &target) || readmit(session, &target)
+                }
+                SessionPolicy::Keep => readmit(session, &target),
+                SessionPolicy::End { again } => {
+                    readmit(session, &target)
+                        && granted(session, &target, SessionHandle::satisfies).is_some()
+                        && !(again && session.cancel.is_cancelled())
+                }
+            })
+        };
         drop(change_lock);
         tracing::info!(target = %name, sessions = sessions.len(), "target changed");
         self.shared.events.record(EventKind::Configuration, name, "", "target changed");
-        Ok(Excluded(sessions))
+        let draining = kept.iter().map(|session| Remaining(session.drains().clone())).collect();
+        Ok(Excluded { sessions, draining })
     }
 
+    /// Ends the excluded sessions, and waits for the writes of other sessions to what they have lost. `remaining`
+    /// counts the sessions of either kind whose I/O has not ended in time.
     #[doc(hidden)]
     pub async fn end_excluded(&self, excluded: Excluded, within: Option<u16>) -> LoggedOut {
-        self.end_sessions(excluded.0, within).await
+        let deadline = Instant::now() + self.shared.settings.drain_timeout;
+        let mut ended = self.end_sessions(excluded.sessions, within).await;
+        for writes in excluded.draining {
+            ended.remaining += usize::from(timeout_at(deadline, writes.ended()).await.is_err());
+        }
+        ended
     }
 
     /// The initiator name, IP address and LUN permissions (`Grant`) of each session of a target.
@@ -102,34 +137,106 @@ impl ServerHandle {
         let sessions = self.sessions_of(name).into_iter();
         sessions.map(|own| (own.initiator.name.clone(), own.origin.peer.ip(), own.grant().clone())).collect()
     }
-}
 
-/// Sessions that a target's new settings would refuse, or admit with different access.
-#[doc(hidden)]
-pub struct Excluded(Vec<Arc<SessionHandle>>);
+    /// Gives a session the LUNs and write access that the target's rules grant it. Returns false, and changes
+    /// nothing, if that takes a new login.
+    fn regrant(&self, topology: &Topology, session: &Arc<SessionHandle>, target: &Target) -> bool {
+        let (Some(port), Some(new)) =
+            (&session.target, granted(session, target, SessionHandle::has_users_of))
+        else {
+            return false;
+        };
+        let (seen, units) = (session.view.now(), new.view(&target.units));
+        if !seen.can_become(&units) {
+            return false;
+        }
+        let old = std::mem::replace(&mut *session.grant(), new.clone());
+        let mut lost = Vec::new();
+        for (number, unit) in &seen.units {
+            if !units.contains_key(number) {
+                lost.push((unit.clone(), unit.interrupt(|device| Ok(device.withdraw(&[session.nexus])))));
+            } else if old.protects(*number) != new.protects(*number) {
+                self.protect(session, unit, new.protects(*number));
+            }
+        }
+        session.view.change(session.nexus, &topology.nexus(&session.initiator, port), &new, &target.units);
+        for (unit, interrupted) in lost {
+            let Ok(interrupted) = interrupted else { continue };
+            drain(session, leave(self.shared.clone(), unit, vec![session.clone()], interrupted));
+        }
+        true
+    }
 
-impl Excluded {
-    pub const fn count(&self) -> usize {
-        self.0.len()
+    fn protect(&self, session: &SessionHandle, unit: &Arc<Unit>, is_read_only: bool) {
+        let interrupted =
+            unit.interrupt(|device| Ok(device.set_write_protection(session.nexus, is_read_only)));
+        let Ok(InterruptedCommands { refused, finishing, resumed, .. }) = interrupted else { return };
+        let (shared, answer) = (self.shared.clone(), unit.lock().write_protected());
+        drain(session, async move {
+            answer_all(&shared, &refused, &answer);
+            resume_all(resumed);
+            for left in finishing {
+                // Ignore the error, which means that the logical unit was dropped along with the task.
+                let _ = left.await;
+            }
+        });
     }
 }
 
-/// Updates a session's LUN permissions from the target's access rules. Returns whether the rules still admit
-/// every connection of the session with the same permissions.
-pub(super) fn readmit(session: &SessionHandle, target: &Target) -> bool {
+/// What is left to do after a change of a target's settings.
+#[doc(hidden)]
+pub struct Excluded {
+    /// The sessions to end.
+    sessions: Vec<Arc<SessionHandle>>,
+    /// The writes to wait for, for each session that stays.
+    draining: Vec<Remaining>,
+}
+
+impl Excluded {
+    pub const fn count(&self) -> usize {
+        self.sessions.len()
+    }
+}
+
+/// Runs `writes` in the background, so that every later change of the access rules waits for it too.
+fn drain(session: &SessionHandle, writes: impl Future<Output = ()> + Send + 'static) {
+    let (ended, remaining) = watch::channel(false);
+    session.drains().push(remaining);
+    tasks::spawn(async move {
+        writes.await;
+        ended.send_replace(true);
+    });
+}
+
+/// What the target's rules grant a session. `None` unless they admit all its connections to the same LUNs.
+fn granted(
+    session: &SessionHandle,
+    target: &Target,
+    is_authenticated: fn(&SessionHandle, &Authentication) -> bool,
+) -> Option<Grant> {
     let mut peers = session.peers();
     if peers.is_empty() {
         peers.push(session.origin.peer.ip());
     }
-    let mut own = session.grant();
     let admit = |peer| {
         let (grant, authentication) = target.logins.access.admit(&session.initiator.name, peer)?;
-        (session.satisfies(authentication) && target.grants_agree(&own, grant)).then_some(grant)
+        is_authenticated(session, authentication).then_some(grant)
     };
-    let grants: Option<Vec<_>> = peers.into_iter().map(admit).collect();
-    *own = match grants.as_deref() {
-        Some([first, rest @ ..]) if rest.iter().all(|grant| grant == first) => Grant::clone(first),
-        _ => own.limited_to(&target.units),
-    };
-    grants.is_some()
+    let grants: Vec<_> = peers.into_iter().map(admit).collect::<Option<_>>()?;
+    let first = *grants.first()?;
+    if grants.iter().all(|grant| *grant == first) {
+        return Some(first.clone());
+    }
+    grants.iter().all(|grant| target.grants_agree(first, grant)).then(|| first.limited_to(&target.units))
+}
+
+/// Returns whether the target's rules admit a session to the LUNs that it has, with the same write protection.
+/// If not, it gets no new LUNs.
+pub(super) fn readmit(session: &SessionHandle, target: &Target) -> bool {
+    let new = granted(session, target, SessionHandle::has_users_of);
+    let mut own = session.grant();
+    let new = new.filter(|new| target.grants_agree(&own, new));
+    let is_admitted = new.is_some();
+    *own = new.unwrap_or_else(|| own.limited_to(&target.units));
+    is_admitted
 }
