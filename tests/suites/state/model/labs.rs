@@ -207,7 +207,8 @@ impl Labs {
         let disk = &mut lab.disks[lun];
         // Only a disk with registrations passes its state on.
         if new_disk || disk.fenced.is_empty() {
-            let replaces = !new_disk && self.folder.path().join(format!("{output}.lunkeep")).exists();
+            let has_state = self.folder.path().join(format!("{output}.lunkeep")).exists();
+            let replaces = !new_disk && (has_state || matches!(disk.identity, Identity::Replacement));
             disk.identity = if replaces { Identity::Replacement } else { Identity::New(self.serials.len()) };
             disk.fenced.clear();
         }
