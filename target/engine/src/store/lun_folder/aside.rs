@@ -4,7 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::copy::{clear, state_files, sync};
+use super::copy::{clear, remove, state_files, sync};
 use super::location::{StateLocation, names_of};
 use super::place::{Found, is_same};
 use super::{IDENTITY, LOCK, LUNS, LunFolder, MOVED, lock, make_folder, with_suffix};
@@ -51,8 +51,10 @@ pub(super) fn retire(files: &impl Files, state: &Found) {
             let renamed = files.rename(folder, &lasting_place(folder, Some(identity.naa)));
             renamed.map_err(StoreError::host("rename", folder)).and_then(|()| sync(files, above))
         }
-        None => clear(files, folder)
-            .map(|()| drop(files.remove(&folder.join(LOCK)).and_then(|()| fs::remove_dir(folder)))),
+        None => clear(files, folder).and_then(|()| {
+            [MOVED, LOCK].iter().try_for_each(|name| remove(files, &folder.join(name)))?;
+            sync(files, folder).map(|()| drop(fs::remove_dir(folder)))
+        }),
     };
     if let Err(error) = retired {
         tracing::warn!(%error, "{} is out of date; delete it", folder.display());

@@ -83,7 +83,7 @@ pub(super) fn sync(files: &impl Files, folder: &Path) -> Result<(), StoreError> 
     files.sync_folder(folder).map_err(StoreError::host("sync", folder))
 }
 
-fn remove(files: &impl Files, path: &Path) -> Result<(), StoreError> {
+pub(super) fn remove(files: &impl Files, path: &Path) -> Result<(), StoreError> {
     files.remove(path).map_err(StoreError::host("remove", path))
 }
 

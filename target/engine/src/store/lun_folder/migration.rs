@@ -81,7 +81,10 @@ pub(super) fn resolve(
             states.filter(|it| naa.map_or(it.image() == place.image, |naa| naa == it.identity.naa)),
         )
     };
-    let at_name = matching(&place.starts());
+    // A lab that contains its state directory may have been renamed, and be opened without that.
+    let inside: PathBuf = pointer.to.iter().skip(pointer.to.iter().count().saturating_sub(3)).collect();
+    let inside = start.ancestors().skip(1).map(|above| above.join(&inside));
+    let at_name = matching(&Vec::from_iter(place.starts().into_iter().chain(inside)));
     let mut states: Vec<_> = named.into_iter().chain(at_name.clone()).collect();
     let is_own = |state: &Found| place.is_file_of(&state.identity);
     let is_exact = |state: &Found| state.identity.starts[1] == pointer.start;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::aside::retire;
 use super::copy::{copy_state, set_reader, sync, write};
+use super::migration::resolve;
 use super::place::{Found, StatePaths, is_same};
 use super::{LOCK, LUNS, ORIGINAL, READER, lock, make_folder};
 use crate::image::Access;
@@ -32,15 +33,15 @@ impl StatePaths<'_> {
             Some(found) if !is_same(&found.folder, home) => self.fetch(files, &found)?,
             _ => self.open(files, home, random)?,
         };
-        // These remain if the power fails after a copy.
+        // This drops the pointer beside a symbolic link, and a source that remained after a power cut.
         for start in
             self.starts().iter().filter(|start| is_same(&locked.folder, home) && !is_same(start, home))
         {
-            if let Ok(Some(left)) = Found::read(files, start)
+            if let Ok(Some(left)) = resolve(files, self, start)
                 && left.identity.naa == locked.identity.naa
                 && let Ok(_held) = lock(start, &self.image)
             {
-                retire(files, &left);
+                retire(files, &Found { folder: start.clone(), ..left });
             }
         }
         Ok(locked)

@@ -62,7 +62,7 @@ impl World {
 
     fn command(&mut self, at: usize, choice: usize) {
         self.next_itt += 1;
-        let (lun, write, length) = (LUNS[choice % 2], choice % 5 == 0, [0, 512, 4096][choice % 3]);
+        let (lun, write, length) = (LUNS[choice % 2], choice.is_multiple_of(5), [0, 512, 4096][choice % 3]);
         let command = ScsiCommand { read: !write, write, lun, ..self.peer.command(self.next_itt, length) };
         self.open.insert(self.next_itt, lun);
         self.send(at, command);

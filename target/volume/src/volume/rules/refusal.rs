@@ -89,7 +89,7 @@ impl Cause {
     /// The state that may be the disk's own.
     fn candidate(&self) -> Option<&Path> {
         match self {
-            Self::Outdated(folder) | Self::Rival(folder) | Self::Separated { folder, .. } => Some(folder),
+            Self::Rival(folder) | Self::Separated { folder, .. } => Some(folder),
             _ => None,
         }
     }
@@ -107,7 +107,7 @@ impl fmt::Display for Cause {
             Self::Hidden(Some(folder)) => write!(f, "has its state in {}, which is out of reach. Mount the image's directory instead of the file", folder.display()),
             Self::Outdated(folder) => write!(
                 f,
-                "was last served with newer state than that in {}, which may lack a fence",
+                "was last served with newer state than that in {}, which may lack a fence. Give the --state that has it",
                 folder.display()
             ),
             Self::Rival(folder) => write!(

@@ -111,6 +111,14 @@ fn copy_does_not_get_the_state_of_a_later_lab_with_the_same_name() {
 }
 
 #[test]
+fn state_inside_a_renamed_lab_is_found_without_the_flag() {
+    let mut lab = Lab::new();
+    lab.shell("mv state lab; mv lab renamed");
+    lab.state = StateLocation::BesideImage;
+    assert_eq!(lab.record("renamed"), "first");
+}
+
+#[test]
 fn missing_or_outdated_state_is_refused() {
     let lab = Lab::new();
     let image = lab.image("lab");

@@ -69,6 +69,7 @@ fn move_survives_a_power_cut_at_each_step() {
         ("a pointer of a copy", "cp -a lab job", "job"),
         ("a renamed lab", "mv lab job", "job"),
         ("no pointer", "rm -r lab/disk.raw.lunkeep", "lab"),
+        ("a pointer beside a symbolic link", "cp lab/disk.raw .; ln -sf ../disk.raw lab", "lab"),
         (
             "a symbolic link",
             "rm -r lab/*.lunkeep; mv state/luns/* lab/disk.raw.lunkeep; mv lab/disk.raw .; ln -s ../disk.raw lab",
@@ -80,7 +81,7 @@ fn move_survives_a_power_cut_at_each_step() {
             let lab = Lab::new();
             lab.shell(script);
             let image = lab.image(name);
-            let has_pointer = beside(&image).join(MOVED).exists();
+            let has_pointer = beside(&image).join(MOVED).exists() && !image.is_symlink();
             let power = PowerCutFiles::after(cut);
             drop(LunFolder::open_in(&power, &lab.state, &image, Access::ReadWrite, TWO));
             if has_pointer {
