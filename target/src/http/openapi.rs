@@ -13,7 +13,8 @@ use crate::manager::refusal::Body;
 const SCHEMAS: &str = "/components/schemas/";
 
 /// Requests whose schema has another name than its type. Generated clients use these names.
-const ALIASES: [(&str, &str); 2] = [("/v1/luns/limit", "LimitLun"), ("/v1/luns/reopen", "ReopenLun")];
+const ALIASES: [(&str, &str); 3] =
+    [("/v1/luns/limit", "LimitLun"), ("/v1/targets/login", "ChangeLogin"), ("/v1/luns/reopen", "ReopenLun")];
 
 /// The error statuses and their descriptions.
 const REFUSALS: [(u16, &str); 8] = [
@@ -101,7 +102,13 @@ fn operation(route: &Route, request: &str, response: &str, schemas: &mut Map<Str
         operation["responses"]["503"] =
             json!({"description": "With `strict`: a LUN is stalled or failed", "content": content("Error")});
     }
-    let schema = schemas[request].clone();
+    let mut schema = schemas[request].clone();
+    if route.description.is_saved {
+        schema["properties"]["temporary"] = json!({
+            "anyOf": [{"type": "boolean"}, {"type": "null"}],
+            "description": "True: do not save the change. False: fail if the server has no configuration file",
+        });
+    }
     if route.method == Method::GET {
         let parameter = |(name, field): (&String, &Value)| {
             json!({"name": name, "in": "query", "required": is_required(&schema, name),

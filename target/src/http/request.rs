@@ -115,6 +115,15 @@ impl<'a> Input<'a> {
         flag.ok_or_else(|| self.mismatch("true or false"))
     }
 
+    /// Splits the optional flag `name` from the other fields.
+    pub(super) fn without_flag(self, name: &str) -> Result<(Option<bool>, Value), Invalid> {
+        let mut rest = self.value.clone();
+        let value =
+            rest.as_object_mut().and_then(|fields| fields.remove(name)).filter(|value| !value.is_null());
+        let flag = value.map(|value| Input::new(&value, self.is_query).flag()).transpose();
+        Ok((flag.map_err(|error| error.in_field(name))?, rest))
+    }
+
     pub(crate) fn number(self, max: u64) -> Result<u64, Invalid> {
         let number = match self.value {
             Value::String(text) if self.is_query => text.parse::<u64>().ok().map(Into::into),

@@ -36,27 +36,44 @@ pub(crate) struct Route {
 #[cfg(test)]
 pub(crate) struct Description {
     pub(super) summary: &'static str,
+    pub(super) is_saved: bool,
     pub(super) request: fn(&mut schemars::SchemaGenerator) -> schemars::Schema,
     pub(super) response: fn(&mut schemars::SchemaGenerator) -> schemars::Schema,
     pub(crate) validate: fn(Input<'_>) -> Result<(), Invalid>,
 }
 
 macro_rules! route {
+    // A change to the configuration. Its request may have the further field `temporary`.
+    (SAVED $path:literal $handler:ident($request:ty) -> $response:ty, $summary:literal) => {
+        route!(POST $path, $request, $response, $summary, true, |manager, input| {
+            let (saving, rest) = input.without_flag("temporary")?;
+            let (saving, request) = (save::Saving::new(saving), <$request>::deserialize(Input::new(&rest, false))?);
+            Ok(Box::pin(async move {
+                let response: $response = manager.$handler(request, &saving).await?;
+                manager.share_changes(&saving).await?;
+                serde_json::to_value(response).map_err(unserializable)
+            }))
+        })
+    };
     ($method:ident $path:literal $handler:ident($request:ty) -> $response:ty, $summary:literal) => {
+        route!($method $path, $request, $response, $summary, false, |manager, input| {
+            let request = <$request>::deserialize(input)?;
+            Ok(Box::pin(async move {
+                let response: $response = manager.$handler(request).await?;
+                serde_json::to_value(response).map_err(unserializable)
+            }))
+        })
+    };
+    ($method:ident $path:literal, $request:ty, $response:ty, $summary:literal, $is_saved:literal, $start:expr) => {
         Route {
             method: Method::$method,
             path: $path,
             public: false,
-            start: |manager, input| {
-                let request = <$request>::deserialize(input)?;
-                Ok(Box::pin(async move {
-                    let response: $response = manager.$handler(request).await?;
-                    serde_json::to_value(response).map_err(unserializable)
-                }))
-            },
+            start: $start,
             #[cfg(test)]
             description: Description {
                 summary: $summary,
+                is_saved: $is_saved,
                 request: schemars::SchemaGenerator::subschema_for::<$request>,
                 response: schemars::SchemaGenerator::subschema_for::<$response>,
                 validate: |input| <$request>::deserialize(input).map(drop),
@@ -103,29 +120,29 @@ pub(crate) static ROUTES: &[Route] = &[
         "Close a connection or a session at once"),
     route!(GET "/v1/access" show_access(access::AccessQuery) -> access::AccessRules,
         "Show who may log in to a target or to discovery"),
-    route!(POST "/v1/access" change_access(access::ChangeAccess) -> access::AccessChanged,
+    route!(SAVED "/v1/access" change_access(access::ChangeAccess) -> access::AccessChanged,
         "Change the initiators, addresses and CHAP accounts of a target or of discovery"),
     route!(GET "/v1/targets/login" show_login(access::LoginQuery) -> access::TargetLogin,
         "Show the login keys that a target offers"),
-    route!(POST "/v1/targets/login" change_login(access::TargetLogin) -> access::TargetLogin,
+    route!(SAVED "/v1/targets/login" change_login(access::TargetLogin) -> access::TargetLogin,
         "Change the login keys that a target offers"),
     route!(GET "/v1/targets" list_targets(model::Nothing) -> listing::TargetList,
         "List targets with the space that they use"),
-    route!(POST "/v1/targets" add_target(model::AddTarget) -> model::TargetChanged, "Add a target"),
-    route!(POST "/v1/targets/redirect" redirect_target(model::RedirectTarget) -> model::TargetRedirected,
+    route!(SAVED "/v1/targets" add_target(model::AddTarget) -> model::TargetChanged, "Add a target"),
+    route!(SAVED "/v1/targets/redirect" redirect_target(model::RedirectTarget) -> model::TargetRedirected,
         "Redirect logins to a target to another portal"),
-    route!(POST "/v1/targets/remove" remove_target(model::RemoveTarget) -> model::TargetChanged,
+    route!(SAVED "/v1/targets/remove" remove_target(model::RemoveTarget) -> model::TargetChanged,
         "Remove a target and ask its initiators to log out"),
     route!(GET "/v1/luns" list_luns(listing::LunsQuery) -> listing::LunList,
         "List LUNs with the space that they use, and golden images with their clones"),
-    route!(POST "/v1/luns" add_lun(model::AddLun) -> model::LunChanged, "Add a LUN"),
-    route!(POST "/v1/luns/remove" remove_lun(model::LunName) -> model::LunRemoved,
+    route!(SAVED "/v1/luns" add_lun(model::AddLun) -> model::LunChanged, "Add a LUN"),
+    route!(SAVED "/v1/luns/remove" remove_lun(model::LunName) -> model::LunRemoved,
         "Stop serving a LUN, and close its image"),
     route!(POST "/v1/luns/grow" grow_lun(model::GrowLun) -> model::LunChanged, "Grow a LUN"),
-    route!(POST "/v1/luns/limit" limit_lun(io::LunLimits) -> io::LunLimits,
+    route!(SAVED "/v1/luns/limit" limit_lun(io::LunLimits) -> io::LunLimits,
         "Change the IOPS and bandwidth limits of a LUN"),
-    route!(POST "/v1/luns/update" update_lun(model::UpdateLun) -> model::LunChanged,
-        "Change the options of an added LUN without interrupting it"),
+    route!(SAVED "/v1/luns/update" update_lun(model::UpdateLun) -> model::LunChanged,
+        "Change the options of a LUN without interrupting it"),
     route!(POST "/v1/luns/snapshot" snapshot_lun(model::SnapshotLun) -> model::Snapshot,
         "Snapshot a LUN: its image becomes the parent of a new one"),
     route!(POST "/v1/luns/reset" reset_lun(model::ForceLun) -> model::LunChanged,

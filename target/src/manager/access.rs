@@ -1,7 +1,9 @@
 //! Shows and changes the access rules and login keys of a served target, and the access rules of discovery.
 
 pub(crate) mod model;
+mod restriction;
 
+use hyper::StatusCode;
 use lunkeep_common::name::IscsiName;
 
 use self::model::{
@@ -11,6 +13,7 @@ use super::changes::{BeginChangeError, Scope};
 use super::gateway::rbd::check_group_logins;
 use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed, secret_file};
+use super::save::Saving;
 use super::state::Manager;
 use super::targets::all_ended;
 use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Selector};
@@ -19,7 +22,7 @@ use crate::iscsi::sources::Sources;
 use crate::server::{Excluded, SessionPolicy};
 use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
-use crate::settings::model::TargetSpec;
+use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::plan::Plan;
 use crate::settings::secret;
 use crate::settings::spec::{Authentication, Credential, LunAddress};
@@ -109,7 +112,11 @@ impl Manager {
         })
     }
 
-    pub(crate) async fn change_access(&self, request: ChangeAccess) -> Result<AccessChanged, ApiError> {
+    pub(crate) async fn change_access(
+        &self,
+        request: ChangeAccess,
+        saving: &Saving,
+    ) -> Result<AccessChanged, ApiError> {
         let target = self.subject(request.target.as_deref(), request.discovery)?;
         let sessions = match (request.end_sessions, request.keep_sessions) {
             (true, true) => {
@@ -122,7 +129,23 @@ impl Manager {
         let under_way =
             self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
         let old = self.inventory.access(target.as_ref())?;
+        let change_in = |spec: &ServeSpec| {
+            Some(self.changed(&spec.access(target.as_ref())?, target.as_ref(), &request).ok()?.0)
+        };
         let (new, notes) = match self.changed(&old, target.as_ref(), &request) {
+            // The request repeats a removal that is in force but was not saved.
+            Err(refusal)
+                if refusal.status == StatusCode::NOT_FOUND
+                    && request.set_initiators.is_empty()
+                    && request.set_chap.is_empty()
+                    && request.mutual_chap.is_none()
+                    && request.others.is_none()
+                    && request.allow_from.is_none()
+                    && self.writes_file(saving)
+                    && change_in(&self.configuration.current()).is_some() =>
+            {
+                (old.clone(), Vec::new())
+            }
             // The request may be retrying a revocation that this gateway has applied but others have not.
             // Check the other gateways first, since the error "there is no entry" would suggest that the
             // revocation is complete.
@@ -144,8 +167,19 @@ impl Manager {
         self.inventory.check_own_secrets([(target.as_ref(), &new)], &[])?;
         let mut changed =
             AccessChanged { target: target.as_ref().map(ToString::to_string), notes, ..Default::default() };
-        let Some(name) = target else {
-            self.inventory.set_discovery(new);
+        let (is_restriction, wanted) = (restriction::is_within(&new, &old), new.clone());
+        // Repeat the request on the saved rules, which lack any temporary changes.
+        let edit = |spec: &mut ServeSpec| {
+            let saved =
+                change_in(spec).or_else(|| Some(spec.access(target.as_ref())?.updated(&old, &wanted)));
+            saved.into_iter().for_each(|rules| spec.set_access(target.as_ref(), rules));
+        };
+        let Some(name) = target.clone() else {
+            self.saved(saving, is_restriction, &edit, async {
+                self.inventory.set_discovery(new);
+                Ok(())
+            })
+            .await?;
             return Ok(changed);
         };
         check_group_logins(&self.inventory, &self.configuration, &Plan::default(), &name, &new)?;
@@ -153,9 +187,9 @@ impl Manager {
             self.numbers.check_access(&name, &new).await?;
         }
         if let Some(rollout) = &self.rollout {
-            if request.within.is_some() || request.keep_sessions {
+            if request.within.is_some() || request.keep_sessions || saving.temporary == Some(true) {
                 return Err(ApiError::conflict(
-                    "`within` and `keep_sessions` cannot be set for a group of gateways",
+                    "`within`, `keep_sessions` and `temporary` cannot be set for a group of gateways",
                 ));
             }
             changed
@@ -166,16 +200,18 @@ impl Manager {
             return Ok(changed);
         }
         let spec = TargetSpec { access: new, ..self.inventory.target_spec(&name)? };
-        let excluded = self.set_target(&name, spec, sessions).await?;
+        let mut excluded = None;
+        let apply = async { self.set_target(&name, spec, sessions).await.map(|all| excluded = Some(all)) };
+        let saved = self.saved(saving, is_restriction, &edit, apply).await;
         // A write that hangs must not block the next change, which may be another revocation.
         drop((users, under_way));
-        if request.others.as_deref() == Some(Others::Deny.name()) {
-            self.configuration.additions().denials.insert(name);
+        let Some(excluded) = excluded else { return saved.map(|()| changed) };
+        if request.keep_sessions {
+            changed.kept = excluded.count();
+            return saved.map(|()| changed);
         }
-        match request.keep_sessions {
-            true => changed.kept = excluded.count(),
-            false => changed.sessions = all_ended(self.server.end_excluded(excluded, request.within).await)?,
-        }
+        let ended = all_ended(self.server.end_excluded(excluded, request.within).await);
+        changed.sessions = saved.and(ended)?;
         Ok(changed)
     }
 
@@ -268,12 +304,21 @@ impl Manager {
     }
 
     /// Changes a target's login keys. Existing sessions keep the values that they negotiated.
-    pub(crate) async fn change_login(&self, request: TargetLogin) -> Result<TargetLogin, ApiError> {
+    pub(crate) async fn change_login(
+        &self,
+        request: TargetLogin,
+        saving: &Saving,
+    ) -> Result<TargetLogin, ApiError> {
         let name = self.inventory.target(request.target.as_deref())?;
         let _under_way = self.changes.begin(vec![Scope::Settings(name.clone())])?;
         let mut spec = self.inventory.target_spec(&name)?;
         spec.login = spec.login.changed_by(&request.login).map_err(ApiError::malformed)?;
-        self.set_target(&name, spec, SessionPolicy::Keep).await?;
+        let keys = spec.login.clone();
+        let edit = |spec: &mut ServeSpec| {
+            let Some(own) = spec.target_mut(&name) else { return };
+            own.login = own.login.changed_by(&request.login).unwrap_or_else(|_| keys.clone());
+        };
+        self.saved(saving, false, &edit, self.set_target(&name, spec, SessionPolicy::Keep)).await?;
         self.show_login(LoginQuery { target: Some(name.to_string()) }).await
     }
 }

@@ -13,8 +13,8 @@ use super::sync::lock;
 use crate::iscsi::target::LoginPolicy;
 use crate::settings::access::AccessRules;
 use crate::settings::login::LoginKeys;
-use crate::settings::lun::LunSettings;
-use crate::settings::model::ServeSpec;
+use crate::settings::lun::{Effect, LunOption, LunSettings};
+use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::PreparedLun;
@@ -30,7 +30,8 @@ pub(crate) struct Configuration {
     /// Targets that still have sessions which the configuration no longer allows.
     unsettled: Mutex<BTreeSet<IscsiName>>,
     additions: Mutex<Additions>,
-
+    /// Held while the file is read or written, so that it is seen together with the matching active configuration.
+    pub(super) file: tokio::sync::Mutex<()>,
     /// Rereads the configuration.
     pub(crate) read: Reader,
     /// The name to use for an unnamed target. A target defined by command-line flags can omit its name, which
@@ -44,7 +45,7 @@ impl Configuration {
             in_force: Mutex::new(Arc::new(spec)),
             unsettled: Mutex::default(),
             additions: Mutex::default(),
-
+            file: tokio::sync::Mutex::default(),
             read,
             kept,
         }
@@ -62,8 +63,8 @@ impl Configuration {
         lock(&self.in_force).clone()
     }
 
-    pub(crate) fn activate(&self, spec: ServeSpec) {
-        *lock(&self.in_force) = Arc::new(spec);
+    pub(crate) fn change(&self, change: impl FnOnce(&mut ServeSpec)) {
+        change(Arc::make_mut(&mut lock(&self.in_force)));
     }
 
     /// A copy of the active configuration, in which every target has a name.
@@ -99,14 +100,13 @@ impl std::fmt::Debug for Configuration {
     }
 }
 
-/// The targets and LUNs that `ctl` has added but that are not in the saved configuration, with their options.
+/// The options of served LUNs, where they may differ from those of the active configuration.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Additions {
-    pub(crate) targets: BTreeSet<IscsiName>,
-    /// Targets for which the next save must write `others = "deny"` explicitly, even if that is the default.
-    pub(crate) denials: BTreeSet<IscsiName>,
-    /// The added LUNs with their settings, which are `None` for a `same_as` LUN.
-    pub(crate) luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,
+    /// The options that can be updated in place, by the address in memory that the `Weak` keeps unique.
+    updated: BTreeMap<usize, (Weak<PreparedLun>, LunSettings)>,
+    /// The LUNs that are added but not saved, with their settings, which are `None` for a `same_as` LUN.
+    luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,
 }
 
 impl Additions {
@@ -117,7 +117,22 @@ impl Additions {
         image: Option<LunSettings>,
     ) {
         self.luns.retain(|_, (lun, _)| lun.strong_count() > 0);
+        image.iter().for_each(|image| self.set_options(lun, image));
         self.luns.insert(address.clone(), (Arc::downgrade(lun), image));
+    }
+
+    pub(super) fn set_options(&mut self, lun: &Arc<PreparedLun>, options: &LunSettings) {
+        self.updated.retain(|_, (lun, _)| lun.strong_count() > 0);
+        self.updated.insert(Arc::as_ptr(lun).addr(), (Arc::downgrade(lun), options.clone()));
+    }
+
+    pub(super) fn options_of(&self, lun: &Arc<PreparedLun>) -> Option<&LunSettings> {
+        self.updated.get(&Arc::as_ptr(lun).addr()).map(|(_, options)| options)
+    }
+
+    /// The LUN that is being added at `address`.
+    pub(super) fn opened(&self, address: &LunAddress) -> Option<Arc<PreparedLun>> {
+        self.luns.get(address)?.0.upgrade()
     }
 
     /// The settings with which `ctl` added `lun` at `address`: `Some(None)` for a `same_as` LUN, and `None`
@@ -127,15 +142,19 @@ impl Additions {
         added.ptr_eq(&Arc::downgrade(lun)).then_some(image.as_ref())
     }
 
-    pub(crate) fn forget_target(&mut self, name: &IscsiName) {
-        self.targets.remove(name);
-        self.denials.remove(name);
-        self.luns.retain(|lun, _| lun.target != *name);
+    /// Forgets the added LUNs that `saved` describes.
+    pub(super) fn forget_saved(&mut self, saved: &ServeSpec) {
+        let is_live = |option: &LunOption| matches!(option.effect, Effect::Update | Effect::Online);
+        self.luns.retain(|address, (_, image)| match (image, saved.lun(address)) {
+            (Some(own), Some(LunSource::Image(saved))) => own.with_options(saved, is_live) != *saved,
+            (None, Some(LunSource::SameAs(_))) => false,
+            _ => true,
+        });
     }
 
     /// After a reload, forgets the `ctl` additions that the configuration now defines, since they are saved.
     pub(crate) fn adopt(&mut self, plan: &Plan) {
-        plan.added_targets.iter().for_each(|(name, _)| self.forget_target(name));
+        self.luns.retain(|lun, _| plan.added_targets.iter().all(|(name, _)| lun.target != *name));
         plan.added_luns.iter().for_each(|(lun, _)| drop(self.luns.remove(lun)));
     }
 }

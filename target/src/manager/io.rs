@@ -6,10 +6,13 @@ use lunkeep_common::name::IscsiName;
 use serde::{Deserialize, Serialize};
 
 use super::refusal::ApiError;
+use super::save::Saving;
 use super::state::Manager;
+use super::temporary::{change_options, origin};
 use crate::server::ServerHandle;
 use crate::server::config::IoLimits;
 use crate::settings::io::Cache;
+use crate::settings::lun::LunSettings;
 use crate::settings::plan::IoChange;
 use crate::tasks;
 use crate::volume::lun::PreparedLun;
@@ -71,7 +74,7 @@ impl LunIoStatus {
 }
 
 impl Manager {
-    pub(crate) async fn limit_lun(&self, request: LunLimits) -> Result<LunLimits, ApiError> {
+    pub(crate) async fn limit_lun(&self, request: LunLimits, saving: &Saving) -> Result<LunLimits, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let now = self.server.io_status(&named.target, named.number)?.limits;
         let iops = request.iops.map_or(now.iops, NonZeroU64::new);
@@ -79,7 +82,15 @@ impl Manager {
         let mut limits = IoLimits::default();
         limits.iops = iops;
         limits.bandwidth = bandwidth;
-        self.server.set_io_limits(&named.target, named.number, limits)?;
+        let origin = origin(&self.inventory, &self.configuration, &named);
+        let limit = |image: LunSettings| LunSettings {
+            iops: request.iops.map_or(image.iops, NonZeroU64::new),
+            bandwidth: request.bandwidth.map_or(image.bandwidth, NonZeroU64::new),
+            ..image
+        };
+        let edit = |spec: &mut _| origin.iter().for_each(|origin| change_options(spec, origin, limit));
+        let apply = async { Ok(self.server.set_io_limits(&named.target, named.number, limits)?) };
+        self.saved(saving, false, &edit, apply).await?;
         Ok(LunLimits { lun: named.name(), iops: iops.map(u64::from), bandwidth: bandwidth.map(u64::from) })
     }
 

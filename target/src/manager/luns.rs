@@ -13,8 +13,9 @@ use super::inventory::{DiskId, Named};
 use super::model;
 use super::refusal::ApiError;
 use super::requests::{free_number, lun_settings};
+use super::save::Saving;
 use super::state::Manager;
-use super::temporary::Temporary;
+use super::temporary::{self, Part, source_of};
 use crate::backend::file::ParentFolders;
 use crate::device::{AccessState, MediumChange};
 use crate::image::Disk;
@@ -31,8 +32,17 @@ use crate::volume::open::duplicates::refuse_duplicate_identity;
 use crate::volume::open::rbd::hand_over;
 
 impl Manager {
-    pub(crate) async fn add_lun(&self, request: model::AddLun) -> Result<model::LunChanged, ApiError> {
+    pub(crate) async fn add_lun(
+        &self,
+        request: model::AddLun,
+        saving: &Saving,
+    ) -> Result<model::LunChanged, ApiError> {
         let target = self.inventory.target(request.target.as_deref())?;
+        if self.writes_file(saving) && self.configuration.active().target(&target).is_none() {
+            return Err(ApiError::conflict(format!(
+                "target {target} is temporary; run `ctl save` first, or use --temporary"
+            )));
+        }
         let image = lun_settings(&request.lun)?;
         let io = image.as_ref().map(LunSettings::io).unwrap_or_default();
         let (number, change) = self.begin_addition(&target, &request.lun).await?;
@@ -47,19 +57,24 @@ impl Manager {
             opened.give_up();
             return Err(refusal);
         }
-        let lun = self.serve_lun(&target, number, opened, Some(&change)).await?;
+        let lun = self.serve_lun(&target, number, opened, Some((&change, saving))).await?;
         self.inventory.limit_new(&target, number, io)?;
         drop(change);
         let named = Named { target, number, lun };
         let changed = named.changed();
-        self.share(Temporary::LunAdded(named.address()), self.end_lun(named)).await?;
+        self.share(&[Part::Lun(named.address())], self.end_lun(named)).await?;
         Ok(changed)
     }
 
-    pub(crate) async fn remove_lun(&self, request: model::LunName) -> Result<model::LunRemoved, ApiError> {
+    pub(crate) async fn remove_lun(
+        &self,
+        request: model::LunName,
+        saving: &Saving,
+    ) -> Result<model::LunRemoved, ApiError> {
         if let Some(address) = self.inventory.failed_at(&request.lun) {
             let _under_way = self.changes.begin(vec![Scope::Lun(address.clone())])?;
-            self.inventory.failed().remove(&address);
+            let apply = async { Ok(self.inventory.failed().remove(&address)) };
+            self.saved(saving, false, &|spec| temporary::remove_lun(spec, &address), apply).await?;
             self.remove_grants(&address).await?;
             return Ok(model::LunRemoved { lun: address.to_string(), closed: true });
         }
@@ -67,7 +82,9 @@ impl Manager {
         let _under_way = self.changes.begin_removal(named.touched(), self.server.drain_timeout())?;
         let named = self.inventory.still(named)?;
         let (lun, address) = (named.name(), named.address());
-        let closed = self.end_lun(named).await;
+        let closed = self
+            .saved(saving, false, &|spec| temporary::remove_lun(spec, &address), self.end_lun(named))
+            .await;
         if self.inventory.at(&address).is_err() {
             self.remove_grants(&address).await?;
         }
@@ -163,14 +180,14 @@ impl Manager {
         }
     }
 
-    /// Starts serving an opened LUN, unless a concurrent removal has invalidated `change`. On failure the LUN
+    /// Starts serving an opened LUN, unless a concurrent removal has invalidated the `request`. On failure the LUN
     /// is closed.
     pub(crate) async fn serve_lun(
         &self,
         target: &IscsiName,
         number: u16,
         opened: PendingLun,
-        change: Option<&Change<'_>>,
+        request: Option<(&Change<'_>, &Saving)>,
     ) -> Result<Arc<PreparedLun>, ApiError> {
         let lun = opened.lun().clone();
         let groups =
@@ -183,13 +200,19 @@ impl Manager {
             known::learn_disks(&self.server, &self.configuration.active(), target, &luns).await;
             self.history.record_export(target, &self.inventory.access(Some(target))?, luns).await?;
             let _one_at_a_time = self.additions.lock().await;
-            change.map_or(Ok(()), Change::check_still_valid)?;
+            request.map_or(Ok(()), |(change, _)| change.check_still_valid())?;
             self.refuse_duplicate_identity(target, number, &opened)?;
-            self.server.serve_lun(target, self.setup_of(&lun, number)).await?;
+            let (address, config) =
+                (LunAddress { target: target.clone(), number }, self.configuration.current());
+            let source = source_of(&self.inventory, &self.configuration, &config, (&address, &lun));
+            let apply = async { Ok(self.server.serve_lun(target, self.setup_of(&lun, number)).await?) };
+            let unsaved = Saving::new(Some(true));
+            let saving = request.map_or(&unsaved, |(_, saving)| saving);
+            self.saved(saving, false, &|spec| spec.put_lun(&address, Some(source.clone())), apply).await?;
             if let Some(own) = self.inventory.targets().get_mut(target) {
                 own.luns.insert(number, lun.clone());
             }
-            self.monitor.watch(LunAddress { target: target.clone(), number });
+            self.monitor.watch(address);
             Ok(())
         };
         match adding.await {

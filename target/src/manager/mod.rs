@@ -1,8 +1,8 @@
 //! The running server's targets and LUNs, and the requests that inspect and change them.
 //!
 //! Start at [`state`], which says who owns which state. The other modules are those owners, or add a group of
-//! request handlers to the `Manager`. [`model`] defines the request and response types. A configuration change
-//! is `temporary` until [`save`] writes it to the configuration file. Changes to images need no save.
+//! request handlers to the `Manager`. [`model`] defines the request and response types. A handler that
+//! changes the configuration does so through [`save`]; `temporary` finds the changes that were not saved.
 
 pub(crate) mod access;
 pub(crate) mod changes;

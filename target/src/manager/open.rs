@@ -12,8 +12,9 @@ use super::model;
 use super::refusal::ApiError;
 use super::requests::lun_settings;
 use super::state::Manager;
+use crate::image::Disk as _;
 use crate::settings::ceph;
-use crate::settings::lun::LunSettings;
+use crate::settings::lun::{Effect, LunSettings};
 use crate::settings::paths::is_rbd;
 use crate::settings::portal_addresses;
 use crate::settings::spec::{LunAddress, LunSpec};
@@ -57,8 +58,19 @@ impl Manager {
             )));
         }
         let address = LunAddress { target: target.clone(), number };
+        let image = image.map(|image| self.as_saved(opened.lun(), &image));
         self.configuration.additions().add_lun(&address, opened.lun(), image);
         Ok(opened)
+    }
+
+    /// Omits the options that create an image, so that a missing one is an error at the next start. A clone keeps
+    /// `from` or gains it, since it needs that option to open its parent.
+    fn as_saved(&self, lun: &PreparedLun, image: &LunSettings) -> LunSettings {
+        let image = image.with_options(&LunSettings::default(), |option| option.effect == Effect::Create);
+        if is_rbd(&image.path) || lun.disk.chain_depth() <= 1 {
+            return LunSettings { from: None, from_format: None, ..image };
+        }
+        LunSettings { from: image.from.or_else(|| self.parents.golden_of(lun.image().file.clone())), ..image }
     }
 
     /// Looks up another target's LUN `same_as`, and checks that `target` may export it too.

@@ -28,9 +28,10 @@ use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
 use super::targets::all_ended;
+use super::temporary;
 use crate::server::SessionPolicy;
 use crate::settings::access::AccessRules;
-use crate::settings::lun::LunSettings;
+use crate::settings::lun::{Effect, LunSettings};
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::paths::{is_rbd, is_remote, real_name};
 use crate::settings::plan::{IoChange, Plan, changed_access_settings};
@@ -125,17 +126,19 @@ impl Manager {
         request: model::Reload,
     ) -> Result<model::Reloaded, ReloadError> {
         let _alone = self.changes.begin(vec![Scope::Configuration]).map_err(ReloadError::Busy)?;
-        let mut old = self.configuration.current();
+        let file = self.configuration.file.lock().await;
+        let (active, mut old) = (self.configuration.active(), self.configuration.current());
         let new = match group {
             Some(group) => old.clone().with_shared(group),
             None => self.read_file(&old).await?,
         };
+        drop(file);
         let renamed = renames::follow(&self.inventory, &mut old, &new).await.map_err(refused)?;
         let plan = self.plan(&old, &new)?;
         let mut touched = images_touched_by(&plan).await?;
         touched.extend(self.touched_by(&plan));
         let under_way = self.changes.begin(touched).map_err(ReloadError::Busy)?;
-        let mut report = self.put_in_force(request, &old, new, plan).await?;
+        let mut report = self.put_in_force(request, (&active, &old), new, plan).await?;
         drop(under_way);
         if request.check {
             return Ok(report);
@@ -254,7 +257,7 @@ impl Manager {
     async fn put_in_force(
         self: &Arc<Self>,
         request: model::Reload,
-        old: &ServeSpec,
+        (active, old): (&ServeSpec, &ServeSpec),
         mut new: ServeSpec,
         mut plan: Plan,
     ) -> Result<model::Reloaded, ReloadError> {
@@ -317,7 +320,11 @@ impl Manager {
         let applied = self.apply(plan, opened, old, &mut new).await;
         broken.retain(|lun, _| new.lun(lun).is_some());
         self.inventory.failed().extend(broken);
-        self.configuration.activate(new);
+        self.configuration.change(|now| {
+            // Keep what other requests have saved since the file was read.
+            temporary::merge(active, now, &mut new);
+            *now = new;
+        });
         applied?;
         tracing::info!(
             added = report.added.len(),
@@ -333,8 +340,8 @@ impl Manager {
         self.inventory.set_discovery(discovery);
         self.server.set_single_path(new.single_path.clone());
         let ServeSpec { discovery, discovery_sources, single_path, web, .. } = new.clone();
-        let old = self.configuration.current();
-        self.configuration.activate(ServeSpec { discovery, discovery_sources, single_path, web, ..old });
+        self.configuration
+            .change(|old| *old = ServeSpec { discovery, discovery_sources, single_path, web, ..old.clone() });
     }
 
     /// Whether `lun` may be added as failed. A working LUN is never replaced by an image that fails to open.
@@ -526,6 +533,13 @@ impl Manager {
     fn carry_over_unsaved(&self, plan: &mut Plan, old: &ServeSpec, new: &ServeSpec) {
         let gone = plan.removed_luns.iter().filter(|lun| !self.has(lun, new));
         let gone: Vec<_> = gone.map(|lun| (lun.clone(), self.lun_numbers(&lun.target))).collect();
+        for (lun, new) in &mut plan.updated_luns {
+            let (Ok(named), Some(old)) = (self.inventory.at(lun), old.image(lun)) else { continue };
+            if let Some(own) = self.configuration.additions().options_of(&named.lun) {
+                *new =
+                    new.with_options(own, |it| it.effect == Effect::Update && (it.get)(old) == (it.get)(new));
+            }
+        }
         let inventory = self.inventory.targets();
         if old.ceph.group.is_some() {
             // Skip changes to targets that were removed only on this gateway, so that the rest of the group's

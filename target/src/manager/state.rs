@@ -55,7 +55,7 @@ pub(crate) struct Manager {
     pub(super) fallback_state: Option<PathBuf>,
     pub(crate) inventory: Arc<Inventory>,
     pub(crate) configuration: Arc<Configuration>,
-    /// Where `ctl save` writes.
+    /// Where changes are saved.
     pub(super) config_file: Option<PathBuf>,
     pub(crate) changes: Changes,
     pub(super) numbers: Arc<Numbers>,

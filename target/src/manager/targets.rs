@@ -11,24 +11,21 @@ use super::model;
 use super::portals::listen_for;
 use super::refusal::ApiError;
 use super::requests::{authentication, free_number, iscsi_name, lun_settings, parsed, redirect};
+use super::save::Saving;
 use super::state::Manager;
-use super::temporary::Temporary;
+use super::temporary::{self, Part, source_of};
 use crate::iscsi::sources::Sources;
 use crate::iscsi::target::TargetSetup;
 use crate::server::config::PortalGroups;
 use crate::server::{ChangeError, LoggedOut, RemovedTarget};
 use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
-use crate::settings::model::{RULE_FLAGS, needs_rule};
+use crate::settings::model::{RULE_FLAGS, ServeSpec, needs_rule};
 use crate::settings::name;
 use crate::settings::spec::LunAddress;
 use crate::settings::spec::{Credential, alias};
 use crate::volume::open::PendingLun;
 use crate::volume::open::rbd::{Logins, hand_over};
-
-/// Part of the error message for a change that was applied, but whose affected sessions have not all closed.
-/// `ctl` matches on this text.
-pub(crate) const NOT_ENDED: &str = "sessions have not ended: they are waiting for I/O";
 
 impl Manager {
     pub(crate) async fn logout(&self, request: model::Logout) -> Result<model::SessionsEnded, ApiError> {
@@ -39,6 +36,7 @@ impl Manager {
     pub(crate) async fn add_target(
         &self,
         request: model::AddTarget,
+        saving: &Saving,
     ) -> Result<model::TargetChanged, ApiError> {
         let name = iscsi_name(&request.name)?;
         let sources = request.luns.iter().filter_map(|new| self.inventory.source(new));
@@ -109,16 +107,15 @@ impl Manager {
         };
         let luns = BTreeMap::new();
         let target = ServedTarget { name: name.clone(), alias, luns, access, login, portal_groups, redirect };
-        self.serve_target(target, opened, Some(&change)).await?;
+        self.serve_target(target, opened, Some((&change, saving))).await?;
         notes.iter().for_each(|note| tracing::warn!("{note}"));
-        self.configuration.additions().targets.insert(name.clone());
         numbers
             .into_iter()
             .zip(options)
             .try_for_each(|(number, io)| self.inventory.limit_new(&name, number, io))?;
         drop((users, change));
         let undo = self.end_target(&name, Some(0));
-        self.share(Temporary::TargetAdded(name.clone()), undo).await?;
+        self.share(&[Part::Target(name.clone())], undo).await?;
         Ok(model::TargetChanged { name: request.name, sessions: model::SessionsEnded::default() })
     }
 
@@ -126,11 +123,16 @@ impl Manager {
     pub(crate) async fn redirect_target(
         &self,
         request: model::RedirectTarget,
+        saving: &Saving,
     ) -> Result<model::TargetRedirected, ApiError> {
         let name = self.inventory.target(Some(&request.name))?;
         let _under_way = self.changes.begin(vec![Scope::Settings(name.clone())])?;
         let redirect = request.redirect.as_ref().map(redirect).transpose()?;
-        self.server.redirect(&name, redirect.clone()).await?;
+        let edit = |spec: &mut ServeSpec| {
+            spec.target_mut(&name).into_iter().for_each(|it| it.redirect.clone_from(&redirect))
+        };
+        self.saved(saving, false, &edit, async { Ok(self.server.redirect(&name, redirect.clone()).await?) })
+            .await?;
         if let Some(target) = self.inventory.targets().get_mut(&name) {
             target.redirect = redirect;
         }
@@ -140,11 +142,18 @@ impl Manager {
     pub(crate) async fn remove_target(
         &self,
         request: model::RemoveTarget,
+        saving: &Saving,
     ) -> Result<model::TargetChanged, ApiError> {
         let name = self.inventory.target(Some(&request.name))?;
         let _under_way =
             self.changes.begin_removal(self.inventory.touched(&name), self.server.drain_timeout())?;
-        let sessions = self.end_target(&name, request.within).await?;
+        let edit = |spec: &mut ServeSpec| {
+            for number in spec.target(&name).map(|own| own.luns.clone()).unwrap_or_default().into_keys() {
+                temporary::remove_lun(spec, &LunAddress { target: name.clone(), number });
+            }
+            spec.targets.retain(|own| own.name.as_ref() != Some(&name));
+        };
+        let sessions = self.saved(saving, false, &edit, self.end_target(&name, request.within)).await?;
         Ok(model::TargetChanged { name: request.name, sessions })
     }
 
@@ -171,13 +180,13 @@ impl Manager {
         }
     }
 
-    /// Starts serving a new target with its opened LUNs. Fails if a concurrent removal has invalidated this
-    /// operation (`change`). [`Self::keep_ports`] must have been called. On failure the LUNs are closed.
+    /// Starts serving a new target with its opened LUNs. Fails if a concurrent removal has invalidated the
+    /// `request`. [`Self::keep_ports`] must have been called. On failure the LUNs are closed.
     pub(crate) async fn serve_target(
         &self,
         mut target: ServedTarget,
         opened: BTreeMap<u16, PendingLun>,
-        change: Option<&Change<'_>>,
+        request: Option<(&Change<'_>, &Saving)>,
     ) -> Result<(), ApiError> {
         target.luns = opened.iter().map(|(number, lun)| (*number, lun.lun().clone())).collect();
         let name = target.name.clone();
@@ -186,7 +195,7 @@ impl Manager {
             known::learn_disks(&self.server, &self.configuration.active(), &name, &target.luns).await;
             self.history.record_export(&name, &target.access, target.luns.clone()).await?;
             let _one_at_a_time = self.additions.lock().await;
-            change.map_or(Ok(()), Change::check_still_valid)?;
+            request.map_or(Ok(()), |(change, _)| change.check_still_valid())?;
             for (number, lun) in &opened {
                 self.refuse_duplicate_identity(&name, *number, lun)?;
             }
@@ -194,7 +203,21 @@ impl Manager {
             let luns = luns.iter().map(|(number, lun)| lun.setup(*number)).collect();
             let logins = self.configuration.login_policy(&target.access, &target.login)?;
             let setup = TargetSetup { name: name.clone(), alias, luns, logins, portal_groups, redirect };
-            self.server.serve_target(setup).await?;
+            let (config, mut new) = (self.configuration.current(), target.spec());
+            for (&number, lun) in &target.luns {
+                let address = LunAddress { target: name.clone(), number };
+                new.luns.insert(
+                    number,
+                    source_of(&self.inventory, &self.configuration, &config, (&address, lun)),
+                );
+            }
+            let edit = |spec: &mut ServeSpec| {
+                spec.targets.retain(|own| own.name != new.name);
+                spec.targets.push(new.clone());
+            };
+            let unsaved = Saving::new(Some(true));
+            let saving = request.map_or(&unsaved, |(_, saving)| saving);
+            self.saved(saving, false, &edit, async { Ok(self.server.serve_target(setup).await?) }).await?;
             listen_for(&self.server, &self.configuration.active(), &target.access).await;
             self.inventory.targets().insert(name.clone(), target);
             for number in opened.keys() {
@@ -217,7 +240,9 @@ impl Manager {
 pub(crate) fn all_ended(ended: LoggedOut) -> Result<model::SessionsEnded, ApiError> {
     match ended.remaining {
         0 => Ok(sessions_ended(ended)),
-        remaining => Err(ApiError::failed(format!("{remaining} {NOT_ENDED}"))),
+        remaining => {
+            Err(ApiError::failed(format!("{remaining} sessions have not ended: they are waiting for I/O")))
+        }
     }
 }
 

@@ -1,184 +1,244 @@
-//! Temporary changes: the differences between what is served and the active configuration. Finding them needs
-//! no file I/O.
+//! Compares configurations part by part. Temporary changes are the parts in which what is served differs from
+//! the active configuration. Finding them needs no file I/O.
 
-use std::fmt;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use lunkeep_common::name::IscsiName;
+use toml_edit::Value;
 
 use super::changes::Scope;
-use super::configuration::{Additions, Configuration};
-use super::inventory::Inventory;
-use super::refusal::ApiError;
-use crate::settings::lun::LunSettings;
-use crate::settings::model::{LunSource, ServeSpec};
+use super::configuration::Configuration;
+use super::inventory::{Inventory, Named};
+use crate::server::config::PortalGroups;
+use crate::settings::config::write::{self, list, table};
+use crate::settings::lun::{Effect, LunSettings};
+use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
+use crate::settings::paths::absolute;
 use crate::settings::spec::LunAddress;
+use crate::volume::lun::PreparedLun;
 
-/// A change made through `ctl` that is not saved to the configuration. An added LUN or target may replace a
-/// configured one.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Temporary {
-    TargetAdded(IscsiName),
-    TargetRemoved(IscsiName),
-    Redirect(IscsiName),
-    /// Changed access rules of the given target, or of discovery sessions if `None`.
-    Access(Option<IscsiName>),
-    Login(IscsiName),
-    LunAdded(LunAddress),
-    LunRemoved(LunAddress),
-    Limits(LunAddress),
-    /// A different medium is loaded. This change is never saved, because the LUN's identity belongs to its
-    /// original image.
-    Medium(LunAddress),
+/// The keys of a target other than its name, LUNs and access rules.
+pub(super) const KEYS: [&str; 4] = ["alias", "login", "portal_groups", "redirect"];
+
+/// The value of one of the [`KEYS`].
+pub(super) fn key_value(target: &TargetSpec, key: &str) -> Option<Value> {
+    match (key, &target.portal_groups) {
+        ("alias", _) => target.alias.as_deref().map(Value::from),
+        ("login", _) => write::login(&target.login),
+        ("portal_groups", PortalGroups::All) => None,
+        ("portal_groups", PortalGroups::Only(groups)) => list(groups.iter().map(|group| i64::from(group.0))),
+        _ => target.redirect.as_ref().map(|redirect| {
+            let permanent = redirect.permanent.then(|| true.into());
+            table([("to", Some(redirect.to.to_string().into())), ("permanent", permanent)]).into()
+        }),
+    }
 }
 
-impl Temporary {
-    pub(crate) fn scope(&self) -> Scope {
-        match self.clone() {
-            Self::TargetAdded(name) | Self::TargetRemoved(name) => Scope::Target(name),
-            Self::Redirect(name) | Self::Access(Some(name)) | Self::Login(name) => Scope::Settings(name),
-            Self::Access(None) => Scope::Configuration,
-            Self::LunAdded(lun) | Self::LunRemoved(lun) | Self::Limits(lun) | Self::Medium(lun) => {
-                Scope::Lun(lun)
-            }
-        }
-    }
+/// A part of a configuration that is saved as a whole.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    /// A target that only one of two configurations has.
+    Target(IscsiName),
+    Key(IscsiName, &'static str),
+    /// The access rules of a target, or of discovery sessions if `None`.
+    Access(Option<IscsiName>),
+    Lun(LunAddress),
+}
 
-    /// The changes that a restart would undo.
-    pub(crate) fn all(inventory: &Inventory, configuration: &Configuration) -> Vec<Self> {
-        let (config, added) = (configuration.current(), configuration.additions().clone());
-        let targets = inventory.targets().clone();
-        let failed = inventory.failed_luns();
-        let mut changes = Vec::new();
-        changes.extend((*inventory.discovery() != config.discovery_access()).then_some(Self::Access(None)));
-        for target in &config.targets {
-            let Some(name) = &target.name else { continue };
-            let Some(own) = targets.get(name) else {
-                changes.push(Self::TargetRemoved(name.clone()));
+impl Part {
+    /// The parts in which two configurations differ.
+    pub(super) fn between(old: &ServeSpec, new: &ServeSpec) -> Vec<Self> {
+        let mut parts = Vec::from_iter((old.access(None) != new.access(None)).then_some(Self::Access(None)));
+        let targets = old.targets.iter().chain(&new.targets);
+        for name in BTreeSet::from_iter(targets.filter_map(|target| target.name.as_ref())) {
+            let (Some(old), Some(new)) = (old.target(name), new.target(name)) else {
+                parts.push(Self::Target(name.clone()));
                 continue;
             };
-            if added.targets.contains(name) {
-                continue;
-            }
-            changes.extend((own.redirect != target.redirect).then(|| Self::Redirect(name.clone())));
-            changes.extend((own.access != target.access).then(|| Self::Access(Some(name.clone()))));
-            changes.extend((own.login != target.login).then(|| Self::Login(name.clone())));
-            let gone = target.luns.keys().filter(|number| !own.luns.contains_key(number));
-            let gone = gone.map(|&number| LunAddress { target: name.clone(), number });
-            changes.extend(gone.filter(|lun| !failed.contains_key(lun)).map(Self::LunRemoved));
+            let text = |target, key| key_value(target, key).map(|value| value.to_string());
+            let keys = KEYS.into_iter().filter(|key| text(old, key) != text(new, key));
+            parts.extend(keys.map(|key| Self::Key(name.clone(), key)));
+            parts.extend((old.access != new.access).then(|| Self::Access(Some(name.clone()))));
+            let mut numbers = BTreeSet::from_iter(old.luns.keys().chain(new.luns.keys()).copied());
+            numbers.retain(|number| old.luns.get(number) != new.luns.get(number));
+            parts.extend(
+                numbers.into_iter().map(|number| Self::Lun(LunAddress { target: name.clone(), number })),
+            );
         }
-        changes.extend(
-            added.targets.iter().filter(|name| targets.contains_key(*name)).cloned().map(Self::TargetAdded),
-        );
-        for (address, lun) in inventory.luns() {
-            if added.targets.contains(&address.target) {
-                // Do not list the LUN separately, because `TargetAdded` covers all LUNs of the new target.
-            } else if added.lun(&address, &lun).is_some() {
-                changes.push(Self::LunAdded(address.clone()));
-            } else if let Some(LunSource::Image(configured)) = config.lun(&address)
-                && let Ok(now) = inventory.server.io_status(&address.target, address.number)
-                && configured.io().limits != now.limits
-            {
-                changes.push(Self::Limits(address.clone()));
-            }
-            if lun.properties().removable && lun.image().spec.path != lun.path {
-                changes.push(Self::Medium(address));
-            }
-        }
-        changes
+        parts
     }
 
-    /// Copies the settings that this change affects.
-    fn copy(&self, from: &ServeSpec, to: &mut ServeSpec) {
+    pub(super) fn target(&self) -> Option<&IscsiName> {
         match self {
-            Self::TargetAdded(name) | Self::TargetRemoved(name) => {
+            Self::Target(name) | Self::Key(name, _) => Some(name),
+            Self::Access(name) => name.as_ref(),
+            Self::Lun(lun) => Some(&lun.target),
+        }
+    }
+
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        let is_whole = matches!((self, other), (Self::Target(_), _) | (_, Self::Target(_)));
+        self == other || is_whole && self.target() == other.target()
+    }
+
+    pub(super) fn scope(&self) -> Scope {
+        match self.clone() {
+            Self::Target(name) => Scope::Target(name),
+            Self::Key(name, _) | Self::Access(Some(name)) => Scope::Settings(name),
+            Self::Access(None) => Scope::Configuration,
+            Self::Lun(lun) => Scope::Lun(lun),
+        }
+    }
+
+    pub(super) fn copy(&self, from: &ServeSpec, to: &mut ServeSpec) {
+        match self {
+            Self::Target(name) => {
                 to.targets.retain(|target| target.name.as_ref() != Some(name));
                 to.targets.extend(from.target(name).cloned());
             }
-            Self::Redirect(name) | Self::Login(name) => {
-                match (self, from.target(name), to.target_mut(name)) {
-                    (Self::Redirect(_), Some(from), Some(to)) => to.redirect.clone_from(&from.redirect),
-                    (_, Some(from), Some(to)) => to.login.clone_from(&from.login),
-                    _ => {}
+            Self::Key(name, key) => {
+                let (Some(from), Some(to)) = (from.target(name), to.target_mut(name)) else { return };
+                match *key {
+                    "alias" => to.alias.clone_from(&from.alias),
+                    "login" => to.login.clone_from(&from.login),
+                    "portal_groups" => to.portal_groups.clone_from(&from.portal_groups),
+                    _ => to.redirect.clone_from(&from.redirect),
                 }
             }
-            Self::Access(target) => {
-                from.access(target.as_ref())
-                    .into_iter()
-                    .for_each(|rules| to.set_access(target.as_ref(), rules));
+            Self::Access(name) => {
+                from.access(name.as_ref()).into_iter().for_each(|rules| to.set_access(name.as_ref(), rules));
             }
-            Self::LunAdded(lun) | Self::LunRemoved(lun) | Self::Limits(lun) => {
-                to.put_lun(lun, from.lun(lun).cloned())
-            }
-            Self::Medium(_) => {}
+            Self::Lun(lun) => to.put_lun(lun, from.lun(lun).cloned()),
         }
     }
 
-    /// Applies this change to the `spec` of a group of gateways.
-    pub(super) fn record(
-        &self,
-        inventory: &Inventory,
-        added: &Additions,
-        spec: &mut ServeSpec,
-    ) -> Result<(), ApiError> {
-        let mut served = ServeSpec::default();
-        inventory.copy_settings(&mut served);
-        let luns = match self {
-            Self::Limits(lun) => {
-                let limited = spec.image(lun).cloned().map(|image| inventory.with_limits(lun, image));
-                served.put_lun(lun, limited.transpose()?.map(LunSource::Image));
-                Vec::new()
-            }
-            Self::LunAdded(lun) => vec![inventory.at(lun)?],
-            Self::TargetAdded(name) | Self::TargetRemoved(name) => {
-                inventory.named_where(|at| at.target == *name)
-            }
-            Self::Access(Some(name)) | Self::Login(name) => {
-                inventory.target_spec(name).map(|_| Vec::new())?
-            }
-            _ => Vec::new(),
+    /// Says how this part changes from `old` to `new`.
+    pub(super) fn describe(&self, old: &ServeSpec, new: &ServeSpec) -> String {
+        let what = match self {
+            Self::Target(name) if new.target(name).is_some() => "added",
+            Self::Target(_) => "removed",
+            Self::Key(_, "login") => "login keys changed",
+            Self::Key(_, key) => &format!("{key} changed"),
+            Self::Access(None) => return "discovery: access changed".into(),
+            Self::Access(_) => "access changed",
+            Self::Lun(lun) => match (old.lun(lun), new.lun(lun)) {
+                (_, None) => "removed",
+                (Some(LunSource::Image(old)), Some(LunSource::Image(new))) if old.path == new.path => {
+                    let are_limits = old.differences(new).all(|option| option.effect == Effect::Online);
+                    if are_limits { "limits changed" } else { "options changed" }
+                }
+                _ => "added",
+            },
         };
-        for named in luns {
-            let lun = named.address();
-            let image = added.lun(&lun, &named.lun).flatten().cloned();
-            let image = image.ok_or_else(|| ApiError::conflict(format!("a group cannot share LUN {lun}")))?;
-            // Omit the creation options, so that a missing image is an error and is not created again.
-            let image = LunSettings { size: None, from: None, from_format: None, ..image };
-            served.put_lun(&lun, Some(LunSource::Image(inventory.with_limits(&lun, image)?)));
-        }
-        self.copy(&served, spec);
-        Ok(())
-    }
-
-    /// Takes this change from `saved` into the active configuration, so that the next reload does not see it.
-    pub(super) fn adopt(&self, configuration: &Configuration, saved: &ServeSpec) {
-        let mut spec = configuration.current();
-        self.copy(saved, &mut spec);
-        match self {
-            Self::TargetAdded(name) | Self::TargetRemoved(name) => {
-                configuration.additions().forget_target(name)
-            }
-            Self::Access(Some(name)) => _ = configuration.additions().denials.remove(name),
-            Self::LunAdded(lun) | Self::LunRemoved(lun) | Self::Limits(lun) => {
-                _ = configuration.additions().luns.remove(lun)
-            }
-            _ => {}
-        }
-        configuration.activate(spec);
+        format!("{}: {what}", self.scope())
     }
 }
 
-impl fmt::Display for Temporary {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match self {
-            Self::TargetAdded(_) | Self::LunAdded(_) => "added",
-            Self::TargetRemoved(_) | Self::LunRemoved(_) => "removed",
-            Self::Redirect(_) => "redirect changed",
-            Self::Access(None) => return f.write_str("discovery: access changed"),
-            Self::Access(_) => "access changed",
-            Self::Login(_) => "login keys changed",
-            Self::Limits(_) => "limits changed",
-            Self::Medium(_) => "medium changed",
-        };
-        write!(f, "{}: {what}", self.scope())
+/// Applies the changes from `old` to `new` to a third configuration.
+pub(super) fn merge(old: &ServeSpec, new: &ServeSpec, into: &mut ServeSpec) {
+    for part in Part::between(old, new) {
+        let name = part.target();
+        match (&part, old.access(name), new.access(name), into.access(name)) {
+            (Part::Access(_), Some(old), Some(new), Some(own)) => {
+                into.set_access(name, own.updated(&old, &new))
+            }
+            _ => part.copy(new, into),
+        }
     }
+}
+
+/// The configuration that describes what is served.
+pub(super) fn served(inventory: &Inventory, configuration: &Configuration) -> ServeSpec {
+    let config = configuration.current();
+    let mut spec = config.clone();
+    inventory.copy_settings(&mut spec);
+    for address in inventory.failed_luns().into_keys() {
+        spec.put_lun(&address, config.lun(&address).cloned());
+    }
+    for (address, lun) in inventory.luns() {
+        spec.put_lun(&address, Some(source_of(inventory, configuration, &config, (&address, &lun))));
+    }
+    spec
+}
+
+/// The entry for a LUN that is served, or is about to be. `config` is the active configuration.
+pub(super) fn source_of(
+    inventory: &Inventory,
+    configuration: &Configuration,
+    config: &ServeSpec,
+    (address, lun): (&LunAddress, &Arc<PreparedLun>),
+) -> LunSource {
+    let added = |address: &LunAddress| configuration.additions().lun(address, lun).map(|it| it.cloned());
+    let mut image = match (added(address), config.lun(address)) {
+        (Some(Some(image)), _) => image,
+        (None, Some(LunSource::Image(image))) => image.clone(),
+        (None, Some(alias)) => return alias.clone(),
+        _ => {
+            let has_path = |own: &LunAddress| {
+                added(own).map_or(matches!(config.lun(own), Some(LunSource::Image(_))), |it| it.is_some())
+            };
+            let origin = inventory.luns().into_iter().find(|(at, it)| Arc::ptr_eq(it, lun) && has_path(at));
+            // Without an origin, name the LUN itself, which no file accepts.
+            return LunSource::SameAs(origin.map_or_else(|| address.clone(), |(origin, _)| origin));
+        }
+    };
+    if let Some(updated) = configuration.additions().options_of(lun) {
+        image = image.with_options(updated, |option| option.effect == Effect::Update);
+    }
+    LunSource::Image(inventory.with_limits(address, image.clone()).unwrap_or(image))
+}
+
+/// The LUN that has the options of `named`, which is another if `named` is `same_as` it, and those options.
+pub(super) fn origin(
+    inventory: &Inventory,
+    configuration: &Configuration,
+    named: &Named,
+) -> Option<(LunAddress, LunSettings)> {
+    let config = configuration.current();
+    let mut exports = inventory.luns().into_iter().filter(|(_, lun)| Arc::ptr_eq(lun, &named.lun));
+    exports.find_map(|(address, lun)| match source_of(inventory, configuration, &config, (&address, &lun)) {
+        LunSource::Image(image) => Some((address, image)),
+        LunSource::SameAs(_) => None,
+    })
+}
+
+/// Changes the options of a LUN in `spec`, unless it has another image than `served` there.
+pub(super) fn change_options(
+    spec: &mut ServeSpec,
+    (address, served): &(LunAddress, LunSettings),
+    change: impl FnOnce(LunSettings) -> LunSettings,
+) {
+    let image = spec.image(address).filter(|image| absolute(&image.path) == absolute(&served.path)).cloned();
+    image.map(change).into_iter().for_each(|image| spec.put_lun(address, Some(LunSource::Image(image))));
+}
+
+/// Removes a LUN and its grants from `spec`. The first LUN that is `same_as` it takes over its image.
+pub(super) fn remove_lun(spec: &mut ServeSpec, gone: &LunAddress) {
+    let mut source = spec.lun(gone).cloned();
+    spec.put_lun(gone, None);
+    if let Some(target) = spec.target_mut(&gone.target).filter(|_| source.is_some()) {
+        target.access.remove_lun(gone.number, &Vec::from_iter(target.luns.keys().copied()));
+    }
+    for target in &mut spec.targets {
+        let Some(name) = &target.name else { continue };
+        for (&number, lun) in &mut target.luns {
+            if let Some(next) = source.as_mut().filter(|_| *lun == LunSource::SameAs(gone.clone())) {
+                *lun = next.clone();
+                if matches!(next, LunSource::Image(_)) {
+                    *next = LunSource::SameAs(LunAddress { target: name.clone(), number });
+                }
+            }
+        }
+    }
+}
+
+/// Describes the changes that a restart would undo.
+pub(super) fn describe_all(inventory: &Inventory, configuration: &Configuration) -> Vec<String> {
+    let (config, served) = (configuration.current(), served(inventory, configuration));
+    let parts = Part::between(&config, &served).into_iter().map(|part| part.describe(&config, &served));
+    // Another medium is never saved, because the LUN's identity belongs to its original image.
+    let mut media = inventory.luns();
+    media.retain(|(_, lun)| lun.properties().removable && lun.image().spec.path != lun.path);
+    parts.chain(media.iter().map(|(lun, _)| format!("LUN {lun}: medium changed"))).collect()
 }

@@ -1,5 +1,6 @@
 //! Changes the options of a LUN in place. Its tasks, reservations and mode parameters stay.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -7,13 +8,16 @@ use super::inventory::Named;
 use super::model;
 use super::refusal::ApiError;
 use super::requests::lun_settings;
+use super::save::Saving;
 use super::state::Manager;
+use super::temporary::{change_options, origin};
 use crate::backend::file::ParentFolders;
 use crate::device::{MediumChange, Properties};
 use crate::image::Disk as _;
 use crate::image::DiskFormat;
 use crate::lun::health::State;
-use crate::settings::lun::{Effect, LunSettings, OPTIONS};
+use crate::settings::lun::{Effect, LunOption, LunSettings, OPTIONS};
+use crate::settings::paths::{absolute, is_remote};
 use crate::volume::change::online;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::open::Context;
@@ -26,13 +30,17 @@ pub(super) fn changes_access(lun: &PreparedLun, new: &LunSettings) -> bool {
 }
 
 impl Manager {
-    pub(crate) async fn update_lun(&self, request: model::UpdateLun) -> Result<model::LunChanged, ApiError> {
+    pub(crate) async fn update_lun(
+        &self,
+        request: model::UpdateLun,
+        saving: &Saving,
+    ) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let refused = |reason: &str| ApiError::conflict(format!("{}: {reason}", named.name()));
-        let old = self.configuration.additions().lun(&named.address(), &named.lun).flatten().cloned();
-        let old = old.ok_or_else(|| {
-            refused("its options are those of the configuration or of another LUN; change them there")
+        let origin = origin(&self.inventory, &self.configuration, &named).ok_or_else(|| {
+            refused("the LUN that it exports was removed; remove it and add it by its path")
         })?;
+        let old = &origin.1;
         let names_access = request.options.contains("read_only");
         let is_cleared =
             |key| request.options.contains(key) && request.options.values().all(|(it, _)| it.key != key);
@@ -41,9 +49,15 @@ impl Manager {
                 "a CD-ROM is always read-only and removable; add the image as a disk instead",
             ));
         }
-        let options = model::Options::from(&old).with(request.options);
-        let new = model::NewLun { path: Some(old.path.clone()), options, ..model::NewLun::default() };
-        let new = lun_settings(&new)?.unwrap_or_default();
+        let keys =
+            Vec::from_iter(OPTIONS.iter().map(|it| it.key).filter(|key| request.options.contains(key)));
+        let is_named = |option: &LunOption| keys.contains(&option.key);
+        // A request has absolute paths, which a configuration need not have.
+        let whole = |path: &Path| if is_remote(path) { path.into() } else { absolute(path) };
+        let base = LunSettings { from: old.from.as_deref().map(whole), ..old.clone() };
+        let options = model::Options::from(&base).with(request.options);
+        let new = model::NewLun { path: Some(whole(&old.path)), options, ..model::NewLun::default() };
+        let new = old.with_options(&lun_settings(&new)?.unwrap_or_default(), is_named);
         if let Some(option) = old.differences(&new).find(|option| option.effect != Effect::Update) {
             return Err(ApiError::malformed(format!("`{}` cannot be updated", option.key)));
         }
@@ -53,8 +67,10 @@ impl Manager {
                 "its medium was inserted with `--read-only`; insert its path again without that",
             ));
         }
-        self.update(&named, &new).await?;
-        self.configuration.additions().add_lun(&named.address(), &named.lun, Some(new));
+        self.configuration.additions().set_options(&named.lun, old);
+        let is_restriction = new.read_only && keys == ["read_only"];
+        let edit = |spec: &mut _| change_options(spec, &origin, |image| image.with_options(&new, is_named));
+        self.saved(saving, is_restriction, &edit, self.update(&named, &new)).await?;
         Ok(named.changed())
     }
 
@@ -118,15 +134,13 @@ impl Manager {
             };
             self.maintenance.change(named, MediumChange::Same, "geometry changed", work).await?;
         }
-        if properties == old {
-            return Ok(());
-        }
-        {
+        if properties != old {
             let _one_at_a_time = self.additions.lock().await;
             self.refuse_taken(named, &properties)?;
             self.server.set_properties(&named.target, named.number, (&old, &properties))?;
             named.lun.set_properties(properties);
         }
+        self.configuration.additions().set_options(&named.lun, new);
         if new.write_through && !old.write_through {
             // Flush the cached writes now, since initiators stop sending flushes once they see no write
             // cache.

@@ -14,7 +14,7 @@ use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
 use super::targets::sessions_ended;
-use super::temporary::Temporary;
+use super::temporary;
 use crate::device::reservation::{Holder, Record, Reservation};
 use crate::device::{DeviceType, Nexus};
 use crate::image::Disk as _;
@@ -54,10 +54,7 @@ impl Manager {
             targets: targets.collect(),
             memory: Some(Memory { budget: memory.budget, used: memory.used }),
             warnings: self.server.warnings(),
-            temporary: Temporary::all(&self.inventory, &self.configuration)
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            temporary: temporary::describe_all(&self.inventory, &self.configuration),
         })
     }
 

@@ -70,7 +70,7 @@ fn lun_add_does_not_reuse_number_known_to_open_session() {
 }
 
 #[test]
-fn lun_update_changes_options_of_lun_added_by_ctl() {
+fn lun_update_changes_options_of_added_and_configured_luns() {
     let folder = Folder::new();
     let (target, mut peer) = start(&folder, "");
     PROGRAMS.ctl(&target, &["lun", "add", &format!("{},size=1M", folder.name("d.raw"))]);
@@ -83,7 +83,8 @@ fn lun_update_changes_options_of_lun_added_by_ctl() {
     assert_eq!(update("ro,vendor=OTHER,serial_width=30"), ("OTHER   ".into(), false));
     assert_eq!(update("ro=false"), ("OTHER   ".into(), true));
     assert_eq!(update("vendor="), ("LUNKEEP ".into(), true));
-    assert!(PROGRAMS.ctl_refused(&target, &["lun", "update", "0", "ro"]).contains("configuration"));
+    PROGRAMS.ctl(&target, &["lun", "update", "0", "ro"]);
+    assert!(peer.is_ready(0) && peer.write_blocks(0, 0, &[7; 512], 512).status != 0);
     let error = PROGRAMS.target(["ctl", "lun", "update", "3", "block=4096"]).expect_failure();
     assert!(error.contains("these can be updated: physical_block, no_unmap, ro,"), "{error}");
     PROGRAMS.ctl(&target, &["--save", "lun", "update", "3", "vendor=SAVED"]);

@@ -267,6 +267,7 @@ fn mutual_chap_secret_must_differ_from_initiator_secrets() {
         let secret = served.folder.name(&format!("{secret}.secret"));
         let name = "iqn.2026-11.org.example:late".to_owned();
         [
+            "--temporary".into(),
             "target".into(),
             "add".into(),
             name,
@@ -507,7 +508,14 @@ fn reload_is_refused_if_it_conflicts_with_lun_or_target_added_by_ctl() {
     let (lun, late) = (format!("{CHANGED}/1"), "iqn.2026-11.org.example:late");
     PROGRAMS.ctl(
         &served.target,
-        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", served.folder.name("b.raw"))],
+        &[
+            "--temporary",
+            "lun",
+            "add",
+            "--target",
+            CHANGED,
+            &format!("{},size=2M", served.folder.name("b.raw")),
+        ],
     );
     let shared = format!("[[target]]\nname = \"{late}\"\nlun = [{{ same_as = \"{lun}\" }}]\n");
     let before = served.ctl("status")["targets"].clone();
@@ -531,7 +539,7 @@ fn reload_is_refused_if_it_conflicts_with_lun_or_target_added_by_ctl() {
 
     rewrite(&served, TWO, "");
     served.ctl("reload");
-    PROGRAMS.ctl(&served.target, &["target", "add", late]);
+    PROGRAMS.ctl(&served.target, &["--temporary", "target", "add", late]);
     rewrite(&served, TWO, &shared);
     assert!(served.refused("reload").contains(late));
     served.target.stop();
@@ -560,10 +568,17 @@ fn lun_shared_via_ctl_can_be_added_to_config_file() {
 fn reload_refuses_to_share_lun_whose_image_differs_from_config() {
     let served = serve(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
-    PROGRAMS.ctl(&served.target, &["lun", "remove", &lun]);
+    PROGRAMS.ctl(&served.target, &["--temporary", "lun", "remove", &lun]);
     PROGRAMS.ctl(
         &served.target,
-        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", served.folder.name("b.raw"))],
+        &[
+            "--temporary",
+            "lun",
+            "add",
+            "--target",
+            CHANGED,
+            &format!("{},size=2M", served.folder.name("b.raw")),
+        ],
     );
     rewrite(&served, ONE, &format!("[[target]]\nname = \"{late}\"\nlun = [{{ same_as = \"{lun}\" }}]\n"));
     let reason = served.refused("reload");
@@ -576,8 +591,8 @@ fn reload_refuses_to_share_lun_whose_image_differs_from_config() {
 fn reload_refuses_block_size_change_for_lun_shared_by_two_targets() {
     let served = serve(ONE);
     let (lun, late) = (format!("{CHANGED}/0"), "iqn.2026-11.org.example:late");
-    PROGRAMS.ctl(&served.target, &["target", "add", late]);
-    PROGRAMS.ctl(&served.target, &["lun", "add", "--target", late, "--same-as", &lun]);
+    PROGRAMS.ctl(&served.target, &["--temporary", "target", "add", late]);
+    PROGRAMS.ctl(&served.target, &["--temporary", "lun", "add", "--target", late, "--same-as", &lun]);
     let before = served.ctl("status")["targets"].clone();
     rewrite(&served, &ONE.replace("path", "block_size = 512, path"), "");
     for question in [&["reload", "--check"] as &[&str], &["reload"]] {
@@ -589,9 +604,19 @@ fn reload_refuses_block_size_change_for_lun_shared_by_two_targets() {
     // is then allowed, because the reload need not reopen it.
     PROGRAMS.ctl(
         &served.target,
-        &["lun", "add", "--target", CHANGED, &format!("{},size=2M", served.folder.name("b.raw"))],
+        &[
+            "--temporary",
+            "lun",
+            "add",
+            "--target",
+            CHANGED,
+            &format!("{},size=2M", served.folder.name("b.raw")),
+        ],
     );
-    PROGRAMS.ctl(&served.target, &["lun", "add", "--target", late, "--same-as", &format!("{CHANGED}/1")]);
+    PROGRAMS.ctl(
+        &served.target,
+        &["--temporary", "lun", "add", "--target", late, "--same-as", &format!("{CHANGED}/1")],
+    );
     rewrite(&served, TWO, "");
     served.ctl("reload");
     served.target.stop();
@@ -681,7 +706,7 @@ fn reload_resumes_after_partial_failure() {
 #[test]
 fn login_redirect_set_by_ctl_survives_unrelated_reload() {
     let served = serve(ONE);
-    PROGRAMS.ctl(&served.target, &["target", "redirect", CHANGED, "--to", "127.0.0.1:1"]);
+    PROGRAMS.ctl(&served.target, &["--temporary", "target", "redirect", CHANGED, "--to", "127.0.0.1:1"]);
     let to = || served.ctl("status")["targets"][0]["redirect"]["to"].clone();
     for (more, expected) in
         [("alias = \"x\"", "127.0.0.1:1"), ("redirect = { to = \"127.0.0.1:2\" }", "127.0.0.1:2")]

@@ -185,16 +185,16 @@ fn stalled_lun_can_be_removed() {
     let change = thread::spawn(move || process::run(&mut grow, TIMEOUT * 4));
     let gate = gate.wait_for_reader();
 
-    PROGRAMS.ctl(&target, &["target", "add", "iqn.2026-11.org.example:twin"]);
+    PROGRAMS.ctl(&target, &["--temporary", "target", "add", "iqn.2026-11.org.example:twin"]);
     for same in [
         &["lun", "snapshot", &lun][..],
-        &["lun", "add", "--target", "iqn.2026-11.org.example:twin", "--same-as", &lun],
+        &["--temporary", "lun", "add", "--target", "iqn.2026-11.org.example:twin", "--same-as", &lun],
     ] {
         let reason = PROGRAMS.ctl_refused(&target, same);
         assert!(reason.contains(&format!("another change to LUN {lun} is in progress")), "{reason}");
     }
     PROGRAMS.ctl(&target, &["lun", "grow", &other, "2M"]);
-    PROGRAMS.ctl(&target, &["target", "redirect", STALLED, "--to", "127.0.0.1:1"]);
+    PROGRAMS.ctl(&target, &["--temporary", "target", "redirect", STALLED, "--to", "127.0.0.1:1"]);
     let others = || PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"].as_array().unwrap().len();
     std::fs::write(&config, text(", { path = \"c.raw\", size = \"1M\" }")).unwrap();
     PROGRAMS.ctl(&target, &["reload"]);
@@ -203,10 +203,13 @@ fn stalled_lun_can_be_removed() {
     // Retry, because the removal is refused until `lun grow` has been stalled for longer than the drain
     // timeout.
     let until = std::time::Instant::now() + TIMEOUT;
-    while !PROGRAMS.ctl_refused(&target, &["lun", "remove", &lun]).contains("has not completed") {
+    while !PROGRAMS
+        .ctl_refused(&target, &["--temporary", "lun", "remove", &lun])
+        .contains("has not completed")
+    {
         assert!(std::time::Instant::now() < until, "the LUN cannot be removed");
     }
-    let add = ["lun", "add", "--target", STALLED, &folder.name("a.raw")];
+    let add = ["--temporary", "lun", "add", "--target", STALLED, &folder.name("a.raw")];
     // The image is still open, and must not be opened twice.
     assert!(PROGRAMS.ctl_refused(&target, &add).contains("a.raw is not closed yet"));
     let moved = text("").replace("path = \"a.raw\"", "number = 1, path = \"a.raw\"");

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -24,6 +25,7 @@ from ._server import Server
 _DEFAULT_SIZE = 64 << 20
 _DEFAULT_NAME = "iqn.2026-11.org.example:test"
 _SOCKET_DIRECTORY_MAX = 50  # Bytes. The rest of `sun_path` is for the nodes' sockets.
+_SAVED_ROUTES = re.compile(r"/v1/(access|targets(/\w+)?|luns(/(remove|limit|update))?)")
 _Format = Literal["raw", "vhd", "vhdx"]
 
 
@@ -266,6 +268,8 @@ class Target:
     def request(self, method: Literal["GET", "POST"], route: str, /, **parameters: object) -> Any:
         """Call any route of the control API, and return its JSON or text. Parameters that are None are left out."""
         self._check_running(f"{method} {route}")
+        if self._has_config and method == "POST" and _SAVED_ROUTES.fullmatch(route):
+            parameters.setdefault("temporary", True)
         return self._server.request(method, route, parameters)
 
     def stop(self) -> None:

@@ -63,6 +63,12 @@ impl Sources {
         self.is_any() || self.0.iter().any(|network| network.prefix_matching(peer).is_some())
     }
 
+    /// Whether `other` admits every address that these networks admit.
+    pub fn is_within(&self, other: &Self) -> bool {
+        let is_covered = |own: &Network| other.0.iter().any(|wide| wide.contains(*own));
+        other.is_any() || !self.is_any() && self.0.iter().all(is_covered)
+    }
+
     pub fn to_strings(&self) -> Vec<String> {
         self.0.iter().map(ToString::to_string).collect()
     }

@@ -257,8 +257,7 @@ fn zero_if_off(limit: Option<NonZeroU64>) -> u64 {
     limit.map_or(0, u64::from)
 }
 
-/// Change a LUN's options online. Works only for LUNs added at run time and not yet saved to the
-/// configuration file
+/// Change a LUN's options online
 #[derive(Debug, Args)]
 pub(super) struct UpdateArgs {
     /// TARGET/NUMBER, or NUMBER if only one target is served

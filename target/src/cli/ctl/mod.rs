@@ -34,7 +34,7 @@ use client::{Client, Failure};
 /// Inspect and reconfigure a running server.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A LUN is named TARGET/NUMBER, or NUMBER if only one target is served. Without --save, changes last until `serve` exits, except changes to images (grow, snapshot, reset). See docs/operating/luns.md.
+A LUN is named TARGET/NUMBER, or NUMBER if only one target is served. A server that has a configuration file saves each change there before it answers. See docs/operating/luns.md.
 
 Exit codes: 0 success, 1 refused or failed, 2 invalid command line, 4 cannot connect to the control socket.")]
 pub struct CtlArgs {
@@ -45,7 +45,11 @@ pub struct CtlArgs {
     #[arg(long, global = true)]
     json: bool,
 
-    /// Also write the change to the server's configuration file (access; lun add, clone, remove, limit and update; target add, login, redirect and remove)
+    /// Do not save the change (access; lun add, clone, remove, limit and update; target add, login, redirect and remove)
+    #[arg(long, global = true, conflicts_with = "save")]
+    temporary: bool,
+
+    /// Fail if the server has no configuration file to save the change in
     #[arg(long, global = true)]
     save: bool,
 
@@ -206,7 +210,8 @@ fn only_server() -> Result<PathBuf, String> {
 struct CtlContext {
     client: Client,
     json: bool,
-    save: bool,
+    /// `--temporary` or `--save`.
+    temporary: Option<bool>,
     watch: Option<Duration>,
 }
 
@@ -344,7 +349,8 @@ impl CtlContext {
 pub fn run(args: &CtlArgs) -> Exit {
     let done = args.place.socket().map_err(Failure::Usage).and_then(|socket| {
         let watch = args.watch.map(Duration::from_secs);
-        let context = CtlContext { client: Client::new(socket), json: args.json, save: args.save, watch };
+        let temporary = (args.temporary || args.save).then_some(args.temporary);
+        let context = CtlContext { client: Client::new(socket), json: args.json, temporary, watch };
         match &args.command {
             Command::Status => context.get("/v1/status", table::status),
             Command::Reservations(ReservationsArgs { lun: Some(lun), history: Some(limit) }) => {
@@ -381,7 +387,6 @@ pub fn run(args: &CtlArgs) -> Exit {
             // already escaped each line.
             match args.command {
                 Command::Reload(_) | Command::Save | Command::Group(_) => output::error_lines(&failure),
-                _ if args.save => output::error_lines(&failure),
                 _ => output::error(&failure),
             }
             failure.exit()

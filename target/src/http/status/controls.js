@@ -33,7 +33,7 @@ const CONTROLS = {
     const directory = sibling.slice(0, sibling.lastIndexOf("/") + 1);
     return {
       title: "Add a LUN",
-      effect: `${target} will serve the image until the server stops. To keep the LUN, run "lunkeep-target ctl save".`,
+      effect: `${target} will serve the image. If the server has a configuration file, the LUN is saved there; otherwise it lasts until the server stops.`,
       fields: [
         field("Path of the image on the server", input({ name: "path", value: `${directory}new.vhdx`, required: true })),
         sizeField("Size, if the image does not exist yet", UNITS.GiB, false),

@@ -22,9 +22,6 @@ use crate::settings::spec::LunAddress;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::parallel::parallel_map;
 
-/// Part of the error message for a change that is stored, but not in force on all gateways. `ctl` matches on
-/// this text, since an error response has no other field.
-pub(crate) const STORED: &str = "is stored, and the gateways keep trying to apply it";
 /// A gateway counts as running if it writes a progress report within this time.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for the other gateways.
@@ -185,7 +182,11 @@ impl Rollout {
     /// Waits until all running gateways have applied `version`. Returns a warning for each gateway that is
     /// down or paused and has not applied it. `force` is passed to [`Self::fence_outdated`].
     pub(crate) async fn await_gateways(&self, version: u64, force: bool) -> Result<Vec<String>, ApiError> {
-        let incomplete = |causes: String| ApiError::failed(format!("version {version} {STORED}: {causes}"));
+        let incomplete = |causes: String| {
+            ApiError::failed(format!(
+                "version {version} is stored, and the gateways keep trying to apply it: {causes}"
+            ))
+        };
         let poll =
             async || self.store.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
         let ((_, mut last), since) = (poll().await?, Instant::now());

@@ -365,6 +365,18 @@ impl LunSettings {
         OPTIONS.iter().filter(move |option| (option.get)(self) != (option.get)(new))
     }
 
+    /// These settings, with the `chosen` options as in `other`.
+    #[must_use]
+    pub fn with_options(&self, other: &Self, chosen: impl Fn(&LunOption) -> bool) -> Self {
+        let mut new = Self::of(&self.path);
+        for option in OPTIONS {
+            let text = (option.get)(if chosen(option) { other } else { self });
+            // An option accepts the text that it has produced.
+            text.iter().for_each(|text| drop((option.set)(&mut new, text)));
+        }
+        new
+    }
+
     /// Formats the configured identifiers that must be unique among all LUNs, such as the serial number.
     pub(crate) fn identifiers(&self) -> Vec<String> {
         self.identity.unique(self.serial.as_ref().map(Serial::as_str))

@@ -92,10 +92,17 @@ impl Editor {
     pub fn write(&self) -> Result<(), EditError> {
         let new = NewFile::beside(&place_of(&self.path)?)?;
         new.file().write_all_at(self.text().as_bytes(), 0).map_err(at(&self.path))?;
-        if std::fs::read(&self.path).map_err(at(&self.path))? != self.original {
+        // Sync first, which leaves another program less time to write between the check and the rename.
+        new.file().sync_data().map_err(at(&self.path))?;
+        if !self.is_unchanged() {
             return Err(EditError::Changed(self.path.clone()));
         }
         Ok(new.commit(Existing::Replace)?)
+    }
+
+    /// Whether the file still has the content with which it was opened.
+    pub fn is_unchanged(&self) -> bool {
+        std::fs::read(&self.path).is_ok_and(|now| now == self.original)
     }
 
     /// Converts an absolute `path` to a TOML value, made relative if it is below the configuration file's
