@@ -312,7 +312,10 @@ impl Peer {
     }
 
     /// The security stage of a login: CHAP with SHA-256 (RFC 7143 §12.1.3).
-    fn prove(
+    ///
+    /// # Errors
+    /// When the target refuses with a status.
+    pub fn prove(
         &mut self,
         isid: u16,
         session: (u16, u16),

@@ -73,9 +73,16 @@ impl Manager {
     }
 
     /// The numbers of a target's LUNs, including those that failed to open.
-    pub(super) fn lun_numbers(&self, target: &IscsiName) -> Vec<u16> {
+    fn lun_numbers(&self, target: &IscsiName) -> Vec<u16> {
         let failed = self.inventory.failed_luns().into_keys().filter(|lun| lun.target == *target);
         failed.map(|lun| lun.number).chain(self.inventory.luns_of(target).into_keys()).collect()
+    }
+
+    /// The numbers of the LUNs that were added to a target but not saved.
+    fn temporary_luns(&self, target: &IscsiName) -> Vec<u16> {
+        let mut luns = self.inventory.named_where(|lun| lun.target == *target);
+        luns.retain(|own| self.configuration.additions().lun(&own.address(), &own.lun).is_some());
+        luns.iter().map(|own| own.number).collect()
     }
 
     /// Removes the grants of a LUN that is no longer served.
@@ -168,11 +175,24 @@ impl Manager {
         let mut changed =
             AccessChanged { target: target.as_ref().map(ToString::to_string), notes, ..Default::default() };
         let (is_restriction, wanted) = (restriction::is_within(&new, &old), new.clone());
+        let unsaved = target.as_ref().map(|name| self.temporary_luns(name)).unwrap_or_default();
+        let mut granted = request.set_initiators.iter().flat_map(|entry| entry.luns.iter().flatten());
+        if let Some(own) = granted.find(|own| unsaved.contains(&own.lun)).filter(|_| self.writes_file(saving))
+        {
+            changed
+                .notes
+                .push(format!("LUN {} is temporary, and so is its grant; `ctl save` saves both", own.lun));
+        }
         // Repeat the request on the saved rules, which lack any temporary changes.
         let edit = |spec: &mut ServeSpec| {
             let saved =
                 change_in(spec).or_else(|| Some(spec.access(target.as_ref())?.updated(&old, &wanted)));
-            saved.into_iter().for_each(|rules| spec.set_access(target.as_ref(), rules));
+            let Some(mut rules) = saved else { return };
+            // In the file, the number of a temporary LUN may stand for another disk.
+            if let Some(own) = target.as_ref().and_then(|name| spec.target(name)) {
+                rules.remove_unsaved_grants(&own.access, &unsaved, &Vec::from_iter(own.luns.keys().copied()));
+            }
+            spec.set_access(target.as_ref(), rules);
         };
         let Some(name) = target.clone() else {
             self.saved(saving, is_restriction, &edit, async {

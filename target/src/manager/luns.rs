@@ -23,6 +23,7 @@ use crate::iscsi::target::LunSetup;
 use crate::server::ChangeError;
 use crate::server::config::{PortalGroups, ReservationConfig, UnitConfig};
 use crate::settings::lun::LunSettings;
+use crate::settings::model::ServeSpec;
 use crate::settings::spec::LunAddress;
 use crate::store::medium::MediumState;
 use crate::volume::change::online;
@@ -208,7 +209,14 @@ impl Manager {
             let apply = async { Ok(self.server.serve_lun(target, self.setup_of(&lun, number)).await?) };
             let unsaved = Saving::new(Some(true));
             let saving = request.map_or(&unsaved, |(_, saving)| saving);
-            self.saved(saving, false, &|spec| spec.put_lun(&address, Some(source.clone())), apply).await?;
+            let edit = |spec: &mut ServeSpec| {
+                // After a temporary removal, the saved rules still grant the disk that had this number.
+                if let Some(own) = spec.target_mut(target).filter(|own| own.luns.contains_key(&number)) {
+                    own.access.remove_lun(number, &Vec::from_iter(own.luns.keys().copied()));
+                }
+                spec.put_lun(&address, Some(source.clone()));
+            };
+            self.saved(saving, false, &edit, apply).await?;
             if let Some(own) = self.inventory.targets().get_mut(target) {
                 own.luns.insert(number, lun.clone());
             }

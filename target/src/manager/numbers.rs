@@ -87,13 +87,16 @@ impl Numbers {
         if self.configuration.is_shared() {
             return Ok(());
         }
-        let seen = self.seen();
+        let (seen, served) = (self.seen(), self.inventory.disks_of(target));
         for (initiator, peer, own) in self.inventory.server.grants(target) {
             let grant = access.map_or(Some(&own), |access| Some(access.admit(&initiator, peer)?.0));
             let (Some(grant), Some(before)) = (grant, seen.get(&(target.clone(), initiator.clone()))) else {
                 continue;
             };
-            for (number, new) in grant.view(luns) {
+            // A disk that the session already has is no reason to refuse a change, least of all a revocation.
+            let (present, mut shown) = (own.view(&served), grant.view(luns));
+            shown.retain(|number, new| present.get(number).is_none_or(|disk| !disk.is(new)));
+            for (number, new) in shown {
                 if let Some(old) = before.get(&number).filter(|old| !old.is(&new)) {
                     let other = if old.name() == new.name() { "another disk or block size at " } else { "" };
                     let undoes_insert = old.medium != 0 && new.medium == 0 && old.naa == new.naa;

@@ -531,8 +531,7 @@ impl Manager {
     /// Adjusts the reload `plan` to preserve unsaved target settings made with `ctl`, except settings that
     /// the new configuration also changes.
     fn carry_over_unsaved(&self, plan: &mut Plan, old: &ServeSpec, new: &ServeSpec) {
-        let gone = plan.removed_luns.iter().filter(|lun| !self.has(lun, new));
-        let gone: Vec<_> = gone.map(|lun| (lun.clone(), self.lun_numbers(&lun.target))).collect();
+        let gone: Vec<_> = plan.removed_luns.iter().filter(|lun| !self.has(lun, new)).collect();
         for (lun, new) in &mut plan.updated_luns {
             let (Ok(named), Some(old)) = (self.inventory.at(lun), old.image(lun)) else { continue };
             if let Some(own) = self.configuration.additions().options_of(&named.lun) {
@@ -551,13 +550,8 @@ impl Manager {
         for (name, new) in &mut plan.changed_targets {
             let (Some(own), Some(old)) = (inventory.get(name), old.target(name)) else { continue };
             let mut access = own.access.clone();
-            for (lun, numbers) in gone.iter().filter(|(lun, _)| lun.target == *name) {
-                access.remove_lun(lun.number, numbers);
-            }
-            // The file decides about the grants of its own entries.
-            let mut saved = own.access.entries.clone();
-            saved.retain(|selector, entry| old.access.entries.get(selector) == Some(entry));
-            access.entries.extend(saved);
+            let numbers = Vec::from_iter(gone.iter().filter(|lun| lun.target == *name).map(|lun| lun.number));
+            access.remove_unsaved_grants(&old.access, &numbers, &Vec::from_iter(own.luns.keys().copied()));
             new.access = access.updated(&old.access, &new.access);
             if old.redirect == new.redirect {
                 new.redirect.clone_from(&own.redirect);

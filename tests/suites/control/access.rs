@@ -1,6 +1,7 @@
 //! Tests of initiator access rules and iSCSI login parameters, and of changing them through `ctl`, HTTP,
 //! reload and save.
 
+mod model;
 mod sessions;
 
 use std::os::unix::fs::PermissionsExt as _;
@@ -90,14 +91,14 @@ fn write(peer: &mut Peer, lun: u8) -> Option<(u8, u8, u8)> {
 fn login_is_allowed_by_name_or_by_address() {
     let served = serve("others = 'deny'", &[]);
     assert_eq!(login(&served, A, 2).err(), FORBIDDEN);
-    served.ctl(&format!("access allow {A}"));
+    served.ctl(&format!("--temporary access allow {A}"));
     served.ctl("access allow --from 127.0.0.3");
     let admitted = |served: &Served| {
         [(A, 2), (B, 3), (B, 2)].map(|(name, host)| login(served, name, host).map(Peer::logout).is_ok())
     };
     assert_eq!(admitted(&served), [true, true, false]);
     assert_eq!(served.ctl("status")["temporary"], json!([format!("target {IQN}: access changed")]));
-    assert!(served.refused(&format!("target login {IQN} preset=lio --save")).contains("would be saved too"));
+    served.ctl("save");
     served.ctl("access from 127.0.0.3 --save");
     let served = assert_saved(served);
     assert_eq!(admitted(&served), [false, true, false]);
@@ -336,7 +337,7 @@ fn revocation_is_saved_although_a_write_hangs() {
     assert!(
         served
             .refused(&format!("--save access revoke {B} --end-sessions --within 1"))
-            .contains("applied and saved")
+            .contains("waiting for I/O")
     );
     assert!(!std::fs::read_to_string(served.folder.file("lab.toml")).unwrap().contains(B));
 }

@@ -232,6 +232,26 @@ fn removed_lun_takes_its_grants_with_it() {
 }
 
 #[test]
+fn saved_grant_does_not_reach_another_disk_after_a_temporary_lun_change() {
+    for (temporary, grantee) in [("", A), ("--temporary ", B)] {
+        let served = serve(&format!("initiator = [{{ name = '{A}', luns = [1] }}]"), &[]);
+        served.ctl("--temporary lun remove 1");
+        served.ctl(&format!("{temporary}lun add {},size=1M --number 1", served.folder.name("c.raw")));
+        served.ctl(&format!("access allow {B} --lun 1"));
+        let served = served.restart(|_| ());
+        assert_eq!(write(&mut login(&served, grantee, 2).unwrap(), 1), ABSENT, "{temporary}");
+    }
+}
+
+#[test]
+fn revocation_is_not_refused_for_the_lun_numbers_of_other_sessions() {
+    let entry = |host, lun| format!("{{ from = ['127.0.0.{host}'], luns = {{ 0 = {lun} }} }}");
+    let served = serve(&format!("initiator = [{}, {}, {}]", entry(2, 0), entry(3, 1), entry(4, 0)), &[]);
+    let _sessions = [2, 3].map(|host| login(&served, A, host).unwrap());
+    served.ctl("access revoke --from 127.0.0.4");
+}
+
+#[test]
 fn new_secret_ends_sessions_only_on_request() {
     let served = serve("chap = [{ user = 'u', secret_file = 'old.secret' }]", &[]);
     let login = |isid, account| Peer::login_as(served.target.portal(), IQN, isid, account, &[]);

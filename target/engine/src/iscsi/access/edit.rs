@@ -62,6 +62,14 @@ impl<A: Clone + PartialEq> Rules<A> {
         }
     }
 
+    /// Like [`Self::remove_lun`] for each of `numbers`, but spares the entries that are as in `saved`.
+    pub fn remove_unsaved_grants(&mut self, saved: &Self, numbers: &[u16], remaining: &[u16]) {
+        let mut spared = self.entries.clone();
+        spared.retain(|selector, entry| saved.entries.get(selector) == Some(entry));
+        numbers.iter().for_each(|number| self.remove_lun(*number, remaining));
+        self.entries.extend(spared);
+    }
+
     /// Three-way merge: returns these rules with the changes between the `old` and `new` configuration files
     /// applied.
     pub fn updated(&self, old: &Self, new: &Self) -> Self {
