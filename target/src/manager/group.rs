@@ -234,7 +234,6 @@ impl Manager {
         new.check_rbd().map_err(ApiError::conflict)?;
         new.check_rules(RULE_KEYS).map_err(ApiError::conflict)?;
         let shared = Stored::of(&new).map_err(ApiError::conflict)?;
-        let new = new.with_shared(&shared.parse().map_err(ApiError::conflict)?);
         let mut report = self.try_reload(Some(&new), model::Reload { check: true, force }).await?;
         report.notes = loaded.notes;
         if !check {

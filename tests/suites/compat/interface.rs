@@ -331,11 +331,17 @@ fn management_output_is_backward_compatible() {
         folder.write("user.secret", "correct-horse-battery");
         folder.write(
             "targets.conf",
-            format!("<target {IQN}>\nbacking-store {}\n</target>\n", folder.name("c.img")),
+            format!(
+                "<target {IQN}>\nbacking-store {}\ninitiator-address 192.0.2.1\n</target>\n",
+                folder.name("c.img")
+            ),
         );
         run(programs.target, &folder, "image create golden.vhdx --size 8M").expect_success();
-        let target =
-            serve(programs, &folder, "--disk a.vhdx,size=8M --disk b.vhdx,from=golden.vhdx --control sock");
+        let target = serve(
+            programs,
+            &folder,
+            "--disk a.vhdx,size=8M --disk b.vhdx,from=golden.vhdx --control sock --others allow",
+        );
         let session = target.login(1);
         let lines = [
             "ctl --socket sock --json lun list",

@@ -15,7 +15,7 @@ use crate::manager::refusal::ApiError;
 use crate::manager::sync::lock;
 use crate::settings::ceph::CephSpec;
 use crate::settings::config;
-use crate::settings::group::Stored;
+use crate::settings::group::{Stored, first_without_rule};
 use crate::settings::model::{RULE_KEYS, ServeSpec, TargetSpec};
 use crate::store::rules_version::RulesVersion;
 use crate::tasks;
@@ -170,9 +170,7 @@ impl ConfigStore {
         let mut spec = stored.load(file, allow_short_secrets).map_err(advise)?;
         refuse_no_targets(file, &spec, force)?;
         // The file may be the output of 0.1.3, where such a target admitted anyone.
-        if let Some(name) =
-            spec.targets.iter().find(|own| !force && !own.access.has_rule()).and_then(|own| own.name.as_ref())
-        {
+        if let Some(name) = first_without_rule(&text).filter(|_| !force) {
             return Err(format!(
                 "target {name} has no access rule, so no other host could log in\n{RULE_KEYS}"
             ));

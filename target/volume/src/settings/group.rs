@@ -139,7 +139,9 @@ impl Stored {
     /// variables.
     pub fn load(&self, path: &Path, allow_short_secrets: bool) -> Result<ServeSpec, String> {
         let variable = &|name: &str| self.placeholder(name).or_else(|| std::env::var(name).ok());
-        let loaded = config::Parser { variable, allow_short_secrets }.load(path);
+        let text = edited(&config::read(path).map_err(|error| error.to_string())?, stored::remove_stand_ins);
+        let (name, folder) = (path.display().to_string(), path.parent().unwrap_or(Path::new("")));
+        let loaded = config::Parser { variable, allow_short_secrets }.parse(&name, &text, folder);
         Ok(self.fill_secrets(loaded.map_err(|error| error.to_string())?))
     }
 
@@ -171,6 +173,11 @@ impl Stored {
 /// A group's stored `text`, with `others = "allow"` in the targets that an earlier release left open.
 pub fn explicit(text: &str) -> String {
     edited(text, |document| drop(stored::state_open_targets(document)))
+}
+
+/// The first target in `text` that an earlier release left open. A file of this release would close it.
+pub fn first_without_rule(text: &str) -> Option<String> {
+    stored::state_open_targets(&mut text.parse().ok()?).into_iter().next()
 }
 
 /// Invalid TOML is returned as it is, for the parser to report.

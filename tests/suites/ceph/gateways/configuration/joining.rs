@@ -212,3 +212,32 @@ fn hung_state_directory_does_not_block_later_revocations() {
     site.ctl("a", &["access", "revoke", TWO]).expect_failure();
     assert!(site.login(&hung, TWO, None).is_none());
 }
+
+/// Joins the group, and applies the output of `group show`. Returns the `others` in force, and that output.
+fn stored_access(site: &Site) -> (Value, String) {
+    let gateway = site.start("b", &site.target(""));
+    let shown = site.ctl("b", &["group", "show"]).expect_success();
+    site.apply("b", &shown).expect_success();
+    let others = PROGRAMS.ctl(&gateway, &["access", "show"])["others"].clone();
+    gateway.stop();
+    (others, shown)
+}
+
+#[test]
+fn target_that_0_1_3_stored_without_a_rule_stays_open() {
+    let (Some(site), Some(old)) = (Site::new(), releases::programs("0.1.3")) else { return };
+    let _old = Target::start(site.command(old.target, "a", &(site.group() + &site.target(""))));
+    let (others, shown) = stored_access(&site);
+    assert!(others == "allow" && shown.contains("others = \"allow\""), "{others} {shown}");
+}
+
+#[test]
+fn target_that_is_stored_without_a_rule_stays_closed() {
+    let Some(site) = Site::new() else { return };
+    let _first = site.start("a", &site.target(""));
+    assert_eq!(stored_access(&site).0, "this-host");
+
+    let file = site.folder.write("restored.toml", site.group() + &site.target(""));
+    let restore = ["group", "restore", file.to_str().unwrap(), "--ceph-conf", &site.pool.conf()];
+    assert!(PROGRAMS.target(restore).expect_failure().contains("has no access rule"));
+}
