@@ -151,6 +151,25 @@ fn configuration_change_applies_on_every_gateway() {
 }
 
 #[test]
+fn new_secret_ends_sessions_on_other_gateways_only_on_request() {
+    let Some(site) = Site::new().map(Site::with_key_store) else { return };
+    let _a = site.start("a", &site.target(&format!("{}\n{}", site.chap(SECRETS[0]), initiators(&[ONE]))));
+    let b = site.start("b", "");
+    let mut peer = site.login(&b, ONE, Some(SECRETS[0])).unwrap();
+    let file = site.folder.write("new", SECRETS[1]);
+    let rotate = ["access", "set-chap", "user", "--secret-file", file.to_str().unwrap()];
+    site.ctl("a", &rotate).expect_success();
+    assert!(site.login(&b, ONE, Some(SECRETS[0])).is_none());
+    peer.ping();
+    site.ctl("a", &[&rotate[..], &["--end-sessions"]].concat()).expect_success();
+    peer.until_closed();
+    let mut peer = site.login(&b, ONE, Some(SECRETS[1])).unwrap();
+    site.ctl("a", &["access", "set-chap", "user", "--secret-file", &site.folder.name("secret")])
+        .expect_success();
+    peer.ping();
+}
+
+#[test]
 fn other_ceph_users_cannot_read_chap_secrets() {
     if !full() {
         return skip("", "runs several Ceph tools: tests/run --full");
