@@ -137,7 +137,11 @@ fn every_route_matches_openapi() {
         ("GET", "/v1/sessions/trace?session=1&wait=0&data=true".into(), Value::Null),
         ("GET", "/v1/reservations".into(), Value::Null),
         ("GET", "/v1/connections".into(), Value::Null),
-        ("POST", "/v1/access".into(), serde_json::json!({"set_initiators": [{"from": ["::1"], "luns": []}]})),
+        (
+            "POST",
+            "/v1/access".into(),
+            serde_json::json!({"others": "allow", "set_initiators": [{"from": ["::1"], "luns": []}]}),
+        ),
         ("GET", "/v1/access".into(), Value::Null),
         ("POST", "/v1/targets/login".into(), serde_json::json!({"login": {"preset": "lio"}})),
         ("GET", "/v1/targets/login".into(), Value::Null),

@@ -381,15 +381,9 @@ fn kill_at_any_step_leaves_the_old_or_the_new_configuration() {
                 "-",
             ]);
             let is_answered = process::run(&mut command, TIMEOUT).success();
-            let Served { mut target, folder, .. } = served;
-            if is_answered {
-                strace.signal(Signal::TERM);
-                target.kill();
-            } else {
-                target.daemon().wait(TIMEOUT).expect("strace has killed the server");
-                // Dropping it would fail the test, as for any server that has died.
-                std::mem::forget(target);
-            }
+            let Served { target, folder, .. } = served;
+            target.kill();
+            drop(strace);
             let target = Target::configured(PROGRAMS, &folder.file("lab.toml"), &[]);
             let is_saved = PROGRAMS.ctl(&target, &["access", "show"])["chap"][0]["user"] == "u";
             assert!(is_saved || !is_answered, "{call} {number}");

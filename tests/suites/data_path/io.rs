@@ -155,8 +155,8 @@ fn reload_changes_cache_mode_and_limits_without_reopening_lun() {
     let mut peer = target.login(1);
     assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, GOOD);
 
-    // A limit set with `ctl` survives a reload if its value in the configuration file has not changed.
-    PROGRAMS.ctl(&target, &["lun", "limit", "0", "--iops", "800"]);
+    // A temporary limit survives a reload if its value in the configuration file has not changed.
+    PROGRAMS.ctl(&target, &["--temporary", "lun", "limit", "0", "--iops", "800"]);
     config(&folder, top, &lun("a.raw", "iops = 900\ncache = \"none\""));
     let changed = |told: Value| json!([told["changed"], told["added"], told["removed"]]);
     let expected = json!([[format!("{IQN}/0")], [], []]);

@@ -37,6 +37,7 @@ fn administrator_adds_a_lun() {
     confirm(&mut browser);
     browser.wait_for_text(&row(3), "logs.vhdx · 1.5 GiB");
     browser.wait_for_text("#events", "LUN 3 added");
+    let served = served.restart(|_| {});
     assert_eq!(luns(&served)[3]["size"], 3 * GIB / 2);
     served.target.stop();
 }

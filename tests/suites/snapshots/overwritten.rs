@@ -52,9 +52,9 @@ fn overwritten_image_is_another_disk_for_its_initiators() {
     until_failed(&target, || folder.shell("qemu-img create -f vdi b.vdi 4M; cp b.vdi a.vdi"));
     configure(&folder, "a.vdi", false);
     PROGRAMS.ctl_refused(&target, &["reload"]);
-    PROGRAMS.ctl(&target, &["lun", "remove", "0"]);
-    let add = ["lun", "add", &folder.name("a.vdi,ro"), "--number", "0", "--force"];
-    assert!(PROGRAMS.ctl_refused(&target, &add[..5]).contains("another disk"));
+    PROGRAMS.ctl(&target, &["--temporary", "lun", "remove", "0"]);
+    let add = ["--temporary", "lun", "add", &folder.name("a.vdi,ro"), "--number", "0", "--force"];
+    assert!(PROGRAMS.ctl_refused(&target, &add[..6]).contains("another disk"));
     PROGRAMS.ctl(&target, &add);
 }
 

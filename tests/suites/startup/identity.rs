@@ -103,7 +103,7 @@ fn duplicate_identifiers_are_refused() {
     assert!(
         PROGRAMS.ctl_refused(&target, &["lun", "add", &add(&format!(",naa={NAA}"))]).contains("same NAA")
     );
-    PROGRAMS.ctl(&target, &["lun", "add", &add("")]);
+    PROGRAMS.ctl(&target, &["--temporary", "lun", "add", &add("")]);
     let stored = PROGRAMS.ctl(&target, &["status"])["targets"][0]["luns"][2]["naa"].clone();
     for naa in [format!("'{NAA}'"), stored.to_string()] {
         configure(&folder, &[first.clone(), lun("b.raw", &format!("naa = {naa}"))]);
