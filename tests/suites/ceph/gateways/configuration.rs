@@ -548,7 +548,7 @@ fn access_change_has_no_effect_unless_saved_in_ceph() {
 fn shared_config_can_change_after_one_gateway_removes_target() {
     let Some(site) = Site::new() else { return };
     let _gateways = (site.start("a", &site.target(&initiators(&[ONE]))), site.start("b", ""));
-    site.ctl("b", &["target", "remove", &iqn_of(&site.pool)]).expect_success();
+    site.ctl("b", &["--temporary", "target", "remove", &iqn_of(&site.pool)]).expect_success();
     site.ctl("a", &["access", "allow", TWO]).expect_success();
     assert!(
         site.ctl("b", &["target", "add", &iqn_of(&site.pool)])
