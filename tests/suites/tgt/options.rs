@@ -80,8 +80,10 @@ fn import_ignores_the_words_after_a_number_with_a_note() {
     let lines =
         format!("backing-store {}\nparams readonly=1 removable=1,product_id=A disk", rig.disk("a").display());
     rig.folder.write("targets.conf", format!("<target {TARGET}>\n{lines}\n</target>\n"));
-    let outcome =
-        run(rig.command(programs!().target).args("import targets.conf -o lab.toml".split(' ')), TIMEOUT);
+    let outcome = run(
+        rig.command(programs!().target).args("import targets.conf -o lab.toml --allow-anyone".split(' ')),
+        TIMEOUT,
+    );
     assert!(outcome.success() && outcome.to_string().contains("\"removable=1\" has no effect"), "{outcome}");
     let config = fs::read_to_string(rig.folder.file("lab.toml")).unwrap();
     assert!(config.contains("read_only = true") && config.contains("\"A disk\""), "{config}");
@@ -196,7 +198,7 @@ fn import_takes_identity_of_direct_store_from_the_device() {
     let [a, b] = ["a", "b"].map(|name| rig.disk(name).display().to_string());
     let stores = format!("direct-store {a}\nbacking-store {b}\nproduct_rev 2.0");
     rig.folder.write("targets.conf", format!("<target {TARGET}>\n{stores}\n</target>\n"));
-    let import = "import targets.conf -o lab.toml".split(' ');
+    let import = "import targets.conf -o lab.toml --allow-anyone".split(' ');
     run(rig.command(programs!().target).args(import), TIMEOUT).expect_success();
     let config = fs::read_to_string(rig.folder.file("lab.toml")).unwrap();
     let direct = config.split_once("number = 2").unwrap().1;
