@@ -90,9 +90,8 @@ impl<J> Scheduler<J> {
             let spare = match (group.class, state.running) {
                 _ if self.running == 0 => 0,
                 (Class::State, 0) => 0,
-                (Class::State, _) => 1,
                 (Class::Data | Class::Status, 0) => 2,
-                (Class::Data | Class::Status, _) => SPARE_MAX,
+                _ => SPARE_MAX,
             };
             if self.running + spare >= threads || state.running >= GROUP_THREADS_MAX {
                 return None;
@@ -172,6 +171,15 @@ mod tests {
         let scheduler = &mut Scheduler::default();
         assert_eq!(hang(scheduler, usize::MAX, data(1), 0..1, 1000), GROUP_THREADS_SHARED);
         assert_eq!(hang(scheduler, usize::MAX, data(1), 1..2, 8), UNIT_THREADS);
+    }
+
+    /// The state of a LUN is on the storage of its image, and hangs with it.
+    #[test]
+    fn hung_state_leaves_threads_for_other_devices() {
+        let scheduler = &mut Scheduler::default();
+        assert_eq!(hang(scheduler, 10, Group { class: Class::State, storage: 1 }, 0..50, 1), 6);
+        assert_eq!(hang(scheduler, 10, data(1), 50..100, 1), 1);
+        assert_eq!(hang(scheduler, 10, data(2), 100..101, 1), 1);
     }
 
     /// Both I/O to other devices and access to stored LUN state must still get a thread.
