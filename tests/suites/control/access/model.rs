@@ -150,7 +150,7 @@ impl Lab {
             (true, false) => self.saved.extend(asked),
             (false, _) if was_clean => assert_eq!(self.rights, before, "a refused command has no effect"),
             // A restriction takes effect even if it cannot be saved.
-            (false, _) => drop(self.temporary.get_or_insert_default()),
+            (false, _) => self.temporary.get_or_insert_default().extend(asked),
         }
         is_done
     }
